@@ -165,7 +165,7 @@ impl Progress {
     }
 
     /// Prints a line above the progress bar.
-    pub(crate) fn say(&self, line: &str) {
+    pub(crate) fn print_line(&self, line: &str) {
         self.print([line]);
     }
 

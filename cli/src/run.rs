@@ -89,7 +89,7 @@ async fn find_stored(
     if !args.resume && !args.resume_or_start {
         return Ok(None);
     }
-    let say = |text: &str| progress.say(text);
+    let say = |text: &str| progress.print_line(text);
     tina_coordinator::restore(config, say).await?;
     let run_dir = config.run_dir();
     if !args.resume && JournalReader::open(&run_dir.join(JOURNAL_FILE))?.is_none() {
@@ -125,14 +125,14 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
         }
         (steps, None) => words::steps(steps),
     };
-    progress.say(&format!(
+    progress.print_line(&format!(
         "run {}: {length}, {} x {} each, {}",
         config.run.name,
         words::count(config.algorithm.prompts_per_step.into(), "prompt"),
         words::count(config.algorithm.completions_per_prompt.into(), "completion"),
         config.model.source,
     ));
-    let view = View {
+    let view = RunDisplay {
         progress,
         log,
         joining: if launch {
@@ -182,7 +182,7 @@ fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Result<(), Fa
         );
     }
     if !json {
-        tell(summary, config);
+        print_summary(summary, config);
     } else if summary.stopped_early {
         eprintln!("Stopped early. Resume with: {}", resume_command());
     }
@@ -198,7 +198,7 @@ fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Result<(), Fa
 }
 
 /// The progress display, log and dashboard of a run, an evaluation or a trial.
-pub(crate) struct View {
+pub(crate) struct RunDisplay {
     progress: Progress,
     log: RunLog,
     /// The roles that the user starts manually. A join command is printed for each.
@@ -207,7 +207,7 @@ pub(crate) struct View {
     dashboard: Option<RunDashboard>,
 }
 
-impl View {
+impl RunDisplay {
     /// Creates the view of a standalone evaluation of the adapters in `names`. Without `launch`,
     /// the user starts the workers.
     pub(crate) fn of_evaluation(
@@ -250,7 +250,7 @@ impl View {
                 Ok(()) = stops.changed() => {
                     if *stops.borrow_and_update() == 1 {
                         let now = if step_under_way { "finishing this step" } else { "stopping" };
-                        self.progress.say(&format!("{now}; press Ctrl-C again to exit at once"));
+                        self.progress.print_line(&format!("{now}; press Ctrl-C again to exit at once"));
                     }
                     continue;
                 }
@@ -263,7 +263,7 @@ impl View {
                 }
                 Some(RunEvent::Status(status)) => {
                     if let Some(dashboard) = &self.dashboard {
-                        dashboard.tell(status.clone());
+                        dashboard.publish_status(status.clone());
                     }
                     if status.phase() != Phase::Stopping {
                         step_under_way =
@@ -274,7 +274,7 @@ impl View {
                     }
                     self.progress.update(&status);
                 }
-                Some(RunEvent::Note(text)) => self.progress.say(&text),
+                Some(RunEvent::Note(text)) => self.progress.print_line(&text),
                 // Steps and evaluations are printed from the status update that accompanies them.
                 Some(RunEvent::Step(_) | RunEvent::Eval(_)) => {}
             }
@@ -283,7 +283,7 @@ impl View {
 
     /// Opens the log and the dashboard, and prints the run's folder and address.
     async fn begin(&self, address: &str, run_dir: &Path) {
-        let say = |line: &str| self.progress.say(line);
+        let say = |line: &str| self.progress.print_line(line);
         if let Err(error) = self.log.open(&run_dir.join("logs/coordinator.log")) {
             say(&format!("the log can't be written: {error}"));
         }
@@ -336,7 +336,7 @@ fn report(summary: &RunSummary) -> Value {
 }
 
 /// Prints the human-readable summary of a run, and commands to try next.
-fn tell(summary: &RunSummary, config: &RunConfig) {
+fn print_summary(summary: &RunSummary, config: &RunConfig) {
     println!();
     if summary.stopped_early {
         println!(

@@ -9,7 +9,7 @@ use tina_run_state::{answers::labels_text, notes::has_completions};
 use crate::words;
 
 /// Renders the text that `tina status` prints.
-pub(crate) fn page(status: &v1::RunStatus) -> String {
+pub(crate) fn to_text(status: &v1::RunStatus) -> String {
     let mut lines = Vec::new();
     // The run is named, because the user may have given only a coordinator's address.
     if let Some(name) = Path::new(&status.run_dir).file_name() {
@@ -238,7 +238,7 @@ mod tests {
             phase_total: 64,
             ..Default::default()
         };
-        let page = page(&status);
+        let page = to_text(&status);
         assert!(
             page.starts_with("mine: sampling 5/64, step 3/30, policy 3·abababab\n"),
             "{page}"

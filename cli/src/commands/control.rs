@@ -13,13 +13,13 @@ use crate::Failure;
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// What to do
-    order: Order,
+    order: ControlAction,
     #[command(flatten)]
     target: Target,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Order {
+enum ControlAction {
     /// Finish the current step, then dispatch no more prompts
     Pause,
     /// Continue a paused run
@@ -39,9 +39,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let mut client = control_client(channel, options.interceptor()?);
     let request = call(ControlRequest {});
     let reply = match args.order {
-        Order::Pause => client.pause(request).await,
-        Order::Resume => client.resume(request).await,
-        Order::Stop => client.stop(request).await,
+        ControlAction::Pause => client.pause(request).await,
+        ControlAction::Resume => client.resume(request).await,
+        ControlAction::Stop => client.stop(request).await,
     };
     let reply = reply.map_err(|status| reason(&status))?;
     println!("{run_dir}: {}", reply.into_inner().message);

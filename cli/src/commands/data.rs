@@ -33,7 +33,7 @@ pub(crate) struct Args {
 
 /// The command's output, in the shape that `--json` prints.
 #[derive(Serialize)]
-struct Page {
+struct DataSummary {
     train: usize,
     held_out: usize,
     steps_per_epoch: f64,
@@ -43,15 +43,15 @@ struct Page {
     report: DataReport,
     /// The lengths of all prompts from the training sources, including those dropped for their
     /// length.
-    prompt_tokens: Lengths,
+    prompt_tokens: LengthStats,
     /// The kinds of reference answers among the training and held-out examples.
     answers: ReferenceReport,
-    prompts: Vec<Shown>,
+    prompts: Vec<RenderedPrompt>,
 }
 
 /// Statistics of token counts. Percentiles use the nearest-rank method.
 #[derive(Default, Serialize)]
-struct Lengths {
+struct LengthStats {
     min: u32,
     p50: u32,
     p90: u32,
@@ -66,7 +66,7 @@ const LONG: usize = 500;
 
 /// A prompt as the model sees it.
 #[derive(Serialize)]
-pub(super) struct Shown {
+pub(super) struct RenderedPrompt {
     id: String,
     /// The prompt decoded from its tokens, including special tokens.
     prompt: String,
@@ -87,7 +87,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let data = Dataset::read(&config, &renderer, ReaderVersion::Current, &note)?;
     config.settle_steps(data.train_len());
     let derived = tina_coordinator::fill_unset(&mut config, &text, &data);
-    let summary = page(&config, &data, &text.tokenizer)?;
+    let summary = summarize(&config, &data, &text.tokenizer)?;
     if args.json {
         println!("{}", serde_json::to_string(&summary)?);
     } else {
@@ -99,34 +99,41 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-fn page(config: &RunConfig, data: &Dataset, tokenizer: &Tokenizer) -> Result<Page, Failure> {
+fn summarize(
+    config: &RunConfig,
+    data: &Dataset,
+    tokenizer: &Tokenizer,
+) -> Result<DataSummary, Failure> {
     let answers = if config.has_environment() {
         ReferenceReport::default()
     } else {
         ReferenceReport::new(config, data, true)
     };
     let per_step = f64::from(config.algorithm.prompts_per_step);
-    Ok(Page {
+    Ok(DataSummary {
         train: data.train_len(),
         held_out: data.held_out_len(),
         steps_per_epoch: data.train_len() as f64 / per_step,
         steps: config.run.steps,
         digest: data.digest(),
         report: data.report().clone(),
-        prompt_tokens: Lengths::of(&data.report().prompt_tokens),
+        prompt_tokens: LengthStats::of(&data.report().prompt_tokens),
         answers,
         prompts: first_prompts(data, tokenizer)?,
     })
 }
 
 /// Returns the first distinct prompts that training will use.
-pub(super) fn first_prompts(data: &Dataset, tokenizer: &Tokenizer) -> Result<Vec<Shown>, Failure> {
-    let mut shown: Vec<Shown> = Vec::new();
+pub(super) fn first_prompts(
+    data: &Dataset,
+    tokenizer: &Tokenizer,
+) -> Result<Vec<RenderedPrompt>, Failure> {
+    let mut shown: Vec<RenderedPrompt> = Vec::new();
     // Several steps are searched, because a small dataset can repeat a prompt.
     for prompt in (1..=SHOWN as u64).flat_map(|step| data.prompts_of_step(step)) {
         if shown.len() < SHOWN && shown.iter().all(|other| other.id != prompt.id) {
             let text = tokenizer.decode(&prompt.tokens, false)?;
-            shown.push(Shown {
+            shown.push(RenderedPrompt {
                 id: prompt.id.clone(),
                 known: shown
                     .first()
@@ -147,7 +154,7 @@ fn same_lines(a: &str, b: &str) -> usize {
     same.map(|(line, _)| line.len()).sum()
 }
 
-impl fmt::Display for Shown {
+impl fmt::Display for RenderedPrompt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { id, prompt, .. } = self;
         write!(f, "\n--- example {id} ({} tokens)\n", self.tokens)?;
@@ -171,7 +178,7 @@ impl fmt::Display for Shown {
     }
 }
 
-impl Lengths {
+impl LengthStats {
     /// The lengths in `sorted` must be in ascending order.
     fn of(sorted: &[u32]) -> Self {
         let (Some(&min), Some(&max)) = (sorted.first(), sorted.last()) else {
@@ -194,12 +201,12 @@ impl Lengths {
     }
 }
 
-fn words(summary: &Page) -> String {
+fn words(summary: &DataSummary) -> String {
     let mut lines: Vec<String> = Vec::new();
     let sources = summary.report.sources.iter();
-    lines.extend(sources.flat_map(|source| about(source, "")));
+    lines.extend(sources.flat_map(|source| source_lines(source, "")));
     if let Some(source) = &summary.report.held_out_source {
-        lines.extend(about(source, " (held out)"));
+        lines.extend(source_lines(source, " (held out)"));
     }
     lines.push(format!(
         "total: {} to train on, {} held out; steps per epoch: {:.1}, total steps: {}",
@@ -231,7 +238,7 @@ fn words(summary: &Page) -> String {
 }
 
 /// Lists a source's total rows, the rows dropped for each reason, and the rows that remain.
-fn about(report: &SourceReport, note: &str) -> Vec<String> {
+fn source_lines(report: &SourceReport, note: &str) -> Vec<String> {
     let share = report.share.map_or_else(String::new, |share| {
         format!(", {:.1} % of the prompts", 100.0 * share)
     });
@@ -283,15 +290,15 @@ mod tests {
     #[test]
     fn percentiles_are_by_nearest_rank() {
         let lengths: Vec<u32> = (1..=200).collect();
-        let of = Lengths::of(&lengths);
+        let of = LengthStats::of(&lengths);
         assert_eq!(
             (of.min, of.p50, of.p90, of.p95, of.p99, of.max),
             (1, 100, 180, 190, 198, 200)
         );
         assert_eq!(of.mean, 100.5);
-        let one = Lengths::of(&[7]);
+        let one = LengthStats::of(&[7]);
         assert_eq!((one.min, one.p50, one.p99, one.max), (7, 7, 7, 7));
-        assert_eq!(Lengths::of(&[]).max, 0);
+        assert_eq!(LengthStats::of(&[]).max, 0);
     }
 
     #[test]
@@ -310,7 +317,7 @@ mod tests {
             ..SourceReport::default()
         };
         assert_eq!(
-            about(&report, ""),
+            source_lines(&report, ""),
             [
                 "x.jsonl (question: \"Question\" with Body, answer: \"Answer\"), 25.0 % of the prompts",
                 "       10  rows",

@@ -22,7 +22,7 @@ use crate::{
 
 /// How examples are turned into prompts.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Prompt {
+enum PromptFormat {
     /// The Tina paper's user message, without a system message
     Paper,
     /// The prompt template of the run's config
@@ -72,7 +72,7 @@ pub(crate) struct Args {
     /// Prompt format; held-out examples always use the run's format [default: config for a run,
     /// paper for a config]
     #[arg(long, value_enum)]
-    prompt: Option<Prompt>,
+    prompt: Option<PromptFormat>,
     /// Folder with suites as NAME.jsonl or NAME.parquet
     #[arg(long, value_name = "DIR")]
     suite_dir: Option<PathBuf>,
@@ -115,13 +115,13 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     let mut temperature = 0.6;
     let mut top_p = 0.95;
     let mut max_tokens = 32_768;
-    let mut prompt = Prompt::Paper;
+    let mut prompt = PromptFormat::Paper;
     if is_run {
         samples = config.eval.samples;
         temperature = config.eval.temperature;
         top_p = config.eval.top_p.unwrap_or(config.sampling.top_p);
         max_tokens = config.eval_max_tokens();
-        prompt = Prompt::Config;
+        prompt = PromptFormat::Config;
     }
     let mut suites = args.suites.clone();
     if suites.is_empty() {
@@ -147,8 +147,8 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
         top_p: args.top_p.unwrap_or(top_p),
         max_tokens: args.max_tokens.unwrap_or(max_tokens),
         prompt: match args.prompt.unwrap_or(prompt) {
-            Prompt::Paper => PromptStyle::Paper,
-            Prompt::Config => PromptStyle::Config,
+            PromptFormat::Paper => PromptStyle::Paper,
+            PromptFormat::Config => PromptStyle::Config,
         },
         limit: args.limit,
         out: args.out.clone(),
@@ -158,13 +158,13 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
 }
 
 /// Evaluates the remote model. A shutdown signal cancels the evaluation.
-async fn ask(
+async fn evaluate_baseline(
     baseline: Baseline,
     evaluated: EvaluationResult,
-) -> Result<Vec<against::Results>, Failure> {
+) -> Result<Vec<against::SuiteComparison>, Failure> {
     eprintln!("evaluating the remote model (--against)");
     tokio::select! {
-        results = tokio::task::spawn_blocking(move || baseline.ask(&evaluated)) => Ok(results??),
+        results = tokio::task::spawn_blocking(move || baseline.evaluate(&evaluated)) => Ok(results??),
         () = shutdown::requested(None) => Err(Stopped.into()),
     }
 }
@@ -174,7 +174,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let baseline = Baseline::of(&args.against, &options.config, options.own_rewards)?;
     options.keeps_examples = baseline.is_some();
     let names = Arc::new(OnceLock::new());
-    let view = run::View::of_evaluation(args.json, names.clone(), options.launch);
+    let view = run::RunDisplay::of_evaluation(args.json, names.clone(), options.launch);
     let plan = |adapters: &[String]| drop(names.set(adapters.to_vec()));
     let evaluated = view.during(|events, stops| evaluate(options, plan, events, stops));
     let evaluated = match evaluated.await {
@@ -193,7 +193,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     if let Some(baseline) = baseline
         && !evaluated.stopped_early
     {
-        let results = ask(baseline, evaluated.clone()).await?;
+        let results = evaluate_baseline(baseline, evaluated.clone()).await?;
         if !args.json {
             println!("\n{}", against::table(&evaluated.report, &results));
         }

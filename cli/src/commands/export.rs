@@ -26,12 +26,12 @@ use tina_model::{
 };
 use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
 
-use self::{card::Card, target::Target};
+use self::{card::ModelCard, target::ExportTarget};
 use super::report;
 use crate::{Failure, example::UsageExample, policy::run_config};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Format {
+enum ExportFormat {
     /// The whole model, with the adapter merged into its weights
     Merged,
     /// Only the adapter, in PEFT's format
@@ -58,7 +58,7 @@ pub(crate) struct Args {
     adapter: String,
     /// Export the whole model or only the adapter
     #[arg(long, value_enum, default_value = "merged")]
-    format: Format,
+    format: ExportFormat,
     /// Data type of the weight matrices; q8_0 quantization only for GGUF [default: that of the base
     /// model, or f16 if it is quantized]
     #[arg(long, value_name = "f32|f16|bf16|q8_0")]
@@ -81,21 +81,21 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     {
         return Err(format!("--push {repo}: must be ORG/NAME").into());
     }
-    let run = Run::open(args)?;
-    let target = Target::new(&args.to, args.force)?;
+    let run = ExportSource::open(args)?;
+    let target = ExportTarget::new(&args.to, args.force)?;
     let gguf = target.is_gguf();
-    if args.format == Format::Peft && (gguf || run.adapter.is_none()) {
+    if args.format == ExportFormat::Peft && (gguf || run.adapter.is_none()) {
         return Err("--format peft exports an adapter to a folder: --to must be a folder, and --adapter can't be base. \
                     llama.cpp's convert_lora_to_gguf.py converts that folder to GGUF"
             .into());
     }
     let form = match (args.format, gguf) {
-        (Format::Peft, _) => card::Form::Adapter,
-        (_, true) => card::Form::Gguf,
-        _ => card::Form::Folder,
+        (ExportFormat::Peft, _) => card::ExportKind::Adapter,
+        (_, true) => card::ExportKind::Gguf,
+        _ => card::ExportKind::Folder,
     };
     let stored = run.write(args, &target)?;
-    let card = Card {
+    let card = ModelCard {
         config: &run.config,
         journal: run.journal.as_ref(),
         step: run.step(),
@@ -104,7 +104,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         name: target.name(),
         example: run.example(),
     };
-    fs::write(target.place("README.md"), card.text()?)?;
+    fs::write(target.staging_path("README.md"), card.text()?)?;
     let files = target.publish()?;
     for (_, path) in &files {
         println!("{}", crate::run::shortest(path).display());
@@ -118,14 +118,14 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 }
 
 /// The run and the adapter to export.
-struct Run {
+struct ExportSource {
     config: RunConfig,
     journal: Option<JournalReader>,
     /// The adapter's folder, or `None` to export the base model.
     adapter: Option<PathBuf>,
 }
 
-impl Run {
+impl ExportSource {
     fn open(args: &Args) -> Result<Self, Failure> {
         if args.run.join(ADAPTER_CONFIG).is_file() {
             return Self::of_adapter(&args.run, args.model.as_deref());
@@ -137,8 +137,8 @@ impl Run {
         };
         let model = args.model.as_deref();
         let config = match args.format {
-            Format::Merged => run_config(&folder, model)?,
-            Format::Peft => load_run_config(&folder, &[])?,
+            ExportFormat::Merged => run_config(&folder, model)?,
+            ExportFormat::Peft => load_run_config(&folder, &[])?,
         };
         Ok(Self {
             config,
@@ -185,10 +185,10 @@ impl Run {
     }
 
     /// Writes the weights and their companion files. Returns the dtype of the merged matrices.
-    fn write(&self, args: &Args, target: &Target) -> Result<Option<ExportDtype>, Failure> {
-        if let (Format::Peft, Some(folder)) = (args.format, &self.adapter) {
+    fn write(&self, args: &Args, target: &ExportTarget) -> Result<Option<ExportDtype>, Failure> {
+        if let (ExportFormat::Peft, Some(folder)) = (args.format, &self.adapter) {
             for name in [ADAPTER_CONFIG, ADAPTER_WEIGHTS] {
-                fs::copy(folder.join(name), target.place(name))?;
+                fs::copy(folder.join(name), target.staging_path(name))?;
             }
             return Ok(None);
         }
@@ -211,10 +211,13 @@ impl Run {
         if target.is_gguf() {
             let file = target.name();
             let modelfile = modelfile::text(text, &self.config, &file);
-            fs::write(target.place(&target.beside("Modelfile")), modelfile)?;
-            export.write_gguf(&target.place(&file), &self.config.run.name)?;
+            fs::write(
+                target.staging_path(&target.companion_name("Modelfile")),
+                modelfile,
+            )?;
+            export.write_gguf(&target.staging_path(&file), &self.config.run.name)?;
         } else {
-            export.write_folder(&target.place(""))?;
+            export.write_folder(&target.staging_path(""))?;
         }
         Ok(Some(export.stored()))
     }

@@ -23,7 +23,7 @@ use tina_serve::{ChatFormat, Correction, CorrectionFormat};
 
 use self::{
     improver::{Improver, TokenizedCorrection},
-    report::{Answer, HeldOut, Report},
+    report::{CheckedResponse, HeldOut, ImprovementReport},
 };
 use crate::{Failure, policy};
 
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     };
     let _lock = folder::lock(&run).map_err(remedy)?;
     let report = if args.undo {
-        Report::of_undo(&adapters::undo_improvement(&run.join(ADAPTERS))?)
+        ImprovementReport::of_undo(&adapters::undo_improvement(&run.join(ADAPTERS))?)
     } else {
         improve(args, &run, &config).await?
     };
@@ -84,7 +84,11 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, Failure> {
+async fn improve(
+    args: &Args,
+    run: &Path,
+    config: &RunConfig,
+) -> Result<ImprovementReport, Failure> {
     let file = run.join(CORRECTIONS_FILE);
     if config.has_environment() {
         return Err(
@@ -124,12 +128,17 @@ async fn improve(args: &Args, run: &Path, config: &RunConfig) -> Result<Report, 
         name = Some(adapters::adopt_improvement(&run.join(ADAPTERS), &files)?);
     }
     let answers = [first, last.answers];
-    Ok(Report::new(&corrections, answers, last.held_out, name))
+    Ok(ImprovementReport::new(
+        &corrections,
+        answers,
+        last.held_out,
+        name,
+    ))
 }
 
 /// The evaluation results after one training round.
-struct Round {
-    answers: Vec<Answer>,
+struct RoundResult {
+    answers: Vec<CheckedResponse>,
     held_out: HeldOut,
     /// The serialized adapter, if it passed the held-out check.
     weights: Option<Arc<[u8]>>,
@@ -140,8 +149,8 @@ struct Round {
 async fn train(
     args: &Args,
     improver: &mut Improver<'_>,
-    first: &[Answer],
-) -> Result<Round, Failure> {
+    first: &[CheckedResponse],
+) -> Result<RoundResult, Failure> {
     let say = |text: String| {
         if !args.json {
             eprintln!("{text}");
@@ -161,7 +170,7 @@ async fn train(
         before,
         after,
     };
-    let mut chosen = Round {
+    let mut chosen = RoundResult {
         answers: first.to_vec(),
         held_out: held_out(before),
         weights: None,
@@ -184,7 +193,7 @@ async fn train(
         }
         if has_passed || chosen.weights.is_none() {
             let weights = has_passed.then(|| improver.adapter_file()).transpose()?;
-            chosen = Round {
+            chosen = RoundResult {
                 answers,
                 held_out: held_out(after),
                 weights,
@@ -213,6 +222,6 @@ fn normalize_label_case(corrections: &mut [Correction], data: &Dataset) {
     }
 }
 
-fn count_satisfied(answers: &[Answer]) -> usize {
+fn count_satisfied(answers: &[CheckedResponse]) -> usize {
     answers.iter().filter(|answer| answer.meets).count()
 }

@@ -23,7 +23,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Serialize)]
-struct Reply {
+struct TokenLogprobs {
     tokens: Vec<u32>,
     logprobs: Vec<f32>,
 }
@@ -44,7 +44,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-fn reply(policy: &policy::Policy, line: &lines::Line) -> Result<Reply, Failure> {
+fn reply(policy: &policy::Policy, line: &lines::Line) -> Result<TokenLogprobs, Failure> {
     let tokens = match (line.text("text")?, line.token_ids("tokens")?) {
         (Some(text), None) => policy.text.tokenizer.encode(&text)?,
         (None, Some(tokens)) => tokens,
@@ -56,5 +56,5 @@ fn reply(policy: &policy::Policy, line: &lines::Line) -> Result<Reply, Failure> 
     } else {
         (policy.decoder).sequence_log_probs(&tokens, adapter, &full)?
     };
-    Ok(Reply { tokens, logprobs })
+    Ok(TokenLogprobs { tokens, logprobs })
 }

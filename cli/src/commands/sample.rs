@@ -57,11 +57,11 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     if args.max_tokens == 0 {
         return Err("--max-tokens must be 1 or more".into());
     }
-    let mut talk = Talk::new(args)?;
+    let mut talk = ChatSession::new(args)?;
     if !args.prompts.is_empty() {
         for prompt in &args.prompts {
             talk.restart();
-            talk.ask(prompt)?;
+            talk.send(prompt)?;
         }
         return Ok(());
     }
@@ -79,13 +79,13 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         }
         match line.trim() {
             "" => talk.restart(),
-            question => talk.ask(question)?,
+            question => talk.send(question)?,
         }
     }
 }
 
 /// A conversation with a model.
-struct Talk {
+struct ChatSession {
     /// If the format has no chat template, the model completes raw prompts.
     format: ChatFormat,
     /// The run's prompt template, if the question is its only field.
@@ -95,7 +95,7 @@ struct Talk {
     questions: u64,
 }
 
-impl Talk {
+impl ChatSession {
     fn new(args: &Args) -> Result<Self, Failure> {
         let policy = policy::Policy::load(&args.policy)?;
         let (mut text, run) = (policy.text, policy.config);
@@ -159,7 +159,7 @@ impl Talk {
     }
 
     /// Streams the response to standard output, and adds it to the conversation history.
-    fn ask(&mut self, question: &str) -> Result<(), Failure> {
+    fn send(&mut self, question: &str) -> Result<(), Failure> {
         let text = &self.format.text;
         let template = self.template.as_ref();
         let question = template.map_or_else(|| question.to_owned(), |own| own.apply(question));
@@ -171,12 +171,12 @@ impl Talk {
             }
             None => text.tokenizer.encode_document(&question)?,
         };
-        let answer = self.answer(prompt)?;
+        let answer = self.generate(prompt)?;
         self.messages.push(turn("assistant", &answer));
         Ok(())
     }
 
-    fn answer(&mut self, prompt: Vec<u32>) -> Result<String, Failure> {
+    fn generate(&mut self, prompt: Vec<u32>) -> Result<String, Failure> {
         let ChatFormat { text, sampling, .. } = &self.format;
         let context = text.config.max_positions;
         if prompt.len() >= context {

@@ -18,7 +18,7 @@ use crate::{Failure, connection::Port, example::UsageExample, policy, shutdown, 
 
 /// Selects the user messages to which the run's prompt template is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum AskAs {
+enum TemplateMode {
     /// Only the user message of a single-turn conversation
     Single,
     /// Every user message, for chat clients that resend the history
@@ -50,7 +50,7 @@ pub(crate) struct Args {
         value_name = "single|every|never",
         default_value = "single"
     )]
-    ask_as_trained: AskAs,
+    ask_as_trained: TemplateMode,
     /// Log all conversations to RUN/conversations.jsonl. By default, only those that get feedback
     /// are kept
     #[arg(long)]
@@ -176,8 +176,8 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
     }
     let (mut served, config) = load_run(Path::new(name), args.model.as_deref(), compute)?;
     match (args.ask_as_trained, &mut served.prompt_template) {
-        (AskAs::Never, ask) => *ask = None,
-        (which, Some(ask)) => ask.every_turn = which == AskAs::Every,
+        (TemplateMode::Never, ask) => *ask = None,
+        (which, Some(ask)) => ask.every_turn = which == TemplateMode::Every,
         (_, None) => {}
     }
     if args.keep_conversations {

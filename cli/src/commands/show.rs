@@ -96,7 +96,7 @@ impl RunDashboard {
         }
     }
 
-    pub(crate) fn tell(&self, status: Arc<RunStatus>) {
+    pub(crate) fn publish_status(&self, status: Arc<RunStatus>) {
         self.status.send_replace(status);
     }
 }

@@ -89,7 +89,7 @@ fn show(status: &v1::RunStatus, json: bool) -> Result<(), Failure> {
     if json {
         println!("{}", status_text::to_json(status)?);
     } else {
-        print!("{}", status_text::page(status));
+        print!("{}", status_text::to_text(status));
     }
     Ok(())
 }
@@ -110,14 +110,14 @@ async fn watch(channel: Channel, options: &ClientOptions, json: bool) -> Result<
         if json {
             println!("{}", status_text::to_json(&status)?);
         } else if std::mem::take(&mut first) {
-            print!("{}", status_text::page(&status));
+            print!("{}", status_text::to_text(&status));
             progress.skip(&status);
         }
         progress.update(&status);
         if matches!(status.phase(), v1::Phase::Done | v1::Phase::Failed) {
             drop(progress);
             if !json {
-                print!("{}", status_text::page(&status));
+                print!("{}", status_text::to_text(&status));
             }
             break;
         }

@@ -44,16 +44,16 @@ pub(crate) struct Args {
 
 /// The command's output, in the shape that `--json` prints.
 #[derive(Serialize)]
-struct Report {
+struct TrialReport {
     problems: usize,
     #[serde(flatten)]
     trial: Trial,
-    answers: Vec<Shown>,
+    answers: Vec<ShownCompletion>,
 }
 
 /// A completion that is shown to the user as a sample.
 #[derive(Debug, Serialize)]
-struct Shown {
+struct ShownCompletion {
     question: String,
     right_answer: String,
     answer: String,
@@ -75,7 +75,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     }
     config.check_programs_and_keys(&args.config)?;
     let launch = config.cluster.launch;
-    let view = run::View::of_evaluation(args.json, Default::default(), launch);
+    let view = run::RunDisplay::of_evaluation(args.json, Default::default(), launch);
     let options = TrialOptions { config, launch };
     let tried = view.during(|events, stops| try_out(options, events, stops));
     let trial = match tried.await {
@@ -85,7 +85,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         }
         outcome => outcome?,
     };
-    let report = Report {
+    let report = TrialReport {
         problems: trial.problems.len(),
         answers: answers(&trial),
         trial,
@@ -100,7 +100,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 
 /// Picks completions of different examples to show: up to two correct ones, one truncated one, and
 /// then incorrect ones.
-fn answers(trial: &Trial) -> Vec<Shown> {
+fn answers(trial: &Trial) -> Vec<ShownCompletion> {
     let prompts = trial.problems.iter().map(|one| &*one.prompt.text);
     let questions = questions(&prompts.collect::<Vec<_>>());
     let mut left: Vec<_> = trial.problems.iter().zip(questions).collect();
@@ -113,7 +113,7 @@ fn answers(trial: &Trial) -> Vec<Shown> {
             });
             let Some((at, answer)) = found else { break };
             let (example, question) = left.remove(at);
-            shown.push(Shown {
+            shown.push(ShownCompletion {
                 question,
                 right_answer: example.prompt.reference.text().to_owned(),
                 answer: answer.completion.text.clone(),
@@ -134,7 +134,7 @@ fn answers(trial: &Trial) -> Vec<Shown> {
     shown
 }
 
-fn text(report: &Report, args: &Args) -> String {
+fn text(report: &TrialReport, args: &Args) -> String {
     let trial = &report.trial;
     let line = |share: f64, what: &str| format!("{:>5.0} %  {what}\n", 100.0 * share);
     let likely = |share: Estimate| {
@@ -192,7 +192,7 @@ fn advice(advice: &Advice, args: &Args) -> String {
     }
 }
 
-impl std::fmt::Display for Shown {
+impl std::fmt::Display for ShownCompletion {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let verdict = match (self.correct, self.truncated, self.readable) {
             (true, ..) => "correct",

@@ -47,7 +47,7 @@ pub(super) struct Baseline {
 
 /// One model's results on one suite.
 #[derive(Debug, Serialize)]
-pub(super) struct Results {
+pub(super) struct SuiteComparison {
     model: String,
     suite: String,
     pass_at_1: Estimate,
@@ -90,7 +90,10 @@ impl Baseline {
 
     /// Prompts the model with all examples of an evaluation, blocking until it is done. Responses
     /// are cached in the evaluation's folder.
-    pub(super) fn ask(self, evaluated: &EvaluationResult) -> Result<Vec<Results>, String> {
+    pub(super) fn evaluate(
+        self,
+        evaluated: &EvaluationResult,
+    ) -> Result<Vec<SuiteComparison>, String> {
         let model = RemoteModel::open(self.server, SLOTS, &evaluated.folder.join("against.jsonl"))?;
         let max_tokens = evaluated.report.max_tokens.max(MAX_TOKENS);
         let results = |suite: &SuiteExamples| {
@@ -112,7 +115,7 @@ impl Baseline {
             };
             let usd =
                 |price: Price| mean(&|reply| price.usd(reply.input_tokens, reply.output_tokens));
-            Ok(Results {
+            Ok(SuiteComparison {
                 model: self.name.clone(),
                 suite: suite.name.clone(),
                 pass_at_1: mean_share(&correct),
@@ -145,12 +148,12 @@ fn questions(suite: &SuiteExamples) -> impl Iterator<Item = RemotePrompt> {
 }
 
 /// Renders a Markdown table that compares the adapters with the remote model.
-pub(super) fn table(report: &EvaluationReport, others: &[Results]) -> String {
+pub(super) fn table(report: &EvaluationReport, others: &[SuiteComparison]) -> String {
     let mut table = "| model | suite | accuracy (95 % interval) | ms per answer | cost per 1,000 answers |\n| --- | --- | --- | --- | --- |\n".to_owned();
     let own = report.adapters.iter().flat_map(|adapter| {
         adapter.suites.iter().map(|suite| {
             let answers = (suite.problems * report.samples as usize).max(1) as f64;
-            Results {
+            SuiteComparison {
                 model: adapter.adapter.clone(),
                 suite: suite.suite.clone(),
                 pass_at_1: suite.pass_at_1,

@@ -12,20 +12,20 @@ use crate::{Failure, example::UsageExample, words, words::quoted};
 
 /// The kind of export that the model card describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum ExportKind {
     Folder,
     Gguf,
     Adapter,
 }
 
-pub(super) struct Card<'a> {
+pub(super) struct ModelCard<'a> {
     pub(super) config: &'a RunConfig,
     /// The run's journal, or `None` if it is missing.
     pub(super) journal: Option<&'a JournalReader>,
     /// The adapter's training step: 0 for the base model, and `None` if no step of the run produced
     /// it.
     pub(super) step: Option<u64>,
-    pub(super) form: Form,
+    pub(super) form: ExportKind,
     /// The dtype of the merged weight matrices.
     pub(super) stored: Option<ExportDtype>,
     /// The name of the exported file or folder.
@@ -33,12 +33,12 @@ pub(super) struct Card<'a> {
     pub(super) example: UsageExample,
 }
 
-impl Card<'_> {
+impl ModelCard<'_> {
     pub(super) fn text(&self) -> Result<String, Failure> {
         let config = self.config;
         let base = self
             .repository()
-            .unwrap_or_else(|| shown(&config.model.source));
+            .unwrap_or_else(|| without_directory(&config.model.source));
         let adapter = format!("a LoRA adapter of rank {}", config.lora.rank);
         let made = match self.step {
             Some(0) => format!("{base}, the base model without training.\n"),
@@ -58,7 +58,7 @@ impl Card<'_> {
             .collect();
         Ok(format!(
             "{}# {}\n\n{made}\n| | |\n|---|---|\n{rows}\n## Usage\n\n{}",
-            self.front(),
+            self.front_matter(),
             config.run.name,
             self.usage()
         ))
@@ -73,7 +73,10 @@ impl Card<'_> {
     /// Returns the command of the training environment, or an empty string if there was none.
     fn environment(&self) -> String {
         let parts = self.config.environment.command.iter();
-        parts.map(|part| shown(part)).collect::<Vec<_>>().join(" ")
+        parts
+            .map(|part| without_directory(part))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     /// Describes the distillation teacher, or returns an empty string if there was none.
@@ -84,9 +87,9 @@ impl Card<'_> {
         }
         let mut text = match (&teacher.url, &teacher.model) {
             // The server's URL is useless to readers of the card, so only the model is named.
-            (Some(_), Some(name)) => shown(name),
+            (Some(_), Some(name)) => without_directory(name),
             (Some(_), None) => "a remote model".to_owned(),
-            (None, _) => shown(teacher.source.as_ref().unwrap_or(&config.model.source)),
+            (None, _) => without_directory(teacher.source.as_ref().unwrap_or(&config.model.source)),
         };
         if teacher.adapter.is_some() {
             text += ", with an adapter";
@@ -106,11 +109,11 @@ impl Card<'_> {
     }
 
     /// Returns the YAML front matter, which the Hub reads as metadata.
-    fn front(&self) -> String {
+    fn front_matter(&self) -> String {
         let (library, relation) = match self.form {
-            Form::Folder => ("transformers", "finetune"),
-            Form::Gguf => ("gguf", "finetune"),
-            Form::Adapter => ("peft", "adapter"),
+            ExportKind::Folder => ("transformers", "finetune"),
+            ExportKind::Gguf => ("gguf", "finetune"),
+            ExportKind::Adapter => ("peft", "adapter"),
         };
         let base = self.repository().map_or_else(String::new, |repo| {
             format!("base_model: {repo}\nbase_model_relation: {relation}\n")
@@ -126,14 +129,14 @@ impl Card<'_> {
         let config = self.config;
         let sources = config.data.sources.iter().map(|source| &source.source);
         let sources = config.data.source.iter().chain(sources);
-        let sources: Vec<String> = sources.map(|source| shown(source)).collect();
+        let sources: Vec<String> = sources.map(|source| without_directory(source)).collect();
         let rewards = config.reward.iter();
         let rewards = rewards.map(|reward| match reward.weight {
             1.0 => reward.name.clone(),
             weight => format!("{} (weight {weight})", reward.name),
         });
         let mut rows = vec![
-            ("base model", shown(&config.model.source)),
+            ("base model", without_directory(&config.model.source)),
             ("dataset", sources.join(", ")),
             ("rewards", rewards.collect::<Vec<_>>().join(", ")),
             ("environment", self.environment()),
@@ -180,7 +183,7 @@ impl Card<'_> {
     /// Returns instructions for prompting the model in the same format as in training.
     fn usage(&self) -> String {
         let code = match self.form {
-            Form::Gguf => self.commands(),
+            ExportKind::Gguf => self.commands(),
             _ => self.python(),
         };
         if !self.config.has_environment() {
@@ -226,7 +229,7 @@ impl Card<'_> {
         let (place, repository) = (json!(self.name), self.repository());
         // transformers can load a base model by name only if it is on the Hub.
         let base = json!(repository.as_deref().unwrap_or("base"));
-        let is_adapter = self.form == Form::Adapter;
+        let is_adapter = self.form == ExportKind::Adapter;
         let (import, model, adapter) = if is_adapter {
             let adapter = format!("\nmodel = PeftModel.from_pretrained(model, {place})");
             ("from peft import PeftModel\n", base, adapter)
@@ -253,7 +256,7 @@ impl Card<'_> {
 }
 
 /// Shortens an absolute path to its file name, so that the card doesn't leak local paths.
-fn shown(source: &str) -> String {
+fn without_directory(source: &str) -> String {
     match source.rsplit_once('/') {
         Some((_, name)) if source.starts_with('/') => name.to_owned(),
         _ => source.to_owned(),
@@ -272,11 +275,11 @@ mod tests {
                       [environment]\ncommand = [\"python3\", \"/home/me/game.py\"]\n\
                       [teacher]\nadapter = \"/home/me/adapter\"\n";
         let config = RunConfig::parse(config, "test", Path::new("/"), &[], |_, _| ()).unwrap();
-        let card = Card {
+        let card = ModelCard {
             config: &config,
             journal: None,
             step: Some(3),
-            form: Form::Folder,
+            form: ExportKind::Folder,
             stored: None,
             name: "game".to_owned(),
             example: UsageExample {

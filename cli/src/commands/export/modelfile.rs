@@ -18,7 +18,7 @@ const CONTEXT: usize = 4096;
 /// Returns the Modelfile's text. `file` is the name of the GGUF file in the same folder.
 pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String {
     let turns = match &model.chat {
-        Some(chat) if config.data.chat => Turns::of(chat, &first_token(model)),
+        Some(chat) if config.data.chat => TurnDelimiters::of(chat, &first_token(model)),
         _ => None,
     };
     let question =
@@ -94,7 +94,7 @@ fn first_token(model: &TextModel) -> String {
 
 /// The fixed text that a chat template puts around the messages.
 #[derive(Debug, PartialEq)]
-struct Turns {
+struct TurnDelimiters {
     /// The text before the system message, and between it and the first user message. This is
     /// `None` if the template doesn't support system messages.
     system: Option<(String, String)>,
@@ -107,7 +107,7 @@ struct Turns {
     default_system: Option<String>,
 }
 
-impl Turns {
+impl TurnDelimiters {
     /// Returns `None` if the template does more than put fixed text around the messages.
     fn of(chat: &ChatTemplate, first_token: &str) -> Option<Self> {
         let render = |turns: &[(&str, &str)], answer: bool| {
@@ -185,7 +185,7 @@ mod tests {
             {{ '<|im_start|>system\nYou are SmolLM<|im_end|>\n' }}{% endif %}\
             {{'<|im_start|>' + message['role'] + '\n' + message['content'] + '<|im_end|>' + '\n'}}\
             {% endfor %}{% if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% endif %}";
-        let turns = Turns::of(&ChatTemplate::new(chat, &[]).unwrap(), "").unwrap();
+        let turns = TurnDelimiters::of(&ChatTemplate::new(chat, &[]).unwrap(), "").unwrap();
         assert_eq!(turns.default_system.as_deref(), Some("You are SmolLM"));
         assert_eq!(
             turns.template("{{ .Prompt }}"),
@@ -197,7 +197,7 @@ mod tests {
         // automatically.
         let chat = "<s>{% for m in messages %}{% if m.role == 'system' %}{{ raise_exception('no') }}{% endif %}\
             [{{ m.role }}]{{ m.content }}{% endfor %}{% if add_generation_prompt %}[assistant]{% endif %}";
-        let turns = Turns::of(&ChatTemplate::new(chat, &[]).unwrap(), "<s>").unwrap();
+        let turns = TurnDelimiters::of(&ChatTemplate::new(chat, &[]).unwrap(), "<s>").unwrap();
         assert_eq!(
             turns.template("{{ .Prompt }}"),
             "[user]{{ .Prompt }}[assistant]{{ .Response }}"

@@ -13,13 +13,13 @@ use crate::Failure;
 
 /// An output folder, or a GGUF file with two companions: `model.gguf`, `model.README.md` and
 /// `model.Modelfile`.
-pub(super) struct Target {
+pub(super) struct ExportTarget {
     to: PathBuf,
     /// The staging folder is on the same file system as `to`, so that renaming works.
     work: TempDir,
 }
 
-impl Target {
+impl ExportTarget {
     /// Fails if the destination exists, unless `force` is set.
     pub(super) fn new(to: &Path, force: bool) -> Result<Self, Failure> {
         let to = std::path::absolute(to)?;
@@ -32,8 +32,8 @@ impl Target {
             .map_err(|error| format!("{}: {error}", parent.display()))?;
         let target = Self { to, work };
         let there = if target.is_gguf() {
-            let modelfile = target.beside("Modelfile");
-            let names = [modelfile, target.beside("README.md"), target.name()];
+            let modelfile = target.companion_name("Modelfile");
+            let names = [modelfile, target.companion_name("README.md"), target.name()];
             let mut paths = names.map(|name| target.to.with_file_name(name)).into_iter();
             paths.find(|path| path.exists())
         } else {
@@ -64,12 +64,12 @@ impl Target {
     }
 
     /// Returns the temporary path to which a file is written before [`Self::publish`].
-    pub(super) fn place(&self, name: &str) -> PathBuf {
+    pub(super) fn staging_path(&self, name: &str) -> PathBuf {
         self.work.path().join(name)
     }
 
     /// Returns the name of a companion of the GGUF file, such as `model.Modelfile`.
-    pub(super) fn beside(&self, name: &str) -> String {
+    pub(super) fn companion_name(&self, name: &str) -> String {
         let path = self.to.with_extension(name);
         let name = path.file_name().unwrap_or_default();
         name.to_string_lossy().into_owned()
@@ -77,11 +77,11 @@ impl Target {
 
     /// Returns a file's final path. The model card of a GGUF file gets a prefix, because the folder
     /// may have a README.md of its own.
-    fn goes_to(&self, name: &str) -> PathBuf {
+    fn final_path(&self, name: &str) -> PathBuf {
         if !self.is_gguf() {
             self.to.join(name)
         } else if name == "README.md" {
-            self.to.with_file_name(self.beside(name))
+            self.to.with_file_name(self.companion_name(name))
         } else {
             self.to.with_file_name(name)
         }
@@ -92,7 +92,7 @@ impl Target {
         let mut files = Vec::new();
         for entry in fs::read_dir(self.work.path())? {
             let name = entry?.file_name().to_string_lossy().into_owned();
-            let to = self.goes_to(&name);
+            let to = self.final_path(&name);
             files.push((name, to));
         }
         files.sort();
@@ -101,7 +101,7 @@ impl Target {
             return Ok(files);
         }
         for (name, to) in &files {
-            fs::rename(self.place(name), to)
+            fs::rename(self.staging_path(name), to)
                 .map_err(|error| format!("{}: {error}", to.display()))?;
         }
         Ok(files)
@@ -124,23 +124,23 @@ mod tests {
     fn a_folder_appears_whole_and_is_replaced_only_when_asked() {
         let place = tempfile::tempdir().unwrap();
         let to = place.path().join("out");
-        let target = Target::new(&to, false).unwrap();
-        fs::write(target.place("a"), "1").unwrap();
+        let target = ExportTarget::new(&to, false).unwrap();
+        fs::write(target.staging_path("a"), "1").unwrap();
         assert!(!to.exists());
         // Dropping the target simulates a failed export.
         drop(target);
         assert_eq!(names(place.path()), [""; 0]);
 
         for text in ["1", "2"] {
-            let target = Target::new(&to, text == "2").unwrap();
-            fs::write(target.place("a"), text).unwrap();
+            let target = ExportTarget::new(&to, text == "2").unwrap();
+            fs::write(target.staging_path("a"), text).unwrap();
             assert_eq!(target.publish().unwrap(), [("a".to_owned(), to.join("a"))]);
             fs::write(to.join("own"), "stays").unwrap();
         }
         assert_eq!(fs::read_to_string(to.join("a")).unwrap(), "2");
         assert_eq!(names(&to), ["a", "own"]);
         assert_eq!(names(place.path()), ["out"]);
-        let error = Target::new(&to, false).err().unwrap().to_string();
+        let error = ExportTarget::new(&to, false).err().unwrap().to_string();
         assert!(error.contains("--force"), "{error}");
         let mode = fs::metadata(&to).unwrap().permissions().mode();
         assert_eq!(mode & 0o500, 0o500, "{mode:o}");
@@ -151,9 +151,9 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         fs::write(place.path().join("README.md"), "own").unwrap();
         let to = place.path().join("m.gguf");
-        let target = Target::new(&to, false).unwrap();
+        let target = ExportTarget::new(&to, false).unwrap();
         for name in ["m.gguf", "README.md", "m.Modelfile"] {
-            fs::write(target.place(name), name).unwrap();
+            fs::write(target.staging_path(name), name).unwrap();
         }
         target.publish().unwrap();
         let all = ["README.md", "m.Modelfile", "m.README.md", "m.gguf"];
@@ -163,6 +163,6 @@ mod tests {
             "own"
         );
         fs::remove_file(&to).unwrap();
-        assert!(Target::new(&to, false).is_err());
+        assert!(ExportTarget::new(&to, false).is_err());
     }
 }

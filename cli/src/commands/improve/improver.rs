@@ -16,7 +16,7 @@ use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
 use tina_serve::{ChatFormat, Correction};
 use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
 
-use super::report::Answer;
+use super::report::CheckedResponse;
 use crate::Failure;
 
 /// A step has at most this many corrections, and this many replayed training examples.
@@ -61,7 +61,7 @@ impl TokenizedCorrection {
 }
 
 /// A completion from greedy decoding.
-struct Completion {
+struct GreedyCompletion {
     tokens: Vec<u32>,
     text: String,
     is_truncated: bool,
@@ -259,7 +259,7 @@ impl<'a> Improver<'a> {
         Ok(correct)
     }
 
-    pub(super) fn answer_corrections(&mut self) -> Result<Vec<Answer>, Failure> {
+    pub(super) fn answer_corrections(&mut self) -> Result<Vec<CheckedResponse>, Failure> {
         let (mut prompts, mut max_tokens) = (Vec::new(), self.config.eval_max_tokens());
         for one in self.corrections {
             prompts.push(one.sequence.prompt.to_vec());
@@ -272,7 +272,7 @@ impl<'a> Improver<'a> {
             .collect())
     }
 
-    fn compare(&self, correction: &Correction, text: &str) -> Answer {
+    fn compare(&self, correction: &Correction, text: &str) -> CheckedResponse {
         let wanted = ExpectedCall::from_reference(&correction.answer);
         let calls = parse_completion_calls(text, &wanted, &correction.prompt);
         let judge = if correction.is_correct() {
@@ -294,7 +294,7 @@ impl<'a> Improver<'a> {
             score_tool_calls(&wanted, &calls) >= 1.0
         };
         let shown: Vec<String> = calls.iter().map(ToString::to_string).collect();
-        Answer {
+        CheckedResponse {
             text: if calls.is_empty() {
                 text.to_owned()
             } else {
@@ -309,7 +309,7 @@ impl<'a> Improver<'a> {
         &mut self,
         prompts: Vec<Vec<u32>>,
         max_tokens: u32,
-    ) -> Result<Vec<Completion>, Failure> {
+    ) -> Result<Vec<GreedyCompletion>, Failure> {
         let (text, count) = (&self.format.text, prompts.len());
         for (id, prompt) in (0..).zip(prompts) {
             let room = text.config.max_positions.saturating_sub(prompt.len()) as u32;
@@ -341,7 +341,7 @@ impl<'a> Improver<'a> {
         }
         done.sort_by_key(|(id, _)| *id);
         let read = done.into_iter().map(|(_, completion)| {
-            Ok(Completion {
+            Ok(GreedyCompletion {
                 text: if self.config.has_tool_call_reward() {
                     tina_chat::decode_with_tool_markers(&completion.tokens, &text.tokenizer)?
                 } else {

@@ -12,7 +12,7 @@ const SHOWN: usize = 100;
 
 /// The model's response to the prompt of a correction.
 #[derive(Clone, Debug, Serialize)]
-pub(super) struct Answer {
+pub(super) struct CheckedResponse {
     pub(super) text: String,
     /// Whether the response satisfies the correction: it matches a good answer, or differs from one
     /// that was rated as bad.
@@ -28,30 +28,30 @@ pub(super) struct HeldOut {
 }
 
 #[derive(Debug, Serialize)]
-struct Compared {
+struct CorrectionResult {
     question: String,
     answer: String,
     reward: f64,
-    before: Answer,
-    after: Answer,
+    before: CheckedResponse,
+    after: CheckedResponse,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Report {
+pub(super) struct ImprovementReport {
     /// Whether `best` and `latest` now point to a different adapter.
     pub(super) changed: bool,
     /// The name of the adapter that `best` now points to.
     adapter: Option<String>,
     pub(super) message: String,
     held_out: Option<HeldOut>,
-    corrections: Vec<Compared>,
+    corrections: Vec<CorrectionResult>,
 }
 
-impl Report {
+impl ImprovementReport {
     /// `adapter` is the name of the new adapter, if it was accepted.
     pub(super) fn new(
         corrections: &[TokenizedCorrection],
-        [first, last]: [Vec<Answer>; 2],
+        [first, last]: [Vec<CheckedResponse>; 2],
         held_out: HeldOut,
         adapter: Option<String>,
     ) -> Self {
@@ -89,7 +89,7 @@ impl Report {
             .iter()
             .zip(first)
             .zip(last)
-            .map(|((one, before), after)| Compared {
+            .map(|((one, before), after)| CorrectionResult {
                 question: one.correction.question.clone(),
                 answer: display_reference(&one.correction.answer).into_owned(),
                 reward: one.correction.reward,
