@@ -138,7 +138,7 @@ impl Join {
         };
         let until = Instant::now() + RUN_DEADLINE;
         loop {
-            match of_run(run, &self.credentials, role) {
+            match options_for_run(run, &self.credentials, role) {
                 Err(_) if Instant::now() < until => tokio::time::sleep(RUN_INTERVAL).await,
                 found => return found,
             }
@@ -155,7 +155,7 @@ impl Join {
 
 /// Returns the connection options for the run in `run_dir`. The address comes from the
 /// coordinator's address file, and the run's config supplies any credentials that `given` lacks.
-pub(crate) fn of_run(
+pub(crate) fn options_for_run(
     run_dir: &Path,
     given: &Credentials,
     role: Role,

@@ -22,7 +22,7 @@ pub(crate) struct UsageExample {
 impl UsageExample {
     /// Uses the shortest prompt of the latest evaluation or of the first step, or a placeholder if
     /// there is none yet. `text` supplies the run's chat template.
-    pub(crate) fn of(
+    pub(crate) fn new(
         journal: Option<&JournalReader>,
         config: &RunConfig,
         text: Option<&TextModel>,

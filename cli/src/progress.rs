@@ -56,7 +56,7 @@ impl Progress {
     }
 
     /// Creates the display for a standalone evaluation of the adapters in `names`.
-    pub(crate) fn of_evaluation(quiet: bool, names: Arc<OnceLock<Vec<String>>>) -> Self {
+    pub(crate) fn for_evaluation(quiet: bool, names: Arc<OnceLock<Vec<String>>>) -> Self {
         let mut progress = Self::new(quiet);
         progress.names = Some(names);
         progress
@@ -65,7 +65,7 @@ impl Progress {
     fn evaluation(&self, eval: &v1::EvalRecord) -> String {
         let name = || self.names.as_ref()?.get()?.get(eval.step as usize);
         match name() {
-            Some(name) => words::evaluation_of(name, "examples", eval),
+            Some(name) => words::labeled_evaluation(name, "examples", eval),
             None => words::evaluation(eval),
         }
     }

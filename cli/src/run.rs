@@ -141,7 +141,7 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
             &["learner", "rollout-worker"]
         },
         resumed: resume,
-        dashboard: RunDashboard::of(&config)?,
+        dashboard: RunDashboard::from_config(&config)?,
     };
     let options = CoordinatorOptions {
         config: config.clone(),
@@ -210,14 +210,14 @@ pub(crate) struct RunDisplay {
 impl RunDisplay {
     /// Creates the view of a standalone evaluation of the adapters in `names`. Without `launch`,
     /// the user starts the workers.
-    pub(crate) fn of_evaluation(
+    pub(crate) fn for_evaluation(
         quiet: bool,
         names: Arc<OnceLock<Vec<String>>>,
         launch: bool,
     ) -> Self {
         Self {
             log: logging::to_run_log(),
-            progress: Progress::of_evaluation(quiet, names),
+            progress: Progress::for_evaluation(quiet, names),
             joining: if launch { &[] } else { &["rollout-worker"] },
             resumed: false,
             dashboard: None,

@@ -206,12 +206,12 @@ pub(crate) fn evaluation(record: &v1::EvalRecord) -> String {
         Some(_) => format!("reward after step {}", record.step),
         None => format!("accuracy after step {}", record.step),
     };
-    evaluation_of(&what, "held-out examples", record)
+    labeled_evaluation(&what, "held-out examples", record)
 }
 
 /// Formats an evaluation's line. `what` is its label, and `examples` is the noun for what was
 /// evaluated.
-pub(crate) fn evaluation_of(what: &str, examples: &str, record: &v1::EvalRecord) -> String {
+pub(crate) fn labeled_evaluation(what: &str, examples: &str, record: &v1::EvalRecord) -> String {
     let mean = reward_of(record).map_or_else(|| percent(accuracy_of(record)), number);
     let result = format!("{mean} of {} {examples}", record.problems);
     let heading = format!("{what}: {result}");
@@ -379,7 +379,7 @@ mod tests {
         assert_fits(&evaluation(&record), &["100.0 % correct"]);
         for length in 1..250 {
             let adapter = "a".repeat(length);
-            assert_fits(&evaluation_of(&adapter, "examples", &record), &fields);
+            assert_fits(&labeled_evaluation(&adapter, "examples", &record), &fields);
         }
     }
 

@@ -117,7 +117,7 @@ fn summarize(
         steps: config.run.steps,
         digest: data.digest(),
         report: data.report().clone(),
-        prompt_tokens: LengthStats::of(&data.report().prompt_tokens),
+        prompt_tokens: LengthStats::from_sorted(&data.report().prompt_tokens),
         answers,
         prompts: first_prompts(data, tokenizer)?,
     })
@@ -180,7 +180,7 @@ impl fmt::Display for RenderedPrompt {
 
 impl LengthStats {
     /// The lengths in `sorted` must be in ascending order.
-    fn of(sorted: &[u32]) -> Self {
+    fn from_sorted(sorted: &[u32]) -> Self {
         let (Some(&min), Some(&max)) = (sorted.first(), sorted.last()) else {
             return Self::default();
         };
@@ -290,15 +290,15 @@ mod tests {
     #[test]
     fn percentiles_are_by_nearest_rank() {
         let lengths: Vec<u32> = (1..=200).collect();
-        let of = LengthStats::of(&lengths);
+        let of = LengthStats::from_sorted(&lengths);
         assert_eq!(
             (of.min, of.p50, of.p90, of.p95, of.p99, of.max),
             (1, 100, 180, 190, 198, 200)
         );
         assert_eq!(of.mean, 100.5);
-        let one = LengthStats::of(&[7]);
+        let one = LengthStats::from_sorted(&[7]);
         assert_eq!((one.min, one.p50, one.p99, one.max), (7, 7, 7, 7));
-        assert_eq!(LengthStats::of(&[]).max, 0);
+        assert_eq!(LengthStats::from_sorted(&[]).max, 0);
     }
 
     #[test]

@@ -171,10 +171,10 @@ async fn evaluate_baseline(
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let mut options = options(args)?;
-    let baseline = Baseline::of(&args.against, &options.config, options.own_rewards)?;
+    let baseline = Baseline::from_args(&args.against, &options.config, options.own_rewards)?;
     options.keeps_examples = baseline.is_some();
     let names = Arc::new(OnceLock::new());
-    let view = run::RunDisplay::of_evaluation(args.json, names.clone(), options.launch);
+    let view = run::RunDisplay::for_evaluation(args.json, names.clone(), options.launch);
     let plan = |adapters: &[String]| drop(names.set(adapters.to_vec()));
     let evaluated = view.during(|events, stops| evaluate(options, plan, events, stops));
     let evaluated = match evaluated.await {

@@ -128,7 +128,7 @@ struct ExportSource {
 impl ExportSource {
     fn open(args: &Args) -> Result<Self, Failure> {
         if args.run.join(ADAPTER_CONFIG).is_file() {
-            return Self::of_adapter(&args.run, args.model.as_deref());
+            return Self::from_adapter(&args.run, args.model.as_deref());
         }
         let folder = report::folder(&args.run);
         let adapter = match args.adapter.as_str() {
@@ -148,7 +148,7 @@ impl ExportSource {
     }
 
     /// Opens a standalone adapter, which has no training config or journal.
-    fn of_adapter(folder: &Path, model: Option<&str>) -> Result<Self, Failure> {
+    fn from_adapter(folder: &Path, model: Option<&str>) -> Result<Self, Failure> {
         let folder = folder.canonicalize()?;
         let adapter = AdapterFolder::open(&folder)?;
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
@@ -173,7 +173,7 @@ impl ExportSource {
             PromptRenderer::new(&self.config, &mut text).ok()?;
             Some(text)
         };
-        UsageExample::of(self.journal.as_ref(), &self.config, text().as_ref())
+        UsageExample::new(self.journal.as_ref(), &self.config, text().as_ref())
     }
 
     /// Returns the adapter's training step, parsed from its folder name, or 0 for the base model.

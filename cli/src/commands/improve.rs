@@ -66,7 +66,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     };
     let _lock = folder::lock(&run).map_err(remedy)?;
     let report = if args.undo {
-        ImprovementReport::of_undo(&adapters::undo_improvement(&run.join(ADAPTERS))?)
+        ImprovementReport::for_undo(&adapters::undo_improvement(&run.join(ADAPTERS))?)
     } else {
         improve(args, &run, &config).await?
     };

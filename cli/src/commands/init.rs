@@ -90,10 +90,10 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 }
 
 fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure> {
-    let columns = Columns::of(args, source)?;
+    let columns = Columns::detect(args, source)?;
     let model: ModelSource = args.model.parse()?;
     let mut model = tina_model::open_text(&model)?;
-    let draft = Draft::of(args, source, columns, out, &model)?;
+    let draft = Draft::new(args, source, columns, out, &model)?;
     let text = draft.to_toml();
     let folder = out.parent().unwrap_or(Path::new(""));
     let mut config = parse_config(&text, &out.display().to_string(), folder, &[])?;

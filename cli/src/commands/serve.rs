@@ -104,7 +104,7 @@ impl Usage {
     fn new(run: &Path, config: &RunConfig, served: &ServedModel) -> Self {
         let journal = JournalReader::open(&run.join(JOURNAL_FILE)).ok().flatten();
         let UsageExample { message, question } =
-            UsageExample::of(journal.as_ref(), config, Some(&served.format.text));
+            UsageExample::new(journal.as_ref(), config, Some(&served.format.text));
         let mut adapters = ["best", "latest"].into_iter();
         let model = adapters.find(|name| run.join("adapters").join(name).exists());
         let model = model.unwrap_or("base");

@@ -60,7 +60,7 @@ pub(crate) struct RunDashboard {
 impl RunDashboard {
     /// Uses the coordinator's host, TLS and token settings. Returns `None` if the config disables
     /// the dashboard.
-    pub(crate) fn of(config: &RunConfig) -> Result<Option<Self>, Failure> {
+    pub(crate) fn from_config(config: &RunConfig) -> Result<Option<Self>, Failure> {
         let cluster = &config.cluster;
         if cluster.page_port == 0 {
             return Ok(None);

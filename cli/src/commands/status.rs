@@ -32,7 +32,7 @@ impl Target {
     pub(crate) fn client_options(&self, role: Role) -> Result<ClientOptions, Failure> {
         let url = self.coordinator.as_deref();
         match (self.folder(), url.unwrap_or("http://127.0.0.1:7461")) {
-            (Some(run_dir), _) => connection::of_run(&run_dir, &self.credentials, role),
+            (Some(run_dir), _) => connection::options_for_run(&run_dir, &self.credentials, role),
             (None, url) => self.credentials.client_options(url, role),
         }
     }

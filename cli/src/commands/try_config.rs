@@ -75,7 +75,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     }
     config.check_programs_and_keys(&args.config)?;
     let launch = config.cluster.launch;
-    let view = run::RunDisplay::of_evaluation(args.json, Default::default(), launch);
+    let view = run::RunDisplay::for_evaluation(args.json, Default::default(), launch);
     let options = TrialOptions { config, launch };
     let tried = view.during(|events, stops| try_out(options, events, stops));
     let trial = match tried.await {

@@ -39,7 +39,7 @@ const KINDS: [(&str, f64, f64, f64); 19] = [
 
 impl GpuKind {
     /// Describes a GPU by its memory size in GB alone. Its speed is unknown.
-    pub(super) fn of_size(gb: f64) -> Self {
+    pub(super) fn from_size(gb: f64) -> Self {
         Self {
             name: None,
             memory: gb * 1e9,
@@ -62,12 +62,12 @@ impl FromStr for GpuKind {
                     bandwidth: bandwidth * 1e12,
                     flops: flops * 1e12,
                 }),
-                ..Self::of_size(memory)
+                ..Self::from_size(memory)
             });
         }
         let size = wanted.strip_suffix("gb").and_then(|gb| gb.parse().ok());
         let size = size.filter(|gb| (1.0..=1000.0).contains(gb));
-        size.map(Self::of_size).ok_or_else(|| {
+        size.map(Self::from_size).ok_or_else(|| {
             let names = KINDS.map(|kind| kind.0).join(", ");
             format!("expected a size such as 12GB, or one of {names}")
         })

@@ -59,7 +59,7 @@ pub(super) struct SuiteComparison {
 impl Baseline {
     /// Returns the model that `--against` names, if any. With `own_rewards`, its completions are
     /// scored by the config's verifier instead of the default one.
-    pub(super) fn of(
+    pub(super) fn from_args(
         args: &AgainstArgs,
         config: &RunConfig,
         own_rewards: bool,

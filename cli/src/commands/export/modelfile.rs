@@ -18,7 +18,7 @@ const CONTEXT: usize = 4096;
 /// Returns the Modelfile's text. `file` is the name of the GGUF file in the same folder.
 pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String {
     let turns = match &model.chat {
-        Some(chat) if config.data.chat => TurnDelimiters::of(chat, &first_token(model)),
+        Some(chat) if config.data.chat => TurnDelimiters::from_template(chat, &first_token(model)),
         _ => None,
     };
     let question =
@@ -109,7 +109,7 @@ struct TurnDelimiters {
 
 impl TurnDelimiters {
     /// Returns `None` if the template does more than put fixed text around the messages.
-    fn of(chat: &ChatTemplate, first_token: &str) -> Option<Self> {
+    fn from_template(chat: &ChatTemplate, first_token: &str) -> Option<Self> {
         let render = |turns: &[(&str, &str)], answer: bool| {
             let turns = turns.iter().map(|(role, content)| turn(role, *content));
             let turns: Vec<_> = turns.collect();
@@ -185,7 +185,8 @@ mod tests {
             {{ '<|im_start|>system\nYou are SmolLM<|im_end|>\n' }}{% endif %}\
             {{'<|im_start|>' + message['role'] + '\n' + message['content'] + '<|im_end|>' + '\n'}}\
             {% endfor %}{% if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% endif %}";
-        let turns = TurnDelimiters::of(&ChatTemplate::new(chat, &[]).unwrap(), "").unwrap();
+        let turns =
+            TurnDelimiters::from_template(&ChatTemplate::new(chat, &[]).unwrap(), "").unwrap();
         assert_eq!(turns.default_system.as_deref(), Some("You are SmolLM"));
         assert_eq!(
             turns.template("{{ .Prompt }}"),
@@ -197,7 +198,8 @@ mod tests {
         // automatically.
         let chat = "<s>{% for m in messages %}{% if m.role == 'system' %}{{ raise_exception('no') }}{% endif %}\
             [{{ m.role }}]{{ m.content }}{% endfor %}{% if add_generation_prompt %}[assistant]{% endif %}";
-        let turns = TurnDelimiters::of(&ChatTemplate::new(chat, &[]).unwrap(), "<s>").unwrap();
+        let turns =
+            TurnDelimiters::from_template(&ChatTemplate::new(chat, &[]).unwrap(), "<s>").unwrap();
         assert_eq!(
             turns.template("{{ .Prompt }}"),
             "[user]{{ .Prompt }}[assistant]{{ .Response }}"

@@ -105,7 +105,7 @@ impl ImprovementReport {
         }
     }
 
-    pub(super) fn of_undo(adapter: &str) -> Self {
+    pub(super) fn for_undo(adapter: &str) -> Self {
         Self {
             changed: true,
             adapter: Some(adapter.to_owned()),

@@ -48,7 +48,7 @@ enum Fit {
 
 impl Columns {
     /// Detects the columns that `args` doesn't name.
-    pub(super) fn of(args: &Args, source: &Source) -> Result<Self, Failure> {
+    pub(super) fn detect(args: &Args, source: &Source) -> Result<Self, Failure> {
         let rows = first_rows(&source.files()?)?;
         let Fields {
             names,

@@ -90,7 +90,7 @@ pub(super) fn plain(name: &str) -> String {
 
 impl Draft {
     /// Reads the dataset and chooses the settings. `out` is the path of the future config.
-    pub(super) fn of(
+    pub(super) fn new(
         args: &Args,
         source: &Source,
         columns: Columns,

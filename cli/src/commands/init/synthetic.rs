@@ -83,7 +83,7 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
             GenerationTask::from_tools(tools),
             Some(args.problems.clone()),
         ),
-        None => (task_of_rows(args)?, args.tools.clone()),
+        None => (task_from_rows(args)?, args.tools.clone()),
     };
     let [question, answer] = task.fields().map(|field| Some(field.to_owned()));
     let (model, key_env) = (own.writer_model.as_deref(), own.writer_key_env.as_deref());
@@ -132,9 +132,9 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
     })
 }
 
-fn task_of_rows(args: &Args) -> Result<GenerationTask, Failure> {
+fn task_from_rows(args: &Args) -> Result<GenerationTask, Failure> {
     let source: Source = args.problems.parse()?;
-    let columns = Columns::of(args, &source)?;
+    let columns = Columns::detect(args, &source)?;
     let problems = draft::read(args, &source, &columns)?.examples;
     if problems.is_empty() {
         let file = &args.problems;

@@ -41,12 +41,12 @@ pub(super) fn template(model: &TextModel, tools: &[Value]) -> Option<String> {
             .ok()?;
         Some(text.strip_prefix(&first).unwrap_or(&text).to_owned())
     };
-    of_texts(&render(None)?, &render(Some("@system@"))?)
+    from_renderings(&render(None)?, &render(Some("@system@"))?)
 }
 
 /// Derives the Go template from two renderings of [`conversation`], without and with a system
 /// message.
-fn of_texts(text: &str, with_system: &str) -> Option<String> {
+fn from_renderings(text: &str, with_system: &str) -> Option<String> {
     let (mut parts, mut rest) = ([""; MARKS.len()], text);
     for (part, mark) in parts.iter_mut().zip(MARKS) {
         (*part, rest) = rest.split_once(mark)?;
@@ -85,7 +85,7 @@ mod tests {
     fn tools_are_embedded_in_the_template_as_text() {
         let turns = r#"[U]@q1@[A]<c>@f1@:{"@a@": 1}</c><c>@f2@:{"@a@": 1}</c>[T]@r1@[T]@r2@[A]@answer@[U]@q2@[A]"#;
         let with_system = format!("[S]@system@ f({{{{x)){turns}");
-        let template = of_texts(&format!("[S]f(x){turns}"), &with_system).unwrap();
+        let template = from_renderings(&format!("[S]f(x){turns}"), &with_system).unwrap();
         for part in [
             r#"{{ if .System }}[S]{{ .System }}{{ " f({{x))[U]" }}{{ else }}[S]f(x)[U]{{ end }}"#,
             "{{ if .ToolCalls }}<c>{{ range $at, $call := .ToolCalls }}{{ if $at }}</c><c>{{ end }}",
@@ -95,7 +95,7 @@ mod tests {
         }
         // Some models write tool calls in Python syntax, which isn't supported.
         assert_eq!(
-            of_texts(&turns.replace(ARGUMENTS, "(@a@=1)"), &with_system),
+            from_renderings(&turns.replace(ARGUMENTS, "(@a@=1)"), &with_system),
             None
         );
     }
