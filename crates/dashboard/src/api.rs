@@ -38,7 +38,7 @@ const LOG_TAIL_BYTES: u64 = 200_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum State {
+pub(crate) enum RunLifecycle {
     Running,
     Finished,
     /// The run was stopped before its last step.
@@ -72,9 +72,9 @@ pub struct Runs {
 }
 
 #[derive(Default, Serialize)]
-struct Listed {
+struct RunListEntry {
     name: String,
-    state: Option<State>,
+    state: Option<RunLifecycle>,
     done: u64,
     planned: Option<u64>,
     /// The accuracy of the newest evaluation.
@@ -85,7 +85,7 @@ struct Listed {
 }
 
 /// An open run folder with its journal and config.
-pub(crate) struct Run {
+pub(crate) struct OpenRun {
     pub(crate) folder: PathBuf,
     pub(crate) name: String,
     pub(crate) reader: JournalReader,
@@ -136,7 +136,7 @@ impl Runs {
     }
 
     /// Returns the JSON response for a request path, given as its segments.
-    pub fn answer(&self, path: &[&str]) -> Result<String, DashboardError> {
+    pub fn respond(&self, path: &[&str]) -> Result<String, DashboardError> {
         let unknown = || DashboardError::Unknown(path.join("/"));
         let number = |text: &str| text.parse::<u64>().map_err(|_| unknown());
         let round = |purpose: &str, step: &str| match purpose {
@@ -154,7 +154,9 @@ impl Runs {
                 }
                 serde_json::to_string(&answer)
             }
-            ["problems", run] => serde_json::to_string(&examples::problems(&self.find(run)?)?),
+            ["problems", run] => {
+                serde_json::to_string(&examples::example_results(&self.find(run)?)?)
+            }
             ["batch", run, purpose, step] => {
                 let round = round(purpose, step)?;
                 let run = self.find(run)?;
@@ -180,7 +182,7 @@ impl Runs {
     /// Returns the first run's data as JSON, without its completions.
     pub fn only(&self) -> Result<String, DashboardError> {
         let folders = self.folders()?;
-        self.answer(&["run", folders.first().map_or("", |(name, _)| name), "0"])
+        self.respond(&["run", folders.first().map_or("", |(name, _)| name), "0"])
     }
 
     pub(crate) fn folders(&self) -> Result<Vec<(String, PathBuf)>, DashboardError> {
@@ -204,29 +206,29 @@ impl Runs {
         Ok(runs.map(|path| (named(&path), path)).sorted().collect())
     }
 
-    fn find(&self, name: &str) -> Result<Run, DashboardError> {
-        Run::open(name.to_owned(), self.folder_of(name)?)
+    fn find(&self, name: &str) -> Result<OpenRun, DashboardError> {
+        OpenRun::open(name.to_owned(), self.folder_of(name)?)
     }
 
-    fn list(&self) -> Result<Vec<Listed>, DashboardError> {
+    fn list(&self) -> Result<Vec<RunListEntry>, DashboardError> {
         let read = |name: &str, folder: PathBuf| -> Result<_, DashboardError> {
-            let run = Run::open(name.to_owned(), folder)?;
+            let run = OpenRun::open(name.to_owned(), folder)?;
             let done = run.reader.steps_done()?;
-            Ok(Listed {
+            Ok(RunListEntry {
                 state: Some(run.state(done)),
                 done,
                 planned: run.planned(),
                 accuracy: run.reader.evals()?.last().map(|eval| eval.accuracy),
-                ..Listed::default()
+                ..RunListEntry::default()
             })
         };
         let listed = |(name, folder): (String, PathBuf)| {
             let age = age(&folder).as_secs_f64();
-            let found = read(&name, folder).unwrap_or_else(|error| Listed {
+            let found = read(&name, folder).unwrap_or_else(|error| RunListEntry {
                 error: Some(error.to_string()),
-                ..Listed::default()
+                ..RunListEntry::default()
             });
-            Listed { name, age, ..found }
+            RunListEntry { name, age, ..found }
         };
         Ok(self.folders()?.into_iter().map(listed).collect())
     }
@@ -242,9 +244,9 @@ impl Runs {
         let evals = reader.evals()?;
         let counters = reader.counters()?;
         let why = match state {
-            State::Failed => messages::failure(&run.folder),
-            State::Killed | State::Stopped => run.last_log_line(),
-            State::Running | State::Finished => None,
+            RunLifecycle::Failed => messages::failure(&run.folder),
+            RunLifecycle::Killed | RunLifecycle::Stopped => run.last_log_line(),
+            RunLifecycle::Running | RunLifecycle::Finished => None,
         };
         let end = notes::early_end(state, done, run.planned(), why);
         let no_config = config.is_none().then(|| {
@@ -295,7 +297,7 @@ impl Runs {
         Ok(answer)
     }
 
-    fn tokenizer(&self, run: &Run) -> Result<Tokenizer, DashboardError> {
+    fn tokenizer(&self, run: &OpenRun) -> Result<Tokenizer, DashboardError> {
         let lock = self.tokenizer.lock();
         let mut kept = lock.unwrap_or_else(|lock| lock.into_inner());
         if let Some((folder, tokenizer)) = &*kept
@@ -311,7 +313,7 @@ impl Runs {
     }
 }
 
-impl Run {
+impl OpenRun {
     fn open(name: String, folder: PathBuf) -> Result<Self, DashboardError> {
         let reader = JournalReader::open(&folder.join(JOURNAL_FILE))?;
         let config = fs::read_to_string(folder.join(CONFIG_FILE)).ok();
@@ -344,20 +346,20 @@ impl Run {
         steps.filter(|steps| *steps > 0)
     }
 
-    fn state(&self, done: u64) -> State {
+    fn state(&self, done: u64) -> RunLifecycle {
         // A run of the Tinker API has no planned steps, so it may end at any step.
         let finished = self.planned().is_none_or(|planned| done >= planned);
         let has_address = self.folder.join(ADDRESS_FILE).exists();
         if has_address && age(&self.folder) < SILENCE {
-            State::Running
+            RunLifecycle::Running
         } else if messages::failure(&self.folder).is_some() {
-            State::Failed
+            RunLifecycle::Failed
         } else if finished {
-            State::Finished
+            RunLifecycle::Finished
         } else if has_address {
-            State::Killed
+            RunLifecycle::Killed
         } else {
-            State::Stopped
+            RunLifecycle::Stopped
         }
     }
 

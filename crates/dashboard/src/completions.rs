@@ -11,12 +11,12 @@ use tina_run_state::{Completion, GroupId, RoundId};
 
 use crate::{
     DashboardError,
-    api::Run,
+    api::OpenRun,
     episode::{Episode, EpisodeReader},
 };
 
 #[derive(Serialize)]
-pub(crate) struct Group {
+pub(crate) struct ShownGroup {
     number: u32,
     problem: String,
     /// The prompt without the text that all prompts share.
@@ -50,7 +50,7 @@ struct ShownSample {
 }
 
 #[derive(Serialize)]
-pub(crate) struct Tokens {
+pub(crate) struct ShownTokens {
     index: u32,
     texts: Vec<String>,
     /// Log-probs under the sampling distribution, rounded to three decimals.
@@ -65,10 +65,10 @@ pub(crate) struct Tokens {
 /// The groups of a round that the journal has so far. `tokenizer` is called only if there are
 /// episodes.
 pub(crate) fn batch(
-    run: &Run,
+    run: &OpenRun,
     round: RoundId,
     tokenizer: impl FnOnce() -> Result<Tokenizer, DashboardError>,
-) -> Result<Vec<Group>, DashboardError> {
+) -> Result<Vec<ShownGroup>, DashboardError> {
     let prompts = run.prompts(round)?;
     let judge = run
         .config
@@ -78,7 +78,7 @@ pub(crate) fn batch(
     let has_episodes = scored.iter().any(|one| one.wire().episode.is_some());
     let tokenizer = has_episodes.then(tokenizer).transpose()?;
     let mut episodes = tokenizer.map(EpisodeReader::new);
-    let mut groups: Vec<Group> = Vec::new();
+    let mut groups: Vec<ShownGroup> = Vec::new();
     for (prompt, question) in prompts {
         let reference = ReferenceAnswer::read(&prompt.reference);
         let own = scored.iter().filter(|one| one.id().group == prompt.group);
@@ -90,7 +90,7 @@ pub(crate) fn batch(
                 ..sample(one, judge, &reference, &prompt.text)
             })
         });
-        groups.push(Group {
+        groups.push(ShownGroup {
             number: prompt.group.number(),
             problem: prompt.example_id,
             question,
@@ -134,10 +134,10 @@ fn sample(
 }
 
 pub(crate) fn tokens(
-    run: &Run,
+    run: &OpenRun,
     group: GroupId,
     tokenizer: &Tokenizer,
-) -> Result<Vec<Tokens>, DashboardError> {
+) -> Result<Vec<ShownTokens>, DashboardError> {
     let scored = run.reader.batch(group.round())?;
     let own = scored.iter().filter(|one| one.id().group == group);
     let mut apart = run.reader.logprob_mismatch(group)?;
@@ -147,7 +147,7 @@ pub(crate) fn tokens(
         let rounded = |logprob: &f32| (logprob * 1000.0).round() / 1000.0;
         let nats = |thousandths| f32::from(thousandths) / 1000.0;
         let begin = |span: &VersionSpan| (span.start, span.version.as_ref().map_or(0, |v| v.step));
-        Ok(Tokens {
+        Ok(ShownTokens {
             index: one.id().index,
             texts: tokenizer.split(&wire.tokens)?,
             logprobs: wire.logprobs.iter().map(rounded).collect(),

@@ -12,19 +12,19 @@ use tina_proto::v1;
 pub(crate) struct Episode {
     /// The environment's explanation of the reward.
     reason: String,
-    conversations: Vec<Vec<Turn>>,
+    conversations: Vec<Vec<TranscriptTurn>>,
 }
 
 /// A model response, and the messages that the model received since its previous response.
 #[derive(Debug, PartialEq, Serialize)]
-struct Turn {
-    read: Vec<Message>,
+struct TranscriptTurn {
+    read: Vec<TranscriptMessage>,
     said: String,
     tokens: u32,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
-struct Message {
+struct TranscriptMessage {
     /// The role is system, user, assistant or tool, or empty if the chat template doesn't name one.
     role: &'static str,
     text: String,
@@ -54,7 +54,7 @@ impl EpisodeReader {
             let mut turns = Vec::new();
             for turn in &conversation.turns {
                 let answer = sampled.split_off(..turn.sampled_tokens as usize);
-                turns.push(Turn {
+                turns.push(TranscriptTurn {
                     read: self.messages(&turn.context_tokens)?,
                     said: self.tokenizer.decode(answer.unwrap_or_default(), true)?,
                     tokens: turn.sampled_tokens,
@@ -71,7 +71,7 @@ impl EpisodeReader {
     /// Splits the output of a chat template into messages. Templates separate messages with special
     /// tokens, and name the role in such a token (`<|user|>`) or directly after it
     /// (`<|im_start|>user`).
-    fn messages(&mut self, tokens: &[u32]) -> Result<Vec<Message>, ModelError> {
+    fn messages(&mut self, tokens: &[u32]) -> Result<Vec<TranscriptMessage>, ModelError> {
         let Self { tokenizer, special } = self;
         for &id in tokens {
             let text = |skip| tokenizer.decode(&[id], skip).unwrap_or_default();
@@ -79,7 +79,7 @@ impl EpisodeReader {
             special.entry(id).or_insert_with(is_special);
         }
         let is_special = |id: &u32| special.get(id) == Some(&true);
-        let mut messages: Vec<Message> = Vec::new();
+        let mut messages: Vec<TranscriptMessage> = Vec::new();
         for part in tokens.chunk_by(|_, next| !is_special(next)) {
             let mut text = tokenizer.decode(part, true)?;
             let mut role = None;
@@ -92,7 +92,7 @@ impl EpisodeReader {
             }
             match (role, messages.last_mut()) {
                 (None, Some(message)) => message.text += &text,
-                (role, _) => messages.push(Message {
+                (role, _) => messages.push(TranscriptMessage {
                     role: role.unwrap_or_default(),
                     text,
                 }),
@@ -203,7 +203,7 @@ mod tests {
         let tokens = tokenizer.encode("<s>Once upon\na time").unwrap();
         let found = EpisodeReader::new(tokenizer).messages(&tokens).unwrap();
         let text = "Once upon\na time".to_owned();
-        assert_eq!(found, [Message { role: "", text }]);
+        assert_eq!(found, [TranscriptMessage { role: "", text }]);
     }
 
     #[test]

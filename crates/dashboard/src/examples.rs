@@ -9,21 +9,21 @@ use tina_run_state::{
     statistics::{Estimate, Tally, difference},
 };
 
-use crate::{DashboardError, api::Run};
+use crate::{DashboardError, api::OpenRun};
 
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Problems {
+pub(crate) struct ExampleResults {
     /// The training step of each evaluation.
     steps: Vec<u64>,
     /// The change in accuracy from the first to the last evaluation, as a paired difference over
     /// the examples that both include.
     change: Option<Estimate>,
     /// The examples, in the order in which they were first evaluated.
-    problems: Vec<Problem>,
+    problems: Vec<ExampleHistory>,
 }
 
 #[derive(Debug, Serialize)]
-struct Problem {
+struct ExampleHistory {
     name: String,
     question: String,
     #[serde(rename = "gold")]
@@ -32,8 +32,8 @@ struct Problem {
     right: Vec<Option<f64>>,
 }
 
-pub(crate) fn problems(run: &Run) -> Result<Problems, DashboardError> {
-    let mut all = Problems::default();
+pub(crate) fn example_results(run: &OpenRun) -> Result<ExampleResults, DashboardError> {
+    let mut all = ExampleResults::default();
     let mut places = HashMap::<String, usize>::new();
     let mut tallies = Vec::new();
     for record in run.reader.evals()? {
@@ -50,7 +50,7 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, DashboardError> {
                 continue;
             };
             let at = *places.entry(prompt.example_id.clone()).or_insert_with(|| {
-                all.problems.push(Problem {
+                all.problems.push(ExampleHistory {
                     name: prompt.example_id,
                     question,
                     reference: display_reference(&prompt.reference).into_owned(),
@@ -62,7 +62,7 @@ pub(crate) fn problems(run: &Run) -> Result<Problems, DashboardError> {
             evaluated.insert(at, *tally);
         }
         all.steps.push(record.step);
-        let missing = |problem: &mut Problem| problem.right.resize(all.steps.len(), None);
+        let missing = |problem: &mut ExampleHistory| problem.right.resize(all.steps.len(), None);
         all.problems.iter_mut().for_each(missing);
         tallies.push(evaluated);
     }

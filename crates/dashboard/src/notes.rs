@@ -6,27 +6,27 @@ use tina_proto::v1::StepRecord;
 use tina_run_state::notes::reward_mean;
 
 use crate::{
-    api::State,
-    turning_point::{self, Shape},
+    api::RunLifecycle,
+    turning_point::{self, Extremum},
 };
 
 /// Describes how an unfinished run ended: after which step, and with which error or last log line.
 pub(crate) fn early_end(
-    state: State,
+    state: RunLifecycle,
     step: u64,
     planned: Option<u64>,
     last_log_line: Option<String>,
 ) -> Option<String> {
     let how = match state {
-        State::Killed => "The run was killed, or its machine went down",
-        State::Stopped => "The run ended before its last step",
-        State::Failed => {
+        RunLifecycle::Killed => "The run was killed, or its machine went down",
+        RunLifecycle::Stopped => "The run ended before its last step",
+        RunLifecycle::Failed => {
             return Some(format!(
                 "The run failed after step {step}: {}",
                 last_log_line?
             ));
         }
-        State::Running | State::Finished => return None,
+        RunLifecycle::Running | RunLifecycle::Finished => return None,
     };
     let of = planned.map_or_else(String::new, |planned| format!(" of {planned}"));
     let words = last_log_line.map_or_else(String::new, |words| format!(" Last log line: {words}"));
@@ -48,10 +48,10 @@ pub(crate) fn transition(steps: &[StepRecord], config: Option<&RunConfig>) -> Op
     });
     let peak = format.and_then(|format| {
         let of_step = |step: &StepRecord| reward_mean(step, &format.name).unwrap_or(f64::NAN);
-        turning_point::find(&curve(&of_step), Shape::Peak)
+        turning_point::find(&curve(&of_step), Extremum::Peak)
     });
     let length = curve(&|step| step.completion_tokens_mean);
-    let trough = turning_point::find(&length, Shape::Trough);
+    let trough = turning_point::find(&length, Extremum::Trough);
     Some(match (peak, trough) {
         (Some(peak), Some(trough)) => format!(
             "The phase transition that the Tina paper describes: the format reward peaked at step {peak}, \

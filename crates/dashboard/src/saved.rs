@@ -21,14 +21,14 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
 
     let runs = Runs::open(folder)?;
     let folders = runs.folders()?;
-    let mut saved = Saved {
+    let mut saved = EmbeddedResponses {
         run: folders.first().map_or("", |(name, _)| name),
         runs: &runs,
         json: String::new(),
     };
-    saved.take(&["runs"])?;
-    saved.take_of_run("run", &["0"])?;
-    saved.take_of_run("problems", &[])?;
+    saved.embed(&["runs"])?;
+    saved.embed_for_run("run", &["0"])?;
+    saved.embed_for_run("problems", &[])?;
     let ends = [evals.last(), evals.first()].into_iter().flatten();
     let mut candidates: Vec<_> = ends.map(|eval| ("eval", eval.step.to_string())).collect();
     if done > 0 {
@@ -39,13 +39,13 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
     }
     let rounds: Vec<_> = candidates.into_iter().unique().collect();
     for (purpose, step) in &rounds {
-        saved.take_of_run("batch", &[purpose, step])?;
+        saved.embed_for_run("batch", &[purpose, step])?;
     }
     // Per-token data takes the most space, so it is embedded only for the last and the first step.
     let steps = rounds.iter().filter(|(purpose, _)| *purpose == "train");
     for (purpose, step) in steps.take(2) {
         for group in 0.. {
-            if !saved.take_of_run("tokens", &[purpose, step, &group.to_string()])? {
+            if !saved.embed_for_run("tokens", &[purpose, step, &group.to_string()])? {
                 break;
             }
         }
@@ -53,22 +53,22 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
     Ok(document(Some(&format!("{{{}}}", saved.json))))
 }
 
-struct Saved<'a> {
+struct EmbeddedResponses<'a> {
     runs: &'a Runs,
     run: &'a str,
     /// The members of a JSON object that maps each path to its response.
     json: String,
 }
 
-impl Saved<'_> {
-    fn take_of_run(&mut self, what: &str, rest: &[&str]) -> Result<bool, DashboardError> {
-        self.take(&[&[what, self.run], rest].concat())
+impl EmbeddedResponses<'_> {
+    fn embed_for_run(&mut self, what: &str, rest: &[&str]) -> Result<bool, DashboardError> {
+        self.embed(&[&[what, self.run], rest].concat())
     }
 
     /// Embeds the response for a path. Returns false if it is empty, unavailable or over the size
     /// limit.
-    fn take(&mut self, path: &[&str]) -> Result<bool, DashboardError> {
-        let answer = match self.runs.answer(path) {
+    fn embed(&mut self, path: &[&str]) -> Result<bool, DashboardError> {
+        let answer = match self.runs.respond(path) {
             // The folders of older runs have no tokenizer.
             Err(DashboardError::File { .. }) => return Ok(false),
             answer => answer?,

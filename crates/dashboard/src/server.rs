@@ -81,7 +81,7 @@ fn data(name: &'static str) -> MethodRouter<Arc<Runs>> {
         async move |State(runs): State<Arc<Runs>>, parameters: RawPathParams| {
             let answer = platform::run_blocking(move || {
                 let parameters = parameters.iter().map(|(_, value)| value);
-                runs.answer(&[name].into_iter().chain(parameters).collect::<Vec<_>>())
+                runs.respond(&[name].into_iter().chain(parameters).collect::<Vec<_>>())
             });
             match answer.await.map_err(HttpError::internal)? {
                 Ok(json) => Ok(typed_response(200, "application/json", json)),

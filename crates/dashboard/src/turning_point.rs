@@ -25,7 +25,7 @@
 const MIN_VALUES: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shape {
+pub(crate) enum Extremum {
     /// The curve goes up, then down.
     Peak,
     /// The curve goes down, then up.
@@ -54,10 +54,10 @@ fn smoothed(values: &[f64], window: usize) -> Vec<f64> {
 
 /// Returns the step of the curve's turning point, if it has one. The (step, value) pairs must be
 /// sorted by step.
-pub(crate) fn find(curve: &[(u64, f64)], shape: Shape) -> Option<u64> {
+pub(crate) fn find(curve: &[(u64, f64)], shape: Extremum) -> Option<u64> {
     let sign = match shape {
-        Shape::Peak => 1.0,
-        Shape::Trough => -1.0,
+        Extremum::Peak => 1.0,
+        Extremum::Trough => -1.0,
     };
     let finite = curve.iter().filter(|(_, value)| value.is_finite());
     let (steps, values): (Vec<u64>, Vec<f64>) = finite.map(|&(s, v)| (s, sign * v)).unzip();
@@ -114,13 +114,13 @@ mod tests {
             let format = curve(1000, 0.1, seed, |t| {
                 0.2 + 0.7 * ramp(t, 0.0, 0.4) - 0.5 * ramp(t, 0.4, 0.55)
             });
-            let peak = find(&format, Shape::Peak).unwrap();
+            let peak = find(&format, Extremum::Peak).unwrap();
             assert!((380..=410).contains(&peak), "{peak}, seed {seed}");
 
             let length = curve(1000, 300.0, seed, |t| {
                 3000.0 - 1200.0 * ramp(t, 0.0, 0.4) + 800.0 * ramp(t, 0.4, 0.8)
             });
-            let trough = find(&length, Shape::Trough).unwrap();
+            let trough = find(&length, Extremum::Trough).unwrap();
             assert!((350..=450).contains(&trough), "{trough}, seed {seed}");
         }
     }
@@ -130,7 +130,7 @@ mod tests {
         for seed in 0..200 {
             for count in [20, 60, 150, 600] {
                 let flat = curve(count, 0.3, seed, |_| 0.5);
-                for shape in [Shape::Peak, Shape::Trough] {
+                for shape in [Extremum::Peak, Extremum::Trough] {
                     assert_eq!(find(&flat, shape), None, "{count} steps, seed {seed}");
                 }
             }
@@ -145,15 +145,15 @@ mod tests {
         let full = curve(200, 0.0, 3, |t| ramp(t, 0.0, 0.2));
         let flat: Vec<_> = (1..=50).map(|step| (step, 0.0)).collect();
         for curve in [&rising, &falling, &full, &flat] {
-            assert_eq!(find(curve, Shape::Peak), None);
-            assert_eq!(find(curve, Shape::Trough), None);
+            assert_eq!(find(curve, Extremum::Peak), None);
+            assert_eq!(find(curve, Extremum::Trough), None);
         }
     }
 
     #[test]
     fn after_a_plateau_the_turn_is_where_it_ends() {
         let plateau = curve(400, 0.0, 0, |t| ramp(t, 0.0, 0.2) - ramp(t, 0.7, 0.8));
-        let step = find(&plateau, Shape::Peak).unwrap();
+        let step = find(&plateau, Extremum::Peak).unwrap();
         assert!((265..=281).contains(&step), "{step}");
     }
 
@@ -163,12 +163,12 @@ mod tests {
         for at in (0..300).step_by(7) {
             curve[at].1 = if at % 2 == 0 { f64::NAN } else { f64::INFINITY };
         }
-        let step = find(&curve, Shape::Peak).unwrap();
+        let step = find(&curve, Extremum::Peak).unwrap();
         assert!((145..=156).contains(&step), "{step}");
         let none = vec![(1, f64::NAN); 100];
-        assert_eq!(find(&none, Shape::Peak), None);
-        assert_eq!(find(&curve[..19], Shape::Peak), None);
-        assert_eq!(find(&[], Shape::Trough), None);
+        assert_eq!(find(&none, Extremum::Peak), None);
+        assert_eq!(find(&curve[..19], Extremum::Peak), None);
+        assert_eq!(find(&[], Extremum::Trough), None);
     }
 
     #[test]

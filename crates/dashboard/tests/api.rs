@@ -16,7 +16,7 @@ use crate::fake_run::FakeRun;
 fn get_json(runs: &Runs, path: &str) -> Value {
     let parts: Vec<&str> = path.split('/').collect();
     let answer = runs
-        .answer(&parts)
+        .respond(&parts)
         .unwrap_or_else(|error| panic!("{path}: {error}"));
     serde_json::from_str(&answer).unwrap()
 }
@@ -395,7 +395,7 @@ fn missing_and_damaged_runs_are_reported() {
         &[""],
     ] {
         assert!(
-            matches!(runs.answer(path), Err(DashboardError::Unknown(_))),
+            matches!(runs.respond(path), Err(DashboardError::Unknown(_))),
             "{path:?}"
         );
     }
