@@ -78,11 +78,11 @@ macro_rules! verifier_rewards {
     ($($rule:ident),*) => {$(
         impl Rule for $rule {
             fn judge(&self) -> Option<Verifier> {
-                Some(Judge::$rule)
+                Some(Verifier::$rule)
             }
 
             fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
-                completion.outcome(Judge::$rule).correctness().map(f64::from).into()
+                completion.outcome(Verifier::$rule).correctness().map(f64::from).into()
             }
         }
     )*};

@@ -130,7 +130,7 @@ impl Complex {
     }
 
     /// Returns the integer that this value equals within the error bound, if any.
-    pub(super) fn to_integer(&self) -> Option<BigInt> {
+    pub(super) fn to_integer(self) -> Option<BigInt> {
         let value = self.part(self.re);
         let is_whole = (value - value.round()).abs() <= 2.0 * self.part(self.error);
         if is_whole { self.floor() } else { None }
