@@ -52,7 +52,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     config.fill_token_limits();
     let scorer = Scorer::start(&config, None);
     let mut tokenizer = None;
-    let compares = |reward: &Reward| reward.kind.rule().judge().is_some();
+    let compares = |reward: &Reward| reward.kind.rule().verifier().is_some();
     let needs_reference = config.reward.iter().any(compares);
     let (mut completions, mut group_of) = (Vec::new(), Vec::new());
     let mut groups = Groups::default();

@@ -23,8 +23,8 @@ use tina_data::{Prompt, object};
 use tina_model::Tokenizer;
 use tina_net::platform;
 use tina_reward::{
-    CompletionTokens, CompletionView, External, NotJudged, OutcomeCache, PendingScore,
-    ReferenceAnswer, Reward, RewardKind, RewardScore, RuleOutput, TokenNeeds, Verifier,
+    CompletionTokens, CompletionView, External, OutcomeCache, PendingScore, ReferenceAnswer,
+    Reward, RewardKind, RewardScore, RuleOutput, TokenNeeds, UnscoredPolicy, Verifier,
     llm_judge::JudgeTask,
 };
 use tina_run_state::{Completion, RewardValue};
@@ -285,7 +285,7 @@ impl Scorer {
             match reward.value {
                 Some(value) => total.reward += rule.reward.weight * value,
                 None if reward.share.is_some() || rule.reward.weight == 0.0 => {}
-                None => total.judged &= rule.reward.not_judged == NotJudged::Zero,
+                None => total.judged &= rule.reward.not_judged == UnscoredPolicy::Zero,
             }
             total.correct |= at == self.eval && reward.value.is_some_and(|value| value >= 1.0);
         }
@@ -298,7 +298,7 @@ impl Scorer {
         // An LLM judge's ranking can't be computed from the shares. It is set by `rank`, which
         // evaluations skip.
         let rules = self.rules.iter().enumerate();
-        for (at, rule) in rules.filter(|(_, rule)| rule.judge().is_none()) {
+        for (at, rule) in rules.filter(|(_, rule)| rule.verifier().is_none()) {
             let share = |rewards: &Vec<RewardValue>| rewards.get(at).and_then(|r| r.share);
             let shares: Vec<PendingScore> =
                 group.iter().filter_map(|rewards| share(rewards)).collect();
@@ -325,7 +325,9 @@ impl Scorer {
         group: &mut [&mut Vec<RewardValue>],
     ) -> Result<(), ProgramFailed> {
         for (at, rule) in self.rules.iter().enumerate() {
-            let Some(judge) = rule.judge() else { continue };
+            let Some(judge) = rule.verifier() else {
+                continue;
+            };
             let rewards = group.iter_mut().map(|rewards| rewards.get_mut(at));
             let (pending_texts, waiting): (Vec<&str>, Vec<&mut RewardValue>) = texts
                 .iter()
@@ -355,7 +357,7 @@ impl Scorer {
         self.rules
             .iter()
             .zip(&completion.rewards)
-            .any(|(rule, reward)| rule.judge().is_some() && reward.share.is_some())
+            .any(|(rule, reward)| rule.verifier().is_some() && reward.share.is_some())
     }
 
     /// Applies [`Scorer::rank`] to a training group and updates its total rewards.
@@ -473,7 +475,7 @@ impl Scorer {
     ) -> Option<ScoringInput> {
         let mut rules = self.rules.iter().map(|rule| rule.reward.kind.rule());
         // Some models delimit tool calls with special tokens, which the tool call verifier needs.
-        let decoded = if rules.any(|rule| rule.judge() == Some(Verifier::ToolCalls)) {
+        let decoded = if rules.any(|rule| rule.verifier() == Some(Verifier::ToolCalls)) {
             tina_chat::decode_with_tool_markers(completion.tokens(), tokenizer)
         } else {
             tokenizer.decode(completion.tokens(), true)
@@ -506,7 +508,7 @@ impl Scorer {
         let verifier = self
             .rules
             .get(self.eval)
-            .and_then(|rule| rule.reward.kind.rule().judge());
+            .and_then(|rule| rule.reward.kind.rule().verifier());
         let rewards = self.score_builtin(&view);
         let answer = verifier.and_then(|verifier| view.answer(verifier));
         completion.rewards = rewards;

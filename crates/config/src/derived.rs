@@ -39,7 +39,7 @@ impl RunConfig {
         let limit = self.max_tokens();
         self.eval.max_tokens.get_or_insert(limit);
         for reward in &mut self.reward {
-            reward.kind.rule_mut().settle(u64::from(limit));
+            reward.kind.rule_mut().apply_defaults(u64::from(limit));
         }
     }
 

@@ -31,7 +31,7 @@ impl RunConfig {
             let name = || ENVIRONMENT_REWARD.to_owned();
             self.eval.reward.get_or_insert_with(name);
         }
-        let right = |reward: &&Reward| reward.kind.rule().says_what_is_right();
+        let right = |reward: &&Reward| reward.kind.rule().measures_accuracy();
         if let Some(judge) = self.reward.iter().find(right).or(self.reward.first()) {
             self.eval.reward.get_or_insert_with(|| judge.name.clone());
         }
@@ -48,7 +48,7 @@ impl RunConfig {
 
     /// The verifier of the evaluation's reward, if that reward compares with a reference answer.
     pub fn eval_verifier(&self) -> Option<Verifier> {
-        self.reward.get(self.eval_reward())?.kind.rule().judge()
+        self.reward.get(self.eval_reward())?.kind.rule().verifier()
     }
 }
 

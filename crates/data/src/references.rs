@@ -127,7 +127,7 @@ fn unverifiable_by(
 ) -> Option<(String, Verifier, String)> {
     let mut counting = rewards.iter().filter(|reward| reward.weight != 0.0);
     counting.find_map(|reward| {
-        let judge = reward.kind.rule().judge()?;
+        let judge = reward.kind.rule().verifier()?;
         Some((
             reward.name.clone(),
             judge,

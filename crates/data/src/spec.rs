@@ -118,7 +118,7 @@ pub fn scores_by_program(config: &RunConfig) -> bool {
 
 /// Returns whether a verifier, SFT or a `[data]` option needs reference answers.
 fn needs_answers(config: &RunConfig) -> bool {
-    let judges = |reward: &Reward| reward.kind.rule().judge().is_some();
+    let judges = |reward: &Reward| reward.kind.rule().verifier().is_some();
     config.reward.iter().any(judges)
         || config.is_offline_sft_step(1) && config.sft.solution_field.is_none()
         || config.data.answer != Answers::Any

@@ -49,7 +49,7 @@ impl Accuracy {
 }
 
 impl Rule for Accuracy {
-    fn judge(&self) -> Option<Verifier> {
+    fn verifier(&self) -> Option<Verifier> {
         Some(self.selected_verifier())
     }
 
@@ -77,7 +77,7 @@ impl Rule for Accuracy {
 macro_rules! verifier_rewards {
     ($($rule:ident),*) => {$(
         impl Rule for $rule {
-            fn judge(&self) -> Option<Verifier> {
+            fn verifier(&self) -> Option<Verifier> {
                 Some(Verifier::$rule)
             }
 

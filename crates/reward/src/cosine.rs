@@ -46,7 +46,7 @@ impl Rule for Cosine {
         Some((verifier, self.compat))
     }
 
-    fn settle(&mut self, max_tokens: u64) {
+    fn apply_defaults(&mut self, max_tokens: u64) {
         if !Compat::is_early(self.compat) {
             self.max_len.get_or_insert(max_tokens);
         }

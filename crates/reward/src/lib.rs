@@ -38,7 +38,7 @@ pub use accuracy::{Accuracy, Numeric};
 pub use compat::Compat;
 pub use completion::{CompletionTokens, CompletionView, OutcomeCache};
 pub use external::External;
-pub use reward::{NotJudged, Reward, RewardKind};
+pub use reward::{Reward, RewardKind, UnscoredPolicy};
 pub use rule::{PendingScore, Rule, RuleOutput, TokenNeeds};
 pub use tina_verifier::{
     CommaStyle, MathConfig, ReferenceAnswer, ReferenceAnswerKind, VerifyOutcome, literal,

@@ -87,7 +87,7 @@ kinds! {
 
 choices! {
     /// How to handle a completion that a reward function could not score.
-    NotJudged {
+    UnscoredPolicy {
         /// The completion is left out of its group.
         Skip = "skip",
         /// The reward counts as 0.
@@ -108,7 +108,7 @@ section! {
         /// How to handle an unscored completion (the reference answer can't be parsed, or a reward
         /// program doesn't respond). `skip`: leave the completion out of its group; `zero`: count
         /// the reward as 0.
-        not_judged: NotJudged = NotJudged::Skip;
+        not_judged: UnscoredPolicy = UnscoredPolicy::Skip;
     }
 }
 
@@ -119,7 +119,7 @@ pub struct Reward {
     pub name: String,
     pub weight: f64,
     /// How to handle a completion that this reward can't score.
-    pub not_judged: NotJudged,
+    pub not_judged: UnscoredPolicy,
     pub kind: RewardKind,
 }
 
@@ -128,7 +128,7 @@ impl From<RewardKind> for Reward {
         Self {
             name: kind.as_str().to_owned(),
             weight: 1.0,
-            not_judged: NotJudged::Skip,
+            not_judged: UnscoredPolicy::Skip,
             kind,
         }
     }

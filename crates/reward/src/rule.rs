@@ -20,14 +20,14 @@ pub trait Rule {
     }
 
     /// Returns the verifier that this reward uses, or `None` if it doesn't depend on correctness.
-    fn judge(&self) -> Option<Verifier> {
+    fn verifier(&self) -> Option<Verifier> {
         self.weighs_lengths().map(|(verifier, _)| verifier)
     }
 
     /// Returns whether the reward is 1 exactly for correct answers, so that it can measure
     /// accuracy.
-    fn says_what_is_right(&self) -> bool {
-        self.judge().is_some() && self.weighs_lengths().is_none()
+    fn measures_accuracy(&self) -> bool {
+        self.verifier().is_some() && self.weighs_lengths().is_none()
     }
 
     /// Returns whether the score depends on the other completions of the same prompt.
@@ -36,7 +36,7 @@ pub trait Rule {
     }
 
     /// Fills in unset keys whose defaults depend on the maximum completion length in tokens.
-    fn settle(&mut self, _max_tokens: u64) {}
+    fn apply_defaults(&mut self, _max_tokens: u64) {}
 
     /// Checks that the keys are consistent. Returns an offending key and the error message.
     fn validate(&self) -> Option<(&'static str, &'static str)> {

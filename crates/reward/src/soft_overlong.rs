@@ -26,7 +26,7 @@ impl Rule for SoftOverlong {
         TokenNeeds::Count
     }
 
-    fn settle(&mut self, max_tokens: u64) {
+    fn apply_defaults(&mut self, max_tokens: u64) {
         let max_len = *self.max_len.get_or_insert(max_tokens);
         self.cache.get_or_insert(max_len / 4);
     }

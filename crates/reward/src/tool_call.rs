@@ -25,7 +25,7 @@ section! {
 }
 
 impl Rule for ToolCall {
-    fn judge(&self) -> Option<Verifier> {
+    fn verifier(&self) -> Option<Verifier> {
         Some(Verifier::ToolCalls)
     }
 

@@ -252,7 +252,7 @@ fn recent_accuracy(history: &RecentHistory<'_>) -> Option<f64> {
     }
     let reward = config.reward.get(config.eval_reward())?;
     let of_step = |step: &StepRecord| reward_mean(step, &reward.name).unwrap_or(0.0);
-    if !reward.kind.rule().says_what_is_right() {
+    if !reward.kind.rule().measures_accuracy() {
         return None;
     }
     mean(history, of_step)
