@@ -298,7 +298,7 @@ impl Scorer {
         // An LLM judge's ranking can't be computed from the shares. It is set by `rank`, which
         // evaluations skip.
         let rules = self.rules.iter().enumerate();
-        for (at, rule) in rules.filter(|(_, rule)| rule.verifier().is_none()) {
+        for (at, rule) in rules.filter(|(_, rule)| rule.judge().is_none()) {
             let share = |rewards: &Vec<RewardValue>| rewards.get(at).and_then(|r| r.share);
             let shares: Vec<PendingScore> =
                 group.iter().filter_map(|rewards| share(rewards)).collect();
@@ -325,7 +325,7 @@ impl Scorer {
         group: &mut [&mut Vec<RewardValue>],
     ) -> Result<(), ProgramFailed> {
         for (at, rule) in self.rules.iter().enumerate() {
-            let Some(judge) = rule.verifier() else {
+            let Some(judge) = rule.judge() else {
                 continue;
             };
             let rewards = group.iter_mut().map(|rewards| rewards.get_mut(at));
@@ -357,7 +357,7 @@ impl Scorer {
         self.rules
             .iter()
             .zip(&completion.rewards)
-            .any(|(rule, reward)| rule.verifier().is_some() && reward.share.is_some())
+            .any(|(rule, reward)| rule.judge().is_some() && reward.share.is_some())
     }
 
     /// Applies [`Scorer::rank`] to a training group and updates its total rewards.
