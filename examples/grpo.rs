@@ -18,8 +18,8 @@ use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
 
 const MODEL: &str = "hf:HuggingFaceTB/SmolLM2-135M-Instruct";
 const STEPS: u64 = 10;
-const PROBLEMS_PER_STEP: u64 = 8;
-const COMPLETIONS_PER_PROBLEM: u32 = 8;
+const PROMPTS_PER_STEP: u64 = 8;
+const COMPLETIONS_PER_PROMPT: u32 = 8;
 const LEARNING_RATE: f64 = 3e-4;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -52,18 +52,18 @@ fn main() -> Result<(), Box<dyn Error>> {
         // Sync the weights to the inference engine, and sample a group of completions per problem.
         let policy = PolicyAdapter::from_weights(step, trainer.adapter().clone())?;
         engine.load_adapter(policy);
-        let problems: Vec<Example> = (0..PROBLEMS_PER_STEP)
-            .map(|number| Example::new(&text, step * PROBLEMS_PER_STEP + number))
+        let examples: Vec<Example> = (0..PROMPTS_PER_STEP)
+            .map(|number| Example::new(&text, step * PROMPTS_PER_STEP + number))
             .collect::<Result<_, _>>()?;
-        let groups = sample(&mut engine, &text, &problems)?;
+        let groups = sample(&mut engine, &text, &examples)?;
 
         // Score the completions, and turn the rewards into group-relative advantages.
         let mut batch = Vec::new();
         let mut correct = 0.0;
-        for (problem, completions) in problems.iter().zip(&groups) {
+        for (example, completions) in examples.iter().zip(&groups) {
             let rewards: Vec<f64> = completions
                 .iter()
-                .map(|completion| problem.reward(&text, completion))
+                .map(|completion| example.reward(&text, completion))
                 .collect::<Result<_, _>>()?;
             correct += rewards.iter().sum::<f64>();
             for (completion, advantage) in completions.iter().zip(advantages(&rewards)) {
@@ -74,7 +74,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 batch.push(TrainingSequence {
                     advantage: advantage.into(),
                     logprobs: completion.logprobs.clone().into(),
-                    ..TrainingSequence::new(problem.prompt.clone(), completion.tokens.clone())
+                    ..TrainingSequence::new(example.prompt.clone(), completion.tokens.clone())
                 });
             }
         }
@@ -83,7 +83,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         if !batch.is_empty() {
             update(&mut trainer, batch)?;
         }
-        let total = PROBLEMS_PER_STEP * u64::from(COMPLETIONS_PER_PROBLEM);
+        let total = PROMPTS_PER_STEP * u64::from(COMPLETIONS_PER_PROMPT);
         println!(
             "step {step:2}  accuracy {:3.0} %",
             100.0 * correct / total as f64
@@ -127,12 +127,12 @@ impl Example {
 fn sample(
     engine: &mut Engine,
     text: &TextModel,
-    problems: &[Example],
+    examples: &[Example],
 ) -> Result<Vec<Vec<Completion>>, Box<dyn Error>> {
-    for (id, problem) in problems.iter().enumerate() {
+    for (id, example) in examples.iter().enumerate() {
         let request = Request {
             id: id as u64,
-            prompt: problem.prompt.to_vec(),
+            prompt: example.prompt.to_vec(),
             params: SamplingParams {
                 temperature: 1.0,
                 top_p: 1.0,
@@ -142,10 +142,10 @@ fn sample(
             },
             ..Request::default()
         };
-        let indices: Vec<u32> = (0..COMPLETIONS_PER_PROBLEM).collect();
+        let indices: Vec<u32> = (0..COMPLETIONS_PER_PROMPT).collect();
         engine.submit(&Arc::new(request), &indices);
     }
-    let mut groups = vec![Vec::new(); problems.len()];
+    let mut groups = vec![Vec::new(); examples.len()];
     while !engine.is_idle() {
         for event in engine.step() {
             match event {
