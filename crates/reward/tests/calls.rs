@@ -98,11 +98,11 @@ fn score_group(reward: &Reward, group: &[CompletionView<'_>]) -> Vec<RewardScore
     };
     let shares: Vec<PendingScore> = findings.iter().filter_map(share).collect();
     let mut values = rule.finish(&shares).into_iter();
-    let verdicts = findings.into_iter().map(|finding| match finding {
+    let scores = findings.into_iter().map(|finding| match finding {
         RuleOutput::Score(verdict) => verdict,
         RuleOutput::Pending(_) => RewardScore::Scored(values.next().expect("a value for each")),
     });
-    verdicts.collect()
+    scores.collect()
 }
 
 /// Scores the completions of a test case. Fails if the reward's config is invalid.
@@ -147,14 +147,14 @@ fn case_scores(case: &Value) -> TestResult<Vec<RewardScore>> {
 
 /// Describes how a test case's scores differ from the expected ones, if they do.
 fn deviation(case: &Value) -> Option<String> {
-    let verdicts = case_scores(case);
+    let scores = case_scores(case);
     if case["error"].is_string() {
-        return verdicts
+        return scores
             .is_ok()
             .then(|| "was accepted, but should be rejected".to_owned());
     }
-    let verdicts = match verdicts {
-        Ok(verdicts) => verdicts,
+    let scores = match scores {
+        Ok(scores) => scores,
         Err(error) => return Some(error.to_string()),
     };
     let expected = case["expected"].as_array()?;
@@ -163,8 +163,8 @@ fn deviation(case: &Value) -> Option<String> {
         (RewardScore::Unscored(_), None) => true,
         _ => false,
     };
-    let fine = verdicts.len() == expected.len() && verdicts.iter().zip(expected).all(fits);
-    (!fine).then(|| format!("{verdicts:?}, expected {expected:?}"))
+    let fine = scores.len() == expected.len() && scores.iter().zip(expected).all(fits);
+    (!fine).then(|| format!("{scores:?}, expected {expected:?}"))
 }
 
 /// Runs the cases in a file, and returns their number and the failures.
