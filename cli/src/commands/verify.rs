@@ -99,12 +99,12 @@ fn reply(judge: Verifier, number: usize, line: &[u8]) -> Option<Value> {
         };
         let (reference, completion) = (line.reference()?, line.completion()?);
         let question = line.text("question")?.unwrap_or_default();
-        let judgement = judge.verify(&reference, &completion, &question);
+        let verification = judge.verify(&reference, &completion, &question);
         Ok(Some(json!({
-            "verdict": judgement.outcome.is_correct(),
+            "verdict": verification.outcome.is_correct(),
             "gold": reference.kind().to_string(),
-            "answer": judgement.answer,
-            "reason": judgement.outcome.reason(),
+            "answer": verification.answer,
+            "reason": verification.outcome.reason(),
         })))
     };
     judged().unwrap_or_else(|error: String| Some(json!({"line": number, "error": error})))

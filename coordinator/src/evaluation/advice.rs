@@ -162,8 +162,8 @@ fn advise_on_answers(config: &RunConfig, found: &TrialMetrics) -> Option<Advice>
         );
         return Some(Advice::change("data.source", None, reason));
     }
-    let is_rarely_right = found.accuracy < 0.5;
-    let learns_from_them = is_rarely_right && found.references.suits_sft();
+    let is_rarely_correct = found.accuracy < 0.5;
+    let learns_from_them = is_rarely_correct && found.references.suits_sft();
     // The comparison is `>=` because the stop token needs one more position.
     if longest >= config.max_tokens() && (learns_from_them || !found.references.have_solutions) {
         let reason = format!(
@@ -176,7 +176,7 @@ fn advise_on_answers(config: &RunConfig, found: &TrialMetrics) -> Option<Advice>
     if learns_from_them {
         return Some(advise_on_sft(config, found));
     }
-    let is_unclear = found.unreadable >= MANY || is_rarely_right;
+    let is_unclear = found.unreadable >= MANY || is_rarely_correct;
     if !is_unclear || has_instruction(config, found.verifier) {
         return None;
     }

@@ -17,7 +17,7 @@ use futures::future::try_join_all;
 use serde_json::{Value, json};
 use tina_hub::{OpenAiServer, ServerError};
 use tina_net::platform;
-use tina_reward::llm_judge::{INSTRUCTIONS, JudgeTask, LlmJudge, Ranking, read_verdict};
+use tina_reward::llm_judge::{INSTRUCTIONS, JudgeTask, LlmJudge, Ranking, parse_judge_score};
 use tokio::sync::{Mutex, OnceCell, Semaphore};
 
 use crate::programs::ProgramFailed;
@@ -111,7 +111,7 @@ impl JudgeClient {
             let (reply, usd) = self
                 .cached_reply(task.question(completion, criterion))
                 .await?;
-            Ok((reply.and_then(|reply| read_verdict(&reply)), usd))
+            Ok((reply.and_then(|reply| parse_judge_score(&reply)), usd))
         });
         let mut met = 0.0;
         let mut usd = 0.0;

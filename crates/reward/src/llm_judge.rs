@@ -234,7 +234,7 @@ fn read_label<'a>(reply: &'a str, label: &Regex) -> Option<(&'a str, String)> {
 
 /// Parses the judge's reply into whether the criterion is met and the reasoning. The error
 /// describes a malformed reply.
-pub fn read_verdict(reply: &str) -> Result<(bool, String), String> {
+pub fn parse_judge_score(reply: &str) -> Result<(bool, String), String> {
     let reply = strip_reasoning(reply);
     // Small models omit the label, and begin with the verdict.
     let first_word = regex!(r"(?i)^\W*(\w+)\W*");
@@ -338,7 +338,11 @@ mod tests {
             ("Yes, it is polite.", true, "it is polite."),
             ("Verdict: no\n\nIt is rude.", false, "It is rude."),
         ] {
-            assert_eq!(read_verdict(reply), Ok((met, reason.to_owned())), "{reply}");
+            assert_eq!(
+                parse_judge_score(reply),
+                Ok((met, reason.to_owned())),
+                "{reply}"
+            );
         }
         for reply in [
             "",
@@ -347,7 +351,7 @@ mod tests {
             "Verdict: perhaps",
             "<think>yes",
         ] {
-            assert!(read_verdict(reply).is_err(), "{reply}");
+            assert!(parse_judge_score(reply).is_err(), "{reply}");
         }
     }
 

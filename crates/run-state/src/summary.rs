@@ -150,11 +150,11 @@ mod tests {
             record(3, 0.1, 0.4),
         ];
         assert_eq!(best_step(&graded), Some(2));
-        let right_or_wrong = |record| v1::EvalRecord {
+        let binary_outcomes = |record| v1::EvalRecord {
             reward: None,
             ..record
         };
-        let evals: Vec<_> = graded.into_iter().map(right_or_wrong).collect();
+        let evals: Vec<_> = graded.into_iter().map(binary_outcomes).collect();
         assert_eq!(best_step(&evals), Some(3));
     }
 

@@ -357,8 +357,8 @@ fn a_choice_by_its_index_is_right_by_letter_and_text_and_shown() {
     assert_eq!(example.prompt, "Capital of France?\n\nA) Rome\nB) Paris");
     let judged = |text: &str| {
         let prompt = format!("user\n{}\nassistant\n", example.prompt);
-        let judgement = tina_reward::Verifier::General.verify(&example.answer, text, &prompt);
-        judgement.outcome.is_correct()
+        let verification = tina_reward::Verifier::General.verify(&example.answer, text, &prompt);
+        verification.outcome.is_correct()
     };
     for (text, correct) in [
         ("B", true),
@@ -383,8 +383,8 @@ fn commas_before_decimals_are_told_by_the_files_answers() {
     let source: Source = file.path().display().to_string().parse().expect("a source");
     let read = read_examples(&source, &RowFormat::default(), BadRows::Fail).expect("rows");
     assert!(read.report.decimal_comma);
-    let judgement = read.examples[1].answer.verify("It is 0.25.", None);
-    assert_eq!(judgement.outcome.is_correct(), Some(true));
+    let verification = read.examples[1].answer.verify("It is 0.25.", None);
+    assert_eq!(verification.outcome.is_correct(), Some(true));
 }
 
 /// Reads a single row with the default format.
