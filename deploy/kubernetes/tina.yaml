@@ -1,7 +1,7 @@
 # What the chart makes with its own values: helm template mine chart (.ci/kubernetes --write)
 ---
 # Source: tina/templates/network.yaml
-# Only the run's own workers reach its coordinator, and nobody reaches them. The page asks everybody for a token.
+# Only the run's workers can reach its coordinator, and workers accept no connections. The dashboard requires a token.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -84,7 +84,7 @@ spec:
         onPodConditions: [{ type: DisruptionTarget, status: "True" }]
       - action: Ignore
         onExitCodes: { operator: In, values: [3] }
-      # It said what is wrong; another pod would say the same.
+      # The run has reported an error that a new pod would only repeat.
       - action: FailJob
         onExitCodes: { operator: In, values: [1, 2] }
   template:
@@ -100,7 +100,7 @@ spec:
         fsGroup: 65532
         seccompProfile: { type: RuntimeDefault }
       restartPolicy: Never
-      # For the step under way.
+      # This leaves time to finish the current step.
       terminationGracePeriodSeconds: 300
       containers:
         -
@@ -127,7 +127,7 @@ spec:
           ports:
             - { name: coordinator, containerPort: 7461 }
             - { name: page, containerPort: 7460 }
-          # The page is there once the model's tokenizer is.
+          # The dashboard starts once the model's tokenizer has loaded.
           startupProbe:
             httpGet: { path: /healthz, port: page, scheme: HTTPS }
             periodSeconds: 5
@@ -145,7 +145,7 @@ spec:
             - { name: config, mountPath: /config }
             - { name: secrets, mountPath: /secrets }
             - { name: tmp, mountPath: /tmp }
-            # HOME of the image, where a GPU's driver keeps compiled kernels.
+            # The image's HOME, where the GPU driver caches compiled kernels.
             - { name: tmp, mountPath: /work }
       volumes:
         - name: runs
@@ -164,7 +164,7 @@ metadata:
   name: mine-workers
 spec:
   parallelism: 2
-  # Many may come and go in a long run.
+  # A long run may lose and replace many workers.
   backoffLimit: 100000
   podFailurePolicy:
     rules:
@@ -185,7 +185,7 @@ spec:
         fsGroup: 65532
         seccompProfile: { type: RuntimeDefault }
       restartPolicy: Never
-      # No probes: the coordinator watches its workers, and ends those that get nowhere.
+      # Workers need no probes, because the coordinator stops those that make no progress.
       containers:
         -
           name: tina
@@ -210,7 +210,7 @@ spec:
             - { name: secrets, mountPath: /secrets }
             - { name: models, mountPath: /models }
             - { name: tmp, mountPath: /tmp }
-            # HOME of the image, where a GPU's driver keeps compiled kernels.
+            # The image's HOME, where the GPU driver caches compiled kernels.
             - { name: tmp, mountPath: /work }
       volumes:
         - name: secrets

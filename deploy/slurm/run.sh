@@ -1,10 +1,10 @@
 #!/bin/bash
-# A run of Tina's as a Slurm job:
+# Runs Tina as a Slurm job:
 #
 #     sbatch run.sh mine.toml
 #
-# It goes by its config's name (runs/mine), brings its workers along (workers.sh), and goes on where it was left when
-# Slurm starts it again: after its time is up, after a node has failed. After `scancel` only `sbatch` starts it again.
+# The run is named after its config (runs/mine) and submits its own workers (workers.sh). It resumes when Slurm requeues
+# it after a time limit or a node failure. After `scancel`, resume it with `sbatch`.
 #
 #SBATCH --job-name=tina --output=%x-%j.log --open-mode=append
 #SBATCH --partition=main
@@ -18,13 +18,13 @@ host=$(hostname)
 certs=$PWD/certs/$host
 workers=$SLURM_JOB_NAME-$SLURM_JOB_ID-workers
 
-# Mutual TLS: only who may read these files joins.
+# With mutual TLS, only users who can read these files can join.
 if [ ! -d "$certs" ]; then
     tina certs --out "$certs" --host "$host" >/dev/null
     rm "$certs/ca.key"
 fi
 
-# Those of this job's earlier life look for it where it was.
+# Workers from before a requeue still use the coordinator's old address.
 scancel --name="$workers"
 sbatch --job-name="$workers" workers.sh "$PWD/runs/$name"
 trap 'scancel --name="$workers"' EXIT
@@ -36,6 +36,6 @@ srun --cpus-per-task="$SLURM_CPUS_PER_TASK" tina up "$1" --resume-or-start \
     --set cluster.tls_cert="$certs/coordinator.pem" --set cluster.tls_key="$certs/coordinator.key" \
     --set cluster.tls_ca="$certs/ca.pem" --set cluster.tls_client_ca="$certs/ca.pem" || status=$?
 
-# Asked to end before it was done: the time is up.
+# Exit code 3 means that the run was stopped early, here by the time limit.
 [ $status != 3 ] || scontrol requeue "$SLURM_JOB_ID"
 exit $status

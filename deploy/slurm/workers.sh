@@ -1,6 +1,6 @@
 #!/bin/bash
-# Rollout workers of a run: an array of jobs that may be preempted, and come back by themselves, also when their time is
-# up. run.sh submits it. More workers, at any time:
+# Runs rollout workers as a job array. They are requeued after preemption or a time limit. run.sh submits this script.
+# To add workers at any time:
 #
 #     sbatch --array=1-8 workers.sh runs/mine
 #
@@ -14,7 +14,7 @@ set -u
 status=0
 srun --cpus-per-task="$SLURM_CPUS_PER_TASK" tina rollout-worker --run "$1" --device cpu || status=$?
 
-# Asked to end before the run was done: the time is up. By SLURM_JOB_ID one worker would start all others again, since
-# its id is that of the whole array.
+# Exit code 3 means that the worker was stopped early, here by the time limit. One worker's SLURM_JOB_ID is that of the
+# whole array, so using it would requeue all the others too.
 [ $status != 3 ] || scontrol requeue "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID"
 exit $status

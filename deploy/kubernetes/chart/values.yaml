@@ -1,4 +1,4 @@
-# Of the Dockerfile.
+# The image built from the Dockerfile.
 image: tina
 
 # The run's config (docs/configuration.md): --set-file config=mine.toml
@@ -19,7 +19,7 @@ config: |
   [rollout]
   workers = []
 
-# Files beside it, such as problems.jsonl: --set-file files.problems\.jsonl=problems.jsonl
+# Files to put next to the config, such as a dataset: --set-file files.train\.jsonl=train.jsonl
 files: {}
 
 # Coordinator and learner. On a GPU: limits of nvidia.com/gpu: 1, and learner.device = "cuda:0" in the config.
@@ -29,29 +29,29 @@ run:
   nodeSelector: {}
   tolerations: []
 
-# What a run leaves, and its model's files. It stays when the chart goes.
+# The volume for the run's output and model files. It is kept when the chart is uninstalled.
 volume:
   size: 20Gi
-  # The cluster's default.
+  # If empty, the cluster's default is used.
   storageClass:
 
-# A secret with HF_TOKEN, for models that the Hugging Face Hub doesn't give to everybody. None: the pods have no token.
+# A secret with HF_TOKEN, for gated or private models on the Hugging Face Hub. If empty, the pods have no token.
 hubSecret:
 
-# A secret with credentials for run.store, as environment variables (docs/clusters.md). None: the pods have none.
+# A secret with credentials for run.store, as environment variables (docs/clusters.md). If empty, the pods have none.
 storeSecret:
 
 workers:
   count: 2
-  # Job: they end with the run. Deployment: `kubectl scale` and autoscalers work, and they stay until scaled to 0.
+  # Job: workers exit with the run. Deployment: `kubectl scale` and autoscalers work, and workers stay until scaled to 0.
   kind: Job
   # cuda:0 with limits of nvidia.com/gpu: 1
   device: cpu
   resources:
     requests: { cpu: 4, memory: 4Gi }
-  # Spot nodes, by the names that your cluster gives them, e.g. cloud.google.com/gke-spot: "true"
+  # Select spot nodes by your cluster's labels, e.g. cloud.google.com/gke-spot: "true"
   nodeSelector: {}
   tolerations: []
 
-# A pod that shows the run's folder when the run has ended: in a browser, and for `kubectl cp`.
+# Starts a pod that serves the dashboard of a finished run, and gives `kubectl cp` access to its folder.
 show: false

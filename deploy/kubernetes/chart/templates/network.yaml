@@ -1,4 +1,4 @@
-# Only the run's own workers reach its coordinator, and nobody reaches them. The page asks everybody for a token.
+# Only the run's workers can reach its coordinator, and workers accept no connections. The dashboard requires a token.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

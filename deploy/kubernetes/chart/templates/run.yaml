@@ -4,7 +4,7 @@ metadata:
   name: {{ .Release.Name }}
 spec:
   {{- include "failures" . | nindent 2 }}
-      # It said what is wrong; another pod would say the same.
+      # The run has reported an error that a new pod would only repeat.
       - action: FailJob
         onExitCodes: { operator: In, values: [1, 2] }
   template:
@@ -13,7 +13,7 @@ spec:
     spec:
       {{- include "pod" . | nindent 6 }}
       restartPolicy: Never
-      # For the step under way.
+      # This leaves time to finish the current step.
       terminationGracePeriodSeconds: 300
       containers:
         - {{- include "container" . | nindent 10 }}
@@ -40,7 +40,7 @@ spec:
           ports:
             - { name: coordinator, containerPort: 7461 }
             - { name: page, containerPort: 7460 }
-          # The page is there once the model's tokenizer is.
+          # The dashboard starts once the model's tokenizer has loaded.
           startupProbe:
             httpGet: { path: /healthz, port: page, scheme: HTTPS }
             periodSeconds: 5
@@ -55,7 +55,7 @@ spec:
             - { name: config, mountPath: /config }
             - { name: secrets, mountPath: /secrets }
             - { name: tmp, mountPath: /tmp }
-            # HOME of the image, where a GPU's driver keeps compiled kernels.
+            # The image's HOME, where the GPU driver caches compiled kernels.
             - { name: tmp, mountPath: /work }
       volumes:
         - name: runs

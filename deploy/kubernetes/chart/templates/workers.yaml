@@ -6,7 +6,7 @@ metadata:
 spec:
   {{- if $job }}
   parallelism: {{ .Values.workers.count }}
-  # Many may come and go in a long run.
+  # A long run may lose and replace many workers.
   backoffLimit: 100000
   {{- include "failures" . | nindent 2 }}
   {{- else }}
@@ -20,7 +20,7 @@ spec:
     spec:
       {{- include "pod" . | nindent 6 }}
       restartPolicy: {{ $job | ternary "Never" "Always" }}
-      # No probes: the coordinator watches its workers, and ends those that get nowhere.
+      # Workers need no probes, because the coordinator stops those that make no progress.
       containers:
         - {{- include "container" . | nindent 10 }}
           args:
@@ -42,7 +42,7 @@ spec:
             - { name: secrets, mountPath: /secrets }
             - { name: models, mountPath: /models }
             - { name: tmp, mountPath: /tmp }
-            # HOME of the image, where a GPU's driver keeps compiled kernels.
+            # The image's HOME, where the GPU driver caches compiled kernels.
             - { name: tmp, mountPath: /work }
       volumes:
         - name: secrets
