@@ -10,9 +10,6 @@ use tina_scheduler::{Event, StreamId};
 
 use crate::services::Outbox;
 
-/// The reason given for closing a stream whose command queue is full.
-const UNREAD: &str = "the process is not reading its commands";
-
 type Streams<C> = BTreeMap<StreamId, Outbox<C>>;
 
 #[derive(Default)]
@@ -35,14 +32,13 @@ fn to_learner(command: ToLearner) -> LearnerCommand {
     LearnerCommand { command }
 }
 
-/// Sends a command on a stream. If the peer isn't reading its commands, closes the stream and
-/// returns an [`Event::Lost`].
+/// Sends a command on a stream. If that fails, closes the stream and returns an [`Event::Lost`].
 fn send<C>(streams: &mut Streams<C>, stream: StreamId, command: C) -> Option<Event> {
-    if streams.get(&stream)?.send(command) {
+    let Err(reason) = streams.get(&stream)?.send(command) else {
         return None;
-    }
-    streams.remove(&stream)?.close(UNREAD);
-    Some(Event::Lost(stream, UNREAD.to_owned()))
+    };
+    streams.remove(&stream)?.close(reason);
+    Some(Event::Lost(stream, reason.to_owned()))
 }
 
 impl Roles {

@@ -17,7 +17,7 @@ use tina_proto::v1::{
     learning_server, rollouts_server, worker_message,
 };
 use tina_scheduler::{Address, Event, StreamId};
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
@@ -43,10 +43,13 @@ pub struct Outbox<C> {
 }
 
 impl<C> Outbox<C> {
-    /// Returns false if the stream is closed, or if its queue is full because the peer isn't
-    /// reading.
-    pub fn send(&self, command: C) -> bool {
-        self.commands.try_send(Ok(command)).is_ok()
+    /// Queues a command. The error is the reason why the peer counts as lost.
+    pub fn send(&self, command: C) -> Result<(), &'static str> {
+        match self.commands.try_send(Ok(command)) {
+            Ok(()) => Ok(()),
+            Err(TrySendError::Full(_)) => Err("the process is not reading its commands"),
+            Err(TrySendError::Closed(_)) => Err(CONNECTION_BROKE),
+        }
     }
 
     pub fn close(self, reason: &str) {
@@ -76,7 +79,8 @@ impl<C> Outbox<C> {
             () = self.commands.closed() => return CONNECTION_BROKE.into(),
         };
         match outcome {
-            Ok(()) => "it ended the stream".into(),
+            // A peer that leaves says Goodbye first, and tonic reports some resets as a plain end.
+            Ok(()) => CONNECTION_BROKE.into(),
             Err(status) => {
                 // Only transport errors have a source. The others explain an invalid message.
                 let reason = if status.source().is_some() {
