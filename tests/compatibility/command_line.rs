@@ -118,7 +118,10 @@ fn possible_values(text: &str, indent: usize) -> Vec<&str> {
     if let Some((_, values)) = text.split_once("[possible values: ") {
         return values.trim_end_matches(']').split(", ").collect();
     }
-    let value = text.strip_prefix("- ").filter(|_| indent >= 10);
+    if indent < 10 {
+        return Vec::new();
+    }
+    let value = text.strip_prefix("- ");
     value
         .iter()
         .filter_map(|value| value.split(':').next())

@@ -19,9 +19,10 @@ fn config_keys_and_their_values_stay() {
             }
             required.clear();
             let name = title.trim_matches(['[', ']', '`', '"']);
-            section = match line.starts_with("###") {
-                true => format!("reward.{name}"),
-                false => name.to_owned(),
+            section = if line.starts_with("###") {
+                format!("reward.{name}")
+            } else {
+                name.to_owned()
             };
         } else if let Some(row) = line.strip_prefix("| `") {
             let cells: Vec<&str> = row.split(" | ").collect();

@@ -69,7 +69,11 @@ fn kind(field: &FieldDescriptorProto, message: &DescriptorProto) -> String {
             .trim_start_matches("TYPE_")
             .to_lowercase(),
     };
-    let one_of = field.oneof_index.filter(|_| !field.proto3_optional());
+    let one_of = if field.proto3_optional() {
+        None
+    } else {
+        field.oneof_index
+    };
     let one_of = one_of.map(|at| format!(", one of {}", message.oneof_decl[at as usize].name()));
     format!(
         "{label}{kind} = {}{}",

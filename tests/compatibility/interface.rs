@@ -189,9 +189,12 @@ fn read(folder: &str, name: &str) -> Lines {
 }
 
 fn text(lines: &Lines) -> String {
-    let line = |(name, kind): (&String, &String)| match kind.is_empty() {
-        true => format!("{name}\n"),
-        false => format!("{name}: {kind}\n"),
+    let line = |(name, kind): (&String, &String)| {
+        if kind.is_empty() {
+            format!("{name}\n")
+        } else {
+            format!("{name}: {kind}\n")
+        }
     };
     lines.iter().map(line).collect()
 }
