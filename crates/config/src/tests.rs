@@ -598,7 +598,10 @@ fn completions_have_one_form_which_is_read_and_checked_at_once() {
         (&["sampling.regex='('"][..], "sampling.regex: unclosed"),
         (&["sampling.schema=none.json"], "none.json can't be read"),
         (&["sampling.schema='{\"not\": {}}'"], "not"),
-        (&["sampling.choices=['']"], "sampling.choices: one text"),
+        (
+            &["sampling.choices=['']"],
+            "sampling.choices: at least one choice",
+        ),
         (
             &["sampling.choices=['a']", "sampling.regex=a"],
             "one of sampling.choices",
