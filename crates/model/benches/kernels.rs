@@ -24,7 +24,8 @@ use tina_model::{
     },
 };
 
-/// These are the hidden size, MLP width, vocabulary size and LoRA rank of the smallest model.
+/// The hidden size of the smallest model. The next constants are its MLP width, vocabulary size and
+/// LoRA rank.
 const HIDDEN: usize = 576;
 const WIDE: usize = 1536;
 const VOCABULARY: usize = 49_152;
@@ -57,7 +58,7 @@ fn group<'a>(c: &'a mut Criterion, name: &str) -> BenchmarkGroup<'a, WallTime> {
     group
 }
 
-/// Creates a weight matrix in this format. A quantized matrix has 4 bits per weight.
+/// Creates a frozen weight matrix in the given `format`. A quantized matrix has 4 bits per weight.
 fn frozen(k: usize, n: usize, format: WeightFormat) -> FrozenMatrix {
     let w = values(k * n, 2);
     if format != WeightFormat::Blocks {

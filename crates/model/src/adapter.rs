@@ -39,7 +39,8 @@ pub(crate) struct LoraPair {
     packed_backward: Arc<OnceLock<PackedPair>>,
 }
 
-/// A and B, packed for the forward matmuls (`x Aᵀ`, `t Bᵀ`) or the backward ones (`u A`, `dY B`).
+/// The LoRA matrices A and B, packed for the forward matmuls (`x Aᵀ`, `t Bᵀ`) or the backward ones
+/// (`u A`, `dY B`). Here t is the LoRA down-projection of x, and u is its gradient.
 #[derive(Debug)]
 pub(crate) struct PackedPair {
     pub(crate) a: Packed,
@@ -73,7 +74,8 @@ impl LoraPair {
             a: pack(s[0], rank, inner),
             b: pack(s[1], outer, rank),
         })?;
-        // If another thread has filled the cell first, it has stored the same values.
+        // Two threads may pack the matrices at the same time. Both compute the same values, so
+        // either result can be kept.
         Ok(cell.get_or_init(|| pair))
     }
 
@@ -100,7 +102,8 @@ pub struct Adapter {
     pub(crate) config: Arc<LoraConfig>,
     pub(crate) layers: Arc<Vec<LayerPairs>>,
     architecture: Architecture,
-    /// The adapted matrices of each layer, as the model's files store them.
+    /// For each layer, the base model's weight matrices that have LoRA, as the model's files store
+    /// them (some are fused, such as `qkv_proj`).
     pub(crate) matrices: Arc<Vec<Vec<StoredMatrix>>>,
     on_gpu: Arc<OnceLock<Arc<CudaAdapter>>>,
 }
@@ -142,7 +145,8 @@ impl Adapter {
         Self::read(bytes, lora, model, device, &Quirks::default())
     }
 
-    /// Like [`Adapter::from_safetensors`], but tolerates the `quirks` of files from other programs.
+    /// Like [`Adapter::from_safetensors`], but also accepts files from other programs that differ
+    /// from Tina's in the ways listed in `quirks`.
     fn read(
         bytes: &[u8],
         lora: &LoraConfig,
@@ -163,8 +167,8 @@ impl Adapter {
             let before = matrix.modules.iter().take_while(|other| **other != module);
             let first: usize = before.map(rows).sum();
             let outer: usize = matrix.modules.iter().map(rows).sum();
-            // A layer without an adapter gets zeros, which have no effect and which training
-            // doesn't change.
+            // If the file has no LoRA weights for this layer, A and B are set to zero. They then
+            // have no effect on the output, and training doesn't change them.
             let has = |side| stored.contains_key(&names.in_peft(layer, &matrix.path, side));
             let is_there = !quirks.is_partial || has("A") || has("B");
             let load = |side: &str, shape: [usize; 2]| {
@@ -193,7 +197,7 @@ impl Adapter {
         };
         if let Some(extra) = stored.keys().find(is_extra) {
             return Err(ModelError::Adapter(format!(
-                "tensor `{extra}` does not belong to an adapter of rank {} on {} modules",
+                "tensor `{extra}` does not belong to an adapter of rank {} on {} modules; check that the LoRA rank and target modules match the adapter file",
                 lora.rank,
                 lora.target_modules.len()
             )));
@@ -213,8 +217,9 @@ impl Adapter {
         Ok(Arc::clone(self.on_gpu.get_or_init(|| made)))
     }
 
-    /// Creates an adapter by calling `pair` in parallel for each target module, with its layer and
-    /// the stored matrix that contains the module.
+    /// Creates an adapter by calling the closure `pair` in parallel for each target module. The
+    /// closure receives the layer, the module and the base model's matrix that contains the module,
+    /// and returns A and B.
     fn build(
         lora: &LoraConfig,
         model: &ModelConfig,
@@ -270,7 +275,7 @@ impl Adapter {
         })
     }
 
-    /// All matrices, ordered by layer, then by module, with A before B.
+    /// Returns all LoRA matrices, ordered by layer, then by module, with A before B.
     pub fn parameters(&self) -> Vec<Tensor> {
         let mut all = Vec::new();
         for (pairs, matrices) in self.layers.iter().zip(self.matrices.iter()) {
@@ -310,8 +315,9 @@ impl Adapter {
         sizes.map(|tensor| tensor.elem_count() as u64).sum()
     }
 
-    /// The length of a flat gradient. Fused modules each count their own copy of A, so this can
-    /// exceed [`Adapter::parameter_count`].
+    /// The number of values in the adapter's flattened gradient. Modules that are fused into one
+    /// matrix share one A, but each has its own gradient for it, so the result can exceed
+    /// [`Adapter::parameter_count`].
     pub fn gradient_count(&self) -> u64 {
         self.pairs()
             .map(|(_, _, p)| (p.a.elem_count() + p.b.elem_count()) as u64)
@@ -326,7 +332,7 @@ impl Adapter {
         let names = self.parameter_names();
         if tensors.len() != names.len() {
             return Err(ModelError::Adapter(format!(
-                "{} matrices were given, expected {}",
+                "{} matrices were given, expected {} (the number of LoRA matrices in the adapter)",
                 tensors.len(),
                 names.len()
             )));
@@ -373,14 +379,14 @@ impl Adapter {
 /// The ways in which an adapter file from another program may differ from Tina's own.
 #[derive(Default)]
 struct Quirks {
-    /// Some layers have no adapter.
+    /// Whether the file has LoRA weights for only some of the layers.
     is_partial: bool,
-    /// The file also has the embeddings of the base model, unchanged.
+    /// Whether the file also contains an unchanged copy of the base model's embeddings.
     has_embeddings: bool,
 }
 
-/// Removes the adapter's name, which some programs leave in a tensor's name, as in
-/// `lora_A.default.weight`.
+/// Removes PEFT's adapter name, which some programs leave in tensor names: `lora_A.default.weight`
+/// becomes `lora_A.weight`.
 fn plain_name(name: &str) -> String {
     for side in [".lora_A.", ".lora_B."] {
         if let Some((module, rest)) = name.split_once(side) {
@@ -397,7 +403,7 @@ fn float_type(name: &str, view: &TensorView<'_>) -> Result<DType> {
         Dtype::F16 => Ok(DType::F16),
         Dtype::BF16 => Ok(DType::BF16),
         other => Err(ModelError::Adapter(format!(
-            "tensor `{name}` is {other:?}, not a float"
+            "tensor `{name}` has dtype {other:?}, not a float dtype (F32, F16 or BF16)"
         ))),
     }
 }

@@ -15,7 +15,7 @@ struct MemoryFiles {
     used: &'static str,
     /// The key in `memory.stat` for the page cache that the kernel reclaims first.
     cache: &'static str,
-    /// A file with a line `oom_kill COUNT`.
+    /// The name of the file that counts out-of-memory kills, in a line `oom_kill COUNT`.
     kills: &'static str,
 }
 
@@ -58,8 +58,8 @@ impl ControlGroups {
                 }
                 _ => continue,
             };
-            // In a container the path may be that of the host, which doesn't exist here. Then the
-            // mount itself is the group.
+            // Inside a container, the cgroup path may refer to the host's hierarchy and not exist.
+            // The cgroup mount point itself is then the process's group.
             let path = mount.join(path.trim_start_matches('/'));
             let above = path.ancestors().take_while(|path| path.starts_with(&mount));
             groups.extend(above.map(|path| (path.to_owned(), files)));
@@ -74,7 +74,8 @@ impl ControlGroups {
                 let text = fs::read_to_string(group.join(file)).ok()?;
                 text.trim().parse().ok()
             };
-            // Without a limit the file says `max`, or a number near 2^63 in version 1.
+            // If the cgroup has no memory limit, its limit file contains `max` (cgroup v2) or a
+            // number near 2^63 (cgroup v1).
             let limit: usize = number(files.limit).filter(|limit| *limit < 1 << 60)?;
             let used: usize = number(files.used)?;
             let cache = counter(&group.join("memory.stat"), files.cache).unwrap_or(0);
@@ -98,7 +99,8 @@ fn counter(file: &Path, name: &str) -> Option<usize> {
     lines.find(|(key, _)| *key == name)?.1.trim().parse().ok()
 }
 
-/// The number of bytes that the control groups still allow this process, or `None` without a limit.
+/// The number of bytes that this process can still allocate within its cgroup limits, or `None` if
+/// there is no limit.
 pub(crate) fn available() -> Option<usize> {
     ControlGroups::current().available()
 }

@@ -30,7 +30,7 @@ pub struct Decoder {
     config: ModelConfig,
     device: Device,
     pub(crate) backend: Backend,
-    /// See [`Decoder::share_adapter`].
+    /// The digest and weights of the adapter that was last passed to [`Decoder::share_adapter`].
     pub(crate) newest_adapter: Mutex<Option<(Vec<u8>, Adapter)>>,
 }
 
@@ -45,28 +45,32 @@ pub(crate) enum Backend {
     Cuda(CudaModel),
 }
 
-/// The batch of one sampling pass: prefill chunks of prompts, followed by the new tokens of slots.
+/// The batch of one sampling pass: prefill chunks of prompts, followed by the new tokens of
+/// decoding sequences. Each decoding sequence occupies one slot of the KV cache.
 pub(crate) struct SamplingPass<'a> {
     /// The prompts, each with its number of rows in this pass.
     pub(crate) prompts: &'a [(&'a PendingPrefill, usize)],
     pub(crate) slots: &'a SlotPlan,
     pub(crate) adapter: Option<&'a Adapter>,
-    /// How to sample each slot's next token, or `None` if the caller wants logits.
+    /// How to sample the next token of each decoding sequence, or `None` if the caller wants
+    /// logits.
     pub(crate) sampling_params: Option<&'a [SampleSpec]>,
     pub(crate) tokens: Vec<u32>,
     pub(crate) positions: Vec<u32>,
-    /// The prefix hash of each row whose activations training can reuse.
+    /// For each row, the hash of the token prefix that ends there, or `None` if training can't
+    /// reuse the row's activations.
     pub(crate) keys: Vec<Option<u64>>,
-    /// The index of the last row of each prompt and slot.
+    /// The index of the last row of each prompt chunk and of each decoding sequence.
     pub(crate) ends: Vec<usize>,
 }
 
-/// The result of a sampling pass. If a GPU samples the tokens, it returns no logits for slots.
+/// The result of a sampling pass. If a GPU samples the tokens, no logits are returned for decoding
+/// sequences.
 #[derive(Default)]
 pub(crate) struct PassResult {
     /// The last token's logits for each prompt whose prefill finished in this pass.
     pub(crate) prompts: Vec<Floats>,
-    /// The next token of each slot, if it was sampled on a GPU.
+    /// The next token of each decoding sequence, if it was sampled on a GPU.
     pub(crate) slots: Vec<Sampled>,
 }
 
@@ -143,8 +147,8 @@ impl Decoder {
         &self.device
     }
 
-    /// Identifies the backend and dtype. Two decoders of one model with the same identifier give
-    /// bit-identical results.
+    /// Returns a string that identifies the backend and dtype. Two decoders of the same model that
+    /// return the same string give bit-identical results.
     pub fn numerics(&self) -> String {
         match &self.backend {
             Backend::Cpu(model) => format!("cpu-{}-fused", matmul::numerics(model.format)),
@@ -152,7 +156,7 @@ impl Decoder {
         }
     }
 
-    /// Whether sequences in a training pass can share arbitrary prefixes, as in a tree. Otherwise
+    /// Whether sequences in a training pass can share arbitrary prefixes, as in a tree. If not,
     /// only the completions of one prompt share a prefix, because the recurrent and GPU kernels
     /// support only one contiguous prefix for each sequence.
     pub fn supports_branches(&self) -> bool {
@@ -162,7 +166,7 @@ impl Decoder {
     /// Creates a paged KV cache for `slots` sequences of at most `max_tokens` tokens.
     ///
     /// # Errors
-    /// Fails if the device has no memory.
+    /// Fails if the device is out of memory.
     pub fn new_cache(&self, slots: usize, max_tokens: usize) -> Result<KvCache> {
         let heads = self.config.shape_of_heads();
         let layers = self.config.attention_layers();
@@ -208,8 +212,9 @@ impl Decoder {
     }
 
     /// Runs one continuous-batching step: a chunked prefill of each prompt by the given number of
-    /// tokens, and a decode step for each slot. `logits` receives `[prompts + slots, vocab]` for
-    /// the last token of each, in that order. On a CPU the results are batch-invariant.
+    /// tokens, and a decode step for each running sequence, identified by its KV cache slot.
+    /// `logits` receives `[prompts + slots, vocab]` for the last token of each, in that order. On a
+    /// CPU the results are batch-invariant.
     ///
     /// # Errors
     /// Fails if the pass is empty, a prompt has too few tokens left, a slot is empty, full or
@@ -226,9 +231,9 @@ impl Decoder {
             .map(drop)
     }
 
-    /// Like [`Decoder::advance`], but returns each slot's next token, sampled with
-    /// `sampling_params`. A GPU returns only the tokens. On a CPU, [`NextToken::token`] samples them
-    /// from `logits`.
+    /// Like [`Decoder::advance`], but returns the next token of each decoding sequence, sampled
+    /// with `sampling_params`. A GPU samples on the device and returns no logits. On a CPU,
+    /// [`NextToken::token`] samples from `logits`.
     pub fn next_tokens<'a>(
         &self,
         cache: &mut KvCache,
@@ -281,8 +286,9 @@ impl Decoder {
         Ok(found)
     }
 
-    /// Runs one sampling pass. With `sampling_params` a GPU returns the slots' tokens instead of
-    /// logits. A prompt whose prefill finishes stores the logits of its last token.
+    /// Runs one sampling pass. If `sampling_params` is given, a GPU returns the next tokens of
+    /// decoding sequences instead of their logits. A prompt whose prefill finishes stores the
+    /// logits of its last token.
     fn pass(
         &self,
         cache: &mut KvCache,
@@ -328,7 +334,7 @@ impl Decoder {
         for (prompt, rows) in prompts.iter() {
             if *rows == 0 || *rows > prompt.remaining() {
                 return Err(ModelError::OutOfRange(format!(
-                    "can't prefill {rows} tokens of a prompt that has {} left",
+                    "can't prefill {rows} tokens of a prompt that has {} left to prefill",
                     prompt.remaining()
                 )));
             }
@@ -341,8 +347,8 @@ impl Decoder {
         Ok(())
     }
 
-    /// Computes [`Decoder::sequence_log_probs`] on a GPU, with sampling passes that score a token
-    /// in each row.
+    /// Computes [`Decoder::sequence_log_probs`] on a GPU with the inference kernels: the sequence
+    /// is prefilled, and each position yields the log-prob of the token that follows it.
     pub(crate) fn sampling_log_probs(
         &self,
         model: &CudaModel,
@@ -433,8 +439,8 @@ impl Decoder {
         kept.zip(last).map(|(kv, l)| Ok((kv?, l))).collect()
     }
 
-    /// Runs one decode step, in which each slot gets one token. `logits` receives `[n, vocab]` in
-    /// the same order.
+    /// Runs one decode step, which appends one token to the sequence in each listed KV cache slot.
+    /// `logits` receives one row per sequence in the same order, `[n, vocab]`.
     ///
     /// # Errors
     /// Fails if a slot is empty, full or listed twice, or a token ID is unknown.

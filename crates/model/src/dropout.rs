@@ -6,8 +6,8 @@
 
 use crate::kernels::{scatter::mix, thread_pool};
 
-/// The number of neighbouring values whose random numbers come from one 64-bit number, with 16 bits
-/// each.
+/// The number of adjacent values that share one 64-bit random number. Each value uses 16 of its
+/// bits.
 const TOGETHER: usize = 4;
 const ROWS: usize = 16;
 
@@ -23,11 +23,12 @@ pub struct Dropout {
 /// The dropout mask on the input of one LoRA pair.
 #[derive(Clone, Debug)]
 pub(crate) struct DropMask<'a> {
-    /// The prefix hash of each row in the pass.
+    /// For each row in the pass, the hash of the token prefix that ends at that row.
     keys: &'a [u64],
     /// A seed made of the step's seed, the layer and the module.
     pub(crate) seed: u64,
-    /// p · 2^16. Values whose random 16 bits are below it are dropped.
+    /// The dropout probability times 2^16. A value is dropped if its 16-bit random number is below
+    /// the threshold.
     pub(crate) threshold: u32,
     pub(crate) keep_scale: f32,
 }

@@ -1,5 +1,5 @@
-//! Writes a model with its adapter merged in for other programs: a folder for `transformers`, or a
-//! GGUF file for llama.cpp.
+//! Merges an adapter into its base model and exports the result for other programs: as a folder for
+//! `transformers`, or as a GGUF file for llama.cpp.
 //!
 //! A merged matrix is `W + scale · B A`, summed in f32 and rounded once to the type in which it is
 //! stored. The whole model is in memory while it is written.
@@ -63,7 +63,8 @@ impl Export {
     /// Writes `config.json`, `model.safetensors` and the tokenizer's files into an existing folder.
     ///
     /// # Errors
-    /// Fails if a file can't be written, or the format can't express something.
+    /// Fails if a file can't be written, or the folder format doesn't support the dtype or a
+    /// feature of the model.
     pub fn write_folder(&self, folder: &Path) -> Result<()> {
         let dtype = match self.stored {
             ExportDtype::F32 => DType::F32,
@@ -83,7 +84,7 @@ impl Export {
     /// an adapter stay as they are.
     ///
     /// # Errors
-    /// Fails if the file can't be written, or the format can't express something.
+    /// Fails if the file can't be written, or GGUF doesn't support a feature of the model.
     pub fn write_gguf(&self, file: &Path, name: &str) -> Result<()> {
         let (text, merged) = (&self.model.text, self.merged());
         match &self.place {

@@ -72,14 +72,14 @@ pub fn parse_device(text: &str) -> Result<Device> {
     }
     let Some(ordinal) = gpu_number(text) else {
         return Err(ModelError::OutOfRange(format!(
-            "device `{text}`; expected cpu or cuda:N"
+            "unknown device `{text}`; expected cpu or cuda:N"
         )));
     };
     Gpu::open(ordinal).map(Device::Cuda)
 }
 
 /// Checks that [`parse_device`] would find a GPU ("cuda:N") and its libraries, without creating a
-/// CUDA context. Any other device passes.
+/// CUDA context. For any other device string, the check succeeds.
 ///
 /// # Errors
 /// The error says what is missing, and how to get it.
@@ -112,10 +112,10 @@ pub(crate) struct Loader<'a> {
     pub(crate) pack_twice: bool,
 }
 
-/// On a CPU, models with up to this many parameters keep transposed weights for the backward pass.
-/// Larger models transpose each matrix when they need it, which is slower but halves the memory.
-/// The choice changes the rounding of gradients, so it depends only on the model and not on the
-/// machine's memory: the same config must give the same adapter everywhere.
+/// The largest parameter count for which a model on a CPU keeps transposed weights for the backward
+/// pass. Larger models transpose each matrix when they need it, which is slower but halves the
+/// memory. The choice changes the rounding of gradients, so it depends only on the model and not on
+/// the machine's memory: the same config must give the same adapter everywhere.
 const MAX_PACKED_TWICE: u64 = 500_000_000;
 
 /// The name and size of a linear layer.

@@ -35,7 +35,8 @@ pub struct PassShape {
 }
 
 impl PassShape {
-    /// The largest pass with `rows` rows from sequences of up to `longest` tokens.
+    /// Returns the worst-case shape of a pass with `rows` tokens, from sequences of up to `longest`
+    /// tokens.
     pub fn at_most(rows: usize, longest: usize) -> Self {
         Self {
             rows,
@@ -62,7 +63,7 @@ pub struct PassMemory {
     pub layers: usize,
     /// The activations of one layer, including its input.
     pub layer: usize,
-    /// The input of one layer, which is all that it saves with activation checkpointing.
+    /// The size of one layer's input. With activation checkpointing, a layer saves nothing else.
     pub input: usize,
     /// The buffers that all layers share.
     pub working: usize,
@@ -92,7 +93,8 @@ impl PassMemory {
         if bytes >= all {
             return self.layers;
         }
-        // The other layers save only their inputs, and need one layer's memory for recomputation.
+        // Checkpointed layers save only their inputs, and recomputing them needs the activation
+        // memory of one layer.
         let least = self.activations(0);
         bytes.saturating_sub(least) / (self.layer - self.input).max(1)
     }
@@ -105,8 +107,8 @@ impl PassMemory {
         kept * self.layer + (self.layers - kept) * self.input + again
     }
 
-    /// The memory of this pass in a process that has run `largest` before, whose buffers stay
-    /// allocated.
+    /// The memory of this pass if the process has already run the pass `largest`, whose scratch
+    /// buffers stay allocated.
     pub fn after(&self, largest: &Self) -> Self {
         Self {
             working: self.working.max(largest.working),
@@ -115,14 +117,14 @@ impl PassMemory {
         }
     }
 
-    /// The memory for everything but activations.
+    /// The memory in bytes, excluding the saved activations.
     pub fn without_activations(&self) -> usize {
         self.weights + self.working + self.vocabulary
     }
 }
 
 impl Decoder {
-    /// Computes the memory for a pass of this shape, with an adapter of `lora`.
+    /// Computes the memory for a training pass of the given `shape`, with the LoRA settings `lora`.
     pub fn pass_memory(&self, shape: &PassShape, lora: Option<&LoraConfig>) -> PassMemory {
         match &self.backend {
             Backend::Cpu(model) => cpu_memory(self.config(), model, lora, shape),
@@ -313,8 +315,8 @@ impl Widths {
     }
 }
 
-/// The memory that the system could provide without swapping, and that the process's control groups
-/// allow.
+/// The available host memory in bytes: what the system can provide without swapping, capped by the
+/// process's cgroup limits.
 fn cpu_available() -> Option<usize> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").ok();
     let system = meminfo.as_deref().and_then(mem_available);

@@ -15,10 +15,10 @@ use tina_model_files::{
     weights::Weights,
 };
 
-/// A model's weights and the adapter on them.
+/// A base model's weights, together with the LoRA adapter to merge into them.
 pub(crate) struct Merged<'a> {
     weights: &'a dyn Weights,
-    /// The adapter's pairs by the names of the matrices that they change.
+    /// The LoRA matrices A and B, keyed by the name of the base weight that they modify.
     pairs: BTreeMap<String, &'a LoraPair>,
     scale: f32,
 }

@@ -8,7 +8,7 @@ use crate::kernels::{attention::Segment, scatter::mix};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
     pub row: u32,
-    /// The token that follows the row.
+    /// The ID of the token whose log-prob is computed, which is the next token after the row.
     pub token: u32,
 }
 
@@ -19,8 +19,8 @@ pub struct PackedRows {
     pub(crate) tokens: Vec<u32>,
     pub(crate) positions: Vec<u32>,
     pub(crate) segments: Vec<Segment>,
-    /// The [`prefix_hashes`] of the rows. They seed dropout, so a sequence has the same mask in
-    /// every pass.
+    /// For each row, the hash of the token prefix that ends there ([`prefix_hashes`]). The hashes
+    /// seed dropout, so a sequence has the same mask in every pass.
     pub(crate) keys: Vec<u64>,
 }
 
@@ -95,7 +95,7 @@ impl PackedRows {
 
     /// Adds a prompt and its completions, and returns a target for each token of each completion.
     pub fn push_group(&mut self, prompt: &[u32], completions: &[&[u32]]) -> Vec<Vec<Target>> {
-        // Nothing follows the last token, so it needs no row.
+        // A completion's last token predicts no further token, so it isn't fed to the model.
         let text = |own: &&[u32]| [prompt, &own[..own.len().saturating_sub(1)]].concat();
         let texts: Vec<Vec<u32>> = completions.iter().map(text).collect();
         let rows = self.push_with_shared_prefix(&texts, prompt.len());
@@ -107,7 +107,8 @@ impl PackedRows {
         targets.collect()
     }
 
-    /// Adds a sequence without its first `shared` tokens, whose rows are the ranges in `prefix`.
+    /// Adds a sequence whose first `shared` tokens are already in the batch, in the row ranges
+    /// `prefix`. Only the remaining tokens get new rows.
     fn push(&mut self, text: &[u32], shared: usize, prefix: Vec<(usize, usize)>) -> Range<usize> {
         let start = self.tokens.len();
         self.keys.extend(prefix_hashes(0, text).skip(shared));

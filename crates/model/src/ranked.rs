@@ -35,7 +35,8 @@ impl PositionLogProbs {
             likeliest.insert(at, (id, *logit));
             likeliest.truncate(count);
         }
-        // Log-probs are the logits minus one constant, which a single log-prob determines.
+        // Every log-prob equals its logit minus the same log-sum-exp, so one known log-prob is
+        // enough to convert all the logits.
         let known = next.unwrap_or_default();
         let logprob = Distribution::FULL.log_prob(logits, known, scratch).logprob;
         let all = logits[known as usize] - logprob;
@@ -68,7 +69,7 @@ impl Decoder {
         }
         let vocab = self.config().vocab_size;
         let mut ranked = Vec::with_capacity(tokens.len());
-        // This is called with the logits of each chunk of positions, in order.
+        // The closure `take` is called with the logits of each chunk of positions, in order.
         let mut take = |logits: &[f32]| {
             let places = (first + ranked.len()..).zip(logits.chunks_exact(vocab));
             let mut rows: Vec<_> = places

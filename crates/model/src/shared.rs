@@ -1,5 +1,5 @@
-//! Lets the roles in one process (such as a learner and a rollout worker) share one copy of a model
-//! and its newest adapter.
+//! Lets the components that run in one process (such as a learner and a rollout worker) share one
+//! copy of a model and its newest adapter.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -11,8 +11,9 @@ use crate::{Adapter, Decoder, LoadOptions, PassShape, cpu::lock, decoder::Backen
 static LOADED: Mutex<Vec<(String, Weak<Decoder>)>> = Mutex::new(Vec::new());
 
 impl Decoder {
-    /// Loads a model for sampling and training on `device` ("cpu" or "cuda:N"). If another role in
-    /// this process has already loaded it there, that copy is returned.
+    /// Loads a model for sampling and training on `device` ("cpu" or "cuda:N"). If another
+    /// component of this process, such as the learner, has already loaded it on that device, the
+    /// existing copy is returned.
     ///
     /// # Errors
     /// See [`Decoder::load`] and [`parse_device`].
@@ -34,8 +35,8 @@ impl Decoder {
         Ok(decoder)
     }
 
-    /// Publishes an adapter, whose file has this digest, to the other roles in this process. It
-    /// replaces the previous one.
+    /// Makes `adapter` available to the other components of this process, such as a rollout worker,
+    /// and replaces the previously shared adapter. `digest` is the hash of the adapter's file.
     ///
     /// On a CPU, sampling then saves up to `bytes` of activations, which training passes with this
     /// adapter reuse. Only prompts marked [`for_training`](crate::PendingPrefill::for_training) and
@@ -52,7 +53,8 @@ impl Decoder {
         }
     }
 
-    /// The adapter with this digest, if another role of this process has shared it.
+    /// Returns the adapter whose file hash is `digest`, if another component of this process has
+    /// shared it with [`Decoder::share_adapter`].
     pub fn shared_adapter(&self, digest: &[u8]) -> Option<Adapter> {
         let newest = lock(&self.newest_adapter);
         let found = newest.as_ref().filter(|(known, _)| known == digest);

@@ -25,9 +25,9 @@ pub enum SavePolicy {
     /// The pass saves nothing, and can't have a backward pass, as with `torch.no_grad()`.
     #[default]
     Nothing,
-    /// Layers save all their activations as far as the budget allows. The others use activation
-    /// checkpointing: they save only their input, and are recomputed. The gradient is bit-identical
-    /// either way.
+    /// As many layers as fit into the memory budget save all their activations. The others use
+    /// activation checkpointing: they save only their input, and are recomputed. The gradient is
+    /// bit-identical either way.
     ///
     /// The last layers are the ones that save everything. The backward pass starts with them, so
     /// their memory is free before any layer is recomputed.
@@ -47,7 +47,8 @@ impl SavePolicy {
 /// The layers that save all their activations in a pass.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LayersToSave {
-    /// The number of these layers, counted from the last.
+    /// The number of layers that save all their activations, counted back from the model's last
+    /// layer.
     pub(crate) layers: usize,
     /// The size of one layer's activations in bytes, without its input.
     pub(crate) bytes: usize,
@@ -104,7 +105,7 @@ impl Gradients {
         Ok(())
     }
 
-    /// Whether no pass was added yet.
+    /// Whether no backward pass has been accumulated yet.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
@@ -112,7 +113,7 @@ impl Gradients {
     /// Returns the gradients as one flat vector, which is empty if no pass has been added yet.
     ///
     /// # Errors
-    /// Fails if a GPU fails.
+    /// Fails if copying the gradients from a GPU fails.
     pub fn to_values(&self) -> Result<Vec<f32>> {
         match &self.0 {
             None => Ok(Vec::new()),
@@ -172,7 +173,8 @@ pub(crate) fn another_adapter() -> ModelError {
     ModelError::Adapter("the gradients belong to another adapter".into())
 }
 
-/// Splits a flat gradient into the LoRA pairs of `adapter`.
+/// Splits a flat gradient into the gradients of each layer's LoRA matrices, with the shapes of
+/// `adapter`.
 fn layers_of(adapter: &Adapter, values: &[f32]) -> Result<Vec<LayerGradients>> {
     check_count(adapter, values)?;
     let mut layers = LayerGradients::zeros(adapter);
@@ -283,7 +285,8 @@ impl Decoder {
         Gradients::default()
     }
 
-    /// Restores gradients from [`Gradients::to_values`] of a decoder with the same numerics.
+    /// Restores gradients from the flat vector that [`Gradients::to_values`] returned. The vector
+    /// must come from a decoder with the same backend and dtype.
     ///
     /// # Errors
     /// Fails if the number of values doesn't fit `adapter`.
@@ -341,7 +344,8 @@ impl Decoder {
         }
     }
 
-    /// The log-probs of all tokens of a sequence but the first.
+    /// Returns the log-prob of each token in a sequence given the tokens before it, starting with
+    /// the second token.
     ///
     /// # Errors
     /// Fails if the sequence is longer than the context, or has an unknown id.

@@ -10,7 +10,7 @@ use super::export::{log_probs, write_adapter, write_model};
 
 type Tensors = HashMap<String, Tensor>;
 
-/// A tiny model, and a plain adapter for it.
+/// A test fixture with a tiny model and an ordinary LoRA adapter for it.
 struct Bench {
     folder: tempfile::TempDir,
     source: ModelSource,

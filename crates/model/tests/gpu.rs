@@ -441,8 +441,8 @@ fn keys_and_values_grow_where_they_are() -> Result<(), String> {
     })
 }
 
-/// A learner computes the log-probs of a few tokens after each step, even if a worker's KV cache
-/// has reached its maximum size.
+/// Checks that the GPU still has memory to compute the log-probs of a few tokens when the KV cache
+/// has reached its maximum size. The learner does such a computation after each step.
 #[test]
 fn a_gpu_full_of_keys_and_values_has_room_for_a_few_tokens() -> Result<(), String> {
     with_gpu_of(256, || {

@@ -26,7 +26,8 @@ fn a_decoding_step_reads_each_weight_once() -> Result<(), String> {
         ]
         .map(bytes_read);
         assert!((1.0..1.15).contains(&bf16), "{bf16} times the weights");
-        // The adapter, the KV cache and the activations take the same reads for every weight dtype.
+        // Reads of the adapter, the KV cache and the activations are the same for every weight
+        // dtype, so they are subtracted as overhead.
         let overhead = bf16 - 1.0;
         assert!(
             eight - overhead < 0.55,
@@ -80,9 +81,9 @@ fn bytes_read(dtype: Dtype) -> f64 {
     read as f64 / (2 * model.parameter_count()) as f64
 }
 
-/// A thread block of the prefill kernel reads all keys of its sequence, while the decode kernel
-/// splits them. A long decoding sequence must therefore use the decode kernel even in a mixed
-/// batch.
+/// Checks that a long decoding sequence uses the decode attention kernel even in a batch that also
+/// has prefill. The decode kernel splits the keys across thread blocks, while the prefill kernel
+/// would read them all in one block.
 #[test]
 fn a_long_sequence_that_decodes_during_a_prefill_is_read_by_many_blocks() -> Result<(), String> {
     with_gpu(|| {

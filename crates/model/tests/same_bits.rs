@@ -35,7 +35,8 @@ fn config(model_type: &str) -> ModelConfig {
 /// A sampled completion: tokens and the log-probs that were recorded.
 type Completion = (Vec<u32>, Vec<f32>);
 
-/// Samples the completions of each prompt with continuous batching over `slots` slots.
+/// Samples the completions of each prompt with continuous batching, with up to `slots` sequences
+/// running at once.
 fn sample(
     decoder: &Decoder,
     adapter: &Adapter,

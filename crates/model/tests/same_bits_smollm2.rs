@@ -12,17 +12,20 @@ use tina_model::{
     PackedRows, SamplingScratch, SavePolicy, each_row, kernels::thread_pool, open,
 };
 
-/// This variable turns a skip into a failure. CI sets it, because the Hub is reachable there.
+/// The environment variable that makes the test fail instead of being skipped. CI sets it, because
+/// the Hub is reachable there.
 const NO_SKIP: &str = "TINA_NO_SKIP";
-/// This variable names the folder in which the single-threaded child process exchanges data.
+/// The environment variable with the folder through which the test exchanges data with its
+/// single-threaded child process.
 const ONE_THREAD: &str = "TINA_TEST_ONE_THREAD";
 
-/// The lengths of a prompt's completions. Some prompts add up to two tokens to each.
+/// The lengths of each prompt's eight completions, in tokens. Depending on the prompt, 0, 1 or 2
+/// tokens are added to every length.
 const LENGTHS: [usize; 8] = [47, 7, 15, 32, 18, 24, 2, 3];
 const LONGEST: usize = 49;
 const LONGEST_PROMPT: usize = 160;
 
-/// The index of a prompt, and that of one of its completions.
+/// Identifies a completion by its prompt's index and its index among that prompt's completions.
 type Job = (usize, usize);
 
 /// Tokens, and the bits of their log-probs.
@@ -76,8 +79,8 @@ impl Policy {
         })
     }
 
-    /// The last prompts use temperature, top-p, top-k and min-p, and the others the full
-    /// distribution.
+    /// Returns the sampling parameters for a prompt. The first six prompts use the full
+    /// distribution, and the rest use temperature, top-p, top-k and min-p.
     fn distribution(&self, prompt: usize) -> Distribution {
         if prompt < 6 {
             return Distribution::FULL;
@@ -94,7 +97,8 @@ impl Policy {
         LENGTHS[completion] + prompt % 3
     }
 
-    /// Samples `jobs` with continuous batching over `slots` slots.
+    /// Samples the completions listed in `jobs` with continuous batching, with up to `slots`
+    /// sequences running at once.
     fn sample(&self, jobs: &[Job], slots: usize) -> Completions {
         let decoder = &self.decoder;
         let mut cache = decoder.new_cache(slots, LONGEST_PROMPT + LONGEST).unwrap();
@@ -223,7 +227,7 @@ fn check(recorded: &Completions, found: &BTreeMap<Job, Vec<u32>>, what: &str) ->
     found.values().map(Vec::len).sum()
 }
 
-/// The single-threaded process samples these completions.
+/// The completions that the single-threaded child process samples, as (prompt, completion) indices.
 const FEW: [Job; 6] = [(0, 4), (3, 1), (5, 2), (5, 4), (6, 2), (7, 6)];
 
 fn of_one_thread(job: &Job) -> bool {
@@ -278,7 +282,7 @@ fn recorded_log_probs_are_those_of_every_other_way_to_the_last_bit() {
     let without = policy.alone(job, &recorded[&job].0, None);
     assert_ne!(without, recorded[&job].1, "the adapter matters");
 
-    // Sample some completions again with a different batch, slots and order.
+    // Sample some completions again, with a different batch composition, batch size and order.
     let some: Vec<Job> = [7, 0, 5, 3, 6]
         .into_iter()
         .flat_map(|p| [(p, 2), (p, 6), (p, 4), (p, 1)])
@@ -328,7 +332,8 @@ fn with_one_thread(recorded: &Completions) -> usize {
     check(recorded, &learned.into_iter().collect(), "one thread")
 }
 
-/// This is the child process of [`with_one_thread`], not a test by itself.
+/// The entry point of the child process that [`with_one_thread`] starts. It is not a test by
+/// itself.
 #[test]
 #[ignore = "run by `with_one_thread`, in a process of its own"]
 fn the_process_with_one_thread() {

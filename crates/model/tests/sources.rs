@@ -154,7 +154,8 @@ fn a_folder_opens_whole_or_in_shards_with_tokenizer_and_template() {
 
         let text = open_text(&source).unwrap();
         assert_eq!(text.stop_token_ids, [1, 4]);
-        // The truncation to two tokens in `tokenizer.json` is ignored.
+        // `tokenizer.json` asks for truncation to two tokens, but the tokenizer must ignore that
+        // setting.
         assert_eq!(text.tokenizer.encode("abc<e>a").unwrap(), [3, 4, 1, 0]);
         let message = ChatMessage {
             role: "user".into(),
@@ -343,7 +344,7 @@ impl Hub {
         }
     }
 
-    /// The requests since the last call.
+    /// Returns the requests that the mock Hub has received since the last call.
     fn requests(&self) -> Vec<String> {
         std::mem::take(&mut *self.requests.lock().unwrap())
     }
@@ -592,7 +593,7 @@ fn a_repository_is_fetched_once_and_opens_from_the_cache_without_its_hub() {
     let stored = format!("/store{weights}");
     assert_eq!(fetched, [&weights, &stored, &weights, &stored]);
 
-    // With the files cached, only the branch is looked up.
+    // Once the files are cached, the only request to the Hub resolves the branch to a commit.
     assert_eq!(
         open_elsewhere("hf:toy/model", &hub, cache, &[]).unwrap(),
         digest
@@ -693,7 +694,7 @@ fn a_datasets_file_is_fetched_once_and_beside_a_model_of_the_same_name() {
     assert!(hub.requests().contains(&format!(
         "GET /datasets/toy/model/resolve/{COMMIT}/a/rows.jsonl"
     )));
-    // With the file cached, only the branch is looked up.
+    // Once the file is cached, the only request to the Hub resolves the branch to a commit.
     assert_eq!(fetch(main, &[]).unwrap(), COMMIT);
     assert_eq!(
         hub.requests(),

@@ -7,7 +7,8 @@
 use candle_core::DType;
 use tina_model::{ChatMessage, ModelError, ModelSource, OpenedModel, open, open_text};
 
-/// This variable turns a skip into a failure. CI sets it, because both sources are reachable there.
+/// The environment variable that makes a test fail instead of being skipped. CI sets it, because
+/// both model sources are reachable there.
 const NO_SKIP: &str = "TINA_NO_SKIP";
 
 const HUB: &str = "hf:HuggingFaceTB/SmolLM2-135M-Instruct";

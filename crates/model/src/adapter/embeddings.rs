@@ -1,5 +1,5 @@
-//! Checks the embeddings that PEFT saves with an adapter when it can't determine whether they were
-//! trained.
+//! Checks that the embeddings in an adapter file equal the base model's. PEFT saves the embeddings
+//! with an adapter when it can't determine whether they were trained.
 
 use candle_core::DType;
 use safetensors::{SafeTensors, tensor::TensorView};
@@ -61,7 +61,9 @@ pub(super) fn check(
         };
         let message = match differs() {
             Ok(false) => continue,
-            Ok(true) => format!("`{name}` was trained too: it differs from the base model's"),
+            Ok(true) => {
+                format!("tensor `{name}` was trained too: it differs from the base model's")
+            }
             Err(error) => error.to_string(),
         };
         return Err(ModelError::Adapter(format!("{message}. {HELP}")));

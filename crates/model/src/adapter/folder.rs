@@ -48,8 +48,8 @@ impl AdapterFolder {
             let message = format!("not a safetensors file ({error}); it may be truncated");
             ModelError::bad_file(&path.join(ADAPTER_WEIGHTS), message)
         })?;
-        // Unsloth writes a regular expression here, so the tensor names are used to find the
-        // modules.
+        // Unsloth writes `target_modules` as a regular expression instead of a list. In that case
+        // the target modules are derived from the tensor names.
         if json["target_modules"].is_string() {
             let names = file.names().into_iter();
             let names = names.filter_map(|name| Some(name.split_once(".lora_")?.0.to_owned()));
@@ -64,7 +64,7 @@ impl AdapterFolder {
         })
     }
 
-    /// Loads the adapter on `device`, for a model of this shape.
+    /// Loads the adapter on `device`, for the base model whose config is `model`.
     ///
     /// # Errors
     /// See [`Adapter::from_safetensors`].
@@ -72,7 +72,8 @@ impl AdapterFolder {
         self.load_as(&self.config, model, device)
     }
 
-    /// Loads the adapter on `device`, for a run whose config has `lora`.
+    /// Loads the adapter on `device`, and checks that it matches `lora`, the LoRA settings of a
+    /// training run.
     ///
     /// # Errors
     /// Fails if the adapter doesn't match `lora`; the error gives the config value to set. See also
@@ -100,7 +101,8 @@ impl AdapterFolder {
         Adapter::read(&self.weights, lora, model, device, &quirks)
     }
 
-    /// Whether [`Adapter::from_safetensors`] can read the file.
+    /// Whether the weights file covers all layers and contains no embeddings, so that
+    /// [`Adapter::from_safetensors`] can read it.
     pub fn is_plain(&self) -> bool {
         !self.is_partial() && embeddings::find(&self.weights).is_empty()
     }
@@ -114,19 +116,20 @@ impl AdapterFolder {
             || targets.any(|name| name.contains("layers."))
     }
 
-    /// Returns the base model as a model source in the syntax of Tina's config.
+    /// Returns the adapter's base model in the syntax of Tina's config, for example `hf:ORG/NAME`
+    /// or a path.
     ///
     /// # Errors
     /// Fails if the adapter doesn't name its base model.
     pub fn base_model(&self) -> Result<String> {
         let base = self.json["base_model_name_or_path"].as_str();
         let base = base.unwrap_or_default();
-        // Tina writes a model source such as `hf:ORG/NAME`. Other programs write a Hub ID or a
-        // path.
+        // In `base_model_name_or_path`, Tina writes a value with a prefix, such as `hf:ORG/NAME`.
+        // Other programs write a Hugging Face Hub ID or a path.
         let is_hub_name = base.split('/').count() == 2 && !Path::new(base).exists();
         match (base, self.json["revision"].as_str()) {
             ("", _) => Err(ModelError::Adapter(format!(
-                "{} names no base model; pass --model",
+                "the adapter in {} doesn't specify its base model; pass --model",
                 self.path.display()
             ))),
             _ if !is_hub_name || base.contains(':') => Ok(base.to_owned()),

@@ -22,7 +22,7 @@ use tina_model_files::{Result, lora::LoraModule};
 /// The LoRA gradients of one layer, accumulated over micro-batches.
 #[derive(Debug, Default)]
 pub(crate) struct LayerGradients {
-    /// The gradients are in the order of [`LoraModule::ALL`].
+    /// The gradients of A and B for each module, in the order of [`LoraModule::ALL`].
     pub(crate) pairs: [Option<PairGradient>; 7],
 }
 
@@ -96,7 +96,7 @@ pub(crate) struct LayerBackward<'a> {
     pub(crate) layer: &'a CpuLayer,
     pub(crate) activations: &'a Activations,
     pub(super) lora: LayerLora<'a>,
-    /// The gradients of the layer's LoRA pairs are added to these.
+    /// The accumulator to which the layer's LoRA gradients are added.
     pub(super) sums: &'a mut LayerGradients,
     /// The RoPE angles, with one entry for each RoPE configuration of the model.
     pub(crate) rope: &'a [RopeAngles],
@@ -181,8 +181,8 @@ impl LayerBackward<'_> {
     /// Backpropagates through a linear layer with LoRA. `d` is the gradient of its output, and
     /// `d_x` receives the gradient of its input x, `[rows, inner]`, plus `add`.
     ///
-    /// With u = s dY B and t = s dropout(x) Aᵀ: dB = dYᵀ t, dA = uᵀ dropout(x), dx = dY W +
-    /// dropout(u A).
+    /// Let s be the LoRA scale, `u = s dY B` and `t = s dropout(x) Aᵀ`. The gradients are then `dB
+    /// = dYᵀ t`, `dA = uᵀ dropout(x)` and `dx = dY W + dropout(u A)`.
     pub(crate) fn linear(
         &mut self,
         module: LoraModule,

@@ -10,7 +10,7 @@ use crate::kernels::matmul::FrozenMatrix;
 /// The activations that a layer's forward pass saves for its backward pass, in row-major f32.
 #[derive(Debug, Default)]
 pub(crate) struct Activations {
-    /// `[rows, hidden]`
+    /// The layer's input, `[rows, hidden]`.
     pub(crate) input: Vec<f32>,
     /// Queries before `q_norm`, if the model has one, `[rows, queries * width]`.
     pub(crate) raw_q: Vec<f32>,
@@ -22,7 +22,7 @@ pub(crate) struct Activations {
     pub(crate) q: Vec<f32>,
     /// Keys after RoPE, `[rows, keys * width]`.
     pub(crate) k: Vec<f32>,
-    /// `[rows, keys * width]`
+    /// The attention values, `[rows, keys * width]`.
     pub(crate) v: Vec<f32>,
     /// The output of attention or DeltaNet before `o_proj`, `[rows, queries * width]`.
     pub(crate) attn_output: Vec<f32>,
@@ -40,9 +40,9 @@ pub(crate) struct Activations {
     pub(crate) results: [Vec<f32>; 2],
     /// The residual stream after attention, `[rows, hidden]`.
     pub(crate) post_attn_residual: Vec<f32>,
-    /// `[rows, intermediate]`
+    /// The output of the MLP's `gate_proj`, `[rows, intermediate]`.
     pub(crate) gate: Vec<f32>,
-    /// `[rows, intermediate]`
+    /// The output of the MLP's `up_proj`, `[rows, intermediate]`.
     pub(crate) up: Vec<f32>,
     /// The LoRA down-projection s x Aᵀ of each module, `[rows, rank]`.
     pub(crate) lora_hidden: [Vec<f32>; 7],
@@ -77,13 +77,13 @@ impl Activations {
     }
 }
 
-/// The buffers that a pass needs only while it runs.
+/// Scratch buffers that a forward or backward pass needs only while it runs.
 #[derive(Debug, Default)]
 pub(crate) struct Workspace {
     /// The output of an RMSNorm, `[rows, hidden]`.
     pub(crate) normed: Vec<f32>,
-    /// silu(gate) * up, `[rows, intermediate]`. Attention uses it as scratch space before the MLP
-    /// runs.
+    /// The input of `down_proj`, silu(gate) * up, `[rows, intermediate]`. Attention uses this
+    /// buffer as scratch space before the MLP runs.
     pub(crate) inner: Vec<f32>,
     pub(crate) scratch: Scratch,
     /// The activations of the current layer, if they aren't saved for the backward pass.
@@ -92,7 +92,7 @@ pub(crate) struct Workspace {
     pub(crate) next: Vec<f32>,
     /// The logits of one chunk of rows.
     pub(crate) logits: Vec<f32>,
-    /// The probabilities of a pass's targets, `[targets, vocab]`.
+    /// The softmax probabilities over the vocabulary for each target token, `[targets, vocab]`.
     pub(crate) probabilities: Vec<bf16>,
     pub(crate) back: BackwardBuffers,
 }
@@ -133,7 +133,8 @@ pub(crate) enum SavedLayer {
     /// Activation checkpointing: only the input `[rows, hidden]` is saved, and the rest is
     /// recomputed.
     Checkpoint(Vec<f32>),
-    /// The rows whose activations are reused from sampling, and the activations of the other rows.
+    /// Activations that are reused from sampling. The first field locates the reused rows, and the
+    /// second holds the activations of the rows that sampling didn't compute.
     Sampled(Arc<ReusedRows>, Box<Activations>),
 }
 
@@ -147,13 +148,14 @@ pub(crate) struct ActivationPool(Mutex<FreeLayers>);
 #[derive(Debug, Default)]
 struct FreeLayers {
     free: Vec<Activations>,
-    /// The size of the largest pass so far in bytes.
+    /// The activation memory of the largest pass so far, in bytes.
     limit: usize,
 }
 
 impl ActivationPool {
-    /// Prepares for a pass with `count` layers of `need` bytes. Memory is freed until the pool and
-    /// the pass together take no more than the largest pass so far.
+    /// Prepares the pool for a pass that saves `count` layers of `need` bytes each. Pooled buffers
+    /// are freed until the pool and the pass together take no more memory than the largest pass so
+    /// far.
     pub(crate) fn prepare(&self, count: usize, need: usize) {
         let mut store = lock(&self.0);
         store.limit = store.limit.max(count * need);
@@ -169,7 +171,8 @@ impl ActivationPool {
             if held + fresh <= store.limit {
                 break;
             }
-            // Free a buffer that this pass won't take, or else the largest one.
+            // Free a buffer that this pass won't use. If the pass would use every buffer, free the
+            // largest.
             let last = store.free.len() - 1;
             store.free.remove(if taken > 0 { 0 } else { last });
         }

@@ -63,7 +63,8 @@ impl CpuModel {
 }
 
 impl LayerForward<'_> {
-    /// Computes the layer from `a.input` into `out`, `[rows, hidden]`, and fills the rest of `a`.
+    /// Runs the layer's forward pass on `a.input`, writes the output to `out`, `[rows, hidden]`,
+    /// and stores the intermediate activations in `a`.
     pub(super) fn run(
         &self,
         a: &mut Activations,
@@ -106,8 +107,9 @@ impl LayerForward<'_> {
         self.linear_onto(Down, x, lora_hidden, &a.post_attn_residual, mlp_result, out)
     }
 
-    /// Computes out = residual + `o_proj` or `down_proj` of x. If the layer normalizes that
-    /// projection (Gemma), `result` receives it before the norm.
+    /// Applies `o_proj` or `down_proj` to x, adds the residual, and writes the sum to `out`. If the
+    /// layer normalizes the projection's output (Gemma), `result` receives that output before the
+    /// norm.
     fn linear_onto(
         &self,
         module: LoraModule,
@@ -126,8 +128,9 @@ impl LayerForward<'_> {
         Ok(())
     }
 
-    /// Computes out = x Wᵀ + b + s x Aᵀ Bᵀ + add, `[rows, outer]`. If the module has a LoRA pair, s
-    /// x Aᵀ is saved in `lora_hidden[module]`.
+    /// Applies a linear layer with LoRA: `out = x Wᵀ + b + s x Aᵀ Bᵀ + add`, `[rows, outer]`, where
+    /// s is the LoRA scale. If the module has LoRA weights, `s x Aᵀ` is saved in
+    /// `lora_hidden[module]`.
     pub(crate) fn linear(
         &self,
         module: LoraModule,

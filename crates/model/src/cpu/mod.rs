@@ -95,16 +95,17 @@ pub(crate) struct CpuRmsNorm {
 /// A frozen linear layer.
 #[derive(Debug)]
 pub(crate) struct CpuLinear {
-    /// W, packed for `x Wᵀ`.
+    /// The weight matrix W, packed for the forward matmul `x Wᵀ`.
     pub(crate) forward: FrozenMatrix,
-    /// W, packed for the backward matmul `dY W`, if the layer keeps both layouts.
+    /// The weight matrix W, packed for the backward matmul `dY W`, or `None` if the layer stores
+    /// only the forward layout.
     backward: Option<FrozenMatrix>,
     pub(crate) bias: Option<Vec<f32>>,
 }
 
 /// A weight matrix before it is packed for the matmul kernels.
 pub(crate) struct Matrix<'a> {
-    /// `[outer, inner]`.
+    /// The weights, `[outer, inner]` (output features by input features).
     pub(crate) values: &'a [f32],
     pub(crate) outer: usize,
     pub(crate) inner: usize,
@@ -162,7 +163,7 @@ impl CpuLinear {
     }
 }
 
-/// The LoRA pairs of one layer in a pass.
+/// The LoRA weights that one layer uses during a pass.
 pub(crate) struct LayerLora<'a> {
     pairs: &'a LayerPairs,
     scale: f32,
@@ -171,7 +172,8 @@ pub(crate) struct LayerLora<'a> {
 }
 
 impl<'a> LayerLora<'a> {
-    /// Borrows one layer's LoRA pairs. `dropout` includes the dropout key of each row in the pass.
+    /// Borrows one layer's LoRA weights. `dropout` includes a hash for each row in the pass, from
+    /// which the row's dropout mask is derived.
     pub(crate) fn new(
         adapter: &'a Adapter,
         layer: usize,
@@ -220,8 +222,8 @@ pub(crate) struct Operand<'a> {
 }
 
 impl CpuModel {
-    /// Returns the bytes of all frozen matrices, and of the largest one that is transposed again in
-    /// every backward pass.
+    /// Returns two sizes in bytes: that of all frozen matrices, and that of the largest matrix that
+    /// has no stored transposed copy and so is transposed in every backward pass.
     pub(crate) fn weight_bytes(&self) -> (usize, usize) {
         let layers = self.layers.iter().flat_map(|layer| {
             let gates = match &layer.mixer {
@@ -266,7 +268,8 @@ impl CpuModel {
         })
     }
 
-    /// Pairs f32 rows with their bf16 copy, which must already be filled if matmuls read bf16.
+    /// Builds a matmul input from f32 rows (`wide`) and their bf16 copy (`half`). If matmuls read
+    /// bf16, `half` must already be filled.
     fn as_operand<'a>(&self, wide: &'a [f32], half: &'a [bf16]) -> Operand<'a> {
         let rows = match self.format {
             WeightFormat::F32 | WeightFormat::Blocks => MatmulInput::F32(wide),

@@ -19,10 +19,10 @@ use crate::{
 };
 use tina_model_files::Result;
 
-/// The activations of sampling passes.
+/// Activations that were saved during sampling, so that training can reuse them.
 #[derive(Debug, Default)]
 pub(crate) struct SampledRows {
-    /// The adapter that computed them, or `None` if nothing is stored.
+    /// The adapter with which the stored activations were computed, or `None` if nothing is stored.
     adapter: Option<Adapter>,
     /// The number of rows that can still be stored.
     room: usize,
@@ -40,8 +40,8 @@ struct SampledPass {
 }
 
 impl SampledRows {
-    /// Forgets all rows. From now on up to `room` rows of sampling passes with `adapter` are
-    /// stored.
+    /// Discards all stored activations. Later sampling passes that use `adapter` are stored, up to
+    /// a total of `room` rows (tokens).
     pub(crate) fn restart(&mut self, adapter: &Adapter, room: usize) {
         *self = Self {
             adapter: (room > 0).then(|| adapter.clone()),
@@ -50,8 +50,8 @@ impl SampledRows {
         };
     }
 
-    /// Whether a pass should be stored. `keys` has the prefix hashes of the rows that training
-    /// needs.
+    /// Whether to store the activations of a sampling pass. For each row, `keys` has the hash of
+    /// its token prefix if training needs the row, and `None` otherwise.
     pub(super) fn wants(&self, adapter: Option<&Adapter>, keys: &[Option<u64>]) -> bool {
         self.is_of(adapter) && keys.len() <= self.room && keys.iter().any(Option::is_some)
     }
@@ -75,7 +75,8 @@ impl SampledRows {
 #[derive(Debug)]
 pub(crate) struct ReusedRows {
     passes: Vec<Arc<SampledPass>>,
-    /// The pass and the row index of each row. Missing rows refer to one extra pass after `passes`.
+    /// For each training row, the index of the sampling pass that computed it and its row index in
+    /// that pass. Rows that sampling didn't compute have the pass index `passes.len()`.
     rows: Vec<(usize, usize)>,
     /// The rows that sampling has not computed.
     pub(crate) missing: Vec<usize>,
@@ -107,8 +108,9 @@ impl ReusedRows {
     }
 }
 
-/// Lets the missing rows of a layer attend to all rows of their pass. Activations are never reused
-/// for models with recurrent layers, so only attention needs this.
+/// Computes attention for the rows that sampling didn't compute, over all rows of the training
+/// pass. Only attention is supported, because models with recurrent layers never reuse sampling's
+/// activations.
 struct AllRows<'a> {
     found: &'a ReusedRows,
     layer: usize,
@@ -146,7 +148,8 @@ impl Attend for AllRows<'_> {
 }
 
 impl CpuModel {
-    /// Looks up the rows of a training pass. Returns `None` if sampling has computed none of them.
+    /// Finds the stored sampling activations for each row of a training pass. Returns `None` if
+    /// sampling has computed none of the rows.
     pub(crate) fn find_rows(
         &self,
         rows: &PackedRows,
@@ -172,8 +175,8 @@ impl CpuModel {
         (found.missing.len() < found.rows.len()).then_some(found)
     }
 
-    /// Runs the forward pass for the missing rows, and saves their activations and the last layer's
-    /// output.
+    /// Runs the forward pass for the rows that sampling didn't compute, and saves their activations
+    /// and the last layer's output.
     pub(super) fn forward_missing_rows(
         &self,
         saved: &mut CpuActivations,

@@ -45,7 +45,8 @@ impl Attend for Sampling<'_> {
         let places = ranges.iter().enumerate();
         let places = places.flat_map(|(which, rows)| (0..rows.len()).map(move |i| (which, i)));
         let places: Vec<(usize, usize)> = places.collect();
-        // This is each sequence's convolution state: its last inputs before this pass.
+        // `before` holds each sequence's convolution state, which is its last inputs before this
+        // pass.
         let mut before: Vec<&mut [f32]> = self.states.parts(&convolution.inputs).collect();
         let input = |row: usize, back: usize| {
             let (which, i) = places[row];
@@ -75,8 +76,9 @@ impl Attend for Sampling<'_> {
 }
 
 impl CpuModel {
-    /// Runs one prefill and decode pass. `logits` receives `[prompts + slots, vocab]`, for the last
-    /// token of each prompt chunk and slot.
+    /// Runs one forward pass that mixes prefill and decoding. `logits` receives one row for the
+    /// last token of each prompt chunk and of each decoding sequence (slot), `[prompts + slots,
+    /// vocab]`.
     pub(crate) fn pass(
         &self,
         cache: &mut KvCache,
@@ -104,9 +106,9 @@ impl CpuModel {
         })
     }
 
-    /// Runs all layers. `logits` receives the logits of the last token of each prompt chunk and
-    /// slot. `stored` receives the activations of all layers, plus an entry whose `input` is the
-    /// last layer's output.
+    /// Runs all layers. `logits` receives the logits of the last token of each prompt chunk and of
+    /// each decoding sequence. `stored` receives the activations of all layers, plus an entry whose
+    /// `input` is the last layer's output.
     fn run(
         &self,
         pass: &SamplingPass<'_>,

@@ -34,17 +34,18 @@ pub(crate) struct CpuActivations {
     dropout: Option<Dropout>,
     /// Whether a backward pass is possible. Without an adapter there are no gradients.
     pub(crate) requires_grad: bool,
-    /// The saved layers. This is empty if no backward pass follows.
+    /// The saved activations of each layer. The list is empty if no backward pass follows.
     pub(crate) layers: SavedLayers,
     /// The last layer's output, `[rows, hidden]`.
     pub(super) last: Vec<f32>,
-    /// `last` after the final norm.
+    /// The final hidden states: the last layer's output after the final norm.
     pub(crate) hidden: Vec<f32>,
     /// The targets of the last call of [`CpuModel::log_probs`].
     pub(crate) scored: Option<ScoredTargets>,
 }
 
-/// Targets whose log-probs were computed, and their probabilities if the pass saves them.
+/// The target tokens whose log-probs were computed, and their softmax probabilities if those are
+/// saved for the backward pass.
 #[derive(Debug)]
 pub(crate) struct ScoredTargets {
     pub(crate) targets: Vec<Target>,
@@ -57,10 +58,11 @@ pub(crate) struct ScoredTargets {
 /// The softmax probabilities, which the backward pass multiplies by the LM head.
 #[derive(Debug)]
 pub(super) struct Probabilities {
-    /// `[targets, vocab]`. The target's own entry is 0, because bf16 can't distinguish 0.998 from
+    /// The probabilities of all tokens other than the target, `[targets, vocab]`. The target's
+    /// entry is set to 0 and stored separately as 1 − p, because bf16 can't distinguish 0.998 from
     /// 1.
     pub(super) others: Vec<bf16>,
-    /// 1 − p of each target.
+    /// For each target token, 1 − p, where p is the token's probability.
     pub(super) complements: Vec<f32>,
 }
 
@@ -134,8 +136,8 @@ impl CpuModel {
             self.norm.run(&saved.last, &mut saved.hidden);
             return Ok(saved);
         }
-        // Layers from this index on save all activations. Earlier ones use activation
-        // checkpointing.
+        // Layers from `first_saved_layer` on save all their activations. Earlier layers use
+        // activation checkpointing.
         let mut first_saved_layer = self.layers.len();
         if let Some(LayersToSave { layers, bytes }) = keep {
             first_saved_layer = first_saved_layer.saturating_sub(layers);

@@ -19,10 +19,11 @@ use crate::{
 };
 use tina_model_files::Result;
 
-/// Probabilities that would take more bytes than this are recomputed in the backward pass.
+/// The size limit for softmax probabilities that are saved for the backward pass. Larger ones are
+/// recomputed instead.
 const MAX_SAVED_BYTES: usize = 256 << 20;
 
-/// The logits and results of one target.
+/// The logits that predict one target token, and the values computed from them.
 struct TargetRow<'a> {
     target: Target,
     allowed: Option<&'a AllowedTokens>,
@@ -46,8 +47,8 @@ impl CpuModel {
         (format != WeightFormat::F32 && bytes <= MAX_SAVED_BYTES).then_some(bytes)
     }
 
-    /// Calls `take` with the logits `[rows, vocab]` of the rows from `first` on, one chunk at a
-    /// time.
+    /// Computes the logits one chunk of rows at a time, starting at row `first`, and calls `take`
+    /// with each chunk, `[rows, vocab]`.
     pub(crate) fn each_logits(
         &self,
         saved: &CpuActivations,
@@ -132,9 +133,10 @@ impl CpuModel {
     /// Computes the gradient of Σ logprob_grads\[i\] · log_prob(targets\[i\]) with respect to the
     /// hidden states, `[rows, hidden]`, for the targets of the last [`CpuModel::log_probs`].
     ///
-    /// At a target's row the gradient is grad / T · (W\[token\] − p W). The token's own term of p W
-    /// is combined with W\[token\], because their difference would be lost in bf16 if p is close to
-    /// 1.
+    /// For one target token, the gradient is `grad / T · (W[token] − p W)`, where T is the
+    /// temperature, W the LM head and p the softmax probabilities. The target's own term is
+    /// computed separately as `(1 − p[token]) W[token]`, because bf16 would lose the difference
+    /// when the target's probability is close to 1.
     pub(crate) fn log_probs_backward(
         &self,
         hidden: &[f32],

@@ -24,8 +24,8 @@ pub(crate) struct Backward<'a, 'p> {
     pub(crate) pass: CudaPass<'p>,
     pub(crate) saved: &'a CudaActivations,
     pub(crate) at: BackwardBuffers,
-    /// The gradients of the adapter's parameters, ordered by layer and pair. Each pair has A and
-    /// then Bᵀ.
+    /// The gradients of the adapter's parameters, ordered by layer and module. For each module, the
+    /// gradient of A precedes that of Bᵀ.
     gradients: &'a Buffer<f32>,
     /// The LoRA scale s.
     scale: f32,
@@ -114,8 +114,8 @@ impl Backward<'_, '_> {
         self.norm(at.h, &layer.input_norm, lora_cols, false)
     }
 
-    /// If a matmul's output is normalized (Gemma), replaces `half` with the gradient of that norm's
-    /// input.
+    /// Backpropagates through the norm on a matmul's output, if the layer has one (Gemma). The bf16
+    /// gradient buffer `half` then holds the gradient of the norm's input.
     fn result_norm(&self, layer: &CudaLayer, which: usize) -> Result<()> {
         let Some((norm, result)) = self.pass.result_norm(layer, which) else {
             return Ok(());
@@ -157,8 +157,9 @@ impl Backward<'_, '_> {
         self.pass.gpu.launch("rms_norm_back", grid, 128, &arguments)
     }
 
-    /// Backpropagates `d` through a fused linear layer into `dx`, and computes its LoRA gradients.
-    /// Returns the number of LoRA columns that follow each row of x.
+    /// Backpropagates the output gradient `d` through a fused linear layer into `dx`, and computes
+    /// the layer's LoRA gradients. Returns the number of extra columns after each row of x that
+    /// hold the LoRA down-projection x Aᵀ.
     fn linear(&mut self, layer: &CudaLayer, which: usize, x: u64, d: u64) -> Result<usize> {
         let linear = &layer.linears[which];
         let (inner, outer, dx) = (linear.inner, linear.outer, self.at.dx);
@@ -180,8 +181,9 @@ impl Backward<'_, '_> {
         Ok(lora_cols)
     }
 
-    /// Computes the gradients of one LoRA pair from the addresses of x, the output gradient, and A.
-    /// With dropout it also adds the pair's contribution to `dx`.
+    /// Computes the gradients of one module's LoRA matrices. `x`, `d` and `a` are the GPU addresses
+    /// of the input, the output gradient and A. With dropout, the LoRA term of the input gradient
+    /// is also added to `dx`.
     fn pair(
         &mut self,
         layer: &CudaLayer,

@@ -18,11 +18,11 @@ use crate::kernels::{
 };
 use tina_model_files::Result;
 
-/// Training passes with up to this many rows dequantize in registers. That kernel dequantizes again
-/// for every 64 rows, so cuBLASLt is faster for more rows.
+/// The maximum number of rows for which a training pass dequantizes weights in registers. That
+/// kernel repeats the dequantization for every 64 rows, so cuBLASLt is faster for larger passes.
 pub(super) const FEW_ROWS: usize = 256;
-/// This many thread blocks keep a large GPU busy. In matmuls with fewer, the four warps of a block
-/// split the columns between them.
+/// The number of thread blocks needed to keep a large GPU busy. If a matmul would launch fewer, the
+/// four warps of each block split the columns between them.
 const ENOUGH_BLOCKS: usize = 256;
 /// The number of rows in a tile of weights, which has [`BLOCK`] columns.
 const TILE: usize = 16;
@@ -38,11 +38,12 @@ pub(super) struct CudaBlocks {
     pub(super) bits: Bits,
     outer: usize,
     inner: usize,
-    /// The address of an adapter's s B `[outer, lora_cols]`.
+    /// The GPU address of the adapter's B matrix multiplied by the LoRA scale, `[outer,
+    /// lora_cols]`.
     pub(super) b: u64,
 }
 
-/// Mirrors the struct `Blocks` in `blocks.cuh`.
+/// A kernel argument with the same layout as the CUDA struct `Blocks` in `blocks.cuh`.
 #[repr(C)]
 struct QuantizedMatrix {
     levels: u64,
@@ -51,7 +52,7 @@ struct QuantizedMatrix {
     inner: i32,
 }
 
-/// Mirrors the struct `Thin` in `blocks.cu`.
+/// A kernel argument with the same layout as the CUDA struct `Thin` in `blocks.cu`.
 #[repr(C)]
 struct QuantizedMatmul {
     x: u64,
@@ -64,9 +65,11 @@ struct QuantizedMatmul {
     sharing: i32,
 }
 
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Blocks` in `blocks.cuh`.
+// SAFETY: `QuantizedMatrix` is `repr(C)`, with the same fields in the same order as `Blocks` in
+// `blocks.cuh`.
 unsafe impl Argument for QuantizedMatrix {}
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Thin` in `blocks.cu`.
+// SAFETY: `QuantizedMatmul` is `repr(C)`, with the same fields in the same order as `Thin` in
+// `blocks.cu`.
 unsafe impl Argument for QuantizedMatmul {}
 
 impl CudaBlocks {
@@ -109,8 +112,9 @@ impl CudaBlocks {
         format!("{name}_{bits}")
     }
 
-    /// Computes `y = x [W, s B]ᵀ`. The addresses are those of x `[rows, inner + lora_cols]`, of the
-    /// residual to add, and of y.
+    /// Computes `y = x [W, s B]ᵀ`, a quantized matmul with fused LoRA. `x`, `before` and `y` are
+    /// the GPU addresses of the input `[rows, inner + lora_cols]`, the residual to add, and the
+    /// output.
     pub(super) fn multiply(
         &self,
         gpu: &Gpu,
@@ -137,8 +141,8 @@ impl CudaBlocks {
         gpu.launch(&kernel, grid, 128, &[&self.stored(), &thin])
     }
 
-    /// Dequantizes `rows` rows of `[W, s B]` to bf16 at `to`. `first` must be a multiple of
-    /// [`TILE`].
+    /// Dequantizes `rows` rows of the weights with fused LoRA, `[W, s B]`, and writes them in bf16
+    /// to the address `to`. The starting row `first` must be a multiple of [`TILE`].
     pub(super) fn dequantize(
         &self,
         gpu: &Gpu,
@@ -177,11 +181,11 @@ impl CudaBlocks {
     }
 }
 
-/// These methods provide weights in bf16 for cuBLASLt.
+/// Methods that dequantize weights to bf16 for cuBLASLt.
 impl Matmuls {
     /// Allocates the buffer for dequantizing the largest quantized matrix of `layers`, with up to
-    /// `lora_cols` LoRA columns. CUDA graphs hold its address, so this must not be called while any
-    /// exist.
+    /// `lora_cols` LoRA columns. This method must not be called while any CUDA graph exists,
+    /// because graphs hold the buffer's address.
     pub(super) fn reserve(
         &mut self,
         gpu: &Gpu,
@@ -207,8 +211,8 @@ impl Matmuls {
         }
     }
 
-    /// Returns the address and pitch of `count` rows of `[W, s B]` in bf16, from row `first` on.
-    /// The address is valid until the next call.
+    /// Returns the GPU address and row stride of `count` bf16 rows of the weights with fused LoRA,
+    /// `[W, s B]`, starting at row `first`. The address is valid until the next call.
     pub(super) fn rows_of(
         &self,
         gpu: &Gpu,
@@ -256,8 +260,9 @@ fn levels_by_tile(blocks: &Blocks) -> Vec<u32> {
     packed
 }
 
-/// Packs the scales by tile: the scale d of rows g and g + 8, followed by their offset m for 4-bit
-/// weights.
+/// Packs the quantization scales by tile of 16 rows. For each g in 0..8, one 32-bit word holds the
+/// f16 scales of rows g and g + 8. For 4-bit weights, a second word with the offsets of these two
+/// rows follows it.
 fn scales_by_tile(blocks: &Blocks) -> Vec<u32> {
     let numbers = match blocks.bits {
         Bits::Four => 2,

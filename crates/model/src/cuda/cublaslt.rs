@@ -1,7 +1,7 @@
 //! Bindings for the cuBLASLt functions that matmuls need, under the names that cudarc uses.
 //!
-//! cudarc's own bindings use the first library that the system finds, even if it is incompatible
-//! with the driver. These use the library that `libraries` has chosen.
+//! cudarc's own bindings use the first cuBLASLt that the system finds, even if it is incompatible
+//! with the driver. The bindings here use the copy that the `libraries` module has chosen.
 
 use std::{ffi::c_void, ptr, sync::OnceLock};
 

@@ -23,7 +23,7 @@ pub(super) struct CudaDropout {
     pub(super) rows: u64,
 }
 
-/// Mirrors the struct `Mask` in `drop.cu`.
+/// A kernel argument with the same layout as the CUDA struct `Mask` in `drop.cu`.
 #[repr(C)]
 struct Mask {
     keys: u64,
@@ -32,7 +32,7 @@ struct Mask {
     scale: f32,
 }
 
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Mask` in `drop.cu`.
+// SAFETY: `Mask` is `repr(C)`, with the same fields in the same order as `Mask` in `drop.cu`.
 unsafe impl Argument for Mask {}
 
 /// The address and row stride of a matrix.
@@ -59,7 +59,7 @@ impl CudaDropout {
     }
 
     /// Applies a module's dropout mask to `inner` columns of `from`, and writes the result to `to`.
-    /// With `adds` the result is added to `to` instead.
+    /// If `adds` is true, the result is added to `to` instead.
     pub(super) fn run(
         &self,
         gpu: &Gpu,
@@ -92,7 +92,8 @@ impl CudaDropout {
 }
 
 impl CudaPass<'_> {
-    /// If the pass has dropout, replaces the `x Aᵀ` columns after x with `dropout(x) Aᵀ`.
+    /// If the pass uses dropout, recomputes the LoRA down-projection: the columns after each row of
+    /// x then hold `dropout(x) Aᵀ` instead of `x Aᵀ`.
     pub(super) fn apply_lora_dropout(
         &mut self,
         layer: &CudaLayer,

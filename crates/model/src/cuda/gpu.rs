@@ -17,21 +17,22 @@ use super::{libraries, machine_code};
 use crate::cpu::lock;
 use tina_model_files::{ModelError, Result};
 
-/// The driver's memory pool caches up to this many freed bytes, or less on small GPUs. With its
-/// default of 0 it releases all memory at each synchronization, and maps it again for the next
-/// allocation.
+/// The maximum number of freed bytes that the driver's memory pool keeps for reuse; small GPUs use
+/// a lower limit. With the default of 0, the pool would release all memory at each synchronization
+/// and map it again for the next allocation.
 const MAX_CACHED_BYTES: usize = 1 << 30;
 /// The lowest compute capability (major) that the kernels support.
 const CAPABILITY: i32 = 8;
-/// On WSL2 this many bytes (at most a quarter of the GPU) are left free, because allocations fail
-/// there while this much is still reported as free.
+/// The number of bytes to leave free on WSL2, capped at a quarter of the GPU's memory. On WSL2,
+/// allocations fail even though the driver still reports that amount as free.
 const FOR_WINDOWS: usize = 2 << 30;
 
 /// The memory of a GPU, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GpuMemory {
     pub total: usize,
-    /// The memory available to a new process, after other programs and its own CUDA context.
+    /// The memory available to a new process, excluding what other programs use and what its own
+    /// CUDA context takes.
     pub free: usize,
 }
 
@@ -221,8 +222,8 @@ impl Gpu {
     }
 
     /// Launches a kernel with `grid` thread blocks. Addresses in `arguments` must point into
-    /// [`Buffer`]s. Those may be dropped before the kernel ends, because their memory is freed on
-    /// the same stream.
+    /// [`Buffer`]s. The buffers may be dropped before the kernel ends, because their memory is
+    /// freed on the same stream.
     pub(crate) fn launch(
         &self,
         name: &str,
@@ -279,8 +280,8 @@ impl Gpu {
         Ok(unsafe { result::graph::launch(graph.0.cu_graph_exec(), stream) }?)
     }
 
-    /// Copies `rows` × `columns` bf16 values between two matrices, each given by its address and
-    /// pitch. Columns and pitches must be multiples of 8.
+    /// Copies `rows` × `columns` bf16 values between two matrices, each given by its GPU address
+    /// and row stride. `columns` and the strides must be multiples of 8.
     pub(super) fn copy_columns(
         &self,
         (from, from_pitch): (u64, usize),
@@ -374,20 +375,21 @@ impl<T: DeviceRepr> Buffer<T> {
         Ok(buffer)
     }
 
-    /// Overwrites the first values.
+    /// Copies `values` from the host to the start of the buffer.
     pub(super) fn write(&mut self, values: &[T]) -> Result<()> {
         let stream = self.0.stream().clone();
         Ok(stream.memcpy_htod(values, &mut self.0)?)
     }
 
-    /// Reads values from `first` on. This waits until all work is done.
+    /// Copies values to the host, starting at index `first`. The call waits until all queued GPU
+    /// work is done.
     pub(super) fn read(&self, first: usize, to: &mut [T]) -> Result<()> {
         let stream = self.0.stream();
         stream.memcpy_dtoh(&self.0.slice(first..first + to.len()), to)?;
         Ok(stream.synchronize()?)
     }
 
-    /// Copies some of the values to a new buffer.
+    /// Copies the values in `range` to a new GPU buffer.
     pub(crate) fn part(&self, range: Range<usize>) -> Result<Self> {
         let stream = self.0.stream();
         // SAFETY: the copy below initializes the whole allocation.
@@ -396,7 +398,7 @@ impl<T: DeviceRepr> Buffer<T> {
         Ok(Self(part))
     }
 
-    /// The address of a value.
+    /// The GPU address of the element at `index`.
     pub(crate) fn at(&self, index: usize) -> u64 {
         let (start, _) = self.0.device_ptr(self.0.stream());
         start + (index * size_of::<T>()) as u64

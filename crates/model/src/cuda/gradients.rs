@@ -9,7 +9,8 @@ use tina_model_files::Result;
 /// The number of values that one thread block of the `add` kernel handles.
 const BLOCK: usize = 1024;
 
-/// One value for each parameter, ordered by layer and pair. Each pair has A and then Bᵀ.
+/// The LoRA gradients as one flat GPU buffer, ordered by layer and module. For each module, the
+/// gradient of A precedes that of Bᵀ.
 #[derive(Debug)]
 pub(crate) struct CudaGradients {
     gpu: Arc<Gpu>,
@@ -17,7 +18,7 @@ pub(crate) struct CudaGradients {
 }
 
 impl CudaGradients {
-    /// Allocates memory for the values, which a backward pass fills.
+    /// Allocates uninitialized GPU memory for the gradients, which a backward pass fills.
     pub(super) fn new(gpu: &Arc<Gpu>, parameters: usize) -> Result<Self> {
         Ok(Self {
             gpu: Arc::clone(gpu),
@@ -38,7 +39,7 @@ impl CudaGradients {
         if count != other.values.len() {
             return Err(another_adapter());
         }
-        // The widths of matrices are multiples of 64, so all blocks are full.
+        // Matrix widths are multiples of 64, so the gradient divides evenly into thread blocks.
         let arguments: [&dyn Argument; 3] =
             [&self.values.at(0), &other.values.at(0), &(count as i32)];
         self.gpu

@@ -17,9 +17,10 @@ pub(super) struct GrowingMemory {
     gpu: Arc<Gpu>,
     start: u64,
     reserved: usize,
-    /// The driver maps multiples of this size.
+    /// The allocation granularity in bytes: the driver maps memory only in multiples of it.
     granularity: usize,
-    /// The size of each mapped piece in bytes, in the order of addresses.
+    /// The size in bytes of each physical allocation that is mapped into the range, in address
+    /// order.
     pieces: Vec<usize>,
 }
 
@@ -27,15 +28,15 @@ impl GrowingMemory {
     /// Reserves `bytes` of address space without physical memory. Drivers on WSL2 may refuse a
     /// range as large as the GPU's memory, so the size is halved until the reservation succeeds.
     pub(super) fn new(gpu: &Arc<Gpu>, bytes: usize) -> Result<Self> {
-        // This binds the GPU's context to this thread.
+        // `stream()` is called for its side effect of binding the GPU's context to this thread.
         gpu.stream()?;
         let (mut start, mut granularity) = (0, 0);
         let smallest = sys::CUmemAllocationGranularity_flags::CU_MEM_ALLOC_GRANULARITY_MINIMUM;
         // SAFETY: the call reads valid allocation properties, and writes only to `granularity`.
         unsafe { sys::cuMemGetAllocationGranularity(&mut granularity, &kind(gpu), smallest) }
             .result()?;
-        // Each piece is rounded up to the granularity when it is mapped, so the range needs some
-        // slack.
+        // Each physical allocation is rounded up to the driver's granularity, so the address range
+        // must be somewhat larger than `bytes`.
         let wanted = (bytes + bytes / 16).next_multiple_of(granularity) + granularity;
         let mut reserved = wanted;
         // SAFETY: the call only reserves address space, and writes only to `start`.
@@ -109,7 +110,7 @@ impl GrowingMemory {
         unsafe { result::memcpy_dtod_async(to, from, bytes, stream) }
     }
 
-    /// Releases the pieces that lie entirely after the first `used` bytes.
+    /// Frees the physical allocations that lie entirely after the first `used` bytes.
     pub(super) fn shrink(&mut self, used: usize) -> Result<(), DriverError> {
         // Unmapping doesn't wait for kernels that still use the memory, so synchronize first.
         self.gpu.stream()?.synchronize()?;
@@ -118,7 +119,7 @@ impl GrowingMemory {
             if first < used {
                 break;
             }
-            // SAFETY: this was mapped as one piece, and no work uses it any more.
+            // SAFETY: the range was mapped by a single call, and no GPU work uses it any more.
             unsafe { sys::cuMemUnmap(self.start + first as u64, bytes) }.result()?;
             self.pieces.pop();
         }
@@ -139,7 +140,7 @@ impl Drop for GrowingMemory {
     }
 }
 
-/// The properties of ordinary memory on this GPU.
+/// The CUDA allocation properties for ordinary device memory on this GPU.
 fn kind(gpu: &Gpu) -> sys::CUmemAllocationProp {
     sys::CUmemAllocationProp {
         type_: sys::CUmemAllocationType::CU_MEM_ALLOCATION_TYPE_PINNED,

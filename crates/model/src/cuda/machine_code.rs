@@ -11,8 +11,8 @@ use tracing::{info, warn};
 
 use tina_model_files::Result;
 
-/// `.ci/kernels` compiles this from the `.cu` files in this folder. Its first line ends with its
-/// hash.
+/// The PTX of all kernels, which `.ci/kernels` compiles from the `.cu` files in this folder. The
+/// first line of the PTX ends with its hash.
 const PTX: &str = include_str!("kernels.ptx");
 
 /// Loads all kernels, and returns them by name.

@@ -80,15 +80,16 @@ impl MatmulOperands {
     }
 }
 
-/// The plan cache is limited, because training passes can have any number of rows.
+/// The maximum number of cached matmul plans. A limit is needed because training passes can have
+/// any number of rows, and each row count has its own plan.
 const MAX_PLANS: usize = 4096;
 
-/// All forward matmuls with one weight matrix use the algorithm that is best for this many rows,
-/// which is a large decode batch. Algorithms for more rows have larger tiles, so too few thread
-/// blocks would read the weights during decoding.
+/// The row count (a large decode batch) for which the cuBLASLt algorithm of a weight matrix is
+/// chosen. All forward matmuls with that matrix use the same algorithm. One chosen for more rows
+/// would have larger tiles, so too few thread blocks would read the weights during decoding.
 const TYPICAL_ROWS: usize = 256;
-/// Larger row counts are rounded up to a multiple of this when an algorithm is chosen, so that
-/// cuBLASLt's heuristic isn't queried in almost every pass.
+/// When an algorithm is chosen, large row counts are rounded up to a multiple of `ROW_BUCKET`.
+/// Otherwise almost every pass would query cuBLASLt's heuristic.
 const ROW_BUCKET: usize = 128;
 /// The workspace size in bytes, for shapes that have no algorithm without a workspace.
 const WORKSPACE: usize = 32 << 20;
@@ -106,7 +107,8 @@ pub(super) struct Matmuls {
     one_order: bool,
     /// The buffer into which a quantized matrix is dequantized to bf16.
     pub(super) dequantized: Option<Buffer<bf16>>,
-    /// CUDA graphs capture the workspace's address, so it is allocated only once.
+    /// cuBLASLt's scratch memory. It is allocated only once, because CUDA graphs capture its
+    /// address.
     workspace: Option<Buffer<u8>>,
 }
 
@@ -141,8 +143,8 @@ impl Matmuls {
         })
     }
 
-    /// Clears the plan cache if it is full. This must be called between passes, because a CUDA
-    /// graph is captured with the plans that its step has just used.
+    /// Clears the cache of matmul plans if it is full. Call this method only between passes,
+    /// because capturing a CUDA graph needs the plans that the decode step has just used.
     pub(super) fn clear_plans_if_full(&mut self) {
         if self.plans.len() >= MAX_PLANS {
             self.plans.clear();
@@ -195,10 +197,10 @@ impl Matmuls {
         Ok(())
     }
 
-    /// Creates the plan for a shape. For batch invariance, all forward matmuls with one weight
-    /// matrix use the same algorithm on GPUs where algorithms differ in their accumulation order.
-    /// Other matmuls share an algorithm with those that have a similar number of tokens, even where
-    /// tokens are the reduced dimension.
+    /// Creates the cuBLASLt plan (layouts and algorithm) for a matmul shape. On GPUs where
+    /// algorithms differ in their accumulation order, all forward matmuls with one weight matrix
+    /// use the same algorithm, for batch invariance. All other matmuls share an algorithm with
+    /// matmuls of a similar token count, even if tokens are the dimension that is summed over.
     fn plan(&mut self, shape: MatmulShape) -> Result<MatmulPlan> {
         let mut plan = MatmulPlan::lay_out(shape)?;
         let is_forward = shape.transposed == [false; 2];

@@ -77,13 +77,13 @@ pub(crate) struct CudaModel {
     rotary: RotaryEmbedding,
     /// The type in which the weights are stored.
     pub(crate) dtype: Dtype,
-    /// The mutex lets only one pass run at a time.
+    /// The mutable state that passes share. The mutex lets only one pass run at a time.
     state: Mutex<GpuState>,
 }
 
 #[derive(Debug)]
 struct Weights {
-    /// `[vocab, hidden]`
+    /// The token embedding table, `[vocab, hidden]`.
     embedding: CudaLinear,
     lm_head: Option<CudaLinear>,
     layers: Vec<CudaLayer>,
@@ -109,7 +109,7 @@ struct GpuState {
     work: Workspace,
     /// The buffers for the logits of one chunk of targets.
     vocabulary: Option<Buffer<u8>>,
-    /// The memory that the last training pass left for the next one.
+    /// The GPU allocation of the last training pass, which is cached for reuse by the next.
     spare: Spare,
 }
 
@@ -162,7 +162,7 @@ impl CudaModel {
             return Ok(());
         }
         Err(ModelError::Unsupported(format!(
-            "this model has heads of {} values, {group} query heads per KV head, hidden size {} and \
+            "this model has attention heads of {} values, {group} query heads per KV head, hidden size {} and \
              intermediate size {}. The GPU kernels need a head dimension of 64, 128 or 256, at most 16 \
              query heads per KV head, and sizes that are multiples of 64. Use `--device cpu`",
             config.head_dim, config.hidden_size, config.intermediate_size

@@ -14,7 +14,7 @@ use tina_model_files::{Result, config::ModelConfig};
 /// The number of rows that one thread block of the attention backward kernels handles.
 const BACKWARD_TILE_ROWS: usize = 128;
 
-/// The inputs that all launches of a pass share.
+/// The inputs that all kernel launches of a training pass share.
 #[derive(Debug)]
 pub(crate) struct TrainingPlan {
     /// The launch parameters of the pass, without the addresses of activations.
@@ -22,7 +22,8 @@ pub(crate) struct TrainingPlan {
     pub(super) pages: usize,
     /// The number of tokens in the longest sequence.
     pub(super) longest: usize,
-    /// The address and number of attention backward tiles, for the keys and for the queries.
+    /// The tile lists for the attention backward kernels, one for keys and one for queries. Each
+    /// entry is the list's GPU address and its number of tiles.
     pub(crate) back: [(u64, usize); 2],
     _inputs: Buffer<i32>,
     _states: PromptStates,
@@ -31,7 +32,7 @@ pub(crate) struct TrainingPlan {
 /// The recurrent states of a pass's prompts. All layers reuse the same memory.
 #[derive(Debug, Default)]
 struct PromptStates {
-    /// This is `None` if the model has no recurrent layers.
+    /// The GPU memory for the states, or `None` if the model has no recurrent layers.
     memory: Option<Buffer<f32>>,
     /// The sequences, encoded for the recurrent kernels.
     runs: Vec<i32>,
@@ -90,7 +91,7 @@ fn copy_lists<const N: usize>(gpu: &Gpu, lists: [Vec<i32>; N]) -> Result<(Buffer
     Ok((inputs, starts))
 }
 
-/// The position and sequence of each row.
+/// Returns, for each row, the token's position in its sequence and the index of that sequence.
 fn places(rows: &PackedRows) -> Vec<i32> {
     let sequences = rows.segments.iter().enumerate();
     let sequences = sequences.flat_map(|(i, segment)| std::iter::repeat_n(i as i32, segment.len));
@@ -105,7 +106,7 @@ fn places(rows: &PackedRows) -> Vec<i32> {
 struct Layout {
     /// The pages of each sequence.
     tables: Vec<Vec<i32>>,
-    /// Each page to copy has three entries: the source page, the destination page and the number of
+    /// The KV pages to copy, as a flat list of triples: source page, destination page and number of
     /// tokens.
     forks: Vec<i32>,
     pages: usize,
@@ -144,8 +145,8 @@ fn tiles(segments: &[Segment], heads: Heads) -> Vec<i32> {
     prefill_tiles(runs, heads)
 }
 
-/// Builds the `BackTile`s of `attend_back.cu` for keys and for queries, with the slowest tiles
-/// first.
+/// Builds two lists of tiles for the attention backward kernels (`BackTile` in `attend_back.cu`),
+/// one for keys and one for queries. The slowest tiles come first.
 fn back_tiles(segments: &[Segment]) -> [Vec<[usize; 6]>; 2] {
     let [mut keys, mut queries] = [const { Vec::new() }; 2];
     for (i, segment) in segments.iter().enumerate() {
@@ -238,7 +239,7 @@ mod tests {
     use super::*;
 
     /// Packs a prompt of 20 tokens with completions of 30 and 4 tokens, and a separate sequence of
-    /// 3.
+    /// 3 tokens.
     fn segments() -> Vec<Segment> {
         let mut rows = PackedRows::new();
         rows.push_group(&[1; 20], &[&[2; 31], &[3; 5]]);

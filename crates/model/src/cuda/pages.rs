@@ -9,21 +9,22 @@ use super::{gpu::Gpu, growing::GrowingMemory};
 use crate::kernels::attention::{Heads, PAGE};
 use tina_model_files::Result;
 
-/// The cache grows in steps of the GPU's total memory divided by this number.
+/// The KV cache grows in steps of `1/GROWTH` of the GPU's total memory.
 const GROWTH: usize = 64;
-/// The GPU's memory divided by this number stays free for the buffers of passes. A small cache,
-/// which never grows beyond one step, may use this reserve.
+/// The KV cache leaves `1/LEFT_FREE` of the GPU's memory free for activations and scratch buffers.
+/// A cache whose maximum size fits into one growth step may use that reserve.
 const LEFT_FREE: usize = 32;
 
-/// KV cache memory of shape `[pages, layers, kv_heads, 2 * 16 * width]`; `kernels.cuh` describes
-/// the layout within a head. Kernels address single-layer pages, so page p has the ID `p * layers`
-/// in their page tables.
+/// The GPU memory of the KV cache, `[pages, layers, kv_heads, 2 * 16 * width]`; `kernels.cuh`
+/// describes the layout within a head. Kernels count each layer of a page as a separate page, so
+/// page p has the ID `p * layers` in their page tables.
 #[derive(Debug)]
 pub(crate) struct CudaPages {
     gpu: Arc<Gpu>,
     heads: Heads,
     pub(super) layers: usize,
-    /// The number of pages that is needed if all slots are full.
+    /// The number of pages needed when the maximum number of sequences all reach their maximum
+    /// length.
     limit: usize,
     memory: Option<GrowingMemory>,
     count: usize,
@@ -67,7 +68,8 @@ impl CudaPages {
         let memory = match &mut self.memory {
             Some(memory) => memory,
             None => {
-                // The last growth step may overshoot the limit, so its addresses are reserved too.
+                // The last growth step may exceed the cache's size limit, so address space for one
+                // extra step is reserved.
                 let addresses = limit.saturating_add(bytes).min(total);
                 self.memory
                     .insert(GrowingMemory::new(&self.gpu, addresses)?)
@@ -81,7 +83,8 @@ impl CudaPages {
         Ok(before as u32..self.count as u32)
     }
 
-    /// Checks that `bytes` are free, in addition to the cache's next growth step.
+    /// Fails with an out-of-memory error unless the GPU has `bytes` free, in addition to the memory
+    /// for the KV cache's next growth step.
     pub(crate) fn check_room(&self, bytes: usize) -> Result<()> {
         let total = self.gpu.total_bytes()?;
         let free = self.gpu.free_bytes().unwrap_or(total);

@@ -29,7 +29,8 @@ use tina_model_files::{
 /// A thread block that writes a matmul's input handles `TILE` rows and `SLICE` columns.
 pub(super) const TILE: usize = 16;
 pub(super) const SLICE: usize = 256;
-/// Decode attention splits a sequence's keys into parts of this size, one for each thread block.
+/// The number of keys that one thread block handles in decode attention. Longer sequences are split
+/// across several blocks (split-KV).
 pub(super) const SPLIT: usize = 256;
 
 /// The input buffer of a matmul. It mirrors the struct `Operand` in `kernels.cuh`.
@@ -56,14 +57,16 @@ impl Operand {
     }
 }
 
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Operand` in `kernels.cuh`.
+// SAFETY: `Operand` is `repr(C)`, with the same fields in the same order as `Operand` in
+// `kernels.cuh`.
 unsafe impl Argument for Operand {}
 
 pub(crate) struct PassRows<'a> {
     pub(crate) tokens: &'a [u32],
-    /// The rows whose logits are wanted.
+    /// The indices of the rows for which logits are computed.
     pub(crate) wanted: &'a [usize],
-    /// What to sample or score for the last `requests.len()` of the wanted rows.
+    /// For each of the last `requests.len()` rows in `wanted`, whether to sample a token or compute
+    /// a given token's log-prob.
     pub(crate) requests: &'a [RowRequest],
     /// The address of each sequence's state, if the model has recurrent layers.
     pub(crate) states: &'a [u64],
@@ -79,7 +82,8 @@ pub(crate) struct CudaPass<'a> {
     pub(crate) step: Step,
     pub(super) dropout: Option<&'a CudaDropout>,
     pub(super) matmuls: &'a mut Matmuls,
-    /// Matmuls with up to this many rows dequantize their weights in registers.
+    /// The maximum number of rows for which a quantized matmul dequantizes its weights in
+    /// registers.
     pub(super) few_rows: usize,
 }
 
@@ -174,8 +178,9 @@ impl CudaPass<'_> {
         self.gpu.launch("embed", [rows, 1, 1], 128, &arguments)
     }
 
-    /// Runs one decoder layer from `h` through `post_attn_residual` to `next`. When sampling, all
-    /// three are the same buffer.
+    /// Runs one decoder layer. The residual stream is read from `h`, written to
+    /// `post_attn_residual` after attention, and to `next` after the MLP. When sampling, all three
+    /// are the same buffer.
     pub(super) fn layer(&mut self, layer: &CudaLayer) -> Result<()> {
         let at = self.step.at;
         self.norm((at.h, 0), &layer.input_norm, self.rows_for(layer, QKV))?;
@@ -210,7 +215,8 @@ impl CudaPass<'_> {
     }
 
     /// Adds the output of a projection to the residual stream, through an output norm if the layer
-    /// has one. The addresses are those of x, and of the residual stream before and after.
+    /// has one. `x` is the GPU address of the projection's input, and `before` and `next` are those
+    /// of the residual stream before and after the addition.
     fn add(&mut self, layer: &CudaLayer, which: usize, [x, before, next]: [u64; 3]) -> Result<()> {
         let Some((norm, result)) = self.result_norm(layer, which) else {
             return self.linear(layer, which, [x, before, next], OutputMode::Sum);
@@ -289,7 +295,7 @@ impl CudaPass<'_> {
         }
     }
 
-    /// Launches a kernel that writes the input of a matmul.
+    /// Launches a kernel whose output is the input of the next matmul.
     pub(crate) fn write(
         &self,
         kernel: &str,
@@ -302,8 +308,8 @@ impl CudaPass<'_> {
         self.gpu.launch(kernel, grid, 256, &arguments)
     }
 
-    /// Applies RMSNorm to the rows of h whose indices are at the address `which`, or to all rows if
-    /// that is 0.
+    /// Applies RMSNorm to rows of the residual stream h. `which` is the GPU address of a list of
+    /// row indices, or 0 to normalize all rows.
     pub(super) fn norm(
         &self,
         (h, which): (u64, u64),
@@ -314,7 +320,8 @@ impl CudaPass<'_> {
         self.write("rms_norm", out, &[&h, &which, &weight.at(0), &eps])
     }
 
-    /// Computes y = x Wᵀ. The addresses are those of x, of the residual to add, and of y.
+    /// Computes y = x Wᵀ. The three GPU addresses are the input x, the residual to add, and the
+    /// output y.
     pub(super) fn matmul(
         &mut self,
         linear: &CudaLinear,

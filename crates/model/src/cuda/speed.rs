@@ -20,15 +20,15 @@ pub struct GpuSpeed {
     pub flops: f64,
 }
 
-/// Work that takes less time than this is repeated, because a single launch is too short to
-/// measure.
+/// The minimum duration of a measurement. Faster work is repeated, because a single launch is too
+/// short to time.
 const LONG: Duration = Duration::from_millis(10);
 
 impl Gpu {
     /// Measures the GPU by copying `8 size²` bytes, and by multiplying matrices of `size²` values.
     ///
     /// # Errors
-    /// Fails if the GPU has too little memory, or fails.
+    /// Fails if the GPU has too little memory, or a CUDA call fails.
     pub fn measure(&self, size: usize) -> Result<GpuSpeed> {
         let values = size * size;
         let noise =

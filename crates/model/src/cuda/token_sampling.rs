@@ -11,7 +11,7 @@ use crate::{
 };
 use tina_model_files::Result;
 
-/// The size of a `Distribution` in `draw.cu`, in words.
+/// The size of the struct `Distribution` in `draw.cu`, in 32-bit words.
 const WORDS: usize = 8;
 
 /// What to compute from one row of logits.
@@ -31,7 +31,8 @@ impl RowRequest {
         }
     }
 
-    /// Encodes this request as a `Distribution` of `draw.cu`, for the logits at this address.
+    /// Encodes this request as the struct `Distribution` of `draw.cu`. `logits` is the GPU address
+    /// of the row's logits.
     fn words(&self, logits: u64) -> [i32; WORDS] {
         let (distribution, uniform, token) = match self {
             Self::Sample(params) => (params.distribution, params.uniform, -1),
@@ -62,7 +63,8 @@ impl RowRequest {
     }
 }
 
-/// Encodes the inputs of the `draw` kernel for `count` rows of `vocab` logits at this address.
+/// Encodes the inputs of the token sampling kernel (`draw`). `logits` is the GPU address of the
+/// logits, `[count, vocab]`.
 pub(super) fn words(rows: &PassRows<'_>, count: usize, logits: u64, vocab: usize) -> Vec<i32> {
     let unrequested = rows.wanted.len() - rows.requests.len();
     let mut words = vec![0; WORDS * unrequested];
@@ -75,9 +77,9 @@ pub(super) fn words(rows: &PassRows<'_>, count: usize, logits: u64, vocab: usize
 
 /// The logits and sampled tokens of a pass. No other pass uses this memory at the same time.
 pub(crate) struct PassOutput<'a> {
-    /// `[rows, vocab]`
+    /// The logits, `[rows, vocab]`.
     pub(super) logits: &'a Buffer<f32>,
-    /// `[rows, 2]`
+    /// The token ID and log-prob of each row, `[rows, 2]`.
     pub(super) sampled: &'a Buffer<i32>,
     pub(super) vocab: usize,
 }
@@ -94,14 +96,14 @@ impl PassOutput<'_> {
         self.logits.part(row * self.vocab..(row + 1) * self.vocab)
     }
 
-    /// Reads the sampled or scored tokens of `rows` rows from `first` on.
+    /// Copies the tokens and log-probs of `rows` rows to the host, starting at row `first`.
     pub(crate) fn sampled(&self, first: usize, rows: usize) -> Result<Vec<Sampled>> {
         read(self.sampled, first, rows)
     }
 }
 
 impl CudaModel {
-    /// Runs one pass with prefill chunks of prompts and decode steps of slots.
+    /// Runs one forward pass over prefill chunks and decoding sequences.
     pub(crate) fn advance(
         &self,
         cache: &KvCache,
@@ -176,7 +178,8 @@ pub(super) fn resample_constrained(
     launch(gpu, rows.wanted.len(), [requests, sampled], vocab)
 }
 
-/// Masks out the tokens that aren't allowed in each row of the logits at this address.
+/// Masks out the tokens that constrained decoding doesn't allow, in each row of logits at the given
+/// GPU address.
 pub(super) fn mask_logits(
     gpu: &Gpu,
     logits: u64,

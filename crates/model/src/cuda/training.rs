@@ -84,7 +84,8 @@ pub(super) struct Widths {
     /// Whether attention has an output gate. The backward pass then also needs the ungated output.
     gated: bool,
     result_norms: bool,
-    /// The number of LoRA columns (x Aᵀ) in each of a layer's four matmuls.
+    /// For each of a layer's four matmuls, the number of extra input columns that hold the LoRA
+    /// down-projection x Aᵀ.
     lora_cols: [usize; 4],
 }
 
@@ -135,7 +136,8 @@ pub(crate) struct Activations {
 }
 
 impl Activations {
-    /// Every layer gets buffers of the same size, so that checkpointed layers can share one set.
+    /// Lays out one layer's activation buffers. Every layer gets buffers of the same size, so that
+    /// checkpointed layers can share one set.
     fn new(places: &mut Arena, widths: &Widths, rows: usize) -> Self {
         let Heads { queries, .. } = widths.heads;
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
@@ -166,8 +168,8 @@ impl Activations {
 /// The addresses of buffers that all layers use.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SharedBuffers {
-    /// The address and size of the part that must start as zeros: the KV pages and the tile
-    /// counters.
+    /// The address and size of the memory that must be zeroed first, which holds the KV pages and
+    /// the tile counters.
     zeroed: (u64, usize),
     pages: u64,
     arrived: u64,
@@ -282,7 +284,7 @@ impl CudaModel {
             .map_or(0, |net| net.state_floats(config.hidden_size));
         let working = Arena::measure(|places| {
             SharedBuffers::new(places, &widths, [rows, runs, pages]);
-            // This assumes that each prompt has eight completions.
+            // The estimate assumes that each prompt has eight completions.
             places.take::<f32>(runs.div_ceil(8) * state);
         });
         let lora_weights = (0..config.layers).flat_map(|layer| {

@@ -22,11 +22,12 @@ use crate::{
 };
 use tina_model_files::{Result, config::ModelConfig};
 
-/// The number of targets whose logits are computed at a time. With a vocabulary of 150,000 they
-/// take 0.23 GB. Each chunk reads the whole LM head twice, which takes less time than its matmuls.
+/// The number of target tokens whose logits are computed at a time. With a vocabulary of 150,000,
+/// such a chunk takes 0.23 GB. Each chunk reads the whole LM head twice, but its matmuls take
+/// longer than those reads.
 const SLICE: usize = 256;
 
-/// Targets whose log-probs were computed.
+/// The target tokens whose log-probs were computed, with what their backward pass needs.
 #[derive(Debug)]
 pub(crate) struct ScoredTargets {
     pub(crate) targets: Vec<Target>,
@@ -78,7 +79,7 @@ fn in_order(found: &Buffer<f32>, order: &[usize]) -> Result<Vec<TokenLogProb>> {
 }
 
 impl CudaModel {
-    /// The memory for log-probs in bytes.
+    /// The GPU memory in bytes that is needed to compute the log-probs of `targets` tokens.
     pub(super) fn vocabulary_bytes(config: &ModelConfig, targets: usize) -> usize {
         let (hidden, vocab) = (config.hidden_size, config.vocab_size);
         let slices = Arena::measure(|places| Slices::new(places, targets, hidden, vocab));

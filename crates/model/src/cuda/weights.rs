@@ -38,17 +38,19 @@ pub(crate) const QKV: usize = 0;
 pub(super) const OUT: usize = 1;
 pub(super) const GATE_UP: usize = 2;
 pub(super) const DOWN: usize = 3;
-/// The number of LoRA columns is padded to a multiple of this, which is one 32-byte memory sector.
+/// The number of LoRA columns (x Aᵀ) is padded to a multiple of `LORA_ALIGNMENT`. In bf16 that is
+/// one 32-byte memory sector.
 const LORA_ALIGNMENT: usize = 16;
-/// Each module's LoRA columns start at a multiple of this, which is 16 bytes.
+/// Each module's LoRA columns (x Aᵀ) start at a multiple of `PAIR_ALIGNMENT` columns, which is 16
+/// bytes in bf16.
 const PAIR_ALIGNMENT: usize = 8;
 
 /// The frozen weights of one layer.
 #[derive(Debug)]
 pub(crate) struct CudaLayer {
     pub(super) index: usize,
-    /// Norm weights are f32. Some families store the weight minus 1, and adding the 1 in bf16 would
-    /// lose half of the digits.
+    /// The weight of the RMSNorm before attention. Norm weights are f32, because some model
+    /// families store the weight minus 1, and adding the 1 in bf16 would lose half of the digits.
     pub(super) input_norm: Buffer<f32>,
     pub(super) post_norm: Buffer<f32>,
     pub(crate) q_norm: Option<Buffer<f32>>,
@@ -64,7 +66,7 @@ pub(crate) struct CudaLayer {
 
 /// A linear layer that will be copied to the GPU.
 pub(crate) struct HostLinear {
-    /// `[outer, inner]`
+    /// The weight matrix, `[outer, inner]` (output features by input features).
     pub(crate) weight: HostWeight,
     pub(crate) inner: usize,
     pub(crate) bias: Option<Vec<bf16>>,
@@ -130,7 +132,8 @@ pub(crate) struct CudaLinear {
 
 #[derive(Debug)]
 pub(super) enum CudaWeights {
-    /// `[outer, inner + room]`. The last columns are for the s B of an adapter.
+    /// Unquantized weights, `[outer, inner + room]`. The last `room` columns are reserved for an
+    /// adapter's B matrix, multiplied by the LoRA scale.
     Bf16 {
         values: Buffer<bf16>,
         room: usize,
@@ -203,8 +206,9 @@ pub(crate) struct CudaAdapter {
     places: Vec<[FusedLoraLayout; 4]>,
 }
 
-/// The offsets of a matmul's stacked A `[lora_cols, inner]` and s B `[outer, lora_cols]`. The
-/// modules' A matrices are concatenated by rows, so their B matrices form a block-diagonal matrix.
+/// The offsets of one fused matmul's LoRA weights in the adapter's buffer: the stacked A
+/// `[lora_cols, inner]`, and B times the LoRA scale `[outer, lora_cols]`. The modules' A matrices
+/// are concatenated by rows, so their B matrices form a block-diagonal matrix.
 #[derive(Debug, Default)]
 struct FusedLoraLayout {
     a: usize,
@@ -223,7 +227,8 @@ pub(super) struct PairLayout {
     /// The module's first row in the fused weight matrix. `outer` is its number of rows.
     pub(super) first: usize,
     pub(super) outer: usize,
-    /// The pair's offset in the flat gradient, where A comes first and then Bᵀ.
+    /// The offset of the module's gradients in the flat gradient buffer. The gradient of A precedes
+    /// that of Bᵀ.
     pub(super) parameter: usize,
 }
 
@@ -327,7 +332,7 @@ impl CudaAdapter {
 }
 
 impl FusedLoraLayout {
-    /// Appends the pairs of `modules` to `values`.
+    /// Appends the LoRA matrices of `modules` to `values`, stacked for one fused matmul.
     fn stack(
         &mut self,
         pairs: &LayerPairs,

@@ -40,25 +40,25 @@ pub(super) struct Workspace {
     /// splits, 2]`.
     mixed: Option<Buffer<f32>>,
     weights: Option<Buffer<f32>>,
-    /// `[rows, 2 * intermediate]`
+    /// The output of the MLP's fused gate and up projection, `[rows, 2 * intermediate]`.
     gate_up: Option<Buffer<bf16>>,
     /// The output of attention or the MLP before its output norm, `[rows, hidden]`.
     result: Option<Buffer<f32>>,
     /// The buffers of recurrent layers.
     convolved: Option<Buffer<f32>>,
     head_results: Option<Buffer<f32>>,
-    /// The partial sums of x Aᵀ, `[slices, rows, lora_cols]`. `arrived` counts the finished slices
-    /// of each tile.
+    /// Partial sums of the LoRA down-projection x Aᵀ, one for each slice of x's columns, `[slices,
+    /// rows, lora_cols]`. `arrived` counts the finished slices of each tile of rows.
     sums: Option<Buffer<f32>>,
     arrived: Option<Buffer<u32>>,
-    /// The logits of the wanted rows, `[rows, vocab]`. `sampled` has their tokens and log-probs,
-    /// `[rows, 2]`.
+    /// The logits of the rows that need them, `[rows, vocab]`. `sampled` has the tokens and
+    /// log-probs of those rows, `[rows, 2]`.
     logits: Option<Buffer<f32>>,
     sampled: Option<Buffer<i32>>,
 }
 
-/// All launch parameters of a pass, except for the weights and the KV cache. Equal steps launch the
-/// same kernels, so they can share a CUDA graph.
+/// All launch parameters of a pass, except for the weights and the KV cache. Passes with equal
+/// `Step` values launch the same kernels, so they can share a CUDA graph.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Step {
     pub(crate) rows: usize,
@@ -71,7 +71,7 @@ pub(crate) struct Step {
     pub(crate) splits: usize,
     /// The length of each sequence's page table.
     pub(crate) table: usize,
-    /// The number of rows whose logits are wanted.
+    /// The number of rows for which logits are computed.
     pub(super) wanted: usize,
     /// The number of KV pages that must be copied from a shared prompt.
     pub(crate) forks: usize,
@@ -91,7 +91,8 @@ pub(crate) struct Addresses {
     pub(crate) tables: u64,
     pub(super) wanted: u64,
     pub(crate) rope: RopeTables,
-    /// The residual stream before a layer, after its attention, and after the layer.
+    /// The residual stream before a layer. The next two fields are the residual stream after
+    /// attention and after the whole layer.
     pub(super) h: u64,
     pub(super) post_attn_residual: u64,
     pub(super) next: u64,
@@ -111,8 +112,8 @@ pub(crate) struct Addresses {
     pub(super) arrived: u64,
     pub(super) logits: u64,
     pub(super) sampled: u64,
-    /// These are used only in training, and are 0 otherwise. See `rotate.cu`, `prefill.cu` and
-    /// `fork.cu`.
+    /// `kv`, `totals` and `forks` are GPU addresses that only training uses, and are 0 when
+    /// sampling. See `rotate.cu`, `prefill.cu` and `fork.cu`.
     pub(crate) kv: u64,
     pub(crate) totals: u64,
     pub(crate) forks: u64,
@@ -193,10 +194,11 @@ fn lay_out(spans: &[Span<'_>], table: usize, layers: usize) -> [Vec<i32>; 2] {
     [places, tables]
 }
 
-/// The size of a `Run` in `recurrent.cuh`, in words.
+/// The size of the struct `Run` in `recurrent.cuh`, in 32-bit words.
 const RUN_WORDS: usize = 6;
 
-/// Encodes the sequences of a pass for the recurrent kernels. `states` is empty for other models.
+/// Encodes the sequences of a pass for the recurrent kernels. `states` is empty if the model has no
+/// recurrent layers.
 fn sequences(spans: &[Span<'_>], states: &[u64]) -> Vec<i32> {
     let run = |(span, state): (&Span<'_>, &u64)| run_words([span.start, span.len, 0, 0], *state);
     let mut words: Vec<i32> = spans.iter().zip(states).flat_map(run).collect();
@@ -262,8 +264,8 @@ impl Workspace {
         which.resize(count, 0);
         let at = self.addresses(model, rows, count, decoding * splits, lora_cols)?;
         let sampling_params = token_sampling::words(pass_rows, count, at.logits, config.vocab_size);
-        // Sampling parameters contain 64-bit addresses, so an even number of words must precede
-        // them.
+        // Sampling parameters contain 64-bit addresses and must be 8-byte aligned, so an even
+        // number of 32-bit words must precede them.
         let runs = sequences(spans, pass_rows.states);
         let run_count = runs.len() / RUN_WORDS;
         let starts = [tiles, runs, sampling_params, ids, which, tables].map(&mut add);

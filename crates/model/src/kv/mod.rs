@@ -46,7 +46,7 @@ pub struct PromptKv {
     state: Option<Arc<SequenceState>>,
     /// The logits of the last token, `[vocab]`, once prefill has finished.
     last: Option<Arc<Floats>>,
-    /// See [`PendingPrefill::for_training`].
+    /// Whether training will reuse the prompt's activations. See [`PendingPrefill::for_training`].
     for_training: bool,
 }
 
@@ -68,7 +68,8 @@ impl PromptKv {
         self.last.as_deref()
     }
 
-    /// Whether the prompt has no tokens, which never happens.
+    /// Whether the prompt has no tokens. The result is always false, because empty prompts are
+    /// rejected.
     pub fn is_empty(&self) -> bool {
         self.tokens.is_empty()
     }
@@ -87,8 +88,8 @@ pub struct KvCache {
 
 #[derive(Debug, Default)]
 struct Slot {
-    /// The pages in `table` that belong to this sequence alone. They are dropped before the
-    /// prompt's pages and so evicted first, because they are useless without the prompt.
+    /// The pages in `table` that aren't shared with other sequences. They are dropped before the
+    /// prompt's pages and so are evicted first, because they are useless without the prompt.
     own: Option<Lease>,
     prompt: Option<PromptKv>,
     state: Option<Arc<SequenceState>>,
@@ -99,7 +100,7 @@ struct Slot {
     table: Vec<u32>,
     /// Whether the adapter has changed since some of the keys and values were computed.
     outdated: bool,
-    /// The prefix hash of the sequence so far. It is `None` unless training can reuse the
+    /// The hash of the sequence's tokens so far. It is `None` unless training can reuse the
     /// sequence's activations, which requires that the adapter hasn't changed.
     prefix_hash: Option<u64>,
 }
@@ -110,17 +111,19 @@ impl Slot {
     }
 }
 
-/// The slots that get tokens in a pass.
+/// The decoding sequences of a pass, and where their new tokens go in the KV cache.
 #[derive(Default)]
 pub(crate) struct SlotPlan {
-    /// The slot, the position of its first new token, and the number of new tokens, in the order of
-    /// the pass's rows.
+    /// For each decoding sequence: its KV cache slot, the position of its first new token, and its
+    /// number of new tokens. Entries are in the order of the pass's rows.
     runs: Vec<(usize, usize, usize)>,
     /// The position of each new token.
     pub(crate) positions: Vec<u32>,
-    /// The prefix hash of each new token, if training can reuse its activations.
+    /// For each new token, the hash of the token prefix that ends with it, or `None` if training
+    /// can't reuse its activations.
     pub(crate) keys: Vec<Option<u64>>,
-    /// The page and offset of each new token on a CPU, if every slot gets exactly one token.
+    /// The KV cache page and offset of each new token. They are set only on a CPU, when every
+    /// sequence gets exactly one token.
     places: Option<PagePositions>,
 }
 
@@ -158,15 +161,15 @@ impl KvCache {
         self.slots.len()
     }
 
-    /// The number of bytes that are allocated for keys and values. It grows with the tokens that
-    /// prompts and slots hold at once, in steps of about 16 MiB on a CPU and a 64th of the memory
-    /// on a GPU.
+    /// The number of bytes that are allocated for keys and values. The allocation grows with the
+    /// number of tokens in use at the same time, in steps of about 16 MiB on a CPU and 1/64 of the
+    /// device's memory on a GPU.
     pub fn bytes(&self) -> usize {
         self.pool.pages.bytes() + self.states.bytes()
     }
 
-    /// Returns the bytes that prompts and slots currently use, and the bytes of one page ([`PAGE`]
-    /// tokens in all layers).
+    /// Returns the bytes that prompts and running sequences currently use, and the bytes of one
+    /// page ([`PAGE`] tokens in all layers).
     pub fn pages_held(&self) -> (usize, usize) {
         let pages = &self.pool.pages;
         let page = pages.bytes().checked_div(pages.count()).unwrap_or_default();
@@ -174,8 +177,9 @@ impl KvCache {
         (held + self.states.bytes(), page)
     }
 
-    /// Lets the cache grow to `bytes` before it evicts cached prefixes, once multi-turn
-    /// conversations have been seen. Otherwise the cache grows only for running sequences.
+    /// Lets the cache grow to `bytes` to keep cached prefixes instead of evicting them. The setting
+    /// takes effect once a prompt has reused an earlier completion, as in a multi-turn
+    /// conversation. Until then the cache grows only for running sequences.
     pub fn grow_for_conversations(&mut self, bytes: usize) {
         self.pool.conversation_bytes = bytes;
     }
@@ -187,8 +191,9 @@ impl KvCache {
     /// Fails if the GPU is out of memory. The cache's content is then unchanged.
     pub fn reserve(&mut self, pages: usize) -> Result<()> {
         match &self.pool.pages {
-            // Part of this memory is for recurrent states, which live outside the pages, so it is
-            // only checked.
+            // With recurrent layers, some of the requested memory is for recurrent states, which
+            // are allocated outside the KV pages. So only check that enough memory is free, without
+            // allocating pages.
             Pages::Gpu(own) if !self.supports_prefix_caching() => {
                 let missing = pages.saturating_sub(self.pool.free());
                 if missing == 0 {
@@ -227,7 +232,7 @@ impl KvCache {
         copied + pages.filter(|index| !is_there(index)).count()
     }
 
-    /// The number of tokens in a slot, including its prompt.
+    /// The number of tokens of the sequence in `slot`, including its prompt.
     pub fn len(&self, slot: usize) -> usize {
         self.slots.get(slot).map_or(0, Slot::len)
     }
@@ -236,7 +241,7 @@ impl KvCache {
         self.len(slot) == 0
     }
 
-    /// Rejects a prompt that is too long for a slot.
+    /// Rejects a prompt that exceeds the cache's maximum sequence length.
     pub(crate) fn check_prompt(&self, tokens: usize) -> Result<()> {
         if tokens > self.max_tokens {
             return Err(ModelError::OutOfRange(format!(
@@ -279,7 +284,8 @@ impl KvCache {
         Ok(())
     }
 
-    /// Whether all keys and values of a slot belong to the current adapter.
+    /// Whether all keys and values of the sequence in `slot` were computed with the current
+    /// adapter.
     pub fn is_current(&self, slot: usize) -> bool {
         self.slots.get(slot).is_some_and(|place| !place.outdated)
     }
@@ -305,7 +311,7 @@ impl KvCache {
         Ok(())
     }
 
-    /// Empties a slot and frees the pages that only it used.
+    /// Removes the sequence in `slot`, and frees the pages that no other sequence shares.
     pub fn release(&mut self, slot: usize) {
         if let Some(place) = self.slots.get_mut(slot) {
             *place = Slot::default();
@@ -339,7 +345,7 @@ impl KvCache {
         }
     }
 
-    /// Allocates cache positions for the new tokens of slots.
+    /// Allocates KV cache positions for the new tokens of decoding sequences.
     pub(crate) fn plan(&mut self, slots: &[(usize, &[u32])]) -> Result<SlotPlan> {
         for (i, (slot, tokens)) in slots.iter().enumerate() {
             let place = self.slots.get(*slot).ok_or_else(|| no_slot(*slot))?;
@@ -389,7 +395,7 @@ impl KvCache {
             }
             *text_key = keys.last().copied().flatten();
         }
-        // No slot appears twice in a step, and each writes only to its own pages.
+        // No sequence appears twice in a step, and each sequence writes only to its own pages.
         let single = runs.iter().all(|(_, _, n)| *n == 1);
         Ok(SlotPlan {
             runs,
@@ -408,7 +414,7 @@ impl KvCache {
     }
 
     /// Stores k and v in the cache, and computes paged attention for one layer on a CPU. Prefill
-    /// rows come first, and then those of slots. `layer` counts only layers with attention, and
+    /// rows come first, followed by decode rows. `layer` counts only layers with attention, and
     /// `window` is the sliding window in tokens. q and out are `[rows, queries * width]`, and k and
     /// v are `[rows, keys * width]`.
     pub(crate) fn attend_rows(
@@ -444,7 +450,8 @@ impl KvCache {
         Ok(())
     }
 
-    /// Returns the cache's GPU memory, and the spans of the prompts and slots in a pass.
+    /// Returns the cache's GPU memory, and the rows and page table of each prompt and decoding
+    /// sequence in a pass.
     pub(crate) fn gpu_pages<'a>(
         &'a self,
         prompts: &[(&'a PendingPrefill, usize)],
@@ -458,8 +465,8 @@ impl KvCache {
 }
 
 impl Slot {
-    /// Returns the page and offset for the slot's next token. This may allocate a new page, or copy
-    /// the prompt's shared last page.
+    /// Returns the page and offset for the sequence's next token. The call may allocate a new page,
+    /// or copy the prompt's shared last page.
     fn next_place(&mut self, pool: &mut PagePool) -> Result<(u32, usize)> {
         let (index, lane) = (self.len() / PAGE, self.len() % PAGE);
         let own = self.own.get_or_insert_with(|| pool.lease());
@@ -476,7 +483,8 @@ impl Slot {
     }
 }
 
-/// Describes the rows and page table of each sequence in a pass, with prompts before slots.
+/// Describes the rows and page table of each sequence in a pass, with prompts before decoding
+/// sequences.
 fn spans<'a>(
     slots: &'a [Slot],
     prompts: &[(&'a PendingPrefill, usize)],

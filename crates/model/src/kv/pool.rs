@@ -33,7 +33,7 @@ impl Pages {
         }
     }
 
-    /// Copies a page of every layer.
+    /// Copies the keys and values of page `from` to page `to`, in every layer.
     pub(super) fn copy(&mut self, from: u32, to: u32) {
         match self {
             Self::Cpu(pages) => pages.copy(from, to),
@@ -85,7 +85,7 @@ impl PageAllocator {
         Some(page)
     }
 
-    /// Removes all pages from `count` on, which must be unreferenced.
+    /// Removes the pages whose index is `count` or higher. None of them may still be referenced.
     fn truncate(&mut self, count: usize) {
         let gone = count as u32..self.ref_counts.len() as u32;
         gone.clone().for_each(|page| self.prefixes.remove(page));
@@ -105,7 +105,8 @@ impl PageAllocator {
 pub(super) struct PagePool {
     pub(super) pages: Pages,
     allocator: Arc<Mutex<PageAllocator>>,
-    /// See [`KvCache::grow_for_conversations`](super::KvCache::grow_for_conversations).
+    /// The size in bytes up to which the pool grows instead of evicting cached prefixes. See
+    /// [`KvCache::grow_for_conversations`](super::KvCache::grow_for_conversations).
     pub(super) conversation_bytes: usize,
 }
 
@@ -117,8 +118,8 @@ pub(super) struct Lease {
 }
 
 impl PagePool {
-    /// Creates a pool. A growth step is at most the size of `slots` sequences of `max_tokens`
-    /// tokens.
+    /// Creates a page pool. The pool grows in steps, each no larger than the memory for `slots`
+    /// sequences of `max_tokens` tokens.
     pub(super) fn new(
         heads: Heads,
         layers: usize,
@@ -141,7 +142,7 @@ impl PagePool {
         }
     }
 
-    /// Creates a lease without pages.
+    /// Creates an empty [`Lease`], a reference-counted handle to which pages can be added.
     pub(super) fn lease(&self) -> Lease {
         Lease {
             pages: Vec::new(),
@@ -154,7 +155,7 @@ impl PagePool {
         Arc::ptr_eq(&self.allocator, &lease.allocator)
     }
 
-    /// Adds one page to `lease`.
+    /// Allocates one KV cache page, adds it to `lease`, and returns its ID.
     pub(super) fn take(&mut self, lease: &mut Lease) -> Result<u32> {
         let mut allocator = lock(&self.allocator);
         let overwrites = allocator.free.is_empty() && !allocator.reusable.is_empty();
@@ -162,7 +163,8 @@ impl PagePool {
         {
             match self.pages.grow() {
                 Ok(new) => allocator.add(new),
-                // The GPU is out of memory, so stop growing for conversations and evict instead.
+                // The GPU is out of memory, so from now on evict cached prefixes instead of growing
+                // the cache to keep them.
                 Err(_) => self.conversation_bytes = 0,
             }
         }
@@ -203,7 +205,7 @@ impl PagePool {
         }
     }
 
-    /// Adds references to existing pages to `lease`.
+    /// Adds the already allocated `pages` to `lease`, and increments their reference counts.
     pub(super) fn share(&self, lease: &mut Lease, pages: &[u32]) {
         let mut allocator = lock(&self.allocator);
         for page in pages {
@@ -223,7 +225,7 @@ impl PagePool {
         lock(&self.allocator).prefixes.insert(tokens, prompt, pages);
     }
 
-    /// Leases the cached pages of the longest cached prefix of `tokens`.
+    /// Returns a reference to the pages that hold the longest cached prefix of `tokens`.
     pub(super) fn lease_cached_prefix(&self, tokens: &[u32]) -> Lease {
         let mut allocator = lock(&self.allocator);
         let found = allocator.prefixes.find(tokens);

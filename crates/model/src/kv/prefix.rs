@@ -6,8 +6,8 @@ use ring::digest::{Context, SHA256};
 
 use crate::kernels::attention::PAGE;
 
-/// The SHA-256 of a page's tokens and all tokens before them. Its keys and values depend only on
-/// these.
+/// The SHA-256 of a page's tokens and all tokens before them. The page's keys and values depend
+/// only on those tokens.
 type PageKey = [u8; 32];
 
 /// A page whose keys and values a prompt can reuse.
@@ -18,7 +18,7 @@ pub(super) struct CachedPage {
     pub(super) sampled: bool,
 }
 
-/// The pages of finished sequences, by their tokens.
+/// The prefix cache: the KV pages of finished sequences, looked up by a hash of their tokens.
 #[derive(Debug, Default)]
 pub(super) struct PrefixCache {
     pages: HashMap<PageKey, CachedPage>,

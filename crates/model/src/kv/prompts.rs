@@ -33,8 +33,8 @@ impl PendingPrefill {
         self.done
     }
 
-    /// Returns the part that is already prefilled, so that a prompt with the same prefix can share
-    /// it.
+    /// Returns the keys and values of the tokens prefilled so far, so that a prompt with the same
+    /// prefix can share them.
     pub fn so_far(&self) -> PromptKv {
         PromptKv {
             tokens: self.kv.tokens[..self.done].into(),
@@ -63,8 +63,8 @@ impl PendingPrefill {
         (&self.kv.tokens[self.done..self.done + rows], self.done)
     }
 
-    /// Returns the prefix hashes of the next `rows` tokens, if training will reuse their
-    /// activations.
+    /// Returns, for each of the next `rows` tokens, the hash of the token prefix that ends with it.
+    /// The entries are `None` unless training will reuse the activations.
     pub(crate) fn next_keys(&self, rows: usize) -> Vec<Option<u64>> {
         if !self.kv.for_training {
             return vec![None; rows];
@@ -97,8 +97,9 @@ pub fn shared_prefix_len(prompt: &[u32], other: &[u32]) -> usize {
 }
 
 impl KvCache {
-    /// Lets `prompt` reuse its common prefix with `from`, if that is longer than what it has
-    /// prefilled. Full pages are shared, and the page in which the prefix ends is copied.
+    /// Lets `prompt` reuse the keys and values of the prefix that it has in common with `from`, if
+    /// that prefix is longer than what `prompt` has already prefilled. Full pages are shared, and
+    /// the page in which the prefix ends is copied.
     pub fn reuse_prefix(&mut self, prompt: &mut PendingPrefill, from: &PromptKv) {
         let (pool, source, own) = (&mut self.pool, &from.pages, &prompt.kv.pages);
         let rows = shared_prefix_len(&prompt.kv.tokens, &from.tokens);

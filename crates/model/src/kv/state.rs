@@ -1,4 +1,5 @@
-//! The states of sequences in recurrent layers, whose size doesn't depend on the sequence's length.
+//! The per-sequence state of recurrent layers. Unlike a KV cache, its size doesn't depend on the
+//! sequence's length.
 //!
 //! All completions of a group share the state of their prompt, and copy it on write. A state can't
 //! be rolled back to an earlier token, so models with recurrent layers have no prefix caching.
@@ -9,11 +10,12 @@ use super::{Floats, KvCache, PendingPrefill};
 use crate::cuda::{Buffer, Gpu};
 use tina_model_files::{ModelError, Result};
 
-/// The states of one sequence in all layers, one after the other.
+/// The recurrent state of one sequence, with the states of all layers concatenated.
 #[derive(Debug)]
 pub(crate) struct SequenceState {
     values: Floats,
-    /// Each state holds a clone, so the reference count gives the number of live states.
+    /// A counter of live states: every state holds a clone of the same `Arc`, so its reference
+    /// count gives their number.
     count: Arc<()>,
 }
 
@@ -69,7 +71,8 @@ impl States {
     }
 }
 
-/// The states of the sequences in a pass, each with the rows of its sequence.
+/// The recurrent state of each sequence in a pass, paired with the range of rows that the sequence
+/// occupies.
 #[derive(Debug, Default)]
 pub(crate) struct PassStates(Vec<(Range<usize>, SequenceState)>);
 
@@ -78,7 +81,8 @@ impl PassStates {
         self.0.iter().map(|(rows, _)| rows.clone())
     }
 
-    /// Returns the range `part` of each state that is in host memory.
+    /// Returns the slice `part` of each sequence's recurrent state, for states that are in host
+    /// memory.
     pub(crate) fn parts(&mut self, part: &Range<usize>) -> impl Iterator<Item = &mut [f32]> {
         let states = self.0.iter_mut().map(|(_, state)| &mut state.values);
         states.filter_map(|values| match values {
@@ -119,7 +123,7 @@ impl KvCache {
         self.states.floats == 0
     }
 
-    /// The number of pages that take as much memory as the state of a sequence.
+    /// The size of one sequence's recurrent state, measured in KV cache pages.
     pub fn state_pages(&self) -> usize {
         self.states.bytes_each().div_ceil(self.page_bytes)
     }

@@ -24,7 +24,7 @@ pub(crate) enum CudaMixer {
 }
 
 impl Loader<'_> {
-    /// Loads the mixer of a layer for a CPU.
+    /// Loads a layer's token mixer (attention or a recurrent layer) for a CPU.
     pub(crate) fn mixer(&self, layer: usize, format: WeightFormat) -> Result<CpuMixer> {
         let config = self.config;
         match config.recurrent_of(layer) {

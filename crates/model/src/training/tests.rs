@@ -12,7 +12,7 @@ fn config(model_type: &str) -> ModelConfig {
         "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 2,
         "head_dim": 4, "max_position_embeddings": 64, "rms_norm_eps": 1e-6,
         "hidden_act": "silu", "tie_word_embeddings": model_type == "llama",
-        // These keys belong to specific model families, and the others ignore them.
+        // The config keys below apply only to specific model families; other families ignore them.
         "no_rope_layer_interval": 2, "embedding_multiplier": 3.0, "attention_multiplier": 0.8,
         "residual_multiplier": 0.3, "logits_scaling": 0.5,
         "shared_intermediate_size": 24, "position_embedding_type": "rope",
@@ -240,7 +240,8 @@ fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
         let Backend::Cpu(model) = &decoder.backend else {
             panic!("expected the CPU backend");
         };
-        // Only the prompt 1, 2, 3 and the completion 4, 5 have reusable activations.
+        // Only the prompt with token IDs 1, 2, 3 and its completion 4, 5 have activations that
+        // training can reuse.
         let found = model.find_rows(&rows().0, Some(&adapter)).unwrap();
         assert_eq!(found.missing, [5, 6, 7, 8, 9, 10]);
         drop(found);
@@ -293,7 +294,7 @@ fn gradients_are_the_same_whether_weights_were_packed_for_them_before_or_not() {
     }
 }
 
-/// Packs `groups` prompts of 5 tokens, each with 3 completions of `len` tokens.
+/// Packs a batch of `groups` prompts. Each prompt has 5 tokens, and 3 completions of `len` tokens.
 fn groups(groups: u32, len: u32) -> (PackedRows, Vec<Target>) {
     let mut rows = PackedRows::new();
     let mut targets = Vec::new();
@@ -444,7 +445,7 @@ fn gradients_are_joined_in_any_order_and_come_back_from_their_values() {
     let mut back = alone(-1.91);
     back.add(a).unwrap();
     assert!(bits(&there) == want && bits(&back) == want);
-    // Empty gradients accept an addition, and flatten to an empty vector.
+    // Empty gradients flatten to an empty vector, and other gradients can be added to them.
     let mut empty = decoder.gradients();
     empty.add(there).unwrap();
     assert_eq!(bits(&empty), want);
@@ -487,8 +488,8 @@ fn rounded_weights(config: &ModelConfig, sharpness: f64) -> MapWeights {
 #[test]
 fn gradients_in_bf16_are_those_of_f64_also_where_the_policy_is_sure() {
     let config = config("qwen2");
-    // With the higher sharpness the policy is confident: half of the log-probs are within 0.002 of
-    // 0.
+    // With the larger LM head scale (`sharpness`), the model is very confident: half of the
+    // log-probs are above −0.002.
     for sharpness in [1.0, 60.0] {
         let weights = rounded_weights(&config, sharpness);
         let load = |dtype| load(&config, &weights, dtype);
@@ -549,8 +550,8 @@ fn gradients_in_bf16_are_those_of_f64_also_where_the_policy_is_sure() {
         let cosine = dot(&got, &want) / (dot(&got, &got) * dot(&want, &want)).sqrt();
         let size = (dot(&got, &got) / dot(&want, &want)).sqrt();
         assert!(
-            // The norm has a wide tolerance, because such sharp logits are sensitive to bf16
-            // rounding.
+            // The gradient's norm gets a wide tolerance, because very peaked logits are sensitive
+            // to bf16 rounding.
             cosine > 0.99 && (size - 1.0).abs() < 0.25,
             "sharpness {sharpness}: cosine {cosine}, {size} times as large"
         );

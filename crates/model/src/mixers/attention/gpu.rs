@@ -10,7 +10,7 @@ use crate::cuda::{
 };
 use tina_model_files::Result;
 
-/// Mirrors the struct `Cache` in `kernels.cuh`.
+/// A kernel argument with the same layout as the CUDA struct `Cache` in `kernels.cuh`.
 #[repr(C)]
 struct Cache {
     pages: u64,
@@ -22,7 +22,7 @@ struct Cache {
     window: i32,
 }
 
-/// Mirrors the struct `Parts` in `kernels.cuh`.
+/// A kernel argument with the same layout as the CUDA struct `Parts` in `kernels.cuh`.
 #[repr(C)]
 struct SplitPartials {
     mixed: u64,
@@ -31,7 +31,7 @@ struct SplitPartials {
     window: i32,
 }
 
-/// Mirrors the struct `Gate` in `kernels.cuh`.
+/// A kernel argument with the same layout as the CUDA struct `Gate` in `kernels.cuh`.
 #[repr(C)]
 pub(crate) struct Gate {
     x: u64,
@@ -40,7 +40,7 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    /// Returns the gates without those of the first `rows` rows.
+    /// Returns a view of the attention output gates that skips the first `rows` rows.
     fn skip(self, rows: usize) -> Self {
         let before = rows * self.pitch as usize * size_of::<f32>();
         let x = if self.x == 0 {
@@ -52,7 +52,7 @@ impl Gate {
     }
 }
 
-/// Mirrors the struct `Prefill` in `prefill.cu`.
+/// A kernel argument with the same layout as the CUDA struct `Prefill` in `prefill.cu`.
 #[repr(C)]
 struct Prefill {
     q: u64,
@@ -62,7 +62,7 @@ struct Prefill {
     pitch: i32,
 }
 
-/// Mirrors the struct `Heads` in `rotate.cuh`.
+/// A kernel argument with the same layout as the CUDA struct `Heads` in `rotate.cuh`.
 #[repr(C)]
 pub(crate) struct HeadsOfRows {
     bias: u64,
@@ -77,15 +77,18 @@ pub(crate) struct HeadsOfRows {
     gated: i32,
 }
 
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Cache` in `kernels.cuh`.
+// SAFETY: `Cache` is `repr(C)`, with the same fields in the same order as `Cache` in `kernels.cuh`.
 unsafe impl Argument for Cache {}
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Parts` in `kernels.cuh`.
+// SAFETY: `SplitPartials` is `repr(C)`, with the same fields in the same order as `Parts` in
+// `kernels.cuh`.
 unsafe impl Argument for SplitPartials {}
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Gate` in `kernels.cuh`.
+// SAFETY: `Gate` is `repr(C)`, with the same fields in the same order as `Gate` in `kernels.cuh`.
 unsafe impl Argument for Gate {}
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Prefill` in `prefill.cu`.
+// SAFETY: `Prefill` is `repr(C)`, with the same fields in the same order as `Prefill` in
+// `prefill.cu`.
 unsafe impl Argument for Prefill {}
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Heads` in `rotate.cuh`.
+// SAFETY: `HeadsOfRows` is `repr(C)`, with the same fields in the same order as `Heads` in
+// `rotate.cuh`.
 unsafe impl Argument for HeadsOfRows {}
 
 impl CudaPass<'_> {

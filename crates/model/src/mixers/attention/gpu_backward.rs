@@ -10,7 +10,7 @@ use crate::cuda::{
 };
 use tina_model_files::Result;
 
-/// Mirrors the struct `Packed` in `attend_back.cu`.
+/// A kernel argument with the same layout as the CUDA struct `Packed` in `attend_back.cu`.
 #[repr(C)]
 struct Packed {
     q: u64,
@@ -28,9 +28,10 @@ struct Packed {
 #[repr(C)]
 struct RotatedGradients([u64; 3]);
 
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Packed` in `attend_back.cu`.
+// SAFETY: `Packed` is `repr(C)`, with the same fields in the same order as `Packed` in
+// `attend_back.cu`.
 unsafe impl Argument for Packed {}
-// SAFETY: it is `repr(C)`, and has the layout of the three pointers of `Turned` in
+// SAFETY: `RotatedGradients` is `repr(C)`, and has the layout of the three pointers of `Turned` in
 // `rotate_back.cu`.
 unsafe impl Argument for RotatedGradients {}
 
@@ -45,8 +46,8 @@ impl Backward<'_, '_> {
         self.pass.gpu.launch("gate_back", grid, 128, &arguments)
     }
 
-    /// Computes the gradient of the QKV projection's output from that of the attention output in
-    /// `dx`.
+    /// Backpropagates through attention. `dx` holds the gradient of the attention output, and the
+    /// result is the gradient of the QKV projection's output.
     pub(crate) fn attention(
         &self,
         attention: &Attention,

@@ -41,7 +41,8 @@ pub(crate) struct CpuDeltaNet {
 impl CpuRmsNorm {
     /// Creates an RMSNorm that scales each head to an L2 norm of `factor`.
     pub(crate) fn l2_norm(width: usize, factor: f32) -> Self {
-        // RMSNorm divides by the L2 norm over √width, so the weight cancels that √width.
+        // RMSNorm divides by `l2_norm/√width`, so the weight is divided by √width to leave a plain
+        // L2 normalization.
         let scale = factor / (width as f32).sqrt();
         Self {
             weight: vec![scale; width],
@@ -122,7 +123,7 @@ impl LayerBackward<'_> {
         let d_rows = [&mut back.q, &mut back.k, &mut back.v, &mut back.gates].map(|d| &mut d[..]);
         delta_net::backward(net.rows(a), self.segments, d_result, d_rows);
 
-        // These two projections have no LoRA.
+        // The projections for the output gate and for the decay and beta have no LoRA.
         let d_inputs = &mut back.temp;
         resize_buffer(d_inputs, a.gates.len());
         gates_backward(&net.decay, &a.gate_inputs, &a.gates, &back.gates, d_inputs);

@@ -16,12 +16,12 @@ use tina_model_files::{ModelError, Result, config::ModelConfig};
 
 /// The only key and value head dimension that the kernels support.
 pub(crate) const HEAD: usize = 128;
-/// The state of a head is split across this many thread blocks.
+/// The number of thread blocks across which one DeltaNet head's state is split.
 pub(crate) const PARTS: usize = 4;
 /// The number of channels that one thread block of the convolution kernels handles.
 pub(crate) const CHANNELS: usize = 512;
 
-/// Mirrors the struct `Convolution` in `recurrent.cuh`.
+/// A kernel argument with the same layout as the CUDA struct `Convolution` in `recurrent.cuh`.
 #[repr(C)]
 pub(crate) struct Convolution {
     x: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Convolution {
     state: i32,
 }
 
-/// Mirrors the struct `DeltaNet` in `delta_net.cuh`.
+/// A kernel argument with the same layout as the CUDA struct `DeltaNet` in `delta_net.cuh`.
 #[repr(C)]
 pub(crate) struct DeltaNet {
     x: u64,
@@ -47,14 +47,16 @@ pub(crate) struct DeltaNet {
     state: i32,
 }
 
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `Convolution` in
+// SAFETY: `Convolution` is `repr(C)`, with the same fields in the same order as `Convolution` in
 // `recurrent.cuh`.
 unsafe impl Argument for Convolution {}
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `DeltaNet` in `delta_net.cuh`.
+// SAFETY: `DeltaNet` is `repr(C)`, with the same fields in the same order as `DeltaNet` in
+// `delta_net.cuh`.
 unsafe impl Argument for DeltaNet {}
 
-/// Encodes a `Run` of `recurrent.cuh`: a sequence's first row and row count, the same for its
-/// prompt, and the address of its state.
+/// Encodes a sequence as the struct `Run` of `recurrent.cuh`. `rows` holds the sequence's first row
+/// and row count, followed by its prompt's first row and row count. `state` is the GPU address of
+/// its recurrent state.
 pub(crate) fn run_words(rows: [usize; 4], state: u64) -> [i32; 6] {
     let [first, count, prompt, prompt_count] = rows.map(|n| n as i32);
     let state = [state as i32, (state >> 32) as i32];
@@ -84,7 +86,7 @@ pub(crate) struct HostDeltaNet {
 /// The weights of a recurrent layer on a GPU, except for its linear projections.
 #[derive(Debug)]
 pub(crate) struct CudaRecurrent {
-    /// `[taps, channels]`
+    /// The weight of the convolution, `[taps, channels]`.
     weight: Buffer<f32>,
     taps: usize,
     pub(crate) channels: usize,
@@ -138,7 +140,8 @@ impl CudaRecurrent {
     }
 }
 
-/// The number of floats for a row in the buffers of recurrent layers, or 0 if the model has none.
+/// The number of floats per token in each buffer of the recurrent layers. The widths are 0 if the
+/// model has no recurrent layers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RecurrentWidths {
     pub(crate) convolved: usize,
@@ -166,8 +169,8 @@ pub(crate) struct RecurrentRows {
 }
 
 impl CudaPass<'_> {
-    /// Computes the input of the output projection from the output of the input projection, whose
-    /// rows have `pitch` floats.
+    /// Runs a recurrent layer between its input and output projections. `pitch` is the row stride
+    /// of the input projection's output, in floats.
     pub(crate) fn recurrent(
         &self,
         layer: &CudaRecurrent,
@@ -251,7 +254,7 @@ impl CudaPass<'_> {
         }
     }
 
-    /// Computes b * x for LFM2.
+    /// Computes the element-wise product b * x, which is the input of LFM2's gated convolution.
     pub(crate) fn gate_inputs(&self, layer: &CudaRecurrent) -> Result<()> {
         let (at, width) = (&self.step.at, layer.channels);
         let convolved = at.recurrent.convolved;

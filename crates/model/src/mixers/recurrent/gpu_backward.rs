@@ -8,10 +8,10 @@ use crate::cuda::{
 };
 use tina_model_files::Result;
 
-/// The recurrent state is checkpointed after every this many tokens.
+/// The number of tokens between checkpoints of the recurrent state.
 const INTERVAL: usize = 16;
 
-/// Mirrors the struct `DeltaBack` in `delta_net_back.cu`.
+/// A kernel argument with the same layout as the CUDA struct `DeltaBack` in `delta_net_back.cu`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
 struct DeltaBack {
@@ -24,7 +24,7 @@ struct DeltaBack {
     gates: u64,
 }
 
-// SAFETY: it is `repr(C)`, with the same fields in the same order as `DeltaBack` in
+// SAFETY: `DeltaBack` is `repr(C)`, with the same fields in the same order as `DeltaBack` in
 // `delta_net_back.cu`.
 unsafe impl Argument for DeltaBack {}
 
@@ -63,8 +63,8 @@ impl RecurrentBack {
 }
 
 impl Backward<'_, '_> {
-    /// Computes the gradient of the input projection's output (row stride `pitch`) from that of the
-    /// recurrent layer's output (row stride `dx_pitch`).
+    /// Backpropagates through a recurrent layer, from the gradient of its output (row stride
+    /// `dx_pitch`) to the gradient of the input projection's output (row stride `pitch`).
     pub(crate) fn recurrent(
         &self,
         layer: &CudaRecurrent,

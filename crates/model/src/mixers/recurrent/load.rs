@@ -27,7 +27,7 @@ struct DeltaNetWeights {
     output_gate: Vec<f32>,
     /// The concatenated projections for the decay and beta, `[2 * values, hidden]`.
     gates: Vec<f32>,
-    /// `[channels, taps]`
+    /// The weight of the convolution, `[channels, taps]`.
     convolution: Vec<f32>,
     decay: Decay,
     /// The weight of the RMSNorm on each head's output.
