@@ -11,7 +11,7 @@ use crate::{Renderer, order::sort_properties};
 /// An error in building the grammar of a tool call.
 #[derive(Debug, thiserror::Error)]
 pub enum ToolCallGrammarError {
-    #[error("the parameters of {name}: {error}")]
+    #[error("can't build a grammar from the JSON schema of the parameters of {name}: {error}")]
     Parameters { name: String, error: GrammarError },
     #[error(transparent)]
     Text(#[from] ModelError),
@@ -21,8 +21,8 @@ pub enum ToolCallGrammarError {
 #[derive(Clone)]
 pub struct ToolCallGrammar<'a> {
     tokenizer: &'a Tokenizer,
-    /// The text before the function name, between the name and the arguments, and after the
-    /// arguments.
+    /// The three fixed strings of a tool call: the text before the function name, the text between
+    /// the name and the arguments, and the text after the arguments.
     parts: [String; 3],
 }
 
@@ -32,8 +32,9 @@ impl<'a> ToolCallGrammar<'a> {
         let stops = text.stop_token_ids.iter();
         let stops = stops.map(|stop| text.tokenizer.decode(&[*stop], false));
         let parts = renderer.tool_call_delimiters(&stops.collect::<Result<Vec<_>, _>>()?);
-        // Some templates write arguments that aren't JSON. Those models also know the Hermes format
-        // below, and the tool call parser accepts it from any model.
+        // Some chat templates don't write tool call arguments as JSON. Their models also know the
+        // Hermes tool call format, and Tina's parser accepts that format from any model, so it is
+        // the fallback.
         let usual = [
             "<tool_call>\n{\"name\": \"",
             "\", \"arguments\": ",
@@ -45,7 +46,7 @@ impl<'a> ToolCallGrammar<'a> {
         })
     }
 
-    /// A grammar for exactly one call to any of these tools.
+    /// Returns a grammar that matches exactly one call to one of the `tools`.
     pub fn calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
         let calls = tools.iter().map(|tool| self.call(&tool["function"]));
         Ok(Grammar::any_of(&calls.collect::<Result<Vec<_>, _>>()?))
@@ -76,7 +77,8 @@ impl<'a> ToolCallGrammar<'a> {
         Ok(Grammar::sequence(&parts))
     }
 
-    /// A grammar for free text in which every tool call must match one of these tools.
+    /// Returns a grammar that allows free text, but requires every tool call in the text to match
+    /// one of the `tools`.
     pub fn text_or_calls(&self, tools: &[&Value]) -> Result<Grammar, ToolCallGrammarError> {
         let [before, ..] = &self.parts;
         let marker = calls::opening_marker(before).unwrap_or(before);
@@ -87,7 +89,8 @@ impl<'a> ToolCallGrammar<'a> {
         Ok(Grammar::sequence(&[call.repeated(), Grammar::any_text()]))
     }
 
-    /// Grammars that match this literal text. Special tokens in the text are matched by token id.
+    /// Returns a sequence of grammars that together match `text` literally. Special tokens in the
+    /// text are matched by token id.
     fn text(&self, text: &str) -> Result<Vec<Grammar>, ToolCallGrammarError> {
         let mut grammars = Vec::new();
         let mut plain = Vec::new();

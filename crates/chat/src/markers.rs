@@ -21,7 +21,8 @@ pub fn strip_non_tool_specials(
     for &token in tokens {
         let text = tokenizer.decode(&[token], false)?;
         let is_special = !text.is_empty() && tokenizer.decode(&[token], true)?.is_empty();
-        // A marker may consist of several tokens, so matching its start is enough.
+        // A tool call delimiter may consist of several tokens, so a special token is kept if it is
+        // the start of a delimiter.
         if !is_special || calls::is_marker_prefix(&text) {
             left.push(token);
         }

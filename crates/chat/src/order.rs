@@ -1,12 +1,13 @@
 //! The order of a tool call's arguments: required ones first, and otherwise in schema order.
 //!
-//! llama.cpp's constrained decoding allows only this order. A model that was fine-tuned on another
-//! order would lose the arguments that it skips over, so SFT targets and Tina's own grammars use
-//! this order too.
+//! llama.cpp's constrained decoding allows only this order, so it can't go back to an earlier
+//! argument. A model that was fine-tuned on another order would therefore lose arguments. That is
+//! why SFT targets and Tina's own grammars use the same order.
 
 use serde_json::{Map, Value};
 
-/// Recursively sorts the fields of a value that matches `schema`. Unknown fields come last.
+/// Recursively sorts the fields of a JSON value: required fields first, and otherwise in the order
+/// of `schema`. Fields that the schema doesn't list come last.
 pub fn sort_arguments(value: &mut Value, schema: &Value) {
     match value {
         Value::Object(fields) => {
@@ -24,7 +25,7 @@ pub fn sort_arguments(value: &mut Value, schema: &Value) {
     }
 }
 
-/// Recursively sorts the properties of a schema.
+/// Recursively sorts the `properties` of a JSON schema so that the required ones come first.
 pub(crate) fn sort_properties(schema: &mut Value) {
     let original = schema.clone();
     if let Some(Value::Object(properties)) = schema.get_mut("properties") {

@@ -36,8 +36,9 @@ pub(crate) struct ToolSupport {
 /// format.
 const XML_TOOLS: &str = "xml_tools";
 
-// A probe conversation that reveals how a template renders tool calls. Mistral's templates only
-// accept call ids of this length.
+// The following constants form a sample conversation, which is rendered to find out how a chat
+// template formats tool calls. The length of the call id matters, because Mistral's templates
+// reject other lengths.
 const QUESTION: &str = "How is the weather in Bern?";
 const NAME: &str = "look_up_the_weather";
 const CALL_ID: &str = "123456789";
@@ -115,8 +116,8 @@ impl<'a> Renderer<'a> {
         self.render(messages)
     }
 
-    /// Whether the template lists the request's tools in a conversation that begins with this
-    /// system message.
+    /// Whether the chat template itself writes the request's tool definitions into the prompt, when
+    /// the conversation begins with the `system` message.
     pub(crate) fn renders_tools(&self, system: Option<&Value>) -> bool {
         let user = json!({"role": "user", "content": "?"});
         let messages: Vec<Value> = system.cloned().into_iter().chain([user]).collect();
@@ -143,7 +144,8 @@ impl<'a> Renderer<'a> {
         text
     }
 
-    /// Renders a probe conversation to detect which tool messages the template supports.
+    /// Detects whether the chat template supports tool calls and tool results, by rendering a
+    /// sample conversation that has both.
     pub(crate) fn tool_support(&self) -> ToolSupport {
         const RESULT: &str = "It rains.";
         let mut probe = question_and_call();
@@ -175,9 +177,10 @@ impl<'a> Renderer<'a> {
         is_json.then(|| [call, between, after].map(str::to_owned))
     }
 
-    /// Returns the completion with which the model would call these functions, each given as
+    /// Returns the completion text that the model would generate to call `functions`, each given as
     /// `{"name": …, "arguments": {…}}`. The text stops before the end-of-turn marker or any of
-    /// `stops`. Returns `None` if the template rejects the probe conversation.
+    /// `stops`. Returns `None` if the chat template can't render a sample conversation with these
+    /// calls.
     pub fn render_tool_calls(&self, functions: Vec<Value>, stops: &[String]) -> Option<String> {
         const WORDS: &str = "Forty-two";
         let renderer = self.clone().with_generation_prompt(false);

@@ -60,7 +60,7 @@ const SIGNATURE: &str = r#"{%- set told.tools = told.tools + tool.function.name 
 {%- set purpose = (tool.function.description or "").strip().split("\n")[0].split(". ")[0] %}
 {%- set told.tools = told.tools + (") " + purpose).strip() + "\n" %}"#;
 
-/// The text before and after the list of signatures.
+/// The text that goes before and after the list of function signatures in the system message.
 const AROUND_SIGNATURES: (&str, &str) = (
     "Functions:\n",
     "To call one, answer:\n<tool_call>\n{\"name\": ..., \"arguments\": {...}}\n</tool_call>",
@@ -71,8 +71,9 @@ const AROUND_SIGNATURES: (&str, &str) = (
 pub enum ToolDescription {
     /// Full JSON schemas, as [`Renderer`] renders them.
     Schemas,
-    /// Names, parameters and the first sentence of each description. This takes far fewer tokens,
-    /// and is enough for a model that is fine-tuned on these tools.
+    /// Each tool is described by its name, its parameters and the first sentence of its
+    /// description. That takes far fewer tokens than JSON schemas, and is enough for a model that
+    /// is fine-tuned on the same tools.
     Signatures,
 }
 

@@ -55,7 +55,8 @@ pub(super) fn result(content: &str) -> String {
     format!("<tool_response>\n{content}\n</tool_response>")
 }
 
-/// Whether the marker is a single token, which implies that the model was trained to use it.
+/// Whether the tool call delimiter `mark` is a single token, which implies that the model was
+/// trained to use it.
 fn is_token(mark: &str, tokenizer: &Tokenizer) -> bool {
     tokenizer.encode(mark).is_ok_and(|tokens| tokens.len() == 1)
 }

@@ -29,7 +29,8 @@ pub struct GrammarCompiler {
     vocab: usize,
     /// The end-of-sequence token ids.
     eos_token_ids: Vec<u32>,
-    /// Created lazily, because building it reads the whole vocabulary.
+    /// llguidance's parser factory. It is created on first use, because building it reads the whole
+    /// vocabulary.
     factory: OnceLock<Result<ParserFactory, GrammarError>>,
     /// The cache of compiled grammars, most recently used last.
     compiled: Mutex<Vec<(String, Matcher)>>,

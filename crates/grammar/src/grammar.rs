@@ -61,7 +61,7 @@ impl Grammar {
     /// Matches text that this regular expression matches in full. The syntax is that of the `regex`
     /// crate.
     pub fn regex(pattern: &str) -> Result<Self, GrammarError> {
-        // Anchors are redundant, because the whole text has to match.
+        // The regex anchors `^` and `$` are redundant, because the whole text has to match anyway.
         let inner = pattern.strip_prefix('^').unwrap_or(pattern);
         let inner = match inner.strip_suffix('$') {
             Some(before) if !before.ends_with('\\') => before,
@@ -160,8 +160,9 @@ const DATA: [&str; 4] = ["const", "default", "enum", "examples"];
 /// The values of the `format` keyword that llguidance can enforce.
 const FORMATS: &str = "date-time time date duration email hostname ipv4 ipv6 uuid uri";
 
-/// Removes unknown formats, which JSON Schema treats as annotations. Unless `is_strict`, it also
-/// removes patterns with lookarounds.
+/// Removes `format` keywords with unknown values, which JSON Schema treats as mere annotations.
+/// Unless `is_strict` is set, also removes `pattern` keywords whose regex has a lookahead or
+/// lookbehind.
 fn drop_unsupported(schema: &mut Value, is_strict: bool) {
     const LOOKAROUNDS: [&str; 4] = ["(?=", "(?!", "(?<=", "(?<!"];
     let looks_around = |pattern: &str| LOOKAROUNDS.iter().any(|start| pattern.contains(start));
@@ -183,8 +184,8 @@ fn drop_unsupported(schema: &mut Value, is_strict: bool) {
     }
 }
 
-/// Whether a schema composes an object from several subschemas. No single subschema then lists all
-/// properties, so none may forbid additional ones.
+/// Whether a JSON schema builds one object from several subschemas. In that case no single
+/// subschema lists all properties, so no subschema may forbid additional properties.
 fn is_combined(schema: &Value) -> bool {
     match schema {
         Value::Object(fields) => {

@@ -20,13 +20,15 @@ pub use grammar::Grammar;
 pub use reasoning::ReasoningParser;
 pub use state::GrammarState;
 
-/// A grammar is invalid or unsupported, or a token doesn't match it.
+/// The error for a grammar that is invalid or unsupported, or for a token that the grammar doesn't
+/// allow.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct GrammarError(String);
 
 impl GrammarError {
-    /// Keeps only the line that starts with `error:`, or else the first line of the message.
+    /// Creates an error from a possibly multi-line message. Only the line that starts with `error:`
+    /// is kept, or the first line if there is no such line.
     ///
     /// llguidance's messages also contain the parser state, a grammar excerpt and a position.
     pub fn new(error: impl std::fmt::Display) -> Self {

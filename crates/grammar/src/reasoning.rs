@@ -13,7 +13,8 @@ const MARKERS: [[&str; 2]; 4] = [
 /// How many tokens at the end of a prompt are searched for a reasoning marker.
 const PROMPT_END: usize = 16;
 
-/// The reasoning block with which a completion may begin.
+/// Describes the reasoning block (such as `<think>…</think>`) that a model may generate at the
+/// start of a completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReasoningBlock {
     pub(crate) markers: [&'static str; 2],
@@ -55,10 +56,11 @@ pub struct ReasoningParser {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The first token decides whether there is a reasoning block.
+    /// No token has been seen yet. The completion's first token will show whether it has a
+    /// reasoning block.
     Undecided(ReasoningBlock),
     Thinking(ReasoningBlock),
-    /// Whitespace between the reasoning block and the answer is skipped.
+    /// The reasoning block has ended, and the parser is skipping the whitespace before the answer.
     Space,
     Answer,
 }
@@ -78,8 +80,9 @@ impl ReasoningParser {
         })
     }
 
-    /// Consumes the reasoning part of the next tokens. Returns any answer text that shared a token
-    /// with the closing marker, and the remaining tokens, which belong to the answer.
+    /// Feeds newly generated tokens to the parser, which consumes those inside the reasoning block.
+    /// Returns the answer text that follows the closing marker within the same token, if any, and
+    /// the remaining tokens, which belong to the answer.
     pub fn take<'a>(
         &mut self,
         mut tokens: &'a [u32],

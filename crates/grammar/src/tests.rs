@@ -5,8 +5,8 @@ use tina_model_files::{ModelConfig, TextModel, Tokenizer};
 
 use super::*;
 
-/// The test vocabulary has the 256 bytes, these longer tokens, an end-of-turn token and the
-/// reasoning markers.
+/// The multi-byte tokens of the test vocabulary. The vocabulary also has the 256 single bytes, an
+/// end-of-turn token and the reasoning markers.
 const LONGER: [&str; 6] = ["yes", "no", "\":", "},", "true", "12"];
 const END: u32 = 262;
 const OPEN: u32 = 263;

@@ -25,10 +25,11 @@ use tonic::{Code, transport};
 
 /// How long the body of a request may take to arrive.
 const BODY_DEADLINE: Duration = Duration::from_secs(60);
-/// A body up to this size is always read, whatever other clients send.
+/// A request body of up to this size in bytes is always accepted, even when other clients' large
+/// bodies have used up the memory budget.
 pub const SMALL_BODY: usize = 256 << 10;
-/// Large bodies that are still arriving share a memory budget of this many times the maximum body
-/// size.
+/// The total memory budget for large request bodies that are still being received, as a multiple of
+/// the maximum size of one body.
 const LARGEST_BODIES: usize = 8;
 
 /// An HTTP error. It is sent as plain text unless [`write_errors`] converts it to an API's own
@@ -83,8 +84,8 @@ pub fn write_errors(routes: Router, write: fn(HttpError) -> Response) -> Router 
 
 /// Merges public routes (`open`) with routes that require authentication (`closed`).
 ///
-/// If no token is configured, all routes require a local `Host` header. This prevents DNS rebinding
-/// by a web site that the user visits.
+/// If no auth token is configured, all routes require a `Host` header that names the local machine.
+/// That prevents a DNS rebinding attack by a web site that the user visits.
 pub fn guard(admission: AuthPolicy, open: Router, closed: Router) -> Router {
     let closed = closed.layer(middleware::from_fn_with_state(admission.clone(), admit));
     let all = open.merge(closed);
@@ -160,15 +161,20 @@ async fn read_body(
     Ok(next.run(request).await)
 }
 
-/// Reads a request body. Only bytes that have arrived count against `free_bytes`, so a slow client
-/// doesn't block other clients.
+/// Reads a request body. `free_bytes` is the memory budget that all connections share. Only bytes
+/// that have already arrived count against it, so a slow client doesn't block other clients.
 async fn collect_body(
     body: Body,
     max_bytes: usize,
     free_bytes: &Semaphore,
 ) -> Result<Vec<u8>, HttpError> {
     let (mut body, mut bytes) = (body.into_data_stream(), Vec::new());
-    let busy = |_| HttpError::new(429, "too many large requests are arriving; try again");
+    let busy = |_| {
+        HttpError::new(
+            429,
+            "too many large requests are arriving at once; try again later",
+        )
+    };
     let mut taken = free_bytes.try_acquire_many(0).map_err(busy)?;
     while let Some(part) = body.next().await {
         let part = part.map_err(|error| HttpError::new(400, error.to_string()))?;
@@ -201,7 +207,7 @@ pub fn typed_response(status: u16, kind: &'static str, body: impl Into<Body>) ->
     response
 }
 
-/// The URL of a served port, and the task that serves it.
+/// A running HTTP server's URL, and the handle of the task that serves it.
 pub type RunningServer = (String, JoinHandle<Result<(), transport::Error>>);
 
 /// Serves an API until the process exits. `router` builds the routes from the port's access policy.

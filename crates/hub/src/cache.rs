@@ -13,16 +13,16 @@ use tracing::info;
 
 use crate::{Error, Result, client::FileMetadata, environment::Environment};
 
-/// A partial download that hasn't been written to for this long is abandoned. An active one writes
-/// more often, even when it is rate limited.
+/// A partial download counts as abandoned if its file hasn't been written to for this long. An
+/// active download writes more often, even when it is rate limited.
 const ABANDONED: Duration = Duration::from_secs(600);
-/// The Hub stores larger files in Git LFS.
+/// The size in bytes above which the Hub stores a file in Git LFS instead of plain Git.
 const MAX_IN_GIT: u64 = 10 << 20;
 
-/// One repository's part of the cache.
+/// The directory of one repository in the Hugging Face cache.
 pub(super) struct Cache {
     pub(super) root: PathBuf,
-    /// For example `models--ORG--NAME`.
+    /// The name of the repository's directory in the cache, for example `models--ORG--NAME`.
     name: String,
 }
 
@@ -60,12 +60,13 @@ impl Cache {
         with_folder(&path).and_then(|()| fs::write(&path, commit).map_err(Error::io(&path)))
     }
 
-    /// Whether a commit is known not to have a file.
+    /// Whether the cache has recorded that the file `name` doesn't exist in `commit`.
     pub(super) fn is_absent(&self, commit: &str, name: &str) -> bool {
         self.at(".no_exist").join(commit).join(name).exists()
     }
 
-    /// Records that a commit has no such file. A failure only means that the Hub is queried again.
+    /// Records in the cache that the file `name` doesn't exist in `commit`. Write errors are
+    /// ignored, because they only cause another request to the Hub later.
     pub(super) fn mark_absent(&self, commit: &str, name: &str) {
         let path = self.at(".no_exist").join(commit).join(name);
         let _ = with_folder(&path).map(|()| fs::write(&path, ""));
@@ -155,8 +156,8 @@ impl Cache {
     }
 }
 
-/// Creates this process's own download file, starting from the longest partial download. Every
-/// partial download is a prefix of the blob.
+/// Creates a download file that only this process writes to, and fills it with the longest existing
+/// partial download. That is valid because every partial download is a prefix of the complete file.
 fn begin(path: &Path, unfinished: &[PathBuf]) -> Result<File> {
     let length = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
     if let Some(longest) = unfinished.iter().max_by_key(|path| length(path)) {
@@ -182,7 +183,8 @@ fn remove(paths: &[PathBuf]) {
     }
 }
 
-/// Whether no process can still be writing to a file.
+/// Whether a partial download hasn't been modified for so long that no process can still be writing
+/// to it.
 #[allow(
     clippy::disallowed_methods,
     reason = "files have the wall clock's time"

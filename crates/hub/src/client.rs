@@ -35,8 +35,8 @@ pub(super) enum HubError {
         detail: String,
         retry_after: Option<Duration>,
     },
-    /// The commit has no such file. `is_definite` is false if a mirror's response didn't name the
-    /// commit, in which case the mirror may get the file later.
+    /// The requested file doesn't exist in the commit. `is_definite` is false if the response came
+    /// from a Hub mirror and had no commit hash, because such a mirror may get the file later.
     #[error("{url}: no such file")]
     NoFile { url: String, is_definite: bool },
     #[error("{url}: {source}")]
@@ -104,9 +104,9 @@ impl HubError {
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) endpoint: String,
-    /// `models` or `datasets`.
+    /// The repository type as it appears in API URLs: `models` or `datasets`.
     kind: &'static str,
-    /// `ORG/NAME`.
+    /// The repository id, in the form `ORG/NAME`.
     pub(super) repo: String,
     pub(super) token: Option<String>,
     pub(super) agent: Agent,
@@ -120,12 +120,12 @@ pub(super) struct Client {
 #[derive(Debug)]
 pub(super) struct FileMetadata {
     url: String,
-    /// Identifies the content. For LFS files it is the SHA-256.
+    /// The ETag, which identifies the file's content. For Git LFS files it is the SHA-256.
     pub(super) etag: String,
     /// Whether the ETag comes from the Hub itself. A mirror's ETag may look like a SHA-256 without
     /// being one.
     pub(super) is_hub_etag: bool,
-    /// The commit that the response refers to, if it names one.
+    /// The hash of the commit that the file belongs to, if the response includes it.
     commit: Option<String>,
     size: Option<u64>,
 }
@@ -202,7 +202,8 @@ impl Client {
             }
             other => return other,
         };
-        // Some mirrors serve files but no API. Their response for any file names the commit.
+        // Some Hub mirrors serve files but not the API. Their response for any file includes the
+        // commit hash, so take the hash from there.
         let found = self.find(revision, file).ok();
         found.and_then(|found| found.commit).ok_or(error)
     }
@@ -219,7 +220,8 @@ impl Client {
         check(&url, &response)?;
         if response.status().is_redirection() {
             let to = text(response.headers(), "location").unwrap_or("nowhere");
-            let message = format!("it redirects to {to}, which isn't the Hub");
+            let message =
+                format!("the server redirects to {to}, which isn't the Hub; check HF_ENDPOINT");
             return Err(HubError::bad_response(&url, message));
         }
         let body = io::BufReader::new(response.into_body().into_reader());
@@ -237,7 +239,8 @@ impl Client {
         let revision = revision.replace('/', "%2F");
         let mut url = format!("{}/{repo}/resolve/{revision}/{name}", self.endpoint);
         let mut response = self.send_following_redirects(&Method::HEAD, &mut url)?;
-        // Some mirrors only support GET. The Hub's own errors have one of these headers.
+        // Some mirrors reject HEAD requests and only support GET. An error from the Hub itself can
+        // be told apart by the response headers that are checked below.
         let is_refused = response.status().is_client_error() || response.status().is_server_error();
         let says_why = |name| response.headers().contains_key(name);
         if is_refused && !says_why("x-error-code") && !says_why("x-repo-commit") {
@@ -279,8 +282,8 @@ impl Client {
     ) -> Result<Response<Body>, HubError> {
         for _ in 0..10 {
             let response = retried(self.max_retry_wait, || self.send(method, url))?;
-            // Don't follow a redirect that already has the file's metadata, because its URL may be
-            // signed for GET only.
+            // Don't follow a redirect whose headers already have the file's metadata, because the
+            // target URL may be presigned for GET requests only.
             let is_known = response.headers().contains_key("x-linked-etag");
             if is_known || !response.status().is_redirection() {
                 return Ok(response);

@@ -7,7 +7,7 @@ use crate::{Error, Repository, Result, environment::Environment, is_plain, repos
 /// One file of a dataset: `hf:ORG/NAME[@REVISION]:PATH`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct DatasetFile {
-    /// `ORG/NAME`.
+    /// The dataset's repository id, in the form `ORG/NAME`.
     pub repo: String,
     /// A branch, a tag or a commit. `None` is the main branch.
     pub revision: Option<String>,

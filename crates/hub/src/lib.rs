@@ -33,7 +33,8 @@ pub use dataset::DatasetFile;
 pub use openai::{OpenAiServer, ScoredText, ServerError};
 pub use upload::upload;
 
-/// An error that names the requested resource or cache file, the cause, and the remedy.
+/// A Hub error. Its message says which repository, file or cache path is affected, what went wrong,
+/// and how to fix it.
 #[derive(Debug, thiserror::Error)]
 #[error("{place}: {message}")]
 pub struct Error {
@@ -55,9 +56,10 @@ impl Error {
     }
 }
 
-/// A repository at one commit.
+/// A Hugging Face Hub repository, pinned to one commit.
 pub struct Repository {
-    /// The requested resource, as error messages name it.
+    /// The repository as error messages show it: `hf:ORG/NAME@REVISION`, followed by `:PATH` if
+    /// only one file was requested.
     place: String,
     client: Client,
     cache: Cache,
@@ -73,7 +75,8 @@ impl Repository {
         Self::open(&Environment::from_process(), "models", repo, revision, None)
     }
 
-    /// `file` is `Some` if the caller needs only that one file.
+    /// Opens a repository and resolves `revision` to a commit. If the caller needs only one file,
+    /// `file` is its path.
     fn open(
         environment: &Environment,
         kind: &'static str,
@@ -142,8 +145,8 @@ impl Repository {
             Ok(_) => return Err(self.failed("the Hub returned no commit hash for this revision")),
             Err(error) => error,
         };
-        // Don't hide an unknown revision or an invalid endpoint by using the cache. The user has to
-        // fix those.
+        // An unknown revision or an invalid endpoint is a mistake that the user has to fix, so
+        // report it instead of falling back to the cache.
         let is_mistake = error.status() == Some(404) || matches!(error, HubError::Request { .. });
         match cached {
             Some(commit) if !is_mistake => {
@@ -190,7 +193,8 @@ impl Repository {
         self.file(name)?.ok_or_else(|| self.missing_file(name))
     }
 
-    /// Downloads an optional file. If the Hub was just unreachable, only the cache is used.
+    /// Downloads a file that the repository may or may not have. If the Hub was unreachable when
+    /// the repository was opened, only the cache is used.
     pub fn fetch_optional(&self, name: &str) -> Result<()> {
         if !self.is_hub_unreachable {
             self.file(name)?;
@@ -200,7 +204,7 @@ impl Repository {
 
     pub fn missing_file(&self, name: &str) -> Error {
         self.failed(if self.offline {
-            format!("HF_HUB_OFFLINE is set and {name} is not in the cache")
+            format!("HF_HUB_OFFLINE is set and {name} is not in the cache; unset HF_HUB_OFFLINE to download the file")
         } else {
             format!("the repository has no {name}")
         })
@@ -218,7 +222,7 @@ impl Repository {
                  or set HF_TOKEN to another token"
             }
             HubError::Status { status: 404, .. } => {
-                "there is no such repository or revision (404): check both names"
+                "there is no such repository or revision (404): check the repository name and the revision"
             }
             HubError::Status { status: 429, .. } => {
                 "too many requests (429): wait a while, or set HF_TOKEN"

@@ -27,9 +27,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// HTTP 402, Payment Required.
 const NO_CREDIT: u16 = 402;
 
-/// Chat request fields that some servers reject, each with a keyword that identifies the error.
-/// Some reasoning models accept only their default temperature, and OpenAI has renamed
-/// `max_tokens`. Errors about `response_format` have no common keyword.
+/// The fields of a chat request that some servers reject, each paired with a keyword that
+/// identifies the server's error message. Some reasoning models accept only their default
+/// temperature, and OpenAI has renamed `max_tokens`. Errors about `response_format` have no common
+/// keyword.
 const OPTIONAL_FIELDS: [(&str, &str); 4] = [
     ("max_tokens", "max_completion_tokens"),
     ("temperature", "temperature"),
@@ -37,7 +38,7 @@ const OPTIONAL_FIELDS: [(&str, &str); 4] = [
     ("response_format", ""),
 ];
 
-/// A request to the server failed. The message includes the URL.
+/// The error for a failed request to an OpenAI-compatible server. Its message includes the URL.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct ServerError(#[from] HubError);
@@ -95,14 +96,15 @@ pub struct ScoredText {
     /// The text of each token.
     #[serde(default)]
     pub tokens: Vec<String>,
-    /// The log-prob of each token at temperature 1. The first has none.
+    /// The log-prob of each token at temperature 1. It is `None` for the first token, which has no
+    /// context.
     #[serde(rename = "token_logprobs")]
     pub logprobs: Vec<Option<f32>>,
 }
 
 impl OpenAiServer {
-    /// The `/v1` suffix of `url` is optional. `key_env` names the environment variable that holds
-    /// the API key.
+    /// Creates a client for the server at `url`, whose `/v1` suffix is optional. `key_env` is the
+    /// name of the environment variable that holds the API key.
     pub fn new(url: &str, model: Option<&str>, key_env: Option<&str>) -> Result<Self, String> {
         let url = url.trim_end_matches('/');
         let has_path = url.parse::<Uri>().is_ok_and(|uri| uri.path() != "/");
@@ -198,8 +200,9 @@ impl OpenAiServer {
         let value = value.unwrap_or_default();
         let mut places = ["/error/message", "/message", "/detail", "/error"].iter();
         let detail = places.find_map(|place| value.pointer(place)?.as_str());
-        // When credit runs out, OpenAI returns 429, as for rate limits, and Anthropic returns 400.
-        // Both are mapped to 402, which other providers use.
+        // When an account runs out of credit, OpenAI returns status 429, the same as for rate
+        // limits, and Anthropic returns 400. Both are mapped to 402 (Payment Required), which other
+        // providers use.
         let error = &value["error"];
         let is_spent = [&error["type"], &error["code"]].contains(&&json!("insufficient_quota"))
             || detail.is_some_and(|detail| detail.contains("credit balance is too low"));

@@ -8,9 +8,11 @@ use ureq::http::HeaderMap;
 use crate::client::{HubError, text};
 
 const RETRIES: u32 = 2;
-/// More retries are allowed if the Hub says how long to wait.
+/// The maximum number of retries when the Hub's response says how long to wait. It is higher than
+/// the usual limit, `RETRIES`.
 const RETRIES_WITH_RETRY_AFTER: u32 = 5;
-/// The longest delay that the Hub may request. Its rate limits use five-minute windows.
+/// The longest that Tina waits before a retry when the Hub requests a delay. The Hub's rate limits
+/// use five-minute windows.
 pub(super) const MAX_RETRY_WAIT: Duration = Duration::from_secs(300);
 
 /// Retries a request after transient errors, unless the Hub requests a delay above

@@ -14,7 +14,7 @@ use super::*;
 const SHA1: &str = "0123456789abcdef0123456789abcdef01234567";
 const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// The status, the headers (each ending in CRLF) and the body.
+/// A mock HTTP response: the status, the headers (each ending in CRLF) and the body.
 type MockResponse = (u16, String, String);
 
 struct Hub {
@@ -24,7 +24,8 @@ struct Hub {
 }
 
 impl Hub {
-    /// `response` receives `METHOD PATH` and the number of identical earlier requests.
+    /// Starts a mock Hub. For each request, `response` is called with the string `METHOD PATH` and
+    /// the number of identical earlier requests.
     fn start(response: impl Fn(&str, usize) -> MockResponse + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -146,7 +147,8 @@ fn commits_may_be_named_by_sha_256() {
     repository.require("config.json").unwrap();
 }
 
-/// The mirror redirects to URLs on the same host that are signed for GET only.
+/// A HEAD request must not follow a redirect that already has the file's metadata. The mock mirror
+/// redirects to a URL on the same host that is presigned for GET only.
 #[test]
 fn a_file_is_not_looked_up_beyond_what_names_it() {
     let hub = Hub::start(|line, _| match line {
@@ -164,7 +166,8 @@ fn a_file_is_not_looked_up_beyond_what_names_it() {
     assert!(!asked.contains(&"HEAD /signed".to_owned()), "{asked:?}");
 }
 
-/// The mirror has no API and supports only GET, and its ETags look like hashes but aren't.
+/// Downloads must work from a Hub mirror that has no API, supports only GET, and sends ETags that
+/// look like hashes but aren't.
 #[test]
 fn a_mirror_may_know_less_than_the_hub() {
     let headers = format!("X-Repo-Commit: {SHA1}\r\nETag: \"{SHA256}\"\r\n");

@@ -31,7 +31,8 @@ const JSON: &str = "application/json";
 const LFS: &str = "application/vnd.git-lfs+json";
 /// The content type of a commit request, which has one JSON line per operation.
 const LINES: &str = "application/x-ndjson";
-/// The Hub decides from this many leading bytes of a file whether it needs Git LFS.
+/// The number of bytes from the start of each file that are sent to the Hub, which uses them to
+/// decide whether the file needs Git LFS.
 const SAMPLE: u64 = 512;
 
 /// Uploads files to the repository `ORG/NAME` in one commit, and returns the repository's URL. If
@@ -90,10 +91,10 @@ struct LocalFile {
     path: PathBuf,
     contents: File,
     size: u64,
-    /// Base64 of the first bytes.
+    /// The first bytes of the file, encoded as Base64.
     sample: String,
     large: bool,
-    /// Computed only for LFS files.
+    /// The file's SHA-256. It is computed only for files that go to Git LFS.
     sha256: String,
 }
 
@@ -149,7 +150,8 @@ struct Object {
 #[derive(Deserialize)]
 struct Action {
     href: String,
-    /// For a multipart upload, this has `chunk_size` and the URL of each part by part number.
+    /// For a multipart upload, this map holds `chunk_size`, and the upload URL of each part under
+    /// its part number.
     #[serde(default)]
     header: BTreeMap<String, Value>,
 }
@@ -169,8 +171,9 @@ impl Client {
         match error.status() {
             // The repository exists, or somebody is creating it right now.
             Some(409) => Ok(()),
-            // A token that is scoped to this repository can't create repositories, and neither can
-            // an organisation without a plan. That is fine if the repository exists.
+            // Creating a repository is forbidden for a token that is scoped to one repository, and
+            // for an organisation without a subscription plan. Ignore the error if the repository
+            // already exists.
             Some(401..=403) if self.commit_from_api("main").is_ok() => Ok(()),
             _ => Err(error),
         }

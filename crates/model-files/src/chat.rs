@@ -30,8 +30,8 @@ pub struct ChatTemplate {
     environment: Environment<'static>,
 }
 
-/// The instruction limit of one rendering. Typical templates take a few dozen instructions per
-/// message.
+/// The maximum number of Jinja VM instructions for rendering one conversation. Typical chat
+/// templates take a few dozen instructions per message.
 const FUEL: u64 = 10_000_000;
 const NAME: &str = "chat template";
 
@@ -66,7 +66,7 @@ impl ChatTemplate {
         environment
             .add_template_owned(NAME, without_generation_marks(template)?)
             .map_err(failed)?;
-        // `transformers` always defines both.
+        // `transformers` always defines the template variables `tools` and `documents`.
         for name in ["tools", "documents"] {
             environment.add_global(name, Value::from(()));
         }
@@ -108,7 +108,8 @@ impl ChatTemplate {
     }
 
     /// Returns the text that ends an assistant turn, such as `<|im_end|>`, without leading
-    /// whitespace. Returns `None` if the template rejects the probe conversation.
+    /// whitespace. The text is found by rendering a sample conversation, and the result is `None`
+    /// if the template rejects that conversation.
     pub fn end_of_turn(&self) -> Option<String> {
         const WORDS: &str = "Forty-two";
         let turns = [("user", "?"), ("assistant", WORDS)].map(|(role, content)| ChatMessage {
@@ -154,8 +155,8 @@ impl ChatTemplate {
     }
 }
 
-/// `{% generation %}` marks the assistant's text for training. It is replaced by a block without
-/// effect.
+/// Replaces each `{% generation %}` block of a chat template with a block that has no effect.
+/// `transformers` uses that tag to mark the assistant's text for training.
 fn without_generation_marks(template: &str) -> Result<String> {
     let marks = Regex::new(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}")
         .map_err(|error| ModelError::Template(error.to_string()))?;
@@ -274,7 +275,7 @@ mod tests {
         ChatTemplate::new(text, &tokens).unwrap().at(1_741_352_709)
     }
 
-    // Expected texts are what `transformers` renders.
+    // The expected strings in this test were rendered by `transformers`.
 
     #[test]
     fn a_distilled_r1_template_renders_as_in_transformers() {

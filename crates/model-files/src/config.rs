@@ -32,13 +32,14 @@ pub struct ModelConfig {
     pub vocab_size: usize,
     /// Width of the residual stream.
     pub hidden_size: usize,
-    /// The width between the up and down projections of the MLP.
+    /// The MLP's inner dimension: the output size of the up projection and the input size of the
+    /// down projection.
     pub intermediate_size: usize,
     pub layers: usize,
     pub heads: usize,
     /// The number of key and value heads. It divides `heads`.
     pub kv_heads: usize,
-    /// The width of a head, an even number.
+    /// The dimension of each attention head. It must be even.
     pub head_dim: usize,
     /// The number of leading dimensions of each head that RoPE applies to. It is even.
     pub rotary_dim: usize,
@@ -85,7 +86,8 @@ impl ModelConfig {
         }
     }
 
-    /// Whether the model is so small that its step-by-step arithmetic is rarely correct.
+    /// Whether the model has fewer than 400M parameters. Such small models rarely get step-by-step
+    /// arithmetic correct.
     pub fn is_small(&self) -> bool {
         self.parameter_count() < 400_000_000
     }
@@ -103,7 +105,8 @@ impl ModelConfig {
         tensors
     }
 
-    /// The tensors of [`ModelConfig::tensors`] that belong to no layer.
+    /// The names and shapes of the weights outside the decoder layers, such as the embedding and
+    /// the final norm.
     fn non_layer_tensors(&self) -> Vec<(String, Vec<usize>)> {
         let embedding = vec![self.vocab_size, self.hidden_size];
         let mut tensors = vec![
@@ -116,7 +119,7 @@ impl ModelConfig {
         tensors
     }
 
-    /// The tensors of [`ModelConfig::tensors`] that belong to one layer.
+    /// The names and shapes of the weights of one decoder layer.
     fn tensors_of(&self, layer: usize) -> Vec<(String, Vec<usize>)> {
         let hidden = self.hidden_size;
         let mut tensors = Vec::new();
@@ -170,7 +173,8 @@ impl ModelConfig {
         }
     }
 
-    /// The recurrent part of a layer, or `None` if the layer has attention.
+    /// The configuration of the layer's convolution or gated delta net, or `None` if it is an
+    /// attention layer.
     pub fn recurrent_of(&self, layer: usize) -> Option<&Recurrent> {
         let recurrent = self.recurrent.as_ref();
         recurrent.filter(|recurrent| recurrent.layers.contains(&layer))
@@ -183,8 +187,9 @@ impl ModelConfig {
         }
     }
 
-    /// The index of a layer among the layers of its kind. Attention layers index the KV cache with
-    /// it, and recurrent layers their states.
+    /// Returns a layer's index counting only layers of the same kind (attention or recurrent). For
+    /// example, the first attention layer has index 0 even if recurrent layers precede it. The KV
+    /// cache and the recurrent states are indexed this way.
     pub fn index_in_kind(&self, layer: usize) -> usize {
         let kind = self.kind_of(layer);
         let before = (0..layer).filter(|other| self.kind_of(*other) == kind);
@@ -220,9 +225,9 @@ impl ModelConfig {
 
     /// The factor by which token embeddings are scaled.
     ///
-    /// The decoder stores the residual stream divided by the residual multiplier, so that attention
-    /// and MLP outputs are added unscaled, as in other models. RMSNorm is invariant to that scale,
-    /// except for its epsilon.
+    /// Tina's decoder stores the residual stream divided by the model's `residual_multiplier`
+    /// (Granite has one), so that attention and MLP outputs can be added unscaled, as in other
+    /// models. RMSNorm is invariant to that scale, except for its epsilon.
     pub fn embedding_scale(&self) -> f32 {
         self.multipliers.embedding / self.multipliers.residual
     }
@@ -257,7 +262,7 @@ impl ModelConfig {
         within("max_position_embeddings", self.max_positions, 1 << 28)?;
         if !self.heads.is_multiple_of(self.kv_heads) {
             return bad(format!(
-                "num_attention_heads is {}, which num_key_value_heads, {}, does not divide",
+                "num_attention_heads is {}, which num_key_value_heads, {}, does not divide; the number of attention heads must be a multiple of the number of KV heads",
                 self.heads, self.kv_heads
             ));
         }

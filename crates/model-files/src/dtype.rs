@@ -7,7 +7,8 @@ use crate::error::{ModelError, Result};
 /// The dtype in which the frozen base weights are held.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Dtype {
-    /// Always bf16 on a GPU. On a CPU, f32 if the checkpoint is in f32 or f16, and otherwise bf16.
+    /// Chooses the dtype automatically. A GPU always uses bf16. A CPU uses f32 if the checkpoint is
+    /// in f32 or f16, and otherwise bf16.
     #[default]
     Auto,
     F32,
@@ -27,7 +28,7 @@ impl Dtype {
         (Self::Blocks(BlockFormat::Q4_0), "q4_0"),
     ];
 
-    /// The type's name in a config.
+    /// The dtype's name as it is written in a config file.
     pub fn as_str(self) -> &'static str {
         let named = Self::NAMED.into_iter().find(|(dtype, _)| *dtype == self);
         named.map_or("", |(_, name)| name)

@@ -26,10 +26,11 @@ pub enum ModelError {
         expected: Vec<usize>,
         place: String,
     },
-    /// A model can't be fetched. `place` is its source as the user wrote it.
+    /// A model can't be fetched. `place` is the model source as the user wrote it, such as
+    /// `hf:ORG/NAME`.
     #[error("{place}: {message}")]
     Source { place: String, message: String },
-    /// The text of a model source cannot be understood.
+    /// A model source string, such as the value of `model.source`, can't be parsed.
     #[error(
         "`{text}` is not a model source ({message}); write hf:ORG/NAME[@REVISION], \
          wheel:PACKAGE==VERSION, a folder in Hugging Face layout, or a .gguf file"

@@ -57,11 +57,12 @@ pub fn write(
             new_config(&shape, text)?
         }
     };
-    // Newer files say `dtype`, older ones `torch_dtype`, which all versions of `transformers` read.
+    // Newer configs have the key `dtype`, and older ones `torch_dtype`. All versions of
+    // `transformers` read `torch_dtype`, so `dtype` is removed.
     config.remove("dtype");
     config.insert("torch_dtype".to_owned(), json!(torch_name(dtype)));
-    // The original config may contradict the weights about tying, and LFM2 has another name for the
-    // key.
+    // The original config may be wrong about whether the embeddings are tied, so its value isn't
+    // kept. `tie_embedding` is LFM2's name for `tie_word_embeddings`.
     config.remove("tie_embedding");
     config.insert("tie_word_embeddings".into(), shape.tied_embeddings.into());
     save(folder, CONFIG, &pretty(&config.into()))?;

@@ -52,7 +52,7 @@ impl LoraModule {
         }
     }
 
-    /// The module's path in a layer of a Llama.
+    /// The module's path within a Llama decoder layer, such as `self_attn.q_proj`.
     pub fn path(self) -> String {
         match self {
             Self::Q | Self::K | Self::V | Self::O => format!("self_attn.{self}"),
@@ -204,8 +204,8 @@ impl LoraConfig {
                 )));
             }
         }
-        // All other initializations (pissa, pissa_niter_N, olora, corda, loftq, ...) subtract the
-        // initial adapter from the base weights.
+        // PEFT's other `init_lora_weights` methods (pissa, pissa_niter_N, olora, corda, loftq, ...)
+        // subtract the initial adapter from the base weights, which Tina doesn't support.
         let start = &json["init_lora_weights"];
         let keeps_base_model = ["gaussian", "eva", "orthogonal", "nora", "mica"];
         if let Some(name) = start.as_str()

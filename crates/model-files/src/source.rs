@@ -37,7 +37,7 @@ pub use wheel::cache_folder;
 pub enum ModelSource {
     /// `hf:ORG/NAME[@REVISION]`: a repository on the Hugging Face Hub.
     Hub {
-        /// `ORG/NAME`.
+        /// The repository id, in the form `ORG/NAME`.
         repo: String,
         /// A branch, a tag or a commit; `None` for the main branch.
         revision: Option<String>,
@@ -108,7 +108,7 @@ impl fmt::Display for ModelSource {
     }
 }
 
-/// Everything about a model that turns text into tokens and back.
+/// A model without its weights: the config, tokenizer, chat template and stop tokens.
 #[derive(Clone, Debug)]
 pub struct TextModel {
     pub config: ModelConfig,
@@ -181,7 +181,8 @@ pub enum ModelLocation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DownloadScope {
     All,
-    /// Only the files of a [`TextModel`], without the weights.
+    /// Downloads only the config, tokenizer and chat template (a [`TextModel`]), without the
+    /// weights.
     Text,
 }
 
@@ -203,9 +204,10 @@ pub fn locate(source: &ModelSource, parts: DownloadScope) -> Result<ModelLocatio
 pub fn stored_weights(source: &ModelSource, names: TensorNames) -> Result<SafetensorsWeights> {
     match locate(source, DownloadScope::All)? {
         ModelLocation::Folder(path) => folder::weights(&path, names),
-        ModelLocation::Gguf(path) => {
-            Err(ModelError::bad_file(&path, "not a folder with safetensors"))
-        }
+        ModelLocation::Gguf(path) => Err(ModelError::bad_file(
+            &path,
+            "this is a GGUF file, not a folder with safetensors",
+        )),
     }
 }
 
@@ -218,8 +220,8 @@ fn read_text_if_there(path: &Path) -> Result<Option<String>> {
 }
 
 impl TextModel {
-    /// Checks that the tokenizer fits the model, and adds those of `ends` that are in the
-    /// vocabulary to the stop tokens.
+    /// Checks that the tokenizer's ids fit the model's embedding. Also adds each token in `ends` to
+    /// the stop tokens, if the vocabulary has it.
     pub fn complete<'a>(mut self, ends: impl IntoIterator<Item = &'a str>) -> Result<Self> {
         let rows = self.config.vocab_size;
         self.tokenizer = self.tokenizer.for_rows(rows)?;

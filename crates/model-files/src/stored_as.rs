@@ -52,7 +52,7 @@ impl FromStr for ExportDtype {
 
     fn from_str(text: &str) -> Result<Self> {
         let name = text.to_lowercase();
-        // torch and other programs use these names.
+        // Also accept the dtype names that PyTorch and other programs use.
         let name = match &*name {
             "float32" | "fp32" => "f32",
             "float16" | "fp16" => "f16",

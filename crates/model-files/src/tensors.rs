@@ -1,4 +1,4 @@
-//! CPU tensors as slices.
+//! Gives access to the values of CPU tensors as slices.
 
 use candle_core::{CpuStorage, DType, Device, Error, Result, Shape, Storage, Tensor};
 use half::{bf16, f16, slice::HalfFloatSliceExt as _};
@@ -10,7 +10,7 @@ use crate::kernels::{
     thread_pool,
 };
 
-/// The number of f16 values that one task converts.
+/// The number of f16 values that each parallel task converts to f32.
 const TASK: usize = 32 * 1024;
 
 /// Runs `f` on the f32 values of CPU tensors, without copying contiguous ones.

@@ -25,9 +25,10 @@ impl Tokenizer {
     pub fn from_json(bytes: &[u8]) -> Result<Self> {
         // `tokenizers` panics on some files, for example if a merge produces an unknown token.
         let mut inner = std::panic::catch_unwind(|| tokenizers::Tokenizer::from_bytes(bytes))
-            .map_err(|_| ModelError::Tokenizer("tokenizer.json: its model is broken".to_owned()))?
+            .map_err(|_| ModelError::Tokenizer("tokenizer.json: its model is broken (the vocabulary or the merges are invalid)".to_owned()))?
             .map_err(|error| ModelError::Tokenizer(format!("tokenizer.json: {error}")))?;
-        // Some files contain the truncation and padding of the program that saved them.
+        // Some `tokenizer.json` files still have the truncation and padding settings of the program
+        // that saved them, so turn both off.
         inner.with_truncation(None).map_err(failed)?;
         inner.with_padding(None);
         Ok(Self::new(inner))
@@ -106,14 +107,16 @@ impl Tokenizer {
         Ok(ids)
     }
 
-    /// Whether this is an added token, such as those that begin and end turns.
+    /// Whether `id` is one of the tokenizer's added tokens, such as those that begin and end chat
+    /// turns.
     fn is_added(&self, id: u32) -> bool {
         let added = self.inner.get_added_vocabulary();
         added.get_added_tokens_decoder().contains_key(&id)
     }
 
-    /// Returns an estimate of the text's token count if a prefix already exceeds `most` tokens, or
-    /// `None` if the text may fit. The cost depends on `most`, not on the length of the text.
+    /// Detects an overlong text without tokenizing all of it. If a prefix of the text already has
+    /// more than `most` tokens, returns an estimate of the whole text's token count. Returns `None`
+    /// if the text may fit. The cost depends on `most`, not on the length of the text.
     pub fn tokens_beyond(&self, text: &str, most: usize) -> Option<usize> {
         // Truncating the text may split one token into several, so allow some slack.
         const CUT: usize = 16;
@@ -129,14 +132,15 @@ impl Tokenizer {
         None
     }
 
-    /// The special token with which a text begins, or `None` if there is none that the model has.
+    /// Returns the id of the special token at the start of `text`, or `None` if the text doesn't
+    /// begin with one of the model's special tokens.
     pub fn special(&self, text: &str) -> Option<u32> {
         let first = *self.encode(text).ok()?.first()?;
         self.is_added(first).then_some(first)
     }
 
-    /// The text of token ids. `U+FFFD` replaces an incomplete character, and ids without a token
-    /// are skipped.
+    /// Decodes token ids to text. An incomplete UTF-8 character becomes `U+FFFD`, and ids that
+    /// aren't in the vocabulary are skipped.
     pub fn decode(&self, ids: &[u32], skip_special: bool) -> Result<String> {
         match self
             .pieces
@@ -190,8 +194,8 @@ impl TextStream {
         }
     }
 
-    /// Returns the text that these tokens add. An incomplete character is held back for up to four
-    /// tokens, unless `last` marks the end of the stream.
+    /// Appends token ids to the stream and returns the newly decoded text. An incomplete UTF-8
+    /// character is held back for up to four tokens, unless `last` marks the end of the stream.
     pub fn push(&mut self, tokenizer: &Tokenizer, ids: &[u32], last: bool) -> Result<String> {
         self.new.extend(ids);
         let before = tokenizer.decode(&self.before, self.skip_special)?;
@@ -241,8 +245,8 @@ mod tests {
         let tokenizer = vocabulary("smollm").unwrap();
         assert_eq!(tokenizer.encode("ab").unwrap(), [3, 4]);
         assert_eq!(tokenizer.encode_document("ab").unwrap(), [0, 3, 4]);
-        // The BOS token isn't added if the text begins with one, but a second one in the text is
-        // kept.
+        // If the text already begins with a BOS token, no other is added. If the text itself has
+        // two BOS tokens, both are kept.
         assert_eq!(tokenizer.encode_document("<s>ab").unwrap(), [0, 3, 4]);
         assert_eq!(tokenizer.encode_document("<s><s>a").unwrap(), [0, 0, 3]);
         assert_eq!(tokenizer.encode_document("").unwrap(), [0]);

@@ -23,9 +23,8 @@ pub trait Weights: Send + Sync {
     /// Loads a contiguous CPU tensor in its stored dtype: F32, BF16 or F16. Quantized tensors are
     /// dequantized to F32.
     ///
-    /// # Errors
-    /// When there is no such tensor, its shape is not `expected`, or its file is damaged; the error
-    /// names the tensor, what was expected and what was found.
+    /// Fails if there is no such tensor, its shape is not `expected`, or its file is damaged. The
+    /// error names the tensor, what was expected and what was found.
     fn load(&self, name: &str, expected: &[usize]) -> Result<Tensor>;
 
     /// Loads a quantized matrix without dequantizing it. Returns `None` if the kernels don't

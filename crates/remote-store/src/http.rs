@@ -1,4 +1,5 @@
-//! The HTTP connector of `object_store`, with the client that is also used for the Hub.
+//! An HTTP connector for the `object_store` crate, built on the same HTTP client that Tina uses for
+//! the Hugging Face Hub.
 
 use async_trait::async_trait;
 use http_body_util::BodyExt as _;
@@ -42,8 +43,9 @@ impl HttpService for Client {
 /// Sends a request and reads the whole response. This blocks the thread.
 fn send(agent: &Agent, parts: Parts, body: &[u8]) -> Result<HttpResponse, HttpError> {
     let bare = [Method::GET, Method::HEAD, Method::DELETE].contains(&parts.method);
-    // Redirects aren't followed, because a signature is valid for only one host. `object_store`
-    // explains them instead; the usual cause is a wrong region.
+    // Redirects aren't followed, because a request's signature is valid for only one host.
+    // `object_store` reports a redirect as an error with an explanation; the usual cause is a wrong
+    // region.
     let response = if bare && body.is_empty() {
         let request = agent.configure_request(Request::from_parts(parts, ()));
         agent.run(request.max_redirects(0).build())
@@ -60,7 +62,8 @@ fn send(agent: &Agent, parts: Parts, body: &[u8]) -> Result<HttpResponse, HttpEr
     Ok(HttpResponse::from_parts(parts, body.into()))
 }
 
-/// Converts an error for `object_store`, which decides by its kind whether to retry.
+/// Converts an HTTP client error to `object_store`'s error type, whose kind determines whether the
+/// request is retried.
 fn failed(error: Error) -> HttpError {
     let kind = match &error {
         Error::Timeout(_) => HttpErrorKind::Timeout,
@@ -86,7 +89,8 @@ mod tests {
 
     use super::*;
 
-    /// If a bucket isn't in `AWS_REGION`, S3 returns a redirect without a `Location` header.
+    /// The error message must point to the region when a bucket isn't in `AWS_REGION`. S3 then
+    /// returns a redirect without a `Location` header.
     #[tokio::test]
     async fn a_wrong_region_is_named() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

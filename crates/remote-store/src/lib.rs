@@ -48,12 +48,12 @@ pub use self::{
 
 /// The base timeout of a request, including retries. Each MiB transferred adds one second.
 const DEADLINE: Duration = Duration::from_secs(90);
-/// No retry begins after this time.
+/// The time after a request's first attempt beyond which no further retry is started.
 const RETRY: Duration = Duration::from_secs(60);
 /// How many blobs are uploaded or downloaded concurrently.
 const PARALLEL: usize = 4;
-/// This many of the most recently published adapters are never deleted, because workers may still
-/// be downloading them.
+/// The number of most recently uploaded adapters that are protected from deletion, because workers
+/// may still be downloading them.
 const RECENT: usize = 4;
 
 #[derive(Debug, thiserror::Error)]
@@ -235,9 +235,9 @@ impl Store {
         Ok(bytes)
     }
 
-    /// Uploads an adapter under its digest, for weight sync to the workers. It does nothing if the
-    /// adapter is already uploaded, or if the last request failed, because the learner is blocked
-    /// meanwhile.
+    /// Uploads a LoRA adapter under its digest, so that workers can download the new weights. The
+    /// upload is skipped if the adapter is already there. It is also skipped if the last request to
+    /// the store failed, because training would be blocked while the upload waits.
     pub async fn publish(&self, digest: &[u8], adapter: &[u8]) -> Result<()> {
         let digest = hex(digest);
         {
@@ -250,8 +250,8 @@ impl Store {
             }
             recent.push_back(digest.clone());
         }
-        // Mark the store as down until it responds, because the caller may cancel this future
-        // first.
+        // Mark the store as unreachable until it responds, so that it stays marked if the caller
+        // cancels this future first.
         self.is_down.store(true, Ordering::Relaxed);
         self.put(&self.blob(&digest), adapter.to_vec()).await
     }
@@ -280,8 +280,8 @@ impl Store {
     /// Returns the manifest of the latest snapshot, if there is one.
     pub async fn latest(&self) -> Result<Option<Manifest>> {
         let Some(json) = self.get(&self.manifest(), 0).await? else {
-            // This lists the blobs to find out whether only the run is missing, or the whole
-            // bucket.
+            // There is no manifest. List the blobs anyway, so that a missing bucket is reported as
+            // an error instead of looking like a run without snapshots.
             return self.blobs().await.map(|_| None);
         };
         let read = Manifest::read(&json);

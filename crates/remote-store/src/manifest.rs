@@ -7,7 +7,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// The version of this format. A manifest with another number is refused.
+/// The version of the manifest format. A manifest with another version is rejected.
 const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ pub struct Manifest {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ManifestFile {
-    /// Path in the run's folder.
+    /// The file's path, relative to the run's folder.
     pub(crate) path: String,
     pub(crate) size: u64,
     /// The blobs that make up the file, in order.
@@ -63,7 +63,9 @@ impl Manifest {
         let files = read.files.iter().map(|file| &file.path);
         let mut paths = files.chain(read.links.iter().flat_map(|(link, to)| [link, to]));
         if let Some(path) = paths.find(|path| !is_below(path)) {
-            return Err(format!("{path:?} points outside the run's folder"));
+            return Err(format!(
+                "the snapshot's path {path:?} points outside the run's folder"
+            ));
         }
         drop(paths);
         Ok(read)

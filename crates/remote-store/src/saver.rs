@@ -17,13 +17,14 @@ use crate::{Manifest, PARALLEL, Result, Store, StoreError, at, manifest::Manifes
 /// A file's inode, modification time (seconds and nanoseconds) and size.
 type Stamp = (u64, i64, i64, u64);
 
-/// What was in the store when this process began.
+/// Describes the run's snapshot that the remote store held when this process started.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PreviousSnapshot {
     /// The store was unreachable.
     Unknown,
     Nothing,
-    /// There was a snapshot by this writer, which this process resumes or replaces.
+    /// The store had a snapshot, which this process resumes or replaces. The string is the name of
+    /// the coordinator that saved it.
     SavedBy(String),
 }
 
@@ -44,8 +45,9 @@ pub struct SnapshotWriter {
     known: HashMap<Stamp, Vec<String>>,
 }
 
-/// The chunk size for a file. A database changes in few places, so it gets small chunks. An adapter
-/// is one blob, so that the blob's digest equals that of its policy version.
+/// Returns the size of the chunks in which a file is uploaded. A database gets small chunks,
+/// because only a few of them change between snapshots. A LoRA adapter isn't split, so that its
+/// blob's digest equals the digest of its policy version.
 fn part_size(path: &Path) -> u64 {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     match &*name {
@@ -56,7 +58,8 @@ fn part_size(path: &Path) -> u64 {
 }
 
 impl SnapshotWriter {
-    /// `writer` must be unique to this process.
+    /// Creates a snapshot writer. `writer` is the name that is recorded in each manifest, and must
+    /// be unique to this process.
     pub fn new(store: Arc<Store>, writer: String, before: PreviousSnapshot) -> Self {
         Self {
             store,

@@ -27,7 +27,7 @@ impl fmt::Display for FailingStore {
 }
 
 impl FailingStore {
-    /// Counts a write, or fails if the set number is reached.
+    /// Counts a write, or fails if the allowed number of writes has been used up.
     fn write(&self) -> object_store::Result<()> {
         if self.written.fetch_add(1, Ordering::SeqCst) < self.fail_after.load(Ordering::SeqCst) {
             return Ok(());
@@ -95,7 +95,7 @@ impl ObjectStore for FailingStore {
     }
 }
 
-/// A run's folder and a store.
+/// A test fixture with a local run folder and a remote store.
 struct Fixture {
     folder: tempfile::TempDir,
     objects: Arc<FailingStore>,
@@ -128,8 +128,8 @@ impl Fixture {
         fs::rename(fresh, self.run().join(name)).unwrap();
     }
 
-    /// Lets the store fail after this many more writes, and returns how many there were since the
-    /// last call.
+    /// Makes the store fail after another `writes` writes. Returns the number of writes since the
+    /// previous call.
     fn fail_after(&self, writes: usize) -> usize {
         self.objects.fail_after.store(writes, Ordering::SeqCst);
         self.objects.written.swap(0, Ordering::SeqCst)
@@ -189,8 +189,8 @@ async fn an_upload_that_dies_at_any_write_leaves_the_state_before() {
     );
     assert_eq!(fixture.restored().await, (1, first.clone()));
 
-    // One chunk and the adapter have changed. Their uploads are followed by the manifest and the
-    // deletion of two blobs.
+    // One database chunk and the adapter change. So the next save uploads those two blobs, writes
+    // the manifest, and deletes the two old blobs.
     fixture.write("run.db", &database(101));
     fixture.write(adapter, b"two");
     for writes in [0, 1, 1] {
@@ -286,7 +286,8 @@ async fn of_two_coordinators_with_one_run_the_one_that_was_there_first_ends() {
     second.save(&fixture.run(), "id", 2).await.unwrap();
     assert_eq!(fixture.restored().await.0, 2);
 
-    // These writers started while the store was unreachable.
+    // A writer that started while the store was unreachable may replace the stored snapshot only if
+    // it has the same run id and isn't at an earlier step.
     for (run, step, is_ours) in [("other", 3, false), ("id", 1, false), ("id", 2, true)] {
         let mut late = fixture.saver("late", &None);
         late.before = PreviousSnapshot::Unknown;

@@ -14,8 +14,8 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-/// The memory limit for stored results. They are kept because clients poll again if a response is
-/// lost.
+/// The memory limit for the results of finished API calls. Results are kept after delivery, because
+/// a client polls again if a response is lost.
 const MAX_RESULT_BYTES: usize = 256 << 20;
 const MAX_RESULTS: usize = 100_000;
 
@@ -55,7 +55,8 @@ pub(crate) struct Futures {
     completed: Notify,
 }
 
-/// The sending half of a call's future. Dropping it unfulfilled makes the call fail.
+/// The handle through which an API call's result is delivered to the polling client. Dropping it
+/// without a result makes the call fail.
 #[derive(Debug)]
 pub(crate) struct Promise {
     id: String,
@@ -123,8 +124,8 @@ impl Futures {
         })
     }
 
-    /// Waits up to `most` for a call's result. `Err` means that the call is unknown or its result
-    /// was evicted.
+    /// Waits for the result of the API call `id`, with the timeout `most`. `Err` means that the
+    /// call is unknown or its result was evicted.
     pub(crate) async fn wait(&self, id: &str, most: Duration) -> Result<MaybeReply, ()> {
         let receiver = self.table().by_id.get(id).cloned();
         let mut receiver = receiver.ok_or(())?;
@@ -132,8 +133,9 @@ impl Futures {
         Ok(reply.ok().and_then(|reply| reply.ok()?.clone()))
     }
 
-    /// Returns the ids and result sizes of the calls that match `is_wanted` and finished after the
-    /// cursor `seen`, and the new cursor. Waits up to `most` for the first such call.
+    /// Returns the ids and result sizes of the API calls that match `is_wanted` and finished after
+    /// the cursor `seen`, together with the new cursor. If there is no such call yet, waits for one
+    /// with the timeout `most`.
     pub(crate) async fn ended(
         &self,
         seen: u64,
@@ -165,7 +167,7 @@ pub(crate) struct CallQueue<T> {
 }
 
 impl<T> CallQueue<T> {
-    /// Sequence numbers start at 1.
+    /// Creates an empty queue that expects sequence number 1 first.
     pub(crate) fn new() -> Self {
         Self {
             next: 1,
@@ -173,7 +175,8 @@ impl<T> CallQueue<T> {
         }
     }
 
-    /// Queues a call. Returns it back if its sequence number is a duplicate or has already passed.
+    /// Queues a call under its sequence number. If that number is already queued or was already
+    /// processed, the call is returned to the caller instead.
     pub(crate) fn push(&mut self, number: u64, call: T) -> Option<T> {
         if number < self.next || self.waiting.contains_key(&number) {
             return Some(call);
@@ -182,7 +185,7 @@ impl<T> CallQueue<T> {
         None
     }
 
-    /// The next call, if it has arrived.
+    /// Removes and returns the call with the next sequence number, if it has arrived.
     pub(crate) fn pop(&mut self) -> Option<T> {
         let call = self.waiting.remove(&self.next)?;
         self.next += 1;

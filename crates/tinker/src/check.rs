@@ -5,7 +5,7 @@ use tina_http::HttpError;
 
 use crate::{samplers::SampleRequest, sequences, wire::ForwardBackwardRequest};
 
-/// Reads the body of `forward_backward`.
+/// Parses the request body of the Tinker API's `forward_backward` call.
 pub fn training(body: &[u8]) -> Result<(), HttpError> {
     let request = ForwardBackwardRequest::decode(body).map_err(HttpError::internal)?;
     let loss = request.loss()?;
@@ -14,7 +14,7 @@ pub fn training(body: &[u8]) -> Result<(), HttpError> {
     read.map_err(HttpError::bad_request)
 }
 
-/// Reads the body of `asample`.
+/// Parses the request body of `asample`, the Tinker API's sampling call.
 pub fn sampling(body: &[u8]) -> Result<(), HttpError> {
     let request: Result<SampleRequest, _> = serde_json::from_slice(body);
     request.map(drop).map_err(HttpError::internal)

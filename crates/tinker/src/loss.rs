@@ -51,7 +51,9 @@ impl NamedLoss {
             }
         };
         if let Some(unknown) = left.first() {
-            return Err(format!("{name} has no loss_fn_config key {unknown:?}"));
+            return Err(format!(
+                "the loss function {name} has no loss_fn_config key {unknown:?}; remove that key"
+            ));
         }
         Ok(Self {
             loss: Loss::new(objective, clip),

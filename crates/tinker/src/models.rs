@@ -1,5 +1,5 @@
-//! Executes training calls. Each model has a task that runs its calls in order, and only one pass
-//! runs at a time across all models.
+//! Executes the Tinker API's training calls. Each model has a task that runs its calls in order,
+//! and only one forward or backward pass runs at a time across all models.
 
 use std::{sync::Arc, time::Duration};
 
@@ -48,7 +48,8 @@ pub(crate) enum Operation {
         sampler: String,
         about: CheckpointInfo,
     },
-    /// A rejected call, whose error the client already has. It only consumes its sequence number.
+    /// A call that failed validation, and whose error was already sent to the client. It is queued
+    /// only so that later calls don't wait for its sequence number.
     Refused(HttpError),
 }
 

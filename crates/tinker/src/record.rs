@@ -1,5 +1,5 @@
-//! Logs a model's optimizer steps to a run journal, so that `tina show` can plot its training
-//! curves.
+//! Logs a model's optimizer steps to a journal (a run's event log), so that `tina show` can plot
+//! its training curves.
 
 use std::{
     fs,
@@ -13,7 +13,8 @@ use tina_run_state::{
 };
 use tokio::time::Instant;
 
-/// A model's journal. It is only used for plots, so training continues if it can't be written.
+/// The log of a model's optimizer steps. It is only used for plots, so training continues if it
+/// can't be written.
 #[derive(Debug)]
 pub(crate) struct StepJournal {
     folder: PathBuf,
@@ -27,7 +28,8 @@ pub(crate) struct StepJournal {
 }
 
 impl StepJournal {
-    /// `folder` is the model's folder, and `config` is written into it.
+    /// Creates the step log for the model whose files are in `folder`. `config` is the text of the
+    /// config file that is written to that folder.
     pub(crate) fn new(folder: PathBuf, config: String) -> Self {
         let now = Instant::now();
         Self {
@@ -82,7 +84,8 @@ impl Drop for StepJournal {
 fn begin(folder: &Path, config: &str) -> Result<Journal, JournalError> {
     let path = folder.join(JOURNAL_FILE);
     let name = folder.file_name().unwrap_or_default().to_string_lossy();
-    // If this fails, opening the journal reports the error.
+    // Errors in creating the folder are ignored here, because opening the step log afterwards
+    // reports them.
     let _ = fs::create_dir_all(folder)
         .and_then(|()| fs::write(folder.join(CONFIG_FILE), config))
         .and_then(|()| fs::write(folder.join(ADDRESS_FILE), ""));

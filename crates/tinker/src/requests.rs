@@ -42,8 +42,8 @@ pub(crate) struct ModelCall {
     pub(crate) seq_id: u64,
 }
 
-/// Creates a model from a checkpoint, or replaces the weights of the model that [`ModelCall`]
-/// names.
+/// The request body of `load_weights`. The call either creates a new model from a checkpoint, or
+/// replaces the weights of the existing model that the body's [`ModelCall`] fields identify.
 #[derive(Deserialize)]
 pub(crate) struct LoadWeights {
     pub(crate) session_id: Option<String>,
@@ -78,7 +78,7 @@ pub(crate) struct CreateSampler {
     pub(crate) model_path: Option<String>,
 }
 
-/// A long poll for the finished sample requests of one sampling client.
+/// The body of a long-poll request that asks which of a sampling client's requests have finished.
 #[derive(Deserialize)]
 pub(crate) struct EndedSamples {
     pub(crate) target: Sampler,

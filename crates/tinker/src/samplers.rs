@@ -25,10 +25,11 @@ use crate::{
 /// The limit of `num_samples` in one call.
 pub(crate) const MAX_SAMPLES: u32 = 1024;
 
-/// A sampler's first client numbers its calls from 0, and its n-th clone from n times this value.
+/// The size of each client's range of sequence numbers when several clients use the same sampler.
+/// The first client numbers its calls from 0, and the n-th additional client from `n*CLONE`.
 const CLONE: u64 = 1_000_000_000;
 
-/// The body of `asample`.
+/// The request body of `asample`, the Tinker API's sampling call.
 #[derive(Debug, Deserialize)]
 pub(crate) struct SampleRequest {
     pub(crate) sampling_session_id: String,
@@ -52,7 +53,7 @@ struct ModelInput {
 
 #[derive(Debug, Deserialize)]
 struct Chunk {
-    /// `None` if the chunk is an image or audio.
+    /// The token ids of this chunk of the prompt, or `None` if the chunk is an image or audio.
     #[serde(default)]
     tokens: Option<Vec<u32>>,
 }
@@ -98,7 +99,7 @@ impl SampleRequest {
         if prompt.is_empty() || room == 0 {
             return refuse(format!(
                 "the prompt has {} tokens; it must be non-empty and shorter than the model's \
-                 context of {}",
+                 context of {} tokens",
                 prompt.len(),
                 config.max_positions
             ));
@@ -122,7 +123,7 @@ impl SampleRequest {
             || stop.iter().any(String::is_empty)
         {
             return refuse(format!(
-                "stop may have at most {MAX_STOPS} entries, and none may be empty"
+                "the sampling parameter stop may have at most {MAX_STOPS} entries, and none may be empty"
             ));
         }
         let distribution = Distribution {
@@ -228,8 +229,8 @@ impl Service {
         Ok(json!({"sampler_id": id, "base_model": self.names.first(), "model_path": sampler.path}))
     }
 
-    /// Registers another client of a sampler, and returns the index that determines its sequence
-    /// numbers.
+    /// Registers an additional client of a sampler, and returns the client's index n. That client
+    /// numbers its calls from `n*CLONE`, so they don't collide with those of other clients.
     pub(crate) fn join(&self, id: &str) -> Result<Value, HttpError> {
         let mut state = self.state();
         let sampler = state.samplers.get_mut(id).ok_or_else(|| no_sampler(id))?;

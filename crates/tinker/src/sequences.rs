@@ -4,8 +4,8 @@ use tina_trainer::{PerToken, TrainingSequence, loss::Objective};
 
 use crate::{loss::NamedLoss, wire};
 
-/// The limit of targets per position. Distillation from a teacher's top-k tokens uses more than
-/// one.
+/// The maximum number of target tokens per position. There is usually one, but distillation from a
+/// teacher's top-k tokens uses k.
 const MAX_COLUMNS: usize = 64;
 
 pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequence, String> {
@@ -26,14 +26,15 @@ pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequ
         if values.len() != tokens.len() * columns {
             let rows = values.len() / columns.max(1);
             return Err(format!(
-                "{name} has {rows} rows, but the sequence has {} tokens",
+                "the loss input {name} has {rows} rows, but the sequence has {} tokens; send one row per token",
                 tokens.len()
             ));
         }
         Ok((values, columns))
     };
     let (targets, columns) = read("target_tokens")?;
-    // A negative id must stay invalid, but the cast would turn it into 0.
+    // Casting a negative token id to `u32` would give the valid id 0, so map it to `u32::MAX`,
+    // which is rejected later.
     let id = |id: f64| if id < 0.0 { u32::MAX } else { id as u32 };
     let mut sequence = TrainingSequence {
         targets: Some(targets.into_iter().map(id).collect()),
@@ -43,7 +44,7 @@ pub(crate) fn read(datum: &wire::Datum, loss: &NamedLoss) -> Result<TrainingSequ
         let (values, own) = read(name)?;
         if own != columns {
             return Err(format!(
-                "{name} has {own} columns, but target_tokens has {columns}"
+                "the loss input {name} has {own} columns, but target_tokens has {columns}; their shapes must match"
             ));
         }
         let values = values.into_iter().map(|value| value as f32);

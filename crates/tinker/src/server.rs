@@ -134,7 +134,7 @@ fn checkpoints() -> Routes {
 
 type Json = Result<Value, HttpError>;
 
-/// A POST route. `f` turns the body into JSON.
+/// Builds a POST route whose handler `f` takes the request body and returns the JSON response.
 fn call(f: fn(&Arc<Service>, &[u8]) -> Json) -> MethodRouter<Arc<Service>> {
     post(async move |State(api): Api, body: Bytes| f(&api, &body).map(Reply::Json))
 }
@@ -173,7 +173,8 @@ async fn retrieve_ended(State(api): Api, body: Bytes) -> ReplyResult {
     Ok(Reply::Json(api.ended_samples(read(&body)?).await))
 }
 
-/// The path of a checkpoint: its run, kind and name.
+/// The URL path parameters that identify a checkpoint: its training run, its type (such as
+/// `weights`) and its name.
 type Named = Path<(String, String, String)>;
 
 fn place(Path((run, kind, name)): &Named) -> Result<TinkerPath, HttpError> {
@@ -210,7 +211,7 @@ async fn unknown(method: Method, uri: Uri) -> HttpError {
 
 async fn elsewhere(uri: Uri) -> HttpError {
     let path = uri.path();
-    let problem = format!("there is no {path}; the Tinker API is at /api/v1");
+    let problem = format!("there is no {path} on this server; the Tinker API is at /api/v1");
     HttpError::new(404, problem)
 }
 

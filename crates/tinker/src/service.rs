@@ -33,14 +33,15 @@ use crate::{
 
 /// A session ends after this time without a request.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(600);
-/// How many unnamed snapshots a session keeps.
+/// The maximum number of adapter snapshots that a session keeps for sampling. Named checkpoints
+/// don't count.
 pub(crate) const SNAPSHOTS: usize = 16;
 /// The timeout of a long poll, after which the client has to poll again.
 pub(crate) const POLL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub struct TinkerOptions {
-    /// The base model. Its adapters and sampling parameters aren't used.
+    /// The base model. The adapters and sampling parameters in this `ServedModel` are ignored.
     pub served: ServedModel,
     /// The model's source, which is recorded as the base model of saved adapters.
     pub source: ModelSource,
@@ -51,7 +52,8 @@ pub struct TinkerOptions {
 
 struct Session {
     last_seen: Instant,
-    /// The ids of the session's unnamed snapshots, oldest first.
+    /// The ids of the temporary adapter snapshots that the session saved for sampling, oldest
+    /// first.
     snapshots: VecDeque<String>,
 }
 
@@ -80,12 +82,12 @@ pub(crate) struct Service {
     pub(crate) served: Arc<ServedModel>,
     pub(crate) engines: Engines,
     pub(crate) store: Checkpoints,
-    /// Only one training pass is computed at a time.
+    /// The semaphore that lets only one forward or backward pass run at a time.
     pub(crate) training: Semaphore,
     pub(crate) signer: Signer,
     pub(crate) futures: Arc<Futures>,
     pub(crate) names: Vec<String>,
-    /// `http` or `https`, as clients see this server.
+    /// The URL scheme with which clients reach this server: `http` or `https`.
     pub(crate) scheme: &'static str,
     state: Mutex<ServiceState>,
 }
@@ -186,7 +188,7 @@ impl Service {
         }
         let names = self.names.join(", ");
         Err(HttpError::bad_request(format!(
-            "there is no model {base_model:?}; this server has {names} (--name adds one)"
+            "there is no model {base_model:?}; this server has {names} (--name adds one more accepted model name when the server starts)"
         )))
     }
 

@@ -19,7 +19,8 @@ use tina_trainer::SavedTrainer;
 
 const MOMENTS: &str = "optimizer.safetensors";
 const ABOUT: &str = "checkpoint.json";
-/// The folder of unnamed snapshots.
+/// The folder for temporary adapter snapshots, which clients save for sampling without giving them
+/// a name.
 const SNAPSHOTS: &str = ".snapshots";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,8 +55,8 @@ impl SaveKind {
     }
 }
 
-/// When a checkpoint with this time to live may be deleted. Clients can't read dates beyond the
-/// year 9999.
+/// Returns the Unix time at which a checkpoint expires, `ttl_seconds` after `now`. The result is
+/// capped, because clients can't parse dates beyond the year 9999.
 pub(crate) fn expiry(now: u64, ttl_seconds: u64) -> u64 {
     const END_OF_9999: u64 = 253_402_300_799;
     now.saturating_add(ttl_seconds).min(END_OF_9999)
@@ -64,7 +65,7 @@ pub(crate) fn expiry(now: u64, ttl_seconds: u64) -> u64 {
 /// The name of a checkpoint: `tinker://RUN/KIND/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TinkerPath {
-    /// The model's id.
+    /// The id of the model (training run) that saved the checkpoint.
     pub(crate) run: String,
     pub(crate) kind: SaveKind,
     pub(crate) name: String,
@@ -75,9 +76,9 @@ pub(crate) struct TinkerPath {
 pub(crate) struct CheckpointInfo {
     pub(crate) base_model: String,
     pub(crate) updates: u64,
-    /// Seconds since 1970.
+    /// The checkpoint's creation time, in Unix seconds.
     pub(crate) created: u64,
-    /// Seconds since 1970. After this time the checkpoint may be deleted.
+    /// The time after which the checkpoint may be deleted, in Unix seconds.
     pub(crate) expires: Option<u64>,
     pub(crate) user_metadata: Option<Value>,
 }
@@ -88,7 +89,8 @@ fn is_name(name: &str) -> bool {
 }
 
 impl TinkerPath {
-    /// `kind` is a name that [`SaveKind::folder`] returns.
+    /// Validates the components of a checkpoint path. `kind` must be `weights`, `sampler_weights`
+    /// or `external_weights`.
     pub(crate) fn checked(run: &str, kind: &str, name: &str) -> Result<Self, HttpError> {
         let Some(kind) = SaveKind::ALL
             .into_iter()
@@ -269,8 +271,8 @@ impl Checkpoints {
         names(&self.folder)
     }
 
-    /// A model's checkpoints with their sizes in bytes, oldest first. Those that have expired are
-    /// deleted.
+    /// Lists a model's checkpoints with their sizes in bytes, oldest first. Expired checkpoints are
+    /// deleted along the way.
     pub(crate) fn checkpoints(
         &self,
         run: &str,
@@ -302,7 +304,8 @@ impl Checkpoints {
     }
 }
 
-/// Removes all unnamed snapshots. No server may be using them.
+/// Deletes all temporary adapter snapshots that were saved for sampling. Call this only when no
+/// server is using `folder`.
 pub fn remove_snapshots(folder: &Path) -> io::Result<()> {
     remove_folder(&folder.join(SNAPSHOTS))
 }

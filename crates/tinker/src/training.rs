@@ -10,8 +10,8 @@ use tina_trainer::{
     TrainingSequence, loss::LossStats,
 };
 
-/// The memory that training needs, in copies of the adapter: two packed layouts, the gradients, and
-/// Adam's old and new moments.
+/// The memory that training needs, as a multiple of the adapter's size. It covers the adapter in
+/// two packed layouts, the gradients, and Adam's moments before and after a step.
 const COPIES: usize = 9;
 
 #[derive(Clone, Copy, Debug, PartialEq, serde::Deserialize)]

@@ -9,7 +9,7 @@ use tina_http::HttpError;
 
 use crate::loss::NamedLoss;
 
-/// The body of `forward_backward`.
+/// The request body of the Tinker API's `forward_backward` call.
 #[derive(Clone, PartialEq, Message)]
 pub struct ForwardBackwardRequest {
     #[prost(string, tag = "1")]
@@ -24,7 +24,7 @@ pub struct ForwardBackwardRequest {
     /// The legacy version of `loss_fn_config_v2`.
     #[prost(map = "string, double", tag = "5")]
     pub loss_fn_config: HashMap<String, f64>,
-    /// The client wants log-probs, but no gradient.
+    /// Whether to compute only the log-probs, without gradients.
     #[prost(bool, tag = "6")]
     pub forward_only: bool,
     /// The hyperparameters of the loss, by name.
@@ -34,38 +34,39 @@ pub struct ForwardBackwardRequest {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Setting {
-    /// `None` if the value is a string.
+    /// The setting's numeric value, or `None` if the client sent a string.
     #[prost(double, optional, tag = "1")]
     pub number: Option<f64>,
 }
 
-/// A sequence with the inputs of its loss.
+/// One training example: a token sequence and the per-token inputs of the loss function.
 #[derive(Clone, PartialEq, Message)]
 pub struct Datum {
-    /// The sequence's tokens, in pieces.
+    /// The sequence's tokens, split into chunks that the server concatenates.
     #[prost(message, repeated, tag = "1")]
     pub model_input: Vec<Chunk>,
-    /// The inputs by name. Each is as long as the sequence.
+    /// The inputs of the loss function by name, such as `target_tokens` or `advantages`. Each
+    /// tensor has one row per token of the sequence.
     #[prost(map = "string, message", tag = "2")]
     pub loss_fn_inputs: HashMap<String, Tensor>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Chunk {
-    /// `None` if the chunk is an image or audio.
+    /// The chunk's text tokens, or `None` if the chunk is an image or audio.
     #[prost(message, optional, tag = "1")]
     pub encoded_text: Option<EncodedText>,
 }
 
-/// Tokens as i32.
+/// A chunk of tokenized text.
 #[derive(Clone, PartialEq, Message)]
 pub struct EncodedText {
-    /// The bytes of the tokens, little-endian.
+    /// The token ids as little-endian i32 values.
     #[prost(bytes = "vec", tag = "1")]
     pub tokens: Vec<u8>,
 }
 
-/// Numbers in little-endian bytes.
+/// A dense or sparse tensor whose values are encoded as little-endian bytes.
 #[derive(Clone, PartialEq, Message)]
 pub struct Tensor {
     #[prost(bytes = "vec", optional, tag = "1")]
@@ -76,7 +77,7 @@ pub struct Tensor {
     /// The element type: 1 is f32, 2 is i64, 3 is i32 and 4 is bf16.
     #[prost(int32, tag = "3")]
     pub dtype: i32,
-    /// `[N]` or `[N, K]`.
+    /// The tensor's shape, either `[N]` or `[N, K]`.
     #[prost(int64, repeated, tag = "4")]
     pub shape: Vec<i64>,
 }
@@ -85,8 +86,8 @@ pub struct Tensor {
 pub struct SparseCsr {
     #[prost(bytes = "vec", tag = "1")]
     pub values: Vec<u8>,
-    /// The index of each row's first value, and the number of values at the end. All indices are
-    /// i64.
+    /// The CSR row pointers, as in PyTorch: the index of each row's first value, followed by the
+    /// total number of values. All indices are i64.
     #[prost(bytes = "vec", tag = "2")]
     pub crow_indices: Vec<u8>,
     /// The column of each value.
@@ -97,13 +98,14 @@ pub struct SparseCsr {
 /// The result of `forward_backward`.
 #[derive(Clone, PartialEq, Message)]
 pub struct ForwardBackwardOutput {
-    /// Always `ArrayRecord`.
+    /// The type name of the outputs, which is always `ArrayRecord`.
     #[prost(string, tag = "1")]
     pub loss_fn_output_type: String,
-    /// One record, with the field `logprobs`.
+    /// The outputs of the loss function. Tina always sends one record, which has the field
+    /// `logprobs`.
     #[prost(message, repeated, tag = "2")]
     pub loss_fn_outputs: Vec<ArrayRecord>,
-    /// The names have the form `name:reduction`.
+    /// The metrics of the call. Each key has the form `name:reduction`, such as `loss:sum`.
     #[prost(map = "string, double", tag = "3")]
     pub metrics: HashMap<String, f64>,
 }
@@ -122,23 +124,25 @@ pub struct BatchedTensor {
     /// The values as f32.
     #[prost(bytes = "vec", tag = "1")]
     pub data: Vec<u8>,
-    /// The byte offset of each tensor, and that of the end, as i64.
+    /// The byte offset at which each tensor starts in `data`, followed by the total length, as i64
+    /// values.
     #[prost(bytes = "vec", tag = "2")]
     pub offsets: Vec<u8>,
-    /// The type, as in [`Tensor::dtype`].
+    /// The element type, with the same codes as [`Tensor::dtype`].
     #[prost(int32, tag = "3")]
     pub dtype: i32,
-    /// For tensors of the shape `[N, K]` this is K.
+    /// The tensors' dimensions after the first. For tensors of the shape `[N, K]`, it is `[K]`.
     #[prost(int64, repeated, tag = "4")]
     pub trailing_shape: Vec<i64>,
 }
 
-/// The result of `asample`.
+/// The response to `asample`, the Tinker API's sampling call.
 #[derive(Clone, PartialEq, Message)]
 pub struct SampleResponse {
     #[prost(message, repeated, tag = "1")]
     pub sequences: Vec<SampledSequence>,
-    /// One f32 for each token of the prompt. NaN means that there is none, as for the first token.
+    /// The log-prob of each prompt token, as f32. A token without a log-prob, such as the first,
+    /// has NaN.
     #[prost(bytes = "vec", optional, tag = "2")]
     pub prompt_logprobs: Option<Vec<u8>>,
     /// The top-k log-probs at each position of the prompt.
@@ -148,13 +152,13 @@ pub struct SampleResponse {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct SampledSequence {
-    /// 0 means a stop token or stop string, and 1 means the length limit.
+    /// Why generation stopped: 0 means a stop token or stop string, and 1 means the length limit.
     #[prost(int32, tag = "1")]
     pub stop_reason: i32,
-    /// The tokens as i32.
+    /// The generated token ids, as i32 values.
     #[prost(bytes = "vec", tag = "2")]
     pub tokens: Vec<u8>,
-    /// The log-probs as f32.
+    /// The log-prob of each generated token, as f32 values.
     #[prost(bytes = "vec", optional, tag = "3")]
     pub logprobs: Option<Vec<u8>>,
     /// The top-k log-probs at each position of the completion.
@@ -165,10 +169,10 @@ pub struct SampledSequence {
 /// The top-k tokens and log-probs at each position, as `length` × `k` matrices.
 #[derive(Clone, PartialEq, Message)]
 pub struct TopkLogprobs {
-    /// The tokens as i32. Empty cells have 0.
+    /// The top-k token ids, as i32 values. Unused entries of the matrix are 0.
     #[prost(bytes = "vec", tag = "1")]
     pub token_ids: Vec<u8>,
-    /// The log-probs as f32. Empty cells have −99999.
+    /// The top-k log-probs, as f32 values. Unused entries of the matrix are −99999.
     #[prost(bytes = "vec", tag = "2")]
     pub logprobs: Vec<u8>,
     #[prost(uint32, tag = "3")]
@@ -209,7 +213,7 @@ fn numbers<const N: usize>(
     let (values, rest) = bytes.as_chunks::<N>();
     if !rest.is_empty() {
         return Err(format!(
-            "{} bytes are not a multiple of the element size {N}",
+            "the tensor's {} bytes are not a multiple of the element size {N}",
             bytes.len()
         ));
     }
@@ -221,7 +225,7 @@ fn indices(bytes: &[u8]) -> Result<Vec<f64>, String> {
 }
 
 impl Tensor {
-    /// Rows and columns. The shape `[N]` counts as `[N, 1]`.
+    /// Returns the number of rows and columns. The shape `[N]` counts as `[N, 1]`.
     fn size(&self) -> Result<(usize, usize), String> {
         let shape = &self.shape;
         let of = |size: i64| usize::try_from(size).map_err(|_| format!("invalid shape {shape:?}"));
@@ -240,7 +244,9 @@ impl Tensor {
             2 => indices(bytes),
             3 => numbers(bytes, |value| i32::from_le_bytes(value).into()),
             4 => numbers(bytes, |value| bf16::from_le_bytes(value).into()),
-            other => Err(format!("unsupported element type {other}")),
+            other => Err(format!(
+                "unsupported element type {other}; send a tensor of float32, bfloat16, int32 or int64"
+            )),
         }
     }
 
@@ -274,7 +280,7 @@ impl Tensor {
         };
         if values.len() != size {
             return Err(format!(
-                "{} values don't match the shape {shape:?}",
+                "the tensor's {} values don't match the shape {shape:?}",
                 values.len()
             ));
         }

@@ -16,7 +16,8 @@ fn found(contents: &[u8]) -> FileMetadata {
     FileMetadata::named(etag.collect())
 }
 
-/// On some shared file systems, locks don't work across machines.
+/// Concurrent downloads of the same file must succeed without a file lock, because on some shared
+/// file systems locks don't work across machines.
 #[test]
 fn several_may_fetch_the_same_at_once_without_a_lock() {
     let folder = tempfile::tempdir().unwrap();
@@ -88,8 +89,8 @@ fn a_damaged_beginning_is_not_gone_on_from_twice() {
     fetch().unwrap();
 }
 
-/// The ETag is the file's Git object id in a SHA-256 repository: `printf 'blob 4\0tiny' |
-/// sha256sum`.
+/// A download must pass verification if its ETag is the file's Git object id in a SHA-256
+/// repository. The id was computed with `printf 'blob 4\0tiny' | sha256sum`.
 #[test]
 fn a_small_file_may_have_gits_name() {
     let folder = tempfile::tempdir().unwrap();

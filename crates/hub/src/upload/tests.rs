@@ -251,7 +251,8 @@ fn what_the_hub_has_is_not_sent_again() {
     let client = client(&endpoint, "acme/tiny", Some("sesame"));
     upload_by(&client, &files(folder.path()), false, "Again").unwrap();
     let log = log.lock().unwrap();
-    // The visibility is omitted, because an organisation may default to private repositories.
+    // The request must not set a visibility, because an organisation may default to private
+    // repositories.
     assert_eq!(log[0].json().get("visibility"), None);
     assert!(
         log.iter().all(|request| !request.line.starts_with("PUT")),

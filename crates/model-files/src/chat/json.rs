@@ -3,7 +3,7 @@
 use minijinja::value::{Kwargs, Value, ValueKind};
 use minijinja::{Error, ErrorKind};
 
-/// Values that are nested more deeply are rejected.
+/// The maximum nesting depth of a value that the `tojson` filter accepts.
 const MAX_DEPTH: usize = 64;
 
 /// The arguments of `json.dumps`.
@@ -113,8 +113,8 @@ impl Style {
     }
 }
 
-/// Formats a float as Python's `repr` does, with an exponent of two digits below 1e-4 and from 1e16
-/// on.
+/// Formats a float as Python's `repr` does. Magnitudes below 1e-4 or of at least 1e16 use
+/// scientific notation with at least two exponent digits, such as `1e-05`.
 fn float(value: f64) -> String {
     let scientific = format!("{value:e}");
     let exponent = scientific.split_once('e');
@@ -143,7 +143,7 @@ mod tests {
         environment.render_str(&template, context! {}).unwrap()
     }
 
-    /// The expected texts are those of CPython 3.11.
+    /// The expected strings in this test are the output of `json.dumps` in CPython 3.11.
     #[test]
     fn writes_as_python_does() {
         let cases = [

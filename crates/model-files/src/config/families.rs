@@ -19,7 +19,8 @@ pub enum Architecture {
     Qwen3,
     /// SmolLM3, where every fourth layer has no RoPE (NoPE).
     SmolLm3,
-    /// Mistral 7B from v0.2 on, and others without a sliding window. They are equivalent to Llama.
+    /// Mistral 7B v0.2 and later, and other Mistral models without sliding-window attention. Their
+    /// architecture is equivalent to Llama's.
     Mistral,
     /// Ministral 3, which scales queries by their position.
     Ministral3,
@@ -27,7 +28,8 @@ pub enum Architecture {
     Mistral3,
     /// Phi-4-mini, with partial RoPE and fused QKV and gate/up projections.
     Phi3,
-    /// Granite 3, with four multipliers.
+    /// Granite 3, which scales its embeddings, attention scores, residual branches and logits by
+    /// constant multipliers.
     Granite,
     /// Granite 4 without Mamba layers or experts. It equals Granite 3 with a fused gate/up
     /// projection.
@@ -43,23 +45,23 @@ pub enum Architecture {
     Gemma3,
 }
 
-/// What the models of a family have in common.
+/// The properties and config defaults that all models of one architecture have in common.
 #[derive(Clone, Copy, Debug)]
 pub struct Family {
     architecture: Architecture,
     pub model_type: &'static str,
     /// The model's class in `architectures` of `config.json`.
     pub class: &'static str,
-    /// `general.architecture` in a GGUF file, or `None` if Tina neither reads nor writes such
-    /// files.
+    /// The value of `general.architecture` in a GGUF file, or `None` if Tina doesn't support GGUF
+    /// files for this architecture.
     pub gguf: Option<&'static str>,
     /// Whether llama.cpp uses interleaved RoPE instead of half-split RoPE, and permutes the rows of
     /// q and k to match.
     pub interleaved: bool,
     /// The default of `max_position_embeddings`.
     pub max_positions: usize,
-    /// Every n-th layer has no RoPE. `no_rope_layer_interval` in `config.json` overrides this
-    /// value.
+    /// If this is `Some(n)`, every n-th layer has no RoPE. `no_rope_layer_interval` in
+    /// `config.json` overrides the value.
     pub no_rope_interval: Option<usize>,
     /// The default of `tie_word_embeddings`.
     pub tied_embeddings: bool,

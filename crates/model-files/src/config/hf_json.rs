@@ -12,8 +12,8 @@ use crate::error::{ModelError, Result, unsupported};
 mod mixers;
 mod rope;
 
-/// Reads a file that Python wrote. Python's `NaN` and `Infinity`, which JSON doesn't have, are read
-/// as `null`.
+/// Parses a JSON file that was written by Python. Python's `NaN` and `Infinity`, which aren't valid
+/// JSON, are read as `null`.
 pub fn read_json(file: &str, text: &str) -> Result<Value> {
     let failed = |error| ModelError::Config(format!("{file}: {error}"));
     serde_json::from_str(text).or_else(|error| {
@@ -28,16 +28,16 @@ pub fn read_json(file: &str, text: &str) -> Result<Value> {
 impl ModelConfig {
     /// Reads `config.json`. Missing keys get the defaults of `transformers`.
     ///
-    /// # Errors
-    /// When the text is not such a file, a value is missing or impossible, or Tina doesn't support
-    /// the model; the error names the key.
+    /// Fails if the text isn't a valid `config.json`, a value is missing or invalid, or Tina
+    /// doesn't support the model. The error names the key.
     pub fn from_hf_json(text: &str) -> Result<Self> {
         let mut json = read_json("config.json", text)?;
         let Some(model_type) = json["model_type"].as_str() else {
             return bad("config.json has no model_type".to_owned());
         };
         let architecture = Architecture::from_model_type(model_type)?;
-        // Multimodal models have their sizes in `text_config`, and these keys at the top level.
+        // Multimodal models keep the language model's hyperparameters in `text_config`, except for
+        // the three keys below, which are copied from the top level.
         if let Some(Value::Object(mut inner)) = json.get_mut("text_config").map(Value::take) {
             for key in [
                 "architectures",
@@ -156,12 +156,13 @@ struct HfConfig {
     mlp_bias: Option<bool>,
     hidden_act: Option<String>,
     use_sliding_window: Option<bool>,
-    /// `Some(None)` means that the file says `null`, which differs from a missing key.
+    /// The attention window size. `Some(None)` means that the file has an explicit `null`, and
+    /// `None` means that the key is missing.
     #[serde(default, deserialize_with = "given")]
     sliding_window: Option<Option<usize>>,
     max_window_layers: Option<usize>,
     layer_types: Option<Vec<String>>,
-    /// In SmolLM3, this has 0 for each layer without RoPE and 1 for the others.
+    /// SmolLM3's per-layer RoPE flags: 0 for a layer without RoPE, and 1 for a layer with RoPE.
     no_rope_layers: Option<Vec<u8>>,
     no_rope_layer_interval: Option<usize>,
     embedding_multiplier: Option<f32>,
@@ -172,10 +173,11 @@ struct HfConfig {
     shared_intermediate_size: Option<usize>,
     num_local_experts: Option<usize>,
     position_embedding_type: Option<String>,
-    /// In Qwen3.5, every n-th layer has full attention.
+    /// In Qwen3.5, a value of n means that every n-th layer has full attention.
     full_attention_interval: Option<usize>,
-    /// In Gemma 3, every n-th layer has full attention. Files that `transformers` has re-saved have
-    /// both this key and the next.
+    /// In Gemma 3, a value of n means that every n-th layer has full attention. Files that
+    /// `transformers` has re-saved have both `sliding_window_pattern` and
+    /// `_sliding_window_pattern`.
     sliding_window_pattern: Option<usize>,
     #[serde(rename = "_sliding_window_pattern")]
     private_sliding_window_pattern: Option<usize>,
@@ -185,7 +187,8 @@ struct HfConfig {
     attn_logit_softcapping: Option<f32>,
     final_logit_softcapping: Option<f32>,
     use_bidirectional_attention: Option<bool>,
-    /// LFM2 has this key and the following ones up to `block_multiple_of`.
+    /// The kernel size of LFM2's convolutions. The fields from here to `block_multiple_of` are all
+    /// LFM2's.
     #[serde(rename = "conv_L_cache")]
     conv_l_cache: Option<usize>,
     conv_bias: Option<bool>,
@@ -201,12 +204,14 @@ struct HfConfig {
     linear_key_head_dim: Option<usize>,
     linear_value_head_dim: Option<usize>,
     linear_conv_kernel_dim: Option<usize>,
-    /// Phi has this key at the top level. Other models have it among the RoPE parameters.
+    /// The context length before RoPE scaling. Phi has this key at the top level of `config.json`,
+    /// and other models have it among the RoPE parameters.
     original_max_position_embeddings: Option<usize>,
     quantization_config: Option<Value>,
 }
 
-/// Reads a value so that `null` differs from a missing key.
+/// Deserializes a field so that an explicit `null` becomes `Some(None)`, and can be told apart from
+/// a missing key.
 fn given<'de, D: Deserializer<'de>>(value: D) -> Result<Option<Option<usize>>, D::Error> {
     Option::deserialize(value).map(Some)
 }
@@ -287,7 +292,7 @@ impl HfConfig {
             }
             (None, _) if hidden.is_multiple_of(heads) => Ok(hidden / heads),
             (None, _) => bad(format!(
-                "hidden_size is {hidden}, which num_attention_heads, {heads}, does not divide; head_dim is not given"
+                "hidden_size is {hidden}, which is not a multiple of num_attention_heads, {heads}, and head_dim is not given; add head_dim to config.json"
             )),
         }
     }

@@ -16,7 +16,7 @@ pub enum LayerKind {
 /// follows. LFM2 has only the convolution, with a gate before and after it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recurrent {
-    /// The indices of these layers.
+    /// The indices of the recurrent layers.
     pub layers: Vec<usize>,
     /// The kernel size of the causal convolution.
     pub conv_kernel_size: usize,
@@ -89,10 +89,11 @@ impl Recurrent {
 /// The layers that use sliding-window attention.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlidingWindow {
-    /// The indices of these layers.
+    /// The indices of the layers that use sliding-window attention.
     pub layers: Vec<usize>,
     /// The window size, including the current token.
     pub tokens: usize,
-    /// The RoPE base of these layers, if it differs from that of the other layers.
+    /// The RoPE base of the sliding-window layers, if it differs from that of the full attention
+    /// layers.
     pub rope_theta: Option<f32>,
 }

@@ -28,10 +28,11 @@ fn without_prefix(name: &str) -> Option<&str> {
     is_known.then_some(rest)
 }
 
-/// The path of a stored matrix, and the modules that it holds.
+/// The path of a weight matrix within a checkpoint's layer, and the linear modules (q, k, v and so
+/// on) whose weights it contains.
 type NamedMatrix = (&'static str, &'static [LoraModule]);
 
-/// How the names in a family's files differ from Llama's.
+/// Describes how the tensor names in an architecture's checkpoints differ from Llama's.
 #[derive(Clone, Copy, Debug)]
 pub struct TensorNames {
     /// The prefix of `layers`, `embed_tokens` and `norm`.
@@ -40,10 +41,11 @@ pub struct TensorNames {
     head: &'static str,
     /// The prefix of `layers` in the module names of `transformers`, which PEFT uses.
     modules: &'static str,
-    /// The matrices of attention layers that have other names, or that fuse several modules along
-    /// their rows.
+    /// The weight matrices of attention layers that are named differently than in Llama, or that
+    /// concatenate several modules along their rows (such as a fused QKV projection).
     matrices: &'static [NamedMatrix],
-    /// Like `matrices`, for recurrent layers.
+    /// The weight matrices of recurrent layers that are named differently than in Llama, or that
+    /// fuse several modules.
     recurrent_matrices: &'static [NamedMatrix],
     /// Other renamed path segments, as pairs of Llama's name and this family's name.
     words: &'static [(&'static str, &'static str)],
@@ -54,7 +56,8 @@ pub struct TensorNames {
 pub struct StoredTensor {
     pub name: String,
     pub shape: Vec<usize>,
-    /// The Llama names and shapes of the tensors that are concatenated along this tensor's rows.
+    /// The Llama names and shapes of the tensors that this stored tensor contains, concatenated
+    /// along its rows. A fused QKV projection has three.
     pub parts: Vec<(String, Vec<usize>)>,
 }
 
@@ -158,7 +161,8 @@ impl TensorNames {
         self.norms_less_one && name.ends_with("norm.weight") && !name.contains("linear_attn")
     }
 
-    /// Normalizes the prefix of a model tensor's name; see [`without_prefix`].
+    /// Rewrites the part of a tensor name before `layers`, `embed_tokens`, `norm` or `lm_head` to
+    /// the standard prefix of this architecture. See [`without_prefix`].
     pub fn with_usual_prefix(&self, stored: &str) -> String {
         match without_prefix(stored) {
             Some(rest) => format!("{}{rest}", self.body),
@@ -169,7 +173,8 @@ impl TensorNames {
         }
     }
 
-    /// Normalizes the prefix of an adapter tensor's name; see [`without_prefix`].
+    /// Rewrites the prefix of a tensor name in a PEFT adapter to the standard prefix of this
+    /// architecture. See [`without_prefix`].
     pub fn with_usual_peft_prefix(&self, stored: &str) -> String {
         let rest = stored.strip_prefix(PEFT).and_then(without_prefix);
         rest.map_or(stored.to_owned(), |rest| {
@@ -191,7 +196,7 @@ impl TensorNames {
                 Some((path, held)) => (path.to_owned(), held.to_vec()),
                 None => (module.path(), vec![module]),
             };
-            // A fused matrix is listed once, at its first module.
+            // A fused matrix contains several modules, so list it only for the first of them.
             (modules[0] == module).then_some(StoredMatrix { path, modules })
         };
         LoraModule::ALL.into_iter().filter_map(matrix).collect()
@@ -223,7 +228,7 @@ impl TensorNames {
         format!("{PEFT}{modules}layers.{layer}.{path}.lora_{side}.weight")
     }
 
-    /// The name that a tensor has in the family's files; `name` is Llama's.
+    /// Converts the Llama tensor name `name` to the name in this architecture's checkpoints.
     fn stored(&self, name: &str, kind: LayerKind) -> String {
         let Some(rest) = name.strip_prefix("model.") else {
             return format!("{}{name}", self.head);
@@ -256,7 +261,8 @@ impl ModelConfig {
         let mut all: Vec<StoredTensor> = Vec::new();
         for (kind, (part, shape)) in outside.chain(layers) {
             let name = names.stored(&part, kind);
-            // The parts of a fused tensor are consecutive.
+            // The tensors that make up a fused tensor are listed consecutively, so only the last
+            // entry has to be checked.
             match all.last_mut().filter(|last| last.name == name) {
                 Some(last) => {
                     last.shape[0] += shape[0];

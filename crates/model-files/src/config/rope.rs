@@ -35,19 +35,20 @@ pub enum RopeScaling {
     Long {
         /// The divisor of each frequency.
         factors: Vec<f32>,
-        /// Scales the cosines and sines.
+        /// The factor by which RoPE's cosines and sines are multiplied.
         attention_factor: f32,
     },
     /// YaRN (arXiv 2309.00071) scales each frequency by how many rotations it makes within the
     /// original context, and scales the cosines and sines.
     Yarn {
         factor: f32,
-        /// Frequencies with more rotations than this within the original context are unchanged.
+        /// A frequency that makes more than `beta_fast` rotations within the original context is
+        /// unchanged.
         beta_fast: f32,
-        /// Frequencies with fewer rotations than this within the original context are divided by
-        /// `factor`.
+        /// A frequency that makes fewer than `beta_slow` rotations within the original context is
+        /// divided by `factor`.
         beta_slow: f32,
-        /// Scales the cosines and sines.
+        /// The factor by which RoPE's cosines and sines are multiplied.
         attention_factor: f32,
         original_max_positions: usize,
     },
@@ -59,15 +60,16 @@ pub struct RopeVariant {
     /// `rotary_dim / 2` frequencies in radians per position. They are all zero for layers without
     /// RoPE.
     pub frequencies: Vec<f32>,
-    /// Scales the cosines and sines.
+    /// The factor by which RoPE's cosines and sines are multiplied.
     pub factor: f32,
 }
 
 impl ModelConfig {
     /// The model's distinct RoPE variants. [`ModelConfig::rope_index`] says which one a layer uses.
     pub fn rope_variants(&self) -> Vec<RopeVariant> {
-        // The attention kernels scale scores by 1 / √head_dim. Any other softmax scale is folded
-        // into RoPE, half into the queries and half into the keys.
+        // The attention kernels always scale scores by 1 / √head_dim. If a model has another
+        // softmax scale, the ratio is folded into RoPE's cosines and sines: queries and keys are
+        // each multiplied by its square root.
         let width = (self.head_dim as f32).sqrt();
         let share = (self.multipliers.attention).map_or(1.0, |own| (own * width).sqrt());
         let (frequencies, factor) = self.rope_frequencies();

@@ -60,7 +60,7 @@ fn llama_is_read_with_every_field() {
 
 #[test]
 fn qwen_families_differ_in_bias_and_norms() {
-    // Qwen2.5-0.5B and Qwen3-0.6B.
+    // The following configs are those of Qwen2.5-0.5B and Qwen3-0.6B.
     let qwen = json!({
         "architectures": ["Qwen2ForCausalLM"], "model_type": "qwen2", "hidden_size": 896,
         "intermediate_size": 4864, "num_attention_heads": 14, "num_hidden_layers": 24,
@@ -135,7 +135,7 @@ fn families_have_parts_of_their_own() {
     assert_eq!((phi.rotary_dim, phi.max_positions), (48, 4096));
     let rotation = &phi.rope_variants()[0];
     assert_eq!(rotation.frequencies[0], 0.5);
-    // √(1 + ln 32 / ln 4096)
+    // The expected value is LongRoPE's attention factor, √(1 + ln 32 / ln 4096).
     assert!((rotation.factor - 1.190_238).abs() < 1e-6);
 
     let qwen35 = read(json!({
@@ -148,7 +148,8 @@ fn families_have_parts_of_their_own() {
         (&net.layers[..], net.heads.unwrap().values),
         (&[0, 1, 2, 4][..], 32)
     );
-    // Layer 3 projects to queries and gates. Layer 4 projects to the delta net's queries.
+    // Layer 3 has gated attention, so its q projection outputs queries and gates. Layer 4 is a
+    // gated delta net, so its q projection outputs the delta net's queries.
     assert_eq!(qwen35.widths(3, LoraModule::Q), (576, 2 * 9 * 256));
     assert_eq!(qwen35.widths(4, LoraModule::Q), (576, 16 * 128));
 
@@ -213,7 +214,7 @@ fn windows_are_read_with_the_layers_that_have_them() {
 
 #[test]
 fn lfm2_says_how_wide_its_mlp_would_be_without_a_gate() {
-    // LFM2-1.2B.
+    // The following values are those of LFM2-1.2B.
     let changes = json!({
         "model_type": "lfm2", "hidden_size": 2048, "block_ff_dim": 12288, "num_attention_heads": 32,
         "num_key_value_heads": 8, "num_hidden_layers": 16, "vocab_size": 65536, "norm_eps": 1e-5,
@@ -387,7 +388,8 @@ fn stop_tokens_come_from_both_files_as_number_or_list() {
 
 #[test]
 fn rope_frequencies_are_those_of_transformers() {
-    // Compare frequencies 0, 10, 16 (on Llama 3's ramp) and 25 of 32.
+    // Each case compares four of the 32 RoPE frequencies with `transformers`: indices 0, 10, 16 and
+    // 25. Index 16 lies in the range where Llama 3's scaling interpolates.
     let cases = [
         (
             json!({"rope_type": "linear", "factor": 4.0, "rope_theta": 10000.0}),

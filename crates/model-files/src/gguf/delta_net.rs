@@ -14,7 +14,7 @@ pub(super) enum Layout {
     LlamaCpp,
 }
 
-/// Pairs of names in GGUF's and Hugging Face's files, for the layers of Qwen3.5.
+/// The tensor names within a Qwen3.5 layer, as pairs of the GGUF name and the Hugging Face name.
 pub(super) const TENSORS: [(&str, &str); 10] = [
     (
         "post_attention_norm.weight",
@@ -31,7 +31,8 @@ pub(super) const TENSORS: [(&str, &str); 10] = [
     ("ssm_out.weight", "linear_attn.out_proj.weight"),
 ];
 
-/// Converts a tensor of a delta net to the layout `to`. `name` is Hugging Face's.
+/// Converts a tensor of a gated delta net between Hugging Face's and llama.cpp's layout. `to` is
+/// the target layout, and `name` is the tensor's Hugging Face name.
 pub(super) fn converted(
     name: &str,
     tensor: &Tensor,

@@ -22,7 +22,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct TensorInfo {
     pub(super) dtype: GgmlDType,
-    /// The number of rows comes first, unlike in GGUF.
+    /// The tensor's shape in PyTorch's order, with the number of rows first. GGUF stores the
+    /// dimensions in reverse.
     pub(super) shape: Vec<usize>,
     /// The offset of the first byte in the file.
     start: usize,
@@ -109,7 +110,8 @@ impl GgufFile {
         self.bad(format!("metadata `{key}` is missing"))
     }
 
-    /// The value of a key as `read` converts it, or `None` if the file doesn't have the key.
+    /// Looks up a metadata key and converts its value with `read`. Returns `None` if the file
+    /// doesn't have the key.
     fn value<'a, T>(
         &'a self,
         key: &str,
@@ -209,7 +211,7 @@ fn located(
     let (block, row) = (dtype.block_size(), shape.last().copied().unwrap_or(0));
     if !row.is_multiple_of(block) {
         return Err(format!(
-            "rows of {row} values do not fill whole blocks of {block} ({dtype:?})"
+            "rows of {row} values do not fill whole blocks of {block} values, which the quantization type {dtype:?} requires"
         ));
     }
     let product = |size: usize, n: &usize| size.checked_mul(*n);
@@ -218,9 +220,9 @@ fn located(
     let start = start.and_then(|start| usize::try_from(start).ok());
     match start.and_then(|start| Some((start, start.checked_add(bytes)?))) {
         // Quantized blocks are read in place, which needs this alignment.
-        Some((start, _)) if !start.is_multiple_of(8) => {
-            Err(format!("begins at byte {start}, not a multiple of 8"))
-        }
+        Some((start, _)) if !start.is_multiple_of(8) => Err(format!(
+            "the tensor data is misaligned: it begins at byte {start}, not a multiple of 8"
+        )),
         Some((start, end)) if end <= file => Ok(TensorInfo {
             dtype,
             shape,

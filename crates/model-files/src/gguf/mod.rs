@@ -34,8 +34,9 @@ mod write;
 pub use weights::quantize_blocks;
 pub use write::{rewrite, write};
 
-/// Tokens that end a turn, a message or a document even if the file has no key for them. This is
-/// the part of llama.cpp's list (`llama-vocab.cpp`, `special_eog_ids`) that Tina's families use.
+/// Tokens that stop generation even if the GGUF metadata doesn't list them as stop tokens. They are
+/// the entries of llama.cpp's list (`llama-vocab.cpp`, `special_eog_ids`) that Tina's supported
+/// architectures use.
 const ENDS: [&str; 8] = [
     "<|im_end|>",
     "<|eot_id|>",
@@ -69,7 +70,7 @@ pub fn open_text(path: &Path) -> Result<TextModel> {
 fn text(gguf: &GgufFile) -> Result<TextModel> {
     if let Some(parts @ 2..) = gguf.integer("split.count")? {
         return Err(gguf.bad(format!(
-            "it is one of {parts} parts: join them with llama.cpp's `llama-gguf-split --merge`"
+            "this GGUF file is one of {parts} parts: join them with llama.cpp's `llama-gguf-split --merge`"
         )));
     }
     let special_tokens = special_tokens(gguf)?;
@@ -189,8 +190,9 @@ impl ShapeMetadata<'_> {
         Ok(())
     }
 
-    /// The number of key heads in each layer of LFM2, which is 0 in layers without attention. Other
-    /// families have one number for all layers, and get an empty list here.
+    /// Returns the number of KV heads in each layer of an LFM2 model, which is 0 for layers without
+    /// attention. For other architectures, which store one number for all layers, the list is
+    /// empty.
     fn key_heads_of_layers(&self) -> Result<Vec<i64>> {
         let heads = match self.architecture {
             Architecture::Lfm2 => self.gguf.integers(&self.key("attention.head_count_kv"))?,
@@ -402,7 +404,7 @@ fn special_tokens(gguf: &GgufFile) -> Result<Vec<(String, String)>> {
     Ok(special)
 }
 
-/// The tokens that end a text, a turn or a message.
+/// Returns the ids of the tokens that stop generation: end of text, end of turn and end of message.
 fn stop_token_ids(gguf: &GgufFile) -> Result<Vec<u32>> {
     let ids = [gguf.token("eos")?, gguf.token("eot")?, gguf.token("eom")?];
     Ok(ids.into_iter().flatten().sorted().dedup().collect())

@@ -3,12 +3,12 @@
 use super::delta_net;
 use crate::config::Architecture;
 
-/// The tensors outside of layers.
+/// The GGUF and Hugging Face names of the tensors that aren't part of a decoder layer.
 const WHOLE: [(&str, &str); 4] = [
     ("token_embd.weight", "model.embed_tokens.weight"),
     ("output_norm.weight", "model.norm.weight"),
     ("output.weight", "lm_head.weight"),
-    // Both formats name LFM2's final norm after the embedding.
+    // LFM2's final norm is called an embedding norm in both GGUF and Hugging Face files.
     ("token_embd_norm.weight", "model.embedding_norm.weight"),
 ];
 
@@ -26,7 +26,8 @@ const MODULES: [(&str, &str); 11] = [
     ("ffn_down", "mlp.down_proj"),
 ];
 
-/// The tensors in layers of LFM2, which have other names.
+/// The GGUF and Hugging Face names of the tensors in LFM2's layers, which are named differently
+/// than in Llama.
 const LFM2: [(&str, &str); 11] = [
     ("attn_norm.weight", "operator_norm.weight"),
     ("ffn_norm.weight", "ffn_norm.weight"),
@@ -41,7 +42,8 @@ const LFM2: [(&str, &str); 11] = [
     ("shortconv.out_proj.weight", "conv.out_proj.weight"),
 ];
 
-/// The tensors in a family's layers that aren't in [`MODULES`], or that have other names.
+/// Returns the architecture-specific pairs of GGUF and Hugging Face names, for layer tensors that
+/// [`MODULES`] lacks or names differently.
 fn own(architecture: Architecture) -> &'static [(&'static str, &'static str)] {
     match architecture {
         Architecture::Qwen35 | Architecture::Qwen35Text => &delta_net::TENSORS,
@@ -72,7 +74,7 @@ pub(super) fn hf_name(name: &str, architecture: Architecture) -> Option<String> 
         .then(|| format!("model.layers.{layer}.{module}.{kind}"))
 }
 
-/// The GGUF name of a tensor; `name` is Hugging Face's.
+/// Converts the Hugging Face tensor name `name` to its GGUF name.
 pub(super) fn gguf_name(name: &str, architecture: Architecture) -> Option<String> {
     if let Some((gguf, _)) = WHOLE.iter().find(|(_, hf)| *hf == name) {
         return Some((*gguf).to_owned());
@@ -86,8 +88,8 @@ pub(super) fn gguf_name(name: &str, architecture: Architecture) -> Option<String
     Some(format!("blk.{layer}.{module}.{kind}"))
 }
 
-/// Whether a tensor is the weight of a convolution, which llama.cpp stores as a matrix in f32.
-/// `name` is Hugging Face's.
+/// Whether the tensor with the Hugging Face name `name` is the weight of a convolution. llama.cpp
+/// stores such weights as f32 matrices.
 pub(super) fn is_convolution(name: &str) -> bool {
     name.ends_with("conv1d.weight") || name.ends_with("conv.conv.weight")
 }

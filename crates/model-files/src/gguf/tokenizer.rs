@@ -29,7 +29,7 @@ pub struct GgufVocabulary<'a> {
     pub tokens: &'a [&'a str],
     /// The `tokenizer.ggml.token_type` of each token, or an empty list.
     pub kinds: &'a [i64],
-    /// Pairs of tokens to merge, best first, with a space between the two.
+    /// The BPE merges, highest priority first. Each is two tokens separated by a space.
     pub merges: &'a [&'a str],
     /// The token to add before every document.
     pub bos: Option<u32>,
@@ -42,24 +42,26 @@ const UNKNOWN: i64 = 2;
 pub(super) const CONTROL: i64 = 3;
 pub(super) const USER_DEFINED: i64 = 4;
 
-/// How text is split before merging. The patterns are those of llama.cpp.
+/// The pre-tokenizer pattern, which splits text before the BPE merges are applied. The patterns are
+/// those of llama.cpp.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Pattern {
     Gpt2,
     DigitsThenGpt2,
-    /// Splits off every digit.
+    /// Qwen2's pattern, which splits numbers into single digits.
     Qwen2,
     /// Qwen2's pattern, except that combining marks are letters.
     Qwen35,
-    /// Keeps up to three digits together.
+    /// Llama 3's pattern, which splits numbers into groups of up to three digits.
     Llama3,
-    /// Splits off up to three digits, then uses Llama 3's pattern for the text between them.
+    /// Splits numbers into groups of up to three digits first, then applies Llama 3's pattern to
+    /// the remaining text.
     DigitsThenLlama3,
     /// Mistral's pattern, in which words end before a capital letter.
     Tekken,
 }
 
-/// The values of `tokenizer.ggml.pre`.
+/// Maps each supported value of the GGUF key `tokenizer.ggml.pre` to its pre-tokenizer pattern.
 pub(super) const PRE_TOKENIZERS: [(&str, Pattern); 17] = [
     ("gpt-2", Pattern::Gpt2),
     ("olmo", Pattern::Gpt2),
@@ -80,8 +82,8 @@ pub(super) const PRE_TOKENIZERS: [(&str, Pattern); 17] = [
     ("dbrx", Pattern::Llama3),
 ];
 
-/// The pre-tokenizers that imply `ignore_merges`: a piece that is in the vocabulary becomes one
-/// token, regardless of the merges.
+/// The pre-tokenizers that imply the BPE option `ignore_merges`: a word that is in the vocabulary
+/// as a whole becomes one token, regardless of the merges.
 const WHOLE_PIECES: [&str; 7] = [
     "llama-bpe",
     "llama3",
@@ -119,7 +121,7 @@ impl Tokenizer {
                 Ok((left.to_owned(), right.to_owned()))
             }
             _ => Err(ModelError::Tokenizer(format!(
-                "merge `{merge}` is not a valid pair of tokens"
+                "the BPE merge `{merge}` is not a valid pair of tokens"
             ))),
         };
         let bpe = BPE::builder()
@@ -158,8 +160,9 @@ impl Pattern {
             steps.push(bytes(false).into());
             Ok(Sequence::new(steps).into())
         };
-        // `letter` is a pattern that matches one of the classes in `letters`. The patterns of Llama
-        // 3 and Qwen2 must end as `tokenizer::words` expects.
+        // Builds a GPT-4-style pre-tokenizer regex. `letters` lists the Unicode classes that count
+        // as letters, and `letter` is a regex for one such character. For Llama 3 and Qwen2, the
+        // result must end with one of the `PATTERNS` in `tokenizer::words`.
         let by = |letter: &str, letters: &str, digits: &str| {
             format!(
                 r"(?:'[sS]|'[tT]|'[rR][eE]|'[vV][eE]|'[mM]|'[lL][lL]|'[dD])|[^\r\n\p{{L}}\p{{N}}]?{letter}+|{digits}| ?[^\s{letters}\p{{N}}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -253,12 +256,13 @@ pub mod tests {
         assert_eq!(pieces("deepseek-r1-qwen", "a12"), ["a", "1", "2"]);
         assert_eq!(pieces("tekken", "he a12"), ["he", " a", "1", "2"]);
         assert_eq!(pieces("llama-bpe", "a12"), ["a", "12"]);
-        // No merge produces the token `hel`, but Llama 3 uses it when it is a whole piece.
+        // No BPE merge produces the token `hel`, but Llama 3's tokenizer still uses it when the
+        // whole word is `hel` (`ignore_merges`).
         assert_eq!(pieces("llama-bpe", "hel"), ["hel"]);
         assert_eq!(pieces("minicpm5", "hel"), ["hel"]);
         assert_eq!(pieces("smaug-bpe", "hel"), ["he", "l"]);
-        // MiniCPM5 keeps both spaces in one piece, whereas Llama 3 splits off the space before the
-        // digits.
+        // MiniCPM5's pre-tokenizer keeps two spaces before a number together, whereas Llama 3's
+        // splits off the second space.
         assert_eq!(pieces("minicpm5", "a  12"), ["a", "  ", "12"]);
         assert_eq!(pieces("llama-bpe", "a  12"), ["a", " ", " ", "12"]);
         // Qwen3.5 groups a combining accent with its letter, whereas Qwen2 treats it as

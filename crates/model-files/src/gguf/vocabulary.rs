@@ -14,8 +14,9 @@ use crate::{
 const NORMAL: i64 = 1;
 const UNUSED: i64 = 5;
 
-/// A probe text that every pre-tokenizer splits differently. It has digits, contractions,
-/// whitespace, punctuation, several scripts and combining marks.
+/// A sample text that identifies a tokenizer's pre-tokenizer, because each pre-tokenizer splits it
+/// differently. It has digits, contractions, whitespace, punctuation, several scripts and combining
+/// marks.
 const TRIAL: &str = "Hello World, it's 12345 + 3.14159 = x2\n\n  I'LL say:\treturn (a+b)**2;  \r\n don't  \
                      über naïve 日本語テスト мир 🙂👍🏽 !!! ___ ٣٤٥ ½ a1b22c333\n \
                      हिन्दी e\u{301} ❤\u{fe0f} a  12";
@@ -57,7 +58,8 @@ pub(super) fn metadata(text: &TextModel) -> Result<Vec<(String, Value)>> {
     Ok(metadata.into_iter().map(with_prefix).collect())
 }
 
-/// The texts and kinds of all tokens, one for each row of the embedding.
+/// Returns the text and the GGUF token type of each token, with one entry for each row of the
+/// embedding.
 fn tokens(json: &Json, rows: usize) -> (Vec<String>, Vec<i64>) {
     let mut tokens: Vec<String> = (0..rows).map(|id| format!("[PAD{id}]")).collect();
     let mut kinds = vec![UNUSED; rows];
@@ -81,7 +83,7 @@ fn tokens(json: &Json, rows: usize) -> (Vec<String>, Vec<i64>) {
     (tokens, kinds)
 }
 
-/// Pairs of tokens to merge, with a space between the two.
+/// Returns the BPE merges of a `tokenizer.json`, each as two tokens separated by a space.
 fn merges(json: &Json) -> Vec<String> {
     let merges = json["model"]["merges"].as_array().into_iter().flatten();
     let merges = merges.map(|merge| match merge.as_array() {
@@ -91,7 +93,8 @@ fn merges(json: &Json) -> Vec<String> {
     merges.collect()
 }
 
-/// Finds the name of a pre-tokenizer that gives the same tokens for [`TRIAL`].
+/// Finds the GGUF pre-tokenizer name (`tokenizer.ggml.pre`) that tokenizes the sample text
+/// [`TRIAL`] in the same way as the model's own tokenizer.
 fn pre_tokenizer(
     tokenizer: &Tokenizer,
     tokens: &[String],

@@ -39,8 +39,7 @@ pub(super) struct GgufWeights {
 impl GgufWeights {
     /// Finds the Hugging Face names of a file's tensors.
     ///
-    /// # Errors
-    /// When Tina doesn't know a tensor of the file.
+    /// Fails if the file has a tensor whose name Tina doesn't know.
     pub(super) fn new(mut gguf: GgufFile, config: &ModelConfig) -> Result<Self> {
         separate(&mut gguf, config)?;
         let mut tensors = BTreeMap::new();
@@ -152,8 +151,8 @@ pub(super) fn separate(gguf: &mut GgufFile, config: &ModelConfig) -> Result<()> 
         };
         let (mut first, last) = (0, parts.len() - 1);
         for (at, part) in parts.into_iter().enumerate() {
-            // The last part gets all remaining rows, so that a wrong number of rows shows as a
-            // wrong shape.
+            // The last tensor that is split off gets all remaining rows, so that a fused tensor of
+            // the wrong size is later reported as a shape mismatch.
             let rows = if at == last {
                 usize::MAX
             } else {
@@ -216,7 +215,8 @@ pub fn quantize_blocks(matrix: &Tensor, format: BlockFormat) -> Result<Blocks> {
         BlockFormat::Q8_0 => GgmlDType::Q8_0,
     };
     let (rows, inner) = matrix.dims2()?;
-    // About a million weights per task outweigh the scheduling overhead.
+    // Each parallel task quantizes about a million weights, so that the scheduling overhead is
+    // negligible.
     let task_rows = (1 << 20) / inner + 1;
     let parts: Vec<usize> = (0..rows).step_by(task_rows).collect();
     let part = |first: &usize| {
@@ -244,7 +244,8 @@ fn stored_blocks(bytes: &[u8], dtype: GgmlDType, rows: usize) -> Option<Blocks> 
 
 fn dequantise(bytes: &[u8], dtype: GgmlDType) -> Result<Vec<f32>> {
     let (weights, size) = (dtype.block_size(), dtype.type_size());
-    // A task of this size outweighs the scheduling overhead and fits in a core's cache.
+    // Each parallel task handles about 65,536 weights, which is enough to outweigh the scheduling
+    // overhead and still fits in a core's cache.
     let blocks = (1 << 16) / weights;
     let mut values = vec![0f32; bytes.len() / size * weights];
     values
@@ -465,9 +466,10 @@ mod tests {
             .map(|i| ((i * 7919 % 2003) as f32 - 1001.0) / 1001.0 * (i / inner + 1) as f32)
             .collect();
         let matrix = Tensor::from_slice(&values, (rows, inner), &Device::Cpu).unwrap();
-        // The bounds are on the quantization error relative to the largest weight. Half a step is
-        // 0.004 with eight bits and 0.067 with four, plus the rounding error of the scale. Q4_0's
-        // range is asymmetric, so it clips a weight that is the negative of the block's maximum.
+        // Each bound is the allowed quantization error relative to the largest weight. Half a
+        // quantization step is 0.004 with eight bits and 0.067 with four, and the rounding error of
+        // the scale adds to that. Q4_0's range is asymmetric, so it clips a weight that is the
+        // negative of the block's maximum.
         for (format, most) in [
             (BlockFormat::Q8_0, 0.005),
             (BlockFormat::Q4_1, 0.07),

@@ -66,7 +66,8 @@ pub fn rewrite(
     save(path, text, metadata, &tensors)
 }
 
-/// Writes a model that came from a folder. `name` is the name that other programs show.
+/// Writes a GGUF file for a model that was loaded from a Hugging Face folder. `name` is the model
+/// name that other programs will display.
 pub fn write(
     path: &Path,
     name: &str,
@@ -111,7 +112,8 @@ pub fn write(
         tensors.insert(ROPE_FACTORS.to_owned(), factors);
     }
     let config = ModelConfig {
-        // Several families may have the same architecture in GGUF files.
+        // Several of Tina's architectures may map to the same GGUF architecture name, so use the
+        // one that the name is read back as.
         architecture: Architecture::from_gguf(architecture)?,
         ..config.clone()
     };
@@ -134,7 +136,8 @@ pub(super) fn named_tensors(config: &ModelConfig) -> Result<BTreeMap<String, Sto
     named.collect()
 }
 
-/// Converts a tensor as llama.cpp expects it: vectors in f32, and matrices as `stored`.
+/// Converts a tensor to the dtype that llama.cpp expects: f32 for vectors, and the export dtype
+/// `stored` for matrices.
 fn matrix(
     tensor: &StoredTensor,
     weights: &dyn Weights,
@@ -157,7 +160,8 @@ fn matrix(
     let dtype = match (stored, weight.dims()) {
         (_, [_]) => GgmlDType::F32,
         _ if is_convolution(name) => GgmlDType::F32,
-        // These rows aren't a multiple of the quantization block size.
+        // Q8_0 needs a row length that is a multiple of the block size, so other matrices fall back
+        // to f16.
         (ExportDtype::Q8_0, [.., inner]) if !inner.is_multiple_of(BLOCK) => GgmlDType::F16,
         _ => stored.ggml(),
     };
@@ -214,7 +218,7 @@ fn shape(config: &ModelConfig, name: &str) -> Metadata {
     set("rope.dimension_count", size(config.rotary_dim));
     set("rope.freq_base", Value::F32(config.rope_theta));
     if let Some(convolution) = config.recurrent.as_ref().filter(|net| net.heads.is_none()) {
-        // The file marks layers without attention by 0 key heads.
+        // GGUF marks a layer without attention by giving it 0 KV heads.
         let heads = (0..config.layers).map(|layer| match config.kind_of(layer) {
             LayerKind::Attention => Value::I32(config.kv_heads as i32),
             LayerKind::Recurrent => Value::I32(0),

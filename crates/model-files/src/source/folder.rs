@@ -20,8 +20,8 @@ pub(super) fn open(folder: &Path) -> Result<OpenedModel> {
     let (mut text, config) = open_text(folder)?;
     let names = text.config.architecture.family().names;
     let weights = weights(folder, names)?;
-    // Some checkpoints claim tied embeddings but store a different LM head. `transformers` then
-    // uses that head, so do the same.
+    // Some checkpoints set `tie_word_embeddings` but store an LM head that differs from the
+    // embedding. `transformers` then uses the stored head, and so does Tina.
     let [embedding, head] = names.embedding_and_head();
     text.config.tied_embeddings &= !weights.differ([&embedding, &head]);
     check_tensors(&text.config, &weights.shapes(), folder)?;

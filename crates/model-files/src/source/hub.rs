@@ -10,7 +10,8 @@ use crate::{error::Result, weights::safetensors::shards};
 const SINGLE: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 
-/// Fetches the parts of a model that aren't in the cache, and returns their folder.
+/// Downloads those of a model's files that aren't cached yet, and returns the folder that contains
+/// the model.
 pub(super) fn fetch(repo: &str, revision: Option<&str>, parts: DownloadScope) -> Result<PathBuf> {
     let repository = Repository::model(repo, revision)?;
     let config = repository.require("config.json")?;

@@ -12,7 +12,7 @@ use tracing::info;
 
 use crate::error::{ModelError, Result};
 
-/// The timeout allows for a few hundred megabytes over a slow connection.
+/// The timeout of `pip download`. It allows for a few hundred megabytes over a slow connection.
 const DOWNLOAD: Duration = Duration::from_secs(30 * 60);
 const UNPACK: Duration = Duration::from_secs(10 * 60);
 
@@ -53,8 +53,8 @@ pub fn cache_folder() -> Result<PathBuf> {
         })
 }
 
-/// Fetches into a temporary folder and renames it when it is complete. So several processes can
-/// fetch the same package at once, and none sees half a file.
+/// Downloads a package into a temporary folder, and renames the folder when it is complete. That
+/// way several processes can fetch the same package at once, and none sees a partial file.
 fn fetch_into(cache: &Path, python: &str, package: &str, version: &str) -> Result<PathBuf> {
     let folder = cache.join(format!("{package}-{version}"));
     if let Some(path) = gguf_in(&folder)? {

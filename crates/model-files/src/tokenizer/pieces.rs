@@ -9,7 +9,8 @@ use tokenizers::{DecoderWrapper, Tokenizer};
 #[derive(Debug)]
 pub(super) struct Pieces {
     bytes: Vec<u8>,
-    /// For each id the end of its bytes in `bytes`, and whether it is a special token.
+    /// One entry per token id: the offset in `bytes` at which the token ends, and whether it is a
+    /// special token.
     tokens: Vec<(u32, bool)>,
 }
 
@@ -44,7 +45,7 @@ impl Pieces {
         Some(pieces)
     }
 
-    /// The bytes of every token. Those of a special token begin with 0xff.
+    /// Returns the bytes of every token, indexed by id. Special tokens are prefixed with 0xff.
     fn split(&self) -> Vec<Vec<u8>> {
         let begins = [0]
             .into_iter()
@@ -56,8 +57,8 @@ impl Pieces {
         begins.zip(&self.tokens).map(token).collect()
     }
 
-    /// The text of token ids. `U+FFFD` replaces an incomplete character, and ids without a token
-    /// are skipped.
+    /// Decodes token ids to text. An incomplete UTF-8 character becomes `U+FFFD`, and ids that
+    /// aren't in the vocabulary are skipped.
     pub(super) fn text(&self, ids: &[u32], skip_special: bool) -> String {
         let mut text = Vec::with_capacity(4 * ids.len());
         for &id in ids {

@@ -16,16 +16,19 @@ use tokenizers::{
 use super::Tokenizer;
 use crate::error::Result;
 
-/// The cache holds at most this many words of at most `LONGEST_WORD` bytes, a few megabytes in all.
+/// The maximum number of words in the tokenization cache. With up to `LONGEST_WORD` bytes per word,
+/// the cache takes a few megabytes.
 const MAX_WORDS: usize = 1 << 16;
 const LONGEST_WORD: usize = 64;
-/// The first entries of the cache may be much longer, because prompts often begin with the same
-/// tool definitions, which are JSON without spaces.
+/// The first `FIRST_WORDS` entries of the cache may be much longer than normal words. Prompts often
+/// begin with the same tool definitions, which are JSON without spaces and so count as one long
+/// word.
 const FIRST_WORDS: usize = 1 << 10;
 const LONGEST_FIRST_WORD: usize = 1 << 14;
 
-/// The suffix of GPT-4-style pre-tokenizer patterns after the contractions, with digits split
-/// singly or in threes.
+/// The endings of the GPT-4-style pre-tokenizer regexes: everything after the part that matches
+/// contractions such as `'ll`. The first splits numbers into single digits, and the second into
+/// groups of up to three.
 const PATTERNS: [&str; 2] = [
     r"|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
     r"|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
@@ -39,13 +42,15 @@ pub struct WordEncoder<'a> {
     tokenizer: &'a Tokenizer,
     /// The tokens of each word, or `None` if texts can't be encoded word by word.
     words: Option<RwLock<Words>>,
-    /// `None` if numbers can't be split safely.
+    /// How to split numbers into digit groups that are cached separately, or `None` if splitting
+    /// could change the tokens.
     numbers: Option<NumberCuts>,
 }
 
 #[derive(Debug)]
 struct NumberCuts {
-    /// Numbers are split from the left into groups of this many digits.
+    /// The size of the digit groups into which numbers are split, from the left. With 3, `12345`
+    /// becomes `123` and `45`.
     digits: usize,
     /// The first characters of added tokens that contain digits, such as `<|reserved_7|>`. Words
     /// that contain such a character aren't split.
@@ -67,9 +72,9 @@ impl<'a> WordEncoder<'a> {
         }
     }
 
-    /// The same tokens as [`Tokenizer::encode`] gives.
-    // This runs for millions of prompts. Inlining compiles it at the calling crate's optimisation
-    // level.
+    /// Encodes text using the word cache. The result is the same as that of [`Tokenizer::encode`].
+    // This function runs for millions of prompts. Inlining compiles it at the calling crate's
+    // optimisation level.
     #[inline]
     pub fn encode(&self, text: &str) -> Result<Vec<u32>> {
         let Some(words) = &self.words else {
@@ -110,7 +115,7 @@ impl<'a> WordEncoder<'a> {
     }
 }
 
-/// The words of a text, each with the spaces in front of it.
+/// Splits a text into words, each with its leading spaces: `two words` becomes `two` and ` words`.
 #[inline]
 fn split(text: &str) -> impl Iterator<Item = &str> {
     let mut rest = text;
@@ -160,7 +165,8 @@ impl NumberCuts {
     }
 }
 
-/// The pieces of a word, each with at most `digits` digits. With 0 the word is one piece.
+/// An iterator that splits a word into groups of up to `digits` digits and the text between them.
+/// If `digits` is 0, it yields the whole word.
 struct WordPieces<'t> {
     rest: &'t str,
     digits: usize,
@@ -183,8 +189,9 @@ impl<'t> Iterator for WordPieces<'t> {
             bytes.len()
         } else {
             let number = until(0, u8::is_ascii_digit);
-            // Pre-tokenizers split off the last of several spaces only if something follows, so
-            // keep the digits attached in that case.
+            // A pre-tokenizer splits off the last of several spaces only if more text follows. So
+            // when a number follows several spaces, keep its digits in the same substring as the
+            // spaces.
             let takes_number = matches!(&bytes[..number], [] | [.., b'\t'..=b' ', b'\t'..=b' ']);
             if takes_number {
                 until(number, |byte| !byte.is_ascii_digit()).min(number + self.digits)
@@ -206,9 +213,10 @@ fn pre_tokenizers(tokenizer: &tokenizers::Tokenizer) -> &[PreTokenizerWrapper] {
     }
 }
 
-/// Whether a text can be encoded word by word.
+/// Whether the tokenizer always splits text before a space, so that encoding word by word gives the
+/// same tokens.
 fn cuts_at_spaces(tokenizer: &tokenizers::Tokenizer) -> bool {
-    // The first pre-tokenizer decides, because later ones see only its pieces.
+    // Only the first pre-tokenizer matters, because later ones only subdivide its output.
     let cuts = match pre_tokenizers(tokenizer)
         .iter()
         .find(|one| !matches!(one, PreTokenizerWrapper::Digits(_)))

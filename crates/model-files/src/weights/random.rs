@@ -8,8 +8,9 @@ use rayon::prelude::*;
 use crate::{config::ModelConfig, error::Result, kernels::scatter::mix, weights::MapWeights};
 
 impl MapWeights {
-    /// Random weights, uniform with variance 1 / width so that activations keep their size through
-    /// the layers. Norms are near 1. The same seed gives the same weights.
+    /// Creates random weights, sampled uniformly with a variance of 1 / width so that activations
+    /// keep their magnitude through the layers. Norm weights are near 1. The same seed gives the
+    /// same weights.
     pub fn random(config: &ModelConfig, seed: u64) -> Result<Self> {
         // Each tensor has its own generator, so threads may fill them in any order.
         let weights = config.tensors().into_par_iter().map(|(name, shape)| {

@@ -64,7 +64,7 @@ impl SafetensorsWeights {
         self.tensors = tensors.map(|(own, stored)| (name(&own), stored)).collect();
     }
 
-    /// Whether both tensors exist and differ.
+    /// Whether the two tensors in `names` both exist and have different contents.
     pub fn differ(&self, names: [&str; 2]) -> bool {
         let [one, other] = names.map(|name| {
             let stored = self.tensors.get(name)?;
@@ -139,7 +139,8 @@ impl Weights for SafetensorsWeights {
     }
 }
 
-/// The shards that an index names, each with the names of its tensors.
+/// Reads a safetensors index, and returns the file name of each shard with the names of the tensors
+/// in it.
 pub fn shards(index: &Path) -> Result<BTreeMap<String, Vec<String>>> {
     #[derive(Deserialize)]
     struct Index {

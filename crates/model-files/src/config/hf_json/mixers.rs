@@ -30,8 +30,8 @@ pub(super) fn flatten_rope_parameters(json: &mut Value) {
 }
 
 impl HfConfig {
-    /// The indices of the layers whose `layer_types` entry is `kind`. If that key is absent,
-    /// `default` decides.
+    /// The indices of the layers whose `layer_types` entry is `kind`. If `config.json` has no
+    /// `layer_types`, returns the layers for which `default` is true.
     fn layers_of(&self, kind: &str, default: impl Fn(usize) -> bool) -> Vec<usize> {
         let is_one = |layer: &usize| match &self.layer_types {
             Some(kinds) => kinds.get(*layer).is_some_and(|own| own == kind),
@@ -109,7 +109,7 @@ impl HfConfig {
     /// Rejects layer types that Tina doesn't support for this architecture.
     pub(super) fn check_layer_types(&self, architecture: Architecture) -> Result<()> {
         let served = |kind: &str| match kind {
-            // Granite 4 writes `attention`.
+            // Granite 4 configs call a full attention layer `attention`.
             FULL | "attention" | SLIDING => true,
             DELTA_NET => architecture.is_qwen35(),
             CONVOLUTION => architecture == Architecture::Lfm2,
@@ -131,7 +131,8 @@ impl HfConfig {
 
     pub(super) fn mlp_width(&self, architecture: Architecture) -> Result<usize> {
         let given = match architecture {
-            // Here `intermediate_size` is the width of the experts.
+            // In Granite 4, `intermediate_size` is the size of the experts, so the MLP size comes
+            // from `shared_intermediate_size`.
             Architecture::GraniteHybrid => {
                 return Ok(self.shared_intermediate_size.unwrap_or(1024));
             }
@@ -144,7 +145,8 @@ impl HfConfig {
         if architecture != Architecture::Lfm2 || self.block_auto_adjust_ff_dim == Some(false) {
             return Ok(given);
         }
-        // LFM2's configs give the size of an equivalent MLP without a gate.
+        // LFM2's configs give the size that an ungated MLP with the same parameter count would
+        // have, so the gated MLP's size is 2/3 of it.
         let multiplier = self.block_ffn_dim_multiplier.unwrap_or(1.0);
         let size = (multiplier * (2 * given / 3) as f32) as usize;
         Ok(size.next_multiple_of(self.block_multiple_of.unwrap_or(256).max(1)))

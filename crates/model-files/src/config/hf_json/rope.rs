@@ -9,7 +9,7 @@ use crate::{
     error::{Result, unsupported},
 };
 
-/// `rope_scaling`, which newer files call `rope_parameters`.
+/// The `rope_scaling` object of `config.json`, which newer files call `rope_parameters`.
 #[derive(Deserialize)]
 pub(super) struct Rope {
     rope_type: Option<String>,
@@ -45,8 +45,9 @@ impl Rope {
         })
     }
 
-    /// `original` is the top-level `original_max_position_embeddings`, used if these parameters
-    /// lack their own.
+    /// Converts the RoPE parameters of `config.json` to Tina's RoPE scaling. `original` is the
+    /// file's top-level `original_max_position_embeddings`, which is used if the RoPE parameters
+    /// don't have that key.
     pub(super) fn resolve(
         &self,
         max_positions: usize,

@@ -124,7 +124,8 @@ fn qwen_files() -> Vec<File> {
             saved: json!({"vision_config": {"model_type": "qwen3_5_vision", "hidden_size": 1152}}),
             parameters: 752_393_024,
         },
-        // A model that is fine-tuned as a text-only model is also saved as one.
+        // A multimodal model that is fine-tuned without its vision encoder is saved with a
+        // text-only config.
         File {
             name: "Qwen3.5 0.8B without images",
             hub: qwen35,
@@ -154,8 +155,9 @@ fn ministral(name: &'static str, sizes: [usize; 3], tied: bool, parameters: u64)
             },
             "vision_config": {"model_type": "pixtral"},
         }),
-        // After re-saving, the top-level key is `true` even for untied models, so `source::folder`
-        // compares the weights instead.
+        // After transformers 5 re-saves the config, the top-level `tie_word_embeddings` is `true`
+        // even for untied models. So `source::folder` detects tying by comparing the embedding with
+        // the LM head.
         saved: if tied {
             json!({"tie_word_embeddings": true})
         } else {
