@@ -11,11 +11,13 @@ fn main() {
 
 /// Returns the checked-out commit, or `None` outside a git checkout, such as in a source archive.
 fn commit() -> Option<String> {
-    // Without this check git would name the commit of any repository that the sources were unpacked in.
+    // Without this check, a source archive unpacked inside another git repository would report that
+    // repository's commit.
     if !Path::new("../.git").exists() {
         return None;
     }
-    // Git writes a line to this file whenever another commit is checked out or made.
+    // Git appends to `logs/HEAD` on every commit and checkout, so cargo watches that file to keep
+    // the version current.
     let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
     println!("cargo::rerun-if-changed={log}");
     git(&["rev-parse", "--short=8", "HEAD"])

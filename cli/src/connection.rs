@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use crate::Failure;
 
-/// A role started with `--run` waits this long for the coordinator's address, polling at this
-/// interval.
+/// How long a learner or rollout worker started with `--run` waits for the coordinator to write its
+/// address file, and how often it checks for the file.
 const RUN_DEADLINE: Duration = Duration::from_secs(600);
 const RUN_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -41,8 +41,8 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// Returns the options with which a role connects to `url`. The client sends the role's token,
-    /// never the secret.
+    /// Returns the options for connecting to `url` in the given client role, such as worker or
+    /// learner. The client sends that role's token, never the cluster's secret.
     pub(crate) fn client_options(&self, url: &str, role: Role) -> Result<ClientOptions, Failure> {
         let identity = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => Some(ClientIdentity {
@@ -105,7 +105,7 @@ impl Port {
     }
 }
 
-/// Arguments of a role that joins a run.
+/// Command-line arguments of a learner or rollout worker that joins a run.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Join {
     /// Address of the coordinator, e.g. http://127.0.0.1:7461
@@ -153,8 +153,8 @@ impl Join {
     }
 }
 
-/// Returns the connection options for the run in `run_dir`. The address comes from the
-/// coordinator's address file, and the run's config supplies any credentials that `given` lacks.
+/// Returns the connection options for the run in `run_dir`. The address is read from the file that
+/// the coordinator writes there. Credentials missing from `given` are taken from the run's config.
 pub(crate) fn options_for_run(
     run_dir: &Path,
     given: &Credentials,

@@ -5,23 +5,25 @@ use tina_data::{QuestionTemplate, turn};
 use tina_model::TextModel;
 use tina_run_state::{RoundId, journal::JournalReader};
 
-/// This placeholder is rendered through the chat template to find the text around the user's
-/// message.
+/// A placeholder user message. Rendering it with the chat template reveals the text that the
+/// template puts around a user message.
 const MESSAGE: &str = "@message@";
 
 /// An example of a user message for a run's model.
 #[derive(Clone, Debug)]
 pub(crate) struct UsageExample {
-    /// The complete message, as it was in training.
+    /// The complete user message, including the run's prompt template, as the model saw it in
+    /// training.
     pub(crate) message: String,
-    /// The question without the run's prompt template, or the complete message if the template has
-    /// other fields.
+    /// The dataset's question text, without the prompt template around it. If the template has
+    /// fields other than `{question}`, this is the complete message instead.
     pub(crate) question: String,
 }
 
 impl UsageExample {
-    /// Uses the shortest prompt of the latest evaluation or of the first step, or a placeholder if
-    /// there is none yet. `text` supplies the run's chat template.
+    /// Builds the example from the shortest prompt of the latest evaluation or of the first
+    /// training step, or from a placeholder if the run has no prompts yet. `text` supplies the
+    /// run's chat template.
     pub(crate) fn new(
         journal: Option<&JournalReader>,
         config: &RunConfig,
@@ -68,6 +70,6 @@ fn recorded_message(
     let (before, after) = frame.split_once(MESSAGE)?;
     let message = prompt.strip_prefix(before)?.strip_suffix(after)?;
     // A second end-of-turn marker means that the prompt is a multi-turn conversation, which can't
-    // be used.
+    // serve as an example of a single message.
     (!message.contains(after)).then(|| message.to_owned())
 }

@@ -106,9 +106,9 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::RolloutWorker(_) | Command::Learner(_) | Command::LearnerRank(_) => {
             logging::to_stderr(Level::INFO);
         }
-        // These commands log to the run's log file.
+        // Logging isn't set up here for commands that write to the run's log file.
         Command::Up(_) | Command::Coordinator(_) | Command::Try(_) | Command::Eval(_) => {}
-        // These commands log nothing.
+        // `check`, `certs` and `token` log nothing.
         Command::Check(_) | Command::Certs(_) | Command::Token(_) => {}
         Command::Run(_) | Command::Verify(_) | Command::Completions(_) => {}
         _ => logging::to_stderr(Level::WARN),
@@ -150,7 +150,7 @@ fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Fa
     // Type erasure keeps the runtime's generic code from being compiled once per command.
     let future: Pin<Box<dyn Future<Output = Result<T, Failure>> + '_>> = Box::pin(future);
     let outcome = runtime.block_on(future);
-    // Tasks need a moment to kill their child processes. Dropping the runtime instead would also
+    // Give tasks a short time to kill their child processes. Simply dropping the runtime would also
     // wait for any thread that is still downloading or loading a model.
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));
     outcome

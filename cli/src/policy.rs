@@ -52,7 +52,8 @@ impl Compute {
         ]
     }
 
-    /// Uses the run's dtype unless `--dtype` sets one.
+    /// Returns a copy of the settings with the dtype from the run's config, unless `--dtype`
+    /// specifies one.
     pub(crate) fn as_in_run(&self, config: &RunConfig) -> Self {
         let own = Some(self.dtype).filter(|dtype| *dtype != Dtype::Auto);
         Self {
@@ -87,7 +88,8 @@ impl Compute {
 /// location.
 pub(crate) fn run_config(run: &Path, model: Option<&str>) -> Result<RunConfig, Failure> {
     let model = model.map(|source| {
-        // A path is relative to where the command is started, not to the run's folder.
+        // A relative `--model` path is resolved against the current directory, not against the
+        // run's folder.
         let here = std::path::absolute(source)
             .ok()
             .filter(|path| path.exists());

@@ -15,10 +15,11 @@ use crate::words;
 /// The width of the progress bar, in characters.
 const WIDTH: u64 = 24;
 
-/// Without a terminal, a status line is printed after this long without output.
+/// If the output isn't a terminal, a status line is printed whenever nothing has been printed for
+/// `SILENCE`.
 const SILENCE: Duration = Duration::from_secs(60);
-/// A notice is printed before the first step if sampling is expected to take at least this many
-/// seconds.
+/// The expected sampling time per step, in seconds, from which the user is warned about slow steps
+/// before the first one.
 const LONG_STEP: f64 = 60.0;
 
 /// Turns status updates into lines of output, with a progress bar below them on a terminal. The bar
@@ -30,17 +31,18 @@ pub(crate) struct Progress {
     last_step: u64,
     evals: BTreeSet<u64>,
     message: String,
-    /// The notes of the previous status update, with their digits removed.
+    /// The notes (advice and warnings) in the previous status update. Digits are removed, so that a
+    /// note isn't printed again if only its numbers change.
     notes: BTreeSet<String>,
-    /// Whether the step time has already been estimated.
+    /// Whether the time per training step has already been estimated, which is done only once.
     step_time_printed: bool,
     last_line: Instant,
-    /// The adapter names for `tina eval`, set once they are resolved.
+    /// The names of the adapters that `tina eval` evaluates, set once they are known.
     names: Option<Arc<OnceLock<Vec<String>>>>,
 }
 
 impl Progress {
-    /// With `quiet`, nothing is printed.
+    /// Creates the progress display. If `quiet` is true, it prints nothing.
     pub(crate) fn new(quiet: bool) -> Self {
         Self {
             quiet,
@@ -117,8 +119,8 @@ impl Progress {
         let mut lines: Vec<String> = lines.into_iter().map(|(_, line)| line).collect();
         lines.extend(self.new_notes(status));
         lines.extend(self.step_time(status));
-        // Without a progress bar, waiting messages get their own line, because nothing else is
-        // printed for a long time.
+        // Without a progress bar, print a line when the run is starting or paused, because nothing
+        // else would be printed for a long time.
         let waits = matches!(status.phase(), v1::Phase::Starting | v1::Phase::Paused);
         let new_message = status.message != self.message && !status.message.is_empty();
         if self.bar.is_none() && waits && new_message {
@@ -134,8 +136,8 @@ impl Progress {
         lines
     }
 
-    /// Returns the notes that the previous update didn't have. A note isn't repeated if only its
-    /// numbers changed.
+    /// Returns the notes (advice and warnings) that are new since the previous status update. A
+    /// note isn't repeated if only its numbers changed.
     fn new_notes(&mut self, status: &v1::RunStatus) -> Vec<String> {
         let words = |note: &String| note.replace(|c: char| c.is_ascii_digit(), "");
         let known = std::mem::replace(&mut self.notes, status.notes.iter().map(words).collect());
@@ -144,7 +146,8 @@ impl Progress {
         new.map(|note| format!("note: {note}")).collect()
     }
 
-    /// Returns a notice if sampling a step will be slow, extrapolating from the last evaluation.
+    /// Returns a warning if sampling the completions of one training step will be slow, estimated
+    /// from the speed of the last evaluation.
     fn step_time(&mut self, status: &v1::RunStatus) -> Option<String> {
         let is_first = !status.tail.iter().any(has_completions);
         if self.step_time_printed || !is_first || status.phase() != v1::Phase::Sampling {

@@ -79,8 +79,8 @@ pub(crate) fn device(text: &str) -> Result<String, &'static str> {
         .ok_or("expected cpu or cuda:N, such as cuda:0")
 }
 
-/// Returns the config of the run to resume, with the values that it started with, or `None` for a
-/// new run.
+/// Returns the saved config of the run that is being resumed, with the values that the run started
+/// with. Returns `None` for a new run.
 async fn find_stored(
     args: &RunArgs,
     config: &RunConfig,
@@ -197,19 +197,20 @@ fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Result<(), Fa
     Ok(())
 }
 
-/// The progress display, log and dashboard of a run, an evaluation or a trial.
+/// The progress display, log and dashboard of a training run, of `tina eval` or of `tina try`.
 pub(crate) struct RunDisplay {
     progress: Progress,
     log: RunLog,
-    /// The roles that the user starts manually. A join command is printed for each.
+    /// The kinds of process, such as the learner, that the user must start manually. The command
+    /// that joins the run is printed for each.
     joining: &'static [&'static str],
     resumed: bool,
     dashboard: Option<RunDashboard>,
 }
 
 impl RunDisplay {
-    /// Creates the view of a standalone evaluation of the adapters in `names`. Without `launch`,
-    /// the user starts the workers.
+    /// Creates the display for `tina eval` on the adapters in `names`. If `launch` is false, the
+    /// user starts the rollout workers manually.
     pub(crate) fn for_evaluation(
         quiet: bool,
         names: Arc<OnceLock<Vec<String>>>,
@@ -285,7 +286,7 @@ impl RunDisplay {
     async fn begin(&self, address: &str, run_dir: &Path) {
         let say = |line: &str| self.progress.print_line(line);
         if let Err(error) = self.log.open(&run_dir.join("logs/coordinator.log")) {
-            say(&format!("the log can't be written: {error}"));
+            say(&format!("the run's log file can't be written: {error}"));
         }
         let place = shortest(run_dir);
         say(&format!("{}; coordinator at {address}", place.display()));
@@ -326,7 +327,8 @@ fn report(summary: &RunSummary) -> Value {
         "cost_usd": (summary.cost_usd * 1e6).round() / 1e6,
         "adapter": adapter.map(|path| path.to_string()),
     });
-    // These fields are omitted if empty, because most runs have no graded rewards or labels.
+    // Omit empty optional fields, because most runs have neither rewards with partial credit nor
+    // class labels.
     let is_empty = |value: &Value| value.is_null() || value == &json!([]);
     let optional = ["reward_before", "reward_after", "labels"];
     if let Value::Object(fields) = &mut report {
@@ -387,7 +389,7 @@ fn print_results(summary: &RunSummary) {
     let accuracies = [summary.accuracy_before, summary.accuracy_after];
     let is_graded = summary.reward_before.or(summary.reward_after).is_some();
     if is_graded {
-        // Where all rewards of an evaluation were 0 or 1, their mean is its accuracy.
+        // If all rewards of an evaluation were 0 or 1, the mean reward equals the accuracy.
         let rewards = [
             summary.reward_before.or(accuracies[0]),
             summary.reward_after.or(accuracies[1]),

@@ -9,7 +9,7 @@ use tokio::{
 
 use crate::Failure;
 
-/// A child process checks this often whether its parent is still alive.
+/// The interval at which a child process checks whether its parent is still alive.
 const PARENT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The exit status that shells report for a process killed by SIGPIPE.
@@ -21,7 +21,8 @@ const SIGPIPE_STATUS: i32 = 128 + 13;
 pub(crate) struct Stopped;
 
 impl Stopped {
-    /// Tells the parent process that work is left.
+    /// The exit status that tells the parent process that this process stopped before finishing its
+    /// work.
     pub(crate) const EXIT_STATUS: u8 = 3;
 }
 
@@ -40,8 +41,8 @@ pub(crate) fn exit_on_broken_pipe() {
     }));
 }
 
-/// Runs a role until its run is over. The role gets a future that resolves on a shutdown request;
-/// see [`requested`].
+/// Runs a learner or rollout worker until the training run is over. The learner or worker is given
+/// a future that resolves when shutdown is requested; see [`requested`].
 pub(crate) async fn watched<R, E>(
     parent: Option<u32>,
     role: impl FnOnce(Pin<Box<dyn Future<Output = ()> + Send>>) -> R,
@@ -62,9 +63,9 @@ where
     }
 }
 
-/// Resolves on a shutdown request: Ctrl-C, SIGTERM or a closed terminal. If `parent` is set, the
-/// process leaves Ctrl-C to that parent, which gets the signal too, and shuts down when the parent
-/// exits.
+/// Resolves when shutdown is requested by Ctrl-C, SIGTERM or a closed terminal. If `parent` is set,
+/// this process ignores Ctrl-C, which the parent also receives and handles, and shuts down when the
+/// parent exits.
 pub(crate) async fn requested(parent: Option<u32>) {
     let terminated = terminated();
     match parent {

@@ -11,7 +11,7 @@ use crate::words;
 /// Renders the text that `tina status` prints.
 pub(crate) fn to_text(status: &v1::RunStatus) -> String {
     let mut lines = Vec::new();
-    // The run is named, because the user may have given only a coordinator's address.
+    // Print the run's name, because the user may have given only a coordinator's address.
     if let Some(name) = Path::new(&status.run_dir).file_name() {
         lines.push(format!("run {}, {}", name.display(), status.run_dir));
     }
@@ -65,7 +65,8 @@ const WORKER_COLUMNS: [&str; 10] = [
 
 fn worker_row(status: &v1::RunStatus, worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
     let device = worker.device.as_ref().map_or("", |info| &info.device);
-    // The address of the worker's connection follows its host and process, and would only widen the table.
+    // `address` has the worker's host and process, followed by its network address in parentheses.
+    // Drop the network address to keep the table narrow.
     let process = worker.address.split(" (").next().unwrap_or_default();
     [
         worker.worker_id.clone(),
@@ -84,7 +85,8 @@ fn worker_row(status: &v1::RunStatus, worker: &v1::WorkerStatus) -> [String; WOR
     ]
 }
 
-/// Adds a table of the workers. Reasons for their states are too long for a cell, so they follow it.
+/// Adds a table of the rollout workers. The explanations of their states are too long for a cell,
+/// so they are listed below the table.
 fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
     let workers = &status.workers;
     if workers.is_empty() {
@@ -160,7 +162,8 @@ fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
     }
 }
 
-/// Metrics that compare the learner's log-probs with the sampled ones.
+/// The names of the metrics that compare the learner's log-probs with the rollout workers'
+/// log-probs.
 const COMPARED: [&str; 8] = [
     "entropy",
     "ratio_mean",
@@ -178,7 +181,8 @@ pub(crate) fn to_json(status: &v1::RunStatus) -> serde_json::Result<Value> {
     let mut json = serde_json::to_value(status)?;
     json["phase"] = words::phase(status).into();
     for (at, step) in status.tail.iter().enumerate() {
-        // A step that trained on no tokens has no such metrics, and 0 would be misleading.
+        // A step that trained on no tokens has no log-prob mismatch metrics, and reporting them as
+        // 0 would be misleading.
         if step
             .learner
             .is_some_and(|metrics| metrics.tokens_trained == 0)
@@ -191,7 +195,8 @@ pub(crate) fn to_json(status: &v1::RunStatus) -> serde_json::Result<Value> {
     Ok(json)
 }
 
-/// The share of the worker's KV cache that is in use, or a dash if the cache has no limit.
+/// Formats the percentage of the worker's KV cache that is in use, or a dash if the cache has no
+/// size limit.
 fn kv_usage(worker: &v1::WorkerStatus) -> String {
     match worker.kv_limit_bytes {
         0 => "-".to_owned(),

@@ -7,9 +7,9 @@ use tina_run_state::{
     summary::{accuracy_of, reward_of},
 };
 
-/// Step lines and evaluation lines are at most this wide.
+/// The maximum width, in characters, of the lines printed for steps and evaluations.
 const MAX_COLUMNS: usize = 100;
-/// This gap separates the fields of a line, and indents a continuation line.
+/// The spaces that separate the fields of a line, and that indent a continuation line.
 const GAP: &str = "  ";
 
 /// Formats a duration as `1:05` or `2:01:05`.
@@ -49,7 +49,8 @@ pub(crate) fn dollars(usd: f64) -> String {
     }
 }
 
-/// Formats a cost after a separator. Returns an empty string if no price is set.
+/// Returns `separator` followed by the cost in dollars, or an empty string if no price is
+/// configured.
 pub(crate) fn cost(separator: &str, usd: f64) -> String {
     if usd > 0.0 {
         format!("{separator}{}", dollars(usd))
@@ -58,7 +59,8 @@ pub(crate) fn cost(separator: &str, usd: f64) -> String {
     }
 }
 
-/// Formats `2:10 left` after a separator. Returns an empty string if the time is unknown.
+/// Returns `separator` followed by the remaining time, such as `2:10 left`, or an empty string if
+/// the time is unknown.
 pub(crate) fn time_left(separator: &str, seconds: f64) -> String {
     if seconds > 0.0 {
         format!("{separator}{} left", clock(seconds))
@@ -67,7 +69,7 @@ pub(crate) fn time_left(separator: &str, seconds: f64) -> String {
     }
 }
 
-/// Formats a policy version as its step and digest prefix, such as `12·9f3a1c2b`.
+/// Formats a policy version as its training step and the start of its hash, such as `12·9f3a1c2b`.
 pub(crate) fn version(version: Option<&v1::PolicyVersion>) -> String {
     let Some(version) = version else {
         return "none".to_owned();
@@ -94,7 +96,8 @@ pub(crate) fn phase(status: &v1::RunStatus) -> String {
     status.phase().name()
 }
 
-/// Formats the phase with its progress, such as `sampling 5/64`, or alone if it has no total.
+/// Formats the run's current phase with its progress, such as `sampling 5/64`. If the phase has no
+/// total count, only its name is returned.
 pub(crate) fn phase_progress(status: &v1::RunStatus) -> String {
     match status.phase_total {
         0 => phase(status),
@@ -102,14 +105,15 @@ pub(crate) fn phase_progress(status: &v1::RunStatus) -> String {
     }
 }
 
-/// Joins the fields that aren't empty. A field that would pass [`MAX_COLUMNS`] moves to an indented line, so that a
-/// terminal never breaks a number.
+/// Joins the non-empty fields into a line. A field that would extend beyond [`MAX_COLUMNS`] moves
+/// to a new, indented line, so that the terminal never wraps in the middle of a number.
 fn wrap(fields: &[String]) -> String {
     let mut lines = Vec::new();
     let mut line = String::new();
     for field in fields {
         let characters: Vec<char> = field.chars().collect();
-        // Only a name that the user has chosen can be longer than a line.
+        // Split a field that is longer than a whole line, which happens only if it contains a long
+        // user-chosen name.
         for piece in characters.chunks(MAX_COLUMNS - GAP.len()) {
             if !line.is_empty() {
                 if line.chars().count() + GAP.len() + piece.len() > MAX_COLUMNS {
@@ -124,7 +128,8 @@ fn wrap(fields: &[String]) -> String {
     lines.join("\n")
 }
 
-/// Formats the line for a finished step. Multiple rewards are listed on an indented line below it.
+/// Formats the output line for a finished training step. If the run has several rewards, they are
+/// listed on an indented line below it.
 pub(crate) fn step(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) -> String {
     let width = steps.to_string().len();
     let metrics = record.learner.unwrap_or_default();
@@ -160,7 +165,8 @@ pub(crate) fn step(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) 
     format!("{line}\n{}", wrap(&rewards))
 }
 
-/// Returns one field per reward, or none if they would only repeat the step's mean reward.
+/// Returns one text field for each reward function, or an empty list if the fields would only
+/// repeat the step's mean reward.
 fn reward_fields(record: &v1::StepRecord) -> Vec<String> {
     if let [only] = record.rewards.as_slice()
         && (only.mean - record.reward_mean).abs() < 1e-6
@@ -209,8 +215,8 @@ pub(crate) fn evaluation(record: &v1::EvalRecord) -> String {
     labeled_evaluation(&what, "held-out examples", record)
 }
 
-/// Formats an evaluation's line. `what` is its label, and `examples` is the noun for what was
-/// evaluated.
+/// Formats the output line for an evaluation. `what` is the label at the start of the line, and
+/// `examples` is the noun used for the evaluated items.
 pub(crate) fn labeled_evaluation(what: &str, examples: &str, record: &v1::EvalRecord) -> String {
     let mean = reward_of(record).map_or_else(|| percent(accuracy_of(record)), number);
     let result = format!("{mean} of {} {examples}", record.problems);
@@ -223,7 +229,8 @@ pub(crate) fn labeled_evaluation(what: &str, examples: &str, record: &v1::EvalRe
     if record.samples > 1 {
         fields.push(format!("{} completions each", record.samples));
     }
-    // A graded reward, such as that for half of a tool call, doesn't say how many answers are fully correct.
+    // With a reward that gives partial credit, such as for a half-correct tool call, the mean
+    // doesn't show how many answers are fully correct, so print the accuracy too.
     if record.reward.is_some() && record.accuracy > 0.0 {
         fields.push(format!("{:.1} % correct", 100.0 * record.accuracy));
     }

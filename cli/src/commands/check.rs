@@ -98,8 +98,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Describes the run's GPU memory use as TOML comments. GPUs that this machine doesn't have are
-/// estimated for common sizes.
+/// Describes the run's GPU memory use as TOML comments. If the config uses a GPU that this machine
+/// doesn't have, an estimate is given for each common GPU memory size.
 fn memory(config: RunConfig, args: &Args) -> Result<String, Failure> {
     let run = args.gpu_run(config)?;
     let mut lines = Vec::new();
@@ -116,7 +116,7 @@ fn memory(config: RunConfig, args: &Args) -> Result<String, Failure> {
 /// Returns the GPU memory that would be available to a run on this machine.
 fn gpu_bytes(device: &Device) -> Option<f64> {
     match device {
-        // This process's own CUDA context would be free for the run.
+        // Add back the memory of this process's CUDA context, which is freed before the run starts.
         Device::Cuda(gpu) => Some((gpu.free_bytes()? + CONTEXT) as f64),
         Device::Cpu => None,
     }
@@ -136,7 +136,8 @@ fn this_gpu() -> Result<GpuKind, Failure> {
 
 fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure> {
     let mut config = load_config(path, &args.sets)?;
-    // Roles that the config puts on the CPU are estimated as if they ran on the first GPU.
+    // If the config puts the learner or a rollout worker on the CPU, estimate as if it ran on the
+    // first GPU.
     config.learner.device = config.learner.device.replace("cpu", "cuda:0");
     for worker in &mut config.rollout.workers {
         worker.device = worker.device.replace("cpu", "cuda:0");

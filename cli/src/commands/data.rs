@@ -13,7 +13,7 @@ use tina_reward::calls::display_reference;
 
 use crate::Failure;
 
-/// This many rendered prompts are shown.
+/// The number of rendered prompts that `tina data` shows.
 const SHOWN: usize = 3;
 
 /// Show the size and prompt lengths of a config's dataset, and three prompts as the model sees them
@@ -44,7 +44,7 @@ struct DataSummary {
     /// The lengths of all prompts from the training sources, including those dropped for their
     /// length.
     prompt_tokens: LengthStats,
-    /// The kinds of reference answers among the training and held-out examples.
+    /// Counts of the training and held-out examples by the kind of their reference answer.
     answers: ReferenceReport,
     prompts: Vec<RenderedPrompt>,
 }
@@ -61,7 +61,8 @@ struct LengthStats {
     mean: f64,
 }
 
-/// A prefix shared with the first prompt is omitted if it has at least this many bytes.
+/// When printing a prompt, a prefix that it shares with the first prompt is omitted if the prefix
+/// has at least `LONG` bytes.
 const LONG: usize = 500;
 
 /// A prompt as the model sees it.
@@ -73,7 +74,8 @@ pub(super) struct RenderedPrompt {
     tokens: usize,
     #[serde(rename = "gold")]
     reference: String,
-    /// The length in bytes of the leading lines shared with the first prompt, such as a tool list.
+    /// The length in bytes of the leading lines (such as a tool list) that this prompt has in
+    /// common with the first prompt.
     #[serde(skip)]
     known: usize,
 }
@@ -129,7 +131,8 @@ pub(super) fn first_prompts(
     tokenizer: &Tokenizer,
 ) -> Result<Vec<RenderedPrompt>, Failure> {
     let mut shown: Vec<RenderedPrompt> = Vec::new();
-    // Several steps are searched, because a small dataset can repeat a prompt.
+    // Look through the prompts of several training steps, because a step can repeat a prompt if the
+    // dataset is small.
     for prompt in (1..=SHOWN as u64).flat_map(|step| data.prompts_of_step(step)) {
         if shown.len() < SHOWN && shown.iter().all(|other| other.id != prompt.id) {
             let text = tokenizer.decode(&prompt.tokens, false)?;
@@ -179,7 +182,7 @@ impl fmt::Display for RenderedPrompt {
 }
 
 impl LengthStats {
-    /// The lengths in `sorted` must be in ascending order.
+    /// Computes the statistics of token counts, which must be sorted in ascending order.
     fn from_sorted(sorted: &[u32]) -> Self {
         let (Some(&min), Some(&max)) = (sorted.first(), sorted.last()) else {
             return Self::default();
@@ -219,12 +222,12 @@ fn words(summary: &DataSummary) -> String {
     ));
     let kinds = summary.answers.kinds.iter();
     if kinds.len() > 0 {
-        lines.push("reference answers by kind, with the first of each:".to_owned());
+        lines.push("reference answers by kind, with the first example of each kind:".to_owned());
     }
     lines.extend(kinds.map(|(name, kind)| format!("{:>9}  {name}: {}", kind.count, kind.example)));
     if let Some(first) = &summary.answers.first_unjudged {
         lines.push(format!(
-            "reward {:?} can't score against {} of them; the first is in example {}, {:?}: {}; {}",
+            "reward {:?} can't score against {} of the reference answers; the first is in example {}, {:?}: {}; {}",
             first.reward,
             summary.answers.unjudged,
             first.problem,

@@ -110,7 +110,8 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     } else {
         load_config(&args.config, &sets)?
     };
-    // A run defaults to its own evaluation settings, and a config to those of the paper.
+    // When given a run folder, `tina eval` defaults to that run's evaluation settings. When given a
+    // config file, it defaults to the settings of the Tina paper.
     let mut samples = 1;
     let mut temperature = 0.6;
     let mut top_p = 0.95;
@@ -157,7 +158,7 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     })
 }
 
-/// Evaluates the remote model. A shutdown signal cancels the evaluation.
+/// Evaluates the remote model given by `--against`. A shutdown signal cancels the evaluation.
 async fn evaluate_baseline(
     baseline: Baseline,
     evaluated: EvaluationResult,

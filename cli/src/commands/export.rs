@@ -79,7 +79,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     if let Some(repo) = &args.push
         && !matches!(tina_hub::repository_name(repo), Ok((_, None)))
     {
-        return Err(format!("--push {repo}: must be ORG/NAME").into());
+        return Err(format!("--push {repo}: the Hugging Face repository must be ORG/NAME").into());
     }
     let run = ExportSource::open(args)?;
     let target = ExportTarget::new(&args.to, args.force)?;
@@ -147,14 +147,16 @@ impl ExportSource {
         })
     }
 
-    /// Opens a standalone adapter, which has no training config or journal.
+    /// Opens an adapter folder that doesn't belong to a run, and so has no training config or run
+    /// history.
     fn from_adapter(folder: &Path, model: Option<&str>) -> Result<Self, Failure> {
         let folder = folder.canonicalize()?;
         let adapter = AdapterFolder::open(&folder)?;
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         let model = model.map_or_else(|| adapter.base_model(), |model| Ok(model.to_owned()))?;
         let mut config = RunConfig::for_adapter(&name, &model, &adapter.config)?;
-        // A model without a chat template can't have been trained through one.
+        // If the base model has no chat template, the adapter must have been trained on raw
+        // prompts.
         let text = tina_model::open_text(&model.parse()?).ok();
         config.data.chat = text.is_none_or(|text| text.chat.is_some());
         Ok(Self {
@@ -164,8 +166,8 @@ impl ExportSource {
         })
     }
 
-    /// Returns the usage example for the model card. It is a placeholder if the model's files are
-    /// gone.
+    /// Returns an example prompt for the model card, or a placeholder if the base model's files no
+    /// longer exist.
     fn example(&self) -> UsageExample {
         let text = || {
             let source = self.config.model.source.parse().ok()?;
@@ -184,7 +186,8 @@ impl ExportSource {
         }
     }
 
-    /// Writes the weights and their companion files. Returns the dtype of the merged matrices.
+    /// Writes the exported weights and the files that accompany them. Returns the dtype of the
+    /// merged weight matrices.
     fn write(&self, args: &Args, target: &ExportTarget) -> Result<Option<ExportDtype>, Failure> {
         if let (ExportFormat::Peft, Some(folder)) = (args.format, &self.adapter) {
             for name in [ADAPTER_CONFIG, ADAPTER_WEIGHTS] {
@@ -198,7 +201,8 @@ impl ExportSource {
         let mut export = Export::open(&source, adapter.as_ref(), args.dtype)?;
         let text: &mut TextModel = export.text_mut();
         if self.config.data.chat {
-            // Creating the renderer installs the chat template that training used.
+            // The renderer is created only for its side effect: it sets the chat template in `text`
+            // to the one used in training.
             PromptRenderer::new(&self.config, text)?;
         }
         if self.config.has_tool_call_reward()

@@ -1,7 +1,8 @@
 //! `tina improve`: fine-tunes a run's best adapter on the user corrections in the run's folder.
 //!
 //! `improver` trains and evaluates, and `report` formats the results. The run's folder changes only
-//! after the new adapter has passed the held-out check.
+//! after an evaluation shows that the new adapter's held-out accuracy hasn't dropped by more than
+//! `--tolerance` allows.
 
 mod improver;
 mod report;
@@ -116,7 +117,8 @@ async fn improve(
         .into_iter()
         .map(|one| TokenizedCorrection::new(one, &format.text));
     let corrections: Vec<TokenizedCorrection> = corrections.collect::<Result<_, _>>()?;
-    let adapter = adapter.ok_or("the run has no adapter")?;
+    let adapter =
+        adapter.ok_or("the run has no adapter to improve; train one first with `tina up`")?;
     let mut improver = Improver::new(config, &format, &data, &corrections, decoder, adapter)?;
 
     let first = improver.answer_corrections()?;
@@ -136,16 +138,18 @@ async fn improve(
     ))
 }
 
-/// The evaluation results after one training round.
+/// The evaluation results after one round of `tina improve`. A round is a few optimizer steps
+/// followed by an evaluation.
 struct RoundResult {
     answers: Vec<CheckedResponse>,
     held_out: HeldOut,
-    /// The serialized adapter, if it passed the held-out check.
+    /// The serialized adapter, or `None` if its held-out accuracy dropped too much.
     weights: Option<Arc<[u8]>>,
 }
 
-/// Trains for up to `--rounds` rounds. Returns the passing round that satisfies the most
-/// corrections, or the last round if none passes. `first` holds the responses from before training.
+/// Alternates training and evaluation for up to `--rounds` rounds. Among the rounds that keep the
+/// held-out accuracy, returns the one that satisfies the most corrections. If no round keeps it,
+/// returns the last round. `first` holds the model's responses from before training.
 async fn train(
     args: &Args,
     improver: &mut Improver<'_>,
@@ -203,8 +207,8 @@ async fn train(
     Ok(chosen)
 }
 
-/// Replaces a correction's label with the dataset's spelling if they differ only in case, so that
-/// it doesn't become a new label.
+/// If a correction's label differs from a dataset label only in case (`Spam` and `spam`), replaces
+/// it with the dataset's spelling, so that the model isn't trained on a new label.
 fn normalize_label_case(corrections: &mut [Correction], data: &Dataset) {
     let known: BTreeSet<String> = data
         .train()

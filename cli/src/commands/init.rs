@@ -133,8 +133,8 @@ fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure>
     Ok(())
 }
 
-/// Writes a file. Without `overwrite`, this fails even if the file was created after the earlier
-/// check.
+/// Writes a file. Unless `overwrite` is set, writing fails if the file exists, even if another
+/// process created it after `tina init` checked for it.
 fn write(path: &Path, text: &str, overwrite: bool) -> Result<(), Failure> {
     let mut options = File::options();
     options.write(true).truncate(true);

@@ -68,7 +68,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         None => None,
     };
     shutdown::watched(join.exit_with_parent, async |shutdown| {
-        // If one role ends with an error, the other is asked to end and is waited for, so that the learner can save.
+        // If either the learner or the rollout worker in this process fails, the other is asked to
+        // stop and is awaited, so that the learner can save a checkpoint.
         let failed = Notify::new();
         let shutdown = select(shutdown, Box::pin(failed.notified()))
             .map(drop)

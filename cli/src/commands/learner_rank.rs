@@ -1,4 +1,5 @@
-//! `tina learner-rank`: computes a share of the learner's gradients in data-parallel training.
+//! `tina learner-rank`: runs an additional data-parallel rank, which computes the gradients for
+//! part of each batch.
 
 use std::path::PathBuf;
 
@@ -33,7 +34,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let rank0 = match (&args.learner, &args.run) {
         (Some(url), _) => Rank0::At(url.clone()),
         (None, Some(run)) => Rank0::In(run.join(ADDRESS_FILE)),
-        (None, None) => return Err("give --learner URL, or --run DIR".into()),
+        (None, None) => {
+            return Err("specify the learner to join: give --learner URL, or --run DIR".into());
+        }
     };
     let id = args.id.clone();
     let id = id.unwrap_or_else(|| super::default_id("learner-rank"));

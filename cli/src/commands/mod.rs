@@ -25,7 +25,8 @@ pub(crate) mod token;
 pub(crate) mod try_config;
 pub(crate) mod verify;
 
-/// Returns a unique id for a manually started role, from the host name and the process id.
+/// Returns a unique id for a manually started process, such as a rollout worker, from the host name
+/// and the process id.
 pub(crate) fn default_id(role: &str) -> String {
     format!("{role}-{}-{}", tina_net::host::name(), std::process::id())
 }

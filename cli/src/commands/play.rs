@@ -101,7 +101,8 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
         return Err(format!("{name} has no [environment]; see docs/environments.md").into());
     }
     config.check_programs_and_keys(&config_file)?;
-    // Processes beyond the number of episodes would stay idle.
+    // Start no more environment processes than there are episodes, because the extra ones would be
+    // idle.
     let episodes = u32::try_from(args.episodes).unwrap_or(u32::MAX);
     config.environment.processes = config.environment.processes.min(episodes.max(1));
     let compute = args.compute.as_in_run(&config);

@@ -109,8 +109,8 @@ struct InputCompletion {
 }
 
 impl InputCompletion {
-    /// Without a `row` field, reward programs get the whole line as the row. The reference answer
-    /// is required only if a reward compares with it.
+    /// Parses an input line. If the line has no `row` field, reward programs receive the whole line
+    /// as the dataset row. The reference answer is required only if a reward uses it.
     fn read(line: &lines::Line, needs_reference: bool) -> Result<Self, String> {
         let row = match line.get("row") {
             Some(Value::Object(row)) => row,
@@ -143,7 +143,8 @@ impl InputCompletion {
         }
     }
 
-    /// Returns the completion as rewards see it, and its dataset row.
+    /// Returns the completion in the form that reward functions take, together with its dataset
+    /// row.
     fn view(&self) -> (CompletionView<'_>, Option<&str>) {
         let view = CompletionView {
             text: &self.text,
@@ -162,12 +163,14 @@ impl InputCompletion {
 struct Groups {
     count: usize,
     named: HashMap<String, usize>,
-    /// The reference answer and prompt of the previous line, if its group was unnamed.
+    /// The reference answer and prompt of the previous input line, if that line had no `group`
+    /// field.
     last: Option<(ReferenceAnswer, String)>,
 }
 
 impl Groups {
-    /// Returns the group index of the next line.
+    /// Returns the index of the group that an input line belongs to. `name` is the line's `group`
+    /// field.
     fn find(&mut self, name: Option<String>, input: &InputCompletion) -> usize {
         let like = (input.reference.clone(), input.prompt.clone());
         let group = match name {
@@ -186,7 +189,7 @@ impl Groups {
     }
 }
 
-/// Tokenizes the completion if a reward needs tokens that the line doesn't provide.
+/// Tokenizes the completion if a reward needs its tokens and the input line doesn't provide them.
 fn count_tokens(
     scorer: &Scorer,
     config: &RunConfig,

@@ -86,9 +86,11 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 
 /// A conversation with a model.
 struct ChatSession {
-    /// If the format has no chat template, the model completes raw prompts.
+    /// The chat template and sampling parameters. Without a chat template, the model completes raw
+    /// prompts.
     format: ChatFormat,
-    /// The run's prompt template, if the question is its only field.
+    /// The run's prompt template, which wraps the text that the user types. `None` if the template
+    /// needs dataset fields other than `{question}`.
     template: Option<QuestionTemplate>,
     engine: Engine,
     messages: Vec<ChatMessage>,
@@ -138,7 +140,7 @@ impl ChatSession {
         let template = run.as_ref().map(QuestionTemplate::from_config).transpose();
         if let Err(reason) = &template {
             eprintln!(
-                "A question alone is not enough for this run: {reason}. Type the whole prompt, as `tina data` shows it."
+                "This run's prompt template can't be applied to your input automatically: {reason}. Type the whole prompt, as `tina data` shows it."
             );
         }
         let mut talk = Self {

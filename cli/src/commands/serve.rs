@@ -122,7 +122,7 @@ impl Usage {
         ) {
             (_, Err(reason)) => (
                 format!(
-                    "A question alone is not enough for this run: {reason}. Send the whole message, as in training:"
+                    "This run's prompt template can't be applied to user messages automatically: {reason}. Send the whole message, as in training:"
                 ),
                 message,
             ),
@@ -149,7 +149,8 @@ impl Usage {
         };
         let mut body = json!({"model": model, "messages": [{"role": "user", "content": content}]});
         if !served.format.tools.is_empty() {
-            // With `tool_choice`, the server adds the run's tools to the prompt.
+            // If a request has `tool_choice` but no `tools`, the server adds the tools that the run
+            // was trained with to the prompt.
             body["tool_choice"] = "auto".into();
         }
         Self {

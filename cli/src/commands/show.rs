@@ -1,4 +1,5 @@
-//! `tina show`: serves the dashboard for a folder of runs. The dashboard of `tina up` is here too.
+//! `tina show`: serves the dashboard for a folder of runs. This module also starts the dashboard
+//! that `tina up` serves during training.
 
 use std::{
     net::SocketAddr,
@@ -58,8 +59,8 @@ pub(crate) struct RunDashboard {
 }
 
 impl RunDashboard {
-    /// Uses the coordinator's host, TLS and token settings. Returns `None` if the config disables
-    /// the dashboard.
+    /// Configures the dashboard with the coordinator's host, TLS and token settings. Returns `None`
+    /// if the config disables the dashboard.
     pub(crate) fn from_config(config: &RunConfig) -> Result<Option<Self>, Failure> {
         let cluster = &config.cluster;
         if cluster.page_port == 0 {
@@ -80,10 +81,11 @@ impl RunDashboard {
         }))
     }
 
-    /// Starts the server, and returns a line with its URL or the error. A failure doesn't stop the
-    /// run.
+    /// Starts the dashboard server, and returns a line to print with its URL or the error. A
+    /// failure doesn't stop the training run.
     pub(crate) async fn open(&self, run_dir: &Path) -> String {
-        // Sibling runs are shown only on loopback, so that remote users see just this run.
+        // The other runs in the parent folder are shown only if the dashboard listens on loopback,
+        // so that remote users see only this run.
         let all = if self.local { run_dir.parent() } else { None };
         let serve = async || -> Result<String, Failure> {
             let runs = Runs::open(all.unwrap_or(run_dir))?.with_status(self.status.subscribe());

@@ -57,7 +57,8 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let folder = args.target.folder();
-    // A run without an address file has no live coordinator.
+    // A running coordinator keeps a file with its address in the run's folder, so if the file is
+    // missing, the run isn't running.
     let ended = folder.filter(|run| run.is_dir() && !run.join(ADDRESS_FILE).exists());
     if let Some(run) = ended {
         return show(&ended_run(&run)?, args.json);

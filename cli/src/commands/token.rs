@@ -1,4 +1,5 @@
-//! `tina token`: creates a cluster's secret, or derives a role's token from it.
+//! `tina token`: creates a cluster's secret, or derives from it the access token for one client
+//! role (worker, learner, reader or operator).
 
 use std::path::PathBuf;
 
@@ -39,7 +40,7 @@ fn derived(args: &Args, role: Role) -> Result<String, Failure> {
     })?;
     if let Some(own) = role_of_token(&secret) {
         return Err(format!(
-            "this is the token of the role {own}: tokens of other roles can only be derived from the secret"
+            "the given value is the token of the role {own}, not the cluster's secret: tokens of other roles can only be derived from the secret"
         )
         .into());
     }

@@ -14,10 +14,10 @@ use tina_run_state::{questions, statistics::Estimate};
 
 use crate::{Failure, run, shutdown::Stopped};
 
-/// This many sample completions are shown.
+/// The number of example completions that `tina try` prints.
 const SHOWN: usize = 5;
-/// The output shows this many characters from the end of a question and from the start of a
-/// completion.
+/// The numbers of characters that are printed from the end of each question (`QUESTION`) and from
+/// the start of each completion (`ANSWER`).
 const QUESTION: usize = 160;
 const ANSWER: usize = 300;
 
@@ -176,8 +176,8 @@ fn advice(advice: &Advice, args: &Args) -> String {
     let config = args.config.display();
     match (key, value) {
         (Some(key), Some(value)) => {
-            // Data and sampling keys change the base model's completions, so `tina try` can show
-            // their effect.
+            // Changing a `data` or `sampling` key changes the base model's completions, so `tina
+            // try` can show the effect without training.
             let changes_answers = ["data.", "sampling."]
                 .iter()
                 .any(|part| key.starts_with(part));

@@ -12,7 +12,7 @@ use tina_reward::Verifier;
 
 use crate::{Failure, lines};
 
-/// At most this many lines are verified in one parallel batch.
+/// The maximum number of input lines that are verified in one parallel batch.
 const BATCH: usize = 1024;
 
 /// Verify math answers: read JSON lines {"gold": ..., "completion": ...} and print whether each
@@ -77,8 +77,9 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     }
 }
 
-/// Reads the next line and any that are already buffered, so that a caller who writes one line gets
-/// its result at once. Returns no lines at the end of the input.
+/// Reads the next input line, plus any further lines that are already buffered. Not waiting for a
+/// full batch lets a caller write one line and get its result immediately. Returns an empty list at
+/// the end of the input.
 fn batch(input: &mut Text) -> std::io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
     while lines.is_empty() || (lines.len() < BATCH && input.buffer().contains(&b'\n')) {

@@ -30,8 +30,8 @@ use tokio::sync::watch;
 
 use crate::{DashboardError, completions, episode::task_text, examples, metrics, notes};
 
-/// A live run writes to its journal at least every ten seconds, so it counts as dead after this
-/// long without a write.
+/// A run is considered dead if it hasn't written to its database (the journal) for `SILENCE`. A
+/// live run writes at least every ten seconds.
 const SILENCE: Duration = Duration::from_secs(60);
 /// How many bytes of a log are shown, counted from its end.
 const LOG_TAIL_BYTES: u64 = 200_000;
@@ -52,10 +52,10 @@ pub(crate) enum RunLifecycle {
 /// The path of the model's API, which the dashboard uses for chat and feedback.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub enum ModelApi {
-    /// The server has a single run.
+    /// The server has a single run, whose model API is at `v1`.
     #[serde(rename = "v1")]
     Own,
-    /// Each run has its own path.
+    /// Each run has its own model API, at `runs/{run}/v1`.
     #[serde(rename = "runs/{run}/v1")]
     ByRun,
 }
@@ -79,12 +79,12 @@ struct RunListEntry {
     planned: Option<u64>,
     /// The accuracy of the newest evaluation.
     accuracy: Option<f64>,
-    /// Seconds since something was written to the journal.
+    /// The seconds since the run last wrote to its database (the journal).
     age: f64,
     error: Option<String>,
 }
 
-/// An open run folder with its journal and config.
+/// An open run folder, with its config and its journal (the database of steps and completions).
 pub(crate) struct OpenRun {
     pub(crate) folder: PathBuf,
     pub(crate) name: String,
@@ -233,8 +233,8 @@ impl Runs {
         Ok(self.folders()?.into_iter().map(listed).collect())
     }
 
-    /// Returns a run's data without completions, including the steps after `after`. Static data,
-    /// such as the config, is sent only if `after` is 0.
+    /// Returns a run's data without completions. Only the steps after step number `after` are
+    /// included. Data that doesn't change, such as the config, is included only if `after` is 0.
     fn run(&self, name: &str, after: u64) -> Result<Value, DashboardError> {
         let run = self.find(name)?;
         let (reader, config) = (&run.reader, run.config.as_ref());
@@ -256,7 +256,8 @@ impl Runs {
         notes.extend(tina_run_state::notes::notes(&steps, &evals, config));
         let warnings = messages::warnings(&run.folder).into_iter();
         notes.extend(warnings.map(|warning| format!("Warning {warning}")));
-        // Filtering the training set by pass rate shifts every curve, so a note points it out.
+        // Filtering the training set by pass rate shifts every training curve, so the dashboard
+        // shows a note about it.
         if config.is_some_and(|config| config.data.pass_rate.is_some()) {
             let problems = fs::read_to_string(run.folder.join(DATASET_SUMMARY_FILE));
             notes.extend(problems.map(|text| format!("Dataset: {text}.")));
@@ -325,8 +326,9 @@ impl OpenRun {
         })
     }
 
-    /// Returns a round's prompts, each with its question: the part that differs from the other
-    /// prompts. An environment's task is shown with one line per field.
+    /// Returns the prompts of one training step or evaluation (a round). Each prompt is paired with
+    /// a short form that omits the text common to all the prompts. An environment's task is
+    /// formatted with one line per field.
     pub(crate) fn prompts(
         &self,
         round: RoundId,
@@ -347,7 +349,8 @@ impl OpenRun {
     }
 
     fn state(&self, done: u64) -> RunLifecycle {
-        // A run of the Tinker API has no planned steps, so it may end at any step.
+        // A run driven through the Tinker API has no planned number of steps, so it counts as
+        // finished at any step.
         let finished = self.planned().is_none_or(|planned| done >= planned);
         let has_address = self.folder.join(ADDRESS_FILE).exists();
         if has_address && age(&self.folder) < SILENCE {
@@ -388,7 +391,8 @@ impl OpenRun {
         logs.sorted().collect()
     }
 
-    /// The last line of the coordinator's log, if it may say why the run ended.
+    /// Returns the last line of the coordinator's log, unless its level is too low to explain why
+    /// the run ended.
     fn last_log_line(&self) -> Option<String> {
         let text = end_of(&self.folder.join("logs/coordinator.log")).ok()?;
         // An INFO or DEBUG line doesn't explain why the run ended.
@@ -400,13 +404,14 @@ impl OpenRun {
     }
 }
 
-/// The time since something was written to the journal of the run in `folder`.
+/// Returns the time since the run in `folder` last wrote to its database (the journal).
 #[allow(
     clippy::disallowed_methods,
     reason = "file timestamps use the wall clock"
 )]
 fn age(folder: &Path) -> Duration {
-    // Empty files are ignored, because merely reading the journal can create an empty WAL file.
+    // Empty files are ignored, because merely reading the SQLite database can create an empty
+    // write-ahead log (WAL) file.
     let written = |name: &str| {
         let file = fs::metadata(folder.join(name)).ok()?;
         if file.len() == 0 {

@@ -1,4 +1,5 @@
-//! Serves a round's completions, grouped by prompt, and their per-token data.
+//! Serves the completions of one training step or evaluation, grouped by prompt, and their
+//! per-token data.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use crate::{
 pub(crate) struct ShownGroup {
     number: u32,
     problem: String,
-    /// The prompt without the text that all prompts share.
+    /// The prompt without the text that is common to all prompts, such as the system message.
     question: String,
     /// The prompt as the model sees it, or the task of an environment.
     prompt: String,
@@ -38,7 +39,8 @@ struct ShownSample {
     reward: f64,
     judged: bool,
     correct: bool,
-    /// The value of each reward by name. Null means that the reward left the completion unscored.
+    /// The value of each reward function, by name. Null means that the function didn't score the
+    /// completion.
     rewards: Map<String, Value>,
     /// The explanation of each reward's value, by reward name.
     reasons: BTreeMap<String, String>,
@@ -55,15 +57,16 @@ pub(crate) struct ShownTokens {
     texts: Vec<String>,
     /// Log-probs under the sampling distribution, rounded to three decimals.
     logprobs: Vec<f32>,
-    /// The learner's log-probs minus the sampled ones, in nats. Empty if they are the same, or if
-    /// the learner did not train on these tokens.
+    /// For each token, the learner's log-prob minus the rollout worker's log-prob, in nats. Empty
+    /// if all the log-probs are equal, or if the learner did not train on the completion.
     apart: Vec<f32>,
-    /// For each policy version, the index of its first token and the version's step.
+    /// For each policy version that sampled part of the completion, the index of the first token
+    /// that it sampled and the version's training step.
     versions: Vec<(u32, u64)>,
 }
 
-/// The groups of a round that the journal has so far. `tokenizer` is called only if there are
-/// episodes.
+/// Returns the groups of completions recorded so far for one training step or evaluation (a round).
+/// `tokenizer` is called only if the completions are episodes in an environment.
 pub(crate) fn batch(
     run: &OpenRun,
     round: RoundId,
@@ -99,8 +102,8 @@ pub(crate) fn batch(
             reference: display_reference(&prompt.reference).into_owned(),
         });
     }
-    // Only groups without completions are hidden. Replaced groups are shown, although they weren't
-    // trained on.
+    // Hide only the groups that have no completions. A group that was replaced by another prompt's
+    // group is still shown, although it wasn't trained on.
     groups.retain(|group| !group.samples.is_empty());
     Ok(groups)
 }

@@ -25,7 +25,8 @@ struct TranscriptTurn {
 
 #[derive(Debug, PartialEq, Serialize)]
 struct TranscriptMessage {
-    /// The role is system, user, assistant or tool, or empty if the chat template doesn't name one.
+    /// The message's role: system, user, assistant or tool. Empty if the chat template doesn't mark
+    /// the role.
     role: &'static str,
     text: String,
 }
@@ -111,7 +112,8 @@ impl EpisodeReader {
     }
 }
 
-/// The role that a word of a chat template names. The word may be a special token.
+/// Returns the message role, such as `user`, that a word in the rendered chat template stands for.
+/// The word may be a special token, such as `<|user|>`.
 fn role_of(word: &str) -> Option<&'static str> {
     let name = word.trim_matches(['<', '|', '｜', '>', '[', ']']);
     Some(match name.to_lowercase().as_str() {

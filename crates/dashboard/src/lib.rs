@@ -55,7 +55,8 @@ const HEAD: &str = concat!(
     include_str!("../web/body.html"),
 );
 
-/// The scripts. They share one scope, and `page.js` comes first.
+/// The dashboard's JavaScript files, concatenated. They all run in one scope, and `page.js` comes
+/// first.
 const SCRIPTS: &str = concat!(
     "<script>\n",
     include_str!("../web/uplot/uPlot.iife.min.js"),

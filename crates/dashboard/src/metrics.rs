@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 
 use tina_proto::v1::{Phase, RunStatus, WorkerStatus};
 
-/// Every state has a series, with the value 0 or 1, so that an alert can compare it before it first occurs.
+/// All worker states. Each state is always exported as a time series with the value 0 or 1, so that
+/// an alert rule can refer to a state that hasn't occurred yet.
 const WORKER_STATES: [&str; 7] = [
     "loading", "syncing", "ready", "failing", "refused", "left", "lost",
 ];
@@ -64,8 +65,8 @@ fn add_progress(out: &mut Exposition, status: &RunStatus) {
     );
 }
 
-/// The status reports 0 while the remaining time is unknown. NaN keeps graphs from showing that as
-/// a finished run.
+/// Returns the estimated remaining time, or NaN if it is unknown. The status reports an unknown
+/// time as 0, which a graph would show as a finished run.
 fn remaining_seconds(status: &RunStatus) -> f64 {
     if status.tail.is_empty() {
         f64::NAN
@@ -90,7 +91,7 @@ fn add_last_step(out: &mut Exposition, status: &RunStatus) {
     );
     out.metric(
         "groups_without_signal_ratio",
-        "Share of the last step's groups whose rewards were all equal.",
+        "Fraction of the last step's groups whose rewards were all equal.",
         step.groups_without_signal,
     );
     out.metric(
@@ -100,7 +101,7 @@ fn add_last_step(out: &mut Exposition, status: &RunStatus) {
     );
     out.metric(
         "truncated_ratio",
-        "Share of the last step's completions that hit the token limit.",
+        "Fraction of the last step's completions that hit the token limit.",
         step.truncated_share,
     );
     out.metric("entropy_nats", "Mean entropy per token.", learner.entropy);
@@ -165,11 +166,11 @@ fn add_workers(out: &mut Exposition, status: &RunStatus) {
     out.per_worker(workers, |worker| worker.kv_bytes as f64);
 }
 
-/// The text of a scrape, written one metric family at a time.
+/// The Prometheus text response, written one metric family at a time.
 #[derive(Default)]
 struct Exposition {
     text: String,
-    /// The family that the next samples belong to.
+    /// The name of the metric family that is currently being written.
     name: &'static str,
 }
 
@@ -212,7 +213,8 @@ impl Exposition {
     }
 }
 
-/// Escapes a label's value. The format has only these three escapes.
+/// Escapes a Prometheus label value. The format escapes only backslashes, double quotes and
+/// newlines.
 fn escape(text: &str) -> String {
     text.replace('\\', "\\\\")
         .replace('"', "\\\"")

@@ -1,5 +1,5 @@
-//! Notes that the dashboard adds to those of [`tina_run_state::notes`]: how the run ended, and
-//! where its curves have turning points.
+//! Explanatory notes that the dashboard shows in addition to those from [`tina_run_state::notes`]:
+//! how the run ended, and where its training curves have turning points.
 
 use tina_config::RunConfig;
 use tina_proto::v1::StepRecord;

@@ -7,7 +7,8 @@ use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
 
 use crate::{DashboardError, Runs, document};
 
-/// No more completions are embedded once the responses reach this many bytes.
+/// The size in bytes of the embedded API responses at which no more completions are added to the
+/// HTML file.
 const MAX_EMBEDDED_BYTES: usize = 8_000_000;
 
 /// Returns the standalone dashboard of the run in `folder`, with its metrics, config and examples.
@@ -56,7 +57,8 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
 struct EmbeddedResponses<'a> {
     runs: &'a Runs,
     run: &'a str,
-    /// The members of a JSON object that maps each path to its response.
+    /// The embedded API responses so far, as the members of a JSON object that maps each path to
+    /// its response.
     json: String,
 }
 
@@ -65,11 +67,12 @@ impl EmbeddedResponses<'_> {
         self.embed(&[&[what, self.run], rest].concat())
     }
 
-    /// Embeds the response for a path. Returns false if it is empty, unavailable or over the size
-    /// limit.
+    /// Embeds the API response for a path in the HTML file. Returns false if the response is empty,
+    /// unavailable or over the size limit.
     fn embed(&mut self, path: &[&str]) -> Result<bool, DashboardError> {
         let answer = match self.runs.respond(path) {
-            // The folders of older runs have no tokenizer.
+            // Skip a response that needs a missing file. For example, runs created by older
+            // versions have no tokenizer in their folder.
             Err(DashboardError::File { .. }) => return Ok(false),
             answer => answer?,
         };

@@ -75,7 +75,8 @@ async fn metrics(State(runs): State<Arc<Runs>>) -> Result<Response, HttpError> {
     Ok(typed_response(200, "text/plain; version=0.0.4", text))
 }
 
-/// Creates a route that passes this name and the route's parameters to [`Runs::respond`].
+/// Creates a GET route that calls [`Runs::respond`] with `name` followed by the route's path
+/// parameters.
 fn data(name: &'static str) -> MethodRouter<Arc<Runs>> {
     get(
         async move |State(runs): State<Arc<Runs>>, parameters: RawPathParams| {

@@ -19,9 +19,10 @@
 //!    above both the lowest earlier value and the lowest later value. A trough is a peak of the
 //!    negated curve.
 //!
-//! No other point counts as a turning point.
+//! The rule above is the only way in which a point counts as a turning point.
 
-/// Shorter curves are too noisy to have a turning point.
+/// The minimum number of values in a curve. Shorter curves are too noisy for a turning point to be
+/// detected.
 const MIN_VALUES: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,7 +142,7 @@ mod tests {
     fn what_only_rises_or_only_falls_has_no_peak() {
         let rising = curve(200, 0.05, 1, |t| t);
         let falling = curve(200, 0.05, 2, |t| 1.0 - t);
-        // This curve saturates after a fifth of the run.
+        // A curve that rises for the first fifth of the run and then stays flat.
         let full = curve(200, 0.0, 3, |t| ramp(t, 0.0, 0.2));
         let flat: Vec<_> = (1..=50).map(|step| (step, 0.0)).collect();
         for curve in [&rising, &falling, &full, &flat] {

@@ -61,7 +61,7 @@ async fn a_run_is_reported_with_its_metrics() {
         (&model["value"], &model["changed"]),
         (&"\"model.gguf\"".into(), &true.into())
     );
-    // An incremental request omits what the client already has.
+    // A request for the steps after step 98 omits the data that the client already has.
     let later = get_json(&runs, &format!("run/{name}/98"));
     assert_eq!(later["steps"].as_array().unwrap().len(), 2);
     assert!(later["about"].is_null());

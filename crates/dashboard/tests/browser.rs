@@ -11,7 +11,8 @@ use tina_net::listener::ListenOptions;
 
 use crate::{api::LOOKED_UP, chromium::Browser, fake_run::FakeRun};
 
-/// This script counts the displayed completions. One card can represent several identical ones.
+/// A script that counts the displayed completions. One card on the dashboard can represent several
+/// identical completions.
 const COMPLETIONS: &str = "[...document.querySelectorAll('.sample')]\
     .reduce((sum, card) => sum + parseInt(card.querySelector('.count')?.textContent ?? 1), 0)";
 
@@ -211,12 +212,13 @@ async fn two_thousand_steps_are_quick_and_light() {
     browser.wait("document.querySelectorAll('.chart canvas').length > 10");
     browser.eval("document.querySelector('nav a[href*=completions]').click()");
     browser.wait(&format!("{COMPLETIONS} === 64"));
-    // Equal completions share a card.
+    // Identical completions are displayed as one card.
     browser.wait("document.querySelectorAll('.sample').length < 64");
     println!(
         "first paint {paint:.0} ms, {drawn:.0} ms of work until all curves are drawn, {memory} MB; saved in {saving:.1?}, {size:.1} MB"
     );
-    // Other processes can delay the first paint, but they don't affect the page's CPU time.
+    // Use the smaller of the time to first paint and the page's CPU time, because other processes
+    // on a busy machine can delay the paint but don't affect the CPU time.
     assert!(paint.min(drawn) < 1000.0 && memory < 100 && size < 10.0);
     assert_eq!(browser.thrown, Vec::<String>::new());
 }
@@ -289,8 +291,9 @@ async fn what_is_selected_in_a_log_stays_so_while_the_log_grows() {
     assert_eq!(browser.thrown, Vec::<String>::new());
 }
 
-/// Opens every view of the run in `TINA_PICTURED` at desktop and phone sizes. Screenshots for the
-/// README and docs are written to the folder in `TINA_PICTURES`.
+/// Opens every dashboard view at desktop and phone sizes, for the run whose folder is in the
+/// environment variable `TINA_PICTURED`. Screenshots for the README and docs are written to the
+/// folder in `TINA_PICTURES`.
 #[ignore = "needs Chromium, and a run in TINA_PICTURED"]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_real_run_is_shown_on_a_desk_and_on_a_phone() {

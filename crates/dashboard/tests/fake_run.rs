@@ -1,4 +1,5 @@
-//! Builds fake run folders with a journal, a config and a tokenizer.
+//! Builds fake run folders, each with a config, a tokenizer and a journal (the database of steps
+//! and completions).
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -20,7 +21,7 @@ const CONFIG: &str = "[run]\nname = \"made-up\"\nsteps = 100\n[model]\nsource = 
 const ENVIRONMENT: &str = "[run]\nname = \"played\"\nsteps = 100\n[model]\nsource = \"/home/me/model.gguf\"\n[data]\n\
     source = \"tasks.jsonl\"\nheld_out = 4\n[environment]\ncommand = [\"python3\", \"game.py\"]\n";
 
-/// A fake run whose journal is still open for writing.
+/// A fake run whose database (the journal) is still open for writing.
 pub(crate) struct FakeRun {
     pub(crate) folder: TempDir,
     journal: Journal,

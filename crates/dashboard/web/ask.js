@@ -1,7 +1,8 @@
-// Asks the base model and a trained one the same thing, where `tina serve` or `tina show` stands behind the page.
+// The chat view: sends the same prompt to the base model and to a trained model. Needs the model API of `tina
+// serve` or `tina show`.
 
 /**
- * Writes a model's answer into an element as it comes, and returns the answer's id.
+ * Streams a model's response into an element, and returns the response's id.
  * @param {ServedRun} run
  * @param {string} model
  * @param {string} content
@@ -9,7 +10,7 @@
  */
 async function answer(run, model, content, into) {
   const messages = [{ role: 'user', content }];
-  // The choice offers the run's functions, if it has any.
+  // Sending `tool_choice` without `tools` makes the server offer the run's own tools, if it has any.
   const request = { model, messages, tool_choice: 'auto', stream: true, temperature: 0, max_tokens: 1024 };
   const { body } = await callApi(run, 'chat/completions', request);
   const reader = /** @type {ReadableStream} */ (body).pipeThrough(new TextDecoderStream()).getReader();
@@ -29,7 +30,7 @@ async function answer(run, model, content, into) {
 }
 
 /**
- * A call as people write it in a correction.
+ * Formats a tool call the way a user would type it in a correction.
  * @param {{ name: string, arguments: string }} call
  */
 function shownCall(call) {
@@ -38,7 +39,7 @@ function shownCall(call) {
 }
 
 /**
- * What to type: a problem that the run was evaluated with.
+ * Returns placeholder text for the input box: an example that the run was evaluated on.
  * @param {ServedRun} run
  */
 async function exampleOf(run) {
@@ -48,7 +49,7 @@ async function exampleOf(run) {
 }
 
 /**
- * Adds the adapters that there are now to a choice.
+ * Adds the run's currently available adapters to a dropdown.
  * @param {ServedRun} run
  * @param {HTMLSelectElement} select
  */
@@ -60,7 +61,8 @@ async function offerAdapters(run, select) {
 }
 
 /**
- * A box for questions, each asked by itself; above it those before, with the answers beside each other.
+ * Shows an input box for independent single-turn prompts. Earlier prompts appear above it, with the models'
+ * responses side by side.
  * @param {HTMLElement} root
  * @param {ServedRun & { done: number }} run
  */
@@ -70,7 +72,8 @@ async function asking(root, run) {
     return root.replaceChildren(el('p', { class: 'soft' }, 'To chat with the model here, run ', command, '.'));
   }
   const trained = el('select', { 'aria-label': 'adapter' }, run.done > 0 && el('option', {}, 'latest'));
-  // To list the adapters loads the model in `tina show`, so it waits until somebody wants to choose.
+  // Listing the adapters makes `tina show` load the model, so the list is fetched only when the dropdown gets
+  // focus.
   trained.onfocus = () => offerAdapters(run, trained).catch(trouble);
   const placeholder = await exampleOf(run);
   const rows = Math.min(placeholder.split('\n').length + 1, 12);

@@ -1,8 +1,8 @@
-// What the runs were told to do, and what their processes wrote.
+// The config and log views: the runs' settings, and the logs of their processes.
 
 let onlyChanged = true;
 
-/** The keys of the configs; of several runs beside each other. */
+/** Shows the config keys and their values. Several runs are shown side by side. */
 function config(root, runs) {
   const keys = new Map();
   runs.forEach((run, at) => {
@@ -39,7 +39,10 @@ function config(root, runs) {
 
 let log;
 
-/** The logs of a run's processes: their ends. What is there stays, so that it can be selected and copied. */
+/**
+ * Shows the end of each log of a run's processes. Text already on screen is kept, so that the user can select
+ * and copy it.
+ */
 async function logs(root, run) {
   const names = run.about.logs;
   if (!names.includes(log)) log = names.includes('coordinator.log') ? 'coordinator.log' : names[0];
@@ -57,7 +60,10 @@ async function logs(root, run) {
   if (fresh) root.querySelector('pre').append(fresh);
 }
 
-/** What a log has behind the part that was read before. Both are its end, so the newer one may begin later. */
+/**
+ * Returns the part of `text` that was logged after `before`. Both strings are tails of the same log, so
+ * `text` may start later in the log than `before`.
+ */
 function after(before, text) {
   const end = before.slice(-1000);
   const at = text.lastIndexOf(end);

@@ -1,11 +1,12 @@
-// Corrections of answers, and the button that has the model learn them.
+// User feedback on the model's responses, and the button that fine-tunes the model on that feedback.
 
 /** @typedef {{ name: string, api?: string, corrections?: number }} ServedRun */
 /** @typedef {{ text: string, meets: boolean }} CheckedAnswer */
 /** @typedef {{ question: string, answer: string, reward: number, before: CheckedAnswer, after: CheckedAnswer }} Compared */
 
 /**
- * Calls the API of a run's model: by POST if there is a body. It throws the server's message if that refuses.
+ * Calls the API of a run's model, with POST if there is a body. If the server rejects the request, throws its
+ * error message.
  * @param {ServedRun} run
  * @param {string} route
  * @param {object} [body]
@@ -20,7 +21,8 @@ async function callApi(run, route, body) {
 }
 
 /**
- * A text with its line breaks. Of a long one the first lines are shown, and a button shows the rest.
+ * Renders a text with its line breaks. For a long text, only the first lines are shown, with a button that
+ * reveals the rest.
  * @param {string} text
  */
 function folded(text) {
@@ -36,9 +38,10 @@ function folded(text) {
 }
 
 /**
- * The controls below an answer: right, wrong, or the right answer. There are none where no model stands behind the page.
+ * Builds the controls below a response, with which the user marks it as correct or wrong, or types the
+ * correct answer. There are no controls if the server has no model API.
  * @param {ServedRun} run
- * @param {object} answer Names the answer as `/v1/feedback` takes it.
+ * @param {object} answer The fields that identify the response in a request to `/v1/feedback`.
  */
 function feedback(run, answer) {
   if (!run.api) return null;
@@ -66,7 +69,7 @@ function feedback(run, answer) {
 }
 
 /**
- * Enter sends the form, and Shift with Enter begins a line.
+ * Makes Enter submit the form, and Shift+Enter insert a line break.
  * @param {HTMLTextAreaElement} field
  * @param {HTMLFormElement} form
  */
@@ -88,7 +91,7 @@ function beforeAndAfterTable(corrections) {
 }
 
 /**
- * Shows how many corrections a run has, with the buttons that learn them and go back.
+ * Shows how many corrections a run has, with buttons to fine-tune on them and to undo the fine-tuning.
  * @param {ServedRun} run
  */
 function showImprove(run) {

@@ -1,8 +1,9 @@
-// How each held-out problem went over the run, and its completions then and now.
+// The examples view: shows each held-out example's accuracy over the run, and its completions before and
+// after training.
 
 const beforeAndAfter = { order: '', text: '' };
 
-/** Shows the problems of `run`'s evaluations. */
+/** Shows the held-out examples from the evaluations of `run`. */
 async function problems(root, run) {
   const { steps, problems, change } = await ask('problems', run.name);
   if (!steps.length) {
@@ -17,7 +18,7 @@ async function problems(root, run) {
     lost: ['most regressed first', gain],
     hard: ['hardest first', (problem) => problem.right.reduce((sum, share) => sum + share, 0)],
   };
-  // The tasks of an environment have none.
+  // An environment's tasks have no reference answers.
   const haveAnswers = problems.some((problem) => problem.gold);
   const body = el('tbody');
   const draw = () => {
@@ -85,7 +86,7 @@ function row(run, steps, problem, ends, haveAnswers) {
   return line;
 }
 
-/** A cell an evaluation, the greener the more was right. */
+/** Draws one cell per evaluation for an example. The higher the example's accuracy, the greener the cell. */
 function strip(steps, right) {
   const cell = (share, at) => {
     const back = share == null ? 'none' : `color-mix(in srgb, var(--right) ${100 * share}%, var(--line))`;

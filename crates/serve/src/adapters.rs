@@ -1,5 +1,5 @@
 //! Resolves a request's `model` field to the base model or to a LoRA adapter in the run's folder.
-//! Adapters appear while the run trains.
+//! New adapters can appear in the folder while the run is training.
 
 use std::{
     fs::{self, DirEntry},
@@ -55,7 +55,8 @@ pub(crate) fn find(
     let is_meant = |known: &str| name.is_none_or(|name| name == known);
     let found = all.iter().find(|(known, _)| is_meant(known));
     let (name, folder) = found.ok_or_else(unknown)?;
-    // Resolve links now, so that the adapter stays the same if the link changes.
+    // Resolve symbolic links such as `latest` now, so that the request keeps the same adapter even
+    // if the link changes.
     let folder = folder.as_ref().map(|folder| folder.canonicalize());
     Ok((name.clone(), folder.transpose().map_err(|_| unknown())?))
 }

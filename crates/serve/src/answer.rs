@@ -18,11 +18,11 @@ use crate::{
     request::GenerationRequest,
 };
 
-/// A stream sends a keep-alive comment after this long without an event.
+/// The time without an event after which a server-sent event stream sends a keep-alive comment.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A stream is closed if its client doesn't read for this long, because it occupies an engine that
-/// another adapter may need.
+/// How long a client may go without reading before its stream is closed. A stalled stream occupies
+/// an inference engine that another adapter may need.
 const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The server-sent events of one request.
@@ -55,7 +55,7 @@ impl EventStream {
             Ok(choices) => self.writer.end(reply, &choices),
             Err(error) => self.writer.fail(reply, &error),
         };
-        // The client may be gone.
+        // Ignore a failed send, because the client may have disconnected.
         let _ = self.send(last).await;
     }
 }
@@ -105,7 +105,8 @@ pub(crate) async fn answer(
             }
             SampleEvent::Failed(error) => return Err(ApiError::internal(error)),
         }
-        // A client may send feedback as soon as it has the last chunk.
+        // Store the conversation before sending the last chunk, because a client may send feedback
+        // on it as soon as that chunk arrives.
         if left == 0
             && let Some(feedback) = engine.feedback()
         {
@@ -173,8 +174,8 @@ async fn score(
     Ok(())
 }
 
-/// Sets the choice's log-probs. `ranked` starts at the first completion token, or at the second
-/// prompt token if the prompt is echoed.
+/// Sets the choice's log-probs from `ranked`, which has one entry per token. Its first entry is for
+/// the first completion token, or for the second prompt token if the prompt is echoed.
 fn add_logprobs(
     choice: &mut Choice,
     ranked: &[PositionLogProbs],

@@ -37,7 +37,7 @@ pub struct ChatRequest {
 #[derive(Clone, Debug, PartialEq)]
 pub struct ChatResponse {
     pub content_type: &'static str,
-    /// JSON, or server-sent events if the client asked for a stream.
+    /// The response body: JSON, or server-sent events if the client requested streaming.
     pub body: String,
     /// The ids of the tool calls in the response.
     pub call_ids: Vec<String>,
@@ -85,8 +85,8 @@ impl ChatRequest {
         Ok(())
     }
 
-    /// The response for the tokens that the model sampled. `id` must be unique among the responses
-    /// that a client gets.
+    /// Builds the API response for the tokens that the model sampled. `id` must be unique among the
+    /// responses that a client receives.
     pub fn response(
         &mut self,
         id: u64,

@@ -153,8 +153,8 @@ impl Choice {
         Ok(())
     }
 
-    /// Returns the output as a correction stores it: the tool calls if there are any, otherwise the
-    /// text.
+    /// Returns the model's output in the form used in the user feedback file: the tool calls if
+    /// there are any, otherwise the text.
     pub(crate) fn answer(&self) -> Value {
         if self.calls.is_empty() {
             return self.text[self.begin..].into();
@@ -203,7 +203,8 @@ impl Choice {
         let ready = if self.end.is_some() {
             rest.len()
         } else if plan.top_logprobs.is_some() {
-            // Log-probs are sent at the end, together with their text.
+            // If log-probs were requested, stream no text yet: the text is sent at the end,
+            // together with its log-probs.
             0
         } else {
             let stops = plan.stop.iter().map(|stop| before(rest, stop));

@@ -14,15 +14,19 @@ use tina_reward::calls::ExpectedCall;
 
 use crate::{ChatFormat, UserPromptTemplate, messages, request::Fields};
 
-/// A line of the file. It has one of `question`, `messages` and `prompt`, and an `answer`, or else both `rated` and `reward`.
+/// One line of the corrections file. The input is given by exactly one of `question`, `messages`
+/// and `prompt`. The feedback is either a reference `answer`, or a `rated` model answer with its
+/// `reward`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct CorrectionRow {
-    /// A user's message that is the whole conversation, without the run's prompt template.
+    /// The user's message in a single-turn conversation, before the run's prompt template is
+    /// applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) question: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) messages: Option<Vec<Value>>,
-    /// The raw prompt, used if no conversation renders to it.
+    /// The raw prompt text, used if the prompt can't be reproduced by applying the chat template to
+    /// a conversation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) prompt: Option<String>,
     /// The tool definitions of the request, if they differ from the run's.
@@ -31,19 +35,20 @@ pub(crate) struct CorrectionRow {
     /// The reference answer: text, or a list of tool calls.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) answer: Option<Value>,
-    /// A model answer that was rated below 1, in the same format as `answer`.
+    /// A model answer to which the user gave a reward below 1, in the same format as `answer`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rated: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) reward: Option<f64>,
 }
 
-/// A reference answer or a rated answer for a prompt.
+/// User feedback on a prompt: either the reference answer, or a model answer with the user's
+/// rating.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Correction {
     /// The last message, which identifies the correction in reports.
     pub question: String,
-    /// The text that the model continues.
+    /// The full prompt text that is given to the model.
     pub prompt: String,
     /// The answer as text, or tool calls as JSON.
     pub answer: String,
@@ -170,8 +175,9 @@ impl CorrectionFormat<'_> {
             .map_err(|error| error.message)
     }
 
-    /// Returns the simplest row that renders to `prompt`: a question if possible, then a
-    /// conversation, then the raw prompt.
+    /// Returns the simplest correction row from which `prompt` can be rebuilt. The row has a single
+    /// user message (`question`) if possible, otherwise a conversation (`messages`), otherwise the
+    /// raw prompt.
     pub(crate) fn row(
         self,
         prompt: &str,
@@ -188,7 +194,8 @@ impl CorrectionFormat<'_> {
         let frame = self.prompt(&asking(MARK)).unwrap_or_default();
         let question = frame.split_once(MARK).and_then(|(before, suffix)| {
             let question = prompt.strip_prefix(before)?.strip_suffix(suffix)?;
-            // If the template's suffix also occurs in the question, the prompt has several turns.
+            // If the text that the chat template puts after a user message also occurs inside the
+            // extracted question, the prompt is a multi-turn conversation.
             (suffix.is_empty() || !question.contains(suffix)).then(|| asking(question))
         });
         let conversation = CorrectionRow {
@@ -212,7 +219,8 @@ fn text_of(answer: &Value) -> String {
         .map_or_else(|| answer.to_string(), |text| text.trim().to_owned())
 }
 
-/// Appends a line to a file. A final newline is added first if an editor has removed it.
+/// Appends a line to a file. If the file doesn't end with a newline, for example after manual
+/// editing, a newline is added first.
 pub(crate) fn append(path: &Path, line: &str) -> io::Result<()> {
     let mut file = fs::OpenOptions::new()
         .create(true)

@@ -29,7 +29,8 @@ use crate::{ApiError, ServedModel, request::GenerationRequest};
 const MAX_ENGINES: usize = 4;
 /// An engine's initial limit on concurrent sequences.
 const SLOTS: usize = 64;
-/// The limit on concurrent sequences can grow to this value if there is enough memory.
+/// The upper bound to which an engine's limit on concurrent sequences can grow if there is enough
+/// memory.
 const MAX_SLOTS: usize = 256;
 
 #[derive(Debug)]
@@ -45,7 +46,7 @@ type EventSender = mpsc::UnboundedSender<(usize, SampleEvent)>;
 enum EngineCall {
     /// Sample the completions of one prompt.
     Sample(Arc<Request>, InFlight),
-    /// Cancel the unfinished completions of this request.
+    /// Cancel the unfinished completions of the request with the given id.
     Cancel(u64),
 }
 
@@ -110,16 +111,17 @@ pub struct EngineHandle {
     scoring: Arc<Semaphore>,
 }
 
-/// The folder of an adapter, or `None` for the base model, and its engine once that is loaded.
+/// An entry of the engine pool: the adapter's folder (`None` for the base model), and the adapter's
+/// engine once it is loaded.
 type Entry = (Option<PathBuf>, Arc<OnceCell<EngineHandle>>);
 
 pub struct Engines {
     served: Arc<ServedModel>,
     /// Compiles grammars for constrained decoding. All engines share it.
     grammars: Arc<GrammarCompiler>,
-    /// The most recently used engine is the last.
+    /// The pool of engines, ordered from least to most recently used.
     engines: Mutex<Vec<Entry>>,
-    /// Has a permit for each engine that may run.
+    /// Limits how many engines run at the same time, with one permit per engine.
     running: Arc<Semaphore>,
     /// Limits log-prob scoring to one sequence at a time.
     scoring: Arc<Semaphore>,
@@ -211,7 +213,8 @@ fn load(
     Ok((engine, adapter))
 }
 
-/// Passes requests to the engine and its events to the callers, until all handles are dropped.
+/// Forwards requests to the engine, and the engine's events to the callers, until all handles to
+/// the engine are dropped.
 async fn drive(
     mut engine: EngineThread,
     mut inbox: mpsc::UnboundedReceiver<EngineCall>,
@@ -231,7 +234,7 @@ async fn drive(
                     Some(EngineCall::Cancel(id)) if in_flight.remove(&id).is_some() => {
                         EngineCommand::Cancel { id, indices: Vec::new() }
                     }
-                    // The request has ended already.
+                    // The request has already finished, so there is nothing to cancel.
                     Some(EngineCall::Cancel(_)) => continue,
                     None => return,
                 };
@@ -275,7 +278,7 @@ fn forward_event(event: Event, in_flight: &mut HashMap<u64, InFlight>) {
     for (index, event) in events {
         request.left -= u32::from(!matches!(event, SampleEvent::Tokens(_)));
         let number = request.first + index as usize;
-        // If the caller is gone, it has cancelled the request.
+        // Ignore a failed send: a caller that dropped its receiver has also cancelled the request.
         let _ = request.events.send((number, event));
     }
     if request.left == 0 {
@@ -310,8 +313,9 @@ impl EngineHandle {
         })
     }
 
-    /// Samples `count` completions for each prompt, seeded by `key`. Events identify a completion
-    /// by its index, starting with the completions of the first prompt.
+    /// Samples `count` completions for each prompt, with `key` as the random seed. Events identify
+    /// a completion by its index: the first prompt's completions are 0 to `count-1`, the second
+    /// prompt's come next, and so on.
     pub fn sample(
         &self,
         prompts: &[Vec<u32>],
@@ -452,7 +456,8 @@ mod tests {
         (engine, inbox, reply)
     }
 
-    /// Proxies close connections that stay idle for too long.
+    /// Checks that a stream sends a keep-alive comment while it waits for the first token, because
+    /// proxies close idle connections.
     #[tokio::test(start_paused = true)]
     async fn a_stream_that_waits_for_its_first_token_sends_a_comment() {
         let (engine, _inbox, reply) = silent_engine();
@@ -468,7 +473,8 @@ mod tests {
         assert_eq!(first, Some(Ok(": wait\n\n".to_owned())));
     }
 
-    /// Prefill produces no events, so the disconnect can't be detected by a failed send.
+    /// Checks that a client's disconnect cancels its request during prefill, when there are no
+    /// events whose failed send would reveal the disconnect.
     #[tokio::test]
     async fn a_stream_whose_client_has_gone_is_cancelled_before_its_first_token() {
         let (engine, mut inbox, reply) = silent_engine();

@@ -8,7 +8,7 @@ use tina_model::ModelError;
 #[error("{message}")]
 pub struct ApiError {
     pub status: u16,
-    /// What is wrong, and what to do about it.
+    /// The error message, which says what is wrong and what to do about it.
     pub message: String,
     /// The name of the invalid field.
     pub param: Option<String>,

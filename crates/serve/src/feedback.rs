@@ -51,8 +51,8 @@ struct Recent {
 struct Conversation {
     id: String,
     model: String,
-    /// Token ids preserve the exact prompt, even if the request changed the chat template's
-    /// options.
+    /// The prompt as token ids, which preserve it exactly even if the request changed the chat
+    /// template's options.
     prompt_tokens: Vec<u32>,
     messages: Option<Vec<Value>>,
     tools: Vec<Value>,
@@ -114,7 +114,7 @@ impl Feedback {
 
     /// Finds a conversation in memory, or else in the run's conversation log.
     fn find(&self, id: &str) -> Result<Conversation, ApiError> {
-        // Each API adds its own prefix to the numeric id.
+        // Strip the prefix, such as `chatcmpl-`, that each API adds to the numeric response id.
         let id = id.trim_start_matches(|c: char| !c.is_ascii_digit());
         let read = |line: &str| serde_json::from_str::<Conversation>(line).ok();
         let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
@@ -145,8 +145,9 @@ fn run_feedback(served: &ServedModel) -> Result<&Feedback, ApiError> {
         .ok_or_else(|| ApiError::new(404, message))
 }
 
-/// Appends a correction. The request either refers to a response by `id`, or gives a `prompt` and
-/// the `rated` answer.
+/// Handles `POST /v1/feedback` by appending a correction to the run's corrections file. The request
+/// either refers to an earlier response by `id`, or gives the `prompt` and the model's answer
+/// (`rated`) itself.
 pub(crate) fn add(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
     let (feedback, fields) = (run_feedback(served)?, Fields(body));
     let rows = CorrectionFormat {
@@ -187,7 +188,7 @@ pub(crate) fn add(body: &Map<String, Value>, served: &ServedModel) -> Result<Val
         (None, Some(0.0..=1.0), None) => {
             return Err(ApiError::field(
                 "index",
-                "there is no response to rate at this index",
+                "there is no response to rate at this index; give the index of one of the response's choices, or send `rated` with `prompt`",
             ));
         }
         _ => {

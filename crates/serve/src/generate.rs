@@ -60,8 +60,8 @@ pub(crate) async fn answer(
     }))
 }
 
-/// The log-probs are those of the distribution that was sampled from, with temperature and
-/// truncation.
+/// Serializes one completion. Its log-probs come from the distribution that was actually sampled,
+/// after temperature and truncation (such as top-p).
 fn choice(completion: &Completion, plan: &GenerationRequest) -> Value {
     let logprobs = plan.top_logprobs.map(|_| {
         let places = completion.tokens.iter().zip(&completion.logprobs);

@@ -142,8 +142,8 @@ pub(crate) fn for_chat(
     grammar.map(Some)
 }
 
-/// Returns the tools of which `tool_choice` forces the model to call one, or `None` if tool calls
-/// are optional.
+/// If `tool_choice` forces a tool call, returns the tools that the model may choose from. Returns
+/// `None` if tool calls are optional.
 fn forced<'a>(
     choice: Option<&Value>,
     offered: &'a [Value],
@@ -165,7 +165,7 @@ fn forced<'a>(
         }
     };
     if forced.is_empty() {
-        let message = "there is no such function in tools";
+        let message = "there is no such function in the request's `tools`";
         return Err(ApiError::field("tool_choice", message));
     }
     Ok(Some(forced))

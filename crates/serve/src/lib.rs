@@ -58,7 +58,8 @@ pub use translation::ChatApi;
 #[derive(Debug)]
 pub struct ChatFormat {
     pub text: TextModel,
-    /// The default sampling parameters. Their stop strings are included in the output.
+    /// The default sampling parameters. Unlike a request's stop strings, the default stop strings
+    /// are kept in the output.
     pub sampling: SamplingParams,
     /// The default system prompt, used if a conversation has none.
     pub system: Option<String>,
@@ -71,8 +72,9 @@ pub struct ChatFormat {
 pub struct UserPromptTemplate {
     /// The template that wraps a user message.
     pub template: QuestionTemplate,
-    /// Applies the template to every user message. Otherwise it applies only to a message that is
-    /// the whole conversation, because clients that send more have written the prompt themselves.
+    /// Whether the prompt template is applied to every user message. If false, it is applied only
+    /// if the conversation is a single user message, because clients that send more messages have
+    /// built the prompt themselves.
     pub every_turn: bool,
 }
 
@@ -85,12 +87,14 @@ pub struct ServedModel {
     pub adapters: Option<PathBuf>,
     /// The prompt template that chat requests apply to user messages. `None` leaves them unchanged.
     pub prompt_template: Option<UserPromptTemplate>,
-    /// Collects corrections. It is set only when a run is served.
+    /// The collector of user feedback. `None` if a plain model is served rather than a training
+    /// run.
     pub feedback: Option<Feedback>,
 }
 
 impl ChatFormat {
-    /// Returns the model's own format. By default it samples at temperature 1 without truncation.
+    /// Returns the chat format that uses the model's own chat template. By default it samples at
+    /// temperature 1 without top-p or top-k truncation.
     pub fn for_model(text: TextModel) -> Self {
         let full = Distribution::FULL;
         Self {

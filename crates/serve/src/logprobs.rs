@@ -6,8 +6,8 @@ use tina_model::{ModelError, PositionLogProbs, Tokenizer};
 /// Tokens, each with the top log-probs at its position.
 type Places<'a> = [(u32, &'a PositionLogProbs)];
 
-/// Returns the chat completions format, with one entry per token. `bytes` is set only if the token
-/// is valid UTF-8 by itself.
+/// Serializes log-probs for `/v1/chat/completions`, with one entry per token. `bytes` is set only
+/// if the token is valid UTF-8 by itself.
 pub(crate) fn for_chat(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Value, ModelError> {
     let entry = |token: u32, logprob: Option<f32>| -> Result<Value, ModelError> {
         let text = tokenizer.decode(&[token], false)?;
@@ -25,7 +25,8 @@ pub(crate) fn for_chat(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Val
     Ok(json!({"content": content?}))
 }
 
-/// Returns the completions format, with one list per property. Offsets count characters.
+/// Serializes log-probs for `/v1/completions`, as parallel lists of tokens, log-probs, top
+/// log-probs and text offsets. Offsets count characters.
 pub(crate) fn for_text(tokenizer: &Tokenizer, places: &Places<'_>) -> Result<Value, ModelError> {
     let (mut tokens, mut offsets, mut top) = (Vec::new(), Vec::new(), Vec::new());
     let mut offset = 0;

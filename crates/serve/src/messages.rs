@@ -8,7 +8,7 @@ use crate::{ApiError, ChatFormat, UserPromptTemplate, request::Fields};
 
 /// The roles of messages. `developer` is OpenAI's new name for `system`.
 const ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
-/// Other fields of a message that templates read.
+/// Additional message fields that are passed on, because chat templates read them.
 const OTHERS: [&str; 4] = ["tool_call_id", "name", "reasoning_content", "reasoning"];
 
 pub(crate) fn prompt(
@@ -103,7 +103,8 @@ fn message(given: Fields<'_>) -> Result<Value, ApiError> {
         let problem = "each tool call needs function.name and function.arguments";
         return Err(ApiError::field("tool_calls", problem));
     }
-    // Some templates check whether the key exists, so an empty list must not be there.
+    // Omit `tool_calls` if the list is empty, because some chat templates check only whether the
+    // key exists.
     if !calls.is_empty() {
         message["tool_calls"] = calls.into();
     }

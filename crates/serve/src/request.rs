@@ -31,15 +31,16 @@ pub(crate) struct GenerationRequest {
     pub(crate) context_tokens: usize,
     /// The number of completions per prompt (`n`).
     pub(crate) count: u32,
-    /// `max_tokens` is further limited by the context that each prompt leaves. If it is 0, nothing
-    /// is sampled.
+    /// The sampling parameters. For each prompt, `max_tokens` is further capped by the remaining
+    /// context length. If `max_tokens` is 0, nothing is sampled.
     pub(crate) params: SamplingParams,
     pub(crate) seed: Option<u64>,
     /// The request's stop strings, which are excluded from the output. `params` also contains them.
     pub(crate) stop: Vec<String>,
-    /// If set, the response includes log-probs, with this many top log-probs per position.
+    /// The number of top log-probs to return per position, or `None` if the response includes no
+    /// log-probs.
     pub(crate) top_logprobs: Option<usize>,
-    /// Whether the output starts with the prompt.
+    /// Whether the prompt is echoed at the start of the output.
     pub(crate) echo: bool,
     pub(crate) stream: bool,
     /// Whether a stream ends with a usage chunk.
@@ -79,7 +80,8 @@ impl<'a> Fields<'a> {
         Ok(self.get(name)?.unwrap_or(false))
     }
 
-    /// Rejects an unsupported field, unless `nothing` says that its value has no effect.
+    /// Returns an error if the request sets the unsupported field `name`. The field is accepted if
+    /// the predicate `nothing` returns true, meaning that its value has no effect.
     pub(crate) fn refuse(
         self,
         name: &str,
@@ -354,7 +356,8 @@ fn check_prompts(param: &str, prompts: &[Vec<u32>], format: &ChatFormat) -> Resu
     Ok(())
 }
 
-/// Refuses a text that is far too long without tokenizing all of it, which takes seconds for each megabyte.
+/// Rejects a text that far exceeds the context length. Only part of the text is tokenized, because
+/// tokenizing takes seconds per megabyte.
 fn check_length(param: &str, text: &str, format: &ChatFormat) -> Result<(), ApiError> {
     let context = format.text.config.max_positions;
     let tokens = format.text.tokenizer.tokens_beyond(text, context);
@@ -362,9 +365,11 @@ fn check_length(param: &str, text: &str, format: &ChatFormat) -> Result<(), ApiE
 }
 
 fn too_long(param: &str, tokens: usize, context: usize) -> ApiError {
-    // Agents match on Anthropic's wording to decide when to compact the conversation.
-    let problem =
-        format!("prompt is too long: {tokens} tokens > {context} maximum, with the answer");
+    // The message copies Anthropic's wording, because coding agents match on it to decide when to
+    // compact the conversation.
+    let problem = format!(
+        "prompt is too long: {tokens} tokens > {context} maximum, which is the context length for the prompt and the completion together"
+    );
     ApiError {
         code: Some("context_length_exceeded"),
         ..ApiError::field(param, problem)
@@ -375,13 +380,13 @@ fn check_ids(param: &str, ids: &[u32], vocab: usize) -> Result<(), ApiError> {
     match ids.iter().find(|id| **id as usize >= vocab) {
         Some(id) => Err(ApiError::field(
             param,
-            format!("token id {id} is outside the vocabulary of {vocab}"),
+            format!("token id {id} is outside the vocabulary of {vocab} tokens"),
         )),
         None => Ok(()),
     }
 }
 
-/// The request's own stop strings.
+/// Reads and validates the request's stop strings.
 fn stops(fields: Fields<'_>) -> Result<Vec<String>, ApiError> {
     let mut stops = match fields.value("stop") {
         Some(Value::String(one)) => vec![one.clone()],

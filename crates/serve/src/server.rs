@@ -101,7 +101,8 @@ pub(crate) fn router(served: ServedModel, admission: AuthPolicy) -> Router {
     let open = Router::new()
         .route("/health", get(async || json_response(200, &json!({}))))
         .route("/v1/{*path}", any(missing));
-    // These paths need explicit routes, because the dashboard may be the fallback for all others.
+    // Give the paths without `/v1` explicit routes to an error message, because otherwise the
+    // dashboard may handle them as the fallback for unknown paths.
     let open = WITHOUT_V1
         .iter()
         .fold(open, |open, path| open.route(path, any(missing)));
@@ -254,7 +255,8 @@ struct Admitted {
     reply: Reply,
     engine: EngineHandle,
     writer: Box<dyn ResponseWriter>,
-    /// The request's share of the limit on running and queued completions.
+    /// The permits that count this request's completions toward the server's limit on running and
+    /// queued completions.
     capacity: OwnedSemaphorePermit,
 }
 

@@ -13,7 +13,8 @@ use tina_proto::v1::SamplingParams;
 
 use crate::{ChatFormat, ServedModel, request::GenerationRequest};
 
-/// The token that ends a turn. The 256 bytes come first, and then the token that begins a turn.
+/// The id of the end-of-turn token. Ids 0 to 255 are the bytes, and id 256 is the start-of-turn
+/// token.
 pub(crate) const END: u32 = 257;
 
 const TEMPLATE: &str = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n\

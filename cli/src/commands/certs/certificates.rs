@@ -1,5 +1,5 @@
 //! Creates a cluster's certificate authority, the coordinator's certificate, and one certificate
-//! per role.
+//! for each client role (worker, learner, reader and operator).
 //!
 //! A role's certificate names the role in a subject alternative name ([`Role::uri`]). Role
 //! certificates are client-only and the coordinator's is server-only, so neither can impersonate
@@ -22,9 +22,10 @@ use tina_net::auth::Role;
 
 use super::Args;
 
-/// Local clients always reach the coordinator by one of these names.
+/// The loopback names that the coordinator's certificate always includes, so that local clients can
+/// connect.
 const OWN_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
-/// Certificates are backdated by this much to tolerate clock skew between machines.
+/// How far certificates are backdated, to tolerate clock skew between machines.
 const CLOCK_SLACK: Duration = Duration::days(1);
 const MAX_DAYS: u32 = 3650;
 
@@ -54,8 +55,9 @@ struct Pair {
     key: String,
 }
 
-/// Makes `ca`, `coordinator`, `worker`, `learner`, `reader` and `operator`, each with `.pem` (mode
-/// 0644) and `.key` (mode 0600), and returns the files. Files that exist are not overwritten.
+/// Writes a certificate (`.pem`, mode 0644) and a key (`.key`, mode 0600) for each of `ca`,
+/// `coordinator`, `worker`, `learner`, `reader` and `operator`, and returns the paths. Existing
+/// files are not overwritten.
 pub(super) fn make_certificates(options: &Args) -> Result<Vec<PathBuf>, CertsError> {
     if !(1..=MAX_DAYS).contains(&options.days) {
         return Err(CertsError::Days(options.days));

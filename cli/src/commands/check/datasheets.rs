@@ -6,7 +6,7 @@ use tina_model::GpuSpeed;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GpuKind {
-    /// The name, or `None` if only the size is known.
+    /// The GPU's model name, or `None` if only its memory size is known.
     pub(super) name: Option<&'static str>,
     /// The memory size in bytes.
     pub(super) memory: f64,
@@ -38,7 +38,7 @@ const KINDS: [(&str, f64, f64, f64); 19] = [
 ];
 
 impl GpuKind {
-    /// Describes a GPU by its memory size in GB alone. Its speed is unknown.
+    /// Creates a GPU description from only a memory size in GB. The GPU's speed is unknown.
     pub(super) fn from_size(gb: f64) -> Self {
         Self {
             name: None,

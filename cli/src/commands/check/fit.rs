@@ -10,9 +10,9 @@ use crate::Failure;
 
 /// Common GPU memory sizes, in GB.
 const SIZES: [f64; 9] = [6.0, 8.0, 12.0, 16.0, 24.0, 32.0, 48.0, 80.0, 141.0];
-/// Suggestions never lower the completion length below this many tokens.
+/// The shortest completion length, in tokens, that is suggested to make a run fit in memory.
 const MIN_COMPLETION_TOKENS: usize = 128;
-/// This LoRA rank is suggested if the adapter and its gradients take too much memory.
+/// The LoRA rank that is suggested if the adapter and its gradients take too much memory.
 const SMALL_RANK: u32 = 8;
 
 /// A run's config together with the architectures of its models.
@@ -85,8 +85,8 @@ impl GpuRun {
         }
     }
 
-    /// Describes how the roles on a device fit in `total` bytes, or which config changes make them
-    /// fit.
+    /// Describes how the learner and rollout workers on `device` fit in `total` bytes of GPU
+    /// memory, or which config changes would make them fit.
     pub(super) fn verdict(&self, device: &str, total: f64) -> Result<String, ModelError> {
         let bytes = total as usize;
         let run = self.on_gpus_of(bytes);
@@ -104,8 +104,8 @@ impl GpuRun {
         ))
     }
 
-    /// Finds config changes that make the roles on a device fit. Shorter completions are the last
-    /// resort.
+    /// Finds config changes that make the learner and rollout workers on `device` fit in `total`
+    /// bytes. Shortening completions is the last resort.
     fn remedy(&self, device: &str, total: usize) -> Result<Option<String>, ModelError> {
         // The savings are cumulative: each is applied on top of the previous ones.
         let savings: [fn(&mut Self); 4] = [
@@ -140,7 +140,7 @@ impl GpuRun {
         }
     }
 
-    /// Returns the `--set` arguments that turn this run into `other`.
+    /// Returns the `--set` arguments that change this run's config into the config of `other`.
     fn changes_to(&self, other: &Self) -> String {
         let keys = |run: &Self| {
             let config = &run.config;
@@ -159,8 +159,9 @@ impl GpuRun {
         arguments.join(" ")
     }
 
-    /// Describes how a device's roles fit on common GPU sizes, one line per size. The list ends at
-    /// the first size without any memory constraint.
+    /// Describes how the learner and rollout workers on `device` fit in each common GPU memory
+    /// size, one line per size. The list ends at the first size where memory neither limits the
+    /// decode batch nor requires activation checkpointing.
     pub(super) fn table(&self, device: &str) -> Result<String, ModelError> {
         let least = self.on_gpus_of(0).plan(device)?.min_gpu_bytes() as f64;
         let mut lines = format!("{device} needs at least {:.1} GB:", least / 1e9);

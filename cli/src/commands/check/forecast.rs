@@ -6,7 +6,7 @@ use tina_model::{Dtype, GpuSpeed, ModelConfig, PassMemory, PassShape};
 /// The fraction of peak bandwidth and FLOP/s that a run is assumed to reach. This is a guess that
 /// hasn't been checked on a GPU.
 const EFFICIENCY: f64 = 0.5;
-/// The KV cache stores this many bytes per element.
+/// The size in bytes of one bf16 element of the KV cache.
 const BF16: usize = 2;
 
 /// The assumed lengths of all prompts and completions, in tokens.
@@ -28,8 +28,8 @@ pub(super) struct Forecast {
 }
 
 impl Forecast {
-    /// Forecasts a run whose learner and workers all have a GPU of this speed. `sequences` returns how many sequences a
-    /// device has memory for.
+    /// Estimates the step time of a run whose learner and rollout workers all use GPUs of the given
+    /// speed. `sequences` returns how many sequences fit in a device's memory.
     pub(super) fn new(
         config: &RunConfig,
         model: &ModelConfig,
@@ -95,7 +95,8 @@ fn training_flops(model: &ModelConfig, lengths: Lengths, completions: usize) -> 
     let [prompt, completion] = [lengths.prompt, lengths.completion].map(|tokens| tokens as f64);
     let count = completions as f64;
     let matmul_flops = 4.0 * model.parameter_count() as f64 * (prompt + count * completion);
-    // For each causal pair of tokens, attention takes two matmuls forward and four backward.
+    // For each query-key pair that the causal mask allows, attention takes two matmuls in the
+    // forward pass and four in the backward pass.
     let pairs = prompt * prompt / 2.0 + count * completion * (prompt + completion / 2.0);
     let attention = 12.0 * pairs * (model.layers * model.heads * model.head_dim) as f64;
     matmul_flops + attention
@@ -109,7 +110,7 @@ mod tests {
 
     use super::{super::datasheets::GpuKind, *};
 
-    /// The paper's recipe on two GPUs: 8 prompts x 4 completions of 3,584 tokens.
+    /// The Tina paper's training config on two GPUs: 8 prompts x 4 completions of 3,584 tokens.
     const PAPER: &str = "
         run = { name = 'paper', steps = 850 }
         data.source = 'arithmetic:add1'

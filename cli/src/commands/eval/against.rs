@@ -13,10 +13,10 @@ use tina_synthetic_data::{Price, RemoteModel, RemotePrompt, RemoteReply};
 
 use crate::{Failure, words};
 
-/// This many requests are in flight at a time.
+/// The number of concurrent requests to the remote model.
 const SLOTS: usize = 4;
-/// The remote model may generate at least this many tokens, because large models are more verbose
-/// than a fine-tuned one and may reason first.
+/// The lower bound on the remote model's `max_tokens`. Large models need more tokens than a
+/// fine-tuned model, because they are more verbose and may reason first.
 const MAX_TOKENS: u32 = 2048;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -57,8 +57,8 @@ pub(super) struct SuiteComparison {
 }
 
 impl Baseline {
-    /// Returns the model that `--against` names, if any. With `own_rewards`, its completions are
-    /// scored by the config's verifier instead of the default one.
+    /// Returns the remote model given by `--against`, if any. If `own_rewards` is true, its
+    /// completions are scored by the config's verifier instead of the default verifier.
     pub(super) fn from_args(
         args: &AgainstArgs,
         config: &RunConfig,
@@ -127,8 +127,9 @@ impl Baseline {
     }
 }
 
-/// Builds the remote model's prompts for a suite. Labels that a prompt doesn't list are appended,
-/// because only the fine-tuned model knows them from training.
+/// Builds the remote model's prompts for an evaluation suite. For a classification task, the list
+/// of labels is appended to each prompt that lacks it, because the remote model hasn't learned the
+/// labels in training.
 fn questions(suite: &SuiteExamples) -> impl Iterator<Item = RemotePrompt> {
     let examples = suite.examples.iter().map(|(example, _)| example);
     let references: Vec<_> = examples.map(|one| (&*one.prompt, &one.answer)).collect();

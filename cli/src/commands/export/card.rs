@@ -1,4 +1,5 @@
-//! The model card: a README.md from the run's config and journal.
+//! Generates the model card (README.md) from the run's config and its journal, the database of
+//! steps and evaluations.
 
 use serde_json::{Value, json};
 use tina_config::RunConfig;
@@ -20,10 +21,11 @@ pub(super) enum ExportKind {
 
 pub(super) struct ModelCard<'a> {
     pub(super) config: &'a RunConfig,
-    /// The run's journal, or `None` if it is missing.
+    /// The run's journal (the database of its steps and evaluations), or `None` if the file is
+    /// missing.
     pub(super) journal: Option<&'a JournalReader>,
-    /// The adapter's training step: 0 for the base model, and `None` if no step of the run produced
-    /// it.
+    /// The training step at which the adapter was saved: 0 for the base model, and `None` if the
+    /// adapter doesn't come from a step of the run.
     pub(super) step: Option<u64>,
     pub(super) form: ExportKind,
     /// The dtype of the merged weight matrices.
@@ -64,8 +66,8 @@ impl ModelCard<'_> {
         ))
     }
 
-    /// Whether the config comes from a training run. A standalone adapter's config has neither
-    /// rewards nor an environment.
+    /// Whether the config comes from a training run. For an adapter exported without a run, the
+    /// config has neither rewards nor an environment.
     fn is_of_training(&self) -> bool {
         !self.config.reward.is_empty() || self.config.has_environment()
     }
@@ -86,7 +88,8 @@ impl ModelCard<'_> {
             return String::new();
         }
         let mut text = match (&teacher.url, &teacher.model) {
-            // The server's URL is useless to readers of the card, so only the model is named.
+            // The teacher server's URL is useless to readers of the model card, so only the teacher
+            // model's name is given.
             (Some(_), Some(name)) => without_directory(name),
             (Some(_), None) => "a remote model".to_owned(),
             (None, _) => without_directory(teacher.source.as_ref().unwrap_or(&config.model.source)),
@@ -124,7 +127,7 @@ impl ModelCard<'_> {
         )
     }
 
-    /// The rows of the card's table. Those with an empty value are not shown.
+    /// Returns the rows of the model card's table. Rows with an empty value are not shown.
     fn rows(&self) -> Result<Vec<(&'static str, String)>, Failure> {
         let config = self.config;
         let sources = config.data.sources.iter().map(|source| &source.source);
@@ -154,7 +157,8 @@ impl ModelCard<'_> {
                     accuracy,
                     measured.unwrap_or_else(|| "not measured".to_owned()),
                 ));
-                // Binary rewards have no separate mean, because it equals the accuracy.
+                // If all rewards are 0 or 1, the mean reward equals the accuracy and isn't reported
+                // separately.
                 let mean = eval.and_then(reward_of).map(words::number);
                 rows.push((reward, mean.unwrap_or_default()));
             };

@@ -8,7 +8,8 @@ use tina_config::RunConfig;
 use tina_data::{QuestionTemplate, ToolList, turn};
 use tina_model::{ChatTemplate, TextModel};
 
-// These placeholders are rendered through the chat template to find the text around each message.
+// Placeholder messages. Rendering them with the chat template reveals the text that the template
+// puts around each message.
 const SYSTEM: &str = "@system@";
 const ANSWER: &str = "@answer@";
 const PROMPT: &str = "@prompt@";
@@ -30,8 +31,8 @@ pub(super) fn text(model: &TextModel, config: &RunConfig, file: &str) -> String 
         .map_or_else(|| prompt.clone(), |turns| turns.template(&prompt));
     let functions = ToolList::from_config(config).ok().flatten();
     let with_tools = functions.and_then(|list| tools::template(model, list.functions()));
-    // With tools, the chat template either omits its default system message or includes it in the
-    // tool list.
+    // Don't set the chat template's default system message if there are tools: in that case the
+    // template either omits the message or already includes it in the text of the tool list.
     let default = if with_tools.is_some() {
         None
     } else {
@@ -95,8 +96,8 @@ fn first_token(model: &TextModel) -> String {
 /// The fixed text that a chat template puts around the messages.
 #[derive(Debug, PartialEq)]
 struct TurnDelimiters {
-    /// The text before the system message, and between it and the first user message. This is
-    /// `None` if the template doesn't support system messages.
+    /// The text before the system message, and the text between the system message and the first
+    /// user message. `None` if the chat template doesn't support system messages.
     system: Option<(String, String)>,
     /// The text before a user message that doesn't follow a system message.
     user: String,
@@ -108,7 +109,8 @@ struct TurnDelimiters {
 }
 
 impl TurnDelimiters {
-    /// Returns `None` if the template does more than put fixed text around the messages.
+    /// Extracts the delimiters from a chat template. Returns `None` if the template does more than
+    /// put fixed text around the messages.
     fn from_template(chat: &ChatTemplate, first_token: &str) -> Option<Self> {
         let render = |turns: &[(&str, &str)], answer: bool| {
             let turns = turns.iter().map(|(role, content)| turn(role, *content));
@@ -144,7 +146,8 @@ impl TurnDelimiters {
         })
     }
 
-    /// Builds the Go template. `prompt` is the template fragment for the user's message.
+    /// Builds Ollama's prompt template, in Go template syntax. `prompt` is the template fragment
+    /// for the user's message.
     fn template(&self, prompt: &str) -> String {
         let (user, assistant, end) = (&self.user, &self.assistant, &self.end);
         let start = match &self.system {

@@ -11,8 +11,8 @@ use tempfile::TempDir;
 
 use crate::Failure;
 
-/// An output folder, or a GGUF file with two companions: `model.gguf`, `model.README.md` and
-/// `model.Modelfile`.
+/// The destination of an export: either a folder, or a GGUF file such as `model.gguf` with
+/// `model.README.md` and `model.Modelfile` next to it.
 pub(super) struct ExportTarget {
     to: PathBuf,
     /// The staging folder is on the same file system as `to`, so that renaming works.
@@ -20,7 +20,7 @@ pub(super) struct ExportTarget {
 }
 
 impl ExportTarget {
-    /// Fails if the destination exists, unless `force` is set.
+    /// Prepares an export to the path `to`. Fails if the destination exists, unless `force` is set.
     pub(super) fn new(to: &Path, force: bool) -> Result<Self, Failure> {
         let to = std::path::absolute(to)?;
         let parent = to.parent().ok_or("--to must name a file or folder")?;
@@ -68,15 +68,16 @@ impl ExportTarget {
         self.work.path().join(name)
     }
 
-    /// Returns the name of a companion of the GGUF file, such as `model.Modelfile`.
+    /// Returns the name of a file that is written next to the GGUF file, such as `model.Modelfile`
+    /// for `model.gguf`.
     pub(super) fn companion_name(&self, name: &str) -> String {
         let path = self.to.with_extension(name);
         let name = path.file_name().unwrap_or_default();
         name.to_string_lossy().into_owned()
     }
 
-    /// Returns a file's final path. The model card of a GGUF file gets a prefix, because the folder
-    /// may have a README.md of its own.
+    /// Returns an exported file's final path. For `model.gguf`, the model card is named
+    /// `model.README.md`, because the folder may already have a README.md.
     fn final_path(&self, name: &str) -> PathBuf {
         if !self.is_gguf() {
             self.to.join(name)

@@ -19,15 +19,16 @@ use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
 use super::report::CheckedResponse;
 use crate::Failure;
 
-/// A step has at most this many corrections, and this many replayed training examples.
+/// The maximum numbers of user corrections and of replayed training examples in one optimizer step.
 const CORRECTIONS_PER_STEP: usize = 12;
 const REPLAY_PER_STEP: usize = 12;
-/// A round has at least this many steps, and makes at least two passes over the corrections.
+/// The minimum number of optimizer steps between two evaluations. More steps are taken if needed to
+/// make two passes over the corrections.
 const STEPS_PER_ROUND: usize = 10;
 /// The learning rate, as a multiple of the run's `learner.lr`.
 const LR_FACTOR: f64 = 3.0;
-/// The learning rate warms up for this many steps, because a fresh AdamW moves every weight by the
-/// full rate at first.
+/// The number of learning rate warm-up steps. Warm-up is needed because the first updates of a
+/// newly initialized AdamW move every weight by the full learning rate.
 const WARMUP_STEPS: usize = 3;
 
 /// A correction with its tokenized training sequence.
@@ -71,8 +72,8 @@ pub(super) struct Improver<'a> {
     config: &'a RunConfig,
     format: &'a ChatFormat,
     corrections: &'a [TokenizedCorrection],
-    /// The log-prob of each rated response before training. Corrections that give a reference
-    /// answer have `None`.
+    /// For each correction that rates a model response, the log-prob of that response before
+    /// training. The entry is `None` for a correction that gives a reference answer instead.
     first_logprobs: Vec<Option<f32>>,
     held_out: Vec<Arc<Prompt>>,
     examples: Box<dyn Iterator<Item = Arc<Prompt>> + 'a>,
@@ -92,8 +93,8 @@ impl<'a> Improver<'a> {
         decoder: Decoder,
         adapter: Adapter,
     ) -> Result<Self, Failure> {
-        // Corrected examples are excluded: they would leak into the evaluation, and their old
-        // reference answer may be wrong.
+        // Exclude dataset examples whose prompt has a user correction: training on the correction
+        // would leak into the evaluation, and the example's old reference answer may be wrong.
         let is_left = move |example: &Arc<Prompt>| {
             corrections
                 .iter()
@@ -165,9 +166,9 @@ impl<'a> Improver<'a> {
         Ok(())
     }
 
-    /// Runs optimizer step `step` of a round of `steps`, on corrections and a slice of the `replay`
-    /// sequences. The learning rate decays within the round, so that the adapter is stable when it
-    /// is evaluated.
+    /// Runs one optimizer step on user corrections and some of the `replay` sequences. `step` is
+    /// its index among the `steps` steps before the next evaluation. The learning rate decays over
+    /// those steps, so that the adapter is stable when it is evaluated.
     fn train(
         &mut self,
         replay: &[TrainingSequence],
@@ -204,8 +205,8 @@ impl<'a> Improver<'a> {
         Ok(())
     }
 
-    /// Returns the current log-prob of a rated response, or `None` if the correction gives a
-    /// reference answer.
+    /// Returns the current log-prob of the response that a correction rates, or `None` if the
+    /// correction gives a reference answer instead of a rating.
     fn rated_logprob(&self, one: &TokenizedCorrection) -> Result<Option<f32>, Failure> {
         if one.correction.is_correct() {
             return Ok(None);

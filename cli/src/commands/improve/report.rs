@@ -7,15 +7,15 @@ use tina_reward::calls::display_reference;
 
 use super::{count_satisfied, improver::TokenizedCorrection};
 
-/// Questions and answers are truncated to this many characters in the terminal.
+/// The maximum number of characters of a question or an answer that are shown in the terminal.
 const SHOWN: usize = 100;
 
 /// The model's response to the prompt of a correction.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct CheckedResponse {
     pub(super) text: String,
-    /// Whether the response satisfies the correction: it matches a good answer, or differs from one
-    /// that was rated as bad.
+    /// Whether the response satisfies the user's correction: the response matches the answer that
+    /// the user gave as correct, or differs from the answer that the user rated as bad.
     pub(super) meets: bool,
 }
 
@@ -38,9 +38,9 @@ struct CorrectionResult {
 
 #[derive(Debug, Serialize)]
 pub(super) struct ImprovementReport {
-    /// Whether `best` and `latest` now point to a different adapter.
+    /// Whether the run's `best` and `latest` adapter links now point to a different adapter.
     pub(super) changed: bool,
-    /// The name of the adapter that `best` now points to.
+    /// The name of the adapter that the run's `best` link now points to.
     adapter: Option<String>,
     pub(super) message: String,
     held_out: Option<HeldOut>,
@@ -48,7 +48,8 @@ pub(super) struct ImprovementReport {
 }
 
 impl ImprovementReport {
-    /// `adapter` is the name of the new adapter, if it was accepted.
+    /// Builds the report. `adapter` is the name of the newly trained adapter, or `None` if it was
+    /// rejected.
     pub(super) fn new(
         corrections: &[TokenizedCorrection],
         [first, last]: [Vec<CheckedResponse>; 2],

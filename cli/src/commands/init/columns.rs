@@ -18,7 +18,8 @@ use crate::{Failure, words::argument};
 /// The fields in which `examples/rewards/unit_tests.py` looks for an example's unit tests.
 const TESTS: [&str; 3] = ["tests", "test_list", "test"];
 
-/// Columns with these names hold a query or a command.
+/// Column names which indicate that the column holds code, such as a database query or a shell
+/// command.
 const CODE: [&str; 6] = ["query", "sql", "sparql", "cypher", "cmd", "command"];
 
 pub(super) struct Columns {
@@ -33,21 +34,21 @@ pub(super) struct Columns {
 enum Fit {
     /// The column holds row numbers, ids or long texts.
     None,
-    /// The column is constant in the first rows. It may still be the answer if the file is sorted
-    /// by it.
+    /// The column has the same value in all of the first rows. The column may still hold the
+    /// answer, if the file is sorted by answer.
     Same,
-    /// The column holds dates. These are usually timestamps, but can be the answer.
+    /// The column holds dates, which are usually timestamps but can be the answer.
     Date,
-    /// The values are short, but have no visible relation to the question.
+    /// The column's values are short, but have no visible relation to the question.
     Possible,
-    /// The values occur in the question's text, or are a small set of labels.
+    /// The column's values occur in the question's text, or come from a small set of labels.
     Good,
-    /// The value names one of the row's multiple-choice options.
+    /// The column's value identifies one of the row's multiple-choice options.
     Choice,
 }
 
 impl Columns {
-    /// Detects the columns that `args` doesn't name.
+    /// Detects the question and answer columns, unless `--question` and `--answer` specify them.
     pub(super) fn detect(args: &Args, source: &Source) -> Result<Self, Failure> {
         let rows = first_rows(&source.files()?)?;
         let Fields {
@@ -73,8 +74,8 @@ impl Columns {
         }
         let (question, answer) = match (question, answer) {
             (Some(question), Some(answer)) => (question, answer),
-            // The dataset is built in or unreadable. In the latter case, the dataset reader reports
-            // the error.
+            // No columns were found, so the dataset is either built in or unreadable. If it is
+            // unreadable, the dataset reader reports the error later.
             _ if names.is_empty() => ("question".to_owned(), "answer".to_owned()),
             (question, _) => return Err(unclear(args, &names, question).into()),
         };
@@ -95,7 +96,8 @@ fn paths(rows: &[Row], name: &str) -> Vec<String> {
 
 fn within(value: &Value, path: String) -> Vec<String> {
     match value {
-        // An object of label flags is a single answer, so its fields aren't separate columns.
+        // An object of one-hot labels, such as `{"spam": 1, "ham": 0}`, is a single answer, so its
+        // fields aren't treated as separate columns.
         Value::Object(_) if answers(value).is_some() => vec![path],
         Value::Object(fields) => {
             let fields = fields.iter();
@@ -109,19 +111,20 @@ fn within(value: &Value, path: String) -> Vec<String> {
     }
 }
 
-/// Returns a column's value in each row, rendered as a question.
+/// Returns a column's value in each row, converted to text in the same way as a question column.
 fn texts(rows: &[Row], name: &str) -> impl Iterator<Item = String> {
     rows.iter()
         .filter_map(move |row| rows::question(&*field(row, name)?))
 }
 
-/// Returns the column with the most text, counting duplicates once. Among columns of similar length
-/// the first wins, because tables usually start with the input.
+/// Returns the column with the most text, counting duplicate values once. If columns have similar
+/// lengths, the first is chosen, because tables usually start with the input.
 fn longest(rows: &[Row], names: &[String], answer: Option<&str>) -> Option<String> {
     let length = |name: &String| {
         let texts: HashSet<String> = texts(rows, name).collect();
-        // URLs and ids have no spaces, but neither does Chinese text or "3+4=?", so only long ASCII
-        // words count.
+        // A value without spaces is probably a URL or an id. Chinese text and "3+4=?" have no
+        // spaces either, so a value is treated as an id for this reason only if it is long and
+        // ASCII.
         let is_long_word = |text: &str| text.len() > 15 && text.is_ascii() && !text.contains(' ');
         let is_id = |text: &&String| {
             is_long_word(text)
@@ -139,8 +142,8 @@ fn longest(rows: &[Row], names: &[String], answer: Option<&str>) -> Option<Strin
     longest.map(|(_, name)| name.clone())
 }
 
-/// Finds a column whose name indicates code, such as `sql`. It takes precedence over label columns
-/// as the answer.
+/// Finds a column whose name indicates code, such as `sql`. Such a column is preferred to a column
+/// of labels as the answer column.
 fn code_column(names: &[String], question: &str) -> Option<String> {
     let is_code = |name: &&String| CODE.iter().any(|code| name.eq_ignore_ascii_case(code));
     let mut others = names.iter().filter(|name| *name != question);
@@ -215,7 +218,8 @@ fn fit(rows: &[Row], name: &str, question: &str) -> Fit {
 const NO_ANSWERS: &str = "\nReference answers aren't needed if a regex, a program or an LLM judge scores the completions: \
                           write a config with such a [[reward]] (docs/rewards.md)";
 
-/// Builds the error for ambiguous columns, with a command that the user can copy.
+/// Builds the error message for when the question or answer column can't be detected. The message
+/// includes a command that the user can copy.
 fn unclear(args: &Args, names: &[String], question: Option<String>) -> String {
     let file = &args.problems;
     let columns = first_names(names);

@@ -24,26 +24,26 @@ use super::{
 };
 use crate::Failure;
 
-/// This many held-out examples give a confidence interval of at most 14 points. Small datasets hold
-/// out a quarter instead.
+/// The number of held-out examples, which gives a confidence interval for accuracy that is at most
+/// 14 percentage points wide. For a small dataset, a quarter of the examples is held out instead.
 const HELD_OUT: usize = 200;
 /// The number of RL steps. With the quickstart's model they take a few minutes on two cores.
 const RL_STEPS: u64 = 50;
-/// Early stopping ends a run after this many evaluations without improvement. Fewer would stop it
-/// before learning rate decay pays off.
+/// The number of evaluations without improvement after which early stopping ends a run. A smaller
+/// value would stop the run before learning rate decay pays off.
 const PATIENCE: usize = 5;
-/// An RL step has this many prompts if the answers are short.
+/// The number of prompts per RL step for datasets with short answers.
 const SHORT_ANSWER_PROMPTS: usize = 16;
-/// This many tokens are enough for a short calculation.
+/// The completion length, in tokens, that is enough for a short calculation.
 const CALCULATION_TOKENS: usize = 24;
-/// Completions get this many tokens beyond the longest reference answer, because an untrained model
-/// wraps its answer in a sentence.
+/// The number of tokens that a completion may have beyond the longest reference answer. The margin
+/// is needed because an untrained model wraps its answer in a sentence.
 const SENTENCE_TOKENS: usize = 12;
-/// This many prompt tokens are reserved for the instruction and the chat template.
+/// The number of prompt tokens reserved for the instruction and the chat template.
 const TEMPLATE_TOKENS: usize = 128;
 /// The default of `data.max_prompt_tokens`.
 const DEFAULT_MAX_PROMPT_TOKENS: usize = 512;
-/// At most this many texts are tokenized to estimate the maximum or mean length.
+/// The maximum number of texts that are tokenized to estimate the longest or mean length.
 const SAMPLE_SIZE: usize = 100;
 
 /// The values from which the config file is rendered.
@@ -64,8 +64,8 @@ pub(super) struct Draft {
     contexts: Vec<String>,
     /// The value of `data.tools`.
     tools: Option<String>,
-    /// Whether all examples have the same tools, in which case the model can learn them without
-    /// full schemas.
+    /// Whether all examples have the same tool list. If so, the model can learn the tools without
+    /// their full JSON schemas in the prompt.
     has_one_tool_list: bool,
     /// The value of `data.prompt_template`.
     template: String,
@@ -191,7 +191,7 @@ impl Draft {
         );
         if !self.contexts.is_empty() {
             let contexts = Value::from(self.contexts.clone());
-            data += "# Columns that are put before the question as context. Set [] to use the question alone.\n";
+            data += "# Columns that are put before the question as context. Set [] to use only the question.\n";
             data += &format!("context_fields = {contexts}\n");
         }
         if let Some(tools) = &self.tools {
@@ -249,8 +249,8 @@ impl Draft {
     fn sampling(&self) -> String {
         let mut sampling = String::new();
         if self.answers == AnswerKind::Choice && self.sft.is_none() {
-            // With few possible answers, the policy collapses to one of them unless it keeps
-            // exploring.
+            // With few possible answers, the policy collapses to always giving the same answer,
+            // unless a high temperature keeps it exploring.
             sampling += "# High enough for the model to keep exploring unlikely answers.\ntemperature = 1.0\n";
         }
         if let Some(max_tokens) = self.max_tokens {
@@ -278,12 +278,12 @@ impl Draft {
             )
     }
 
-    /// Renders the length penalty. Short calculations get none, because it would make a small model
-    /// skip the calculation and guess.
+    /// Renders the config section for the length penalty. Tasks that need a short calculation get
+    /// no penalty, because it would make a small model skip the calculation and guess.
     fn length_reward(&self) -> &'static str {
         match self.answers {
             AnswerKind::Number if self.max_tokens.is_some() => "",
-            // SFT already teaches the model to stop.
+            // SFT already teaches the model to end its completions, so no length penalty is needed.
             _ if self.sft.is_some() => "",
             _ => {
                 "\n[[reward]]\n# Penalty of up to 1 for completions that reach the token limit, so that the model learns to finish.\n\
@@ -311,8 +311,9 @@ impl Draft {
     }
 }
 
-/// Puts the instruction before or after the question. A leading instruction benefits from prefix
-/// caching, but after a long text the model follows a trailing one better.
+/// Builds a prompt template with the instruction before or after the question. An instruction at
+/// the start benefits from prefix caching, but if the question is long, the model follows an
+/// instruction at the end better.
 fn prompt_template(instruction: &str, instruction_first: bool) -> String {
     let instruction = PromptTemplate::escaped(instruction);
     if instruction.is_empty() {
@@ -329,7 +330,7 @@ fn text(text: &str) -> String {
     Value::from(text).to_string()
 }
 
-/// Reads the examples from these columns, skipping invalid rows.
+/// Reads the dataset's examples from the given question and answer columns, skipping invalid rows.
 pub(super) fn read(
     args: &Args,
     source: &Source,
@@ -343,7 +344,8 @@ pub(super) fn read(
     Ok(read_examples(source, &format, BadRows::Skip)?)
 }
 
-/// Creates the reader for the rows' tool calls, with the tool list of `--tools` if there is one.
+/// Creates the parser for the tool calls in the dataset's rows, using the tool list from `--tools`
+/// if given.
 fn tool_reader(args: &Args) -> Result<ToolReader, Failure> {
     let Some(file) = &args.tools else {
         return Ok(ToolReader::default());
@@ -363,8 +365,8 @@ fn has_one_tool_list(examples: &[Example]) -> bool {
     first.is_some_and(|first| lists.all(|other| other == first))
 }
 
-/// Returns the token count of the longest question or conversation, plus that of the longest tool
-/// list.
+/// Estimates the longest prompt in tokens, as the longest question or conversation plus the longest
+/// tool list.
 fn longest_prompt(examples: &[Example], model: &TextModel) -> Result<usize, Failure> {
     let chats = || examples.iter().filter_map(|one| one.tool_chat.as_ref());
     let message = |message: &serde_json::Value| message.to_string();
@@ -423,8 +425,8 @@ fn mean_length(examples: &[(&str, &ReferenceAnswer)], model: &TextModel) -> Resu
     Ok(tokens / count.max(1))
 }
 
-/// Makes a path absolute if the config is in another folder, because a config's paths are relative
-/// to its own folder.
+/// Returns the dataset path to write in the config. The path is made absolute if the config is
+/// outside the current folder, because paths in a config are relative to the config's folder.
 fn from_folder_of(config: &Path, source: &str) -> Result<String, Failure> {
     let elsewhere = config
         .parent()

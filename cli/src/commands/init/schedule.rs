@@ -4,27 +4,29 @@ use std::ops::RangeInclusive;
 
 use tina_data::answer_kinds::AnswerKind;
 
-/// The model is trained on this many examples per distinct answer, which is enough for SmolLM2-135M
-/// to classify 150 intents.
+/// The number of training examples per distinct answer (class label). This is enough for
+/// SmolLM2-135M to learn to classify 150 intents.
 const EXAMPLES_PER_ANSWER: usize = 50;
 /// The bounds on the number of training examples. With short questions, the maximum takes
 /// SmolLM2-135M ten minutes on two cores.
 const EXAMPLES: RangeInclusive<usize> = 2_500..=7_500;
-/// Extraction tasks, whose answer occurs in the question, need only this many examples.
+/// The number of training examples for extraction tasks, where the answer occurs in the question.
+/// Such tasks need few examples.
 const EXTRACTION_EXAMPLES: usize = 480;
-/// Tool calls need this many examples, because arguments are harder to learn than labels. This
-/// takes SmolLM2-135M half an hour on two cores.
+/// The number of training examples for tool calling, which needs many because arguments are harder
+/// to learn than labels. Training on them takes SmolLM2-135M half an hour on two cores.
 const TOOL_CALL_EXAMPLES: usize = 6_400;
-/// A small dataset is trained for at most this many epochs.
+/// The maximum number of epochs, which limits training on a small dataset.
 const MAX_EPOCHS: usize = 3;
-/// The bounds on the batch size. Within them, batches shrink so that a run has at least `MIN_STEPS`
-/// steps.
+/// The minimum and maximum batch size. Within this range, the batch size is reduced so that a run
+/// has at least `MIN_STEPS` steps.
 const BATCH_SIZES: RangeInclusive<usize> = 8..=32;
 const MIN_STEPS: usize = 20;
-/// Questions with at least this many tokens get smaller batches and a trailing instruction.
+/// The length in tokens from which questions count as long. Long questions are trained in smaller
+/// batches, with the instruction placed after the question.
 const LONG_QUESTION_TOKENS: usize = 100;
-/// The bounds on the number of held-out examples. 200 give a confidence interval of at most 14
-/// points.
+/// The minimum and maximum number of held-out examples. With 200 examples, the confidence interval
+/// for accuracy is at most 14 percentage points wide.
 const HELD_OUT: RangeInclusive<usize> = 100..=200;
 /// The bounds on the number of evaluations, including those before and after training.
 const EVALUATIONS: RangeInclusive<usize> = 2..=9;
@@ -70,8 +72,8 @@ impl DatasetStats<'_> {
             clamp((examples / MIN_STEPS).next_power_of_two() / 2, BATCH_SIZES)
         };
         let steps = examples.div_ceil(prompts_per_step).max(1);
-        // Evaluating an example costs two fifths of training on one, so this limits evaluation to a
-        // fifth of the training time.
+        // Evaluate half as many examples in total as are trained on. Evaluating an example costs 40
+        // % as much as training on it, so evaluation takes 20 % as long as training.
         let answered = examples / 2;
         let held_out = clamp(answered / EVALUATIONS.end(), HELD_OUT).min(max_held_out);
         let evaluations = clamp(answered / held_out.max(1), EVALUATIONS);

@@ -64,8 +64,9 @@ pub(super) struct WriterArgs {
     writer_timeout: u32,
 }
 
-/// Parses a file as a tool list. At least one tool must have parameters, because dataset rows can
-/// have a `name` field too.
+/// Parses a file as a list of tool definitions, or returns `None` if it isn't one. At least one
+/// tool must have a parameter schema, because a `name` field doesn't distinguish a tool from a
+/// dataset row.
 pub(super) fn tools_in(file: &str) -> Option<ToolList> {
     let is_small = fs::metadata(file).ok()?.len() < 16 << 20;
     let text = is_small.then(|| fs::read_to_string(file).ok())??;

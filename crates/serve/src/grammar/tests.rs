@@ -76,7 +76,7 @@ async fn answers_at_temperature_2_have_their_form() {
             assert!(fits(text), "{asked}: {text}");
         }
     }
-    // A truncated output is reported as truncated.
+    // Check that structured output which is cut off by `max_tokens` is reported as truncated.
     let cut = json!({"response_format": named, "max_tokens": 3});
     let reply = Reply {
         id: 1,
@@ -195,7 +195,8 @@ fn an_unsupported_grammar_is_rejected_with_its_field_name() {
     let loose = json!({"type": "array", "items": items, "uniqueItems": true});
     let loose = json!({"type": "json_schema", "json_schema": {"schema": loose, "strict": false}});
     assert!(plan(&served, &json!({"response_format": loose})).is_ok());
-    // An unknown `format` is only an annotation. Zod sends a `pattern` along with it.
+    // A schema with an unknown `format` is accepted, because the keyword is only an annotation. The
+    // Zod library sends such formats together with a `pattern`.
     let annotated = json!({"type": "string", "format": "starts_with", "pattern": "^a.*"});
     assert!(plan(&served, &schema(annotated)).is_ok());
     let two = json!({"regex": "a", "guided_choice": ["a"]});

@@ -31,7 +31,7 @@ struct Family {
     tells: &'static str,
     /// The part of the template that renders each message `m`.
     message: &'static str,
-    /// Special tokens.
+    /// The model family's special tokens.
     marks: &'static [&'static str],
     /// The model's tool call to `add` with `a` = 1 and `text` = "x".
     call: &'static str,
@@ -158,7 +158,7 @@ const FAMILIES: [Family; 12] = [
 ];
 
 impl Family {
-    /// Gives `served` this family's chat template and special tokens.
+    /// Returns `served` with the chat template and special tokens of the model family.
     fn served(&self, mut served: ServedModel) -> ServedModel {
         let template = format!(
             "{}{{% for m in messages %}}<|im_start|>{}<|im_end|>{{% endfor %}}{{% if add_generation_prompt %}}<|im_start|>{{% endif %}}",
@@ -233,7 +233,7 @@ fn each_family_is_told_of_tools_calls_them_and_reads_the_result() {
                 assert!(asked.contains(text), "{name}, {text}: {asked}");
             }
         }
-        // The user adds something before the model has answered.
+        // Add a further user message before the model has responded.
         messages
             .as_array_mut()
             .unwrap()
@@ -484,7 +484,7 @@ fn a_strict_function_is_called_with_what_its_schema_allows_or_not_at_all() {
     tool["function"]["strict"] = true.into();
     let mut served = served();
     for family in &FAMILIES {
-        // Families whose tool calls aren't JSON have their own syntax, so they are skipped.
+        // Skip model families that write tool calls in their own syntax instead of JSON.
         if !family.call.contains("{\"a\": 1") {
             continue;
         }

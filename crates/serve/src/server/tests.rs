@@ -160,7 +160,8 @@ async fn given_texts_are_scored_by_one_pass_or_with_what_is_sampled() {
         let likeliest = likeliest.as_object().unwrap().values().next().unwrap();
         assert!(likeliest.as_f64().unwrap() > token.as_f64().unwrap() - 1e-5);
     }
-    // Sampling with the engine gives the same token and the same log-prob as scoring alone.
+    // Check that a request which samples with the engine returns the same first token and log-prob
+    // as a request which only needs one forward pass.
     let mut longer = body.clone();
     longer["max_tokens"] = 2.into();
     let longer = post(&url, "/v1/completions", &longer).await;

@@ -49,8 +49,8 @@ fn messages(fields: Fields<'_>) -> Result<Vec<Value>, ApiError> {
     let mut conversation = Conversation::default();
     if let Some(system) = fields.value("system") {
         let text = content_text(system, "system")?;
-        // Claude Code starts with a billing header that differs between conversations. It is
-        // removed because it would defeat prefix caching.
+        // Claude Code starts its system prompt with a billing header that differs between
+        // conversations. Remove the header, because it would defeat prefix caching.
         let suffix = text.strip_prefix("x-anthropic-billing-header:");
         let suffix = suffix.map(|text| text.split_once('\n').map_or("", |(_, rest)| rest));
         conversation.add("system", suffix.unwrap_or(&text));
@@ -219,7 +219,7 @@ fn block(part: &ContentBlock) -> Value {
     }
 }
 
-/// A block that has no content yet.
+/// Returns the JSON of a content block that has just started and has no content yet.
 fn empty_block(part: &ContentBlock) -> Value {
     let mut block = block(part);
     match part {

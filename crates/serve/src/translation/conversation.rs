@@ -8,8 +8,9 @@ use serde_json::{Map, Value, json};
 use super::parts::{CLOSE, OPEN, USUAL_CLOSE};
 use crate::{ApiError, request::Fields};
 
-/// Builds a chat completions request from `messages` and all fields of `request` except those in
-/// `own`. `functions` translates a tool, and `choice` translates `tool_choice`.
+/// Builds a chat completions request from `messages` and the fields of `request`, except for the
+/// API-specific fields listed in `own`. `functions` translates a tool definition, and `choice`
+/// translates `tool_choice`.
 pub(super) fn to_chat(
     request: &Map<String, Value>,
     own: &[&str],
@@ -28,13 +29,15 @@ pub(super) fn to_chat(
     if let Some(chosen) = Fields(request).value("tool_choice") {
         chat.insert("tool_choice".to_owned(), choice(chosen));
     }
-    // Both APIs always report usage in their final events.
+    // Always request token usage, because the Responses and Messages APIs always report it in their
+    // final events.
     chat.insert("stream_options".to_owned(), json!({"include_usage": true}));
     Ok(chat)
 }
 
-/// Logs that a tool without a schema is omitted from the prompt. Tools that the client would
-/// execute itself get a one-time warning, because only hosted models know their schemas.
+/// Logs that a built-in tool is omitted from the prompt because it has no schema; only the API
+/// vendor's hosted models know it. If the client would execute the tool itself, as with `bash`, a
+/// warning is logged once.
 pub(super) fn leave_out(tool: &Value) {
     static WARNED: Once = Once::new();
     const RUN_BY_CLIENTS: [&str; 6] = [
@@ -76,9 +79,10 @@ impl Conversation {
         self.messages.push(json!({"role": role, "content": text}));
     }
 
-    /// Adds a system message in the middle of the conversation. Small models respond to the last
-    /// message, so it is moved before a preceding user message. After a tool result it is appended
-    /// to that result, because chat templates allow nothing between a tool call and its result.
+    /// Adds a system message that occurs in the middle of the conversation. If it follows a user
+    /// message, it is moved before that message, because small models respond to whichever message
+    /// is last. If it follows a tool result, it is appended to that result, because chat templates
+    /// allow nothing between a tool call and its result.
     pub(super) fn add_reminder(&mut self, text: &str) {
         let count = self.messages.len();
         match self.messages.last_mut() {
@@ -94,8 +98,8 @@ impl Conversation {
         }
     }
 
-    /// Adds reasoning. `close` is the closing tag and whitespace that followed it, if the client
-    /// sent them back.
+    /// Adds the assistant's reasoning from an earlier turn. `close` is the `</think>` tag and
+    /// whitespace that followed the reasoning, if the client sent them back.
     pub(super) fn think(&mut self, thought: &str, close: Option<&str>) {
         self.end_thought();
         let close = close.filter(|close| close.starts_with(CLOSE));

@@ -30,7 +30,7 @@ pub(super) enum ContentBlock {
     },
 }
 
-/// A change to a content block. Only the last block can grow.
+/// A change to a content block of the response. Text can be appended only to the last block.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Change {
     Begins,
@@ -41,7 +41,7 @@ pub(super) enum Change {
 /// The parser's state, which determines the block that receives the next text.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) enum ParserState {
-    /// The completion may still start with reasoning.
+    /// The parser is at the start of the completion, where a `<think>` tag may still follow.
     #[default]
     Begin,
     Thought,
@@ -53,7 +53,7 @@ pub(super) enum ParserState {
 #[derive(Clone, Debug, Default)]
 pub(super) struct ContentBlocks {
     pub(super) all: Vec<ContentBlock>,
-    /// Whether the last block may still grow.
+    /// Whether more text may still be appended to the last content block.
     is_open: bool,
     place: ParserState,
     /// Buffered text that may be the start of `<think>` or `</think>`.
@@ -99,7 +99,8 @@ impl ContentBlocks {
             }
             Delta::End { .. } => {
                 self.flush();
-                // Clients read the first block without checking, so there must be at least one.
+                // Clients read the first content block without checking that it exists, so a
+                // response must have at least one.
                 if self.all.is_empty() {
                     self.begin(text_part());
                 }

@@ -17,7 +17,7 @@ pub(super) const FIELDS: &[(&str, &str)] = &[
     ("max_completion_tokens", "max_output_tokens"),
 ];
 
-/// Fields that chat completions don't have.
+/// The Responses API request fields that don't exist in the chat completions API.
 const OWN: [&str; 6] = [
     "input",
     "instructions",
@@ -163,8 +163,8 @@ fn tools_of_namespace(tool: &Value) -> Option<&Vec<Value>> {
     tool["tools"].as_array()
 }
 
-/// Returns the tool name that the model sees. It includes the namespace, because two namespaces may
-/// contain the same name.
+/// Returns the tool name that the model sees. The name includes the tool's namespace, because tools
+/// in different namespaces may have the same name.
 fn joined_name(namespace: &Value, name: &Value) -> String {
     let name = name.as_str().unwrap_or_default();
     match namespace.as_str() {

@@ -44,8 +44,8 @@ pub(super) fn template(model: &TextModel, tools: &[Value]) -> Option<String> {
     from_renderings(&render(None)?, &render(Some("@system@"))?)
 }
 
-/// Derives the Go template from two renderings of [`conversation`], without and with a system
-/// message.
+/// Derives Ollama's Go template from the placeholder [`conversation`] as the chat template renders
+/// it, once without a system message (`text`) and once with one (`with_system`).
 fn from_renderings(text: &str, with_system: &str) -> Option<String> {
     let (mut parts, mut rest) = ([""; MARKS.len()], text);
     for (part, mark) in parts.iter_mut().zip(MARKS) {
@@ -53,7 +53,8 @@ fn from_renderings(text: &str, with_system: &str) -> Option<String> {
     }
     let [start, call, arguments, next_call, ..] = parts;
     let [.., result, next_result, answer, user] = parts;
-    // Ollama reads the tool call prefix from the template, so the prefix must need no escaping.
+    // Ollama recognizes tool calls by a prefix, such as `<tool_call>`, that it reads from the
+    // template's source. The prefix must therefore be text that needs no escaping.
     let call = call
         .strip_prefix(rest)
         .filter(|call| !call.contains("{{"))?;

@@ -12,7 +12,7 @@ use crate::{
 /// Serializes the response to one request.
 #[derive(Debug)]
 pub(crate) struct Responses {
-    /// The fields of the request that a response repeats.
+    /// The request fields that are echoed back in the response.
     repeated: Map<String, Value>,
     tools: Vec<Tool>,
 }
@@ -64,7 +64,7 @@ impl Responses {
         }
     }
 
-    /// A response with this status, without its output.
+    /// Returns the response object with the given status, without its output items.
     fn envelope(&self, answer: &ResponseState, status: &str) -> Value {
         let mut response = json!({
             "id": format!("resp_{}", answer.id), "object": "response", "created_at": answer.created,
