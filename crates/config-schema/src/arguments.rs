@@ -1,4 +1,4 @@
-//! A key whose value is an arbitrary table.
+//! The type of a config key whose value is a TOML table with arbitrary contents.
 
 use serde_json::Value;
 

@@ -8,7 +8,8 @@ use std::{
 /// Validates a value, and returns an error message if it is invalid.
 pub type Validator<'a, T> = &'a dyn Fn(&T) -> Option<String>;
 
-/// A type whose keys can have a range.
+/// A numeric config value type, possibly wrapped in `Option`, that can be checked against an
+/// allowed range.
 pub trait Ranged {
     /// The numeric type, without any `Option` around it.
     type Number: PartialOrd + Display;
@@ -38,7 +39,7 @@ impl<T: Ranged> Ranged for Option<T> {
 /// Numbers above 0.
 pub const POSITIVE: (Bound<f64>, Bound<f64>) = (Bound::Excluded(0.0), Bound::Unbounded);
 
-/// Numbers above 0, up to `high`.
+/// Returns the range of numbers that are greater than 0 and no greater than `high`.
 pub fn positive_to(high: f64) -> (Bound<f64>, Bound<f64>) {
     (Bound::Excluded(0.0), Bound::Included(high))
 }

@@ -10,9 +10,10 @@ use crate::{
 /// One error in a config.
 #[derive(Clone, Debug, PartialEq)]
 pub struct KeyError {
-    /// Where the key was written, or `None` if it wasn't.
+    /// The location of the key in a config file or `--set` override, or `None` if the user didn't
+    /// set the key.
     pub place: Option<Location>,
-    /// The key, as a path from the root.
+    /// The key's full dotted path, such as `learner.lr`.
     pub key: String,
     /// What is wrong, and how to fix it.
     pub message: String,
@@ -23,7 +24,8 @@ pub struct ConfigReader {
     places: HashMap<String, Location>,
     /// The keys of every section, for the hint that a key belongs in another section.
     known: Vec<(&'static str, Vec<&'static str>)>,
-    /// Translates another trainer's name for a key into ours.
+    /// Translates a setting's name in another trainer, such as TRL, into the equivalent Tina config
+    /// key.
     ours: fn(&str) -> Option<&'static str>,
 }
 
@@ -40,7 +42,8 @@ impl ConfigReader {
         }
     }
 
-    /// Reports an error for the key with this dotted path, at the given place.
+    /// Reports an error for the config key with the dotted path `key`. `place` is where the user
+    /// wrote the key.
     pub fn report_error(&mut self, key: &str, place: Option<Location>, message: impl Into<String>) {
         self.errors.push(KeyError {
             place,
@@ -49,15 +52,16 @@ impl ConfigReader {
         });
     }
 
-    /// Reports an error at the place where the key was written. If it wasn't written, the place of
-    /// its enclosing table is used.
+    /// Reports an error for the config key `path`, pointing to where the user wrote the key. If the
+    /// key isn't set, the error points to the enclosing table.
     pub fn error_at(&mut self, path: &str, message: impl Into<String>) {
         let mut scopes = successors(Some(path), |scope| Some(scope.rsplit_once('.')?.0));
         let place = scopes.find_map(|scope| self.place_of(scope));
         self.report_error(path, place, message);
     }
 
-    /// Returns where the key with this dotted path was written, if it was.
+    /// Returns the location of the config key `path` in a file or override, or `None` if the key
+    /// isn't set.
     pub fn place_of(&self, path: &str) -> Option<Location> {
         self.places.get(path).copied()
     }
@@ -126,7 +130,8 @@ impl ConfigReader {
             return default;
         };
         let Some(value) = T::read(&entry.node, &full, self) else {
-            // The error is already reported. Using the default lets the other keys be checked too.
+            // The invalid value has already been reported. Continue with the default, so that the
+            // other keys are checked too.
             return default;
         };
         for message in rules.iter().filter_map(|rule| rule(&value)) {

@@ -10,7 +10,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct KeyInfo {
     pub name: &'static str,
-    /// The key's type, in words.
+    /// A human-readable description of the key's type, for the documentation.
     pub kind: String,
     /// The default as TOML, or `None` if the key is required or unset by default.
     pub default: Option<String>,
@@ -56,7 +56,8 @@ pub trait Section: Sized {
     /// Returns the keys that are set, in declaration order.
     fn entries(&self) -> Vec<(&'static str, toml::Value)>;
 
-    /// Reads a table and reports any unknown keys. Without a node, all keys get their defaults.
+    /// Reads a config section from a TOML table and reports any unknown keys. If `node` is `None`,
+    /// all keys get their defaults.
     fn from_node(node: Option<&Node>, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         let entries = node.map_or(&[][..], |node| reader.open(node, path));
         for entry in entries {
@@ -163,7 +164,8 @@ macro_rules! section {
     (@default $default:expr) => { Some($default) };
 }
 
-/// Declares a key's choices: an enum whose variants have names in the config.
+/// Declares an enum for a config key that accepts one of a fixed set of strings. Each variant is
+/// declared with its string, as in `Fail = "fail"`.
 #[macro_export]
 macro_rules! choices {
     (
@@ -187,7 +189,8 @@ macro_rules! choices {
     };
 }
 
-/// Implements [`FromNode`](crate::FromNode) for a type whose values are written by name.
+/// Implements [`FromNode`](crate::FromNode) for an enum whose variants are written as strings in a
+/// config.
 #[macro_export]
 macro_rules! by_name {
     ($type:ty, $all:expr, $name:expr) => {

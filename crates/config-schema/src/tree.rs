@@ -1,4 +1,5 @@
-//! The config as written: TOML with the position of every key and value, and the `--set` overrides on top.
+//! The parsed TOML tree of a config, with `--set` overrides applied. The tree records the source
+//! location of every key and value, for error messages.
 
 use std::ops::Range;
 
@@ -17,7 +18,8 @@ pub enum Location {
         /// The offset into the file, in bytes.
         offset: usize,
     },
-    /// The `--set` override with this index.
+    /// The key or value comes from a `--set` override. The number is the override's index on the
+    /// command line.
     Set(usize),
 }
 
@@ -41,11 +43,11 @@ pub enum Tree {
     Integer(i64),
     Float(f64),
     Bool(bool),
-    /// A value that no key accepts, such as a date or an out-of-range number. The text describes
-    /// it.
+    /// A TOML value that is invalid for every config key, such as a date or an out-of-range number.
+    /// The string describes the value for error messages.
     Other(&'static str),
     Array(Vec<Node>),
-    /// A table, in no particular order.
+    /// A TOML table. Its entries are in no particular order.
     Table(Vec<Entry>),
 }
 
@@ -107,9 +109,9 @@ pub fn merge(base: Node, over: Node) -> Node {
     }
 }
 
-/// Fills the keys that `written` lacks from `stored`. This also applies to the tables in a list if
-/// both lists have the same length. Tables with different `kind` values are not merged, because
-/// their keys differ.
+/// Completes the user's config (`written`) by copying missing keys from a resumed run's saved
+/// config (`stored`). Lists of tables are completed item by item if both lists have the same
+/// length. Tables with different `kind` values are not merged, because their keys differ.
 pub fn fill(written: Node, stored: Node) -> Node {
     let tree = match (written.tree, stored.tree) {
         (Tree::Table(mut entries), Tree::Table(stored)) if same_kind(&entries, &stored) => {
@@ -185,7 +187,9 @@ pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
     let mut node = &mut *root;
     for step in path.trim().split('.') {
         if step.is_empty() {
-            return Err(format!("`{path}` is not a path like learner.lr"));
+            return Err(format!(
+                "`{path}` is not a path to a config key, such as learner.lr"
+            ));
         }
         node = match (&mut node.tree, step.parse::<usize>()) {
             (Tree::Array(items), Ok(at)) => {

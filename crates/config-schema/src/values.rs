@@ -5,9 +5,10 @@ use crate::{
     tree::{Location, Node, Tree},
 };
 
-/// A type that a key can have.
+/// A Rust type that can be read from the value of a config key.
 pub trait FromNode: Sized {
-    /// Describes the type for the key reference. tests/compatibility records this wording.
+    /// Describes the type for the documentation of config keys. The snapshots in
+    /// `tests/compatibility` contain this wording.
     fn kind() -> String;
     /// Describes the type for error messages.
     fn expected() -> String {
@@ -39,7 +40,8 @@ impl FromNode for String {
     fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
         match (&node.tree, node.place) {
             (Tree::Text(text), _) => Some(text.clone()),
-            // On the command line a name may look like a number: --set run.name=42
+            // A `--set` value has no quotes, so a string may parse as a number, as in `--set
+            // run.name=42`.
             (Tree::Integer(number), Location::Set(_)) => Some(number.to_string()),
             _ => mistyped(node, path, reader),
         }
@@ -130,7 +132,7 @@ impl<T: FromNode> FromNode for Vec<T> {
         let Tree::Array(items) = &node.tree else {
             return mistyped(node, path, reader);
         };
-        // Every item is read, so that every bad one is reported.
+        // Continue after an invalid list item, so that all invalid items are reported together.
         let read: Vec<Option<T>> = items
             .iter()
             .enumerate()

@@ -30,7 +30,7 @@ fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
     let prompts = u64::from(algorithm.prompts_per_step);
     if prompts * u64::from(algorithm.completions_per_prompt) > MAX_COMPLETIONS {
         let message = format!(
-            "multiplied by algorithm.prompts_per_step, it must be {MAX_COMPLETIONS} at most"
+            "this value multiplied by algorithm.prompts_per_step must be {MAX_COMPLETIONS} at most"
         );
         reader.error_at("algorithm.completions_per_prompt", message);
     }
@@ -77,7 +77,8 @@ fn check_sft(config: &RunConfig, reader: &mut ConfigReader) {
         reader.error_at("sft.solution_field", "needs sft.from = \"answers\"");
     }
     if config.data.balance_labels && !config.data.sources.is_empty() {
-        let message = "needs one data.source instead of data.sources";
+        let message =
+            "works only with a single dataset, so it needs one data.source instead of data.sources";
         reader.error_at("data.balance_labels", message);
     }
 }
@@ -113,7 +114,8 @@ fn check_evaluation(config: &RunConfig, reader: &mut ConfigReader) {
         reader.error_at("eval.samples", message);
     }
     if problems as u64 * u64::from(eval.samples) > MAX_COMPLETIONS {
-        let message = format!("multiplied by eval.problems, it must be {MAX_COMPLETIONS} at most");
+        let message =
+            format!("this value multiplied by eval.problems must be {MAX_COMPLETIONS} at most");
         reader.error_at("eval.samples", message);
     }
     if problems > MAX_PROMPTS as usize {

@@ -3,9 +3,10 @@
 
 use super::RunConfig;
 
-/// The completion token limit that applies until the model is known.
+/// The default maximum completion length in tokens. It applies until a default has been derived
+/// from the model.
 const MAX_TOKENS: u32 = 512;
-/// The micro-batch size in tokens on a CPU, and the minimum on a GPU.
+/// The default micro-batch size in tokens on a CPU. On a GPU, the default is at least this large.
 pub const MICRO_BATCH_TOKENS: u32 = 1024;
 
 /// The defaults that were derived from a model.
@@ -18,8 +19,8 @@ pub struct Derived {
 }
 
 impl RunConfig {
-    /// Applies the derived defaults to unset keys, and to the keys that depend on those. Returns
-    /// each applied default as `key = value`.
+    /// Sets each unset config key that has a model-derived default, and updates the keys that
+    /// depend on it. Returns each applied default as `key = value`.
     pub fn fill_unset(&mut self, derived: Derived) -> Vec<String> {
         let mut filled = Vec::new();
         if self.learner.lr.is_none() {
@@ -43,20 +44,20 @@ impl RunConfig {
         }
     }
 
-    /// The longest completion in training, in tokens.
+    /// Returns the maximum length of a training completion, in tokens.
     pub fn max_tokens(&self) -> u32 {
         self.sampling.max_tokens.unwrap_or(MAX_TOKENS)
     }
 
-    /// The micro-batch size in tokens. If the config leaves it unset, a GPU with enough memory uses
-    /// more.
+    /// Returns the micro-batch size in tokens. If the config doesn't set it, the learner may choose
+    /// a larger size on a GPU with enough memory.
     pub fn micro_batch_tokens(&self) -> u32 {
         self.learner
             .micro_batch_tokens
             .unwrap_or(MICRO_BATCH_TOKENS)
     }
 
-    /// The longest completion in an evaluation, in tokens.
+    /// Returns the maximum length of an evaluation completion, in tokens.
     pub fn eval_max_tokens(&self) -> u32 {
         self.eval.max_tokens.unwrap_or(self.max_tokens())
     }

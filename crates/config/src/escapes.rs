@@ -6,7 +6,8 @@ use tina_config_schema::{
     tree::{Node, Tree},
 };
 
-/// Reports every string below `path` that contains one of these characters.
+/// Reports an error for every string in `node` that contains a backspace or a form feed. `path` is
+/// the node's dotted key.
 pub(super) fn report_error(node: &Node, path: &str, reader: &mut ConfigReader) {
     let mut within = |key: &str, node: &Node| {
         let path = format!("{path}.{key}");

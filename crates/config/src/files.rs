@@ -1,4 +1,4 @@
-//! Reads a config's files: the one that was named, the one that it `extends`, and so on.
+//! Reads a config file and the chain of base configs that it inherits from through `extends`.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ const DATASET_EXTENSIONS: [&str; 6] = ["jsonl", "ndjson", "json", "csv", "tsv", 
 /// The maximum length of an `extends` chain.
 const MAX_FILES: usize = 16;
 
-/// One file of a config.
+/// A single TOML file, which is either the main config or a base config that it extends.
 #[derive(Clone, Debug)]
 pub(super) struct ConfigFile {
     /// The file's name in error messages.
@@ -59,9 +59,11 @@ impl ConfigFile {
 #[derive(Clone, Debug)]
 pub(super) struct ConfigFiles {
     files: Vec<ConfigFile>,
-    /// The stored config of a resumed run, which supplies the keys that no file sets.
+    /// The config that was saved in a resumed run's folder. It supplies the keys that the user's
+    /// config files don't set.
     stored: Option<ConfigFile>,
-    /// A resumed run may no longer need an input file, such as the adapter that it started from.
+    /// Whether input files may be missing. A resumed run may no longer need some of them, such as
+    /// the initial adapter.
     pub(super) allow_missing_inputs: bool,
 }
 
@@ -98,14 +100,16 @@ impl ConfigFiles {
         }
     }
 
-    /// Adds the stored config of a resumed run, which supplies the keys that no file sets.
+    /// Adds the config that was saved in a resumed run's folder. It supplies the keys that the
+    /// user's config files don't set.
     pub(super) fn resume(&mut self, text: &str) {
         let name = "the run's stored config";
         self.stored = Some(ConfigFile::from_text(text, name, Path::new("")));
         self.allow_missing_inputs = true;
     }
 
-    /// Whether the stored config of a resumed run has this path as a value.
+    /// Returns whether `path` occurs as a value in the saved config of the run that is being
+    /// resumed.
     pub(super) fn was_started_with(&self, path: &Path) -> bool {
         let Some(stored) = &self.stored else {
             return false;
@@ -123,7 +127,7 @@ impl ConfigFiles {
         matches!(place, Location::File { file, .. } if file == self.files.len())
     }
 
-    /// The file with this index; the stored config comes after all others.
+    /// Returns the config file at `index`. The saved config of a resumed run has the last index.
     fn file(&self, index: usize) -> Option<&ConfigFile> {
         if index == self.files.len() {
             return self.stored.as_ref();
@@ -143,7 +147,7 @@ impl ConfigFiles {
             self.files.extend(below);
         }
         let merged = layers.into_iter().rev().reduce(tree::merge);
-        let merged = merged.ok_or_else(|| key_error("", None, "there is no file"))?;
+        let merged = merged.ok_or_else(|| key_error("", None, "no config file was given"))?;
         match self.stored {
             Some(_) => Ok(tree::fill(merged, self.parse(self.files.len())?)),
             None => Ok(merged),
@@ -176,7 +180,11 @@ impl ConfigFiles {
         let refuse = |message: &str| key_error(EXTENDS, Some(entry.node.place), message);
         let wanted = match &entry.node.tree {
             Tree::Text(wanted) if !wanted.is_empty() => wanted,
-            _ => return Err(refuse("expected a config file, relative to this one")),
+            _ => {
+                return Err(refuse(
+                    "expected a config file's path, relative to the current config file",
+                ));
+            }
         };
         let above = &self.files[index];
         let name = Path::new(&above.name).parent().unwrap_or(Path::new(""));
@@ -199,8 +207,9 @@ impl ConfigFiles {
         Ok(Some(file))
     }
 
-    /// The folder against which a relative path written at `place` is resolved. Overrides and
-    /// defaults use the first file's folder.
+    /// Returns the base folder for a relative path, which is the folder of the config file that
+    /// `place` points into. For `--set` overrides and defaults, it is the main config file's
+    /// folder.
     pub(super) fn folder(&self, place: Option<Location>) -> &Path {
         let file = match place {
             Some(Location::File { file, .. }) => file,
@@ -220,7 +229,7 @@ impl ConfigFiles {
         (&file.name, line, column)
     }
 
-    /// The first file's name in error messages.
+    /// Returns the name of the main config file, as shown in error messages.
     pub(super) fn name(&self) -> &str {
         self.files.first().map_or("", |file| &file.name)
     }

@@ -1,7 +1,9 @@
-//! Other trainers' names for our keys, so that an error can suggest the correct one.
+//! Maps the setting names of other trainers to Tina's config keys, so that an "unknown key" error
+//! can suggest the correct key.
 
-/// `(their name, our key)`: TRL's `GRPOConfig`, `ScriptArguments` and `ModelConfig`, Open-R1, verl and
-/// LLaMA-Factory. Names that a section of ours has too are not among them.
+/// Pairs of another trainer's setting name and the equivalent Tina key. The names come from TRL
+/// (`GRPOConfig`, `ScriptArguments` and `ModelConfig`), Open-R1, verl and LLaMA-Factory. Names that
+/// Tina also uses are omitted.
 const NAMES: [(&str, &str); 73] = [
     ("adam_beta1", "learner.beta1"),
     ("adam_beta2", "learner.beta2"),
@@ -78,7 +80,7 @@ const NAMES: [(&str, &str); 73] = [
     ("warmup_ratio", "learner.warmup_steps"),
 ];
 
-/// Translates another trainer's name for a setting into our key.
+/// Translates another trainer's name for a setting into the equivalent Tina config key.
 pub(super) fn ours(name: &str) -> Option<&'static str> {
     let name = name.to_lowercase().replace('-', "_");
     NAMES

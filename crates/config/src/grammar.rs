@@ -8,8 +8,8 @@ use tina_grammar::{Grammar, GrammarError};
 use super::{RunConfig, SamplingSection, files::ConfigFiles, paths};
 
 impl SamplingSection {
-    /// Returns the key that sets a constraint and its grammar, or `None` if completions are
-    /// unconstrained.
+    /// Returns the name of the config key that enables constrained decoding, and the grammar
+    /// compiled from its value. Returns `None` if completions are unconstrained.
     pub(crate) fn grammar(&self) -> Option<(&'static str, Result<Grammar, GrammarError>)> {
         if !self.choices.is_empty() {
             return Some(("sampling.choices", Grammar::choices(&self.choices)));
@@ -44,8 +44,8 @@ pub(crate) fn read_json(
 }
 
 impl RunConfig {
-    /// The grammar of training completions, as it is sent to workers. It is empty if they are
-    /// unconstrained.
+    /// Returns the constrained decoding grammar for training, in the form that is sent to rollout
+    /// workers. The string is empty if completions are unconstrained.
     pub fn grammar(&self) -> String {
         let grammar = self.sampling.grammar();
         Grammar::to_wire(grammar.and_then(|(_, grammar)| grammar.ok()))

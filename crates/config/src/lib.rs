@@ -71,7 +71,7 @@ macro_rules! run_config {
         #[derive(Clone, Debug, PartialEq)]
         pub struct RunConfig {
             $(pub $field: $section,)*
-            /// `[[reward]]`, in order.
+            /// The reward functions, one per `[[reward]]` table, in the order of the config file.
             pub reward: Vec<Reward>,
         }
 
@@ -128,10 +128,12 @@ run_config! {
     cost: CostSection,
 }
 
-/// Validates what this crate can't, and reports errors to the reader.
+/// A validation callback for checks that need other crates, such as parsing data filters. It
+/// reports errors to the [`ConfigReader`].
 pub type Check = fn(&RunConfig, &mut ConfigReader);
 
-/// Expands a leading `~` to the home folder, because no shell does that in a config.
+/// Expands a leading `~` to the home folder, because paths in a config file don't pass through a
+/// shell.
 fn expand_home(path: &str) -> String {
     let below = path
         .strip_prefix('~')
@@ -156,8 +158,9 @@ pub enum ConfigError {
         path: PathBuf,
         source: std::io::Error,
     },
-    /// Each line is `PLACE: KEY: MESSAGE`; the key is omitted if the error concerns none. The place
-    /// is `FILE:LINE:COLUMN`, `--set OVERRIDE`, or just the file.
+    /// The config's errors, each formatted as `LOCATION: KEY: MESSAGE`. The key is omitted if the
+    /// error isn't about a specific key. The location is `FILE:LINE:COLUMN`, `--set OVERRIDE`, or
+    /// just the file.
     #[error("{}", .0.join("\n"))]
     Invalid(Vec<String>),
 }
@@ -177,8 +180,8 @@ impl RunConfig {
         Self::build(&mut ConfigFiles::open(path)?, sets, check).map(|(config, _)| config)
     }
 
-    /// [`RunConfig::load`] for finding a run that may be resumed. Input files may be missing, since such a run doesn't
-    /// need all of them again.
+    /// Like [`RunConfig::load`], but allows input files to be missing. Use it to find out which run
+    /// to resume, since a resumed run no longer needs all of its input files.
     pub fn load_before_resume(
         path: &Path,
         sets: &[String],
@@ -203,8 +206,8 @@ impl RunConfig {
         Self::build(&mut files, sets, check).map(|(config, _)| config)
     }
 
-    /// [`RunConfig::load`] for a string. `name` appears in errors, and relative paths are resolved
-    /// against `folder`.
+    /// Like [`RunConfig::load`], but parses a string instead of a file. `name` is the file name
+    /// shown in errors, and relative paths are resolved against `folder`.
     pub fn parse(
         text: &str,
         name: &str,
@@ -266,9 +269,9 @@ impl RunConfig {
         ConfigReader::new(known.collect(), foreign::ours)
     }
 
-    /// Reads a complete config that another role or an earlier release wrote with
-    /// [`RunConfig::to_toml`]; floats round-trip exactly. Only names, types and ranges are checked,
-    /// because the other checks need the files of the machine that wrote it.
+    /// Reads a complete config that another process of the run, or an earlier release, serialized
+    /// with [`RunConfig::to_toml`]. Floats round-trip exactly. Only names, types and ranges are
+    /// checked, because the other checks need files on the machine that wrote the config.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         let text = without_retired_keys(text);
         let files = ConfigFiles::from_text(&text, "the run's config", Path::new(""));
@@ -299,8 +302,8 @@ impl RunConfig {
         Self::read(entries, reader)
     }
 
-    /// The config with every key that is set, as TOML that [`RunConfig::load`] reads back to the
-    /// same config.
+    /// Serializes every key that has a value to TOML. Loading the result with [`RunConfig::load`]
+    /// gives the same config.
     pub fn to_toml(&self) -> String {
         self.write_toml(sft_alias::stored_section_name, |_| None)
     }
@@ -342,13 +345,15 @@ impl RunConfig {
         text
     }
 
-    /// The shared secret, from `cluster.token_file` or the environment.
+    /// Returns the cluster's authentication secret, from `cluster.token_file` or the `TINA_TOKEN`
+    /// environment variable.
     pub fn token(&self) -> Result<Option<String>, TokenError> {
         read_token(self.cluster.token_file.as_deref().map(Path::new))
     }
 
-    /// The certificate and private key files that a role presents for mutual TLS, or `None` if the
-    /// coordinator doesn't require client certificates.
+    /// Returns the client certificate and private key files that a process of type `role`, such as
+    /// a worker, uses for mutual TLS. Returns `None` if the coordinator doesn't require client
+    /// certificates.
     pub fn client_files(&self, role: Role) -> Option<(PathBuf, PathBuf)> {
         let authority = Path::new(self.cluster.tls_client_ca.as_ref()?);
         let folder = match &self.cluster.tls_client_dir {
@@ -374,7 +379,8 @@ impl RunConfig {
         workers.position(|worker| worker.device == self.learner.device)
     }
 
-    /// When a worker takes a new adapter.
+    /// Returns how rollout workers switch to new LoRA weights: after their running generations
+    /// finish, or in the middle of them.
     pub fn adapter_swap(&self) -> AdapterSwap {
         let own = match self.algorithm.max_staleness {
             0 => AdapterSwap::Drain,
@@ -420,8 +426,8 @@ impl RunConfig {
         self.fill_schedule();
     }
 
-    /// Whether this step (counted from 1) is SFT on targets that already exist, so that it needs no
-    /// sampling.
+    /// Returns whether `step` (counted from 1) is an SFT step whose targets are known in advance,
+    /// so that it needs no rollouts.
     pub fn is_offline_sft_step(&self, step: u64) -> bool {
         let are_there = self.sft.from == ExampleSource::Answers || self.data.pass_rate.is_some();
         step <= self.sft.steps && are_there
@@ -433,7 +439,8 @@ impl RunConfig {
         kinds.any(|kind| matches!(kind, tina_reward::RewardKind::ToolCall(_)))
     }
 
-    /// The recommended number of SFT steps for a classification or extraction run of this length.
+    /// Returns the recommended number of SFT steps for a classification or extraction task: two
+    /// thirds of `run.steps`, up to 20.
     pub fn suggested_sft_steps(&self) -> u64 {
         match self.run.steps {
             0 => 20, // The run's length depends on data.epochs and isn't known yet.
@@ -443,7 +450,7 @@ impl RunConfig {
 
     /// The peak learning rate of the SFT steps.
     pub fn sft_lr(&self) -> f64 {
-        // A decaying rate can start higher than a constant one.
+        // A learning rate that decays can have a higher peak than a constant learning rate.
         let factor = if self.sft.min_lr_ratio < 1.0 {
             10.0
         } else {
@@ -458,7 +465,7 @@ impl RunConfig {
         self.learner.warmup_steps.get_or_insert(schedule / 10);
     }
 
-    /// Makes paths absolute, by [`paths::locate`].
+    /// Converts the config's relative paths to absolute paths, using [`paths::locate`].
     fn resolve_paths(&mut self, files: &ConfigFiles, reader: &mut ConfigReader) {
         self.run.dir = expand_home(&self.run.dir);
         self.run.store = self.run.store.as_deref().map(expand_home);

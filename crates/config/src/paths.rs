@@ -1,7 +1,8 @@
 //! Finds the input files that a config names.
 //!
-//! A relative path starts from the folder of the config file that contains it. A path of `--set` that doesn't exist there
-//! is looked for in the current folder, because that is what a shell completes.
+//! A relative path is resolved against the folder of the config file that contains it. If a path
+//! from a `--set` override doesn't exist in that folder, the current folder is tried, because shell
+//! tab completion produces paths relative to the current folder.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +10,9 @@ use tina_config_schema::{ConfigReader, tree::Location};
 
 use super::{expand_home, files::ConfigFiles};
 
-/// Returns the location of `path`, the value of `key`. A path of `--set` that is in neither folder is reported to `reader`.
+/// Resolves `path`, the value of the config key `key`, against the config's folder. A path from
+/// `--set` may also be in the current folder; if it is in neither folder, an error is reported to
+/// `reader`.
 pub(super) fn locate(
     key: &str,
     path: &str,
@@ -31,7 +34,8 @@ pub(super) fn locate(
         return in_config_folder;
     }
     let in_current_folder = current_folder.join(&path);
-    // A resumed run keeps its file, even if one of the same name has appeared beside the config since.
+    // A resumed run keeps using its original file in the current folder, even if a file of the same
+    // name has since been created next to the config.
     if files.was_started_with(&in_current_folder) {
         return in_current_folder;
     }

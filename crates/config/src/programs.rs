@@ -1,4 +1,5 @@
-//! The files of programs that a config names: `environment.command` and a reward's `command`.
+//! Locates the executables and scripts of the external programs in a config, which are
+//! `environment.command` and each reward's `command`.
 //!
 //! Programs run in the current folder, so relative paths in their commands are resolved there. A
 //! file that doesn't exist there is looked for next to the config, like a dataset.
@@ -12,7 +13,8 @@ use super::{RunConfig, expand_home};
 /// File extensions that identify a command's first argument as a script.
 const SCRIPTS: [&str; 9] = ["py", "js", "mjs", "ts", "sh", "rb", "pl", "lua", "jl"];
 
-/// The commands of a config, each with its key.
+/// Returns the command line of each external reward or environment program, with the config key
+/// that sets it.
 pub(super) fn commands(config: &mut RunConfig) -> impl Iterator<Item = (String, &mut Vec<String>)> {
     let rewards = config.reward.iter_mut().enumerate();
     let rewards = rewards.filter_map(|(at, reward)| match &mut reward.kind {
@@ -25,7 +27,8 @@ pub(super) fn commands(config: &mut RunConfig) -> impl Iterator<Item = (String, 
     rewards.chain([("environment.command".to_owned(), own)])
 }
 
-/// Makes absolute each path in a command that exists in `folder` but not in the current folder.
+/// Rewrites a command's relative paths as absolute paths under `folder`, if the file exists there
+/// and not in the current folder.
 pub(super) fn find_files(command: &mut [String], folder: &Path) {
     for word in command {
         let is_path = word.contains('/') || Path::new(word).extension().is_some();
@@ -36,7 +39,8 @@ pub(super) fn find_files(command: &mut [String], folder: &Path) {
     }
 }
 
-/// Returns the command's program or script if it certainly doesn't exist.
+/// Returns the path of the command's executable or script if that file is known to be missing, and
+/// otherwise `None`.
 fn missing(command: &[String]) -> Option<&str> {
     let (program, arguments) = command.split_first()?;
     let is_script = |word: &&String| {
@@ -51,8 +55,8 @@ fn missing(command: &[String]) -> Option<&str> {
 
 impl RunConfig {
     /// Checks that the programs of rewards and environments exist, in the current folder or next to
-    /// `config_file`, and that the API keys of LLM judges are set. Call this only before they are
-    /// used.
+    /// `config_file`, and that the API keys of LLM judges are set. Call this only from commands
+    /// that are about to run those programs or judges.
     pub fn check_programs_and_keys(&self, config_file: &Path) -> Result<(), String> {
         for (at, reward) in self.reward.iter().enumerate() {
             if let RewardKind::LlmJudge(judge) = &reward.kind

@@ -8,8 +8,9 @@ use tina_reward::Reward;
 use super::{RunConfig, SftSection, sft_alias, with_documented_section};
 
 impl RunConfig {
-    /// Every section and key in Markdown: what it takes, its default, its unit, its range, what it
-    /// does. This is most of `docs/keys.md`; `tina check --keys` prints it.
+    /// Returns the Markdown documentation of every config section and key, with its type, default,
+    /// unit, range and description. The text makes up most of `docs/keys.md`, and `tina check
+    /// --keys` prints it.
     pub fn reference() -> String {
         let mut text = String::new();
         for (name, info) in Self::sections() {
@@ -43,7 +44,8 @@ impl RunConfig {
             .collect()
     }
 
-    /// Returns `key = value` for every key whose change makes this role reload.
+    /// Returns `key = value` for every config key whose change forces the processes in `role` (the
+    /// learner or the workers) to reload their model.
     pub fn loaded_with(&self, role: Reload) -> Vec<String> {
         let sections = Self::sections();
         let reloads = |section: &str, name: &str| {
@@ -126,7 +128,8 @@ impl RunConfig {
                 keys,
             )
         });
-        // Each worker's `slots` is filled in from `rollout.slots`, which doesn't count as a change.
+        // A worker's `slots` (its number of concurrent sequences) defaults to `rollout.slots`.
+        // Don't report that default as a change by the user.
         let slots = format!(", slots = {}", self.rollout.slots);
         let mut all = Vec::new();
         for (section, entries, known) in tables.chain(rewards) {
@@ -148,7 +151,8 @@ impl RunConfig {
     }
 }
 
-/// The reference of `[warmup]`, which only points to `[sft]`.
+/// Returns the documentation entry for `[warmup]`, the older name of the `[sft]` section. The entry
+/// only refers the reader to `[sft]`.
 fn older_sft_section() -> SectionInfo {
     let mut info = SftSection::info();
     info.doc = "The older name of `[sft]`. Both names work in config files and in `--set`; stored configs and JSON use this one.".to_owned();
@@ -206,7 +210,8 @@ mod tests {
         assert_eq!(steps.and_then(|key| key.default.as_deref()), Some("100"));
     }
 
-    /// If a key drops out of this list, runs that changed it can no longer be resumed.
+    /// Checks the list of config keys that may be changed when resuming a run. Removing a key from
+    /// the list would prevent runs that changed it from resuming.
     #[test]
     fn these_keys_may_change() {
         let expected = "algorithm.max_staleness eval.patience learner.checkpoint_every learner.device learner.memory_mb \

@@ -1,4 +1,5 @@
-//! Identifies this build of Tina. All roles of a run must use the same build.
+//! Identifies this build of Tina. The coordinator, learner and workers of a run must all use the
+//! same build.
 
 use std::sync::LazyLock;
 
@@ -21,14 +22,15 @@ pub fn release() -> String {
     NAME.clone()
 }
 
-/// Returns an error if another role runs a different build.
+/// Returns an error if `theirs`, the build identifier that another process sent, differs from that
+/// of this process.
 pub fn check_release(theirs: &str) -> Result<(), String> {
     let ours = &*NAME;
     if theirs == ours {
         return Ok(());
     }
     Err(format!(
-        "it runs Tina {theirs:.40}, and the run is on {ours}: start all roles of a run with the same build"
+        "the connecting process runs Tina {theirs:.40}, but the run uses Tina {ours}: start all roles of a run with the same build"
     ))
 }
 

@@ -1,11 +1,14 @@
-//! Keys that earlier releases wrote into runs' folders and that no longer exist.
+//! Handles config keys that have been removed from Tina, but still occur in the saved configs of
+//! older runs.
 
 use tina_config_schema::toml::{Table, Value};
 
-/// The section and name of each retired key. They configured relaying adapters between workers.
+/// The section and name of each config key that has been removed from Tina. These keys configured
+/// the relaying of adapters between workers.
 const KEYS: [(&str, &str); 2] = [("cluster", "adapter_relay"), ("cluster", "adapter_fan_out")];
 
-/// Retired values of a reward's `judge` key. The default verifier replaces them.
+/// Values of a reward's `judge` key that are no longer supported. Saved configs that contain one
+/// get the default verifier instead.
 const JUDGES: [&str; 3] = ["tina", "default", "evaluation"];
 
 /// Removes retired keys and values from a stored config, so that this release can read it.

@@ -9,8 +9,8 @@ use super::{RewardAggregation, RunConfig};
 pub const ENVIRONMENT_REWARD: &str = "environment";
 
 impl RunConfig {
-    /// Distillation needs no reward, but evaluations need one to measure accuracy. This adds one
-    /// with weight 0.
+    /// Adds a reward with weight 0 to a distillation run that has no rewards. Training doesn't need
+    /// a reward then, but evaluation needs one to measure accuracy.
     pub(super) fn add_eval_reward(&mut self) {
         if self.has_teacher() && self.reward.is_empty() && !self.has_environment() {
             let accuracy = Accuracy {
@@ -25,7 +25,8 @@ impl RunConfig {
         }
     }
 
-    /// Fills in `eval.reward`.
+    /// Chooses the default for `eval.reward`, the name of the reward that decides whether an answer
+    /// is correct.
     pub(super) fn name_eval_reward(&mut self) {
         if self.has_environment() {
             let name = || ENVIRONMENT_REWARD.to_owned();
@@ -69,7 +70,7 @@ pub(super) fn check(config: &RunConfig, reader: &mut ConfigReader) {
     for (at, reward) in rewards.iter().enumerate() {
         let (path, name) = (format!("reward.{at}"), &reward.name);
         if rewards.iter().filter(|other| other.name == *name).count() > 1 {
-            let message = format!("two rewards are called {name:?}: give them names");
+            let message = format!("two rewards are called {name:?}: give each a different `name`");
             reader.error_at(&format!("{path}.name"), message);
         }
         if let Some((key, message)) = reward.kind.rule().validate() {
@@ -92,12 +93,13 @@ pub(super) fn check(config: &RunConfig, reader: &mut ConfigReader) {
         None => {
             let names: Vec<&str> = rewards.iter().map(|reward| &*reward.name).collect();
             let names = names.join(", ");
-            let message = format!("no reward is called {name:?}; there are {names}");
+            let message =
+                format!("no reward is called {name:?}; the configured rewards are {names}");
             reader.error_at("eval.reward", message);
         }
         Some(reward) if reward.kind.rule().is_relative() => {
             let message = format!(
-                "{name:?} compares the completions of a group, so it can't score a single one; \
+                "the reward {name:?} compares the completions of a group, so it can't score a single one; \
                  name another reward, or add one of kind \"accuracy\" or \"judge\" with weight = 0"
             );
             reader.error_at("eval.reward", message);
@@ -106,7 +108,8 @@ pub(super) fn check(config: &RunConfig, reader: &mut ConfigReader) {
     }
 }
 
-/// An environment returns its own reward, and its tasks have no reference answers.
+/// Rejects settings that conflict with an `[environment]`, which computes its own reward and has no
+/// reference answers.
 fn check_environment(config: &RunConfig, reader: &mut ConfigReader) {
     if !config.reward.is_empty() {
         let message =
@@ -114,7 +117,8 @@ fn check_environment(config: &RunConfig, reader: &mut ConfigReader) {
         reader.error_at("reward", message);
     }
     if config.eval.reward.as_deref() != Some(ENVIRONMENT_REWARD) {
-        let message = format!("with an [environment] it can only be {ENVIRONMENT_REWARD:?}");
+        let message =
+            format!("must be {ENVIRONMENT_REWARD:?} or unset when the config has an [environment]");
         reader.error_at("eval.reward", message);
     }
     if config.algorithm.multi_objective_aggregation != RewardAggregation::SumThenNormalize {
@@ -122,6 +126,9 @@ fn check_environment(config: &RunConfig, reader: &mut ConfigReader) {
         reader.error_at("algorithm.multi_objective_aggregation", message);
     }
     if config.data.pass_rate.is_some() {
-        reader.error_at("data.pass_rate", "isn't possible with an [environment]");
+        reader.error_at(
+            "data.pass_rate",
+            "difficulty filtering isn't possible with an [environment]; remove this key",
+        );
     }
 }

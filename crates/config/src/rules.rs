@@ -1,4 +1,5 @@
-//! Validators for single string and list keys. A key names its validator in its declaration.
+//! Validation functions for individual string and list config keys. Each key's declaration selects
+//! one with `#[check = name]`.
 
 use tina_config_schema::{
     ConfigReader, FromNode, mistyped, toml,
@@ -6,7 +7,8 @@ use tina_config_schema::{
 };
 use tina_model_files::{LoraModule, ModelSource};
 
-/// The coordinator's default address. Commands that name no run connect to it.
+/// The address on which the coordinator listens by default. CLI commands connect to this address
+/// when the user doesn't specify a run.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7461";
 
 /// The maximum number of sequences that a worker decodes at a time.
@@ -17,7 +19,8 @@ pub const MAX_STOPS: usize = 64;
 pub const MAX_STOP_BYTES: usize = 1024;
 /// The maximum number of prompts in one step or evaluation.
 pub(super) const MAX_PROMPTS: u32 = 1 << 20;
-/// The maximum completion length. The model's context is shorter, but isn't known here.
+/// The upper bound for a config's completion length limit, in tokens. The model's context length is
+/// a tighter bound, but it isn't known when the config is validated.
 pub(super) const MAX_TOKENS: u32 = 1 << 20;
 
 /// An inclusive range of fractions between 0 and 1.

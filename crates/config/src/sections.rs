@@ -19,7 +19,7 @@ choices! {
 }
 
 section! {
-    /// The run's name, length and retention.
+    /// The run's name and length, and which adapters it keeps on disk.
     RunSection {
         /// Name of the run. Its folder is `dir/name`.
         #[resume = may_change]
@@ -31,7 +31,8 @@ section! {
         /// Random seed of the whole run: adapter initialisation, prompts, sampling, dropout.
         #[reload = Both]
         seed: u64 = 42;
-        /// Number of optimiser steps. 0, or unset when data.epochs is set: as many as the epochs take.
+        /// Number of optimiser steps. If data.epochs is set and this key is 0 or unset, the number
+        /// of steps is computed from data.epochs.
         #[resume = may_change]
         #[unit = "steps"]
         steps: u64 = 100;
@@ -59,8 +60,8 @@ section! {
         /// Experiment trackers to write metrics for. Each gets a subfolder of the run's folder.
         #[resume = may_change]
         trackers: Vec<Tracker> = Vec::new();
-        /// Remote storage for checkpoints, adapters and the journal, so that the run survives the
-        /// loss of this machine: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`,
+        /// Remote storage for checkpoints, adapters and the journal (the run's event log), so that
+        /// the run survives the loss of this machine: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`,
         /// `az://CONTAINER/PREFIX`, or the absolute path of a shared folder. With it, `--resume`
         /// works on any machine, and remote workers fetch adapters from there (docs/clusters.md).
         #[resume = may_change]
@@ -88,7 +89,7 @@ section! {
 }
 
 section! {
-    /// The LoRA adapter that is trained. Rank and alpha default to the paper's values.
+    /// The LoRA adapter that is trained. Rank and alpha default to the values of the Tina paper.
     #[reload = Both]
     LoraSection {
         /// Rank of the adapter.
@@ -101,7 +102,8 @@ section! {
         /// the learner's log-probs differ from the sampler's.
         #[range = 0.0..=0.999]
         dropout: f64 = 0.0;
-        /// Scale by alpha / sqrt(rank) instead (rank-stabilised LoRA).
+        /// Scale the adapter's update by alpha / sqrt(rank) instead of alpha / rank
+        /// (rank-stabilised LoRA).
         rslora: bool = false;
         /// Linear layers that get an adapter.
         #[check = modules]
@@ -144,11 +146,12 @@ section! {
         /// epoch contains every example of every source once.
         #[range = 1e-6..=1e6, "to leave a source out, remove it"]
         weight: Option<f64> = None;
-        /// Field with the question.
+        /// Name of the dataset field (column) that holds the question.
         question_field: Option<String> = None;
-        /// Field with the reference answer.
+        /// Name of the dataset field (column) that holds the reference answer.
         answer_field: Option<String> = None;
-        /// Fields with context for the question.
+        /// Names of the dataset fields that hold context, such as a passage, to place before the
+        /// question.
         context_fields: Option<Vec<String>> = None;
         /// Template of the user message.
         prompt_template: Option<String> = None;
@@ -156,7 +159,8 @@ section! {
         answer_template: Option<String> = None;
         /// System message.
         system_prompt: Option<String> = None;
-        /// Conditions that a row must meet.
+        /// Filter conditions, such as `level <= 2`. Dataset rows that don't meet all of them are
+        /// skipped.
         filter: Option<Vec<String>> = None;
         /// Which reference answers are accepted.
         answer: Option<Answers> = None;
@@ -271,10 +275,11 @@ section! {
         /// correctly, so it gets little learning signal.
         #[range = POSITIVE, "greedy completions of one prompt are identical, so all advantages would be zero"]
         temperature: f64 = 0.7;
-        /// Sample from the smallest set of most likely tokens whose probabilities add up to this. 1: off.
+        /// Nucleus sampling: sample from the smallest set of most likely tokens whose probabilities
+        /// add up to top_p. 1: off.
         #[range = positive_to(1.0)]
         top_p: f64 = 1.0;
-        /// Sample from this many most likely tokens. 0: off.
+        /// Top-k sampling: sample only from the k most likely tokens. 0: off.
         #[unit = "tokens"]
         top_k: u32 = 0;
         /// Sample only from tokens with at least this probability, relative to the most likely token. 0: off.
@@ -419,17 +424,17 @@ choices! {
     Importance {
         /// There is no correction other than the clipping of the loss.
         None = "none",
-        /// One weight per token.
+        /// Each token gets its own importance sampling weight.
         Token = "token",
-        /// One weight per completion.
+        /// All tokens of a completion get the same importance sampling weight.
         Sequence = "sequence",
     }
 }
 
 choices! {
-    /// What to do with importance weights beyond the limit.
+    /// What to do with importance sampling weights that exceed `importance_cap`.
     ImportanceMode {
-        /// Larger weights are truncated to the limit.
+        /// Importance weights above `importance_cap` are clamped to it.
         Truncate = "truncate",
         /// Tokens whose weights exceed the limit are masked out.
         Mask = "mask",
@@ -488,8 +493,9 @@ section! {
         /// Upper limit of an importance weight.
         #[range = 1.0..=1e6]
         importance_cap: f64 = 2.0;
-        /// `truncate`: lower larger weights to importance_cap; `mask`: mask out tokens whose weight is above
-        /// importance_cap or below 1 / importance_cap.
+        /// How importance_cap is enforced. `truncate`: clamp larger weights to importance_cap;
+        /// `mask`: mask out tokens whose weight is above importance_cap or below 1 /
+        /// importance_cap.
         importance_mode: ImportanceMode = ImportanceMode::Truncate;
         /// Optimiser updates per batch.
         #[range = 1..]
@@ -550,8 +556,9 @@ section! {
         /// min_lr_ratio is below 1.
         #[range = positive_to(1.0)]
         lr: Option<f64> = None;
-        /// Steps of learning-rate warm-up at the start of SFT. Use some when starting from a
-        /// trained adapter (lora.init_from), or the first step undoes much of its training.
+        /// Steps of learning-rate warm-up at the start of SFT. Set it above 0 when starting from a
+        /// trained adapter (lora.init_from), or the first step undoes much of that adapter's
+        /// training.
         #[unit = "steps"]
         ramp_steps: u64 = 0;
         /// Final learning rate of SFT's linear decay, as a fraction of `lr`. 1: the rate is
@@ -582,7 +589,7 @@ section! {
         #[resume = may_change]
         #[check = server_url]
         url: Option<String> = None;
-        /// The teacher's model name on that server. Unset: the server's only model.
+        /// The teacher's model name on the server at teacher.url. Unset: the server's only model.
         model: Option<String> = None;
         /// Environment variable that holds the server's API key. Unset: no key is sent.
         #[resume = may_change]
@@ -602,7 +609,7 @@ section! {
     /// The optimiser (AdamW with linear warm-up and cosine decay) and the learner's resources.
     #[reload = Learner]
     LearnerSection {
-        /// `cpu` or `cuda:N`.
+        /// Device that the learner trains on: `cpu` or `cuda:N`.
         #[resume = may_change]
         #[reload = Nobody]
         #[check = device]
@@ -653,8 +660,8 @@ section! {
         /// checkpointing (gradient checkpointing): as many layers as fit keep their activations,
         /// and the others recompute them in the backward pass, which is slower but gives the same
         /// gradient. 0: all layers recompute. Unset: at most half of the available memory, or on a
-        /// GPU whatever the workers leave. On a CPU, half of the remainder caches the activations
-        /// of a worker in the same process, which the learner reuses.
+        /// GPU the memory that the workers don't use. On a CPU, half of the remaining memory caches
+        /// the activations of a colocated rollout worker, so that the learner can reuse them.
         #[resume = may_change]
         #[unit = "MB"]
         memory_mb: Option<u32> = None;
@@ -666,13 +673,14 @@ section! {
         checkpoint_every: u64 = 1;
         /// Number of data-parallel learner processes, including the learner itself (rank 0). The
         /// result is bit-identical to that of one process if all ranks use the same arithmetic. If
-        /// a rank is lost, the others compute its share.
+        /// a rank is lost, the others compute its part of the batch.
         #[resume = may_change]
         #[unit = "processes"]
         #[range = 1..=256]
         ranks: u32 = 1;
-        /// Devices of the additional ranks to start on this machine. With fewer than ranks - 1, or `[]`, start
-        /// the others by hand (`tina learner-rank`). Unset: start all of them, on the CPU or on the GPUs after
+        /// Devices of the additional data-parallel ranks to start on this machine. If the list is
+        /// empty or has fewer than `ranks-1` devices, start the remaining ranks by hand (`tina
+        /// learner-rank`). Unset: start all ranks, on the CPU or on the GPUs that follow
         /// learner.device.
         #[resume = may_change]
         #[reload = Nobody]
@@ -683,13 +691,15 @@ section! {
         #[resume = may_change]
         #[reload = Nobody]
         ranks_listen: String = String::from("127.0.0.1:0");
-        /// After finishing its own share of a step, the learner waits for another rank for as long as that share
-        /// took, plus this time. Then it computes that rank's share itself.
+        /// Extra time to wait for a slow data-parallel rank. When rank 0 has finished its own part
+        /// of the batch, it waits for as long as that part took, plus this timeout. Then it
+        /// computes the slow rank's part itself.
         #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(1e9)]
         rank_timeout_s: f64 = 60.0;
-        /// Has no effect: gradients always come over gRPC. Older configs may contain it.
+        /// Obsolete, and accepted only so that older configs still load. Ranks always send
+        /// gradients over gRPC.
         #[resume = may_change]
         rank_transport: AdapterTransport = AdapterTransport::Grpc;
     }
@@ -698,10 +708,10 @@ section! {
 section! {
     /// A rollout worker that the coordinator starts on this machine.
     WorkerSection {
-        /// `cpu` or `cuda:N`.
+        /// Device that the rollout worker samples on: `cpu` or `cuda:N`.
         #[check = device]
         device: String = String::from("cpu");
-        /// Sequences decoded at the same time. Unset: rollout.slots.
+        /// Number of sequences that this worker decodes concurrently. Unset: rollout.slots.
         #[unit = "sequences"]
         #[range = 1..=MAX_SLOTS]
         slots: Option<u32> = None;
@@ -728,24 +738,26 @@ section! {
         /// workers by hand (`tina rollout-worker`).
         workers: Vec<WorkerSection> =
             vec![WorkerSection { device: String::from("cpu"), slots: None }];
-        /// Colocate the learner and the first worker on its device in one process, with one copy of
-        /// the model. They take turns to compute. It doesn't apply with algorithm.max_staleness
-        /// above 0, several learner.ranks, client certificates, or adapter_transport = "nccl".
+        /// Colocate the learner and the first worker that uses the learner's device in one process,
+        /// with one copy of the model. Sampling and training then alternate. This key has no effect
+        /// with algorithm.max_staleness above 0, several learner.ranks, client certificates, or
+        /// adapter_transport = "nccl".
         share_model: bool = true;
         /// Sequences that a worker decodes at the same time with continuous batching (like vLLM's
         /// max_num_seqs). If a worker is started by hand with `--slots`, the smaller value applies.
         #[unit = "sequences"]
         #[range = 1..=MAX_SLOTS]
         slots: u32 = 64;
-        /// Upper limit when slots are added automatically: their number grows while all are in use and the KV
-        /// cache is less than 60 % full, and shrinks when it is more than 90 % full. Unset: 4 times the worker's
-        /// slots.
+        /// Upper limit on the number of sequences that a worker decodes concurrently (its slots). A
+        /// worker adds slots automatically while all are in use and the KV cache is less than 60 %
+        /// full, and removes slots when the cache is more than 90 % full. Unset: 4 times the
+        /// worker's configured slots.
         #[unit = "sequences"]
         #[range = 1..=MAX_SLOTS]
         max_slots: Option<u32> = None;
-        /// KV cache memory of a worker. Samples that don't fit wait, or are preempted and continued
-        /// later with the same tokens. Unset: half of the memory available when the model is loaded, and on a GPU all that
-        /// the learner leaves.
+        /// KV cache memory of a worker. Samples that don't fit either wait, or are preempted and
+        /// continued later with the same tokens. Unset: half of the memory available when the model
+        /// is loaded, or on a GPU all the memory that the learner doesn't need.
         #[unit = "MiB"]
         #[range = 1..=0xffff_ffff]
         kv_memory_mb: Option<u64> = None;
@@ -813,34 +825,40 @@ choices! {
 section! {
     /// Connections between the processes: addresses, authentication and timeouts.
     ClusterSection {
-        /// Address and port where the coordinator listens. Port 0, or the default port if it is taken: any free
-        /// port. Addresses other than loopback require TLS and a token (or mutual TLS); see `docs/security.md`.
+        /// Address and port where the coordinator listens. If the port is 0, or is the default port
+        /// and already in use, any free port is chosen. Addresses other than loopback require TLS
+        /// and a token (or mutual TLS); see `docs/security.md`.
         listen: String = String::from(DEFAULT_ADDRESS);
         /// Address at which other machines reach this one, `HOST` or `HOST:PORT`, if `listen` is a wildcard
         /// address such as 0.0.0.0. It is written to the run's folder, where `tina rollout-worker --run DIR`
         /// finds it.
         advertise: Option<String> = None;
         /// Port of the dashboard and of `/metrics` (`docs/reports.md`), on the address of `listen`
-        /// and with the same security rules. If it is taken: any free port. 0: no dashboard.
+        /// and with the same security rules. If the port is in use, any free port is chosen. 0: no
+        /// dashboard.
         #[range = 0..=65535]
         page_port: u32 = 7460;
-        /// Start the learner and rollout.workers on this machine. false: start all roles by hand.
+        /// Start the learner and rollout.workers on this machine. false: start the learner and the
+        /// workers by hand.
         launch: bool = true;
         /// File with the cluster's secret, relative to the config file. Unset: the environment
-        /// variable TINA_TOKEN. Each role's token is derived from the secret (`tina token`).
+        /// variable TINA_TOKEN. The access token of each role (type of client, such as worker or
+        /// learner) is derived from the secret (`tina token`).
         token_file: Option<String> = None;
         /// The coordinator's certificate chain (PEM), relative to the config file.
         tls_cert: Option<String> = None;
         /// Private key of tls_cert (PEM).
         tls_key: Option<String> = None;
-        /// Certificate authority (PEM) with which roles started by the coordinator verify its certificate. Unset:
-        /// tls_cert itself.
+        /// Certificate authority (PEM) that the learner and workers use to verify the coordinator's
+        /// certificate, when the coordinator starts them. Unset: tls_cert itself.
         tls_ca: Option<String> = None;
-        /// Certificate authority (PEM) of the clients. If set, clients must present a certificate that it signed
-        /// and that names their role (mutual TLS; `tina certs` creates both).
+        /// Certificate authority (PEM) for mutual TLS. If set, each client must present a
+        /// certificate that is signed by this authority and states the client's role, such as
+        /// worker. `tina certs` creates the authority and the certificates.
         tls_client_ca: Option<String> = None;
-        /// Folder with the client certificates and keys that launched roles and commands present for mutual TLS:
-        /// `worker.pem`, `worker.key` and so on, as written by `tina certs`. Unset: the folder of tls_client_ca.
+        /// Folder with the client certificates and keys for mutual TLS, used by CLI commands and by
+        /// the processes that the coordinator starts: `worker.pem`, `worker.key` and so on, as
+        /// written by `tina certs`. Unset: the folder of tls_client_ca.
         tls_client_dir: Option<String> = None;
         /// Allow addresses other than loopback without TLS. A token is still required.
         insecure: bool = false;
@@ -855,13 +873,14 @@ section! {
         #[unit = "s"]
         #[range = POSITIVE]
         sync_timeout_s: f64 = 120.0;
-        /// The run fails if there is no learner or no worker with its model loaded after this time, or if it is
-        /// later blocked for this long because one is missing.
+        /// How long to wait for the learner and at least one worker to connect and load the model,
+        /// before the run fails. The same timeout applies if the run is later left without a
+        /// learner or without workers.
         #[unit = "s"]
         #[range = POSITIVE]
         start_timeout_s: f64 = 1800.0;
-        /// If a worker makes no progress on any of its samples for this long, they are also given to idle
-        /// workers. The first result counts.
+        /// If a worker makes no progress on any of its samples for this long, the samples are also
+        /// sent to idle workers. Whichever result arrives first is used.
         #[unit = "s"]
         #[range = POSITIVE]
         stall_timeout_s: f64 = 20.0;
@@ -885,7 +904,8 @@ section! {
         #[unit = "USD per hour"]
         #[range = 0.0..]
         usd_per_hour: f64 = 0.0;
-        /// Budget. The run ends before it costs more, in the same way as with `run.max_hours`.
+        /// Maximum total cost of the run. The run stops before it exceeds the budget, in the same
+        /// way as with `run.max_hours`.
         #[unit = "USD"]
         #[range = POSITIVE]
         budget_usd: Option<f64> = None;

@@ -1,4 +1,4 @@
-//! `[sft]` and its older name `[warmup]`, which are one section.
+//! Supports `[warmup]` as an older name for the `[sft]` config section.
 //!
 //! Every input is translated to `sft` before it is merged, so the two names can be mixed across files and
 //! overrides. Stored configs and JSON keep `warmup`, because programs and earlier releases read them.
@@ -20,7 +20,8 @@ pub(crate) fn stored_section_name(section: &str) -> &str {
     }
 }
 
-/// Translates the section at the start of a key, or of a `key=value` override, to its documented name.
+/// Rewrites a leading `warmup` in a config key or `key=value` override to `sft`. For example,
+/// `warmup.steps=5` becomes `sft.steps=5`.
 pub fn with_documented_section(text: &str) -> String {
     match text.trim_start().strip_prefix(STORED_NAME) {
         Some(rest) if rest.trim_start().starts_with(['.', '=']) => format!("{NAME}{rest}"),
@@ -28,8 +29,8 @@ pub fn with_documented_section(text: &str) -> String {
     }
 }
 
-/// Renames `[warmup]` in the tree of one file. A file with both names is refused, because neither could
-/// be said to override the other.
+/// Renames the `[warmup]` section of a parsed config file to `[sft]`. A file with both sections is
+/// rejected, because it is unclear which should take precedence.
 pub(crate) fn rename_section(root: &mut Node) -> Result<(), KeyError> {
     let Tree::Table(entries) = &mut root.tree else {
         return Ok(());

@@ -71,8 +71,8 @@ fn printed_and_read_again_it_is_the_same() {
     assert_eq!(config, again);
 }
 
-/// The config that is sent to other roles has all keys and exact floats, and reading it opens no
-/// files.
+/// Checks that the config sent to the learner and workers round-trips with all keys and exact
+/// floats, and that parsing it opens no files.
 #[test]
 fn another_role_reads_the_same_config() {
     let sets = [
@@ -589,7 +589,8 @@ fn completions_have_one_form_which_is_read_and_checked_at_once() {
     ] {
         let config = parse(SMALL, &[set]).expect(set);
         assert!(!config.grammar().is_empty(), "{set}");
-        // Workers on other machines have no such file.
+        // The serialized config must hold the file's content instead of its path, because workers
+        // on other machines can't read the file.
         let sent = RunConfig::from_toml(&config.to_toml()).expect(set);
         assert_eq!(sent.sampling_params(&[]).form, config.grammar());
     }

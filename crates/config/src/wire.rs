@@ -1,4 +1,4 @@
-//! Converts parts of a config into the types of other crates and of the wire.
+//! Converts config sections into gRPC messages and into the types of other crates.
 
 use tina_config_schema::toml;
 use tina_model_files::LoraConfig;
@@ -69,8 +69,9 @@ impl RunConfig {
         self.eval.problems.unwrap_or(self.data.held_out)
     }
 
-    /// The run's time limit in seconds, summed over restarts, and the key that imposes it. `judges`
-    /// is the cost of LLM judges in USD per hour.
+    /// Returns the run's time limit in seconds, summed over restarts, and the config key that
+    /// imposes the limit. `judges` is the cost of LLM judges in USD per hour, which counts towards
+    /// the budget.
     pub fn time_limit(&self, judges: f64) -> Option<(f64, &'static str)> {
         let hours = self.run.max_hours.map(|hours| (hours, "run.max_hours"));
         let paid = self
@@ -84,7 +85,7 @@ impl RunConfig {
         Some((3600.0 * sooner.0, sooner.1))
     }
 
-    /// The longest completion that the run can ask for, in tokens.
+    /// Returns the largest completion token limit that the run uses.
     pub fn max_completion_tokens(&self) -> u32 {
         self.max_tokens().max(self.eval_max_tokens())
     }

@@ -8,17 +8,18 @@ use tina_reward::{ReferenceAnswer, ReferenceAnswerKind, calls::reference_functio
 
 use super::choices::are_shown;
 
-/// Maximum number of labels that the instruction lists. More would fill the prompt, so the model
-/// learns larger label sets through SFT.
+/// Maximum number of class labels that are listed in the prompt's instruction. A longer list would
+/// make the prompt too long, so the model has to learn the labels through SFT instead.
 pub const MAX_LABELS: usize = 30;
-/// Maximum number of distinct numeric answers (such as 0 and 1) that are treated as class labels
-/// even if the questions may require a calculation.
+/// A dataset with no more distinct numeric answers than this limit (such as only 0 and 1) is
+/// treated as classification, even if its questions look like calculations.
 const MAX_CLASSES: usize = 3;
-/// Number words. Questions that contain these or digits may be calculations rather than
-/// classification tasks.
+/// English words for numbers. A question that contains such a word or a digit may be a calculation
+/// rather than a classification task.
 const NUMBERS: &str =
     "two three four five six seven eight nine ten eleven twelve twenty half twice";
-/// Answers count as labels only if there are at least this many rows per label on average.
+/// A dataset is treated as classification only if its average number of rows per distinct answer
+/// reaches this minimum.
 const ROWS_PER_LABEL: usize = 5;
 
 /// The kind of reference answers that a dataset has.
@@ -50,7 +51,8 @@ impl AnswerKind {
         let has_calls = |(_, reference): &(&str, &ReferenceAnswer)| {
             reference_function_names(reference.text()).is_some()
         };
-        // One tool call is enough, because the other examples may be requests that need no call.
+        // A single answer with a tool call marks the dataset as function calling, because the other
+        // examples may be requests that need no call.
         if examples.iter().any(has_calls) {
             return Self::Calls;
         }
@@ -90,7 +92,8 @@ impl AnswerKind {
         if mostly(&kinds, is_text) {
             return Self::Words;
         }
-        // Some SQL parses as a mathematical expression.
+        // Answers that contain words are treated as free text even if they parse as mathematical
+        // expressions, as some SQL queries do.
         if mostly(examples, |(_, reference)| has_word(reference.text())) {
             return Self::Words;
         }
@@ -220,7 +223,8 @@ mod tests {
         let reference = ReferenceAnswer::read("B");
         let asked = [("Which is 5? (A) 4 (B) 5", &reference)];
         assert_eq!(AnswerKind::detect(&asked, true), AnswerKind::Choice);
-        // Letters are plain labels if the prompt doesn't list any choices.
+        // Single-letter answers are treated as class labels, not multiple choice, if the prompt
+        // doesn't list any choices.
         assert!(matches!(kind(&letters, true), AnswerKind::Labels(_)));
         assert!(matches!(kind(&letters, false), AnswerKind::Labels(_)));
         assert_eq!(

@@ -3,8 +3,8 @@
 
 use std::borrow::Cow;
 
-/// LaTeX commands that start like the JSON escapes `\t`, `\n` and `\r`, and are unlikely to be such
-/// an escape followed by a word.
+/// LaTeX commands that begin with `t`, `n` or `r`. In JSON, `\times` would parse as a tab followed
+/// by `imes`, but the author almost certainly meant the LaTeX command.
 const COMMANDS: &str = "\
     theta times text textbf textit textrm texttt tfrac tilde triangle therefore tau neq nabla neg notin nmid rho right \
     rightarrow rangle rceil rfloor";

@@ -14,12 +14,12 @@ use tina_proto::version::{Sha256, hex, sha256};
 use super::{DataError, PromptRenderer, prompt_filter::PreparedPrompts, spec::Sources};
 use tina_config::RunConfig;
 
-/// Part of the cache key. Bump it when the conversion from rows to prompts or the file format
-/// changes.
+/// The cache format version, which is part of the cache key. Bump it when the conversion from rows
+/// to prompts or the file format changes.
 const VERSION: &str = "tina prompts 9\n";
 /// Maximum number of cache files. The oldest are deleted first.
 const MAX_CACHE_FILES: usize = 4;
-/// Smaller datasets are not cached.
+/// The minimum size of a dataset's files, in bytes, for its tokenized prompts to be cached.
 const MIN_CACHED_BYTES: u64 = 1 << 20;
 
 /// A cache file, which holds a SHA-256 checksum followed by the prompts in MessagePack.
@@ -95,7 +95,7 @@ impl CacheFile {
     /// Stores the prompts. A failure is only logged, because it merely slows down the next command.
     pub(super) fn write(&self, prepared: &PreparedPrompts) {
         if let Err(error) = self.try_write(prepared) {
-            tracing::info!(file = %self.0.display(), "the prompts are not cached: {error}");
+            tracing::info!(file = %self.0.display(), "the tokenized prompts could not be written to the cache: {error}");
         }
     }
 

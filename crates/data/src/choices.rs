@@ -31,25 +31,28 @@ const DISTRACTOR_FIELDS: [&str; 4] = [
     "distractor",
     "incorrectchoice",
 ];
-/// Name prefixes of fields that hold one choice each, as in `A`, `option_a`, `TargetResponse 1` or
-/// `ending0`.
+/// Name prefixes of fields that hold one multiple-choice option each, as in `A`, `option_a`,
+/// `Answer 1` or `ending0`.
 const COLUMNS: [&str; 8] = [
     "", "option", "op", "choice", "answer", "ending", "sol", "ans",
 ];
-/// Each choice needs a letter from A to Z.
+/// The maximum number of options in a multiple-choice question, because each needs a letter from A
+/// to Z.
 const MAX_CHOICES: usize = 26;
 
 /// The choices of a multiple-choice row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choices {
-    /// The field that holds all choices, or one field per choice.
+    /// The names of the dataset fields that the choices come from: either a single field with all
+    /// choices, or one field per choice.
     pub(super) fields: Vec<String>,
     texts: Vec<String>,
     /// The choices as written in the file, including any letter prefixes.
     written: Vec<String>,
     /// The labels that the row gives its choices. They default to letters.
     labels: Vec<String>,
-    /// The index of the first choice (0 or 1), for numbered fields.
+    /// The number of the first choice (0 or 1) if the choices are in numbered fields, such as
+    /// `ending0` or `option1`.
     first: usize,
     /// Whether a one-element list is accepted as an answer.
     takes_lists: bool,
@@ -61,7 +64,8 @@ pub enum ChoiceAnswer {
     /// The answer is the choice's letter or another label.
     Label,
     Text,
-    /// The answer is the choice's index. The value is the index of the first choice, 0 or 1.
+    /// The answer is the position of the correct choice. The variant's value says whether positions
+    /// count from 0 or from 1.
     Index(usize),
 }
 
@@ -93,7 +97,8 @@ impl Choices {
         // Some datasets nest the choices in an object, together with the question text.
         let nested = || row.values().find_map(|value| listed(value.as_object()?));
         let by_field = || columns(row, names, &["abcdefghij", "0123456789", "123456789"]);
-        // Accept any common prefix before the letters, to support column names in other languages.
+        // Accept columns such as `Antwort A` and `Antwort B` with any common prefix, to support
+        // column names in other languages.
         let by_letter = || {
             let first = row
                 .keys()
@@ -145,7 +150,8 @@ impl Choices {
         })
     }
 
-    /// Returns the index of the choice that `answer` identifies when it is interpreted as `by`.
+    /// Returns the index of the multiple-choice option that `answer` refers to. `by` says whether
+    /// `answer` is the option's label, text or position.
     fn place(&self, answer: &Value, by: ChoiceAnswer) -> Option<usize> {
         let answer = match answer.as_array().map(Vec::as_slice) {
             Some([one]) if self.takes_lists => text(one)?,
@@ -171,14 +177,15 @@ impl Choices {
         }
     }
 
-    /// Detects how the answers identify their choices, by taking the first interpretation that fits
-    /// all rows. A JSON number is tried as an index first, as in MMLU, unless the choices are
-    /// numbers too.
+    /// Detects whether a multiple-choice dataset gives its answers as a label, as the choice's text
+    /// or as an index, by taking the first interpretation that fits all rows. A JSON number is
+    /// tried as an index first, as in MMLU, unless the choices are numbers too.
     pub fn named_by(rows: &[Row], answer_field: &str) -> Option<ChoiceAnswer> {
         Self::named_by_as(rows, answer_field, ReaderVersion::Current)
     }
 
-    /// Like [`Choices::named_by`], for a specific reader version.
+    /// Like [`Choices::named_by`], but with the dataset parsing rules of the Tina release that
+    /// `version` selects.
     pub(super) fn named_by_as(
         rows: &[Row],
         answer_field: &str,
@@ -265,8 +272,9 @@ impl Choices {
 /// The names of the fields that hold the choices, and the texts and labels of the choices.
 type ChoiceFields = (Vec<String>, (Vec<String>, Vec<String>));
 
-/// Finds choices that are stored one per field. Each field name is a prefix from `before` followed
-/// by successive characters of one string in `marks`.
+/// Finds multiple-choice options that are stored in separate fields, such as `option_a` and
+/// `option_b`. `before` lists the name prefixes to try (`option`), and `marks` lists the sequences
+/// of suffix characters to try (`abc…`).
 fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<ChoiceFields> {
     let named = |wanted: &str| row.iter().find(|(name, _)| normalize_name(name) == wanted);
     before.iter().find_map(|before| {
@@ -300,7 +308,8 @@ fn with_distractors(row: &Row) -> Option<ChoiceFields> {
         .iter()
         .filter(|(name, _)| named(&DISTRACTOR_FIELDS, name));
     let fields: Vec<(&String, &Value)> = wrong.chain([correct]).collect();
-    // Pin the reader version, so that only strings and lists of strings count as choices.
+    // Use a fixed version of the parsing rules, under which only strings and lists of strings count
+    // as choices.
     let texts = fields.iter();
     let texts = texts.map(|(_, value)| answers_as(value, ReaderVersion::WithParts));
     let mut texts = texts.collect::<Option<Vec<_>>>()?.concat();

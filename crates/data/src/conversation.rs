@@ -11,12 +11,13 @@ use super::{
 
 /// Standard key pairs for a message's role and content. Any role name is accepted with these.
 const LAYOUTS: [(&str, &str); 2] = [("role", "content"), ("from", "value")];
-/// Other keys for the role and the content. Rows that aren't messages use them too, so they count
-/// only if the role name is recognized.
+/// Less common JSON keys for a chat message's role (`SPEAKERS`) and for its content (the next
+/// constant). Other kinds of objects use these keys too, so an object counts as a message only if
+/// its role name is recognized.
 const SPEAKERS: [&str; 5] = ["role", "from", "author", "speaker", "sender"];
 const TEXTS: [&str; 4] = ["content", "value", "parts", "text"];
 
-/// A conversation up to the question that the model answers.
+/// The prompt part of a conversation, which ends with the user message that the model must answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Conversation {
     /// The system message and the messages before the question.
@@ -71,7 +72,8 @@ fn role(name: &str) -> Option<&'static str> {
     }
 }
 
-/// The role mapping of older releases. See [`role`].
+/// Maps a dataset's message role to a chat template role, as older Tina releases did. [`role`] is
+/// the current mapping.
 fn earlier_role(name: &str) -> Option<&'static str> {
     match name {
         "human" => Some("user"),

@@ -61,8 +61,9 @@ pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
     )))
 }
 
-/// Detects a table in a file without a table extension. The text must not be JSON, and its lines
-/// must all contain a tab or mostly have the same number of cells.
+/// Returns whether a file looks like CSV or TSV, for files whose extension doesn't say so. The text
+/// must not be JSON, and either every line contains a tab or most lines have the same number of
+/// cells.
 pub(super) fn is_table(start: &[u8]) -> bool {
     let mut lines = start.split(|byte| *byte == b'\n').take(HEADER_SEARCH_ROWS);
     let is_json = |line: &[u8]| matches!(line.trim_ascii().first(), Some(b'{' | b'['));
@@ -86,8 +87,8 @@ fn named_separator(start: &[u8]) -> Option<(u8, usize)> {
     Some((*rest.first()?, line.len()))
 }
 
-/// Returns whether a row has no data. That includes the closing code fence of a table that was
-/// copied from a chat.
+/// Returns whether a CSV row has no data. A Markdown code fence also counts as empty, because
+/// tables that are pasted from a chatbot often end with one.
 fn is_nothing(record: &ByteRecord) -> bool {
     record.iter().all(|cell| cell.is_empty() || cell == b"```")
 }

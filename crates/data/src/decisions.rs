@@ -3,7 +3,8 @@
 
 use super::{Filter, RowFormat, rows::Row};
 
-/// The field with the annotator's decision.
+/// The name of the field in which Prodigy stores the annotator's decision, such as `accept` or
+/// `reject`.
 pub(super) const DECISION: &str = "answer";
 const DECISIONS: [&str; 3] = ["accept", "reject", "ignore"];
 
@@ -14,8 +15,9 @@ pub(super) fn are_in(rows: &[Row]) -> bool {
         && decisions.all(|one| one.as_str().is_some_and(|one| DECISIONS.contains(&one)))
 }
 
-/// Returns whether the label varies between rows. If it is constant, the decisions themselves are
-/// the reference answers.
+/// Returns whether the field `label` varies between the rows of an annotation export. If all rows
+/// have the same label, the annotator's accept/reject decisions serve as the reference answers
+/// instead.
 pub(super) fn has_labels(rows: &[Row], label: &str) -> bool {
     let mut labels = rows.iter().filter_map(|row| row.get(label));
     labels
@@ -23,7 +25,8 @@ pub(super) fn has_labels(rows: &[Row], label: &str) -> bool {
         .is_some_and(|first| labels.any(|other| other != first))
 }
 
-/// Returns a filter that keeps only accepted rows, if the labels are the reference answers.
+/// Returns a filter that keeps only the rows that the annotator accepted. Returns `None` unless the
+/// rows are an annotation export whose labels serve as the reference answers.
 pub(super) fn filter(rows: &[Row], format: &RowFormat) -> Option<Filter> {
     let are_labels = format.answer_field != DECISION && are_in(rows);
     are_labels.then(|| Filter::parse(&format!("{DECISION} == {:?}", DECISIONS[0])).ok())?

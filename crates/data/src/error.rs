@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 /// A row that can't be converted to an example.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BadRow {
-    /// The file, as the config names it.
+    /// The path of the dataset file, as it is written in the config.
     pub file: String,
     /// The line number, or the row number in a Parquet file, counted from 1.
     pub line: usize,
     /// What is wrong, and what to do.
     pub message: String,
-    /// Number of rows with the same message, including this one.
+    /// The total number of bad rows that have the same error message.
     pub rows: usize,
 }
 

@@ -188,7 +188,8 @@ fn reference_answers(
 ) -> Result<Vec<String>, String> {
     let key = "data.answer_field";
     let found = required(row, &format.answer_field, key, |value| {
-        // Older releases didn't convert span annotations to text, so they get the raw value.
+        // Older releases didn't convert span annotations to text, so runs that they started keep
+        // the raw value.
         let value = match row.get(&format.answer_field) {
             Some(written) if !format.version.is_current() => written,
             _ => value,
@@ -200,7 +201,8 @@ fn reference_answers(
             (None, Some(number)) if !format.label_names.is_empty() => {
                 let place = usize::try_from(number).ok();
                 let name = place.and_then(|place| format.label_names.get(place));
-                let unnamed = || format!("{number} is not one of the file's class labels");
+                let unnamed =
+                    || format!("the label index {number} is not one of the file's class labels");
                 name.map(|name| Some(vec![name.clone()]))
                     .ok_or_else(unnamed)
             }
@@ -240,7 +242,8 @@ fn name(row: &Row, prefix: Option<&str>, line: usize) -> String {
     }
 }
 
-/// Wraps a whole row as the task of an environment.
+/// Creates an example for a multi-turn environment, which receives the whole dataset row as its
+/// task.
 fn task(row: &Row) -> Example {
     Example {
         question: json(row),

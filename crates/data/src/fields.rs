@@ -27,15 +27,15 @@ const TEXTS: &str = "\
     message email mail review comment ticket receipt document sentence description body content hypothesis \
     sentence2 question2 ctx goal";
 
-/// Names of the reference answer field. They take precedence over a conversation's last assistant
-/// message.
+/// Common names of the dataset field with the reference answer. If a row has both such a field and
+/// a conversation that ends with an assistant message, the field is used as the answer.
 const ANSWERS: &str = "\
     answer gold gold_answer ground_truth reward_model.ground_truth expected_answer correct_answer final_answer \
     reference_answer answer_key answers answers.text answers_spans.spans answer.value solution completion \
     expected";
 
-/// Ambiguous names of the reference answer field. A conversation's last assistant message takes
-/// precedence over them.
+/// Field names that may hold the reference answer, but often mean something else. Such a field is
+/// used only if the row has no conversation that ends with an assistant message.
 const VAGUE_ANSWERS: &str = "\
     target targets label output response result category class department topic total sentiment rating stars \
     intent priority correct correct_option correct_choice right_answer answer_idx answer_index cop \
@@ -48,7 +48,8 @@ const LATER_QUESTIONS: &str = "\
 const LATER_ANSWERS: &str = "\
     cats preferred_output chosen output_text accept annotations.0.result.0.value.choices";
 
-/// Minimum number of words in an input document.
+/// Minimum number of words that a field needs to be treated as an input document, such as an email
+/// or a review.
 const TEXT_WORDS: usize = 3;
 
 /// Number of rows that are sampled for field detection.
@@ -64,8 +65,9 @@ pub struct Fields {
     /// The field that holds the reference answer. If this is the conversation's field, the answer
     /// is its last assistant message.
     pub answer: Option<String>,
-    /// The actual reference answer field, if `answer` holds the choices (which older releases
-    /// mistook for answers) or an annotator's decision.
+    /// The field with the real reference answer, in datasets where the field detected as `answer`
+    /// holds something else: multiple-choice options (which older releases mistook for answers) or
+    /// an annotator's accept/reject decision.
     pub chosen: Option<String>,
     /// The class names of each field that stores labels as integers.
     pub labels: BTreeMap<String, Vec<String>>,
@@ -76,7 +78,8 @@ pub fn first_rows(files: &[SourceFile]) -> Result<Vec<Row>, DataError> {
     first_rows_as(files, ReaderVersion::Current)
 }
 
-/// Like [`first_rows`], for a specific reader version.
+/// Like [`first_rows`], but with the dataset parsing rules of the Tina release that `version`
+/// selects.
 pub(super) fn first_rows_as(
     files: &[SourceFile],
     version: ReaderVersion,
@@ -129,7 +132,8 @@ impl Fields {
         Self::from_rows_as(rows, ReaderVersion::Current)
     }
 
-    /// Like [`Fields::from_rows`], for a specific reader version.
+    /// Like [`Fields::from_rows`], but with the detection rules of the Tina release that `version`
+    /// selects.
     pub(super) fn from_rows_as(rows: &[Row], version: ReaderVersion) -> Self {
         let mut names: Vec<String> = Vec::new();
         for name in rows.iter().flat_map(Row::keys) {
@@ -180,7 +184,8 @@ impl Fields {
         let answer = find(ANSWERS, &holds_answer)
             .or_else(in_conversation)
             .or_else(label);
-        // An `answers` list holds choices if another field selects one of them.
+        // A list named `answers` holds multiple-choice options, rather than reference answers, if
+        // another field identifies one item as correct.
         let several = answer
             .as_ref()
             .filter(|name| normalize_name(name) == "answers");
@@ -214,7 +219,8 @@ impl Fields {
         }
     }
 
-    /// Returns whether a field has this name, or is the first component of this path.
+    /// Returns whether the dataset has a field named `path`. For a nested path such as
+    /// `extra.answer`, having the top-level field `extra` is enough.
     pub(super) fn has(&self, path: &str) -> bool {
         let first = path.split('.').next().unwrap_or(path);
         self.names.iter().any(|own| own == path || own == first)

@@ -12,7 +12,8 @@ use super::{
     rows::{Row, field, number},
 };
 
-/// The comparison results that an operator accepts. `None` means that the values are incomparable.
+/// The orderings for which a comparison operator is true, such as `Less` and `Equal` for `<=`.
+/// `None` stands for values that can't be compared.
 type Accepted = &'static [Option<Ordering>];
 
 /// One condition on a field of a row.
@@ -55,7 +56,7 @@ impl Filter {
         let list = text.find(" in ").map(|at| (at, " in ".len(), EQUAL));
         let list = list.filter(|(at, ..)| comparison.is_none_or(|(other, ..)| *at < other));
         let Some((at, length, accepted)) = list.or(comparison) else {
-            return Err(bad("there is no ==, !=, <, <=, >, >= or in"));
+            return Err(bad("there is no ==, !=, <, <=, >, >= or in operator"));
         };
         let field = text[..at].trim();
         if field.is_empty() {
@@ -72,7 +73,7 @@ impl Filter {
             (Some(_), _) => return Err(bad("`in` must be followed by a list")),
             (None, Value::Array(_) | Value::Object(_)) => {
                 return Err(bad(
-                    "a field is compared with one value; for a list write `in`",
+                    "this operator takes a single value; to compare with a list write `in`",
                 ));
             }
             (None, value) => vec![value],

@@ -19,14 +19,16 @@ use super::{
 pub struct RowFormat {
     pub question_field: String,
     pub answer_field: String,
-    /// Context fields that are prepended to the question. `None` detects them by name.
+    /// Dataset fields with context, such as a passage, that is prepended to the question. If this
+    /// is `None`, such fields are detected by their names.
     pub context_fields: Option<Vec<String>>,
     /// The field with each row's constraint for structured output, if there is one.
     pub form_field: Option<String>,
     /// The reader for function-calling rows. Whether a source needs it is detected from its first
     /// rows.
     pub tools: Option<ToolReader>,
-    /// Other fields that belong in the prompt, detected from the first rows.
+    /// The fields that go into the prompt along with the question, such as a passage or a system
+    /// message. They are detected from the first rows.
     pub parts: Parts,
     pub version: ReaderVersion,
     /// Whether a chat template is applied. If so, questions that already contain chat markup are
@@ -48,7 +50,8 @@ pub struct RowFormat {
     pub comma: CommaStyle,
     /// A row is kept only if it passes all these filters.
     pub filter: Vec<Filter>,
-    /// A row is kept only if its reference answer is of this kind.
+    /// The kind of reference answer that is accepted, such as plain numbers only. Rows with other
+    /// answers are skipped.
     pub answers: Answers,
     /// Whether examples keep their whole row, which external reward programs need.
     pub keep_row: bool,
@@ -57,7 +60,8 @@ pub struct RowFormat {
 }
 
 impl Default for RowFormat {
-    /// Uses the fields `question` and `answer` unchanged.
+    /// Returns a format that reads the fields `question` and `answer`, with templates that add no
+    /// text.
     fn default() -> Self {
         Self {
             question_field: "question".to_owned(),
@@ -93,8 +97,9 @@ impl RowFormat {
         }
     }
 
-    /// Returns this format completed with what can be detected from a sample of rows: the fields,
-    /// decimal commas, the encoding of multiple-choice answers, and class names.
+    /// Returns a copy of this format with the settings that are detected from a sample of rows: the
+    /// field names, the use of decimal commas, the encoding of multiple-choice answers, and the
+    /// class names.
     pub fn completed(&self, sample: &[Row], fields: &Fields) -> Self {
         let mut format = self.clone();
         if format.is_task {
@@ -127,8 +132,9 @@ impl RowFormat {
         format.comma = CommaStyle::detect(references.iter().map(String::as_str));
         if format.version >= ReaderVersion::WithChoices {
             let by = Choices::named_by_as(sample, &format.answer_field, format.version);
-            // If the template already includes the choices, answers are left unchanged. Indices are
-            // the exception, because they mean nothing to the model.
+            // If the prompt template already shows the choices, keep the reference answers as the
+            // dataset has them. Answers that are indices are still converted, because an index
+            // means nothing to the model.
             let mut shown = format.template.fields();
             let shown = shown.any(|name| Choices::are_in(sample, name, format.version));
             let by =

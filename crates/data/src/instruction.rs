@@ -44,7 +44,7 @@ pub fn subject(field: &str) -> Option<String> {
     let words: Vec<&str> = spaced.split_whitespace().map(in_full).collect();
     let mut says_nothing = NO_SUBJECT.split(' ');
     let is_bare = says_nothing.any(|known| words.iter().any(|word| known == word.to_lowercase()));
-    // Short codes such as `Q2` aren't descriptive either.
+    // A short column name that ends in a digit, such as `Q2`, doesn't describe the answer.
     let is_mark = name.len() < 4 && name.ends_with(|c: char| c.is_ascii_digit());
     (!words.is_empty() && !is_bare && !is_mark).then(|| words.join(" "))
 }
@@ -64,8 +64,9 @@ fn in_full(word: &str) -> &str {
     }
 }
 
-/// Returns the instruction for this kind of answer. `subject` describes the answer if the question
-/// doesn't. `reasons` is true if the model should use chain-of-thought reasoning for mathematics.
+/// Returns the prompt instruction that tells the model how to format this kind of answer. `subject`
+/// says what to answer with, such as "total amount", for inputs that don't ask an explicit
+/// question. `reasons` is true if the model should use chain-of-thought reasoning for mathematics.
 pub fn instruction(answers: &AnswerKind, subject: Option<&str>, reasons: bool) -> String {
     let asking = subject.map_or_else(String::new, asking);
     match (answers, subject) {

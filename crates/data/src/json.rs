@@ -32,7 +32,8 @@ const WRAPPERS: [&str; 7] = [
     "instances",
 ];
 
-/// The key that is used if the document has none of the keys above.
+/// The JSON key of the list of rows in a document that has several lists but none of the keys in
+/// `WRAPPERS`.
 const TRAIN: &str = "train";
 
 /// Reads a file row by row. Rows are numbered by line in JSON Lines, and sequentially in a document

@@ -11,9 +11,10 @@ use super::{
 };
 
 const MARK: &str = "__label__";
-/// Number of lines that are sampled for detection.
+/// Number of lines that are examined to detect whether each line starts with a class label.
 const SAMPLE: usize = 500;
-/// First words count as labels only if there are at least this many lines per label on average.
+/// The first word of each line is treated as a class label only if the average number of lines per
+/// distinct first word reaches this minimum.
 const LINES_PER_LABEL: usize = 3;
 
 /// Returns whether the lines start with labels.

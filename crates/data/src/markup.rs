@@ -3,8 +3,9 @@
 
 use serde_json::{Value, json};
 
-/// The markers before the role, between role and content, and after the content, for ChatML (Qwen
-/// and others), Llama 3, Gemma and Granite.
+/// The special tokens that delimit a message in the chat formats of ChatML (Qwen and others), Llama
+/// 3, Gemma and Granite. Each entry has the text before the message's role, between the role and
+/// the content, and after the content.
 const CHAT_MARKERS: [[&str; 3]; 4] = [
     ["<|im_start|>", "\n", "<|im_end|>"],
     ["<|start_header_id|>", "<|end_header_id|>", "<|eot_id|>"],

@@ -1,6 +1,7 @@
 //! Reproduces the prompts of runs that were started by an older release. Newer releases build
-//! different prompts from the same rows, but a resumed run must keep its prompts. A run stores only
-//! their digest, so each reader version is tried until one matches.
+//! different prompts from the same dataset rows, but a resumed run must keep its prompts. A run
+//! stores only a hash of its prompts, so each release's parsing rules ([`ReaderVersion`]) are tried
+//! until the hash matches.
 
 use tina_config::RunConfig;
 
@@ -10,11 +11,14 @@ use super::{DataError, Dataset, PromptRenderer, prompt_filter::ProgressCallback}
 /// different prompts from the same rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReaderVersion {
-    /// Releases a161531 and b4f79bc use only the question field.
+    /// The rules of releases a161531 and b4f79bc, which build the prompt from the question field
+    /// only.
     QuestionOnly,
-    /// Release 344026d appends the choices if the row has a list of them.
+    /// The rules of release 344026d, which also appends a row's list of multiple-choice options to
+    /// the prompt.
     WithChoices,
-    /// Release bea0253 adds context fields ([`Parts`](super::Parts)) and decodes Windows-1252.
+    /// The rules of release bea0253, which also adds context fields ([`Parts`](super::Parts)) to
+    /// the prompt and decodes Windows-1252.
     WithParts,
     /// The current release also parses files leniently. For example, it detects tables without a
     /// header.
@@ -29,9 +33,9 @@ impl ReaderVersion {
 }
 
 impl Dataset {
-    /// Loads the dataset with the reader version that the run started with. `begun_with` is the
-    /// run's original digest, or `None` for a new run. If no version reproduces the digest, this
-    /// returns the result of the current version, and the caller reports the mismatch.
+    /// Loads the dataset with the parsing rules of the release that started the run. `begun_with`
+    /// is the hash of the run's original prompts, or `None` for a new run. If no release's rules
+    /// reproduce the hash, this uses the current rules, and the caller reports the mismatch.
     pub fn read_again(
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,

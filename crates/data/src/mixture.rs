@@ -5,8 +5,9 @@ use std::cmp::Ordering;
 /// Length of the repeating pattern of sources. Proportions are accurate to `1 / PERIOD`.
 const PERIOD: usize = 10_000;
 
-/// A fixed, evenly interleaved pattern of sources, so that every window matches the weights
-/// closely. The source at a position depends only on that position.
+/// A repeating sequence that assigns a dataset source to each training prompt. Sources are
+/// interleaved evenly, so that any run of consecutive prompts closely matches the mixture weights.
+/// A prompt's source depends only on the prompt's position in the run.
 #[derive(Clone, Debug)]
 pub(super) struct Mixture {
     /// For each position, the source index and the number of earlier occurrences of that source.
@@ -23,8 +24,8 @@ impl Mixture {
         for (source, &count) in counts.iter().enumerate() {
             places.extend((0..count).map(|nth| (2 * nth + 1, source as u32, nth as u32)));
         }
-        // The nth occurrence of a source is placed at fraction `(2 * nth + 1) / (2 * count)` of the
-        // pattern.
+        // Spread each source evenly over the pattern: occurrence `nth` of `count` goes to the
+        // relative position `(2*nth+1)/(2*count)`. For example, two occurrences go to 1/4 and 3/4.
         places.sort_by(|a, b| {
             let at = |place: &(u64, u32, u32), other: u32| place.0 * counts[other as usize];
             at(a, b.1).cmp(&at(b, a.1)).then(a.1.cmp(&b.1))
@@ -38,8 +39,8 @@ impl Mixture {
         }
     }
 
-    /// Returns the source for a position in the run, and how many prompts were taken from that
-    /// source before.
+    /// Returns the index of the source that supplies the run's prompt number `position`, and how
+    /// many prompts that source has supplied before.
     pub(super) fn draw(&self, position: u64) -> (usize, u64) {
         let period = self.pattern.len().max(1) as u64;
         let (source, nth) = self.pattern[(position % period) as usize];
@@ -49,8 +50,8 @@ impl Mixture {
     }
 }
 
-/// Divides [`PERIOD`] among the sources by the largest remainder method. Each source gets at least
-/// 1.
+/// Divides the [`PERIOD`] positions of the mixture pattern among the sources in proportion to their
+/// weights, by the largest remainder method. Each source gets at least one position.
 fn apportion(weights: &[f64]) -> Vec<u64> {
     let sum: f64 = weights.iter().sum();
     let share = |weight: &f64| weight / sum * PERIOD as f64;

@@ -9,7 +9,8 @@ use super::{Fields, ReaderVersion, conversation::is_turn, fields::normalize_name
 const DEPTH: usize = 3;
 /// Field names that identify a nested question. Other common names are too ambiguous here.
 const NAMES: [&str; 3] = ["question", "problem", "query"];
-/// The list of questions in rows whose answers or choices are in parallel lists.
+/// The name of the field with a row's list of questions, in datasets such as RACE that store the
+/// answers or choices in parallel lists.
 const QUESTIONS: &str = "questions";
 
 const INSTANCES: &str = "instances";

@@ -34,16 +34,19 @@ pub(super) struct PackedPrompts {
 struct SharedPrefixes {
     /// The start and end offsets of each item's shared prefix.
     heads: Vec<(usize, usize)>,
-    /// The range of the most recent item that was stored in full.
+    /// The start and end offsets of the most recent item that was stored in full. Later items can
+    /// reuse a prefix of that item.
     whole: (usize, usize),
 }
 
-/// Shorter prefixes aren't worth sharing.
+/// The minimum length of a common prefix, in tokens or bytes, for it to be stored only once.
+/// Shorter prefixes would save too little memory.
 const MIN_SHARED_PREFIX: usize = 128;
 
 impl SharedPrefixes {
-    /// Records an item that will be stored at `begin`, and whose first `same` elements match the
-    /// most recent item stored in full. Returns the length of the prefix that the caller can omit.
+    /// Records a new item of `length` elements that will be stored at offset `begin`. `same` is the
+    /// length of its common prefix with the most recent item that was stored in full. Returns the
+    /// number of leading elements that the caller doesn't need to store.
     fn push(&mut self, begin: usize, length: usize, same: usize) -> usize {
         let shared = if same < MIN_SHARED_PREFIX { 0 } else { same };
         if shared == 0 {

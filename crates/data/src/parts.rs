@@ -16,7 +16,8 @@ const CONTEXTS: &str = "\
     premise sentence1 question1 table schema sqlcontext email letter receipt review ticket";
 /// SciQ's context field, which older releases didn't include in the prompt.
 const LATER_CONTEXT: &str = "support";
-/// Keys that hold the text if a context field is an object.
+/// The keys under which a context passage's text is looked up, if the context field is a JSON
+/// object.
 const NESTED: &str = "contexts sentences paragraphs passage_text text";
 /// Names of title fields, which are placed before an input document.
 const TITLES: &str = "title subject headline";
@@ -26,15 +27,16 @@ const SYSTEMS: &str = "system systemprompt systemmessage";
 const LATER_SYSTEM: &str = "systeminstruction";
 /// Names of the field with the chat history.
 const HISTORIES: &str = "history chathistory";
-/// The Alpaca-style field that is appended to an `instruction`.
+/// The name of the `input` field of Alpaca-style datasets. Its text is appended to the row's
+/// `instruction`.
 pub(super) const INPUT: &str = "input";
 /// Names of media fields. A trailing number or `s` is ignored when matching.
 const MEDIA: [&str; 6] = ["image", "picture", "photo", "imagepath", "video", "audio"];
 /// The image placeholder of multimodal datasets.
 const IMAGE_MARK: &str = "<image>";
 
-/// Minimum number of words in a context or system message, because the same field names are also
-/// used for numbers and labels.
+/// Minimum number of words for a field to count as a context passage or system message. Some
+/// datasets use the same field names for numbers or class labels.
 const MIN_WORDS: usize = 2;
 
 /// The fields of a source that are included in the prompt along with the question.
@@ -51,7 +53,8 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Detects these fields from a sample of rows, ignoring fields that `format` already uses.
+    /// Detects the context, input, history, system message and media fields from a sample of rows,
+    /// ignoring fields that `format` already uses.
     pub fn detect(sample: &[Row], names: &[String], format: &RowFormat) -> Self {
         let is_used = |name: &str| {
             let mut template = format.template.fields();
@@ -201,7 +204,7 @@ fn is_media(name: &str) -> bool {
 }
 
 /// Returns whether the value is a media file's name or content. URLs don't count, because product
-/// tables often have image links next to self-contained text.
+/// datasets often include image links although the text is sufficient without the image.
 fn is_media_file(value: &Value) -> bool {
     match value {
         Value::String(text) => !text.trim().is_empty() && !text.starts_with("http"),

@@ -23,7 +23,8 @@ use tina_config::{BadRows, RunConfig};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of oversized prompts that are reported individually. All of them are counted.
 const MAX_REPORTED: usize = 5;
-/// Datasets with fewer prompts aren't cached, because they load quickly anyway.
+/// The minimum number of prompts for a tokenized dataset to be cached. Smaller datasets load
+/// quickly anyway.
 const MIN_CACHED_PROMPTS: usize = 50_000;
 
 /// A callback for messages about loading progress and skipped examples.
@@ -96,9 +97,11 @@ struct PromptFilter<'a, 'm> {
     bounds: RangeInclusive<usize>,
     /// Hashes of the prompts and questions in the held-out source.
     held_out: HashSet<TextHash>,
-    /// Maps each prompt to the answer hash of its first example.
+    /// Maps each prompt's hash to the hash of the reference answer at the prompt's first
+    /// occurrence, to detect duplicates with conflicting answers.
     prompts: HashMap<TextHash, u64>,
-    /// Maps each question to the source index and answer hash of its first example.
+    /// Maps the hash of each question (the text before the prompt template is applied) to the
+    /// source index and the reference answer's hash at its first occurrence.
     questions: HashMap<TextHash, (usize, u64)>,
     /// The token length of every rendered prompt.
     lengths: Vec<u32>,
@@ -137,7 +140,8 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         }
     }
 
-    /// Returns a filter that treats everything seen so far as held out.
+    /// Returns a filter for the training sources, after the held-out source has been read. The new
+    /// filter drops every prompt and question that has been seen so far.
     fn next(self) -> Self {
         let seen = self.prompts.into_keys().chain(self.questions.into_keys());
         Self {
@@ -233,10 +237,11 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         Ok(prompts)
     }
 
-    /// Returns the answer hash of an earlier duplicate of this example. Duplicates are dropped
-    /// because they could leak into the held-out set. Within a source, whole prompts are compared,
-    /// since the template may add other fields. Across sources, only questions are compared, since
-    /// templates differ.
+    /// If this example duplicates an earlier one, returns the hash of the earlier example's
+    /// reference answer. Duplicates are dropped because one copy could end up in the held-out set.
+    /// Within a source, whole prompts are compared, since the prompt template may add other fields.
+    /// Across sources, the text before templating is compared, since the sources' templates may
+    /// differ.
     fn earlier_duplicate(&self, keys: &DedupKeys, number: usize) -> Option<u64> {
         let same = self.questions.get(&keys.question);
         let elsewhere = same.filter(|(source, _)| *source != number);

@@ -1,4 +1,4 @@
-//! Applies a run's prompt template to questions at inference time.
+//! Wraps a user's input in the prompt template that the run was trained with, at inference time.
 
 use std::collections::BTreeSet;
 
@@ -6,13 +6,15 @@ use tina_config::RunConfig;
 
 use super::{PromptTemplate, spec::or};
 
-/// A run's prompt template, in which the question is the only placeholder.
+/// A run's prompt template with a single placeholder for the user's input, such as `Solve:
+/// {question}`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QuestionTemplate(PromptTemplate);
 
 impl QuestionTemplate {
-    /// Returns the config's prompt template. Fails if a question alone isn't enough to build the
-    /// run's prompt.
+    /// Returns the config's prompt template. Fails if the training prompt can't be rebuilt from a
+    /// single user input, because the template also needs other dataset fields (such as
+    /// `{passage}`) or the sources have different templates.
     pub fn from_config(config: &RunConfig) -> Result<Self, String> {
         if config.has_environment() {
             return Ok(Self(PromptTemplate::field("question")));
@@ -36,7 +38,8 @@ impl QuestionTemplate {
         let is_question = |field: &str| field == "question" || field == question_field;
         let others = fields.iter().filter(|field| !is_question(field));
         let others: Vec<String> = others.map(|field| format!("{{{field}}}")).collect();
-        // If the template has a single field, that field is the question, whatever its name.
+        // A template with a single placeholder is always usable: the user's input fills that
+        // placeholder, whatever its name.
         if fields.len() > 1 && !others.is_empty() {
             return Err(format!(
                 "its prompt template also needs {}",
@@ -46,8 +49,8 @@ impl QuestionTemplate {
         Ok(Self(template))
     }
 
-    /// Builds the user message for a question. Text that already matches the template, ignoring
-    /// whitespace differences, is returned unchanged.
+    /// Inserts the user's input into the prompt template and returns the user message. Input that
+    /// already matches the template, ignoring whitespace differences, is returned unchanged.
     pub fn apply(&self, question: &str) -> String {
         let has_words = !without_blanks(&self.fill("")).is_empty()
             && self
@@ -60,12 +63,14 @@ impl QuestionTemplate {
         }
     }
 
-    /// Extracts the question from a user message that matches the template.
+    /// Reverses [`Self::apply`]: returns the text that fills the template's placeholder in
+    /// `message`, or `None` if the message doesn't match the template.
     pub fn question_in<'a>(&self, message: &'a str) -> Option<&'a str> {
         self.cut(message, str::to_owned)
     }
 
-    /// Extracts the question from a message to which `normalize` has already been applied.
+    /// Returns the text that fills the template's placeholder in `message`. The caller has already
+    /// applied `normalize` to the message, and this function applies it to the template.
     fn cut<'a>(&self, message: &'a str, normalize: impl Fn(&str) -> String) -> Option<&'a str> {
         let fill = |question| normalize(&self.fill(question));
         let (words, begin) = (fill("").len(), fill("\0").find('\0')?);

@@ -17,7 +17,8 @@ use tina_config::RunConfig;
 pub struct ReferenceReport {
     /// The count and the first example of each kind of answer.
     pub kinds: BTreeMap<String, ReferenceKind>,
-    /// Number of reference answers that a reward with non-zero weight can't score against.
+    /// Number of reference answers that some reward with non-zero weight can't use, such as a
+    /// non-numeric answer for a numeric reward.
     pub unjudged: usize,
     pub first_unjudged: Option<UnverifiableReference>,
 }
@@ -29,7 +30,8 @@ pub struct ReferenceKind {
     pub example: String,
 }
 
-/// A reference answer against which a reward can't score any completion.
+/// A reference answer that a reward's verifier can't use, so that no completion for the example can
+/// be scored.
 #[derive(Clone, Debug, Serialize)]
 pub struct UnverifiableReference {
     pub problem: String,
@@ -47,8 +49,9 @@ impl ReferenceReport {
         Self::from_texts(&config.reward, data.references(with_held_out))
     }
 
-    /// Analyzes tuples of example id, reference answer and comma convention. Each distinct answer
-    /// is parsed only once, because large datasets often have few distinct answers.
+    /// Builds the report from tuples of example id, reference answer and comma style (decimal or
+    /// thousands separator). Each distinct answer is parsed only once, because large datasets often
+    /// have few distinct answers.
     fn from_texts<'a>(
         rewards: &[Reward],
         references: impl Iterator<Item = (&'a str, &'a str, CommaStyle)>,
@@ -119,8 +122,8 @@ impl ReferenceReport {
     }
 }
 
-/// Finds the first reward with non-zero weight that can't score against this answer. Returns the
-/// reward's name, its verifier and the reason.
+/// Finds the first reward with non-zero weight whose verifier can't use this reference answer.
+/// Returns the reward's name, its verifier and the reason.
 fn unverifiable_by(
     reference: &ReferenceAnswer,
     rewards: &[Reward],

@@ -23,11 +23,13 @@ use super::{
 };
 use tina_config::RunConfig;
 
-/// The time that chat templates see: midnight of 26 July 2024, UTC, the date that Llama 3's
-/// template falls back to. A run that is resumed on another day must render the same prompts.
+/// The fixed "current time" for chat templates that print the date, so that a run resumed on
+/// another day renders the same prompts. It is midnight UTC on 26 July 2024, the default date of
+/// Llama 3's template.
 const TEMPLATE_TIME: u64 = 1_721_952_000;
 
-/// Texts with more than this many bytes per allowed token get a cheap length check before they are
+/// A generous estimate of the bytes per token. A text with more than `BYTES_PER_TOKEN` times the
+/// prompt token limit in bytes is probably too long, so it gets a cheap length check before it is
 /// rendered.
 const BYTES_PER_TOKEN: usize = 32;
 
@@ -239,7 +241,8 @@ fn render_chat(
     if !has_own {
         return Err(DataError::NoSystemRole);
     }
-    // Merge the example's own system message into its first user message instead.
+    // The chat template doesn't support system messages, so merge the example's system message into
+    // its first user message.
 
     let system = turns.remove(0).content;
     turns[0].content = format!("{system}\n\n{}", turns[0].content);

@@ -19,7 +19,8 @@ pub struct DataReport {
     pub prompt_tokens: Vec<u32>,
 }
 
-/// Row counts for one source. Each row is counted once.
+/// Counts how many rows of one dataset source were used or skipped. Each row is counted in only one
+/// category.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SourceReport {
     /// The source as it is written in the config.
@@ -48,9 +49,11 @@ pub struct SourceReport {
     pub first_bad: Vec<BadRow>,
     /// Number of rows dropped by `data.filter`.
     pub filtered: usize,
-    /// Number of rows dropped by `data.answer`.
+    /// Number of rows dropped because their reference answer isn't of the kind that `data.answer`
+    /// accepts.
     pub unfit_answer: usize,
-    /// Number of duplicates, which repeat an earlier prompt or a question from another source.
+    /// Number of rows dropped as duplicates, because they repeat an earlier prompt of this source
+    /// or a question from another source.
     pub repeated: usize,
     /// Number of duplicates whose reference answer differs from that of the first occurrence.
     pub conflicting: usize,

@@ -35,7 +35,8 @@ enum Content {
 }
 
 impl RawRow {
-    /// Wraps unparsed JSON, to be parsed by the rules of `version`.
+    /// Creates a row from JSON text that will be parsed later, with the parsing rules of the Tina
+    /// release that `version` selects.
     pub(super) fn json(number: usize, text: Vec<u8>, version: ReaderVersion) -> Self {
         let content = match version {
             ReaderVersion::Current => Content::Typed(text),
@@ -64,7 +65,7 @@ impl RawRow {
     }
 }
 
-/// Numbers already parsed rows, starting at 1.
+/// Converts rows that are already parsed to [`RawRow`]s, numbered from 1.
 pub(super) fn numbered(rows: Vec<Row>) -> impl Iterator<Item = RawRow> {
     let rows = rows.into_iter().enumerate();
     rows.map(|(index, row)| RawRow::ready(index + 1, Ok(row)))
@@ -106,7 +107,8 @@ fn list_of_line(line: &[u8]) -> Option<Row> {
     )
 }
 
-/// Returns whether a list can be a row, which needs at least two values and no nesting.
+/// Returns whether a JSON list can be read as the cells of a table row. It must have at least two
+/// values and no nested lists or objects.
 pub(super) fn are_cells(items: &[Value]) -> bool {
     items.len() > 1 && !items.iter().any(|item| item.is_array() || item.is_object())
 }
@@ -123,7 +125,8 @@ pub fn field<'a>(row: &'a Row, path: &str) -> Option<Cow<'a, Value>> {
 }
 
 /// Converts doccano and spaCy span annotations (`[start, end, label]`) to a JSON object that lists
-/// the annotated texts for each label. A model can learn to copy text, but not to count characters.
+/// the annotated texts for each label. Texts make better targets than offsets, because a model can
+/// learn to copy text but not to count characters.
 fn marked_texts(row: &Row, spans: &Value) -> Option<Value> {
     let spans = spans.as_array().filter(|spans| !spans.is_empty())?;
     let text = row.get("text")?.as_str()?;
@@ -180,7 +183,7 @@ pub fn answers(value: &Value) -> Option<Vec<String>> {
     answers_as(value, ReaderVersion::Current)
 }
 
-/// Like [`answers`], for a specific reader version.
+/// Like [`answers`], but with the dataset parsing rules of the Tina release that `version` selects.
 pub(super) fn answers_as(value: &Value, version: ReaderVersion) -> Option<Vec<String>> {
     let is_current = version.is_current();
     // SQuAD stores each answer as an object with its text and offset.
@@ -200,7 +203,8 @@ pub(super) fn answers_as(value: &Value, version: ReaderVersion) -> Option<Vec<St
     (!filled.is_empty()).then_some(filled)
 }
 
-/// Returns whether this is a grid of numbers, which counts as a single answer.
+/// Returns whether a list is a two-dimensional array of numbers. Such an array is a single answer,
+/// not a list of alternative answers.
 fn is_grid(rows: &[Value]) -> bool {
     let has_numbers = |row: &Value| {
         row.as_array()

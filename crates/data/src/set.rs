@@ -48,14 +48,16 @@ pub struct Prompt {
 #[derive(Clone, Debug, Default)]
 pub struct Dataset {
     prompts: Arc<PackedPrompts>,
-    /// Pools of training prompt indices. There is a single pool by default, one per source if
-    /// sources have weights, and one per label with `data.balance_labels`.
+    /// The indices of the training prompts, grouped into pools that are sampled separately. There
+    /// is a single pool by default, one per source if sources have weights, and one per label with
+    /// `data.balance_labels`.
     train: Vec<Vec<u32>>,
-    /// Chooses the pool for each prompt, if there are several pools.
+    /// Decides which list in `train` supplies each training prompt, if there are several lists (one
+    /// per source or class label).
     mixture: Option<Mixture>,
     held_out: Vec<u32>,
-    /// If this is a subset of another dataset, the index of each held-out prompt in that dataset.
-    /// Otherwise it is empty.
+    /// For a dataset that is a subset of a larger one, maps each held-out prompt's index to its
+    /// index in the larger dataset. The list is empty for other datasets.
     places: Vec<u32>,
     report: DataReport,
     seed: u64,
@@ -70,7 +72,8 @@ impl Dataset {
         Self::read(config, renderer, ReaderVersion::Current, &|_| {})
     }
 
-    /// Loads the dataset with a specific reader version, and reports progress through `note`.
+    /// Loads the dataset with the parsing rules of the Tina release that `version` selects, and
+    /// reports progress through the callback `note`.
     pub fn read(
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,
@@ -188,19 +191,21 @@ impl Dataset {
         Self::over(Arc::new(packed), held_out)
     }
 
-    /// Returns an evaluation-only dataset of this dataset's training prompts.
+    /// Returns a dataset whose held-out set is this dataset's training set, so that the model can
+    /// be evaluated on the training prompts.
     pub fn train_to_evaluate(&self) -> Self {
         Self::over(self.prompts.clone(), self.train.concat())
     }
 
-    /// Splits [`Self::train_to_evaluate`] into the first `count` distinct prompts in training
-    /// order, and all the others.
+    /// Splits the training prompts into two evaluation-only datasets, like that of
+    /// [`Self::train_to_evaluate`]. One has the first `count` distinct prompts that training will
+    /// use, and the other has the remaining prompts.
     pub fn split_to_evaluate(&self, count: usize) -> (Self, Self) {
         let whole = self.train.concat();
         let place = |(number, place): (&u32, u32)| (key(&self.prompts.tokens(*number)), place);
         let places: HashMap<u64, u32> = whole.iter().zip(0..).map(place).collect();
-        // Prompts repeat if sources have weights. Bound the search, so that it doesn't wait for a
-        // source with a tiny weight.
+        // In a weighted mixture, prompts repeat before all have been seen. Limit the number of
+        // prompts examined, because a source with a tiny weight could take very long to appear.
         let scheduled = (1..).flat_map(|step| self.prompts_of_step(step));
         let mut first = Vec::new();
         for prompt in scheduled.take(8 * count) {
@@ -275,7 +280,8 @@ impl Dataset {
         Some(self.prompts.get(*drawn))
     }
 
-    /// Returns the order of a pool's prompts in the given epoch.
+    /// Returns the order in which the prompts of `self.train[pool]` are used in epoch number
+    /// `round`.
     fn order(&self, pool: usize, round: u64) -> Vec<usize> {
         let size = self.train[pool].len();
         if !self.shuffle {
@@ -326,7 +332,8 @@ impl Dataset {
         found.ok_or_else(|| DataError::source("the held-out examples", changed))
     }
 
-    /// Returns the index of a held-out prompt in the dataset that this one is a subset of.
+    /// Maps the index of a held-out prompt in this subset to its index in the full dataset. If this
+    /// dataset isn't a subset, the index is returned unchanged.
     pub fn place(&self, number: u32) -> u32 {
         self.places.get(number as usize).copied().unwrap_or(number)
     }
@@ -335,14 +342,15 @@ impl Dataset {
         self.held_out.len()
     }
 
-    /// Iterates over all training prompts, pool by pool.
+    /// Iterates over all training prompts. They are grouped by source if sources have weights, or
+    /// by label if labels are balanced.
     pub fn train(&self) -> impl Iterator<Item = Arc<Prompt>> {
         let all = self.train.iter().flatten();
         all.map(|number| self.prompts.get(*number))
     }
 
-    /// Iterates over the id, reference answer and comma convention of each training prompt, and
-    /// then of each held-out prompt if `with_held_out` is true.
+    /// Iterates over the id, reference answer and comma style (decimal or thousands separator) of
+    /// each training prompt, and then of each held-out prompt if `with_held_out` is true.
     pub(super) fn references(
         &self,
         with_held_out: bool,
@@ -415,7 +423,7 @@ fn held_out_of(
 ) -> Result<(Vec<u32>, SourceReport), DataError> {
     if prompts.is_empty() && config.data.held_out > 0 {
         return Err(DataError::Other(format!(
-            "data.held_out_source: it has no usable examples ({report})"
+            "data.held_out_source: the dataset has no usable examples ({report})"
         )));
     }
     let wanted = config.data.held_out.min(prompts.len());
@@ -425,7 +433,9 @@ fn held_out_of(
     Ok((chosen.collect(), report))
 }
 
-/// Truncates or subsamples the prompts of source `at` to `limit`. A limit of 0 means no limit.
+/// Reduces `pool`, the prompts of the source with index `at`, to `limit` prompts. This keeps a
+/// random sample if `data.shuffle` is set, and otherwise the first prompts. A limit of 0 means no
+/// limit.
 fn limit(
     config: &RunConfig,
     pool: &mut Vec<u32>,
@@ -447,7 +457,8 @@ fn limit(
     report.train = pool.len();
 }
 
-/// Hashes a prompt's tokens. The hash isn't stable, so it must only be compared within one dataset.
+/// Hashes a prompt's tokens. The hash may differ between builds, so it must only be used to compare
+/// prompts within one loaded dataset.
 fn key(tokens: &[u32]) -> u64 {
     let mut hasher = DefaultHasher::new();
     tokens.hash(&mut hasher);
@@ -464,7 +475,8 @@ fn by_label(prompts: &[u32], packed: &PackedPrompts) -> Vec<Vec<u32>> {
     lists.into_values().collect()
 }
 
-/// Builds the mixture and records each source's share, if the sources have weights.
+/// If the sources have weights, builds the weighted mixture and records in each source's report the
+/// fraction of prompts that it supplies.
 fn mixture(sources: &[SourceSpec], reports: &mut [SourceReport]) -> Option<Mixture> {
     let weights: Option<Vec<f64>> = sources.iter().map(|source| source.weight).collect();
     let weights = weights?;
@@ -475,8 +487,8 @@ fn mixture(sources: &[SourceSpec], reports: &mut [SourceReport]) -> Option<Mixtu
     Some(Mixture::new(&weights))
 }
 
-/// Removes `wanted` prompts, sampled uniformly across all pools, and returns them as the held-out
-/// set.
+/// Removes `wanted` uniformly sampled prompts from the lists of training prompts, and returns them
+/// as the held-out set.
 fn hold_out(
     pools: &mut [Vec<u32>],
     wanted: usize,

@@ -23,8 +23,8 @@ pub struct SftExample {
     pub is_correct: bool,
 }
 
-/// The targets for each SFT step, in prompt order. This is empty if the steps train on their own
-/// rollouts.
+/// The targets for each SFT step, in the order of the step's prompts. The schedule is empty if SFT
+/// uses rejection sampling on rollouts that are generated during each step.
 pub type SftSchedule = Vec<Vec<SftExample>>;
 
 /// Builds the targets for a run's SFT steps. `own` maps prompt tokens to completions that the model
@@ -58,7 +58,7 @@ pub fn sft_schedule(
         let max_tokens = config.max_tokens() as usize;
         match tokens.len() {
             length if length > max_tokens => Err(failed(format!(
-                "its target has {length} tokens, but completions are limited to {max_tokens}: raise sampling.max_tokens to {length}"
+                "the SFT target has {length} tokens, but completions are limited to {max_tokens}: raise sampling.max_tokens to {length}"
             ))),
             _ => Ok(SftExample {
                 tokens,
@@ -93,16 +93,16 @@ fn answer(prompt: &Prompt, solution_field: Option<&str>) -> Result<String, Strin
     let Some(field) = solution_field else {
         let reference = prompt.reference.text().trim();
         return match reference {
-            "" => Err("it has no reference answer to train on".to_owned()),
+            "" => Err("the example has no reference answer to train on".to_owned()),
             reference => Ok(reference.to_owned()),
         };
     };
     let row = prompt.row.as_deref().and_then(|row| object(row).ok());
     let solution = row.and_then(|row| rows::text(&*rows::field(&row, field)?));
     let solution = solution.map(|text| strip_gsm8k_markup(&text));
-    solution
-        .filter(|text| !text.is_empty())
-        .ok_or_else(|| format!("its row has no text in the field {field:?} (sft.solution_field)"))
+    solution.filter(|text| !text.is_empty()).ok_or_else(|| {
+        format!("the example's row has no text in the field {field:?} (sft.solution_field)")
+    })
 }
 
 /// Formats the tool calls in a reference answer in the syntax of the model's chat template. Returns

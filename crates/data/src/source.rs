@@ -46,14 +46,15 @@ pub enum SourceFile {
     Hub(DatasetFile),
 }
 
-/// The reader version, and warnings that are collected while files are read.
+/// The state for reading dataset files: which release's parsing rules to use, and the warnings
+/// collected so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileReading {
     pub(super) version: ReaderVersion,
     /// Set if some text was decoded as Windows-1252 because it isn't UTF-8.
     pub(super) is_windows: Arc<AtomicBool>,
-    /// The first line (from 1) with a quoted CSV field that may have swallowed other rows, or 0 if
-    /// there is none.
+    /// The 1-based line number of the first quoted CSV field that appears to contain other table
+    /// rows, which suggests a stray quote. It is 0 if there is no such field.
     pub(super) doubtful_line: Arc<AtomicUsize>,
 }
 
@@ -198,7 +199,8 @@ impl SourceFile {
         self.rows_as(wanted, &FileReading::default())
     }
 
-    /// Like [`SourceFile::rows`], with an explicit reader version and warning state.
+    /// Like [`SourceFile::rows`], but `how` selects which release's parsing rules to use, and
+    /// collects warnings.
     pub(super) fn rows_as(&self, wanted: &[String], how: &FileReading) -> Result<Rows, DataError> {
         let path = self.path()?;
         let name = self.to_string();

@@ -18,7 +18,7 @@ pub(super) struct SourceSpec {
     pub(super) limit: usize,
 }
 
-/// All sources that a config names.
+/// The settings of all training and evaluation datasets in a config.
 pub(super) struct Sources {
     /// The training sources.
     pub(super) train: Vec<SourceSpec>,
@@ -81,7 +81,8 @@ impl SourceSpec {
                 tools: ToolReader::from_config(config)?,
                 version,
                 is_chat: data.chat,
-                // Older releases always rejected rows without a reference answer.
+                // Older releases always rejected rows without a reference answer, so the runs that
+                // they started must still do so.
                 needs_answer: needs_answers(config) || version < ReaderVersion::WithParts,
                 template: PromptTemplate::parse(template)
                     .map_err(|error| DataError::Other(format!("data.prompt_template: {error}")))?,

@@ -28,7 +28,8 @@ const BATCH: usize = 8192;
 pub struct SourceExamples {
     /// The examples, in source order.
     pub examples: Vec<Example>,
-    /// Other fields that are included in the prompt.
+    /// The fields that are included in the prompt along with the question, such as a passage or a
+    /// system message.
     pub parts: Parts,
     /// Whether the prompts include the rows' multiple-choice options.
     pub has_choices: bool,
@@ -130,8 +131,8 @@ fn record_fields(report: &mut SourceReport, format: &RowFormat, sample: &[Row], 
     report.question_field = Some(format.question_field.clone());
 }
 
-/// Samples the first rows, detects their fields and chooses the reader version. This falls back to
-/// an older version if only that version finds all fields that the config names.
+/// Reads the first rows, detects their fields, and chooses which release's parsing rules to use.
+/// Older rules are chosen if the fields in the config can only be found with those rules.
 fn sample(
     files: &[SourceFile],
     format: &RowFormat,
@@ -230,7 +231,8 @@ impl RowReader<'_> {
                 break;
             }
             let examples = self.batch(&name, prefix, batch);
-            // Once loading is bound to fail, keep reading only to report the remaining bad rows.
+            // After a bad row, loading will fail unless bad rows are skipped. In that case stop
+            // passing on examples, but keep reading to report the remaining bad rows.
             if self.report.bad == 0 || bad_rows == BadRows::Skip {
                 take(examples, &mut self.report)?;
             }

@@ -10,8 +10,8 @@ use super::{
     rows::{Row, Rows, numbered},
 };
 
-/// Converts an object of columns or of named rows to rows. Returns `None` if the object is itself a
-/// row.
+/// Converts a JSON object to rows, if the object maps column names to columns or ids to rows.
+/// Returns `None` if the object is itself a single row.
 pub(super) fn rows(object: &Row, version: ReaderVersion) -> Option<Rows> {
     let rows = split(object)
         .or_else(|| columns(object, version))

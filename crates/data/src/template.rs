@@ -29,11 +29,15 @@ impl PromptTemplate {
                         match chars.next() {
                             Some('}') => break,
                             Some(c) if c != '{' => field.push(c),
-                            _ => return Err(format!("`{{{field}` has no closing brace")),
+                            _ => {
+                                return Err(format!(
+                                    "the placeholder `{{{field}` has no closing brace"
+                                ));
+                            }
                         }
                     }
                     if field.trim().is_empty() {
-                        return Err("`{}` names no field; write `{{}}` for braces".to_owned());
+                        return Err("the placeholder `{}` names no field; put a field name in it, or write `{{}}` for literal braces".to_owned());
                     }
                     if !text.is_empty() {
                         parts.push(TemplateSegment::Text(std::mem::take(&mut text)));
@@ -51,7 +55,7 @@ impl PromptTemplate {
             .iter()
             .any(|part| matches!(part, TemplateSegment::Field(_)))
         {
-            return Err("it has no {field}: every prompt would be the same".to_owned());
+            return Err("the template has no {field} placeholder, so every prompt would be the same; add one, such as {question}".to_owned());
         }
         Ok(Self { parts })
     }
@@ -75,7 +79,8 @@ impl PromptTemplate {
         })
     }
 
-    /// Returns whether the template uses `{question}`, which includes the context fields.
+    /// Returns whether the template contains the `{question}` placeholder, which expands to the
+    /// question together with any context passages.
     pub(super) fn has_question(&self) -> bool {
         self.fields().any(|name| name == "question")
     }

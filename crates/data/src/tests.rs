@@ -100,8 +100,9 @@ fn the_digest_tells_of_every_change_in_prompts_and_answers() {
     assert_ne!(digest(&rows[1..]), same);
 }
 
-/// A run is identified partly by its prompts, so a change here would prevent every existing run
-/// from resuming. The digest comes from the first release.
+/// Checks that the prompts of a single-source dataset still have the same hash as in the first
+/// release. A run can only be resumed if the hash matches, so a change would break every existing
+/// run.
 #[test]
 fn one_source_has_the_prompts_that_it_always_had() {
     let data = build(&[]).expect("data");
@@ -272,7 +273,8 @@ fn sources_are_drawn_from_by_weight() {
             *drawn.entry(prompt.id.clone()).or_default() += 1;
         }
     }
-    // Each source has its own epochs, so each prompt occurs 600 / 30 = 200 / 10 = 20 times.
+    // Each source cycles through its own epochs, so every prompt occurs 20 times: 600 samples of 30
+    // prompts in one source, and 200 samples of 10 prompts in the other.
     assert_eq!(drawn.len(), 40);
     assert!(drawn.values().all(|&count| count == 20), "{drawn:?}");
     let report = data.report();
@@ -381,7 +383,8 @@ fn a_held_out_source_is_asked_and_its_questions_never_trained_on() {
         "source = \"a.jsonl\"\nheld_out_source = \"test.jsonl\"",
         &[],
     );
-    // The source has fewer rows than the default of 100, so all of them are held out.
+    // The held-out source has fewer rows than `data.held_out` (100 by default), so all of its rows
+    // are held out.
     let data = build_config(&config).expect("data");
     assert_eq!(data.held_out_len(), 5);
 }

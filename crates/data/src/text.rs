@@ -19,7 +19,8 @@ const WINDOWS: [char; 32] = [
     '\u{90}', '‘', '’', '“', '”', '•', '–', '—', '˜', '™', 'š', '›', 'œ', '\u{9d}', 'ž', 'Ÿ',
 ];
 
-/// Like [`utf8_noting`], without the callback.
+/// Decodes text to UTF-8 like [`utf8_noting`], but doesn't report whether the input was
+/// Windows-1252.
 pub fn utf8(input: impl Read + Send + 'static) -> Result<Text> {
     utf8_noting(input, || {})
 }
@@ -44,8 +45,8 @@ pub fn utf8_noting(
 pub(super) fn unicode(input: impl Read + Send + 'static) -> Result<Text> {
     let mut input: Text = BufReader::with_capacity(BUFFER, Box::new(input));
     let start = input.fill_buf()?;
-    // Without a byte-order mark, UTF-16 is detected by the zero byte of a first character below
-    // U+0100.
+    // Without a byte-order mark, detect UTF-16 by a zero in the first two bytes. Any first
+    // character below U+0100, such as an ASCII letter, has a zero byte in UTF-16.
     let (mark, unit): (usize, fn([u8; 2]) -> u16) = match start {
         [0xef, 0xbb, 0xbf, ..] => {
             input.consume(3);
@@ -62,7 +63,12 @@ pub(super) fn unicode(input: impl Read + Send + 'static) -> Result<Text> {
     input.read_to_end(&mut bytes)?;
     let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
     let text: std::result::Result<String, _> = char::decode_utf16(units).collect();
-    let text = text.map_err(|_| Error::new(ErrorKind::InvalidData, "the text is broken UTF-16"))?;
+    let text = text.map_err(|_| {
+        Error::new(
+            ErrorKind::InvalidData,
+            "the file starts like UTF-16 but has invalid characters; save it as UTF-8",
+        )
+    })?;
     Ok(BufReader::with_capacity(
         BUFFER,
         Box::new(Cursor::new(text.into_bytes())),
@@ -76,7 +82,8 @@ struct Converted {
     cut: Vec<u8>,
     /// The converted block.
     ready: Cursor<Vec<u8>>,
-    /// Becomes `None` once it has been called. All later blocks are then decoded as Windows-1252.
+    /// The callback to run when Windows-1252 is first detected. Afterwards this field is `None`,
+    /// and all later blocks are decoded as Windows-1252.
     on_windows: Option<Box<dyn FnOnce() + Send>>,
 }
 
@@ -100,7 +107,8 @@ impl Read for Converted {
                 let end = end.map_or(0, |chunk| chunk.invalid().len());
                 self.cut = block.split_off(block.len() - end);
             }
-            // A truncated character at the end of the input is no evidence of Windows-1252.
+            // An incomplete UTF-8 character at the end of the input doesn't mean that the input is
+            // Windows-1252.
             if self.on_windows.is_none() || length > 0 && is_windows(&block) {
                 block = from_windows(&block).into_bytes();
                 if let Some(on_windows) = self.on_windows.take() {

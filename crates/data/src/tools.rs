@@ -90,9 +90,9 @@ pub struct ToolReader {
     /// The default tools, for rows that don't define their own.
     given: Arc<ToolList>,
     known: Arc<Mutex<HashMap<String, Arc<ToolList>>>>,
-    /// Whether a reward scores tool calls, or `None` if there is no config yet. That reward can't
-    /// score a final text response to a tool result, so such conversations are truncated to their
-    /// last call.
+    /// Whether the run has a reward that scores tool calls, or `None` if there is no config yet.
+    /// Such a reward can't score a text response to a tool result. A conversation that ends with
+    /// such a response is therefore truncated, so that its last tool call becomes the target.
     rewards_calls: Option<bool>,
 }
 
@@ -122,13 +122,13 @@ impl ToolList {
         let listed = Value::from(format!("[{}]", text.replace(")\n", "), ")));
         match TargetResponse::read(if is_typed { &listed } else { answer }, self)? {
             Some(TargetResponse::Text(_)) if is_typed => Err(
-                "it isn't a valid call to an available tool; write name(argument=\"value\")"
+                "the answer isn't a valid call to an available tool; write name(argument=\"value\")"
                     .to_owned(),
             ),
             Some(answer) => answer.check(self).map(|()| answer.into_reference(self)),
             None if answer.is_string() => Ok(String::new()),
             None => Err(
-                "it must be text, or a list of tool calls with `name` and `arguments`".to_owned(),
+                "the answer must be text, or a list of tool calls with `name` and `arguments`".to_owned(),
             ),
         }
     }
@@ -153,9 +153,9 @@ impl ToolReader {
         }
     }
 
-    /// Returns a reader if the sampled rows are function-calling data. Without tools or a tool call
-    /// reward in the config, only conversations that contain tool calls are detected. Older
-    /// releases skipped those rows, so the prompts of other datasets are unaffected.
+    /// Returns a tool call reader if the sampled rows are function-calling data. If the config has
+    /// no tools and no tool call reward, the rows must contain actual tool calls. Older releases
+    /// skipped such rows, so this detection doesn't change the prompts of other datasets.
     pub(super) fn detect(rows: &[Row], format: &RowFormat) -> Option<Self> {
         if !format.version.is_current() || !format.is_chat {
             return None;

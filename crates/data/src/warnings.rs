@@ -10,17 +10,18 @@ use super::{
     rows::{Row, field, text},
 };
 
-/// Labels that occur only once are reported only if there are at least this many rows per label on
-/// average.
+/// The minimum average number of rows per class label for warning about labels that occur only
+/// once. With fewer rows, rare labels are expected.
 const ROWS_PER_LABEL: usize = 5;
-/// Questions are reported as repetitive if there are more than this many rows per distinct
-/// question.
+/// A warning about repetitive questions is shown if the average number of rows per distinct
+/// question exceeds this limit.
 const REPEATS: usize = 5;
-/// Maximum number of labels that are reported for occurring only once. If there are more, they are
-/// probably intentional.
+/// Maximum number of class labels that are reported as possible mistakes because they occur only
+/// once. If more labels occur only once, they are probably intentional.
 const MAX_LONE: usize = 2;
 
-/// Counts each distinct answer, until there are too many for the answers to be labels.
+/// Counts how often each reference answer occurs. Counting stops when there are too many distinct
+/// answers for a classification dataset.
 #[derive(Debug, Default)]
 pub(super) struct LabelCounts {
     /// Maps each answer to its count and the id of its first example.
@@ -88,7 +89,8 @@ pub(super) fn for_source(
     warnings.extend(labels.only().map(|only| {
         format!("all examples have the same answer, {only:?}; to use another column: tina init {source:?} --answer NAME")
     }));
-    // It is normal for a tool call to occur in only one row.
+    // Skip the warning about rare labels for function-calling data, where it is normal for an
+    // answer to occur in only one row.
     if format.tools.is_some() {
         return warnings;
     }

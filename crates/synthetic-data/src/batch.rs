@@ -1,7 +1,7 @@
 //! Builds the request for a batch of synthetic examples of one kind, and parses the reply.
 //!
-//! Identical prompts produce identical examples. For diversity, the persona, the country and the
-//! tool arguments vary with the batch number.
+//! Identical prompts produce identical examples. For diversity, each batch's prompt asks for a
+//! different writing style, country and set of tool arguments.
 
 use serde_json::{Map, Value, json};
 use tina_reward::strip_reasoning;
@@ -13,7 +13,8 @@ use crate::task::{
 
 /// Number of examples requested per batch.
 pub(crate) const EXAMPLES: usize = 8;
-/// One in this many tool call batches requests two-turn conversations.
+/// The interval between batches that ask for two-turn conversations: every 6th batch of
+/// function-calling examples has a follow-up request.
 const FOLLOW_UPS: usize = 6;
 
 const PEOPLE: [&str; 7] = [
@@ -59,12 +60,13 @@ impl RejectionReason {
     }
 }
 
-/// One request for examples.
+/// A single request to the generator model for several synthetic examples.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GenerationBatch<'a> {
     pub(crate) task: &'a GenerationTask,
     pub(crate) kind: &'a ExampleKind,
-    /// The zero-based index among the batches of this kind.
+    /// The zero-based index of this batch among the batches for the same kind of example (the same
+    /// function or label).
     pub(crate) number: usize,
 }
 
@@ -185,7 +187,9 @@ impl GenerationBatch<'_> {
             required.any(|one| one == name)
         };
         let (mut focus, mut optional) = (Vec::new(), vec![None]);
-        // Shift each further argument by one per cycle, so that all pairs of values occur.
+        // Offset each required argument's value by the number of cycles that the earlier arguments
+        // have completed. Otherwise the arguments would advance in lockstep, and some pairs of
+        // values would never occur.
         let mut round = 0;
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
             let values = values(property);
@@ -210,7 +214,8 @@ impl GenerationBatch<'_> {
         });
         let (mut examples, mut inner) = (Vec::new(), Value::Null);
         for object in objects.filter(|object| object["request"].is_string()) {
-            // Skip the previous example's arguments, which may include one called `request`.
+            // Skip the JSON object with the previous example's tool arguments. An argument named
+            // `request` would otherwise be mistaken for a new example.
             if object != inner {
                 examples.push(self.example(&object).ok_or(RejectionReason::Invalid));
                 inner = object["arguments"].clone();

@@ -1,10 +1,10 @@
 //! Generates synthetic examples with a remote model, verifies them, and appends the valid ones to a
 //! file.
 //!
-//! Each round requests batches for every kind that is below its quota, and then checks
-//! self-consistency by having the model answer each new example. The process is deterministic given
-//! the cached replies. After a restart, the generator therefore replays earlier rounds without
-//! sending requests, and continues from there.
+//! The generator repeats two steps. It requests batches of examples for every function or label
+//! that still needs more, and then checks self-consistency by having the model answer each new
+//! example. The process is deterministic given the cached replies. After a restart, the generator
+//! therefore replays its earlier work without sending requests, and continues from there.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -22,16 +22,19 @@ use crate::{
     task::{ExampleKind, GeneratedExample},
 };
 
-/// A kind is abandoned after this many consecutive batches without a valid example.
+/// The number of consecutive batches without a valid example after which the generator gives up on
+/// a function or label.
 const MAX_FAILED_BATCHES: usize = 4;
-/// Generation stops if this many initial batches produce no valid example.
+/// The number of batches after which generation is aborted if none has produced a valid example
+/// yet.
 const MAX_INITIAL_FAILED_BATCHES: usize = 8;
 /// Rough sizes for the cost estimate: bytes per token, tokens per example and tokens per answer.
 const TOKEN_BYTES: usize = 4;
 const EXAMPLE_TOKENS: usize = 60;
 const ANSWER_TOKENS: usize = 40;
 
-/// The quota and the progress for one kind of example.
+/// The target number of examples for one category (such as a function or a class label), and the
+/// progress towards it.
 #[derive(Debug)]
 struct Quota {
     kind: ExampleKind,
@@ -60,7 +63,8 @@ pub struct GenerationReport {
     pub output_tokens: u64,
     /// The reason, if generation failed or produced fewer than half of the requested examples.
     pub failure: Option<String>,
-    /// A description of each kind that missed its quota, with the count that it reached.
+    /// A description of each category of examples (such as a function or label) that got fewer
+    /// examples than planned, with the number that it got.
     pub short: Vec<String>,
     left_out: BTreeMap<RejectionReason, usize>,
 }
@@ -175,8 +179,9 @@ impl SyntheticDataGenerator {
         (input as u64, output as u64)
     }
 
-    /// Generates examples until each kind has met its quota or is abandoned. `progress` receives
-    /// the number of kept examples after each round.
+    /// Generates examples until each category (such as a function or label) has enough or has
+    /// failed too often. After each iteration of generating and verifying, `progress` receives the
+    /// number of examples kept so far.
     pub fn run(mut self, progress: impl Fn(usize)) -> GenerationReport {
         let ended = self.rounds(progress);
         let wanted: usize = self.quotas.iter().map(|share| share.wanted).sum();
@@ -208,8 +213,8 @@ impl SyntheticDataGenerator {
         }
     }
 
-    /// Plans the next round as pairs of quota index and batch number, with enough batches to use
-    /// all request slots.
+    /// Chooses the batches to request next, enough to reach the limit on concurrent requests. Each
+    /// batch is returned as the index of its example category in `quotas` and its batch number.
     fn next_batches(&self) -> Vec<(usize, usize)> {
         let open_shares = self.quotas.iter().filter(|share| share.is_open()).count();
         let each = self.slots.div_ceil(open_shares.max(1));
@@ -223,8 +228,8 @@ impl SyntheticDataGenerator {
         batches
     }
 
-    /// Requests the batches, and returns the new examples that match their schemas, each with its
-    /// quota index.
+    /// Requests the batches from the generator model. Returns the new examples that match their
+    /// schemas, each with the index of its category in `quotas`.
     fn write(
         &mut self,
         numbers: &[(usize, usize)],
@@ -257,8 +262,9 @@ impl SyntheticDataGenerator {
         Ok(new)
     }
 
-    /// Has the model answer each example, and keeps those where its answer matches. To save
-    /// requests, this verifies no more examples than the quotas still need.
+    /// Has the generator model answer each new example, and keeps the examples for which it
+    /// reproduces the reference answer. To save requests, this verifies only as many examples as
+    /// each category still needs.
     fn check(&mut self, mut waiting: Vec<(usize, GeneratedExample)>) -> Result<(), String> {
         while !waiting.is_empty() {
             waiting.retain(|(at, _)| self.quotas[*at].remaining() > 0);

@@ -34,7 +34,7 @@ impl FromStr for Price {
         };
         let both = text.split_once(',');
         let both = both.and_then(|(input, output)| number(input).zip(number(output)));
-        let (input, output) = both.ok_or("two numbers are needed, such as 0.15,0.6")?;
+        let (input, output) = both.ok_or("two numbers are needed: the USD prices per million input and output tokens, such as 0.15,0.6")?;
         Ok(Self { input, output })
     }
 }

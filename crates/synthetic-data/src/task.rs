@@ -11,11 +11,12 @@ use crate::RemotePrompt;
 /// The target response if no function fits a request. A fixed sentence is easier to learn than
 /// varied ones.
 pub(crate) const NO_FUNCTION: &str = "I have no function for that.";
-/// One in this many function-calling examples is a request that no function can serve.
+/// The interval between negative examples: 1 in 10 function-calling examples is a request that no
+/// function can serve.
 const WITHOUT_CALL: usize = 10;
 /// Maximum number of seed examples that are included in a prompt as few-shot examples.
 pub(crate) const MAX_FEW_SHOT_EXAMPLES: usize = 12;
-/// Longer answers aren't treated as class labels.
+/// The maximum number of words in an answer that is treated as a class label.
 const LABEL_WORDS: usize = 4;
 
 /// The specification of the synthetic data to generate.
@@ -40,10 +41,12 @@ pub(crate) struct GeneratedExample {
     pub(crate) answer: String,
 }
 
-/// A category of examples, which gets its own quota.
+/// A category of synthetic examples, such as the requests for one function or the texts for one
+/// label. Each category has its own target number of examples.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ExampleKind {
-    /// Requests that need the function with this definition.
+    /// User requests that should be answered by calling a specific function. The value is the
+    /// function's definition.
     Call(Value),
     NoCall,
     Label(String),
@@ -146,7 +149,8 @@ impl GenerationTask {
         labels.into_iter().collect()
     }
 
-    /// Divides `rows` among the kinds of examples.
+    /// Divides the total number of examples to generate (`rows`) among the categories, such as
+    /// functions or labels.
     pub(crate) fn quotas(&self, rows: usize) -> Vec<(ExampleKind, usize)> {
         let call = |tool: &Value| ExampleKind::Call(tool["function"].clone());
         let label = |label: &str| ExampleKind::Label(label.to_owned());
@@ -201,7 +205,8 @@ impl GenerationTask {
         };
         let prompt = format!("Answer with one of: {}.", self.labels().join(", "));
         let verdict = verifier.verify(&ReferenceAnswer::read(&example.answer), reply, &prompt);
-        // The verifier leaves long texts unscored, so accept an exact match as well.
+        // The verifier doesn't score long free-text answers, so also accept a reply that equals the
+        // answer exactly.
         verdict.outcome.is_correct() == Some(true) || reply.trim() == example.answer.trim()
     }
 

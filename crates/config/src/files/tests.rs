@@ -231,7 +231,8 @@ fn what_is_explained_says_where_it_was_written_and_can_be_read_again() {
     assert_eq!(again, config);
 }
 
-/// Tests run in this crate's folder, so the crate's files serve as files in the current folder.
+/// Returns the absolute form of a path in the current folder. Tests run in this crate's folder, so
+/// they can use the crate's own files as inputs.
 fn in_current_folder(path: &str) -> String {
     let folder = std::env::current_dir().expect("a current folder");
     folder.join(path).display().to_string()
@@ -256,7 +257,8 @@ fn a_path_of_an_override_is_also_looked_for_in_the_current_folder() {
         config.cluster.token_file,
         Some(in_current_folder("src/lib.rs"))
     );
-    // The config's folder comes first.
+    // A file next to the config takes precedence over a file of the same name in the current
+    // folder.
     let template = folder.path().join("Cargo.toml").display().to_string();
     assert_eq!(config.data.chat_template, Some(template));
 }

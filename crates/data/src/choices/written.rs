@@ -5,7 +5,8 @@ use super::{MAX_CHOICES, letter};
 
 /// Delimiters between choices. The first one in this list that occurs in the text is used.
 const SEPARATORS: [char; 4] = ['\n', '|', ';', ','];
-/// Characters that can end a lettered choice.
+/// Characters that can separate a multiple-choice option from the next option's letter, such as the
+/// comma in `a) 38, b) 27`.
 const ENDS: [char; 4] = [' ', '\n', ',', ';'];
 
 /// Splits a string into choices and strips their letters.
@@ -32,8 +33,8 @@ fn lettered(text: &str) -> Option<Vec<String>> {
     for place in 1..MAX_CHOICES {
         let next = rest.match_indices(ENDS).find_map(|(at, end)| {
             let next = &rest[at + end.len()..];
-            // Only check the last of consecutive delimiters, which avoids quadratic time on long
-            // runs of spaces.
+            // In a run of consecutive delimiters, look for the next choice's letter only after the
+            // last delimiter. Checking after each would take quadratic time on long runs of spaces.
             let remainder = (!next.starts_with(ENDS)).then(|| strip_letter(next, place))??;
             Some((&rest[..at], remainder))
         });

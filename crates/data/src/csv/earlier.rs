@@ -45,9 +45,9 @@ pub(super) fn rows(mut input: Text, name: &str) -> Result<Rows, DataError> {
     )))
 }
 
-/// Returns the separator, and the number of bytes and lines before the header. The header is the
-/// first row with several cells, since a title has only one. The separator that gives the most
-/// cells wins.
+/// Finds a CSV file's header, and returns the separator and the number of bytes and lines before
+/// the header. The header is the first row with several cells, which skips any single-cell title
+/// line. The separator that produces the most cells is chosen.
 fn header(start: &[u8]) -> (u8, usize, usize) {
     let first = |separator: &u8| {
         let mut reader = ReaderBuilder::new()

@@ -16,13 +16,16 @@ use crate::{
     rows::place_name,
 };
 
-/// Number of rows that are sampled for detection.
+/// Number of rows that are examined to detect a table's separator and header.
 const SAMPLE: usize = 100;
-/// Minimum number of other rows needed to decide whether the first row is a header.
+/// Minimum number of rows after the first row that are needed to decide whether the first row is a
+/// header.
 const MIN_ROWS: usize = 3;
-/// Minimum number of rows for which a consistent cell count is unlikely to be a coincidence.
+/// Minimum number of rows that must split into equally many cells before the agreement is trusted
+/// not to be a coincidence.
 const MIN_CONSISTENT_ROWS: usize = 10;
-/// A column holds labels only if it has at least this many rows per distinct value.
+/// A column is treated as class labels only if its average number of rows per distinct value
+/// reaches this minimum.
 const ROWS_PER_LABEL: usize = 3;
 /// Minimum number of words for a cell to count as a sentence.
 const SENTENCE: usize = 6;

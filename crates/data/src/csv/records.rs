@@ -15,11 +15,13 @@ use csv::ByteRecord;
 
 /// Maximum number of lines in one quoted field.
 const MAX_LINES: usize = 10_000;
-/// If this many consecutive lines in a quoted field look like table rows, the opening quote is
-/// treated as a literal character. The limit is lower for TSV, because text rarely contains tabs.
+/// The number of consecutive lines inside a quoted field that must look like table rows before the
+/// parser treats the opening quote as a literal character. The limit for TSV is lower, because
+/// ordinary text rarely contains tabs.
 const ROWS_WITHIN: usize = 5;
 const TABBED_ROWS_WITHIN: usize = 1;
-/// A quoted field with this many lines that look like table rows triggers a warning.
+/// The number of lines inside a quoted field that must look like table rows to trigger a warning
+/// about a possibly unclosed quote.
 const DOUBTFUL_ROWS: usize = 3;
 
 /// The separator, quoting and line ending of a CSV file.
@@ -50,7 +52,8 @@ impl Dialect {
             let opens = |two: &&[u8]| [separator, b'\n'].contains(&two[0]) && two[1] == quote;
             start.windows(2).filter(opens).count()
         };
-        // A cell may also start with an apostrophe, so count closing quotes as well.
+        // To detect single-quoted fields, count closing quotes as well as opening quotes, because
+        // an unquoted cell may also start with an apostrophe.
         let lines = start.split(|byte| *byte == b'\n');
         let cells = lines.flat_map(|line| line.split(|byte| *byte == separator));
         let closed = cells.filter(|cell| cell.trim_ascii_end().ends_with(b"'"));
@@ -129,8 +132,8 @@ pub(super) struct Records<R> {
     lines: usize,
     /// Number of cells in the previous row.
     cells: usize,
-    /// The first line (from 1) with a quoted field that may have swallowed other rows, or 0 if
-    /// there is none.
+    /// The 1-based line number of the first quoted field that appears to contain other table rows,
+    /// which suggests a stray quote. It is 0 if there is no such field.
     doubtful: Arc<AtomicUsize>,
 }
 

@@ -199,7 +199,8 @@ fn a_damaged_file_is_an_error_and_never_a_panic() {
     for at in (4..whole.len()).step_by(7) {
         let mut bytes = whole.clone();
         bytes[at] ^= 0x55;
-        // A flipped byte inside a string is still valid, so only check that nothing panics.
+        // Corrupting a byte inside a string can leave the file valid, so don't expect an error;
+        // only check that reading doesn't panic.
         let _ = read_of(&bytes);
     }
     let error = read_of(b"{\"problem\": 1}").expect_err("no Parquet");

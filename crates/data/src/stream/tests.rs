@@ -43,7 +43,8 @@ fn nested_fields_are_found() {
     assert_eq!(example.answer.text(), "2");
 }
 
-/// II-Thought, a dataset used in the Tina paper, nests JSON inside a string.
+/// Checks that `data.answer_template` is applied, and that the answer is found in JSON that is
+/// stored inside a string. II-Thought, a dataset used in the Tina paper, has that layout.
 #[test]
 fn the_gold_answer_has_a_template_and_is_found_inside_json_text() {
     let text = r#"{"messages": [{"content": "1/2 of 1?"}],
@@ -596,7 +597,8 @@ fn choices_are_asked_however_the_file_has_them() {
     assert_eq!(read.report.without_choices, 1);
 }
 
-/// A resumed run must get the same prompts that it started with.
+/// Checks that the parsing rules of older releases still omit the fields that those releases left
+/// out of prompts, because a resumed run must get the prompts that it started with.
 #[test]
 fn earlier_releases_asked_less() {
     let row = r#"{"context": "Ice is cold.", "system": "Be brief.", "question": "Which is 5?", "choices": "6|5",

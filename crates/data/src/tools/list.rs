@@ -51,7 +51,7 @@ impl ToolList {
         };
         let list = Self::read(&value)?;
         if list.functions.is_empty() {
-            return Err("it defines no functions".to_owned());
+            return Err("the tools file defines no functions".to_owned());
         }
         Ok(list)
     }

@@ -6,13 +6,15 @@ use tina_reward::calls::{ParsedToolCall, calls};
 
 use super::{ToolList, parse_if_string, parts, schema};
 
-/// Keys of a message's role and, below, of its content.
+/// The JSON keys that may hold a chat message's role. The next constant lists the keys for its
+/// content.
 const WHO: [&str; 2] = ["role", "from"];
 const WHAT: [&str; 3] = ["content", "value", "text"];
-/// Keys of a tool call's function name and, below, of its arguments.
+/// The JSON keys that may hold a tool call's function name. The next constant lists the keys for
+/// its arguments.
 const NAMES: [&str; 6] = ["name", "function", "tool", "tool_name", "api", "api_name"];
 const ARGUMENTS: [&str; 4] = ["arguments", "parameters", "args", "tool_args"];
-/// Each normalized role, with its aliases in datasets.
+/// Each chat message role, with the alternative names that datasets use for it.
 const ROLES: [(&str, &[&str]); 5] = [
     ("system", &["system", "developer"]),
     ("user", &["user", "human"]),
@@ -37,7 +39,8 @@ const ROLES: [(&str, &[&str]); 5] = [
 /// A partly parsed function-calling conversation.
 #[derive(Debug)]
 pub(super) struct Dialogue {
-    /// Each message with its normalized role, which is a chat template role or `call`.
+    /// The conversation's messages, each with its role. The role is one that chat templates use,
+    /// such as `user`, or `call` for a tool call.
     turns: Vec<(&'static str, Value)>,
 }
 
@@ -167,8 +170,8 @@ impl Dialogue {
             }
             let mut message = json!({"role": "assistant", "content": text});
             if !calls.is_empty() {
-                // Match API clients, which send `null` content for a message that has only tool
-                // calls.
+                // Use `null` content for a message that has only tool calls, because API clients do
+                // the same.
                 if text.is_empty() {
                     message["content"] = Value::Null;
                 }
@@ -278,8 +281,8 @@ pub(super) fn are_calls(value: &Value) -> bool {
     !items.is_empty() && calls.all(|item| is_call(item) && !is_description(item))
 }
 
-/// If the messages end with tool results, returns the messages before the call that produced them,
-/// and that call as the target.
+/// If a conversation ends with tool results, splits it at the tool call that produced those
+/// results. Returns the earlier messages as the prompt, and the call as the target.
 pub(super) fn up_to_call(messages: &[Value]) -> Option<(Vec<Value>, TargetResponse)> {
     let results = messages
         .iter()
@@ -308,15 +311,16 @@ fn call(given: &Value) -> Result<Value, String> {
         Some(Value::Object(arguments)) => arguments.clone(),
         Some(Value::String(text)) if text.trim().is_empty() => Map::new(),
         Some(Value::String(text)) => serde_json::from_str(text).map_err(|error| {
-            format!("the arguments of {name} are not valid JSON; were they cut off? ({error})")
+            format!("the arguments of the call to {name} are not valid JSON; were they cut off? ({error})")
         })?,
-        Some(_) => return Err(format!("the arguments of {name} are not a JSON object")),
+        Some(_) => return Err(format!("the arguments of the call to {name} are not a JSON object")),
     };
     Ok(json!({"name": name, "arguments": arguments}))
 }
 
-/// Removes `""` from the accepted values of required arguments. In BFCL's ground truth it marks an
-/// argument as optional, even if the schema requires the argument.
+/// Removes `""` from the accepted values of required arguments. The ground truth of BFCL (the
+/// Berkeley Function Calling Leaderboard) uses `""` to allow omitting an argument, even if the
+/// schema requires the argument.
 fn without_missing(mut truth: Value, tools: &ToolList) -> Value {
     for (name, arguments) in truth.as_object_mut().into_iter().flatten() {
         let required = tools

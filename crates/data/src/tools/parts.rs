@@ -7,8 +7,8 @@ use super::{messages::message_text, parse_if_string};
 
 enum ContentPart {
     Text(String),
-    /// Reasoning is dropped, because chat templates omit it from earlier turns and rewards don't
-    /// score it.
+    /// A content part with the model's reasoning. It is dropped, because chat templates omit
+    /// reasoning from earlier turns and rewards don't score it.
     Thought,
     Call(Value),
     Result(String),
