@@ -7,12 +7,13 @@ use super::{dispatch, thread_pool};
 /// The number of values that one task converts.
 const TASK: usize = 32 * 1024;
 
-/// The bf16 nearest to x, with ties to even. NaN stays NaN. `half` gives the same bits, but the compiler vectorises
-/// only this form.
+/// Rounds x to the nearest bf16, with ties to even. NaN stays NaN. The `half` crate gives the same
+/// bits, but the compiler can't vectorize its implementation.
 #[inline(always)]
 pub fn round(x: f32) -> bf16 {
     let bits = x.to_bits();
-    // `nearest` is wrong for some NaNs, which get `quiet` instead.
+    // The rounding formula in `nearest` is wrong for some NaNs, so NaN inputs use the bit pattern
+    // `quiet` instead.
     let nearest = bits.wrapping_add(0x7fff + ((bits >> 16) & 1)) >> 16;
     let quiet = (bits >> 16) | 0x40;
     let nan = bits & 0x7fff_ffff > 0x7f80_0000;
@@ -25,7 +26,7 @@ pub fn widen(x: bf16) -> f32 {
 }
 
 dispatch!(
-    /// Rounds values on this thread.
+    /// Rounds f32 values to bf16 on the calling thread, without the thread pool.
     fn round_all(x: &[f32], out: &mut [bf16]) {
         for (out, x) in out.iter_mut().zip(x) {
             *out = round(*x);
@@ -34,7 +35,7 @@ dispatch!(
 );
 
 dispatch!(
-    /// Converts values to f32 on this thread.
+    /// Converts bf16 values to f32 on the calling thread, without the thread pool.
     fn widen_all(x: &[bf16], out: &mut [f32]) {
         for (out, x) in out.iter_mut().zip(x) {
             *out = widen(*x);

@@ -13,14 +13,15 @@ const TASK: usize = 1024;
 /// The bit width of a quantization level, which is the integer that a weight is stored as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bits {
-    /// Levels are 0 to 15.
+    /// Each weight is stored as a 4-bit integer from 0 to 15.
     Four,
-    /// Levels are −128 to 127.
+    /// Each weight is stored as an 8-bit integer from −128 to 127.
     Eight,
 }
 
-/// A quantized matrix `[rows, inner]`. Each block holds [`BLOCK`] weights of a row. A weight is `d
-/// · level + m`, rounded once to f32.
+/// A quantized matrix of shape `[rows, inner]`. Each block holds [`BLOCK`] consecutive weights of a
+/// row, and has a scale d and an offset m. A weight that is stored as the integer `level` has the
+/// value `d·level+m`, rounded once to f32.
 #[derive(Clone, Debug)]
 pub struct Blocks {
     pub rows: usize,
@@ -29,18 +30,22 @@ pub struct Blocks {
     pub bits: Bits,
     /// The scale d and the offset m of each block, row by row. m is 0 for 8-bit quantization.
     pub scales: Vec<[f16; 2]>,
-    /// The quantization level of each weight, row by row.
+    /// The quantized integer value of each weight, in row-major order.
     pub levels: Vec<i8>,
 }
 
-/// How ggml's files store a block: the scale d as f16, then m for `Q4_1`, and then the levels.
+/// A ggml quantization format. A block stores its scale d as f16, then its offset m (only in
+/// `Q4_1`), and then the quantized integers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockFormat {
-    /// A weight is d (level − 8). A byte has two levels. The first half of the block is in the low bits.
+    /// 4-bit quantization: the stored integer q represents the weight `d·(q−8)`. Each byte holds
+    /// two integers, and the low four bits belong to the first half of the block.
     Q4_0,
-    /// A weight is d · level + m. A byte has two levels.
+    /// 4-bit quantization with an offset: the stored integer q represents the weight `d·q+m`. Each
+    /// byte holds two integers.
     Q4_1,
-    /// A weight is d · level. A byte has one level.
+    /// 8-bit quantization: the stored integer q represents the weight `d·q`. Each byte holds one
+    /// integer.
     Q8_0,
 }
 
@@ -54,8 +59,8 @@ impl BlockFormat {
 }
 
 impl Blocks {
-    /// Decodes a matrix with this number of rows. Returns `None` if the bytes aren't whole rows of
-    /// blocks, or if a scale isn't finite.
+    /// Decodes a quantized matrix that has `rows` rows. Returns `None` if the bytes don't divide
+    /// into rows of whole blocks, or if a scale isn't finite.
     pub fn decode(bytes: &[u8], format: BlockFormat, rows: usize) -> Option<Self> {
         let (header, size) = match format {
             BlockFormat::Q4_0 => (2, 2 + BLOCK / 2),
@@ -75,7 +80,8 @@ impl Blocks {
             let d = half(0);
             let m = match format {
                 BlockFormat::Q4_1 => half(2),
-                // The weight d (level − 8) needs m = −8 d, which is exact.
+                // `Q4_0` defines a weight as `d·(q−8)`, which equals `d·q+m` with the offset
+                // `m=−8d`. That product is exact in f16.
                 BlockFormat::Q4_0 => f16::from_f32(-8.0 * d.to_f32()),
                 BlockFormat::Q8_0 => f16::ZERO,
             };
@@ -100,7 +106,7 @@ impl Blocks {
         })
     }
 
-    /// The weight with index `at`, counted row by row.
+    /// Returns the dequantized weight at the row-major index `at`.
     pub fn weight(&self, at: usize) -> f32 {
         let [d, m] = self.scales[at / BLOCK];
         d.to_f32().mul_add(f32::from(self.levels[at]), m.to_f32())

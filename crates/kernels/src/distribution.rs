@@ -26,14 +26,16 @@ pub struct OutOfRange(pub String);
 /// A sampling distribution over the vocabulary.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Distribution {
-    /// Logits are divided by this. With 0 sampling is greedy: the likeliest token is taken, and among
-    /// equals the one with the lowest id.
+    /// The sampling temperature, by which logits are divided. 0 means greedy decoding, with ties
+    /// going to the lowest token id.
     pub temperature: f32,
-    /// Only the smallest set of likeliest tokens whose probability reaches this value is kept. 1 keeps all tokens.
+    /// Nucleus sampling keeps the smallest set of most likely tokens whose total probability
+    /// reaches `top_p`. 1 keeps all tokens.
     pub top_p: f32,
-    /// Only this many of the likeliest tokens are kept. 0 keeps all tokens.
+    /// Top-k sampling keeps only the `top_k` most likely tokens. 0 keeps all tokens.
     pub top_k: u32,
-    /// Only tokens at least this many times as likely as the likeliest one are kept. 0 keeps all tokens.
+    /// Min-p sampling keeps only tokens whose probability is at least `min_p` times that of the
+    /// most likely token. 0 keeps all tokens.
     pub min_p: f32,
 }
 
@@ -84,7 +86,8 @@ impl NextToken<'_> {
     }
 }
 
-/// How many logits are compared at a time when ids are collected.
+/// The number of logits that are compared with the cutoff in one batch, when collecting candidate
+/// token ids for truncation.
 const SCANNED: usize = 128;
 
 /// A token's log-prob, and the entropy of the distribution, in nats.
@@ -95,7 +98,7 @@ pub struct TokenLogProb {
     pub entropy: f32,
 }
 
-/// Scratch memory for computing rows. Each thread has its own.
+/// Scratch memory for computing the softmax of one row of logits. Each thread has its own.
 #[derive(Debug, Default)]
 pub struct SamplingScratch {
     exps: Vec<f32>,
@@ -108,7 +111,8 @@ pub struct SamplingScratch {
 /// The softmax statistics of a row of logits. Its exponentials are in the scratch memory.
 struct SoftmaxRow {
     all: ExpSum,
-    /// The sum of exponentials over the kept tokens, or `None` if all are kept.
+    /// The sum of exponentials over the tokens that top-k, top-p and min-p keep, or `None` if no
+    /// token is removed.
     kept: Option<f64>,
     inverse_temperature: f32,
 }
@@ -118,7 +122,8 @@ impl SoftmaxRow {
         self.kept.unwrap_or(self.all.sum)
     }
 
-    /// ln p = x/T − max − ln Σ exp(x/T − max).
+    /// Returns the log-prob of a token with logit x at temperature T: `x/T − max − ln Σ exp(x/T −
+    /// max)`.
     fn logprob(&self, logit: f32) -> f32 {
         logit.mul_add(self.inverse_temperature, -self.all.max) - self.total().ln() as f32
     }
@@ -158,7 +163,8 @@ impl Distribution {
         self.top_p < 1.0 || self.top_k > 0 || self.min_p > 0.0
     }
 
-    /// The distribution for computing log-probs. Greedy choices are scored with [`Distribution::FULL`].
+    /// Returns the distribution under which log-probs are computed. That is `self`, except that
+    /// greedy decoding uses the untruncated distribution at temperature 1, [`Distribution::FULL`].
     pub fn scored(&self) -> Self {
         if self.temperature > 0.0 {
             *self
@@ -203,7 +209,8 @@ impl Distribution {
     ) -> TokenLogProb {
         let row = self.scored().row(logits, Some(token), scratch);
         let total = row.total();
-        // H = ln Z − Σ p (x − max), over the kept tokens.
+        // The entropy is `ln Z − Σ p (x − max)`, where Z is the softmax denominator and the sum
+        // covers the tokens that truncation keeps.
         let weighted = match row.kept {
             None => row.all.weighted,
             Some(_) => {
@@ -269,8 +276,8 @@ impl Distribution {
         }
     }
 
-    /// Writes the bf16 probabilities of the row that `scratch` was last used for. Truncated tokens
-    /// get 0.
+    /// Writes the token probabilities, in bf16, of the logits that were most recently processed
+    /// with `scratch`. Tokens removed by truncation get 0.
     pub fn probabilities(&self, scratch: &SamplingScratch, out: &mut [bf16]) {
         if self.scored().truncates() {
             let share = (1.0 / sum_of(&scratch.exps, &scratch.kept)) as f32;
@@ -288,7 +295,8 @@ impl Distribution {
     /// need not be sorted. The tokens that top-k or top-p keep are usually within a few nats of the
     /// likeliest token.
     fn bound(&self, logits: &[f32], all: ExpSum, scratch: &SamplingScratch) -> f32 {
-        // The margin is larger than the rounding errors of sums in different orders.
+        // The margin of 1e-4 on top-p covers the rounding differences from summing probabilities in
+        // another order.
         let goal = (f64::from(self.top_p) + 1e-4) * all.sum;
         let enough = |bound: &f32| {
             let inverse_temperature = 1.0 / self.temperature;
@@ -299,7 +307,8 @@ impl Distribution {
                 within.sum >= goal
             }
         };
-        // With min-p no search is needed, because it is already a lower bound.
+        // With min-p the search for a cutoff is skipped, because min-p already gives a lower bound
+        // on the logits of kept tokens.
         let applies = self.min_p == 0.0 && (self.top_k > 0 || self.top_p < 1.0);
         if !applies {
             return f32::NEG_INFINITY;
@@ -309,7 +318,8 @@ impl Distribution {
         bounds.find(enough).unwrap_or(f32::NEG_INFINITY)
     }
 
-    /// Writes the kept ids to `scratch.kept`, ascending, and returns the sum of their exponentials.
+    /// Applies min-p, top-k and top-p. Writes the remaining token ids to `scratch.kept` in
+    /// ascending order, and returns the sum of their exponentials.
     fn truncate(
         &self,
         logits: &[f32],
@@ -320,7 +330,8 @@ impl Distribution {
         let bound = self.bound(logits, all, scratch);
         let SamplingScratch { exps, kept, .. } = scratch;
         kept.clear();
-        // The likeliest token has the exponential 1, so min-p is a lower bound for exponentials.
+        // The most likely token has `exp(logit-max)=1`, so each token's exponential can be compared
+        // directly with min-p.
         let inverse_temperature = 1.0 / self.temperature;
         let within = |x: f32| x * inverse_temperature >= bound;
         for (block, xs) in logits.chunks(SCANNED).enumerate() {
@@ -377,18 +388,19 @@ pub fn each_row<T: Send>(items: &mut [T], f: impl Fn(&mut T, &mut SamplingScratc
     });
 }
 
-/// The sum of the exponentials of some tokens, in the order of `ids`.
+/// Sums the entries of `exps` for the tokens in `ids`, in that order.
 fn sum_of(exps: &[f32], ids: &[u32]) -> f64 {
     ids.iter().map(|id| f64::from(exps[*id as usize])).sum()
 }
 
-/// The id of the largest logit, and among equals the lowest id.
+/// Returns the token id with the largest logit. Ties go to the lowest id.
 fn argmax(logits: &[f32]) -> u32 {
     let max = math::largest(logits);
     logits.iter().position(|x| *x == max).unwrap_or(0) as u32
 }
 
-/// The first id at which the running sum of `exps` passes `goal`. `sums` has the sums of the chunks.
+/// Returns the first token id at which the cumulative sum of `exps` exceeds `goal`. `sums` holds
+/// the precomputed sum of each fixed-size chunk of `exps`.
 fn inverse_cdf(exps: &[f32], sums: &[f64], goal: f64) -> Option<u32> {
     let mut before = 0f64;
     let mut last = None;

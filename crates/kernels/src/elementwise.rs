@@ -7,7 +7,7 @@ use super::{bf16::round, dispatch, math, thread_pool};
 /// The number of floats per task. With fewer, threading costs more than it saves.
 const TASK: usize = 16 * 1024;
 
-/// out += x, element by element; equal lengths.
+/// Adds `x` to `out` elementwise. The slices must have the same length.
 pub fn add(out: &mut [f32], x: &[f32]) {
     thread_pool::for_each_chunk(out, TASK, |i, out| {
         math::add(&x[i * TASK..][..out.len()], out)
@@ -22,7 +22,7 @@ dispatch!(
     }
 );
 
-/// out = x * y, element by element; equal lengths.
+/// Writes the elementwise product of `x` and `y` to `out`. The slices must have the same length.
 pub fn multiply(x: &[f32], y: &[f32], out: &mut [f32]) {
     thread_pool::for_each_chunk(out, TASK, |i, out| {
         let part = i * TASK..i * TASK + out.len();
@@ -30,7 +30,8 @@ pub fn multiply(x: &[f32], y: &[f32], out: &mut [f32]) {
     });
 }
 
-/// out += factor * x on this thread. Each operation is rounded by itself, and the lengths are equal.
+/// Computes `out += factor * x` on the calling thread. The product and the sum are rounded
+/// separately (no FMA). The slices must have the same length.
 pub fn add_scaled(out: &mut [f32], x: &[f32], factor: f32) {
     for (out, x) in out.iter_mut().zip(x) {
         *out += factor * x;
@@ -43,7 +44,8 @@ pub fn add_squares(sum: f64, x: &[f32]) -> f64 {
 }
 
 dispatch!(
-    /// out = scale * x, rounded, on this thread; equal lengths.
+    /// Writes `scale * x`, rounded to bf16, to `out` on the calling thread. The slices must have
+    /// the same length.
     pub fn scaled_to_bf16(x: &[f32], scale: f32, out: &mut [bf16]) {
         for (out, x) in out.iter_mut().zip(x) {
             *out = round(x * scale);
@@ -54,7 +56,8 @@ dispatch!(
 /// The coefficients of one AdamW step, which all parameters share.
 #[derive(Clone, Copy, Debug)]
 pub struct AdamWUpdate {
-    /// Gradients are first multiplied by this factor, for example for gradient clipping.
+    /// The factor by which gradients are multiplied before the update, for example for gradient
+    /// clipping.
     pub gradient_scale: f32,
     /// `[β1, 1 - β1]`: the weights of the old first moment and of the new gradient.
     pub first_moment_weights: [f32; 2],
@@ -71,7 +74,8 @@ pub struct AdamWUpdate {
 }
 
 impl AdamWUpdate {
-    /// Updates parameters and their two moments in place. All lengths are equal. Every operation is rounded by itself.
+    /// Applies the AdamW step to the parameters and their two moments in place. All slices must
+    /// have the same length. Every operation is rounded separately (no FMA).
     pub fn run(
         &self,
         gradients: &[f32],

@@ -8,7 +8,7 @@ pub const LEVEL_VARIABLE: &str = "TINA_CPU";
 /// The SIMD instruction set that the kernels use. Each level includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SimdLevel {
-    /// The target's baseline (on aarch64 that includes NEON).
+    /// Uses only the compilation target's baseline instructions, which include NEON on aarch64.
     Portable,
     /// x86-64 with AVX2, FMA and F16C.
     Avx2,
@@ -29,7 +29,7 @@ pub struct UnsupportedSimdLevel {
 }
 
 impl SimdLevel {
-    /// All levels, the lowest first.
+    /// All SIMD levels, from the most basic to the most advanced.
     pub const ALL: [Self; 4] = [Self::Portable, Self::Avx2, Self::Avx512, Self::Avx512Bf16];
 
     /// The value of [`LEVEL_VARIABLE`] that selects this level.
@@ -50,7 +50,8 @@ pub fn simd_level() -> SimdLevel {
     *LEVEL.get_or_init(|| check_simd_level().unwrap_or_else(|_| best_simd_level()))
 }
 
-/// Reads [`LEVEL_VARIABLE`]. Programs call this when they start.
+/// Returns the SIMD level to use, or an error if the environment variable [`LEVEL_VARIABLE`] has an
+/// unsupported value. Programs call this function at startup.
 pub fn check_simd_level() -> Result<SimdLevel, UnsupportedSimdLevel> {
     match std::env::var_os(LEVEL_VARIABLE) {
         Some(wanted) if !wanted.is_empty() => named(&wanted.to_string_lossy(), highest()),
@@ -67,9 +68,9 @@ fn named(wanted: &str, highest: SimdLevel) -> Result<SimdLevel, UnsupportedSimdL
     })
 }
 
-/// Returns the fastest SIMD level for this processor. On Intel (Sapphire Rapids) a bf16 dot product
-/// takes four times as long as an f32 multiply-add, which halves the throughput. On AMD (Zen 4) it
-/// doubles the throughput.
+/// Returns the fastest SIMD level for this processor. Whether bf16 dot-product instructions help
+/// depends on the vendor. On Intel (Sapphire Rapids) they take four times as long as an f32
+/// multiply-add, which halves matmul throughput. On AMD (Zen 4) they double it.
 fn best_simd_level() -> SimdLevel {
     #[cfg(target_arch = "x86_64")]
     if highest() == SimdLevel::Avx512Bf16 {

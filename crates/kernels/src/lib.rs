@@ -54,8 +54,9 @@ pub(crate) fn levels() -> impl Iterator<Item = SimdLevel> {
         .filter(|l| *l <= level::highest())
 }
 
-/// Defines a function that is compiled for each [`SimdLevel`] and chosen at run time. What it calls gets the level's
-/// instructions only if it is `#[inline(always)]`.
+/// Defines a function that is compiled once per [`SimdLevel`], with the version chosen at run time.
+/// Functions that it calls must be `#[inline(always)]` to be compiled with the same SIMD
+/// instructions.
 macro_rules! dispatch {
     ($(#[$meta:meta])* $vis:vis fn $name:ident($($arg:ident: $ty:ty),* $(,)?) $(-> $ret:ty)? $body:block) => {
         $(#[$meta])*

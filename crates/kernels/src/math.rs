@@ -1,14 +1,17 @@
-//! exp, dot products and sums in lanes of 16.
+//! Vectorized math functions: exp, dot products and sums, computed in 16 SIMD lanes.
 //!
-//! The standard library's `exp` doesn't vectorise, and may give other bits at another [`SimdLevel`](super::Level).
+//! The standard library's `exp` isn't used, because it doesn't vectorize, and its rounding may
+//! differ between [`SimdLevel`](super::Level)s.
 
 use super::dispatch;
 
 pub const LANES: usize = 16;
 
-/// exp(x), relative error below 2e-7; 0 below -87.3, finite up to 88.3.
+/// Computes exp(x) with a relative error below 2e-7. The result is 0 for x below -87.3, and is
+/// finite for x up to 88.3.
 ///
-/// Range reduction by ln 2 in two parts and a polynomial of degree 6 (Cephes' `expf`).
+/// The algorithm is that of Cephes' `expf`: range reduction by ln 2, which is split into a high and
+/// a low term, followed by a polynomial of degree 6.
 #[inline(always)]
 pub fn exp(x: f32) -> f32 {
     const ROUND: f32 = 12_582_912.0; // 1.5 * 2^23: adding and subtracting it rounds to an integer
@@ -25,12 +28,14 @@ pub fn exp(x: f32) -> f32 {
     p = p.mul_add(r, 1.666_666_5e-1);
     p = p.mul_add(r, 5e-1);
     let y = p.mul_add(r * r, r) + 1.0;
-    // The low bits of `shifted` are n, which gives 2^n without a conversion.
+    // The low bits of `shifted` hold the integer n, so shifting them into the exponent field builds
+    // 2^n without a float-to-integer conversion.
     let scale = f32::from_bits(shifted.to_bits().wrapping_add(127) << 23);
     if x < -87.3 { 0.0 } else { y * scale }
 }
 
-/// The sum of 16 lanes, added as a tree of fixed shape.
+/// Sums 16 lanes by a pairwise reduction in a fixed order, so that rounding is the same on every
+/// processor.
 #[inline(always)]
 pub fn reduce(mut lanes: [f32; LANES]) -> f32 {
     let mut width = LANES / 2;
@@ -43,7 +48,7 @@ pub fn reduce(mut lanes: [f32; LANES]) -> f32 {
     lanes[0]
 }
 
-/// sum_i a\[i\] * b\[i\]; the operands have equal lengths.
+/// Returns the dot product of `a` and `b`, which must have the same length.
 #[inline(always)]
 pub fn dot(a: &[f32], b: &[f32]) -> f32 {
     let mut lanes = [0f32; LANES];
@@ -77,18 +82,20 @@ pub fn max(values: &[f32]) -> f32 {
     lanes.into_iter().fold(f32::NEG_INFINITY, larger)
 }
 
-/// The sums over the exponentials of a row of logits.
+/// The statistics of a row of logits that the softmax and the entropy are computed from.
 #[derive(Clone, Copy, Debug)]
 pub struct ExpSum {
-    /// The largest of the scaled logits.
+    /// The largest logit after division by the temperature.
     pub max: f32,
-    /// sum_i exp(x_i - max).
+    /// The softmax denominator: the sum of `exp(x-max)` over all temperature-scaled logits x.
     pub sum: f64,
-    /// sum_i exp(x_i - max) * (x_i - max).
+    /// The sum of `exp(x-max)*(x-max)` over all temperature-scaled logits x, which is needed for
+    /// the entropy.
     pub weighted: f64,
 }
 
-/// How many elements of a row of logits are summed in f32. The sums of these chunks are added in f64.
+/// The number of logits per chunk when their exponentials are summed. Each chunk is summed in f32,
+/// and the chunk sums are added in f64.
 pub const CHUNK: usize = 512;
 
 dispatch!(
@@ -146,17 +153,17 @@ dispatch!(
 );
 
 dispatch!(
-    /// The same as [`max`], compiled for this processor.
+    /// Returns the largest value, like [`max`], using the SIMD level that was selected at run time.
     pub fn largest(values: &[f32]) -> f32 {
         max(values)
     }
 );
 
-/// The count and total weight of the logits that reach a lower bound.
+/// The number of logits at or above a threshold, and their unnormalized probability mass.
 #[derive(Clone, Copy, Debug)]
 pub struct Within {
     pub count: usize,
-    /// The sum of their exponentials.
+    /// The sum of the exponentials of the logits at or above the threshold.
     pub sum: f64,
 }
 

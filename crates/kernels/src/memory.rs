@@ -1,5 +1,5 @@
-//! Large vectors in huge pages, if the system has them. A decoding step reads every weight and writes every logit once,
-//! and with pages of 4 KiB the processor would also walk the page tables for each page.
+//! Allocates large vectors in huge pages, if the system supports them. A decoding step reads every
+//! weight and writes every logit once, so with 4 KiB pages it would incur a TLB miss for each page.
 
 #[cfg(target_os = "linux")]
 use std::ffi::{c_int, c_void};
@@ -15,7 +15,8 @@ unsafe extern "C" {
     /// The system call madvise(2), which the standard library links.
     fn madvise(at: *mut c_void, bytes: usize, advice: c_int) -> c_int;
 }
-/// Linux has this value on every architecture that Rust's standard library supports.
+/// The `madvise` flag that requests huge pages. Its value is the same on every Linux architecture
+/// that Rust's standard library supports.
 #[cfg(target_os = "linux")]
 const MADV_HUGEPAGE: c_int = 14;
 
@@ -27,7 +28,7 @@ pub fn filled<T: Copy>(value: T, len: usize) -> Vec<T> {
     new
 }
 
-/// Numbers that are 0 if all of their bytes are 0.
+/// Marks numeric types whose zero value is represented by all-zero bytes.
 ///
 /// # Safety
 /// All-zero bytes must be a valid value of the type.

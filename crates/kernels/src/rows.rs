@@ -81,7 +81,8 @@ impl<'a> Rounded<'a> {
         Self(rows.map(Shared::new))
     }
 
-    /// Like [`Shared::part`], but empty if the caller doesn't want the result.
+    /// Returns a range of the optional bf16 output, like [`Shared::part`]. The slice is empty if
+    /// the caller didn't request bf16 output.
     #[allow(
         clippy::mut_from_ref,
         reason = "the safety contract makes the slices disjoint"
@@ -105,7 +106,8 @@ dispatch!(
             for ((d_x, d_out), weight) in d_x.iter_mut().zip(d_out).zip(weight) {
                 *d_x = d_out * weight;
             }
-            // d/dx of x·r(x): r (g − x̂ mean(g x̂)), with g = d_out * weight and x̂ = x r.
+            // With r the reciprocal RMS, `x̂=x·r` and `g=d_out·weight`, the gradient of x is
+            // `r·(g−x̂·mean(g·x̂))`.
             let mean = dot(d_x, x) * inverse * inverse / width as f32;
             for (d_x, x) in d_x.iter_mut().zip(x) {
                 *d_x = inverse * (*d_x - x * mean);
@@ -131,18 +133,19 @@ fn sigmoid(x: f32) -> f32 {
     1.0 / (1.0 + math::exp(-x))
 }
 
-/// The activation function of a gate.
+/// The activation function of a gated MLP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activation {
-    /// x σ(x).
+    /// SiLU, `x·sigmoid(x)`, as used in SwiGLU.
     Silu,
-    /// x Φ(x), with tanh to approximate Φ.
+    /// GELU with the tanh approximation, as used in GeGLU.
     Gelu,
 }
 
-/// An activation in the form x σ(s(x)).
+/// An activation function that can be written as `x·sigmoid(s(x))` for some inner function s.
 trait Gate {
-    /// Returns s(x) and its derivative.
+    /// Returns the argument of the activation's sigmoid, s(x), and its derivative with respect to
+    /// x.
     fn inner(x: f32) -> (f32, f32);
 }
 
@@ -193,7 +196,8 @@ dispatch!(
     }
 );
 
-/// How many elements are computed before they are rounded, so that they are still in the first-level cache.
+/// The number of elements that are computed in f32 before being converted to bf16. The batch is
+/// small enough to still be in the L1 cache for the conversion.
 const ROUNDED_AT_ONCE: usize = 2048;
 
 /// out = activation(gate) * up, element by element. If `rounded` is given, it gets the result in bf16.
@@ -341,7 +345,8 @@ pub fn sigmoid_mul_backward(
     each_gradient(sigmoid_mul_backward_chunk, gate, x, d_out, d_gate, d_x);
 }
 
-/// Splits pairs of `width` floats each: the first of each pair goes to `first`, the second to `second`.
+/// De-interleaves `pairs`, which consists of chunks of `width` floats. For example, the chunks `a0
+/// b0 a1 b1` are split into `a0 a1` in `first` and `b0 b1` in `second`.
 pub fn split_pairs(pairs: &[f32], width: usize, first: &mut [f32], second: &mut [f32]) {
     let to = first
         .chunks_exact_mut(width)
@@ -418,7 +423,8 @@ mod tests {
         (0..n).map(|i| (i as f32 * step).sin()).collect()
     }
 
-    /// d loss / d x by central differences, where loss = sum(out * probe).
+    /// Estimates by central differences the gradient of the loss `sum(f(x)*probe)` with respect to
+    /// x. `probe` is a fixed vector of weights.
     fn numeric(x: &[f32], probe: &[f32], f: &dyn Fn(&[f32]) -> Vec<f32>) -> Vec<f32> {
         let loss = |x: &[f32]| -> f64 {
             f(x).iter()

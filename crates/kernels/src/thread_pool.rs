@@ -5,8 +5,8 @@
 //! counter. A call waits only for the workers that have joined it, so a sleeping or descheduled
 //! worker causes no delay. A thread that has spun for long goes to sleep, to free its core.
 //!
-//! One call runs at a time. A call that comes during another one, from another thread or from a task, runs its tasks on
-//! its own thread.
+//! The pool runs one parallel loop (a "call") at a time. If another thread or a task starts a
+//! second loop meanwhile, that loop runs sequentially on the thread that started it.
 
 use std::{
     any::Any,
@@ -23,12 +23,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a worker spins while waiting for the next call, before it sleeps.
+/// How long a worker thread busy-waits for the next parallel loop before it sleeps.
 const SPIN_TIME: Duration = Duration::from_micros(30);
-/// The spin time while a [`KeepAwakeGuard`] is held. A caller also spins this long while waiting for the
-/// workers' last tasks.
+/// How long a worker thread busy-waits while a [`KeepAwakeGuard`] is held. The thread that started
+/// a parallel loop busy-waits equally long for the last tasks to finish.
 const LONG_SPIN_TIME: Duration = Duration::from_micros(200);
-/// The number of polls between two reads of the clock. They take about a microsecond.
+/// While busy-waiting, a thread reads the clock once per `POLLS_PER_CLOCK_READ` polls, which is
+/// about once per microsecond.
 const POLLS_PER_CLOCK_READ: u32 = 64;
 
 /// Calls `f(0)`, `f(1)`, ... `f(tasks - 1)` once each, on all threads including the caller's, and returns when all are
@@ -52,7 +53,8 @@ pub fn for_each_chunk<T: Send>(values: &mut [T], size: usize, f: impl Fn(usize, 
     });
 }
 
-/// The number of threads that share the work: `RAYON_NUM_THREADS` if it is set, or else all that the machine offers.
+/// The number of compute threads: `RAYON_NUM_THREADS` if it is set, or else the number of available
+/// CPUs.
 pub fn threads() -> usize {
     thread_pool().workers + 1
 }
@@ -62,7 +64,8 @@ pub fn threads() -> usize {
 #[derive(Debug)]
 pub struct KeepAwakeGuard(());
 
-/// Keeps the workers awake between calls until the guard is dropped.
+/// Makes worker threads busy-wait longer between parallel loops, instead of sleeping, until the
+/// guard is dropped.
 pub fn keep_awake() -> KeepAwakeGuard {
     thread_pool().hot.fetch_add(1, Ordering::Relaxed);
     KeepAwakeGuard(())
@@ -74,7 +77,7 @@ impl Drop for KeepAwakeGuard {
     }
 }
 
-/// A slice of which each task writes a different part.
+/// A mutable slice that parallel tasks share. Each task must write a different range of it.
 pub(crate) struct Shared<'a, T> {
     start: *mut T,
     len: usize,
@@ -94,7 +97,7 @@ impl<'a, T> Shared<'a, T> {
         }
     }
 
-    /// The `len` elements from `from` on.
+    /// Returns a mutable slice of `len` elements, starting at index `from`.
     ///
     /// # Safety
     /// No other live slice returned by this method may overlap this range.
@@ -117,15 +120,15 @@ impl<'a, T> Shared<'a, T> {
 #[repr(align(128))]
 struct Line<T>(T);
 
-// The bit fields of the state word that workers poll: the number of workers inside the call,
-// whether more may join, whether the caller is sleeping until they leave, and the call's sequence
-// number.
+// The bit fields of the atomic state word that worker threads poll: the number of workers in the
+// current parallel loop, whether more may join, whether the calling thread is sleeping until they
+// finish, and the loop's sequence number.
 const OPEN: usize = 1 << 16;
 const INSIDE: usize = OPEN - 1;
 const AWAITED: usize = OPEN << 1;
 const CALL: usize = OPEN << 2;
 
-/// The work of one call. The closure lives on the caller's stack.
+/// The work of one parallel loop. The closure lives on the calling thread's stack.
 #[derive(Clone, Copy)]
 struct Job {
     f: *const (dyn Fn(usize) + Sync),
@@ -134,23 +137,26 @@ struct Job {
 
 struct ThreadPool {
     workers: usize,
-    /// Whether a call is running.
+    /// Whether a parallel loop is running.
     busy: AtomicBool,
-    /// The fields [`INSIDE`], [`OPEN`], [`AWAITED`] and [`CALL`].
+    /// The state word that workers poll, made of the bit fields [`INSIDE`], [`OPEN`], [`AWAITED`]
+    /// and [`CALL`].
     state: Line<AtomicUsize>,
     /// The next task to claim.
     next: Line<AtomicUsize>,
-    /// The caller writes this while no worker is inside a call.
+    /// The current parallel loop's work. The calling thread writes this field only while no worker
+    /// is taking part in a loop.
     job: UnsafeCell<Option<Job>>,
     panic: Mutex<Option<Box<dyn Any + Send>>>,
-    /// The number of [`KeepAwakeGuard`] guards.
+    /// The number of [`KeepAwakeGuard`]s that are currently held.
     hot: AtomicUsize,
     sleeping: AtomicUsize,
     /// Threads hold this lock while they decide to sleep or wake others.
     sleep_lock: Mutex<()>,
-    /// Wakes workers for a new call.
+    /// Wakes sleeping workers when a new parallel loop starts.
     call_opened: Condvar,
-    /// Wakes the caller when the last worker has left a call that is [`AWAITED`].
+    /// Wakes the calling thread when the last worker has left its parallel loop. The caller sets
+    /// [`AWAITED`] before it sleeps here.
     workers_left: Condvar,
 }
 
@@ -219,7 +225,8 @@ impl ThreadPool {
         self.next.0.store(0, Ordering::Relaxed);
         let before = self.state.0.load(Ordering::Relaxed) & !(INSIDE | AWAITED);
         let call = before.wrapping_add(CALL) | OPEN;
-        // With `SeqCst` here and in `wait`, either the worker sees the call before it sleeps, or we see that it sleeps.
+        // Using `SeqCst` here and in `wait` prevents a lost wake-up: either a worker sees the new
+        // loop before it sleeps, or this thread sees that the worker is asleep.
         self.state.0.store(call, Ordering::SeqCst);
         let sleeping = self.sleeping.load(Ordering::SeqCst);
         if sleeping > 0 {
@@ -242,7 +249,8 @@ impl ThreadPool {
         }
     }
 
-    /// Returns when every worker has left the call, which must be closed.
+    /// Blocks until every worker has left the current parallel loop. The loop must already be
+    /// closed to new workers.
     fn wait_for_workers(&self) {
         let empty = || (self.state.0.load(Ordering::Acquire) & INSIDE == 0).then_some(());
         if empty()
@@ -252,7 +260,8 @@ impl ThreadPool {
             return;
         }
         let mut lock = self.lock_sleep();
-        // The last worker sees this and notifies us, or it has left already.
+        // Set the `AWAITED` flag. Either the last worker sees the flag and wakes this thread, or
+        // that worker has already left.
         self.state.0.fetch_or(AWAITED, Ordering::AcqRel);
         while empty().is_none() {
             lock = (self.workers_left.wait(lock)).unwrap_or_else(PoisonError::into_inner);
@@ -292,7 +301,7 @@ impl ThreadPool {
             let call = self.wait(last);
             last = call & !INSIDE;
             let mut now = call;
-            // Join the call, unless it was closed meanwhile.
+            // Join the parallel loop, unless it has been closed to new workers in the meantime.
             while now & !INSIDE == last {
                 let joined = self.state.0.compare_exchange_weak(
                     now,
@@ -320,7 +329,8 @@ impl ThreadPool {
         }
     }
 
-    /// Waits for an open call other than `last`, and returns its state.
+    /// Waits for a new parallel loop that workers may join, and returns its state word. `last`
+    /// identifies the previous loop, which is ignored.
     fn wait(&self, last: usize) -> usize {
         let fresh = |state: usize| state & OPEN > 0 && state & !INSIDE != last;
         let poll = || Some(self.state.0.load(Ordering::Acquire)).filter(|state| fresh(*state));
@@ -360,7 +370,8 @@ fn spin_until<T>(spin_time: impl Fn() -> Duration, poll: impl Fn() -> Option<T>)
             return None;
         }
         if waited > SPIN_TIME {
-            // Another thread may need this core. If none does, this costs little.
+            // Yield, because another thread may need this core. Yielding is cheap if no thread is
+            // waiting.
             thread::yield_now();
         }
     }
@@ -417,7 +428,8 @@ mod tests {
         for call in 0..100 {
             let done = AtomicUsize::new(0);
             thread_pool.run(7, &|i| {
-                // Tasks take from zero to several times the caller's spin time.
+                // Vary the task duration from zero to several times the busy-wait limit, so that
+                // the calling thread sometimes spins and sometimes sleeps.
                 thread::sleep(LONG_SPIN_TIME * (i as u32 * call % 5));
                 done.fetch_add(1, Ordering::Relaxed);
             });

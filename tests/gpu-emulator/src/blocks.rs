@@ -8,13 +8,15 @@ use std::collections::{HashMap, HashSet};
 /// The synchronization state of a launch. Blocks are identified by their timestamps.
 #[derive(Default)]
 pub(crate) struct Blocks {
-    /// For each atomically updated word, the blocks whose writes are published through it.
+    /// For each address that was updated atomically, the thread blocks that fenced before their
+    /// atomic on it. A block that later updates the same address can synchronize with those blocks.
     words: HashMap<u64, HashSet<u32>>,
     /// The blocks that the running block has observed through atomics. A fence moves them to
     /// `before`, after which their writes may be read.
     seen: HashSet<u32>,
     before: HashSet<u32>,
-    /// Whether the running block has fenced and written nothing since.
+    /// Whether the running thread block has executed a memory fence since its last non-atomic
+    /// write.
     fenced: bool,
 }
 
@@ -30,8 +32,9 @@ impl Blocks {
         self.before.extend(self.seen.drain());
     }
 
-    /// Records a non-atomic write. It is unpublished until the next fence, and any word that it
-    /// overwrites no longer synchronizes blocks.
+    /// Records a non-atomic write. Other thread blocks can't synchronize with the write until the
+    /// next fence. If it overwrites an atomically updated word, that word no longer synchronizes
+    /// blocks.
     pub(crate) fn wrote(&mut self, address: u64, len: usize) {
         self.fenced = false;
         if !self.words.is_empty() {
@@ -44,8 +47,8 @@ impl Blocks {
         self.words.contains_key(&address)
     }
 
-    /// Records an atomic operation. Returns whether it published the block's earlier writes, which
-    /// requires a fence before it.
+    /// Records an atomic operation. Returns true if a fence preceded it, in which case the atomic
+    /// releases the thread block's earlier writes to other blocks.
     pub(crate) fn atomic(&mut self, address: u64, me: u32) -> bool {
         let done = self.words.entry(address).or_default();
         self.seen.extend(done.iter());

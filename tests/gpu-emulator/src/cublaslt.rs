@@ -51,7 +51,7 @@ const WORKSPACE: i32 = 1;
 
 /// The preference attribute that sets the alignment of A. Those for B, C and D follow it.
 const ALIGNMENT: i32 = 5;
-/// The alignments that cuBLASLt assumes by default.
+/// The alignments of the matrices A, B, C and D, in bytes, that cuBLASLt assumes by default.
 const ALIGNED: [u64; 4] = [256; 4];
 
 #[derive(Clone, Copy, Debug)]
@@ -149,8 +149,8 @@ impl Matrix {
         Ok(())
     }
 
-    /// Reads `len` vectors along K, starting at `first`. They are the matrix's columns if `along`
-    /// is set, and its rows otherwise.
+    /// Reads `len` vectors that run along the K dimension, starting with vector number `first`. The
+    /// vectors are the matrix's columns if `along` is true, and its rows otherwise.
     fn vectors(
         &self,
         memory: &mut Memory,
@@ -352,13 +352,13 @@ extern "C" fn cublasLtGetVersion() -> usize {
 exported! {
     fn cublasLtCreate(_driver, out: *mut usize) {
         if cublasLtGetVersion() / 10_000 > driver_version() as usize / 1000 {
-            return Err(Failure::new(NOT_INITIALIZED, "the driver is too old"));
+            return Err(Failure::new(NOT_INITIALIZED, "the driver is too old for this cuBLASLt version"));
         }
         write_output(out, 1)
     }
     fn cublasLtDestroy(_driver, _handle: usize) { Ok(()) }
     fn cublasLtMatmulDescCreate(driver, out: *mut usize, compute: i32, scale: i32) {
-        // This range is CUBLAS_COMPUTE_32F and its reduced-precision variants.
+        // Compute types 68 to 77 are `CUBLAS_COMPUTE_32F` and its reduced-precision variants.
         if !(68..=77).contains(&compute) || scale != F32 {
             return Err(unsupported(format!("compute type {compute} with scale type {scale}: only f32 is supported")));
         }
@@ -421,7 +421,8 @@ exported! {
         driver, _handle: usize, matmul_desc: usize, a: usize, b: usize, c: usize, d: usize,
         preference: usize, wanted: i32, choices: *mut Choice, found: *mut i32
     ) {
-        // Like cuBLASLt 13, this fails during stream capture and invalidates the capture.
+        // As in cuBLASLt 13, choosing an algorithm during stream capture fails and invalidates the
+        // capture.
         let capturing = |_| Failure::new(INTERNAL_ERROR, "not allowed during stream capture; the capture is invalidated");
         driver.not_capturing().map_err(capturing)?;
         if capability() >= 100 && cublasLtGetVersion() < 120_800 {

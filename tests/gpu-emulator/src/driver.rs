@@ -30,7 +30,7 @@ pub(crate) const MARK: &str = "gpu-emulator: ";
 /// The device memory in bytes, unless `TINA_GPU_EMULATOR_MB` overrides it.
 pub(crate) const TOTAL: usize = 4 << 30;
 
-/// `CUresult`.
+/// The `CUresult` status codes that the emulated driver returns.
 pub(crate) mod code {
     pub(crate) const INVALID_VALUE: i32 = 1;
     pub(crate) const OUT_OF_MEMORY: i32 = 2;
@@ -51,7 +51,7 @@ pub(crate) mod code {
 pub(crate) struct Failure {
     pub(crate) code: i32,
     message: String,
-    /// Whether every later call fails too.
+    /// Whether the error is sticky, which means that every later driver call fails too.
     sticky: bool,
 }
 
@@ -165,7 +165,7 @@ pub(crate) struct Driver {
     host: memory::HostMemory,
     physical: Handles<mapping::Physical>,
     pool: memory::Pool,
-    /// The mapped memory ranges, in the order in which they were mapped.
+    /// The address ranges that `cuMemMap` has mapped, in the order in which they were mapped.
     pieces: Vec<mapping::Piece>,
     pub(crate) matmul_desc: Handles<MatmulDesc>,
     pub(crate) layouts: Handles<Layout>,
@@ -177,8 +177,8 @@ static DRIVER: LazyLock<Mutex<Driver>> = LazyLock::new(Mutex::default);
 
 /// The name under which a device-to-host copy is logged.
 pub(crate) const TO_HOST: &str = "to host";
-/// This variable names a log file with one line per launch and per device-to-host copy: name, bytes
-/// read, bytes written and FLOPs.
+/// The environment variable that sets the path of a log file. The log has one line per kernel
+/// launch and per device-to-host copy, with its name, bytes read, bytes written and FLOPs.
 pub(crate) const LOG: &str = "TINA_GPU_EMULATOR_LOG";
 static LOGGED: LazyLock<Option<File>> = LazyLock::new(|| {
     let path = std::env::var_os(LOG)?;

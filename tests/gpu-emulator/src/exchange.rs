@@ -74,7 +74,7 @@ impl Warp {
                 lane
             };
             if active >> source & 1 == 0 {
-                let what = format!("shuffles from lane {source}, which is inactive");
+                let what = format!("a warp shuffle reads from lane {source}, which is inactive");
                 return Err(Fault::new(FaultKind::Diverged, what).in_lane(lane));
             }
             self.registers.set(to, lane, values[source]);

@@ -18,7 +18,8 @@ pub enum FaultKind {
     Unordered,
     /// The destination of a `cp.async` is used before the copy has been waited for.
     CopyInFlight,
-    /// A barrier, shuffle or matrix instruction that not all of its threads reach.
+    /// Some of the threads that must take part in a barrier, shuffle or matrix instruction never
+    /// reach it.
     Diverged,
     /// Memory that was never freed.
     Leak,
@@ -29,8 +30,8 @@ pub enum FaultKind {
     Refused,
 }
 
-/// A fault with its message and location. It is boxed to keep the millions of successful results
-/// small.
+/// An error that the emulator detected, with its message and location. The details are boxed to
+/// keep `Result` small, because millions of successful operations return one.
 #[derive(Clone, Debug)]
 pub struct Fault(Box<FaultDetails>);
 

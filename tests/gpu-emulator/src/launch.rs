@@ -81,7 +81,7 @@ pub fn run(memory: &mut Memory, stream: usize, kernel: &Kernel, launch: &Launch)
         check(kernel, launch).map_err(|fault| fault.at(|_| format!("`{name}`")))?;
     if !memory.streams.has_room(blocks) {
         return Err(Fault::refused(
-            "out of timestamps after 2 billion blocks: restart the program",
+            "the emulator's race detector ran out of timestamps after 2 billion thread blocks: restart the program",
         ));
     }
     memory.begin(stream, blocks as u32, &name.into());

@@ -11,7 +11,8 @@ use crate::blocks::Blocks;
 use crate::fault::{Fault, FaultKind, Result};
 use crate::streams::{ActiveWork, Streams};
 
-/// The number of bytes that share one pair of timestamps.
+/// The granularity of race detection, in bytes. Each group of this size has one last-read and one
+/// last-write timestamp.
 const GRANULE: usize = 4;
 /// The alignment of `cuMemAlloc`. It is also the gap between allocations, which is wide enough to
 /// catch typical overruns.
@@ -21,7 +22,7 @@ const FIRST_ADDRESS: u64 = 0x7000_0000_0000;
 struct Allocation {
     start: u64,
     len: usize,
-    /// The contents, which are empty after the allocation is freed.
+    /// The allocation's contents. The vector is emptied when the allocation is freed.
     bytes: Vec<u8>,
     written: Vec<u32>,
     read: Vec<u32>,
@@ -32,9 +33,9 @@ struct Allocation {
 /// The memory traffic and arithmetic of a launch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Bytes of device memory that were read, each counted once.
+    /// The number of distinct bytes of device memory that were read. Repeated reads count once.
     pub read: u64,
-    /// Bytes of device memory that were written, each counted once.
+    /// The number of distinct bytes of device memory that were written. Repeated writes count once.
     pub written: u64,
     /// Floating-point operations. A fused multiply-add counts as two.
     pub operations: u64,
@@ -45,7 +46,8 @@ pub struct Counts {
 pub struct Memory {
     allocations: Vec<Allocation>,
     held: usize,
-    /// The allocation that was used last.
+    /// The index of the most recently accessed allocation, which is checked first on the next
+    /// access.
     recent: usize,
     pub(crate) now: ActiveWork,
     pub(crate) counts: Counts,
@@ -74,7 +76,7 @@ impl Memory {
         start
     }
 
-    /// Where the next allocation may begin.
+    /// Returns the aligned address at which the next allocation can start.
     fn next_address(&self, alignment: u64) -> u64 {
         let end = |last: &Allocation| last.start + last.len as u64 + ALIGNMENT;
         let end = self.allocations.last().map_or(FIRST_ADDRESS, end);
@@ -106,8 +108,9 @@ impl Memory {
             offset == reserved.bytes.len() && offset + len <= reserved.len
         };
         let Some(reserved) = reserved.filter(fits) else {
-            let what =
-                format!("{len} bytes at {address:#x}: not the next unmapped part of a reservation");
+            let what = format!(
+                "can't map {len} bytes at {address:#x}: a mapping must fit in a reserved range and start where its mapped memory ends"
+            );
             return Err(Fault::refused(what));
         };
         let end = reserved.bytes.len() + len;
@@ -229,19 +232,19 @@ impl Memory {
                     "allocated"
                 };
                 format!(
-                    "{} bytes into {len} that were {state} at {start:#x}",
+                    "at offset {} from a buffer of {len} bytes that was {state} at {start:#x}",
                     address - start
                 )
             }
         };
         Fault::new(
             FaultKind::OutOfBounds,
-            format!("{len} bytes at {address:#x}, {near}"),
+            format!("access to {len} bytes at {address:#x}, {near}"),
         )
     }
 
-    /// Makes the allocation that contains the access the recent one, and returns the offset within
-    /// it.
+    /// Finds the allocation that contains the accessed bytes, caches its index in `self.recent`,
+    /// and returns the offset within the allocation.
     fn locate(&mut self, address: u64, len: usize) -> Result<usize> {
         if let Some(Allocation { start, bytes, .. }) = self.allocations.get(self.recent) {
             let offset = address.wrapping_sub(*start) as usize;
@@ -258,7 +261,9 @@ impl Memory {
     fn conflict(&self, address: u64, other: u32, does: &str, len: usize) -> Result<()> {
         let now = &self.now;
         if other >= now.first {
-            // Accesses smaller than a granule are allowed, because blocks may write its two halves.
+            // Accesses are tracked in units of 4 bytes. A smaller access isn't reported as a race,
+            // because two thread blocks may legitimately write different halves of the same 4
+            // bytes.
             if len < GRANULE || self.blocks.came_before(other) {
                 return Ok(());
             }
@@ -281,7 +286,8 @@ impl Memory {
         }
     }
 
-    /// Checks and records a read of the recent allocation.
+    /// Checks a read for races and uninitialized bytes, and records it. `offset` is relative to the
+    /// most recently located allocation.
     fn note_read(&mut self, offset: usize, len: usize) -> Result<()> {
         let now = self.now;
         self.allocations[self.recent].loaded += len as u64;
@@ -307,7 +313,8 @@ impl Memory {
         Ok(())
     }
 
-    /// Checks and records a write to the recent allocation.
+    /// Checks a write for races, and records it. `offset` is relative to the most recently located
+    /// allocation.
     fn note_write(&mut self, offset: usize, len: usize) -> Result<()> {
         let now = self.now;
         for granule in offset / GRANULE..(offset + len).div_ceil(GRANULE) {
@@ -345,7 +352,9 @@ impl Memory {
         if self.allocations[self.recent].written[granule] < self.now.first {
             return Ok(());
         }
-        let what = format!("reads {address:#x} as constant, which the launch itself has written");
+        let what = format!(
+            "a read-only load (`ld.global.nc`) reads address {address:#x}, which the same launch has written"
+        );
         Err(Fault::new(FaultKind::Race, what))
     }
 

@@ -26,7 +26,8 @@ struct Link {
 struct Links {
     names: u64,
     by_id: HashMap<Id, Link>,
-    /// The link and rank of each communicator. A communicator's handle is its index plus one.
+    /// For each NCCL communicator, the unique id that it was created with and its rank. A
+    /// communicator's handle is its index plus one.
     communicators: Vec<(Id, usize)>,
 }
 

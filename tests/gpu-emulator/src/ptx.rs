@@ -37,7 +37,7 @@ impl Module {
     }
 }
 
-/// One `.entry`, decoded.
+/// A decoded kernel, which corresponds to one `.entry` directive in the PTX.
 #[derive(Default)]
 pub struct Kernel {
     pub(crate) name: String,
@@ -54,7 +54,7 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// Bytes of all parameters together.
+    /// The total size of the kernel's parameters, in bytes.
     pub fn parameter_bytes(&self) -> usize {
         self.parameters
             .last()
@@ -81,7 +81,7 @@ pub(crate) enum Special {
     Blocks(usize),
     Lane,
     Warp,
-    /// A mask of the lanes below this one.
+    /// `%lanemask_lt`: the mask of the warp's lanes that have a lower index than the current lane.
     LanesBelow,
 }
 
@@ -98,7 +98,7 @@ pub(crate) enum Space {
     Generic,
 }
 
-/// Where generic addresses of shared memory begin.
+/// The base address of shared memory in the generic address space.
 pub(crate) const SHARED_WINDOW: u64 = 0x1_0000_0000_0000;
 
 #[derive(Clone, Copy, Debug)]

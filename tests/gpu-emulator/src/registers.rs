@@ -4,7 +4,8 @@
 
 /// The number of threads in a warp.
 pub(crate) const LANES: usize = 32;
-/// The number of a register's (first) row, or of a predicate.
+/// An index into a warp's register file. For a 64-bit register it is the index of the lower half,
+/// and for a predicate it is the predicate's number.
 pub(crate) type Row = u16;
 /// The mask of all lanes.
 pub(crate) const ALL: u32 = u32::MAX;
@@ -37,11 +38,12 @@ pub(crate) fn lanes(mask: u32) -> impl Iterator<Item = usize> {
 /// A type that an instruction computes in.
 pub(crate) trait Lane: Copy + Default {
     fn read(registers: &Registers, row: Row) -> [Self; LANES];
-    /// Writes the lanes of `mask`.
+    /// Writes `values` to a register, only in the lanes whose bits are set in `mask`.
     fn write(registers: &mut Registers, row: Row, values: [Self; LANES], mask: u32);
 }
 
-/// `array::from_fn`, which isn't inlined for 32 elements.
+/// Builds an array with one value per lane. `array::from_fn` isn't used, because the compiler
+/// doesn't inline it for 32 elements.
 #[inline(always)]
 fn each<T: Lane>(value: impl Fn(usize) -> T) -> [T; LANES] {
     let mut all = [T::default(); LANES];
@@ -189,7 +191,8 @@ pub(crate) fn four<A: Lane, B: Lane, C: Lane, E: Lane, D: Lane>(
     })
 }
 
-/// Splits a source into two targets, the lower half first.
+/// Builds an instruction that splits one source register into two destination registers. The first
+/// destination gets the lower half.
 pub(crate) fn split<A: Lane, D: Lane>(f: impl Fn(A) -> (D, D) + Send + Sync + 'static) -> Compute {
     Box::new(move |registers, rows, mask| {
         let a = A::read(registers, rows[2]);

@@ -6,24 +6,25 @@
 
 use crate::fault::{Fault, FaultKind, Result};
 
-/// The number of bytes tracked per cell, which is the size of a bf16.
+/// The granularity of race detection in shared memory, in bytes. Each tracked location (a cell) is
+/// the size of a bf16.
 const GRANULE: usize = 2;
 
-/// The threads that accessed a cell.
+/// Identifies the thread or threads that accessed a location in shared memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum User {
     #[default]
     Nobody,
     Thread(u16),
-    /// Several threads of a warp.
+    /// Several threads of the warp with this index accessed the location.
     Warp(u16),
     Several,
     /// Atomic operations, which don't race with each other.
     Atomic,
 }
 
-/// The last read or write of a cell: how many block and warp barriers preceded it, and which
-/// threads made it.
+/// A record of the last read or write of a shared memory location: which threads made the access,
+/// and how many block and warp barriers had been passed by then.
 #[derive(Clone, Copy, Default)]
 struct Use {
     phase: u32,
@@ -32,8 +33,8 @@ struct Use {
 }
 
 impl Use {
-    /// Merges a new read into this record. Reads by the same warp are forgotten after a warp
-    /// barrier.
+    /// Merges a new read, `now`, into this record of earlier reads. Earlier reads by the same warp
+    /// are dropped if a warp barrier has been passed since.
     fn and(self, now: Use, phase: u32) -> Use {
         let User::Thread(me) = now.user else {
             return now;
@@ -73,8 +74,8 @@ pub(crate) struct Accessor {
 }
 
 impl Accessor {
-    /// Whether another access since the last block barrier is unordered with respect to this
-    /// thread.
+    /// Whether the earlier access `other` races with an access by this thread, because no barrier
+    /// separates them.
     fn races(self, other: Use) -> bool {
         let warp = (self.thread / 32) as u16;
         let same = self.warp_phase == other.warp_phase;
@@ -92,9 +93,10 @@ impl Accessor {
 pub(crate) struct Shared {
     bytes: Vec<u8>,
     cells: Vec<Cell>,
-    /// The number of barriers so far, counted across all blocks.
+    /// The number of block-wide barriers passed so far, counted cumulatively over all thread
+    /// blocks.
     phase: u32,
-    /// The phase in which this block began.
+    /// The value of the barrier counter `phase` when the current thread block started.
     begun: u32,
 }
 
@@ -120,12 +122,15 @@ impl Shared {
         self.begun = self.phase;
     }
 
-    /// Checks the alignment and bounds of an access, and returns the cells that it covers.
+    /// Checks the alignment and bounds of a shared memory access, and returns the indices of the
+    /// 2-byte tracking cells that it covers.
     fn cells(&mut self, address: u64, len: usize) -> Result<std::ops::Range<usize>> {
         crate::memory::aligned(address, len)?;
         let (start, size) = (address as usize, self.bytes.len());
         if start.checked_add(len).is_none_or(|end| end > size) {
-            let what = format!("{len} bytes at {address:#x} of {size} in shared memory");
+            let what = format!(
+                "access to {len} bytes at address {address:#x} in shared memory, whose size is {size} bytes"
+            );
             return Err(Fault::new(FaultKind::OutOfBounds, what));
         }
         Ok(start / GRANULE..(start + len).div_ceil(GRANULE))

@@ -21,7 +21,8 @@ impl Clock {
         }
     }
 
-    /// Whether the given timestamp of a stream happened before this clock.
+    /// Whether the work with timestamp `stamp` on `stream` happened before the point in time that
+    /// this vector clock represents.
     pub(crate) fn saw(&self, stream: usize, stamp: u32) -> bool {
         self.of(stream) >= stamp
     }
@@ -31,14 +32,17 @@ impl Clock {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ActiveWork {
     pub(crate) stream: usize,
-    /// The running block's first timestamp. Its second one covers accesses after it has published
-    /// its writes.
+    /// The first of the running thread block's two timestamps. The second is used for accesses
+    /// after the block has released its writes with a fence and an atomic.
     pub(crate) own: u32,
-    /// The one of these two timestamps that currently applies.
+    /// The timestamp that is recorded for memory accesses now: either `own` or the running thread
+    /// block's second timestamp.
     pub(crate) stamp: u32,
-    /// The launch's first timestamp, which marks accesses by more than one block.
+    /// The kernel launch's first timestamp. It is recorded for memory that more than one thread
+    /// block has accessed.
     pub(crate) first: u32,
-    /// All timestamps below this one belong to work that happened before.
+    /// Work with a timestamp below `floor` is known to have happened before the running operation,
+    /// so it can't race with it.
     pub(crate) floor: u32,
 }
 
@@ -64,7 +68,8 @@ impl Streams {
         self.clocks.len() - 1
     }
 
-    /// Whether enough timestamps are left for this many blocks. They run out only after days.
+    /// Whether enough 32-bit timestamps remain for a launch of `blocks` thread blocks. Timestamps
+    /// run out only after days of emulation.
     pub(crate) fn has_room(&self, blocks: usize) -> bool {
         self.last as usize + 2 * blocks < u32::MAX as usize
     }

@@ -8,9 +8,9 @@ use std::process::Command;
 use crate::driver::{LOG, MARK, TO_HOST, card::CARD};
 use crate::memory::Counts;
 
-/// This variable is set in a process that runs on the emulated GPU.
+/// The environment variable that is set in a process that runs on the emulated GPU.
 const INSIDE: &str = "TINA_GPU_EMULATOR";
-/// The child process prints this when its test has finished.
+/// The line that the child process prints when its test has finished.
 const DONE: &str = "done on the emulated GPU";
 
 /// Returns a folder for `LD_LIBRARY_PATH` in which `libcuda.so`, `libcublasLt.so` and
@@ -29,7 +29,7 @@ pub fn library_path() -> io::Result<PathBuf> {
     let missing = || {
         io::Error::new(
             io::ErrorKind::NotFound,
-            "libtina_gpu_emulator.so: not built",
+            "libtina_gpu_emulator.so: not built; build the crate in tests/gpu-emulator first",
         )
     };
     let library = library.ok_or_else(missing)?;

@@ -18,10 +18,11 @@ pub(crate) struct Block<'a> {
 
 #[derive(Clone, Copy)]
 struct Group {
-    /// The index of the group's next instruction.
+    /// The index of the next instruction that this group of converged lanes executes.
     next: usize,
     mask: u32,
-    /// Whether the group is waiting for lanes of other groups.
+    /// Whether this group of lanes is waiting for other, diverged lanes of the warp to reach the
+    /// same instruction.
     waits: bool,
 }
 
@@ -83,7 +84,8 @@ impl Warp {
         }
     }
 
-    /// Merges groups that have reconverged, and picks the group to run next.
+    /// Merges groups of lanes that have reconverged after a branch, and picks the group to run
+    /// next.
     fn pick(&mut self) -> Result<Option<usize>> {
         if self.groups.len() > 1 {
             self.groups.sort_unstable_by_key(|group| group.next);
@@ -99,13 +101,13 @@ impl Warp {
         match self.groups.iter().position(|group| !group.waits) {
             None if !self.groups.is_empty() => Err(Fault::new(
                 FaultKind::Diverged,
-                "lanes that this instruction needs never reach it: they exited or wait elsewhere",
+                "some lanes of the warp must take part in this instruction, but have exited or are waiting at another one",
             )),
             found => Ok(found),
         }
     }
 
-    /// Runs to the next barrier of the block, or to the end.
+    /// Runs the warp until it reaches a block-wide barrier or the end of the kernel.
     pub(crate) fn run(&mut self, block: &mut Block<'_>) -> Result<Stop> {
         let code = &block.kernel.code;
         loop {

@@ -22,18 +22,21 @@ use crate::{
     thread_pool::{self, Shared},
 };
 
-/// The minimum number of rows in a block. Each position has one row per query head of the KV head.
+/// The minimum number of query rows that are processed together as a block. Each token contributes
+/// one row for every query head that shares the KV head.
 const ROWS: usize = 48;
-/// The number of keys in a block. With this size its weights stay in the cache.
+/// The number of keys that are processed together as a block. At this size the block's attention
+/// weights stay in the CPU cache.
 const KEYS: usize = 64;
-/// The number of floats from one row of weights to the next.
+/// The row stride of the attention weights, in floats.
 const STRIDE: usize = KEYS + LANES;
 
-/// The memory limit for the per-strip query gradients when strips run in parallel. They grow
-/// quadratically with the sequence length.
+/// The memory limit for temporary query gradients. When ranges of keys (strips) are processed in
+/// parallel, each needs its own buffer of query gradients, and the total grows quadratically with
+/// the sequence length.
 const PARTS_BYTES: usize = 256 << 20;
 
-/// The data that all tasks of a call share.
+/// The inputs and outputs that all parallel tasks of one attention backward pass share.
 struct BackwardContext<'a> {
     rows: AttentionRows<'a>,
     out: &'a [f32],
@@ -46,14 +49,15 @@ struct BackwardContext<'a> {
 }
 
 impl BackwardContext<'_> {
-    /// Whether this strip is the first to write the query gradients of the rows that attend to it.
+    /// Whether `strip`, a range of keys, is the first to write its queries' gradients. The first
+    /// strip overwrites the gradients, and later strips add to them.
     fn is_first(&self, strip: &Strip) -> bool {
         strip.first == 0 && self.rows.window == NO_WINDOW
     }
 }
 
-/// The destination of query gradients. The gradient of a KV head's `h`-th query head is at `base +
-/// row * stride + h * width`.
+/// The buffer that receives query gradients. Among the query heads that share a KV head, the
+/// gradient of head `h` starts at index `base+row*stride+h*width`.
 struct QueryGradients<'a> {
     to: &'a Shared<'a, f32>,
     base: isize,
@@ -111,14 +115,14 @@ pub(super) fn backward_at(
     for s in segments {
         assert!(
             s.start == end && s.prefix.iter().all(|(at, len)| at + len <= s.start),
-            "attention backward: segments out of order"
+            "attention backward: the batch's segments must be sorted by row and must not overlap"
         );
         end += s.len;
     }
     let trees = strips(segments, window);
     if window != NO_WINDOW {
-        // With a sliding window some rows don't attend to the first strip, which would otherwise
-        // initialize their gradients.
+        // Normally the first range of keys (strip) initializes all query gradients. With a sliding
+        // window some queries don't attend to those keys, so the gradients are zeroed here.
         d_q.fill(0.0);
     }
     let call = BackwardContext {
@@ -132,7 +136,8 @@ pub(super) fn backward_at(
         d_v: Shared::new(d_v),
     };
     let d_q = Shared::new(d_q);
-    // This is the number of gradient rows that must be buffered if all strips run in parallel.
+    // Count the rows of query gradients that must be buffered if all ranges of keys (strips) are
+    // processed in parallel.
     let held: usize = trees.iter().flatten().map(|s| s.rows().len()).sum();
     let fits = held * heads.query_row() * size_of::<f32>() <= PARTS_BYTES;
     if trees.len() * heads.keys < 2 * threads && fits {
@@ -152,8 +157,9 @@ pub(super) fn backward_at(
     });
 }
 
-/// Computes all strips in parallel, which keeps many threads busy even with few sequences. Each
-/// strip writes its own query gradients, and these are summed at the end.
+/// Processes all ranges of keys (strips) in parallel, which keeps many threads busy even with few
+/// sequences. Each strip writes query gradients to its own buffer, and the buffers are summed at
+/// the end.
 fn strips_at_once(
     level: SimdLevel,
     call: &BackwardContext<'_>,
@@ -205,7 +211,8 @@ fn strips_at_once(
     });
 }
 
-/// Adds `from` to `to`, or copies it if this is the first strip of a row.
+/// Adds the gradients in `from` to `to`. If `first` is set, `to` holds no gradients yet and is
+/// overwritten.
 #[inline(always)]
 fn add(to: &mut [f32], from: &[f32], first: bool) {
     if first {
@@ -221,7 +228,7 @@ fn block_positions(share: usize) -> usize {
     ROWS.div_ceil(share)
 }
 
-/// Computes the gradients for one strip and one KV head.
+/// Computes the attention gradients for one range of keys (a strip) and one KV head.
 fn compute_strip(
     level: SimdLevel,
     call: &BackwardContext<'_>,
@@ -242,12 +249,14 @@ fn compute_strip(
     });
 }
 
-/// The matrices of a strip for one KV head. Keys are padded to whole pages.
+/// The keys, values and their gradients for one range of keys (a strip) and one KV head. The number
+/// of keys is padded to whole KV pages.
 struct StripKeys {
     /// Keys and values, transposed: `[page][width][16]`.
     k_pages: *const f32,
     v_pages: *const f32,
-    /// Keys `[n][padded]` and the gradients of keys and values.
+    /// `k` holds the keys, with shape `[n][padded]`. The next two fields hold the gradients of the
+    /// keys and of the values.
     k: *const f32,
     d_k: *mut f32,
     d_v: *mut f32,
@@ -257,20 +266,24 @@ struct StripKeys {
 /// `[rows][padded]`.
 struct RowBlock {
     n: usize,
-    /// The scaled queries, the gradients of the result, and the gradients of the queries.
+    /// `q` holds the scaled queries, `d_out` the gradient of the attention output, and `d_q` the
+    /// gradient of the queries.
     q: *const f32,
     d_out: *const f32,
     d_q: *mut f32,
-    /// The attention weights, and the gradients of the scores: `[rows][STRIDE]`.
+    /// `p` holds the attention weights and `d_s` the gradients of the attention scores. Both have
+    /// the shape `[rows][STRIDE]`.
     p: *mut f32,
     d_s: *mut f32,
-    /// For each row: the largest score, 1 / sum, d_out · out, the number of the strip's keys up to
-    /// the last visible one, and how many of those lie before the window.
+    /// Five numbers for each query row: the largest attention score, the reciprocal of the softmax
+    /// denominator, the dot product `d_out·out`, the number of keys in the current strip that the
+    /// causal mask allows, and the number of those keys that lie before the sliding window.
     numbers: *const [f32; 5],
 }
 
 impl RowBlock {
-    /// The number of the strip's keys that row `r` attends to.
+    /// The number of keys in the current key range (strip) that the causal mask lets query row `r`
+    /// attend to.
     ///
     /// # Safety
     /// `r` must be less than `self.n`.
@@ -352,7 +365,8 @@ fn strip_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     }
 }
 
-/// Adds the gradients `d_q` of a block's scaled queries to those from earlier strips.
+/// Adds `d_q`, the gradients of a block of scaled queries, to the query gradients accumulated from
+/// earlier ranges of keys.
 #[inline(always)]
 fn write_queries(
     call: &BackwardContext<'_>,
@@ -379,7 +393,8 @@ fn write_queries(
     }
 }
 
-/// Copies a strip's keys for one KV head to `k`, and transposes its keys and values into pages.
+/// Loads one range of keys (a strip) for one KV head: copies the keys to `k`, and writes transposed
+/// copies of the keys and values in the layout of KV pages.
 #[inline(always)]
 fn load_keys(
     call: &BackwardContext<'_>,
@@ -406,8 +421,8 @@ fn load_keys(
     }
 }
 
-/// Copies a row's scaled query and output gradient, and returns its [`RowBlock::numbers`]. `out` is
-/// scratch memory.
+/// Copies one row's scaled query and output gradient, and returns the row's softmax statistics and
+/// mask bounds (see [`RowBlock::numbers`]). `out` is scratch memory.
 #[inline(always)]
 fn load_row<V: Lanes>(
     call: &BackwardContext<'_>,
@@ -448,7 +463,8 @@ dispatch_simd! {
     ) = strip_body
 }
 
-/// Computes the gradients that a block of query rows and a strip of keys contribute.
+/// Computes the contribution of one block of query rows and one range of keys to the gradients of
+/// q, k and v.
 ///
 /// # Safety
 /// The pointers in `keys` and `rows` must be valid for their documented shapes, and the block must
@@ -561,7 +577,8 @@ unsafe fn weights<V: Lanes, const R: usize, const P: usize, const C: usize>(
     }
 }
 
-/// `to[r] += Σ_l factors[r, l] · rows[l]`, for rows of `padded` floats.
+/// Adds a weighted sum of `rows` to each row of `to`: `to[r] += Σ_l factors[r, l] · rows[l]`. Every
+/// row has `padded` floats.
 ///
 /// # Safety
 /// `to` must have R rows, `rows` must have n rows, and `factors` must be valid for R by n values.

@@ -32,24 +32,25 @@ pub struct Span<'a> {
 }
 
 impl Span<'_> {
-    /// The chunks that the first row attends to.
+    /// The indices of the chunks (groups of `CHUNK` key positions) that the span's first query
+    /// attends to.
     fn chunks(&self) -> Range<usize> {
         let seen = self.first + 1;
         seen.saturating_sub(self.window) / CHUNK..seen.div_ceil(CHUNK)
     }
 }
 
-/// How many positions of a span one task computes.
+/// The number of consecutive query positions that one thread pool task computes.
 const BLOCK: usize = 32;
 
-/// The row stride of the scores, in floats. It is one register longer than a chunk, so that rows
-/// map to different cache sets.
+/// The row stride of the attention scores, in floats. The stride is one SIMD register longer than a
+/// row of `CHUNK` scores, so that consecutive rows map to different CPU cache sets.
 const STRIDE: usize = CHUNK + LANES;
 
-/// The number of rows in the tallest register tile.
+/// The maximum number of query rows whose results are kept in SIMD registers at once.
 const ROWS: usize = 6;
 
-/// The data that all tasks of a call share.
+/// The inputs and outputs that all parallel tasks of one attention forward pass share.
 struct ForwardContext<'a> {
     q: &'a [f32],
     heads: Heads,
@@ -59,23 +60,26 @@ struct ForwardContext<'a> {
     spans: &'a [Span<'a>],
     out: Shared<'a, f32>,
     stats: Option<Shared<'a, f32>>,
-    /// The partial results of single chunks: the maximum, the sum and the weighted values of each
-    /// row.
+    /// The partial results of tasks that each process a single chunk of keys, as in flash decoding.
+    /// For each query row they hold the largest score, the sum of exponentials and the weighted sum
+    /// of values.
     parts: Shared<'a, f32>,
 }
 
-/// Rows of a span for one KV head.
+/// The work of one thread pool task: consecutive query rows of one sequence, for one KV head.
 struct Task {
     span: usize,
     rows: Range<usize>,
     key_head: usize,
-    /// If the task computes only one chunk, this holds the chunk and the index of its result in
-    /// `parts`.
+    /// Set if the task processes only one chunk of keys. Holds the chunk's index and the index in
+    /// `parts` at which the task stores its partial result.
     part: Option<(usize, usize)>,
 }
 
-/// Computes the attention of `spans`, in the order of their rows, over their pages of one layer. q and out are `[rows,
-/// queries * width]`. `stats` gets `[rows, queries, 2]`: the largest score and 1 / Σ exp(score - largest).
+/// Computes attention for the query rows in `spans`, over one layer of the paged KV cache. The
+/// spans must be sorted by row. `q` and `out` have the shape `[rows, queries * width]`. `stats` has
+/// the shape `[rows, queries, 2]`, and receives each head's largest score and the reciprocal of its
+/// softmax denominator, `1/Σexp(score-largest)`.
 ///
 /// # Panics
 /// When a span lies outside of q, out or its page table, or starts before the end of the previous
@@ -113,7 +117,7 @@ pub(super) fn attend_at(
     for s in spans {
         assert!(
             end <= s.start && s.start + s.len <= rows && s.first + s.len <= s.table.len() * PAGE,
-            "attend: a span is out of order, or outside of its rows or pages"
+            "attend: a span of query rows is out of order, or extends past the end of q or of its page table"
         );
         end = s.start + s.len;
     }
@@ -140,7 +144,8 @@ pub(super) fn attend_at(
     }
 }
 
-/// Splits the spans into tasks. Also returns how many tasks compute only a single chunk.
+/// Splits the query rows into thread pool tasks. Also returns the number of tasks that process only
+/// one chunk of keys, and so produce a partial result.
 fn split_tasks(spans: &[Span<'_>], heads: Heads) -> (Vec<Task>, usize) {
     let blocks: usize = spans.iter().map(|s| s.len.div_ceil(BLOCK)).sum();
     // In a small decoding batch, the chunks of a long sequence are split across threads, as in
@@ -186,7 +191,7 @@ fn block_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
     scratch: &mut [f32],
 ) {
     let rows = task.rows.len() * call.heads.group_size();
-    // The tiles have about the same height.
+    // Divide the rows about evenly among the register tiles.
     let tiles = rows.div_ceil(M);
     for t in 0..tiles {
         let (from, to) = (t * rows / tiles, (t + 1) * rows / tiles);
@@ -200,8 +205,8 @@ dispatch_simd! {
     fn block(call: &ForwardContext<'_>, task: &Task, scratch: &mut [f32]) = block_body
 }
 
-/// Computes rows `from..from + R` of a task. Each position has one row per query head of the KV
-/// head.
+/// Computes attention for rows `from..from + R` of a task. Each token contributes one row for every
+/// query head that shares the KV head.
 #[inline(always)]
 fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
     call: &ForwardContext<'_>,
@@ -225,7 +230,8 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
         }
     }
     let seen: [usize; R] = std::array::from_fn(|r| span.first + row(r) + 1);
-    // These are the numbers of positions that lie before each row's sliding window.
+    // For each query row, count the key positions that are masked because they lie before its
+    // sliding window.
     let hidden = seen.map(|n| n.saturating_sub(span.window));
     let mut state = SoftmaxState::<R> {
         max: [0.0; R],
@@ -269,8 +275,8 @@ fn tile_rows<V: Lanes, const R: usize, const P: usize, const C: usize>(
     }
 }
 
-/// Writes the result of a task's row `r` to `out`, or to `parts` if the task computes a single
-/// chunk.
+/// Writes the result of a task's row `r` to `out`. If the task processed only one chunk of keys,
+/// the result is partial and goes to `parts` instead.
 #[inline(always)]
 fn write_row(call: &ForwardContext<'_>, task: &Task, r: usize, max: f32, sum: f32, values: &[f32]) {
     let share = call.heads.group_size();
@@ -345,8 +351,8 @@ unsafe fn one_chunk<V: Lanes, const R: usize, const P: usize, const C: usize>(
     }
 }
 
-/// Computes the weighted values of the first `n` positions of a chunk, for R rows that attend to
-/// all of them.
+/// Computes the attention-weighted sum of the first `n` value vectors of a chunk of positions, for
+/// R query rows that all attend to those `n` positions.
 ///
 /// # Safety
 /// As for [`tile::sum_rows`].
@@ -401,7 +407,7 @@ unsafe fn sum_values<V: Lanes, const R: usize, const C: usize>(
             let lane = j % PAGE;
             let n = (PAGE - lane).min(to - j);
             let rows = page(j / PAGE).add(lane * padded);
-            // After the values come the keys of the next key head.
+            // In a KV page, the next head's keys follow this head's values, so prefetch those keys.
             let ahead = Some(PAGE * padded);
             tile::sum_rows(&mut acc, p.from(j), rows, padded, n, ahead);
             j += n;
@@ -447,7 +453,8 @@ unsafe fn softmax<V: Lanes>(scores: *mut f32, n: usize, hidden: usize) -> (f32, 
     }
 }
 
-/// Adds a later chunk's (max, sum, values) to those of the chunks before it.
+/// Merges the online softmax state (largest score, sum of exponentials, weighted values) of one
+/// chunk of keys into the state of the earlier chunks.
 ///
 /// # Safety
 /// Both `values` have `padded` floats.
@@ -473,7 +480,8 @@ unsafe fn combine<V: Lanes>(
     (larger, total.array()[0])
 }
 
-/// Writes a row's result: its weighted values divided by the sum of its weights.
+/// Writes the attention output of one row and head: the weighted sum of values divided by the
+/// softmax denominator.
 #[inline(always)]
 fn finish(call: &ForwardContext<'_>, row: usize, head: usize, max: f32, sum: f32, values: &[f32]) {
     let width = call.shape.width;
@@ -527,6 +535,7 @@ fn join_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
 }
 
 dispatch_simd! {
-    /// Combines the partial results of sequences whose chunks were computed by different tasks.
+    /// Merges the partial attention results of sequences whose keys were split across several
+    /// tasks.
     fn join(call: &ForwardContext<'_>, tasks: &[Task]) = join_body
 }

@@ -18,7 +18,7 @@ pub(crate) trait Lanes: Copy {
     /// # Safety
     /// `at` must be valid for writing sixteen floats.
     unsafe fn store(self, at: *mut f32);
-    /// self * b + c, rounded once.
+    /// Computes the fused multiply-add `self * b + c` in each lane, with a single rounding.
     fn fma(self, b: Self, c: Self) -> Self;
     fn add(self, b: Self) -> Self;
     fn sub(self, b: Self) -> Self;
@@ -27,9 +27,10 @@ pub(crate) trait Lanes: Copy {
     fn min(self, b: Self) -> Self;
     /// Computes 2^n in each lane, where n must be an integer from -126 to 127.
     fn power_of_two(self) -> Self;
-    /// `self` where `of` is at least `floor`, and 0 elsewhere.
+    /// Keeps each lane of `self` in which the argument `of` is at least `floor`, and sets the other
+    /// lanes to 0.
     fn zero_below(self, of: Self, floor: f32) -> Self;
-    /// The first `n` lanes of `self`, and `other` in the rest.
+    /// Keeps the first `n` lanes of `self`, and sets the remaining lanes to `other`.
     fn first(self, n: usize, other: f32) -> Self;
     /// Transposes 16 rows of 16 floats: `to[16 * d + j] = rows[j][d]`.
     ///
@@ -68,7 +69,8 @@ pub(crate) trait Lanes: Copy {
         lanes
     }
 
-    /// The sum of the lanes, added as a tree of fixed shape.
+    /// Sums the lanes by a pairwise reduction in a fixed order, so that rounding is the same on
+    /// every processor.
     #[inline(always)]
     fn sum(self) -> f32 {
         fold(self.array(), |a, b| a + b)
@@ -79,17 +81,20 @@ pub(crate) trait Lanes: Copy {
         fold(self.array(), |a, b| if a > b { a } else { b })
     }
 
-    /// exp with a relative error below 2e-7, and 0 below -87.3 (Cephes' `expf`).
+    /// Computes exp in each lane with the algorithm of Cephes' `expf`. The relative error is below
+    /// 2e-7, and inputs below -87.3 give 0.
     #[inline(always)]
     fn exp(self) -> Self {
         let splat = Self::splat;
-        // This is 1.5 * 2^23. Adding and subtracting it rounds to an integer.
+        // Adding and then subtracting this constant, 1.5 * 2^23, rounds a float to the nearest
+        // integer.
         let round = splat(12_582_912.0);
         let clamped = self.max(splat(-87.3)).min(splat(88.3));
         let n = clamped
             .fma(splat(std::f32::consts::LOG2_E), round)
             .sub(round);
-        // ln 2 has two parts here, because one f32 isn't precise enough.
+        // The constant ln 2 is split into a high and a low term, because a single f32 isn't precise
+        // enough.
         let r = n.fma(splat(-0.693_359_4), clamped);
         let r = n.fma(splat(2.121_944_4e-4), r);
         let mut p = splat(1.987_569_1e-4);
@@ -294,7 +299,8 @@ mod x86 {
                     r[g + 2] = _mm512_shuffle_ps::<0x44>(b, d);
                     r[g + 3] = _mm512_shuffle_ps::<0xee>(b, d);
                 }
-                // Then transpose the quarters.
+                // Then transpose the 4 x 4 blocks themselves, by exchanging 128-bit quarters
+                // between registers.
                 for c in 0..4 {
                     let even = _mm512_shuffle_f32x4::<0x88>(r[c], r[4 + c]);
                     let odd = _mm512_shuffle_f32x4::<0xdd>(r[c], r[4 + c]);
@@ -314,7 +320,8 @@ mod x86 {
         }
     }
 
-    /// The sum of eight lanes, in the order of the lower half of the tree in [`Lanes::sum`].
+    /// Sums eight lanes in the same order as the last three steps of [`Lanes::sum`], so that
+    /// rounding is identical.
     #[inline(always)]
     unsafe fn sum(x: __m256) -> f32 {
         unsafe {
@@ -417,9 +424,10 @@ mod x86 {
     }
 }
 
-/// Defines `$name(level, ...)` as `$body::<V, M, P, C>`, compiled for each level and chosen at run time, no higher than
-/// the processor's. V implements [`Lanes`]. A register tile has up to M rows, P pages of keys and C columns of 16
-/// floats. `$body` must be `#[inline(always)]`.
+/// Defines a function `$name(level, ...)` that calls `$body::<V, M, P, C>`. The body is compiled
+/// once per SIMD level, and the level is chosen at run time, capped at what the processor supports.
+/// V is the level's [`Lanes`] type. M, P and C limit how much is kept in registers: M query rows, P
+/// pages of keys, and C vectors of 16 floats per row. `$body` must be `#[inline(always)]`.
 macro_rules! dispatch_simd {
     ($(#[$meta:meta])* $vis:vis fn $name:ident($($arg:ident: $ty:ty),* $(,)?) = $body:ident) => {
         $(#[$meta])*

@@ -41,7 +41,8 @@ pub use self::{
     pass::forward,
 };
 
-/// The softmax is computed over this many positions at a time. The exact bits of results depend on this number.
+/// The number of key positions in one chunk of the online softmax. Changing the chunk size changes
+/// the rounding of results.
 pub const CHUNK: usize = 512;
 
 /// The window size that disables sliding-window attention, so that each row attends to all earlier
@@ -86,9 +87,9 @@ impl Heads {
 /// prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// The index of the segment's first own row.
+    /// The index of the segment's first row in the packed batch, not counting its shared prefix.
     pub start: usize,
-    /// The number of the segment's own rows.
+    /// The number of rows in the segment, not counting its shared prefix.
     pub len: usize,
     /// The rows of the prefix that this segment continues, as (start, length) ranges in order of
     /// position. Each range starts where an earlier segment starts. A segment without a prefix
@@ -97,20 +98,25 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// The segment's own rows.
+    /// The segment's rows in the packed batch, not including its shared prefix.
     pub fn rows(&self) -> Range<usize> {
         self.start..self.start + self.len
     }
 
-    /// The position of the segment's first own row in the sequence.
+    /// The position in the sequence of the segment's first token, which equals the length of its
+    /// shared prefix.
     pub fn first(&self) -> usize {
         self.prefix.iter().map(|(_, len)| len).sum()
     }
 
-    /// The prompt that a completion continues, as (start, length). Recurrent layers and the GPU
-    /// backend support only prefixes that consist of this single range.
+    /// The rows of the shared prompt that this segment continues, as (start, length). The prefix
+    /// must be a single range of rows, which is all that recurrent layers and the GPU backend
+    /// support.
     pub fn prompt(&self) -> Option<(usize, usize)> {
-        debug_assert!(self.prefix.len() <= 1, "the prefix must be a single range");
+        debug_assert!(
+            self.prefix.len() <= 1,
+            "a segment's shared prefix must be a single range of rows"
+        );
         self.prefix.first().copied()
     }
 }
@@ -122,15 +128,15 @@ pub(crate) fn trees(segments: &[Segment]) -> Vec<&[Segment]> {
     trees.collect()
 }
 
-/// The inputs for all rows of a pass.
+/// The attention inputs for all tokens of a packed batch, with one row per token.
 #[derive(Clone, Copy, Debug)]
 pub struct AttentionRows<'a> {
     pub heads: Heads,
-    /// `[rows, queries * width]`
+    /// The queries, with shape `[rows, queries * width]`.
     pub q: &'a [f32],
-    /// `[rows, keys * width]`
+    /// The keys, with shape `[rows, keys * width]`.
     pub k: &'a [f32],
-    /// The shape is that of `k`.
+    /// The values, with the same shape as `k`.
     pub v: &'a [f32],
     pub segments: &'a [Segment],
     /// The sliding window, as in [`Span::window`].
@@ -141,7 +147,8 @@ thread_local! {
     static SCRATCH: RefCell<Option<Aligned>> = const { RefCell::new(None) };
 }
 
-/// Calls `f` with `len` floats of this thread's scratch memory, which may have any values.
+/// Calls `f` with `len` floats of this thread's scratch memory. The initial contents are
+/// unspecified.
 pub(crate) fn with_scratch<R>(len: usize, f: impl FnOnce(&mut [f32]) -> R) -> R {
     let mut kept = SCRATCH.take().filter(|s| s.len() >= len);
     let scratch = kept.get_or_insert_with(|| Aligned::zeroed(len));

@@ -53,7 +53,7 @@ impl Aligned {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PageLayout {
     pub(super) width: usize,
-    /// `width`, rounded up to whole registers.
+    /// The head dimension `width`, rounded up to a multiple of the SIMD vector length (16 floats).
     pub(super) padded: usize,
     heads: usize,
 }
@@ -67,7 +67,8 @@ impl PageLayout {
         }
     }
 
-    /// The number of floats for a head's keys. Its values follow them.
+    /// The number of floats that one head's keys take in a KV page. The head's values are stored
+    /// directly after its keys.
     pub(super) fn keys(&self) -> usize {
         self.width * PAGE
     }
@@ -82,15 +83,16 @@ impl PageLayout {
     }
 }
 
-/// Memory for the pages of all layers.
+/// The memory of the paged KV cache, for all layers.
 #[derive(Debug)]
 pub struct Pages {
     heads: Heads,
     shape: PageLayout,
     layers: usize,
-    /// Each slab holds `2^slab_bits` pages, so page `i` is in slab `i >> slab_bits`.
+    /// KV pages are allocated in slabs of `2^slab_bits` pages, so page `i` is in slab `i >>
+    /// slab_bits`.
     slab_bits: u32,
-    /// Each slab is `[layer][page]`.
+    /// The allocations (slabs) that hold the KV pages. Each has the layout `[layer][page]`.
     slabs: Vec<Aligned>,
 }
 
@@ -109,7 +111,8 @@ impl PagePositions {
 }
 
 impl Pages {
-    /// There are no pages at first. [`Pages::grow`] adds `slab_pages` at a time, rounded up to a power of two.
+    /// Creates an empty KV cache. Each call of [`Pages::grow`] adds `slab_pages` pages, rounded up
+    /// to a power of two.
     pub fn new(heads: Heads, layers: usize, slab_pages: usize) -> Self {
         Self {
             heads,
@@ -221,7 +224,8 @@ impl Pages {
         }
     }
 
-    /// Writes one row of k and v `[n, keys * width]` into each of `places`.
+    /// Appends one token to each of n sequences: row i of `k` and `v`, which have the shape `[n,
+    /// keys * width]`, is written to the i-th KV cache position in `places`.
     pub fn append(&mut self, layer: usize, places: &PagePositions, k: &[f32], v: &[f32]) {
         let (shape, bits) = (self.shape, self.slab_bits);
         let row = shape.heads * shape.width;
@@ -246,7 +250,8 @@ impl Pages {
         });
     }
 
-    /// Fills the first `n` pages of the first slab. The cache must have a single layer.
+    /// Writes keys and values to the first `n` KV pages, which must all be in the first allocation
+    /// (slab). The cache must have a single layer.
     pub(super) fn fill_all<'a>(
         &mut self,
         n: usize,
@@ -265,7 +270,8 @@ impl Pages {
     }
 }
 
-/// Keys and values `[n, keys * width]` for the positions of a page that start at `lane`.
+/// The keys and values of n consecutive tokens, each with shape `[n, keys * width]`, to be written
+/// to a KV page starting at offset `lane`.
 #[derive(Clone, Copy)]
 pub(super) struct KvRows<'a> {
     pub(super) k: &'a [f32],
@@ -319,6 +325,7 @@ fn transpose_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
 }
 
 dispatch_simd! {
-    /// `to[16 * d + j] = rows[j][d]` for each j that has a row.
+    /// Transposes up to 16 rows: `to[16 * d + j] = rows[j][d]` for each j where `rows[j]` is
+    /// `Some`.
     pub(super) fn transpose(rows: &[Option<&[f32]>; LANES], width: usize, to: &mut [f32]) = transpose_body
 }

@@ -14,7 +14,8 @@ thread_local! {
     static PASS_PAGES: RefCell<Option<(Heads, usize, Pages)>> = const { RefCell::new(None) };
 }
 
-/// The input rows that fill a page, as (first row, number of rows, position in the page) ranges.
+/// The input rows that are copied into one KV page. Each entry is (first row, number of rows,
+/// offset in the page).
 type Source = Vec<(usize, usize, usize)>;
 
 /// Returns the source rows of every page, and the page table of every segment.
@@ -55,8 +56,8 @@ fn lay_out(segments: &[Segment]) -> (Vec<Source>, Vec<Vec<u32>>) {
     (sources, tables)
 }
 
-/// Computes the attention of all rows of a pass. out is `[rows, queries * width]`, and `stats` as for
-/// [`attend`](super::attend).
+/// Computes attention for all tokens of a packed training batch. `out` has the shape `[rows,
+/// queries * width]`. `stats` receives the softmax statistics, as in [`attend`](super::attend).
 ///
 /// # Panics
 /// When a segment lies outside of the rows.
@@ -104,29 +105,31 @@ pub(super) fn forward_at(
     PASS_PAGES.set(Some((heads, room, pages)));
 }
 
-/// A range of consecutive keys in one segment.
+/// A range of consecutive keys in one segment of a packed batch. The backward pass processes one
+/// such range at a time.
 pub(super) struct Strip {
-    /// The rows of the keys.
+    /// The keys' row indices in the packed batch.
     pub(super) keys: Range<usize>,
-    /// The position of the first key.
+    /// The position of the first key in its sequence.
     pub(super) first: usize,
-    /// The query rows that attend to these keys.
+    /// The query rows that attend to the keys in this range.
     pub(super) seen_by: Vec<SeenBy>,
 }
 
-/// Query rows at consecutive positions that attend to a strip.
+/// Query rows at consecutive positions that attend to one range of keys (a [`Strip`]).
 pub(super) struct SeenBy {
     pub(super) rows: Range<usize>,
-    /// The number of the strip's keys that the first row attends to. Each later row attends to one
-    /// more, up to `most`.
+    /// The number of keys in the range that the first query row attends to. Because of the causal
+    /// mask, each later row attends to one more key, up to the limit `most`.
     pub(super) first: usize,
     pub(super) most: usize,
-    /// The position of the first row, counted from the strip's first key.
+    /// The position of the first query row, relative to the first key of the range.
     position: usize,
 }
 
 impl SeenBy {
-    /// How many keys of the strip lie before the window of `row`.
+    /// The number of keys in the range that are masked for query `row` because they lie before its
+    /// sliding window.
     pub(super) fn hidden(&self, row: usize, window: usize) -> usize {
         (self.position + row - self.rows.start + 1).saturating_sub(window)
     }
@@ -141,7 +144,8 @@ impl SeenBy {
     }
 }
 
-/// The strips of each of the [`trees`].
+/// Splits the keys of a packed batch into ranges (strips), and returns one list for each prefix
+/// tree (see [`trees`]).
 pub(super) fn strips(segments: &[Segment], window: usize) -> Vec<Vec<Strip>> {
     let trees = trees(segments).into_iter();
     trees.map(|tree| tree_strips(tree, window)).collect()
@@ -185,7 +189,8 @@ fn tree_strips(tree: &[Segment], window: usize) -> Vec<Strip> {
 }
 
 impl Strip {
-    /// The rows from the strip's first key to the last query that attends to the strip.
+    /// The range of batch rows from the strip's first key to the last query that attends to any of
+    /// its keys.
     pub(super) fn rows(&self) -> Range<usize> {
         self.keys.start..self.seen_by.last().map_or(self.keys.start, |s| s.rows.end)
     }

@@ -339,7 +339,8 @@ fn a_copy_of_a_page_is_whole_and_its_own() {
     assert!(PagePositions::new(vec![(a, 3), (a, 4)]).is_none());
 }
 
-/// Returns the gradients of Σ out · probe with respect to q, k and v.
+/// Returns the gradients with respect to q, k and v, using `probe` as the gradient of the attention
+/// output.
 fn gradients(
     x: &Inputs,
     heads: Heads,

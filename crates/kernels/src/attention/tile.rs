@@ -40,7 +40,8 @@ pub(super) unsafe fn scores<V: Lanes, const R: usize, const P: usize>(
     }
 }
 
-/// [`scores`] of R rows against `count` groups of 16 keys, up to P at a time.
+/// Computes the attention [`scores`] of R query rows against `count` groups of 16 keys, processing
+/// up to P groups at a time.
 ///
 /// # Safety
 /// As for [`scores`]. `group(i)` is `[width][16]` for each i below `count`.
@@ -85,7 +86,8 @@ pub(super) unsafe fn all_scores<V: Lanes, const R: usize, const P: usize>(
     }
 }
 
-/// The location of the factors in a sum of rows. The factor of row l for result r is at `r * row + l * step`.
+/// A strided matrix of coefficients for weighted sums of rows. The coefficient of input row l in
+/// output row r is at offset `r*row+l*step`.
 #[derive(Clone, Copy)]
 pub(super) struct Factors {
     pub(super) at: *const f32,
@@ -94,7 +96,7 @@ pub(super) struct Factors {
 }
 
 impl Factors {
-    /// The factors from row `l` on.
+    /// Returns a view of the coefficients that skips the first `l` input rows.
     ///
     /// # Safety
     /// There must be a factor for row `l`.
@@ -108,8 +110,8 @@ impl Factors {
     }
 }
 
-/// `acc[r][c] += Σ_l factors[r, l] · rows[l][16 c ..]`, with l from 0 to n in order. Meanwhile it prefetches the data
-/// that are `ahead` floats after the rows.
+/// Accumulates weighted sums of n rows, in row order: `acc[r][c] += Σ_l factors[r, l] · rows[l][16
+/// c ..]`. If `ahead` is given, the memory at that offset (in floats) from each row is prefetched.
 ///
 /// # Safety
 /// `factors` has R results of n rows; `rows` has n rows of 16 C floats, `stride` apart.
@@ -174,12 +176,13 @@ pub(super) unsafe fn store<V: Lanes, const R: usize, const C: usize>(
     }
 }
 
-/// Calls `$f::<V, R, ...>` with R = `$rows`, which lies between 1 and M.
+/// Evaluates `$call` with the run-time row count `$rows` available as a compile-time constant. The
+/// count must be between 1 and the maximum tile height `$m`.
 macro_rules! by_rows {
     ($rows:expr, $m:ident, |$r:ident| $call:expr) => {
         by_rows!($rows, $m, $r, $call; 1 from 1, 2 from 2, 3 from 2, 4 from 4, 5 from 4, 6 from 4)
     };
-    // Each R is instantiated only for the values of M with which it can occur.
+    // To save compile time, a row count is compiled only if the maximum tile height `$m` allows it.
     ($rows:expr, $m:ident, $r:ident, $call:expr; $($n:literal from $least:literal),+) => {
         match $rows {
             $($n if $m >= $least => {

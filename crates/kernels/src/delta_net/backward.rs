@@ -13,13 +13,15 @@ use crate::{
     thread_pool::{self, Shared},
 };
 
-/// The number of tokens from one stored state to the next.
+/// The number of tokens between two checkpoints of the recurrent state.
 pub(super) const INTERVAL: usize = 16;
 
-/// The scratch memory, in floats, of a task that stores `kept` states.
+/// The scratch memory, in floats, that one backward task needs if it checkpoints `kept` recurrent
+/// states.
 pub(super) fn scratch(heads: DeltaHeads, kept: usize) -> usize {
-    // Besides the stored states this counts those of an interval, a prompt's and a completion's last state, two
-    // gradients of states, and two rows of values.
+    // Besides the checkpointed states, a task needs the `INTERVAL` recomputed states between two
+    // checkpoints, the final states of a prompt and of a completion, two state gradients, and two
+    // value vectors.
     (kept + INTERVAL + 5) * heads.head_state() + 2 * heads.value_width
 }
 
@@ -31,8 +33,9 @@ struct Gradients<'a> {
     gates: Shared<'a, f32>,
 }
 
-/// The gradients of one row and value head. Those of `q` and `k` are added up, because several
-/// value heads may share them.
+/// The gradient buffers for one token and one value head. The gradients of `q` and `k` are
+/// accumulated instead of overwritten, because several value heads may share one query and key
+/// head.
 struct RowGradients<'a> {
     q: &'a mut [f32],
     k: &'a mut [f32],
@@ -41,7 +44,8 @@ struct RowGradients<'a> {
     rate: &'a mut f32,
 }
 
-/// How one token changed a head's state.
+/// Everything that the backward pass needs for one token and head: the inputs, the recurrent
+/// states, and the output gradient.
 #[derive(Clone, Copy)]
 struct Token<'a> {
     q: &'a [f32],
@@ -120,7 +124,8 @@ impl HeadRows<'_> {
         });
     }
 
-    /// Passes `rows` through the state, and stores the state before every [`INTERVAL`]th row.
+    /// Runs the recurrence over the tokens in `rows`, and saves a checkpoint of the state in `kept`
+    /// once every [`INTERVAL`] tokens.
     fn keep_states(&self, rows: Range<usize>, state: &mut [f32], kept: &mut [f32]) {
         let starts = rows.clone().step_by(INTERVAL);
         for (start, kept) in starts.zip(kept.chunks_exact_mut(state.len())) {
@@ -129,8 +134,9 @@ impl HeadRows<'_> {
         }
     }
 
-    /// Computes the gradients of `rows`, from the last to the first. `d_state` is the gradient of
-    /// the state after them, and becomes that of the state before them.
+    /// Computes the gradients for the tokens in `rows`, in reverse order. On entry `d_state` is the
+    /// gradient of the recurrent state after the last token. On return it is the gradient of the
+    /// state before the first token.
     fn rows_backward(
         &self,
         rows: Range<usize>,
@@ -195,8 +201,8 @@ fn add_scaled(to: &mut [f32], x: &[f32], factor: f32) {
 }
 
 dispatch!(
-    /// Computes the gradients of a token's inputs, and of the state before it, from those of its
-    /// result and of the state after it.
+    /// Backpropagates through one token. Given the gradients of the token's output and of the
+    /// updated state, computes the gradients of the token's inputs and of the previous state.
     fn token_backward(
         token: &Token<'_>,
         d_state: &mut [f32],

@@ -19,7 +19,7 @@ pub struct Convolution {
 }
 
 dispatch!(
-    /// out += x * weight, element by element.
+    /// Adds the elementwise product of `x` and `weight` to `out`.
     fn add_product(x: &[f32], weight: &[f32], out: &mut [f32]) {
         for ((out, x), weight) in out.iter_mut().zip(x).zip(weight) {
             *out = x.mul_add(*weight, *out);
@@ -36,7 +36,8 @@ dispatch!(
 );
 
 dispatch!(
-    /// Replaces x by its gradient, given the gradient of its SiLU.
+    /// Backpropagates through SiLU in place: given `d`, the gradient of `silu(x)`, overwrites `x`
+    /// with the gradient of `x`.
     fn silu_slope(x: &mut [f32], d: &[f32]) {
         for (x, d) in x.iter_mut().zip(d) {
             let sigmoid = 1.0 / (1.0 + math::exp(-*x));
@@ -63,7 +64,8 @@ fn row_before(previous: &[Option<usize>], row: usize, back: usize) -> Option<usi
 }
 
 impl Convolution {
-    /// `weight` is `[channels, taps]`.
+    /// Creates a causal depthwise convolution. `weight` has the shape `[channels, taps]`, where
+    /// `taps` is the kernel size.
     pub fn new(weight: &[f32], taps: usize) -> Self {
         let channels = weight.len() / taps;
         let by_tap = (0..taps).flat_map(|tap| (0..channels).map(move |c| weight[c * taps + tap]));
@@ -89,14 +91,16 @@ impl Convolution {
         self.weight.len() / self.taps
     }
 
-    /// The weights for the token that is `back` tokens before a row's own.
+    /// The per-channel convolution weights for the input that is `back` tokens before the current
+    /// token.
     fn tap(&self, back: usize) -> &[f32] {
         let at = (self.taps - 1 - back) * self.channels();
         &self.weight[at..at + self.channels()]
     }
 
-    /// Writes rows `[rows, channels]` to `out`. `input` returns the input of the token that is a
-    /// given number of tokens before a row, if there is one.
+    /// Computes the convolution into `out`, which has the shape `[rows, channels]`. `input(row,
+    /// back)` must return the input vector `back` tokens before `row`, or `None` if that is before
+    /// the start of the sequence.
     pub fn run<'a>(
         &self,
         input: impl Fn(usize, usize) -> Option<&'a [f32]> + Sync,
@@ -110,7 +114,7 @@ impl Convolution {
         });
     }
 
-    /// Computes a row without SiLU.
+    /// Computes the convolution for one token, before any SiLU is applied.
     fn sum<'a>(&self, input: impl Fn(usize) -> Option<&'a [f32]>, out: &mut [f32]) {
         out.fill(0.0);
         for back in (0..self.taps).rev() {

@@ -4,7 +4,7 @@
 /// A layer's decay parameters, with one value per value head.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decay {
-    /// exp(`A_log`), the factor on the softplus.
+    /// The value exp(`A_log`), which multiplies the softplus in the formula for the decay.
     pub factor: Vec<f32>,
     /// `dt_bias`, which is added before the softplus.
     pub bias: Vec<f32>,
@@ -19,8 +19,9 @@ fn sigmoid(x: f64) -> f64 {
     1.0 / (1.0 + (-x).exp())
 }
 
-/// Computes the decays exp(−factor · softplus(x + bias)) and the rates sigmoid(y) from rows `[x,
-/// y]`. Both have one number for each value head.
+/// Computes Gated DeltaNet's gates. Each row of `projected` holds a vector x followed by a vector
+/// y, each with one number per value head. The output row holds the decays
+/// `exp(−factor·softplus(x+bias))` followed by the update rates `sigmoid(y)`.
 pub fn gates(decay: &Decay, projected: &[f32], out: &mut [f32]) {
     let heads = decay.factor.len();
     let rows = projected.chunks_exact(2 * heads);
@@ -37,7 +38,8 @@ pub fn gates(decay: &Decay, projected: &[f32], out: &mut [f32]) {
     }
 }
 
-/// The gradient of [`gates()`] with respect to `projected`. `gates` is its result, and `d_gates` the gradient of that.
+/// Computes the gradient of [`gates()`] with respect to `projected`. The argument `gates` is the
+/// forward output, and `d_gates` is the gradient of that output.
 pub fn gates_backward(
     decay: &Decay,
     projected: &[f32],

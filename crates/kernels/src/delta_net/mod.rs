@@ -46,7 +46,8 @@ use crate::{
 pub struct DeltaHeads {
     /// The number of heads for queries and keys.
     pub keys: usize,
-    /// The number of heads for values. Each key head serves `values / keys` consecutive ones.
+    /// The number of value heads. Each key head is shared by `values / keys` consecutive value
+    /// heads.
     pub values: usize,
     /// The number of floats in one query or key.
     pub key_width: usize,
@@ -69,7 +70,8 @@ impl DeltaHeads {
         self.values * self.head_state()
     }
 
-    /// The most scratch memory that a thread needs in [`backward()`] for this many rows, in floats.
+    /// The maximum scratch memory, in floats, that one thread needs in [`backward()`] for a batch
+    /// of `rows` tokens.
     pub fn backward_scratch(&self, rows: usize) -> usize {
         backward::scratch(*self, rows.div_ceil(backward::INTERVAL) + 1)
     }
@@ -79,17 +81,18 @@ impl DeltaHeads {
     }
 }
 
-/// The inputs of the heads for some rows.
+/// The inputs of a Gated DeltaNet layer for all heads, with one row per token.
 #[derive(Clone, Copy, Debug)]
 pub struct DeltaRows<'a> {
     pub heads: DeltaHeads,
-    /// `[rows, keys * key_width]`
+    /// The queries, with shape `[rows, keys * key_width]`.
     pub q: &'a [f32],
-    /// The shape is that of `q`.
+    /// The keys, with the same shape as `q`.
     pub k: &'a [f32],
-    /// `[rows, values * value_width]`
+    /// The values, with shape `[rows, values * value_width]`.
     pub v: &'a [f32],
-    /// A decay for each value head, then a rate for each: `[rows, 2 * values]`.
+    /// The gates, with shape `[rows, 2 * values]`. Each row holds the decay α of every value head,
+    /// followed by the update rate β of every value head.
     pub gates: &'a [f32],
 }
 
@@ -132,15 +135,15 @@ impl<'a> HeadRows<'a> {
         &self.rows.v[self.value_range(row)]
     }
 
-    /// The decay and rate of a row.
+    /// Returns the decay α and the update rate β of the token in `row`.
     fn gates(&self, row: usize) -> (f32, f32) {
         let values = self.rows.heads.values;
         let at = 2 * row * values + self.head;
         (self.rows.gates[at], self.rows.gates[at + values])
     }
 
-    /// Passes `rows` through the head's state. If `out` is given, it gets their results, `[rows,
-    /// values * value_width]`.
+    /// Runs this head's recurrence over the tokens in `rows`, updating `state`. If `out` is given,
+    /// it receives the outputs, and has the shape `[rows, values * value_width]`.
     fn run(&self, rows: Range<usize>, state: &mut [f32], out: Option<&Shared<'_, f32>>) {
         assert_eq!(state.len(), self.rows.heads.head_state());
         run_rows(simd_level(), self, rows, state, out);
@@ -156,7 +159,8 @@ fn run_rows_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
 ) {
     let width = head.rows.heads.value_width;
     let mut column = 0;
-    // The columns of a state don't depend on each other. A few at a time fit into registers and the first-level cache.
+    // The columns of the recurrent state are independent, so they are processed in small groups
+    // that fit into registers and the L1 cache.
     while column < width {
         column += LANES
             * match (width - column) / LANES {
@@ -172,7 +176,8 @@ dispatch_simd! {
     fn run_rows(head: &HeadRows<'_>, rows: Range<usize>, state: &mut [f32], out: Option<&Shared<'_, f32>>) = run_rows_body
 }
 
-/// Passes rows through `16 * N` columns of a head's state, from `first` on. Returns N.
+/// Runs the recurrence over `rows` for `16 * N` columns of a head's state, starting at column
+/// `first`. Returns N.
 #[inline(always)]
 fn run_columns<V: Lanes, const N: usize>(
     head: &HeadRows<'_>,
@@ -228,15 +233,17 @@ fn run_columns<V: Lanes, const N: usize>(
     N
 }
 
-/// The rows of one sequence, and its state.
+/// One sequence of a batch: the rows that hold its new tokens, and its recurrent state.
 #[derive(Debug)]
 pub struct DeltaSequence<'a> {
     pub rows: Range<usize>,
-    /// The state before the rows, with [`DeltaHeads::state`] floats. It becomes the state after them.
+    /// The sequence's recurrent state, with [`DeltaHeads::state`] floats. The state is updated in
+    /// place as the tokens are processed.
     pub state: &'a mut [f32],
 }
 
-/// Passes the rows of several sequences through their states. `out` is `[rows, values * value_width]`.
+/// Runs the recurrence over the new tokens of several sequences, and updates each sequence's state.
+/// `out` has the shape `[rows, values * value_width]`.
 ///
 /// # Panics
 /// When the length of a slice doesn't fit the shapes, or the rows of two sequences overlap.

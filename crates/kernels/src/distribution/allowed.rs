@@ -6,7 +6,7 @@ use std::sync::Arc;
 /// doesn't give NaN.
 const FORBIDDEN: f32 = -1e20;
 
-/// The tokens that may come next. By default all may.
+/// The set of tokens that constrained decoding allows next. The default allows every token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllowedTokens(Option<Arc<[u32]>>);
 

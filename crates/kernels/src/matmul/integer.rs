@@ -18,21 +18,24 @@ use crate::{
     thread_pool,
 };
 
-/// The number of pairs in a block. Element i is paired with element i + 16.
+/// The number of pairs of values in a quantization block. Value i is paired with value i + 16, and
+/// one instruction multiplies both.
 pub(super) const PAIRS: usize = BLOCK / 2;
 
-/// A quantized block of 32 values in a row of x. A value is `scale · level`.
+/// A block of 32 quantized activations from one row of x. Each activation is `scale` times its
+/// stored 16-bit integer.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
 pub(super) struct RowBlock {
-    /// Each word holds the 16-bit levels of one pair, with the first in the lower half.
+    /// The quantized activations, packed as two 16-bit integers per word. The first of each pair is
+    /// in the lower half.
     pairs: [u32; PAIRS],
     scale: f32,
     sum: f32,
 }
 
-/// The largest quantization level of x for weights of this bit width. It keeps a sum of 32 products
-/// below 2^31.
+/// The largest integer that activations are quantized to, given the bit width of the weights. The
+/// limit keeps a sum of 32 integer products below 2^31.
 fn largest(bits: Width) -> f32 {
     match bits {
         Width::Four | Width::Eight => 32_767.0,
@@ -52,7 +55,8 @@ dispatch!(
                 most = most.max(x.to_bits() << 1);
             }
             let most = f32::from_bits(most >> 1);
-            // For smaller numbers the quotient would overflow.
+            // Treat a block whose largest magnitude is below 1e-30 as zeros, because the division
+            // would overflow.
             let inverse = if most < 1e-30 { 0.0 } else { largest / most };
             let mut levels = [0u32; BLOCK];
             for (level, x) in levels.iter_mut().zip(x) {
@@ -115,7 +119,8 @@ pub(super) trait Integers: Lanes {
     /// # Safety
     /// `at` must be valid for reading 64 bytes.
     unsafe fn words(at: *const f32) -> Self::Words;
-    /// The four bits at `PLACE` (0 to 3) of each half-word.
+    /// Reads sixteen words, and extracts the 4-bit field number `PLACE` (0 to 3) from each 16-bit
+    /// half.
     ///
     /// # Safety
     /// `at` must be valid for reading 64 bytes.
@@ -130,21 +135,23 @@ pub(super) trait Integers: Lanes {
     /// # Safety
     /// `at` must be valid for reading 32 bytes.
     unsafe fn halves(at: *const f32) -> Self;
-    /// sum + x\[0\] w\[0\] + x\[1\] w\[1\] for the two halves of each word. With `VNNI` this is one instruction, which
-    /// only newer processors have.
+    /// Treats each word as two 16-bit integers, and computes `sum + x[0] * w[0] + x[1] * w[1]`.
+    /// With `VNNI` this takes one instruction, which only newer processors have.
     fn dot<const VNNI: bool>(x: Self::Words, w: Self::Words, sum: Self::Words) -> Self::Words;
     fn floats(sum: Self::Words) -> Self;
 }
 
-/// The storage layout of the quantized blocks in a panel.
+/// The storage layout of quantized weight blocks in a panel (a group of 16 columns of the weight
+/// matrix).
 pub(super) trait Levels {
     const BITS: Width;
-    /// Loads the levels of pair `4 * four + PLACE` for all columns of a block.
+    /// Loads one pair of quantized weights for each of a block's 16 columns. The pair's index is
+    /// `4*four+PLACE`.
     ///
     /// # Safety
     /// The block can be read, and the processor has V's instructions.
     unsafe fn pair<V: Integers, const PLACE: usize>(block: *const f32, four: usize) -> V::Words;
-    /// The scales d of a block's columns.
+    /// Loads the quantization scale of each of a block's 16 columns.
     ///
     /// # Safety
     /// `block` must be valid for reading a block, and the processor must have V's instructions.
@@ -193,10 +200,12 @@ impl Levels for Sixteen {
     }
 }
 
-/// How many blocks ahead are prefetched. If there are few rows, loading a block takes longer than computing it.
+/// The prefetch distance, in blocks of weights. With few input rows, loading a block takes longer
+/// than multiplying by it.
 const AHEAD: usize = 4;
 
-/// Multiplies `H` rows by one panel, and applies the epilogue.
+/// Multiplies `H` rows of x by one panel (16 columns) of quantized weights, and applies the
+/// epilogue.
 ///
 /// # Safety
 /// The tile lies inside x, w and out, and the processor has V's instructions.
@@ -241,7 +250,8 @@ unsafe fn multiply<V: Integers, L: Levels, const H: usize, const VNNI: bool>(til
     }
 }
 
-/// Adds the products of one pair of k: the words of all rows at `x`, times `w`.
+/// Accumulates two steps along the K dimension: for each of `H` rows, multiplies the pair of
+/// quantized activations at `x` by the pairs of weights in `w`.
 ///
 /// # Safety
 /// `x` must point into the first of `H` consecutive [`RowBlock`]s, and the processor must have V's
@@ -259,8 +269,8 @@ unsafe fn step<V: Integers, const H: usize, const VNNI: bool>(
     }
 }
 
-/// The kernel for a tile of `height` rows and one panel. There are kernels for up to
-/// [`rows`](super::kernel::rows) rows.
+/// Returns the integer matmul kernel for a tile of `height` rows and one panel (16 columns).
+/// Kernels exist for heights up to [`rows`](super::kernel::rows).
 pub(super) fn select(level: SimdLevel, bits: Width, height: usize) -> Option<Kernel> {
     match level {
         #[cfg(target_arch = "x86_64")]
@@ -277,7 +287,7 @@ pub(super) fn select(level: SimdLevel, bits: Width, height: usize) -> Option<Ker
     }
 }
 
-/// Defines the kernels for a class of processors.
+/// Defines the integer matmul kernels for one set of CPU features.
 macro_rules! class {
     ($name:ident, $lanes:ty, $vnni:literal, [$($height:literal),+] $(, $features:literal)?) => {
         mod $name {
@@ -399,8 +409,9 @@ mod x86 {
         }
     }
 
-    /// sum + x\[0\] w\[0\] + x\[1\] w\[1\]. This is assembly, because the compiler would first add the products to each
-    /// other, which takes more registers than there are.
+    /// Computes `sum + x[0] * w[0] + x[1] * w[1]` for each pair of 16-bit integers. Inline assembly
+    /// is used because the compiler would first add the products to each other, and run out of
+    /// registers.
     #[inline]
     #[target_feature(enable = "avx2")]
     fn dot(x: __m256i, w: __m256i, mut sum: __m256i) -> __m256i {
@@ -418,7 +429,7 @@ mod x86 {
         sum
     }
 
-    /// [`Integers::nibbles`] of eight words.
+    /// Extracts 4-bit fields like [`Integers::nibbles`], from one AVX2 register of eight words.
     #[inline]
     #[target_feature(enable = "avx2")]
     fn nibbles<const PLACE: usize>(words: __m256i) -> __m256i {

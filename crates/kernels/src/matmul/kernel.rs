@@ -19,7 +19,8 @@ use crate::{
 
 pub(super) type Kernel = unsafe fn(&Tile<'_>);
 
-/// Prefetches the tile's share of the next panels, while group `k` of w is read.
+/// Prefetches a few cache lines of the weight columns that are multiplied next. Each tile
+/// prefetches a different range, spread over its steps `k`.
 #[inline(always)]
 fn fetch<V: Lanes>(tile: &Tile<'_>, k: usize) {
     for line in 0..MAX_LINES {
@@ -63,7 +64,8 @@ unsafe fn multiply<V: Lanes, const H: usize, const P: usize>(tile: &Tile<'_>) {
     }
 }
 
-/// Returns zeros for the first slice of K, or else the partial sums that the previous slice stored.
+/// Returns a tile's initial accumulators. The K dimension is processed in slices: the first slice
+/// starts from zeros, and each later one from the partial sums that the previous slice stored.
 ///
 /// # Safety
 /// As [`multiply`].
@@ -236,7 +238,8 @@ unsafe fn dot<const H: usize, const P: usize>(tile: &Tile<'_>) {
     }
 }
 
-/// Selects the kernel for a height and width, if it is listed.
+/// Returns the kernel instantiation for a tile's (height, width), or `None` if that shape isn't in
+/// the macro's list.
 macro_rules! instance {
     ($kernel:ident, $at:expr; $($h:literal x $p:literal),+) => {
         match $at {
@@ -265,9 +268,9 @@ macro_rules! shapes {
     };
 }
 
-/// The maximum number of rows in a register tile. Eight sums already hide the latency of a
-/// multiply-add, and with more rows than the cache's associativity, long rows of x would evict each
-/// other.
+/// The maximum number of rows in a register tile. More than eight wouldn't help: eight accumulators
+/// already hide the latency of a multiply-add, and if there are more rows than the cache's
+/// associativity, long rows of x evict each other.
 pub(super) fn rows(level: SimdLevel) -> usize {
     match level {
         SimdLevel::Avx512 | SimdLevel::Avx512Bf16 => 8,
@@ -277,8 +280,9 @@ pub(super) fn rows(level: SimdLevel) -> usize {
     }
 }
 
-/// Returns the kernel for a tile of `height` rows and `width` panels, if there is one. In that case
-/// there is also a kernel for each smaller height.
+/// Returns the matmul kernel for a tile of `height` rows and `width` panels of 16 columns, or
+/// `None` if there is no such kernel. Whenever a kernel exists, so do the kernels for all smaller
+/// heights.
 pub(super) fn select(level: SimdLevel, kind: Kind, height: usize, width: usize) -> Option<Kernel> {
     if let Kind::Blocks(bits) = kind {
         if width != 1 {

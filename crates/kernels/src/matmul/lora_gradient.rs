@@ -8,10 +8,11 @@ use crate::{SimdLevel, math::LANES, simd_level, thread_pool};
 const TILE_RANKS: usize = 8;
 /// The number of groups of 16 columns in one register tile.
 const TILE_GROUPS: usize = 3;
-/// How many rows ahead are prefetched.
+/// The prefetch distance, in rows of x.
 #[cfg(target_arch = "x86_64")]
 const AHEAD: usize = 8;
-/// The number of columns in one task, which is that of a register tile.
+/// The number of output columns that one thread pool task computes, which equals the width of a
+/// register tile.
 const TASK: usize = TILE_GROUPS * LANES;
 
 /// `out += s · uᵀ · x`, with u `[rows, rank]`, x `[rows, n]` and out `[rank, n]`, all row-major.
@@ -71,8 +72,8 @@ pub(super) fn gradient_at(
     });
 }
 
-/// A tile of the gradient. The pointers start at its first rank in u, its first column in x, and
-/// its top left corner in out.
+/// A tile of a LoRA factor's gradient, covering some rank indices and some columns. The pointers
+/// address the tile's first rank index in u, its first column in x, and its top left corner in out.
 #[derive(Clone, Copy)]
 struct GradientTile {
     u: *const f32,
@@ -120,7 +121,8 @@ impl GradientTile {
     }
 }
 
-/// Computes tiles of up to four ranks by 24 columns, and the remaining columns in plain loops.
+/// Computes a gradient tile with AVX2, in subtiles of up to four rows (LoRA rank indices) by 24
+/// columns. Leftover columns use plain loops.
 ///
 /// # Safety
 /// As [`GradientTile::run`].
@@ -152,7 +154,8 @@ unsafe fn avx2(part: &GradientTile, ranks: usize) {
     }
 }
 
-/// Prefetches a task's columns of a row. Rows are too far apart for the processor to predict them.
+/// Prefetches the columns that this task reads from one row of x. The rows are too far apart in
+/// memory for the hardware prefetcher.
 #[cfg(target_arch = "x86_64")]
 #[inline(always)]
 fn fetch(row: *const f32) {
@@ -162,7 +165,8 @@ fn fetch(row: *const f32) {
     }
 }
 
-/// Computes `R` ranks by 24 columns in `3 R` registers.
+/// Computes `R` rows (LoRA rank indices) by 24 columns of the gradient, using three registers per
+/// row.
 ///
 /// # Safety
 /// The processor has AVX2 and FMA, and the tile has 24 columns inside u, x and out.
@@ -193,7 +197,8 @@ unsafe fn avx2_tile<const R: usize>(part: &GradientTile) {
     }
 }
 
-/// Computes one rank at a time, in loops that the compiler can vectorise.
+/// Computes the gradient one row (LoRA rank index) at a time, in loops that the compiler can
+/// vectorize.
 ///
 /// # Safety
 /// As [`GradientTile::run`].
@@ -221,7 +226,8 @@ unsafe fn plain(part: &GradientTile, ranks: usize) {
     }
 }
 
-/// Computes `R` ranks by three groups of columns in `3 R` registers.
+/// Computes `R` rows (LoRA rank indices) by 48 columns of the gradient, using three registers per
+/// row.
 ///
 /// # Safety
 /// The processor has AVX-512F, and the tile lies inside u, x and out.

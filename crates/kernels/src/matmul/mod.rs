@@ -41,7 +41,7 @@ use super::{
     simd_level,
 };
 
-/// Rows of x, `[rows, K]`.
+/// The left operand x of a matmul, with shape `[rows, K]`.
 #[derive(Clone, Copy, Debug)]
 pub enum MatmulInput<'a> {
     F32(&'a [f32]),
@@ -60,9 +60,9 @@ impl MatmulInput<'_> {
 /// The LoRA term that is added to the matmul with the frozen weights: `+ lora_hidden · B`.
 #[derive(Clone, Copy, Debug)]
 pub struct LoraTerm<'a> {
-    /// The output of LoRA's down-projection, `s · x Aᵀ`, in rows of `stride` floats, of which the
-    /// first `b.inner()` are read. Modules with the same input can share one buffer, each taking
-    /// the slice that starts at its first column.
+    /// The output of LoRA's down-projection, `s · x Aᵀ`. Rows are `stride` floats apart, and only
+    /// the first `b.inner()` floats (the rank) of each are read. Modules that have the same input
+    /// can therefore share one buffer, with each module's slice starting at its own first column.
     pub lora_hidden: &'a [f32],
     /// The row stride of `lora_hidden`, in floats.
     pub stride: usize,
@@ -70,7 +70,8 @@ pub struct LoraTerm<'a> {
     pub b: &'a Packed,
 }
 
-/// The last term that the epilogue adds.
+/// An optional term, such as a residual, that is added to a matmul's result after the bias and the
+/// LoRA term.
 #[derive(Clone, Copy, Debug, Default)]
 pub enum Addend<'a> {
     /// Nothing is added, and out is overwritten.
@@ -78,7 +79,7 @@ pub enum Addend<'a> {
     Nothing,
     /// The previous content of out is added.
     Out,
-    /// These rows, `[rows, N]`, are added.
+    /// The given matrix, with shape `[rows, N]`, is added to the result.
     Rows(&'a [f32]),
 }
 
@@ -93,8 +94,8 @@ pub struct Epilogue<'a> {
     pub add: Addend<'a>,
 }
 
-/// Names the matmul arithmetic of a weight format. Two processes that report the same name get
-/// bit-identical results.
+/// Returns a label for the arithmetic that matmuls use with this weight format on this machine. Two
+/// processes that report the same label get bit-identical results.
 pub fn numerics(format: WeightFormat) -> &'static str {
     match format {
         WeightFormat::F32 => "f32",
@@ -103,7 +104,8 @@ pub fn numerics(format: WeightFormat) -> &'static str {
     }
 }
 
-/// The fastest format on this machine, if f32's precision isn't needed.
+/// Returns the weight format with the fastest matmuls on this machine. The format may be less
+/// precise than f32.
 pub fn fastest_format() -> WeightFormat {
     if simd_level() == SimdLevel::Avx512Bf16 {
         WeightFormat::Bf16
@@ -136,7 +138,8 @@ fn matmul_at(
     multiply(level, x, w, out, finish);
 }
 
-/// `out = scale · (x · W)`: x `[rows, K]`, out `[rows, N]`, both row-major.
+/// Computes `out = scale · (x · W)`. x has the shape `[rows, K]` and out `[rows, N]`, both
+/// row-major.
 ///
 /// # Panics
 /// When the length of a slice doesn't fit the shapes.

@@ -15,15 +15,17 @@ use std::{
 use super::integer::Integers;
 use crate::{attention::lanes::Portable, math::LANES};
 
-/// Two registers hold the levels of all columns for the lower k, and two those for the upper k. So a register of sums
-/// has four columns, and the sums of six rows fit into registers.
+/// The NEON implementation. For a pair of indices along K, two registers hold the 16 columns'
+/// quantized weights at the first index, and two registers hold those at the second. Each
+/// accumulator register covers four columns, so the accumulators of six rows fit into registers.
 impl Integers for Portable {
     type Words = [int32x4_t; 4];
     #[inline(always)]
     fn zero() -> Self::Words {
         [unsafe { vdupq_n_s32(0) }; 4]
     }
-    /// Fills only the first lane, from which multiply-adds take a level for all columns.
+    /// Loads the word into the first lane only. No broadcast is needed, because NEON's multiply-add
+    /// by element applies one lane to all columns.
     #[inline(always)]
     unsafe fn spread(at: *const u32) -> Self::Words {
         [unsafe { vsetq_lane_s32::<0>(*at as i32, vdupq_n_s32(0)) }; 4]
@@ -76,8 +78,9 @@ impl Integers for Portable {
             Self(transmute::<[float32x4_t; 4], [f32; LANES]>(floats))
         }
     }
-    /// This is assembly that may write to memory, as far as the compiler knows. Otherwise the compiler would load x and
-    /// w long before their use, and have no registers left for sums.
+    /// Uses inline assembly that the compiler must assume writes to memory. Otherwise the compiler
+    /// would move the loads of x and w far ahead of their use, and have no registers left for the
+    /// accumulators.
     #[inline(always)]
     fn dot<const VNNI: bool>(x: Self::Words, w: Self::Words, sum: Self::Words) -> Self::Words {
         let [mut a, mut b, mut c, mut d] = sum;

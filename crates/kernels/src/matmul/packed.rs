@@ -108,8 +108,8 @@ impl FrozenMatrix {
         }
     }
 
-    /// Packs the transpose of this matrix into `room`, reusing the memory of the matrix that was
-    /// stored there.
+    /// Packs the transpose of this matrix and stores it in `room`. If `room` already holds a
+    /// matrix, its memory is reused.
     ///
     /// In f32 and bf16 the result is bit-identical to packing the original weights. Quantized
     /// weights are requantized, because the blocks then run along the other dimension.
@@ -156,8 +156,8 @@ impl FrozenMatrix {
         self.columns
     }
 
-    /// Writes column `n` to `out`, which has `inner` values. It is a row of the matrix that was
-    /// given to [`FrozenMatrix::transposed`].
+    /// Unpacks column `n` into `out`, which must hold `inner` values. The column corresponds to row
+    /// `n` of the matrix that was given to [`FrozenMatrix::transposed`].
     pub fn column(&self, n: usize, out: &mut [f32]) {
         let lane = n % LANES;
         let lines = self.panel(n / LANES);
@@ -201,7 +201,8 @@ impl FrozenMatrix {
         self.lines.as_ptr().cast()
     }
 
-    /// The cache lines of a panel. There are none beyond the last panel.
+    /// Returns the packed data of one panel (16 columns), or an empty slice if the index is past
+    /// the last panel.
     fn panel(&self, panel: usize) -> &[Line] {
         let size = self.kind.lines(self.inner);
         let lines = self.lines.get(panel * size..(panel + 1) * size);
@@ -296,7 +297,8 @@ dispatch!(
                     }
                 }
                 Source::Packed(other) => {
-                    // The columns of `other` are k here, so its panels are halves of the tile.
+                    // The matrix `other` is being transposed, so its columns run along K here. Each
+                    // of its 16-column panels fills half of the 32-row tile.
                     for (half, rows) in tile.as_chunks_mut::<LANES>().0.iter_mut().enumerate() {
                         let mut read = [[0f32; LANES]; LANES];
                         other.read(2 * block + half, panel, &mut read);

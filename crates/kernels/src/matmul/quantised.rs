@@ -1,5 +1,6 @@
-//! Block-quantized matrices, packed in panels of 16 columns. Weights that are stored quantized keep
-//! their levels, and float weights are quantized to 14 bits.
+//! Block-quantized matrices, packed in panels of 16 columns. The integer that a weight is stored as
+//! is called its level. Weights that are already quantized keep their levels, and float weights are
+//! quantized to 14 bits.
 //!
 //! A panel is a sequence of blocks, each covering 32 values of k. A weight is `d · level + m`. A
 //! block starts with a cache line for the scales of its columns: d and m in f16, or d in f32 for
@@ -22,14 +23,15 @@ use crate::{
     thread_pool,
 };
 
-/// The bit width of a quantization level.
+/// The number of bits in which a quantized weight is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Width {
-    /// Levels are 0 to 15.
+    /// Each weight is stored as a 4-bit integer from 0 to 15.
     Four,
-    /// Levels are −128 to 127.
+    /// Each weight is stored as an 8-bit integer from −128 to 127.
     Eight,
-    /// Levels are −8,191 to 8,191. Float weights are quantized to this range.
+    /// Each weight is stored as a 16-bit integer from −8,191 to 8,191. Float weights are quantized
+    /// to this range.
     Sixteen,
 }
 
@@ -42,11 +44,12 @@ impl From<Bits> for Width {
     }
 }
 
-/// The largest level of [`Width::Sixteen`].
+/// The largest integer that a weight is quantized to in the 16-bit format, [`Width::Sixteen`].
 pub(super) const LARGEST: f32 = 8_191.0;
 
-/// The quantization step for a block whose largest magnitude is `most`. It is a power of two, so a
-/// bf16 weight stays exact if its exponent is at most five below the largest.
+/// Returns the quantization step for a block whose largest magnitude is `most`. The step is a power
+/// of two, so a bf16 weight is represented exactly if its exponent is within five of the block's
+/// largest exponent.
 fn step(most: f32) -> f32 {
     let exponent = (most.to_bits() >> 23).clamp(13, 254);
     let step = f32::from_bits((exponent - 12) << 23);
@@ -57,7 +60,8 @@ fn step(most: f32) -> f32 {
     }
 }
 
-/// The number of cache lines for a block of a panel.
+/// The number of cache lines that one packed block (32 rows by 16 columns of quantized weights)
+/// takes.
 pub(super) const fn block_lines(bits: Width) -> usize {
     match bits {
         Width::Four => 5,
@@ -66,7 +70,7 @@ pub(super) const fn block_lines(bits: Width) -> usize {
     }
 }
 
-/// Packs the transpose of a `[columns, inner]` matrix without rounding it.
+/// Packs the transpose of an already quantized `[columns, inner]` matrix, without requantizing it.
 pub(super) fn pack(w: &Blocks) -> Vec<Line> {
     let bits = Width::from(w.bits);
     let (size, blocks) = (block_lines(bits), w.inner / BLOCK);
@@ -103,7 +107,8 @@ pub(super) fn column(bits: Width, block: &[Line], lane: usize, out: &mut [f32]) 
 /// Dequantizes the first or the second 16 rows of a block.
 #[inline(always)]
 pub(super) fn read_half(bits: Width, block: &[Line], half: usize, out: &mut HalfTile) {
-    // The compiler vectorises the code for a constant width.
+    // Dispatch on the bit width, so that it is a constant in each branch and the compiler can
+    // vectorize the loop.
     match bits {
         Width::Four => read_half_of(Width::Four, block, half, out),
         Width::Eight => read_half_of(Width::Eight, block, half, out),
@@ -125,7 +130,7 @@ fn read_half_of(bits: Width, block: &[Line], half: usize, out: &mut HalfTile) {
     }
 }
 
-/// Quantizes a tile to 16-bit levels, and writes it as a block.
+/// Quantizes a tile of float weights to 16-bit integers, and writes it as a packed block.
 #[inline(always)]
 pub(super) fn round_block(tile: &Tile, block: &mut [Line]) {
     let mut most = [0f32; LANES];
@@ -149,7 +154,7 @@ pub(super) fn round_block(tile: &Tile, block: &mut [Line]) {
 /// Rounds x to the nearest integer, with ties to even. x must be below 2^22.
 #[inline(always)]
 pub(super) fn whole(x: f32) -> u32 {
-    // This is 1.5 * 2^23. After it is added, the low bits hold the rounded integer.
+    // Adding this constant, 1.5 * 2^23, leaves the rounded integer in the float's low bits.
     const ROUND: f32 = 12_582_912.0;
     (x + ROUND).to_bits().wrapping_sub(ROUND.to_bits())
 }
@@ -167,13 +172,15 @@ fn scales(bits: Width, block: &[Line], lane: usize) -> [f32; 2] {
     })
 }
 
-/// Locates d (i = 0) or m (i = 1) of a column in a block's first line, as (word, bit offset).
+/// Locates a column's quantization scale (`i` is 0) or offset (`i` is 1) in a block's first cache
+/// line. Returns (word index, bit offset).
 #[inline(always)]
 fn place_of_scale(i: usize, lane: usize) -> (usize, usize) {
     (8 * i + lane / 2, 16 * (lane % 2))
 }
 
-/// Locates the level of row k and a column in a block, as (line, word, bit offset).
+/// Locates the quantized weight at row `k` and column `lane` of a block. Returns (cache line, word
+/// index, bit offset).
 #[inline(always)]
 fn place(bits: Width, k: usize, lane: usize) -> (usize, usize, usize) {
     let (pair, half) = (k % PAIRS, k / PAIRS);

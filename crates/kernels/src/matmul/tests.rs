@@ -283,8 +283,8 @@ fn rows_in_bf16_and_rows_rounded_to_it_are_one() {
     }
 }
 
-/// Builds a quantized `[columns, inner]` matrix with scales of both signs and the full range of
-/// levels.
+/// Builds a quantized `[columns, inner]` matrix with positive and negative scales, whose stored
+/// integers cover their full range.
 fn blocks(columns: usize, inner: usize, bits: Bits) -> Blocks {
     let count = columns * inner / BLOCK;
     let half = |v: f32| half::f16::from_f32(v);
@@ -306,11 +306,13 @@ fn blocks(columns: usize, inner: usize, bits: Bits) -> Blocks {
     }
 }
 
-/// One column of a quantized matrix: d and m of each block, and all levels.
+/// One column of a quantized matrix: the scale and offset of each block, and the quantized
+/// integers.
 struct Column {
     scales: Vec<[f32; 2]>,
     levels: Vec<i64>,
-    /// The largest level of x for this column.
+    /// The largest integer that activations are quantized to when they are multiplied by this
+    /// column.
     largest: f32,
 }
 
@@ -326,7 +328,8 @@ impl Column {
         }
     }
 
-    /// Rounds weights to levels up to 8,191. The size of a level is a power of two.
+    /// Quantizes float weights to integers of magnitude up to 8,191, with a quantization step that
+    /// is a power of two.
     fn rounded(w: &[f32]) -> Self {
         let step = |w: &[f32]| {
             let most = w.iter().fold(0f32, |most, w| most.max(w.abs()));

@@ -1,7 +1,8 @@
 //! Divides a matmul into tasks, blocks and register tiles, and chooses the kernel for each tile.
 //!
-//! A tile of some rows by some panels stays in registers while k runs from 0 to K in order. Shapes and blocks change
-//! which outputs are computed together, but never the order in which one output is summed.
+//! A tile of the output, a few rows by a few panels of 16 columns, stays in registers while k runs
+//! from 0 to K in order. Tile and block sizes change which outputs are computed together, but never
+//! the order in which one output is summed.
 
 use std::{mem::MaybeUninit, ops::Range};
 
@@ -15,15 +16,17 @@ use crate::{SimdLevel, blocks::BLOCK, math::LANES, thread_pool};
 
 /// The maximum number of rows of x per task, chosen so that they fit into the L2 cache.
 const BLOCK_ROWS: usize = 96;
-/// K is split into slices of this many bytes of x, with partial sums stored in between. A slice of
-/// the panels then stays in the L2 cache for all rows of the block.
+/// The K dimension is processed in slices, and each slice covers `BLOCK_BYTES` bytes of a row of x.
+/// Partial sums are stored between slices. The weights of one slice then stay in the L2 cache while
+/// all of a task's rows are multiplied by them.
 const BLOCK_BYTES: usize = 4096;
-/// The number of panels in the widest tile with more than four rows.
+/// The maximum width, in panels of 16 columns, of a register tile that has more than four rows.
 const TILE_PANELS: usize = 3;
-/// The most cache lines that a tile prefetches while it reads one group of w.
+/// The maximum number of cache lines that a tile prefetches for each step along K.
 pub(super) const MAX_LINES: usize = 3;
-/// The minimum number of multiplications per task, which take a few microseconds. Fewer than eight
-/// rows count as eight, because reading w then dominates.
+/// The minimum number of multiplications per thread pool task, which is a few microseconds of work.
+/// A matmul with fewer than eight rows is counted as having eight, because its time is dominated by
+/// reading the weights.
 const TASK: usize = 1 << 19;
 
 /// The arithmetic that a matmul uses.
@@ -62,7 +65,8 @@ impl Kind {
 pub(super) struct Job<'a> {
     pub(super) level: SimdLevel,
     pub(super) kind: Kind,
-    /// Depending on `kind`, this is `[rows, inner]` of f32 or bf16, or tiles of [`RowBlock`]s.
+    /// The input x. Depending on `kind`, it is a `[rows, inner]` matrix of f32 or bf16, or
+    /// quantized [`RowBlock`]s ordered by tile.
     pub(super) x: *const u8,
     /// The packed weights, in groups of 64 bytes, one panel after the other.
     pub(super) w: *const f32,
@@ -71,7 +75,7 @@ pub(super) struct Job<'a> {
     pub(super) height: usize,
     pub(super) inner: usize,
     pub(super) columns: usize,
-    /// `[rows, columns]`.
+    /// The output matrix, with shape `[rows, columns]`.
     pub(super) out: *mut f32,
     pub(super) finish: Finish<'a>,
 }
@@ -90,14 +94,16 @@ unsafe impl Sync for Job<'_> {}
 /// The arguments of a microkernel: one register tile and one slice of K.
 #[derive(Clone, Copy)]
 pub(super) struct Tile<'a> {
-    /// The first row at the start of the slice, and the row stride in bytes. For quantized x it is
-    /// the stride between blocks.
+    /// `x` points to the tile's first input row, at the start of the current slice of K. The next
+    /// field is the row stride in bytes, or for quantized x the stride between blocks.
     pub(super) x: *const u8,
     pub(super) x_stride: usize,
-    /// The first panel at the start of the slice, and the panel stride in floats.
+    /// `w` points to the tile's first panel (16 columns) of weights, at the start of the current
+    /// slice of K. The next field is the stride between panels, in floats.
     pub(super) w: *const f32,
     pub(super) w_stride: usize,
-    /// The address to prefetch, and how many cache lines to prefetch per group of w.
+    /// `fetch` is the address at which prefetching starts, and `fetch_lines` is the number of cache
+    /// lines to prefetch for each step along K.
     pub(super) fetch: *const f32,
     pub(super) fetch_lines: usize,
     /// The length of the slice of K.
@@ -112,23 +118,27 @@ pub(super) struct Tile<'a> {
     pub(super) first: bool,
     /// Whether this is the last slice of K.
     pub(super) last: bool,
-    /// The first row and column, and the number of columns from there to N.
+    /// The tile's position in the output matrix: its first row, its first column, and the number of
+    /// columns from there to the right edge.
     pub(super) row: usize,
     pub(super) column: usize,
     pub(super) columns: usize,
     pub(super) finish: Finish<'a>,
 }
 
-/// The tile height for a matmul with `rows` rows. The last tile may be shorter. Short tiles are
-/// limited by the latency of their sums, so all tiles get about the same height. Above 49 rows this
-/// is the maximum height, which divides [`BLOCK_ROWS`].
+/// Returns the height of the register tiles for a matmul with `rows` rows. The last tile may be
+/// shorter. Rows are divided about evenly, because a short tile has too few accumulators to hide
+/// the multiply-add latency. With more than 49 rows the result is always the maximum height, which
+/// divides [`BLOCK_ROWS`].
 pub(super) fn height(level: SimdLevel, rows: usize) -> usize {
     rows.div_ceil(rows.div_ceil(kernel::rows(level)))
 }
 
-/// The number of panels in tiles of `rows` rows, if `left` panels are left.
+/// Returns the width, in panels of 16 columns, of the next register tile. The tile has `rows` rows,
+/// and `left` panels remain to be computed.
 fn width(level: SimdLevel, kind: Kind, rows: usize, left: usize) -> usize {
-    // Four panels are computed as 2 and 2, because a tile of one panel computes little with the data that it loads.
+    // Split four remaining panels as 2 + 2 instead of 3 + 1, because a tile that is one panel wide
+    // does little arithmetic per load.
     let left = if left == 4 { 2 } else { left };
     [6, TILE_PANELS, 2]
         .into_iter()
@@ -204,7 +214,8 @@ unsafe fn rectangle(job: &Job<'_>, rows: Range<usize>, panels: Range<usize>) {
     }
 }
 
-/// A slice of K in a few panels, and the rows that are multiplied by it.
+/// A range of the K dimension in a few weight panels (16 columns each), and the input rows that are
+/// multiplied by those weights.
 struct KSlice {
     rows: Range<usize>,
     panel: usize,
@@ -220,9 +231,9 @@ impl KSlice {
         let width = self.width;
         let tiles = self.rows.len().div_ceil(job.height);
         let panel = job.kind.panel(job.inner);
-        // The tiles share the work of prefetching the next panels, so that the first tile there
-        // doesn't stall. With few rows, or with quantized weights, the hardware prefetcher is
-        // faster.
+        // Each tile prefetches a fraction of the next weight panels, so that the first tile to use
+        // those panels doesn't stall. With few rows, or with quantized weights, relying on the
+        // hardware prefetcher is faster.
         let share = (width * panel / LANES).div_ceil(tiles);
         let fetch_lines = if self.rows.len() >= 4
             && self.k.len() == job.inner

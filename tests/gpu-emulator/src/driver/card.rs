@@ -9,11 +9,12 @@ use std::sync::LazyLock;
 use super::context::{setting, total};
 use super::{Driver, Failure, Outcome, code};
 
-/// This variable sets the path of the shared file. By default the file is next to the library.
+/// The environment variable that sets the path of the file in which processes record their GPU
+/// memory usage. By default the file is next to the emulator's library.
 pub(crate) const CARD: &str = "TINA_GPU_EMULATOR_CARD";
 
-/// The path of the shared file, or `None` if the emulator is linked into the program instead of
-/// loaded as a library.
+/// The path of the file in which processes record their GPU memory usage, or `None` if the emulator
+/// is linked into the program instead of loaded as a shared library.
 static NOTES: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
     if let Some(file) = std::env::var_os(CARD) {
         return Some(file.into());
@@ -50,8 +51,8 @@ impl Share {
     }
 }
 
-/// Records this process's memory usage on a GPU if it fits, and returns the usage of all other
-/// processes.
+/// Records that this process uses `bytes` of a GPU's memory, unless that would exceed the GPU's
+/// capacity. Returns the bytes that all other processes use on that GPU.
 fn note(gpu: i32, bytes: usize) -> io::Result<usize> {
     let Some(path) = &*NOTES else { return Ok(0) };
     let options = &mut File::options();
@@ -89,7 +90,9 @@ impl Driver {
         let failed = |error| {
             Failure::new(
                 code::NOT_FOUND,
-                format!("can't update the file that {CARD} names: {error}"),
+                format!(
+                    "can't update the file that records GPU memory usage (set by {CARD}): {error}"
+                ),
             )
         };
         let others = note(self.gpu, bytes).map_err(failed)?;
@@ -122,7 +125,7 @@ impl Driver {
             code::OUT_OF_MEMORY
         };
         let message = format!(
-            "can't allocate {bytes} bytes: this process uses {held} and others use {others} of {}",
+            "can't allocate {bytes} bytes: this process uses {held} bytes and other processes use {others} of the GPU's {}",
             total()
         );
         Err(Failure::new(code, message))

@@ -93,7 +93,7 @@ exported! {
     fn cuDeviceGetCount(_driver, out: *mut i32) { write_output(out, devices()) }
     fn cuDeviceGet(_driver, out: *mut i32, ordinal: i32) {
         if !(0..devices()).contains(&ordinal) {
-            return Err(Failure::new(101, format!("device {ordinal} doesn't exist; there are {}", devices())));
+            return Err(Failure::new(101, format!("device {ordinal} doesn't exist; the device count is {}", devices())));
         }
         write_output(out, ordinal)
     }
@@ -122,7 +122,7 @@ exported! {
         let left: Vec<_> = driver.memory.left().collect();
         let Some((address, _)) = left.first() else { return Ok(()) };
         let bytes: usize = left.iter().map(|(_, len)| len).sum();
-        let what = format!("{bytes} bytes in {} allocations, the first at {address:#x}", left.len());
+        let what = format!("{bytes} bytes in {} allocations were never freed; the first is at address {address:#x}", left.len());
         Err(Fault::new(FaultKind::Leak, what).into())
     }
     fn cuCtxGetCurrent(_driver, out: *mut usize) { write_output(out, CURRENT.get()) }

@@ -9,7 +9,7 @@ use std::ffi::c_void;
 use super::context::context_bytes;
 use super::{Driver, Failure, Outcome, code, exported, take, write_output};
 
-/// The size of a mapping must be a multiple of this many bytes.
+/// The allocation granularity in bytes. The size of every mapping must be a multiple of it.
 const GRANULARITY: usize = 2 << 20;
 /// `CU_MEM_ACCESS_FLAGS_PROT_READWRITE`.
 const READ_AND_WRITE: u32 = 3;
@@ -29,7 +29,7 @@ pub(super) struct Piece {
     accessible: bool,
 }
 
-/// `CUmemAllocationProp`, up to the device.
+/// The leading fields of `CUmemAllocationProp`, up to and including the device id.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct AllocationProp {
@@ -61,7 +61,7 @@ fn check(kind: *const c_void, len: usize) -> Outcome {
     }
     if len == 0 || !len.is_multiple_of(GRANULARITY) {
         return Err(invalid(format!(
-            "{len} bytes is not a multiple of {GRANULARITY}"
+            "the allocation size of {len} bytes is not a multiple of {GRANULARITY}"
         )));
     }
     Ok(())
@@ -96,7 +96,7 @@ exported! {
     }
     fn cuMemAddressReserve(driver, out: *mut u64, len: usize, _alignment: usize, _wish: u64, _flags: u64) {
         if len == 0 || !len.is_multiple_of(GRANULARITY) {
-            return Err(invalid(format!("{len} bytes is not a multiple of {GRANULARITY}")));
+            return Err(invalid(format!("the reservation size of {len} bytes is not a multiple of {GRANULARITY}")));
         }
         if super::context::setting("TINA_GPU_EMULATOR_ADDRESSES_MB").is_some_and(|most| len > most << 20) {
             return Err(Failure::new(code::OUT_OF_MEMORY, "the address range is too large"));

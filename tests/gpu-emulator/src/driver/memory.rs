@@ -110,7 +110,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Completes the copies that the host has waited for by now.
+    /// Completes the pending pinned-memory copies that the host has synchronized with.
     pub(super) fn settle(&mut self) -> Outcome {
         self.pool.kept = self.pool.kept.min(self.pool.threshold);
         let seen = self.memory.streams.host();
@@ -126,8 +126,9 @@ impl Driver {
             if arrives {
                 host_bytes_mut(at, bytes.len()).copy_from_slice(&bytes);
             } else if host_bytes(at, bytes.len()) != bytes {
-                let what =
-                    format!("{at:#x} was changed while a copy to the GPU could still read it");
+                let what = format!(
+                    "pinned memory at {at:#x} was changed while a copy to the GPU could still read it"
+                );
                 return Err(Fault::new(FaultKind::HostMemory, what).into());
             }
         }
@@ -207,7 +208,7 @@ exported! {
         };
         let within = address..address + 16 * words.len();
         if driver.host.pending.iter().any(|copy| within.contains(&copy.at)) {
-            let what = format!("{address:#x} was freed while a copy from or to it was pending");
+            let what = format!("pinned memory at {address:#x} was freed while a copy from or to it was pending");
             return Err(Fault::new(FaultKind::HostMemory, what).into());
         }
         Ok(())

@@ -70,7 +70,7 @@ exported! {
         }
         let (bytes, own) = (value.max(0) as usize, function.kernel()?.shared);
         if own + bytes > SHARED_LIMIT {
-            let message = format!("{own} + {bytes} bytes of shared memory exceed {SHARED_LIMIT}");
+            let message = format!("{own} bytes of static plus {bytes} bytes of dynamic shared memory exceed the limit of {SHARED_LIMIT}");
             return Err(Failure::new(code::INVALID_VALUE, message));
         }
         function.dynamic = bytes;
@@ -84,7 +84,7 @@ exported! {
         let (kernel, shared) = (function.kernel()?, shared as usize);
         if shared > function.dynamic {
             let (name, most) = (&function.name, function.dynamic);
-            let message = format!("`{name}` requests {shared} bytes of shared memory; its limit is {most}");
+            let message = format!("kernel `{name}` requests {shared} bytes of shared memory; its limit is {most}");
             return Err(Failure::new(code::INVALID_VALUE, message));
         }
         let mut bytes = vec![0; kernel.parameter_bytes()];

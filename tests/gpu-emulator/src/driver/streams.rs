@@ -211,7 +211,8 @@ exported! {
     fn cuGraphDestroy(driver, graph: usize) { driver.graphs.remove(graph).map(|_| ()) }
 }
 
-/// Drivers before CUDA 12.8 export the function under this name.
+/// CUDA drivers before 12.8 export the function for the time between two events under this name,
+/// without a version suffix.
 #[unsafe(no_mangle)]
 extern "C" fn cuEventElapsedTime(out: *mut f32, start: usize, end: usize) -> i32 {
     cuEventElapsedTime_v2(out, start, end)

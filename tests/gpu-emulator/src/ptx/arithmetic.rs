@@ -29,7 +29,8 @@ macro_rules! closure {
     ($type:ty, ($($arg:ident),*), $body:expr) => { |$($arg: $type),*| -> $type { $body } };
 }
 
-/// Instantiates a closure for each of an instruction's types.
+/// Instantiates a closure for each listed PTX operand type, and selects the one that matches the
+/// instruction's type suffix.
 macro_rules! typed {
     ($kind:expr, $make:ident, $args:tt => $body:expr; $($name:literal $type:ty),*) => {
         match $kind { $($name => Some($make(closure!($type, $args, $body))),)* _ => None }

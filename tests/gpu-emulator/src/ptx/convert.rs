@@ -70,7 +70,8 @@ fn from_float(how: &[&str], to: &str) -> Option<Compute> {
         }
         "f32" => one(round),
         "bf16" => one(to_bf16),
-        // The first source is the upper half.
+        // When two values are packed into `bf16x2`, the first source operand goes to the upper 16
+        // bits.
         "bf16x2" => {
             two(|high: f32, low: f32| u32::from(to_bf16(high)) << 16 | u32::from(to_bf16(low)))
         }

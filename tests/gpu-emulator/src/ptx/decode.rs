@@ -16,14 +16,15 @@ pub(super) fn decode(opcode: &str, operands: &[Operand]) -> Result<(Operation, u
         "atom" | "red" => atomic(&parts, operands),
         "cp" => copy(&parts, operands),
         "cvta" => cvta(&parts, operands),
-        // "Warp-Level Matrix Instructions".
+        // The PTX manual describes the next opcodes under "Warp-Level Matrix Instructions".
         "ldmatrix" => load_matrix(&parts, operands),
         "mma" => multiply(&parts, operands),
-        // "Control Flow Instructions". The parser fills in the branch target once all labels are
-        // known.
+        // The PTX manual describes the next opcodes under "Control Flow Instructions". The branch
+        // target is a placeholder, which the parser fills in once all labels are known.
         "bra" => Some(Operation::Branch(0)),
         "ret" | "exit" => Some(Operation::Return),
-        // "Parallel Synchronization and Communication Instructions".
+        // The PTX manual describes the next opcodes under "Parallel Synchronization and
+        // Communication Instructions".
         "membar" | "fence" if parts.last() == Some(&"cta") => Some(Operation::Nothing),
         "membar" | "fence" => Some(Operation::Fence),
         "bar" | "barrier" | "shfl" | "vote" | "redux" | "activemask" => {
@@ -56,7 +57,8 @@ fn lanes(parts: &[&str], operands: &[Operand]) -> Option<Operation> {
     let mut found = Vec::new();
     for (index, operand) in operands.iter().enumerate() {
         match operand {
-            // `mov.b32 {a, b}, c` and `mov.b32 c, {a, b}`.
+            // A `mov` with a two-element vector operand either unpacks a register (`mov.b32 {a, b},
+            // c`) or packs one (`mov.b32 c, {a, b}`).
             Operand::Vector(halves) if parts[0] != "cvt" && halves.len() == 2 => {
                 parts[0] = if index == 0 { "unpack" } else { "pack" };
                 found.extend(halves.iter().map(|half| half.row));

@@ -1,4 +1,5 @@
-//! A kernel's symbol table, which resolves registers, constants and variables to register rows.
+//! A kernel's symbol table, which resolves the names of registers, constants and variables to
+//! indices (rows) in the emulated register file.
 
 use std::collections::HashMap;
 
@@ -45,7 +46,8 @@ impl Names {
             Some(count) => (0..count).map(|number| format!("{name}{number}")).collect(),
         };
         for name in names {
-            // Blocks of inline assembly declare the same names again and again.
+            // A register may already be declared, because each block of inline assembly declares
+            // the same names again.
             let known = self.declared.get(&name).copied();
             let declared = match (kind, known) {
                 (".pred", Some(Declared::Predicate(_))) => continue,
@@ -102,7 +104,7 @@ impl Names {
         Ok(Register { row, wide: true })
     }
 
-    /// A predicate that always has the value of a constant.
+    /// Returns a predicate register that is preloaded with the truth value of a constant.
     pub(super) fn constant_predicate(&mut self, constant: Register) -> Row {
         let is_set = self.registers.get(constant.row, 0) != 0;
         let mask = if is_set { ALL } else { 0 };
@@ -137,7 +139,7 @@ impl Names {
         let Some(special) = special(word) else {
             return if word.starts_with('%') {
                 Err(Fault::refused(format!(
-                    "the emulator has no register {word}"
+                    "the register {word} is not declared, or is a special register that the emulator doesn't support"
                 )))
             } else {
                 Ok(None)

@@ -20,9 +20,9 @@ struct Token<'a> {
 #[derive(Debug)]
 pub(super) enum Operand {
     Value(Register),
-    /// `%p1`, or `!%p1`.
+    /// A predicate operand such as `%p1`. The flag is true if it is negated, as in `!%p1`.
     Predicate(Row, bool),
-    /// `%r1|%p1`.
+    /// A pair of destinations, a value register and a predicate, written as `%r1|%p1`.
     Both(Register, Row),
     Vector(Vec<Register>),
     Address(Address),
@@ -42,7 +42,8 @@ fn tokens(text: &str) -> Result<Vec<Token<'_>>> {
                     let mut end = 0;
                     loop {
                         end += rest[end..].find(|l| !word(l)).unwrap_or(rest.len() - end);
-                        // `.shared::cta` is one word, `label:` isn't.
+                        // A double colon continues a word, as in `.shared::cta`. A single colon
+                        // ends it, as in `label:`.
                         if !rest[end..].starts_with("::") {
                             break end;
                         }
@@ -294,7 +295,11 @@ impl<'a> Parser<'a> {
         if self.take("@") {
             match self.operand(names).map_err(located)? {
                 Operand::Predicate(row, negated) => guard = Some((row, negated)),
-                _ => return Err(located(Fault::refused("a guard must be a predicate"))),
+                _ => {
+                    return Err(located(Fault::refused(
+                        "an instruction's guard (`@p`) must be a predicate register",
+                    )));
+                }
             }
         }
         let opcode = self.next().text;
@@ -348,7 +353,9 @@ impl<'a> Parser<'a> {
                 match self.word(names)? {
                     Operand::Value(register) => registers.push(register),
                     other => {
-                        return Err(Fault::refused(format!("unexpected {other:?} in a vector")));
+                        return Err(Fault::refused(format!(
+                            "unexpected operand {other:?} in a vector operand"
+                        )));
                     }
                 }
                 self.take(",");
@@ -377,7 +384,7 @@ impl<'a> Parser<'a> {
                     Ok(Operand::Both(value, row))
                 }
                 _ => Err(Fault::refused(
-                    "`a|b` needs a value register and a predicate",
+                    "an operand of the form `a|b` needs a value register followed by a predicate register",
                 )),
             };
         }

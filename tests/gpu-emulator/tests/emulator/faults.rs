@@ -165,8 +165,8 @@ fn blocks_that_read_what_others_write() {
     );
 }
 
-/// The last block to finish sums the results of the other blocks, which needs a fence on both
-/// sides.
+/// The last thread block to finish sums the results of the other blocks. That is a race unless the
+/// writers fence before their atomic and the reader fences after its atomic.
 #[test]
 fn a_fence_that_is_missing() {
     let body = "st.global.u32 [%address], %r1;
@@ -223,7 +223,8 @@ fn a_barrier_that_is_missing_before_an_atomic() {
     for _ in 0..2 {
         run("bar.sync 0;").unwrap();
     }
-    // In reverse order the warps happen to run correctly, so the second launch has no fault.
+    // The second launch runs the warps in reverse order, which happens to hide the missing barrier,
+    // so only one launch reports a fault.
     let faults = [run(""), run("")].map(|outcome| outcome.err().map(|fault| fault.kind()));
     assert_eq!(faults, [Some(FaultKind::Race), None]);
 }

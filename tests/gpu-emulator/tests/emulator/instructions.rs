@@ -33,7 +33,8 @@ fn floats() {
     gives("cvt.sat.f32.f32 %r9, %r4", [NAN, 0, 0], 0);
     gives("cvt.sat.f32.f32 %r9, %r4", [f(-3.0), 0, 0], 0);
     gives("max.f32 %r9, %r4, %r5", [NAN, f(-2.0), 0], f(-2.0));
-    // 1 + 2^-24 lies between two floats.
+    // The sum 1 + 2^-24 isn't representable in f32, so the result shows which rounding mode is
+    // used.
     let tiny = f(2.0f32.powi(-24));
     gives(
         "fma.rn.f32 %r9, %r4, %r5, %r6",
@@ -51,7 +52,8 @@ fn floats() {
         [f(-1e20), 0, 0],
         i32::MIN as u32,
     );
-    // The first source goes to the upper half; ties go to the even neighbour.
+    // When two floats are packed as bf16, the first source operand goes to the upper 16 bits, and
+    // ties round to even.
     gives(
         "cvt.rn.bf16x2.f32 %r9, %r4, %r5",
         [f(1.0), 0x3f80_8000, 0],

@@ -15,7 +15,7 @@ use cudarc::nvrtc::Ptx;
 use half::bf16;
 use tina_gpu_emulator::{with_gpu, with_gpu_of};
 
-/// y[i] += a x[i], for i < n.
+/// A PTX kernel that computes `y[i] += a * x[i]` for each i below n.
 const AXPY: &str = "
 .version 8.4
 .target sm_80
@@ -264,8 +264,8 @@ fn numbers(count: usize, seed: usize) -> Vec<bf16> {
         .collect()
 }
 
-/// A linear layer computes y = x Wᵀ in row-major order. cuBLASLt is column-major, so there it is y
-/// = Wᵀ x.
+/// Checks a linear layer, `y = x Wᵀ` with row-major matrices. cuBLASLt is column-major, so the same
+/// buffers are passed to it as `y = Wᵀ x`.
 #[test]
 fn matmul_with_cublaslt() -> Result<(), String> {
     with_gpu(|| {

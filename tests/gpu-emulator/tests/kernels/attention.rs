@@ -170,7 +170,8 @@ struct Engine<'a> {
     tables: u64,
     /// The number of pages per sequence.
     table: usize,
-    /// The number of thread blocks that share a row's KV splits during decoding.
+    /// The number of thread blocks among which one token's KV splits are divided in split-KV
+    /// decoding.
     dealt: usize,
 }
 
@@ -328,8 +329,9 @@ impl<'a> Engine<'a> {
         self.gpu.launch(&name, grid, 256, pass.with(cache));
     }
 
-    /// Returns the prefill tiles as (first row, count). A tile has as many consecutive tokens of
-    /// one sequence as give 128 query rows for a KV head.
+    /// Returns the prefill tiles as (first row, count). A tile holds consecutive tokens of one
+    /// sequence, up to 128 query rows per KV head. Each token contributes one row for every query
+    /// head that shares the KV head.
     fn tiles(&self, step: Step<'_>) -> Vec<i32> {
         let most = 128 / (self.model.heads / self.model.kv_heads);
         let mut tiles: Vec<i32> = Vec::new();
@@ -355,7 +357,7 @@ fn check(model: &AttentionShape, prompt: usize, dealt: usize) {
     let first = engine.step(&chunk(0, prompt - 5), false);
     let second = [chunk(prompt - 5, prompt), vec![(1, 0), (1, 1)]].concat();
     let second = engine.step(&second, true);
-    // Decoding a token alone must give a bit-identical result to prefill.
+    // Decoding a single token must give the same bits as computing that token during prefill.
     let rows: Vec<&[bf16]> = first
         .chunks_exact(first.len() / (prompt - 5))
         .chain(second.chunks_exact(second.len() / 7))

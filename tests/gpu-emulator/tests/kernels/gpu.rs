@@ -4,7 +4,8 @@ use half::bf16;
 use tina_gpu_emulator::{Launch, Memory, Module, run};
 
 const KERNELS: &str = include_str!("../../../../crates/model/src/cuda/kernels.ptx");
-/// The numbers of columns and rows of x that one thread block processes.
+/// `SLICE` is the number of columns of x that one thread block processes, and the next constant is
+/// the number of rows.
 const SLICE: usize = 256;
 const TILE: usize = 16;
 /// The number of keys in one split of split-KV decoding.
@@ -153,7 +154,8 @@ impl LinearInput {
         self.shape[1] + self.shape[2]
     }
 
-    /// Runs a kernel that writes these rows. `before` holds the kernel's leading parameters.
+    /// Launches the kernel `name`, which writes this linear layer input. `before` holds the kernel
+    /// parameters that precede the description of the input.
     pub(crate) fn write(&self, gpu: &mut Gpu, name: &str, before: Parameters) {
         let [rows, inner, lora_columns] = self.shape;
         let a = if lora_columns == 0 {
@@ -175,7 +177,8 @@ impl LinearInput {
         );
     }
 
-    /// Reads back the rows. Each holds x followed by x Aᵀ.
+    /// Copies the linear layer's input back to the host. Each row holds x followed by its LoRA
+    /// down-projection, x Aᵀ.
     pub(crate) fn get(&self, gpu: &mut Gpu) -> Vec<bf16> {
         let [rows, inner, lora_columns] = self.shape;
         gpu.get(self.x, rows * (inner + lora_columns))

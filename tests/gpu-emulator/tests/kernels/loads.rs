@@ -40,7 +40,8 @@ impl Tiles {
         };
         let forward = KV_HEADS * seen(self.forward, 64);
         let of_queries = HEADS * seen(self.backward, 32);
-        // Blocks that compute the gradients of keys and values load their own once.
+        // Each thread block that computes key and value gradients loads its own keys and values
+        // only once.
         let of_keys = HEADS * tokens.next_multiple_of(self.backward);
         let key_and_value = 2 * WIDTH * size_of::<bf16>();
         ((forward + of_queries + of_keys) * key_and_value) as u64

@@ -1,4 +1,5 @@
-//! `embed`, `rms_norm`, `silu` and `gelu`, with shapes of SmolLM2-135M and Qwen2.5-1.5B.
+//! Tests the kernels `embed`, `rms_norm`, `silu` and `gelu`, with the shapes of SmolLM2-135M and
+//! Qwen2.5-1.5B.
 
 use half::bf16;
 
@@ -57,7 +58,8 @@ fn a_norm_also_writes_the_lora_hidden_state() {
     for (rows, inner, lora_columns) in [(1, 576, 64), (19, 576, 0), (18, 1536, 128), (3, 64, 192)] {
         let h = numbers(3, rows * inner, 30.0);
         let all = norm(&h, None, inner, lora_columns);
-        // A row's result must be bit-identical when it is computed alone.
+        // Check batch invariance: a row must give the same bits in a batch of one as in the full
+        // batch.
         let last = norm(&h[(rows - 1) * inner..], None, inner, lora_columns);
         assert_eq!(all[(rows - 1) * (inner + lora_columns)..], last);
     }

@@ -40,7 +40,8 @@ const PLAIN: Distribution = Distribution {
     token: -1,
 };
 
-/// Returns the token that `d` samples or specifies, and its log-prob.
+/// Returns the expected token and its log-prob. The token is `d.token` if that is non-negative, and
+/// is sampled otherwise.
 fn expected(logits: &[f32], d: &Distribution) -> (usize, f64) {
     let greedy = d.temperature == 0.0;
     let temperature = if greedy {

@@ -351,7 +351,8 @@ fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
         let all = SEGMENTS.iter().enumerate().flat_map(each);
         all.map(|x| x as i32).collect()
     };
-    // A tile of keys gets gradients from all later rows, up to the end of its sequence or group.
+    // A tile of keys receives gradients from all later query rows, up to the end of its sequence.
+    // For a shared prompt, that includes the rows of all of its completions.
     let of_keys = tiles(|segment, first, _| {
         let end = [190, 187, 190, 239, 239][segment];
         [first, 0, end - first, 0]
