@@ -115,7 +115,7 @@ pub(super) fn backward_at(
     for s in segments {
         assert!(
             s.start == end && s.prefix.iter().all(|(at, len)| at + len <= s.start),
-            "attention backward: the batch's segments must be sorted by row and must not overlap"
+            "attention backward: each segment must start where the previous one ends, and after its shared prefix"
         );
         end += s.len;
     }
