@@ -4,8 +4,8 @@
 //!     cargo run --example grpo
 //!
 //! Each step samples a group of completions for each problem and rewards the correct ones. It then
-//! raises the probability of completions that beat their group's mean (GRPO). `tina up` does the
-//! same with workers on any number of machines.
+//! raises the probability of completions whose reward is above their group's mean (GRPO). `tina up`
+//! runs the same loop with workers on any number of machines.
 
 use std::{error::Error, sync::Arc};
 

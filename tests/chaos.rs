@@ -1,6 +1,6 @@
-//! Chaos tests that kill real processes at many points. A point is either a byte offset in a role's
-//! network traffic (inside a completion, batch, adapter or heartbeat, or before an acknowledgement)
-//! or the start of a checkpoint write.
+//! Chaos tests that kill real processes at many different moments. A kill is triggered either by
+//! the start of a checkpoint write, or by a byte offset in the process's network traffic (inside a
+//! completion, batch, adapter or heartbeat, or before an acknowledgement).
 
 use std::{
     fs,
@@ -27,16 +27,16 @@ enum Victim {
 /// The point at which the process is killed.
 #[derive(Clone, Copy, Debug)]
 enum Point {
-    /// After this many more bytes have passed through the role's proxy.
+    /// Kill the process once the given number of additional bytes has passed through its proxy.
     Byte(Victim, Direction, u64),
-    /// When a checkpoint begins to be written.
+    /// Kill the process when the learner starts writing a checkpoint.
     Checkpoint,
 }
 
-/// The number of times that each role is killed.
+/// The number of times that each kind of process is killed.
 const KILLS: usize = 50;
 
-/// A run whose roles connect to the coordinator through fault-injecting proxies.
+/// A run whose worker and learner connect to the coordinator through fault-injecting proxies.
 struct Cluster<'a> {
     bench: &'a Bench,
     name: String,
@@ -89,7 +89,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Waits until the point is reached. Returns false if the run ends first.
+    /// Waits until the moment for the kill, `point`, is reached. Returns false if the run ends
+    /// first.
     fn reach(&mut self, point: Point) -> bool {
         let start = Instant::now();
         let told = match point {
@@ -118,7 +119,7 @@ impl<'a> Cluster<'a> {
 
     fn kill(&mut self, victim: Victim) {
         match victim {
-            // Dropping a role kills its process and waits for it.
+            // Dropping the handle kills the process and waits for it to exit.
             Victim::Worker => drop(self.worker.take()),
             Victim::Learner => drop(self.learner.take()),
             Victim::Coordinator => self.up.take().unwrap().kill_coordinator(),
@@ -152,7 +153,8 @@ fn is_writing(checkpoints: &Path) -> bool {
         .any(|entry| entry.file_name().to_string_lossy().starts_with(".writing-"))
 }
 
-/// Upstream and downstream bytes per step for each role, measured on a run without faults.
+/// The bytes per step that the worker and the learner send and receive, measured on a run without
+/// faults.
 struct Traffic {
     worker: [u64; 2],
     learner: [u64; 2],
@@ -168,7 +170,7 @@ fn undisturbed(bench: &Bench, name: &str, more: &[&str]) -> Traffic {
     }
 }
 
-/// Kills a role at seeded random points, and checks that the run still finishes.
+/// Kills the `victim` process at seeded random moments, and checks that the run still finishes.
 fn chaos(bench: &Bench, name: &str, more: &[&str], victim: Victim, traffic: &Traffic) {
     let mut rng = ChaCha8Rng::seed_from_u64(victim as u64 + 100 * name.len() as u64);
     let mut cluster = Cluster::start(bench, name, more);
@@ -203,7 +205,7 @@ const VICTIMS: [Victim; 3] = [Victim::Worker, Victim::Learner, Victim::Coordinat
 
 #[test]
 fn in_lock_step_the_adapter_is_the_same_to_the_byte_wherever_a_process_is_killed() {
-    // The first steps are SFT steps.
+    // Settings for a run that begins with four SFT steps.
     const WARMUP: &[&str] = &["--set", "warmup.steps=4", "--set", "sampling.max_tokens=16"];
     let bench = Bench::new();
     let traffic = undisturbed(&bench, "whole", WARMUP);

@@ -14,7 +14,8 @@ fn reward(steps: &[StepRecord]) -> f64 {
 #[test]
 fn a_cluster_learns_and_answers_meanwhile() {
     let bench = Bench::new();
-    // A worker whose slots are all in use gets more slots, up to `rollout.max_slots`.
+    // A worker whose batch is full may raise its number of concurrent sequences, up to
+    // `rollout.max_slots`.
     let slots = "rollout.max_slots=16";
     let mut up = bench.up(
         "learns",
@@ -53,7 +54,7 @@ fn a_cluster_learns_and_answers_meanwhile() {
     );
     let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).unwrap();
     assert_eq!(shown["run_id"], status.run_id.as_str());
-    // `--watch` follows the run to its end, through a pause.
+    // `--watch` must keep reporting until the run ends, even while the run is paused.
     let watch = ["status", "--watch", "--json", "--coordinator", &address];
     let mut watcher = tina();
     watcher.args(watch);
@@ -119,9 +120,10 @@ fn a_worker_with_a_gpu_samples_for_a_learner_without() {
     bench.assert_no_gpu_faults();
 }
 
-/// Trains with the learner and a worker on one GPU, then on two GPUs as in `deploy/two-gpus.toml`,
-/// with an extra worker and with processes killed at up to 40 steps. `.ci/nightly` raises
-/// `TINA_GPU_STEPS` from its default of 4.
+/// Trains with the learner and a worker on one GPU, and then on two GPUs as in
+/// `deploy/two-gpus.toml`. Neither an extra worker nor killing processes, at up to 40 of the steps,
+/// may change the adapter. `TINA_GPU_STEPS` sets the number of steps: the default is 4, and
+/// `.ci/nightly` uses more.
 #[test]
 fn on_gpus_neither_workers_nor_deaths_change_a_byte() {
     let steps: u64 = std::env::var("TINA_GPU_STEPS").map_or(4, |steps| steps.parse().unwrap());
@@ -272,7 +274,8 @@ fn a_run_that_was_cut_and_resumed_ends_in_the_same_bytes() {
     let mut up = bench.up("killed", &[]);
     up.wait_for_step(3);
     up.kill_coordinator();
-    // Deleting the newest checkpoint puts the learner behind the journal, so it must repeat a step.
+    // After the newest checkpoint is deleted, the learner resumes from an earlier step than the
+    // coordinator has recorded, so it must repeat a step.
     let checkpoints = std::fs::read_dir(bench.path("runs/killed/checkpoints")).unwrap();
     let newest = checkpoints.map(|entry| entry.unwrap().path()).max();
     std::fs::remove_dir_all(newest.unwrap()).unwrap();

@@ -1,9 +1,12 @@
-//! Tests that fail when something that scripts, configs, clients or reward programs rely on is gone or has changed.
-//! `compatibility/README.md` says what to do then, and when something is new.
+//! Backward compatibility tests. They fail if something that scripts, configs, clients or reward
+//! programs rely on is removed or changed. `compatibility/README.md` explains what to do after a
+//! failure, and how to record a new feature.
 //!
-//! - `interface`: an interface as lines of names and types, and its comparison with the recorded ones.
-//! - `command_line`, `config_keys`, `grpc`: what the program itself lists.
-//! - `run`, `openai`, `tinker`, `reward_program`: the answers of real processes to real requests.
+//! - `interface` describes a public interface as names and types, and compares it with a recorded
+//!   snapshot.
+//! - `command_line`, `config_keys` and `grpc` check the interfaces that the binary can list itself.
+//! - `run`, `openai`, `tinker` and `reward_program` check the responses of real processes to real
+//!   requests.
 
 mod command_line;
 mod config_keys;

@@ -95,7 +95,8 @@ fn workers_sample_on_two_gpus_as_documented() {
     let two_gpus = commands(SCALING_PAGE, "up deploy/two-gpus.toml");
     let bench = repository();
     for (name, command) in [("local", local_cluster[0]), ("paper", two_gpus[0])] {
-        // With one slot each, both workers get a share of the step's four completions.
+        // Each worker samples one sequence at a time, so the step's four completions are spread
+        // over both workers.
         let command = format!(
             "{command} --set rollout.slots=1 --set rollout.max_slots=1 --set run.max_steps_without_signal=0"
         );
@@ -206,7 +207,8 @@ fn a_missing_gpu_is_reported_once_before_anything_starts() {
         ("eval", workers, "rollout.workers.1.device"),
         ("try", "--device cuda:1", "rollout.workers.0.device"),
     ] {
-        // The GPU is reported although the model doesn't exist, so no download came first.
+        // The error must name the GPU and not the missing model. That proves that the GPU is
+        // checked before any download starts.
         let options = format!("{options} --set model.source=$PWD/no-model");
         let error = error_with_one_gpu(&bench, command, &options);
         assert!(error.contains(&format!("{key}: cuda:1 is not")), "{error}");

@@ -178,7 +178,8 @@ fn feedback_is_checked_and_outlasts_a_restart_if_conversations_are_kept() {
 
 #[test]
 fn the_model_stays_unless_the_new_adapter_has_passed() {
-    // The held-out examples resemble the corrected one but have a different answer.
+    // The held-out examples resemble the example that the user corrected, but have a different
+    // answer.
     let bench = Bench::new();
     let held_out = (1..5)
         .map(|i| format!("{{\"question\": \"WHAT IS XYZ{i} ZZZ ZZZ\", \"answer\": \"a\"}}\n"));
@@ -205,8 +206,8 @@ fn the_model_stays_unless_the_new_adapter_has_passed() {
     write_corrections(&bench, &[json!({"question": "say 50", "answer": "A"})]);
     assert!(refusal(&[]).contains("already satisfies all corrections"));
 
-    // The two rows contradict each other, so training continues after an intermediate adapter has
-    // passed the checks and become the candidate.
+    // The two feedback rows contradict each other. Training therefore continues even after an
+    // intermediate adapter has passed the checks and become the candidate for deployment.
     let right = json!({"question": OTHER, "answer": "b"});
     write_corrections(
         &bench,

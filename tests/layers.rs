@@ -21,10 +21,12 @@ const FRONTENDS: [&str; 6] = [
     "synthetic-data",
 ];
 const DEVELOPER_TOOLS: [&str; 2] = ["bench", "fuzz"];
-/// Environments call the model through the chat API, which the coordinator serves for them.
+/// The dependencies that may violate the layering. The coordinator needs the HTTP and serving
+/// crates, because it serves the chat API through which RL environments call the model.
 const EXCEPTIONS: [(&str, &str); 2] = [("coordinator", "http"), ("coordinator", "serve")];
 
-/// Declared from the bottom up. A crate may depend on its own layer and on lower ones.
+/// The architectural layers, from lowest to highest. A crate may depend on its own layer and on
+/// lower ones.
 #[derive(Debug, PartialEq, PartialOrd)]
 enum Layer {
     Library,

@@ -1,5 +1,5 @@
-//! End-to-end tests that run the binary, alone or as a cluster. They form one test executable so
-//! that linking happens only once.
+//! End-to-end tests that run the `tina` binary, as a single process or as a cluster. They form one
+//! test executable so that linking happens only once.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

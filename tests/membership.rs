@@ -76,8 +76,8 @@ fn a_launched_worker_is_restarted_after_a_crash_but_not_after_it_has_left() {
     signal(stopped, "TERM");
     up.wait_for("a departure", |status| count_in_state(status, "left") == 1);
     up.wait("the exit", |up| up.pids("rollout-worker") == [crashed]);
-    // If the first worker were wrongly restarted, that would happen before this restart, so the
-    // test needs no sleep.
+    // If the first worker were wrongly restarted, that would happen before the worker killed here
+    // is restarted. Waiting for the latter is therefore enough, and the test needs no sleep.
     signal(crashed, "KILL");
     let status = up.wait_for("a restart", |status| !status.warnings.is_empty());
     let status = up.wait_for_step(status.step + 3);

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::support::{Bench, Server, tina};
 
-/// This is shorter than the server's timeout for slow clients, so a response within this time can't
-/// have waited for that timeout.
+/// The time within which a response must arrive. It is shorter than the server's timeout for slow
+/// clients, which proves that slow clients didn't block the response.
 const NO_WAIT: Duration = Duration::from_secs(25);
 
 /// Opens connections with incomplete requests: no data, partial headers, the HTTP/2 preface, or one

@@ -5,8 +5,8 @@ use std::fs;
 
 use crate::support::{Bench, STEPS};
 
-/// The KL penalty gives every group a gradient, even when all its rewards are equal, which soon
-/// happens.
+/// Settings for the single-rank run. The KL penalty gives every group a gradient even when all its
+/// rewards are equal, which happens after a few steps.
 const ONE: &[&str] = &["--set", "algorithm.kl_beta=0.01"];
 const TWO: &[&str] = &[
     "--set",

@@ -40,7 +40,7 @@ fn outcome<T>(reply: Result<T, Status>) -> Outcome {
 }
 
 impl Cluster {
-    /// The token of a role, as `tina token` prints it.
+    /// Returns the access token for `role`, such as `worker`, as `tina token` prints it.
     fn token(&self, role: &str) -> String {
         let mut command = tina();
         command.env("TINA_TOKEN", &self.secret);
@@ -98,8 +98,9 @@ struct Calls {
 }
 
 impl Calls {
-    /// Makes every call, or returns `None` if connecting fails. The requests are incomplete, so an
-    /// authorized caller gets either success or an error unrelated to access.
+    /// Makes each kind of gRPC call to the coordinator, or returns `None` if connecting fails. The
+    /// requests are incomplete, so an authorized caller gets either success or an error unrelated
+    /// to access.
     async fn of(options: &ClientOptions) -> Option<Self> {
         let channel = connect(options).await.ok()?;
         let auth = options.interceptor().unwrap();

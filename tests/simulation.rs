@@ -15,8 +15,9 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Runs `check` for `TINA_SIMULATION_CLUSTERS` seeds (default 8), or only for
-/// `TINA_SIMULATION_SEED`. With a single seed, `TINA_LOG=info` shows the roles' logs.
+/// Runs `check` once per seed. `TINA_SIMULATION_CLUSTERS` sets the number of seeds (default 8), and
+/// `TINA_SIMULATION_SEED` selects a single seed. With a single seed, `TINA_LOG=info` shows the logs
+/// of the simulated processes.
 fn for_each_seed(check: impl Fn(u64)) {
     if let Some(seed) = number("TINA_SIMULATION_SEED") {
         // The first test to get here installs the subscriber for all tests.

@@ -31,7 +31,8 @@ fn a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
         let state: Value = serde_json::from_slice(&state).unwrap_or_default();
         state["step"].as_u64().unwrap_or(0)
     };
-    // These offsets fall inside a journal block, a checkpoint, and the run state's file list.
+    // Each upload is interrupted after one of these byte counts. They fall inside a block of the
+    // run's database (the journal), inside a checkpoint, and inside the list of the run's files.
     for (machine, bytes) in [400_000, 1_000, 1_200_000, 30_000].into_iter().enumerate() {
         let before = stored();
         let dir = format!("run.dir=machine-{machine}");

@@ -1,5 +1,6 @@
-//! What earlier releases stored, opened by this one. `stored/` has a folder for each, which `stored/record.py` wrote on
-//! another machine: none of the paths in it lead anywhere here.
+//! Tests that this release can open the files that earlier releases wrote. `stored/` has one folder
+//! per release. `stored/record.py` created them on another machine, so the paths inside the files
+//! don't exist here.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +19,7 @@ use crate::support::{Bench, tina};
 
 const RELEASES: [&str; 2] = ["a161531", "b4f79bc"];
 
-/// A copy of what a release stored.
+/// A temporary copy of the files that an earlier release wrote.
 struct Stored(tempfile::TempDir);
 
 impl Stored {
@@ -40,7 +41,7 @@ impl Stored {
         command
     }
 
-    /// What a command prints; it must succeed.
+    /// Runs a command, asserts that it succeeds, and returns its output.
     fn run(&self, arguments: &[&str]) -> String {
         let done = self.command(arguments).output().unwrap();
         let said = String::from_utf8_lossy(&done.stderr);
@@ -54,7 +55,7 @@ impl Stored {
         serde_json::from_str(printed.lines().last().unwrap()).unwrap()
     }
 
-    /// Starts a server and ends it when it has printed its address.
+    /// Starts a server, and stops it as soon as it has printed its address.
     fn serve(&self, arguments: &[&str]) {
         let server = self.command(arguments).stdout(Stdio::piped()).spawn();
         let mut server = server.unwrap();
@@ -67,7 +68,7 @@ impl Stored {
         assert!(serves, "{arguments:?}");
     }
 
-    /// Each file's content, by its path.
+    /// Returns the hash of each file's content, keyed by path.
     fn files(&self) -> BTreeMap<PathBuf, [u8; 32]> {
         let (mut files, mut folders) = (BTreeMap::new(), vec![self.0.path().to_owned()]);
         while let Some(folder) = folders.pop() {
@@ -161,7 +162,8 @@ fn a_run_that_was_killed_under_any_release_is_resumed_to_its_end() {
         };
         let run = stored.0.path().join("runs/killed");
         let before = steps(&run);
-        // The number of steps was set on the command line, and isn't repeated.
+        // The number of steps was set on the original command line. Resuming must work without
+        // passing it again.
         let killed = [
             "up",
             "run.toml",
@@ -215,7 +217,8 @@ fn a_checkpoint_of_the_tinker_api_is_opened() {
     ]);
 }
 
-/// Later releases find more that belongs to a question.
+/// Newer releases put more dataset columns into the prompt, such as `context`. A resumed run must
+/// keep the prompts that it started with.
 #[test]
 fn a_run_goes_on_with_the_questions_that_it_began_with() {
     let bench = Bench::new();
@@ -233,7 +236,8 @@ fn a_run_goes_on_with_the_questions_that_it_began_with() {
     let earlier = earlier.unwrap().digest();
     let again = |begun_with| {
         let data = Dataset::read_again(&config, &renderer, &|_| {}, begun_with).unwrap();
-        // `tina eval --against` asks another model these problems.
+        // `tina eval --against` sends these held-out examples to another model, so their prompts
+        // must match too.
         let problems = data.held_out_examples(&config, &renderer, 1).unwrap();
         let has_context = data.held_out(1)[0].text.contains("birds");
         assert_eq!(problems[0].0.prompt.contains("birds"), has_context);

@@ -1,4 +1,4 @@
-//! Keeps two idioms out of the code that hide an `if`, and that clippy has no lint for.
+//! Forbids two idioms that disguise a plain `if`. Clippy has no lint for them.
 
 use std::{
     fs,

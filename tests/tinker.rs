@@ -134,7 +134,8 @@ fn replay(server: &Server, file: &str) -> HashMap<String, (u16, Vec<u8>)> {
     last
 }
 
-/// Replays a file and checks that only the request for the vendor's own settings is rejected.
+/// Replays a file of recorded requests. All must succeed, except the request for settings that only
+/// Tinker's hosted service has.
 fn all_is_answered(server: &Server, file: &str) {
     let last = replay(server, file);
     let refused = |(path, answer): (&String, &(u16, Vec<u8>))| {
@@ -189,7 +190,8 @@ fn requests_of_the_tinker_sdk_train_sample_and_resume() {
     assert_eq!(page["notes"], json!([]));
 }
 
-/// The ids of four billion samples wouldn't fit in memory.
+/// A request for four billion samples must be rejected immediately, because even their ids wouldn't
+/// fit in memory.
 #[test]
 fn too_many_samples_are_refused_at_once() {
     let bench = Bench::new();

@@ -147,7 +147,8 @@ fn a_few_rows_become_many_with_a_share_for_each_label() {
         } else {
             "soup"
         };
-        // The first text of each batch has the label Kitchen, regardless of the requested label.
+        // The mock generates a text of the class Kitchen at the start of each batch, whichever
+        // class was requested.
         let text = |at| json!({"request": format!("{} {}", if at == 0 { "soup" } else { word }, numbers.fetch_add(1, Relaxed) + 3)});
         let reply = match question.split_once(' ') {
             Some(("bill", _)) => "Billing".to_owned(),
@@ -198,7 +199,11 @@ fn a_writer_that_is_of_no_use_is_given_up_with_the_reason() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
     let ended = init(&bench, "tools.json", &url, &["--writer-timeout", "1"]);
-    assert!(ended.stderr.contains("the request timed out"), "{}", ended.stderr);
+    assert!(
+        ended.stderr.contains("the request timed out"),
+        "{}",
+        ended.stderr
+    );
 
     let foreign = run(&bench, &["init", "tools.json", "--writer", &nonsense.url]);
     assert!(

@@ -11,7 +11,7 @@ use tina_trainer::{ConstrainedSpan, SequenceLimits, TrainingSequence};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batch {
-    /// The version from which the step starts.
+    /// The policy version that the training step starts from.
     pub version: PolicyVersion,
     /// The groups in the order in which they were sent.
     pub groups: Vec<Group>,
@@ -21,7 +21,8 @@ pub struct Batch {
 pub struct Group {
     /// The coordinator's id of the group.
     pub id: u64,
-    /// The samples, sorted by index. They share a prompt or, for episodes, a conversation prefix.
+    /// The group's samples, sorted by index. Completions share a prompt, and multi-turn episodes
+    /// share a conversation prefix.
     pub samples: Vec<ScoredSample>,
 }
 
@@ -32,7 +33,7 @@ pub struct ScoredSample {
     /// The sequences to train on: the completion, or each conversation of an episode. The list is
     /// empty if no token was sampled.
     pub sequences: Vec<TrainingSequence>,
-    /// The reward is `None` if the sample is unscored.
+    /// The sample's reward, or `None` if it could not be scored.
     pub reward: Option<f64>,
     /// Whether the sample was cut off at the token limit.
     pub truncated: bool,
@@ -70,7 +71,8 @@ impl Batch {
     }
 }
 
-/// The sampled tokens and log-probs that have not been assigned to a conversation yet.
+/// The remaining sampled tokens and log-probs of an episode, while they are being divided among its
+/// conversations.
 struct SampledTokens<'a> {
     tokens: &'a [u32],
     logprobs: &'a [f32],
@@ -81,11 +83,11 @@ struct SampledTokens<'a> {
 #[derive(Debug)]
 pub struct BatchAssembler {
     limits: SequenceLimits,
-    /// The version from which the step starts.
+    /// The policy version that the training step starts from.
     current: PolicyVersion,
-    /// The earlier versions that may have sampled its tokens.
+    /// The earlier policy versions that are allowed to have sampled the batch's tokens.
     known: Vec<PolicyVersion>,
-    /// How many groups were announced.
+    /// The number of groups that the coordinator announced for this batch.
     expected: u32,
     groups: Vec<Group>,
     error: Option<String>,
@@ -210,7 +212,9 @@ impl BatchAssembler {
         }
         if !sampled.tokens.is_empty() {
             let count = sampled.tokens.len();
-            return Err(format!("{count} tokens belong to no conversation"));
+            return Err(format!(
+                "{count} tokens belong to no conversation: the episode has more sampled tokens than its turns account for"
+            ));
         }
         Ok(ScoredSample {
             index: completion.sample_index,
@@ -239,7 +243,7 @@ impl BatchAssembler {
             let (turn_tokens, rest) = sampled
                 .tokens
                 .split_at_checked(count)
-                .ok_or("it has too few tokens")?;
+                .ok_or("the episode has too few tokens for its turns")?;
             sampled.tokens = rest;
             sampled.logprobs = sampled.logprobs.get(count..).unwrap_or_default();
             if at > 0 {
@@ -272,8 +276,9 @@ impl BatchAssembler {
         })
     }
 
-    /// Returns the sum and the maximum of the tokens' staleness. Every token must have been sampled
-    /// by the current version or by one that was announced.
+    /// Returns the sum and the maximum of the tokens' staleness, in policy versions. Fails if a
+    /// token was sampled by a version that is neither the current one nor listed in the
+    /// coordinator's `BeginStep` message.
     fn staleness(&self, completion: &Completion) -> Result<(u64, u64), String> {
         let spans = &completion.versions;
         let current = &self.current;
@@ -303,8 +308,8 @@ impl BatchAssembler {
     }
 }
 
-/// Checks that the step starts from the learner's current version, and that no announced version
-/// contradicts the learner's history.
+/// Checks that the step starts from the learner's current policy version, and that the older
+/// versions listed by the coordinator agree with the learner's own history.
 fn check_versions(
     requested: &PolicyVersion,
     announced: &[PolicyVersion],

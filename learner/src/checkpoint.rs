@@ -63,14 +63,14 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> CheckpointError + '_ {
 pub struct Checkpoint {
     pub model_digest: String,
     pub version: PolicyVersion,
-    /// The version from which the last step started. Version 0 has none.
+    /// The policy version before the last training step, or `None` at version 0.
     pub parent: Option<PolicyVersion>,
     pub updates: u64,
     /// The adapter as safetensors.
     pub adapter: Arc<[u8]>,
     /// The optimizer state (Adam's moments) in safetensors format.
     pub optimizer: Vec<u8>,
-    /// The result of the step that made `version`.
+    /// The result of the training step that produced `version`.
     pub result: Option<StepResult>,
 }
 
@@ -96,8 +96,8 @@ pub struct CheckpointStore {
 }
 
 impl CheckpointStore {
-    /// `folder` is created when the first checkpoint is written. Checkpoints of other runs in the
-    /// same folder are neither read nor removed.
+    /// Creates a store in `folder`, which is created when the first checkpoint is written.
+    /// Checkpoints of other runs in the same folder are neither read nor removed.
     pub fn new(folder: impl Into<PathBuf>, run_id: &str) -> Self {
         let suffix = hex(&sha256(run_id.as_bytes())[..4]);
         Self {
@@ -111,7 +111,7 @@ impl CheckpointStore {
         &self.folder
     }
 
-    /// Writes `checkpoint`, then removes all others of this run except the one before it.
+    /// Writes `checkpoint`, and deletes this run's other checkpoints except for the preceding one.
     pub fn save(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointError> {
         fs::create_dir_all(&self.folder).map_err(io_error(&self.folder))?;
         self.sweep()?;
@@ -126,8 +126,8 @@ impl CheckpointStore {
 
         let target = self.folder.join(&name);
         if target.exists() {
-            // This step was repeated. A folder can't be renamed over another, so move the old one
-            // away.
+            // A checkpoint for this step already exists, because the step was repeated. A folder
+            // can't be renamed over another, so move the old checkpoint away first.
             let old = self.folder.join(format!("{TEMPORARY}{name}.old"));
             fs::rename(&target, &old).map_err(io_error(&target))?;
         }
@@ -270,7 +270,10 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
     let state: CheckpointState = serde_json::from_slice(&state_json)
         .map_err(|error| damaged(folder, STATE, error.to_string()))?;
     if state.format != FORMAT {
-        let reason = format!("format {} is not supported", state.format);
+        let reason = format!(
+            "checkpoint format {} is not supported by this version of Tina",
+            state.format
+        );
         return Err(damaged(folder, STATE, reason));
     }
     let result = if state.has_result {

@@ -29,10 +29,12 @@ pub(crate) type End = session::End<LearnerError>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LearnerError {
-    /// The coordinator ended this learner, but the run isn't over.
+    /// The coordinator told this learner to stop before the run had finished. The string is the
+    /// reason.
     #[error("stopped by the coordinator before the run finished: {0}")]
     Stopped(String),
-    /// The coordinator is unreachable or rejects this learner. For other ranks, the peer is rank 0.
+    /// The connection to the coordinator failed or was rejected. On a data-parallel rank other than
+    /// rank 0, the failed connection is the one to rank 0.
     #[error(transparent)]
     Session(#[from] SessionError),
     #[error("{0}")]

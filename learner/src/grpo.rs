@@ -27,10 +27,12 @@ use crate::{
     seed,
 };
 
-/// The learner gives up after this many steps in a row whose gradient is not finite.
+/// The number of consecutive steps with a non-finite gradient after which the learner stops with an
+/// error.
 const MAX_SKIPPED: u32 = 3;
 
-/// The number of past policy versions to remember. It exceeds the staleness that a run may allow.
+/// The number of past policy versions to remember. It is larger than any `algorithm.max_staleness`
+/// that a run may set.
 const MAX_HISTORY: usize = 256;
 
 /// The outcome of an SFT or GRPO step.

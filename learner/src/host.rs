@@ -4,7 +4,8 @@ use std::fs;
 
 use tina_proto::v1::DeviceInfo;
 
-/// Describes the device "cpu" or "cuda:N" for the coordinator. `numerics` may be incomplete.
+/// Describes the device ("cpu" or "cuda:N") for the coordinator. `numerics` identifies the
+/// arithmetic that the model uses on it, and may be incomplete.
 pub(crate) fn device_info(device: &str, numerics: String) -> DeviceInfo {
     tina_net::host::device_info(
         device,

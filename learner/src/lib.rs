@@ -7,7 +7,7 @@
 //! - The same batch on the same state gives the same adapter bytes, resumed or not, with one rank
 //!   or several.
 //! - A batch is trained on only if its tokens were sampled by versions that the run allows.
-//! - If a step has a checkpoint, that is on disk before the next step begins.
+//! - When a step is checkpointed, the checkpoint is on disk before the next step begins.
 //!
 //! - `service`: carries messages between the coordinator and the run
 //! - [`LearnerRun`]: wraps the trainer (`tina-trainer`), which implements losses, gradients and the

@@ -17,7 +17,7 @@ use crate::{
     teacher::Teacher,
 };
 
-/// The loaded model of a run. Every rank of its learner needs it.
+/// A run's loaded model and settings. Each data-parallel rank of the learner has its own copy.
 #[derive(Clone, Debug)]
 pub struct LearnerModel {
     /// The run's settings. If the config sets no memory limit, an estimate is filled in.
@@ -27,9 +27,9 @@ pub struct LearnerModel {
     pub digest: String,
     /// Compiles the grammars for constrained decoding.
     pub grammars: Option<Arc<GrammarCompiler>>,
-    /// The run's other ranks, if this is rank 0 and has any.
+    /// The other data-parallel ranks. Only rank 0 of a multi-rank run has them.
     pub ranks: Option<SharedRanks>,
-    /// The run's teacher, if this is rank 0 and the config has one.
+    /// The teacher for distillation, if the config has one. Only rank 0 loads it.
     pub teacher: Option<Arc<Teacher>>,
 }
 
@@ -90,7 +90,8 @@ impl LearnerModel {
         }
     }
 
-    /// Makes `ranks` compute a share of every later gradient.
+    /// Enables data-parallel training, so that `ranks` compute some micro-batches of every later
+    /// step.
     pub(crate) fn share_with(&mut self, mut ranks: ConnectedRanks) {
         ranks.own = self.identity();
         self.ranks = Some(Arc::new(Mutex::new(ranks)));

@@ -16,7 +16,8 @@ use crate::{
     settings::TrainSettings,
 };
 
-/// The size limit for the log-prob mismatches in a step's result. Samples beyond it are omitted.
+/// The maximum size of the list in a step's result that reports log-prob mismatches between learner
+/// and sampler. Samples that don't fit are left out of the list.
 const MAX_LOGPROB_MISMATCH_BYTES: usize = 1 << 20;
 
 /// The rewards of a batch, minus the KL penalty if that is applied to the reward.
@@ -25,7 +26,7 @@ pub(crate) struct Rewards {
     pub(crate) each: Vec<Vec<Option<f64>>>,
     /// The mean KL estimate per token. It is 0 if the KL penalty isn't applied to the reward.
     pub(crate) mean_kl: f64,
-    /// The cost of the reference model's forward passes.
+    /// The token count and timings of the reference model's forward passes.
     pub(crate) cost: ForwardOutput,
 }
 
@@ -112,7 +113,8 @@ pub(crate) fn sft_sequences(batch: &Batch) -> Vec<TrainingSequence> {
         sequence.logprobs = Arc::default();
         sequence.grammars = Arc::default();
     }
-    // Several completions of one prompt already share that whole prompt, which saves more work.
+    // If a prompt has several completions, they already share the whole prompt as their prefix.
+    // That saves more work than sharing a prefix between different prompts.
     if batch.groups.iter().any(|group| group.samples.len() > 1) {
         return sequences;
     }
@@ -209,7 +211,7 @@ pub(crate) fn logprob_mismatches(batch: &Batch, computed: &[Arc<[f32]>]) -> Vec<
         let sequences = sample.sequences.iter().zip(&mut logprobs);
         let pairs =
             sequences.flat_map(|(sequence, learner)| sequence.logprobs.iter().zip(learner.iter()));
-        // The cast limits differences to 32 nats.
+        // The cast to a small integer saturates, which caps each log-prob difference at 32 nats.
         let differences =
             pairs.map(|(sampled, learner)| ((learner - sampled) * 1000.0).round() as i16);
         let thousandths: Vec<u8> = differences.flat_map(i16::to_le_bytes).collect();

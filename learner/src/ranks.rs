@@ -5,8 +5,8 @@
 //! 2. The other ranks connect there and load the frozen model.
 //! 3. For each gradient they receive the adapter and some micro-batches, and return gradient sums.
 //!
-//! The result is bit-identical to training on rank 0 alone. A rank that disconnects, times out or
-//! sends an invalid reply only costs time, because the others recompute its share.
+//! The result is bit-identical to training on a single rank. A rank that disconnects, times out or
+//! sends an invalid reply only costs time, because the others recompute its micro-batches.
 //!
 //! - `listener` opens the port that ranks connect to.
 //! - `server` implements the gRPC service, and exposes the connected ranks to the trainer.

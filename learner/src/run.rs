@@ -29,14 +29,16 @@ pub struct LearnerRun {
     pub(crate) history: Vec<PolicyVersion>,
     /// The result of the step that produced the current version. Version 0 has none.
     pub(crate) result: Option<StepResult>,
-    /// How many of the last steps were skipped because their gradient wasn't finite.
+    /// The number of consecutive steps, up to the latest one, that were skipped because their
+    /// gradient wasn't finite.
     pub(crate) skipped: u32,
-    /// The log-probs of the probe sequence under the current version, starting at its second token.
+    /// The current policy's log-probs for the probe, a short fixed sequence that verifies weight
+    /// sync. They start at its second token.
     pub(crate) probe_logprobs: Vec<f32>,
     checkpoints: CheckpointStore,
-    /// What was wrong with the checkpoints that were skipped when the run was opened.
+    /// The errors of the corrupt checkpoints that were skipped when the run was opened.
     damage: String,
-    /// The newest version that is on disk.
+    /// The newest policy version that has a checkpoint on disk.
     saved: Option<PolicyVersion>,
     /// How long the last checkpoint took, for the metrics of the next step.
     pub(crate) seconds_checkpoint: f64,
@@ -73,7 +75,8 @@ impl LearnerRun {
                  start a new run from the last adapter (lora.init_from)"
             )
         });
-        // If no checkpoint was due yet, the steps can be repeated from the seed.
+        // If the run stopped before its first checkpoint was due, start again from the seed and
+        // repeat the steps.
         let train = &model.settings.train;
         if resume.step >= train.checkpoint_every(resume.step) || train.init_from.is_some() {
             return Err(missing);
@@ -229,7 +232,8 @@ impl LearnerRun {
         Ok(decoder.sequence_log_probs(probe, Some(adapter), &Distribution::FULL)?)
     }
 
-    /// Builds the Ready message. `device` is the model's device, spelled as the user gave it.
+    /// Builds the Ready message, which tells the coordinator that the learner can train. `device`
+    /// is the model's device, spelled as the user gave it.
     pub(crate) fn ready(&self, device: &str) -> Result<LearnerReady, LearnerError> {
         Ok(LearnerReady {
             model_digest: self.model.digest.clone(),
@@ -250,7 +254,7 @@ impl LearnerRun {
         })
     }
 
-    /// Whether the newest version has to be on disk before the next step.
+    /// Returns whether a checkpoint must be written before the next step.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
         let step = self.version.step;
         step.is_multiple_of(self.model.settings.train.checkpoint_every(step))

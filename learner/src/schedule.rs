@@ -4,11 +4,12 @@ use std::f64::consts::PI;
 
 use tina_config::LearnerSection;
 
-/// The learning rate of the step with index `step` (0 is the first: it turns version 0 into
-/// version 1).
+/// Returns the learning rate for `step`. Steps are counted from 0, so step 0 turns policy version 0
+/// into version 1.
 ///
-/// In the warm-up it is `lr * (step + 1) / (warmup_steps + 1)`, so the first step moves too. The
-/// cosine ends at the step with index `schedule_steps`. With 0 the rate stays at `lr`.
+/// During warm-up the rate is `lr * (step + 1) / (warmup_steps + 1)`, so even the first step has a
+/// non-zero rate. The cosine decay ends at step `schedule_steps`. If `schedule_steps` is 0, there
+/// is no decay.
 pub fn lr(config: &LearnerSection, step: u64) -> f64 {
     // `Settings::from_spec` rejects a run without a learning rate.
     let highest = config.lr.unwrap_or(0.0);

@@ -1,4 +1,5 @@
-//! The seeds of everything random in training. Each depends on the run's seed and its purpose.
+//! Derives the random seeds for training. Each seed depends on the run's seed and on what it is
+//! used for.
 
 use tina_proto::version::sha256;
 

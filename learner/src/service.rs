@@ -58,7 +58,7 @@ pub struct LearnerOptions {
     pub coordinator: ClientOptions,
     /// The learner's name. It stays the same over reconnects.
     pub learner_id: String,
-    /// "cpu" or "cuda:N".
+    /// The device to train on: "cpu" or "cuda:N".
     pub device: String,
     /// The folder for checkpoints. `None` means `checkpoints` in the run's folder.
     pub state_dir: Option<PathBuf>,
@@ -126,8 +126,8 @@ pub async fn run(
     Ok(())
 }
 
-/// The result of the compute thread: the run, if it could be opened, and the message to send after
-/// its adapter is published.
+/// The result of loading or training on the compute thread. It holds the run's state, unless
+/// opening the run failed, and the message to send to the coordinator once the adapter is uploaded.
 type ComputeResult = (Option<LearnerRun>, Result<Message, LearnerError>);
 
 /// The result of the thread that writes a checkpoint.
@@ -138,16 +138,18 @@ struct Learner {
     /// The GPU-to-GPU connections for weight sync.
     links: NcclTransport,
     listener: Option<RankListener>,
-    /// The run. It is `None` while `task` or `saving` owns it.
+    /// The run's training state. It is `None` while a background task (`task` or `saving`) owns it.
     run: Option<LearnerRun>,
-    /// The running load or training step. It continues if the connection is lost.
+    /// The background task that loads the model or runs a training step. It continues if the
+    /// connection is lost.
     task: Option<JoinHandle<ComputeResult>>,
     /// The checkpoint that is being written, if there is one.
     saving: Option<JoinHandle<SaveResult>>,
     progress: Progress,
-    /// The content of heartbeats, except for the progress.
+    /// The status that is reported in heartbeats. The step's progress is added when a heartbeat is
+    /// sent.
     activity: LearnerHeartbeat,
-    /// The batch that is arriving.
+    /// The batch that is currently being received from the coordinator.
     batch: Option<BatchAssembler>,
 }
 
@@ -155,8 +157,9 @@ const LOADING: &str = "loading";
 const LEARNING: &str = "learning";
 
 impl Learner {
-    /// Runs one session after the other until the run is over, and returns the reason. The future
-    /// is boxed, so that it is compiled here and not in every program that awaits it.
+    /// Serves the coordinator, reconnecting as needed, until the run is over. Returns the reason
+    /// for stopping. The future is boxed so that it is compiled once, in this crate, and not in
+    /// every program that awaits it.
     fn work<'a>(
         &'a mut self,
         shutdown: BoxFuture<'a, ()>,
@@ -166,7 +169,7 @@ impl Learner {
         session::run(self, id, give_up_after, shutdown).boxed()
     }
 
-    /// Cancels the current step, and saves what is not on disk yet.
+    /// Cancels the current step, and writes a checkpoint if the latest version has none.
     async fn finish(&mut self) -> Result<(), LearnerError> {
         self.progress.cancel();
         // If the model is still loading, nothing is lost.
@@ -400,8 +403,8 @@ impl Role for Learner {
         // coordinator.
         let mut publishing: Option<BoxFuture<'static, Result<Message, End>>> = None;
         loop {
-            // A step from the previous connection may still be running, so Welcome is handled after
-            // it.
+            // A training step from the previous connection may still be running. The coordinator's
+            // Welcome message is handled only after that step has finished.
             if self.task.is_none()
                 && self.saving.is_none()
                 && let Some(welcome) = welcome.take()
@@ -411,7 +414,8 @@ impl Role for Learner {
             tokio::select! {
                 biased;
                 _ = heartbeats.tick() => {
-                    // If the channel is full, other messages show that the learner is alive.
+                    // If the channel is full, the heartbeat is dropped, because the queued messages
+                    // already show that the learner is alive.
                     let _ = session.sender().try_send(self.heartbeat());
                 }
                 Some(computed) = OptionFuture::from(self.task.as_mut()) => {
@@ -451,7 +455,8 @@ impl Role for Learner {
         Some(Message::Failed(LearnerFailed { error }))
     }
 
-    /// `Aborted` before Welcome means that the run already has another learner.
+    /// Returns whether a gRPC status means that the coordinator rejects this learner. Before the
+    /// Welcome message, `Aborted` means that the run already has another learner.
     fn is_refusal(code: Code, welcomed: bool) -> bool {
         session::is_refusal(code) || (code == Code::Aborted && !welcomed)
     }

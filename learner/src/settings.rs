@@ -47,7 +47,8 @@ pub struct TrainSettings {
     /// The memory limit of the process in bytes, which is met by activation checkpointing. `None`
     /// means no limit.
     pub memory: Option<usize>,
-    /// The sequence whose log-probs prove that learner and workers hold the same adapter.
+    /// The probe: a short fixed token sequence that verifies weight sync. The learner's and the
+    /// workers' log-probs for it must agree.
     pub probe: Vec<u32>,
 }
 
@@ -57,12 +58,13 @@ pub struct Settings {
     /// The run's folder on the coordinator's machine.
     pub run_dir: String,
     pub source: ModelSource,
-    /// The type in which the base model computes.
+    /// The dtype of the base model.
     pub dtype: Dtype,
     /// The maximum length of a prompt plus its completion, in tokens.
     pub max_sequence_tokens: usize,
     pub train: TrainSettings,
-    /// The run specification, reduced to the config keys whose change makes a learner reload.
+    /// The part of the run specification that the model was loaded with. If any config key in it
+    /// changes, the learner must reload the model.
     pub loaded_with: RunSpec,
 }
 

@@ -17,7 +17,7 @@ const MAX_DIFFERENCE: f32 = 10.0;
 /// The batch size of requests to a teacher server. It is small so that responses arrive quickly.
 const TEXTS_PER_REQUEST: usize = 16;
 
-/// The teacher of a run, from its specification.
+/// The settings of the teacher model for on-policy distillation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TeacherSettings {
     pub section: TeacherSection,
@@ -138,7 +138,7 @@ impl Teacher {
     /// after group normalisation, so groups with equal rewards still have a learning signal.
     ///
     /// Also returns the mean of `log p_policy - log p_teacher`, which estimates the KL divergence
-    /// from the teacher, and the cost of the passes for it.
+    /// from the teacher, and the cost of the forward passes that were needed to compute it.
     pub(crate) fn add_distillation_advantages(
         &self,
         trainer: &Trainer,

@@ -80,7 +80,7 @@ pub(crate) fn settings() -> TrainSettings {
     TrainSettings::new(config(), vec![1, 2, 3, 4])
 }
 
-/// The model of [`decoder`] in a run with these settings.
+/// Returns the tiny test model ([`decoder`]), set up for a run with the given training settings.
 pub(crate) fn model(train: TrainSettings) -> LearnerModel {
     let spec = run_spec(Path::new("unused"), config());
     LearnerModel {

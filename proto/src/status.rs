@@ -13,9 +13,9 @@ impl Phase {
 }
 
 impl RunStatus {
-    /// The tokens per second that a worker sampled in the last step. A worker's own figure covers only
-    /// one heartbeat and is 0 while the learner computes, so it is used only until the worker has been
-    /// part of a step.
+    /// Returns a worker's throughput in tokens/s during the last training step. Until the worker
+    /// has contributed to a step, the rate from its latest heartbeat is used instead. That rate is
+    /// less useful, because it covers a short interval and is 0 while the learner trains.
     pub fn sampling_throughput(&self, worker: &WorkerStatus) -> f64 {
         if let Some(step) = self.tail.last()
             && step.seconds_sample > 0.0
@@ -31,7 +31,8 @@ impl RunStatus {
 }
 
 impl WorkerStatus {
-    /// The worker's state without the reason that may follow it, such as `lost`.
+    /// Returns the name of the worker's state, such as `lost`, without the explanation that may
+    /// follow the name.
     pub fn state_name(&self) -> &str {
         self.state.split(':').next().unwrap_or_default()
     }

@@ -11,7 +11,7 @@ pub const DIGEST_BYTES: usize = 32;
 /// A SHA-256 digest, usually of an adapter file.
 pub type Digest = [u8; DIGEST_BYTES];
 
-/// A digest of the wrong length arrived.
+/// The error for a policy version whose digest doesn't have the length of a SHA-256.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "policy version of step {step}: its digest has {found} bytes, a SHA-256 has {DIGEST_BYTES}"
@@ -27,7 +27,7 @@ pub fn sha256(bytes: &[u8]) -> Digest {
     hash.finish()
 }
 
-/// Computes the SHA-256 of bytes that come in parts.
+/// Computes a SHA-256 incrementally.
 #[derive(Clone)]
 pub struct Sha256(Context);
 
@@ -78,12 +78,12 @@ impl PolicyVersion {
         }
     }
 
-    /// The version of `step` whose adapter file has this content.
+    /// Returns the policy version for `step`, with the digest of the adapter file `bytes`.
     pub fn from_bytes(step: u64, bytes: &[u8]) -> Self {
         Self::new(step, sha256(bytes))
     }
 
-    /// The digest, if it has the right length.
+    /// Returns the digest, or an error if it doesn't have the length of a SHA-256.
     pub fn checked_digest(&self) -> Result<Digest, BadDigest> {
         self.digest.as_slice().try_into().map_err(|_| BadDigest {
             step: self.step,

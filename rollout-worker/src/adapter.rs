@@ -1,4 +1,6 @@
-//! Prepares an adapter for the engine: reads, checks, packs and probes it on another thread.
+//! Prepares an adapter for the engine on another thread. The adapter is parsed, validated and
+//! repacked for matmuls, and its log-probs on a fixed test sequence (the probe) are computed to
+//! verify the weight sync.
 //!
 //! The engine keeps sampling meanwhile, and switches to the new adapter between two decoding steps.
 
@@ -10,7 +12,8 @@ use tina_sampler::PolicyAdapter;
 
 use crate::check::RunPlan;
 
-/// Prepares a run's adapters. It may be used on any thread while the engine samples.
+/// Prepares a run's adapters for sampling. The loader may be used on any thread while the engine
+/// samples.
 #[derive(Clone, Debug)]
 pub(crate) struct AdapterLoader {
     pub(crate) decoder: Arc<Decoder>,
@@ -22,7 +25,8 @@ pub(crate) struct AdapterLoader {
 pub(crate) struct ReadyAdapter {
     pub(crate) adapter: PolicyAdapter,
     /// The message to send to the coordinator once the engine uses this adapter. It holds the
-    /// log-probs of the run's probe sequence, which the coordinator compares with the learner's.
+    /// log-probs of a fixed test sequence, which the coordinator compares with the learner's to
+    /// verify the weight sync.
     pub(crate) acknowledgement: AdapterLoaded,
 }
 
@@ -41,7 +45,8 @@ impl AdapterLoader {
         self.prepare(version, adapter)
     }
 
-    /// Computes the log-probs of the probe with an adapter. It fails if they are not finite.
+    /// Computes the adapter's log-probs for the probe, a short fixed sequence that verifies weight
+    /// sync. Fails if they are not finite.
     pub(crate) fn prepare(
         &self,
         version: PolicyVersion,
@@ -54,7 +59,7 @@ impl AdapterLoader {
             .map_err(|error| explain(&version, &error))?;
         if let Some(bad) = probe_logprobs.iter().find(|logprob| !logprob.is_finite()) {
             return Err(format!(
-                "adapter {}: a log-prob of the probe is {bad}",
+                "adapter {}: a log-prob of the probe is {bad}, but it must be finite (the probe is the test sequence that verifies weight sync)",
                 version.short()
             ));
         }

@@ -7,10 +7,10 @@ use tina_model::{LoraConfig, ModelConfig};
 use tina_proto::v1::{RunSpec, Sample, SampleFailed, SamplingParams};
 use tina_sampler::{Request, sampling_distribution};
 
-/// The most samples that one message may ask for.
+/// The maximum number of completions that one message from the coordinator may request.
 const MAX_INDICES: usize = 4096;
 
-/// A run as the Welcome describes it, with its config parsed.
+/// The run specification from the coordinator's Welcome message, with its config parsed.
 #[derive(Clone, Debug)]
 pub struct ParsedRunSpec {
     pub spec: RunSpec,
@@ -33,16 +33,16 @@ impl ParsedRunSpec {
     }
 }
 
-/// The part of a run's specification that this crate uses, checked.
+/// The validated settings that a rollout worker needs from the run specification.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RunPlan {
     pub seed: u64,
     pub lora: LoraConfig,
     pub probe: Vec<u32>,
     pub vocab_size: usize,
-    /// The limit for prompt and completion together.
+    /// The maximum length of a prompt plus its completion, in tokens.
     pub max_sequence_tokens: usize,
-    /// How a new adapter replaces the one before.
+    /// How a new adapter replaces the old one while completions are being sampled.
     pub swap: AdapterSwap,
 }
 
@@ -60,7 +60,7 @@ pub fn run_plan(run: &ParsedRunSpec, model: &ModelConfig) -> Result<RunPlan, Str
     let probe = &spec.probe_tokens;
     if probe.len() < 2 || probe.len() > longest {
         return Err(format!(
-            "a probe of {} tokens is invalid: it must have 2 to {longest}",
+            "a probe of {} tokens is invalid: it must have 2 to {longest} tokens (the probe is the test sequence that verifies weight sync)",
             probe.len()
         ));
     }
@@ -113,7 +113,7 @@ fn request(sample: Sample, plan: &RunPlan) -> Result<Request, String> {
     let wrong_key = |key: Vec<u8>| format!("the prompt key has {} bytes, not 32", key.len());
     let version = sample
         .version
-        .ok_or("the request names no policy version")?;
+        .ok_or("the sampling request has no policy version")?;
     let digest = version.checked_digest();
     digest.map_err(|error| error.to_string())?;
     let params = sample.params.ok_or("no sampling parameters")?;

@@ -22,7 +22,7 @@ pub(crate) struct AdapterFetch {
     /// The size that the coordinator announced, or 0 if it is unknown.
     pub(crate) bytes: u64,
     pub(crate) max_bytes: u64,
-    /// The NCCL link over which the learner sends the adapter, if it does.
+    /// The NCCL link over which the learner sends the adapter, or `None` if NCCL isn't used.
     pub(crate) gpu_link: Option<Vec<u8>>,
     pub(crate) coordinator: GrpcTransport,
     pub(crate) links: NcclTransport,

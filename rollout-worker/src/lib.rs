@@ -3,7 +3,7 @@
 //! [`run`] connects to the coordinator, loads the run's model, and then loads adapters and samples
 //! completions as the coordinator commands. The inference engine is in `tina-sampler`.
 //!
-//! Pure modules first, those with sockets and threads last:
+//! The modules are listed from those without I/O to those that use sockets and threads:
 //! - [`check`] validates the coordinator's messages before memory is allocated for them.
 //! - `samples`: the samples that the coordinator has asked for, until they are acknowledged.
 //! - `state`: which actions follow from each command and event.

@@ -14,14 +14,15 @@ const MAX_COMPLETIONS: usize = 8192;
 /// its log-prob.
 const MAX_TOKENS: usize = 32 << 20;
 
-/// The samples by group and index.
+/// The completions that the coordinator has requested, keyed by group id and index in the group.
 #[derive(Debug, Default)]
 pub(crate) struct Samples(BTreeMap<(u64, u32), RequestedSample>);
 
 #[derive(Debug)]
 struct RequestedSample {
     request: Arc<Request>,
-    /// The number of the connection on which the sample was last requested.
+    /// The connection on which the sample was last requested. Connections to the coordinator are
+    /// numbered consecutively.
     epoch: u64,
     /// The finished completion, or `None` while the engine is still sampling it.
     completion: Option<Completion>,
@@ -69,8 +70,9 @@ impl Samples {
         needed
     }
 
-    /// Keeps a completion of `request` until it is acknowledged. If there are too many, the oldest
-    /// groups are dropped, and the coordinator asks for them again. Returns how many were dropped.
+    /// Stores a finished completion of `request` until the coordinator acknowledges it. If too many
+    /// are stored, the oldest groups are dropped, and the coordinator will request them again.
+    /// Returns how many were dropped.
     pub(crate) fn complete(&mut self, request: &Arc<Request>, completion: Completion) -> usize {
         let name = (request.id, completion.sample_index);
         let asked = self.0.entry(name).or_insert_with(|| RequestedSample {
@@ -106,8 +108,8 @@ impl Samples {
         });
     }
 
-    /// Forgets samples whose completions are in the journal, or that nobody wants any more. Without
-    /// indices it forgets the whole group.
+    /// Removes samples that the coordinator has saved or cancelled. If `indices` is empty, removes
+    /// all samples of group `id`.
     pub(crate) fn forget(&mut self, id: u64, indices: &[u32]) {
         self.0.retain(|(group, index), _| {
             *group != id || !(indices.is_empty() || indices.contains(index))
@@ -166,7 +168,8 @@ mod tests {
         completions.map(|c| (c.group_id, c.sample_index)).collect()
     }
 
-    /// Which samples are new to the engine, and which it has to cancel.
+    /// Requests the samples `all`, and returns the indices that the engine must start and those
+    /// that it must cancel.
     fn ask(samples: &mut Samples, of: &Arc<Request>, all: &[u32], epoch: u64) -> [Vec<u32>; 2] {
         let needed = samples.ask(of, all, epoch);
         [needed.new, needed.cancelled]

@@ -51,19 +51,20 @@ pub struct WorkerOptions {
     pub coordinator: ClientOptions,
     /// The worker's name. It is unique in the run, and stays the same over reconnects.
     pub worker_id: String,
-    /// "cpu" or "cuda:N".
+    /// The device to sample on: "cpu" or "cuda:N".
     pub device: String,
     /// How many sequences are sampled at a time. `None` leaves that to the coordinator's config.
     pub slots: Option<u32>,
     /// Whether the run's learner is colocated in this process. The two then share one copy of the
     /// model.
     pub with_learner: bool,
-    /// The worker ends after this time without contact.
+    /// The worker exits after this long without contact with the coordinator.
     pub give_up_after: Duration,
 }
 
 impl WorkerOptions {
-    /// Uses the CPU and the coordinator's slots, and gives up after two minutes without contact.
+    /// Returns the default options: sample on the CPU, let the coordinator set the number of
+    /// concurrent sequences, and exit after two minutes without contact.
     pub fn new(coordinator: ClientOptions, worker_id: impl Into<String>) -> Self {
         Self {
             coordinator,
@@ -84,10 +85,12 @@ pub enum WorkerError {
     /// The model or the device can't be used.
     #[error(transparent)]
     Model(#[from] ModelError),
-    /// The coordinator's specification doesn't fit this model or this program.
+    /// The run specification from the coordinator is incompatible with the model or with this build
+    /// of Tina.
     #[error("the run's specification: {0}")]
     Spec(String),
-    /// The coordinator ended this worker, but the run isn't over.
+    /// The coordinator told this worker to stop before the run had finished. The string is the
+    /// reason.
     #[error("the coordinator stopped this worker before the end of the run: {0}")]
     Stopped(String),
     #[error("{0}")]
@@ -197,7 +200,7 @@ impl Worker {
             Action::Fail(problem) => {
                 let url = &self.options.coordinator.url;
                 let problem = format!(
-                    "the coordinator at {url} breaks the protocol: {problem}; is it of another version?"
+                    "the coordinator at {url} breaks the protocol: {problem}; check that it runs the same version of Tina as this worker"
                 );
                 return Err(WorkerError::Other(problem).into());
             }
@@ -408,7 +411,7 @@ fn kv_bytes(
         workers.clear();
     }
     if workers.iter().all(|worker| worker.device != options.device) {
-        // This worker was started by hand.
+        // This worker was started manually and isn't in the config, so add it to the memory plan.
         workers.push(WorkerSection {
             device: options.device.clone(),
             slots: options.slots,
@@ -432,10 +435,11 @@ fn slots(own: Option<u32>, offer: &WorkerWelcome) -> Result<[u32; 2], WorkerErro
     };
     if !(1..=MAX_SLOTS).contains(&slots) {
         return Err(WorkerError::Spec(format!(
-            "{slots} slots are invalid: the number must be 1 to {MAX_SLOTS}"
+            "{slots} slots are invalid: the number must be 1 to {MAX_SLOTS} (a slot is one concurrently sampled sequence)"
         )));
     }
-    // If the user set the number of slots, it doesn't change.
+    // If the user set the number of concurrent sequences, the engine doesn't scale it
+    // automatically.
     let most = match own {
         Some(_) => slots,
         None => offer.max_slots.clamp(slots, MAX_SLOTS),

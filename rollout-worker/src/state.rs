@@ -1,5 +1,5 @@
-//! A worker's decisions (pure): commands, engine events and lost connections come in; messages and
-//! actions go out. [`crate::service`] carries them out.
+//! A rollout worker's state machine, which does no I/O. Its inputs are commands, engine events and
+//! lost connections. Its outputs are messages and actions, which [`crate::service`] carries out.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -17,7 +17,7 @@ use crate::{
     samples::Samples,
 };
 
-/// The most commands that may wait for the model or an adapter.
+/// The maximum number of commands that may be queued while the model or an adapter is loading.
 const MAX_PENDING: usize = 4096;
 
 /// What the service loop has to do.
@@ -26,13 +26,14 @@ pub(crate) enum Action {
     /// Load this run's model, then call [`WorkerState::model_loaded`].
     LoadModel {
         run: Arc<ParsedRunSpec>,
-        /// The coordinator's settings for slots and KV cache memory.
+        /// The coordinator's settings for the number of concurrent sequences and for KV cache
+        /// memory.
         offer: WorkerWelcome,
     },
     /// Fetch this adapter and prepare it for the engine, then call [`WorkerState::fetched`].
     Fetch {
         version: PolicyVersion,
-        /// The size that was announced, or 0 if it isn't known.
+        /// The adapter's size in bytes according to the coordinator, or 0 if it is unknown.
         bytes: u64,
         /// The NCCL link over which the learner sends the adapter. Without one, or if it fails, the
         /// adapter is fetched over gRPC.
@@ -40,9 +41,11 @@ pub(crate) enum Action {
     },
     Engine(EngineCommand),
     Stop(WorkerStop),
-    /// Fail, because the coordinator broke the protocol.
+    /// Stop the worker with an error, because the coordinator violated the protocol. The string
+    /// describes the violation.
     Fail(String),
-    /// Fail, because the run's config can't be read.
+    /// Stop the worker with an error, because the run's config can't be parsed. The string is the
+    /// parse error.
     BadConfig(String),
 }
 
@@ -50,7 +53,8 @@ pub(crate) enum Action {
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedModel {
     pub(crate) run: Arc<ParsedRunSpec>,
-    /// The message that announces the model to each coordinator.
+    /// The Ready message that describes the model. It is sent to the coordinator on every new
+    /// connection.
     pub(crate) ready: WorkerReady,
     pub(crate) plan: RunPlan,
 }
@@ -74,11 +78,11 @@ pub(crate) struct WorkerState {
     epoch: u64,
     pub(crate) welcomed: bool,
     model: ModelState,
-    /// The load report of the adapter that the engine currently samples with.
+    /// The `AdapterLoaded` message for the adapter that the engine currently samples with.
     held: Option<AdapterLoaded>,
     /// The adapter that is being fetched or loaded.
     loading: Option<PolicyVersion>,
-    /// The load report of the adapter that the engine is about to switch to.
+    /// The `AdapterLoaded` message to send once the engine has switched to the next adapter.
     acknowledgement: Option<AdapterLoaded>,
     /// Commands that wait for the model or for an adapter.
     pending: VecDeque<Command>,
@@ -113,7 +117,8 @@ impl WorkerState {
         self.outgoing.pop_front()
     }
 
-    /// Messages go out only after Welcome.
+    /// Queues a message for the coordinator, but only if its Welcome message has arrived on this
+    /// connection.
     fn send(&mut self, message: Message) {
         if self.welcomed {
             self.outgoing.push_back(message);
@@ -173,8 +178,8 @@ impl WorkerState {
             self.announce();
             return;
         }
-        // This is the first run, or another one. If a model is still loading for the old run,
-        // `model_loaded` handles it.
+        // The worker has no model for this run yet. If a model is still loading for a previous run,
+        // `model_loaded` deals with that when the load finishes.
         let under_way = matches!(self.model, ModelState::Loading { .. });
         self.held = None;
         self.loading = None;
@@ -237,9 +242,9 @@ impl WorkerState {
         }
     }
 
-    /// Whether a sample must wait for an adapter that is being loaded. If the engine drains before
-    /// it switches adapters, every sample waits; otherwise only samples that require that adapter
-    /// do.
+    /// Returns whether a sampling request must wait for an adapter that is being loaded. If the
+    /// engine finishes its running sequences before it switches adapters (drain mode), every
+    /// request waits. Otherwise only requests that need the new adapter wait.
     fn waits(&self, sample: &Sample, swap: AdapterSwap) -> bool {
         let announced = self.pending.iter().filter_map(|command| match command {
             Command::LoadAdapter(load) => load.version.as_ref(),
@@ -414,8 +419,9 @@ impl WorkerState {
         heartbeat.queued = heartbeat.queued.saturating_add(waiting as u32);
         heartbeat.version = self.held.as_ref().and_then(|held| held.version.clone());
         if let ModelState::Ready(model) = &mut self.model {
-            // Remember the highest slot count for a restarted coordinator, which may already have
-            // assigned that many samples.
+            // Remember the highest number of concurrent sequences so far. It is reported to a
+            // restarted coordinator, which may already have assigned that many completions to this
+            // worker.
             model.ready.slots = model.ready.slots.max(heartbeat.slots);
         }
         self.send(Message::Heartbeat(heartbeat));

@@ -1,4 +1,5 @@
-//! Adapters from `run.store`, so that a coordinator need not send them to every machine.
+//! Downloads adapters from the run's remote storage (`run.store`), so that the coordinator doesn't
+//! have to send them to every machine.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
@@ -17,10 +18,11 @@ use tracing::info;
 
 /// The base timeout for fetching from the store. One second is added for every 4 MiB.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// After this many consecutive failures, the worker stops using the store.
+/// The number of consecutive failed downloads after which the worker stops using the remote store.
 const FAILURES: u32 = 3;
 
-/// The store of a run whose coordinator is on another machine.
+/// A client for the run's remote store. Only workers on a different machine than the coordinator
+/// use it.
 #[derive(Debug)]
 pub(crate) struct StoredAdapters {
     store: Store,
@@ -29,7 +31,7 @@ pub(crate) struct StoredAdapters {
 }
 
 impl StoredAdapters {
-    /// The store that the run's config names. Returns `None` if it names none, or if the
+    /// Opens the remote store in `run.store`. Returns `None` if that key is unset, or if the
     /// coordinator at `url` is on this machine.
     pub(crate) fn open(run: &RunSection, url: &str) -> Option<Self> {
         if is_loopback_url(url) {

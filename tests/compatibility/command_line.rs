@@ -1,15 +1,15 @@
-//! Commands, arguments and flags, from the `--help` of each command.
+//! Checks that commands, arguments and flags stay compatible, by parsing each command's `--help`.
 
 use super::interface::Interface;
 use crate::support::tina;
 
-/// Values of flags that help tells in its sentences alone.
+/// Flag values that `--help` mentions only in prose, so they can't be parsed from it.
 const TOLD: [(&str, &[&str]); 2] = [
     ("check --gpu", &["a100", "h100", "h200", "l40s"]),
     ("token --role", &["learner", "operator", "reader", "worker"]),
 ];
 
-/// What a command prints that ends well.
+/// Runs `tina` with these arguments. Returns its stdout, or `None` if the command fails.
 pub(crate) fn output(arguments: &[&str]) -> Option<String> {
     let output = tina().args(arguments).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -31,7 +31,8 @@ fn commands_and_flags_stay() {
     command_line.check("command-line");
 }
 
-/// Adds a command with all below it; `words`: what stands behind `tina`.
+/// Records a command and all its subcommands in `interface`. `words` are the words after `tina`
+/// that select the command.
 fn add_command(interface: &mut Interface, words: &[&str]) {
     let command = [&["tina"], words].concat().join(" ");
     let help = output(&[words, &["--help"]].concat()).expect("help");
@@ -59,7 +60,8 @@ fn add_command(interface: &mut Interface, words: &[&str]) {
     }
 }
 
-/// Adds the arguments of a command, and which of them and of its flags it can't do without.
+/// Parses a command's usage line. Records its positional arguments, and which arguments and flags
+/// are required.
 fn add_usage(interface: &mut Interface, command: &str, usage: &str) {
     let mut needs = Vec::new();
     let mut number = 0;
@@ -68,7 +70,7 @@ fn add_usage(interface: &mut Interface, command: &str, usage: &str) {
         let name = word.trim_end_matches("...");
         if name.starts_with("--") {
             needs.push(format!("needs {name}"));
-            // Its value.
+            // Skip the placeholder for the flag's value.
             words.next();
         } else if !["[OPTIONS]", "<COMMAND>"].contains(&name) {
             number += 1;
@@ -83,7 +85,8 @@ fn add_usage(interface: &mut Interface, command: &str, usage: &str) {
     interface.add(format!("command `{command}`"), needs.join(" | "));
 }
 
-/// Adds a flag by its line in the help, such as "-w, --set <KEY=VALUE>  Set a key"; returns it with its command.
+/// Records a flag from its line in the help, such as "-w, --set <KEY=VALUE>  Set a key". Returns
+/// the flag prefixed with its command, such as `tina up --set`.
 fn add_flag(interface: &mut Interface, words: &[&str], line: &str) -> String {
     let flag = &line[line.find("--").unwrap()..];
     let (name, rest) = flag.split_once(' ').unwrap_or((flag, ""));
@@ -97,13 +100,13 @@ fn add_flag(interface: &mut Interface, words: &[&str], line: &str) -> String {
         Some('[') => format!("a value or none ({value})"),
         _ => "no value".to_owned(),
     };
-    // Help doesn't tell whether a flag may be given twice.
+    // The help doesn't show whether a flag is repeatable, so try passing it twice.
     let twice = [name, "1", name, "1", "--help"];
     if kind.starts_with("a value") && output(&[words, &twice].concat()).is_some() {
         interface.add(format!("repeatable flag `{command}`"), "");
     }
     interface.add(format!("flag `{command}`"), kind);
-    // In small letters stand values, in large ones what a value is.
+    // In the help, lower-case words are literal values and upper-case words are placeholders.
     let values = value
         .split('|')
         .filter(|value| *value == value.to_lowercase());
@@ -113,7 +116,7 @@ fn add_flag(interface: &mut Interface, words: &[&str], line: &str) -> String {
     command
 }
 
-/// The values that a line of an argument's help lists.
+/// Returns the possible values of an argument that are listed in one line of its help.
 fn possible_values(text: &str, indent: usize) -> Vec<&str> {
     if let Some((_, values)) = text.split_once("[possible values: ") {
         return values.trim_end_matches(']').split(", ").collect();

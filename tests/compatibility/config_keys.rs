@@ -1,4 +1,4 @@
-//! The keys of a config, from `tina check --keys`.
+//! Checks that config keys stay compatible, by parsing the output of `tina check --keys`.
 
 use super::{command_line::output, interface::Interface};
 
@@ -8,7 +8,7 @@ fn config_keys_and_their_values_stay() {
     let mut section = String::new();
     let mut required: Vec<String> = Vec::new();
     let reference = output(&["check", "--keys"]).expect("keys");
-    // The end closes the last section.
+    // A dummy heading is appended, so that the last real section is finished like the others.
     for line in reference.lines().chain(["## `[]`"]) {
         if let Some(title) = line
             .strip_prefix("## `[")
@@ -46,7 +46,8 @@ fn config_keys_and_their_values_stay() {
 }
 
 fn add_key(config: &mut Interface, key: &str, takes: &str, unit: &str, range: &str) {
-    // What a key chooses from is a line each: choices may be added.
+    // Each allowed value of a key is recorded separately, so that adding a value is not a breaking
+    // change.
     let lists = [
         ("one of ", "one of its values"),
         ("a list of table of ", "a list of tables"),

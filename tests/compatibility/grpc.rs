@@ -1,4 +1,5 @@
-//! The gRPC API: what the program tells clients by reflection.
+//! Checks that the gRPC API stays compatible, using the descriptors that server reflection
+//! provides.
 
 use prost::Message as _;
 use prost_types::{
@@ -82,7 +83,7 @@ fn kind(field: &FieldDescriptorProto, message: &DescriptorProto) -> String {
     )
 }
 
-/// Full names begin with a dot.
+/// Removes the leading dot from a fully qualified protobuf name.
 fn without_dot(name: &str) -> &str {
     name.trim_start_matches('.')
 }

@@ -1,4 +1,5 @@
-//! An interface as lines of names and types, and its comparison with the recorded ones.
+//! Describes a public interface, such as the command line, as a list of names and types, and
+//! compares it with recorded snapshots.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,27 +9,29 @@ use std::{
 
 use serde_json::Value;
 
-/// The folder of the interfaces that are released. Its files never change.
+/// The folder with the snapshots of the released interfaces. Its files never change.
 const RELEASE: &str = "b4f79bc";
-/// The folder of what was added since.
+/// The folder with the snapshots of everything that was added since the last release.
 const ADDED: &str = "added";
-/// When this variable is set, the tests write the files of [`ADDED`] anew.
+/// The environment variable that makes the tests regenerate the snapshots in [`ADDED`].
 const RECORD: &str = "TINA_RECORD_ADDED";
 
-/// Everything by name, such as "flag `tina up --json`", with its type.
+/// Maps the name of each item in an interface, such as "flag `tina up --json`", to its type.
 type Lines = BTreeMap<String, String>;
 
-/// What one interface offers now.
+/// The items (flags, keys, routes or fields) that a public interface has in the current build.
 #[derive(Default)]
 pub(crate) struct Interface(Lines);
 
 impl Interface {
-    /// Adds a thing. `name`: its kind, and in backticks what people write.
+    /// Records an item and its type, `kind`. `name` is the item's category followed by what users
+    /// type, as in "flag `tina up --json`".
     pub(crate) fn add(&mut self, name: impl Into<String>, kind: impl Into<String>) {
         self.0.insert(name.into(), kind.into());
     }
 
-    /// Adds the fields of a JSON value, with all that is nested. `source`: what answers with it.
+    /// Records all fields of a JSON value, including nested ones. `source` is the command or route
+    /// that returned the value.
     pub(crate) fn add_fields(&mut self, source: &str, json: &Value) {
         self.add_nested(source, "", json);
     }
@@ -43,7 +46,8 @@ impl Interface {
             let path = format!("{path}{dot}{name}");
             let known = self.0.entry(format!("field `{source}: {path}`"));
             let known = known.or_default();
-            // Another answer may have it with another type.
+            // The same field may have different types in different responses, so all its types are
+            // collected.
             *known = joined(
                 known.split(" | ").map(str::to_owned).chain([kind(value)]),
                 " | ",
@@ -52,10 +56,11 @@ impl Interface {
         }
     }
 
-    /// Compares the interface with its recorded files, called `name`.
+    /// Compares the interface with the snapshot files for `name`.
     ///
     /// # Panics
-    /// Something recorded is gone or has another type, or something is new and not recorded.
+    /// Panics if a recorded item was removed or changed its type, or if a new item is not recorded
+    /// yet.
     pub(crate) fn check(self, name: &str) {
         let Self(now) = self;
         let released = read(RELEASE, name);
@@ -110,13 +115,13 @@ fn kind(json: &Value) -> String {
     kind.to_owned()
 }
 
-/// Each once, in order.
+/// Sorts and deduplicates the type names, and joins them with the separator `by`.
 fn joined(kinds: impl Iterator<Item = String>, by: &str) -> String {
     let kinds: BTreeSet<String> = kinds.filter(|kind| !kind.is_empty()).collect();
     Vec::from_iter(kinds).join(by)
 }
 
-/// What no longer is as it was recorded.
+/// Returns an error message for each recorded item that was removed or changed incompatibly.
 fn broken(recorded: &Lines, now: &Lines, since: &str) -> Vec<String> {
     let broken = recorded
         .iter()
@@ -130,8 +135,9 @@ fn broken(recorded: &Lines, now: &Lines, since: &str) -> Vec<String> {
     broken.collect()
 }
 
-/// Whether whoever goes by the type `was` gets on with `is`: no alternative is new, and no range narrower. What stands in
-/// parentheses doesn't matter, and what was only ever seen as null may be anything.
+/// Returns whether the current type `is` is backward compatible with the recorded type `was`. It
+/// must have no new alternative types, and no narrower numeric range. Text in parentheses is
+/// ignored, and a field that was recorded only as null may now have any type.
 fn still_fits(was: &str, is: &str) -> bool {
     let [was, is] = [was, is].map(|kind| kind.split(" (").next().unwrap_or_default());
     let [(was, was_range), (is, range)] =
@@ -141,13 +147,14 @@ fn still_fits(was: &str, is: &str) -> bool {
     was == "null" || (low <= was_low && was_high <= high && is.split(" | ").all(known))
 }
 
-/// Whether two types are the same; an empty list may be one of anything.
+/// Returns whether two types match. The type of an empty list matches any list type.
 fn alike(one: &str, other: &str) -> bool {
     let is_list = |kind: &str| kind.starts_with("list");
     one == other || (is_list(one) && is_list(other) && (one == "list" || other == "list"))
 }
 
-/// The lowest and highest number of a range in the words of `tina check --keys`; "": any number.
+/// Parses a range as `tina check --keys` prints it, such as "between 0 and 1", into its lower and
+/// upper bound. An empty string means an unbounded range.
 fn bounds(range: &str) -> (f64, f64) {
     let number = |text: &str| -> f64 { text.parse().unwrap_or_else(|_| panic!("{range:?}")) };
     if let Some((low, high)) = range
@@ -178,7 +185,7 @@ fn file(folder: &str, name: &str) -> PathBuf {
         .join(format!("{name}.txt"))
 }
 
-/// The lines of a recorded file; none where there is no file.
+/// Reads a snapshot file. A missing file counts as empty.
 fn read(folder: &str, name: &str) -> Lines {
     let text = fs::read_to_string(file(folder, name)).unwrap_or_default();
     let split = |line: &str| match line.rsplit_once("`: ") {

@@ -1,4 +1,5 @@
-//! The OpenAI API of `tina serve`: its answers, and the parameters of requests that it goes by.
+//! Checks that the OpenAI API of `tina serve` stays compatible, both in its responses and in the
+//! request parameters that it supports.
 
 use serde_json::{Value, json};
 
@@ -54,7 +55,8 @@ fn the_openai_api_stays() {
     api.check("openai");
 }
 
-/// Adds a route with the fields of its answer, and the parameters of `body` that the server goes by.
+/// Posts `body` to `path`. Records the route, the fields of its response, and the parameters in
+/// `body` that the server supports.
 fn add_request(api: &mut Interface, server: &Server, path: &str, body: &Value) {
     let answer = server.post(path, body);
     assert_eq!(answer.status, 200, "{}", answer.text());
@@ -69,7 +71,8 @@ fn add_request(api: &mut Interface, server: &Server, path: &str, body: &Value) {
         answer.add_to(api, &format!("POST {path}"));
     }
     for (name, value) in body.as_object().unwrap() {
-        // A parameter that the server doesn't know is ignored, whatever its value.
+        // The server ignores unknown parameters, so a parameter counts as supported if a value of
+        // the wrong type is rejected.
         let mut wrong = body.clone();
         wrong[name] = if value.is_object() {
             json!(7)

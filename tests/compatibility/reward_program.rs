@@ -1,4 +1,5 @@
-//! The protocol of reward programs: what one is asked, and what becomes of its answers.
+//! Checks that the protocol for external reward programs stays compatible: the requests that they
+//! receive, and how their responses are interpreted.
 
 use std::fs;
 
@@ -20,7 +21,8 @@ name = \"program\"
 command = [\"sh\", \"program.sh\"]
 ";
 
-/// Notes down what it is asked, and answers with the JSON that stands in the prompt, and the request's id.
+/// A reward program that logs each request. It responds with the JSON that is embedded in the
+/// prompt, plus the request's id.
 const PROGRAM: &str = r#"
 while read -r request; do
     printf '%s\n' "$request" >> requests.jsonl

@@ -1,4 +1,5 @@
-//! What commands print as JSON, how they end, and the answers of a run's page.
+//! Checks that the JSON output and exit codes of commands, and the dashboard's HTTP responses, stay
+//! compatible.
 
 use std::{
     io::Write as _,
@@ -24,7 +25,7 @@ const ANSWERS: &str = r#"
 {"gold": "", "completion": "It is 2."}
 "#;
 
-/// Runs a command to its end; returns its exit status and standard output. It reads `input`.
+/// Runs a command with `input` on its stdin, and returns its exit code and stdout.
 pub(crate) fn finish(bench: &Bench, arguments: &[&str], input: &str) -> (i32, String) {
     let mut process = tina()
         .current_dir(bench.path("."))
@@ -34,22 +35,22 @@ pub(crate) fn finish(bench: &Bench, arguments: &[&str], input: &str) -> (i32, St
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    // The command may end before it has read everything.
+    // A write error is ignored, because the command may exit before it has read all its input.
     let _ = process.stdin.take().unwrap().write_all(input.as_bytes());
     let output = process.wait_with_output().unwrap();
     let status = output.status.code().expect("not killed");
     (status, String::from_utf8(output.stdout).unwrap())
 }
 
-/// The interface of commands, recorded by running them.
+/// Runs commands, and records their exit codes and JSON output fields for the compatibility check.
 struct Commands<'a> {
     bench: &'a Bench,
     interface: Interface,
 }
 
 impl Commands<'_> {
-    /// Runs `tina COMMAND MORE`, and adds its exit status and the fields of the JSON lines that it prints. Returns the
-    /// last line.
+    /// Runs `tina` with `command` and the extra arguments `more`. Records its exit code and the
+    /// fields of the JSON lines that it prints, and returns the last line.
     fn add(&mut self, command: &str, more: &[&str], input: &str) -> Value {
         let arguments: Vec<&str> = command.split(' ').chain(more.iter().copied()).collect();
         let (status, output) = finish(self.bench, &arguments, input);
@@ -81,7 +82,7 @@ fn answers_about_a_run_stay() {
     let mut server = Server::start(&bench, &up);
     let page = |field: &str| {
         let run = server.request("GET", "/data/run/live/0", "", &[]);
-        // At first there is no run yet.
+        // The response may not describe a run yet, because the run is still starting.
         let run: Value = serde_json::from_slice(&run.body).unwrap_or_default();
         run[field].clone()
     };
@@ -107,7 +108,7 @@ fn answers_about_a_run_stay() {
     check_without_run(commands);
 }
 
-/// What needs no run.
+/// Checks the commands that work without an existing training run.
 fn check_without_run(mut commands: Commands<'_>) {
     let bench = commands.bench;
     commands.add("data --json", &["run.toml", "--set", "run.name=live"], "");

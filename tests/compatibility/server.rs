@@ -1,4 +1,4 @@
-//! A process of `tina` that serves on a port, and what it answers.
+//! Starts `tina` as an HTTP server, and sends requests to it.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -13,16 +13,16 @@ use serde_json::Value;
 use super::interface::Interface;
 use crate::support::{Bench, PATIENCE, tina};
 
-/// It ends with the test at the latest.
+/// A `tina` process that serves HTTP. The process is killed when this value is dropped.
 pub(crate) struct Server {
     process: Child,
     pub(crate) address: String,
 }
 
-/// An answer over HTTP.
+/// An HTTP response.
 pub(crate) struct Answer {
     pub(crate) status: u16,
-    /// Its media type.
+    /// The media type from the response's Content-Type header.
     kind: String,
     pub(crate) body: Vec<u8>,
 }
@@ -41,7 +41,8 @@ impl Answer {
         self.kind == "application/json"
     }
 
-    /// Adds the route that gave this answer, and the answer's fields.
+    /// Records `route` in `interface`, with the status, media type and JSON fields of this
+    /// response.
     pub(crate) fn add_to(&self, interface: &mut Interface, route: &str) {
         interface.add(
             format!("route `{route}`"),
@@ -54,7 +55,8 @@ impl Answer {
 }
 
 impl Server {
-    /// Runs `tina` with these arguments, in the folder of `bench`, and waits until it says where it serves.
+    /// Runs `tina` with these arguments in the test folder, and waits until it prints the address
+    /// that it listens on.
     pub(crate) fn start(bench: &Bench, arguments: &[&str]) -> Self {
         let mut process = tina()
             .current_dir(bench.path("."))
@@ -71,16 +73,17 @@ impl Server {
         };
         let address = lines.find_map(address);
         let address = address.unwrap_or_else(|| panic!("tina {arguments:?} doesn't serve"));
-        // A process whose output nobody reads ends.
+        // Keep draining stdout, because the server would exit if the pipe were closed.
         thread::spawn(move || lines.for_each(drop));
         Self { process, address }
     }
 
-    /// `kind`: the body's Content-Type.
+    /// Sends an HTTP request and returns the response. `kind` is the Content-Type of the request
+    /// body.
     pub(crate) fn request(&self, method: &str, path: &str, kind: &str, body: &[u8]) -> Answer {
         let mut stream = TcpStream::connect(&self.address).unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        // By HTTP/1.0 the answer comes as it is, up to its end.
+        // HTTP/1.0 avoids chunked encoding, so the body can be read until the connection closes.
         let head = format!(
             "{method} {path} HTTP/1.0\r\nHost: {}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\n\r\n",
             self.address,
@@ -108,14 +111,15 @@ impl Server {
         self.request("POST", path, "application/json", body.as_bytes())
     }
 
-    /// Asks for `path`, and adds the route and the fields of its answer to an interface.
+    /// Sends a GET request for `path`, and records the route and its response fields in
+    /// `interface`.
     pub(crate) fn add_get(&self, interface: &mut Interface, path: &str) -> Answer {
         let answer = self.request("GET", path, "", &[]);
         answer.add_to(interface, &format!("GET {path}"));
         answer
     }
 
-    /// Waits for its end; `None`: killed.
+    /// Waits for the process and returns its exit code, or `None` if it was killed.
     pub(crate) fn exit_status(&mut self) -> Option<i32> {
         let start = Instant::now();
         loop {

@@ -1,4 +1,5 @@
-//! The Tinker API of `tina tinker`: its answers to a short training loop.
+//! Checks that the Tinker API of `tina tinker` stays compatible, by recording its responses during
+//! a short training loop.
 
 use prost::{
     Message as _,
@@ -11,10 +12,10 @@ use tina_tinker::wire::ForwardBackwardRequest;
 use super::{interface::Interface, server::Server};
 use crate::support::Bench;
 
-/// Requests of the SDK.
+/// Requests that were recorded from the Tinker SDK.
 const RECORDED: &str = include_str!("../tinker/train_and_sample.jsonl");
 
-/// A client of the API, which notes down how it is answered.
+/// A Tinker API client that records the routes and fields of the responses it receives.
 struct Client {
     server: Server,
     api: Interface,
@@ -43,7 +44,7 @@ impl Client {
         answer.json()
     }
 
-    /// Posts what takes long, and waits for its result.
+    /// Posts a request for an asynchronous operation, and waits for the operation's result.
     fn call(&mut self, path: &str, body: &Value) {
         let promise = self.json("POST", path, body);
         self.wait(path, &promise);
@@ -63,7 +64,7 @@ impl Client {
     }
 }
 
-/// The field numbers of a message.
+/// Returns the field numbers that occur in an encoded protobuf message.
 fn numbers(mut message: &[u8]) -> Vec<u32> {
     let mut numbers = Vec::new();
     while message.has_remaining() {
@@ -74,7 +75,7 @@ fn numbers(mut message: &[u8]) -> Vec<u32> {
     numbers
 }
 
-/// The first `forward_backward` that was recorded, for another model.
+/// Returns the first recorded `forward_backward` request, with its model id replaced by `model`.
 fn forward_backward(model: &str) -> Vec<u8> {
     let lines = RECORDED
         .lines()
@@ -182,7 +183,7 @@ fn sample(client: &mut Client, session: &str) {
     );
 }
 
-/// What the SDK's command line asks about checkpoints.
+/// Sends the requests that the Tinker SDK's command line uses to manage checkpoints.
 fn manage(client: &mut Client, session: &str) {
     let run = format!("training_runs/{session}:train:0");
     let checkpoint = format!("{run}/checkpoints/weights/a");

@@ -1,5 +1,5 @@
-//! Teaches a support message classifier a fifth department through the dashboard. The messages are
-//! synthetic.
+//! Uses the dashboard in a browser to teach a classifier of support messages a fifth class
+//! (department). The messages are synthetic.
 
 #[allow(dead_code, reason = "the page's own tests use the rest")]
 #[path = "../../crates/dashboard/tests/chromium.rs"]
@@ -96,7 +96,7 @@ const UNSEEN: [&str; 8] = [
     "I'd love to work at your company.",
 ];
 
-/// Trains on the known departments, with all cores.
+/// Trains the classifier on the four original departments, using all CPU cores.
 fn train(bench: &Bench, seed: u32) {
     let mut table = "message,department\n".to_owned();
     for (department, messages) in KNOWN {
@@ -130,7 +130,7 @@ fn train(bench: &Bench, seed: u32) {
     }
 }
 
-/// `TINA_SEED` is the run's seed.
+/// The environment variable `TINA_SEED` sets the seed of the training run.
 #[test]
 #[ignore = "needs Chromium and minutes of two cores, in `.ci/nightly`"]
 fn twelve_corrections_and_a_click_teach_a_new_department() {

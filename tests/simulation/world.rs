@@ -48,7 +48,7 @@ const WORKERS: [&str; 2] = ["worker-0", "worker-1"];
 const PORT: u16 = 7461;
 const SECRET: &str = "a-secret-of-the-simulation-that-is-long-enough";
 
-/// Faults are injected until this virtual time, and are repaired soon afterwards.
+/// The virtual time at which fault injection ends. Active faults are repaired soon afterwards.
 const FAULTS_END: Duration = Duration::from_secs(120);
 /// The run must finish by this virtual time.
 const DEADLINE: Duration = Duration::from_secs(900);
@@ -270,7 +270,8 @@ fn options(role: Role) -> ClientOptions {
     }
 }
 
-/// Starts the roles on their hosts. The returned cell receives the summary when the run finishes.
+/// Starts the coordinator, the workers and the learner on their simulated hosts. The returned cell
+/// receives the summary when the run finishes.
 fn start_roles(
     sim: &mut Sim<'_>,
     config: &RunConfig,
@@ -383,7 +384,8 @@ impl Fault {
         match self {
             Self::Dead(host) => {
                 // Tokio drops tasks in an arbitrary order, so a crashing host's last messages are
-                // unordered too. Holding the links keeps them from consuming random delays.
+                // unordered too. Pausing its network links keeps those messages from drawing random
+                // delays, which would make the simulation nondeterministic.
                 peers(host).iter().for_each(|&peer| sim.hold(host, peer));
                 sim.crash(host);
                 peers(host).iter().for_each(|&peer| sim.release(host, peer));

@@ -25,7 +25,7 @@ use tina_proto::v1::{RunStatus, StatusRequest, StepRecord};
 /// The timeout for any single wait in a test.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The log file shared by all manually started roles.
+/// The log file shared by all workers and learners that a test starts itself.
 const JOINED: &str = "joined.log";
 
 /// The number of steps in a run, large enough that injected faults occur well before the end.
@@ -141,7 +141,8 @@ impl Bench {
         self.start("try", "tried", more).finish().summary()
     }
 
-    /// Starts `tina coordinator run.toml`. Start the roles separately with [`Bench::join`].
+    /// Starts `tina coordinator run.toml`. Start the workers and the learner separately with
+    /// [`Bench::join`].
     pub(crate) fn coordinator(&self, name: &str) -> Up {
         self.coordinator_with(name, &[])
     }
@@ -188,7 +189,8 @@ impl Bench {
         }
     }
 
-    /// Starts a role with this many compute threads and connects it to the run.
+    /// Starts a worker or a learner (`role`) with `threads` compute threads, and connects it to the
+    /// run.
     pub(crate) fn join(&self, up: &mut Up, role: &str, threads: usize) -> Role {
         self.join_at(&up.address(), role, threads)
     }
@@ -200,8 +202,8 @@ impl Bench {
         self.join_by(command, address, role, "cpu")
     }
 
-    /// Starts a role on `device` using `command`, which must accept `tina`'s arguments. `address`
-    /// may also be the run's folder.
+    /// Starts a worker or a learner on `device` using `command`, which must accept `tina`'s
+    /// arguments. `address` is the coordinator's address or the run's folder.
     pub(crate) fn join_by(
         &self,
         mut command: Command,
@@ -220,19 +222,19 @@ impl Bench {
         self.spawn_role(command)
     }
 
-    /// Spawns a manually started role, appending its stderr to the shared log.
+    /// Spawns a worker or a learner, appending its stderr to the shared log.
     pub(crate) fn spawn_role(&self, mut command: Command) -> Role {
         let log = self.path(JOINED);
         let log = OpenOptions::new().append(true).create(true).open(log);
         Role(command.stderr(log.unwrap()).spawn().unwrap())
     }
 
-    /// Returns the log shared by all manually started roles.
+    /// Returns the log shared by all workers and learners that the test started itself.
     pub(crate) fn joined_log(&self) -> String {
         fs::read_to_string(self.path(JOINED)).unwrap_or_default()
     }
 
-    /// Fails if any role's log contains an error from the GPU emulator.
+    /// Fails if the log of any worker or learner contains an error from the GPU emulator.
     pub(crate) fn assert_no_gpu_faults(&self) {
         let mut grep = Command::new("grep");
         let found = grep.args(["-r", "--include=*.log", "gpu-emulator: "]);
@@ -240,7 +242,8 @@ impl Bench {
         assert_eq!(found.status.code(), Some(1), "{found:?}");
     }
 
-    /// Queries the journal in `folder`, which is relative to the test folder.
+    /// Queries the run's SQLite database (the journal) in `folder`, which is relative to the test
+    /// folder.
     fn rows<T>(
         &self,
         folder: &str,
@@ -265,8 +268,8 @@ impl Bench {
         self.rows(&format!("runs/{name}"), sum, |row| row.get(0))[0]
     }
 
-    /// Returns the decode time of each completion in a journal. A changed time shows that a
-    /// completion was sampled again.
+    /// Returns the decode time of each completion in a run's database. If a time changes between
+    /// two calls, that completion was sampled again.
     pub(crate) fn decode_times(&self, folder: &str) -> Vec<(i64, i64, f64)> {
         let select = "SELECT group_id, sample_index, decode_seconds FROM completions ORDER BY 1, 2";
         self.rows(folder, select, |row| {
@@ -274,7 +277,7 @@ impl Bench {
         })
     }
 
-    /// Returns each example's pass rate from the journal in this folder.
+    /// Returns each example's pass rate from the run's database in `folder`.
     pub(crate) fn rates(&self, folder: &str) -> BTreeMap<String, f64> {
         let select = "SELECT problem, avg(correct) FROM completions JOIN prompts USING (group_id) GROUP BY problem";
         let rates = self.rows(folder, select, |row| Ok((row.get(0)?, row.get(1)?)));
@@ -387,7 +390,8 @@ pub(crate) fn on_two_gpus(mut command: Command) -> Command {
     command
 }
 
-/// A manually started role. Its process is killed when this is dropped.
+/// A worker or learner process that a test started itself. The process is killed when this value is
+/// dropped.
 pub(crate) struct Role(Child);
 
 impl Role {
@@ -559,8 +563,8 @@ impl Up {
         pids.iter().for_each(|pid| signal(*pid, "KILL"));
     }
 
-    /// Kills the `tina up` process. A normal exit would have removed the address file, so the file
-    /// proves that the run was still active.
+    /// Kills the `tina up` process, and checks that its address file still exists. A normal exit
+    /// removes that file, so its presence proves that the run was still active.
     pub(crate) fn kill_coordinator(mut self) {
         self.signal("KILL");
         self.child.wait().unwrap();

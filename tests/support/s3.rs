@@ -13,7 +13,7 @@ use tokio::{net::TcpListener, sync::oneshot};
 const KEY: &str = "test";
 const SECRET: &str = "not a secret";
 
-/// The server stops and closes its port when this is dropped.
+/// A running S3-compatible test server. It stops and closes its port when this value is dropped.
 pub(crate) struct S3 {
     port: u16,
     end: Option<oneshot::Sender<()>>,

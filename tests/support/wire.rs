@@ -1,5 +1,5 @@
-//! A fault-injecting TCP proxy between roles and their coordinator. It counts bytes, and can stall
-//! all traffic at a chosen byte and notify the test.
+//! A fault-injecting TCP proxy between the coordinator and its workers or learner. It counts bytes,
+//! and can stall all traffic at a chosen byte and notify the test.
 
 use std::{
     fs,
@@ -18,9 +18,9 @@ use std::{
 /// The direction of traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
-    /// From the role to the coordinator.
+    /// Traffic from the worker or learner to the coordinator.
     Up,
-    /// From the coordinator to the role.
+    /// Traffic from the coordinator to the worker or learner.
     Down,
 }
 
@@ -40,7 +40,7 @@ struct State {
     closed: AtomicBool,
 }
 
-/// A fault-injecting TCP proxy. Roles connect to [`Wire::url`].
+/// A fault-injecting TCP proxy. Workers and learners connect to [`Wire::url`].
 pub(crate) struct Wire {
     port: u16,
     state: Arc<State>,
@@ -61,8 +61,8 @@ impl Wire {
                 }
                 let address = fs::read_to_string(&address_file).unwrap_or_default();
                 let address = address.trim().trim_start_matches("http://");
-                // If no coordinator is running, the role's connection closes and the role
-                // reconnects.
+                // If no coordinator is running, the client's connection is closed, and the client
+                // will reconnect.
                 if let Ok(coordinator) = TcpStream::connect(address) {
                     join(&shared, &role, &coordinator);
                 }

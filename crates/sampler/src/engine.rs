@@ -32,31 +32,33 @@ use crate::{
     stop::TokenText,
 };
 
-/// Cached conversations that wait for their next turn may use one part in this many of the KV cache
-/// limit.
+/// The KV cache limit is divided by this number to get the memory that cached conversations may use
+/// while they wait for their next turn.
 const CONVERSATION_SHARE: usize = 4;
 
 #[derive(Clone)]
 pub struct EngineOptions {
-    /// Finds stop strings in the text of sampled tokens.
+    /// The tokenizer, which decodes sampled tokens so that their text can be searched for stop
+    /// strings.
     pub tokenizer: Arc<dyn TokenText>,
     /// Compiles grammars for constrained decoding. With `None`, requests that have a grammar fail.
     pub grammars: Option<Arc<GrammarCompiler>>,
-    /// The seed of all completions.
+    /// The random seed, from which the seed of each completion is derived.
     pub seed: u64,
     /// The maximum length of a prompt plus its completion, in tokens.
     pub max_sequence_tokens: usize,
     /// The initial number of sequences that run concurrently.
     pub slots: usize,
-    /// The number of slots may grow to this value while memory allows. It only applies with
-    /// `kv_bytes`, and 0 disables growth.
+    /// The maximum number of concurrent sequences (slots). The engine adds slots up to this number
+    /// while memory allows, but only if `kv_bytes` is set. 0 disables growth.
     pub max_slots: usize,
-    /// The KV cache limit in bytes. With `None` there is no limit, and the number of slots is
-    /// fixed.
+    /// The KV cache limit in bytes. With `None` there is no limit, and the number of concurrent
+    /// sequences is fixed.
     pub kv_bytes: Option<usize>,
     /// Whether an idle engine frees its GPU memory, so that a colocated learner can use it.
     pub shares_gpu: bool,
-    /// Whether prompts are turns of conversations, between which the engine may be idle.
+    /// Whether prompts come from multi-turn conversations with an RL environment. The engine may
+    /// then be idle between turns.
     pub has_environment: bool,
     /// How a new adapter replaces the old one while completions are being sampled.
     pub swap: AdapterSwap,
@@ -66,7 +68,8 @@ pub struct EngineOptions {
 }
 
 impl EngineOptions {
-    /// Runs 64 sequences of up to 2,048 tokens at a time, whatever memory they take.
+    /// Returns the default options: up to 64 concurrent sequences of up to 2,048 tokens each, with
+    /// no memory limit.
     pub fn new(tokenizer: Arc<dyn TokenText>) -> Self {
         Self {
             tokenizer,
@@ -84,14 +87,14 @@ impl EngineOptions {
     }
 }
 
-/// The engine's load, for heartbeats.
+/// Counters of the engine's load, which a worker reports in its heartbeats.
 #[derive(Debug, Default)]
 pub struct Gauges {
-    /// The number of slots with a sample.
+    /// The number of batch slots in use. Each slot holds one running completion.
     pub slots_used: AtomicU32,
-    /// The number of samples that wait for a slot.
+    /// The number of completions that are waiting to join the running batch.
     pub queued: AtomicU32,
-    /// The number of samples that may run at a time.
+    /// The number of completions that may run concurrently.
     pub slots: AtomicU32,
     /// The current size of the KV cache in bytes.
     pub kv_bytes: AtomicU64,
@@ -103,7 +106,8 @@ pub struct Gauges {
     pub prompt_tokens: AtomicU64,
 }
 
-/// Samples completions with continuous batching, one completion per slot.
+/// The inference engine, which samples completions with continuous batching. Each running
+/// completion occupies one slot of the batch.
 ///
 /// The engine only makes progress in [`Engine::step`]. [`EngineThread`](crate::EngineThread) calls
 /// that in a loop on another thread.
@@ -120,7 +124,7 @@ pub struct Engine {
     next_adapter: Option<PolicyAdapter>,
     /// The logits of the last forward pass on a CPU, `[n, vocab]`. The buffer is kept for reuse.
     logits: Vec<f32>,
-    /// The events that the next step returns.
+    /// The events that the next call to `step` will return.
     events: Vec<Event>,
     token_events: bool,
     steps: u64,
@@ -183,7 +187,8 @@ impl Engine {
         self.scheduler.is_idle() && self.next_adapter.is_none() && self.events.is_empty()
     }
 
-    /// Queues completions of a request. Those that can't be sampled fail with the next step.
+    /// Queues the completions of `request` that have the given indices. If they can't be sampled,
+    /// the next call to [`Engine::step`] returns a failure event.
     pub fn submit(&mut self, request: &Arc<Request>, indices: &[u32]) {
         if let Err(error) = self.queue(request, indices) {
             self.events.push(Event::Failed {
@@ -207,7 +212,7 @@ impl Engine {
                 None => "no adapter yet".to_owned(),
             };
             return Err(format!(
-                "policy version {} was requested; the engine has {loaded}",
+                "policy version {} was requested for sampling, but the engine has {loaded}",
                 wanted.short()
             ));
         }
@@ -215,7 +220,8 @@ impl Engine {
         added.map_err(|error| error.to_string())
     }
 
-    /// Drops completions of a request without an event, or all of them if `indices` is empty.
+    /// Cancels the given completions of request `id`, or all its completions if `indices` is empty.
+    /// No event is emitted for them.
     pub fn cancel(&mut self, id: u64, indices: &[u32]) {
         for slot in self.scheduler.cancel(id, indices) {
             self.sequences[slot] = None;
@@ -262,8 +268,8 @@ impl Engine {
         if !self.options.shares_gpu || !self.scheduler.is_idle() {
             return;
         }
-        // Conversations that wait for their environment would have to be prefilled again, so they
-        // stay cached if that leaves four fifths of the memory to the learner.
+        // Multi-turn conversations would have to be prefilled again if their KV cache were freed.
+        // So the cache is kept if the learner still has at least four times as much memory free.
         let leaves_most = |free: usize| free >= 4 * self.cache.bytes();
         if self.options.has_environment && self.decoder.available_bytes().is_some_and(leaves_most) {
             return;
@@ -284,7 +290,8 @@ impl Engine {
         gauges.tokens.fetch_add(tokens, Ordering::Relaxed);
     }
 
-    /// Replaces the adapter if a new one waits and the running completions allow it.
+    /// Switches to the pending adapter, if there is one and the running completions allow the
+    /// switch.
     fn swap_adapter(&mut self) {
         let scheduler = &self.scheduler;
         let swap = self.options.swap;
@@ -312,8 +319,9 @@ impl Engine {
         });
     }
 
-    /// Starts the samples whose prompt is prefilled, as far as memory allows, and queues the
-    /// missing prompts for prefill. Returns the number of first tokens that were sampled.
+    /// Starts the completions whose prompt is prefilled, as far as memory allows, and queues the
+    /// other prompts for prefill. Returns the number of tokens sampled, which is one per new
+    /// completion.
     fn start_sequences(&mut self) -> u64 {
         let slots = 0..self.sequences.len();
         let waiting: Vec<usize> = slots.filter(|slot| self.waits_for_prompt(*slot)).collect();
@@ -435,7 +443,8 @@ impl Engine {
         });
     }
 
-    /// Fails a sample that has no sequence yet, or whose sequence was preempted.
+    /// Reports an error for the completion in `slot`, which has either not started decoding or has
+    /// been preempted.
     fn fail_sample(&mut self, slot: usize, error: String) {
         let Some(sample) = self.scheduler.slots()[slot].clone() else {
             return;
@@ -462,8 +471,8 @@ fn prompt_error(request: &Request, error: &ModelError) -> String {
     format!("prompt of group {}: {error}", request.id)
 }
 
-/// Frees the memory of an adapter on another thread, because this takes milliseconds for a large
-/// one.
+/// Frees an adapter on another thread, because freeing a large adapter takes milliseconds and would
+/// delay decoding.
 fn drop_on_other_thread(adapter: PolicyAdapter) {
     let thread = std::thread::Builder::new().name("old adapter".to_owned());
     // If no thread can be started, the adapter is dropped here with the closure.

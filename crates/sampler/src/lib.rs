@@ -6,7 +6,7 @@
 //! [`Event`]s. Rollout workers, `tina serve`, the Tinker API and `tina sample` all use the engine.
 //! [`EngineThread`] makes it usable from async code.
 //!
-//! The first four modules are pure:
+//! The first four modules contain only logic, with no I/O and no model calls:
 //! - `scheduler`: decides which sequences run, which are preempted, and what each forward pass
 //!   computes.
 //! - [`seed`]: the random numbers of a completion.

@@ -13,18 +13,19 @@ use crate::seed::PROMPT_KEY_BYTES;
 /// A prompt and its sampling parameters. All its completions share the prompt's KV cache.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Request {
-    /// The caller's id for the request, which events contain.
+    /// The id that the caller chose for the request. Events refer to the request by this id.
     pub id: u64,
     /// The token ids of the prompt.
     pub prompt: Vec<u32>,
-    /// A part of the completions' seeds, which also contain the engine's seed, their index and the
-    /// policy version.
+    /// A key that identifies the prompt for seeding. Each completion's seed combines this key, the
+    /// engine's seed, the completion's index and the policy version.
     pub prompt_key: [u8; PROMPT_KEY_BYTES],
     /// The sampling parameters, and the conditions that end a completion.
     pub params: SamplingParams,
     /// The oldest policy version to sample from. `None` accepts any version.
     pub version: Option<PolicyVersion>,
-    /// Whether only `version` is accepted, and no newer one.
+    /// If true, the request accepts only `version`. If false, it also accepts newer policy
+    /// versions.
     pub exact: bool,
 }
 
@@ -64,13 +65,13 @@ pub enum Event {
         request: Arc<Request>,
         completion: Completion,
     },
-    /// Some completions can't be sampled.
+    /// Sampling failed for some completions of a request.
     Failed {
         request: Arc<Request>,
         indices: Vec<u32>,
         error: String,
     },
-    /// From now on tokens are sampled with another adapter.
+    /// The engine has switched to a new adapter, and samples all later tokens with it.
     AdapterLoaded {
         version: PolicyVersion,
         /// How long the engine could not sample during the change.
@@ -87,10 +88,11 @@ pub struct PolicyAdapter {
 }
 
 impl PolicyAdapter {
-    /// An adapter whose file has the digest in `version`.
+    /// Pairs adapter weights with their policy version, which contains the digest of the adapter's
+    /// file.
     ///
     /// # Errors
-    /// Fails if that digest is not a SHA-256.
+    /// Fails if the version's digest doesn't have the length of a SHA-256.
     pub fn new(version: PolicyVersion, weights: Adapter) -> Result<Self, BadDigest> {
         Ok(Self {
             digest: version.checked_digest()?,
@@ -112,7 +114,8 @@ impl PolicyAdapter {
         })
     }
 
-    /// The model without an adapter. Its digest is that of an empty file.
+    /// Returns the policy of the base model, which has no adapter. Its version has the digest of an
+    /// empty file.
     pub fn base() -> Self {
         Self {
             version: PolicyVersion::from_bytes(0, b""),

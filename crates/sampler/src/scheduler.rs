@@ -14,13 +14,15 @@ const MAX_WAITING: usize = 16_384;
 /// The minimum prefill chunk while sequences are decoding. At this size matmuls reach full
 /// throughput, and the forward pass takes little longer than a large decoding step.
 const MIN_PROMPT_ROWS: usize = 128;
-/// In low-latency mode, the prefill rows per prompt while sequences are decoding. Even on a CPU,
-/// the sequences then get several tokens per second.
+/// The number of tokens to prefill per prompt and forward pass in low-latency mode, while other
+/// sequences are decoding. It is small enough that they get several tokens per second even on a
+/// CPU.
 const LOW_LATENCY_ROWS: usize = 32;
-/// Slots are added while the KV cache takes less than this share of its memory.
+/// The number of concurrent sequences grows while the KV cache uses less than this fraction of its
+/// memory limit.
 const GROW_BELOW: f64 = 0.6;
-/// No sequence starts if the KV cache would then take more than this share of its memory. Above it,
-/// slots are removed.
+/// No sequence starts if the KV cache would then use more than this fraction of its memory limit.
+/// Above this fraction, the number of concurrent sequences is reduced.
 const SHRINK_ABOVE: f64 = 0.9;
 
 /// One completion of a request.
@@ -44,10 +46,10 @@ pub(crate) struct CachedSequence {
     pub(crate) slot: usize,
     /// How many tokens were sampled so far.
     pub(crate) sampled: usize,
-    /// How many tokens need their keys and values computed. It is one while the sequence decodes,
-    /// and more after it was preempted.
+    /// The number of tokens whose keys and values are not in the KV cache yet. This is 1 during
+    /// decoding, and more after preemption.
     pub(crate) uncached: usize,
-    /// How many KV cache pages those tokens will need.
+    /// The number of KV cache pages that the uncached tokens will need.
     pub(crate) pages: usize,
 }
 
@@ -71,9 +73,9 @@ impl KvUsage {
 /// The work that one forward pass does.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct PassPlan {
-    /// The pending prompts to prefill, as their queue index and number of rows.
+    /// The prompts to prefill, as pairs of the index in the pending queue and the number of tokens.
     pub(crate) prompts: Vec<(usize, usize)>,
-    /// The slots to compute, with the number of tokens of each.
+    /// The sequences to compute, as pairs of the batch slot and the number of tokens.
     pub(crate) sequences: Vec<(usize, usize)>,
 }
 
@@ -96,7 +98,7 @@ pub(crate) enum SchedulingMode {
 /// Decides which samples run, and what the next pass computes.
 #[derive(Debug)]
 pub(crate) struct BatchScheduler {
-    /// Samples without a slot, in the order in which they arrived.
+    /// The completions that are waiting to run, in order of arrival.
     waiting: VecDeque<QueuedSample>,
     /// The sample in each slot of the KV cache.
     running: Vec<Option<QueuedSample>>,
@@ -177,7 +179,8 @@ impl BatchScheduler {
         self.running[slot] = None;
     }
 
-    /// Gives free slots to the samples that have waited longest. The lowest slot is filled first.
+    /// Moves the longest-waiting completions into free batch slots, starting with the lowest slot
+    /// index.
     pub(crate) fn fill_slots(&mut self) {
         let free = self.limit.slots.saturating_sub(self.running());
         let slots = self.running.iter_mut().filter(|slot| slot.is_none());
@@ -197,15 +200,15 @@ impl BatchScheduler {
         fewest.map(|sequence| sequence.slot)
     }
 
-    /// Whether there is memory for a sequence with this many new pages to start, or to continue
-    /// after a preemption.
+    /// Returns whether there is enough memory to start a sequence that needs `pages` new KV cache
+    /// pages, or to resume one after preemption.
     pub(crate) fn may_start(&self, kv: &KvUsage, pages: usize) -> bool {
         self.limit.admits(kv.after_next_pass() + pages * kv.page)
     }
 
-    /// Plans the next forward pass with chunked prefill: one token for every decoding sequence,
-    /// plus a chunk that is shared by preempted sequences and prompts. `prompts` holds the number
-    /// of rows that each prompt still needs.
+    /// Plans the next forward pass with chunked prefill. Every decoding sequence gets one token,
+    /// and one prefill chunk is divided among the preempted sequences and the prompts. `prompts`
+    /// holds the number of tokens that each prompt has left to prefill.
     ///
     /// A larger chunk delays decoding but starts waiting samples sooner, so it grows with the
     /// fraction of running samples that wait for prefill. In low-latency mode it grows with the
@@ -241,7 +244,7 @@ impl BatchScheduler {
         batch
     }
 
-    /// Adjusts the number of slots to the memory in use.
+    /// Adjusts the number of concurrent sequences to the KV cache's memory use.
     pub(crate) fn adjust_slots(&mut self, held: usize, cached: usize) {
         self.limit.adjust(held, cached, self.waiting.len());
     }
@@ -259,7 +262,7 @@ fn low_latency_rows(decoding: usize, prompts: &[usize]) -> usize {
     (open * LOW_LATENCY_ROWS).clamp(least, PREFILL_ROWS)
 }
 
-/// Gives the rows of a prefill chunk to the prompts in their order of arrival.
+/// Divides a prefill chunk's token budget among the prompts in their order of arrival.
 fn first_come_first_served(prompts: &[usize], mut chunk: usize) -> Vec<(usize, usize)> {
     let mut shares = Vec::new();
     for (index, &needed) in prompts.iter().enumerate() {
@@ -300,8 +303,8 @@ pub(crate) struct SlotLimit {
 }
 
 impl SlotLimit {
-    /// Adjusts the number of slots to the memory in use. `held` is the size of the KV cache,
-    /// `running` the number of sequences, and `waiting` the number of samples without a slot.
+    /// Adjusts the number of concurrent sequences to the memory in use. `held` is the KV cache size
+    /// in bytes, and `running` and `waiting` are the numbers of running and waiting sequences.
     fn adjust(&mut self, held: usize, running: usize, waiting: usize) {
         let Some(share) = self.share(held) else {
             return;
@@ -319,7 +322,7 @@ impl SlotLimit {
         self.kv_bytes = Some(self.kv_bytes.map_or(bytes, |limit| limit.min(bytes)));
     }
 
-    /// Whether running sequences still have room to grow if the KV cache takes this many bytes.
+    /// Returns whether a KV cache of size `bytes` leaves the running sequences room to grow.
     fn admits(&self, bytes: usize) -> bool {
         self.share(bytes).is_none_or(|share| share <= SHRINK_ABOVE)
     }

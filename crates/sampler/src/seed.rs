@@ -1,13 +1,13 @@
 //! The random numbers of a completion.
 //!
-//! They depend only on the run's seed, the prompt key, the sample's index and the policy version.
-//! So any worker samples the same completion.
+//! The numbers depend only on the run's seed, the key that identifies the prompt, the completion's
+//! index and the policy version. Every worker therefore samples the same completion.
 
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_proto::version::{Digest, Sha256};
 
-/// The length of a prompt key in bytes.
+/// The length in bytes of a prompt key, which identifies a prompt in the seeds of its completions.
 pub const PROMPT_KEY_BYTES: usize = 32;
 
 /// The uniform random numbers of one completion, with one for each token.

@@ -12,13 +12,13 @@ use crate::{
     stop::{StopScan, TokenText},
 };
 
-/// A completion from its first token to its last.
+/// The state of one completion while it is being sampled.
 pub(crate) struct Sequence {
     pub(crate) request: Arc<Request>,
     /// The index of the completion in its request.
     pub(crate) index: u32,
     tokens: Vec<u32>,
-    /// The number of tokens that were already reported.
+    /// The number of tokens that have already been streamed to the caller.
     reported: usize,
     logprobs: Vec<f32>,
     /// The policy version that sampled each span of tokens.
@@ -87,8 +87,8 @@ impl Sequence {
         Ok(grammar.is_complete())
     }
 
-    /// The tokens whose keys and values are not yet computed, if the cache has the first `cached`
-    /// tokens of prompt and completion.
+    /// Returns the tokens that are not in the KV cache yet, given that the cache holds the first
+    /// `cached` tokens of the prompt followed by the completion.
     pub(crate) fn uncached(&self, cached: usize) -> &[u32] {
         let of_completion = cached.saturating_sub(self.request.prompt.len());
         self.tokens.get(of_completion..).unwrap_or_default()
@@ -105,7 +105,8 @@ impl Sequence {
         self.tokens.len()
     }
 
-    /// The tokens since the last call, if there are any.
+    /// Returns the tokens that were sampled since this method was last called, or `None` if there
+    /// are none.
     pub(crate) fn take_unreported(&mut self) -> Option<Vec<u32>> {
         let new = self.tokens[self.reported..].to_vec();
         self.reported = self.tokens.len();
@@ -127,7 +128,7 @@ impl Sequence {
         self.sampling_input.clone()
     }
 
-    /// Adds the next token, which `version` has sampled.
+    /// Appends the next token, and records that policy version `version` sampled it.
     pub(crate) fn extend(
         &mut self,
         next: NextToken<'_>,
@@ -148,8 +149,8 @@ impl Sequence {
         }
         let span = self.versions.last().and_then(|span| span.version.as_ref());
         if span.is_none_or(|last| last.digest != version.digest) {
-            // Several steps may have produced identical weights. Report the requested version if it
-            // is one of them.
+            // Several training steps may have produced identical weights under different policy
+            // versions. If the requested version has the loaded weights, report that version.
             let requested = self
                 .request
                 .version

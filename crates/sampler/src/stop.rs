@@ -3,7 +3,7 @@
 //! A stop string may begin in one token and end in another, and the bytes of a character may be
 //! spread over several tokens.
 
-/// Turns tokens into text. This is the tokenizer, or a replacement in tests.
+/// Decodes tokens to text. The tokenizer implements this trait, and so do mocks in tests.
 pub trait TokenText: Send + Sync {
     /// The text of these tokens, including special tokens. Bytes of incomplete characters become
     /// U+FFFD.
@@ -17,24 +17,25 @@ impl TokenText for tina_model::Tokenizer {
     }
 }
 
-/// A UTF-8 character has at most four bytes, so text that is still incomplete after this many
-/// tokens is treated as invalid.
+/// The number of tokens after which an incomplete UTF-8 character is treated as invalid. A
+/// character has at most four bytes, so it can't span more tokens.
 const UNFINISHED_TOKENS: usize = 4;
 
 /// Searches the text of one completion for stop strings.
 #[derive(Clone, Debug, Default)]
 pub struct StopScan {
     stops: Vec<String>,
-    /// The end of the text before `read`, in which a stop string may begin.
+    /// The last characters of the text decoded so far. They are kept because a stop string may
+    /// begin in them.
     tail: String,
-    /// Tokens `[context, read)` were read already. They are decoded again with the next tokens,
-    /// because a token's text may depend on the one before it.
+    /// The index of the first token that is decoded again as context. Tokens `[context, read)` were
+    /// already searched, but a token's text may depend on the token before it.
     context: usize,
     read: usize,
 }
 
 impl StopScan {
-    /// Searches for these strings. Empty ones are ignored.
+    /// Creates a search for the stop strings `stops`. Empty strings are ignored.
     pub fn new(stops: &[String]) -> Self {
         let stops = stops.iter().filter(|stop| !stop.is_empty());
         Self {
@@ -61,7 +62,8 @@ impl StopScan {
             .iter()
             .any(|stop| self.tail.contains(stop.as_str()));
         if unfinished {
-            // The text is read again when its last character is complete.
+            // The last character is incomplete, so drop the new text and decode it again with the
+            // next token.
             self.tail.truncate(seen);
         } else {
             self.context = self.read;
@@ -71,7 +73,8 @@ impl StopScan {
         Ok(found)
     }
 
-    /// Shortens the tail to the part in which a stop string may begin.
+    /// Drops the start of the buffered text, keeping only the characters in which a stop string may
+    /// still begin.
     fn forget(&mut self) {
         let longest = self.stops.iter().map(String::len).max().unwrap_or(0);
         let mut cut = self.tail.len().saturating_sub(longest);
@@ -98,7 +101,7 @@ fn common_prefix(a: &str, b: &str) -> usize {
 mod tests {
     use super::*;
 
-    /// Each token is one of these byte strings.
+    /// A mock tokenizer in which token `i` decodes to the byte string at index `i`.
     struct Pieces(Vec<&'static [u8]>);
 
     impl TokenText for Pieces {
@@ -111,7 +114,8 @@ mod tests {
         }
     }
 
-    /// Feeds the pieces one by one, and returns how many it takes to find a stop string.
+    /// Feeds one token per byte string, and returns the number of tokens after which a stop string
+    /// is found.
     fn stops_after(pieces: &[&'static [u8]], stops: &[&str]) -> Option<usize> {
         let decode = Pieces(pieces.to_vec());
         let stops: Vec<String> = stops.iter().map(|&stop| stop.to_owned()).collect();

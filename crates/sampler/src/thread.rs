@@ -1,6 +1,7 @@
 //! Runs an engine on its own thread, with a channel for commands and one for events.
 //!
-//! In a simulation the thread is a task, and the simulation decides how long a decoding step takes.
+//! In simulation tests, an async task replaces the thread, and the simulator decides how long a
+//! decoding step takes.
 
 use std::{io, sync::Arc, thread};
 
@@ -46,7 +47,8 @@ impl EngineCommand {
     }
 }
 
-/// An engine on its own thread, which ends after the current step when this is dropped.
+/// A handle to an engine that runs on its own thread. Dropping the handle stops the thread after
+/// its current step.
 #[derive(Debug)]
 pub struct EngineThread {
     commands: mpsc::UnboundedSender<EngineCommand>,
@@ -145,8 +147,8 @@ impl Driver {
 
     fn step(&mut self) {
         for event in self.engine.step() {
-            // A dropped receiver means that the command sender is gone too, so the next `take`
-            // stops the thread.
+            // A send error is ignored. It means that the engine's handle was dropped, so the thread
+            // will stop when it next reads the command channel.
             let _ = self.outbox.send(event);
         }
     }

@@ -18,8 +18,8 @@
 
 use tina_config::Advantage;
 
-/// This is added to the standard deviation, so that nearly equal rewards don't give huge
-/// advantages.
+/// The epsilon that is added to the standard deviation, so that nearly equal rewards don't give
+/// huge advantages.
 const STD_EPSILON: f64 = 1e-4;
 
 /// Computes the advantage of every completion in a batch, by the formulas in the module
@@ -36,7 +36,8 @@ pub fn advantages(rewards: &[Vec<Option<f64>>], scale: Advantage) -> Vec<Vec<f64
         .collect()
 }
 
-/// Returns the divisor that all groups share. It is 1 unless `scale` normalises over the batch.
+/// Returns the value by which all advantages in the batch are divided. It is 1 unless `scale`
+/// normalises over the whole batch.
 fn batch_divisor(rewards: &[Vec<Option<f64>>], scale: Advantage) -> f64 {
     match scale {
         Advantage::Group | Advantage::Unscaled | Advantage::LeaveOneOut => 1.0,

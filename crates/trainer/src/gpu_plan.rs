@@ -122,7 +122,8 @@ impl GpuPlan {
     pub fn kv_bytes(&self, total: usize) -> usize {
         let room = self.room(total);
         let all = match self.learning {
-            // The other half is for activations, so that the learner recomputes fewer of them.
+            // Half of the memory is left for activations, so that the learner needs less activation
+            // checkpointing.
             Some(_) if !self.is_synchronous => {
                 let spare = room.saturating_sub(self.learning(0));
                 (spare / 2).max(spare.min(self.workers * self.sequence))
@@ -132,7 +133,8 @@ impl GpuPlan {
         all / self.workers.max(1)
     }
 
-    /// How many of the longest sequences a worker can sample at a time on a GPU of `total` bytes.
+    /// Returns how many maximum-length sequences a worker can sample concurrently on a GPU of
+    /// `total` bytes.
     pub fn sequences(&self, total: usize) -> usize {
         (self.kv_bytes(total) / self.sequence.max(1)).min(self.slots)
     }
@@ -197,8 +199,8 @@ mod tests {
     fn a_small_card_has_room_for_both_roles_in_turns() {
         let (one, two) = (plan(ONE_PROCESS), plan(TWO_PROCESSES));
         assert_eq!((one.processes, two.processes), (1, 2));
-        // The second process adds a copy of the 1.54 billion 16-bit weights and the adapter's
-        // columns.
+        // The second process needs its own copy of the 1.54 billion 16-bit weights, including the
+        // columns that are reserved for the adapter.
         let copy = two.fixed - one.fixed - CONTEXT;
         assert!((3.1e9..3.3e9).contains(&(copy as f64)), "{copy}");
         // Each token has a key and a value for 28 layers and 2 heads, with 128 16-bit elements

@@ -13,18 +13,20 @@ use crate::{loss::Loss, tree};
 /// retains.
 const PROCESS: usize = 24 << 20;
 
-/// The number of f32 copies of the adapter at the end of a step. They are the old adapter and its
-/// packed copies for the forward and backward pass, the new adapter and its packed copy for the
-/// probe, the old and new Adam moments, two serialized files, and either the gradients or a write
-/// buffer.
+/// The number of f32 buffers of the adapter's size that exist at the end of a step:
+/// - the old adapter, and its repacked copies for the forward and the backward pass
+/// - the new adapter, and its repacked copy for the log-probs that verify weight sync
+/// - the old and the new Adam moments
+/// - two serialized files, and either the gradients or a write buffer
 const ADAPTER_COPIES: usize = 13;
 
-/// The number of f32 copies of the adapter while micro-batches run. They are the old adapter and
-/// its two packed copies, two Adam moments, the serialized file, and one gradient. Partial gradient
-/// sums come on top ([`tree::depth`]).
+/// The number of f32 buffers of the adapter's size that exist while micro-batches run: the old
+/// adapter, its two copies repacked for matmuls, two Adam moments, the serialized file, and one
+/// gradient. Partial gradient sums need additional memory ([`tree::depth`]).
 const PASS_COPIES: usize = 7;
 
-/// One part in this many of a GPU's available memory is left free for small buffers.
+/// A GPU's available memory is divided by this number to get the amount that is left free for small
+/// buffers.
 const LEFT_FREE: usize = 32;
 
 /// The memory that a training step needs on its device, in bytes.
@@ -73,8 +75,8 @@ impl StepMemory {
 
     /// Returns the peak memory of the process if the last `kept` layers keep their activations.
     pub fn peak(&self, kept: usize) -> usize {
-        // The reference model needs the working memory of one layer, which checkpointed layers
-        // already have.
+        // The reference model's forward pass needs the working memory of one layer. If any layer
+        // uses activation checkpointing, that memory is already counted.
         let base = self.base && kept >= self.pass.layers;
         self.rest() + self.pass.activations(kept) + if base { self.pass.layer } else { 0 }
     }
@@ -114,8 +116,9 @@ pub fn default_limit(decoder: &Decoder) -> Option<usize> {
     }
 }
 
-/// Returns the memory limit for the next step. On a GPU it defaults to nearly all memory that is
-/// free now, because workers have already released or left what training needs.
+/// Returns the memory limit for the next training step. On a GPU the default is nearly all memory
+/// that is free now, because rollout workers on that GPU have already freed their memory or left
+/// room for training.
 pub fn step_limit(decoder: &Decoder, given: Option<usize>) -> Option<usize> {
     match decoder.device() {
         Device::Cuda(_) if given.is_none() => {

@@ -1,5 +1,5 @@
 //! Sequence packing: divides sequences into micro-batches with a bounded number of rows (token
-//! positions). The functions here are pure.
+//! positions). The functions here have no side effects.
 //!
 //! Consecutive sequences with a shared prefix, such as the completions of a prompt, form a group
 //! whose prefix is computed once. Groups keep their order, and are only split if they exceed the
@@ -19,14 +19,15 @@ const MIN_SHARED_PREFIX: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GroupSlice {
     pub(crate) group: usize,
-    /// The length of the shared prefix in rows.
+    /// The length of the shared prefix in tokens.
     pub(crate) shared: usize,
     /// The indices of the sequences in the batch.
     pub(crate) sequences: Vec<usize>,
 }
 
-/// A micro-batch may exceed the budget, up to this multiple of its shared prefix. Every additional
-/// micro-batch would recompute that prefix, which can be long, such as a list of tool definitions.
+/// A micro-batch may exceed the token budget until its length reaches this multiple of its shared
+/// prefix's length. Splitting it would recompute the prefix, which can be long, such as a list of
+/// tool definitions.
 const MAX_PREFIX_MULTIPLE: usize = 4;
 
 /// The layout of one forward and backward pass.
@@ -34,7 +35,7 @@ const MAX_PREFIX_MULTIPLE: usize = 4;
 pub(crate) struct MicroBatch {
     /// The groups, or slices of groups, in this micro-batch.
     pub(crate) parts: Vec<GroupSlice>,
-    /// The number of rows to compute.
+    /// The number of token positions (rows) in the micro-batch.
     pub(crate) rows: usize,
 }
 
@@ -45,19 +46,22 @@ impl MicroBatch {
     }
 }
 
-/// The row counts of a group, which decide how it is packed.
+/// The token counts of a group of sequences with a shared prefix, which decide how the group is
+/// packed into micro-batches.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GroupShape {
-    /// The length of the shared prefix in rows.
+    /// The length of the shared prefix in tokens.
     pub(crate) shared: usize,
-    /// The prefix rows that the previous group already computes, if both are in one micro-batch.
+    /// The number of prefix tokens that this group has in common with the previous group. They are
+    /// computed only once if both groups are in the same micro-batch.
     pub(crate) known: usize,
-    /// The rows that must be recomputed if the group is split, or is separated from the previous
-    /// group. It is 0 on devices where the budget is strict.
+    /// The number of tokens that must be recomputed if the group is split, or is separated from the
+    /// previous group. It is 0 on devices where a micro-batch must never exceed the token budget.
     pub(crate) repeated: usize,
     /// The index of each sequence to compute, with its number of rows after the shared prefix.
     pub(crate) sequences: Vec<(usize, usize)>,
-    /// Groups with different sampling distributions never share a micro-batch.
+    /// The sampling distribution (temperature, top-p and so on). Groups with different
+    /// distributions never share a micro-batch.
     pub(crate) distribution: Distribution,
 }
 
@@ -123,8 +127,8 @@ fn first_group(sequences: &[TrainingSequence]) -> (usize, usize) {
     for next in candidates {
         let pairs = text[..shared].iter().zip(next.text());
         let common = pairs.take_while(|(a, b)| **a == *b).count();
-        // The second sequence sets the prefix length. Each later one may shorten it by at most a
-        // quarter.
+        // The second sequence of a group determines the length of the shared prefix. A later
+        // sequence joins the group only if it shortens that prefix by at most a quarter.
         let least = match count {
             1 => MIN_SHARED_PREFIX,
             _ => shared * 3 / 4,
@@ -165,8 +169,8 @@ pub(crate) fn pack_sequences(groups: &[GroupShape], budget: usize) -> Vec<MicroB
         };
         sampled_from = shape.distribution;
 
-        // A group that fits becomes one slice. A larger one is split whenever the budget is
-        // reached.
+        // A group that fits into the token budget stays whole. A larger group is split each time
+        // the budget is reached.
         let mut part = GroupSlice {
             group,
             shared: shape.shared,
@@ -197,7 +201,8 @@ pub(crate) fn pack_sequences(groups: &[GroupShape], budget: usize) -> Vec<MicroB
 mod tests {
     use super::*;
 
-    /// Builds a group with completions of these lengths. The last token of each needs no row.
+    /// Builds a group with completions of the given lengths. A completion's last token is not an
+    /// input to the model, so it isn't counted.
     fn shape(prompt: usize, lengths: &[usize]) -> GroupShape {
         let rows = lengths.iter().map(|length| length - 1);
         GroupShape {

@@ -31,7 +31,7 @@ pub struct Pass {
 pub struct PassGroup {
     /// The length of the shared prefix in tokens. For completions the prefix is their prompt.
     pub shared: usize,
-    /// A group has at least one sequence.
+    /// The sequences that share the prefix. There is at least one.
     pub sequences: Vec<TrainingSequence>,
 }
 
@@ -42,9 +42,9 @@ pub struct PassOutcome {
     pub stats: LossStats,
     /// The sum of the tokens' entropies.
     pub entropy: f64,
-    /// The number of rows that went through a forward pass.
+    /// The number of token positions that went through a forward pass.
     pub rows: u64,
-    /// Log-probs under the adapter, sequence by sequence.
+    /// The log-probs under the current policy, concatenated over all sequences.
     pub logprobs: Vec<f32>,
     /// Log-probs under the reference model, if they had to be computed.
     pub base_logprobs: Option<Vec<f32>>,
@@ -103,7 +103,7 @@ impl Pass {
         Some([first, second].map(|groups| Self { groups }))
     }
 
-    /// Returns the number of rows to compute.
+    /// Returns the number of token positions (rows) in the forward pass.
     pub fn rows(&self) -> usize {
         self.groups.iter().map(PassGroup::rows).sum()
     }
@@ -117,7 +117,7 @@ impl PassGroup {
         }
     }
 
-    /// Counts the rows of the group. The shared prefix counts once.
+    /// Counts the group's token positions (rows). The shared prefix counts once.
     fn rows(&self) -> usize {
         let suffixes = self
             .sequences
@@ -149,7 +149,7 @@ impl PassOutcome {
     }
 }
 
-/// Runs the micro-batches of one gradient.
+/// Runs the forward and backward passes for the micro-batches of one optimizer update.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PassComputer<'a> {
     pub(crate) decoder: &'a Decoder,
@@ -158,9 +158,9 @@ pub(crate) struct PassComputer<'a> {
     pub(crate) dropout: Option<Dropout>,
     /// See [`TrainerOptions::memory`](crate::TrainerOptions::memory).
     pub(crate) memory: Option<usize>,
-    /// The rows of this process's largest micro-batch, whose working memory stays allocated.
+    /// The token count of this process's largest micro-batch, whose working memory stays allocated.
     pub(crate) max_rows: usize,
-    /// The number of micro-batches in the whole gradient.
+    /// The total number of micro-batches over which the gradient is accumulated.
     pub(crate) passes: usize,
     /// See [`TrainerOptions::grammars`](crate::TrainerOptions::grammars).
     pub(crate) grammars: Option<&'a GrammarCompiler>,
@@ -342,7 +342,7 @@ pub(crate) fn log_probs(
     })
 }
 
-/// The packed rows of one micro-batch, and the rows that predict its targets.
+/// The packed input tokens of one micro-batch, and the positions that predict its target tokens.
 struct PackedPass {
     rows: PackedRows,
     targets: Vec<Target>,
@@ -356,8 +356,8 @@ struct PackedPass {
 }
 
 impl PackedPass {
-    /// Packs the rows of a micro-batch. If the decoder supports branches, different groups also
-    /// share prefix rows.
+    /// Packs the tokens of a micro-batch. If the decoder can branch several sequences from one
+    /// prefix, a prefix that different groups have in common is also computed only once.
     fn new(
         pass: &Pass,
         grammars: Option<&GrammarCompiler>,

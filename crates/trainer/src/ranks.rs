@@ -5,14 +5,14 @@
 //!
 //! 1. The nodes of the reduction tree ([`crate::tree`]) are divided among this rank and the idle
 //!    ones.
-//! 2. This rank computes its own share, then waits for the others.
+//! 2. This rank computes the micro-batches assigned to it, then waits for the other ranks.
 //! 3. The nodes of ranks that were lost or timed out are reassigned until all sums have arrived.
 //! 4. The sums are added in tree order, so the result is bit-identical for any number of ranks.
 //!
 //! This module is blocking, and does no networking itself.
 //!
-//! Other ranks only receive completions that have a single advantage and weight. A batch with any
-//! other sequences is computed locally.
+//! Other ranks only receive completions whose tokens all have the same advantage and the same
+//! weight. A batch with any other sequences is computed locally.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,31 +49,31 @@ pub struct RankId(pub u64);
 #[derive(Debug)]
 pub enum RankEvent {
     Answered(RankId, RankReply),
-    /// The rank is gone for this reason, and its unfinished work is lost.
+    /// The rank has disconnected, and its unfinished work is lost. The string is the reason.
     Lost(RankId, String),
 }
 
 /// The other data-parallel ranks, as a training step sees them.
 pub trait RankPool: fmt::Debug + Send {
-    /// Ranks that are ready and have no work.
+    /// Returns the ranks that are ready and have no job.
     fn idle(&mut self) -> Vec<RankId>;
 
     /// Sends a job and the adapter file to an idle rank. If that fails, the rank is reported as
     /// lost.
     fn assign(&mut self, rank: RankId, adapter: &Arc<[u8]>, job: &RankJob);
 
-    /// The next event, if one comes within `wait`.
+    /// Returns the next event from any rank, or `None` if none arrives within `wait`.
     fn next_event(&mut self, wait: Duration) -> Option<RankEvent>;
 
     /// Closes a rank's connection. Later events from that rank are ignored.
     fn dismiss(&mut self, rank: RankId, why: &str);
 
-    /// After its own share, this rank waits for the others for as long as that share took, plus
-    /// this timeout.
+    /// Returns the extra time that slow ranks are given. After computing its own micro-batches, the
+    /// local rank waits for the others for as long as that computation took, plus this timeout.
     fn rank_timeout(&self) -> Duration;
 }
 
-/// The ranks of a trainer.
+/// A shared handle to the other data-parallel ranks of a trainer.
 pub type SharedRanks = Arc<Mutex<dyn RankPool>>;
 
 type LockedRanks<'a> = MutexGuard<'a, dyn RankPool + 'static>;
@@ -86,29 +86,32 @@ pub(crate) struct Peers<'a> {
 
 /// The unfinished work of one rank.
 struct Assignment {
-    /// The nodes whose sums the rank has not sent yet.
+    /// The nodes of the reduction tree whose gradient sums the rank has not sent yet.
     nodes: BTreeSet<Node>,
-    /// How many sequences of these nodes already count as progress.
+    /// The number of this rank's sequences that the progress counter already includes.
     counted: usize,
 }
 
-/// The state of a gradient reduction: which rank has which nodes, and which sums have arrived.
+/// The state of a gradient reduction: which rank computes which nodes of the reduction tree, and
+/// which partial sums have arrived.
 struct GradientReduction<'a> {
     computer: &'a PassComputer<'a>,
     passes: &'a [Pass],
-    /// The other ranks, with the file of the adapter, which they need.
+    /// The other ranks, and the serialized adapter that is sent to them.
     ranks: Option<(LockedRanks<'a>, Arc<[u8]>)>,
     progress: &'a Progress,
     gradients: BTreeMap<Node, Gradients>,
     outcomes: Vec<Option<PassOutcome>>,
     /// The unfinished work of each rank.
     assigned: BTreeMap<RankId, Assignment>,
-    /// This is set once a rank has timed out. The local rank then computes the rest alone.
+    /// Whether another rank has timed out. If so, the local rank computes all remaining
+    /// micro-batches itself.
     alone: bool,
 }
 
-/// Returns the summed gradient of `passes`, or `None` if there are none, and the outcome of each.
-/// The result is bit-identical with or without `peers`, even if they fail.
+/// Returns the gradient summed over the micro-batches `passes` (`None` if there are none), and each
+/// micro-batch's log-probs and statistics. The result is bit-identical with or without the other
+/// ranks in `peers`, even if they fail.
 pub(crate) fn gradient(
     computer: &PassComputer<'_>,
     passes: &[Pass],
@@ -166,7 +169,8 @@ fn count_sequences(passes: &[Pass]) -> usize {
 }
 
 impl Pass {
-    /// Whether all sequences are completions with one advantage and one weight each.
+    /// Returns whether every sequence is a plain completion whose tokens all have the same
+    /// advantage and the same weight.
     fn has_only_completions(&self) -> bool {
         self.sequences().all(|sequence| {
             sequence.targets.is_none()
@@ -184,7 +188,8 @@ fn join(mut a: Gradients, b: Gradients) -> Result<Gradients, TrainError> {
 }
 
 impl GradientReduction<'_> {
-    /// Assigns work and waits for it, in rounds, until all sums under `root` are available.
+    /// Repeatedly assigns micro-batches to ranks and waits for them, until all partial sums under
+    /// the tree node `root` are available.
     fn gather(&mut self, root: Node) -> Result<(), TrainError> {
         let costs: Vec<usize> = self.passes.iter().map(Pass::rows).collect();
         let mut missing = vec![root];
@@ -249,8 +254,8 @@ impl GradientReduction<'_> {
         self.assigned.insert(rank, assignment);
     }
 
-    /// Waits until every assigned node has arrived or is lost. `local_time` is how long this rank's
-    /// share took.
+    /// Waits until every other rank has either sent its gradient sums or been lost. `local_time` is
+    /// how long the local rank took for its own micro-batches.
     fn wait(&mut self, local_time: Duration) -> Result<(), TrainError> {
         let began = Instant::now();
         while !self.assigned.is_empty() {
@@ -271,7 +276,7 @@ impl GradientReduction<'_> {
                 );
                 self.alone = true;
                 self.dismiss_all(
-                    "it was too late with its share of a step (learner.rank_timeout_s)",
+                    "the rank was too late with its gradients for a step; if it is only slow, raise learner.rank_timeout_s",
                 );
                 return Ok(());
             }

@@ -5,7 +5,8 @@ use std::{ops::Range, sync::Arc};
 use tina_grammar::{Grammar, GrammarCompiler, GrammarError};
 use tina_model::{AllowedTokens, Distribution, Target};
 
-/// Log-probs may be above 0 by a rounding error, but not by more than this.
+/// The largest log-prob that is accepted as valid. It is slightly above 0 to allow for rounding
+/// errors.
 const MAX_LOGPROB: f32 = 1e-3;
 
 /// A sequence to train on.
@@ -128,7 +129,7 @@ impl TrainingSequence {
     /// Checks that the lengths and options of the fields are consistent.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.prompt.is_empty() && self.targets.is_none() {
-            return Err("without a prompt there is nothing to predict its first token from".into());
+            return Err("the sequence needs a prompt: without a prompt there is nothing to predict its first token from".into());
         }
         let tokens = self.tokens.len();
         let targets = self.target_count();
@@ -159,7 +160,9 @@ impl TrainingSequence {
             ("base_logprobs", length(&self.base_logprobs)),
         ] {
             if let Some(found) = found.filter(|found| *found != targets) {
-                return Err(format!("{found} {what} for {targets} tokens to predict"));
+                return Err(format!(
+                    "{found} {what} for {targets} tokens to predict; give one value per token"
+                ));
             }
         }
         Ok(())
@@ -207,25 +210,26 @@ impl TrainingSequence {
         self.prompt.iter().chain(self.tokens.iter()).copied()
     }
 
-    /// Returns the model's input tokens. The last token is omitted unless it has explicit targets.
+    /// Returns the model's input tokens. The last token predicts nothing and is omitted, unless the
+    /// sequence has explicit `targets`.
     pub(crate) fn computed_text(&self) -> Vec<u32> {
         self.text().take(self.rows_after(0)).collect()
     }
 
-    /// Returns the number of rows to compute after a shared prefix of `shared` tokens. The last
-    /// token needs no row unless it has explicit targets.
+    /// Returns the number of input tokens after a shared prefix of `shared` tokens. The last token
+    /// is an input only if the sequence has explicit `targets`.
     pub(crate) fn rows_after(&self, shared: usize) -> usize {
         let text = self.prompt.len() + self.tokens.len();
         let last = usize::from(self.targets.is_none());
         text.saturating_sub(shared + last)
     }
 
-    /// Each target with the position in the text that predicts it.
+    /// Returns each target token, together with the input position whose logits predict it.
     pub(crate) fn placed_targets(&self) -> impl Iterator<Item = Target> {
         let targets = self.targets.as_ref().unwrap_or(&self.tokens);
         let columns = (targets.len() / self.tokens.len().max(1)).max(1);
-        // Explicit targets are predicted by their token's row. Otherwise each token is predicted by
-        // the row before it.
+        // With explicit targets, position `i` predicts the targets of token `i`. Otherwise position
+        // `i` predicts token `i+1`.
         let first = match self.targets {
             Some(_) => self.prompt.len(),
             None => self.prompt.len().saturating_sub(1),
@@ -252,7 +256,7 @@ fn length<T>(values: &Option<Arc<[T]>>) -> Option<usize> {
 pub struct SequenceLimits {
     /// Token ids must be below this value.
     pub vocab_size: usize,
-    /// Prompt and completion together are at most this long.
+    /// The maximum length of a prompt plus its completion, in tokens.
     pub max_sequence_tokens: usize,
 }
 

@@ -53,7 +53,9 @@ pub enum TrainError {
     #[error("constrained decoding: {0}")]
     Grammar(#[from] GrammarError),
     /// [`TrainerOptions::grammars`] is missing.
-    #[error("sequences have grammars, but the trainer has no options.grammars")]
+    #[error(
+        "sequences have grammars, but the trainer has no options.grammars; set that option to a grammar compiler"
+    )]
     NoGrammarCompiler,
     /// The computation was stopped by [`Progress::cancel`].
     #[error("the step was cancelled")]
@@ -75,7 +77,7 @@ pub struct TrainerOptions {
     pub dropout: Option<Dropout>,
     /// Reports finished sequences, and allows cancelling a gradient computation.
     pub progress: Progress,
-    /// The other data-parallel ranks, which compute a share of each gradient.
+    /// The other data-parallel ranks, among which the micro-batches are divided.
     pub ranks: Option<SharedRanks>,
     /// Compiles grammars for constrained decoding. Sequences with [`TrainingSequence::grammars`]
     /// need it.
@@ -101,7 +103,7 @@ impl Default for TrainerOptions {
 /// [`Trainer::step`] to update the adapter. If either call fails, the adapter is unchanged.
 #[derive(Debug)]
 pub struct Trainer {
-    /// The options may be changed between calls.
+    /// The trainer's options, which may be changed between calls.
     pub options: TrainerOptions,
     decoder: Arc<Decoder>,
     weights: Snapshot,
@@ -150,7 +152,7 @@ pub struct ForwardOutput {
     pub stats: LossStats,
     /// Sum of the entropies over all tokens.
     pub entropy: f64,
-    /// The number of rows that went through a forward pass.
+    /// The number of token positions that went through a forward pass.
     pub rows: u64,
     /// Time of the forward passes on this rank.
     pub seconds_forward: f64,

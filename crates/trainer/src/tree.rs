@@ -1,12 +1,12 @@
 //! The reduction tree, a binary tree that fixes the order of gradient accumulation over
-//! micro-batches. The functions here are pure.
+//! micro-batches. The functions here have no side effects.
 //!
 //! Floating-point addition isn't associative, so the order must depend only on the number of
 //! micro-batches. Then any rank can compute any node, and the total is bit-identical. Each range is
 //! split in half, with the first half being longer if the count is odd.
 
-/// The micro-batches `start..end` of a step. It is a valid node if halving [`Node::root`] leads to
-/// it.
+/// A node of the reduction tree, which covers the micro-batches `start..end`. A range is a valid
+/// node only if it results from repeatedly halving [`Node::root`].
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
@@ -61,8 +61,8 @@ impl Node {
         }
     }
 
-    /// Returns the depth below this node at which the tree splits just before `pass`, an interior
-    /// index.
+    /// Returns how many levels below this node the micro-batches `pass - 1` and `pass` end up in
+    /// different subtrees. Both must be covered by this node.
     fn depth_of_cut(self, pass: usize) -> usize {
         match self.halves() {
             Some((_, b)) if b.start == pass => 0,
@@ -106,11 +106,14 @@ pub(crate) fn fold_from<T, E>(
     }
 }
 
-/// Divides the disjoint `nodes` among `ranks` in shares of about equal cost. `costs` has one entry
-/// per micro-batch. Each node's gradient is sent separately, so among nearly balanced cuts the one
-/// highest in the tree wins. If there are fewer micro-batches than ranks, the last ranks get none.
+/// Divides the micro-batches of the disjoint `nodes` among `ranks` ranks, so that each rank gets
+/// about the same cost. `costs` has one entry per micro-batch.
+///
+/// Each node's gradient is sent separately, so fewer nodes mean less traffic. Of the split points
+/// that are nearly balanced, the one closest to the root is therefore chosen. If there are fewer
+/// micro-batches than ranks, the last ranks get none.
 pub(crate) fn share(nodes: &[Node], costs: &[usize], ranks: usize) -> Vec<Vec<Node>> {
-    /// A cut may miss the balanced position by one part in this many of a share.
+    /// A split point may deviate from perfect balance by `1/TOLERANCE` of one rank's cost.
     const TOLERANCE: usize = 20;
     let passes: Vec<usize> = nodes.iter().flat_map(|node| node.passes()).collect();
     let mut before = vec![0];
@@ -122,7 +125,7 @@ pub(crate) fn share(nodes: &[Node], costs: &[usize], ranks: usize) -> Vec<Vec<No
     let shares = ranks.min(passes.len()).max(1);
     let mut cuts = vec![0];
     for rank in 1..shares {
-        // The cut must leave at least one micro-batch for every rank before it and after it.
+        // The split point must leave at least one micro-batch for every rank on either side.
         let low = cuts[rank - 1] + 1;
         let high = passes.len() - (shares - rank);
         let imbalance = |place: &usize| (before[*place] * shares).abs_diff(total * rank);
@@ -144,8 +147,8 @@ pub(crate) fn share(nodes: &[Node], costs: &[usize], ranks: usize) -> Vec<Vec<No
         .collect()
 }
 
-/// Returns the depth of a cut between the micro-batches `last` and `next`. It is 0 if they are in
-/// different `nodes`.
+/// Returns the tree depth at which the adjacent micro-batches `last` and `next` are separated. The
+/// depth is 0 if they belong to different entries of `nodes`.
 fn depth_between(nodes: &[Node], last: usize, next: usize) -> usize {
     let parent = nodes
         .iter()
@@ -258,7 +261,8 @@ mod tests {
                 };
                 assert_eq!(shares.iter().map(passes).sum::<usize>(), count);
                 for own in &shares {
-                    // A share may be off by one micro-batch plus the tolerance.
+                    // A rank's number of micro-batches may differ from an equal split by one, plus
+                    // the tolerance.
                     let off = passes(own) as f64 - count as f64 / ranks as f64;
                     assert!(
                         off.abs() <= 1.0 + count as f64 / 20.0,
@@ -278,7 +282,7 @@ mod tests {
             two,
             [[Node { start: 0, end: 32 }], [Node { start: 32, end: 64 }]]
         );
-        // A deeper cut is chosen if it is much better balanced.
+        // A split point deeper in the tree is chosen if it balances the ranks' costs much better.
         let two = share(&[Node { start: 0, end: 4 }], &[900, 100, 100, 100], 2);
         assert_eq!(two[0], [Node { start: 0, end: 1 }]);
     }

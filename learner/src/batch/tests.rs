@@ -61,7 +61,7 @@ fn begin(groups: u32) -> BatchAssembler {
     )
 }
 
-/// The error for a step with only this group.
+/// Returns the validation error for a batch that contains only `group`.
 fn refusal(group: TrainingGroup) -> String {
     let mut assembly = begin(1);
     assembly.push(group);

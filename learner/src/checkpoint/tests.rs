@@ -2,7 +2,7 @@ use tina_proto::v1::StepMetrics;
 
 use super::*;
 
-/// The checkpoint of step `step`. Each step's adapter follows from its number.
+/// Builds a checkpoint for `step`, with adapter bytes that are derived from the step number.
 fn checkpoint(step: u64) -> Checkpoint {
     let adapter = |step: u64| format!("adapter {step}").into_bytes();
     let version = PolicyVersion::from_bytes(step, &adapter(step));

@@ -1,4 +1,4 @@
-//! Compares the formula for a step's memory with the peak that a process reaches.
+//! Compares the estimated memory of a training step with the measured peak of a process.
 
 use std::{process::Command, sync::Arc};
 
@@ -39,7 +39,7 @@ fn shape(smol: bool) -> ModelConfig {
     ModelConfig::from_hf_json(&json.to_string()).unwrap()
 }
 
-/// The peak that the formula gives, and the peak resident memory of this process, in MiB.
+/// Returns the estimated peak memory and the measured peak resident memory of this process, in MiB.
 fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize) {
     let config = shape(smol);
     let weights = MapWeights::random(&config, 5).unwrap();
@@ -98,7 +98,8 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
     (memory.peak(kept) >> 20, peak_rss_bytes() as usize >> 20)
 }
 
-/// Runs the case that the environment variable names. `check` starts it in a separate process.
+/// Measures one test case, which is selected by an environment variable. `check` runs this function
+/// in a separate process, so that other tests don't affect the peak memory.
 #[test]
 #[ignore = "run by `check`, in a process of its own"]
 fn case_of_its_own_process() {
@@ -146,7 +147,7 @@ fn the_formula_gives_the_peak_resident_memory_of_a_step() {
     ]);
 }
 
-/// Gives the figures in `docs/performance.md`.
+/// This test produces the memory figures in `docs/performance.md`.
 #[test]
 #[ignore = "minutes of two cores"]
 fn the_formula_gives_the_peak_resident_memory_of_a_step_of_smollm2() {

@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// A batch as if `trainer`'s adapter had sampled it.
+/// Builds a batch that looks as if the current adapter of `trainer` had sampled it.
 fn batch_for(trainer: &LearnerRun) -> Batch {
     let decoder = trainer.trainer.decoder();
     batch(decoder, trainer.trainer.adapter(), &trainer.version)
@@ -30,7 +30,7 @@ fn sequences(batch: &Batch, settings: &TrainSettings) -> Vec<TrainingSequence> {
     weighted_sequences(batch, settings, &rewards)
 }
 
-/// The loss, the gradient (flat), and the number of computed rows.
+/// Returns the loss, the flattened gradient, and the number of computed token positions.
 fn evaluate(
     decoder: &Arc<Decoder>,
     settings: &TrainSettings,

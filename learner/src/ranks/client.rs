@@ -45,7 +45,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rank0 {
     At(String),
-    /// The address is in this file, which is read again for every connection attempt.
+    /// The path of a file that contains rank 0's address. The file is read again for every
+    /// connection attempt.
     In(PathBuf),
 }
 
@@ -63,9 +64,9 @@ pub struct RankOptions {
     pub rank0: Rank0,
     /// The credentials for connecting. The URL in these options is ignored.
     pub client: ClientOptions,
-    /// The rank's name. It stays the same over reconnects, and no other rank has it.
+    /// The rank's name, which is unique in the run and stays the same across reconnects.
     pub rank_id: String,
-    /// "cpu" or "cuda:N".
+    /// The device to compute on: "cpu" or "cuda:N".
     pub device: String,
     /// The rank exits after this long without contact with rank 0.
     pub give_up_after: Duration,
@@ -108,7 +109,8 @@ pub async fn run(
 
 struct Rank {
     options: RankOptions,
-    /// The model of the run, which survives reconnects. A thread that loads it holds the lock.
+    /// The run's model, which stays loaded across reconnects. The lock is held while the model is
+    /// loading.
     model: Arc<Mutex<Option<Arc<LearnerModel>>>>,
 }
 

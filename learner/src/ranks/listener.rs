@@ -42,7 +42,8 @@ impl Drop for RankListener {
             }
         }
         self.task.abort();
-        // Connections outlive the server's task.
+        // The ranks' connections would stay open after the server's task has ended, so close them
+        // explicitly.
         self.ranks.disconnect_all();
     }
 }

@@ -12,8 +12,8 @@ use tina_trainer::ranks::RankJob;
 pub(super) type SentJob<'a> = (Option<&'a Bytes>, RankJob);
 
 const FRAME_BYTES: usize = 1 << 20;
-/// The size limit for a message allows for the largest adapter, and as much again for
-/// micro-batches.
+/// The maximum size of a message. It is twice the size of the largest adapter, which leaves room
+/// for a job's micro-batches.
 const MAX_MESSAGE_BYTES: u64 = 2 * MAX_ADAPTER_BYTES;
 
 pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
@@ -44,7 +44,7 @@ pub(super) struct FrameReader {
 }
 
 impl FrameReader {
-    /// Returns the message that this frame completes.
+    /// Adds a frame. Returns the whole message if this frame was its last, and `None` otherwise.
     pub(super) fn push(&mut self, frame: &RankFrame) -> Result<Option<Vec<u8>>, String> {
         if (self.message.len() + frame.data.len()) as u64 > MAX_MESSAGE_BYTES {
             return Err(format!("a message exceeds {MAX_MESSAGE_BYTES} bytes"));

@@ -1,4 +1,4 @@
-//! The service that other ranks call on rank 0, and the list of those that are connected.
+//! The gRPC service on rank 0 that the other ranks connect to, and the list of connected ranks.
 //!
 //! A rank sends Hello and receives Welcome, then loads the model and sends Ready. After that it
 //! receives jobs from `pool` and replies with gradients. An out-of-order message closes its
@@ -25,7 +25,7 @@ use super::messages::{FrameReader, decode};
 
 mod pool;
 
-/// How long a rank may take to say Hello.
+/// How long a newly connected rank may take to send its first message, Hello.
 const HELLO_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The model and numerics of a rank. All ranks must agree on them for bit-identical gradients.
@@ -36,7 +36,8 @@ pub(crate) struct RankIdentity {
 }
 
 impl RankIdentity {
-    /// Returns why rank 0 (`self`) can't work with a rank whose identity is `theirs`, if it can't.
+    /// Compares rank 0 (`self`) with another rank (`theirs`). Returns the reason if they are
+    /// incompatible, and `None` otherwise.
     fn incompatibility(&self, theirs: &Self) -> Option<String> {
         if self.model_digest != theirs.model_digest {
             return Some(format!(
@@ -55,7 +56,7 @@ impl RankIdentity {
     }
 }
 
-/// All connected ranks. A clone shares them.
+/// The gRPC service that tracks all connected ranks. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct RankServer {
     spec: RunSpec,
@@ -69,7 +70,7 @@ pub(super) struct RankServer {
 #[derive(Default)]
 struct Members {
     last_id: u64,
-    /// Once the server stops admitting ranks, this holds the reason.
+    /// The reason why the server no longer admits ranks, or `None` while it still does.
     closed: Option<String>,
     by_id: BTreeMap<RankId, Member>,
 }
@@ -80,7 +81,7 @@ struct Member {
     commands: mpsc::UnboundedSender<Result<RankCommand, Status>>,
     /// The rank's model and numerics, which are known once it has sent Ready.
     ready: Option<RankIdentity>,
-    /// The file of the adapter that the rank has.
+    /// The serialized adapter that was last sent to the rank.
     adapter: Option<Arc<[u8]>>,
     /// The number of gradient sums that the rank still has to send for its job.
     sums_due: usize,

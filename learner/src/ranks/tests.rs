@@ -242,7 +242,7 @@ impl RankPool for Watched {
 type StepResults = Vec<(Arc<[u8]>, StepMetrics)>;
 
 const STEPS: usize = 4;
-/// This step has a non-finite gradient, so it leaves the adapter unchanged.
+/// The index of the step that is given a non-finite gradient, and so leaves the adapter unchanged.
 const SKIPPED: usize = 1;
 
 /// Trains on batches that look as if the current adapter had sampled them. This blocks.

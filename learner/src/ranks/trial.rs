@@ -30,13 +30,13 @@ pub(super) fn two_passes() -> RankJob {
     }
 }
 
-/// A job as it is sent to a rank.
+/// Returns an example job, encoded as rank 0 would send it.
 pub fn job() -> Vec<u8> {
     let job: SentJob<'_> = (Some(Bytes::new(&[1; 16])), two_passes());
     encode(&job)
 }
 
-/// Whether a rank would compute this job.
+/// Returns whether a rank would accept `bytes` as a valid job.
 pub fn try_job(bytes: &[u8], limits: &SequenceLimits) -> bool {
     decode::<SentJob<'_>>(bytes).is_ok_and(|(_, job)| job.check(limits).is_ok())
 }

@@ -259,7 +259,8 @@ impl Stage {
         }
     }
 
-    /// A batch as if a worker had sampled it with this published version.
+    /// Builds a batch that looks as if a worker had sampled it with the published policy version
+    /// `version`.
     fn batch(&self, version: &PolicyVersion) -> Batch {
         let decoder = testing::decoder();
         let bytes = self.adapters.get(&version.digest).unwrap();

@@ -33,7 +33,8 @@ use tonic::{Request, Response, Streaming, transport::Server};
 use super::*;
 use crate::testing;
 
-/// Loads NCCL from its runtime library alone, as on a machine without development packages.
+/// NCCL must load when only its runtime library is installed, as on a machine without development
+/// packages.
 #[test]
 fn files_go_from_gpu_to_gpu() -> Result<(), String> {
     with_gpu_where(&[(INTERFACE_VARIABLE, "lo")], || {
@@ -111,7 +112,8 @@ impl Peer {
         }
     }
 
-    /// Makes the worker load the adapter, and returns the probe's log-probs.
+    /// Makes the worker load the adapter, and returns the log-probs that it reports to verify the
+    /// weight sync.
     async fn load(&mut self, version: &PolicyVersion) -> Vec<f32> {
         let load = LoadAdapter {
             version: Some(version.clone()),
@@ -367,7 +369,8 @@ async fn a_worker_comes_back_with_model_adapter_and_unacknowledged_completions()
         sample_index: sent[0].sample_index,
     };
     peer.send(Command::CompletionAck(ack)).await;
-    // Commands are ordered, so once this later one is answered, the acknowledgement has arrived.
+    // The worker handles commands in order, so its reply to this load command proves that it has
+    // received the earlier acknowledgement.
     peer.load(&version).await;
     drop(peer);
 

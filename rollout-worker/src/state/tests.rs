@@ -85,7 +85,7 @@ fn completed(group_id: u64, sample_index: u32) -> Event {
     }
 }
 
-/// The request of [`sample`].
+/// Returns the engine request that corresponds to the command built by [`sample`].
 fn request(group_id: u64) -> Arc<Request> {
     let sample = Sample {
         group_id,
@@ -151,8 +151,8 @@ fn done(actions: Vec<Action>) -> Vec<String> {
     actions.into_iter().map(told).collect()
 }
 
-/// A worker that is connected and welcomed, with its model loaded and the adapter "adapter" of step
-/// 0 in place.
+/// Builds a worker that has connected to the coordinator, and has loaded its model and the step 0
+/// adapter, whose content is "adapter".
 fn ready() -> WorkerState {
     let mut state = WorkerState::new(WorkerHello {
         worker_id: "w".to_owned(),

@@ -45,8 +45,8 @@ impl Engine {
         })
     }
 
-    /// Allocates memory for more pages. If the device has too little, this lowers the limit and
-    /// returns false.
+    /// Allocates memory for more KV cache pages. If the device is out of memory, lowers the KV
+    /// cache limit and returns false.
     fn reserve(&mut self, pages: usize) -> bool {
         match self.cache.reserve(pages) {
             Err(error) if error.is_out_of_memory() && self.cache.bytes() > 0 => {
@@ -62,13 +62,14 @@ impl Engine {
                 self.gauges.kv_limit.store(bytes as u64, Ordering::Relaxed);
                 false
             }
-            // The next pass reports all other errors.
+            // Errors other than out-of-memory are ignored here, because the next forward pass
+            // reports them.
             _ => true,
         }
     }
 
-    /// Periodically tries to raise a limit that was lowered after running out of memory. It must be
-    /// called once per step.
+    /// Periodically tries to raise the KV cache limit again after an out-of-memory error has
+    /// lowered it. Call this method once per engine step.
     pub(super) fn recover_from_shortage(&mut self) {
         self.steps += 1;
         if !self.steps.is_multiple_of(STEPS_BETWEEN_ATTEMPTS) {

@@ -49,7 +49,7 @@ fn extend<'a>(
     complete.len() as u64
 }
 
-/// The rows that a pass computes for sequences.
+/// The inputs that the running sequences contribute to a forward pass.
 struct BatchRows<'a> {
     /// The slots to compute, each with its input tokens.
     slots: Vec<(usize, &'a [u32])>,
@@ -57,9 +57,10 @@ struct BatchRows<'a> {
     row_of: Vec<usize>,
 }
 
-/// Assigns rows to the sequences of a batch. If the decoder supports branches, decoding sequences
-/// with identical tokens share a row. Completions in a group often start the same way, and then
-/// have the same next-token distribution.
+/// Assigns a batch row to each sequence. If the decoder can branch several sequences from one KV
+/// cache, decoding sequences with identical tokens share a row. This saves work, because
+/// completions of one prompt often start the same way and then have the same next-token
+/// distribution.
 fn assign_rows<'a>(
     batch: &PassPlan,
     sequences: &'a [Option<Sequence>],
@@ -87,7 +88,7 @@ fn assign_rows<'a>(
 }
 
 impl Engine {
-    /// Computes the pass that the scheduler chooses, and returns the number of sampled tokens.
+    /// Runs the forward pass that the scheduler plans, and returns the number of sampled tokens.
     pub(super) fn pass(&mut self) -> u64 {
         let prompts = self.prompts.rows_to_compute(&mut self.cache);
         let batch = (self.scheduler).schedule(&self.kv_usage().sequences, &prompts);
@@ -169,8 +170,8 @@ impl Engine {
         ))
     }
 
-    /// Samples the first tokens of the sequences in these slots from their prompts, and returns the
-    /// number of tokens.
+    /// Samples the first token of each newly started sequence from its prefilled prompt. Returns
+    /// the number of tokens sampled.
     pub(super) fn first_tokens(&mut self, started: &[StartedSequence]) -> u64 {
         if started.is_empty() {
             return 0;

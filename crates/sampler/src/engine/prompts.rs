@@ -24,7 +24,7 @@ pub(super) struct PendingPrompt {
     pub(super) rows: PendingPrefill,
 }
 
-/// The prompts of all requests that have samples in slots.
+/// The prefilled and pending prompts of all requests that have running completions.
 #[derive(Default)]
 pub(super) struct PromptCache {
     prefilled: Vec<PrefilledPrompt>,
@@ -32,8 +32,8 @@ pub(super) struct PromptCache {
     pub(super) pending: Vec<PendingPrompt>,
 }
 
-/// Whether two requests have the same prompt. Ids may be used again, so the content is compared,
-/// too.
+/// Returns whether two requests have the same id and prompt. Request ids can be reused, so
+/// comparing the ids is not enough.
 pub(super) fn same_prompt(a: &Request, b: &Request) -> bool {
     a.id == b.id && a.prompt == b.prompt
 }
@@ -70,8 +70,8 @@ impl PromptCache {
             .any(|other| same_prompt(other, request))
     }
 
-    /// Returns how many rows of each pending prompt the next forward pass may prefill. It is 0 for
-    /// a prompt that waits for another one to compute their shared prefix.
+    /// Returns how many tokens of each pending prompt the next forward pass may prefill. The count
+    /// is 0 for a prompt that is waiting for another prompt to compute their shared prefix.
     pub(super) fn rows_to_compute(&mut self, cache: &mut KvCache) -> Vec<usize> {
         let mut rows = vec![0; self.pending.len()];
         for which in 0..rows.len() {
@@ -92,7 +92,8 @@ impl PromptCache {
         let Some(PendingPrompt { request, rows }) = rest.first_mut() else {
             return true;
         };
-        // The prompt may already have some rows from a finished sequence.
+        // Some of the prompt's tokens may already be cached, because they were reused from a
+        // finished sequence.
         let least = rows.computed() + PAGE;
         let shared = |other: &Request| shared_prefix_len(&request.prompt, &other.prompt);
         let computed = self.prefilled.iter();
@@ -112,7 +113,7 @@ impl PromptCache {
         }
     }
 
-    /// Marks a pending prompt as prefilled after its last row.
+    /// Marks a pending prompt as prefilled, once its last token has been computed.
     pub(super) fn finish(&mut self, which: usize) -> Result<(), ModelError> {
         let PendingPrompt { request, rows } = self.pending.remove(which);
         let kv = rows.finish()?;

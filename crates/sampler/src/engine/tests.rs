@@ -1,4 +1,4 @@
-//! The engine on a tiny random model.
+//! Tests the inference engine on a tiny random model.
 
 mod gpu;
 mod grammar;
@@ -132,7 +132,8 @@ pub(super) fn a_sample_is_the_same_alone_and_in_any_company_slot_and_order() {
     assert_eq!(expected.len(), 16);
     let distinct: std::collections::BTreeSet<_> = expected.values().collect();
     assert_eq!(distinct.len(), 16, "samples of a group must differ");
-    // Repeat with fewer slots than samples, in reverse order, and with groups submitted in pieces.
+    // The completions must not change with a smaller batch, with the reverse order, or when a group
+    // is submitted in several calls.
     for slots in [1, 3, 5] {
         let mut bench = Bench::new(&decoder, slots);
         for index in [3, 1, 0, 2] {
@@ -143,7 +144,7 @@ pub(super) fn a_sample_is_the_same_alone_and_in_any_company_slot_and_order() {
         }
         assert_eq!(bench.completions(), expected, "{slots} slots");
     }
-    // A sample that runs alone must be the same too.
+    // A completion must also be identical when it is the only one in the batch.
     let mut bench = Bench::new(&decoder, 2);
     bench.sample(2, &[3], params(20));
     assert_eq!(bench.completions()[&(2, 3)], expected[&(2, 3)]);
@@ -333,7 +334,8 @@ fn completions_that_begin_alike_are_the_same_as_alone() {
         alone.extend(bench.completions());
     }
     assert_eq!(together, alone);
-    // Some completions must share a row at first, and then diverge with their own KV cache.
+    // Some completions must start with identical tokens, so that they share a batch row, and must
+    // diverge later.
     let tokens: Vec<&Vec<u32>> = together.values().map(|(tokens, _)| tokens).collect();
     let parts = |a: &[u32], b: &[u32]| a.iter().zip(b).position(|(a, b)| a != b) > Some(2);
     let mut pairs = tokens

@@ -26,7 +26,7 @@ fn running(samples: u32) -> BatchScheduler {
     scheduler
 }
 
-/// The sample in each slot, as request and index.
+/// Returns the request id and completion index in each batch slot.
 fn placed(scheduler: &BatchScheduler) -> Vec<Option<(u64, u32)>> {
     let name = |sample: &QueuedSample| (sample.request.id, sample.index);
     let slots = scheduler.slots().iter();
@@ -103,7 +103,8 @@ fn every_sequence_decodes_beside_a_chunk_however_much_waits() {
 #[test]
 fn for_a_low_latency_a_short_prompt_is_computed_beside_a_long_one() {
     let scheduler = BatchScheduler::new(limit(64, 64, None), SchedulingMode::LowLatency);
-    // Nothing decodes: the long prompt gets what the short one leaves over.
+    // With no sequence decoding, the long prompt gets the part of the prefill chunk that the short
+    // prompt doesn't need.
     let batch = scheduler.schedule(&[], &[3000, 20]);
     assert_eq!(batch.prompts, [(0, MIN_PROMPT_ROWS - 20), (1, 20)]);
     // While a sequence decodes, the prefill chunks stay small, however long the prompts are.

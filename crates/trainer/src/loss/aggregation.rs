@@ -21,7 +21,8 @@ pub enum Aggregation {
 /// that gradient accumulation over micro-batches gives the gradient of one large batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Normaliser {
-    /// The number of completions, including those outside the loss, times the token limit.
+    /// The number of completions, including those excluded from the loss, multiplied by the maximum
+    /// completion length.
     token_capacity: u64,
     /// The number of completions in the loss, including those with advantage 0.
     completions: u64,

@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn in_closed_form() {
-        // `single` has an old log-prob of 0, so the new one is the ratio's logarithm.
+        // The helper `single` uses an old log-prob of 0, so the new log-prob is the logarithm of
+        // the importance ratio.
         let (loss, grad, clipped) = single(&RECIPE, 2.0, 0.5);
         close(loss, -0.5 * 2.0 * 0.5f64.ln());
         close(grad, -1.0);

@@ -9,7 +9,8 @@
 
 use super::Term;
 
-/// One token's loss, where `diff` is p - q.
+/// Returns one token's DRO loss. `p` is its new log-prob, and `diff` is `p` minus its log-prob at
+/// sampling.
 pub(super) fn token(advantage: f64, diff: f64, p: f64, beta: f64) -> Term {
     Term {
         value: beta / 2.0 * diff.powi(2) - advantage * p,

@@ -22,7 +22,8 @@ pub(super) const RECIPE: Recipe = Recipe {
     },
 };
 
-/// Returns log s, the mean of `diffs` (new - old). With a `mask`, only the selected tokens count.
+/// Returns the logarithm of GSPO's sequence-level importance ratio s, which is the mean of `diffs`
+/// (new minus old log-probs). With a `mask`, only the selected tokens count.
 ///
 /// All T tokens of a completion have the same loss term, so the derivative of their sum with
 /// respect to one log-prob is -T (s / T) A. That is the derivative that

@@ -21,7 +21,7 @@ pub struct Importance {
     /// If true, every token's weight is the product of the completion's ratios, which is unbiased
     /// but has high variance for long completions. If false, each token uses its own ratio.
     pub sequence: bool,
-    /// The cap C, which is at least 1.
+    /// The cap C on importance weights. It is at least 1.
     pub cap: f64,
     /// Selects between truncation, `min(w, C)`, and masking, which gives 0 outside `[1/C, C]`.
     pub mode: ImportanceMode,
@@ -102,7 +102,7 @@ mod tests {
             (vec![1.0, 1.5, 2.0, 0.25], 1)
         );
         assert_eq!(token(ImportanceMode::Mask), (vec![1.0, 1.5, 0.0, 0.0], 2));
-        // The product is 1.5.
+        // The product of the tokens' importance ratios is 1.5.
         for mode in [ImportanceMode::Truncate, ImportanceMode::Mask] {
             assert_eq!(weights(true, mode, &ratios), (vec![1.5; 4], 0));
         }

@@ -42,8 +42,8 @@ pub use self::{
 };
 use crate::TrainingSequence;
 
-/// The statistics cap a token's |new - sampled| at this value, so that a token whose probability
-/// has dropped to 0 doesn't dominate them.
+/// The cap on the absolute difference between a token's new and sampling log-prob in the
+/// statistics. Without it, a token whose probability has dropped to 0 would dominate them.
 const DIFF_CEILING: f64 = 100.0;
 
 /// The per-token objective. A is the advantage, p the new log-prob, q the log-prob at sampling, and
@@ -68,9 +68,9 @@ pub enum Objective {
 /// The range to which importance ratios are clipped.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Clip {
-    /// Often written `1 - epsilon`.
+    /// The lower bound of the importance ratio, often written `1 - epsilon`.
     pub low: f64,
-    /// Often written `1 + epsilon`.
+    /// The upper bound of the importance ratio, often written `1 + epsilon`.
     pub high: f64,
 }
 
@@ -137,7 +137,7 @@ pub struct Loss {
     pub importance: Option<Importance>,
 }
 
-/// Sums over the tokens that went through the loss.
+/// Loss statistics, accumulated over all tokens in the loss.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct LossStats {
     /// The batch's loss (already weighted).
@@ -155,11 +155,12 @@ pub struct LossStats {
     pub clipped: u64,
     /// The number of tokens whose importance weight was truncated or masked.
     pub corrected: u64,
-    /// Sum of |new - sampled|.
+    /// The sum of the absolute differences between each token's new log-prob and its log-prob at
+    /// sampling.
     pub diff: f64,
-    /// The largest |new - sampled|.
+    /// The largest absolute difference between a token's new log-prob and its log-prob at sampling.
     pub diff_max: f64,
-    /// Tokens whose derivative isn't finite.
+    /// The number of tokens for which the derivative of the loss is infinite or NaN.
     pub infinite: u64,
 }
 
@@ -183,7 +184,7 @@ impl LossStats {
         }
     }
 
-    /// Adds the sums over other tokens.
+    /// Merges the statistics of `other` into these statistics.
     pub fn add(&mut self, other: &Self) {
         self.loss += other.loss;
         self.tokens += other.tokens;
@@ -198,7 +199,7 @@ impl LossStats {
         self.infinite += other.infinite;
     }
 
-    /// Adds one token's ratio.
+    /// Records one token's importance ratio and log-prob difference in the statistics.
     fn compare(&mut self, new: f64, sampled: f64) {
         let diff = new - sampled;
         let ratio = diff.exp();
@@ -360,8 +361,9 @@ impl Loss {
     }
 }
 
-/// Returns the log-ratios `a - b`, with 0 for equal infinities. A token that has probability 0 only
-/// under `b`, for example because it has since entered the top-k, gets ratio 0 and not infinity.
+/// Returns the log-ratios `a - b` of two lists of log-probs, with 0 where both are the same
+/// infinity. A token may have probability 0 under `b` but not under `a`, for example because it has
+/// since entered the top-k. Such a token gets a ratio of 0 instead of infinity.
 fn differences(a: &[f32], b: &[f32]) -> Vec<f64> {
     let pairs = a.iter().zip(b);
     pairs

@@ -18,7 +18,7 @@ pub(super) const RECIPE: Recipe = Recipe {
     clip: Clip::NONE,
 };
 
-/// One token's loss.
+/// Returns one token's REINFORCE loss, given its advantage and its new log-prob.
 pub(super) fn token(advantage: f64, new: f64) -> Term {
     Term {
         value: -advantage * new,

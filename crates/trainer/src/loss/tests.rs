@@ -82,9 +82,9 @@ pub(super) fn completion(recipe: &Recipe, advantage: f64, diffs: &[f32]) -> (f64
     )
 }
 
-/// Returns the loss of one group, and the per-token gradient of each completion. A completion is
-/// given as its advantage, its length, and the change of its log-probs from -1. The limit is 10
-/// tokens.
+/// Returns the loss of one group, and the per-token gradient of each completion. Each completion is
+/// a tuple of its advantage, its length, and how much its log-probs have changed from their
+/// sampling value of -1. The maximum completion length is 10 tokens.
 pub(super) fn batch(recipe: &Recipe, completions: &[(f64, usize, f64)]) -> (f64, Vec<f64>) {
     let lengths: Vec<usize> = completions.iter().map(|(_, length, _)| *length).collect();
     let mut stats = LossStats::default();

@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn bnpo_in_closed_form() {
-        // One group of 2 + 6 tokens.
+        // The batch is one group with two completions, of 2 and 6 tokens.
         let (loss, gradients) = batch(&BNPO, &[(1.0, 2, 0.0), (-0.5, 6, 0.0)]);
         close(loss, (-2.0 + 3.0) / 8.0);
         close(gradients[0], -1.0 / 8.0);

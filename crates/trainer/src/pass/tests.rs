@@ -20,7 +20,7 @@ fn decoder() -> Decoder {
     Decoder::load(&config, &weights, &options).unwrap()
 }
 
-/// Two prompts with three completions each, of 50 tokens.
+/// Builds a micro-batch of two prompts, each with three completions of 50 tokens.
 fn pass() -> Pass {
     let tokens =
         |seed: u32, len: u32| -> Arc<[u32]> { (0..len).map(|i| (i * i + 7 * seed) % 48).collect() };
@@ -53,7 +53,7 @@ fn computer<'a>(decoder: &'a Decoder, adapter: &'a Adapter, pass: &Pass) -> Pass
         adapter,
         loss: &Loss::PPO,
         dropout: None,
-        // All activations are kept.
+        // An unlimited memory budget disables activation checkpointing.
         memory: Some(usize::MAX),
         max_rows: pass.rows(),
         passes: 1,
@@ -167,7 +167,8 @@ fn gradients_reach_the_host_once_a_step() -> Result<(), String> {
         let found = sum.unwrap().to_values().unwrap();
         let copied = copied_to_host().unwrap() - before;
         assert!(found == expected, "the sum is not bit-identical");
-        // Log-probs are copied, too.
+        // The log-probs are also copied to the host, so the byte count is higher than the
+        // gradient's size.
         let gradient = 4 * found.len() as u64;
         assert!(copied < gradient * 3 / 2, "{copied} of {gradient} bytes");
     })

@@ -23,9 +23,9 @@ pub struct RankJob {
     pub dropout_seed: Option<u64>,
     /// The nodes of the reduction tree whose gradient sums the rank must return.
     pub nodes: Vec<Node>,
-    /// The micro-batches under those nodes, by index.
+    /// The micro-batches that `nodes` cover, keyed by their index in the whole batch.
     pub passes: BTreeMap<usize, Pass>,
-    /// The number of micro-batches in the whole gradient.
+    /// The total number of micro-batches over which the gradient is accumulated, on all ranks.
     pub all_passes: usize,
 }
 
@@ -33,15 +33,15 @@ pub struct RankJob {
 pub enum RankReply {
     /// The rank has finished the micro-batch with this index.
     Passed(usize),
-    /// The sum at one of the job's nodes.
+    /// The gradient sum for one of the reduction tree nodes that the job asked for.
     Sum(NodeSum),
 }
 
-/// The sum of a node's gradients.
+/// The gradient summed over the micro-batches of one node of the reduction tree.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeSum {
     pub node: Node,
-    /// The outcome of each micro-batch under the node.
+    /// The log-probs and statistics of each micro-batch that the node covers.
     pub outcomes: Vec<PassOutcome>,
     /// The gradient's values in f32, little-endian.
     #[serde(with = "serde_bytes")]
@@ -56,7 +56,7 @@ impl RankJob {
             let is_complete = || node.passes().all(|pass| self.passes.contains_key(&pass));
             if !node.is_below(root) || !is_complete() {
                 return Err(format!(
-                    "{node:?} is incomplete, or invalid for {} micro-batches",
+                    "the job's reduction tree node {node:?} is incomplete, or invalid for {} micro-batches",
                     self.all_passes
                 ));
             }
@@ -119,7 +119,10 @@ impl Pass {
     /// Validates a micro-batch that was received from another process.
     fn check(&self, limits: &SequenceLimits) -> Result<(), String> {
         if self.groups.is_empty() || !self.has_only_completions() {
-            return Err("it is empty, or has sequences that are not plain completions".to_owned());
+            return Err(
+                "the micro-batch is empty, or has sequences that are not plain completions"
+                    .to_owned(),
+            );
         }
         let distribution = self.distribution().check();
         distribution.map_err(|error| error.to_string())?;
@@ -145,8 +148,8 @@ impl Pass {
 }
 
 impl NodeSum {
-    /// Decodes the gradient. Fails unless it has `parameters` values and the outcomes match
-    /// `passes`, the node's micro-batches.
+    /// Decodes the gradient. Fails if its length isn't `parameters`, or if the reported log-probs
+    /// don't match `passes`, the micro-batches that the rank was assigned.
     pub fn values(
         &self,
         passes: &[Pass],

@@ -1,4 +1,4 @@
-//! A trainer on a tiny random model.
+//! Tests the trainer on a tiny random model.
 
 use tina_model::{LoadOptions, LoraModule, MapWeights, ModelConfig, parse_device};
 
@@ -26,7 +26,8 @@ fn trainer() -> Trainer {
     Trainer::new(decoder, adapter, TrainerOptions::default()).unwrap()
 }
 
-/// A text with `columns` targets after each of its tokens.
+/// Builds a sequence of `length` tokens that has `columns` explicit targets per token, as in top-k
+/// distillation.
 fn text(length: u32, columns: u32) -> TrainingSequence {
     let tokens: Vec<u32> = (0..length).map(|at| at * at % 40).collect();
     TrainingSequence {

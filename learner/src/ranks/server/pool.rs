@@ -55,7 +55,8 @@ impl RankPool for ConnectedRanks {
         let Some(member) = members.by_id.get_mut(&rank) else {
             return;
         };
-        // After a step that was skipped the adapter is the same.
+        // Send the adapter only if it has changed. A skipped step, for example, leaves it
+        // unchanged.
         let is_new = member.adapter.as_ref() != Some(adapter);
         member.adapter = Some(adapter.clone());
         member.sums_due = job.nodes.len();

@@ -4,7 +4,7 @@ use tina_model::{TextModel, Tokenizer};
 
 use super::*;
 
-/// The model of the other tests, whose tokens are letters: "a" to "z", then "A" to "N".
+/// Gives the tiny test model a tokenizer whose tokens are the letters "a" to "z", then "A" to "N".
 fn letters(decoder: &Decoder) -> TextModel {
     let letters = ('a'..='z').chain('A'..='N').enumerate();
     let vocab = letters.map(|(id, letter)| format!("\"{letter}\": {id}"));

@@ -1,4 +1,4 @@
-//! Tests preemption and slot scaling under a KV cache limit.
+//! Tests preemption, and the automatic scaling of the batch size, under a KV cache limit.
 
 use super::*;
 

@@ -66,8 +66,9 @@ fn spans(completion: &Completion) -> Vec<(u32, PolicyVersion)> {
     completion.versions.iter().map(span).collect()
 }
 
-/// Resamples each token from index `from` on with teacher forcing, under the adapter for `shift`.
-/// The random numbers are those of the version that the completion started with.
+/// Recomputes a completion's tokens from index `from` on with teacher forcing, using the test
+/// adapter built from `shift`. The random numbers are seeded by the policy version that the
+/// completion started with.
 fn forced(
     decoder: &Decoder,
     prompt: &[u32],
@@ -205,8 +206,8 @@ pub(super) fn what_begins_after_a_swap_begins_with_a_prompt_of_the_new_adapter()
         let mut bench = Bench::with(&decoder, swapping(2, swap));
         bench.sample(1, &[0], endless(20));
         bench.sample(2, &[0], endless(20));
-        // This sample requests the old version, but only gets a slot after the new adapter is
-        // loaded.
+        // This completion requests the old policy version, but only starts running after the new
+        // adapter is loaded.
         bench.sample(1, &[1], endless(20));
         (0..4).for_each(|_| bench.step());
         bench.offer(2, -0.2);

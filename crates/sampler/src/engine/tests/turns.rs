@@ -110,8 +110,8 @@ fn a_new_adapter_reuses_nothing_of_the_one_before() {
         let mut bench = Bench::with(&decoder, swapping(4, swap));
         let mut conversations = Conversations::new(2);
         conversations.turn(&mut bench);
-        // Another sequence is running when the adapter changes, and switches to it unless the
-        // engine drains.
+        // Another sequence is running when the adapter changes. That sequence switches to the new
+        // adapter, unless the swap mode lets running sequences finish first.
         let request = Request {
             prompt: prompt_of(9, 40),
             ..bench.request(9, endless(40))
