@@ -18,7 +18,8 @@ pub fn load_config(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigErro
     RunConfig::load(path, sets, check)
 }
 
-/// Reads a config to find a run that may be resumed, as [`RunConfig::load_before_resume`] does.
+/// Reads a config file only in order to locate a run that may be resumed. See
+/// [`RunConfig::load_before_resume`].
 pub fn load_config_before_resume(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
     RunConfig::load_before_resume(path, sets, check)
 }
@@ -68,8 +69,8 @@ pub fn load_resumed_config(
     Ok(config)
 }
 
-/// Reads `run.steps` from the run's last start. The journal doesn't store it, because it may change
-/// on resume.
+/// Returns the value that `run.steps` had when the run was last started. The run's database doesn't
+/// store this key, because it may change on resume.
 fn planned_steps(run_dir: &Path) -> Option<Value> {
     let text = fs::read_to_string(run_dir.join(CONFIG_FILE)).ok()?;
     let config: Table = text.parse().ok()?;

@@ -14,9 +14,9 @@ const MEASURED_ALPHA: f64 = 128.0;
 /// Caps the extrapolated learning rate for models smaller than the measured ones.
 const HIGHEST_LR: f64 = 1e-3;
 
-/// For a non-reasoning model, the default completion limit is this multiple of the longest prompt,
-/// clamped to the range below. Short questions have short answers, and a few rambling completions
-/// would otherwise dominate the step time.
+/// For a non-reasoning model, the default maximum completion length is the length of the longest
+/// prompt times this ratio, clamped to the range below. Short questions have short answers, and a
+/// few rambling completions would otherwise dominate the step time.
 const COMPLETION_TO_PROMPT_RATIO: usize = 2;
 const ANSWER_TOKENS: std::ops::RangeInclusive<usize> = 128..=512;
 /// The default completion limit for a reasoning model, in tokens.
@@ -48,8 +48,8 @@ fn rounded(value: f64) -> f64 {
     format!("{value:.1e}").parse().unwrap_or(value)
 }
 
-/// `prompt` is the length of the longest prompt and `context` is the model's context length, both
-/// in tokens.
+/// Returns the default maximum completion length. `prompt` is the length of the longest prompt and
+/// `context` is the model's context length, all in tokens.
 fn max_tokens(thinks: bool, prompt: usize, context: usize) -> u32 {
     let usual = if thinks {
         REASONING_TOKENS

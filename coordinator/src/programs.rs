@@ -1,11 +1,11 @@
 //! Runs user programs, written in any language, that return a reward for a completion (`external`)
 //! or for an episode (`[environment]`).
 //!
-//! One process is started per slot, and it receives one JSON object per line. It responds to each
-//! with one line that has the same `id`, a `reward` (a number, a boolean, or null for unscored),
-//! and optionally `reason` and `metrics`. A process may exit after a response. If it times out,
-//! crashes or sends an invalid response, its process group is killed, it is restarted, and the
-//! request is left unscored.
+//! A configured number of processes run concurrently, and each receives one JSON object per line. A
+//! process responds to each request with one line that has the same `id`, a `reward` (a number, a
+//! boolean, or null for unscored), and optionally `reason` and `metrics`. A process may exit after
+//! a response. If it times out, crashes or sends an invalid response, its process group is killed,
+//! it is restarted, and the request is left unscored.
 //!
 //! Until some process has responded, a failure is attributed to the program rather than to the
 //! request, which is retried on another process. After a few such failures, the run ends with an
@@ -36,10 +36,12 @@ use tokio::{
 
 use crate::supervise::{last_lines, open_log};
 
-/// The program is abandoned after this many consecutive processes exit without responding.
+/// The number of consecutive processes that may exit without responding before the program is
+/// considered broken.
 const MAX_FAILED_STARTS: u32 = 3;
-/// The limit for processes that run but never respond. It is lower than the limit for exits,
-/// because each attempt takes the whole start timeout.
+/// The number of processes that may time out without ever responding before the program is
+/// considered broken. The value is lower than `MAX_FAILED_STARTS`, because each attempt takes the
+/// whole start timeout.
 const MAX_SILENT_STARTS: u32 = 2;
 const MAX_METRICS: usize = 32;
 /// The pause before a program that failed to start is started again.
@@ -149,7 +151,7 @@ impl ProgramPool {
     }
 }
 
-/// Runs one slot, restarting its process whenever it exits.
+/// Keeps one process of the pool running, and restarts it whenever it exits.
 async fn serve(pool: Arc<PoolState>) {
     while pool.given_up.borrow().is_none() {
         match Process::start(&pool) {
@@ -230,7 +232,8 @@ impl PoolState {
     /// Retries a job that a process didn't complete, or marks it unscored. `failure` is `None` if
     /// the process exited cleanly before starting the job.
     fn failed(&self, job: Job, failure: Option<String>) {
-        // Another process may succeed. If none does, the program is abandoned.
+        // Another process may succeed with this request. If no process ever responds, the program
+        // is reported as broken.
         let may_succeed = failure.is_none() || !self.has_answered.load(Ordering::Relaxed);
         if may_succeed && let Some(jobs) = self.again.upgrade() {
             let _ = jobs.send(job);
@@ -254,8 +257,8 @@ impl PoolState {
         }
     }
 
-    /// Counts a timeout as a failed start if no process has ever responded. Otherwise the request
-    /// itself may be the cause.
+    /// Counts a timeout as a failure to start the program, but only if no process has ever
+    /// responded. Once the program is known to work, a slow request is the more likely cause.
     fn timed_out(&self, process: &Process) {
         if process.answered || self.has_answered.load(Ordering::Relaxed) {
             return;
@@ -343,8 +346,8 @@ impl Process {
         })
     }
 
-    /// Returns the timeout for the next response. The first response also gets the rest of the
-    /// start timeout.
+    /// Returns the timeout for the next response. For a process's first response, whatever remains
+    /// of the startup timeout is added.
     fn time_left(&self, spec: &ProgramSpec) -> Duration {
         if self.answered {
             spec.timeout

@@ -20,7 +20,7 @@ pub(crate) fn mean(values: impl Iterator<Item = f64>) -> f64 {
 }
 
 /// Fills in the metrics of a step. `prompts` has the prompt of each group. `before` and `now` are
-/// the counters at the end of the previous step and of this one.
+/// the run's time and token counters at the end of the previous step and the current step.
 pub(crate) fn step_record(
     done: StepDone,
     prompts: &[Arc<Prompt>],
@@ -38,8 +38,8 @@ pub(crate) fn step_record(
         .iter()
         .zip(&done.groups)
         .map(|(prompt, group)| (&*prompt.text, &prompt.reference, &**group));
-    // After a resume, some completions were sampled by the previous process, so their recorded
-    // decode time is a lower bound on the sampling time.
+    // After a resume, some completions were sampled before the restart, and the measured sampling
+    // time omits them. Use their recorded decode time as a lower bound.
     let decoded = all()
         .filter(|scored| scored.wire().episode.is_none())
         .map(|scored| scored.wire().decode_seconds);

@@ -1,8 +1,8 @@
 //! Supervises local processes: starts them, restarts them with backoff, and shuts them down.
 //!
-//! `RestartPolicy` is the pure decision logic, and [`Supervisor`] carries it out. Children exit
-//! when the coordinator is gone (`--exit-with-parent`), so killing the coordinator leaves no
-//! orphans.
+//! `RestartPolicy` decides when to restart and does no I/O, and [`Supervisor`] carries out its
+//! decisions. Child processes exit when the coordinator is gone (`--exit-with-parent`), so killing
+//! the coordinator leaves no orphans.
 
 use std::{
     fs::File,
@@ -34,12 +34,13 @@ use tokio_util::sync::CancellationToken;
 
 /// A crash within this time of the process's start counts as an early crash.
 const EARLY_CRASH_WINDOW: Duration = Duration::from_secs(10);
-/// The run fails after this many consecutive early crashes.
+/// The number of consecutive crashes shortly after startup at which the run fails.
 const MAX_EARLY_CRASHES: u32 = 3;
-/// The run fails after this many crashes without a completed step or evaluation in between, however
-/// long the process ran each time.
+/// The number of crashes at which the run fails if no step or evaluation completes in between,
+/// however long the process ran each time.
 const MAX_CRASHES_WITHOUT_PROGRESS: u32 = 5;
-/// The delay before the first restart. It doubles with every early crash.
+/// The delay before the first restart. The delay doubles with every crash that happens shortly
+/// after startup.
 const BACK_OFF: Duration = Duration::from_millis(500);
 /// How long a process may take to stop before it gets SIGTERM, and again before it gets SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
@@ -74,13 +75,14 @@ impl RestartPolicy {
     }
 }
 
-/// A process to keep running. It has no `Debug`, because its token is a secret.
+/// A process to keep running. The type doesn't implement `Debug`, because its access token is a
+/// secret.
 pub(crate) struct ProcessSpec {
     pub(crate) name: String,
     pub(crate) exe: PathBuf,
     pub(crate) args: Vec<String>,
-    /// The token of the process's role, or the shared secret if it has two roles. It is passed in
-    /// an environment variable, never as an argument.
+    /// The process's access token, or the shared secret if the process is both a learner and a
+    /// worker. The value is passed in an environment variable, never as an argument.
     pub(crate) token: Option<String>,
     pub(crate) log: PathBuf,
 }
@@ -201,7 +203,8 @@ fn describe(status: ExitStatus, out_of_memory: bool) -> String {
     status.to_string()
 }
 
-/// Whether this worker was stopped deliberately. Users scale down that way, so it isn't restarted.
+/// Whether this worker was stopped deliberately. Users scale down by stopping workers, so such a
+/// worker isn't restarted.
 fn has_left(status: &RunStatus, worker_id: &str) -> bool {
     let mut workers = status.workers.iter();
     workers.any(|worker| worker.worker_id == worker_id && worker.state == STATE_LEFT)
@@ -293,7 +296,7 @@ mod tests {
         assert_eq!(policy.died(quick, 0), Some(BACK_OFF));
         assert_eq!(policy.died(quick, 0), Some(2 * BACK_OFF));
         assert_eq!(policy.died(EARLY_CRASH_WINDOW, 0), Some(BACK_OFF));
-        // A completed step doesn't reset the count of early crashes.
+        // A completed step doesn't reset the count of crashes that happened shortly after startup.
         assert_eq!(policy.died(quick, 1), Some(BACK_OFF));
         assert_eq!(policy.died(quick, 1), Some(2 * BACK_OFF));
         assert_eq!(policy.died(quick, 1), None);

@@ -85,8 +85,8 @@ pub(crate) struct PromptPrefixes {
 }
 
 impl PromptPrefixes {
-    /// Both prefixes are empty if the teacher has no system prompt of its own. `text` must have the
-    /// run's chat template.
+    /// Renders the start of the prompt for the policy and for the teacher. Both prefixes are empty
+    /// if the teacher has no system prompt of its own. `text` must have the run's chat template.
     pub(crate) fn new(config: &RunConfig, text: &TextModel) -> Result<Self, CoordinatorError> {
         let Some(system) = &config.teacher.system_prompt else {
             return Ok(Self::default());

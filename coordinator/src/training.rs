@@ -61,8 +61,8 @@ pub fn run(
         folder.check_links()?;
         let saver = claim_store(&options, &folder).await?;
         let mut config = options.config;
-        // Check that the port is available before the slow loading starts. Close it again, because
-        // clients would otherwise hang until it is served.
+        // Check that the port is available before the slow loading starts. Release the port again,
+        // because clients that connect would otherwise hang until loading finishes.
         drop(Services::bind(&config.cluster).await?);
         let note = |text: String| drop(events.send(RunEvent::Note(text)));
         if !options.resume && !options.overwrite && folder.journal().exists() {

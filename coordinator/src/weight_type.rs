@@ -37,7 +37,8 @@ pub(crate) fn select_quantization(
     let devices: BTreeSet<&String> = workers.chain([&config.learner.device]).collect();
     let gpus = devices.into_iter().filter_map(|device| {
         let memory = gpu_memory(device)?;
-        // Add the CUDA context back, because the memory plan already counts it for each process.
+        // Count the CUDA context's memory as available, because the memory estimate already
+        // includes one context per process.
         Some((device.as_str(), memory.total.min(memory.free + CONTEXT)))
     });
     let gpus: Vec<(&str, usize)> = gpus.collect();

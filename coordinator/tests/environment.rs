@@ -262,8 +262,8 @@ impl Bench {
         self.environment.play(spec).await.unwrap()
     }
 
-    /// Returns the reward, or the reason why the episode is unscored, and the program's `reason`
-    /// field.
+    /// Runs an episode and returns a pair. The first item is the reward, or why the episode is
+    /// unscored. The second is the `reason` field of the program's response.
     async fn verdict(&self, play: &str) -> (Result<f64, String>, String) {
         let played = self.play(json!({ "play": play })).await;
         let verdict = match played.response.verdict {
@@ -327,7 +327,8 @@ async fn tool_calls_and_results_form_one_conversation_with_the_sampled_tokens() 
     assert_eq!(first.response.reason.as_deref(), Some(r#"find{"a":1}"#));
     let expected = format!("find<e>user W<e>assistant [{CALL}<e>]tool 1<e>assistant [{CALL}<e>]");
     assert_eq!(bench.read(&first.completion), [expected]);
-    // The other APIs give the same training sequence.
+    // The OpenAI Responses API and the Anthropic Messages API must give the same training sequence
+    // as chat completions.
     for play in ["by_responses", "by_messages"] {
         let played = bench.play(json!({ "play": play })).await;
         assert_eq!(played.response, first.response, "{play}");
@@ -418,7 +419,8 @@ async fn programs_that_misbehave_cost_one_episode() {
         ("nonsense", "not a JSON object"),
         ("hangs", "more than 5 s"),
     ] {
-        // Run a successful episode first, so that the failure isn't counted as a failed start.
+        // Run a successful episode first, so that the following failure is blamed on the episode
+        // and not on a program that can't start.
         assert_eq!(bench.verdict("two_turns").await.0, Ok(0.5));
         let (verdict, _) = bench.verdict(play).await;
         let found = verdict.expect_err(play);

@@ -28,10 +28,11 @@ pub(super) struct Episodes {
     /// Model calls that are waiting for a completion, by call id.
     calls: BTreeMap<SampleId, ModelCall>,
     playing: BTreeMap<SampleId, AbortHandle>,
-    /// Incremented whenever all episodes are aborted. Results from earlier generations are
-    /// discarded.
+    /// A counter that is incremented whenever all episodes are aborted. Results of episodes that
+    /// started under an earlier value are discarded.
     generation: u64,
-    /// Whether an unscored episode has been reported to the user. Only the first one is.
+    /// Whether the user has been warned about an episode that could not be scored. Only the first
+    /// such episode causes a warning.
     reported_unscored: bool,
     results: UnboundedSender<TaskResult>,
 }
@@ -154,8 +155,8 @@ impl Episodes {
         Some(Event::Scored(Arc::new(completion)))
     }
 
-    /// Builds the sampling requests for an assignment of model calls. Each call has its own prompt,
-    /// so it needs its own request.
+    /// Builds the sampling requests for the model calls that were assigned to a worker. Each call
+    /// has its own prompt, so it needs its own request.
     pub(super) fn samples(&self, assignment: &Assignment) -> Vec<v1::Sample> {
         let group = assignment.group;
         let mut samples = Vec::new();

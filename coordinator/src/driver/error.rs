@@ -18,7 +18,8 @@ pub enum CoordinatorError {
         steps: u64,
         run_dir: PathBuf,
     },
-    /// The user requested a stop twice, so the run ended immediately after this many steps.
+    /// The user requested a stop twice, so the run ended immediately. The field is the number of
+    /// completed steps.
     #[error("stopped immediately after step {0}; --resume continues from there")]
     Interrupted(u64),
     /// The user requested a stop while the model and the dataset were loading.

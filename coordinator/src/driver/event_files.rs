@@ -19,8 +19,8 @@ use tina_proto::v1;
 use tina_run_state::folder::{FolderError, RunFolder};
 use tokio::sync::mpsc::UnboundedSender;
 
-/// `SessionLog::START`, which tells TensorBoard to discard previously logged events from this step
-/// on.
+/// The value of `SessionLog::START`. An event with this status tells TensorBoard to discard what
+/// was logged earlier for the event's step and all later steps.
 const START: i32 = 1;
 
 #[derive(Clone, PartialEq, Message)]
@@ -100,7 +100,7 @@ impl EventFile {
         Ok(file)
     }
 
-    /// Tells TensorBoard to discard all events after this step.
+    /// Tells TensorBoard to discard all events logged for steps after `step`.
     pub(super) fn roll_back(&self, step: u64) {
         self.send(Event {
             step: step as i64 + 1,

@@ -56,18 +56,21 @@ const BURST: usize = 256;
 /// A message from a background task to the event loop.
 #[derive(Debug)]
 pub(super) enum TaskResult {
-    /// These completions have been scored. The duration is the time spent on decoding and built-in
-    /// rewards.
+    /// Completions that have been scored, and the time spent on decoding them and computing the
+    /// built-in rewards.
     Scored(Vec<Completion>, Duration),
-    /// These completions have been committed to the journal. The duration is the time that the
-    /// write took.
+    /// Completions that have been committed to the journal (the run's database), and the time that
+    /// the write took.
     Recorded(Vec<Arc<Completion>>, Duration),
     Called(ModelCall),
-    /// An episode of this generation has ended.
+    /// An episode has ended. The number counts how often all episodes had been aborted when the
+    /// episode started, so that outdated results can be discarded.
     Played(u64, Completion),
-    /// A batch read back from the journal, for the learner that holds this policy version.
+    /// A training batch that was read back from the run's database, with the stream and the current
+    /// policy version of the learner that will train on it.
     Replay(StreamId, Version, Vec<Arc<Completion>>),
-    /// Groups that LLM judges have ranked, for the learner that holds this policy version.
+    /// Groups of completions that LLM judges have ranked, with the stream and the current policy
+    /// version of the learner that will train on them.
     Ranked(StreamId, Version, Vec<Group>),
     Failed(String),
 }
@@ -83,7 +86,7 @@ pub(super) enum RunEnd {
 pub(super) struct EventLoop {
     config: Arc<RunConfig>,
     scheduler: Scheduler,
-    /// Events caused by commands that have not yet been passed to the scheduler.
+    /// Events that resulted from executing commands and still have to be passed to the scheduler.
     pending: VecDeque<Event>,
     roles: Roles,
     reporter: Reporter,
@@ -96,8 +99,8 @@ pub(super) struct EventLoop {
     unscored: Vec<Completion>,
     /// The step that the learner is training and its groups, including their group-level rewards.
     in_training: (u64, Vec<Group>),
-    /// Uploads the run to `run.store`. It must outlive the learner, which writes a checkpoint on
-    /// exit.
+    /// The task that uploads the run to `run.store`. The task must outlive the learner, because the
+    /// learner writes a checkpoint on exit.
     pub(super) uploader: Option<StoreUploader>,
     shared: Arc<Shared>,
     /// Background tasks send their results here.
@@ -254,8 +257,8 @@ impl EventLoop {
             }
             Inbound::Event(Event::Left(stream)) => {
                 self.handle(Event::Left(stream));
-                // The process exits when its stream closes. The status must already show that it
-                // left, or the supervisor would restart it.
+                // The departing process exits when its stream closes. By then the published status
+                // must show that the process left on purpose, or the supervisor would restart it.
                 self.reporter.report_now(&self.scheduler);
                 self.roles.close(stream, "goodbye");
             }
@@ -342,8 +345,8 @@ impl EventLoop {
             for command in commands.drain(..) {
                 self.execute(command);
             }
-            // Save after executing the commands, because a rollback among them removes later
-            // adapters.
+            // Save the adapter after executing the commands, because one of the commands may be a
+            // rollback, which deletes the adapters of later steps.
             if is_new && let Some(version) = policy {
                 self.policies.save(version);
             }
@@ -405,7 +408,8 @@ impl EventLoop {
         }
     }
 
-    /// Tells the workers and the learner to exit, why, and whether the run is over for good.
+    /// Tells the workers and the learner to exit. The command includes the reason, and says whether
+    /// the run has ended permanently.
     fn stop_roles(&mut self, outcome: &RunEnd) {
         match outcome {
             RunEnd::Finished {

@@ -1,5 +1,6 @@
 //! Describes the local processes that a run starts: the learner, its other data-parallel ranks, and
-//! the rollout workers. Each gets the arguments, certificate and token of its role.
+//! the rollout workers. Each process gets the command-line arguments, TLS certificate and access
+//! token for its kind.
 
 use std::path::PathBuf;
 
@@ -72,8 +73,8 @@ pub(super) fn processes(
 }
 
 impl Launch<'_> {
-    /// Describes the learner process. If `sharing` is set, that rollout worker is colocated in the
-    /// same process.
+    /// Describes the learner process. `sharing` is the index of a rollout worker to colocate in the
+    /// same process, if any.
     fn learner(&self, url: &str, sharing: Option<usize>) -> Result<ProcessSpec, ServiceError> {
         let learner = &self.config.learner;
         let cluster = &self.config.cluster;
@@ -96,13 +97,15 @@ impl Launch<'_> {
         }
         let mut process = self.process(Role::Learner, "learner", &learner.device, &args)?;
         if worker.is_some() {
-            // The process derives the tokens of both roles from the secret.
+            // The process acts as both learner and worker, so it gets the shared secret and derives
+            // both access tokens from it.
             process.token = self.secret.map(str::to_owned);
         }
         Ok(process)
     }
 
-    /// `args` is the subcommand and its options. The device, certificates and token are added here.
+    /// Describes one local process. `args` is its subcommand and options, to which this function
+    /// adds the device, TLS certificates and access token.
     fn process(
         &self,
         role: Role,
@@ -175,7 +178,8 @@ fn check_workers(config: &RunConfig, cpu_options: &str) -> Result<(), Coordinato
     Ok(())
 }
 
-/// `cpu_options` are the command-line options that the error suggests for running without a GPU.
+/// Fails if the GPU `device` is unavailable. `cpu_options` are the command-line options that the
+/// error suggests for running without a GPU.
 fn check_gpu(key: &str, device: &str, cpu_options: &str) -> Result<(), CoordinatorError> {
     tina_model::check_gpu(device).map_err(|reason| {
         let message = format!(

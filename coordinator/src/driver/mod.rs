@@ -9,8 +9,8 @@
 //! - `roles` holds the gRPC streams to the workers and the learner.
 //! - `reporter` records steps, evaluations and costs, and publishes the status. `event_files`
 //!   writes metrics for TensorBoard.
-//! - `prompts` provides the prompts of each round. `episodes` runs multi-turn episodes in an
-//!   environment.
+//! - `prompts` provides the prompts of each step and evaluation. `episodes` runs multi-turn
+//!   episodes in an environment.
 //! - `policies` manages the adapters. `store_uploader` copies the run to `run.store`.
 //!
 //! `plan` derives limits from the config and the model, and `launch` describes the local processes.
@@ -108,8 +108,8 @@ pub struct RunSummary {
     pub run_dir: PathBuf,
 }
 
-/// Runs slow work on a blocking thread, and returns early if the user requests a stop. One request
-/// is enough, because the run hasn't started yet.
+/// Runs slow work on a blocking thread, and returns early if the user requests a stop. The first
+/// Ctrl-C takes effect immediately, because there is no training step to finish yet.
 pub(crate) async fn run_unless_stopped<T: Send + 'static>(
     shutdown: &mut watch::Receiver<u32>,
     load: impl FnOnce() -> Result<T, CoordinatorError> + Send + 'static,
@@ -229,8 +229,8 @@ pub(crate) fn drive(
         close(server).await;
         folder.forget_address();
         journal.close().await;
-        // The failure is recorded last, because on a full disk the files that were just removed
-        // make room for it.
+        // Write the failure's message last. If the disk is full, the files that were just removed
+        // make room for the message.
         summary.inspect_err(|error| record_failure(&folder, error))
     })
 }

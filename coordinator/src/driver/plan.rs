@@ -11,8 +11,9 @@ use tina_scheduler::SchedulerPlan;
 use super::{CoordinatorError, PreparedRun, launch::worker_id};
 use crate::services::Limits;
 
-/// The maximum length of the probe, the short sequence that verifies a weight sync. A few tokens
-/// suffice, because every weight affects their log-probs, and they are recomputed at every step.
+/// The maximum length of the probe, a short token sequence whose log-probs the workers and the
+/// learner compare to verify a weight sync. A few tokens suffice, because every weight affects the
+/// log-probs. A short probe is also cheap to recompute at every step.
 const PROBE_TOKENS: usize = 16;
 
 /// The largest log-prob difference at which two adapters still count as identical when the numerics
@@ -29,7 +30,8 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, Coordinato
     let unfit = |key, message: String| Err(CoordinatorError::for_key(key, &message));
     let stops = config.sampling_params(&text.stop_token_ids).stop_token_ids;
     if let Some(id) = stops.iter().find(|&&id| id as usize >= vocabulary) {
-        let message = format!("{id} is outside the model's vocabulary of {vocabulary} tokens");
+        let message =
+            format!("token id {id} is outside the model's vocabulary of {vocabulary} tokens");
         return unfit("sampling.stop_token_ids", message);
     }
     if stops.len() > MAX_STOPS {

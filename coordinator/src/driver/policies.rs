@@ -41,7 +41,8 @@ impl Weights {
 /// training run also saves them to disk.
 pub(super) struct Policies {
     memory: Arc<AdapterStore>,
-    /// This is `None` in an evaluation, which produces no new adapters.
+    /// The directory in which trained adapters are saved, or `None` in an evaluation, which
+    /// produces no new adapters.
     folder: Option<AdapterDir>,
     /// The adapters of a standalone evaluation.
     fixed: Vec<FixedPolicy>,
@@ -63,8 +64,8 @@ impl Policies {
         }
     }
 
-    /// Pins the adapter of a new version in memory, reading it from disk first if it is a fixed
-    /// policy. Returns false if `version` is already the current one.
+    /// Pins the adapter of a new policy version in memory. In a standalone evaluation, the adapter
+    /// is first read from disk. Returns false if `version` is already the current version.
     pub(super) fn adopt(&mut self, version: Version) -> Result<bool, String> {
         if self.current.replace(version) == Some(version) {
             return Ok(false);

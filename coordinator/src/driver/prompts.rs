@@ -1,4 +1,5 @@
-//! Provides the prompts of each round. They depend only on the seed and the step.
+//! Provides the prompts of each round (a training step or an evaluation). The choice of prompts
+//! depends only on the seed and the step.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,7 +12,8 @@ use tina_proto::{
 use tina_run_state::{GroupId, Purpose, RoundId, journal::PromptRow};
 use tina_scheduler::{Assignment, Group};
 
-/// The number of rounds whose prompts are cached, in addition to the rounds that are sampled ahead.
+/// The number of training steps or evaluations whose prompts are cached, not counting the future
+/// steps that asynchronous training is already sampling.
 const KEPT: usize = 4;
 
 pub(super) struct Prompts {
@@ -19,7 +21,8 @@ pub(super) struct Prompts {
     eval_problems: usize,
     train: v1::SamplingParams,
     eval: v1::SamplingParams,
-    /// The prompts of each round, by group number. Resampled groups come after the original ones.
+    /// The prompts of each training step or evaluation, keyed by group number. Groups added by
+    /// dynamic sampling are numbered after the original groups.
     rounds: BTreeMap<RoundId, BTreeMap<u32, Arc<Prompt>>>,
     kept: usize,
     /// Writes new prompts to the journal.
@@ -57,14 +60,14 @@ impl Prompts {
         params
     }
 
-    /// Forgets the rounds after `step`, as the journal does on a rollback. They are rebuilt on
-    /// demand.
+    /// Drops the cached prompts of everything after `step` when the run is rolled back, as the
+    /// run's database does. The prompts are rebuilt on demand.
     pub(super) fn roll_back(&mut self, step: u64) {
         self.rounds.split_off(&RoundId::eval(step));
     }
 
-    /// Returns the prompt of a group. The first lookup in a round writes all of that round's
-    /// prompts to the journal.
+    /// Returns the prompt of a group. The first lookup for a training step or evaluation writes all
+    /// of its prompts to the run's database.
     pub(super) fn get(&mut self, group: GroupId) -> Option<Arc<Prompt>> {
         let id = group.round();
         let number = group.number();
@@ -88,8 +91,8 @@ impl Prompts {
             round.insert(number, prompt);
         }
         let prompt = round.get(&number).cloned();
-        // Never evict the current round, even if it is the oldest (as when a step is replayed),
-        // because its other groups are needed next.
+        // Never evict the prompts that were just requested, even if they are the oldest (as when a
+        // step is replayed), because the other prompts of the same step are needed next.
         while self.rounds.len() > self.kept
             && let Some(oldest) = self.rounds.first_entry().filter(|round| *round.key() != id)
         {
@@ -109,8 +112,9 @@ impl Prompts {
     pub(super) fn sample(&mut self, assignment: &Assignment) -> Option<v1::Sample> {
         let group = assignment.group;
         let prompt = self.get(group)?;
-        // When only a subset is evaluated, key the prompt by its position in the full evaluation,
-        // so that both produce the same completions.
+        // When only a subset of the examples is evaluated, derive the sampling seed from the
+        // prompt's position in the full set. The subset then gets the same completions as a full
+        // evaluation.
         let place = match group.round().purpose() {
             Purpose::Train => group,
             Purpose::Eval => group.round().group(self.data.place(group.number())),

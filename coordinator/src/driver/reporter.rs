@@ -30,7 +30,7 @@ use crate::{
 const REPORT: Duration = Duration::from_millis(250);
 /// How often the counters are written to the journal, so that a run that is killed keeps its costs.
 const COUNT: Duration = Duration::from_secs(10);
-/// The remaining time is estimated from the mean duration of this many steps.
+/// The number of recent steps whose mean duration is used to estimate the remaining time.
 const ESTIMATE: usize = 8;
 
 pub(super) struct Reporter {
@@ -40,7 +40,7 @@ pub(super) struct Reporter {
     scorer: Scorer,
     status: watch::Sender<Arc<v1::RunStatus>>,
     events: UnboundedSender<RunEvent>,
-    /// This is `None` unless `run.trackers` includes TensorBoard.
+    /// The TensorBoard log, or `None` unless `run.trackers` includes TensorBoard.
     tensorboard: Option<EventFile>,
     /// The most recent steps, oldest first.
     tail: Vec<v1::StepRecord>,
@@ -49,17 +49,19 @@ pub(super) struct Reporter {
     warnings: Vec<String>,
     /// When this process started to work on the run.
     started: Instant,
-    /// The times accumulated before this resume, and the token counts of all recorded rounds.
+    /// The run's cumulative counters: the times from before this process resumed the run, and the
+    /// token counts of all recorded steps and evaluations.
     counters: Counters,
     /// The coordinator's own busy time since this process started.
     busy: Duration,
-    /// The counters when the last step was recorded, or at startup.
+    /// The values that the time and token counters had when the last step was recorded, or at
+    /// startup.
     at_last_step: Counters,
     /// The number of consecutive steps, up to the latest, without a learning signal.
     without_signal: u64,
     /// The time of the last report, with its phase and step.
     reported: (Instant, Phase, u64),
-    /// When the counters were last sent to the journal.
+    /// When the time and token counters were last written to the run's database.
     counted: Instant,
 }
 
@@ -181,8 +183,8 @@ impl Reporter {
         let reward = self.config.eval.reward.as_deref().unwrap_or_default();
         let mut record = eval_record(done, prompts, reward);
         if scheduler.has_fixed_policies() {
-            // A standalone evaluation is all that this process does, so its time includes model
-            // loading and earlier attempts.
+            // In a standalone evaluation this process does nothing else, so the evaluation's time
+            // includes model loading and earlier attempts.
             let before: f64 = self.evals.iter().map(|record| record.seconds).sum();
             record.seconds = (counters.elapsed_seconds - before).max(0.0);
         }
@@ -213,7 +215,8 @@ impl Reporter {
     }
 
     /// Counts consecutive steps without a learning signal. When the count reaches
-    /// `run.max_steps_without_signal`, returns the latest step's reason and a message for the user.
+    /// `run.max_steps_without_signal`, returns why the latest step had no signal, and a message for
+    /// the user.
     pub(super) fn without_signal(&mut self) -> Option<(NoSignal, String)> {
         let in_a_row = self.tail.len().min(self.without_signal as usize + 1);
         let steps = &self.tail[self.tail.len() - in_a_row..];

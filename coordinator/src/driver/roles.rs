@@ -88,8 +88,9 @@ impl Roles {
         }
     }
 
-    /// Tells all processes to exit. `over` means that the run needs no replacements. If another run
-    /// follows, workers are only disconnected.
+    /// Tells all processes to exit. `over` means that the run has ended permanently, so the
+    /// processes should not be replaced. If another run follows on the same address, workers are
+    /// only disconnected.
     pub(super) fn stop_all(&mut self, reason: &str, over: bool) {
         for outbox in take(&mut self.workers).into_values() {
             if self.keep_workers {

@@ -210,7 +210,9 @@ impl UploadTask {
                 Some(error) if !failing => Some(format!(
                     "the run continues, but can't be saved to run.store at the moment: {error}"
                 )),
-                None if failing => Some("run.store has the run's latest state again".to_owned()),
+                None if failing => Some(
+                    "uploads have recovered: run.store has the run's latest state again".to_owned(),
+                ),
                 _ => None,
             };
             if let Some(note) = note {
@@ -218,8 +220,8 @@ impl UploadTask {
                 let _ = self.events.send(RunEvent::Note(note));
             }
             failing = error.is_some();
-            // An upload reads the whole journal, which may be large, so pause until uploads take at
-            // most a fifth of the time.
+            // An upload reads the run's whole database, which may be large. Pause long enough that
+            // uploading takes at most 20 % of the wall-clock time.
             pause = if failing {
                 RETRY
             } else {
@@ -244,8 +246,8 @@ impl UploadTask {
 /// Takes an immutable snapshot of the run directory, made of hard links and a copy of the journal.
 /// Returns the number of steps in the snapshot.
 fn take_snapshot(folder: &Path, stage: &Path) -> Result<u64, CoordinatorError> {
-    // Link the files before copying the journal, because the learner can only resume from a
-    // checkpoint that is at most one step ahead of the journal.
+    // Hard-link the checkpoints and other files before copying the journal (the run's database).
+    // The learner can only resume from a checkpoint that is at most one step ahead of the journal.
     link_run_files(folder, stage).map_err(|source| FolderError::file(stage, &source))?;
     let steps = journal::copy(&folder.join(JOURNAL_FILE), &stage.join(JOURNAL_FILE))?;
     Ok(steps)

@@ -5,9 +5,9 @@
 //! and response, those tokens are reused as they were sampled, and only the rest is tokenized.
 //! Retokenizing the response could produce tokens that the model never sampled.
 //!
-//! This is exact because a response either ends with the end-of-turn token or is truncated just
-//! before the template adds one. Either way the boundary is a special token, which the tokenizer
-//! never merges with text.
+//! Reusing tokens in this way is exact, because a response either ends with the end-of-turn token
+//! or is truncated just before the template adds one. Either way the boundary is a special token,
+//! which the tokenizer never merges with text.
 //!
 //! If the chat template or the program drops earlier text (Qwen3's template drops reasoning), a new
 //! conversation starts.
@@ -22,7 +22,7 @@ pub(super) struct CallTree(Vec<RecordedCall>);
 
 #[derive(Debug)]
 struct RecordedCall {
-    /// The call whose conversation this one continues.
+    /// The index of the earlier model call whose conversation this call continues, if any.
     parent: Option<usize>,
     /// The prompt tokens that follow the parent call's response.
     context: Vec<u32>,
@@ -42,8 +42,9 @@ pub(super) struct CallPrompt {
 }
 
 impl CallTree {
-    /// Builds the prompt for a call, reusing the longest earlier call that is a prefix of it.
-    /// `text` is the output of the chat template, and `encode` tokenizes text.
+    /// Builds the prompt tokens for a model call. If the prompt starts with the conversation of an
+    /// earlier call, the tokens of the longest such conversation are reused. `text` is the output
+    /// of the chat template, and `encode` tokenizes text.
     pub(super) fn prompt<E>(
         &self,
         text: &str,
@@ -92,18 +93,20 @@ impl CallTree {
         self.0.len() - 1
     }
 
-    /// Marks the response of this call as received by the program.
+    /// Records that the environment program has received the response to the model call at `index`.
     pub(super) fn deliver(&mut self, index: usize) {
         if let Some(call) = self.0.get_mut(index) {
             call.delivered = true;
         }
     }
 
-    /// Returns the children of each call, followed by one entry with the root calls. A response
-    /// that the program never received or continued is omitted.
+    /// Returns, for each model call, the calls that continue its conversation. An extra last entry
+    /// lists the calls that start a conversation. A call is omitted if the program neither received
+    /// nor continued its response.
     fn children(&self) -> Vec<Vec<usize>> {
         let mut children = vec![Vec::new(); self.0.len() + 1];
-        // Iterate in reverse, because only later calls can continue a call.
+        // Iterate in reverse, so that a call's children, which always come later, are known before
+        // the call is visited.
         for (index, call) in self.0.iter().enumerate().rev() {
             if call.delivered || !children[index].is_empty() {
                 children[call.parent.unwrap_or(self.0.len())].push(index);
@@ -122,8 +125,8 @@ impl CallTree {
         };
         let mut own = std::mem::take(&mut children[of]);
         own.sort_by_key(key);
-        // A call that continues one of several identical responses continues all of them, so attach
-        // it to the first.
+        // If several calls have identical prompts and responses, a follow-up call could belong to
+        // any of them. Attach all follow-up calls to the first.
         for equal in own.chunk_by(|one, next| key(one) == key(next)) {
             for &other in &equal[1..] {
                 let moved = std::mem::take(&mut children[other]);

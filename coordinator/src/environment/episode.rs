@@ -80,7 +80,7 @@ struct AdmittedRequest {
     prompt: CallPrompt,
     /// Identifies the prompt and seeds the sampling of its response.
     prompt_key: Digest,
-    /// The id that the response will have. It is unique in the episode.
+    /// The id that the response will have, which is unique within the episode.
     response_id: u64,
 }
 
@@ -91,7 +91,8 @@ struct Reply {
     call_index: usize,
 }
 
-/// Holds `None` while the response is being generated.
+/// A channel that delivers the reply to a request. The value is `None` while the response is being
+/// generated.
 type PendingReply = watch::Receiver<Option<Result<Reply, ApiError>>>;
 
 pub(super) struct Episode {
@@ -287,7 +288,8 @@ impl Episode {
         }
     }
 
-    /// Builds the prompt of a request, reusing the tokens of the earlier calls that it continues.
+    /// Builds the prompt tokens for a request. If the request continues an earlier conversation,
+    /// that conversation's tokens are reused.
     fn read(
         &self,
         state: &mut EpisodeState,
@@ -411,8 +413,8 @@ impl Episode {
 }
 
 impl EpisodeState {
-    /// Derives the key that seeds a prompt's sampling. A repeated prompt gets a new key, so it is
-    /// sampled independently.
+    /// Derives the hash that seeds the sampling of a prompt's response. A prompt that is sent again
+    /// gets a different hash, so its response is sampled independently.
     fn new_prompt_key(&mut self, group: &Digest, prompt: &[u32]) -> Digest {
         let mut hash = Sha256::default();
         hash.update(b"tina call ");
@@ -429,8 +431,9 @@ impl EpisodeState {
         hash.finish()
     }
 
-    /// Chooses a response id. Tool call ids are derived from it and some templates render them, so
-    /// it must not depend on the order in which concurrent calls arrive.
+    /// Chooses a response id that doesn't depend on the order in which concurrent calls arrive.
+    /// Tool call ids are derived from the response id and some chat templates render them, so the
+    /// order would otherwise affect later prompts.
     fn new_response_id(&mut self, prompt_key: &Digest) -> u64 {
         // Tool call ids contain six digits of the response id.
         const IDS: u64 = 1_000_000;

@@ -60,7 +60,7 @@ fn variables(server: &Server) -> Vec<(&'static str, String)> {
     };
     let mut variables = vec![
         ("OPENAI_BASE_URL", url.clone()),
-        // LangChain looks for this one first.
+        // LangChain checks `OPENAI_API_BASE` first.
         ("OPENAI_API_BASE", url.clone()),
         ("OPENAI_API_KEY", server.key.clone()),
         ("TINA_MODEL", MODEL.to_owned()),
@@ -82,7 +82,8 @@ fn without_proxy(hosts: &str) -> String {
     const LOOPBACK: &str = "127.0.0.1,localhost";
     match hosts.trim() {
         "" => LOOPBACK.to_owned(),
-        // `*` already matches all hosts, and clients only recognize it on its own.
+        // `*` already matches all hosts, and HTTP clients only recognize `*` when it is the whole
+        // value of `NO_PROXY`.
         "*" => "*".to_owned(),
         hosts => format!("{hosts},{LOOPBACK}"),
     }

@@ -118,7 +118,8 @@ impl Drop for Session {
     fn drop(&mut self) {
         let mut episodes = lock(&self.episodes);
         for name in &self.names {
-            // The process may already be running another episode.
+            // Remove the name only if it still refers to this episode, because the environment
+            // process may already be running another episode.
             let known = episodes.get(name);
             if known.is_some_and(|known| Arc::ptr_eq(known, &self.episode)) {
                 episodes.remove(name);

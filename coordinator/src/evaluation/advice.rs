@@ -16,8 +16,9 @@ use tina_run_state::{
     questions,
 };
 
-/// A defect in this fraction of completions justifies a config change, and a learning signal in
-/// this fraction of groups is enough to train.
+/// The threshold for advice. A defect such as truncation justifies a config change if it affects at
+/// least this fraction of completions. Training is viable if at least this fraction of groups has a
+/// nonzero advantage.
 const MANY: f64 = 0.3;
 /// Beyond this group size, a larger model helps more than additional completions per prompt.
 const LARGEST_GROUP: u32 = 32;
@@ -35,12 +36,12 @@ pub struct Advice {
     pub reason: String,
 }
 
-/// Describes the dataset's reference answers, which determines whether SFT on them would help.
+/// Properties of the dataset's reference answers that determine whether SFT on them would help.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ReferenceProfile {
     pub(super) kind: AnswerKind,
-    /// Whether the inputs are explicit questions, as opposed to bare texts that need an
-    /// instruction.
+    /// Whether the dataset's inputs state the task ("What is 2+2?"). Inputs that don't, such as a
+    /// review to classify, need an added instruction.
     pub(super) are_asked_for: bool,
     /// Whether the reference answers include worked solutions.
     pub(super) have_solutions: bool,
@@ -53,8 +54,8 @@ pub(super) struct TrialMetrics {
     /// The fraction of completions that are both incorrect and truncated.
     pub(super) truncated: f64,
     pub(super) unreadable: f64,
-    /// The fraction of groups with a nonzero advantage. The next field is the same for twice the
-    /// group size.
+    /// The fraction of groups with a nonzero advantage. `signal_if_doubled` is the same fraction
+    /// for groups that are twice as large.
     pub(super) signal: f64,
     pub(super) signal_if_doubled: f64,
     /// The length of the longest reference answer, in tokens.
@@ -90,8 +91,8 @@ impl ReferenceProfile {
         }
     }
 
-    /// Whether SFT on these answers teaches the task. Final answers that require reasoning only
-    /// teach the model to guess.
+    /// Whether SFT on the reference answers would teach the task. If the task requires reasoning
+    /// and only final answers are given, SFT just teaches the model to guess.
     fn suits_sft(&self) -> bool {
         let are_words = matches!(
             self.kind,
@@ -152,8 +153,8 @@ pub(super) fn advise(config: &RunConfig, found: &TrialMetrics) -> Advice {
     Advice::change("model.source", None, reason.to_owned())
 }
 
-/// Advises on a model that already solves the task, can't fit the reference answers into the token
-/// limit, or doesn't know the answer format.
+/// Returns advice for three cases: the model already solves the task, the reference answers exceed
+/// the token limit, or the model doesn't know the answer format.
 fn advise_on_answers(config: &RunConfig, found: &TrialMetrics) -> Option<Advice> {
     let (right, longest) = (percent(found.accuracy), found.longest_reference);
     if found.accuracy >= SOLVED {

@@ -33,16 +33,17 @@ use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_evaluation_gpus, drive,
 };
 
-/// A measurement has a single evaluation round: the base model at step 0.
+/// The step under which the results are stored. Only the base model is evaluated, which counts as
+/// step 0.
 pub(super) const ROUND: u64 = 0;
 
-/// How a measurement gets its workers.
+/// Settings for the rollout workers that sample the base model before training.
 #[derive(Clone, Debug)]
 pub(super) struct WorkerSettings {
     /// Whether to start the local workers listed in the config.
     pub(super) launch: bool,
-    /// Whether a training run follows on the same address. Manually started workers then wait for
-    /// it.
+    /// Whether a training run follows on the same address. If so, manually started workers wait for
+    /// that run instead of exiting.
     pub(super) run_follows: bool,
 }
 
@@ -51,8 +52,8 @@ pub(super) struct Measurement {
     config: RunConfig,
     fingerprint: String,
     pub(super) data: Dataset,
-    /// The path of the journal's copy in the run directory, which is uploaded to `run.store` and
-    /// restored with the run.
+    /// The path in the run directory to which the results database is copied. The copy is uploaded
+    /// to `run.store` and restored with the run.
     copy: PathBuf,
 }
 
@@ -89,7 +90,7 @@ impl Measurement {
         self.journal().exists() || self.copy.exists()
     }
 
-    /// Returns the journal if the measurement is complete.
+    /// Returns the results database if all completions have been sampled.
     pub(super) fn done(&self) -> Result<Option<JournalReader>, CoordinatorError> {
         copy_if_missing(&self.copy, &self.journal())?;
         let Some(reader) = JournalReader::open(&self.journal())? else {
@@ -98,8 +99,8 @@ impl Measurement {
         Ok((!reader.evals()?.is_empty()).then_some(reader))
     }
 
-    /// Samples the missing completions and returns the journal. Partial results are kept if the
-    /// user stops it. `notify` receives progress events.
+    /// Samples the missing completions and returns the results database. Partial results are kept
+    /// if the user interrupts sampling. `notify` receives progress events.
     pub(super) async fn complete(
         &self,
         text: &TextModel,
@@ -183,8 +184,9 @@ fn copy_if_missing(from: &Path, to: &Path) -> Result<(), CoordinatorError> {
     Ok(())
 }
 
-/// Returns the measurement's config and its fingerprint. The seed and the LoRA shape are fixed, so
-/// that runs that differ in them share a measurement.
+/// Returns the config for evaluating the base model, and the fingerprint under which the results
+/// are cached. The seed and the LoRA shape are set to constants, so that runs with different seeds
+/// or LoRA shapes can share the results.
 fn config(
     run: &RunConfig,
     data: &Dataset,

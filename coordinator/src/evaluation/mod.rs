@@ -58,8 +58,8 @@ pub use self::{
 /// The file names of the report in the evaluation directory.
 const REPORT_JSON: &str = "report.json";
 const REPORT_MARKDOWN: &str = "report.md";
-/// The suffix for the variant of a suite that is sampled without the run's constrained decoding. It
-/// is part of stored fingerprints.
+/// The suffix added to a suite's name when the suite is sampled without the run's constrained
+/// decoding. Stored evaluations are identified by this text, so it must not change.
 const UNCONSTRAINED: &str = " without form";
 /// The maximum number of characters that suite names contribute to an evaluation's directory name.
 const NAME_LENGTH: usize = 48;
@@ -68,7 +68,8 @@ const NAME_LENGTH: usize = 48;
 pub struct EvaluationOptions {
     /// The run's config. Its model, workers and seed are used.
     pub config: RunConfig,
-    /// Names of suites, [`HELD_OUT`], or files.
+    /// The benchmarks to evaluate on. Each entry is the name of a suite, [`HELD_OUT`], or a file
+    /// path.
     pub suites: Vec<String>,
     /// Whether to score completions with the run's own rewards instead of the accuracy verifier.
     pub own_rewards: bool,
@@ -76,7 +77,8 @@ pub struct EvaluationOptions {
     pub suite_dir: Option<PathBuf>,
     /// Whether to download missing suites from the Hugging Face Hub.
     pub download: bool,
-    /// Each entry is [`BASE`], a step of the run, `best`, `latest`, or a directory in PEFT format.
+    /// The adapters to evaluate. Each entry is [`BASE`], a step of the run, `best`, `latest`, or a
+    /// directory in PEFT format.
     pub adapters: Vec<String>,
     /// The number of completions per example.
     pub samples: u32,
@@ -88,8 +90,8 @@ pub struct EvaluationOptions {
     pub prompt: PromptStyle,
     /// The maximum number of examples per suite.
     pub limit: Option<usize>,
-    /// The output directory. If `None`, a subdirectory of the run is named after the suites and
-    /// settings.
+    /// The output directory. If `None`, the output goes to a subdirectory of the run that is named
+    /// after the suites and settings.
     pub out: Option<PathBuf>,
     /// Whether to start the local workers listed in the config.
     pub launch: bool,
@@ -103,8 +105,8 @@ pub struct SuiteExamples {
     pub name: String,
     /// Each example with its system message.
     pub examples: Vec<(Example, Option<String>)>,
-    /// The reference answers of the training set. This is only filled in for the run's held-out
-    /// suite.
+    /// The reference answers of the training set. The list is empty unless the suite is the run's
+    /// held-out set.
     pub references: Vec<ReferenceAnswer>,
 }
 
@@ -125,7 +127,8 @@ pub struct EvaluationResult {
     pub folder: PathBuf,
     /// Whether the evaluation was stopped early. Repeating the command resumes it.
     pub stopped_early: bool,
-    /// This is empty unless [`EvaluationOptions::keeps_examples`] is set.
+    /// The examples of each suite. The list is empty unless [`EvaluationOptions::keeps_examples`]
+    /// is set.
     pub examples: Vec<SuiteExamples>,
 }
 
@@ -151,8 +154,8 @@ pub async fn evaluate(
 ) -> Result<EvaluationResult, CoordinatorError> {
     let started = Instant::now();
     check(&options)?;
-    // A finished evaluation needs no workers to be reported again, so defer the GPU check if one
-    // may exist.
+    // Printing the report of a finished evaluation needs no workers, so postpone the GPU check if
+    // the evaluation may already be finished.
     let may_be_finished =
         options.config.run_dir().exists() || options.out.as_deref().is_some_and(Path::exists);
     if options.launch && !may_be_finished {
@@ -216,7 +219,7 @@ fn check(options: &EvaluationOptions) -> Result<(), CoordinatorError> {
     } else if temperature < 0.0 || !temperature.is_finite() {
         ("temperature", "must be 0 or more")
     } else if samples > 1 && temperature == 0.0 {
-        let message = "more than 1 needs a temperature above 0: greedy completions of one prompt are all the same";
+        let message = "sampling more than 1 completion per example needs a temperature above 0: greedy completions of one prompt are all the same";
         ("samples", message)
     } else if !(options.top_p > 0.0 && options.top_p <= 1.0) {
         ("top-p", "must be above 0 and at most 1")
@@ -239,7 +242,10 @@ fn find_suites(options: &EvaluationOptions) -> Result<Vec<suites::Suite>, Coordi
     for wanted in &options.suites {
         let suite = suites::find(wanted, options.suite_dir.as_deref(), options.download)?;
         if found.iter().any(|other| other.name == suite.name) {
-            return Err(suite_error(&suite.name, "it is listed twice"));
+            return Err(suite_error(
+                &suite.name,
+                "the suite is listed twice; remove the duplicate",
+            ));
         }
         found.push(suite);
     }
@@ -343,8 +349,9 @@ fn read_suite(
         });
         return Ok((prompts, kept));
     }
-    // Load the held-out set through the run's own dataset, because its template may need other
-    // fields. The stored digest selects the parsing rules of the release that started the run.
+    // Load the held-out set in the same way as the run's dataset, because the run's prompt template
+    // may need additional fields. The stored dataset digest selects the parsing rules of the
+    // release that started the run.
     let journal = JournalReader::open(&run.run_dir().join(JOURNAL_FILE))?;
     let begun_with = journal
         .map(|journal| journal.dataset_digest())
@@ -381,7 +388,7 @@ fn prompts(
         let (rendered, kept) = read_suite(options, suite, &renderer)?;
         problems.extend(kept);
         if rendered.is_empty() {
-            let message = "it has no examples (data.held_out)";
+            let message = "the suite has no examples; for the held-out suite, check data.held_out";
             return Err(suite_error(&suite.name, message));
         }
         let mut add = |name: String, grammar: &dyn Fn(&Prompt) -> String| {

@@ -33,7 +33,7 @@ pub(crate) struct PassRates {
 }
 
 /// Loads cached pass rates and measures the missing ones. Partial results are kept if the user
-/// stops it. `launch` selects whether to start local workers.
+/// interrupts the measurement. `launch` selects whether to start local workers.
 pub(crate) async fn measure(
     (run, text, data): (&RunConfig, &TextModel, &Dataset),
     launch: bool,
@@ -74,8 +74,8 @@ pub(crate) async fn measure(
         }
         for answer in journal.eval_completions(ROUND)? {
             let place = part.data.place(answer.sample.group.number());
-            // `tina try` samples more completions per example. The first ones are identical to
-            // those that would be sampled here.
+            // Cached results from `tina try` have more than `SAMPLES` completions per example. Use
+            // only the first `SAMPLES`, which are identical to what this measurement would sample.
             if answer.sample.index < SAMPLES
                 && let Some(tally) = tallies.get_mut(place as usize)
             {
@@ -103,8 +103,9 @@ pub(crate) async fn measure(
     })
 }
 
-/// Returns a single measurement of all examples, or two if `tina try` has already measured a
-/// subset: that subset and the rest.
+/// Splits the work of measuring pass rates so that cached results are reused. If `tina try` has
+/// already measured some examples, returns one measurement for those and one for the rest.
+/// Otherwise returns a single measurement of all examples.
 fn parts(run: &RunConfig, data: &Dataset) -> Result<Vec<Measurement>, CoordinatorError> {
     let judge = || run.reward.get(run.eval_reward()).cloned();
     let measure = |data| Measurement::new(run, data, SAMPLES, judge().into_iter().collect());

@@ -38,7 +38,8 @@ pub struct SuiteReport {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<v1::LabelRecord>,
     pub tokens: u64,
-    /// The adapter's evaluation time, apportioned to this suite by token count.
+    /// The part of the adapter's evaluation time that is attributed to this suite, in proportion to
+    /// the suite's token count.
     pub seconds: f64,
     pub cost_usd: f64,
 }
@@ -159,8 +160,8 @@ pub(super) fn read(
     Ok(report)
 }
 
-/// Reads the results of one evaluation round. `sizes` has the name and the number of examples of
-/// each suite.
+/// Reads one adapter's results and splits them by suite. `sizes` has the name and the number of
+/// examples of each suite.
 fn suites(
     reader: &JournalReader,
     step: u64,

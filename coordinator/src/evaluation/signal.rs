@@ -9,8 +9,9 @@ use tina_run_state::statistics::{Estimate, mean_share};
 
 /// The assumed increase in the log-odds of a correct answer per RL step and per SFT step, at the
 /// default learning rate. Adam's step size doesn't depend on the gradient's scale, so the increase
-/// is similar across many tasks. Where it is lower, as for sums of larger numbers, the forecast is
-/// too high, because the model soon solves each example either always or never.
+/// is similar across many tasks. On tasks that improve more slowly, such as adding larger numbers,
+/// the forecast overestimates the learning signal, because the model soon solves each example
+/// either always or never.
 pub(super) const RL_STEP_GAIN: f64 = 0.15;
 pub(super) const SFT_STEP_GAIN: f64 = 0.5;
 
@@ -24,8 +25,8 @@ pub(super) type ScoredCompletions = Vec<(bool, f64)>;
 pub(super) struct SignalForecast {
     /// The posterior of each example's pass rate, as the parameters of a beta distribution.
     solved: Vec<[f64; 2]>,
-    /// The fraction of examples whose correct completions all got the same reward. The next field
-    /// is the same for incorrect completions.
+    /// The fraction of examples whose correct completions all got the same reward. `wrong_alike` is
+    /// the same fraction for incorrect completions.
     correct_alike: f64,
     wrong_alike: f64,
 }
@@ -104,7 +105,7 @@ fn beta_binomial(counts: &[[f64; 2]]) -> [f64; 2] {
     let examples = counts.len().max(1) as f64;
     let sum = |of: &dyn Fn(&[f64; 2]) -> f64| counts.iter().map(of).sum::<f64>();
     let size = sum(&|[right, wrong]| right + wrong) / examples;
-    // Laplace smoothing keeps an outcome that was never observed possible.
+    // Laplace smoothing gives a nonzero probability to an outcome that was never observed.
     let mean = (sum(&|[right, _]| *right) + 1.0) / (size * examples + 2.0);
     let variance = sum(&|[right, _]| (right - size * mean).powi(2)) / examples;
     let binomial = size * mean * (1.0 - mean);

@@ -19,9 +19,9 @@ use crate::driver::CoordinatorError;
 /// The name of the suite that consists of the run's held-out examples.
 pub const HELD_OUT: &str = "held-out";
 
-/// The names of suites, their datasets on the Hub, and the split of each. The datasets are those of the
-/// paper's evaluation (`scripts/eval/run_eval_custom_tasks.py` of shangshang-wang/Tina), and GSM8K's
-/// test split.
+/// The built-in benchmark suites, each as its name, its dataset on the Hugging Face Hub, and its
+/// split. The list has GSM8K's test split and the datasets that the Tina paper evaluates on
+/// (`scripts/eval/run_eval_custom_tasks.py` of shangshang-wang/Tina).
 const SUITES: [(&str, &str, &str); 7] = [
     ("aime24", "HuggingFaceH4/aime_2024", "default/train"),
     ("aime25", "yentinglin/aime_2025", "default/train"),
@@ -50,7 +50,7 @@ const WRONG_CHOICES: [&str; 3] = [
     "Incorrect Answer 3",
 ];
 
-/// The prompt of the paper's evaluation, from OpenAI's simple-evals (MIT licence).
+/// The prompt that the Tina paper evaluates with, from OpenAI's simple-evals (MIT licence).
 const MATH_PROMPT: &str = "Solve the following math problem efficiently and clearly.  The last \
     line of your response should be of the following format: 'Therefore, the final answer is: \
     $\\boxed{ANSWER}$. I hope it is correct' (without quotes) where ANSWER is just the final number \
@@ -80,12 +80,13 @@ impl PromptStyle {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Suite {
     pub(super) name: String,
-    /// `None` selects the run's held-out set.
+    /// The file or Hub dataset to read the examples from, or `None` for the run's held-out set.
     pub(super) source: Option<String>,
 }
 
-/// Finds a suite. The name may be that of `NAME.jsonl` or `NAME.parquet` in the given folder, one
-/// of [`SUITES`], or a file. The Hub is used only if `download` is set.
+/// Finds a benchmark suite by name. The function looks for `NAME.jsonl` or `NAME.parquet` in
+/// `folder`, then for an entry of [`SUITES`], and finally treats the name as a file path. The Hub
+/// is used only if `download` is set.
 pub(super) fn find(
     wanted: &str,
     folder: Option<&Path>,
@@ -114,7 +115,7 @@ pub(super) fn find(
     match source {
         Some(source) if download => Ok(suite(wanted, source)),
         Some(source) => Err(missing(format!(
-            "it was not found locally. Use --download to fetch {source}, or --suite-dir DIR for a \
+            "the suite was not found locally. Use --download to fetch {source}, or --suite-dir DIR for a \
              directory with {wanted}.jsonl or {wanted}.parquet"
         ))),
         None if Path::new(wanted).is_file() => {
@@ -155,7 +156,7 @@ pub(super) fn read(
         }
     }
     if examples.is_empty() {
-        return Err(bad(format!("{source}: it has no examples")));
+        return Err(bad(format!("the dataset {source} has no examples")));
     }
     Ok(examples)
 }
@@ -165,7 +166,7 @@ struct SuiteReader<'a> {
     config: &'a RunConfig,
     style: PromptStyle,
     format: RowFormat,
-    /// The row format before inference from the first rows.
+    /// The row format as configured, before anything is inferred from the first rows.
     bare: RowFormat,
     sample: Vec<Row>,
     fields: Fields,
@@ -202,8 +203,8 @@ impl<'a> SuiteReader<'a> {
         })
     }
 
-    /// Returns the format for a row with these fields. A file concatenated from several suites may
-    /// use different fields in each part.
+    /// Returns the format of a row whose question and answer are in the given fields. Rows may
+    /// differ in their field names if the file was concatenated from several suites.
     fn format_of(&self, question: &str, answer: &str) -> RowFormat {
         if self.bare.question_field == question && self.bare.answer_field == answer {
             return self.format.clone();

@@ -25,15 +25,17 @@ use crate::{
     training,
 };
 
-/// The number of examples and of completions per example. This is quick, and estimates fractions to
-/// within 15 percentage points.
+/// The number of examples that `tina try` samples, each `COMPLETIONS` times. A sample of this size
+/// is quick, and estimates fractions such as accuracy to within 15 percentage points.
 const EXAMPLES: usize = 50;
 const COMPLETIONS: u32 = 8;
 
-/// The number of reference answers, longest in bytes first, that are tokenized to find the longest.
+/// The number of reference answers that are tokenized to find the maximum length in tokens. The
+/// answers with the most bytes are chosen.
 const LONGEST: usize = 50;
 
-/// The fraction of groups with a nonzero advantage is forecast over this many RL steps.
+/// The number of initial RL steps for which the fraction of groups with a nonzero advantage is
+/// forecast.
 const FIRST_STEPS: u64 = 10;
 
 #[derive(Clone, Debug)]
@@ -79,7 +81,8 @@ pub struct TrialCompletion {
     pub readable: bool,
 }
 
-/// Returns the measurement of the first training examples of `run`, and the remaining examples.
+/// Splits the training set for `tina try`. Returns a base model evaluation of the first few
+/// examples, and a dataset of the remaining examples.
 pub(super) fn measurement(run: &RunConfig, data: &Dataset) -> (Measurement, Dataset) {
     let (first, others) = data.split_to_evaluate(EXAMPLES);
     let rewards = run.reward.clone();
@@ -94,7 +97,8 @@ pub async fn try_out(
     mut shutdown: watch::Receiver<u32>,
 ) -> Result<Trial, CoordinatorError> {
     let mut config = options.config;
-    // Cached results need no workers, so if some may exist, leave the GPU check to the measurement.
+    // Cached results need no workers. If cached results may exist, postpone the GPU check until
+    // sampling turns out to be necessary.
     if options.launch && !Measurement::may_be_stored(&config) {
         check_evaluation_gpus(&config)?;
     }
@@ -133,7 +137,7 @@ pub async fn try_out(
 }
 
 impl Trial {
-    /// `prompts` is the subset of `data` that was sampled.
+    /// Summarizes the base model's results. `prompts` is the subset of `data` that was sampled.
     fn new(
         config: &RunConfig,
         text: &TextModel,
@@ -213,8 +217,8 @@ fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForec
     let all = problems.iter().map(|problem| &*problem.answers);
     let asked: Vec<&[TrialCompletion]> = match config.data.pass_rate {
         None => all.collect(),
-        // The first completions select the examples, so use only the remaining ones to avoid
-        // selection bias.
+        // The pass-rate filter selects examples by their first few completions, so fit the forecast
+        // only to the remaining completions to avoid selection bias.
         Some(Shares([from, to])) => all
             .map(|answers| answers.split_at(answers.len().min(pass_rates::SAMPLES as usize)))
             .filter(|(first, _)| (from..=to).contains(&tally(first).accuracy()))

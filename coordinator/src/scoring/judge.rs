@@ -40,7 +40,7 @@ type JudgeReply = Result<String, String>;
 
 /// The reason why a request to the judge failed.
 enum JudgeFailure {
-    /// A later request may succeed.
+    /// The failure is temporary, so a later request may succeed.
     Transient(String),
     /// Later requests will fail too, because the URL, model or API key is wrong.
     Config(String),
@@ -61,7 +61,7 @@ pub(super) struct JudgeClient {
     /// The reward's name, for error messages.
     name: String,
     config: LlmJudge,
-    /// This is an error if the API key is missing.
+    /// The client for the judge's server, or an error message if the API key is missing.
     server: Result<Arc<OpenAiServer>, String>,
     slots: Semaphore,
     /// Replies are cached by request, because completions of the same prompt are often identical.

@@ -42,8 +42,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RewardTotal {
     pub reward: f64,
-    /// Whether all weighted rewards scored the completion. An unscored completion is excluded from
-    /// its group's advantages and from the loss.
+    /// Whether every reward function with a nonzero weight could score the completion. An unscored
+    /// completion is excluded from its group's advantages and from the loss.
     pub judged: bool,
     /// Whether the completion counts as correct in evaluations.
     pub correct: bool,
@@ -105,8 +105,8 @@ impl ConfiguredReward {
         }
     }
 
-    /// Fills in `value` from this reward's program or LLM judge. Built-in rewards and judges that
-    /// rank whole groups leave it unchanged.
+    /// Fills in `value` by calling this reward's program or LLM judge. Does nothing for a built-in
+    /// reward or for a judge that ranks whole groups.
     async fn score_externally(
         &self,
         value: &mut RewardValue,
@@ -208,7 +208,8 @@ impl Scorer {
         }
     }
 
-    /// Returns the most detailed token information that any reward needs, and that reward's name.
+    /// Returns the most detailed per-token data that any reward function requires, together with
+    /// the name of that reward function.
     pub fn needs(&self) -> Option<(TokenNeeds, &str)> {
         let rules = self.rules.iter();
         rules
@@ -295,8 +296,8 @@ impl Scorer {
     /// Computes the group-level rewards in place. They depend only on the per-completion results,
     /// so a group read from the journal gets the same values.
     pub fn finish(&self, group: &mut [&mut Vec<RewardValue>]) {
-        // An LLM judge's ranking can't be computed from the shares. It is set by `rank`, which
-        // evaluations skip.
+        // Skip LLM judges, whose ranking can't be computed from per-completion values. Their
+        // rewards are set by `rank` during training, and not at all in evaluations.
         let rules = self.rules.iter().enumerate();
         for (at, rule) in rules.filter(|(_, rule)| rule.judge().is_none()) {
             let share = |rewards: &Vec<RewardValue>| rewards.get(at).and_then(|r| r.share);
@@ -314,7 +315,8 @@ impl Scorer {
         }
     }
 
-    /// Lets the group-ranking LLM judges score a group. `texts` has the text of each completion.
+    /// Asks the LLM judges that rank whole groups to score one group of completions. `texts` has
+    /// the text of each completion.
     ///
     /// # Errors
     /// Fails if a judge is misconfigured or out of credit.
@@ -379,8 +381,8 @@ impl Scorer {
         Ok(own.into_iter().map(Arc::new).collect())
     }
 
-    /// Calls [`Scorer::finish`] for each group of a round. Returns all groups, and the completions
-    /// that changed.
+    /// Calls [`Scorer::finish`] for each group of a training step or evaluation. Returns all
+    /// groups, and the completions whose rewards changed.
     pub fn finish_round(&self, mut groups: Vec<Group>) -> (Vec<Group>, Vec<Arc<Completion>>) {
         let mut changed = Vec::new();
         for group in &mut groups {
@@ -549,7 +551,8 @@ fn plain_prompt(tokenizer: &Tokenizer, prompt: Option<&Prompt>) -> String {
 }
 
 impl ScoringInput {
-    /// `row` is the example's dataset row as JSON.
+    /// Builds the input for reward programs and LLM judges. `row` is the example's dataset row as
+    /// JSON.
     fn new(completion: &CompletionView<'_>, row: Option<&str>, prompt: String) -> Self {
         let reference = completion.reference.text();
         Self {

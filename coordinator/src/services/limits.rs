@@ -12,7 +12,7 @@ const MAX_NAME: usize = 256;
 
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Token ids must be below this.
+    /// The size of the vocabulary. Every token id must be smaller.
     pub vocab_size: u32,
     /// The maximum length of a training completion, in tokens.
     pub train_tokens: u32,
@@ -29,14 +29,15 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The maximum size of a learner message in bytes. Such messages carry metrics and probe
-    /// log-probs.
+    /// The maximum size of a message from the learner, in bytes. Such messages carry metrics and
+    /// the log-probs that verify weight sync.
     pub const LEARNER_MESSAGE_BYTES: usize = 4 << 20;
     /// The maximum size of an adapter chunk in bytes.
     pub const ADAPTER_MESSAGE_BYTES: usize = 1 << 20;
 
-    /// Returns the maximum size of a worker message in bytes. It must fit the longest completion,
-    /// at up to 5 bytes per token and 4 per log-prob, and the probe log-probs.
+    /// Returns the maximum size of a message from a worker, in bytes. The size allows for the
+    /// longest completion, at up to 5 bytes per token and 4 per log-prob, and for the log-probs
+    /// that verify weight sync.
     pub fn worker_message_bytes(&self) -> usize {
         (256 << 10) + 16 * self.train_tokens.max(self.eval_tokens) as usize
     }
@@ -77,7 +78,9 @@ impl Limits {
         let count = failed.sample_indices.len();
         let most = self.samples.max(self.eval_samples).max(1);
         demand(count <= most as usize, || {
-            format!("{count} failed samples exceed the group size")
+            format!(
+                "the worker reported {count} failed samples for one group, which exceeds the group size"
+            )
         })
     }
 
@@ -91,8 +94,9 @@ impl Limits {
         check_device(ready.device.as_ref())
     }
 
-    /// Non-finite log-probs are accepted here, so that the scheduler's comparison rejects the
-    /// worker and shows the reason in its status.
+    /// Validates a worker's report that it has loaded an adapter. Non-finite log-probs are accepted
+    /// here, so that the scheduler can reject the worker and show the reason in the worker's
+    /// status.
     pub(super) fn check_loaded(&self, loaded: &v1::AdapterLoaded) -> Result<(), String> {
         self.check_probe_length(&loaded.probe_logprobs)?;
         check_amounts(&[("seconds", loaded.seconds), ("pause", loaded.pause_seconds)])
@@ -107,8 +111,8 @@ impl Limits {
         check_text("model digest", &ready.model_digest)?;
         check_device(ready.device.as_ref())?;
         self.check_probe(&ready.probe_logprobs)?;
-        // A result from before a restart may have used a different probe, so its log-probs aren't
-        // checked here.
+        // Don't check the log-probs in a step result from before a restart, because they may have
+        // been computed on a different test sequence.
         let missed = ready.last_result.as_ref();
         missed.map_or(Ok(()), |result| self.check_step(result))
     }
@@ -118,7 +122,7 @@ impl Limits {
         self.check_step(result)
     }
 
-    /// Validates a step result, except for the probe log-probs.
+    /// Validates a step result, except for the log-probs that verify weight sync.
     fn check_step(&self, result: &v1::StepResult) -> Result<(), String> {
         let step = result.version.as_ref().map_or(0, |version| version.step);
         let fine = |one: &v1::LogprobsApart| {
@@ -135,13 +139,15 @@ impl Limits {
         self.check_probe_length(logprobs)?;
         let wrong = |p: &&f32| !p.is_finite() || **p > LOGPROB_SLACK;
         let found = logprobs.iter().find(wrong);
-        found.map_or(Ok(()), |p| Err(format!("a log-prob of the probe is {p}")))
+        found.map_or(Ok(()), |p| Err(format!("a log-prob of the probe sequence, which verifies weight sync, has the invalid value {p}")))
     }
 
     fn check_probe_length(&self, logprobs: &[f32]) -> Result<(), String> {
         let (count, most) = (logprobs.len(), self.probe_logprobs);
         demand(count <= most as usize, || {
-            format!("received {count} log-probs for the probe, which has only {most}")
+            format!(
+                "received {count} log-probs for the probe sequence that verifies weight sync, but expected at most {most}"
+            )
         })
     }
 }
@@ -152,7 +158,9 @@ fn demand(is_fine: bool, error: impl FnOnce() -> String) -> Result<(), String> {
 
 fn check_slots(slots: u32) -> Result<(), String> {
     demand(slots <= MAX_SLOTS, || {
-        format!("{slots} slots exceed the maximum of {MAX_SLOTS}")
+        format!(
+            "the worker offers {slots} slots (concurrent sequences), but the maximum is {MAX_SLOTS}"
+        )
     })
 }
 
@@ -164,7 +172,7 @@ pub(super) fn check_hello(
 ) -> Result<(), String> {
     let is_printable = !name.is_empty() && !name.chars().any(char::is_control);
     demand(is_printable && name.len() <= MAX_NAME, || {
-        format!("a name of 1 to {MAX_NAME} printable bytes is needed")
+        format!("the worker or learner needs a name of 1 to {MAX_NAME} printable bytes")
     })?;
     check_release(version)?;
     check_device(device)

@@ -53,7 +53,7 @@ pub enum ServiceError {
     Token(#[from] TokenError),
     #[error(transparent)]
     Pem(#[from] PemError),
-    #[error("reflection can't be set up: {0}")]
+    #[error("gRPC server reflection can't be set up: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
     #[error("{0}")]
     Other(String),

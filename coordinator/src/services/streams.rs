@@ -79,10 +79,13 @@ impl<C> Outbox<C> {
             () = self.commands.closed() => return CONNECTION_BROKE.into(),
         };
         match outcome {
-            // A peer that leaves says Goodbye first, and tonic reports some resets as a plain end.
+            // Treat a normal end of the stream as a broken connection. A peer that leaves on
+            // purpose sends Goodbye first, and tonic reports some connection resets as a normal
+            // end.
             Ok(()) => CONNECTION_BROKE.into(),
             Err(status) => {
-                // Only transport errors have a source. The others explain an invalid message.
+                // Only transport errors have a `source()`. Any other status describes an invalid
+                // message from the peer.
                 let reason = if status.source().is_some() {
                     tracing::debug!(?status, "{CONNECTION_BROKE}");
                     CONNECTION_BROKE.to_owned()

@@ -18,7 +18,8 @@ use crate::atomic::{recover_folders, replace_folder};
 /// The retention policy for saved adapters. The best adapter is always kept.
 #[derive(Clone, Copy, Debug)]
 pub struct RetentionPolicy {
-    /// The adapter of every n-th step is kept. 0 disables this rule.
+    /// The interval in steps at which adapters are kept, such as every 10th step. 0 disables this
+    /// rule.
     pub every: u64,
     /// The number of most recent adapters to keep.
     pub last: u64,
@@ -38,7 +39,8 @@ pub enum AdapterChange {
     Save(u64, Arc<[u8]>),
     /// Makes `best` point to the adapter of a step.
     SetBest(u64),
-    /// Removes the adapters after the given step. The second field is the best remaining step.
+    /// Removes the adapters of all steps after the first field. The second field is the remaining
+    /// step with the best evaluation.
     RollBack(u64, Option<u64>),
 }
 
@@ -160,11 +162,10 @@ impl AdapterWriter {
     }
 }
 
-/// The symlinks that `tina improve` updates, in this order. `tina serve` uses the last one by
-/// default.
+/// The symlinks that `tina improve` updates, in this order. `tina serve` uses `latest` by default.
 const LINKS: [&str; 2] = ["best", "latest"];
-/// The file in an improved adapter's directory that lists the previous symlink targets, one per
-/// line.
+/// The file in which `tina improve` records where the `best` and `latest` symlinks pointed before,
+/// one target per line, so that the change can be undone.
 const REPLACED: &str = "replaced.txt";
 
 /// Saves these files as adapter `improved-N`, points `best` and `latest` to it, and returns its
@@ -186,8 +187,8 @@ pub fn adopt_improvement(folder: &Path, files: &[(&str, &[u8])]) -> io::Result<S
     Ok(name)
 }
 
-/// Reverts the symlinks to the adapters that the current improvement replaced, and returns the name
-/// of the restored best adapter.
+/// Undoes the last `tina improve` by pointing the `best` and `latest` symlinks back to their
+/// previous adapters. Returns the name of the restored best adapter.
 pub fn undo_improvement(folder: &Path) -> io::Result<String> {
     let replaced = match fs::read_to_string(folder.join("best").join(REPLACED)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -200,7 +201,7 @@ pub fn undo_improvement(folder: &Path) -> io::Result<String> {
     let names: Vec<&str> = replaced.lines().collect();
     if let Some(gone) = names.iter().find(|name| !folder.join(name).is_dir()) {
         return Err(io::Error::other(format!(
-            "the adapter {gone} that was replaced has been deleted since"
+            "the improvement can't be undone, because the previous adapter {gone} has been deleted"
         )));
     }
     // The undo information is found through `best`, so update that link last.

@@ -13,12 +13,14 @@ use crate::{Completion, statistics::Tally};
 const COMPARED: usize = 200;
 /// A few answers dominate the model's output if they cover at least this fraction of completions.
 pub(crate) const NEARLY_ALL: f64 = 0.9;
-/// The maximum number of answers in a collapsed set, small enough to list in a message.
+/// The maximum number of distinct answers that can count as mode collapse. The number is small
+/// enough to list the answers in a message.
 const MAX_COMMON: usize = 4;
-/// Reference answers count as class labels only if each has at least this many examples on average.
+/// The minimum average number of examples per distinct reference answer for a dataset to count as a
+/// classification task.
 const MIN_EXAMPLES_PER_LABEL: usize = 2;
-/// Numbers count as class labels only if there are at most this many distinct ones, as with star
-/// ratings.
+/// The maximum number of distinct numeric reference answers that still count as class labels, as in
+/// star ratings.
 const MAX_NUMBERS: usize = 5;
 /// The maximum number of labels listed in a message.
 const LABELS_SHOWN: usize = 12;
@@ -70,8 +72,8 @@ pub fn common_answer<'a>(
     })
 }
 
-/// Whether an answer may be correct for a prompt. This uses the scores of the completions that gave
-/// the answer or, if none did, the reference answer.
+/// Whether `answer` may be correct for a prompt. If some completions gave this answer, their scores
+/// decide. Otherwise the answer is compared with the reference answer.
 fn may_be_correct(answer: &str, reference: &ReferenceAnswer, completions: &[&Completion]) -> bool {
     let mut same = completions
         .iter()
@@ -194,7 +196,7 @@ mod tests {
                 ],
             ),
             ("c", "9", vec![completion_with("\"12\".", None, false); 2]),
-            // The same prompt again doesn't count as more evidence.
+            // A repeated prompt is counted only once.
             ("c", "9", vec![completion_with("9", Some("9"), false); 2]),
             (
                 "d",
@@ -270,7 +272,8 @@ mod tests {
         assert!(told(&["yes", "no", "no", "yes"]).is_some());
         assert!(told(&["A", "B", "C", "A", "B", "C"]).is_some());
         assert!(told(&["1", "5", "5", "1"]).is_some());
-        // The results of additions also repeat, but they are not class labels.
+        // In an addition task, reference answers also repeat, but they must not be treated as class
+        // labels.
         let sums: Vec<String> = (0..60).map(|at| (at % 18).to_string()).collect();
         let sums: Vec<&str> = sums.iter().map(|sum| &**sum).collect();
         assert_eq!(told(&sums), None);

@@ -11,8 +11,9 @@ use crate::Completion;
 /// nearly equal.
 const STD_EPSILON: f64 = 1e-4;
 
-/// A sum below this fraction of its terms' magnitude is treated as 0. Rewards that cancel out leave
-/// such a residue from rounding and [`STD_EPSILON`].
+/// A sum of normalized rewards is treated as 0 if it is smaller than this fraction of the magnitude
+/// of its terms. Rewards that cancel out leave a small residue because of rounding and
+/// [`STD_EPSILON`].
 const CANCELLATION_TOLERANCE: f64 = 1e-3;
 
 /// How a completion's rewards are aggregated for comparison within its group
@@ -78,14 +79,16 @@ impl Comparison {
 /// Normalizes reward number `at` of each completion by its mean and standard deviation over the
 /// scored completions.
 fn normalised(at: usize, group: &[Arc<Completion>]) -> Vec<f64> {
-    // A missing value counts as 0. This only matters if the completion as a whole is scored.
+    // A missing reward counts as 0. The value is only used for completions that count as scored
+    // despite the missing reward.
     let value = |one: &Arc<Completion>| {
         let reward = one.rewards.get(at);
         reward.and_then(|reward| reward.value).unwrap_or(0.0)
     };
     let judged = group.iter().filter(|one| one.judged);
     let values: Vec<f64> = judged.map(value).collect();
-    // The mean of equal rewards may differ from them by a rounding error.
+    // Handle equal rewards separately, because their computed mean may differ from them by a
+    // rounding error.
     if values.iter().all(|other| *other == values[0]) {
         return vec![0.0; group.len()];
     }
@@ -106,7 +109,8 @@ mod tests {
     use super::*;
     use crate::RewardValue;
 
-    /// Creates completions with these rewards. Those whose first reward is `None` are unscored.
+    /// Creates one completion for each array of rewards. A completion is unscored if its first
+    /// reward is `None`.
     fn group<const N: usize>(rewards: &[[Option<f64>; N]]) -> Vec<Arc<Completion>> {
         let completion = |rewards: &[Option<f64>; N]| {
             let wire = v1::Completion {

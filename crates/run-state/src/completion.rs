@@ -27,16 +27,16 @@ pub struct Completion {
     pub rewards: Vec<RewardValue>,
     /// The weighted sum of the rewards, excluding group-level rewards that are still pending.
     pub reward: f64,
-    /// Whether all weighted rewards scored the completion. An unscored completion is excluded from
-    /// its group's advantages and from the loss.
+    /// Whether every reward function with a nonzero weight could score the completion. An unscored
+    /// completion is excluded from its group's advantages and from the loss.
     pub judged: bool,
     /// Whether the completion counts as correct in evaluations.
     pub correct: bool,
 }
 
 impl Completion {
-    /// Validates the run-independent invariants: each token must have a log-prob and a policy
-    /// version. The coordinator's `Limits::check_completion` validates the rest.
+    /// Checks what must hold in every run: each token has a log-prob and a policy version. The
+    /// coordinator's `Limits::check_completion` checks the limits that depend on the config.
     ///
     /// # Errors
     /// The error describes the defect as a continuation of "a completion ...".
@@ -113,8 +113,8 @@ impl Completion {
     }
 }
 
-/// Returns the versions of a completion's spans. The spans must start in increasing order and
-/// within the completion.
+/// Returns the policy version of each span of tokens in a completion. Fails unless the spans' start
+/// positions increase and lie within the completion.
 fn versions(spans: &[v1::VersionSpan], tokens: usize) -> Result<Vec<Version>, String> {
     let unknown = || "that doesn't say which policy version sampled it".to_owned();
     let starts = || spans.iter().map(|span| span.start);
@@ -146,8 +146,8 @@ pub struct RewardValue {
     /// The value, or `None` if the completion is unscored or this group-level reward is still
     /// pending.
     pub value: Option<f64>,
-    /// The per-completion input of a group-level reward. The value is computed once the group is
-    /// complete.
+    /// This completion's input to a reward that depends on the whole group. The reward's value is
+    /// computed once all completions of the group have arrived.
     pub share: Option<PendingScore>,
     /// The explanation of the value, or the reason why the completion is unscored.
     pub reason: Option<String>,

@@ -60,23 +60,24 @@ pub struct RoundId {
 }
 
 impl RoundId {
-    /// Every round has fewer groups than this.
+    /// The exclusive upper bound on the number of groups in one training step or evaluation.
     pub const GROUPS: u32 = 1 << GroupId::NUMBER_BITS;
 
-    /// Returns the training round of `step`. Steps count from 1.
+    /// Returns the id of the sampling round that produces the training batch of `step`. Steps count
+    /// from 1.
     pub fn train(step: u64) -> Self {
         let purpose = Purpose::Train;
         Self { step, purpose }
     }
 
-    /// Returns the evaluation round after `step` steps.
+    /// Returns the id of the evaluation that follows `step` training steps.
     pub fn eval(step: u64) -> Self {
         let purpose = Purpose::Eval;
         Self { step, purpose }
     }
 
-    /// Returns the step that this round is sampled for or, for an evaluation, the step that it
-    /// follows.
+    /// Returns the training step that the samples are for. For an evaluation, returns the number of
+    /// steps completed before it.
     pub fn step(self) -> u64 {
         self.step
     }
@@ -85,7 +86,8 @@ impl RoundId {
         self.purpose
     }
 
-    /// Returns the step of the policy version that samples this round on-policy (at staleness 0).
+    /// Returns the step of the policy version that on-policy sampling uses: `step-1` for a training
+    /// batch, and `step` for an evaluation.
     pub fn base_step(self) -> u64 {
         match self.purpose {
             Purpose::Train => self.step.saturating_sub(1),
@@ -93,7 +95,8 @@ impl RoundId {
         }
     }
 
-    /// Returns the first and last possible group ids of the round, as stored in the journal.
+    /// Returns the first and last possible group ids of this training step or evaluation, as stored
+    /// in the run's database.
     pub(crate) fn groups(self) -> [i64; 2] {
         [0, Self::GROUPS - 1].map(|number| self.group(number).to_wire() as i64)
     }
@@ -127,7 +130,7 @@ pub struct GroupId {
 
 impl GroupId {
     const NUMBER_BITS: u32 = 24;
-    /// The bit offset of the call number in the wire format.
+    /// The bit position at which an encoded group id stores the number of an episode's model call.
     const CALL_BIT: u32 = 56;
     /// The maximum number of concurrent model calls in an episode.
     pub const MAX_CALLS: u8 = 64;
@@ -140,13 +143,13 @@ impl GroupId {
         self.number
     }
 
-    /// Identifies one of an episode's concurrent model calls, counting from 1. It is 0 for a whole
-    /// sample.
+    /// Returns the number that distinguishes the concurrent model calls of a multi-turn episode,
+    /// counting from 1. The number is 0 if the id refers to a whole completion or episode.
     pub fn call(self) -> u8 {
         self.call
     }
 
-    /// Returns this id with the given call number.
+    /// Returns a copy of this id that refers to the episode's model call number `call`.
     pub fn with_call(self, call: u8) -> Self {
         Self { call, ..self }
     }
@@ -186,7 +189,7 @@ pub struct SampleId {
 }
 
 impl SampleId {
-    /// Returns this id with the given call number.
+    /// Returns a copy of this id that refers to the episode's model call number `call`.
     pub fn with_call(self, call: u8) -> Self {
         let group = self.group.with_call(call);
         Self { group, ..self }

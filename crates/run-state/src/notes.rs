@@ -17,12 +17,14 @@ pub const SOLVED: f64 = 0.9;
 /// At this accuracy or below, the examples count as too hard.
 const TOO_HARD: f64 = 0.2;
 
-/// The normal range of the policy change per step, in nats per probe token. The default learning
-/// rate changes SmolLM2-135M by about 0.1. The paper's rate of 1e-6 changes it by 0.002, which
-/// leaves its behaviour the same.
+/// The normal range of the policy change per step, measured as the mean absolute change in the
+/// log-probs of a fixed token sequence, in nats. The default learning rate changes SmolLM2-135M by
+/// about 0.1. The Tina paper's rate of 1e-6 changes it by 0.002, which leaves its behaviour the
+/// same.
 const USUAL_CHANGE: RangeInclusive<f64> = 0.003..=1.5;
-/// Mode collapse is only reported after at least this many prompts needed a different answer, and
-/// this many prompts were seen per collapsed answer.
+/// The minimum number of prompts needed to report mode collapse. The minimum applies to the prompts
+/// for which the repeated answers are incorrect, and also to the total number of prompts divided by
+/// the number of repeated answers.
 const MIN_COLLAPSE_PROMPTS: f64 = 4.0;
 /// The maximum number of characters of a common answer that a note quotes.
 const SHOWN: usize = 60;
@@ -34,8 +36,8 @@ struct RecentHistory<'a> {
     config: Option<&'a RunConfig>,
 }
 
-/// Returns all notes on a run, the most serious first. `steps` has the most recent steps, of which
-/// at most [`LOOK_BACK`] are used.
+/// Returns diagnostic messages about a run's training, the most serious first. `steps` has the most
+/// recent steps, and only the last [`LOOK_BACK`] are used.
 pub fn notes(
     steps: &[StepRecord],
     evals: &[EvalRecord],
@@ -157,8 +159,9 @@ fn few_answers(steps: &[StepRecord]) -> Option<(Vec<&str>, f64)> {
     if share < NEARLY_ALL {
         return None;
     }
-    // A collapse in the previous step still counts, because the latest step may by chance have
-    // fewer of these answers, or few prompts that need a different one.
+    // If the previous step showed mode collapse to these answers, keep reporting it. By chance, the
+    // latest step may contain only some of the answers, or few prompts for which they are
+    // incorrect.
     if let Some((before, _)) = few_answers(older)
         && are_among(&answers, &before)
     {
@@ -178,8 +181,8 @@ fn few_answers(steps: &[StepRecord]) -> Option<(Vec<&str>, f64)> {
         let others = prompts - right;
         if others >= MIN_COLLAPSE_PROMPTS && prompts >= MIN_COLLAPSE_PROMPTS * answers.len() as f64
         {
-            // It is a collapse if nearly all prompts that need a different answer get one of these
-            // anyway.
+            // The model has collapsed if it gives the repeated answers even to nearly all prompts
+            // for which they are incorrect.
             let is_collapsed = said - right >= NEARLY_ALL * others && right < NEARLY_ALL * prompts;
             return is_collapsed.then_some((answers, share));
         }
@@ -259,8 +262,8 @@ fn recent_accuracy(history: &RecentHistory<'_>) -> Option<f64> {
 }
 
 fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
-    // Equal rewards can occur in a single step by chance, but these causes persist, so report them
-    // immediately.
+    // Report truncated or unscored completions after a single step, because these problems persist.
+    // Equal rewards, in contrast, can occur in one step by chance.
     if let reason @ (NoSignal::CutOff | NoSignal::NotJudged) = history.steps.last()?.no_signal() {
         return reason_text(reason).map(str::to_owned);
     }
@@ -411,7 +414,8 @@ fn logprob_mismatch(history: &RecentHistory<'_>) -> Option<String> {
 
 fn idle(history: &RecentHistory<'_>) -> Option<String> {
     let share = |wait: fn(&StepRecord) -> f64| {
-        // The wait may include an evaluation, which is not part of the step's time.
+        // The learner's waiting time may include an evaluation, which is not part of the step's
+        // time.
         mean(history, |step| {
             (wait(step) / step.seconds_total.max(1e-9)).min(1.0)
         })
@@ -464,8 +468,8 @@ mod tests {
         RunConfig::parse(text, "test", Path::new("/"), &sets, |_, _| ()).unwrap()
     }
 
-    /// Creates a step with 8 prompts. The fraction `share` of its completions gives one of
-    /// `answers`, and those answers are correct for the fraction `right` of the prompts.
+    /// Creates a step with 8 prompts. `share` is the fraction of completions that give one of
+    /// `answers`, and `right` is the fraction of prompts for which those answers are correct.
     fn step(answers: &str, share: f64, right: f64) -> StepRecord {
         let mut answers = answers.split('|').map(str::to_owned);
         StepRecord {
@@ -489,14 +493,16 @@ mod tests {
         let is_reported = |steps: &[StepRecord]| note_for(steps).is_some();
         assert_eq!(note_for(&[step("Billing", 0.98, 0.25)]).unwrap(), "Billing");
         assert!(is_reported(&[step("12", 0.95, 0.0)]));
-        // This answer is correct for most prompts, so it takes four steps to see enough of the
-        // others.
+        // "no" is correct for 7 of 8 prompts, so it takes four steps to see enough prompts for
+        // which it is incorrect.
         let common = step("no", 1.0, 0.875);
         assert!(!is_reported(&vec![common.clone(); 3]));
         assert!(is_reported(&vec![common; 4]));
-        // Some of the prompts that need a different answer do get one.
+        // No collapse is reported if the model gives other answers to some of the prompts for which
+        // "no" is incorrect.
         assert!(!is_reported(&vec![step("no", 0.92, 0.875); 9]));
-        // The answer changed between the steps, or it is no longer frequent.
+        // No collapse is reported if the most common answer changed between steps, or is no longer
+        // frequent.
         assert!(!is_reported(&[
             step("yes", 1.0, 0.5),
             step("no", 1.0, 0.75)
@@ -521,21 +527,23 @@ mod tests {
             prompt";
         let note = note_for(&[two(0.5)]);
         assert!(note.starts_with(words), "{note}");
-        // The latest step may have only one of these answers, or no prompt that needs a different
-        // one.
+        // The collapse is still reported if the latest step has only one of the two answers, or has
+        // no prompt for which they are incorrect.
         for newest in [step("sales", 0.99, 0.25), two(1.0)] {
             assert_eq!(note_for(&[two(0.5), newest]), note);
         }
         // One step has too few prompts to establish a collapse to three answers.
         assert_eq!(note_for(&[three(0.5)]), "");
         assert_ne!(note_for(&[three(0.5), three(0.5)]), "");
-        // These answers cover all or nearly all of the dataset's labels, so this is no collapse.
+        // No collapse is reported if the repeated answers cover all or nearly all of the dataset's
+        // labels.
         assert_eq!(note_for(&vec![two(1.0); 9]), "");
         assert_eq!(few_answers(&vec![three(0.95); 99]), None);
-        // In the step before, the same answer was the most frequent, but there were others.
+        // The collapse is reported even though "Sales" made up only half of the answers in the
+        // previous step.
         let now = note_for(&[step("Sales", 0.5, 0.3), step("Sales", 0.99, 0.3)]);
         assert!(now.contains("say \"Sales\", regardless"), "{now}");
-        // The model gives other answers again.
+        // The collapse is no longer reported once the model gives other answers again.
         assert_eq!(note_for(&[two(0.5), three(0.9)]), "");
         assert_eq!(note_for(&[two(0.5), step("Sales", 0.5, 0.3)]), "");
     }

@@ -1,7 +1,8 @@
-//! Extracts the question from rendered prompts.
+//! Recovers the dataset's input text from rendered prompts by removing the surrounding template.
 
 /// Strips the prefix and suffix that all prompts share (chat template, system prompt and
-/// instruction). Each result starts after a newline or `>`, and ends before a newline or `<`.
+/// instruction). The cuts are made at line breaks or at the angle brackets of special tokens, so
+/// `<user>What is 2+2?<end>` becomes `What is 2+2?`.
 pub fn questions(texts: &[&str]) -> Vec<String> {
     let [one, _, ..] = texts else {
         return texts.iter().map(|text| text.trim().to_owned()).collect();
@@ -14,8 +15,8 @@ pub fn questions(texts: &[&str]) -> Vec<String> {
         tail = tail.min(same.take_while(|(a, b)| a == b).count());
     }
     let question = |text: &&str| {
-        // All questions may start or end with the same words, so widen the range to the nearest
-        // delimiter on each side.
+        // The shared prefix or suffix may include words of the questions themselves, such as "What
+        // is". Keep those words by extending the range to the nearest delimiter on each side.
         let head = &text[..floor(text, head)];
         let begin = head.rfind(['\n', '>']).map_or(0, |at| at + 1);
         let from = floor(text, text.len() - tail.min(text.len() - begin));

@@ -304,7 +304,8 @@ mod tests {
             let right = pass_at_1(&tallies(&vec![1; n], 1));
             close(right.low, n as f64 / (n as f64 + z2));
             assert_eq!((right.mean, right.high), (1.0, 1.0));
-            // More completions of the same examples say nothing about other examples.
+            // Sampling more completions of the same examples must not narrow the interval, because
+            // they say nothing about other examples.
             let wrong = pass_at_1(&tallies(&vec![0; n], 64));
             close(wrong.high, z2 / (n as f64 + z2));
             assert_eq!((wrong.mean, wrong.low), (0.0, 0.0));

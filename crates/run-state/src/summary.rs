@@ -42,7 +42,7 @@ fn lower_bounds(evals: &[v1::EvalRecord]) -> impl Iterator<Item = (u64, f64)> {
     let is_graded = evals.iter().any(|record| record.reward.is_some());
     evals.iter().map(move |record| match record.reward {
         Some(reward) if is_graded => (record.step, reward.low),
-        // All completions of this evaluation got 0 or 1.
+        // The rewards in this evaluation were all 0 or 1, so the mean reward equals the accuracy.
         _ => (record.step, record.accuracy_low),
     })
 }

@@ -13,7 +13,7 @@ pub type StreamId = u64;
 pub struct Address {
     /// `HOST:PID`, as the process itself reports it.
     pub process: String,
-    /// The role's end of the connection, as the coordinator sees it.
+    /// The network address from which the worker or learner connects, as the coordinator sees it.
     pub peer: Option<SocketAddr>,
 }
 

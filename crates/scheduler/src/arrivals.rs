@@ -18,9 +18,10 @@ use tina_run_state::{Completion, GroupId, Purpose};
 use super::{Scheduler, address::StreamId, sample::SampleState, types::Command};
 
 impl Scheduler {
-    /// Accepts a completion if its sample is open and an allowed policy version sampled it. Any
-    /// worker may send it: the same sample and version give the same tokens, and the request may
-    /// have come on an earlier stream or from a coordinator that crashed.
+    /// Accepts a completion if it is still needed and was sampled by an allowed policy version. The
+    /// sender need not be the worker that currently has the assignment: the same sample id and
+    /// version always give the same tokens, and the request may date from before a reconnect or a
+    /// coordinator crash.
     pub(super) fn completion(&mut self, stream: StreamId, mut completion: Completion) {
         let (id, now) = (completion.id(), self.now);
         if self.plan.episodes && !self.answers_open_call(&completion) {
@@ -55,7 +56,7 @@ impl Scheduler {
                 if asked_at.is_some() {
                     let versions = completion.versions();
                     let error = format!(
-                        "sampled under {versions:?} instead of {}",
+                        "the completion was sampled under policy versions {versions:?} instead of {}",
                         round.allowed_versions
                     );
                     self.note_failure(stream, id, &error);
@@ -65,8 +66,9 @@ impl Scheduler {
         }
     }
 
-    /// Handles a completion whose round isn't open. It is already in the journal, or no longer
-    /// needed, or early because the coordinator restarted and has no policy yet.
+    /// Handles a completion for a step or evaluation that isn't currently being sampled. The
+    /// completion is either already stored, or no longer needed, or has arrived before a restarted
+    /// coordinator knows the current policy version.
     fn completion_of_no_round(&mut self, stream: StreamId, completion: Completion) {
         let id = completion.id();
         if self.is_recorded(id.group) {
@@ -78,8 +80,8 @@ impl Scheduler {
         }
     }
 
-    /// How many completions may wait for the first rounds: one for each sample that can be assigned
-    /// at a time.
+    /// Returns the maximum number of completions to buffer while a restarted coordinator isn't
+    /// ready for them. The limit equals the number of samples that can be in flight at once.
     fn early_limit(&self) -> usize {
         let plan = &self.plan;
         let batch = plan.groups_per_step as usize * plan.samples_per_group as usize;
@@ -90,8 +92,9 @@ impl Scheduler {
         }
     }
 
-    /// Whether every completion of this group is known to be in the journal. This is unknown for a
-    /// replacement group of dynamic sampling, which may date from before a rollback.
+    /// Whether every completion of this group is known to be stored in the run's database. Returns
+    /// false for a replacement group from dynamic sampling, because such a group may date from
+    /// before a rollback.
     fn is_recorded(&self, group: GroupId) -> bool {
         let id = group.round();
         match id.purpose() {

@@ -23,7 +23,8 @@ impl Scheduler {
             let reason = format!("silent for {:.1} s", patience.as_secs_f64());
             self.close(stream, reason);
         }
-        // A role that missed its heartbeats may reconnect, but a hung one is told to exit.
+        // A worker or learner that missed its heartbeats may reconnect, but one that hangs is told
+        // to exit.
         for (stream, who, reason) in self.stuck() {
             self.out
                 .push(Command::Warn(format!("{who} is told to exit; {reason}")));
@@ -65,8 +66,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns the stream, name and reason of each role that has hung. Heartbeats are sent by
-    /// another thread than the one that computes, so a hung role still sends them.
+    /// Returns the stream, the name and an explanation for each worker or learner that hangs. A
+    /// hung process still sends heartbeats, because they come from a separate thread.
     fn stuck(&mut self) -> Vec<(StreamId, String, String)> {
         let (now, patience, policy) = (self.now, self.plan.progress_timeout, self.policy());
         let limit = format!("{} s (cluster.progress_timeout_s)", patience.as_secs_f64());
@@ -94,8 +95,8 @@ impl Scheduler {
         stuck
     }
 
-    /// Returns an error message if all launched workers are connected and every connected worker
-    /// was refused. Neither waiting nor a restart would help then.
+    /// Returns an error message if all locally started workers have connected and the scheduler has
+    /// rejected every worker. Neither waiting nor a restart would help then.
     fn all_refused(&self) -> Option<String> {
         let launched = self.plan.launched_workers;
         if launched == 0 || self.workers.open.len() < launched {

@@ -1,11 +1,11 @@
 //! Schedules weight sync over NCCL, in which the learner sends new adapters to workers on its
 //! machine.
 //!
-//! 1. A worker that can receive adapters over NCCL names a link in its Ready message.
+//! 1. A worker that can receive adapters over NCCL includes an NCCL unique id in its Ready message.
 //! 2. When workers must load the adapter that an idle learner holds, the learner is first told to
 //!    send it to the workers on its machine.
-//! 3. Those workers are then told to expect it. A worker that receives nothing fetches the adapter
-//!    over gRPC.
+//! 3. Those workers are then told to expect the adapter. A worker that receives nothing fetches the
+//!    adapter over gRPC.
 
 use tina_run_state::Version;
 
@@ -112,8 +112,8 @@ mod tests {
         bench
     }
 
-    /// Returns the links over which the learner sends its adapter, and the workers that are told to
-    /// expect it.
+    /// Returns the NCCL ids to which the learner is told to send its adapter, and the workers that
+    /// are told to expect the adapter.
     fn sent(bench: &Bench) -> (Vec<Vec<u8>>, Vec<StreamId>) {
         let links = bench.commands.iter().find_map(|command| match command {
             Command::SendAdapter(LEARNER, _, links) => Some(links.clone()),

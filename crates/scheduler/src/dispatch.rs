@@ -11,15 +11,15 @@ use crate::{
     workers::Worker,
 };
 
-/// A sample is a straggler if it takes this many times as long as the slowest completed sample of
-/// its round.
+/// A sample is a straggler if its running time exceeds this factor times that of the slowest
+/// completed sample in the same step or evaluation.
 const STRAGGLER_FACTOR: u32 = 4;
 
-/// Workers that may sample for a round. Those with the most free slots come first, and among equals
-/// the one that connected first.
+/// The workers that can take more samples, sorted by free capacity with the largest first. Ties go
+/// to the worker that connected first.
 type FreeWorkers = BTreeSet<(Reverse<u32>, StreamId)>;
 
-/// The samples of one group that no worker has yet.
+/// The samples of one group that have not been assigned to a worker yet.
 struct PendingSamples {
     group: GroupId,
     indices: Vec<u32>,
@@ -33,8 +33,9 @@ struct Choice {
 }
 
 impl Scheduler {
-    /// Assigns samples to free slots, the earliest round first. The cost for a sample grows with
-    /// the number of workers that have free slots, but not with the number of all workers.
+    /// Assigns pending samples to workers with free capacity, starting with the earliest step or
+    /// evaluation. The cost per sample depends on the number of workers with free capacity, not on
+    /// the cluster size.
     pub(super) fn dispatch(&mut self) {
         self.begin_episodes();
         let check_all = std::mem::take(&mut self.workers.needs_dispatch);
@@ -56,8 +57,9 @@ impl Scheduler {
         }
     }
 
-    /// The policy version with which a worker may sample for a round, or `None` if it may not. A
-    /// worker that is draining before it loads a new adapter gets no more samples.
+    /// Returns the policy version that a worker would use for a step or evaluation, or `None` if
+    /// the worker may not sample for it. A worker that is finishing its requests before loading a
+    /// new adapter gets no more samples.
     fn eligible_version(&self, worker: &Worker, round: &Round) -> Option<Version> {
         let version = worker.loaded?;
         let is_ready = worker.is_usable() && !worker.health.in_backoff(self.now);
@@ -67,9 +69,9 @@ impl Scheduler {
         fits.then_some(version)
     }
 
-    /// Assigns the groups in order. A group goes to a worker that has already prefilled its prompt,
-    /// or else to the one with the most free slots. Samples that don't fit there go to the next
-    /// worker.
+    /// Assigns pending groups to workers, in order. A group goes to a worker that has already
+    /// prefilled its prompt, or else to the worker with the most free capacity. Samples that don't
+    /// fit there go to the next worker.
     fn assign_pending(&mut self, round: &mut Round) {
         if !round.has_pending() {
             return;
@@ -120,8 +122,8 @@ impl Scheduler {
         candidates.find_map(|&(_, stream)| self.offer(stream, round, pending, free))
     }
 
-    /// Sends an episode's call back to the worker that served its previous call, if that worker has
-    /// a free slot, because its prefix cache holds the conversation.
+    /// Routes a model call of a multi-turn episode to the worker that served the episode's previous
+    /// call, if that worker has free capacity. That worker's prefix cache holds the conversation.
     fn choose_previous_worker(
         &self,
         round: &Round,
@@ -136,7 +138,7 @@ impl Scheduler {
         self.offer(stream, round, &PendingSamples { group, indices }, free)
     }
 
-    /// A worker's entry in `free`, or `None` if it has no free slot for this round.
+    /// Returns a worker's entry in the set `free`, or `None` if the worker can't take more samples.
     fn free_entry(&self, stream: StreamId, free: &FreeWorkers) -> Option<(Reverse<u32>, StreamId)> {
         let worker = self.workers.open.get(&stream)?;
         free.get(&(Reverse(worker.free_slots()), stream)).copied()
@@ -170,8 +172,8 @@ impl Scheduler {
         })
     }
 
-    /// A worker that failed on a sample may retry it only if every free worker has failed on it at
-    /// least as often.
+    /// Whether a worker may be assigned a sample. A worker that has failed on the sample may retry
+    /// only if every available worker has failed on it at least as often.
     fn may_try(&self, worker: &Worker, round: &Round, id: SampleId, free: &FreeWorkers) -> bool {
         let own_failures = failure_count(worker, round, id);
         if own_failures == 0 {
@@ -182,8 +184,9 @@ impl Scheduler {
             .all(|other| failure_count(other, round, id) >= own_failures)
     }
 
-    /// Duplicates on idle workers the samples of stalled workers and stragglers. The first result
-    /// is used, since the same seed and version give the same tokens.
+    /// Sends duplicate requests to idle workers for samples that are unusually slow or whose worker
+    /// has stalled. The first result is used, since the same seed and policy version give the same
+    /// tokens.
     fn hedge(&mut self) {
         for id in self.late_samples() {
             let Some(choice) = self.choose_second_worker(id) else {
@@ -198,7 +201,8 @@ impl Scheduler {
         }
     }
 
-    /// The samples of stalled workers, and the stragglers of all others.
+    /// Returns the samples that are overdue: all samples on stalled workers, and unusually slow
+    /// samples on the other workers.
     fn late_samples(&self) -> Vec<SampleId> {
         let mut late = Vec::new();
         for worker in self.workers.open.values() {
@@ -216,8 +220,9 @@ impl Scheduler {
         self.now > worker.progress + self.plan.stall_timeout
     }
 
-    /// How long a sample may take before it is a straggler. Until a sample of its round has
-    /// completed, the previous round's slowest sample sets the scale.
+    /// Returns how long a sample may take before it counts as a straggler. The timeout is a
+    /// multiple of the slowest completed sample's time in the same step or evaluation, or in the
+    /// previous one if no sample has completed yet.
     fn straggler_timeout(&self, id: SampleId) -> Duration {
         let slowest = match self.rounds.open.get(&id.group.round()) {
             Some(round) if !round.slowest.is_zero() => round.slowest,
@@ -231,7 +236,8 @@ impl Scheduler {
         timeout.max(self.plan.stall_timeout)
     }
 
-    /// Chooses a healthy worker with a free slot to duplicate a sample that only one worker has.
+    /// Chooses a healthy worker with free capacity to run a duplicate of a slow sample. Returns
+    /// `None` if the sample is already duplicated.
     fn choose_second_worker(&self, id: SampleId) -> Option<Choice> {
         let round = self.rounds.open.get(&id.group.round())?;
         if round.workers_at(id).len() != 1 {
@@ -253,7 +259,8 @@ impl Scheduler {
     }
 }
 
-/// The worker that served the last call of this call's episode.
+/// Given a model call of a multi-turn episode, returns the worker that served the episode's
+/// previous call.
 fn previous_worker(round: &Round, group: GroupId, index: u32) -> Option<StreamId> {
     let episode = episode_of(SampleId { group, index });
     round.sample(episode)?.last_worker

@@ -7,8 +7,9 @@
 //!
 //! Episodes and calls are both named by a [`SampleId`], so that workers need not tell them apart:
 //! - An episode has the id of its sample, in which [`GroupId::call`] is 0. No worker gets this id.
-//! - A call has the id of its episode with a call number from 1. A later call may reuse the number
-//!   of a finished one, so only the prompt's key identifies which call a response belongs to.
+//! - A model call has the id of its episode plus a call number, counting from 1. A later call may
+//!   reuse the number of a finished call, so responses are matched to calls by the hash of the
+//!   prompt.
 
 use tina_run_state::{Completion, GroupId, SampleId};
 
@@ -22,13 +23,13 @@ pub fn episode_of(call: SampleId) -> SampleId {
     call.with_call(0)
 }
 
-/// The ids available for an episode's calls, one for each call that it may have in flight.
+/// Returns the ids that an episode can use for its concurrent model calls.
 pub fn call_ids(episode: SampleId) -> impl Iterator<Item = SampleId> {
     (1..=GroupId::MAX_CALLS).map(move |number| episode.with_call(number))
 }
 
 impl Scheduler {
-    /// Starts every episode of the open rounds that hasn't started yet.
+    /// Starts all pending episodes of the steps and evaluations that are being sampled.
     pub(super) fn begin_episodes(&mut self) {
         if self.plan.episodes {
             let rounds = self.rounds.open.values_mut();
@@ -43,8 +44,8 @@ impl Scheduler {
         }
     }
 
-    /// Whether a completion responds to the call that currently has its id, and not to an earlier
-    /// call with that id.
+    /// Whether a completion is the response to a model call that is still waiting. Call ids are
+    /// reused, so the completion could instead belong to an earlier call with the same id.
     pub(super) fn answers_open_call(&self, answer: &Completion) -> bool {
         let call = answer.id();
         let round = self.rounds.open.get(&call.group.round());
@@ -52,8 +53,9 @@ impl Scheduler {
         is_call(call) && open.is_some_and(|open| open.prompt[..] == answer.wire().prompt_key[..])
     }
 
-    /// Tells a worker to drop its response to a finished call. A worker that is sampling a later
-    /// call with the same id isn't told, because it would cancel that call instead.
+    /// Tells a worker to drop its response to a model call that has already finished. Nothing is
+    /// sent if the worker is sampling a later call that reuses the id, because the command would
+    /// cancel the later call.
     pub(super) fn discard_answer(&mut self, stream: StreamId, call: SampleId) {
         let worker = self.workers.open.get(&stream);
         if !worker.is_some_and(|worker| worker.in_flight.contains_key(&call)) {

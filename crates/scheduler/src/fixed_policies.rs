@@ -12,14 +12,15 @@ impl Scheduler {
         self.has_fixed_policies() && self.next_fixed_policy().is_none()
     }
 
-    /// The index of the first fixed policy that hasn't been evaluated.
+    /// Returns the index of the next adapter to evaluate in a standalone evaluation.
     fn next_fixed_policy(&self) -> Option<usize> {
         let mut places = 0..self.plan.fixed_policies.len();
         places.find(|place| !self.done.evals.contains(&(*place as u64)))
     }
 
-    /// Switches to the next fixed policy once the previous one is evaluated and a worker has
-    /// reported its model's digest. Returns whether the policy changed.
+    /// In a standalone evaluation, switches to the next adapter once the previous adapter is
+    /// evaluated and a worker has reported the base model's digest. Returns whether the adapter
+    /// changed.
     pub(super) fn adopt_fixed_policy(&mut self) -> bool {
         let Some(place) = self.next_fixed_policy() else {
             return false;

@@ -11,16 +11,18 @@ use crate::{
     sample::{SampleRecord, SampleState},
 };
 
-/// The run fails if this many workers fail on the same sample. With fewer workers it fails after
-/// this many failures in total, once each worker has failed more than once.
+/// The number of different workers that must fail on the same sample for the run to fail. In a
+/// cluster with fewer workers, repeated failures count too, but each worker must have failed more
+/// than once.
 const MAX_SAMPLE_FAILURES: usize = 3;
-/// After this many failures in a row, a worker gets no samples for a while.
+/// The number of consecutive failures after which a worker temporarily gets no samples.
 const FAILURES: u32 = 8;
-/// The first backoff. It doubles with each further failure, until the worker sends a completion.
+/// The initial time for which a failing worker gets no samples. The time doubles with each further
+/// failure, until the worker sends a completion.
 const BACKOFF: Duration = Duration::from_secs(2);
 const LONGEST_BACKOFF: Duration = Duration::from_secs(300);
-/// A worker that has failed on a sample this often isn't expected to succeed. This matters only
-/// with fewer workers than [`MAX_SAMPLE_FAILURES`].
+/// The number of failures on one sample after which a worker isn't expected to succeed on that
+/// sample. The limit only matters in clusters with fewer than [`MAX_SAMPLE_FAILURES`] workers.
 const TRIES: u32 = 2;
 
 /// A worker's failure history, which survives reconnects.
@@ -57,7 +59,7 @@ impl Health {
         now < self.backoff_until
     }
 
-    /// Whether the worker gets only one sample at a time.
+    /// Whether the worker has failed so often in a row that it gets only one sample at a time.
     pub(super) fn on_probation(&self) -> bool {
         self.in_a_row >= FAILURES
     }
@@ -66,7 +68,7 @@ impl Health {
     pub(super) fn trouble(&self) -> Option<String> {
         self.on_probation().then(|| {
             format!(
-                "failing: {} samples in a row, the last: {}",
+                "failing: {} samples in a row failed; the last error was: {}",
                 self.in_a_row, self.last_error
             )
         })
@@ -79,7 +81,8 @@ impl Scheduler {
         let group = GroupId::from_wire(failed.group_id);
         let indices = &failed.sample_indices;
         if !indices.is_empty() {
-            // The worker keeps refused completions until it is told to forget them.
+            // A worker keeps a completion that the coordinator rejected until the sample is
+            // cancelled.
             self.out
                 .push(Command::Cancel(stream, group, indices.clone()));
         }
@@ -95,8 +98,8 @@ impl Scheduler {
         }
     }
 
-    /// Records a worker's failure on a sample, and frees the sample for another worker. If none is
-    /// left to try it, the run fails.
+    /// Records a worker's failure on a sample, and makes the sample available to other workers. The
+    /// run fails if no worker is left to try the sample.
     pub(super) fn note_failure(&mut self, stream: StreamId, id: SampleId, error: &str) {
         let (worker, round) = (
             self.workers.open.get_mut(&stream),
@@ -137,7 +140,8 @@ impl Scheduler {
         Some(format!("{times} times: {}", reasons.join("; ")))
     }
 
-    /// Whether a worker that hasn't repeatedly failed on this sample is connected, or may soon be.
+    /// Whether retrying a failed sample is worthwhile, because some worker that is connected or may
+    /// soon connect hasn't failed on it repeatedly.
     fn retry_may_succeed(&self, sample: &SampleRecord) -> bool {
         // Just after the start more workers may still connect, so don't give up yet.
         if self.now < self.plan.worker_timeout {

@@ -1,11 +1,11 @@
 //! Schedules the learner: welcomes it, sends it batches, and records its results.
 //!
 //! 1. The learner says Hello, loads its checkpoint, and reports which version it holds.
-//! 2. If that is the journal's newest version, the run continues. If it is older, the learner
-//!    replays the later steps with batches from the journal.
+//! 2. If that version is the newest one in the journal (the run's database), the run continues. If
+//!    it is older, the learner repeats the later steps with batches from the journal.
 //! 3. Each result of a batch becomes the next policy version.
 //!
-//! The learner never gets a batch for a version that it doesn't hold.
+//! The learner only gets the batch for step `n+1` while it holds the weights of step `n`.
 
 use std::time::Duration;
 
@@ -108,13 +108,14 @@ impl Scheduler {
         self.out.push(Command::WelcomeLearner(stream, resume));
     }
 
-    /// Whether the learner is replaying journaled steps that are newer than its checkpoint. No
-    /// policy is known until it has finished.
+    /// Whether the learner is repeating the recorded steps that are newer than its checkpoint.
+    /// Workers have no policy version to sample with until the learner has caught up.
     pub(super) fn is_catching_up(&self) -> bool {
         self.policy.is_none() && self.learner.as_ref().is_some_and(|learner| learner.busy)
     }
 
-    /// Returns the learner if this is its stream, and records that it is alive.
+    /// Returns the learner if `stream` is the learner's connection, and records that the learner is
+    /// alive.
     fn learner_lives(&mut self, stream: StreamId) -> Option<&mut Learner> {
         let learner = self.learner.as_mut();
         let learner = learner.filter(|learner| learner.stream == stream)?;
@@ -194,7 +195,8 @@ impl Scheduler {
                 self.take_known(stream, version, ready.probe_logprobs);
             }
             (Some(recorded), Some(mut result)) if version.step == recorded.step + 1 => {
-                // The log-probs saved with the result may have been computed on another run's probe
+                // Use the log-probs that the learner has just reported for verifying weight sync.
+                // The log-probs saved with the result may have been computed on another run's test
                 // sequence.
                 result.probe_logprobs = ready.probe_logprobs;
                 self.take_missed_result(version, recorded, result);
@@ -203,15 +205,16 @@ impl Scheduler {
         }
     }
 
-    /// Adopts the learner's version when it is one step ahead of the journal, which happens if that
-    /// step's result was lost.
+    /// Accepts the learner's policy version when it is one step ahead of the run's database. That
+    /// happens if the step's result was lost before the coordinator recorded it.
     fn take_missed_result(&mut self, version: Version, recorded: Version, result: v1::StepResult) {
         if self.batch.is_none() && self.policy.is_none() {
             // The coordinator stopped while the learner was training on a batch, so rebuild that
             // batch.
             self.adopt(recorded, None);
-            // The batch may have been sent before the preceding evaluation's record was written.
-            // Its completions are in the journal, so the record can be rebuilt.
+            // The coordinator may have stopped after sending the batch but before recording the
+            // preceding evaluation. That evaluation's completions are stored, so its record can be
+            // rebuilt.
             if self.done.eval_is_due(&self.plan)
                 && let Some(round) = self.begin_round(RoundId::eval(recorded.step))
                 && round.is_complete()
@@ -238,9 +241,9 @@ impl Scheduler {
         self.fail(reason);
     }
 
-    /// Handles a learner that holds the version of a recorded step. With the newest version the run
-    /// continues, and with an older one the learner replays steps. If its adapter differs from the
-    /// recorded one, all later steps are rolled back.
+    /// Handles a learner that has loaded the checkpoint of an already recorded step. If that step
+    /// is the newest, the run continues. If it is older, the learner repeats the later steps. If
+    /// the learner's adapter differs from the recorded adapter, all later steps are rolled back.
     fn take_known(&mut self, stream: StreamId, version: Version, probe: Vec<f32>) {
         if self.done.versions.get(version.step as usize) != Some(&version) {
             self.roll_back(version);
@@ -277,8 +280,8 @@ impl Scheduler {
         self.out.push(Command::Rollback(version));
     }
 
-    /// Makes this the version that workers sample with. `probe` holds the learner's log-probs of
-    /// the probe sequence under it.
+    /// Makes `version` the policy version that workers sample with. `probe` holds the learner's
+    /// log-probs of a fixed test sequence, which workers must reproduce to verify the weight sync.
     pub(super) fn adopt(&mut self, version: Version, probe: Option<Vec<f32>>) {
         let device = || self.learner.as_ref()?.device.as_ref();
         let probe = probe.map(|logprobs| Probe {
@@ -295,7 +298,8 @@ impl Scheduler {
         self.workers.new_policy();
     }
 
-    /// Sends the learner the waiting batch, if it holds the version that the batch needs.
+    /// Sends the waiting batch to the learner, if the learner holds the weights of the preceding
+    /// step.
     pub(super) fn send_batch(&mut self) {
         if let (Some(batch), Some(learner)) = (&mut self.batch, &mut self.learner)
             && let Some(version) = self.done.base_version(batch.round.id)
@@ -331,7 +335,10 @@ impl Scheduler {
                 return self.close_step(batch, version, result);
             }
         }
-        let text = format!("unexpected result of step {}", version.step);
+        let text = format!(
+            "the learner sent an unexpected result of step {}",
+            version.step
+        );
         self.out.push(Command::Warn(text));
     }
 

@@ -10,9 +10,10 @@
 //!
 //! Modules that own state, which [`Scheduler`] puts together:
 //! - `workers`: the connected workers and their samples. `health`: workers that fail.
-//! - `rounds`: which rounds are open, and which are done. `round`: one round; `sample`: one of its samples.
+//! - `rounds`: tracks which rounds (the sampling for one step or evaluation) are in progress or
+//!   done. `round` holds one round, and `sample` one of its samples.
 //! - `learner`: the learner and its batch; resuming and replaying.
-//! - `policy`: the version to sample with, and the probe that shows that all hold the same weights.
+//! - `policy`: the policy version to sample with, and the log-prob check that verifies weight sync.
 //!
 //! Modules that act on it:
 //! - `dispatch` assigns samples to workers, and `arrivals` handles completions. `episodes`:
@@ -22,7 +23,8 @@
 //! - `deadlines` enforces timeouts. `snapshot` builds status reports. `membership` announces joins
 //!   and departures.
 //!
-//! `types`: the plan, events and commands. `address`: where a role runs.
+//! `types` defines the scheduler's settings, events and commands. `address` identifies a worker's
+//! or learner's process.
 
 mod address;
 mod arrivals;
@@ -88,21 +90,21 @@ pub struct Scheduler {
     model_digest: Option<String>,
     /// Whether the scheduler is waiting for the early-stopping decision on the last evaluation.
     awaits_early_stopping: bool,
-    /// Whether this process has opened a round.
+    /// Whether sampling for any step or evaluation has started since this process was launched.
     begun: bool,
     /// When the last step or evaluation ended, including steps that the learner replays.
     step_since: Duration,
     /// Since when the run has been blocked by a missing worker or learner.
     missing_since: Option<Duration>,
     paused: bool,
-    /// Set after a request to stop. The run ends when this many steps are done.
+    /// The total number of steps after which the run ends, or `None` if no stop was requested.
     stop_after: Option<u64>,
     over: Option<RunOutcome>,
     learner_wait: Duration,
     rollout_wait: Duration,
     /// The time up to which `learner_wait` and `rollout_wait` have been accumulated.
     waits_until: Duration,
-    /// The commands that follow from the present event.
+    /// The commands produced so far for the event that is being handled.
     out: Vec<Command>,
 }
 
@@ -191,7 +193,8 @@ impl Scheduler {
         self.remove_role(stream, &Departure::Lost(reason.to_owned()));
     }
 
-    /// Removes the worker or learner of this stream. Its samples or its batch wait for another one.
+    /// Removes the worker or learner that is connected on `stream`. Its unfinished samples or
+    /// training batch are kept for another worker or learner.
     fn remove_role(&mut self, stream: StreamId, departure: &Departure) {
         self.remove_worker(stream, departure);
         self.remove_learner(stream, departure);
@@ -240,12 +243,13 @@ impl Scheduler {
     }
 
     /// Returns how long the learner waited for batches, and how long workers waited for the
-    /// learner. The second is weighted by the fraction of workers that were idle.
+    /// learner. The workers' time is weighted by the fraction of workers that were idle.
     pub fn waits(&self) -> (Duration, Duration) {
         (self.learner_wait, self.rollout_wait)
     }
 
-    /// The tokens of completions in the journal whose step or evaluation isn't recorded yet.
+    /// Returns the token count of stored completions that belong to unfinished steps or
+    /// evaluations.
     pub fn unrecorded_tokens(&self) -> u64 {
         let batch = self.batch.iter().map(|batch| &batch.round);
         let rounds = self.rounds.open.values().chain(batch);

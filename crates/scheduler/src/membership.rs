@@ -1,18 +1,19 @@
-//! How workers and the learner depart, and the lines that announce each join, departure and loss.
+//! Builds the messages that announce when a worker or the learner joins, leaves or is lost.
 
 use tina_proto::v1;
 
 use crate::{Address, Command, Scheduler};
 
-/// The state that status reports give a worker that was stopped properly.
+/// The state shown in status reports for a worker that was shut down deliberately.
 pub const STATE_LEFT: &str = "left";
 
 /// How a worker or the learner stopped being part of the run.
 #[derive(Clone, Debug)]
 pub(super) enum Departure {
-    /// It was asked to exit, and said Goodbye.
+    /// The process was asked to exit, and sent a Goodbye message before disconnecting.
     Left,
-    /// It crashed, became unreachable or was disconnected, for this reason.
+    /// The process crashed, became unreachable or was disconnected. The string describes what
+    /// happened.
     Lost(String),
 }
 
@@ -25,7 +26,8 @@ impl Departure {
         }
     }
 
-    /// The words that follow the role's name in an announcement.
+    /// Describes the departure for a log message. The text follows the name of the worker or
+    /// learner.
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Left => "left".to_owned(),
@@ -34,7 +36,8 @@ impl Departure {
     }
 }
 
-/// The words that follow a new role's name in an announcement: `joined (cuda:1, HOST pid 123)`.
+/// Describes a newly connected worker or learner for a log message, such as `joined (cuda:1, HOST
+/// pid 123)`. The text follows the name of the worker or learner.
 pub(super) fn describe_join(device: Option<&v1::DeviceInfo>, address: &Address) -> String {
     let device = device.map_or("unknown device", |info| &info.device);
     let process = match address.process.rsplit_once(':') {
@@ -45,7 +48,8 @@ pub(super) fn describe_join(device: Option<&v1::DeviceInfo>, address: &Address) 
 }
 
 impl Scheduler {
-    /// Announces what a worker did. Call this after the change, because the line counts the workers.
+    /// Tells the user that a worker joined, left or was lost. Update the list of workers first,
+    /// because the message includes the number of workers.
     pub(super) fn announce_worker(&mut self, id: &str, change: &str) {
         let connected = match self.workers.open.len() {
             1 => "1 worker".to_owned(),
@@ -110,7 +114,8 @@ mod tests {
             announcements(commands),
             ["worker w0 left; 1 worker connected"]
         );
-        // The end of the stream follows every Goodbye.
+        // A worker's stream always closes after its Goodbye message, so the scheduler gets both
+        // events.
         let commands = bench.send(Event::Lost(0, "closed".into()));
         assert!(announcements(commands).is_empty());
         assert_eq!(bench.status("w0").state, "left");

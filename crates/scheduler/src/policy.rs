@@ -1,5 +1,6 @@
-//! The policy version that workers sample with, and the check that weight sync worked: every role
-//! computes the log-probs of one fixed sequence, the probe, and they must agree.
+//! Tracks the policy version that workers sample with, and verifies weight sync. The learner and
+//! every worker compute the log-probs of one fixed token sequence, called the probe, and the
+//! results must agree.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use super::workers::Worker;
 #[derive(Clone, Debug)]
 pub(super) struct Policy {
     pub(super) version: Version,
-    /// The log-probs that every worker must match. If `None`, the first worker's become the
-    /// reference.
+    /// The log-probs of a fixed test sequence, which every worker must reproduce after loading the
+    /// adapter. If `None`, the first worker to report sets the expected values.
     pub(super) probe: Option<Probe>,
     /// When workers were first told to load this version.
     pub(super) since: Duration,
@@ -22,15 +23,16 @@ pub(super) struct Policy {
 
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
-    /// The role that computed the log-probs, for messages.
+    /// The name of the worker or learner that computed the log-probs, for use in messages.
     pub(super) whose: String,
     pub(super) logprobs: Vec<f32>,
     pub(super) numerics: String,
 }
 
 impl Policy {
-    /// Returns the largest difference between a worker's log-probs of the probe and the expected
-    /// ones. If none are expected yet, this worker's become the reference.
+    /// Verifies a weight sync by comparing a worker's log-probs of the test sequence with the
+    /// expected values, and returns the largest difference. If there are no expected values yet,
+    /// this worker's log-probs are stored as the expected values.
     ///
     /// # Errors
     /// The worker can't be used, because the log-probs differ by more than `tolerance`. On CPUs
@@ -43,7 +45,7 @@ impl Policy {
     ) -> Result<f32, String> {
         let numerics = worker.numerics();
         let subject = format!(
-            "with adapter {}, its log-probs of the probe sequence",
+            "weight sync check failed: with adapter {}, the worker's log-probs of the probe sequence",
             self.version
         );
         let Some(probe) = &self.probe else {
@@ -71,23 +73,23 @@ impl Policy {
         ))
     }
 
-    /// Measures how far a step moved the policy, as the mean absolute change of the probe's
-    /// log-probs. `next` holds them under the next version. Returns `None` if they are unknown for
-    /// this version.
+    /// Measures how far a step moved the policy, as the mean absolute change in the log-probs of a
+    /// fixed test sequence. `next` has the log-probs after the step. Returns `None` if the
+    /// log-probs before the step are unknown.
     pub(super) fn change(&self, next: &[f32]) -> Option<f64> {
         let changes = differences(&self.probe.as_ref()?.logprobs, next)?;
         let sum: f64 = changes.map(f64::from).sum();
         Some(sum / next.len().max(1) as f64)
     }
 
-    /// Returns a warning if this worker's CPU uses different arithmetic than the one that computed
-    /// the probe.
+    /// Returns a warning if this worker and the process that computed the expected log-probs both
+    /// run on CPUs but use different floating-point arithmetic.
     pub(super) fn numerics_warning(&self, worker: &Worker) -> Option<String> {
         let (numerics, probe) = (worker.numerics(), self.probe.as_ref()?);
         let cpus = numerics.starts_with("cpu") && probe.numerics.starts_with("cpu");
         (cpus && numerics != probe.numerics).then(|| {
             format!(
-                "worker {} computes in {numerics}, {} in {}: their samples differ by rounding, so the \
+                "worker {} computes in {numerics}, but {} computes in {}: their samples differ by rounding, so the \
                  run isn't bit-reproducible with other workers (model.dtype = \"f32\" gives the \
                  same bits on every x86-64 with AVX2)",
                 worker.id, probe.whose, probe.numerics

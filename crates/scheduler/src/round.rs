@@ -19,9 +19,10 @@ use crate::{
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AllowedVersions {
-    /// Only this version may sample, as in evaluations and synchronous, on-policy training.
+    /// Completions must come from exactly the given policy version, as in evaluations and
+    /// synchronous, on-policy training.
     Exactly(Version),
-    /// The versions of this step and later steps may sample.
+    /// Completions may come from the policy version of the given step or of any later step.
     Since(u64),
 }
 
@@ -47,7 +48,7 @@ impl fmt::Display for AllowedVersions {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Exactly(version) => write!(out, "{version}"),
-            Self::Since(step) => write!(out, "one of step {step} or later"),
+            Self::Since(step) => write!(out, "a version from step {step} or later"),
         }
     }
 }
@@ -69,8 +70,9 @@ impl RoundShape {
 
 /// The samples of one round, in a fixed order.
 ///
-/// Each group has a position in the round, called its place. A replacement group takes over that
-/// place, and its number is `place + groups * replacements so far`.
+/// Each group has a position in the batch, called its place. When dynamic sampling replaces a
+/// group, the new group keeps the place and gets the next unused number for it. With 8 groups per
+/// step, place 3 holds group 3, then group 11, then group 19.
 #[derive(Debug)]
 pub(super) struct Round {
     pub(super) id: RoundId,
@@ -80,14 +82,15 @@ pub(super) struct Round {
     /// The longest time that a sample took so far, from the request to a worker until the
     /// completion arrived.
     pub(super) slowest: Duration,
-    /// When the round's last sample was written to the journal.
+    /// When the last completion of this step or evaluation was written to the run's database.
     pub(super) completed: Option<Duration>,
     pub(super) tokens: u64,
     pub(super) resampled: u32,
-    /// The places of groups with completions that were discarded as too stale.
+    /// The batch positions of the groups that had completions discarded as too stale.
     outdated: BTreeSet<u32>,
     shape: RoundShape,
-    /// How often the group at each place was replaced. A missing place means 0.
+    /// How often dynamic sampling has replaced the group at each batch position. A missing entry
+    /// means 0.
     resamples: BTreeMap<u32, u32>,
     samples: Vec<SampleRecord>,
     /// The episodes' model calls that are in flight, by call id.
@@ -131,20 +134,22 @@ impl Round {
         self.resamples.get(&place).copied().unwrap_or(0)
     }
 
-    /// The id of the group that has this place now.
+    /// Returns the id of the group that currently occupies position `place` in the batch.
     fn group(&self, place: u32) -> GroupId {
         self.id
             .group(place + self.shape.groups * self.resamples(place))
     }
 
-    /// Returns a group's place, and how many earlier groups were replaced at that place.
+    /// Returns a group's position in the batch, and how many earlier groups dynamic sampling
+    /// replaced at that position.
     fn place_of(&self, group: GroupId) -> Option<(u32, u32)> {
         let place = group.number().checked_rem(self.shape.groups)?;
         let resamples = group.number() / self.shape.groups;
         (group.round() == self.id).then_some((place, resamples))
     }
 
-    /// The place of a sample's group, or `None` if the round has no such sample now.
+    /// Returns the batch position of a sample's group, or `None` if the sample is not currently
+    /// part of this batch.
     fn place(&self, id: SampleId) -> Option<u32> {
         let (place, resamples) = self.place_of(id.group)?;
         (id.index < self.shape.per_group && resamples == self.resamples(place)).then_some(place)
@@ -162,8 +167,8 @@ impl Round {
         place as usize * self.shape.per_group as usize + index as usize
     }
 
-    /// Looks up a sample or an episode's call. Returns `None` if the round doesn't currently have
-    /// it.
+    /// Looks up the record of a sample or of an episode's model call. Returns `None` if the id is
+    /// not currently part of this step or evaluation.
     pub(super) fn sample(&self, id: SampleId) -> Option<&SampleRecord> {
         if is_call(id) {
             return self.calls.get(&id);
@@ -183,7 +188,8 @@ impl Round {
         Some(&self.sample(id)?.state)
     }
 
-    /// Changes the state of a sample and updates the counters, which exclude episodes' calls.
+    /// Changes the state of a sample and updates the per-state counts. The individual model calls
+    /// of an episode are not counted.
     fn set(&mut self, id: SampleId, state: SampleState) {
         let Some(sample) = self.sample_mut(id) else {
             return;
@@ -227,7 +233,8 @@ impl Round {
         }
     }
 
-    /// Ends a call that this worker answered. Returns the workers that were sampling it.
+    /// Ends an episode's model call, which the worker on `stream` has answered. Returns the workers
+    /// that were sampling the call.
     pub(super) fn answer_call(&mut self, call: SampleId, stream: StreamId) -> Vec<StreamId> {
         if let Some(episode) = self.sample_mut(episode_of(call)) {
             episode.last_worker = Some(stream);
@@ -235,7 +242,7 @@ impl Round {
         self.end_call(call)
     }
 
-    /// Returns the workers that were sampling the call.
+    /// Ends an episode's model call, and returns the workers that were sampling it.
     pub(super) fn end_call(&mut self, call: SampleId) -> Vec<StreamId> {
         self.pending.remove(&call);
         let ended = self.calls.remove(&call);
@@ -275,7 +282,8 @@ impl Round {
         }
     }
 
-    /// Notes that `stream` gets an acknowledgement when the sample is in the journal.
+    /// Registers the worker on `stream` to be acknowledged once the sample's completion is stored
+    /// in the run's database.
     pub(super) fn wait_for(&mut self, id: SampleId, stream: StreamId) {
         if let Some(sample) = self.sample_mut(id)
             && !sample.waiting.contains(&stream)
@@ -297,14 +305,14 @@ impl Round {
         }
     }
 
-    /// Notes that this completion is in the journal. Returns the workers that get an
-    /// acknowledgement.
+    /// Records that a completion is now stored in the run's database. Returns the workers that are
+    /// waiting for an acknowledgement.
     pub(super) fn recorded(&mut self, scored: &Arc<Completion>, now: Duration) -> Vec<StreamId> {
         let id = scored.id();
         let Some(sample) = self.sample_mut(id) else {
             return Vec::new();
         };
-        // Comparing pointers excludes a completion with the same id from before a rollback.
+        // Compare by pointer, because a completion from before a rollback may have the same id.
         let own = |taken: &mut Arc<Completion>| Arc::ptr_eq(taken, scored);
         let Some(scored) = sample.scored.take_if(own) else {
             return Vec::new();
@@ -314,9 +322,10 @@ impl Round {
         waiting
     }
 
-    /// Restores a completion from the journal. Completions of replaced groups must be restored
-    /// before those of their replacements. One that was sampled by a version that is no longer
-    /// allowed is sampled again. Returns false if the completion belongs to another round.
+    /// Restores a stored completion when a run resumes. If dynamic sampling replaced a group, the
+    /// original group must be restored before its replacement. A completion whose policy version is
+    /// no longer allowed is sampled again. Returns false if the completion belongs to another step
+    /// or evaluation.
     pub(super) fn restore(
         &mut self,
         scored: &Arc<Completion>,
@@ -356,15 +365,16 @@ impl Round {
         self.completed = self.is_complete().then_some(now);
     }
 
-    /// For each sample of the group at this place, its completion if that is in the journal.
+    /// Iterates over the samples of the group at batch position `place`. Each item is the sample's
+    /// completion, or `None` if the completion isn't stored yet.
     fn completions(&self, place: u32) -> impl Iterator<Item = Option<&Arc<Completion>>> {
         let first = self.at(place, 0);
         let samples = &self.samples[first..first + self.shape.per_group as usize];
         samples.iter().map(|sample| sample.state.done())
     }
 
-    /// Whether the group at this place is complete and all its advantages would be zero.
-    /// Group-relative rewards are not considered.
+    /// Whether the group at batch position `place` is complete and all its advantages would be
+    /// zero. Rewards that depend on the whole group are ignored.
     fn has_zero_advantage(&self, place: u32) -> bool {
         let group: Option<Group> = self.completions(place).map(|one| one.cloned()).collect();
         group.is_some_and(|group| !self.shape.comparison.has_nonzero_advantage(&group))
@@ -390,7 +400,8 @@ impl Round {
         ids.flat_map(|id| self.workers_at(id)).copied()
     }
 
-    /// The first group after `last` with samples to assign, and those samples.
+    /// Returns the first group after `last` that has unassigned samples, together with the indices
+    /// of those samples.
     pub(super) fn next_pending(&self, last: Option<GroupId>) -> Option<(GroupId, Vec<u32>)> {
         let end = |group| SampleId {
             group,
@@ -429,7 +440,7 @@ impl Round {
         (waiting.len() as u32, complete as u32)
     }
 
-    /// The batch of a complete round, with groups and completions in order.
+    /// Returns all groups and their completions in order. Sampling must have finished.
     pub(super) fn batch(&self) -> Vec<Group> {
         let group = |place| self.completions(place).flatten().cloned().collect();
         (0..self.shape.groups).map(group).collect()

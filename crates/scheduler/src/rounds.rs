@@ -24,7 +24,7 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct History {
-    /// The versions of the steps done, starting with step 0.
+    /// The policy version after each completed step, starting with step 0.
     pub(super) versions: Vec<Version>,
     /// The steps whose evaluation is finished.
     pub(super) evals: BTreeSet<u64>,
@@ -35,7 +35,7 @@ impl History {
         self.versions.len().saturating_sub(1) as u64
     }
 
-    /// The version that the learner holds while it trains on the batch of this round.
+    /// Returns the policy version that the learner starts from when it trains on the batch `id`.
     pub(super) fn base_version(&self, id: RoundId) -> Option<Version> {
         self.versions.get(id.base_step() as usize).copied()
     }
@@ -55,13 +55,16 @@ impl History {
 
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
-    /// Rounds that are being sampled, or are complete and waiting for the learner.
+    /// The steps and evaluations that are being sampled, or whose finished batch is waiting for the
+    /// learner.
     pub(super) open: BTreeMap<RoundId, Round>,
-    /// Completions restored from the journal whose round isn't open yet.
+    /// Completions restored from the run's database for steps or evaluations whose sampling hasn't
+    /// resumed yet.
     pub(super) restored: Vec<Arc<Completion>>,
-    /// Completions that came before the first round was opened, after a restart of the coordinator.
+    /// Completions that workers sent after a coordinator restart, before the coordinator had
+    /// resumed sampling.
     pub(super) early: Vec<(StreamId, Completion)>,
-    /// The longest time that a sample took in the round that was closed last.
+    /// The time taken by the slowest sample of the most recently finished batch or evaluation.
     pub(super) slowest: Duration,
 }
 
@@ -74,7 +77,8 @@ impl Rounds {
         self.open.values().any(Round::has_pending)
     }
 
-    /// The newest step that has an open round.
+    /// Returns the latest training step that is being sampled or whose batch is waiting for the
+    /// learner.
     fn newest_step(&self) -> Option<u64> {
         let mut newest = self.open.keys().rev();
         let train = newest.find(|id| id.purpose() == Purpose::Train);
@@ -90,7 +94,8 @@ impl Scheduler {
         self.done.steps().max(training.max(open).unwrap_or(0))
     }
 
-    /// The next round to open, or `None` if all are done or open.
+    /// Returns the next training step or evaluation to sample, or `None` if all of them have been
+    /// started.
     pub(super) fn next_round(&self) -> Option<RoundId> {
         let eval = RoundId::eval(self.done.steps());
         let eval_is_due = self.done.eval_is_due(&self.plan) && self.batch.is_none();
@@ -101,8 +106,8 @@ impl Scheduler {
         (next <= self.plan.steps && !self.has_fixed_policies()).then(|| RoundId::train(next))
     }
 
-    /// Whether no round is open and the next step is SFT on existing targets, in which case workers
-    /// needn't load the policy.
+    /// Whether nothing is being sampled and the next step is SFT on existing targets. Workers don't
+    /// need to load the policy in that case.
     pub(super) fn next_step_is_offline_sft(&self) -> bool {
         if !self.rounds.open.is_empty() {
             return false;
@@ -112,8 +117,9 @@ impl Scheduler {
         })
     }
 
-    /// Whether a round may be opened. A step may be sampled if the current policy is recent enough.
-    /// For on-policy training and evaluations, the workers must also have loaded it.
+    /// Whether sampling may start for a training step or evaluation. The current policy must be
+    /// within the staleness limit. For on-policy training and evaluations, the workers must also
+    /// have loaded that policy.
     fn may_open(&self, id: RoundId) -> bool {
         if self.paused || self.stop_after.is_some() {
             return false;
@@ -149,7 +155,8 @@ impl Scheduler {
         }
     }
 
-    /// Creates a round, and restores the completions that the journal already has for it.
+    /// Creates the sampling state for a training step or evaluation, and restores any of its
+    /// completions that are already stored.
     pub(super) fn begin_round(&mut self, id: RoundId) -> Option<Round> {
         let (plan, version) = (&self.plan, self.policy.as_ref()?.version);
         let (admits, shape) = match id.purpose() {
@@ -183,9 +190,9 @@ impl Scheduler {
         Some(round)
     }
 
-    /// Closes rounds that are complete. An evaluation is recorded. The batch of the next step goes
-    /// to the learner when that has no other, and no evaluation has to come first. Returns whether
-    /// a round was closed.
+    /// Finishes the steps and evaluations whose sampling is complete, and returns whether there
+    /// were any. An evaluation is recorded. A training batch is sent to the learner once the
+    /// learner is free and no evaluation is due first.
     pub(super) fn close_rounds(&mut self) -> bool {
         let Some(id) = self.closable_round() else {
             return false;
@@ -220,7 +227,8 @@ impl Scheduler {
         true
     }
 
-    /// The first complete round that is an evaluation, or the batch that the learner can take next.
+    /// Finds a fully sampled evaluation, or the fully sampled batch that the learner can train on
+    /// next.
     fn closable_round(&self) -> Option<RoundId> {
         let next_step = RoundId::train(self.done.steps() + 1);
         let may_train = self.batch.is_none() && !self.done.eval_is_due(&self.plan);

@@ -1,4 +1,4 @@
-//! One sample of a round: its state, its workers, and its failures.
+//! Tracks one completion that has to be sampled: its state, its workers, and its failures.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,9 +11,10 @@ pub(super) enum SampleState {
     /// The sample is waiting for a worker, or the episode for an environment process.
     #[default]
     Pending,
-    /// The episode is running. Its model calls have records of their own.
+    /// The episode is running. Each of its model calls is tracked in a separate record.
     Playing,
-    /// These workers are sampling it. There are two if it was hedged.
+    /// The listed workers are generating the sample. There are two workers if the request was
+    /// duplicated because it was slow.
     InFlight(Vec<StreamId>),
     /// The completion has arrived, and is being scored or written to the journal.
     Arrived,
@@ -21,7 +22,7 @@ pub(super) enum SampleState {
 }
 
 impl SampleState {
-    /// The workers that are sampling it.
+    /// Returns the workers that are currently generating the sample.
     pub(super) fn workers(&self) -> &[StreamId] {
         match self {
             Self::InFlight(workers) => workers,
@@ -44,7 +45,7 @@ pub(super) struct SampleRecord {
     /// The workers to acknowledge once the completion is in the journal.
     pub(super) waiting: Vec<StreamId>,
     pub(super) failures: BTreeMap<Arc<str>, Failure>,
-    /// The prompt, if this is an episode's call.
+    /// The hash of the prompt. The hash is only set for a model call of an episode.
     pub(super) prompt: PromptKey,
     /// The worker that served the episode's last call. It may still have the conversation in its
     /// prefix cache.

@@ -138,7 +138,8 @@ impl Scheduler {
         }
     }
 
-    /// Describes the role that blocks the run, if any, and why it can't work.
+    /// If the run is waiting for a worker or the learner, describes which one and why it isn't
+    /// ready.
     pub(super) fn missing(&self) -> Option<String> {
         if self.is_catching_up() {
             return None;
@@ -175,7 +176,8 @@ impl Scheduler {
         Some(troubled.unwrap_or_else(|| awaited.into()))
     }
 
-    /// How many completions the scheduler holds in memory. Tests check its limits.
+    /// Returns how many completions the scheduler holds in memory, so that tests can check that the
+    /// number is bounded.
     #[cfg(test)]
     pub(super) fn held(&self) -> usize {
         let rounds = self.rounds.open.values();

@@ -45,7 +45,7 @@ pub(super) fn plan() -> SchedulerPlan {
     }
 }
 
-/// A scheduler, and its last commands.
+/// A test fixture that holds a scheduler and the commands that it issued most recently.
 pub(super) struct Bench {
     pub(super) scheduler: Scheduler,
     pub(super) now: Duration,
@@ -156,9 +156,9 @@ impl Bench {
         self.send(Event::AdapterLoaded(stream, loaded))
     }
 
-    /// Advances the clock by some seconds, during which these workers and the learner send
-    /// heartbeats. Each worker reports the given token count, and the learner one trained
-    /// completion. Returns the resulting commands.
+    /// Advances the clock by some seconds, during which the given workers and the learner send
+    /// heartbeats. Each worker reports the given token count, and the learner reports that it has
+    /// trained on one completion. Returns the resulting commands.
     pub(super) fn beats(
         &mut self,
         seconds: u64,
@@ -214,8 +214,8 @@ impl Bench {
         }
     }
 
-    /// Connects one worker after the other, then the learner. All have the same arithmetic and are
-    /// ready.
+    /// Connects the workers in order, and then the learner. All of them report the same numerics
+    /// and have loaded the model.
     pub(super) fn with_workers(slots: &[u32]) -> Self {
         let mut bench = Self::new(plan());
         for (stream, &slots) in slots.iter().enumerate() {
@@ -230,7 +230,8 @@ impl Bench {
         bench
     }
 
-    /// Which worker got how many samples of each group.
+    /// Lists the latest assignments, each as the worker's stream, the group number and the number
+    /// of samples.
     pub(super) fn handed(&self) -> Vec<(StreamId, u32, usize)> {
         self.commands
             .iter()
@@ -326,13 +327,14 @@ fn slots_that_a_heartbeat_says_are_new_are_filled_and_those_gone_run_empty() {
     bench.send(beat(5));
     assert_eq!(bench.handed(), [(0, 0, 1), (0, 1, 1)]);
     assert_eq!(bench.status("w0").slots, 5);
-    // Five samples are in flight. After one ends, the other four still exceed the two slots.
+    // Five samples are in flight. After one ends, the other four still exceed the worker's new
+    // capacity of two.
     bench.send(beat(2));
     assert_eq!(bench.handed(), []);
     let completion = completion(0, 0, version(0));
     bench.send(brings(0, completion));
     assert_eq!(bench.handed(), []);
-    // A heartbeat that reports 0 slots leaves the number unchanged.
+    // A heartbeat that reports 0 slots leaves the worker's capacity unchanged.
     bench.send(beat(0));
     assert_eq!(bench.status("w0").slots, 2);
 }
@@ -689,7 +691,8 @@ fn workers_wait_only_while_the_learner_computes() {
     bench.worker_joins(0, 64, "cpu-x");
     bench.learner_joins();
     bench.loads(0, version(0), &[-1.0, -2.0]);
-    // A worker with eight samples has many free slots, but doesn't count as idle.
+    // A worker that is generating eight samples has plenty of spare capacity, but doesn't count as
+    // idle.
     bench.wait(2);
     bench.samples_are_done();
     bench.wait(3);

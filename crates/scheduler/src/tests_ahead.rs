@@ -1,4 +1,4 @@
-//! Tests asynchronous training, hedging of stalled workers, and dynamic sampling.
+//! Tests asynchronous training, duplicating the requests of stalled workers, and dynamic sampling.
 
 use std::sync::Arc;
 
@@ -41,7 +41,8 @@ impl Bench {
         }
     }
 
-    /// A completion arrives, and is scored and recorded. Keeps the commands that follow.
+    /// Delivers a completion to the scheduler, then reports it as scored and stored. The resulting
+    /// commands are kept for the test to inspect.
     fn completes(&mut self, stream: StreamId, completion: v1::Completion, reward: f64) {
         self.send(brings(stream, completion.clone()));
         let mut scored = Completion::clone(&scored(completion));
@@ -254,13 +255,15 @@ fn samples_of_a_stalled_worker_are_given_to_an_idle_one_and_the_first_result_cou
         0,
         "trained twice"
     );
-    // The first worker is lost, and its hedged samples stay with the second.
+    // The first worker is lost, and the second worker keeps generating its duplicates of the first
+    // worker's samples.
     let reason = "gone".to_owned();
     bench.send(Event::Lost(0, reason));
     assert_eq!(samples_for(&bench.commands, 1), 0, "{:?}", bench.commands);
 }
 
-/// A worker may still hold such a completion from before a rollback.
+/// After a rollback, a worker may still send a completion for a dynamic sampling replacement group
+/// that the repeated step doesn't need. The scheduler must cancel that completion.
 #[test]
 fn a_replacement_that_a_step_did_not_need_is_not_acknowledged() {
     let mut bench = Bench::one_worker(SchedulerPlan {

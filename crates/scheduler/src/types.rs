@@ -20,7 +20,7 @@ pub struct SchedulerPlan {
     pub eval_samples: u32,
     pub eval_before: bool,
     pub eval_after: bool,
-    /// The number of steps between evaluations. With 0 there are none in between.
+    /// The number of steps between evaluations. 0 disables periodic evaluation.
     pub eval_every: u64,
     /// Whether early stopping is enabled. If so, no step starts after an evaluation until
     /// [`Event::Evaluated`] arrives.
@@ -28,11 +28,11 @@ pub struct SchedulerPlan {
     /// The maximum number of policy versions between sampling a token and training on it. 0 means
     /// on-policy.
     pub max_staleness: u64,
-    /// Whether workers finish their samples before they take a new adapter. Otherwise they take it
-    /// between two tokens.
+    /// Whether workers finish their running samples before loading a new adapter. Otherwise they
+    /// switch adapters in the middle of generation, between two tokens.
     pub drain: bool,
-    /// How many times a group whose rewards are all equal may be replaced by one for another prompt
-    /// (DAPO's dynamic sampling). 0 means never.
+    /// How many times a group whose rewards are all equal may be replaced by a group for a
+    /// different prompt (DAPO's dynamic sampling). 0 disables replacement.
     pub max_resamples: u32,
     /// How a completion's rewards are combined to compare it with the rest of its group.
     pub comparison: Comparison,
@@ -42,25 +42,26 @@ pub struct SchedulerPlan {
     pub learner_timeout: Duration,
     /// How long workers may take to load a new adapter. After that the run goes on without them.
     pub sync_deadline: Duration,
-    /// How long the run may wait for a worker that can sample, or a learner that can train, at its
-    /// start and later.
+    /// How long the run may wait for a usable worker or learner, both at startup and after losing
+    /// one.
     pub start_timeout: Duration,
-    /// If a worker makes no progress with its samples for this long, idle workers get the same
-    /// samples. The first result counts.
+    /// If a worker makes no progress for this long, its samples are also sent to idle workers, and
+    /// whichever result arrives first is used.
     pub stall_timeout: Duration,
-    /// If a role makes no progress with its work for this long, its process is told to end.
+    /// If a busy worker or learner makes no progress for this long, its process is told to exit.
     pub progress_timeout: Duration,
     /// How many workers the run starts itself. With 0 the user may start workers at any time.
     pub launched_workers: usize,
-    /// Policies to evaluate one after the other, instead of training. Each one's step is its index
-    /// in this list, and `steps` is the last index. If the list is empty, a learner produces the
-    /// policies.
+    /// The policy versions to evaluate in turn in a standalone evaluation. The `step` of each
+    /// version is its index in this list, and `steps` is the last index. The list is empty in
+    /// training, where the learner produces the policies.
     pub fixed_policies: Vec<Version>,
     /// Whether each sample is a multi-turn episode. An environment program runs it, and workers
     /// serve its model calls.
     pub episodes: bool,
-    /// The allowed difference between a worker's and the learner's log-probs of the probe sequence
-    /// when their arithmetic differs. CPUs with the same arithmetic must agree exactly.
+    /// The allowed difference between a worker's and the learner's log-probs of the test sequence
+    /// that verifies weight sync. The tolerance applies when their numerics differ. CPUs with the
+    /// same numerics must agree exactly.
     pub probe_tolerance: f32,
 }
 
@@ -74,7 +75,7 @@ impl SchedulerPlan {
     }
 }
 
-/// Identifies a prompt and its purpose (`prompt_key` in the gRPC API).
+/// A hash that identifies a prompt and what it is sampled for (`prompt_key` in the gRPC API).
 pub type PromptKey = [u8; 32];
 
 /// The completions of one prompt, in the order of their samples.
@@ -96,35 +97,37 @@ pub enum Event {
     AdapterLoaded(StreamId, v1::AdapterLoaded),
     WorkerHeartbeat(StreamId, v1::WorkerHeartbeat),
     Completion(StreamId, Completion),
-    /// A worker failed to generate these samples, or sent invalid completions for them.
+    /// A worker failed to generate the listed samples, or sent invalid completions for them.
     SampleFailed(StreamId, v1::SampleFailed),
     LearnerHello(StreamId, Address, v1::LearnerHello),
-    /// The learner has loaded its model, and published its adapter of this version.
+    /// The learner has loaded its model and published the adapter of the given policy version.
     LearnerReady(StreamId, Version, Box<v1::LearnerReady>),
     LearnerHeartbeat(StreamId, v1::LearnerHeartbeat),
-    /// The learner finished a step, and published its adapter of this version.
+    /// The learner has finished a step and published the adapter of the given policy version.
     StepResult(StreamId, Version, Box<v1::StepResult>),
     BatchRefused(StreamId, v1::BatchRefused),
     LearnerFailed(StreamId, String),
     /// A worker or the learner said Goodbye, because its process was asked to exit.
     Left(StreamId),
-    /// The stream of a worker or the learner ended, for this reason.
+    /// The stream of a worker or the learner has ended. The string describes why.
     Lost(StreamId, String),
-    /// An episode calls the model with this prompt. The id is the call's (see [`crate::call_ids`]).
+    /// An episode has called the model. The fields are the id of the call (see [`crate::call_ids`])
+    /// and the hash of its prompt.
     Called(SampleId, PromptKey),
-    /// A completion has its rewards, or an episode has ended with its reward.
+    /// A completion has been scored, or an episode has ended and returned its reward.
     Scored(Arc<Completion>),
     /// The coordinator has decided whether the last evaluation stops the run early.
     Evaluated {
         /// Whether the run ends with this evaluation.
         is_last: bool,
     },
-    /// These completions are in the journal now. They are the same objects as in `Record`.
+    /// The listed completions are now stored in the run's database. They must be the same `Arc`s
+    /// that `Command::Record` carried.
     Recorded(Vec<Arc<Completion>>),
     Tick,
     Pause,
     Resume,
-    /// Finish this step, then end.
+    /// A request to end the run once the current step has finished.
     Stop,
 }
 
@@ -151,7 +154,8 @@ pub struct StepDone {
     /// The part of the step's record that the scheduler knows: times, tokens, groups that were
     /// sampled again, and what the learner reports.
     pub record: v1::StepRecord,
-    /// Where the learner's log-probs differ from the sampled ones.
+    /// The per-token differences between the learner's log-probs and the log-probs recorded during
+    /// sampling.
     pub logprob_mismatch: Vec<v1::LogprobsApart>,
     /// The batch, with groups and completions in order.
     pub groups: Vec<Group>,
@@ -173,8 +177,8 @@ pub struct Assignment {
     pub group: GroupId,
     pub indices: Vec<u32>,
     pub version: Version,
-    /// Whether every token must be sampled by this version, even if the worker loads a newer one
-    /// meanwhile.
+    /// Whether every token must be sampled with the assignment's policy version, even if the worker
+    /// loads a newer version meanwhile.
     pub exact: bool,
 }
 
@@ -187,36 +191,39 @@ pub enum Command {
         /// gRPC.
         by_gpu_link: bool,
     },
-    /// Tell the learner to send its adapter, which has this version, over these workers' NCCL
-    /// links.
+    /// Tell the learner to send the adapter of the given version to workers over NCCL. The list has
+    /// each worker's NCCL unique id.
     SendAdapter(StreamId, Version, Vec<Vec<u8>>),
     Sample(StreamId, Assignment),
     Cancel(StreamId, GroupId, Vec<u32>),
     /// Acknowledge a completion, because it is in the journal or has been passed to its episode.
     Ack(StreamId, SampleId),
-    /// Start the episode of this sample.
+    /// Start the multi-turn episode with the given id.
     StartEpisode(SampleId),
     /// Give an episode the response to one of its model calls. The completion has the call's id.
     RespondToEpisode(Completion),
-    /// Close the stream of a worker or a learner, for this reason.
+    /// Close the stream of a worker or a learner. The string explains why.
     Close(StreamId, String),
     /// End the process of a worker or a learner, because it is stuck or not needed.
     Stop(StreamId, String),
-    /// Welcome a learner, which resumes from the newest recorded version. `None` means a new run.
+    /// Accept a learner's connection, and tell it the newest recorded policy version to resume
+    /// from. `None` means that the run is new.
     WelcomeLearner(StreamId, Option<Version>),
-    /// Send a batch to the learner, which holds this version. Groups and completions are in order.
+    /// Send a training batch to the learner. The version is the learner's current policy version.
+    /// Groups and completions are in order.
     SendBatch(StreamId, Version, Vec<Group>),
-    /// Send the next step's batch from the journal to the learner, which holds this version. Its
-    /// checkpoint is older than the journal.
+    /// Resend a stored training batch, so that a learner that restarted from an older checkpoint
+    /// can repeat a step. The version is the learner's current policy version.
     ReplayBatch(StreamId, Version),
     Score(Completion),
-    /// Record the run's initial version, or a fixed policy, together with the base model's digest.
+    /// Record the run's initial policy version, or an adapter of a standalone evaluation, together
+    /// with the base model's digest.
     RecordStart(Version, String),
     Record(Arc<Completion>),
     RecordStep(Box<StepDone>),
     RecordEval(Box<EvalDone>),
-    /// Discard everything after this version. The learner replayed that step and got a different
-    /// adapter, because its arithmetic isn't deterministic.
+    /// Discard everything after the given policy version. The learner repeated that version's step
+    /// and got a different adapter, because its arithmetic isn't deterministic.
     Rollback(Version),
     /// Log a join, departure or loss of a worker or the learner, and show it to the user.
     Announce(String),

@@ -1,4 +1,5 @@
-//! The workers: which are connected, and what each holds and samples.
+//! Tracks the connected rollout workers, including the adapter that each has loaded and the samples
+//! that it is generating.
 //!
 //! A worker says Hello, loads the model, loads every new policy version, and samples what it is assigned.
 //! This module never decides what is sampled (`dispatch`), nor whether a completion counts (`arrivals`).
@@ -18,7 +19,8 @@ use crate::{
     membership::{Departure, describe_join},
 };
 
-/// After this many failures to load an adapter, a worker isn't used until the next adapter.
+/// The number of failed attempts to load an adapter after which a worker is left unused until the
+/// next policy version.
 const MAX_LOAD_FAILURES: u32 = 3;
 
 /// The pause before a worker is asked again to load an adapter.
@@ -31,9 +33,11 @@ const MAX_WORKERS: usize = 1 << 14;
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     pub(super) open: BTreeMap<StreamId, Worker>,
-    /// Contains every worker with free slots, and possibly some without.
+    /// The workers that may be able to take more samples. The set includes every worker with free
+    /// capacity, but may also include full workers.
     pub(super) free: BTreeSet<StreamId>,
-    /// Whether all workers have to be checked, because of a tick or an unusual event.
+    /// Whether the next dispatch has to examine every worker, which is needed after a timer tick or
+    /// an event such as a worker joining or leaving.
     pub(super) needs_dispatch: bool,
     /// Workers that have left or were lost. Status reports still list them.
     pub(super) departed: BTreeMap<Arc<str>, (Worker, Departure)>,
@@ -47,12 +51,13 @@ pub(super) struct Worker {
     pub(super) device: Option<v1::DeviceInfo>,
     pub(super) slots: u32,
     max_slots: u32,
-    /// The NCCL link over which a learner on the same machine can send it adapters, or empty if it
-    /// has none.
+    /// The NCCL unique id that a learner on the same machine can use to send adapters to this
+    /// worker. The id is empty if the worker can't receive over NCCL.
     pub(super) gpu_link: Vec<u8>,
-    /// The digest of its model, or `None` while it loads.
+    /// The digest of the worker's base model, or `None` while the model is loading.
     pub(super) model_digest: Option<String>,
-    /// Why the worker was refused. It gets no work until it reconnects.
+    /// The reason why the scheduler rejected the worker, if it did. A rejected worker gets no work
+    /// until it reconnects.
     pub(super) refused: Option<String>,
     /// The policy version that the worker last reported as loaded.
     pub(super) loaded: Option<Version>,
@@ -146,7 +151,7 @@ impl Workers {
         workers.filter(|worker| worker.free_slots() > 0)
     }
 
-    /// Takes this sample from a worker, which then has a free slot.
+    /// Removes a sample from a worker's assignments, so that the worker can take another sample.
     pub(super) fn forget(&mut self, stream: StreamId, sample: SampleId) {
         if let Some(worker) = self.open.get_mut(&stream) {
             worker.in_flight.remove(&sample);
@@ -161,8 +166,8 @@ impl Workers {
         if beat.tokens_total != worker.heartbeat.tokens_total {
             worker.progress = now;
         }
-        // If the worker has gained slots, they are filled at once. If it has lost some, its running
-        // samples still finish.
+        // If the worker's capacity has grown, more samples are assigned at once. If the capacity
+        // has shrunk, the running samples still finish.
         let slots = beat.slots.min(worker.max_slots);
         let grown = worker.model_digest.is_some() && slots > worker.slots;
         if worker.model_digest.is_some() && slots > 0 {
@@ -177,7 +182,7 @@ impl Workers {
             let digest = worker.model_digest.as_ref();
             if let Some(digest) = digest.filter(|digest| *digest != expected) {
                 worker.refused = Some(format!(
-                    "its model's digest is {digest}, the run's {expected}: the model's files \
+                    "the worker's model has digest {digest}, but the run's has {expected}: the model's files \
                      differ between the machines"
                 ));
             }
@@ -194,7 +199,8 @@ impl Workers {
         }
     }
 
-    /// Remembers a departed worker. If there are too many, the one that departed first is forgotten.
+    /// Keeps a departed worker for status reports. If the list is full, the worker that departed
+    /// first is dropped.
     fn remember(&mut self, mut worker: Worker, departure: &Departure) {
         worker.slots = 0;
         worker.loaded = None;
@@ -230,13 +236,15 @@ impl Scheduler {
                 // Two workers that kept replacing each other would make no progress. If the current
                 // one is dead, its timeout will remove it.
                 let process = &same.address.process;
-                let reason =
-                    format!("this run has a worker {id} already, {process}: give each its own id");
+                let reason = format!(
+                    "this run has a worker {id} already, in process {process}: give each its own id"
+                );
                 return self.out.push(Command::Close(stream, reason));
             }
             self.close(same.stream, "the same worker connected again".to_owned());
         } else if self.workers.open.len() >= MAX_WORKERS {
-            let reason = format!("this run has {MAX_WORKERS} workers already");
+            let reason =
+                format!("this run has {MAX_WORKERS} workers already, which is the maximum");
             return self.out.push(Command::Close(stream, reason));
         }
         let before = self.workers.departed.remove(&id);
@@ -264,7 +272,8 @@ impl Scheduler {
         worker.device = ready.device.or(worker.device.take());
         worker.gpu_link = ready.gpu_link;
         if ready.slots == 0 {
-            worker.refused = Some("it offers no slots".into());
+            worker.refused =
+                Some("the worker offers no slots, so it can't sample any sequences".into());
         } else if !self.plan.fixed_policies.is_empty() {
             // Without a learner, the first worker's model is the one that all others must match.
             self.model_digest

@@ -132,7 +132,8 @@ impl EventLoop {
         }
     }
 
-    /// Reads the batch of the step after `version` from the journal, in the background.
+    /// Reads the training batch for step `version.step+1` from the journal (the run's database) in
+    /// the background, so that the learner can repeat that step.
     fn replay_batch(&self, stream: StreamId, version: Version) {
         let journal = self.shared.journal.clone();
         let results = self.results.clone();
@@ -215,8 +216,8 @@ impl EventLoop {
             .change(AdapterChange::RollBack(version.step, best));
     }
 
-    /// Sends the learner the groups of the step after `version`. If LLM judges have to rank the
-    /// completions first, that happens in the background.
+    /// Sends the learner the groups of completions for step `version.step+1`. If LLM judges have to
+    /// rank the completions first, the ranking runs in the background.
     pub(super) fn train(&mut self, stream: StreamId, version: Version, groups: Vec<Group>) {
         if self.scorer.must_rank(&groups) {
             self.start_ranking(stream, version, groups);
@@ -260,8 +261,8 @@ impl EventLoop {
         groups
     }
 
-    /// Selects the groups that a step was trained on from all that were sampled for it. If a group
-    /// was resampled (dynamic sampling), only its last replacement counts.
+    /// Given all completions that were sampled for a step, returns the groups that the step was
+    /// trained on. If dynamic sampling replaced a group, only the last replacement is returned.
     pub(super) fn trained_on(&self, sampled: Vec<Arc<Completion>>) -> Vec<Group> {
         let places = self.config.algorithm.prompts_per_step.max(1);
         let mut groups: BTreeMap<u32, Group> = BTreeMap::new();

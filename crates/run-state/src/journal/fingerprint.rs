@@ -5,7 +5,8 @@ use toml::{Table, Value};
 
 use tina_config::{RunConfig, with_documented_section, without_retired_keys};
 
-/// These sections affect where and how fast a run computes, but not its results.
+/// The config sections that may change on resume, because they affect where and how fast a run
+/// computes, but not its results.
 const FREE_SECTIONS: [&str; 3] = ["rollout", "cluster", "cost"];
 
 /// Returns the config's fingerprint as TOML.
@@ -13,8 +14,8 @@ pub fn from_config(config: &RunConfig) -> String {
     without_free_keys(&config.to_toml())
 }
 
-/// Normalizes a stored fingerprint. Earlier releases stored keys that have since been retired or
-/// may now change on resume.
+/// Normalizes the stored config of a run for comparison. Earlier releases stored keys that have
+/// since been removed or are now allowed to change on resume.
 pub(super) fn from_stored(text: &str) -> String {
     without_free_keys(&without_retired_keys(text))
 }
@@ -102,7 +103,8 @@ fn is_same_file_name(was: &str, is: &str) -> bool {
     (was.starts_with('/') || is.starts_with('/')) && name(was) == name(is)
 }
 
-/// Returns `key: was unset, is B` for every top-level key of `is` that `was` lacks.
+/// Lists the top-level keys that the current config `is` has and the stored config `was` lacks,
+/// each as `key: was unset, is B`.
 pub(super) fn missing(was: &str, is: &str) -> Vec<String> {
     let parse = |text: &str| text.parse::<Table>().unwrap_or_default();
     let was = parse(was);

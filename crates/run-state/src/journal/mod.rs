@@ -72,8 +72,8 @@ pub struct Counters {
     pub elapsed_seconds: f64,
     /// The time that the learner spent waiting for a batch.
     pub learner_wait_seconds: f64,
-    /// The time that rollout slots were idle while waiting for a step to finish, weighted by the
-    /// idle fraction.
+    /// The time that rollout workers were idle while waiting for a step to finish, weighted by the
+    /// fraction of workers that were idle.
     pub rollout_wait_seconds: f64,
     /// The coordinator's own busy time.
     pub coordinator_seconds: f64,
@@ -89,8 +89,9 @@ impl Counters {
         config.cost.usd_per_hour * self.elapsed_seconds / 3600.0 + self.judge_usd
     }
 
-    /// Returns the run's total time limit in seconds, and the config key that imposes it. LLM
-    /// judges are assumed to keep their hourly cost so far.
+    /// Returns the run's total time limit in seconds, and the config key that imposes it. To
+    /// convert a cost budget to time, the hourly cost of LLM judges is assumed to stay at its
+    /// average so far.
     pub fn time_limit(&self, config: &RunConfig) -> Option<(f64, &'static str)> {
         let hours = self.elapsed_seconds.max(1.0) / 3600.0;
         config.time_limit(self.judge_usd / hours)
@@ -99,17 +100,19 @@ impl Counters {
 
 #[derive(Debug)]
 pub enum JournalWrite {
-    /// The initial policy version or a fixed policy to evaluate, with the base model's digest.
+    /// Records the run's initial policy version, or an adapter of a standalone evaluation, together
+    /// with the base model's digest.
     Start(Version, String),
     Prompts(Vec<PromptRow>),
     Completion(Arc<Completion>),
-    /// Updates completions that are already stored with their group-level rewards.
+    /// Adds the group-level rewards to completions that are already stored.
     Rewards(Vec<Arc<Completion>>),
     /// The per-token differences between the learner's log-probs and the sampler's.
     LogprobMismatch(Vec<v1::LogprobsApart>),
-    /// A finished step, and the counters at its end.
+    /// Records a finished step, and the run's time and token counters at the end of the step.
     Step(Box<v1::StepRecord>, Counters),
-    /// A finished evaluation, and the counters at its end.
+    /// Records a finished evaluation, and the run's time and token counters at the end of the
+    /// evaluation.
     Eval(Box<v1::EvalRecord>, Counters),
     Rollback(Version),
     Counters(Counters),
@@ -127,7 +130,7 @@ pub struct RestoredState {
     pub versions: Vec<Version>,
     /// The steps whose evaluation has finished.
     pub evals: Vec<u64>,
-    /// The completions of unfinished rounds, ordered by group.
+    /// The stored completions of unfinished steps and evaluations, ordered by group.
     pub completions: Vec<Arc<Completion>>,
     pub model_digest: Option<String>,
 }
@@ -219,14 +222,16 @@ impl Journal {
     }
 
     pub fn write(&self, write: JournalWrite) {
-        // If the thread has ended, it has reported why.
+        // A send error is ignored, because a writer thread that has exited has already reported its
+        // error.
         let _ = self.requests.send(WriterRequest::Write(write));
     }
 
     /// Returns when all earlier writes are on disk.
     pub async fn flush(&self) -> Result<(), JournalError> {
         let (done, wait) = oneshot::channel();
-        // If the thread has ended, `done` is dropped here, and waiting fails.
+        // If the writer thread has exited, the failed send drops `done`, so the wait below returns
+        // an error.
         let _ = self.requests.send(WriterRequest::Flush(done));
         wait.await.map_err(|_| JournalError::thread_ended())
     }

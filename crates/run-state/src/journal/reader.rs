@@ -37,11 +37,12 @@ pub struct JournalReader {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct EvalCompletion {
     pub sample: SampleId,
-    /// Whether `eval.reward` gave the completion at least 1.
+    /// Whether the reward function named by `eval.reward` gave the completion a score of at least
+    /// 1.
     pub correct: bool,
     pub tokens: u32,
     pub truncated: bool,
-    /// Whether all weighted rewards scored the completion.
+    /// Whether every reward function with a nonzero weight could score the completion.
     pub judged: bool,
 }
 
@@ -111,7 +112,8 @@ impl JournalReader {
         self.wrap(self.db.query_row(find, [key], |row| row.get(0)).optional())
     }
 
-    /// Returns the [`fingerprint`](super::fingerprint) that the run started with.
+    /// Returns the settings that determine the run's results, as they were when the run started.
+    /// See [`fingerprint`](super::fingerprint).
     pub fn config(&self) -> Result<String> {
         let stored = self.meta("config")?.unwrap_or_default();
         Ok(fingerprint::from_stored(&stored))
@@ -140,7 +142,8 @@ impl JournalReader {
     pub fn differences(&self, fingerprint: &str, problems: &str) -> Result<Vec<String>> {
         let stored = self.config()?;
         let mut all = fingerprint::differences(&stored, fingerprint);
-        // If the stored evaluation lacks a key, it is a different evaluation.
+        // Unlike for a training run, a key that is missing from a stored evaluation counts as a
+        // difference.
         all.extend(fingerprint::missing(&stored, fingerprint));
         if all.is_empty() && self.dataset_digest()? != problems {
             all.push("  the examples or their prompts".to_owned());
@@ -272,8 +275,8 @@ impl JournalReader {
         Ok(rows.into_iter().collect())
     }
 
-    /// For each example of an evaluation, returns the first correct completion among its first
-    /// `samples`, or the first completion if none is correct.
+    /// Picks one completion for each example of an evaluation: the first correct one, or the first
+    /// one if none is correct. Only the first `samples` completions of each example are considered.
     pub fn best_completions(&self, step: u64, samples: u32) -> Result<Vec<BestCompletion>> {
         // With min(), SQLite takes the other values from the row that has the minimum.
         let select = "SELECT prompts.tokens, completions.tokens, correct, min(sample_index - 1000000 * correct)

@@ -52,7 +52,8 @@ pub(super) fn copy(from: &Path, to: &Path) -> rusqlite::Result<()> {
     from.busy_timeout(Duration::from_secs(60))?;
     let mut to = Connection::open(to)?;
     to.pragma_update(None, "synchronous", "OFF")?;
-    // All pages are copied in one step. A write between two steps would start the copy again.
+    // Copy all pages in a single SQLite backup step. With several steps, a concurrent write would
+    // restart the copy.
     let pause = Duration::from_millis(100);
     Backup::new(&from, &mut to)?.run_to_completion(i32::MAX, pause, None)
 }
@@ -83,7 +84,8 @@ impl JournalWriter {
         Ok(store)
     }
 
-    /// `shared` means that other machines may read the file too.
+    /// Opens the database for writing. `shared` means that the file is on a network file system,
+    /// where other machines may read it too.
     pub(super) fn connect(path: &Path, shared: bool) -> Result<Self> {
         let fail = |source| JournalError::sqlite(path, &source);
         let db = Connection::open(path).map_err(fail)?;

@@ -85,7 +85,8 @@ fn roll_back(db: &Transaction<'_>, version: &Version) -> Result<()> {
     for table in ["completions", "episodes", "apart", "prompts"] {
         db.execute(&format!("DELETE FROM {table} WHERE group_id >= ?1"), [next])?;
     }
-    // The step was recomputed, so its record must name the new version.
+    // The step was recomputed and produced a different adapter, so update the policy version in the
+    // step's record.
     let find = "SELECT record FROM steps WHERE step = ?1";
     let old: Option<Option<Vec<u8>>> = db.query_row(find, [step], |row| row.get(0)).optional()?;
     let Some(old) = old else { return Ok(()) };

@@ -51,7 +51,8 @@ pub(super) struct SimLearner {
     pub(super) checkpoint: Version,
 }
 
-/// The completion of a prompt. The version with index i begins at token i.
+/// Builds a completion for a prompt. Token `i` is attributed to `versions[i]`, and any remaining
+/// tokens to the last version.
 fn completion(id: SampleId, key: PromptKey, tokens: Vec<u32>, versions: &[Version]) -> Completion {
     let spans = (0..).zip(versions).map(|(start, version)| v1::VersionSpan {
         start,
@@ -161,7 +162,8 @@ impl Simulation {
         }
     }
 
-    /// `keys` has the prompts of the requested samples.
+    /// Makes a simulated worker execute a command. `keys` has the prompt hashes of the requested
+    /// samples.
     pub(super) fn worker_executes(
         &mut self,
         index: usize,
@@ -246,7 +248,8 @@ impl Simulation {
                 key,
             };
             self.workers[index].decoding.insert(id, decoding);
-            // Some workers stall, so that their samples are hedged.
+            // Some workers stall, which makes the scheduler duplicate their samples on other
+            // workers.
             let stalls = self.rng.random_bool(self.world.mischief);
             let delay = self.rng.random_range(20..1500) * if stalls { 6 } else { 1 };
             self.later(delay, Happening::Decoded(index, process, id));
@@ -330,7 +333,8 @@ impl Simulation {
         else {
             return;
         };
-        // The last token comes from the adapter that the worker holds by now.
+        // The last token is sampled with the worker's current adapter, which may be newer than the
+        // adapter that the sample started with.
         let mut tokens = tokens_of(begun, key);
         let mut versions = vec![begun];
         if held != begun {
@@ -403,8 +407,7 @@ impl Simulation {
             }
             Command::ReplayBatch(_, version) => {
                 let round = RoundId::train(version.step + 1);
-                // If dynamic sampling replaced a group, only the last group at its place is trained
-                // on.
+                // If dynamic sampling replaced a group, only the last replacement is trained on.
                 let mut batch: BTreeMap<(u32, u32), Arc<Completion>> = BTreeMap::new();
                 for (id, scored) in &self.journal.completions {
                     if id.group.round() == round {

@@ -1,4 +1,4 @@
-//! A journal in memory, which checks what it is told to write.
+//! An in-memory stand-in for the run's database, which also checks that each write is valid.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -69,7 +69,7 @@ impl Journal {
         recorded
     }
 
-    /// Checks that a round is complete, in order, and written.
+    /// Checks that all completions of a step or evaluation are present, in order, and stored.
     fn check_round(&self, round: RoundId, groups: &[Vec<Arc<Completion>>], shape: (u32, u32)) {
         assert_eq!(groups.len(), shape.0 as usize);
         for (g, group) in groups.iter().enumerate() {

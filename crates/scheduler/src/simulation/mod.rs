@@ -4,8 +4,8 @@
 //! is malicious: it reports progress but sends nothing, fails its samples, and sends those of
 //! others.
 //!
-//! In every fifth world samples are episodes of a simulated environment, which calls the model
-//! several times, also at once, or never.
+//! In every fifth simulation, the samples are multi-turn episodes. An episode may call the model
+//! several times, sequentially or concurrently, or not at all.
 //!
 //! The following must hold. The run ends with exactly the versions of a run without faults, so
 //! every group was trained on exactly once, in the fixed order. Nothing is acknowledged before it
@@ -46,7 +46,8 @@ enum Happening {
     ToWorker(StreamId, Command, Vec<PromptKey>),
     ToLearner(StreamId, Command),
     Scored(u64, Arc<Completion>),
-    /// An episode of this generation continues.
+    /// A simulated episode takes its next turn. The number is the value of the `generation` counter
+    /// when the turn was scheduled.
     Plays(u64, SampleId),
     Commit(u64),
     WorkerDials(usize),
@@ -65,8 +66,8 @@ struct Simulation {
     order: u64,
     queue: BinaryHeap<Reverse<(Time, u64)>>,
     happenings: BTreeMap<u64, Happening>,
-    /// The open streams, with the arrival time of the last message on each, because messages keep
-    /// their order.
+    /// The open streams, each with the arrival time of its last message. Later messages must not
+    /// arrive before that time, because a stream preserves order.
     streams: BTreeMap<StreamId, Time>,
     next_stream: StreamId,
     process: u64,
@@ -90,8 +91,8 @@ impl Simulation {
         let workers = (0..world.workers)
             .map(|index| SimWorker {
                 kind: match index {
-                    // Without a learner, the first worker's log-probs are the reference, so it must
-                    // be honest.
+                    // Without a learner, all workers are checked against the first worker's
+                    // log-probs, so the first worker must be honest.
                     _ if index == 0 || !world.plan.fixed_policies.is_empty() => Kind::Honest,
                     _ if world.hostile && index + 1 == world.workers => Kind::Hostile,
                     _ if rng.random_bool(0.05) => Kind::OtherModel,
@@ -217,8 +218,9 @@ impl Simulation {
         let evaluation = plan.eval_examples * plan.eval_samples;
         let bound = match plan.max_staleness {
             0 => 2 * samples.max(evaluation) as usize,
-            // The bound covers the open rounds and the batch in training, and as many again that
-            // arrived early or were restored.
+            // The bound allows for the completions being sampled and the batch in training. It is
+            // doubled for completions that were restored or arrived early after a coordinator
+            // restart.
             n => 2 * (samples * (n as u32 + 2) + evaluation) as usize,
         };
         assert!(
@@ -430,7 +432,8 @@ impl Simulation {
     }
 }
 
-/// Checks one world. `TINA_SIMULATION_SEED=n` repeats only the world with seed n.
+/// Runs and checks the simulation with the given seed. `TINA_SIMULATION_SEED=n` runs only the
+/// simulation with seed n.
 fn check(seed: u64) {
     let sim = Simulation::new(seed).run();
     let (plan, versions) = (&sim.world.plan, &sim.journal.versions);
@@ -462,14 +465,15 @@ fn check(seed: u64) {
     }
 }
 
-/// `TINA_SIMULATION_SEEDS` sets the number of worlds. It is 500 by default.
+/// `TINA_SIMULATION_SEEDS` sets the number of random simulations, which is 500 by default.
 #[test]
 fn any_order_of_faults_ends_as_a_run_without_faults_would() {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
     if let Some(seed) = number("TINA_SIMULATION_SEED") {
         return check(seed);
     }
-    // In this world the coordinator dies between sending a batch and recording the evaluation before it.
+    // With this seed, the coordinator dies after sending a batch but before recording the preceding
+    // evaluation.
     const LOST_EVALUATION: u64 = 9042;
     let seeds = 0..number("TINA_SIMULATION_SEEDS").unwrap_or(500);
     for seed in seeds.chain([LOST_EVALUATION]) {
