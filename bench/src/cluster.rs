@@ -1,8 +1,9 @@
 //! `tina-bench cluster`: measures a real coordinator under load from many simulated workers.
 //!
-//! `tina up bench/cluster.toml` runs as a separate process, with its journal. This process
-//! simulates the workers and the learner, each over its own connection. A worker responds to every
-//! sampling request immediately, and the learner responds to every batch with a 4 KiB adapter.
+//! The coordinator (`tina up bench/cluster.toml`) runs as a separate process, and writes its
+//! on-disk log as usual. The benchmark process simulates the rollout workers and the learner, each
+//! over its own connection. A worker responds to every sampling request immediately, and the
+//! learner responds to every batch with a 4 KiB adapter.
 
 use std::{fs, path::Path, process::Stdio, sync::Arc, time::Duration};
 
@@ -27,16 +28,16 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{Result, peak_mib};
 
-/// The number of untimed steps before the timed ones, and also after them. The trailing steps let
-/// workers keep sampling ahead during the timed steps.
+/// The number of untimed training steps that run before the timed steps. The same number runs after
+/// them, so that workers always have future steps to sample for while the clock is running.
 const AROUND: usize = 2;
 /// The number of sequences that a worker samples concurrently.
 const SLOTS: u32 = 4;
 
 /// Measure a coordinator's throughput with many simulated rollout workers
 ///
-/// Reports completions/s from the workers through dispatch, scoring and the journal to the learner,
-/// the coordinator's CPU time per completion, and its peak memory.
+/// Reports the throughput in completions/s from the workers to the learner (including dispatch,
+/// scoring and logging to disk), the coordinator's CPU time per completion, and its peak memory.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Number of simulated workers
@@ -134,8 +135,8 @@ fn device() -> Option<DeviceInfo> {
     })
 }
 
-/// Returns fixed log-probs for the probe tokens. The coordinator requires all roles to agree on
-/// them.
+/// Returns fixed log-probs for the probe, a short token sequence with which the coordinator checks
+/// that the workers and the learner have loaded the same model.
 fn probe(spec: Option<RunSpec>) -> Vec<f32> {
     let tokens = spec.map_or(0, |spec| spec.probe_tokens.len());
     vec![-1.0; tokens.saturating_sub(1)]

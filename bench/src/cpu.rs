@@ -1,5 +1,5 @@
-//! `tina-bench cpu`: compares inference and training speed with other frameworks. The contenders
-//! run alternately, each time in a fresh process.
+//! `tina-bench cpu`: compares inference and training speed with other frameworks. The frameworks
+//! take turns, and each measurement runs in a fresh process.
 
 use std::{
     ffi::OsStr,
@@ -23,18 +23,18 @@ const ALLOCATOR: &str = "libtcmalloc_minimal.so.4";
 
 /// Compare inference and training speed on this CPU with other frameworks
 ///
-/// Prints one line per framework: the median over the rounds, Tina's speedup (above 1 means Tina is
-/// faster) and peak memory. Each measurement runs in a fresh process, and model loading is not
-/// timed. A framework is included only if its options are given.
+/// Prints one line per framework: the median over the repetitions, Tina's speedup (above 1 means
+/// Tina is faster) and peak memory. Each measurement runs in a fresh process, and model loading is
+/// not timed. A framework is included only if its options are given.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Number of rounds; each framework runs once per round
+    /// Number of times that each framework is measured
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
     /// Measure only this workload (default: both)
     #[arg(long, value_enum)]
     only: Option<Workload>,
-    /// The same model for transformers and PEFT: a Hub name or a folder
+    /// The model that transformers and PEFT load, which should match Tina's: a Hub name or a folder
     #[arg(long, value_name = "MODEL")]
     peer_model: Option<PathBuf>,
     /// Python interpreter with bench/peers/requirements.txt installed
@@ -43,7 +43,7 @@ pub(crate) struct Args {
     /// Path of llama-batched-bench (built by bench/peers/build_llama.sh)
     #[arg(long, value_name = "PROGRAM", requires = "gguf")]
     llama: Option<PathBuf>,
-    /// The same model for llama.cpp; each file is measured separately
+    /// GGUF files of the benchmarked model for llama.cpp; each file is measured separately
     #[arg(long, value_name = "FILE", value_delimiter = ',')]
     gguf: Vec<PathBuf>,
     #[command(flatten)]
@@ -88,7 +88,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 }
 
 impl Args {
-    /// Returns Tina's command, and the PyTorch script's command if `--peer-model` is given.
+    /// Returns the commands to compare: Tina's benchmark and, if `--peer-model` is given, the
+    /// PyTorch script.
     fn sides(&self, kind: &str, script: &str, shape: &[(&str, usize)]) -> Result<Vec<Contender>> {
         let shape = shape
             .iter()
@@ -136,8 +137,8 @@ impl Args {
         Ok(self.gguf.iter().map(side).collect())
     }
 
-    /// Runs every contender once per round, rotating which goes first, and prints a result line for
-    /// each.
+    /// Runs each framework's benchmark `--runs` times, rotating which framework goes first, and
+    /// prints one result line per framework.
     fn compare(&self, name: &str, mut sides: Vec<Contender>, figures: &[&str]) -> Result<()> {
         let mut measurements = vec![Vec::new(); sides.len()];
         for round in 0..self.runs as usize {

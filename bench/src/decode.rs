@@ -25,8 +25,8 @@ pub(crate) struct Sampling {
     pub(crate) new: u32,
 }
 
-/// Measures throughput in tokens/s. `prefill` covers the prompts up to each one's first sampled
-/// token, and `decode` covers the tokens after that.
+/// Measures throughput in tokens/s. The result's `prefill` field covers the time until every prompt
+/// has its first sampled token, and its `decode` field covers the remaining tokens.
 pub(crate) fn measure(model: &BenchModel, sampling: &Sampling) -> Result<Value> {
     let mut engine = engine(model, sampling)?;
     // The untimed first run uses the full batch size, so that memory is allocated and the threads
@@ -97,11 +97,15 @@ fn sample(
     let decode_seconds = decoding.elapsed().as_secs_f64();
     let sampled = tokens() - before;
     if sampled != sequences * u64::from(sampling.new) {
-        return Err(format!("only {sampled} tokens were sampled: {events:?}").into());
+        return Err(format!(
+            "only {sampled} tokens were sampled, fewer than requested; engine events: {events:?}"
+        )
+        .into());
     }
     let rate = (sampled - beside_prompts) as f64 / decode_seconds;
-    // Prefill yields each prompt's first token. Any other tokens sampled during prefill are assumed
-    // to have been decoded at the later rate, and their time is subtracted.
+    // Some sequences already decode while other prompts are still being prefilled. To isolate the
+    // prefill time, estimate the time of those decoded tokens from the decoding throughput, and
+    // subtract it.
     let decoded = beside_prompts.saturating_sub(sequences) as f64;
     Ok((all_prompts as f64 / (prompt_seconds - decoded / rate), rate))
 }

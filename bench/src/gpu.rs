@@ -6,7 +6,7 @@
 //!   sequences
 //! - `report`: stores the results after every row
 //!
-//! Each part runs in its own process, because a CUDA error leaves the GPU unusable for the rest of
+//! Each test runs in its own process, because a CUDA error leaves the GPU unusable for the rest of
 //! the process.
 
 mod check;
@@ -33,7 +33,7 @@ use crate::Result;
 /// Check a GPU's results against the CPU and measure its speed, using random weights
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Run a small smoke test of every part, on a tiny model unless --model is given
+    /// Run a small version of every test, on a tiny model unless --model is given
     #[arg(long)]
     quick: bool,
     /// The GPU to test
@@ -42,7 +42,7 @@ pub(crate) struct Args {
     /// Path of the Markdown report; a JSON copy is written with the extension `.json`
     #[arg(long, default_value = "gpu.md")]
     report: PathBuf,
-    /// Run only this part, and append its results to the report
+    /// Run only the test with this name, and append its results to the report
     #[arg(long, value_parser = PARTS)]
     part: Option<String>,
     /// The name of a built-in model shape, or the path of a config.json
@@ -62,14 +62,15 @@ pub(crate) struct Args {
     rank: usize,
 }
 
-/// The parts of the self-test, most important first.
+/// The names of the GPU tests that `--part` can select, most important first.
 const PARTS: [&str; 12] = [
     "gpu", "llama", "qwen2", "qwen3", "q8_0", "q4_0", "qwen3_5", "gemma3", "lfm2", "wide",
     "decoding", "learning",
 ];
 /// The name of the model that `--quick` uses.
 const TINY: &str = "tiny model";
-/// A part that runs longer than this is killed, so that a hang doesn't block the remaining parts.
+/// The time limit for one GPU test. A test that exceeds it is killed, so that a hang doesn't block
+/// the remaining tests.
 const PART_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The GPU under test and the command-line options.
@@ -78,11 +79,12 @@ struct Bench<'a> {
     device: Device,
 }
 
-/// A model's name; its `model_type`; its vocabulary size, hidden size, intermediate size, layers,
-/// attention heads, KV heads and head dimension; and whether its embeddings are tied.
+/// Describes a model architecture as a tuple: the name, the `model_type`, the sizes, and whether
+/// the embeddings are tied. The sizes are vocabulary size, hidden size, intermediate size, layers,
+/// attention heads, KV heads and head dimension.
 type ModelShape = (&'static str, &'static str, [usize; 7], bool);
 
-/// These values are copied from the models' `config.json` files.
+/// The built-in model architectures, with sizes copied from the models' `config.json` files.
 #[rustfmt::skip] // A row for each model.
 const SHAPES: [ModelShape; 6] = [
     ("Qwen2.5-1.5B", "qwen2", [151_936, 1536, 8960, 28, 12, 2, 128], true),
@@ -113,7 +115,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     bench.run_part(name, &mut report)
 }
 
-/// Runs each part in its own process. Failed parts are listed in the report.
+/// Runs each GPU test in its own process. Failed tests are listed in the report.
 fn run_parts(args: &Args) -> Result<()> {
     // Check the device up front, so that a missing GPU is reported only once.
     parse_device(&args.device)?;
@@ -168,7 +170,8 @@ impl Bench<'_> {
             "q8_0" | "q4_0" => ("llama", 3, 64),
             other => (other, 3, 64),
         };
-        // The parts `q8_0` and `q4_0` are named after the weight type that they test.
+        // The tests `q8_0` and `q4_0` are named after the quantization type that they check. The
+        // other tests use bf16.
         let dtype = part.parse().unwrap_or(Dtype::Bf16);
         check::run(self, report, part, (&small(family, heads, width)?, dtype))
     }
@@ -194,7 +197,8 @@ impl Bench<'_> {
         shape(&self.args.model)
     }
 
-    /// Loads that model with random weights, and creates a random adapter unless the rank is 0.
+    /// Creates the model for the speed measurements with random weights, and a random LoRA adapter
+    /// unless `--rank` is 0.
     fn decoder(&self) -> Result<(Decoder, Option<Adapter>)> {
         let model = self.model()?;
         let options = LoadOptions {
@@ -220,7 +224,7 @@ fn shape(name: &str) -> Result<ModelConfig> {
     }
     let known = SHAPES.map(|shape| shape.0).join(", ");
     let text = fs::read_to_string(name)
-        .map_err(|e| format!("`{name}` is neither a config.json ({e}) nor one of {known}"))?;
+        .map_err(|e| format!("the model `{name}` is neither a readable config.json ({e}) nor one of the built-in models: {known}"))?;
     Ok(ModelConfig::from_hf_json(&text)?)
 }
 

@@ -1,7 +1,8 @@
 //! `tina-bench`: reproducible benchmarks of Tina's speed. See `bench/README.md`.
 //!
 //! - `cpu`: inference and training on this machine's CPU, compared with other frameworks.
-//! - `side`: a single measurement of Tina alone, implemented in `decode`, `turns` and `train`.
+//! - `side`: a single measurement of Tina, without other frameworks. The modules `decode`, `turns`
+//!   and `train` implement the workloads.
 //! - `gpu`: inference and training on a GPU.
 //! - `cluster`: a coordinator under load from many simulated workers.
 
@@ -30,7 +31,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     Cpu(cpu::Args),
-    /// Measure Tina alone, and print the results as one line of JSON
+    /// Measure only Tina, without other frameworks, and print the results as one line of JSON
     #[command(subcommand)]
     Side(side::Side),
     Gpu(gpu::Args),

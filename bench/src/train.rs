@@ -37,8 +37,8 @@ pub(crate) struct Training {
 /// Measures the duration of the step and of its phases, in seconds.
 pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> {
     let mut config = model.config.clone();
-    // Masking lets a batch include completions that exist only to give the others an advantage. See
-    // `group`.
+    // With truncated completions masked out of the loss, the function `group` can add a truncated
+    // dummy completion that gives a single real completion a non-zero advantage.
     config.algorithm.mask_truncated = true;
     let settings = Settings {
         run_id: String::new(),
@@ -68,7 +68,10 @@ pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> 
         let (seconds, metrics) = (began.elapsed(), result.metrics.unwrap_or_default());
         if metrics.completions_trained as usize != sequences {
             let trained = metrics.completions_trained;
-            return Err(format!("{trained} of {sequences} sequences were trained on").into());
+            return Err(format!(
+                "the benchmark step trained on {trained} sequences instead of {sequences}"
+            )
+            .into());
         }
         Result::Ok((seconds.as_secs_f64(), metrics))
     };
@@ -104,9 +107,9 @@ fn groups(model: &BenchModel, training: &Training, sequences: usize) -> Result<V
     Ok(groups)
 }
 
-/// Builds a group in which every completion has a non-zero advantage. That needs at least two
-/// rewards, so a single completion is paired with a truncated one, which is masked out of the
-/// forward pass and the loss.
+/// Builds a GRPO group in which every completion has a non-zero advantage. A non-zero advantage
+/// needs at least two different rewards, so a group with one completion gets a second, truncated
+/// completion, which is masked out of the forward pass and the loss.
 fn group(id: u64, prompt: Vec<u32>, mut completions: Vec<(Vec<u32>, Vec<f32>)>) -> Group {
     let count = completions.len();
     if count == 1 {

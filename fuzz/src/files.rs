@@ -169,7 +169,7 @@ fn gguf_name(name: &str) -> String {
         .fold(name.to_owned(), |name, (from, to)| name.replace(from, to))
 }
 
-/// Writes the file into a model folder in the Hugging Face layout.
+/// Writes `bytes` as the file `name` into a temporary model folder in the Hugging Face layout.
 fn folder(of: &str, name: &str, bytes: &[u8]) -> ModelSource {
     let there = format!("{of}/config.json");
     if !place(&there).exists() {
@@ -186,7 +186,8 @@ pub fn safetensors(bytes: &[u8]) -> Option<()> {
     read_whole(&folder("plain", "model.safetensors", bytes))
 }
 
-/// Returns the full weights in f32 and in bf16, and a file with a single tensor.
+/// Returns the seed inputs: the tiny model's weights in f32 and in bf16, and a file with a single
+/// tensor.
 pub fn safetensors_seeds() -> Vec<Vec<u8>> {
     let weights = MapWeights::random(&shape(), 5).expect("weights").0;
     let narrow = weights
@@ -207,7 +208,8 @@ pub fn shard_index(bytes: &[u8]) -> Option<()> {
     read_whole(&folder("sharded", "model.safetensors.index.json", bytes))
 }
 
-/// Returns a complete and an incomplete index, both for a single shard.
+/// Returns the seed inputs: a complete and an incomplete `model.safetensors.index.json`, both for a
+/// single shard.
 pub fn shard_index_seeds() -> Vec<Vec<u8>> {
     let names = shape().tensors().into_iter().map(|(name, _)| name);
     let map: BTreeMap<String, &str> = names.map(|name| (name, "one.safetensors")).collect();

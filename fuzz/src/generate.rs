@@ -30,10 +30,12 @@ const SPEC: &str = r#"
 
 /// The values of numeric fields, keyed by a suffix of the field's path. All other numbers are 1.
 const NUMBERS: &[(&str, f64)] = &[
-    // This group belongs to step 0, like the policy version with which a learner connects.
+    // Group id 1 belongs to step 0, which is the step of the policy version that the simulated
+    // learner connects with.
     ("last_result.apart.group_id", 1.0),
     ("adapter_bytes", DATA.len() as f64),
-    // This is the wire id of group 1 of step 1.
+    // In messages, the step is stored in the high bits of a group id, so `(1<<25)+1` is group 1 of
+    // step 1.
     ("group_id", ((1 << 25) + 1) as f64),
     ("known.step", 0.0),
     ("logprobs", -0.5),
@@ -41,7 +43,8 @@ const NUMBERS: &[(&str, f64)] = &[
     ("max_tokens", 8.0),
     ("min_p", 0.01),
     ("offset", 0.0),
-    // This must equal the token count of the completion that carries the episode.
+    // An episode's `sampled_tokens` must equal the token count of the completion that the episode
+    // is attached to.
     ("sampled_tokens", 2.0),
     ("slots", 4.0),
     ("start", 0.0),
@@ -129,8 +132,8 @@ fn encoded(field: &FieldDescriptorProto, path: &str) -> Vec<u8> {
         }
     };
     if field.label() == Label::Repeated && wire != WireType::LengthDelimited {
-        // Repeated fields get two numbers, of which the second is 0. `is_target` repeats its value
-        // instead, because there are two log-probs and each needs a target.
+        // A repeated numeric field gets two elements: the field's value and 0. `is_target` gets its
+        // value twice instead, because the message has two log-probs and each needs a target token.
         match field.name() {
             "is_target" => value.extend(value.clone()),
             _ => value.extend(vec![0; value.len()]),

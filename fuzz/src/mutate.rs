@@ -42,8 +42,8 @@ const WORDS: [&str; 16] = [
     "\u{fffd}\u{10ffff}",
 ];
 
-/// Returns the mutation with the given number, derived from one of `seeds`. The result is at most 1
-/// MiB long.
+/// Returns a corrupted copy of one of `seeds`, at most 1 MiB long. The same `number` always gives
+/// the same result.
 pub fn mutation(seeds: &[Vec<u8>], number: u64) -> Vec<u8> {
     let mut rng = ChaCha8Rng::seed_from_u64(number);
     let mut bytes = seeds.choose(&mut rng).cloned().unwrap_or_default();
@@ -82,7 +82,7 @@ fn once(bytes: &mut Vec<u8>, seeds: &[Vec<u8>], rng: &mut ChaCha8Rng) {
             bytes.splice(at..at, piece);
         }
         8 => {
-            // In text inputs, this replaces a whole word with a boundary value.
+            // Replace a whole word with a boundary value. This mutation is aimed at text formats.
             let word = |byte: &u8| byte.is_ascii_alphanumeric() || b"-+._".contains(byte);
             let from = bytes[..at].iter().rposition(|byte| !word(byte));
             let from = from.map_or(0, |from| from + 1);

@@ -9,7 +9,7 @@ pub fn rank_commands(bytes: &[u8]) -> Option<()> {
     trial::try_job(bytes, &BATCH_LIMITS).then_some(())
 }
 
-/// Returns a job with an adapter and two passes.
+/// Returns the seed input: a job for a data-parallel rank, with an adapter and two micro-batches.
 pub fn rank_commands_seeds() -> Vec<Vec<u8>> {
     vec![trial::job()]
 }
@@ -19,7 +19,7 @@ pub fn rank_messages(bytes: &[u8]) -> Option<()> {
     trial::try_answer(bytes).then_some(())
 }
 
-/// Returns a message with the gradient of one pass.
+/// Returns the seed input: a data-parallel rank's message with the gradient of one micro-batch.
 pub fn rank_messages_seeds() -> Vec<Vec<u8>> {
     vec![trial::answer()]
 }

@@ -232,13 +232,14 @@ pub fn verify_seeds() -> Vec<Vec<u8>> {
     ])
 }
 
-/// Parses the input as the manifest of a run in `run.store`.
+/// Parses the input as the manifest that lists a run's files in remote storage (`run.store`).
 pub fn manifest(bytes: &[u8]) -> Option<()> {
     let _ = Manifest::read(bytes).ok()?.bytes();
     Some(())
 }
 
-/// Returns a manifest with a two-part file and a link.
+/// Returns the seed input: a manifest with one symbolic link, and one file that is stored in two
+/// chunks.
 pub fn manifest_seeds() -> Vec<Vec<u8>> {
     texts([
         r#"{"format":1,"run_id":"a-1","step":3,"writer":"b:7","files":[{"path":"adapters/000003/a.json","size":5,

@@ -45,7 +45,7 @@ static VALID: LazyLock<ValidMessages> = LazyLock::new(|| ValidMessages {
     learner_ready: message("LearnerReady"),
 });
 
-/// A scheduler with a simulated scorer and journal, which both respond immediately.
+/// A scheduler whose reward scoring and on-disk log are simulated and respond immediately.
 struct SchedulerHarness {
     scheduler: Scheduler,
     now: Duration,
@@ -169,7 +169,7 @@ impl SchedulerHarness {
 }
 
 /// Feeds the input to the scheduler as a worker's messages, while a well-behaved worker and a
-/// learner are connected. It runs both on-policy and off-policy.
+/// learner are connected. Each input is tried with both on-policy and off-policy training.
 pub fn worker_stream(bytes: &[u8]) -> Option<()> {
     let mut accepted = true;
     for max_staleness in [0, 2] {
@@ -269,7 +269,7 @@ pub fn worker_commands(bytes: &[u8]) -> Option<()> {
     accepted.then_some(())
 }
 
-/// Returns a stream with a welcome and a sampling request.
+/// Returns the seed input: a stream with a Welcome message and a sampling request.
 pub fn worker_commands_seeds() -> Vec<Vec<u8>> {
     vec![stream("WorkerCommand", &["welcome", "sample"])]
 }
@@ -312,7 +312,7 @@ pub fn learner_commands(bytes: &[u8]) -> Option<()> {
     accepted.then_some(())
 }
 
-/// Returns a stream with a welcome and one batch.
+/// Returns the seed input: a stream with a Welcome message and one training batch.
 pub fn learner_commands_seeds() -> Vec<Vec<u8>> {
     let kinds = ["welcome", "begin_step", "group", "end_step"];
     vec![stream("LearnerCommand", &kinds)]
@@ -338,8 +338,8 @@ pub fn adapter_chunks(bytes: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Returns an upload in one chunk, an upload in two chunks, and an empty chunk that queries the
-/// stored offset followed by a partial upload.
+/// Returns three seed inputs: an upload in one chunk, an upload in two chunks, and a partial upload
+/// that starts with an empty chunk (which asks how many bytes the server already has).
 pub fn adapter_chunks_seeds() -> Vec<Vec<u8>> {
     let whole: v1::AdapterChunk = message("AdapterChunk");
     let chunk = |from: usize, to: usize| v1::AdapterChunk {

@@ -23,8 +23,9 @@ use std::{
 
 use tina_fuzz::{TARGETS, mutate::mutation};
 
-/// An input may use a fixed amount of memory plus an amount per input byte. JSON needs the most:
-/// `[[],[],...` takes 72 bytes for every 3.
+/// The fixed part of the memory limit for processing one input. The limit also grows with the
+/// input's size. JSON needs the most memory per byte: each 3-byte `[],` in `[[],[],...` takes 72
+/// bytes.
 const BASE_MEMORY: usize = 16 << 20;
 const MEMORY_PER_INPUT_BYTE: usize = 256;
 /// The time limit per input. It is generous enough for a heavily loaded machine.
@@ -157,7 +158,8 @@ fn valid_inputs_are_accepted() {
     let _alone = alone();
     for target in TARGETS {
         for (at, seed) in (target.seeds)().iter().enumerate() {
-            // For these targets only the first seed is required to be a complete model.
+            // For the `safetensors` and `shard_index` targets, only the first seed has to be a
+            // complete model.
             let in_part = ["safetensors", "shard_index"].contains(&target.name) && at > 0;
             let taken = (target.run)(seed).is_some();
             assert!(taken || in_part, "{}: input {at}", target.name);
@@ -165,8 +167,8 @@ fn valid_inputs_are_accepted() {
     }
 }
 
-/// Writes the valid inputs for cargo-fuzz to `TINA_FUZZ_CORPUS` (relative to this package's folder), or else to a temporary
-/// folder. Every target needs a folder of its own with at least one input.
+/// Writes the seed inputs for cargo-fuzz to `TINA_FUZZ_CORPUS` (relative to this package's folder),
+/// or else to a temporary folder. Every fuzz target needs its own folder with at least one input.
 #[test]
 fn corpus() {
     let _alone = alone();

@@ -10,8 +10,8 @@ use tina_model::{
 use super::{Bench, Decoding, GpuReport, decoding::tokens};
 use crate::Result;
 
-/// The errors allowed for bf16 rounding: in logits, relative to the largest logit; in log-probs,
-/// absolute; and in gradients, relative to their L2 norm.
+/// The tolerances for bf16 rounding error, in this order: for logits (relative to the largest
+/// logit), for log-probs (absolute), and for gradients (relative to their L2 norm).
 const TOLERANCES: [f32; 3] = [0.02, 0.05, 0.1];
 /// The prompt length and the number of repetitions, for a full run and for `--quick`. The full
 /// prompt is longer than the 256 keys that attention processes at a time.
@@ -138,7 +138,8 @@ fn compute(decoder: &Decoder, adapter: &Adapter, prompt: usize) -> Result<Output
     })
 }
 
-/// Counts the rows whose results differ bitwise from those in a batch of half the size.
+/// Checks batch invariance: counts the sequences whose decoding results change bitwise when the
+/// batch size is doubled.
 fn batch_size_mismatches(gpu: &Decoder, adapter: &Adapter) -> Result<usize> {
     let mut decoding = Decoding::new(gpu, Some(adapter), BATCH, 32)?;
     decoding.fill(BATCH)?;

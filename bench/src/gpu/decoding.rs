@@ -7,8 +7,8 @@ use tina_model::{
 
 use crate::Result;
 
-/// Tokens per KV cache page. This many decoding steps fit into the last page, so no slot has to
-/// copy a page.
+/// The number of tokens per KV cache page. Each sequence's last page has room for `PAGE` decoding
+/// steps, so no page has to be copied during a measurement.
 const PAGE: usize = 16;
 const SAMPLE_SPEC: SampleSpec = SampleSpec {
     distribution: Distribution::FULL,
@@ -69,7 +69,8 @@ impl<'a> Decoding<'a> {
         Ok(())
     }
 
-    /// Resets the first `count` slots to the end of their prompts.
+    /// Rewinds the first `count` sequences to the end of their prompts, discarding the decoded
+    /// tokens.
     pub(super) fn restart(&mut self, count: usize) -> Result<()> {
         for (slot, prompt) in self.prompts.iter().enumerate().take(count) {
             self.cache.release(slot);
@@ -78,7 +79,7 @@ impl<'a> Decoding<'a> {
         Ok(())
     }
 
-    /// Samples the next token in each of the first `count` slots.
+    /// Samples the next token of each of the first `count` sequences.
     pub(super) fn step(&mut self, count: usize) -> Result<Vec<Sampled>> {
         let mut logits = Vec::new();
         let tokens = tokens(self.decoder, count, 0);
@@ -99,8 +100,8 @@ impl<'a> Decoding<'a> {
         Ok(sampled_tokens.collect())
     }
 
-    /// For each power-of-two batch size up to `most`, counts the rows whose results differ bitwise
-    /// from those in a batch of half the size.
+    /// Checks batch invariance. For each power-of-two batch size up to `most`, counts the sequences
+    /// whose results differ bitwise from their results in a batch of half that size.
     pub(super) fn batch_size_mismatches(&mut self, most: usize) -> Result<Vec<(usize, usize)>> {
         let mut found = Vec::new();
         let mut before: Vec<Sampled> = Vec::new();

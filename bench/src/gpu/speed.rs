@@ -9,10 +9,11 @@ use tina_model::{Distribution, ForwardOptions, PackedRows, PassShape, SavePolicy
 use super::{Bench, Decoding, GpuReport, decoding::tokens};
 use crate::Result;
 
-/// The number of timed decoding steps, and of the untimed steps before them.
+/// The number of timed decoding steps. The same number of untimed steps runs first.
 const STEPS: usize = 11;
 const WARM_UP: usize = 3;
-/// The training pass has one prompt of this length, shared by several completions.
+/// The prompt length, in tokens, of the training benchmark. Several completions share the one
+/// prompt.
 const PROMPT: usize = 64;
 const COMPLETIONS: usize = 4;
 

@@ -35,10 +35,10 @@ use assembly::Assembly;
 
 /// The number of adapter bytes in one gRPC message.
 pub const CHUNK_BYTES: usize = 512 << 10;
-/// The largest adapter that is accepted: twice the size of one with rank 128 on all seven
-/// projections of a 7B model.
+/// The largest accepted adapter size in bytes. The limit is twice the size of a rank-128 LoRA
+/// adapter on all seven projections of a 7B model.
 pub const MAX_ADAPTER_BYTES: u64 = 4 << 30;
-/// A transfer fails after this many consecutive attempts without progress.
+/// The number of consecutive attempts without progress after which an adapter transfer fails.
 const MAX_ATTEMPTS_WITHOUT_PROGRESS: u32 = 6;
 
 /// An adapter transfer failed. `version` is the requested policy version.
@@ -46,7 +46,8 @@ const MAX_ATTEMPTS_WITHOUT_PROGRESS: u32 = 6;
 pub enum TransportError {
     #[error(transparent)]
     BadDigest(#[from] BadDigest),
-    /// The content doesn't match the digest in the version's name.
+    /// The SHA-256 of the received adapter differs from the digest that identifies its policy
+    /// version.
     #[error("adapter {version}: checksum mismatch: the received data has SHA-256 {found}")]
     WrongContent {
         version: String,
@@ -85,15 +86,15 @@ pub struct GrpcTransport {
     chunk_deadline: Duration,
 }
 
-/// The reason why a transfer attempt ended before the adapter was complete.
+/// The reason why a transfer attempt ended before the whole adapter was transferred.
 enum AttemptError {
-    /// Another attempt may succeed.
+    /// A temporary failure, such as a broken stream, after which a retry may succeed.
     Transient(String),
     Permanent(TransportError),
 }
 
-/// Awaits an RPC about `version` with a timeout. `what` names the expected response in the timeout
-/// error.
+/// Awaits an RPC that transfers the adapter `version`, with a timeout. `what` describes the
+/// expected response, for use in the timeout error.
 async fn within<T>(
     deadline: Duration,
     what: &str,
@@ -175,7 +176,8 @@ impl GrpcTransport {
         }
     }
 
-    /// Refuses adapters above this many bytes, before anything is allocated for them.
+    /// Sets the maximum adapter size in bytes. Larger adapters are rejected before memory is
+    /// allocated for them.
     #[must_use]
     pub fn with_limit(mut self, bytes: u64) -> Self {
         self.limit = bytes;
@@ -201,7 +203,8 @@ impl GrpcTransport {
         Ok(())
     }
 
-    /// Sends the bytes that the server lacks, and returns how many bytes the server has afterwards.
+    /// Makes one upload attempt: sends the part of the adapter that the server doesn't have yet,
+    /// and returns how many bytes the server has afterwards.
     async fn publish_once(
         &self,
         version: &PolicyVersion,
@@ -315,7 +318,8 @@ pub fn chunks(
     Ok(stream::iter(chunk_iter(version, bytes, offset).map(Ok)))
 }
 
-/// The first chunk carries the version. All chunks carry offset and total.
+/// Splits an adapter into chunks. Every chunk carries its offset and the adapter's total size, and
+/// the first chunk also carries the policy version.
 fn chunk_iter(
     version: PolicyVersion,
     bytes: Arc<[u8]>,

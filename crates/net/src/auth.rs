@@ -1,7 +1,7 @@
 //! Authentication and role-based authorization.
 //!
-//! - [`Role`] and [`Roles`] define the roles, and [`allowed_roles`] lists those that may make a
-//!   call.
+//! - [`Role`] and [`Roles`] define the kinds of caller (worker, learner, reader and operator), and
+//!   [`allowed_roles`] lists which of them may call each method.
 //! - [`TokenCheck`] verifies the shared secret and the role tokens derived from it.
 //! - [`certificate_roles`] reads the roles from a client certificate.
 //! - [`AuthGate`] wraps a service with all of these checks.

@@ -1,4 +1,5 @@
-//! Exponential backoff with jitter. This module is pure: the caller sleeps, and provides the seed.
+//! Exponential backoff with jitter. This module only computes the delays: the caller provides the
+//! random seed and does the sleeping.
 
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ const INITIAL_DELAY: Duration = Duration::from_millis(200);
 /// The default maximum delay.
 pub const MAX_DELAY: Duration = Duration::from_secs(10);
 
-/// Produces random delays between half of a growing ceiling and the ceiling, so that processes
-/// which lost the same server don't all reconnect at once.
+/// Produces exponentially growing retry delays. Each delay is random, between 50% and 100% of the
+/// current upper bound, so that processes that lost the same server don't all reconnect at once.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     longest: Duration,

@@ -31,12 +31,12 @@ pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout for the response to a ping.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A coordinator's address, and what to authenticate with.
+/// A coordinator's address, and the credentials for connecting to it.
 #[derive(Clone, Default)]
 pub struct ClientOptions {
     /// `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`.
     pub url: String,
-    /// The shared secret, or a role's token.
+    /// The bearer token: either the cluster's shared secret, or a per-role token derived from it.
     pub token: Option<String>,
     /// The CA certificate (PEM) that signed the coordinator's certificate. Setting it enables TLS.
     pub ca_pem: Option<Vec<u8>>,

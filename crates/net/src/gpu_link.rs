@@ -34,14 +34,15 @@ use tina_proto::version::{hex, sha256};
 
 /// The size of an `ncclUniqueId`.
 pub const UNIQUE_ID_BYTES: usize = 128;
-/// Selects the network interface of NCCL's own sockets. Tina requires it to be set (to `lo`),
-/// because by default NCCL listens, without authentication, on an interface that other machines can
-/// reach.
+/// The environment variable that selects the network interface of NCCL's sockets. Tina requires it
+/// to be set (to `lo`), because by default NCCL listens, without authentication, on an interface
+/// that other machines can reach.
 pub const INTERFACE_VARIABLE: &str = "NCCL_SOCKET_IFNAME";
 /// The timeout for one transfer, including the wait for the peer.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// A process's role in a link. The role is fixed for the lifetime of the link.
+/// Whether a process is the sender or the receiver of a two-rank NCCL communicator. The direction
+/// never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     /// The process provides the data.
@@ -56,7 +57,8 @@ pub trait NcclBackend {
     /// Creates an NCCL unique id of [`UNIQUE_ID_BYTES`] bytes for a new link.
     fn get_unique_id(&mut self) -> Result<Vec<u8>, String>;
 
-    /// Joins the link, or reuses its communicator, and sends or receives one file.
+    /// Sends or receives one file over the two-rank communicator whose NCCL unique id is `link`.
+    /// The communicator is created on first use, and reused afterwards.
     fn transfer(&mut self, link: &[u8], side: Side, bytes: Vec<u8>) -> Result<Vec<u8>, String>;
 }
 
@@ -72,7 +74,8 @@ pub struct NcclTransport {
 }
 
 enum Thread {
-    /// The thread has not started. The function is called on that thread to create the backend.
+    /// The NCCL thread has not started yet. The variant holds the function that will create the
+    /// backend on that thread.
     Unused(Open),
     Running(mpsc::Sender<Job>),
     Off,
@@ -94,7 +97,8 @@ impl NcclTransport {
         }
     }
 
-    /// Creates the unique id of a new link. The id is empty if NCCL is unavailable.
+    /// Creates the NCCL unique id for a new two-rank communicator. The id is empty if NCCL is
+    /// unavailable.
     pub async fn unique_id(&self) -> Vec<u8> {
         self.run(|backend| backend.get_unique_id())
             .await
@@ -135,8 +139,9 @@ impl NcclTransport {
         .await
     }
 
-    /// Runs `work` on the NCCL thread. The state is `Off` until the work succeeds, so NCCL stays
-    /// disabled after a failure or a cancelled wait, when the thread may be stuck.
+    /// Runs `work` on the NCCL thread. The state is set to `Off` first and restored only on
+    /// success. NCCL therefore stays disabled after a failure or a cancellation, either of which
+    /// may leave the thread stuck.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut dyn NcclBackend) -> Result<T, String> + Send + 'static,
@@ -184,7 +189,10 @@ fn start(open: Open) -> Result<mpsc::Sender<Job>, String> {
 
 fn check(link: &[u8], bytes: u64) -> Result<(), String> {
     if link.len() != UNIQUE_ID_BYTES {
-        return Err(format!("invalid NCCL unique id of {} bytes", link.len()));
+        return Err(format!(
+            "invalid NCCL unique id of {} bytes; expected 128 bytes",
+            link.len()
+        ));
     }
     if bytes == 0 || bytes > MAX_ADAPTER_BYTES {
         return Err(format!(

@@ -1,4 +1,5 @@
-//! Describes this machine and its device for the Hello message of each role.
+//! Describes this machine and its compute device, for the Hello message that a worker or learner
+//! sends when it connects.
 
 use std::fs;
 
@@ -32,8 +33,8 @@ pub fn address() -> String {
     format!("{}:{}", name(), crate::platform::process_id())
 }
 
-/// Describes the device "cpu" or "cuda:N": its name, the numerics where they are known, and for a
-/// CPU the number of threads.
+/// Describes the device "cpu" or "cuda:N": its model name, the caller's description of its
+/// floating-point behaviour (`numerics`, if known), and for a CPU the number of threads.
 pub fn device_info(device: &str, numerics: String, threads: usize) -> DeviceInfo {
     let name = match device.strip_prefix("cuda") {
         None => fs::read_to_string("/proc/cpuinfo")

@@ -3,7 +3,8 @@
 //!
 //! - [`client`]: connects to a coordinator, with timeouts, keep-alive, size limits, TLS and
 //!   credentials.
-//! - [`session`]: keeps a role's command stream open, and reconnects when it breaks.
+//! - [`session`]: keeps the command stream of a worker or learner open, and reconnects when it
+//!   breaks.
 //! - [`backoff`]: computes the delay before a retry.
 //! - [`listener`]: opens and serves a port, and refuses insecure settings.
 //! - [`auth`]: authenticates callers and checks their roles.

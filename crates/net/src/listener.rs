@@ -174,8 +174,8 @@ impl Listener {
         format!("{}://{}", self.scheme, self.local_address())
     }
 
-    /// Returns a server to add services to, and the policy that their
-    /// [gates](crate::auth::AuthGate) enforce.
+    /// Returns a server to add services to, and the authorization policy to enforce by wrapping
+    /// each service in an [`AuthGate`](crate::auth::AuthGate).
     pub fn server(&self) -> (Server, AuthPolicy) {
         (self.server.clone(), self.admission.clone())
     }
@@ -190,8 +190,8 @@ impl Listener {
     }
 }
 
-/// Checks that a port may be opened on this address. `known` means that callers authenticate with a
-/// token or a certificate, and `private` that TLS is on or the user trusts the network.
+/// Checks that it is safe to listen on `address`. `known` is true if callers must authenticate with
+/// a token or a certificate. `private` is true if TLS is on or the user trusts the network.
 fn may_listen(address: SocketAddr, known: bool, private: bool) -> Result<(), ListenError> {
     if is_loopback(address.ip()) {
         Ok(())

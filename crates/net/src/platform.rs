@@ -27,7 +27,7 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// A simulated network and its timing.
 pub trait World: Send + Sync {
-    /// Connects the calling host to a port of another.
+    /// Opens a simulated connection from the calling host to `host:port`.
     fn dial(&self, host: &str, port: u16) -> BoxFuture<'static, io::Result<Connection>>;
 
     /// Listens on a port of the calling host.
@@ -56,7 +56,7 @@ pub fn simulate(world: Arc<dyn World>) -> Simulation {
     Simulation(())
 }
 
-/// Ends the simulation of this thread when it is dropped.
+/// A guard that ends the current thread's network simulation when it is dropped.
 #[derive(Debug)]
 pub struct Simulation(());
 
@@ -99,7 +99,7 @@ impl Socket {
 }
 
 /// Serves incoming connections until `stop` completes. The task ends when all calls have ended. All
-/// roles share this non-generic function, because a tonic server is slow to compile.
+/// of Tina's servers share this non-generic function, because a tonic server is slow to compile.
 pub fn serve(
     router: Router,
     socket: Socket,

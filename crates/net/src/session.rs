@@ -1,5 +1,5 @@
-//! The connection from a role to the server that sends it commands. Workers, the learner and
-//! data-parallel ranks all use [`run`].
+//! The connection from a client process to the server that sends it commands. Such a client is
+//! called a role: a rollout worker, the learner or a data-parallel rank. All of them use [`run`].
 //!
 //! 1. The role connects, opens the stream and sends Hello.
 //! 2. [`Role::serve`] receives commands. The first must come within 30 s.
@@ -8,8 +8,9 @@
 //!    and gives up.
 //! 4. On shutdown the role sends Goodbye, so that the server doesn't treat the exit as a crash.
 //!
-//! A role keeps its state (model, adapter, completions) across sessions. Every wait has a timeout,
-//! except the wait for the next command, where the connection's keep-alive detects a dead peer.
+//! A client keeps its state (model, adapter, completions) when it reconnects. Every wait has a
+//! timeout, except the wait for the next command, where the connection's keep-alive detects a dead
+//! peer.
 
 use std::{
     convert::Infallible,
@@ -38,16 +39,17 @@ use crate::{
 const WELCOME_DEADLINE: Duration = Duration::from_secs(30);
 /// How long a send may block on a full stream.
 const SEND_DEADLINE: Duration = Duration::from_secs(30);
-/// How long the server may take to read a role's last message and close the stream.
+/// How long the server may take to read a client's last message and close the stream.
 const FAREWELL_DEADLINE: Duration = Duration::from_secs(2);
 /// The minimum and maximum heartbeat interval that a server may request, in milliseconds.
 const HEARTBEAT_MS: (u32, u32) = (100, 60_000);
 /// The capacity of the queue of outgoing messages.
 const OUTGOING: usize = 16;
 
-/// A role's outgoing messages, as the stream type that its gRPC client takes.
+/// A client's outgoing messages, as the stream type that tonic takes.
 pub type Messages<M> = ReceiverStream<M>;
-/// The stream of commands from a server. `None` is a command that this version doesn't know.
+/// The stream of commands from a server. A `None` item is a command that this version of Tina
+/// doesn't know.
 pub type Commands<C> = BoxStream<'static, Result<Option<C>, Status>>;
 
 /// Converts a response stream into commands. `inner` extracts the command from each message.
@@ -58,14 +60,15 @@ pub fn commands<M: Send + 'static, C: 'static>(
     opened.into_inner().map_ok(inner).boxed()
 }
 
-/// The role-specific part of a session.
+/// The behaviour that differs between the kinds of client: rollout worker, learner and
+/// data-parallel rank.
 pub trait Role: Send + Sized {
     type Message: Send + 'static;
     type Command: Send + 'static;
-    /// An error that stops the role before the run has ended.
+    /// An error that stops the client before the training run has ended.
     type Error: From<SessionError> + fmt::Display + Send;
 
-    /// The role's name in messages, such as "worker".
+    /// The name of this kind of client in log and error messages, such as "worker".
     const NAME: &'static str;
     /// The maximum delay before reconnecting.
     const LONGEST_WAIT: Duration = backoff::MAX_DELAY;
@@ -73,7 +76,7 @@ pub trait Role: Send + Sized {
     /// Describes the server for messages, such as "the coordinator at URL".
     fn server(&self) -> String;
 
-    /// Returns the current connection options. After an error the role retries later.
+    /// Returns the current connection options. If this method fails, the client tries again later.
     fn client(&self) -> Result<ClientOptions, String>;
 
     fn hello(&mut self) -> Self::Message;
@@ -90,13 +93,14 @@ pub trait Role: Send + Sized {
         session: &mut Session<Self>,
     ) -> impl Future<Output = Result<Infallible, End<Self::Error>>> + Send;
 
-    /// The message that reports an error to the server. `None` means that the service has no such
-    /// message.
+    /// Returns the message that reports an error to the server, or `None` if the service has no
+    /// such message.
     fn error_message(_error: &Self::Error) -> Option<Self::Message> {
         None
     }
 
-    /// The message that announces an orderly exit. `None` means that the service has no such message.
+    /// Returns the message that announces an orderly exit, or `None` if the service has no such
+    /// message.
     fn goodbye() -> Option<Self::Message> {
         None
     }
@@ -122,13 +126,13 @@ pub fn is_refusal(code: Code) -> bool {
 
 #[derive(Debug)]
 pub enum End<E> {
-    /// The run is over.
+    /// The server ended the training run. The string is the reason that it gave.
     Stopped(String),
     /// This process received a shutdown request.
     Shutdown,
     /// The stream broke, and reconnecting may help.
     Lost(String),
-    /// Trying again would not help.
+    /// A permanent error occurred, so reconnecting would not help.
     Failed(E),
 }
 
@@ -144,7 +148,7 @@ impl<E> From<E> for End<E> {
     }
 }
 
-/// A session error that stops the role.
+/// A connection error that makes the client (a worker, learner or rank) exit.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
     /// The connection options are invalid.
@@ -168,10 +172,10 @@ pub enum SessionError {
     },
 }
 
-/// The reason why a role exited without an error.
+/// The reason why a client (a worker, learner or rank) exited without an error.
 #[derive(Debug)]
 pub enum Exit {
-    /// The server ended the run, for this reason.
+    /// The server ended the training run. The string is the reason that it gave.
     RunOver(String),
     /// This process received a shutdown request before the run was over.
     Shutdown,
@@ -232,7 +236,8 @@ pub async fn run<R: Role>(
     }
 }
 
-/// Runs one session from connecting to its end. Also returns whether any command was received.
+/// Connects to the server and executes its commands until the session ends. Returns how the session
+/// ended, and whether any command was received.
 async fn run_session<R: Role>(
     role: &mut R,
     mut shutdown: Pin<&mut impl Future<Output = ()>>,
@@ -266,7 +271,7 @@ pub struct Session<R: Role> {
     server: String,
     messages: mpsc::Sender<R::Message>,
     commands: Commands<R::Command>,
-    /// The deadline for the first command, or `None` once it has arrived.
+    /// The deadline for the server's first command, or `None` once that command has arrived.
     welcome_by: Option<Instant>,
     adapters: GrpcTransport,
 }
@@ -340,8 +345,8 @@ impl<R: Role> Session<R> {
         }
     }
 
-    /// Sends the role's last message, and waits until the server ends the stream. Without this wait the
-    /// process could exit while the message is still in a buffer.
+    /// Sends the client's last message, and waits until the server ends the stream. Without this
+    /// wait the process could exit while the message is still in a buffer.
     async fn close_with(&mut self, last: R::Message) {
         let delivered = async {
             if self.messages.send(last).await.is_ok() {
@@ -376,7 +381,8 @@ fn ended<R: Role>(server: String, status: Status, welcomed: bool) -> End<R::Erro
     End::Failed(refused.into())
 }
 
-/// Creates the heartbeat timer with the interval from the Welcome message. 0 means one second.
+/// Creates the heartbeat timer. `every_ms` is the interval that the server requested in its Welcome
+/// message, where 0 means one second.
 pub fn heartbeats(every_ms: u32) -> Interval {
     let (least, most) = HEARTBEAT_MS;
     let every = match every_ms {

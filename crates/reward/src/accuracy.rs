@@ -64,8 +64,8 @@ impl Rule for Accuracy {
         };
         let correct = match self.compat {
             Some(Compat::OpenR1Base) => Ok(outcome.is_correct_as_published()),
-            // The published code scores 0 if there is a reference answer but verification is
-            // inconclusive.
+            // The published reward functions that `compat` reproduces give 0 if there is a
+            // reference answer but verification is inconclusive.
             Some(_) if !outcome.lacks_reference() => Ok(outcome == VerifyOutcome::Equal),
             _ => outcome.correctness(),
         };
@@ -73,7 +73,8 @@ impl Rule for Accuracy {
     }
 }
 
-/// Implements the rewards that return the result of the verifier of the same name.
+/// Implements [`Rule`] for the `boxed` and `numeric` rewards, each of which only runs the verifier
+/// with the same name.
 macro_rules! verifier_rewards {
     ($($rule:ident),*) => {$(
         impl Rule for $rule {

@@ -53,7 +53,7 @@ const LINES: [&str; 6] = [
     "\n```\n{",
     "\n```\n[",
 ];
-/// Separates a function's name from its arguments.
+/// The marker that separates a function's name from its arguments, as in `add[ARGS]{"a": 1}`.
 const ARGUMENTS: &str = "[ARGS]";
 const CALL_ID: &str = "[CALL_ID]";
 const SEPARATOR: &str = "<｜tool▁sep｜>";
@@ -91,8 +91,9 @@ impl fmt::Display for ParsedToolCall {
     }
 }
 
-/// Returns the number of bytes of `text` before `mark`. A partial marker at the end of the text
-/// also counts as a match.
+/// Returns the byte offset of the first `mark` in `text`, or the length of `text` if there is none.
+/// An incomplete marker at the end of the text, such as `<tool` for `<tool_call>`, also counts as a
+/// match.
 pub fn before(text: &str, mark: &str) -> usize {
     let begun = || {
         let mut lengths = mark.char_indices().map(|(at, _)| at).rev();
@@ -101,9 +102,9 @@ pub fn before(text: &str, mark: &str) -> usize {
     text.find(mark).unwrap_or_else(begun)
 }
 
-/// Returns the length of the prefix of a partial output that can't belong to a tool call, and so is
-/// safe to stream. Trailing whitespace is held back, since a call may follow it. `begins` is true
-/// if `text` starts at the beginning of the output.
+/// Returns how many leading bytes of an unfinished output are safe to stream to the client, because
+/// they can't be part of a tool call. Trailing whitespace is held back, since a call may follow it.
+/// `begins` is true if `text` starts at the beginning of the output.
 pub fn streamable_text_len(text: &str, begins: bool, tools: &[Value]) -> usize {
     if opens_call(text.trim_start()) {
         return 0;
@@ -113,13 +114,15 @@ pub fn streamable_text_len(text: &str, begins: bool, tools: &[Value]) -> usize {
     text[..end].trim_end().len()
 }
 
-/// Returns the number of bytes before the first line that may be a tool call without a marker.
+/// Returns the byte offset of the first line that may be a bare tool call, which is a call without
+/// an opening marker such as `<tool_call>`.
 fn before_line(text: &str, begins: bool, tools: &[Value]) -> usize {
     let functions = tools.iter().map(|tool| &tool["function"]);
     let names = functions.filter_map(|function| function["name"].as_str());
     let python = names.map(|name| format!("\n{name}("));
     let lines: Vec<String> = LINES.map(str::to_owned).into_iter().chain(python).collect();
-    // The first line has no line break before it.
+    // The patterns start with a line break, which the output's first line lacks, so match that line
+    // without it.
     let is_first = |line: &String| before(text.trim_start(), &line[1..]) == 0;
     if begins && lines.iter().any(is_first) {
         return 0;
@@ -139,7 +142,8 @@ pub fn calls(answer: &str, tools: &[Value]) -> Option<(usize, Vec<ParsedToolCall
     }
     let read = |start: usize| Some((start, ToolCallParser { tools }.calls(&reply[start..])?));
     let marked = first_mark(reply);
-    // A call without a marker must name a known function. Its arguments may contain markers.
+    // A call without a marker such as `<tool_call>` must name a known function. A marker that comes
+    // later may just be text in that call's arguments.
     let line = before_line(reply, begin == 0, tools);
     let line = Some(line).filter(|line| marked.is_none_or(|mark| *line < mark));
     let is_known = |call: &ParsedToolCall| reader::find(tools, &call.name).is_some();

@@ -20,8 +20,9 @@ choices! {
 }
 
 impl Compat {
-    /// The implementations that count characters instead of tokens, swap the verifier's arguments
-    /// and don't clip curves.
+    /// The older reward implementations: the Tina paper's code and both Open-R1 versions. They
+    /// measure length in characters instead of tokens, swap the verifier's arguments, and don't
+    /// clip their reward curves.
     pub(crate) const EARLY: [Self; 3] = [Self::Tina, Self::OpenR1, Self::OpenR1Base];
 
     /// Returns whether `compat` is one of [`Compat::EARLY`].
@@ -34,11 +35,14 @@ impl Compat {
         |compat| {
             let other = compat.filter(|compat| !known.contains(compat))?;
             let name = other.as_str();
-            Some(format!("{name:?} has no implementation of this reward"))
+            Some(format!(
+                "{name:?} has no implementation of this reward, so `compat` can't reproduce that library's scores; remove `compat`, or set it to a library that implements the reward"
+            ))
         }
     }
 
-    /// Checks the `compat` key of a reward that the early implementations and TRL provide.
+    /// Validates the `compat` key of a reward that the Tina paper's code, Open-R1 and TRL all
+    /// implement.
     pub(crate) fn early_or_trl(compat: &Option<Self>) -> Option<String> {
         Self::one_of(&Self::ALL[..4])(compat)
     }

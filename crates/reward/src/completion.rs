@@ -9,7 +9,8 @@ use crate::{Compat, ReferenceAnswer, Verifier};
 /// The available information about a completion's tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompletionTokens<'a> {
-    /// Nothing is known, so rewards that count tokens leave the completion unscored.
+    /// Neither the token ids nor their count is known, so rewards that count tokens leave the
+    /// completion unscored.
     Unknown,
     /// The number of tokens, including the stop token.
     Count(usize),
@@ -37,7 +38,8 @@ pub struct CompletionView<'a> {
     pub prompt: &'a str,
     /// True if the completion was truncated by the token limit.
     pub truncated: bool,
-    /// Each verifier runs only once per completion, however many rewards use it.
+    /// The cached verifier results, so that each verifier runs only once per completion even if
+    /// several rewards use it.
     pub outcomes: OutcomeCache,
 }
 
@@ -88,9 +90,10 @@ impl CompletionView<'_> {
         count.ok_or_else(|| "the completion's token count is unknown".to_owned())
     }
 
-    /// Returns the length in tokens and whether the answer is correct, or the reason why either is
-    /// unknown. The early implementations measure the length in characters (Unicode scalar values,
-    /// like Python), and count every answer as correct if there is no reference answer.
+    /// Returns the completion's length in tokens and whether its answer is correct, or the reason
+    /// why either is unknown. If `compat` selects the Tina paper's code or Open-R1, the length is
+    /// in characters (like Python's `len`), and every answer counts as correct if there is no
+    /// reference answer.
     pub(crate) fn measure(
         &self,
         verifier: Verifier,
@@ -147,8 +150,8 @@ mod tests {
                 assert_eq!(score(rule, prompt, text), scored(expected), "{at} {prompt}");
             }
         }
-        // The prompt may open the tag with a newline, or open and close it, as when thinking is
-        // disabled.
+        // The prompt may end with `<think>` and a newline, or with an already closed `<think>`
+        // block, as it does when thinking is disabled.
         assert_eq!(score(&open_r1, "?<think>\n", &text[1..]), scored(1.0));
         let closed = "assistant\n<think>\n\n</think>\n\n";
         assert_eq!(score(&think, closed, "4"), scored(1.0));

@@ -10,7 +10,8 @@ use tina_config_schema::section;
 
 use crate::{Compat, CompletionView, RewardScore, Rule, RuleOutput, Verifier, VerifierName};
 
-/// The default `max_len` of the early implementations, in characters.
+/// The default `max_len`, in characters, of the cosine reward in the Tina paper's code and in
+/// Open-R1.
 const EARLY_MAX_LEN: u64 = 1000;
 
 section! {

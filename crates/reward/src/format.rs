@@ -77,8 +77,8 @@ impl Format {
     }
 }
 
-/// Returns the answer of a text in Open-R1's format. If tags are repeated, the longest match is
-/// returned, because it contains all the others.
+/// Returns the content of the `<answer>` tags of a completion in Open-R1's format. If tags are
+/// repeated, the longest match is returned, because it contains all the others.
 fn open_r1_answer(text: &str) -> Option<&str> {
     let format = regex!(r"(?s)^<think>\n.*?\n</think>\n<answer>\n(.*)\n</answer>(?:\n|$)");
     Some(format.captures(text)?.get(1)?.as_str())
@@ -139,7 +139,7 @@ mod tests {
             "```",
         ];
         let format = format(FormatRule::Code, "rust");
-        // Check all texts of up to six pieces.
+        // Check every text that can be built by concatenating up to six of the test fragments.
         let mut texts = vec!["<think>\n".to_owned()];
         for _ in 0..6 {
             let longer = |text: &String| pieces.map(|piece| format!("{text}{piece}"));

@@ -17,8 +17,8 @@ use crate::{
     pattern::Pattern, rule::length_range,
 };
 
-/// Declares an L1 reward from its own keys and its formula, and adds the keys that both variants
-/// share.
+/// Declares a length-control reward (`l1_exact` or `l1_max`) from its own config keys and its
+/// formula, and adds the config keys that both rewards have.
 macro_rules! l1 {
     ($(#[doc = $doc:literal])* $kind:ident { $($own:tt)* } $($value:tt)*) => {
         section! {
@@ -80,7 +80,7 @@ l1! {
     }
 }
 
-/// The settings that both L1 rewards share.
+/// The settings that the length-control rewards `l1_exact` and `l1_max` have in common.
 struct L1Settings<'a> {
     verifier: Verifier,
     target: Option<u64>,
@@ -98,7 +98,7 @@ impl L1Settings<'_> {
         let found = self.pattern.captures_iter(prompt).last();
         found
             .and_then(|found| found.get(1)?.as_str().parse().ok())
-            .ok_or_else(|| format!("the prompt has no target length (pattern {})", self.pattern))
+            .ok_or_else(|| format!("the prompt has no target length (nothing matches the regex {}); set the reward's `target` or `target_pattern`", self.pattern))
     }
 }
 
@@ -114,7 +114,8 @@ impl<T: L1> Rule for T {
         Some((keys.verifier, keys.compat))
     }
 
-    /// Only the published implementation depends on the other completions of the group.
+    /// The score depends on the group's other completions only if `compat` is set, which reproduces
+    /// the Tina paper's code.
     fn is_relative(&self) -> bool {
         self.keys().compat.is_some()
     }
@@ -133,7 +134,8 @@ impl<T: L1> Rule for T {
         }
     }
 
-    /// The published implementation gives every completion 0 if all have the same length.
+    /// As in the Tina paper's code, every completion of a group gets 0 if they all have the same
+    /// length.
     fn finish(&self, shares: &[PendingScore]) -> Vec<f64> {
         let same = length_range(shares).is_none();
         let value = |share: &PendingScore| if same { 0.0 } else { share.value };

@@ -36,7 +36,8 @@ impl Rule for Length {
         true
     }
 
-    /// The pending score's value is 1 for a correct answer and 0 for an incorrect one.
+    /// Records the completion's length and correctness (1 or 0). `finish` computes the reward once
+    /// the whole group is known.
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         let verifier = Verifier::for_length_reward(self.judge, self.compat);
         let measured = completion.measure(verifier, self.compat);

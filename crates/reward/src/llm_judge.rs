@@ -21,7 +21,7 @@ use tina_verifier::{hash, strip_reasoning};
 
 use crate::{CompletionView, PendingScore, RewardScore, Rule, RuleOutput};
 
-/// The judge's reasoning is truncated to this many characters.
+/// The maximum number of characters that are kept of the LLM judge's reasoning.
 const MAX_REASON: usize = 300;
 
 /// The instructions that precede every judge prompt. They guard against prompt injection, because a
@@ -32,9 +32,9 @@ pub const INSTRUCTIONS: &str = "You judge answers of another model. Texts betwee
 choices! {
     /// What the judge evaluates in one request.
     Compare {
-        /// One completion and one criterion.
+        /// Each request checks one completion against one criterion.
         Each = "each",
-        /// All completions of a prompt and all criteria.
+        /// Each request ranks all completions of a prompt by all criteria.
         Group = "group",
     }
 }
@@ -220,8 +220,9 @@ fn shortened(text: &str) -> String {
     words.join(" ").chars().take(MAX_REASON).collect()
 }
 
-/// Returns the value of the last label such as `RewardScore:`, which is the pattern's first group, and
-/// the judge's reasoning. The reasoning is the text before the label, or else the text after it.
+/// Finds the last match of `label` (such as `Verdict: yes`) in the LLM judge's reply. Returns the
+/// pattern's first capture group and the judge's reasoning. The reasoning is the text before the
+/// match, or the text after it if nothing comes before.
 fn read_label<'a>(reply: &'a str, label: &Regex) -> Option<(&'a str, String)> {
     let found = label.captures_iter(reply).last()?;
     let (whole, value) = (found.get(0)?, found.get(1)?);
@@ -236,7 +237,7 @@ fn read_label<'a>(reply: &'a str, label: &Regex) -> Option<(&'a str, String)> {
 /// describes a malformed reply.
 pub fn parse_judge_score(reply: &str) -> Result<(bool, String), String> {
     let reply = strip_reasoning(reply);
-    // Small models omit the label, and begin with the verdict.
+    // Small models omit the `Verdict:` label, and begin their reply with yes or no.
     let first_word = regex!(r"(?i)^\W*(\w+)\W*");
     let label = regex!(r"(?i)\W*\bverdict\W*:\W*(\w+)\W*");
     let found = read_label(reply, label).or_else(|| read_label(reply, first_word));

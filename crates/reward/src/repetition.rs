@@ -29,7 +29,7 @@ section! {
 }
 
 fn no_bonus(value: &f64) -> Option<String> {
-    let wrong = "must be 0 or less: it is added to the other rewards";
+    let wrong = "must be 0 or less, because the penalty is added to the other rewards";
     (*value > 0.0).then(|| format!("max_penalty is {value}: {wrong}"))
 }
 

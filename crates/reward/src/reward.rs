@@ -115,7 +115,7 @@ section! {
 /// One configured reward function of a run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reward {
-    /// The reward's name in the journal and in metrics.
+    /// The reward's name in logs and metrics.
     pub name: String,
     pub weight: f64,
     /// How to handle a completion that this reward can't score.
@@ -175,7 +175,7 @@ impl FromNode for Reward {
                 continue;
             }
             let takes = match kind.keys() {
-                [] => "none of its own".to_owned(),
+                [] => "only the keys that all rewards have".to_owned(),
                 own => own.join(", "),
             };
             let message = format!("kind {name:?} takes no `{key}`; it takes {takes}");

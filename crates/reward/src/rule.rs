@@ -4,14 +4,14 @@ use crate::{Compat, CompletionTokens, CompletionView, RewardScore, Verifier};
 
 /// A reward function: it declares which inputs it needs, and scores completions.
 pub trait Rule {
-    /// Returns the verifier and `compat` of a reward that combines correctness with length, or
-    /// `None` for any other reward.
+    /// If the reward depends on both correctness and length, returns its verifier and its `compat`
+    /// setting. Returns `None` for any other reward.
     fn weighs_lengths(&self) -> Option<(Verifier, Option<Compat>)> {
         None
     }
 
-    /// Returns the token information that this reward needs. The early implementations count
-    /// characters, so they only need the text.
+    /// Returns the token information that this reward needs. A reward that reproduces the Tina
+    /// paper's code or Open-R1 counts characters, so it only needs the text.
     fn needs(&self) -> TokenNeeds {
         match self.weighs_lengths() {
             Some((_, compat)) if !Compat::is_early(compat) => TokenNeeds::Count,
@@ -24,7 +24,7 @@ pub trait Rule {
         self.weighs_lengths().map(|(verifier, _)| verifier)
     }
 
-    /// Returns whether the reward is 1 exactly for correct answers, so that it can measure
+    /// Returns whether the reward is 1 if and only if the answer is correct, so that it can measure
     /// accuracy.
     fn measures_accuracy(&self) -> bool {
         self.verifier().is_some() && self.weighs_lengths().is_none()
@@ -38,7 +38,8 @@ pub trait Rule {
     /// Fills in unset keys whose defaults depend on the maximum completion length in tokens.
     fn apply_defaults(&mut self, _max_tokens: u64) {}
 
-    /// Checks that the keys are consistent. Returns an offending key and the error message.
+    /// Checks that the reward's config keys are consistent with each other. If they are not,
+    /// returns the offending key and an error message.
     fn validate(&self) -> Option<(&'static str, &'static str)> {
         None
     }
@@ -47,14 +48,15 @@ pub trait Rule {
     /// the math verifier, which has a fixed work budget.
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput;
 
-    /// Computes a group's final scores from the pending scores of its scored completions, in the
-    /// same order.
+    /// Computes the final scores of a group-relative reward. The input has the intermediate result
+    /// of each scored completion in the group, and the output is in the same order.
     fn finish(&self, shares: &[PendingScore]) -> Vec<f64> {
         shares.iter().map(|share| share.value).collect()
     }
 }
 
-/// The output of a reward function for one completion, before its group is complete.
+/// The output of a reward function for one completion, before the other completions of the same
+/// prompt are known.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RuleOutput {
     Score(RewardScore),
@@ -68,7 +70,7 @@ impl From<RewardScore> for RuleOutput {
     }
 }
 
-/// Converts a score, or the reason why the completion is unscored.
+/// Converts `Ok` to a score, and `Err` to an unscored result with the error as its reason.
 impl From<Result<f64, String>> for RuleOutput {
     fn from(value: Result<f64, String>) -> Self {
         Self::Score(value.map_or_else(RewardScore::Unscored, RewardScore::Scored))
@@ -99,7 +101,8 @@ pub enum TokenNeeds {
 }
 
 impl CompletionTokens<'_> {
-    /// Returns whether this information is enough for a reward with the given needs.
+    /// Returns whether the available token information (ids, a count or nothing) meets a reward's
+    /// `needs`.
     pub fn suffice(&self, needs: TokenNeeds) -> bool {
         match self {
             Self::Unknown => needs == TokenNeeds::Text,

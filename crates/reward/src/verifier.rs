@@ -26,10 +26,11 @@ pub enum Verifier {
     ToolCalls,
     /// math-verify with its default arguments.
     MathVerify,
-    /// math-verify as the paper's rewards configure it.
+    /// math-verify as it is configured by the accuracy reward of the Tina paper.
     Paper,
-    /// math-verify as Open-R1's length and cosine rewards, and its first accuracy reward, call it:
-    /// the reference answer is extracted from LaTeX only, and the two arguments are swapped.
+    /// math-verify with its two arguments swapped, and with the reference answer extracted from
+    /// LaTeX only. Open-R1 calls it this way in its length and cosine rewards, and in its original
+    /// accuracy reward.
     Reversed,
 }
 
@@ -69,8 +70,9 @@ impl Verifier {
     pub fn verify(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Verification {
         let rank = |verification: &Verification| match verification.outcome {
             VerifyOutcome::Equal => 0,
-            // An inconclusive comparison might have matched, so it outranks a mismatch, unless this
-            // verifier can't use that reference answer at all.
+            // With several reference answers, the best outcome is reported. An inconclusive
+            // comparison ranks above a mismatch, because it might have been a match. A reference
+            // answer that the verifier can't use at all ranks last.
             VerifyOutcome::Unscored(_) if verification.outcome.lacks_reference() => 3,
             VerifyOutcome::Unscored(_) => 1,
             VerifyOutcome::Different(_) => 2,

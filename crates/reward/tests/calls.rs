@@ -1,5 +1,6 @@
 //! Checks the reward functions against expected scores: closed-form values in `golden.jsonl`, and
-//! recorded calls of the published implementations in the directory that `TINA_VERDICTS` names.
+//! scores recorded from the Tina paper's code, Open-R1 and TRL. The environment variable
+//! `TINA_VERDICTS` gives the directory of the recordings.
 
 use std::{error::Error, path::Path};
 
@@ -188,7 +189,8 @@ fn numbers_in_closed_form() -> TestResult<()> {
     Ok(())
 }
 
-/// The recorded calls whose scores Tina does not reproduce, with the reasons.
+/// The recorded test cases in which Tina's score differs from the published implementation's, each
+/// with the reason.
 const LEFT_OUT: [(&str, &str); 10] = [
     ("or1-031", "Chinese words are not segmented"),
     ("tina-101", "204 is not 204 in base 5"),
@@ -218,7 +220,8 @@ fn recorded_calls_of_the_published_code() -> TestResult<()> {
     let mut all = Vec::new();
     for name in ["tina", "open_r1", "trl"] {
         let path = Path::new(&folder).join(format!("{name}_reward_cases.jsonl"));
-        // Only TRL is on PyPI, so the nightly check can't record the other two.
+        // Only TRL is on PyPI, so the nightly check has no recorded scores for the Tina paper's
+        // code and Open-R1.
         if name != "trl" && !path.exists() {
             continue;
         }

@@ -9,12 +9,12 @@ const MAX_DEPTH: usize = 64;
 /// Describes how a dialect deviates from Python's literal syntax.
 #[derive(Debug)]
 pub struct LiteralStyle {
-    /// Returns whether a quote that is followed by this text ends a string.
+    /// Given the text after a quote character, returns whether that quote closes the string.
     pub ends_string: fn(&str) -> bool,
-    /// Returns whether a list or object ends before this text although its closing bracket is
-    /// missing.
+    /// Given the remaining text, returns whether a list or object ends here even though its closing
+    /// bracket is missing.
     pub ends_list: fn(&str) -> bool,
-    /// True if whitespace alone may separate items, as in NumPy's output.
+    /// True if items may be separated by whitespace without commas, as in NumPy's `[1 2 3]`.
     pub has_blanks: bool,
 }
 
@@ -86,7 +86,8 @@ impl<'a> LiteralReader<'a> {
         self.word()
     }
 
-    /// Skips whitespace, and then `character` if it is next. Returns whether it was.
+    /// Skips whitespace, and then consumes `character` if it comes next. Returns whether
+    /// `character` was consumed.
     pub fn skip(&mut self, character: char) -> bool {
         self.rest = self.rest.trim_start();
         let remainder = self.rest.strip_prefix(character);
@@ -148,7 +149,7 @@ impl<'a> LiteralReader<'a> {
                         continue;
                     }
                     escaped @ ('"' | '\'' | '\\' | '/') => escaped,
-                    // Python leaves other backslashes as they are.
+                    // As in Python, a backslash that starts no known escape sequence is kept.
                     other => {
                         units.push(u16::from(b'\\'));
                         other

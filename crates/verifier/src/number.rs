@@ -7,8 +7,8 @@ use regex::{Captures, regex};
 
 use crate::math::parse;
 
-/// An arbitrary-precision rational. The alias in `num-rational` uses an older version of
-/// `num-bigint`.
+/// An arbitrary-precision rational. `num-rational`'s own `BigRational` is not used, because it
+/// depends on an older version of `num-bigint`.
 pub(crate) type BigRational = Ratio<BigInt>;
 
 /// Returns the last number in a text, if any. `= -5` gives -5, `9-5` gives 5, `-$50` gives -50, and
@@ -28,7 +28,8 @@ pub(crate) fn all(text: &str) -> Vec<BigRational> {
             part.map_or("", |part| part.as_str())
         };
         let space = if found[1].is_empty() { "" } else { " " };
-        // The trailing brace keeps a following minus from being parsed as a sign.
+        // Keep a closing brace after the rewritten fraction, so that a following minus is read as a
+        // subtraction and not as a sign.
         format!("{}{space}{}/{}}}", &found[1], part(2), part(4))
     });
     let (mut at, mut numbers) = (0, Vec::new());

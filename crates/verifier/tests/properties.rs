@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use proptest::{collection::vec, prelude::*, sample::select};
 use tina_verifier::{MathConfig, ReferenceAnswer, VerifyOutcome};
 
-/// Fragments of answers and of the prose around them. [`SPACED`] has those that contain whitespace.
+/// Fragments of answers and prose, from which random inputs are built. Fragments that contain
+/// whitespace are in [`SPACED`].
 const FRAGMENTS: &str = r##"$ $$ \[ \] \( \) \boxed{ \fbox{ } { \{ \} 0 1 7 -3 1,234 0.5 .5 5. 9^{9^{9^9}} 1e9999 10^{100} 99!!
 \frac \frac{1}{2} \frac12 \dfrac \sqrt \sqrt[3] \binom ^ _ + - * / \cdot \times \div \pm = < \le \in
 \cup \cap \setminus ( ) [ ] \left( \right] | \lfloor \rceil , ; : ! % \% ' x y n i e \pi \infty
@@ -73,7 +74,7 @@ fn bounded(reference: &str, completion: &str) {
     for config in [MathConfig::math_verify(), MathConfig::tina()] {
         let start = Instant::now();
         config.verify(reference, completion);
-        // The limit is generous, because tests run unoptimized and in parallel.
+        // The time limit is generous, because tests run unoptimized and in parallel.
         assert!(
             start.elapsed() < Duration::from_secs(2),
             "{reference} {completion}"
@@ -129,7 +130,8 @@ proptest! {
 
 #[test]
 fn long_texts_cost_linear_time() {
-    // Each of these would take quadratic time if a rule looked ahead from every position.
+    // Long repetitions of each string below would take quadratic time if the verifier scanned ahead
+    // from every position.
     for unit in [
         "$",
         "$x",

@@ -1,5 +1,6 @@
-//! Tests the verifier on generated reference answers and on those of real datasets. Each is
-//! repeated verbatim, rewritten equivalently, and made incorrect.
+//! Tests the verifier on generated reference answers and on those of real datasets. For each
+//! reference answer, a verbatim copy and equivalent spellings must be accepted, and incorrect
+//! variants must be rejected.
 //!
 //! `TINA_DATA=FOLDER cargo test -p tina-verifier references:: -- --ignored --nocapture` reads every
 //! JSON Lines file with an `answer` field in a directory. For each file it prints how many repeated

@@ -66,7 +66,10 @@ impl Assembly {
         }
         let total = self.total.unwrap_or(chunk.total);
         if chunk.total != total {
-            return Err(format!("the size changed from {total} to {}", chunk.total));
+            return Err(format!(
+                "the adapter's declared size changed from {total} to {} bytes during the transfer",
+                chunk.total
+            ));
         }
         if total == 0 || total > limit {
             return Err(format!(

@@ -13,7 +13,8 @@ use super::{Assembly, TransportError};
 use crate::client::CHUNK_DEADLINE;
 use tina_proto::v1::{AdapterChunk, PolicyVersion};
 
-/// The limit on concurrent Publish streams, and on interrupted uploads that are kept for resuming.
+/// The maximum number of concurrent adapter uploads, and also the maximum number of interrupted
+/// uploads that are kept for resuming.
 const MAX_UPLOADS: usize = 2;
 
 /// Receives published adapters. If a stream breaks, its bytes are kept, so that the sender can
@@ -28,8 +29,8 @@ pub(super) struct Inbox {
 /// The result of a Publish stream.
 #[derive(Debug, PartialEq)]
 pub(super) enum Publication {
-    /// The sender only probed how many bytes the server has, or stopped early. The reply reports
-    /// `held`.
+    /// The upload is incomplete: the sender stopped early, or only asked how many bytes the server
+    /// already has. `held` is that byte count, which the reply reports.
     Held { version: PolicyVersion, held: u64 },
     /// The whole adapter arrived and was verified. The caller stores it, then replies with its
     /// size.
@@ -70,7 +71,7 @@ impl From<TransportError> for Status {
 }
 
 impl Inbox {
-    /// Refuses adapters above `limit` bytes.
+    /// Creates an inbox that rejects adapters larger than `limit` bytes.
     pub(super) fn new(limit: u64) -> Self {
         Self {
             limit,
@@ -91,16 +92,16 @@ impl Inbox {
         partial.remove(at)
     }
 
-    /// Reads one Publish stream. `stored` returns the size of an adapter that is stored already.
+    /// Receives one adapter upload. The `stored` callback returns an adapter's size if the server
+    /// already has that adapter.
     pub(super) async fn receive(
         &self,
         mut stream: impl Stream<Item = Result<AdapterChunk, Status>> + Unpin,
         stored: impl FnOnce(&PolicyVersion) -> Option<u64>,
     ) -> Result<Publication, Status> {
-        let _place = self
-            .streams
-            .try_acquire()
-            .map_err(|_| Status::resource_exhausted("too many adapters are being published"))?;
+        let _place = self.streams.try_acquire().map_err(|_| {
+            Status::resource_exhausted("too many adapters are being published at once; retry later")
+        })?;
         let first = next(&mut stream)
             .await?
             .ok_or_else(|| Status::invalid_argument("the adapter upload has no chunks"))?;

@@ -19,8 +19,9 @@ use tina_proto::{
     version::hex,
 };
 
-/// The number of adapters kept in addition to the pinned one. A learner may publish this many
-/// before the next one is pinned.
+/// The number of adapters that are kept besides the pinned adapter, which workers currently fetch.
+/// The learner can therefore publish `MAX_UNPINNED` new adapters before one of them has to be
+/// pinned.
 const MAX_UNPINNED: usize = 2;
 
 #[derive(Debug)]
@@ -37,7 +38,7 @@ struct StoreContents {
 }
 
 impl AdapterStore {
-    /// Accepts adapters of up to `limit` bytes.
+    /// Creates a store that accepts adapters of up to `limit` bytes.
     pub fn new(limit: u64) -> Self {
         Self {
             inbox: Inbox::new(limit),

@@ -144,7 +144,8 @@ async fn what_is_published_is_fetched_byte_for_byte() {
             .await
             .unwrap();
         assert_eq!(transport.fetch(&version).await.unwrap(), bytes);
-        // Publishing the same adapter again sends only a probe and no data.
+        // Publishing the same adapter again only asks how many bytes the server has, and sends no
+        // data.
         let before = store.chunks_received.load(Ordering::SeqCst);
         transport
             .publish(&version, &bytes.clone().into())

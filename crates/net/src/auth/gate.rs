@@ -1,4 +1,4 @@
-//! Checks the caller's role before each call.
+//! Authorizes each call by checking the caller's role: worker, learner, reader or operator.
 
 use std::{
     convert::Infallible,
@@ -35,8 +35,8 @@ pub struct AuthPolicy {
 }
 
 impl AuthPolicy {
-    /// If `certificates` is true, the TLS layer has already required and verified a client
-    /// certificate, which names the caller's roles.
+    /// Creates the policy. Pass `certificates = true` if the TLS layer requires and verifies client
+    /// certificates. The caller's roles are then read from its certificate.
     pub fn new(tokens: TokenCheck, certificates: bool) -> Self {
         Self {
             tokens,
@@ -99,7 +99,7 @@ impl AuthPolicy {
         let demanded = allowed_roles(path);
         if demanded.is_empty() {
             return Err(Status::permission_denied(format!(
-                "{path}: no role may call this"
+                "{path}: no role may call this method or route; check the path"
             )));
         }
         if !roles.and(by_token).and(demanded).is_empty() {

@@ -1,22 +1,24 @@
-//! Roles of callers, and which of them may make each call.
+//! The access-control roles (worker, learner, reader and operator), and the methods that each role
+//! may call.
 
 use std::{fmt, str::FromStr};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// Generates completions, and fetches the adapters that it samples from.
+    /// A rollout worker, which generates completions and fetches the adapters that it samples from.
     Worker,
-    /// Trains, and publishes adapters.
+    /// The learner, which trains the model and publishes adapters.
     Learner,
     Reader,
-    /// Reads status; pauses, resumes and stops the run.
+    /// An administrator, who may read the status and pause, resume or stop the run.
     Operator,
 }
 
 impl Role {
     pub const ALL: [Self; 4] = [Self::Worker, Self::Learner, Self::Reader, Self::Operator];
 
-    /// The role's name on the command line, in tokens, certificates and files.
+    /// Returns the role's name as it is written on the command line and in tokens, certificates and
+    /// files.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Worker => "worker",
@@ -38,7 +40,7 @@ impl fmt::Display for Role {
     }
 }
 
-/// The string is not the name of a role.
+/// The error for a string that is not the name of a role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a role; use one of worker, learner, reader or operator")]
 pub struct UnknownRole(pub String);
@@ -118,9 +120,10 @@ pub fn allowed_roles(path: &str) -> Roles {
         ("tina.v1.Adapters", "Publish") => LEARNER,
         ("tina.v1.Status", "GetStatus" | "WatchStatus") => READERS,
         ("tina.v1.Control", "Pause" | "Resume" | "Stop") => OPERATOR,
-        // These routes change the served model, so read-only roles may not call them.
+        // `/v1/feedback` and `/v1/improve` change the served model, so read-only callers may not
+        // use them.
         ("v1", "feedback" | "improve") => OPERATOR,
-        // `tina show` has the same API for each run.
+        // `tina show` serves each run's API under a prefix, `/runs/NAME/`.
         ("runs", route) => match route.find('/').map(|at| &route[at..]) {
             Some(route) if route.starts_with("/v1/") && !route.contains(['%', '?', '#']) => {
                 allowed_roles(route)
@@ -129,9 +132,11 @@ pub fn allowed_roles(path: &str) -> Roles {
         },
         // The dashboard uses `/data`, and the OpenAI-compatible API uses `/v1`.
         ("data" | "v1", _) => READERS,
-        // This is vLLM's route for token ids, which samples like `/v1/completions`.
+        // `/inference/v1/generate` is vLLM's route for sampling from token ids, so it has the same
+        // permissions as `/v1/completions`.
         ("inference", "v1/generate") => READERS,
-        // This is the Tinker API, which can train.
+        // `/api` is the Tinker API, which can train the model and therefore needs the operator
+        // role.
         ("api", _) => OPERATOR,
         // Any role may list the services through gRPC reflection.
         (

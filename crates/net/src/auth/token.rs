@@ -1,9 +1,11 @@
 //! The shared secret, and the role tokens derived from it. Both are sent as `authorization: Bearer
 //! TOKEN`.
 //!
-//! The secret gives every role. A role's token is `tina-ROLE-` and, in hex, the HMAC-SHA256 (RFC 2104) under
-//! the secret of a text that names the role. The coordinator computes it from the secret. The token reveals
-//! neither the secret nor another role's token, as long as the secret can't be guessed.
+//! The secret grants every role (worker, learner, reader and operator). A role token grants one
+//! role. Its format is `tina-ROLE-HEX`, where `HEX` is the HMAC-SHA256 (RFC 2104) of a text that
+//! names the role, keyed with the secret. The coordinator recomputes the token from the secret. A
+//! token reveals neither the secret nor another role's token, as long as the secret can't be
+//! guessed.
 
 use std::{env, fs, path::Path, sync::Arc};
 
@@ -17,8 +19,8 @@ use tina_proto::version::{Digest, hex, sha256};
 /// The environment variable that holds the token if no token file is given.
 pub const TOKEN_VARIABLE: &str = "TINA_TOKEN";
 
-/// The minimum length in bytes of a secret whose role tokens may be handed out. A shorter secret
-/// could be brute-forced from them.
+/// The minimum length in bytes of a secret from which per-role access tokens may be issued. A
+/// shorter secret could be brute-forced from such a token.
 pub const MIN_SECRET: usize = 20;
 
 /// The length of a role's token, in hex digits.
@@ -31,8 +33,8 @@ pub fn role_token(secret: &str, role: Role) -> String {
     format!("tina-{role}-{}", hex(tag.as_ref()))
 }
 
-/// Returns the role of a role token, or `None` if the string is not in that format and is therefore
-/// a secret.
+/// Returns the role named in a token of the form `tina-ROLE-HEX`. Returns `None` for any other
+/// string, which is then treated as the shared secret.
 pub fn role_of_token(token: &str) -> Option<Role> {
     let (role, digits) = token.strip_prefix("tina-")?.split_once('-')?;
     let is_hex = digits.len() == ROLE_DIGITS && digits.bytes().all(|b| b.is_ascii_hexdigit());
@@ -62,8 +64,8 @@ pub fn new_secret() -> Result<String, TokenError> {
     Ok(hex(&bytes))
 }
 
-/// Checks the token of every call. If it was made without a token, it accepts all calls; that is
-/// for loopback only.
+/// Checks the bearer token of every call. A `TokenCheck` that was created without a token accepts
+/// all calls, and must only be used on a loopback address.
 #[derive(Clone)]
 pub struct TokenCheck {
     // Digests are compared instead of tokens, so that the time of a comparison reveals neither a
@@ -80,8 +82,9 @@ impl std::fmt::Debug for TokenCheck {
 }
 
 impl TokenCheck {
-    /// Accepts this secret and all role tokens derived from it, or only this one if it is a role's
-    /// token. `None` accepts every caller.
+    /// Creates a check from the expected credential. Given the shared secret, it accepts the secret
+    /// and all role tokens derived from it. Given a role token, it accepts only that token. Given
+    /// `None`, it accepts every caller.
     pub fn new(token: Option<&str>) -> Self {
         let accepted = |token: &str| match role_of_token(token) {
             Some(role) => vec![(sha256(token.as_bytes()), Roles::new(&[role]))],
@@ -153,7 +156,7 @@ pub fn read_token(file: Option<&Path>) -> Result<Option<String>, TokenError> {
     if token.is_empty() {
         return bad("is empty");
     }
-    // An HTTP header can't carry other characters.
+    // The token is sent in an HTTP header, so it may only contain visible ASCII characters.
     if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return bad("contains whitespace or a non-ASCII character");
     }
@@ -188,7 +191,7 @@ mod tests {
 
     #[test]
     fn a_role_s_token_is_an_hmac_that_stays_what_it_is() {
-        // HMAC-SHA256 as `openssl dgst -sha256 -hmac s3cret` computes it.
+        // The expected HMAC-SHA256 was computed with `openssl dgst -sha256 -hmac s3cret`.
         let token = role_token("s3cret", Role::Reader);
         assert_eq!(
             token,

@@ -37,7 +37,8 @@ impl Drop for Communicator {
 }
 
 impl Nccl {
-    /// Also makes the GPU this thread's current device, because NCCL uses the current device.
+    /// Opens NCCL on the GPU with index `ordinal`. Also makes that GPU the thread's current CUDA
+    /// device, because NCCL uses the current device.
     pub(super) fn open(ordinal: usize) -> Result<Self, String> {
         let library = Arc::new(NcclLibrary::open()?);
         let context = CudaContext::new(ordinal).map_err(cuda_error("creating the CUDA context"))?;

@@ -89,7 +89,7 @@ unsafe fn find<F: Copy>(library: &libloading::Library, name: &str) -> Result<F, 
     let function = unsafe { library.get::<F>(name) };
     function
         .map(|function| *function)
-        .map_err(|error| format!("{NAME} has no symbol {name}: {error}"))
+        .map_err(|error| format!("the NCCL library {NAME} has no symbol {name}: {error}"))
 }
 
 /// Returns the NCCL libraries installed in the Python environments whose `bin` directory is on

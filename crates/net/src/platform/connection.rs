@@ -23,11 +23,11 @@ use tower_service::Service;
 
 use super::World;
 
-/// hyper needs this many bytes to detect the HTTP version, and applies none of its timeouts before
-/// that.
+/// The length of the HTTP/2 connection preface. hyper reads up to this length to detect the HTTP
+/// version, and applies none of its timeouts until it has done so.
 const PREFACE_BYTES: usize = 24;
-/// The time that a client has to send the preface. Without a limit, idle clients would use up the
-/// process's file descriptors.
+/// The time that a client has to send its first bytes (the HTTP connection preface). Without a
+/// limit, idle clients would use up the process's file descriptors.
 const PREFACE_DEADLINE: Duration = Duration::from_secs(30);
 
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -123,7 +123,7 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// A tonic connector that connects through a simulated world.
+/// A tonic connector that connects through a simulated network.
 pub(super) struct Dial(pub(super) Arc<dyn World>);
 
 impl Service<Uri> for Dial {
@@ -155,8 +155,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns whether the server's connection is still open an hour after the client sent these
-    /// bytes.
+    /// Returns whether the server's connection is still open an hour after the client sent the
+    /// bytes `sent` and nothing more.
     async fn stays_open_after(sent: &[u8]) -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

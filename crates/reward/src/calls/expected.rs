@@ -18,7 +18,7 @@ pub struct ExpectedCall {
 #[derive(Clone, Debug, PartialEq)]
 struct Argument {
     name: String,
-    /// Any of these values is correct.
+    /// The accepted values of the argument. A call may use any of them.
     values: Vec<Value>,
     may_be_missing: bool,
     /// True for BFCL's ground truth format, in which an object's fields are also lists of accepted
@@ -73,7 +73,8 @@ impl ExpectedCall {
         ParsedToolCall::new(&self.name, arguments.collect())
     }
 
-    /// Builds a tool definition, from which the tool call parser takes the argument types.
+    /// Builds a tool definition for the expected call, so that the tool call parser knows the
+    /// argument types.
     fn function(&self) -> Value {
         let property = |argument: &Argument| {
             let types: Value = argument.values.iter().map(type_of).collect();
@@ -83,8 +84,8 @@ impl ExpectedCall {
         json!({"type": "function", "function": {"name": self.name, "parameters": {"properties": properties}}})
     }
 
-    /// Scores a call between 0 and 1. The correct function earns half, and the other half is
-    /// proportional to the fraction of correct arguments.
+    /// Scores a tool call between 0 and 1: 0.5 for calling the correct function, plus 0.5 times the
+    /// fraction of correct arguments.
     fn partial_credit(&self, call: &ParsedToolCall) -> f64 {
         if call.name != self.name {
             return 0.0;
@@ -186,7 +187,7 @@ pub fn parse_completion_calls(
     prompt: &str,
 ) -> Vec<ParsedToolCall> {
     let mut tools: Vec<Value> = expected.iter().map(ExpectedCall::function).collect();
-    // A call without markers must name a function that the prompt defines.
+    // A call without a marker such as `<tool_call>` only counts if the prompt defines its function.
     let mut words: Vec<&str> = answer
         .split(|c: char| !(c.is_alphanumeric() || "_-.".contains(c)))
         .filter(|word| word.len() > 1)

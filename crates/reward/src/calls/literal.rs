@@ -4,7 +4,8 @@ use super::begins_with_close;
 use crate::literal::{self, LiteralReader, LiteralStyle};
 use serde_json::{Map, Value};
 
-/// Small models miscount brackets, so a call's closing marker also closes any open lists.
+/// The literal syntax of tool call arguments. Small models often miscount brackets, so a closing
+/// marker such as `</tool_call>` also closes any open lists.
 const CALL: LiteralStyle = LiteralStyle {
     ends_string: is_end_of_string,
     ends_list: begins_with_close,
@@ -34,8 +35,8 @@ pub(super) fn keywords(text: &str) -> Option<(Map<String, Value>, &str)> {
     Some((arguments, reader.rest))
 }
 
-/// Returns whether a quote that is followed by this text ends a string. LFM2.5's chat template and
-/// its models write unescaped quotes, as in `text='it's'`.
+/// Returns whether a quote character closes a string, judging by the text after it (`remainder`).
+/// LFM2.5's chat template and its models write unescaped quotes, as in `text='it's'`.
 fn is_end_of_string(remainder: &str) -> bool {
     let remainder = remainder.trim_start();
     remainder.is_empty()

@@ -21,7 +21,7 @@ impl ToolCallParser<'_> {
     /// marker.
     pub(super) fn calls(&self, mut text: &str) -> Option<Vec<ParsedToolCall>> {
         let mut calls = Vec::new();
-        // This is true while at least one more call is required.
+        // `is_open` is true while the text must still contain at least one more tool call.
         let mut is_open = true;
         loop {
             text = text.trim_start();
@@ -29,7 +29,8 @@ impl ToolCallParser<'_> {
                 return (!is_open).then_some(calls);
             }
             if let Some(remainder) = skip_any(text, &OPEN) {
-                // An opening mark may also follow a call, because small models close calls with it.
+                // An opening marker such as `<tool_call>` may also follow a call, because small
+                // models write it in place of the closing marker.
                 text = remainder;
             } else if let Some(remainder) = skip_any(text, &CLOSE) {
                 if is_open {
@@ -52,8 +53,8 @@ impl ToolCallParser<'_> {
         }
     }
 
-    /// Parses the call, or the message with calls, at the start of the text. Returns the remaining
-    /// text.
+    /// Parses one tool call, or an assistant message with a `tool_calls` list, at the start of the
+    /// text. Returns the remaining text.
     fn next<'a>(&self, text: &'a str, calls: &mut Vec<ParsedToolCall>) -> Option<&'a str> {
         if text.starts_with('{') {
             let (value, remainder) = literal::value(text)?;
@@ -115,7 +116,8 @@ impl ToolCallParser<'_> {
         Some(self.call(name, arguments))
     }
 
-    /// Creates a call, and strips a namespace as in `functions.add` if that gives a known function.
+    /// Creates a tool call. A namespace prefix is removed (`functions.add` becomes `add`) if the
+    /// remaining name is a known function.
     fn call(&self, name: &str, arguments: Map<String, Value>) -> ParsedToolCall {
         let mut names = [name, name.rsplit('.').next().unwrap_or(name)].into_iter();
         let known = names.find(|name| find(self.tools, name).is_some());
@@ -129,8 +131,8 @@ impl ToolCallParser<'_> {
         })
     }
 
-    /// Reads `<function=add><parameter=a>1</parameter></function>`, or the form with `name="add"`.
-    /// The text begins after `function`.
+    /// Parses an XML-style tool call such as `<function=add><parameter=a>1</parameter></function>`,
+    /// or its variant `<function name="add">`. `text` starts after the word `function`.
     fn tagged_call<'a>(&self, text: &'a str) -> Option<(ParsedToolCall, &'a str)> {
         const PARAMETER: [&str; 3] = ["<parameter=", "<param name=", "<parameter name="];
         let (name, mut text) = tag(text)?;
@@ -195,7 +197,8 @@ pub(super) fn type_of(value: &Value) -> &'static str {
     }
 }
 
-/// Returns whether a JSON schema allows the type of this value. Strings always give false.
+/// Returns whether a JSON schema allows the type of `value`. Always returns false if `value` is a
+/// string.
 fn allows(schema: &Value, value: &Value) -> bool {
     let own = type_of(value);
     let is_one = |name: &Value| *name == own || own == "number" && *name == "integer";

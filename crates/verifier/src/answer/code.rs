@@ -70,7 +70,8 @@ impl Language {
             };
             match words.last_mut() {
                 _ if quote == Some(c) => quote = None,
-                // A variable is not expanded inside single quotes, so its `$` is escaped.
+                // The shell doesn't expand a variable inside single quotes. Escape the `$`, so that
+                // `'$HOME'` differs from `"$HOME"`.
                 Some(word) if quote == Some('\'') && is_variable() => word.push_str("\\$"),
                 Some(word) if quote.is_some() => word.push(c),
                 _ if "'\"`".contains(c) => quote = Some(c),

@@ -47,8 +47,8 @@ pub(super) fn same(
     if let (Some(ours), Some(theirs)) = (reference.letter, answer.letter) {
         return Ok(ours == theirs && fits_initial(reference, ours, answer, question));
     }
-    // One side is a bare choice letter, and the other may be the text of that choice in the
-    // question.
+    // In a multiple-choice question, one answer may be just the letter (`B`) while the other is the
+    // text of that choice (`12`).
     if let Some(letter) = bare_letter(reference).or(bare_letter(answer)) {
         return match choice_text(letter, question).map(|text| ParsedAnswer::read(text, false, fuel))
         {
@@ -89,7 +89,8 @@ pub(super) fn same(
     same_value(reference, ours, answer, settled, fuel)
 }
 
-/// Returns the choice letter of an answer that has no other text.
+/// Returns the multiple-choice letter if the answer consists of nothing but that letter, such as
+/// `(B)`.
 fn bare_letter(answer: &ParsedAnswer) -> Option<char> {
     if answer.text.is_empty() {
         answer.letter
@@ -98,8 +99,8 @@ fn bare_letter(answer: &ParsedAnswer) -> Option<char> {
     }
 }
 
-/// Handles a letter that may be an initial: `J. Cole` matches neither `J. Smith` nor, if the
-/// question has no such choice, `J`.
+/// Guards against mistaking a name's initial for a multiple-choice letter. `J. Cole` doesn't match
+/// `J. Smith`, and it matches `J` only if the question has such a choice.
 fn fits_initial(
     reference: &ParsedAnswer,
     letter: char,
@@ -182,7 +183,7 @@ fn choice_text(letter: char, question: Option<&str>) -> Option<&str> {
     Some(text.unwrap_or(remainder).trim())
 }
 
-/// Converts a row, a column or a list into an ordered tuple.
+/// Converts a row vector, a column vector or an unordered list into an ordered tuple.
 fn point(answer: &Expr) -> Expr {
     match answer {
         Expr::Set(items) => Expr::point(items.clone()),
@@ -225,9 +226,10 @@ pub(super) fn is_plain(answer: &Expr) -> bool {
     }
 }
 
-/// Returns whether an answer only restates the calculation instead of solving it. That is the case
-/// if it is copied from the question, or is arithmetic on numbers that all occur in the question
-/// (on any numbers, if the question is unknown).
+/// Returns whether an answer is an unevaluated calculation, such as `17 + 25`, rather than a
+/// result. An answer counts as unevaluated if it is copied from the question, or is arithmetic on
+/// numbers that all occur in the question. If the question is unknown, any arithmetic on numbers
+/// counts.
 fn is_work(tree: &Expr, answer: &ParsedAnswer, question: Option<&str>) -> bool {
     if is_plain(tree) {
         return false;

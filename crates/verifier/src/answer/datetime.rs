@@ -22,7 +22,7 @@ pub(super) struct Date {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Clock {
     seconds: u32,
-    /// True if it is known whether the time is a.m. or p.m.
+    /// True if the text makes clear whether the time is a.m. or p.m.
     certain: bool,
 }
 
@@ -85,7 +85,8 @@ impl Date {
         fits.then_some((date, whole))
     }
 
-    /// Returns whether `other` matches this date. It may add a year or a time that this date lacks.
+    /// Returns whether `other` matches this date. `other` may also specify a year or a time that
+    /// this date lacks.
     pub(super) fn is(&self, other: &Self) -> bool {
         let [month, day] = other.parts;
         let turned = (self.may_swap || other.may_swap) && self.parts == [day, month];

@@ -17,8 +17,9 @@ use super::{
 };
 use crate::{math::parse::is_function, number, pattern::captured};
 
-/// Removes parenthetical remarks if the reference answer is a number, as in `5 apples (7 - 2 = 5)`
-/// or `10 (red) + 5 (blue)`. A remark follows a word, or contains a word or an equation.
+/// Removes parenthetical remarks from a text if the reference answer is a number, as in `5 apples
+/// (7 - 2 = 5)` or `10 (red) + 5 (blue)`. Parentheses count as a remark if they follow a word, or
+/// contain a word or an equation.
 pub(super) fn without_asides<'t>(text: &'t str, reference: &ParsedAnswer) -> Cow<'t, str> {
     if !reference.is_plain_number() {
         return Cow::Borrowed(text);
@@ -104,16 +105,16 @@ pub(super) fn without_number(line: &str) -> &str {
     captured(&ITEM, line).unwrap_or(line)
 }
 
-/// Returns the start of the line's last formula that contains a digit or is between dollar signs. A
-/// number from the question is skipped if it follows a new number, as the 6 in `5 boxes of 6
-/// balls`.
+/// Returns the offset of the line's last formula that contains a digit or is between dollar signs.
+/// A number that is repeated from the question is skipped if it follows a newly computed number.
+/// For example, `5 boxes of 6 balls` gives the 5 if the question mentions 6.
 fn last_formula(line: &str, question: Option<&str>) -> Option<usize> {
     let question = question.unwrap_or_default();
     let mut known = number::all(question);
     let in_digits = numerals::spelled(text::tail(question, LONGEST));
     known.extend(number::all(&in_digits));
     let mut last = None;
-    // This is the end of the last number that is not from the question.
+    // `new` is the end offset of the last number that doesn't occur in the question.
     let mut new = None;
     let mut at = 0;
     let mut inside_word = false;

@@ -29,7 +29,8 @@ use crate::{
 /// The maximum number of characters of a line or sentence that are searched for an answer.
 pub(super) const LONGEST: usize = 500;
 
-/// Only this many of the last phrases such as "the answer is" are considered.
+/// The maximum number of phrases such as "the answer is" that are examined, counting from the end
+/// of the completion.
 const ANNOUNCED: usize = 4;
 
 /// Returns the content and the end offset of the last closed `\boxed{…}`. Earlier boxes that are
@@ -109,15 +110,17 @@ fn marked(text: &str) -> Option<Cow<'_, str>> {
 }
 
 pub(super) struct AnswerExtractor<'a> {
-    /// The reference answer determines which kind of answer is extracted.
+    /// The reference answer, which determines what kind of answer (a number, a letter, text and so
+    /// on) is extracted.
     pub(super) reference: &'a ParsedAnswer,
     pub(super) question: Option<&'a str>,
     pub(super) fuel: &'a mut Fuel,
 }
 
 impl AnswerExtractor<'_> {
-    /// Extracts the answer from a completion. If the text or its marked answer equals the reference
-    /// answer, that is returned. Otherwise the answer is extracted from the sentences.
+    /// Extracts the answer from a completion. If the whole text, or the content of markup such as
+    /// `<answer>`, equals the reference answer, it is returned as is. Otherwise the sentences are
+    /// searched for an answer.
     pub(super) fn answer(&mut self, text: &str) -> Option<ParsedAnswer> {
         let (reference, question) = (self.reference, self.question.unwrap_or_default());
         let text = &in_reference_notation(final_part(text), reference, question);
@@ -132,7 +135,8 @@ impl AnswerExtractor<'_> {
             }
             rest = after;
         } else if let (_, Some(cut)) = boxes(text) {
-            // An unclosed box was truncated, so its content is not a reliable answer.
+            // A `\boxed{` without its closing brace was cut off, so its content is not a reliable
+            // answer.
             rest = text.get(..cut).unwrap_or_default();
         }
         let marked = marked(rest);
@@ -174,8 +178,9 @@ impl AnswerExtractor<'_> {
             .or_else(|| self.last_answer(newest))
     }
 
-    /// Returns whether a text is the reference answer verbatim. Unless the reference answer is a
-    /// plain number, the text may also end with "is" and the reference answer.
+    /// Returns whether a text is the reference answer verbatim (`Paris`), or ends by stating it
+    /// (`The capital is Paris`). The second form is not accepted if the reference answer is a plain
+    /// number.
     fn states_reference(&self, text: &str) -> bool {
         let ends = |c: char| c.is_whitespace() || ".!*`$".contains(c);
         let reference = self.reference.written.trim_end_matches(ends).to_lowercase();
@@ -239,8 +244,8 @@ impl AnswerExtractor<'_> {
     }
 }
 
-/// Finds the result of the question's own calculation. If the question is `17 + 25`, a text that
-/// contains `17 + 25 = 42` answers 42, regardless of what follows.
+/// Finds the result of a calculation that the question asks for. For example, if the question is
+/// `17 + 25` and the text contains `17 + 25 = 42`, the answer is 42, regardless of what follows.
 fn worked_out<'a>(text: &'a str, question: &str) -> Option<&'a str> {
     let queried = WORK.find(question)?;
     let others = question.replacen(queried.as_str(), "", 1);

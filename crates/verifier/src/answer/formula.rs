@@ -11,9 +11,9 @@ use crate::math::{measure::Unit, parse::is_function};
 /// The maximum number of characters of a formula between math delimiters.
 const LONGEST: usize = 400;
 
-/// Returns the length of the mathematical expression at the start of a text, whose font commands
-/// must be removed ([`super::text::plain`]). Words end the expression. With `prose`, so do a full
-/// stop and a newline.
+/// Returns the length of the mathematical expression at the start of a text. LaTeX font commands
+/// must already have been removed with [`super::text::plain`]. The expression ends at the first
+/// ordinary word or, if `prose` is true, also at a full stop or a newline.
 pub(super) fn length(text: &str, prose: bool) -> usize {
     if let Some(found) = BASED.find(text) {
         return found.end();
@@ -64,8 +64,8 @@ pub(super) fn length(text: &str, prose: bool) -> usize {
 }
 
 /// Returns whether the text after a number is a unit of measure, as in `5 m/s`, `3 s` or `20°C`.
-/// `3m` is a multiplication instead, and bare degrees are excluded because they may be a function's
-/// argument.
+/// `3m` without a space is a multiplication. A degree sign without a letter doesn't count, because
+/// it may be part of an angle, as in `sin 30°`.
 pub(super) fn begins_unit(before: &str, rest: &str) -> bool {
     let number = before.trim_end();
     let is_delimited =
@@ -118,7 +118,8 @@ fn belongs(word: &str, before: &str, after: &str, prose: bool) -> bool {
             let called = after.starts_with('(');
             !prose || attached || called || (closes && !before.ends_with("  "))
         }
-        // `2xy` and `= abc` multiply variables, but `5 km`, `42cookies` and `AB` don't.
+        // Short runs of lowercase letters are products of variables in `2xy` and `= abc`. The
+        // letters in `5 km`, `42cookies` and `AB` are not.
         _ if word.len() <= 3 && word.bytes().all(|b| b.is_ascii_lowercase()) => {
             let factors = !spaced && last.is_some();
             let product = word.as_bytes().is_sorted() || factors && word.len() == 2;

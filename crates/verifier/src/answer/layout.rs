@@ -73,9 +73,10 @@ pub(super) fn same_parts(reference: &str, answer: &str) -> bool {
 }
 
 impl AnswerExtractor<'_> {
-    /// Extracts a structured answer. The candidates are the whole text, the announced answer
-    /// `stated`, a bracketed literal, and a block of lines with the expected shape. A candidate
-    /// that matches the reference answer is preferred.
+    /// Extracts a structured answer, such as a grid, a list or a JSON object. The candidates are
+    /// the whole text, `stated` (the text after a phrase such as "the answer is"), a bracketed
+    /// literal, and a block of lines with the expected shape. A candidate that matches the
+    /// reference answer is preferred.
     pub(super) fn laid_out(&mut self, text: &str, stated: Option<&str>) -> Option<ParsedAnswer> {
         let reference = self.reference.written.as_str();
         let (open, close) = (reference.chars().next()?, reference.chars().next_back()?);

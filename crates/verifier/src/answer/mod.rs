@@ -43,7 +43,8 @@ use crate::number::{self, BigRational};
 pub use numerals::CommaStyle;
 use read::ParsedAnswer;
 
-/// A text with more words than this is treated as a worked solution, not as an answer.
+/// The maximum number of words in a reference answer. A longer text is treated as a worked
+/// solution, not as an answer.
 const MAX_WORDS: usize = 12;
 
 /// The reference answer (ground truth) of an example. It is parsed lazily, and is cheap to clone.
@@ -54,7 +55,8 @@ pub struct ReferenceAnswer(Arc<ReferenceText>);
 struct ReferenceText {
     text: String,
     comma: CommaStyle,
-    /// The alternatives, if several answers are correct. The first one then determines the kind.
+    /// The accepted alternatives, if several answers are correct. The first alternative determines
+    /// the [`ReferenceAnswerKind`].
     several: Vec<ReferenceAnswer>,
     meaning: OnceLock<ReferenceMeaning>,
 }
@@ -96,7 +98,8 @@ pub enum ReferenceAnswerKind {
     Equation,
     Letter,
     Text,
-    /// The answer could not be parsed, for the given reason. It only matches identical text.
+    /// The answer could not be parsed, so it only matches identical text. The string says why
+    /// parsing failed.
     Unparsable(String),
 }
 
@@ -174,8 +177,8 @@ impl ReferenceAnswer {
             }
             .answer(&text)
         });
-        // A grid of numbers parses as a mathematical expression, so also try it with one line per
-        // row.
+        // A grid of numbers may have been misread as a mathematical expression, so also try
+        // comparing it as text with one line per row.
         let is_open = verification.outcome != VerifyOutcome::Equal && !text.contains('[');
         if is_open && let Some(lines) = layout::grid_in_lines(self.text()) {
             let in_lines = Self::verify(&Self::read(&lines), completion, question);
@@ -246,7 +249,8 @@ impl ReferenceMeaning {
     fn parse(text: &str, comma: CommaStyle) -> Self {
         let mut fuel = Fuel::new(fuel::WORK_BUDGET);
         let plain = text::in_ascii(text);
-        // The marker needs a trailing space, because grids may also contain `####`.
+        // GSM8K's answer marker `####` only counts with a space after it, because an ASCII grid may
+        // also contain `####`.
         let marked = plain.rsplit_once("#### ").map(|(_, answer)| answer.into());
         let written = marked
             .or_else(|| find::last_box(&plain).map(|(content, _)| content))
@@ -265,7 +269,8 @@ impl ReferenceMeaning {
 
 fn kind(answer: &ParsedAnswer, number: bool) -> ReferenceAnswerKind {
     let Some(tree) = &answer.tree else {
-        // Some scripts don't separate words with spaces, so the length also gives a word estimate.
+        // Languages such as Chinese don't separate words with spaces, so also estimate the word
+        // count from the number of characters.
         let spaced = answer.text.split_whitespace().count();
         let words = spaced.max(answer.text.chars().count() / 12);
         return match &answer.parse_error {

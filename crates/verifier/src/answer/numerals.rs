@@ -96,8 +96,8 @@ fn part(text: &str) -> Option<(u64, usize)> {
 
 /// Rewrites spelled-out numbers as digits: `three quarters` becomes `3/4`, `two and a half` becomes
 /// `2 1/2`, and `minus five` becomes `-5`. If the text already has digits, only signs and fractions
-/// such as "and a half" are rewritten. `one` is ambiguous ("no one"), so it mostly counts only at
-/// the start of the text.
+/// such as "and a half" are rewritten. The word `one` is often not a number (as in "no one"), so it
+/// is usually converted only at the start of the text.
 pub(super) fn in_digits(text: &str) -> String {
     let sign = regex!(r"(?i)(^|[^\d\s]\s*)\b(?:negative|minus)\s+(\$?\.?\d)");
     let mut plain = if text::has_digit(text) {
@@ -134,8 +134,8 @@ pub(super) fn spelled(text: &str) -> String {
 }
 
 /// Converts the spelled-out number at the start of `text` to digits, and also returns its length.
-/// `before` is the preceding text, which disambiguates `one`. Names such as `Seven Samurai` are
-/// left alone.
+/// `before` is the preceding text, which decides whether the word `one` is a number. Names such as
+/// `Seven Samurai` are not converted.
 fn counted(text: &str, before: &str) -> Option<(String, usize)> {
     let (number, length) = leading(text)?;
     let after = text.get(length..)?;
@@ -184,8 +184,8 @@ pub(super) fn in_english(text: &str) -> Option<String> {
 }
 
 /// Strips the currency from an amount of money at the end of a text, so `RM 30.00` becomes `30.00`.
-/// Currencies that are known units are kept. Any capitals count as a currency if the amount has two
-/// decimals.
+/// A currency that the verifier knows as a unit of measure is kept. If the amount has two decimal
+/// places, any uppercase letters count as a currency code.
 pub(super) fn money(text: &str) -> Option<String> {
     static AMOUNT: LazyLock<Regex> = LazyLock::new(|| {
         pattern(&format!(
@@ -212,8 +212,8 @@ pub enum CommaStyle {
 }
 
 impl CommaStyle {
-    /// Detects the convention from the reference answers that have a comma or a point between
-    /// digits.
+    /// Detects whether a dataset uses decimal commas, by examining the reference answers that have
+    /// a comma or a point between digits.
     pub fn detect<'a>(references: impl IntoIterator<Item = &'a str>) -> Self {
         let comma = regex!(r"^[^\d(\[{]{0,3}\d+(?:[.\s]\d{3})*,\d+\s*[^\d\s,.]*$");
         let other = regex!(r"\d\.\d{1,2}\b|\d,\s*\d+,|\d, \d");

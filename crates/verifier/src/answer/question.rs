@@ -11,21 +11,24 @@ use super::{
     compare::is_plain, datetime, find::LONGEST, numerals, read::ParsedAnswer, rules, text,
 };
 
-/// The class labels that a question offers, as in `ParsedAnswer with one of: Billing, Kitchen.` The
-/// reference answer is one of them.
+/// The class labels that a classification prompt lists, as in `Answer with one of: Billing,
+/// Kitchen.` The reference answer is one of the labels.
 #[derive(Debug)]
 pub(super) struct Labels<'a> {
-    /// Each label as the question spells it, paired with its normalized words concatenated.
+    /// Each label as a pair: its spelling in the question, and its normalized words joined without
+    /// spaces.
     all: Vec<(String, String)>,
-    /// The words for what the question is about, such as `intent` in `What is the intent?`
+    /// The words that name what the question asks for, such as `intent` in `What is the intent?`
     queried: Vec<String>,
     question: &'a str,
 }
 
-/// The index of a label that a clause mentions without negating it, and how it is mentioned.
+/// A non-negated mention of a class label in a completion: the label's index, and how it is
+/// mentioned.
 type LabelMention = (usize, MentionKind);
 
-/// How a label is mentioned. Later variants are stronger evidence.
+/// How a completion mentions a class label. Later variants are stronger evidence that the label is
+/// the model's answer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum MentionKind {
     /// The label occurs in a sentence about the input or its author: `the user wants to know their
@@ -33,7 +36,7 @@ enum MentionKind {
     Mentioned,
     /// The label occurs without other words, as in a list.
     Alone,
-    /// The label is assigned by a word such as "is".
+    /// The label follows a word that assigns it, such as "is" in `the intent is billing`.
     Assigned,
 }
 
@@ -66,9 +69,9 @@ impl<'a> Labels<'a> {
         })
     }
 
-    /// Returns the label that a text chooses: a label on its own, which later sentences may
-    /// explain, or else the last assigned label. Returns `None` if the text names several labels or
-    /// doesn't commit to one.
+    /// Returns the class label that a completion chooses. A label that stands on its own wins, even
+    /// if an explanation follows. Otherwise the last label in a statement such as `the intent is
+    /// billing` is used. Returns `None` if the text names several labels or doesn't commit to one.
     pub(super) fn chosen(&self, text: &str) -> Option<&str> {
         let mut named: Vec<LabelMention> = Vec::new();
         for sentence in rules::STOP.split(text) {
@@ -93,7 +96,7 @@ impl<'a> Labels<'a> {
         self.agreed(&named)
     }
 
-    /// Returns the label if all mentions refer to the same one.
+    /// Returns the class label that all the mentions refer to, or `None` if they disagree.
     fn agreed(&self, named: &[LabelMention]) -> Option<&str> {
         let (first, _) = named.first()?;
         if named.iter().any(|(label, _)| label != first) {
@@ -119,7 +122,8 @@ impl<'a> Labels<'a> {
         words.retain(|word| !says_nothing.is_match(word));
         let is_list = words.iter().all(|word| word.starts_with('\0'));
         let mut stated = Vec::new();
-        // A label that directly follows another label inherits its kind of mention.
+        // A label that directly follows another label, as in `it is billing or shipping`, counts as
+        // mentioned in the same way.
         let mut last = is_list.then_some(MentionKind::Alone);
         for (at, word) in words.iter().enumerate() {
             let (before, after) = words.split_at(at);
@@ -135,8 +139,8 @@ impl<'a> Labels<'a> {
         stated
     }
 
-    /// Classifies a mention by the words around the label, as in `the intent is _`, `this is about
-    /// _` or `_ is the right team`.
+    /// Determines how a class label is mentioned from the words before and after it, as in `the
+    /// intent is LABEL`, `this is about LABEL` or `LABEL is the right team`.
     fn how(&self, before: &[String], after: &[String]) -> Option<MentionKind> {
         let is = |word: &String| rules::IS_LABEL.is_match(word);
         let is_queried = |word: &String| self.queried.contains(word);
@@ -170,8 +174,9 @@ pub(super) fn is_negative(words: &[String]) -> bool {
     words.iter().any(|word| word != "than" && denies(word))
 }
 
-/// Splits an enumeration such as `positive, negative or neutral` into items. The last word of the
-/// first item is added too, to handle `Is it positive`.
+/// Splits an enumeration such as `positive, negative or neutral` into items. The first item may
+/// include the start of the sentence (`Is it positive`), so its last word is also returned as an
+/// item.
 fn items(sentence: &str) -> Vec<&str> {
     let has_comma = sentence.contains(',');
     let between = if has_comma {
@@ -192,9 +197,9 @@ fn items(sentence: &str) -> Vec<&str> {
     items
 }
 
-/// Selects the clause of a sentence that is about the question's subject, such as `Ravi is 13` in
-/// `Ravi is 13 and Tia is 22`. The clause must contain exactly one value. Falls back to the whole
-/// sentence.
+/// Selects the clause of a sentence that is about the question's subject. For a question about
+/// Ravi, `Ravi is 13 and Tia is 22` gives `Ravi is 13`. The clause must contain exactly one value.
+/// If there is no such clause, the whole sentence is returned.
 pub(super) fn answering<'t>(
     sentence: &'t str,
     question: &str,
@@ -261,8 +266,8 @@ pub(super) fn in_reference_notation<'t>(
         None => text.into(),
     };
     let share = |found: &Captures<'_>| numerals::in_digits(&found[1]) + &found[2];
-    // If all digits come from the question, the answer may be spelled out: `Thirteen are left after
-    // 4 ran away`.
+    // If every number written in digits is repeated from the question, the real answer may be
+    // spelled out, as in `Thirteen are left after 4 ran away`.
     let is_known = |text: &str| number::are_among(text, &number::all(question));
     let mut text = if !text::has_digit(&text) {
         numerals::in_digits(&text)

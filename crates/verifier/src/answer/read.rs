@@ -35,8 +35,8 @@ pub(super) struct ParsedAnswer {
     pub(super) key: String,
     /// The letter of a multiple-choice answer, as in `C` or `(C) 12`.
     pub(super) letter: Option<char>,
-    /// The text without the choice letter and any prefix such as `ParsedAnswer:`. It is empty for a bare
-    /// letter.
+    /// The answer's text without the multiple-choice letter and without any prefix such as
+    /// `Answer:`. The text is empty if the answer is only a letter.
     pub(super) text: String,
     /// True if punctuation is significant, as in `C++` or `{'a': 1}`.
     pub(super) signs: bool,
@@ -51,8 +51,8 @@ pub(super) struct ParsedAnswer {
     /// Alternative parses, such as `119,120,121` as a list when `tree` is one number, or `2,5` as a
     /// decimal.
     pub(super) others: Vec<Expr>,
-    /// Matches the words of a reference answer, so that punctuation inside them doesn't split a
-    /// sentence.
+    /// A regex for the reference answer's words. Its matches in a completion are kept together, so
+    /// that punctuation inside them (`St. Louis`) doesn't end a sentence.
     pub(super) phrase: Option<Regex>,
     /// The programming language, if the reference answer is code.
     pub(super) language: Option<Language>,
@@ -64,8 +64,8 @@ pub(super) struct ParsedAnswer {
 const LONGEST: usize = 5_000;
 
 impl ParsedAnswer {
-    /// Parses an answer. `prose` is true if the text comes from a sentence, and false if it is
-    /// delimited, like the content of a box.
+    /// Parses an answer. `prose` is true if the text comes from a sentence, and false if it has
+    /// explicit delimiters, like the content of `\boxed{…}`.
     pub(super) fn read(written: &str, prose: bool, fuel: &mut Fuel) -> Self {
         let mut answer = Self {
             written: text::parted(written.trim()),
@@ -89,7 +89,8 @@ impl ParsedAnswer {
         {
             let letter = found.iter().skip(1).flatten().next();
             answer.letter = letter.and_then(|letter| letter.as_str().to_uppercase().chars().next());
-            // A bare lowercase letter such as `e` may also be a number, so its text is kept.
+            // A lowercase letter such as `e` may be a mathematical value rather than a
+            // multiple-choice letter, so its text is kept.
             if rest.len() > 1 || found.get(3).is_none() {
                 rest = found.get(4).map_or("", |rest| rest.as_str());
             }
@@ -115,7 +116,8 @@ impl ParsedAnswer {
             return answer;
         }
         let digits = numerals::in_digits(rest);
-        // Parse the original text if normalization removed nothing from it.
+        // If normalization only removed formatting, parse the original text, which still has its
+        // LaTeX commands.
         let latex = if digits == plain { written } else { &digits };
         answer.read_mathematics(&digits, latex, prose, fuel);
         // In mathematics all punctuation is significant, except for list separators.
@@ -142,7 +144,8 @@ impl ParsedAnswer {
         let total = compound(text);
         let counts =
             text::has_digit(head) || head.contains(['+', '-', '*', '/', '^', 'π', '√', '∞']);
-        // The rest may be more mathematics, or text as in `1665 to 1666` and `51,331 (Fall 2016)`.
+        // The text after the first expression may be more mathematics, or may show that the answer
+        // is text, as in `1665 to 1666` and `51,331 (Fall 2016)`.
         let goes_on = !prose
             && (text::has_digit(tail) || tail.contains('\\'))
             && scale.is_none()
@@ -158,8 +161,8 @@ impl ParsedAnswer {
             (self.tree, self.unit) = (Some(Expr::Number(total)), Some(unit));
             return;
         }
-        // A pair of dollar signs delimits a formula, so only an odd number of signs means a
-        // currency.
+        // A pair of dollar signs delimits a LaTeX formula, so the answer has a currency only if the
+        // number of currency signs is odd.
         let signs: Vec<&str> = self.written.matches(['$', '€', '£', '¥', '₹']).collect();
         let is_amount = tail.is_empty() && signs.len() % 2 == 1;
         let sign = if is_amount { signs.last() } else { None };
@@ -202,7 +205,8 @@ impl ParsedAnswer {
                 ..Self::default()
             };
         }
-        // Only these four words make a boolean reference answer, since `right` may be a direction.
+        // A reference answer is boolean only if it is yes, no, true or false. Synonyms don't count,
+        // because `right`, for example, may be a direction.
         let is_boolean = ["yes", "no", "true", "false"].contains(&self.key.as_str());
         if !is_boolean {
             self.truth = None;
@@ -262,7 +266,7 @@ impl ParsedAnswer {
     }
 }
 
-/// Strips prefixes such as `ParsedAnswer:`, `the total is` and `about`.
+/// Strips prefixes such as `Answer:`, `the total is` and `about`.
 fn without_label(text: &str) -> &str {
     let label = captured(&LABEL, text).unwrap_or_default();
     let counts = label.contains(|c: char| c.is_ascii_digit() || c == '\\')
@@ -299,7 +303,7 @@ fn are_variables(letters: &str) -> bool {
             && sorted.windows(2).all(|pair| pair[0] + 1 == pair[1])
 }
 
-/// Parses up to four lowercase letters as variables that are multiplied.
+/// Parses up to four lowercase letters as a product of variables, so `xy` becomes `x * y`.
 fn product(letters: &str, fuel: &mut Fuel) -> Option<Expr> {
     let few = letters.len() <= 4 && letters.bytes().all(|b| b.is_ascii_lowercase());
     let factors: Vec<String> = letters.chars().map(String::from).collect();

@@ -4,7 +4,7 @@
 //! yes or no; a date or a time of day; words and names; code, which is compared token by token; or
 //! mathematics, with or without a unit of measure.
 //!
-//! **It is searched for** ([`super::find`]) in this order:
+//! **The answer is searched for** ([`super::find`]) in this order:
 //! 1. Only after `</think>`, if any text follows it. A truncated answer doesn't count.
 //! 2. In the last closed box, including boxes that are joined to it by "and", "or" or a comma.
 //! 3. After `17 + 25 =`, if the question is `17 + 25`.
@@ -13,11 +13,11 @@
 //!    reference answer ([`super::sentence`]). Otherwise it takes the result of a calculation, or
 //!    the last number that is not from the question ([`super::figure`]).
 //!
-//! **It ends** with its sentence, or at a justification or a parenthetical remark ([`ENDS`],
+//! **An answer ends** with its sentence, or at a justification or a parenthetical remark ([`ENDS`],
 //! [`ASIDE`]).
 //!
-//! **It is rejected** if it is negated ([`DENIED`], [`DENIES`]), retracted ([`CORRECTS`]), or
-//! hedged as "A or B".
+//! **An answer is rejected** if it is negated ([`DENIED`], [`DENIES`]), retracted ([`CORRECTS`]),
+//! or offers alternatives ("A or B").
 
 use std::sync::LazyLock;
 
@@ -42,7 +42,7 @@ patterns! {
     INITIAL = r"\b[A-Z]\.\s+\pL";
     /// Matches an integer with a base prefix, such as `0x2A` or `0b101`.
     BASED = r"^0(?:[xX][0-9a-fA-F]+|b[01]+|o[0-7]+)\b";
-    /// Captures the answer after a prefix, as in `ParsedAnswer: 15`, `the total is 15` or `area = 15`.
+    /// Captures the answer after a prefix, as in `Answer: 15`, `the total is 15` or `area = 15`.
     LABEL = r"^[A-Za-z][A-Za-z' -]{2,60}?(?:[:=]| is | are | equals )\s*(.+)$";
     /// Matches qualifiers such as "approximately" before an answer, which are ignored.
     HEDGE = r"^(?i:(?:(?:approximately|about|roughly|around|exactly|only)\b|=|≈|\\approx)\s*)+";
@@ -58,12 +58,13 @@ patterns! {
     /// Matches an opening answer tag or a JSON answer key. `MARK_END` matches the closing tag.
     MARK = r#"(?i)[<\[](?:final[_ ]?)?(?:answer|solution)[>\]]|["'](?:final_?)?answer["']\s*:\s*"#;
     MARK_END = r"(?i)[<\[]/(?:final[_ ]?)?(?:answer|solution)[>\]]";
-    /// Matches a verb or a colon at the end of a text, which the reference answer may follow.
+    /// Matches "is", "are", "was", "were" or a colon at the end of a text, as in `The capital is`,
+    /// after which an answer is expected.
     IS = r"(?i)(?:\b(?:is|are|was|were)|:)[\s*`$]*$";
     /// Matches words that retract an earlier statement.
     CORRECTS = r"(?i)\b(?:wait|actually|correction|mistake|mistaken|wrong|sorry|oops|incorrect|rather|scratch that|let me re)";
-    /// Matches the text between two boxes that form one answer, including an `x = ` before the
-    /// second box.
+    /// Matches the text that joins two `\boxed{…}` into one answer, such as a comma or "and",
+    /// optionally followed by `x = `.
     JOINS = r"^[\s$\\)(\].]*(?:,|;|,?\s*\b(?:and|or)\b)[\s$\\(\[]*(?:\w{1,3}\s*=\s*)?$";
     /// Matches the end of an answer within a sentence.
     ENDS = r"(?i)\n|[.!?](?:\s|$)|,?\s+(?:because|since|which|where|so that|as|but|not|when)\s|,\s+so\s|\s\(";
@@ -103,8 +104,8 @@ patterns! {
     /// Captures the subject of a question such as `What is the intent?` or `Which phone is the
     /// cheapest?`
     ASKED = r"(?i)\b(?:what|which|who)(?: \w+)? (?:is|are) ([^?\n]{1,40})\?";
-    /// Captures the words of a question other than the counted noun, such as `left` in `how many
-    /// rolls are left?`
+    /// Captures the words of a "how many" or "how much" question that say which quantity is wanted,
+    /// without the counted noun. `how many rolls are left?` gives `left`.
     ASKS = r"(?i)\bhow many\s([^?\n]*\sthere\b[^?\n]*)\?|\b(?:how (?:many|much)(?:[^?\n]*?\b(?:is|are|was|were|do|does|did|has|have|had|will|can)\b|\s\w+\s)?|how|what|which|when|who)\b([^?\n]+)\?";
     /// Matches the boundary between two clauses.
     CLAUSES = r"(?i)[,;:]\s+|\s(?:and|but|while|whereas|after|because|since|when|besides|in addition to|along with|as well as|compared (?:to|with))\s";
@@ -114,17 +115,21 @@ patterns! {
     TOTAL = r"(?i)=|\b(?:so|then|thus|hence|therefore|that|this|these|which|makes?|gives?|means?|leav(?:es|ing)|total|all|altogether|together|sum|result|answer|now)\b";
     /// Captures an item of a list in the question, without its description.
     BULLET = r"(?m)^[ \t]*(?:[-*•]|\d+[.)])[ \t]+([^:\n]{1,60})";
-    /// Matches words that indicate that a nearby label is the chosen one.
+    /// Matches words such as "choose" or "recommend", which indicate that a nearby class label is
+    /// the model's answer.
     CHOOSES = r"^(?:(?:answer|label|option|choice|choose|pick|select|need|call|suggest|recommend|fit|suit|win|belong|handle|assign|route|forward|guess)[sd]?|categor.*|classif.*|class|team|department|go|goes|send|case|matter|correct|right|best)$";
-    /// Matches words that assign a label, as in `this is _` or `it falls under _`.
+    /// Matches words that assign a class label, as in `this is LABEL` or `it falls under LABEL`.
     IS_LABEL = r"^(?:is|are|was|be|being|feels|looks|seems|sounds|as|say|about|under)$";
-    /// Matches words that make the following label tentative.
+    /// Matches words such as "might", which show that the model isn't committing to the class label
+    /// that follows.
     OPEN = r"^(?:could|might|may|if|whether)$";
-    /// Matches words that refer to the classified text or to its author.
+    /// Matches words such as "message" or "review", which refer to the text being classified or to
+    /// its author.
     TEXT = r"^(?:this|text|message|review|sentence|article|e?mail|ticket|comment|tweet|post|headline|question|request|user|customer|client|person|speaker|writer|author|reviewer|sender|they|he|she)$";
-    /// Matches text that must not count as a label mention: an article, pronouns that are spelled
-    /// like labels (`IT`, `US`), labels that are negated together, labels in a comparison (except
-    /// in `over to A`), and listed candidates (`Between A and B, …`).
+    /// Matches text that looks like a class label but is not the model's answer: the article `A`,
+    /// pronouns that are spelled like labels (`IT`, `US`), labels that are negated together, labels
+    /// in a comparison (`rather than A`, but not `over to A`), and listed candidates (`Between A
+    /// and B, …`).
     NO_LABELS = r"^[^:]*:\s*(?:no|false)\W*$|^\s*A\b|\b(?:[Rr]ather than|instead of|than|over)\s(?:[^t]|t[^o])[^,;]*|^\s*(?:(?:Out o|O)f|From|Among|Between|Given)\b.*?\s(?:and|or)\s[^,]*?(?:,|\bI\b)|\b(?:[Ii]t(?:'s)?|us)\b|\b(?:no|not|neither|without|\w+n't)(?:\s+(?:about|an?|in|for|to))?(?:\s+\w+,)*\s+\w+,?\s+(?:or|nor)\s+\w+";
     /// Matches currency names and symbols, with one capture group per currency.
     CURRENCY = r"(?i)(\bR\$|\b(?:BRL|reais)\b)|(\$|\b(?:USD|dollars?|bucks?)\b)|(€|\b(?:EUR|euros?)\b)|(£|\b(?:GBP|pounds?)\b)|\b(?:(JPY|yen)|(CNY|RMB|yuan)|(CHF|francs?)|(SEK|NOK|DKK|kr|kron[aeo]r?)|(CZK|Kč|korun\w*)|(PLN|z[łl]\w*))\b|(₹|\b(?:INR|Rs|rupees?)\b)|(₩|\bKRW\b)";
@@ -159,8 +164,9 @@ patterns! {
     VALUE = r"^\s*(-?\$?-?\d[\d.,]*)(?:[^\d+*×÷^(-]|$)";
 }
 
-/// Rules that rewrite words as symbols. Each has the symbols in the reference answer that enable
-/// it, a pattern for the words, and the replacement.
+/// Rules that rewrite words in a completion as mathematical symbols, such as `infinity` as
+/// `\infty`. Each rule has three parts: the symbols that the reference answer must contain for the
+/// rule to apply, a regex for the words, and the replacement.
 pub(super) static SIGN_WORDS: LazyLock<Vec<(&str, Regex, &str)>> = LazyLock::new(|| {
     let lines = r"
         (-\infty,\infty) (-\infty, => \b(?:all|every) real numbers?\b => (-\infty, \infty)

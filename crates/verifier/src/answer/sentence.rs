@@ -25,7 +25,7 @@ fn letter_in(text: &str) -> Option<&str> {
     let letter = all
         .filter(|letter| !is_denied(text, letter.start()) && !text::is_initial(text, letter.end()))
         .last()?;
-    // Check whether the letter is listed as an alternative to the preceding capital.
+    // Check whether the letter is one of several alternatives, as in `A or B`.
     let (before, _) = text.split_at(letter.start());
     let mut parts = before.rsplit(|c: char| c.is_ascii_uppercase());
     let between = parts.next();
@@ -63,7 +63,8 @@ impl AnswerExtractor<'_> {
         if reference.truth.is_some() && opens.is_some() {
             return opens;
         }
-        // Short words such as `it` and `on` begin many sentences, so they don't count at the start.
+        // Short words such as `it` and `on` begin many sentences, so a short lowercase reference
+        // answer doesn't count as stated just because a sentence starts with it.
         let long = reference.text.len() > 3 || reference.text.contains(char::is_uppercase);
         let anywhere = reference.signs && reference.tree.is_none() && reference.text.len() > 1
             || reference.text.contains(text::is_unspaced);
@@ -73,9 +74,10 @@ impl AnswerExtractor<'_> {
         self.stated_in(&parts, ends).or(opens)
     }
 
-    /// Returns the reference answer if one of the parts states it: its words are at a position that
-    /// `counts` accepts, are not joined to other words, and are not negated. For a yes/no question,
-    /// returns the answer of the last part that gives one.
+    /// Returns the reference answer if one of the sentence fragments in `parts` states it. The
+    /// answer's words must not be negated or joined to other words, and the `counts` callback must
+    /// accept the words before and after them. For a yes/no question, returns the yes or no of the
+    /// last fragment that has one.
     pub(super) fn stated_in(
         &mut self,
         parts: &[&str],
@@ -97,7 +99,8 @@ impl AnswerExtractor<'_> {
         let several = wanted.len() > 1 || reference.has_choices();
         wanted.retain(|word| !several || word != "and");
         let phrase = wanted.concat();
-        // A single punctuation mark could occur anywhere, so it must make up the whole part.
+        // If the reference answer is a single punctuation mark, it could occur anywhere by chance,
+        // so it only counts if the fragment contains nothing else.
         let is_sign = phrase.chars().count() == 1 && !phrase.contains(char::is_alphanumeric);
         let says = |part: &&str| {
             let mut words = text::words(part, reference.signs);
@@ -130,8 +133,8 @@ fn repeats(words: &[String], question: &str) -> Option<bool> {
     (repeats && stated.ends_with(&queried[1..])).then_some(!is_negative(words))
 }
 
-/// Interprets phrases such as `yes it is` or `the claim is not true` as yes or no. `there is no …`
-/// is neither.
+/// Interprets phrases such as `yes it is` or `the claim is not true` as yes or no. The "no" in
+/// `there is no …` is not an answer.
 fn yes_or_no(words: &[String]) -> Option<bool> {
     let text = words.join(" ");
     let opens = regex!(r"^(?:yes\b|no (?:it|they|he|she|that|this|there|you|we|i)\b|\S+$)");

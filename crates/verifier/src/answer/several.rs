@@ -1,7 +1,7 @@
-//! Reference answers with several alternatives, any of which is correct. In the journal and for
-//! external reward programs, they are serialized as a JSON list of strings without spaces: `["New
-//! York","NYC"]`. A list with spaces after the commas, as Python writes it, is a single answer: a
-//! sequence.
+//! Reference answers with several alternatives, any of which is correct. In a run's logs and for
+//! external reward programs, the alternatives are serialized as a JSON list of strings without
+//! spaces after the commas: `["NYC","New York"]`. A list with such spaces, as Python prints it, is
+//! instead one answer whose value is a list.
 
 use serde_json::Value;
 

@@ -5,9 +5,9 @@ use super::*;
 /// Checks the pairs of reference answer and completion in `tests/answers` against their expected
 /// results.
 ///
-/// All pairs are model-labelled. `smollm2.jsonl` has completions of SmolLM2-135M-Instruct (`tina
-/// sample`, temperature 0.7) for additions and ASDiv problems. Some of its pairs use the model's
-/// own answer as the reference answer.
+/// The expected results were labelled by a language model. `smollm2.jsonl` has completions of
+/// SmolLM2-135M-Instruct (`tina sample`, temperature 0.7) for additions and ASDiv problems. Some of
+/// its pairs use SmolLM2's own answer as the reference answer.
 #[test]
 fn pairs_are_verified_as_labelled() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/answers");
@@ -42,7 +42,8 @@ fn pairs_are_verified_as_labelled() {
     );
 }
 
-/// An answer that isn't scored counts as incorrect here, as it does in training.
+/// Checks the reward of each labelled pair, by category. An answer that the verifier can't score
+/// counts as incorrect.
 ///
 /// `TINA_PAIRS=FILE cargo test -p tina-verifier pairs -- --nocapture` checks another file, and prints the agreement for each
 /// value of the field `why`.

@@ -13,12 +13,13 @@ const FONTS: &str = "text textbf textit textrm textnormal textsf texttt mbox hbo
     mathsf bf rm emph boldsymbol displaystyle left right";
 const SPACES: [&str; 8] = [",", ";", ":", " ", ">", "quad", "qquad", "\n"];
 
-/// The zero of each script that has its own digits. The digits 1 to 9 are the following code
-/// points.
+/// The digit zero of each writing system that has its own digits, such as Arabic or Thai. The
+/// digits 1 to 9 are the nine code points after each zero.
 const ZEROS: &str = "٠۰߀०০੦૦୦௦౦೦൦๐໐༠၀០᠐０";
 const FRACTIONS: &str = "½1/2 ⅓1/3 ⅔2/3 ¼1/4 ¾3/4 ⅛1/8";
 
-/// Each group is a base letter followed by its accented variants.
+/// A table for removing accents. Each group of characters is a base letter followed by its accented
+/// variants.
 const ACCENTS: &str =
     "aàáâãäåāăą cçćč dďđ eèéêëēėęě gğ iìíîïī lł nñńň oòóôõöøōő rř sśšş tťţ uùúûüūůű yýÿ zźżž";
 
@@ -27,8 +28,8 @@ const VERBS: &str = "win won, get got, sell sold, eat ate, come came, go went, b
     run ran, drive drove, break broke, fly flew, see saw, catch caught, write wrote, drink drank, lose lost, find found, \
     make made, keep kept, read read, pay paid, ride rode, swim swam, leave left";
 
-/// Replaces the spaces inside a protected phrase, so that its punctuation doesn't end a sentence or
-/// an answer.
+/// A placeholder for the spaces inside a phrase such as `St. Louis`, so that the phrase's
+/// punctuation isn't mistaken for the end of a sentence or an answer.
 const JOINER: char = '\u{200d}';
 
 /// Protects each match of `phrase` from being split, by replacing its whitespace with [`JOINER`].
@@ -37,13 +38,14 @@ pub(super) fn joined<'t>(text: &'t str, phrase: &Regex) -> Cow<'t, str> {
     phrase.replace_all(text, join)
 }
 
-/// Returns whether the letter that ends at `end` is the initial of a protected name.
+/// Returns whether the letter that ends at offset `end` is an initial in a name such as `J. Cole`
+/// whose spaces [`joined`] has replaced.
 pub(super) fn is_initial(text: &str, end: usize) -> bool {
     let rest = text.get(end..).and_then(|rest| rest.strip_prefix('.'));
     rest.is_some_and(|rest| rest.starts_with(JOINER))
 }
 
-/// Reverses [`joined`].
+/// Restores the spaces that [`joined`] replaced with [`JOINER`].
 pub(super) fn parted(text: &str) -> String {
     text.replace(JOINER, " ")
 }
@@ -102,7 +104,7 @@ pub(super) fn in_ascii(text: &str) -> Cow<'_, str> {
             '、' | '،' | '—' => plain.push_str(", "),
             '！' => plain.push_str("! "),
             '？' => plain.push_str("? "),
-            // These are the fullwidth forms of ASCII.
+            // Convert fullwidth characters, such as `Ａ`, to their ASCII equivalents.
             '\u{ff01}'..='\u{ff5e}' => plain.extend(char::from_u32(u32::from(c) - 0xfee0)),
             c => plain.push(c),
         }
@@ -124,8 +126,8 @@ fn is_foreign(c: char) -> bool {
     is_letter && c.is_alphabetic()
 }
 
-/// Returns whether `c` belongs to a script that has no spaces between words, or attaches particles
-/// to them.
+/// Returns whether `c` belongs to a writing system in which spaces don't delimit words, because it
+/// has no spaces (Chinese) or attaches particles to words (Korean).
 pub(super) fn is_unspaced(c: char) -> bool {
     matches!(c, '\u{e00}'..='\u{eff}' | '\u{1000}'..='\u{109f}' | '\u{1780}'..='\u{17ff}')
         || c >= '\u{2e80}' && is_foreign(c)
@@ -134,7 +136,8 @@ pub(super) fn is_unspaced(c: char) -> bool {
 /// Removes LaTeX font and spacing commands, and Markdown's bold markers.
 pub(super) fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
-    // For each open brace, this records whether it belongs to a font command and must be dropped.
+    // `braces` has one entry per open brace, which is true if the brace belongs to a font command
+    // and must be dropped.
     let mut braces: Vec<bool> = Vec::new();
     let mut font = false;
     let mut rest = text;
@@ -229,8 +232,9 @@ pub(super) fn key(text: &str) -> String {
     folded(key.trim_end_matches(['.', ',', ';', ':']))
 }
 
-/// Splits a text into normalized words: lowercase, without articles, and with `third` and `3rd` as
-/// 3. With `signs`, punctuation other than quotes is kept too, as for `{'a': 1}` or `C++`.
+/// Splits a text into normalized words: lowercase, without articles, and with ordinals such as
+/// `third` and `3rd` written as `3`. If `signs` is true, punctuation other than quotes is kept too,
+/// which answers such as `{'a': 1}` or `C++` need.
 pub(super) fn words(text: &str, signs: bool) -> Vec<String> {
     // Remove LaTeX connectives, and the braces of superscripts and subscripts.
     let between = regex!(r"\\(?:to|rightarrow|cdot)\b|[\^_]\{([^{}]*)\}");
@@ -294,11 +298,13 @@ pub(super) fn places<'w>(
     })
 }
 
-/// Returns the number of leading words that spell `phrase`, or `None` if they don't.
+/// Returns how many of the leading `words`, when concatenated, equal `phrase`. Returns `None` if no
+/// number of them does.
 pub(super) fn phrase_length(words: &[String], phrase: &str) -> Option<usize> {
     let mut rest = phrase;
     let last = words.iter().position(|word| {
-        // A NUL marks a mismatch and stops the search.
+        // On a mismatch, `rest` becomes a NUL character, which no word matches, so the search
+        // fails.
         rest = rest.strip_prefix(word.as_str()).unwrap_or("\0");
         rest.is_empty() || rest == "\0"
     })?;

@@ -1,7 +1,7 @@
 //! Tests the math verifier against expected results, and for agreement with math-verify.
 //!
-//! Each line of `tests/cases/*.jsonl` has a reference answer, a completion, and the expected score under the two
-//! configurations.
+//! Each line of `tests/cases/*.jsonl` has a reference answer, a completion, and the expected scores
+//! with math-verify's default configuration and with the Tina paper's.
 //!
 //! `.ci/nightly verifier` generates more cases and scores them with math-verify: `math_verify_cases.jsonl` has calls with
 //! various options, and `generated_cases.jsonl` whole completions. To check such files and list what differs:
@@ -134,8 +134,9 @@ fn math_verify_suite(path: &Path) -> f64 {
     tally.report("math_verify_cases")
 }
 
-/// Runs the generated cases. Returns the agreement on those with a certain label, under the default
-/// configuration and under the paper's.
+/// Runs the generated test cases, and returns the fraction that get the expected score: first with
+/// math-verify's default configuration, then with the Tina paper's. Only cases whose label is
+/// marked "certain" count.
 fn generated(path: &Path) -> [f64; 2] {
     [
         ("verdict", MathConfig::math_verify()),
@@ -178,7 +179,8 @@ impl Tally {
         }
     }
 
-    /// Prints the agreement and the failing cases, and returns the agreement.
+    /// Prints the fraction of cases that got the expected result, and the failing cases. Returns
+    /// that fraction.
     fn report(&self, name: &str) -> f64 {
         let all = self.correct + self.wrong.len();
         let share = self.correct as f64 / all.max(1) as f64;

@@ -32,10 +32,10 @@ impl MathConfig {
         }
     }
 
-    /// Matches the paper's accuracy reward (`tina/post_train_hf/rewards.py`), which Open-R1 and TRL
-    /// share. The reference answer is extracted with math-verify's defaults, first match only. From
-    /// the completion only LaTeX is extracted, with boxes first, and only after an anchor such as
-    /// "answer".
+    /// Matches the Tina paper's accuracy reward (`tina/post_train_hf/rewards.py`), which Open-R1
+    /// and TRL also use. The reference answer is the first match under math-verify's defaults. The
+    /// completion's answer must be LaTeX: `\boxed{…}` is tried first, and other formulas count only
+    /// after a word such as "answer".
     pub fn tina() -> Self {
         let boxed = LatexExtraction {
             anywhere: false,

@@ -50,8 +50,8 @@ pub(crate) enum Expr {
         items: Vec<Expr>,
     },
     SetOperation(SetOperation, Vec<Expr>),
-    /// A chain of relations, such as `a < b <= c`, `x = 3` or `x ∈ S`. It has one operator fewer
-    /// than sides.
+    /// A chain of relations, such as `a < b <= c`, `x = 3` or `x ∈ S`. A chain with n sides has n-1
+    /// operators.
     Relation {
         sides: Vec<Expr>,
         operators: Vec<Relation>,
@@ -140,8 +140,9 @@ pub(crate) enum Function {
     Conjugate,
     /// `Mod(a, n)` is the remainder of a divided by n.
     Mod,
-    /// An uninterpreted function, such as `f(x)`, a derivative, a sum or an integral. The first
-    /// argument is an [`Expr::Text`] with its name. It only equals itself.
+    /// A function that is never evaluated, such as `f(x)`, a derivative, a sum or an integral. The
+    /// first argument is an [`Expr::Text`] with the function's name. Such a call only matches the
+    /// same call.
     Named,
 }
 

@@ -18,8 +18,9 @@ use super::parse::{Repairs, Syntax};
 use crate::pattern::pattern;
 use environments::{Environment, environments};
 
-/// Each rule has a priority, and the patterns before and after the answer. `.{…}?` is lazy, so the
-/// answer starts as early as possible.
+/// The extraction rules. Each rule has a priority, a regex for the text before the answer, and a
+/// regex for the text after it. The `.{…}?` quantifiers are lazy, so the answer starts as early as
+/// possible.
 const RULES: [(i32, &str, &str); 5] = [
     (0, r"(?i:final answer is):?\s*", r"\.?\s?I hope"),
     (50, r"(?i:final answer.{0,100}?)\s+is:?\s*", ""),
@@ -33,12 +34,14 @@ const JOINED: usize = 6;
 /// The number of bytes before a math environment that are searched for an anchor such as "answer".
 const WINDOW: usize = 200;
 
-/// Selects which of several boxes are used.
+/// Selects which `\boxed{…}` expressions form the answer if a text has several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Boxes {
-    /// All boxes, joined by commas. This applies inside a math environment.
+    /// Use all `\boxed{…}` expressions, joined by commas. This mode applies inside a math
+    /// environment.
     All,
-    /// The last box, and earlier ones that belong to it. This applies outside math environments.
+    /// Use the last `\boxed{…}`, and any earlier ones that are part of the same answer. This mode
+    /// applies outside math environments.
     Last,
 }
 
@@ -47,7 +50,8 @@ enum Boxes {
 pub(crate) struct LatexExtraction {
     /// If true, answers are extracted anywhere, not only after the word "answer".
     pub anywhere: bool,
-    /// The priority of boxes. `None` disables the rule, like -1 in math-verify.
+    /// The priority of the rule that extracts `\boxed{…}`; lower values are tried first. `None`
+    /// disables the rule, like -1 in math-verify.
     pub boxed_priority: Option<i32>,
     pub repairs: Repairs,
 }
@@ -69,8 +73,9 @@ pub(crate) struct Extraction {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Candidate<'t> {
     range: Range<usize>,
-    /// The candidate's parts, which form a set if there are several. Each has its delimiters and
-    /// boxes removed, and a flag for whether a percent sign or "percent" follows it.
+    /// The candidate's values, such as `1` and `2` for `$1$ and $2$`. Several values form a set.
+    /// Each entry has the text without math delimiters and `\boxed`, and whether a percent sign or
+    /// "percent" follows it.
     pub parts: Vec<(Cow<'t, str>, bool)>,
     pub syntax: Syntax,
     pub repairs: Repairs,
@@ -100,8 +105,8 @@ impl<'t> Source<'t> {
         Self { text, environments }
     }
 
-    /// Returns the candidates of one priority, best first: by latest end, then by length, then
-    /// LaTeX before plain text.
+    /// Returns the candidate answers that the rules with the given priority find, best first. A
+    /// candidate that ends later is preferred, then a longer one, and then LaTeX over plain text.
     pub(crate) fn candidates(&self, how: &Extraction, priority: i32) -> Vec<Candidate<'t>> {
         let mut finds = Vec::new();
         if let Some(latex) = &how.latex {
@@ -149,8 +154,9 @@ impl<'t> Source<'t> {
         }
     }
 
-    /// Groups adjacent environments that are joined by "and", "or" or a comma. With `spaced`, which
-    /// applies after the word "answer", a space may separate the comma from the word.
+    /// Groups adjacent math environments that are joined by "and", "or" or a comma, as in `$1$ and
+    /// $2$`. If `spaced` is true (after the word "answer"), `, and` and `, or` with a space also
+    /// join them.
     fn groups<'e>(
         &self,
         all: &'e [&'e Environment],

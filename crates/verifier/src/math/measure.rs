@@ -22,7 +22,7 @@ struct Definition {
     powers: &'static [(&'static str, i32)],
 }
 
-/// Defines a unit that is its own dimension, and so converts to no earlier unit.
+/// Defines a base unit, such as the metre, which is not derived from other units.
 const fn base(names: &'static [&'static str]) -> Definition {
     derived(names, (1, 1), &[])
 }

@@ -9,7 +9,8 @@ use super::{
 
 #[derive(Debug, Default)]
 pub(super) struct Extracted {
-    /// The tree of the first candidate that parses, or else the first candidate's parse error.
+    /// The expression tree of the first candidate answer that parses. If none parses, the first
+    /// candidate's parse error.
     pub(super) tree: Option<Result<Expr, ParseError>>,
     /// The first candidate verbatim, which is used for exact string matching.
     pub(super) text: Option<String>,
@@ -45,8 +46,8 @@ pub(super) fn read(text: &str, how: &Extraction, fuel: &mut Fuel) -> Extracted {
     answer
 }
 
-/// Parses a candidate's parts into a set. If a later part doesn't parse, only the first part is
-/// used.
+/// Parses a candidate answer. Several values, as in `$1$ and $2$`, become a set. If a later value
+/// doesn't parse, only the first value is used.
 fn tree(find: &Candidate<'_>, fuel: &mut Fuel) -> Result<Expr, ParseError> {
     let mut trees = find.parts.iter().map(|(text, percent)| {
         if let Some(at) = unbalanced(text) {

@@ -22,8 +22,8 @@ pub enum VerifyOutcome {
     Equal,
     /// The answer is missing or doesn't match.
     Different(Difference),
-    /// The verifier could not decide. Unlike [`VerifyOutcome::Different`], this doesn't mean
-    /// incorrect.
+    /// The verifier could not decide whether the answer is correct. Unlike
+    /// [`VerifyOutcome::Different`], this outcome doesn't mean that the answer is incorrect.
     Unscored(UnscoredReason),
 }
 
@@ -78,8 +78,8 @@ impl VerifyOutcome {
         matches!(self, Self::Unscored(NoReference | NotANumber(_)))
     }
 
-    /// Returns whether the published implementations count the answer as correct. They also do so
-    /// if there is no reference answer.
+    /// Returns whether the reward functions of the Tina paper and Open-R1 would count the answer as
+    /// correct. They count any answer as correct if there is no usable reference answer.
     pub fn is_correct_as_published(&self) -> bool {
         *self == Self::Equal || self.lacks_reference()
     }

@@ -9,7 +9,7 @@ impl Comparer<'_> {
         if reference == answer {
             return Ok(true);
         }
-        // This is a fast path, since most answers are numbers.
+        // Fast path: most answers are plain numbers.
         if let (Expr::Number(a), Expr::Number(b)) = (reference, answer) {
             return Ok(a == b);
         }
@@ -69,8 +69,8 @@ pub(super) fn assignment(sides: &[Expr]) -> Option<(&Expr, &Expr)> {
     }
 }
 
-/// Returns the value that an equation gives to a name or to a constant expression. `5 = x` also
-/// gives 5, but `x + 1 = 4` doesn't give 4.
+/// Returns the value that an equation assigns to a variable or to a constant expression. Both `x =
+/// 5` and `5 = x` give 5, but `x + 1 = 4` gives `None`.
 fn value(sides: &[Expr]) -> Option<&Expr> {
     match sides {
         [value, name] if shape::is_name(name) && shape::is_constant(value) => Some(value),

@@ -17,8 +17,9 @@ const LARGEST: i64 = 1 << 40;
 /// The relative rounding error that one operation may add.
 const ROUNDING: f64 = 4.0 * f64::EPSILON;
 
-/// Represents (re + im · i) · 2^exponent, where each part is off by at most error · 2^exponent. The
-/// exponent is stored separately, because answers such as 2^20000 · π overflow `f64`.
+/// A complex number with the value `(re+im·i)·2^exponent`. The real and imaginary parts each have
+/// an error of at most `error·2^exponent`. The exponent is stored separately, because answers such
+/// as `2^20000·π` overflow `f64`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Complex {
     re: f64,
@@ -33,7 +34,8 @@ fn power_of_two(exponent: i64) -> f64 {
 }
 
 impl Complex {
-    /// Normalizes the number so that its larger part is between 1 and 2.
+    /// Creates a number, and rescales it so that the larger of `|re|` and `|im|` is between 1 and
+    /// 2.
     fn new(re: f64, im: f64, error: f64, exponent: i64) -> Result<Self> {
         // An imaginary part within the error bound is treated as 0, so that real numbers stay real.
         let im = if im.abs() <= error { 0.0 } else { im };
@@ -75,7 +77,7 @@ impl Complex {
         Self::new(above / below, 0.0, 0.0, up - down)
     }
 
-    /// Scales a component by the exponent. The result may underflow or overflow.
+    /// Multiplies the real or imaginary part by `2^exponent`. The result may underflow or overflow.
     fn part(&self, part: f64) -> f64 {
         part * power_of_two(self.exponent)
     }
@@ -149,15 +151,17 @@ impl Complex {
         }
     }
 
-    /// Returns a rounded string that is equal for equal values, however they were computed.
+    /// Formats the number with rounding, so that equal values give the same string even if they
+    /// were computed with different rounding errors.
     pub(super) fn code(&self) -> String {
-        // A component that is negligible compared with the other one is treated as 0.
+        // If the real or imaginary part is negligible compared with the other part, treat it as 0.
         let digits = |part: f64| if part.abs() < 1e-9 { 0.0 } else { part };
         let [re, im] = [self.re, self.im].map(|part| self.part(digits(part)));
         format!("{re:.8e} {im:.8e}")
     }
 
-    /// Replaces the components with others of the same magnitude, and keeps the error bound.
+    /// Returns a copy with new real and imaginary parts, and the same exponent and error bound. The
+    /// new parts must have the same magnitude as the old ones.
     fn with(&self, re: f64, im: f64) -> Self {
         Self { re, im, ..*self }
     }

@@ -12,8 +12,8 @@ use std::{cmp::Ordering, hash::Hash};
 
 /// The maximum size of an exact numerator or denominator in bits, about 12,000 digits.
 const BITS: u64 = 40_000;
-/// The maximum cost of an exact operation on fractions, which allows about 5,000 digits in
-/// numerator and denominator.
+/// The most that one exact operation on fractions may take from the verifier's work budget. The
+/// limit allows about 5,000 digits in the numerator and denominator.
 const MAX_EXACT_COST: u64 = 9_000;
 #[derive(Clone, Debug)]
 pub(super) enum Number {
@@ -27,7 +27,7 @@ pub(super) type Value = Result<Number>;
 #[derive(Clone, Copy, Debug, Hash)]
 pub(super) enum SamplePoint {
     Between(i64, i64),
-    /// One of this many integers, starting at 2. Factorials need integer arguments.
+    /// `Whole(n)` samples an integer from `2..2+n`. Factorials need integer arguments.
     Whole(u64),
 }
 
@@ -43,7 +43,8 @@ pub(crate) fn rational(expression: &Expr, fuel: &mut Fuel) -> Result<Option<BigR
     }
 }
 
-/// Returns the fuel cost of one operation on a rational, which is dominated by the GCD computation.
+/// Returns how much of the verifier's work budget one operation on a rational uses. The GCD
+/// computation dominates the cost.
 pub(super) fn cost(value: &BigRational) -> u64 {
     let words = (value.numer().bits() + value.denom().bits()) / 64;
     2 + words * words / 16
@@ -176,7 +177,8 @@ impl<'a> Evaluator<'a> {
         Ok(one.minus(&other)?.is_negligible(&one))
     }
 
-    /// Charges for an inexact operation, or fails if only rational values are allowed.
+    /// Deducts the cost of a floating-point operation from the work budget. Fails if the evaluation
+    /// must stay exactly rational.
     fn leave_fractions(&mut self) -> Result<()> {
         if self.rational {
             return Err(CompareError::Undefined);
@@ -230,7 +232,8 @@ impl<'a> Evaluator<'a> {
         Ok(hash(codes))
     }
 
-    /// Reduces the items pairwise, because each step may double the error bound.
+    /// Combines the operands pairwise, as a balanced tree, because each level of operations may
+    /// double the error bound.
     fn joined(
         &mut self,
         items: &[Expr],
@@ -270,7 +273,7 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Applies a binary operation with integer, rational or floating-point arithmetic. Integers
-    /// have their own path, because they avoid the expensive GCD.
+    /// have a separate code path, which avoids the expensive GCD computation of rationals.
     fn both(
         &mut self,
         a: Number,
@@ -296,7 +299,8 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Keeps a value exact unless it is too large, in which case it is approximated.
+    /// Returns a rational as an exact value, or as a floating-point approximation if it has too
+    /// many digits.
     pub(super) fn kept(&mut self, value: BigRational) -> Value {
         let is_long = value.numer().bits().max(value.denom().bits()) > BITS;
         let value = Number::Exact(value);
@@ -367,7 +371,8 @@ impl<'a> Evaluator<'a> {
             }
             base = root;
         }
-        // Subtract one bit, so that the estimate is exact for powers of two.
+        // Subtract one from the bit length, so that the estimated size of the result is exact when
+        // the base is a power of two.
         let bits = base.numer().bits().max(base.denom().bits()) - 1;
         let bits = bits * u64::from(times.unsigned_abs());
         if bits > BITS {

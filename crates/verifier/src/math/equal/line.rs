@@ -26,7 +26,8 @@ pub(super) fn is_number(expression: &Expr) -> bool {
     shape::is_scalar(expression) && !is_reals(expression)
 }
 
-/// Returns the only variable or named function (`0 < f(x) < 1`) of a condition.
+/// Returns the unknown of a condition: `x` for `x > 3`, or `f(x)` for `0 < f(x) < 1`. Returns
+/// `None` unless there is exactly one.
 pub(super) fn variable(condition: &Expr) -> Option<&Expr> {
     fn collect<'e>(expression: &'e Expr, found: &mut Vec<&'e Expr>) {
         match expression {
@@ -170,8 +171,9 @@ impl Comparer<'_> {
         parts.iter().try_for_each(|part| self.places(part, found))
     }
 
-    /// Finds where the piecewise linear sides of a relation such as `|x - 1| < 2` intersect, by
-    /// extrapolating from far left and far right.
+    /// Finds the values of the variable at which both sides of a piecewise linear relation such as
+    /// `|x - 1| < 2` are equal. The values are found by linear extrapolation from very negative and
+    /// very positive inputs.
     fn roots(&mut self, left: &Expr, right: &Expr, found: &mut Vec<BigRational>) -> Result<()> {
         for far in [-FAR, FAR].map(|far| BigRational::from_integer(far.into())) {
             let next = &far + BigRational::one();
@@ -256,7 +258,8 @@ fn is_membership(operator: Relation, right: &Expr) -> bool {
     }
 }
 
-/// Returns whether `value operator 0` holds for a value with this sign.
+/// Returns whether a comparison with zero, such as `value < 0`, holds for a value with the given
+/// sign.
 fn holds(operator: Relation, sign: Ordering) -> bool {
     match operator {
         Relation::Equal => sign.is_eq(),

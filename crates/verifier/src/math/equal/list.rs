@@ -6,11 +6,12 @@ use super::{
 };
 use std::collections::BTreeSet;
 
-/// Sets with more items than this are only compared for identity.
+/// The maximum size of sets that are compared item by item. Larger sets match only if they are
+/// identical.
 const LARGEST_SET: usize = 200;
 
 enum List<'a> {
-    /// The items may be in any order.
+    /// An unordered collection of items.
     Set(&'a [Expr]),
     /// The items are ordered: a point, a vector, or an open interval.
     Point(&'a [Expr]),
@@ -27,7 +28,7 @@ impl Comparer<'_> {
         let same = match (self.list(reference)?, self.list(answer)?) {
             (List::Set(ours), List::Set(theirs)) => self.any_order(ours, theirs)?,
             (List::Set(ours), List::Point(theirs)) => self.set_and_point(ours, theirs)?,
-            // This matches `(3, 4)` with `y = 4, x = 3`.
+            // A point can match a set of named coordinates: `(3, 4)` matches `y = 4, x = 3`.
             (List::Point(ours), List::Set(theirs))
                 if theirs.iter().all(|item| shape::equation(item).is_some()) =>
             {
@@ -48,7 +49,8 @@ impl Comparer<'_> {
             }
             _ => false,
         };
-        // Treating a bare number as a set of reals would not change the result.
+        // Skip the comparison as sets of real numbers if either answer is a single number, because
+        // it would give the same result.
         if same || line::is_number(reference) || line::is_number(answer) {
             return Ok(same);
         }
@@ -86,8 +88,8 @@ impl Comparer<'_> {
     }
 
     /// Compares a set with a point. The items may be in any order, unless the set names its
-    /// coordinates, as in `x = 1, y = 2`. Then they must follow the order of the equations or of
-    /// the names. (math-verify accepts any order.)
+    /// coordinates, as in `x = 1, y = 2`. In that case the point's coordinates must be in the order
+    /// of the equations, or in the order of the variable names. (math-verify accepts any order.)
     fn set_and_point(&mut self, ours: &[Expr], theirs: &[Expr]) -> Result<bool> {
         let equated = |item| match shape::equation(item).and_then(assignment)? {
             (Expr::Symbol(name), value) => Some((name, value)),

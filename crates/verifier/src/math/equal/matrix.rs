@@ -3,12 +3,14 @@
 use super::{BigRational, CompareError, Comparer, Expr, Result, rational, shape, try_all};
 use num_traits::ToPrimitive;
 
-/// The maximum number of entries of matrices that are multiplied. `POWER` is the largest exponent.
+/// `ENTRIES` is the maximum number of entries in a matrix that is multiplied, and `POWER` is the
+/// largest exponent of a matrix power.
 const ENTRIES: usize = 64;
 const POWER: u32 = 8;
 
 type Rows = Vec<Vec<Expr>>;
-/// The error is [`CompareError::Undefined`] if the expression is not a matrix or is too large.
+/// The result of evaluating a matrix expression. The error is [`CompareError::Undefined`] if the
+/// expression is not a matrix or is too large.
 type Matrix = Result<Rows>;
 
 pub(super) fn has_matrix(expression: &Expr) -> bool {
@@ -103,8 +105,8 @@ impl Comparer<'_> {
                     Some(Expr::Product(vec![a.clone(), below.get(column)?.clone()]))
                 };
                 let entry = Expr::Sum(row.iter().zip(right).filter_map(term).collect());
-                // Charge fuel for the copied nodes, and fold numeric entries so that powers don't
-                // blow up the tree.
+                // Deduct the copied nodes from the work budget, and evaluate numeric entries now,
+                // so that the expression tree of a matrix power stays small.
                 shape::deeper_than(&entry, usize::MAX, self.fuel)?;
                 let value = rational(&entry, self.fuel)?;
                 entries.push(value.map_or(entry, Expr::Number));

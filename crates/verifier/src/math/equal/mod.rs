@@ -39,8 +39,8 @@ pub(crate) struct Comparison {
 /// Why two answers can't be compared, or an expression has no value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(crate) enum CompareError {
-    /// The value is undefined, such as a division by zero, or the rounding error is too large to
-    /// rule that out.
+    /// The value is undefined, as in a division by zero, or the rounding error is too large to tell
+    /// whether it is defined.
     #[error("a value is undefined")]
     Undefined,
     #[error("a number is too large")]

@@ -10,7 +10,8 @@ use std::cmp::Ordering;
 
 /// The number of points at which two expressions must agree to be considered equal.
 const ENOUGH: usize = 3;
-/// The sample ranges cover three magnitudes and include negative values.
+/// The ranges from which variables are sampled. They cover three orders of magnitude and include
+/// negative values.
 const POINTS: [SamplePoint; 6] = [
     SamplePoint::Between(1, 4),
     SamplePoint::Between(-3, 3),
@@ -28,7 +29,8 @@ pub(super) fn same(one: &Expr, other: &Expr, fuel: &mut Fuel) -> Result<bool> {
     Ok(same || has_odd_root && everywhere(one, other, true, fuel)?.0)
 }
 
-/// Returns whether the values agree, and whether an odd root of a negative number occurred.
+/// Evaluates both expressions at the sample points. Returns whether their values agree, and whether
+/// an odd root of a negative number occurred.
 fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Result<(bool, bool)> {
     let constant = shape::is_constant(one) && shape::is_constant(other);
     let is_pieced = has_pieces(one) || has_pieces(other);
@@ -37,9 +39,10 @@ fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Re
     if constant {
         points.truncate(1);
     }
-    // `direct` has the results of points that stayed real, and `detours` those that passed through
-    // complex numbers. Branch cuts can break real identities, so detours count only if there is no
-    // direct result, and never for ranges with negative values.
+    // `direct` collects the results at sample points where all intermediate values were real, and
+    // `detours` the results where some were complex. Branch cuts can break identities that hold for
+    // real numbers, so `detours` is used only if `direct` is empty, and it excludes sample ranges
+    // with negative values.
     let (mut direct, mut detours) = (Vec::new(), Vec::new());
     let (mut has_odd_root, mut too_large) = (false, false);
     for point in points {

@@ -4,8 +4,8 @@ use super::{Comparer, Expr, Relation, Result, line, numeric, shape};
 use std::cmp::Ordering;
 
 impl Comparer<'_> {
-    /// Compares two equations, each given by its sides. Of a chain, only the first and last side
-    /// are used.
+    /// Compares two equations, each given as a list of its sides. For a chain such as `a = b = c`,
+    /// only the first and last sides are used.
     pub(super) fn equations(&mut self, reference: &[Expr], answer: &[Expr]) -> Result<bool> {
         let ([a, .., b], [c, .., d]) = (reference, answer) else {
             return Ok(false);
@@ -19,8 +19,8 @@ impl Comparer<'_> {
         if all(shape::is_constant) {
             return self.scalars(b, d);
         }
-        // Compare side by side, because the decimal tolerance (`x = 0.333` and `x = 1/3`) applies
-        // to values, and text has no value.
+        // Compare left side with left side and right with right. Subtracting the sides would lose
+        // the tolerance for decimals (`x = 0.333` matches `x = 1/3`), and is impossible for text.
         let by_sides = |side: &Expr| shape::is_decimal(side) || matches!(side, Expr::Text(_));
         if [a, b, c, d].into_iter().any(by_sides) {
             return Ok(self.scalars(a, c)? && self.scalars(b, d)?);
@@ -40,8 +40,9 @@ impl Comparer<'_> {
         if ours && theirs {
             return self.two_inequalities(reference, answer);
         }
-        // An inequality as the reference answer accepts a set of reals. The reverse needs
-        // `set_relation`.
+        // If the reference answer is an inequality (`x > 3`), the equivalent set of reals (`(3,
+        // ∞)`) is accepted. An inequality is accepted for a set only if the `set_relation` option
+        // is on.
         let are_sets = !line::is_number(reference) && !line::is_number(answer);
         let is_asked = ours || self.comparison.set_relation;
         Ok(is_asked && are_sets && self.same_on_the_line(reference, answer)?)
@@ -61,7 +62,7 @@ impl Comparer<'_> {
         Ok(same || same_variable && self.same_on_the_line(reference, answer)?)
     }
 
-    /// Compares two relations of two sides each.
+    /// Compares two simple relations, such as `x < 3` and `2x < 6`, neither of which is a chain.
     fn same_single(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         let (Some((a, operator, b)), Some((c, other, d))) = (single(reference), single(answer))
         else {

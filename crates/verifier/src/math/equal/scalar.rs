@@ -115,7 +115,8 @@ pub(super) fn last_decimal(decimals: u32) -> BigRational {
     BigRational::new(1.into(), BigInt::from(10).pow(decimals))
 }
 
-/// Returns `a` for `a%`, keeping its sign.
+/// Removes the percent sign from a percentage, so `-9%` gives -9. Returns `None` for any other
+/// expression.
 fn hundredfold(expression: &Expr) -> Option<Expr> {
     match expression {
         Expr::Percent(inner) => Some((**inner).clone()),

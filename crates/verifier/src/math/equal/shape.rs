@@ -42,7 +42,8 @@ pub(super) fn children_mut(expression: &mut Expr) -> Vec<&mut Expr> {
     parts!(expression, iter_mut, as_mut)
 }
 
-/// Returns whether a tree is deeper than `levels`. Each visited node costs one unit of fuel.
+/// Returns whether a tree is deeper than `levels`. Each visited node is deducted from the work
+/// budget (`fuel`).
 pub(crate) fn deeper_than(
     expression: &Expr,
     levels: usize,

@@ -18,8 +18,8 @@ pub(crate) struct ClosedBox {
 /// one pass over the text.
 pub(crate) fn boxes(text: &str) -> (Vec<ClosedBox>, Option<usize>) {
     let bytes = text.as_bytes();
-    // For each open brace, this has the start of its command if it is a box, and the start of its
-    // content.
+    // `open` has one entry per open brace: the offset of the `\boxed` command if the brace belongs
+    // to one, and the offset of the brace's content.
     let mut open: Vec<(Option<usize>, usize)> = Vec::new();
     let mut closed = Vec::new();
     let mut at = 0;
@@ -74,7 +74,8 @@ pub(super) fn contents(text: &str, which: Boxes) -> Cow<'_, str> {
     }
     // The contents are collected from last to first.
     let mut found: Vec<&str> = Vec::new();
-    // This is the start of the following box. A box that extends past it encloses that box.
+    // `limit` is the start offset of the previously visited box, which comes later in the text. A
+    // box that extends past `limit` encloses that box.
     let mut limit = text.len();
     for ClosedBox { start, inside } in closed.into_iter().rev() {
         let (between, end) = (part(inside.end + 1, limit), inside.end);

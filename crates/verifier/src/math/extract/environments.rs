@@ -20,7 +20,8 @@ pub(super) struct Environment {
 pub(super) fn environments(text: &str) -> Vec<Environment> {
     let mut all = Vec::new();
     let mut at = 0;
-    // The last offset of each closing delimiter bounds the search, which keeps it linear.
+    // Find the last occurrence of each closing delimiter up front. Unclosed opening delimiters then
+    // need no search to the end of the text, which would take quadratic time.
     let last = ["$$", "\\]", "\\)"].map(|close| text.rfind(close).unwrap_or(0));
     let next = |at: usize| text.get(at..)?.find(['$', '\\', '[', '-']);
     while let Some(found) = next(at) {

@@ -145,7 +145,8 @@ fn numbers_are_found_as_they_are_typed() {
         ("it costs €5", "5"),
         ("x=5", "5"),
         ("5 percent", "5%"),
-        // The first candidate is a multiplication. It doesn't parse, so the number is used later.
+        // In Markdown bold, the first candidate is `5**`, which looks like arithmetic. That
+        // candidate doesn't parse, so the verifier later falls back to `5`.
         ("it is **5**", "5**"),
         ("X5Y", ""),
         ("it is 3/4.", "3/4."),

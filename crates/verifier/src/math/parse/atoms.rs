@@ -100,12 +100,13 @@ impl Parser<'_> {
                 return None;
             }
             match self.peek(ahead + 1) {
-                // A space after the comma ends the number, and a list continues.
+                // A space after the comma ends the number, so `1,000, 200` is a list of two
+                // numbers.
                 Some(_) if self.spaced(ahead + 1) && ahead > 1 => break,
                 _ if self.spaced(ahead + 1) => return None,
                 Some(Token::Digits(group)) if group.len() == 3 => written.push_str(group),
-                // In `1,000.5` the lexer has parsed the last group as a decimal, whose integer part
-                // gives the digits.
+                // In `1,000.5` the lexer has read `000.5` as a decimal, so take the last three
+                // digits from that decimal's integer part.
                 Some(Token::Decimal(value)) if value.to_integer() < BigInt::from(1000) => {
                     written.push_str(&format!("{:03}", value.to_integer()));
                     last = Some(value.fract());
@@ -135,8 +136,9 @@ impl Parser<'_> {
         !self.spaced(0) && matches!(before, [.., Token::Digits(_), Token::Comma])
     }
 
-    /// Parses a command's argument: a braced group, or else a single digit or an atom. With
-    /// `whole`, an unbraced number is taken with all its digits.
+    /// Parses a LaTeX command's argument: a braced group, or else a single digit (as in `\frac12`)
+    /// or an atom. If `whole` is true, all digits of an unbraced number are taken instead of only
+    /// the first.
     pub(super) fn command_argument(&mut self, whole: bool) -> Result<Expr, ParseError> {
         if self.peek(0) == Some(&Token::BraceOpen) {
             return self.argument();
@@ -232,7 +234,8 @@ impl Parser<'_> {
             Some(Token::SquareClose) => Delimiter::Square,
             Some(Token::SquareOpen) if reversed || open == Delimiter::Square => Delimiter::Round,
             Some(Token::AngleClose) => Delimiter::Angle,
-            // This handles `\left( … \right.`
+            // An invisible closing delimiter, as in `\left( … \right.`, counts as the same kind of
+            // bracket as the opening one.
             Some(Token::NoDelimiter) => open,
             _ => return Err(self.error("a bracket is not closed here")),
         };

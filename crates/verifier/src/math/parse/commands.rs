@@ -134,7 +134,8 @@ const TOKENS: &[(&str, Token)] = &[
     ("approxeq simeq sim", Token::Relation(Relation::Approximate)),
 ];
 
-/// Accents, and below them uninterpreted relations, as `command=canonical name` pairs.
+/// `ACCENTS` lists LaTeX accent commands, and `RELATIONS` lists relations that are never evaluated.
+/// Each entry has the form `command=canonical_name`.
 const ACCENTS: &str = "vec=vec overrightarrow=vec bar=bar overline=bar hat=hat widehat=hat tilde=tilde widetilde=tilde \
     dot=dot ddot=ddot check=check mathbb=mathbb Bbb=mathbb mathds=mathbb";
 const RELATIONS: &str = "cong=congruent propto=proportional subset=subset subseteq=subset subsetneq=subset \
@@ -229,7 +230,8 @@ const SYMBOLS: &str = "alpha beta gamma delta epsilon zeta eta theta iota kappa 
     omicron rho sigma tau upsilon phi chi psi omega hbar ell partial nabla aleph odot oplus otimes \
     star square diamond clubsuit heartsuit spadesuit mho dagger wp";
 
-/// Alternating groups of Unicode characters and their LaTeX equivalent.
+/// A table of Unicode math symbols. Each group of equivalent characters is followed by its LaTeX
+/// spelling.
 const SIGNS: &str = r"
     π𝜋 \pi ∞ \infty ≤⩽≦ \le ≥⩾≧ \ge ≠ \ne ≈≃∼ \approx ≡ \equiv ≅ \cong ＝ = ＜ < ＞ >
     ×·⋅∙•∗✕✖ \times ÷∕⁄／ / −–—‒－﹣‐‑ - ＋ + ± \pm ∓ \mp

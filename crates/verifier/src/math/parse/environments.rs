@@ -54,8 +54,9 @@ impl Parser<'_> {
         }
     }
 
-    /// Turns one relation per row into a system. A piecewise definition becomes an uninterpreted
-    /// function.
+    /// Converts the rows of a `cases` environment. If each row is one relation, the result is a
+    /// system of equations or inequalities. A piecewise definition becomes a function that is never
+    /// evaluated.
     fn cases(&self, rows: Vec<Vec<Expr>>) -> Result<Expr, ParseError> {
         if rows.iter().all(|row| row.len() == 1) {
             let items: Vec<Expr> = rows.into_iter().flatten().collect();

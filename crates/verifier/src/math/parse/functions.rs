@@ -135,9 +135,10 @@ impl Parser<'_> {
         Ok(Expr::Symbol(name))
     }
 
-    /// Returns whether the bracket after a letter is an argument list. As in math-verify, it is if
-    /// it holds one letter or a list (`x(t)`, `P(1, 2)`). A sum is a factor instead (`n(n-1)`),
-    /// except after conventional function names such as `f`.
+    /// Returns whether the bracket after a letter is a function's argument list rather than a
+    /// factor. As in math-verify, a bracket with one letter or a list is an argument list (`x(t)`,
+    /// `P(1, 2)`). A bracket with a sum is a factor (`n(n-1)`), except after conventional function
+    /// names such as `f`.
     fn applies(&self, bracket: usize, usual: bool, capital: bool) -> bool {
         use Token::*;
         let inside = &self.rest()[bracket + 1..];

@@ -14,7 +14,8 @@ pub(super) enum Side {
     Either,
 }
 
-/// Tokenizes a text. The locations have one extra entry for the end of the text.
+/// Tokenizes a text, and returns the tokens and their locations. There is one extra location, for
+/// the end of the text.
 pub(super) fn tokens(
     text: &str,
     fuel: &mut Fuel,
@@ -41,7 +42,8 @@ pub(super) struct Lexer<'a> {
     pub(super) spaced: bool,
     pub(super) side: Side,
     nesting: u32,
-    /// One entry per open environment, which is true if its lines form a list.
+    /// One entry per open LaTeX environment, which is true if each of the environment's lines is a
+    /// list item, as in `aligned`.
     pub(super) listing: Vec<bool>,
     /// The number of lookahead bytes that have not been charged to the work budget yet.
     pub(super) seen: usize,
@@ -55,7 +57,8 @@ impl<'a> Lexer<'a> {
                 self.here = self.at;
             }
             self.step(c, fuel)?;
-            // Lookahead is charged too, because the same group may be scanned repeatedly.
+            // Bytes read ahead also count against the work budget, because the same braced group
+            // may be scanned repeatedly.
             fuel.spend(1 + std::mem::take(&mut self.seen) as u64)?;
         }
         Ok(())
@@ -152,7 +155,8 @@ impl<'a> Lexer<'a> {
         Ok(())
     }
 
-    /// Returns the token for `|`, which opens or closes if `\left` or `\right` precedes it.
+    /// Returns the token for `|`: an opening bar after `\left`, a closing bar after `\right`, and
+    /// otherwise a bar that may be either.
     pub(super) fn bar(&self) -> Token {
         match self.side {
             Side::Open => Token::BarOpen,

@@ -22,14 +22,15 @@ impl Parser<'_> {
         bare(list, true).ok_or(ParseError::Empty)
     }
 
-    /// Parses items until a token neither separates nor continues them.
+    /// Parses a list of items joined by commas, semicolons, `and` or `or`. Stops at the first token
+    /// that can't be part of the list.
     pub(super) fn list(&mut self) -> Result<List, ParseError> {
         let mut list = List::default();
         loop {
             let (mut pending, mut commas) = (None, 0);
             while let Some(separator) = self.separator() {
                 commas += usize::from(separator == Token::Comma);
-                // In `, and`, the word takes precedence over the comma.
+                // In `a, and b`, the separator is `and`, and the comma is ignored.
                 if pending.is_none() || separator != Token::Comma {
                     pending = Some(separator);
                 }
@@ -72,7 +73,8 @@ impl Parser<'_> {
         })
     }
 
-    /// Returns whether `]` opens an interval, which is the case if a later bracket can close it.
+    /// Returns whether the current `]` opens an interval, as in the French notation `]0, 1[`. A
+    /// later bracket must be able to close it.
     fn opens_reversed(&self) -> bool {
         if !matches!(self.inside, Inside::Top | Inside::Argument | Inside::Brace) {
             return false;
@@ -131,8 +133,8 @@ impl Parser<'_> {
             };
             self.skip();
             let right = self.side()?;
-            // Chains of uninterpreted relations are unrealistic answers, and rejecting them keeps
-            // trees shallow.
+            // Reject chains of relations such as `\subset`, which are never evaluated. Such chains
+            // are unlikely as answers, and would make the tree deep.
             if matches!(last, Expr::Call(Function::Named, _)) {
                 return Err(self.error("these relations can't be chained"));
             }
@@ -163,7 +165,7 @@ impl Parser<'_> {
     }
 }
 
-/// Treats adjacent points as a set rather than a multiplication.
+/// Treats adjacent points, such as `(1, 2) (3, 4)`, as a set rather than a multiplication.
 fn points(expr: Expr) -> Expr {
     match expr {
         Expr::Product(items) if items.iter().all(|i| matches!(i, Expr::Delimited { .. })) => {
@@ -233,7 +235,8 @@ fn split(items: Vec<Expr>, separators: &[Token], at: &Token) -> Vec<Vec<Expr>> {
 fn join(items: Vec<Expr>, separators: &[Token], attach: bool) -> Option<Expr> {
     let mut kept: Vec<Expr> = Vec::with_capacity(items.len());
     let mut between = Vec::with_capacity(separators.len());
-    // This is true if the last relation already has more than one value.
+    // `attached` is true if the last relation has already collected several values, as in `x = 1,
+    // 2`.
     let mut attached = false;
     let before = std::iter::once(None).chain(separators.iter().map(Some));
     for (item, before) in items.into_iter().zip(before) {
@@ -295,7 +298,8 @@ fn relations(items: Vec<Expr>, separators: &[Token]) -> Expr {
     if choices == 0 {
         return Expr::And(items);
     }
-    // In `a, b, or c`, the final `or` also applies to the commas, unless it joins two pairs.
+    // In `a, b, or c`, the commas also mean "or". The exception is `a, b or c, d`, which is a
+    // choice between two pairs.
     let pairs = choices == 1 && separators.len() == 3;
     if !pairs && (choices == separators.len() || separators.last() == Some(&Token::Or)) {
         return Expr::Or(items);

@@ -46,9 +46,9 @@ pub(crate) enum Syntax {
     Plain,
 }
 
-/// Selects which mistakes in LaTeX are repaired, like math-verify's `NormalizationConfig`. This
-/// parser accepts some inputs regardless of the flags. `malformed_operators` does matter, because
-/// the paper's configuration rejects `\frac12`.
+/// Selects which mistakes in LaTeX are repaired, like math-verify's `NormalizationConfig`. The
+/// parser accepts some mistakes even if their flag is off. It does obey `malformed_operators`,
+/// because the Tina paper's configuration must reject `\frac12`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Repairs {
     /// Drops units and `\text` suffixes.
@@ -134,7 +134,8 @@ pub(crate) fn parse(
     let mut read = |part: &str| {
         read(part, repairs, fuel).map_err(|parse_error| match parse_error {
             ParseError::Malformed { at, message } => {
-                // Convert the byte offset in the part to a character offset in the whole text.
+                // Convert the error's byte offset in the substring `part` to a character offset in
+                // the whole text.
                 let at = part.as_ptr() as usize - text.as_ptr() as usize + at;
                 let at = text.get(..at).map_or(0, |before| before.chars().count());
                 ParseError::Malformed { at, message }
@@ -149,7 +150,8 @@ pub(crate) fn parse(
         return read(last);
     }
     match (read(inside), last) {
-        // As in math-verify, fall back to the last side if the whole chain doesn't parse.
+        // As in math-verify, if a chain such as `a = b = c` doesn't parse, fall back to its last
+        // side, `c`.
         (Err(parse_error @ ParseError::Malformed { .. }), Some(last)) => {
             read(last).map_err(|_| parse_error)
         }
@@ -171,7 +173,8 @@ fn read(text: &str, repairs: Repairs, fuel: &mut Fuel) -> Result<Expr, ParseErro
         fuel: &mut *fuel,
     };
     let expr = parser.answer()?;
-    // The parser's own limits only bound the depth to a few thousand (nesting times chain length).
+    // Check the tree's depth separately, because the parser's own limits still allow a few thousand
+    // levels (the nesting limit times the operator chain limit).
     if shape::deeper_than(&expr, MAX_LEVELS, fuel)? {
         return Err(ParseError::TooDeep);
     }

@@ -24,7 +24,8 @@ impl<'a> Lexer<'a> {
             self.at += length + usize::from(stop);
             return;
         }
-        // Otherwise consume one letter. The rest of the run is tokenized by later calls.
+        // The letters don't form a known word, so consume only the first one. Later calls tokenize
+        // the rest.
         let c = rest.chars().next().unwrap_or('x');
         let last = self.tokens.last();
         let power = rest.chars().skip(1).filter(|c| !c.is_whitespace()).take(3);
@@ -79,7 +80,7 @@ impl<'a> Lexer<'a> {
             "union" => return Some(Token::Set(SetOperation::Union)),
             _ => {}
         }
-        // A unit must be a whole word, not the tail of a run of variables.
+        // A unit of measure must be a whole word, not the last letters of a product of variables.
         let before = self.text.get(..self.at).unwrap_or_default();
         let whole = !before.ends_with(|c: char| c.is_ascii_alphabetic());
         if whole && self.after_operand() && words::is_unit(word) {

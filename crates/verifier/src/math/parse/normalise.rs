@@ -1,4 +1,5 @@
-//! Strips the decoration around an answer before it is parsed.
+//! Strips formatting, such as `$…$`, Markdown bold and trailing punctuation, from an answer before
+//! it is parsed.
 
 use regex::regex;
 
@@ -13,7 +14,8 @@ pub(super) fn inside(text: &str) -> &str {
     loop {
         let before = rest.len();
         rest = rest.trim();
-        // Trimming a final `\ ` leaves a stray backslash.
+        // Trimming the space of a final `\ ` (LaTeX's explicit space) leaves a stray backslash, so
+        // remove that too.
         if !rest.ends_with("\\\\") {
             rest = rest.strip_suffix('\\').unwrap_or(rest);
         }
@@ -29,8 +31,8 @@ pub(super) fn inside(text: &str) -> &str {
             let inner = rest
                 .strip_prefix(open)
                 .and_then(|rest| rest.strip_suffix(close));
-            // `\( … \)` is only stripped around an equation, because otherwise the parentheses may
-            // be intended.
+            // `\( … \)` is stripped only around an equation. In `\(1, 2\)`, for example, the model
+            // may have meant real parentheses.
             let wraps = |inner: &&str| match open {
                 "\\(" => inner.contains('=') && !inner.contains("\\(") && !inner.contains("\\)"),
                 _ => !inner.contains('$'),
@@ -63,7 +65,8 @@ pub(super) fn decimal_comma(text: &str) -> Option<Expr> {
     Some(Expr::Decimal(value))
 }
 
-/// Returns the last side of a chain that has more than one `=` and contains no list.
+/// Returns the last side of a chain of equations, such as `c` for `a = b = c`. Returns `None` if
+/// the text has fewer than two `=` or contains a list.
 pub(super) fn last_side(text: &str) -> Option<&str> {
     let lists = regex!(r"[,;]|(?:^|[^A-Za-z])(?:and|or)(?:[^A-Za-z]|$)");
     let mut sides = text.match_indices('=').filter_map(|(at, _)| {

@@ -12,8 +12,8 @@ use regex::{Regex, regex};
 pub(super) const MAX_DIGITS: usize = 5_000;
 
 /// Tokenizes the number at the start of a text, and returns the token and its length, or `None` if
-/// there is no number. `bare` is a space or a comma, and is accepted as a thousands separator in
-/// addition to the unambiguous ones.
+/// there is no number. LaTeX thousands separators such as `{,}` are always accepted. `bare` is one
+/// more accepted separator: either a space or a comma.
 pub(super) fn number(text: &str, bare: char) -> Result<Option<(Token, usize)>, ParseError> {
     let (first, mut rest) = leading_digits(text);
     let mut digits = first.to_owned();
@@ -72,9 +72,9 @@ fn repeating(digits: &str, fraction: &str, period: &str) -> BigRational {
     decimal(digits, fraction) + tail
 }
 
-/// Returns the text after a thousands separator (`{,}`, `,\!`, a LaTeX space or `bare`) that is
-/// followed by exactly three digits. In formulas a bare comma is left to the parser, which has more
-/// context.
+/// If the text starts with a thousands separator and exactly three digits, returns the text after
+/// the separator. The separator may be `{,}`, `,\!`, a LaTeX space or the character `bare`. In
+/// formulas, a plain comma is left to the parser, which has more context.
 fn thousands(text: &str, bare: char) -> Option<&str> {
     static GROUPS: LazyLock<[Regex; 2]> = LazyLock::new(|| {
         [" ", ","].map(|bare| {

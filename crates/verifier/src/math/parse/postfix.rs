@@ -75,8 +75,8 @@ impl Parser<'_> {
         Expr::Product(vec![base, radian])
     }
 
-    /// Drops the unit from an answer such as `12 m`. As in math-verify, `m`, `s` and `g` are units
-    /// only after a lone number. Otherwise letters are variables.
+    /// Drops the unit from an answer such as `12 m`. As in math-verify, `m`, `s` and `g` count as
+    /// units only if the rest of the answer is a single number. Elsewhere they are variables.
     pub(super) fn drop_bare_unit(&mut self) {
         let ([Token::Minus | Token::Plus, unsigned @ ..] | unsigned) = self.rest();
         if let [number, Token::Symbol { name, capital }] = unsigned
@@ -151,7 +151,8 @@ impl Parser<'_> {
         })
     }
 
-    /// Parses a number's subscript as its base. Any other subscript stays uninterpreted.
+    /// Parses a number's subscript as its radix, so `101_2` is 5. A subscript that is not a radix
+    /// is kept without being evaluated.
     fn based(&mut self, digits: Expr) -> Result<Expr, ParseError> {
         let subscript = if self.peek(0) == Some(&Token::BraceOpen) {
             self.argument()?

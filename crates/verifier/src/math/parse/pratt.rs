@@ -31,7 +31,7 @@ pub(super) enum Inside {
     Argument,
     /// Braces that may be a set.
     Brace,
-    /// A set `\{`, before its bar.
+    /// Inside a set `\{ … \}`, before any `|` that starts a condition.
     Set,
     /// Round, square or angle brackets, or the condition of a set after its bar.
     Bracket,
@@ -106,7 +106,7 @@ impl Parser<'_> {
         result
     }
 
-    /// Runs `read` one level deeper in the same bracket.
+    /// Runs `read` one nesting level deeper, without opening a new bracket.
     pub(super) fn deeper<T>(
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<T, ParseError>,
@@ -122,7 +122,8 @@ impl Parser<'_> {
     fn climb(&mut self, least: u8) -> Result<Expr, ParseError> {
         self.fuel.spend(4)?;
         let mut left = self.prefix()?;
-        // This is the operator with which this loop built `left`. A bracketed group has none, so it
+        // `before` is the operator that the previous iteration applied to build `left`, so that
+        // `a+b+c` becomes one flat sum. It starts as `None`, so a bracketed group such as `(a+b)`
         // is never flattened.
         let mut before = None;
         let mut nested = 0;
@@ -242,7 +243,8 @@ enum Operator {
 }
 
 impl Operator {
-    /// Returns whether a chain of this operator nests to the left instead of forming a flat list.
+    /// Returns whether repeated uses of the operator nest to the left, like `(a/b)/c`, instead of
+    /// forming a flat list like `a+b+c`.
     fn nests(self) -> bool {
         let difference = Self::Set(SetOperation::Difference);
         self == difference || matches!(self, Self::PlusMinus(_) | Self::Quotient | Self::Modulo)

@@ -11,7 +11,7 @@ use super::{
     words::{self, Meaning},
 };
 
-/// Environments whose lines form a list.
+/// The LaTeX environments in which each line is one item of a list.
 const LISTS: &str = "aligned align gathered gather split eqnarray equation multline alignat math \
     displaymath center";
 
@@ -192,9 +192,9 @@ impl Lexer<'_> {
         Ok(())
     }
 
-    /// Emits words as a text token. They are tokenized as mathematics instead if they are
-    /// mathematics without their brackets (`\text{\(0}`), or a single mathematical symbol
-    /// (`\text{π}`).
+    /// Emits the content of `\text{…}` as a text token. The content is tokenized as mathematics
+    /// instead if it is a single mathematical symbol (`\text{π}`), or is mathematics once stray
+    /// brackets are removed (`\text{\(0}`).
     fn words(&mut self, words: String, fuel: &mut Fuel) -> Result<(), ParseError> {
         let sign = words.chars().next();
         let sign = sign.filter(|sign| sign.len_utf8() == words.len());

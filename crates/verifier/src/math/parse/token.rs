@@ -23,17 +23,19 @@ pub(super) enum Token {
         capital: bool,
     },
     Constant(Constant),
-    /// Words, lower-cased, without spaces. After an operand they are a unit.
+    /// Plain words, in lowercase and without spaces. Words that follow an operand, as in `5
+    /// \text{cm}`, are treated as a unit.
     Text(String),
     Function(Function),
     /// An uninterpreted function, `\operatorname{name}`.
     Operator(String),
-    /// A sum, product, integral or limit by its name.
+    /// A sum, product, integral or limit. The string is the LaTeX command's name, such as `sum`.
     Big(&'static str),
     /// An overline over an expression rather than a name.
     Overline,
     Fraction,
-    /// `\sqrt`, which takes its arguments as LaTeX does, or `√`.
+    /// A root sign. `latex` is true for `\sqrt`, which follows LaTeX's rules for arguments, and
+    /// false for `√`.
     Root {
         latex: bool,
     },

@@ -8,8 +8,9 @@ use super::{Token, commands};
 const MEASURES: &str = "s sec min h hr day yr mm cm dm m km in ft foot feet yd mi mg g gm kg oz lb ml l gal \
     cent deg rad eur inr jpy gbp";
 
-/// Returns whether letters form a word. They don't if they are in alphabetical order, like
-/// multiplied variables (`abc`, `xyz`), or are a function joined to its argument (`sinx`).
+/// Returns whether a run of letters is a word. Letters in alphabetical order (`abc`, `xyz`) are a
+/// product of variables instead, and a function joined to its argument (`sinx`) is not a word
+/// either.
 pub(super) fn is_word(letters: &str) -> bool {
     let lower = letters.to_lowercase();
     let applies = |length: usize| lower.get(..length).and_then(commands::function).is_some();
@@ -21,8 +22,8 @@ pub(super) fn is_letter(word: &str) -> bool {
     word.chars().count() == 1 && word.chars().all(char::is_alphabetic)
 }
 
-/// Returns whether letters after an operand are a unit. Any word is, and so are the abbreviations
-/// in [`MEASURES`].
+/// Returns whether the letters after an operand are a unit, as in `5 apples` or `5 cm`. Any word
+/// counts as a unit, and so does any abbreviation in [`MEASURES`].
 pub(super) fn is_unit(word: &str) -> bool {
     let lower = word.to_lowercase();
     let is_measure = |name| matches!(lower.strip_prefix(name), Some("" | "s" | "es"));

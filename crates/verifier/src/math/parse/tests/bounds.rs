@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Uses a small stack, because a caller's thread may have one.
+/// Checks that the parser doesn't overflow the stack. The test uses a small stack, because callers
+/// may run the parser on such a thread.
 #[test]
 fn nothing_overflows() {
     let thread = std::thread::Builder::new()
