@@ -1,15 +1,11 @@
-// Training curves, with one chart per metric and one colour per run. Faint lines show per-step values, and
-// bold lines show centred moving averages.
+// Curves: one chart a metric, one colour a run. Faint lines are single steps, strong ones centred means.
 
 const learned = (of) => (step) => (step.learner?.tokens_trained ? of(step.learner) : null);
-/** Wraps a metric of sampled completions so that it is null for SFT steps, which sample nothing. */
+/** Of steps that only learnt from right answers there are no completions to tell of. */
 const sampled = (of) => (step) => (step.rewards.length ? of(step) : null);
 const slots = (step) => step.workers.reduce((sum, worker) => sum + worker.slot_seconds, 0);
 
-/**
- * The per-step charts. Each entry has a title, a unit, a function that reads the value from a step's record,
- * and an explanation. A chart with no non-zero value is hidden.
- */
+/** Title, unit, value of a step's record, what it means; without a value that isn't 0 a chart is left out. */
 const STEPS = [
   ['Reward', '', sampled((step) => step.reward_mean)],
   ['Completion length', 'tokens', sampled((step) => step.completion_tokens_mean)],
@@ -31,16 +27,13 @@ const STEPS = [
   ['Learning rate', '', (step) => step.learner?.lr],
 ];
 
-/**
- * Returns the metrics to chart for `runs`. A metric's `tables` holds, for each run, the steps, the values and
- * any related series.
- */
+/** The metrics of these runs; `tables` has of each run its steps, values, and what belongs to them. */
 function metrics(runs) {
   const lines = (of) => (run) => {
     const values = run.steps.map(of);
     return [run.steps.map((step) => step.step), smooth(values), values];
   };
-  // An environment computes the total reward itself, and its extra metrics may first appear late in the run.
+  // An environment's reward is the whole reward, and its metrics may come late.
   const played = runs.every(hasEnvironment);
   const ends = runs.flatMap((run) => [run.steps[0], run.steps.at(-1)]);
   const names = new Set(ends.flatMap((step) => (step?.rewards ?? []).map((reward) => reward.name)));
@@ -53,31 +46,29 @@ function metrics(runs) {
   const value = (record, key) =>
     graded ? record.reward?.[{ accuracy: 'mean', accuracy_low: 'low', accuracy_high: 'high' }[key]] : 100 * record[key];
   const accuracy = (run) => {
-    // Extend the evaluation series to the latest training step, so that it spans the same range as the other
-    // charts.
+    // To the newest step, as the others go.
     const records = run.done > (run.evals.at(-1)?.step ?? 0) ? [...run.evals, { step: run.done }] : run.evals;
     const line = (key) => records.map((record) => (key in record ? value(record, key) : null));
     return [records.map((record) => record.step), ...['accuracy', 'accuracy_low', 'accuracy_high'].map(line)];
   };
   const all = [first, graded ? ['Held-out reward', '95 % interval'] : ['Held-out accuracy', '%, 95 % interval'], ...others];
   const made = all.map(([title, unit, of, help]) => ({ title, unit, help, evals: !of, tables: runs.map(of ? lines(of) : accuracy) }));
-  // Hide charts whose values are all 0, allowing for rounding errors.
+  // What is 0 by construction may differ from it by rounding.
   return made.filter(({ tables }) => tables.some(([, values]) => values.some((value) => Math.abs(value) > 1e-12)));
 }
 
-/** The allowed spacings between grid lines on the step axis. */
+/** Distances between the lines of an axis of steps. */
 const WHOLE = [1, 2, 5].flatMap((digit) => [1, 10, 100, 1000, 10000, 100000].map((size) => digit * size)).sort((a, b) => a - b);
 
-/** Finds isolated data points, which no line connects to and which must be drawn as dots. */
+/** Values that no line leads to: only a dot shows them. */
 function alone(plot, series) {
   const values = plot.data[series];
   return values.flatMap((value, at) => (value != null && values[at - 1] == null && values[at + 1] == null ? [at] : []));
 }
 
-// The smoothing window, as a percentage of the run's steps.
-let smoothing = 5;
+let smoothing = 5; // per cent of the run
 
-/** Computes a centred moving average over `smoothing` percent of the values. Missing values are skipped. */
+/** Centred means over a part of the run; what is no number takes no part. */
 function smooth(values) {
   const half = Math.floor((values.length * smoothing) / 200);
   const sums = [0];
@@ -94,7 +85,7 @@ function smooth(values) {
   });
 }
 
-/** The style sheet's colours, in a form that a canvas accepts. */
+/** Colours of the style sheet, as a canvas takes them. */
 let colours = {};
 
 function colour(name) {
@@ -107,16 +98,13 @@ function colour(name) {
 
 const faint = (rgb, share) => rgb.replace(/^rgb\((.*)\)$/, `rgba($1, ${share})`);
 
-/**
- * Returns the step range of the unzoomed x axis: twice the number of completed steps, capped at the planned
- * number.
- */
+/** The steps that a whole x axis shows: those that are done and room for as many more, up to the planned ones. */
 function span(runs) {
   const ends = runs.map((run) => Math.min(run.planned || Infinity, Math.max(10, 2 * run.done)));
   return { min: 0, max: Math.max(...ends, ...runs.map((run) => run.done)) };
 }
 
-/** Draws the charts of all metrics of `runs` into `root`, or updates them if they are already drawn. */
+/** Draws all metrics of `runs` into `root`, and brings them up to date when called again. */
 function curves(root, runs, open) {
   const wanted = metrics(runs);
   const shape = JSON.stringify([wanted.map((metric) => metric.title), runs.map((run) => run.name)]);
@@ -178,10 +166,7 @@ function chart(root, metric, runs, open, wide) {
   );
   plot.whole = span(runs);
   plot.setScale('x', plot.whole);
-  /**
-   * Returns the index of the data point under the pointer. In an evaluation chart, this is the last
-   * evaluation at or before the pointer's step.
-   */
+  /** The place in the data that the pointer means: of evaluations the last one up to its step. */
   plot.pointed = () => {
     if (!metric.evals || plot.cursor.idx == null) return plot.cursor.idx;
     const step = Math.round(plot.posToVal(plot.cursor.left, 'x'));
@@ -204,10 +189,7 @@ function chart(root, metric, runs, open, wide) {
   return plot;
 }
 
-/**
- * Handles input on a chart. The arrow keys move the pointer, and a click or Enter opens the step under it. On
- * a touch screen, a step must be tapped twice.
- */
+/** A click or Enter opens the step under the pointer, which the arrows move; a finger has to tap a step twice. */
 function keys(box, plot, open) {
   const here = () => plot.cursor.idx != null && open(plot.data[0][plot.pointed()]);
   let pressed;

@@ -1,7 +1,6 @@
-// The completions view: shows the completions of one training step or evaluation side by side, grouped by
-// prompt.
+// A round's completions, prompt by prompt, side by side.
 
-/** The user's current settings for sorting, filtering and colouring completions. */
+/** What is shown of them, and how. */
 const look = { order: '', which: '', text: '', reward: ['', ''], tokens: ['', ''], colour: '' };
 
 const ORDERS = {
@@ -66,7 +65,7 @@ function controls(redraw) {
   ];
 }
 
-/** Shows the completions of one training step or evaluation of `run`. `purpose` is `train` or `eval`. */
+/** Shows the completions of a round of `run`. `purpose`: train or eval. */
 async function completions(root, run, purpose, step) {
   const groups = await ask('batch', run.name, purpose, step);
   const list = el('div');
@@ -113,7 +112,7 @@ function section(run, group, shown) {
   return box;
 }
 
-/** Builds one card for each distinct completion in a group, showing how many times it occurs. */
+/** A card for each different completion of a group, with the number of those that are equal to it. */
 function cards(run, group, samples) {
   const equal = new Map();
   for (const one of samples) {
@@ -131,8 +130,7 @@ function cards(run, group, samples) {
 function card(one) {
   const kind = one.judged ? (one.correct ? 'is-right' : '') : 'not-judged';
   const { episode } = one;
-  // For an episode, skip the first entry of `rewards`: it is the total reward, and the other entries are
-  // metrics.
+  // The first of an episode is its reward itself, the others are metrics.
   const parts = Object.entries(one.rewards).slice(episode ? 1 : 0);
   const each = parts.map(([name, value]) => `${name} ${value == null ? 'unscored' : figure(value)}`).join(', ');
   const verdict = episode ? episode.reason : one.correct ? 'correct' : (one.why ?? 'incorrect');
@@ -160,7 +158,7 @@ function card(one) {
   return box;
 }
 
-/** Colours the tokens of each group of completions when the group scrolls into view. */
+/** Colours the tokens of groups as they come into sight. */
 function paintSeen(list, tokensOf) {
   const seen = new IntersectionObserver((entries) => {
     for (const { isIntersecting, target } of entries) {

@@ -1,8 +1,8 @@
-// The config and log views: the runs' settings, and the logs of their processes.
+// What the runs were told to do, and what their processes wrote.
 
 let onlyChanged = true;
 
-/** Shows the config keys and their values. Several runs are shown side by side. */
+/** The keys of the configs; of several runs beside each other. */
 function config(root, runs) {
   const keys = new Map();
   runs.forEach((run, at) => {
@@ -39,10 +39,7 @@ function config(root, runs) {
 
 let log;
 
-/**
- * Shows the end of each log of a run's processes. Text already on screen is kept, so that the user can select
- * and copy it.
- */
+/** The logs of a run's processes: their ends. What is there stays, so that it can be selected and copied. */
 async function logs(root, run) {
   const names = run.about.logs;
   if (!names.includes(log)) log = names.includes('coordinator.log') ? 'coordinator.log' : names[0];
@@ -60,10 +57,7 @@ async function logs(root, run) {
   if (fresh) root.querySelector('pre').append(fresh);
 }
 
-/**
- * Returns the part of `text` that was logged after `before`. Both strings are tails of the same log, so
- * `text` may start later in the log than `before`.
- */
+/** What a log has behind the part that was read before. Both are its end, so the newer one may begin later. */
 function after(before, text) {
   const end = before.slice(-1000);
   const at = text.lastIndexOf(end);

@@ -1,12 +1,11 @@
-// Loads the dashboard's data, either from the server or from the API responses embedded in a saved HTML
-// report.
+// What the page knows: answers of the server, or those that a saved page brings along.
 
 const saved = JSON.parse(document.getElementById('saved')?.textContent ?? 'null');
-/** The data received from the server for each run, by run name, including all steps so far. */
+/** Runs by name, each as the server tells it with all steps so far. */
 const known = new Map();
 let token = saved ? null : sessionStorage.getItem('token');
 
-/** Returns the API response for the path made of the given segments. */
+/** The answer to a path of these parts. */
 async function ask(...parts) {
   if (saved) {
     const answer = saved[parts.join('/')];
@@ -20,14 +19,13 @@ async function ask(...parts) {
   throw new Error(await answer.text());
 }
 
-/** Fetches a run's new data. Returns true if there is a new step or evaluation. */
+/** Takes in what is new of a run; true: a step or an evaluation is. */
 async function refresh(name) {
   const old = known.get(name);
   if (old && saved) return false;
   const answer = await ask('run', name, old?.done ?? 0);
   if (old && (answer.run_id !== old.run_id || answer.done < old.done)) {
-    // The run was restarted from scratch or rolled back, so reload all of its data.
-    known.delete(name);
+    known.delete(name); // begun anew, or rolled back
     return refresh(name);
   }
   const steps = (old?.steps ?? []).concat(answer.steps);
@@ -35,22 +33,18 @@ async function refresh(name) {
   return !old || answer.steps.length > 0 || answer.evals.length !== old.evals.length;
 }
 
-/**
- * Lists the training steps and evaluations whose completions are available, in order, as `[purpose, step]`
- * pairs.
- */
+/** Rounds of a run whose completions can be had: `[purpose, step]`, in order. */
 function rounds(run) {
   if (saved) {
     const kept = Object.keys(saved).map((path) => path.split('/')).filter(([what]) => what === 'batch');
     return kept.map(([, , purpose, step]) => [purpose, +step]).sort((a, b) => a[1] - b[1]);
   }
   const steps = Array.from({ length: run.done + (run.state === 'running') }, (_, at) => ['train', at + 1]);
-  // Steps without rewards are SFT steps, which have no completions.
-  const train = steps.filter(([, step]) => run.steps[step - 1]?.rewards.length !== 0);
+  const train = steps.filter(([, step]) => run.steps[step - 1]?.rewards.length !== 0); // the others only learnt from right answers
   return run.evals.map((record) => ['eval', record.step]).concat(train);
 }
 
-/** Creates a DOM element. Properties other than functions and booleans are set as HTML attributes. */
+/** An element; properties that are no functions or booleans are attributes. */
 function el(tag, properties = {}, ...children) {
   const element = document.createElement(tag);
   for (const [name, value] of Object.entries(properties)) {
@@ -61,7 +55,7 @@ function el(tag, properties = {}, ...children) {
   return element;
 }
 
-/** Formats a number with three significant digits, or a dash if the value is missing. */
+/** A number with three digits that count; a dash for none. */
 function figure(value) {
   if (value == null || !Number.isFinite(value)) return '–';
   const size = Math.abs(value);

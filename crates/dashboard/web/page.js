@@ -1,16 +1,11 @@
-// The dashboard's main script: selects the runs and the view to show, and keeps them up to date.
+// The page: which runs, which view, and that it stays up to date.
 
 const VIEWS = { curves: 'Curves', completions: 'Completions', problems: 'Examples', config: 'Config', logs: 'Logs', ask: 'Chat' };
-// The maximum number of runs that are overlaid in a chart.
-const MOST = 4;
-// The interval at which a run is polled for new data, in milliseconds.
-const EVERY = 2000;
+const MOST = 4; // runs over each other
+const EVERY = 2000; // ms between looks at a run
 const byId = (id) => document.getElementById(id);
 
-/**
- * Parses the URL fragment, which selects the view, the runs, and the training step or evaluation whose
- * completions are shown.
- */
+/** What the address says after `#`: the view, the runs, and the round whose completions are shown. */
 const place = () => {
   const all = new URLSearchParams(location.hash.slice(1));
   return { view: all.get('view') ?? 'curves', runs: all.getAll('run'), round: all.get('round') };
@@ -29,7 +24,7 @@ function trouble(error) {
   byId('trouble').textContent = error?.message ?? '';
 }
 
-/** Shows the list of runs. If no run is selected, selects the newest. */
+/** The list of runs; the newest is chosen where none is. */
 async function pick() {
   const all = await ask('runs');
   all.sort((a, b) => a.age - b.age);
@@ -58,12 +53,11 @@ const progress = (run) => (run.planned ? `${run.done} of ${run.planned}` : run.d
 
 const PHASES = ['', 'starting', 'sampling', 'learning', 'syncing', 'evaluating', 'paused', 'stopping', 'done', 'failed', 'stopped'];
 
-/** Renders a one-line summary of a run, including what it is currently doing. */
+/** A run in a line, and what goes on now. */
 function line(run, at) {
   const now = run.state === 'running' && run.now;
   const last = run.evals.at(-1);
-  // The mean reward is set only if rewards have values other than 0 and 1.
-  const reward = last?.reward;
+  const reward = last?.reward; // only where it is more than right or wrong
   const interval = ({ mean, low, high }) => `${mean.toFixed(3)} (${low.toFixed(3)} to ${high.toFixed(3)})`;
   const phase = now ? `${PHASES[now.phase]}${now.phase_total ? ` ${now.phase_done}/${now.phase_total}` : ''}` : run.state;
   const parts = [
@@ -82,14 +76,13 @@ function line(run, at) {
   return el('div', {}, name, parts.filter(Boolean).map((part) => el('span', {}, part)));
 }
 
-/** Shows the rollout workers: their live status if available, otherwise their statistics from the last step. */
+/** The workers: as they are now, or what they did of the last step. */
 function workers(run) {
   const now = run.state === 'running' && run.now?.workers;
   const bar = (used, all) => [el('span', { class: 'bar' }, el('i', { style: `width: ${(100 * used) / (all || 1)}%` })), ` ${used} of ${all}`];
   const device = (info) => (info ? `${info.device} (${info.name})` : '');
   const step = run.steps.at(-1);
-  // A worker's live throughput is 0 while the learner trains, so its throughput in the last step is shown if
-  // there is one.
+  // A worker's own figure is 0 while the learner computes, so its rate in the last step is shown if there is one.
   const throughput = (worker) => {
     const share = step?.workers?.find((one) => one.worker_id === worker.worker_id);
     return share && step.seconds_sample > 0 ? share.tokens / step.seconds_sample : worker.tokens_per_second;
@@ -112,7 +105,7 @@ function table(head, rows) {
   return el('div', { class: 'scroll' }, el('table', {}, cells('th', head), rows.map((row) => cells('td', row))));
 }
 
-/** Draws the training curves and their controls on the first call, and updates them on later calls. */
+/** Curves with their controls, drawn once and then brought up to date. */
 function showCurves(root, runs) {
   if (!root.querySelector('.charts')) {
     const slider = el('input', {
@@ -130,7 +123,7 @@ function showCurves(root, runs) {
   byId('workers').replaceChildren(...runs.map(workers));
 }
 
-/** Shows the completions of the training step or evaluation selected in the URL, or else of the latest step. */
+/** The completions of the round that is asked for, or of the newest step. */
 async function showCompletions(root, run) {
   const all = rounds(run);
   const newest = all.findLast(([purpose, step]) => purpose === 'train' && step <= run.done) ?? all.at(-1);
@@ -160,10 +153,9 @@ async function showCompletions(root, run) {
 
 const chosenRuns = () => chosen.map((name) => known.get(name)).filter(Boolean);
 let chosen = [];
-// The URL state for which the current view was rendered.
-let shown;
+let shown; // the address that the view was made for
 
-/** Shows the view that the URL selects. `fresh` is true if new data has arrived. */
+/** Shows what the address says; `fresh`: something new is known. */
 async function show(fresh) {
   const runs = chosenRuns();
   const { view } = place();
@@ -197,7 +189,7 @@ async function show(fresh) {
 
 let looking;
 
-/** Fetches new data, shows it, and schedules the next update. */
+/** Looks for what is new, shows it, and comes back. */
 async function update(whole) {
   clearTimeout(looking);
   try {

@@ -1,9 +1,8 @@
-// The examples view: shows each held-out example's accuracy over the run, and its completions before and
-// after training.
+// How each held-out problem went over the run, and its completions then and now.
 
 const beforeAndAfter = { order: '', text: '' };
 
-/** Shows the held-out examples from the evaluations of `run`. */
+/** Shows the problems of `run`'s evaluations. */
 async function problems(root, run) {
   const { steps, problems, change } = await ask('problems', run.name);
   if (!steps.length) {
@@ -18,7 +17,7 @@ async function problems(root, run) {
     lost: ['most regressed first', gain],
     hard: ['hardest first', (problem) => problem.right.reduce((sum, share) => sum + share, 0)],
   };
-  // An environment's tasks have no reference answers.
+  // The tasks of an environment have none.
   const haveAnswers = problems.some((problem) => problem.gold);
   const body = el('tbody');
   const draw = () => {
@@ -86,7 +85,7 @@ function row(run, steps, problem, ends, haveAnswers) {
   return line;
 }
 
-/** Draws one cell per evaluation for an example. The higher the example's accuracy, the greener the cell. */
+/** A cell an evaluation, the greener the more was right. */
 function strip(steps, right) {
   const cell = (share, at) => {
     const back = share == null ? 'none' : `color-mix(in srgb, var(--right) ${100 * share}%, var(--line))`;
