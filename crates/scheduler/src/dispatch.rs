@@ -115,7 +115,7 @@ impl Scheduler {
             return Some(choice);
         }
         let with_cached_prompt: FreeWorkers = round
-            .workers_of(pending.group)
+            .workers_of_group(pending.group)
             .filter_map(|stream| self.free_entry(stream, free))
             .collect();
         let mut candidates = with_cached_prompt.iter().chain(free);
@@ -240,7 +240,7 @@ impl Scheduler {
     /// `None` if the sample is already duplicated.
     fn choose_second_worker(&self, id: SampleId) -> Option<Choice> {
         let round = self.rounds.open.get(&id.group.round())?;
-        if round.workers_at(id).len() != 1 {
+        if round.workers_of_sample(id).len() != 1 {
             return None;
         }
         for worker in self.workers.with_free_slots() {

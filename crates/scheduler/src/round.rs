@@ -389,15 +389,15 @@ impl Round {
     }
 
     /// The workers that are sampling this sample or call.
-    pub(super) fn workers_at(&self, id: SampleId) -> &[StreamId] {
+    pub(super) fn workers_of_sample(&self, id: SampleId) -> &[StreamId] {
         self.state(id).map_or(&[], SampleState::workers)
     }
 
     /// The workers that are sampling any sample of this group, and so have its prompt in their KV
     /// cache.
-    pub(super) fn workers_of(&self, group: GroupId) -> impl Iterator<Item = StreamId> {
+    pub(super) fn workers_of_group(&self, group: GroupId) -> impl Iterator<Item = StreamId> {
         let ids = self.shape.samples(group);
-        ids.flat_map(|id| self.workers_at(id)).copied()
+        ids.flat_map(|id| self.workers_of_sample(id)).copied()
     }
 
     /// Returns the first group after `last` that has unassigned samples, together with the indices
