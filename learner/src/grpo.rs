@@ -22,7 +22,7 @@ use crate::{
     error::LearnerError,
     grammars::without_forced_tokens,
     host,
-    objective::{Rewards, count_computed, logprob_mismatches, sft_sequences, weighted_sequences},
+    objective::{Rewards, count_weighted, logprob_mismatches, sft_sequences, weighted_sequences},
     run::LearnerRun,
     seed,
 };
@@ -154,7 +154,7 @@ impl LearnerRun {
         let iterations = train.algorithm.iterations;
         let adamw = train.adamw(self.version.step);
         metrics.lr = adamw.lr;
-        let completions = count_computed(&sequences);
+        let completions = count_weighted(&sequences);
         let progress = &self.trainer.options.progress;
         progress.begin(completions * iterations as usize);
 

@@ -43,7 +43,7 @@ impl Rewards {
             return Ok(rewards);
         }
         let sequences = scored_sequences(batch, 1.0);
-        trainer.options.progress.begin(count_computed(&sequences));
+        trainer.options.progress.begin(count_weighted(&sequences));
         let scored = sequences
             .iter()
             .filter(|sequence| !sequence.has_zero_weight());
@@ -71,7 +71,7 @@ fn group_rewards(group: &Group) -> Vec<Option<f64>> {
 }
 
 /// Counts the sequences that need a forward pass, which are those with a non-zero weight.
-pub(crate) fn count_computed(sequences: &[TrainingSequence]) -> usize {
+pub(crate) fn count_weighted(sequences: &[TrainingSequence]) -> usize {
     sequences
         .iter()
         .filter(|sequence| !sequence.has_zero_weight())

@@ -8,7 +8,7 @@ use tina_hub::OpenAiServer;
 use tina_model::{Adapter, AdapterFolder, Decoder, Distribution, LoadOptions, parse_device};
 use tina_trainer::{ForwardOutput, TrainError, Trainer, TrainingSequence};
 
-use crate::{error::LearnerError, model::LearnerModel, objective::count_computed};
+use crate::{error::LearnerError, model::LearnerModel, objective::count_weighted};
 
 /// Log-prob differences are clamped to this many nats. Otherwise a token that the teacher finds
 /// nearly impossible would dominate the gradient.
@@ -201,7 +201,7 @@ fn load_adapter(path: &Path, decoder: &Decoder) -> Result<Adapter, LearnerError>
 
 /// Resets the progress counter for a forward pass over these sequences.
 fn begin_progress(trainer: &Trainer, sequences: &[TrainingSequence]) {
-    trainer.options.progress.begin(count_computed(sequences));
+    trainer.options.progress.begin(count_weighted(sequences));
 }
 
 /// Computes the policy's log-probs at temperature 1 and over the whole vocabulary.
