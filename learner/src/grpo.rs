@@ -122,7 +122,7 @@ impl LearnerRun {
         add_cost(&mut metrics, &rewards.cost);
 
         // Turn the rewards into group-relative advantages, and give each token its loss weight.
-        let mut sequences = weighted_sequences(&trained, train, &rewards.each);
+        let mut sequences = weighted_sequences(&trained, train, &rewards.by_group);
 
         // On-policy distillation adds a per-token term to the advantages.
         if let Some(teacher) = &self.model.teacher {

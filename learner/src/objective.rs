@@ -23,7 +23,7 @@ const MAX_LOGPROB_MISMATCH_BYTES: usize = 1 << 20;
 /// The rewards of a batch, minus the KL penalty if that is applied to the reward.
 pub(crate) struct Rewards {
     /// The rewards by group and sample. `None` marks an unscored sample.
-    pub(crate) each: Vec<Vec<Option<f64>>>,
+    pub(crate) by_group: Vec<Vec<Option<f64>>>,
     /// The mean KL estimate per token. It is 0 if the KL penalty isn't applied to the reward.
     pub(crate) mean_kl: f64,
     /// The token count and timings of the reference model's forward passes.
@@ -35,7 +35,7 @@ impl Rewards {
     /// the scored completions.
     pub(crate) fn new(trainer: &Trainer, batch: &Batch, kl: &Kl) -> Result<Self, TrainError> {
         let mut rewards = Self {
-            each: batch.groups.iter().map(group_rewards).collect(),
+            by_group: batch.groups.iter().map(group_rewards).collect(),
             mean_kl: 0.0,
             cost: ForwardOutput::default(),
         };
@@ -51,7 +51,7 @@ impl Rewards {
         rewards.cost = trainer.forward_base(&sequences)?;
         let mut base_logprobs = rewards.cost.logprobs.iter();
         let mut sum = 0.0;
-        for (reward, sample) in rewards.each.iter_mut().flatten().zip(batch.samples()) {
+        for (reward, sample) in rewards.by_group.iter_mut().flatten().zip(batch.samples()) {
             let pairs = sample.sequences.iter().zip(&mut base_logprobs);
             let penalty: f64 = pairs
                 .map(|(sequence, base)| {

@@ -147,7 +147,7 @@ impl Distribution {
             ..
         } = self;
         let problem = if !(temperature.is_finite() && *temperature >= 0.0) {
-            format!("temperature {temperature}: must be a finite number, 0 or greater")
+            format!("temperature {temperature}: must be a finite number, 0 or more")
         } else if !(*top_p > 0.0 && *top_p <= 1.0) {
             format!("top_p {top_p}: must be greater than 0 and at most 1")
         } else if !(0.0..1.0).contains(min_p) {

@@ -62,13 +62,13 @@ impl Policy {
         let exact = numerics == probe.numerics && numerics.starts_with("cpu");
         let allowed = if exact { 0.0 } else { tolerance };
         let largest = differences(&probe.logprobs, logprobs).map(|all| all.fold(0.0, f32::max));
-        let by = match largest {
+        let mismatch = match largest {
             Some(difference) if difference <= allowed => return Ok(difference),
-            Some(difference) => format!("off by {difference:e}"),
-            None => "not comparable".to_owned(),
+            Some(difference) => format!("differ by up to {difference:e} from"),
+            None => "can't be compared with".to_owned(),
         };
         Err(format!(
-            "{subject} are {by} compared with those of {} (arithmetic {numerics} and {}); check that both use the same model files",
+            "{subject} {mismatch} those of {} (arithmetic {numerics} and {}); check that both use the same model files",
             probe.whose, probe.numerics
         ))
     }

@@ -511,7 +511,7 @@ fn a_divergence_in_the_reward_changes_advantages_and_adds_no_term() {
     let mut penalised = batch.clone();
     let mut found = 0.0;
     // Recompute the penalty from the reference model's log-probs, one completion at a time.
-    for (group, rewards) in penalised.groups.iter_mut().zip(&rewards.each) {
+    for (group, rewards) in penalised.groups.iter_mut().zip(&rewards.by_group) {
         for (sample, reward) in group.samples.iter_mut().zip(rewards) {
             let penalty = sample.reward.unwrap() - reward.unwrap();
             let sequence = &sample.sequences[0];
