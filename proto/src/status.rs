@@ -17,6 +17,9 @@ impl RunStatus {
     /// has contributed to a step, the rate from its latest heartbeat is used instead. That rate is
     /// less useful, because it covers a short interval and is 0 while the learner trains.
     pub fn sampling_throughput(&self, worker: &WorkerStatus) -> f64 {
+        if matches!(worker.state_name(), "left" | "lost") {
+            return 0.0;
+        }
         if let Some(step) = self.tail.last()
             && step.seconds_sample > 0.0
             && let Some(share) = step
@@ -44,7 +47,7 @@ mod tests {
     use crate::v1::{StepRecord, WorkerShare};
 
     #[test]
-    fn throughput_is_that_of_the_last_step_unless_the_worker_is_new() {
+    fn throughput_is_that_of_the_last_step_unless_the_worker_is_new_or_gone() {
         let status = RunStatus {
             tail: vec![StepRecord {
                 seconds_sample: 2.0,
@@ -57,9 +60,15 @@ mod tests {
             }],
             ..Default::default()
         };
-        for (id, expected) in [("old", 250.0), ("new", 7.0)] {
+        for (id, state, expected) in [
+            ("old", "ready", 250.0),
+            ("new", "ready", 7.0),
+            ("old", "left", 0.0),
+            ("old", "lost: why", 0.0),
+        ] {
             let worker = WorkerStatus {
                 worker_id: id.into(),
+                state: state.into(),
                 tokens_per_second: 7.0,
                 ..Default::default()
             };

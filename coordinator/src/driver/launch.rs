@@ -183,7 +183,7 @@ fn check_workers(config: &RunConfig, cpu_options: &str) -> Result<(), Coordinato
 fn check_gpu(key: &str, device: &str, cpu_options: &str) -> Result<(), CoordinatorError> {
     tina_model::check_gpu(device).map_err(|reason| {
         let message = format!(
-            "{device} is not available: {reason}.\nTo run without a GPU, use `{cpu_options}`."
+            "{device} is not available: {reason}.\nTo run without a GPU, use `{cpu_options}`, and remove any `--set` that names a GPU."
         );
         CoordinatorError::for_key(key, &message)
     })

@@ -84,6 +84,7 @@ function workers(run) {
   const step = run.steps.at(-1);
   // A worker's own figure is 0 while the learner computes, so its rate in the last step is shown if there is one.
   const throughput = (worker) => {
+    if (/^(left|lost)/.test(worker.state)) return 0;
     const share = step?.workers?.find((one) => one.worker_id === worker.worker_id);
     return share && step.seconds_sample > 0 ? share.tokens / step.seconds_sample : worker.tokens_per_second;
   };

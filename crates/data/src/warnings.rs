@@ -77,8 +77,9 @@ pub(super) fn for_source(
         .collect();
     if format.answer_field == DECISION && decisions::are_in(sample) {
         warnings.push(format!(
-            "the answers are an annotator's accept/reject decisions; to tell the model what to decide: tina init {source:?} --instruction \
-             \"Is ... correct? Answer with accept or reject.\""
+            "the answers are an annotator's accept/reject decisions, but the prompts don't ask for a decision. Add \
+             your own question, for example: tina init {source:?} --instruction \
+             \"Is this label correct? Answer with accept or reject.\""
         ));
     }
     if decisions::filter(sample, format).is_some() {
