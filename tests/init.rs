@@ -48,7 +48,11 @@ fn a_config_is_written_that_can_be_used_and_is_never_overwritten_unasked() {
     ] {
         assert!(shown.contains(words), "{words}: {shown}");
     }
-    assert_eq!(shown.matches("--- reference answer: ").count(), 3, "{shown}");
+    assert_eq!(
+        shown.matches("--- reference answer: ").count(),
+        3,
+        "{shown}"
+    );
     let config = || fs::read_to_string(bench.path("my-sums.toml")).unwrap();
     let written = config();
     assert!(
