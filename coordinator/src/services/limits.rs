@@ -139,7 +139,9 @@ impl Limits {
         self.check_probe_length(logprobs)?;
         let wrong = |p: &&f32| !p.is_finite() || **p > LOGPROB_SLACK;
         let found = logprobs.iter().find(wrong);
-        found.map_or(Ok(()), |p| Err(format!("a log-prob of the probe sequence, which verifies weight sync, has the invalid value {p}")))
+        found.map_or(Ok(()), |p| {
+            Err(format!("weight sync check: a log-prob of the probe is {p}"))
+        })
     }
 
     fn check_probe_length(&self, logprobs: &[f32]) -> Result<(), String> {
