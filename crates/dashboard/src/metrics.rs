@@ -254,7 +254,7 @@ mod tests {
             phase: Phase::Learning.into(),
             workers: vec![WorkerStatus {
                 worker_id: "w".into(),
-                state: "lost: the connection broke".into(),
+                state: "failing: out of memory".into(),
                 tokens_per_second: 12.5,
                 device: Some(tina_proto::v1::DeviceInfo {
                     device: "cuda:1".into(),
@@ -274,7 +274,7 @@ mod tests {
             r#"tina_phase{phase="stopped"} 0"#,
             "tina_remaining_seconds 90",
             r#"tina_worker_info{worker="w",device="cuda:1",device_name="L40S"} 1"#,
-            r#"tina_worker_state{worker="w",state="lost"} 1"#,
+            r#"tina_worker_state{worker="w",state="failing"} 1"#,
             r#"tina_worker_state{worker="w",state="ready"} 0"#,
             r#"tina_worker_tokens_per_second{worker="w"} 12.5"#,
         ] {

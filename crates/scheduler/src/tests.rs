@@ -616,7 +616,7 @@ fn when_all_launched_workers_are_refused_the_run_ends_at_once_with_the_reasons()
             "{launched}: {commands:?}"
         );
         if let Some(reason) = Bench::failure(&commands) {
-            assert!(reason.contains("w0: with adapter"), "{reason}");
+            assert!(reason.contains("w0: weight sync check failed"), "{reason}");
         }
     }
 }

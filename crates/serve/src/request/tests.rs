@@ -199,7 +199,7 @@ fn what_can_t_be_done_is_refused_by_its_name() {
         ("n", json!(-1), "expected a non-negative integer"),
         ("stream", json!("yes"), "expected true or false"),
         ("tools", json!({}), "expected a list"),
-        ("top_p", json!(-1), "above 0"),
+        ("top_p", json!(-1), "greater than 0"),
         ("top_logprobs", json!(3), "needs logprobs"),
         (
             "response_format",
