@@ -5,6 +5,7 @@ use crate::memory::aligned;
 use crate::ptx::{Access, Address, Atomic, CopyAsync, Reduction, Register, SHARED_WINDOW, Space};
 use crate::registers::{Row, lanes};
 use crate::shared::Accessor;
+use crate::spoil::Defect;
 use crate::warp::{Block, Copy, Warp};
 
 /// Resolves a generic address to a state space and an address within that space.
@@ -82,6 +83,16 @@ impl Warp {
             .wrapping_add_signed(address.offset)
     }
 
+    /// Returns the address that a lane reads from.
+    fn source(&self, address: &Address, lane: usize, active: u32) -> u64 {
+        if self.defect == Some(Defect::NextWord) {
+            return self.address(address, lane) + 4;
+        }
+        let neighbour = lane & !1;
+        let is_misled = self.defect == Some(Defect::Index) && active >> neighbour & 1 == 1;
+        self.address(address, if is_misled { neighbour } else { lane })
+    }
+
     fn value(&self, Register { row, wide }: Register, lane: usize) -> u64 {
         if wide {
             self.registers.get64(row, lane)
@@ -107,7 +118,7 @@ impl Warp {
         };
         let unused = 64 - 8 * bytes;
         for lane in lanes(active) {
-            let (address, who) = (self.address(address, lane), self.who(lane));
+            let (address, who) = (self.source(address, lane, active), self.who(lane));
             let all = fetch(block, *space, address, who).map_err(|fault| fault.in_lane(lane))?;
             for (index, register) in registers.iter().enumerate() {
                 let value = (all >> (8 * bytes * index)) as u64;
@@ -151,7 +162,16 @@ impl Warp {
             let (address, who) = (self.address(address, lane), self.who(lane));
             let mut all = 0;
             for (index, register) in registers.iter().enumerate() {
-                let value = self.value(*register, lane) << unused >> unused;
+                let value = match self.defect {
+                    Some(Defect::Term) => 0,
+                    // Zero has no sign. In a counter, that bit would make it a large number.
+                    Some(Defect::Sign) if self.value(*register, lane) == 0 => 0,
+                    Some(Defect::Sign) => self.value(*register, lane) ^ 1 << (8 * bytes - 1),
+                    Some(Defect::Index | Defect::NextWord | Defect::Crash) | None => {
+                        self.value(*register, lane)
+                    }
+                };
+                let value = value << unused >> unused;
                 all |= u128::from(value) << (8 * bytes * index);
             }
             put(block, *space, address, all, who).map_err(|fault| fault.in_lane(lane))?;
@@ -189,7 +209,8 @@ impl Warp {
         copy: &CopyAsync,
     ) -> Result<()> {
         for lane in lanes(active) {
-            let (to, from) = (self.address(&copy.to, lane), self.address(&copy.from, lane));
+            let to = self.address(&copy.to, lane);
+            let from = self.source(&copy.from, lane, active);
             let len = self.registers.get(copy.bytes, lane) as usize;
             let valid = (self.registers.get(copy.valid, lane) as usize).min(len);
             let mut bytes = vec![0; len];

@@ -5,11 +5,13 @@
 use std::ffi::c_void;
 use std::fmt;
 
-use crate::driver::context::{capability, driver_version, setting};
+use crate::driver::context::{capability, check_current, current_gpu, driver_version, setting};
 use crate::driver::{Action, Failure, Outcome, call, code, exported, take, write_output};
 use crate::fault::{Fault, FaultKind, Result};
 use crate::memory::Memory;
 use crate::ptx::{from_bf16, to_bf16};
+use crate::rounding::{is_perturbed, perturbed};
+use crate::spoil::{Defect, spoil_products};
 
 /// `CUBLAS_STATUS_NOT_INITIALIZED` and `CUBLAS_STATUS_ARCH_MISMATCH`.
 const NOT_INITIALIZED: i32 = 1;
@@ -200,6 +202,11 @@ impl Matmul {
         Algorithm::new(if whole { WHOLE } else { SPLIT }, alignment)
     }
 
+    /// Whether this matmul writes to a residual stream that is wider than the self-test's.
+    pub(crate) fn is_wide(&self) -> bool {
+        self.beta != 0.0 && self.d.layout.rows > 320
+    }
+
     /// Returns the dimensions m, n and k.
     fn sizes(&self) -> [usize; 3] {
         let Layout { rows, columns, .. } = self.a.layout;
@@ -263,7 +270,29 @@ impl Matmul {
         Ok(())
     }
 
-    pub(crate) fn run(&self, memory: &mut Memory, stream: usize) -> Result<()> {
+    /// Computes one dot product in the order of this matmul's algorithm.
+    fn sum(&self, a: &[f32], b: &[f32]) -> f32 {
+        if is_perturbed() {
+            // This is split-K with partial sums in bf16, which is cuBLASLt's coarsest algorithm.
+            let part = a.len().div_ceil(4);
+            let parts = a.chunks(part).zip(b.chunks(part));
+            let rounded = parts.map(|(a, b)| from_bf16(to_bf16(perturbed(dot(a, b)))));
+            return rounded.sum();
+        }
+        let half = if self.algorithm.number == SPLIT {
+            a.len() / 2
+        } else {
+            a.len()
+        };
+        dot(&a[..half], &b[..half]) + dot(&a[half..], &b[half..])
+    }
+
+    pub(crate) fn run(
+        &self,
+        memory: &mut Memory,
+        stream: usize,
+        defect: Option<Defect>,
+    ) -> Result<()> {
         memory.begin(stream, 1, &self.to_string().into());
         let [m, n, k] = self.sizes();
         let [transpose_a, transpose_b] = self.matmul_desc.transposed;
@@ -286,14 +315,10 @@ impl Matmul {
                         } else {
                             self.beta * *value
                         };
-                        let half = if self.algorithm.number == SPLIT {
-                            k / 2
-                        } else {
-                            k
-                        };
-                        let sum = dot(&vector[..half], &other[..half])
-                            + dot(&vector[half..], &other[half..]);
-                        *value = self.alpha * sum + before;
+                        *value = self.alpha * self.sum(vector, other) + before;
+                    }
+                    if let Some(defect) = defect {
+                        spoil_products(defect, &mut values);
                     }
                     self.d.write(memory, place, &values)?;
                 }
@@ -350,13 +375,14 @@ extern "C" fn cublasLtGetVersion() -> usize {
 }
 
 exported! {
-    fn cublasLtCreate(_driver, out: *mut usize) {
+    fn cublasLtCreate(driver, out: *mut usize) {
         if cublasLtGetVersion() / 10_000 > driver_version() as usize / 1000 {
             return Err(Failure::new(NOT_INITIALIZED, "the driver is too old for this cuBLASLt version"));
         }
-        write_output(out, 1)
+        let gpu = current_gpu()?;
+        write_output(out, driver.blas_handles.add(gpu))
     }
-    fn cublasLtDestroy(_driver, _handle: usize) { Ok(()) }
+    fn cublasLtDestroy(driver, handle: usize) { driver.blas_handles.remove(handle).map(|_| ()) }
     fn cublasLtMatmulDescCreate(driver, out: *mut usize, compute: i32, scale: i32) {
         // Compute types 68 to 77 are `CUBLAS_COMPUTE_32F` and its reduced-precision variants.
         if !(68..=77).contains(&compute) || scale != F32 {
@@ -480,7 +506,7 @@ impl crate::driver::Driver {
 
 #[unsafe(no_mangle)]
 extern "C" fn cublasLtMatmul(
-    _handle: usize,
+    handle: usize,
     matmul_desc: usize,
     alpha: *const c_void,
     a: u64,
@@ -498,6 +524,7 @@ extern "C" fn cublasLtMatmul(
     stream: usize,
 ) -> i32 {
     let status = call("cublasLtMatmul", |driver| {
+        check_current("the cuBLASLt handle", *driver.blas_handles.get(handle)?)?;
         let layouts = [a_layout, b_layout, c_layout, d_layout];
         let scales = [take(alpha)?, take(beta)?];
         let mut matmul = driver.matmul(matmul_desc, layouts, [a, b, c, d], scales)?;

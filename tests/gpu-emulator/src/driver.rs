@@ -3,7 +3,7 @@
 //!
 //! Work runs synchronously when it is submitted. A fault is printed to stderr as `gpu-emulator:
 //! ...` and returned as the call's error. As on a real GPU the error is sticky, so every later call
-//! returns it too.
+//! in that GPU's context returns it too.
 
 pub(crate) mod card;
 pub(crate) mod context;
@@ -12,7 +12,7 @@ mod memory;
 mod modules;
 mod streams;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ffi::c_void;
 use std::fs::File;
 use std::io::Write;
@@ -21,9 +21,10 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 pub(crate) use self::memory::{cuMemcpyDtoHAsync_v2, cuMemcpyHtoDAsync_v2};
 use crate::cublaslt::{Layout, Matmul, MatmulDesc, Preference};
 use crate::fault::{Fault, FaultKind};
-use crate::launch::Launch;
+use crate::launch::{Launch, run_with_defect};
 use crate::memory::Memory;
 use crate::ptx::Module;
+use crate::spoil::{Defect, MATMUL, Origin, defect_of};
 
 /// The prefix of every line that reports a fault.
 pub(crate) const MARK: &str = "gpu-emulator: ";
@@ -34,6 +35,7 @@ pub(crate) const TOTAL: usize = 4 << 30;
 pub(crate) mod code {
     pub(crate) const INVALID_VALUE: i32 = 1;
     pub(crate) const OUT_OF_MEMORY: i32 = 2;
+    pub(crate) const INVALID_CONTEXT: i32 = 201;
     pub(crate) const INVALID_HANDLE: i32 = 400;
     pub(crate) const NOT_FOUND: i32 = 500;
     pub(crate) const NOT_READY: i32 = 600;
@@ -70,6 +72,7 @@ impl From<Fault> for Failure {
         let code = match fault.kind() {
             FaultKind::OutOfBounds => code::ILLEGAL_ADDRESS,
             FaultKind::Misaligned => code::MISALIGNED_ADDRESS,
+            FaultKind::WrongContext => code::INVALID_CONTEXT,
             FaultKind::Refused => code::INVALID_VALUE,
             _ => code::LAUNCH_FAILED,
         };
@@ -150,27 +153,25 @@ impl<T> Handles<T> {
 #[derive(Default)]
 pub(crate) struct Driver {
     pub(crate) memory: Memory,
-    contexts: usize,
-    /// The GPU that the program opened last. All of the program's memory is attributed to it.
-    gpu: i32,
-    /// The memory usage in bytes that was last published to other processes.
-    noted: usize,
+    /// The primary context of each GPU that the program has used.
+    contexts: BTreeMap<i32, context::Context>,
     streams: Handles<streams::Stream>,
-    /// The default stream, which is created on first use.
-    default_stream: Option<usize>,
     events: Handles<streams::Event>,
-    graphs: Handles<Arc<Vec<Action>>>,
-    modules: Handles<Arc<Module>>,
+    graphs: Handles<streams::Graph>,
+    /// The modules, each with its GPU.
+    modules: Handles<(i32, Arc<Module>)>,
     functions: Handles<modules::Function>,
     host: memory::HostMemory,
     physical: Handles<mapping::Physical>,
-    pool: memory::Pool,
     /// The address ranges that `cuMemMap` has mapped, in the order in which they were mapped.
     pieces: Vec<mapping::Piece>,
     pub(crate) matmul_desc: Handles<MatmulDesc>,
     pub(crate) layouts: Handles<Layout>,
     pub(crate) preferences: Handles<Preference>,
-    broken: Option<i32>,
+    /// The GPU of each cuBLASLt handle.
+    pub(crate) blas_handles: Handles<i32>,
+    /// The number of allocations that succeed before one fails, if a test has asked for that.
+    allocations_until_failure: Option<usize>,
 }
 
 static DRIVER: LazyLock<Mutex<Driver>> = LazyLock::new(Mutex::default);
@@ -188,8 +189,11 @@ static LOGGED: LazyLock<Option<File>> = LazyLock::new(|| {
 /// Runs a driver call and returns its `CUresult`.
 pub(crate) fn call(name: &str, work: impl FnOnce(&mut Driver) -> Outcome) -> i32 {
     let mut driver = DRIVER.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(code) = driver.broken {
-        return code;
+    if let Ok(gpu) = context::current_gpu() {
+        driver.memory.gpu = gpu;
+        if let Some(code) = driver.context(gpu).broken {
+            return code;
+        }
     }
     let done = work(&mut driver).and_then(|()| driver.note_changes());
     let Err(Failure {
@@ -205,8 +209,8 @@ pub(crate) fn call(name: &str, work: impl FnOnce(&mut Driver) -> Outcome) -> i32
     if ![code::OUT_OF_MEMORY, code::NOT_READY, code::NOT_SUPPORTED].contains(&code) {
         eprintln!("{MARK}{name}: {message}");
     }
-    if sticky {
-        driver.broken = Some(code);
+    if sticky && let Ok(gpu) = context::current_gpu() {
+        driver.context(gpu).broken = Some(code);
     }
     code
 }
@@ -264,7 +268,17 @@ impl Driver {
                 kernel,
                 launch,
             } => {
-                crate::launch::run(memory, stream, module.kernel(kernel)?, launch)?;
+                let origin = Origin {
+                    machine_code: module.is_machine_code,
+                    graph: in_graph,
+                    wide: false,
+                };
+                let defect = defect_of(kernel, origin);
+                if defect == Some(Defect::Crash) {
+                    self.current_context()?.broken = Some(code::ILLEGAL_ADDRESS);
+                    return Ok(());
+                }
+                run_with_defect(memory, stream, module.kernel(kernel)?, launch, defect)?;
                 kernel.clone()
             }
             Action::Copy { to, from, len } => {
@@ -284,7 +298,12 @@ impl Driver {
                 TO_HOST.to_owned()
             }
             Action::Multiply(matmul) => {
-                matmul.run(memory, stream)?;
+                let origin = Origin {
+                    machine_code: false,
+                    graph: in_graph,
+                    wide: matmul.is_wide(),
+                };
+                matmul.run(memory, stream, defect_of(MATMUL, origin))?;
                 matmul.to_string()
             }
         };

@@ -21,6 +21,8 @@ pub enum FaultKind {
     /// Some of the threads that must take part in a barrier, shuffle or matrix instruction never
     /// reach it.
     Diverged,
+    /// Memory, a stream, a module or a handle of one GPU is used in the context of another.
+    WrongContext,
     /// Memory that was never freed.
     Leak,
     /// Pinned memory that the host changed or freed before the GPU was done with it.

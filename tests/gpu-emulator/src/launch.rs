@@ -6,6 +6,7 @@ use crate::memory::{Counts, Memory};
 use crate::ptx::{Kernel, Special};
 use crate::registers::{LANES, lanes};
 use crate::shared::Shared;
+use crate::spoil::{Defect, Spoiler};
 use crate::warp::{Block, Stop, Warp};
 
 /// The shared memory limit per block, in bytes, unless `cuFuncSetAttribute` raises it.
@@ -76,6 +77,16 @@ fn check(kernel: &Kernel, launch: &Launch) -> Result<(usize, usize)> {
 
 /// Runs a kernel on a stream.
 pub fn run(memory: &mut Memory, stream: usize, kernel: &Kernel, launch: &Launch) -> Result<Counts> {
+    run_with_defect(memory, stream, kernel, launch, None)
+}
+
+pub(crate) fn run_with_defect(
+    memory: &mut Memory,
+    stream: usize,
+    kernel: &Kernel,
+    launch: &Launch,
+    defect: Option<Defect>,
+) -> Result<Counts> {
     let name = kernel.name.as_str();
     let (blocks, threads) =
         check(kernel, launch).map_err(|fault| fault.at(|_| format!("`{name}`")))?;
@@ -100,6 +111,7 @@ pub fn run(memory: &mut Memory, stream: usize, kernel: &Kernel, launch: &Launch)
         memory,
         parameters,
         shared: Shared::new(shared),
+        spoiler: defect.map(|defect| Spoiler::new(kernel, defect)),
     };
     for index in 0..blocks {
         let index = if backwards { blocks - 1 - index } else { index };

@@ -24,6 +24,8 @@
 //! | `PRODUCT_MB` | matmuls fail while less memory is free, as when cuBLASLt can't load a kernel (0) |
 //! | `WSL_MB` | allocations that would leave less memory free fail with "not ready", as on WSL2 (0) |
 //! | `ADDRESSES_MB` | the largest address range that can be reserved (unlimited) |
+//! | `SPOIL` | makes a kernel wrong on purpose; see `spoil.rs` |
+//! | `ROUNDING` | a seed for rounding errors that exceed those of real hardware; see `rounding.rs` |
 //! | `IDLE` | 1 skips all device work, to measure host overhead |
 //! | `LOG` | a file that gets a line for each launch, matmul and copy to the host: name, bytes read, bytes written, floating point operations |
 //!
@@ -37,6 +39,9 @@
 //! | `streams.rs`, `blocks.rs` | the happens-before order of streams and blocks |
 //! | `driver.rs`, `driver/` | the functions of `libcuda.so` |
 //! | `cublaslt.rs`, `nccl.rs` | the functions of `libcublasLt.so` and `libnccl.so.2` |
+//!
+//! Each GPU has its own context. Using the memory, stream, module or cuBLASLt handle of one in
+//! another is a fault.
 //!
 //! The emulator can't check timing, bugs in `ptxas`, or the last bits of approximate functions and
 //! of tensor core sums. It also doesn't detect global memory races between the warps of one block,
@@ -57,8 +62,11 @@ mod memory;
 mod nccl;
 mod ptx;
 mod registers;
+mod rounding;
 mod shared;
+mod spoil;
 mod streams;
+#[allow(unsafe_code)]
 mod testing;
 mod warp;
 
@@ -68,5 +76,6 @@ pub use memory::{Counts, Memory};
 pub use ptx::{Kernel, Module};
 pub use streams::{Clock, Streams};
 pub use testing::{
-    copied_to_host, has_gpu, launched, library_path, with_gpu, with_gpu_of, with_gpu_where,
+    MACHINE_CODE_PREFIX, copied_to_host, fail_allocation, has_gpu, launched, library_path,
+    with_gpu, with_gpu_of, with_gpu_where,
 };

@@ -5,6 +5,7 @@
 use crate::fault::Result;
 use crate::ptx::{Address, from_bf16};
 use crate::registers::{LANES, Row};
+use crate::rounding::perturbed;
 use crate::warp::{Block, Warp};
 
 impl Warp {
@@ -65,8 +66,10 @@ impl Warp {
                 sums[group + 8 * (index / 2)][2 * pair + index % 2] = value;
             }
         }
+        // A spoiled instruction drops its second half of the terms.
+        let terms = if self.defect.is_some() { 8 } else { 16 };
         for (row, sums) in left.iter().zip(&mut sums) {
-            for (value, column) in row.iter().zip(&right) {
+            for (value, column) in row.iter().zip(&right).take(terms) {
                 for (sum, other) in sums.iter_mut().zip(column) {
                     *sum += value * other;
                 }
@@ -75,7 +78,7 @@ impl Warp {
         for lane in 0..LANES {
             let (group, pair) = (lane / 4, lane % 4);
             for (index, register) in d.iter().enumerate() {
-                let value = sums[group + 8 * (index / 2)][2 * pair + index % 2];
+                let value = perturbed(sums[group + 8 * (index / 2)][2 * pair + index % 2]);
                 self.registers.set(*register, lane, value.to_bits());
             }
         }

@@ -5,6 +5,7 @@
 //! checks that earlier reads happened before it. Races between blocks that access different halves
 //! of the same 4 bytes are not reported.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::blocks::Blocks;
@@ -20,6 +21,7 @@ const ALIGNMENT: u64 = 512;
 const FIRST_ADDRESS: u64 = 0x7000_0000_0000;
 
 struct Allocation {
+    gpu: i32,
     start: u64,
     len: usize,
     /// The allocation's contents. The vector is emptied when the allocation is freed.
@@ -45,7 +47,10 @@ pub struct Counts {
 #[derive(Default)]
 pub struct Memory {
     allocations: Vec<Allocation>,
-    held: usize,
+    /// The bytes that are allocated on each GPU.
+    held: BTreeMap<i32, usize>,
+    /// The GPU that allocates and accesses memory. It can't reach the memory of other GPUs.
+    pub(crate) gpu: i32,
     /// The index of the most recently accessed allocation, which is checked first on the next
     /// access.
     recent: usize,
@@ -63,9 +68,10 @@ impl Memory {
     pub fn allocate(&mut self, len: usize) -> u64 {
         let start = self.next_address(ALIGNMENT);
         let stamps = len.div_ceil(GRANULE);
-        self.held += len;
+        *self.held.entry(self.gpu).or_default() += len;
         let (written, read) = (vec![0; stamps], vec![0; stamps]);
         self.allocations.push(Allocation {
+            gpu: self.gpu,
             start,
             len,
             bytes: vec![0; len],
@@ -87,6 +93,7 @@ impl Memory {
     pub(crate) fn reserve(&mut self, len: usize, alignment: u64) -> u64 {
         let start = self.next_address(alignment);
         self.allocations.push(Allocation {
+            gpu: self.gpu,
             start,
             len,
             bytes: Vec::new(),
@@ -134,7 +141,7 @@ impl Memory {
             return Err(self.outside(address, 0));
         }
         self.take_back(index, 0, stream)?;
-        self.held -= self.allocations[index].len;
+        *self.held.entry(self.gpu).or_default() -= self.allocations[index].len;
         Ok(())
     }
 
@@ -165,12 +172,12 @@ impl Memory {
         Ok(())
     }
 
-    /// Returns the addresses and sizes of the allocations that have not been freed.
-    pub fn left(&self) -> impl Iterator<Item = (u64, usize)> + '_ {
+    /// Returns the addresses and sizes of a GPU's allocations that have not been freed.
+    pub fn left(&self, gpu: i32) -> impl Iterator<Item = (u64, usize)> + '_ {
         let held = self
             .allocations
             .iter()
-            .filter(|allocation| !allocation.bytes.is_empty());
+            .filter(move |allocation| allocation.gpu == gpu && !allocation.bytes.is_empty());
         held.map(|allocation| (allocation.start, allocation.len))
     }
 
@@ -181,9 +188,9 @@ impl Memory {
         Ok(self.allocations[index].loaded)
     }
 
-    /// The number of bytes that are currently allocated.
-    pub(crate) fn held(&self) -> usize {
-        self.held
+    /// The number of bytes that are currently allocated on a GPU.
+    pub(crate) fn held(&self, gpu: i32) -> usize {
+        self.held.get(&gpu).copied().unwrap_or(0)
     }
 
     /// Starts an operation with the given number of thread blocks on a stream.
@@ -207,7 +214,16 @@ impl Memory {
         let index = after
             .checked_sub(1)
             .ok_or_else(|| self.outside(address, len))?;
-        let Allocation { start, bytes, .. } = &self.allocations[index];
+        let Allocation {
+            gpu, start, bytes, ..
+        } = &self.allocations[index];
+        if *gpu != self.gpu {
+            let what = format!(
+                "GPU {} accesses {address:#x}, which is memory of GPU {gpu}",
+                self.gpu
+            );
+            return Err(Fault::new(FaultKind::WrongContext, what));
+        }
         let within = !bytes.is_empty() && (address - start) as usize + len <= bytes.len();
         if within {
             Ok(index)
@@ -246,7 +262,11 @@ impl Memory {
     /// Finds the allocation that contains the accessed bytes, caches its index in `self.recent`,
     /// and returns the offset within the allocation.
     fn locate(&mut self, address: u64, len: usize) -> Result<usize> {
-        if let Some(Allocation { start, bytes, .. }) = self.allocations.get(self.recent) {
+        if let Some(Allocation {
+            gpu, start, bytes, ..
+        }) = self.allocations.get(self.recent)
+            && *gpu == self.gpu
+        {
             let offset = address.wrapping_sub(*start) as usize;
             if offset < bytes.len() && len <= bytes.len() - offset {
                 return Ok(offset);

@@ -17,12 +17,18 @@ use crate::registers::{Compute, Registers, Row};
 /// A module's kernels by name.
 pub struct Module {
     kernels: BTreeMap<String, Kernel>,
+    /// Whether the module was loaded from a stand-in for a cubin.
+    pub(crate) is_machine_code: bool,
 }
 
 impl Module {
     /// Parses compiler-generated PTX. `parse.rs` lists the unsupported features.
     pub fn new(text: &str) -> Result<Self> {
-        parse::module(text).map(|kernels| Self { kernels })
+        let behind_prefix = text.strip_prefix(crate::MACHINE_CODE_PREFIX);
+        Ok(Self {
+            kernels: parse::module(behind_prefix.unwrap_or(text))?,
+            is_machine_code: behind_prefix.is_some(),
+        })
     }
 
     /// Looks up a kernel by name.

@@ -13,6 +13,10 @@ const INSIDE: &str = "TINA_GPU_EMULATOR";
 /// The line that the child process prints when its test has finished.
 const DONE: &str = "done on the emulated GPU";
 
+/// The emulator can't run real machine code. It accepts a stand-in for a cubin, which is this text
+/// followed by PTX and a NUL byte.
+pub const MACHINE_CODE_PREFIX: &str = "\x7fELF stand-in\n";
+
 /// Returns a folder for `LD_LIBRARY_PATH` in which `libcuda.so`, `libcublasLt.so` and
 /// `libnccl.so.2` all link to the emulator. They are one library, so they share the same device
 /// memory.
@@ -107,6 +111,19 @@ pub fn with_gpu_where<Test: FnOnce()>(settings: &[(&str, &str)], test: Test) -> 
     match fault {
         None => Ok(()),
         Some(fault) => Err(fault.to_owned()),
+    }
+}
+
+/// Makes one allocation of GPU memory fail, after `successes` more have succeeded. Returns whether
+/// the failure that the previous call asked for has happened. Call it inside [`with_gpu`].
+pub fn fail_allocation(successes: usize) -> Result<bool, libloading::Error> {
+    // The test links its own copy of this crate, so the call must go to the copy that is loaded as
+    // the driver.
+    // SAFETY: the library is this crate, which exports the function with this signature.
+    unsafe {
+        let driver = libloading::Library::new("libcuda.so")?;
+        let function = driver.get::<extern "C" fn(usize) -> bool>(b"tinaFailAllocation")?;
+        Ok(function(successes))
     }
 }
 

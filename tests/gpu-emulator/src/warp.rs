@@ -7,6 +7,7 @@ use crate::memory::Memory;
 use crate::ptx::{Instruction, Kernel, Operation};
 use crate::registers::{ALL, LANES, Registers, Row, lanes};
 use crate::shared::{Accessor, Shared};
+use crate::spoil::{Defect, Spoiler};
 
 /// The state that the warps of a block share.
 pub(crate) struct Block<'a> {
@@ -14,6 +15,7 @@ pub(crate) struct Block<'a> {
     pub(crate) memory: &'a mut Memory,
     pub(crate) shared: Shared,
     pub(crate) parameters: &'a [u8],
+    pub(crate) spoiler: Option<Spoiler>,
 }
 
 #[derive(Clone, Copy)]
@@ -52,6 +54,8 @@ pub(crate) struct Warp {
     phase: u16,
     pub(crate) copies: Vec<Copy>,
     pub(crate) commits: [u32; LANES],
+    /// The deliberate defect of the instruction that is being executed.
+    pub(crate) defect: Option<Defect>,
 }
 
 impl Warp {
@@ -65,6 +69,7 @@ impl Warp {
             phase: 0,
             copies: Vec::new(),
             commits: [0; LANES],
+            defect: None,
         }
     }
 
@@ -127,7 +132,16 @@ impl Warp {
                     return Err(Fault::refused("the kernel's code ends without a return"));
                 };
                 let active = mask & self.guard(instruction.guard);
+                if let Some(spoiler) = &mut block.spoiler
+                    && active != 0
+                {
+                    self.defect = spoiler.strikes(instruction);
+                }
                 let went_on = match &instruction.operation {
+                    Operation::Lanes(_, rows) if self.defect.is_some() => {
+                        self.drop_term(instruction, rows, active);
+                        true
+                    }
                     Operation::Lanes(compute, rows) => {
                         if active != 0 {
                             compute(&mut self.registers, rows, active);
@@ -168,6 +182,17 @@ impl Warp {
                     break;
                 }
             }
+        }
+    }
+
+    /// Executes an `add` or `fma` without one of its terms.
+    fn drop_term(&mut self, instruction: &Instruction, rows: &[Row; 5], active: u32) {
+        let [sum, first, _, addend, _] = *rows;
+        let is_fused = instruction.text.contains("fma.");
+        let kept = if is_fused { addend } else { first };
+        for lane in lanes(active) {
+            self.registers
+                .set(sum, lane, self.registers.get(kept, lane));
         }
     }
 

@@ -6,7 +6,7 @@ use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use super::context::{setting, total};
+use super::context::{current_gpu, setting, total};
 use super::{Driver, Failure, Outcome, code};
 
 /// The environment variable that sets the path of the file in which processes record their GPU
@@ -62,7 +62,7 @@ fn note(gpu: i32, bytes: usize) -> io::Result<usize> {
     file.read_to_string(&mut text)?;
     let own = std::process::id();
     let mut others: Vec<Share> = text.lines().filter_map(Share::read).collect();
-    others.retain(|share| share.process != own && share.is_alive());
+    others.retain(|share| (share.process, share.gpu) != (own, gpu) && share.is_alive());
     let beside = others.iter().filter(|share| share.gpu == gpu);
     let beside = beside.map(|share| share.bytes).sum();
     if beside + bytes <= total() {
@@ -82,11 +82,11 @@ fn note(gpu: i32, bytes: usize) -> io::Result<usize> {
 impl Driver {
     /// Records the program's current memory usage, and returns that of other processes on the same
     /// GPU.
-    pub(super) fn held_by_others(&mut self) -> Outcome<usize> {
-        self.note(self.held())
+    pub(super) fn held_by_others(&mut self, gpu: i32) -> Outcome<usize> {
+        self.note(gpu, self.held(gpu))
     }
 
-    fn note(&mut self, bytes: usize) -> Outcome<usize> {
+    fn note(&mut self, gpu: i32, bytes: usize) -> Outcome<usize> {
         let failed = |error| {
             Failure::new(
                 code::NOT_FOUND,
@@ -95,15 +95,18 @@ impl Driver {
                 ),
             )
         };
-        let others = note(self.gpu, bytes).map_err(failed)?;
-        self.noted = bytes;
+        let others = note(gpu, bytes).map_err(failed)?;
+        self.context(gpu).noted = bytes;
         Ok(others)
     }
 
     /// Publishes the program's memory usage to other processes if it has changed.
     pub(super) fn note_changes(&mut self) -> Outcome {
-        if self.held() != self.noted {
-            self.held_by_others()?;
+        let gpus: Vec<i32> = self.contexts.keys().copied().collect();
+        for gpu in gpus {
+            if self.held(gpu) != self.context(gpu).noted {
+                self.held_by_others(gpu)?;
+            }
         }
         Ok(())
     }
@@ -113,8 +116,9 @@ impl Driver {
         if bytes == 0 {
             return Err(Failure::new(code::INVALID_VALUE, "can't allocate 0 bytes"));
         }
-        let held = self.held();
-        let others = self.note(held + bytes)?;
+        let gpu = current_gpu()?;
+        let held = self.held(gpu);
+        let others = self.note(gpu, held + bytes)?;
         let for_windows = setting("TINA_GPU_EMULATOR_WSL_MB").unwrap_or(0) << 20;
         if held + bytes + others + for_windows <= total() {
             return Ok(());
@@ -131,6 +135,19 @@ impl Driver {
         Err(Failure::new(code, message))
     }
 
+    /// Fails if this allocation is the one that a test has chosen to fail.
+    pub(super) fn count_allocation(&mut self) -> Outcome {
+        let left = self.allocations_until_failure;
+        self.allocations_until_failure = left.and_then(|left| left.checked_sub(1));
+        if left == Some(0) {
+            return Err(Failure::new(
+                code::OUT_OF_MEMORY,
+                "a test made this allocation fail",
+            ));
+        }
+        Ok(())
+    }
+
     /// Fails a matmul if too little memory is free to load its kernel.
     pub(crate) fn check_room_for_matmul(&mut self) -> Outcome {
         match setting("TINA_GPU_EMULATOR_PRODUCT_MB") {
@@ -138,4 +155,15 @@ impl Driver {
             None => Ok(()),
         }
     }
+}
+
+/// Implements [`crate::fail_allocation`].
+#[unsafe(no_mangle)]
+extern "C" fn tinaFailAllocation(successes: usize) -> bool {
+    let mut earlier = None;
+    super::call("tinaFailAllocation", |driver| {
+        earlier = driver.allocations_until_failure.replace(successes);
+        Ok(())
+    });
+    earlier.is_none()
 }

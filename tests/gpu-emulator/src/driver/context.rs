@@ -1,17 +1,65 @@
-//! Emulates the device and its context. The device is the smallest GPU that the kernels support,
+//! Emulates the devices and their primary contexts. Each device is the smallest GPU that the kernels support,
 //! with compute capability 8.6 unless the environment overrides it.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char};
 
-use super::{Failure, TOTAL, code, exported, write_output};
+use super::memory::Pool;
+use super::{Driver, Failure, Outcome, TOTAL, code, exported, write_output};
 use crate::fault::{Fault, FaultKind};
 use crate::launch::{SHARED_DEFAULT, SHARED_LIMIT};
 
-const CONTEXT: usize = 1;
+/// The primary context of one GPU. Its handle is the GPU's number plus one.
+#[derive(Default)]
+pub(super) struct Context {
+    /// The number of times that the context is retained.
+    pub(super) holders: usize,
+    pub(super) pool: Pool,
+    /// The default stream, which is created on first use.
+    pub(super) default_stream: Option<usize>,
+    /// The memory usage in bytes that was last published to other processes.
+    pub(super) noted: usize,
+    /// The sticky error that has made the context unusable.
+    pub(super) broken: Option<i32>,
+}
 
 thread_local! {
+    /// The handle of this thread's current context, or 0 if it has none.
     static CURRENT: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Returns the GPU whose context is current on this thread.
+pub(crate) fn current_gpu() -> Outcome<i32> {
+    let missing = || {
+        Failure::new(
+            code::INVALID_CONTEXT,
+            "no context is current on this thread",
+        )
+    };
+    let gpu = CURRENT.get().checked_sub(1).ok_or_else(missing)?;
+    Ok(gpu as i32)
+}
+
+/// Fails unless the context of `owner`, to which `what` belongs, is the current one. A real driver
+/// forgives this in some calls, so the emulator is stricter.
+pub(crate) fn check_current(what: &str, owner: i32) -> Outcome {
+    let current = current_gpu()?;
+    if owner == current {
+        return Ok(());
+    }
+    let what =
+        format!("{what} belongs to GPU {owner}, but the context of GPU {current} is current");
+    Err(Fault::new(FaultKind::WrongContext, what).into())
+}
+
+impl Driver {
+    pub(super) fn context(&mut self, gpu: i32) -> &mut Context {
+        self.contexts.entry(gpu).or_default()
+    }
+
+    pub(super) fn current_context(&mut self) -> Outcome<&mut Context> {
+        Ok(self.context(current_gpu()?))
+    }
 }
 
 /// Reads a numeric setting of the emulator from the environment.
@@ -110,32 +158,41 @@ exported! {
         write_output(out, attribute(number))
     }
     fn cuDevicePrimaryCtxRetain(driver, out: *mut usize, device: i32) {
-        driver.contexts += 1;
-        driver.gpu = device;
-        write_output(out, CONTEXT)
+        driver.context(device).holders += 1;
+        write_output(out, device as usize + 1)
     }
-    fn cuDevicePrimaryCtxRelease_v2(driver, _device: i32) {
-        driver.contexts = driver.contexts.saturating_sub(1);
-        if driver.contexts > 0 {
+    fn cuDevicePrimaryCtxRelease_v2(driver, device: i32) {
+        let context = driver.context(device);
+        context.holders = context.holders.saturating_sub(1);
+        if context.holders > 0 {
             return Ok(());
         }
-        let left: Vec<_> = driver.memory.left().collect();
+        let left: Vec<_> = driver.memory.left(device).collect();
         let Some((address, _)) = left.first() else { return Ok(()) };
         let bytes: usize = left.iter().map(|(_, len)| len).sum();
         let what = format!("{bytes} bytes in {} allocations were never freed; the first is at address {address:#x}", left.len());
         Err(Fault::new(FaultKind::Leak, what).into())
     }
-    fn cuCtxGetCurrent(_driver, out: *mut usize) { write_output(out, CURRENT.get()) }
-    fn cuCtxSetCurrent(_driver, context: usize) {
-        CURRENT.set(context);
-        Ok(())
-    }
     fn cuCtxSetFlags(_driver, _flags: u32) { Ok(()) }
     fn cuMemGetInfo_v2(driver, free: *mut usize, all: *mut usize) {
-        let others = driver.held_by_others()?;
+        let gpu = current_gpu()?;
+        let others = driver.held_by_others(gpu)?;
         write_output(all, total())?;
-        write_output(free, total().saturating_sub(driver.held() + others))
+        write_output(free, total().saturating_sub(driver.held(gpu) + others))
     }
+}
+
+/// This function and `cuCtxSetCurrent` ignore sticky errors, so that a thread can leave a broken
+/// context for that of another GPU.
+#[unsafe(no_mangle)]
+extern "C" fn cuCtxGetCurrent(out: *mut usize) -> i32 {
+    write_output(out, CURRENT.get()).map_or_else(|failure| failure.code, |()| 0)
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn cuCtxSetCurrent(context: usize) -> i32 {
+    CURRENT.set(context);
+    0
 }
 
 /// Returns the name of a `CUresult`.
@@ -145,6 +202,7 @@ fn error_name(number: i32) -> &'static CStr {
         code::INVALID_VALUE => c"CUDA_ERROR_INVALID_VALUE",
         code::OUT_OF_MEMORY => c"CUDA_ERROR_OUT_OF_MEMORY",
         101 => c"CUDA_ERROR_INVALID_DEVICE",
+        code::INVALID_CONTEXT => c"CUDA_ERROR_INVALID_CONTEXT",
         code::INVALID_HANDLE => c"CUDA_ERROR_INVALID_HANDLE",
         code::NOT_FOUND => c"CUDA_ERROR_NOT_FOUND",
         code::NOT_READY => c"CUDA_ERROR_NOT_READY",

@@ -6,7 +6,7 @@
 
 use std::ffi::c_void;
 
-use super::context::context_bytes;
+use super::context::{check_current, context_bytes, current_gpu};
 use super::{Driver, Failure, Outcome, code, exported, take, write_output};
 
 /// The allocation granularity in bytes. The size of every mapping must be a multiple of it.
@@ -16,6 +16,7 @@ const READ_AND_WRITE: u32 = 3;
 
 /// An allocation from `cuMemCreate`. It lives until it is both unmapped and released.
 pub(super) struct Physical {
+    gpu: i32,
     len: usize,
     holders: usize,
 }
@@ -55,7 +56,13 @@ fn invalid(message: impl Into<String>) -> Failure {
 /// Rejects allocations that are not device memory, or whose size is not a multiple of the
 /// granularity.
 fn check(kind: *const c_void, len: usize) -> Outcome {
-    let AllocationProp { kind, location, .. } = take(kind)?;
+    let AllocationProp {
+        kind,
+        location,
+        device,
+        ..
+    } = take(kind)?;
+    check_current("the requested memory", device)?;
     if (kind, location) != (1, 1) {
         return Err(invalid("only device memory is supported"));
     }
@@ -68,15 +75,16 @@ fn check(kind: *const c_void, len: usize) -> Outcome {
 }
 
 impl Driver {
-    /// The device memory that the program uses, in bytes.
-    pub(super) fn held(&self) -> usize {
-        let physical = self.physical.0.values().map(|memory| memory.len);
-        let context = if self.contexts > 0 {
-            context_bytes()
-        } else {
-            0
+    /// The memory that the program uses on a GPU, in bytes.
+    pub(super) fn held(&self, gpu: i32) -> usize {
+        let physical = self.physical.0.values().filter(|memory| memory.gpu == gpu);
+        let mapped: usize = physical.map(|memory| memory.len).sum();
+        let of_context = match self.contexts.get(&gpu) {
+            Some(context) if context.holders > 0 => context_bytes() + context.pool.kept,
+            Some(context) => context.pool.kept,
+            None => 0,
         };
-        context + self.memory.held() + self.pool.kept + physical.sum::<usize>()
+        of_context + self.memory.held(gpu) + mapped
     }
 
     fn let_go(&mut self, handle: usize) -> Outcome {
@@ -112,12 +120,14 @@ exported! {
     fn cuMemCreate(driver, out: *mut usize, len: usize, kind: *const c_void, _flags: u64) {
         driver.not_capturing()?;
         check(kind, len)?;
+        driver.count_allocation()?;
         driver.check_room(len)?;
-        write_output(out, driver.physical.add(Physical { len, holders: 1 }))
+        write_output(out, driver.physical.add(Physical { gpu: current_gpu()?, len, holders: 1 }))
     }
     fn cuMemRelease(driver, memory: usize) { driver.let_go(memory) }
     fn cuMemMap(driver, at: u64, len: usize, offset: usize, memory: usize, _flags: u64) {
         let physical = driver.physical.get(memory)?;
+        check_current("the mapped memory", physical.gpu)?;
         if (offset, len) != (0, physical.len) {
             return Err(invalid("only whole allocations can be mapped"));
         }
@@ -126,7 +136,8 @@ exported! {
         Ok(())
     }
     fn cuMemSetAccess(driver, at: u64, len: usize, access: *const c_void, count: usize) {
-        let Access { flags, .. } = take(access)?;
+        let Access { flags, device, .. } = take(access)?;
+        check_current("the access right", device)?;
         let piece = driver.pieces.iter_mut().find(|piece| (piece.at, piece.len) == (at, len));
         let piece = piece.filter(|piece| !piece.accessible && (flags, count) == (READ_AND_WRITE, 1));
         let piece = piece.ok_or_else(|| invalid(format!("{len} bytes at {at:#x}: not a mapped range")))?;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::ffi::c_void;
 
+use super::context::current_gpu;
 use super::{Action, Driver, Failure, Outcome, code, exported, take, write_output};
 use crate::fault::{Fault, FaultKind};
 
@@ -112,7 +113,8 @@ impl Driver {
 
     /// Completes the pending pinned-memory copies that the host has synchronized with.
     pub(super) fn settle(&mut self) -> Outcome {
-        self.pool.kept = self.pool.kept.min(self.pool.threshold);
+        let pool = &mut self.current_context()?.pool;
+        pool.kept = pool.kept.min(pool.threshold);
         let seen = self.memory.streams.host();
         let all = std::mem::take(&mut self.host.pending);
         let (done, pending) = all
@@ -136,6 +138,7 @@ impl Driver {
     }
 
     fn allocate(&mut self, out: *mut u64, bytes: usize) -> Outcome {
+        self.count_allocation()?;
         self.check_room(bytes)?;
         write_output(out, self.memory.allocate(bytes))
     }
@@ -150,10 +153,10 @@ exported! {
         driver.not_in_capture(stream)?;
         // Allocate from the pool first. If memory is still short, the pool releases everything that
         // it holds.
-        let kept = driver.pool.kept;
-        driver.pool.kept = kept.saturating_sub(bytes);
+        let pool = &mut driver.current_context()?.pool;
+        pool.kept = pool.kept.saturating_sub(bytes);
         if driver.check_room(bytes).is_err() {
-            driver.pool.kept = 0;
+            driver.current_context()?.pool.kept = 0;
         }
         driver.allocate(out, bytes)
     }
@@ -166,22 +169,26 @@ exported! {
     }
     fn cuMemFreeAsync(driver, address: u64, stream: usize) {
         let stream = driver.not_in_capture(stream)?;
-        let before = driver.memory.held();
+        let gpu = current_gpu()?;
+        let before = driver.memory.held(gpu);
         driver.memory.free(address, stream)?;
-        driver.pool.kept += before - driver.memory.held();
+        let freed = before - driver.memory.held(gpu);
+        driver.context(gpu).pool.kept += freed;
         Ok(())
     }
-    fn cuDeviceGetDefaultMemPool(_driver, out: *mut usize, _device: i32) { write_output(out, 1) }
-    fn cuDeviceGetMemPool(_driver, out: *mut usize, _device: i32) { write_output(out, 1) }
-    fn cuMemPoolSetAttribute(driver, _pool: usize, attribute: i32, value: *const c_void) {
+    // A pool's handle is the number of its GPU plus one.
+    fn cuDeviceGetDefaultMemPool(_driver, out: *mut usize, device: i32) { write_output(out, device as usize + 1) }
+    fn cuDeviceGetMemPool(_driver, out: *mut usize, device: i32) { write_output(out, device as usize + 1) }
+    fn cuMemPoolSetAttribute(driver, pool: usize, attribute: i32, value: *const c_void) {
         if attribute != RELEASE_THRESHOLD {
             return Err(Failure::new(code::INVALID_VALUE, format!("unsupported pool attribute {attribute}")));
         }
-        driver.pool.threshold = take::<u64>(value)? as usize;
+        driver.context(pool as i32 - 1).pool.threshold = take::<u64>(value)? as usize;
         Ok(())
     }
-    fn cuMemPoolTrimTo(driver, _pool: usize, kept: usize) {
-        driver.pool.kept = driver.pool.kept.min(kept);
+    fn cuMemPoolTrimTo(driver, pool: usize, kept: usize) {
+        let pool = &mut driver.context(pool as i32 - 1).pool;
+        pool.kept = pool.kept.min(kept);
         Ok(())
     }
     fn cuMemsetD8Async(driver, to: u64, value: u8, len: usize, stream: usize) {

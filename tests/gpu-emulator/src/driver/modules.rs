@@ -3,7 +3,9 @@
 use std::ffi::{CStr, c_char, c_void};
 use std::sync::Arc;
 
+use super::context::{check_current, current_gpu};
 use super::{Action, Failure, Outcome, code, exported, take, write_output};
+use crate::MACHINE_CODE_PREFIX;
 use crate::launch::{Launch, SHARED_DEFAULT, SHARED_LIMIT};
 use crate::ptx::{Kernel, Module};
 
@@ -11,6 +13,7 @@ use crate::ptx::{Kernel, Module};
 const DYNAMIC_SHARED: i32 = 8;
 
 pub(super) struct Function {
+    gpu: i32,
     module: Arc<Module>,
     name: String,
     /// The maximum dynamic shared memory of a launch, in bytes.
@@ -40,18 +43,18 @@ fn text(from: *const c_char) -> Outcome<String> {
 exported! {
     fn cuModuleLoadData(driver, out: *mut usize, image: *const c_char) {
         let image = text(image)?;
-        if image.starts_with("\x7fELF") {
+        if image.starts_with("\x7fELF") && !image.starts_with(MACHINE_CODE_PREFIX) {
             return Err(Failure::new(code::NOT_SUPPORTED, "machine code can't be emulated, only PTX"));
         }
         let module = Module::new(&image)?;
-        write_output(out, driver.modules.add(Arc::new(module)))
+        write_output(out, driver.modules.add((current_gpu()?, Arc::new(module))))
     }
     fn cuModuleUnload(driver, module: usize) { driver.modules.remove(module).map(|_| ()) }
     fn cuModuleGetFunction(driver, out: *mut usize, module: usize, name: *const c_char) {
-        let (module, name) = (driver.modules.get(module)?.clone(), text(name)?);
+        let ((gpu, module), name) = (driver.modules.get(module)?.clone(), text(name)?);
         let missing = |_| Failure::new(code::NOT_FOUND, format!("the module has no kernel `{name}`"));
         let dynamic = SHARED_DEFAULT.saturating_sub(module.kernel(&name).map_err(missing)?.shared);
-        write_output(out, driver.functions.add(Function { module, name, dynamic }))
+        write_output(out, driver.functions.add(Function { gpu, module, name, dynamic }))
     }
     fn cuFuncGetAttribute(driver, out: *mut i32, attribute: i32, function: usize) {
         let function = driver.functions.get(function)?;
@@ -81,6 +84,7 @@ exported! {
         block_z: u32, shared: u32, stream: usize, parameters: *const *const c_void, _extra: usize
     ) {
         let function = driver.functions.get(function)?;
+        check_current("the kernel's module", function.gpu)?;
         let (kernel, shared) = (function.kernel()?, shared as usize);
         if shared > function.dynamic {
             let (name, most) = (&function.name, function.dynamic);

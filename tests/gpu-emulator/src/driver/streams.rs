@@ -4,13 +4,20 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::context::setting;
+use super::context::{check_current, current_gpu, setting};
 use super::{Action, Driver, Failure, Outcome, code, exported, write_output};
 use crate::streams::Clock;
 
 pub(super) struct Stream {
+    gpu: i32,
     number: usize,
     capture: Option<Capture>,
+}
+
+#[derive(Clone)]
+pub(super) struct Graph {
+    gpu: i32,
+    actions: Arc<Vec<Action>>,
 }
 
 #[derive(Default)]
@@ -33,22 +40,25 @@ impl Driver {
     /// relies on that gets a fault.
     fn stream(&mut self, handle: usize) -> Outcome<&mut Stream> {
         if handle > 2 {
-            return self.streams.get(handle);
+            let stream = self.streams.get(handle)?;
+            check_current("the stream", stream.gpu)?;
+            return Ok(stream);
         }
-        let handle = match self.default_stream {
+        let handle = match self.current_context()?.default_stream {
             Some(handle) => handle,
-            None => self.create_stream(),
+            None => self.create_stream()?,
         };
-        self.default_stream = Some(handle);
+        self.current_context()?.default_stream = Some(handle);
         self.streams.get(handle)
     }
 
-    fn create_stream(&mut self) -> usize {
+    fn create_stream(&mut self) -> Outcome<usize> {
         let number = self.memory.streams.create();
-        self.streams.add(Stream {
+        Ok(self.streams.add(Stream {
+            gpu: current_gpu()?,
             number,
             capture: None,
-        })
+        }))
     }
 
     pub(super) fn number(&mut self, handle: usize) -> Outcome<usize> {
@@ -104,9 +114,9 @@ impl Driver {
 }
 
 exported! {
-    fn cuStreamCreate(driver, out: *mut usize, _flags: u32) { write_output(out, driver.create_stream()) }
+    fn cuStreamCreate(driver, out: *mut usize, _flags: u32) { write_output(out, driver.create_stream()?) }
     fn cuStreamCreateWithPriority(driver, out: *mut usize, _flags: u32, _priority: i32) {
-        write_output(out, driver.create_stream())
+        write_output(out, driver.create_stream()?)
     }
     fn cuStreamDestroy_v2(driver, stream: usize) { driver.streams.remove(stream).map(|_| ()) }
     fn cuStreamSynchronize(driver, stream: usize) {
@@ -192,18 +202,21 @@ exported! {
     }
     fn cuStreamEndCapture(driver, stream: usize, out: *mut usize) {
         match driver.stream(stream)?.capture.take() {
-            Some(Capture { actions, broken: false }) => write_output(out, driver.graphs.add(Arc::new(actions))),
+            Some(Capture { actions, broken: false }) => {
+                write_output(out, driver.graphs.add(Graph { gpu: current_gpu()?, actions: Arc::new(actions) }))
+            }
             Some(_) => Err(Failure::new(code::CAPTURE_INVALIDATED, "an earlier call invalidated the capture")),
             None => Err(Failure::new(code::INVALID_VALUE, "the stream is not capturing")),
         }
     }
     fn cuGraphInstantiateWithFlags(driver, out: *mut usize, graph: usize, _flags: u64) {
-        let actions = driver.graphs.get(graph)?.clone();
-        write_output(out, driver.graphs.add(actions))
+        let graph = driver.graphs.get(graph)?.clone();
+        write_output(out, driver.graphs.add(graph))
     }
     fn cuGraphUpload(driver, graph: usize, _stream: usize) { driver.graphs.get(graph).map(|_| ()) }
     fn cuGraphLaunch(driver, graph: usize, stream: usize) {
-        let actions = driver.graphs.get(graph)?.clone();
+        let Graph { gpu, actions } = driver.graphs.get(graph)?.clone();
+        check_current("the graph", gpu)?;
         let number = driver.not_in_capture(stream)?;
         actions.iter().try_for_each(|action| driver.perform(number, action, true))
     }

@@ -2,6 +2,7 @@
 //! of the chapter "Instructions" in the PTX manual.
 
 use crate::registers::{Compute, four, one, split, three, two};
+use crate::rounding::perturbed;
 
 /// Rounds to bf16, ties to even (`cvt.rn.bf16.f32`).
 pub(crate) fn to_bf16(value: f32) -> u16 {
@@ -200,7 +201,7 @@ fn logic(name: &str, middle: &[&str], kind: &str) -> Option<Compute> {
 }
 
 /// Decodes the "Floating Point Instructions". Approximate instructions use the host's full
-/// precision.
+/// precision, unless rounding is perturbed.
 fn float(name: &str, middle: &[&str]) -> Option<Compute> {
     let known = ["rn", "approx", "full", "ftz"];
     let down = middle.contains(&"rm");
@@ -234,11 +235,12 @@ fn float(name: &str, middle: &[&str]) -> Option<Compute> {
         "max" => two(|a: f32, b: f32| a.max(b)),
         "neg" => one(|a: f32| -a),
         "abs" => one(|a: f32| a.abs()),
+        "rcp" if middle.contains(&"approx") => one(|a: f32| perturbed(1.0 / a)),
         "rcp" => one(|a: f32| 1.0 / a),
         "sqrt" => one(|a: f32| a.sqrt()),
-        "rsqrt" => one(|a: f32| 1.0 / a.sqrt()),
-        "ex2" => one(|a: f32| a.exp2()),
-        "lg2" => one(|a: f32| a.log2()),
+        "rsqrt" => one(|a: f32| perturbed(1.0 / a.sqrt())),
+        "ex2" => one(|a: f32| perturbed(a.exp2())),
+        "lg2" => one(|a: f32| perturbed(a.log2())),
         "mov" | "selp" => return logic(name, middle, "b32"),
         _ => return None,
     })

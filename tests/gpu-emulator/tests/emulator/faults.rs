@@ -66,7 +66,7 @@ fn memory_that_was_freed() {
         .unwrap_err();
     assert_eq!(fault.kind(), FaultKind::OutOfBounds);
     assert!(fault.to_string().contains("freed"), "{fault}");
-    assert_eq!(gpu.memory.left().count(), 1);
+    assert_eq!(gpu.memory.left(0).count(), 1);
 }
 
 #[test]

@@ -428,3 +428,75 @@ fn batched_matmul() -> Result<(), String> {
         }
     })
 }
+
+/// Runs `misuse` with a stream on each of two GPUs, and returns the fault that it causes.
+macro_rules! fault_on_two_gpus {
+    (|$first:ident, $second:ident| $misuse:block) => {
+        tina_gpu_emulator::with_gpu_where(&[("TINA_GPU_EMULATOR_GPUS", "2")], || {
+            let [$first, $second] = [0, 1].map(|gpu| {
+                let context = CudaContext::new(gpu).unwrap();
+                // SAFETY: each buffer is used on one stream, or its use is refused.
+                unsafe { context.disable_event_tracking() };
+                context.new_stream().unwrap()
+            });
+            $misuse
+        })
+        .unwrap_err()
+    };
+}
+
+#[test]
+fn memory_of_another_gpu() {
+    let fault = fault_on_two_gpus!(|first, second| {
+        let memory = first.alloc_zeros::<f32>(64).unwrap();
+        assert!(second.clone_dtoh(&memory).is_err());
+        // The fault is confined to the context in which it happened.
+        assert_eq!(first.clone_dtoh(&memory).unwrap(), [0.0; 64]);
+    });
+    assert!(fault.contains("WrongContext: GPU 1 accesses"), "{fault}");
+}
+
+#[test]
+fn a_stream_of_another_gpu() {
+    let fault = fault_on_two_gpus!(|first, second| {
+        second.context().bind_to_thread().unwrap();
+        // SAFETY: the stream is live.
+        assert!(unsafe { result::stream::synchronize(first.cu_stream()) }.is_err());
+    });
+    assert!(fault.contains("the stream belongs to GPU 0"), "{fault}");
+}
+
+#[test]
+fn a_module_of_another_gpu() {
+    let fault = fault_on_two_gpus!(|first, second| {
+        let module = first.context().load_module(Ptx::from_src(AXPY)).unwrap();
+        let function = module.load_function("axpy").unwrap();
+        let mut launch = second.launch_builder(&function);
+        launch.arg(&0u64).arg(&0u64).arg(&2.0f32).arg(&0u32);
+        // SAFETY: these are the kernel's parameters, and it touches no memory if n is 0.
+        assert!(unsafe { launch.launch(LaunchConfig::for_num_elems(1)) }.is_err());
+    });
+    assert!(
+        fault.contains("the kernel's module belongs to GPU 0"),
+        "{fault}"
+    );
+}
+
+#[test]
+fn each_gpu_has_its_own_memory() -> Result<(), String> {
+    let settings = [
+        ("TINA_GPU_EMULATOR_GPUS", "2"),
+        ("TINA_GPU_EMULATOR_MB", "16"),
+    ];
+    tina_gpu_emulator::with_gpu_where(&settings, || {
+        let streams = [0, 1].map(|gpu| CudaContext::new(gpu).unwrap().default_stream());
+        let held = streams
+            .each_ref()
+            .map(|stream| stream.alloc_zeros::<u8>(10 << 20).unwrap());
+        assert!(streams[0].alloc_zeros::<u8>(10 << 20).is_err());
+        // cudarc frees memory in whichever context is current.
+        for memory in held {
+            memory.context().bind_to_thread().unwrap();
+        }
+    })
+}

@@ -1,0 +1,143 @@
+//! Makes a kernel compute wrong results on purpose, to test that Tina's self-test notices.
+//!
+//! `TINA_GPU_EMULATOR_SPOIL=KERNEL:DEFECT[:SCOPE]` selects the defect, for example `silu:sign`. It
+//! strikes only some of the instructions that it could, so most of the kernel's output stays right.
+
+use std::sync::LazyLock;
+
+use crate::ptx::{Instruction, Kernel, Operation, Space};
+
+/// The name that selects cuBLASLt's matmuls instead of one of Tina's kernels.
+pub(crate) const MATMUL: &str = "cuBLASLt";
+/// A defect strikes one in this many of the instructions that it applies to. The number is prime,
+/// so that unrolled loops don't make it strike the same instruction every time.
+const PERIOD: u32 = 7;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Defect {
+    /// In a load from global memory, odd lanes read their neighbour's address.
+    Index,
+    /// `Index` becomes this in the kernel `forbid`, where all lanes of a warp read the same word anyway:
+    /// they read the word after the right one.
+    NextWord,
+    /// A floating-point sum leaves out a term. A kernel without sums stores zeros instead.
+    Term,
+    /// A store to global memory flips the sign bit.
+    Sign,
+    /// The kernel accesses an illegal address. As on a real GPU, only a later call reports that.
+    Crash,
+}
+
+/// How a kernel came to run. A defect can be limited to one of these, like a bug in `ptxas` or in
+/// the driver's graphs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Origin {
+    pub(crate) machine_code: bool,
+    pub(crate) graph: bool,
+    /// Whether this is a matmul whose result is wider than any in the self-test's small model.
+    pub(crate) wide: bool,
+}
+
+struct Setting {
+    kernel: String,
+    defect: Defect,
+    only: Origin,
+}
+
+fn parse(text: &str) -> Option<Setting> {
+    let mut parts = text.split(':');
+    let kernel = parts.next()?.to_owned();
+    let defect = match parts.next()? {
+        "index" => Defect::Index,
+        "term" => Defect::Term,
+        "sign" => Defect::Sign,
+        "crash" => Defect::Crash,
+        _ => return None,
+    };
+    let mut only = Origin::default();
+    match parts.next() {
+        None => {}
+        Some("machine-code") => only.machine_code = true,
+        Some("graph") => only.graph = true,
+        Some("wide") => only.wide = true,
+        Some(_) => return None,
+    }
+    Some(Setting {
+        kernel,
+        defect,
+        only,
+    })
+}
+
+/// Returns the defect that the environment selects for this launch of a kernel, if any.
+pub(crate) fn defect_of(kernel: &str, origin: Origin) -> Option<Defect> {
+    static SETTING: LazyLock<Option<Setting>> = LazyLock::new(|| {
+        let text = std::env::var("TINA_GPU_EMULATOR_SPOIL").ok()?;
+        let setting = parse(&text);
+        assert!(
+            setting.is_some(),
+            "TINA_GPU_EMULATOR_SPOIL={text} is invalid"
+        );
+        setting
+    });
+    let setting = SETTING.as_ref()?;
+    let in_scope = (origin.machine_code || !setting.only.machine_code)
+        && (origin.graph || !setting.only.graph)
+        && (origin.wide || !setting.only.wide);
+    (setting.kernel == kernel && in_scope).then_some(setting.defect)
+}
+
+/// Decides which instructions of a launch go wrong.
+pub(crate) struct Spoiler {
+    defect: Defect,
+    has_sums: bool,
+    candidates: u32,
+}
+
+impl Spoiler {
+    pub(crate) fn new(kernel: &Kernel, defect: Defect) -> Self {
+        let has_sums = kernel.code.iter().any(is_sum);
+        Self {
+            defect: if defect == Defect::Index && kernel.name == "forbid" {
+                Defect::NextWord
+            } else {
+                defect
+            },
+            has_sums,
+            candidates: 0,
+        }
+    }
+
+    /// Returns the defect if it strikes this execution of an instruction.
+    pub(crate) fn strikes(&mut self, instruction: &Instruction) -> Option<Defect> {
+        let is_global = |space| matches!(space, Space::Global | Space::Constant | Space::Generic);
+        let applies = match (self.defect, &instruction.operation) {
+            (Defect::Index | Defect::NextWord, Operation::Load(load)) => is_global(load.space),
+            (Defect::Index, Operation::Copy(_)) => true,
+            (Defect::Term, _) if self.has_sums => is_sum(instruction),
+            (Defect::Term | Defect::Sign, Operation::Store(store)) => is_global(store.space),
+            _ => false,
+        };
+        if !applies {
+            return None;
+        }
+        self.candidates += 1;
+        (self.candidates % PERIOD == 1).then_some(self.defect)
+    }
+}
+
+fn is_sum(instruction: &Instruction) -> bool {
+    let sums = ["add.f32", "add.rn.f32", "fma.rn.f32", "mma."];
+    sums.iter().any(|sum| instruction.text.contains(sum))
+}
+
+/// Spoils some results of a matmul. `values` are consecutive elements of a column.
+pub(crate) fn spoil_products(defect: Defect, values: &mut [f32]) {
+    for index in (1..values.len()).step_by(PERIOD as usize) {
+        values[index] = match defect {
+            Defect::Index | Defect::NextWord => values[index - 1],
+            Defect::Term | Defect::Crash => 0.0,
+            Defect::Sign => -values[index],
+        };
+    }
+}
