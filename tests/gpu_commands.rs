@@ -119,6 +119,53 @@ fn workers_sample_on_two_gpus_as_documented() {
 }
 
 #[test]
+fn the_walkthrough_of_the_cluster_passes_on_two_gpus() {
+    let bench = repository();
+    let up = commands(LOCAL_CLUSTER_PAGE, "cuda:1")[0];
+    let up = format!(
+        "{up} --set rollout.slots=1 --set rollout.max_slots=1 --set run.max_steps_without_signal=0"
+    );
+    let mut up = start(&bench, &up, "local-cluster", 1_000_000);
+    up.wait_for_step(1);
+    let address = up.address();
+    let documented =
+        |words: &str| commands(LOCAL_CLUSTER_PAGE, words)[0].replace("127.0.0.1:7461", &address);
+    let output_of = |line: &str| {
+        let output = typed(&bench, line).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+
+    let join = documented("--id extra").replace("--device cpu", "--device cuda:1");
+    let extra = bench.spawn_role(typed(&bench, &join));
+    up.wait_for("tokens from all three workers", |status| {
+        status
+            .workers
+            .iter()
+            .filter(|worker| worker.tokens_total > 0)
+            .count()
+            == 3
+    });
+    let shown = output_of(&documented("status --coordinator"));
+    assert!(
+        ["cuda:0", "cuda:1", "extra"]
+            .iter()
+            .all(|word| shown.contains(word)),
+        "{shown}"
+    );
+
+    extra.signal("TERM");
+    let status = up.wait_for("a departure", |status| {
+        status.workers.iter().any(|worker| worker.state == "left")
+    });
+    up.wait_for_step(status.step + 1);
+    output_of("tina control stop runs/local-cluster");
+    up.finish().summary_of_stopped();
+    assert!(output_of(&documented("status runs/local-cluster")).contains("stopped"));
+    bench.assert_no_gpu_faults();
+}
+
+#[test]
 fn roles_join_a_coordinator_as_documented() {
     let bench = repository();
     let mut up = start(

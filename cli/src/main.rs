@@ -24,7 +24,7 @@ use clap::{Parser, Subcommand};
 use tracing::Level;
 
 use commands::{
-    certs, check, completions, control, data, drive, eval, export, improve, init, learner,
+    certs, check, completions, control, data, doctor, drive, eval, export, improve, init, learner,
     learner_rank, logprobs, play,
     report::{self, RunCommand},
     reward, rollout_worker, sample, serve, show, status, tinker, token, tokenize, try_config,
@@ -64,6 +64,7 @@ enum Command {
     Eval(eval::Args),
     Export(export::Args),
     Check(check::Args),
+    Doctor(doctor::Args),
     Data(data::Args),
     Show(show::Args),
     Status(status::Args),
@@ -136,6 +137,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Play(args) => block_on(play::run(&args)),
         Command::Tinker(args) => block_on(tinker::run(&args)),
         Command::Control(args) => block_on(control::run(&args)),
+        Command::Doctor(args) => block_on(doctor::run(&args)),
         Command::Reward(args) => block_on(reward::run(&args)),
         Command::Export(args) => export::run(&args),
         Command::Check(args) => check::run(&args),

@@ -79,7 +79,7 @@ impl Compute {
         };
         let shape = &model.text.config;
         let adapter = lora.map(|lora| lora.load(shape, &device)).transpose()?;
-        let decoder = Decoder::load(shape, model.weights.as_ref(), &options)?;
+        let decoder = Decoder::load_verified(&model, &options)?;
         Ok((model.text, decoder, adapter))
     }
 }

@@ -10,6 +10,7 @@ use tina_trainer::{
     advantage::advantages,
     loss::{Kl, Normaliser, kl::completion_estimate},
 };
+use tracing::debug;
 
 use crate::{
     batch::{Batch, Group, ScoredSample},
@@ -178,6 +179,7 @@ pub(crate) fn weighted_sequences(
     let has_token_signal = settings.loss.kl.in_loss() || settings.teacher.is_some();
     let mut sequences = Vec::new();
     let by_group = advantages(rewards, settings.advantage);
+    debug!(advantages = ?by_group, "advantages of the batch, by group");
     for (index, (group, advantages)) in batch.groups.iter().zip(by_group).enumerate() {
         for (sample, advantage) in group.samples.iter().zip(advantages) {
             let tokens = sample.token_count();

@@ -257,14 +257,21 @@ impl LearnerRun {
             probe_logprobs: self.probe_logprobs.clone(),
             last_result: self.result.clone(),
             device: Some(host::device_info(device, self.model.decoder.numerics())),
-            warning: match &*self.damage {
-                "" => String::new(),
-                damage => format!(
-                    "{damage}; the steps after {} are trained again",
-                    self.version.step
-                ),
-            },
+            warning: self.warning(),
         })
+    }
+
+    /// Describes damaged checkpoints and the GPU's fallbacks. It is empty if there are neither.
+    fn warning(&self) -> String {
+        let mut warnings = vec![self.model.decoder.device_warning()];
+        if !self.damage.is_empty() {
+            let (damage, step) = (&self.damage, self.version.step);
+            warnings.push(format!(
+                "{damage}; the steps after {step} are trained again"
+            ));
+        }
+        warnings.retain(|warning| !warning.is_empty());
+        warnings.join("; ")
     }
 
     /// Returns whether a checkpoint must be written before the next step.

@@ -115,8 +115,7 @@ impl Teacher {
                 };
                 let source = name.parse().map_err(LearnerError::TeacherSource)?;
                 let files = tina_model::open(&source).map_err(LearnerError::TeacherSource)?;
-                let config = &files.text.config;
-                Arc::new(Decoder::load(config, &*files.weights, &options)?)
+                Arc::new(Decoder::load_verified(&files, &options)?)
             }
         };
         let longest = model.settings.max_sequence_tokens + settings.teacher_prefix.len();

@@ -351,7 +351,7 @@ fn load(
             dtype,
             ..LoadOptions::for_sampling(parse_device(&options.device)?)
         };
-        let decoder = Decoder::load(&model.text.config, &*model.weights, &load_options)?;
+        let decoder = Decoder::load_verified(&model, &load_options)?;
         Arc::new(decoder)
     };
     let text = model.text;
@@ -380,6 +380,12 @@ fn load(
             Handle::current().block_on(links.unique_id())
         } else {
             Vec::new()
+        },
+        // A colocated learner reports the same warning.
+        warning: if options.with_learner {
+            String::new()
+        } else {
+            decoder.device_warning()
         },
     };
     let engine = Engine::new(Arc::clone(&decoder), engine_options)?;

@@ -5,6 +5,7 @@ pub(crate) mod check;
 pub(crate) mod completions;
 pub(crate) mod control;
 pub(crate) mod data;
+pub(crate) mod doctor;
 pub(crate) mod drive;
 pub(crate) mod eval;
 pub(crate) mod export;

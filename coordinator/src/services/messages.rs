@@ -22,7 +22,8 @@ impl Limits {
         use worker_message::Message;
         Ok(match message {
             Message::Hello(_) => return Err("a second Hello".to_owned()),
-            Message::Ready(ready) => {
+            Message::Ready(mut ready) => {
+                shorten(&mut ready.warning);
                 Self::check_ready(&ready)?;
                 Event::WorkerReady(stream, ready)
             }

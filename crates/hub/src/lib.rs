@@ -25,12 +25,14 @@ mod client;
 mod dataset;
 mod environment;
 mod openai;
+mod reachability;
 mod retry;
 mod upload;
 
 pub use client::agent;
 pub use dataset::DatasetFile;
 pub use openai::{OpenAiServer, ScoredText, ServerError};
+pub use reachability::{Reachability, reachability};
 pub use upload::upload;
 
 /// A Hub error. Its message says which repository, file or cache path is affected, what went wrong,

@@ -55,6 +55,12 @@ pub enum ModelError {
     Gpu(#[from] DriverError),
     #[error("GPU: cuBLASLt: {}{}", .0, self.gpu_remedy())]
     Matmul(#[from] CublasError),
+    /// A GPU has failed a comparison with the CPU.
+    #[error(
+        "{0}. Tina doesn't use this GPU, because its results would be wrong. Use `--device cpu`, and \
+         please report this bug with the output of `tina doctor`"
+    )]
+    WrongResults(String),
     #[error(transparent)]
     Tensor(#[from] candle_core::Error),
     #[error("{0}")]
@@ -77,8 +83,29 @@ impl ModelError {
         )
     }
 
+    /// Whether a kernel has crashed, which makes every later call in its CUDA context fail.
+    pub fn is_kernel_fault(&self) -> bool {
+        use CUresult::*;
+        matches!(
+            self,
+            Self::Gpu(DriverError(
+                CUDA_ERROR_ILLEGAL_ADDRESS
+                    | CUDA_ERROR_MISALIGNED_ADDRESS
+                    | CUDA_ERROR_ILLEGAL_INSTRUCTION
+                    | CUDA_ERROR_INVALID_ADDRESS_SPACE
+                    | CUDA_ERROR_INVALID_PC
+                    | CUDA_ERROR_HARDWARE_STACK_ERROR
+                    | CUDA_ERROR_LAUNCH_FAILED
+            ))
+        )
+    }
+
     fn gpu_remedy(&self) -> &'static str {
         match self {
+            _ if self.is_kernel_fault() => {
+                ". A kernel has crashed, which is a bug in Tina or a fault of the GPU. Please report \
+                 it with the output of `tina doctor`"
+            }
             _ if self.is_out_of_memory() => {
                 ". The GPU is probably out of memory. Stop other programs that use it, or use a \
                  smaller model, shorter completions (sampling.max_tokens) or a smaller batch \

@@ -119,7 +119,7 @@ impl<'a> SamplingPass<'a> {
 }
 
 impl Decoder {
-    /// Loads a model's weights.
+    /// Loads a model's weights, without checking a GPU's results as [`Decoder::load_verified`] does.
     ///
     /// # Errors
     /// Fails if a tensor is missing or has the wrong shape (the error names it), or if the device
@@ -146,6 +146,14 @@ impl Decoder {
     /// The device that computes the model. Its adapters must be on the same device.
     pub fn device(&self) -> &Device {
         &self.device
+    }
+
+    /// What the user should know about the model's device. It is empty if all is well.
+    pub fn device_warning(&self) -> String {
+        match &self.device {
+            Device::Cpu => String::new(),
+            Device::Cuda(gpu) => gpu.warnings().join("; "),
+        }
     }
 
     /// Returns a string that identifies the backend and dtype. Two decoders of the same model that

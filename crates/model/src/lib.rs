@@ -6,6 +6,7 @@
 //!   [`KvCache`], and [`Decoder::forward`] returns [`SavedActivations`] for the backward pass.
 //! - `cpu`: the layers on a CPU, with the functions of [`kernels`]. `cuda`: the layers on a GPU.
 //! - `mixers`: attention and recurrent layers. `rotary`: the rotary position embedding (RoPE).
+//! - [`self_test()`]: compares a GPU with the CPU. [`Decoder::load_verified`] runs it.
 //! - [`Export`]: a model with its adapter merged in, for other programs.
 //! - [`Adapter`]: LoRA weights. [`Distribution`]: how tokens are sampled from logits.
 
@@ -24,6 +25,7 @@ mod mixers;
 mod packed_rows;
 mod ranked;
 mod rotary;
+mod self_test;
 mod shared;
 mod training;
 
@@ -35,9 +37,10 @@ pub use dropout::Dropout;
 pub use export::Export;
 pub use kv::{KvCache, PendingPrefill, PromptKv, shared_prefix_len};
 pub use load::{Device, LoadOptions, check_gpu, gpu_memory, parse_device};
-pub use memory::{PassMemory, PassShape};
+pub use memory::{PassMemory, PassShape, cpu_available};
 pub use packed_rows::{PackedRows, Target};
 pub use ranked::PositionLogProbs;
+pub use self_test::{CheckResult, SelfTestReport, self_test};
 pub use tina_kernels as kernels;
 pub use tina_kernels::distribution::{
     AllowedTokens, Distribution, NextToken, SampleSpec, Sampled, SamplingScratch, TokenLogProb,

@@ -317,7 +317,7 @@ impl Widths {
 
 /// The available host memory in bytes: what the system can provide without swapping, capped by the
 /// process's cgroup limits.
-fn cpu_available() -> Option<usize> {
+pub fn cpu_available() -> Option<usize> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").ok();
     let system = meminfo.as_deref().and_then(mem_available);
     system.into_iter().chain(control_groups::available()).min()

@@ -16,7 +16,7 @@ impl Decoder {
     /// existing copy is returned.
     ///
     /// # Errors
-    /// See [`Decoder::load`] and [`parse_device`].
+    /// See [`Decoder::load_verified`] and [`parse_device`].
     pub fn load_shared(model: &OpenedModel, device: &str, dtype: Dtype) -> Result<Arc<Self>> {
         let key = format!("{} {device} {dtype:?}", model.digest);
         // The lock is held while loading, so a concurrent caller waits and then gets the same copy.
@@ -30,7 +30,7 @@ impl Decoder {
             dtype,
             ..LoadOptions::for_training(parse_device(device)?)
         };
-        let decoder = Arc::new(Self::load(&model.text.config, &*model.weights, &options)?);
+        let decoder = Arc::new(Self::load_verified(model, &options)?);
         loaded.push((key, Arc::downgrade(&decoder)));
         Ok(decoder)
     }

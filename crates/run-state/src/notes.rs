@@ -405,10 +405,24 @@ fn logprob_mismatch(history: &RecentHistory<'_>) -> Option<String> {
         step.learner.unwrap_or_default().logprob_diff_mean
     });
     let logprob_mismatch = logprob_mismatch.filter(|logprob_mismatch| *logprob_mismatch >= 0.05)?;
+    let staleness = mean(history, |step| {
+        step.learner.unwrap_or_default().staleness_mean
+    });
+    let has_dropout = history
+        .config
+        .is_some_and(|config| config.lora.dropout > 0.0);
+    let cause = if staleness.is_some_and(|staleness| staleness > 0.0) {
+        "training is off-policy. Lower algorithm.max_staleness, or correct for it with importance \
+         sampling (algorithm.importance)."
+    } else if has_dropout {
+        "no sample is stale, but only the learner applies lora.dropout. Lower it. If the difference \
+         stays, run `tina doctor` on each machine."
+    } else {
+        "no sample is stale, so they compute differently. Give them the same kind of device, and \
+         run `tina doctor` on each machine."
+    };
     Some(format!(
-        "The log-probs of workers and learner differ by {logprob_mismatch:.2} nats per token {}: \
-         training is off-policy. Lower algorithm.max_staleness, or correct for it with importance \
-         sampling (algorithm.importance).",
+        "The log-probs of workers and learner differ by {logprob_mismatch:.2} nats per token {}: {cause}",
         lately(history)
     ))
 }
@@ -485,6 +499,34 @@ mod tests {
             }),
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn differing_log_probs_are_blamed_on_staleness_only_if_samples_were_stale() {
+        let note = |staleness_mean, sets: &[&str]| {
+            let step = StepRecord {
+                learner: Some(StepMetrics {
+                    logprob_diff_mean: 0.2,
+                    staleness_mean,
+                    ..StepMetrics::default()
+                }),
+                ..step("4", 0.1, 1.0)
+            };
+            let config = config(sets);
+            logprob_mismatch(&RecentHistory {
+                steps: &vec![step; MIN_STEPS],
+                evals: &[],
+                config: Some(&config),
+            })
+            .unwrap()
+        };
+        assert!(note(1.5, &[]).contains("max_staleness"));
+        let fresh = note(0.0, &["algorithm.max_staleness=2"]);
+        assert!(
+            fresh.contains("tina doctor") && !fresh.contains("max_staleness"),
+            "{fresh}"
+        );
+        assert!(note(0.0, &["lora.dropout=0.1"]).contains("lora.dropout"));
     }
 
     #[test]

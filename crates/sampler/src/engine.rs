@@ -128,7 +128,15 @@ pub struct Engine {
     events: Vec<Event>,
     token_events: bool,
     steps: u64,
+    /// The number of allocations that have failed since the last token was sampled.
+    shortages: u32,
     gauges: Arc<Gauges>,
+}
+
+/// Why a sample can't start.
+enum StartError {
+    Prompt(ModelError),
+    Grammar(String),
 }
 
 impl Engine {
@@ -167,6 +175,7 @@ impl Engine {
             events: Vec::new(),
             token_events: false,
             steps: 0,
+            shortages: 0,
             gauges: Arc::new(gauges),
         })
     }
@@ -255,6 +264,9 @@ impl Engine {
         tokens += self.pass();
         // The forward pass may have finished the prefill of some prompts.
         tokens += self.start_sequences();
+        if tokens > 0 {
+            self.shortages = 0;
+        }
         let kv = self.kv_usage();
         self.scheduler.adjust_slots(kv.held, kv.sequences.len());
         self.free_idle_memory();
@@ -347,11 +359,23 @@ impl Engine {
             match outcome {
                 Ok(Some(prompt)) => started.push(StartedSequence { slot, prompt }),
                 Ok(None) => {}
-                Err(error) => self.fail_sample(slot, error),
+                Err(StartError::Prompt(error)) if self.back_off(&error) => return 0,
+                Err(error) => {
+                    let message = self.describe(slot, error);
+                    self.fail_sample(slot, message);
+                }
             }
             kv.sequences.extend(self.cached_sequence(slot));
         }
         self.first_tokens(&started)
+    }
+
+    fn describe(&self, slot: usize, error: StartError) -> String {
+        match (error, &self.scheduler.slots()[slot]) {
+            (StartError::Prompt(error), Some(sample)) => prompt_error(&sample.request, &error),
+            (StartError::Prompt(error), None) => error.to_string(),
+            (StartError::Grammar(message), _) => message,
+        }
     }
 
     fn waits_for_prompt(&self, slot: usize) -> bool {
@@ -359,20 +383,20 @@ impl Engine {
     }
 
     /// Queues the prompt of the sample in `slot` for prefill, without starting the sample.
-    fn queue_prefill(&mut self, slot: usize) -> Result<(), String> {
+    fn queue_prefill(&mut self, slot: usize) -> Result<(), StartError> {
         let Some(sample) = &self.scheduler.slots()[slot] else {
             return Ok(());
         };
         let request = &sample.request;
         self.prompts
             .get_or_queue(request, &self.decoder, &mut self.cache)
-            .map_err(|error| prompt_error(request, &error))?;
+            .map_err(StartError::Prompt)?;
         Ok(())
     }
 
     /// Starts the sample in `slot` if its prompt is prefilled, and otherwise queues the prompt.
     /// Returns the prompt's KV cache if the sample needs its first token.
-    fn start_in(&mut self, slot: usize) -> Result<Option<PromptKv>, String> {
+    fn start_in(&mut self, slot: usize) -> Result<Option<PromptKv>, StartError> {
         let Some(sample) = &self.scheduler.slots()[slot] else {
             return Ok(None);
         };
@@ -381,12 +405,13 @@ impl Engine {
         let computed = self
             .prompts
             .get_or_queue(request, &self.decoder, &mut self.cache)
-            .map_err(|error| prompt_error(request, &error))?;
+            .map_err(StartError::Prompt)?;
         let Some(prompt) = computed else {
             return Ok(None);
         };
-        let attached = self.cache.attach(slot, prompt);
-        attached.map_err(|error| error.to_string())?;
+        self.cache
+            .attach(slot, prompt)
+            .map_err(StartError::Prompt)?;
         if self.sequences[slot].is_some() {
             // The sequence is resuming after preemption, so it already has its first token.
             return Ok(None);
@@ -397,12 +422,14 @@ impl Engine {
         let mut sequence = Sequence::new(Arc::clone(request), index, uniforms, longest);
         if let Some(grammar) = Grammar::from_wire(&request.params.form) {
             let Some(compiler) = &self.options.grammars else {
-                return Err("this engine doesn't support constrained decoding".to_owned());
+                return Err(StartError::Grammar(
+                    "this engine doesn't support constrained decoding".to_owned(),
+                ));
             };
             sequence = compiler
                 .start(&grammar, &request.prompt)
                 .and_then(|state| sequence.with_grammar(state))
-                .map_err(|error| format!("constrained decoding: {error}"))?;
+                .map_err(|error| StartError::Grammar(format!("constrained decoding: {error}")))?;
         }
         self.sequences[slot] = Some(sequence);
         Ok(Some(prompt.clone()))

@@ -271,6 +271,10 @@ impl Scheduler {
         worker.slots = ready.slots.min(worker.max_slots);
         worker.device = ready.device.or(worker.device.take());
         worker.gpu_link = ready.gpu_link;
+        if !ready.warning.is_empty() {
+            let text = format!("worker {}: {}", worker.id, ready.warning);
+            self.out.push(Command::Warn(text));
+        }
         if ready.slots == 0 {
             worker.refused =
                 Some("the worker offers no slots, so it can't sample any sequences".into());

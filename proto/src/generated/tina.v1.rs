@@ -237,6 +237,9 @@ pub struct WorkerReady {
     /// The NCCL link over which the learner may send adapters; empty if there is none.
     #[prost(bytes = "vec", tag = "4")]
     pub gpu_link: ::prost::alloc::vec::Vec<u8>,
+    /// Not empty: something that the user should know, such as a fallback after the GPU's self-test.
+    #[prost(string, tag = "5")]
+    pub warning: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AdapterLoaded {

@@ -41,6 +41,7 @@ fn model(run_id: &str) -> LoadedModel {
                 ..DeviceInfo::default()
             }),
             gpu_link: vec![1; 128],
+            warning: String::new(),
         },
         plan: plan(),
     }

@@ -1,7 +1,6 @@
 //! A CUDA device, with its memory allocations and kernel launches. All work runs on one stream.
 
 use std::{
-    collections::HashMap,
     ffi::c_void,
     fmt,
     ops::Range,
@@ -9,11 +8,14 @@ use std::{
 };
 
 use cudarc::driver::{
-    CudaContext, CudaFunction, CudaGraph, CudaSlice, CudaStream, DevicePtr, DeviceRepr,
-    DriverError, ValidAsZeroBits, result, sys,
+    CudaContext, CudaGraph, CudaSlice, CudaStream, DevicePtr, DeviceRepr, DriverError,
+    ValidAsZeroBits, result, sys,
 };
 
-use super::{libraries, machine_code};
+use super::{
+    dispatch::{Dispatch, GRAPH},
+    libraries,
+};
 use crate::cpu::lock;
 use tina_model_files::{ModelError, Result};
 
@@ -41,7 +43,7 @@ pub struct GpuMemory {
 #[derive(Debug)]
 pub struct Gpu {
     stream: Arc<CudaStream>,
-    kernels: HashMap<&'static str, CudaFunction>,
+    pub(super) dispatch: Arc<Dispatch>,
 }
 
 /// A kernel argument: a number, a device address, or a C struct of these.
@@ -131,21 +133,30 @@ impl Gpu {
         }
         let gpu = Arc::new(Self {
             stream: context.new_stream()?,
-            kernels: machine_code::load(&context)?,
+            dispatch: Arc::new(Dispatch::new(&context)?),
         });
         open.push((ordinal, Arc::downgrade(&gpu)));
         Ok(gpu)
+    }
+
+    /// The number of GPUs that the driver shows.
+    ///
+    /// # Errors
+    /// Fails if the driver is missing or too old. The error says how to install it.
+    pub fn count() -> Result<usize, String> {
+        libraries::load_driver()?;
+        match CudaContext::device_count() {
+            Ok(count) => Ok(count as usize),
+            Err(DriverError(sys::CUresult::CUDA_ERROR_NO_DEVICE)) => Ok(0),
+            Err(error) => Err(driver_message(error)),
+        }
     }
 
     /// Checks that the driver, the GPU and cuBLASLt are present and compatible. This creates no
     /// CUDA context and compiles no kernel, so it uses no GPU memory.
     pub(crate) fn check(ordinal: usize) -> Result<(), String> {
         let driver = libraries::load_driver()?;
-        let count = match CudaContext::device_count() {
-            Ok(count) => count as usize,
-            Err(DriverError(sys::CUresult::CUDA_ERROR_NO_DEVICE)) => 0,
-            Err(error) => return Err(driver_message(error)),
-        };
+        let count = Self::count()?;
         if ordinal >= count {
             return Err(describe_visible_gpus(count).unwrap_or_else(driver_message));
         }
@@ -187,7 +198,7 @@ impl Gpu {
     }
 
     /// The GPU's device index.
-    pub(super) fn ordinal(&self) -> i32 {
+    pub(crate) fn ordinal(&self) -> i32 {
         self.stream.context().ordinal() as i32
     }
 
@@ -221,6 +232,17 @@ impl Gpu {
         Ok(self.stream.synchronize()?)
     }
 
+    /// Waits for the kernels that were launched so far, and returns the error of one that has
+    /// faulted. A stream that is capturing a CUDA graph runs nothing, and must not be waited for.
+    pub(super) fn check_for_fault(&self) -> Result<()> {
+        if self.stream.capture_status()?
+            == sys::CUstreamCaptureStatus::CU_STREAM_CAPTURE_STATUS_NONE
+        {
+            self.wait()?;
+        }
+        Ok(())
+    }
+
     /// Launches a kernel with `grid` thread blocks. Addresses in `arguments` must point into
     /// [`Buffer`]s. The buffers may be dropped before the kernel ends, because their memory is
     /// freed on the same stream.
@@ -231,8 +253,7 @@ impl Gpu {
         threads: u32,
         arguments: &[&dyn Argument],
     ) -> Result<()> {
-        let missing = || ModelError::Unsupported(format!("kernel `{name}`"));
-        let kernel = self.kernels.get(name).ok_or_else(missing)?;
+        let kernel = self.dispatch.kernel(name)?;
         let address = |argument: &&dyn Argument| std::ptr::from_ref(*argument).cast::<c_void>();
         let mut arguments: Vec<*mut c_void> =
             arguments.iter().map(|a| address(a).cast_mut()).collect();
@@ -240,7 +261,7 @@ impl Gpu {
         let (function, stream) = (kernel.cu_function(), self.stream()?.cu_stream());
         // SAFETY: each argument has the type of the kernel's parameter, and is copied before the
         // call returns.
-        unsafe {
+        let launched = unsafe {
             result::launch_kernel(
                 function,
                 (x, y, z),
@@ -249,15 +270,15 @@ impl Gpu {
                 stream,
                 &mut arguments,
             )
-        }?;
-        Ok(())
+        };
+        self.finish_launch(name, launched.map_err(ModelError::from))
     }
 
     /// Returns the same GPU with a second stream, for [`Gpu::capture`].
     pub(super) fn capture_gpu(&self) -> Result<Self> {
         Ok(Self {
             stream: self.stream.context().new_stream()?,
-            kernels: self.kernels.clone(),
+            dispatch: Arc::clone(&self.dispatch),
         })
     }
 
@@ -277,7 +298,8 @@ impl Gpu {
         let stream = self.stream()?.cu_stream();
         // SAFETY: `graph` owns a live executable graph, and isn't `Sync`, so no other thread uses
         // it.
-        Ok(unsafe { result::graph::launch(graph.0.cu_graph_exec(), stream) }?)
+        let launched = unsafe { result::graph::launch(graph.0.cu_graph_exec(), stream) };
+        self.finish_launch(GRAPH, launched.map_err(ModelError::from))
     }
 
     /// Copies `rows` × `columns` bf16 values between two matrices, each given by its GPU address

@@ -46,7 +46,7 @@ impl CudaGraphCache {
             return gpu.replay(graph);
         }
         launch(gpu)?;
-        if self.failed {
+        if self.failed || !gpu.uses_graphs() {
             return Ok(());
         }
         match capture_gpu.capture(|| launch(capture_gpu)) {

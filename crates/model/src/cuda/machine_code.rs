@@ -15,24 +15,29 @@ use tina_model_files::Result;
 /// first line of the PTX ends with its hash.
 const PTX: &str = include_str!("kernels.ptx");
 
-/// Loads all kernels, and returns them by name.
-pub(super) fn load(context: &Arc<CudaContext>) -> Result<HashMap<&'static str, CudaFunction>> {
-    let (start, capability) = (Instant::now(), context.compute_capability()?);
+/// All kernels, by name.
+pub(super) type Kernels = HashMap<&'static str, CudaFunction>;
+
+/// Loads the precompiled kernels. Returns `None` if there are none that this GPU's driver accepts.
+pub(super) fn load_precompiled(context: &Arc<CudaContext>) -> Result<Option<Kernels>> {
+    let capability = context.compute_capability()?;
     let program = std::env::current_exe().ok();
-    let cubin = program.and_then(|program| installed(&program, capability));
-    let loaded = cubin.and_then(|cubin| {
-        let module = context.load_module(Ptx::from_binary(cubin));
-        module
-            .inspect_err(|error| {
-                warn!("the driver rejected the precompiled kernels; compiling from PTX: {error}")
-            })
-            .ok()
-    });
-    let precompiled = loaded.is_some();
-    let module = match loaded {
-        Some(module) => module,
-        None => context.load_module(Ptx::from_src(PTX))?,
+    let Some(cubin) = program.and_then(|program| installed(&program, capability)) else {
+        return Ok(None);
     };
+    let loaded = load(context, Ptx::from_binary(cubin), true).inspect_err(|error| {
+        warn!("the driver rejected the precompiled kernels; compiling from PTX: {error}");
+    });
+    Ok(loaded.ok())
+}
+
+pub(super) fn compile_ptx(context: &Arc<CudaContext>) -> Result<Kernels> {
+    load(context, Ptx::from_src(PTX), false)
+}
+
+fn load(context: &Arc<CudaContext>, image: Ptx, precompiled: bool) -> Result<Kernels> {
+    let start = Instant::now();
+    let module = context.load_module(image)?;
     let seconds = start.elapsed().as_secs_f64();
     info!(
         gpu = context.name()?,

@@ -14,7 +14,7 @@ use cudarc::cublaslt::{result::CublasError, sys};
 use half::bf16;
 
 use super::{
-    cublaslt as result,
+    MATMUL, cublaslt as result,
     gpu::{Buffer, Gpu, resize_buffer},
 };
 use tina_model_files::Result;
@@ -174,7 +174,7 @@ impl Matmuls {
         let [w_layout, x_layout, y_layout] = plan.layouts;
         // SAFETY: the plan's layouts describe the operands, whose addresses point into live
         // `Buffer`s, and the workspace is as large as the algorithm needs.
-        unsafe {
+        let launched = unsafe {
             result::matmul(
                 self.handle,
                 plan.descriptor,
@@ -193,8 +193,13 @@ impl Matmuls {
                 plan.algorithm.workspace,
                 stream.cast(),
             )
-        }?;
-        Ok(())
+        };
+        if launched.is_err() {
+            // cuBLASLt has one error for too little memory and for the fault of an earlier kernel.
+            // Only the driver can tell them apart.
+            gpu.finish_launch(MATMUL, gpu.check_for_fault())?;
+        }
+        gpu.finish_launch(MATMUL, launched.map_err(Into::into))
     }
 
     /// Creates the cuBLASLt plan (layouts and algorithm) for a matmul shape. On GPUs where

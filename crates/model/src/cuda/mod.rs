@@ -3,6 +3,7 @@
 //!
 //! - `gpu`: the device, its memory and kernel launches; `libraries`: finds the driver and cuBLASLt;
 //!   `cublaslt`: bindings
+//! - `dispatch`: the fallbacks that the self-test can choose; `switches`: forcing them
 //! - `weights`: frozen weights with fused LoRA; `blocks`: quantized weights
 //! - `matmul`: matmuls with cuBLASLt
 //! - `pages`: the paged KV cache; `growing`: its memory, which grows in place
@@ -24,6 +25,7 @@ pub(crate) mod backward;
 mod blocks;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod cublaslt;
+mod dispatch;
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 mod dropout;
 #[allow(unsafe_code, reason = "the driver is C")]
@@ -43,6 +45,7 @@ mod pages;
 pub(crate) mod sampling;
 mod sampling_memory;
 mod speed;
+mod switches;
 mod token_sampling;
 pub(crate) mod training;
 mod vocabulary;
@@ -51,6 +54,7 @@ mod workspace;
 
 use std::sync::{Arc, Mutex, Weak};
 
+pub(crate) use dispatch::{GRAPH, MATMUL};
 pub(crate) use gpu::Buffer;
 pub use gpu::{Gpu, GpuMemory};
 pub(crate) use gradients::CudaGradients;
@@ -60,6 +64,7 @@ pub(crate) use pages::CudaPages;
 pub(crate) use sampling::PassRows;
 pub use sampling_memory::gpu_sampling_bytes;
 pub use speed::GpuSpeed;
+pub(crate) use switches::GpuSwitches;
 pub(crate) use token_sampling::{PassOutput, RowRequest};
 pub(crate) use training::CudaActivations;
 use training::Spare;

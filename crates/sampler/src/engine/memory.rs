@@ -6,15 +6,18 @@
 
 use std::sync::atomic::Ordering;
 
-use tina_model::kernels::attention::PAGE;
+use tina_model::{ModelError, kernels::attention::PAGE};
 use tracing::warn;
 
-use super::{CONVERSATION_SHARE, Engine};
+use super::{CONVERSATION_SHARE, Engine, prompts::PromptCache};
 use crate::scheduler::{CachedSequence, KvUsage};
 
 /// The number of steps between attempts to grow the cache after running out of memory. On some
 /// drivers, querying free memory takes as long as a step.
 const STEPS_BETWEEN_ATTEMPTS: u64 = 32;
+/// The number of failed allocations without a sampled token in between, after which the samples
+/// fail. By then the engine runs a single sequence.
+const MAX_SHORTAGES: u32 = 8;
 
 impl Engine {
     pub(super) fn kv_usage(&self) -> KvUsage {
@@ -66,6 +69,35 @@ impl Engine {
             // reports them.
             _ => true,
         }
+    }
+
+    /// Recovers from an allocation that has failed, wherever in a step that was. Every sequence is
+    /// preempted and the cache's memory is returned to the device, so that the buffers of a pass
+    /// fit. Sampling then goes on with half as large a KV cache, and gives the same tokens.
+    ///
+    /// Returns false if `error` has another cause, or if this has been tried too often in vain.
+    pub(super) fn back_off(&mut self, error: &ModelError) -> bool {
+        if !error.is_out_of_memory() || self.shortages >= MAX_SHORTAGES {
+            return false;
+        }
+        self.shortages += 1;
+        let (held, page) = self.cache.pages_held();
+        let bytes = (held / 2).max(page).max(1);
+        warn!(
+            bytes,
+            "the GPU is out of memory; fewer sequences will run concurrently"
+        );
+        self.prompts = PromptCache::default();
+        for slot in 0..self.sequences.len() {
+            self.cache.release(slot);
+            // A sequence without a token can't be recomputed, so it starts again.
+            self.sequences[slot].take_if(|sequence| sequence.tokens() == 0);
+        }
+        self.cache.shrink();
+        self.scheduler.limit.lower_memory(bytes);
+        let limit = self.scheduler.limit.kv_bytes.unwrap_or_default();
+        self.gauges.kv_limit.store(limit as u64, Ordering::Relaxed);
+        true
     }
 
     /// Periodically tries to raise the KV cache limit again after an out-of-memory error has

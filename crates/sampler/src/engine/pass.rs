@@ -97,6 +97,7 @@ impl Engine {
         }
         let tokens = match self.run(&batch) {
             Ok(tokens) => tokens,
+            Err(error) if self.back_off(&error) => return 0,
             Err(error) if batch.prompts.is_empty() => {
                 self.fail_sequences(batch.sequences.iter().map(|(slot, _)| *slot), &error);
                 0
@@ -198,6 +199,7 @@ impl Engine {
                     tokenizer,
                 )
             }
+            Err(error) if self.back_off(&error) => return 0,
             Err(error) => {
                 self.fail_sequences(slots(), &error);
                 0

@@ -1,6 +1,6 @@
 //! Repeats the engine's tests on a GPU.
 
-use tina_gpu_emulator::{with_gpu, with_gpu_of};
+use tina_gpu_emulator::{fail_allocation, with_gpu, with_gpu_of};
 
 use super::{super::tests as all, grammar, memory, swap, turns, *};
 
@@ -102,5 +102,32 @@ fn sequences_make_do_with_the_memory_that_is_left_until_there_is_more() -> Resul
         drop(other);
         let more = sample(20);
         assert!(more > few, "{more}");
+    })
+}
+
+/// Each allocation that sampling makes fails in turn: for pages, activations, the adapter, a
+/// prompt's logits and the first tokens.
+#[test]
+fn sampling_recovers_from_any_failed_allocation() -> Result<(), String> {
+    with_gpu_of(128, || {
+        let sample = |successes: usize| {
+            // A new decoder has none of its buffers yet.
+            let mut bench = Bench::new(&decoder(), 4);
+            fail_allocation(successes).unwrap();
+            bench.sample(1, &[0, 1], params(3));
+            bench.sample(2, &[0], params(3));
+            let completions = bench.completions();
+            (completions, fail_allocation(usize::MAX).unwrap())
+        };
+        let (expected, _) = sample(usize::MAX);
+        assert_eq!(expected.len(), 3);
+        for successes in 0.. {
+            let (completions, has_failed) = sample(successes);
+            assert_eq!(completions, expected, "allocation {successes}");
+            if !has_failed {
+                assert!(successes > 10, "only {successes} allocations were made");
+                break;
+            }
+        }
     })
 }

@@ -1,0 +1,85 @@
+//! The checks of `tina doctor` that need no GPU.
+
+use std::env::consts::{ARCH, OS};
+
+use tina_model::kernels::{simd_level, thread_pool};
+
+use super::{Finding, Status};
+
+/// The quickstart needs this much memory, and about this much disk space for its model and its run.
+const QUICKSTART_MEMORY: u64 = 2_000_000_000;
+const QUICKSTART_DISK: u64 = 1_000_000_000;
+const PUBLIC_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+
+pub(super) fn check() -> Vec<Finding> {
+    let memory = tina_model::cpu_available().map(|bytes| bytes as u64);
+    let disk = rustix::fs::statvfs(".")
+        .ok()
+        .map(|disk| disk.f_bavail * disk.f_frsize);
+    vec![
+        cpu(),
+        space("memory", memory, QUICKSTART_MEMORY, "available"),
+        space("disk", disk, QUICKSTART_DISK, "free in the current folder"),
+        hub(),
+    ]
+}
+
+fn cpu() -> Finding {
+    let threads = thread_pool::threads();
+    let name = tina_net::host::device_info("cpu", String::new(), threads).name;
+    let level = simd_level().name();
+    let mut detail = format!("{name}, {threads} threads, {OS} on {ARCH}; kernels: {level}");
+    #[cfg(target_arch = "x86_64")]
+    if is_x86_feature_detected!("avx512vnni") || is_x86_feature_detected!("avxvnni") {
+        detail += "; has VNNI";
+    }
+    if level == "portable" && ARCH == "x86_64" {
+        return Finding::new(
+            "CPU",
+            Status::Warning,
+            detail + ". Without AVX2, training is slow",
+        );
+    }
+    Finding::new("CPU", Status::Ok, detail)
+}
+
+fn space(name: &str, bytes: Option<u64>, needed: u64, state: &str) -> Finding {
+    let Some(bytes) = bytes else {
+        return Finding::new(name, Status::Warning, "can't be measured on this system");
+    };
+    let detail = format!("{:.1} GB {state}", bytes as f64 / 1e9);
+    if bytes < needed {
+        let advice = format!(
+            "{detail}; even the quickstart needs {:.0} GB",
+            needed as f64 / 1e9
+        );
+        return Finding::new(name, Status::Warning, advice);
+    }
+    Finding::new(name, Status::Ok, detail)
+}
+
+fn hub() -> Finding {
+    let hub = tina_hub::reachability(PUBLIC_MODEL);
+    let server = if hub.is_mirror {
+        "a mirror (HF_ENDPOINT)"
+    } else {
+        "huggingface.co"
+    };
+    let token = if hub.has_token {
+        "with a token"
+    } else {
+        "without a token"
+    };
+    let (status, state) = match hub.problem {
+        _ if hub.is_offline => (
+            Status::Ok,
+            "not asked, because HF_HUB_OFFLINE is set".to_owned(),
+        ),
+        None => (Status::Ok, "it answers".to_owned()),
+        Some(problem) => (
+            Status::Warning,
+            format!("{problem}. Only cached and local models can be used"),
+        ),
+    };
+    Finding::new("Hub", status, format!("{server}, {token}: {state}"))
+}

@@ -1,0 +1,121 @@
+//! A random model of two layers that needs the same kernels as a real model.
+
+use half::bf16;
+use tina_model_files::{
+    LoraModule, ModelConfig, Result,
+    config::{Multipliers, Recurrent, SlidingWindow},
+    tensors::cpu_tensor,
+    weights::MapWeights,
+};
+
+use crate::{Adapter, kernels::delta_net::DeltaHeads};
+
+/// Kernels write a matmul's input in slices of 256 columns, so this width needs two of them.
+const MAX_WIDTH: usize = 320;
+/// The sampling kernels have 1,024 threads, so each of them gets several tokens.
+const MAX_VOCABULARY: usize = 2304;
+/// With two heads, a kernel that confuses them gives wrong results.
+const MAX_KV_HEADS: usize = 2;
+/// The kernels of a delta net need a multiple of four value heads.
+const MAX_DELTA_KEY_HEADS: usize = 4;
+/// The test's long prompt exceeds this window many times.
+const MAX_WINDOW: usize = 24;
+const POSITIONS: usize = 512;
+const RANK: usize = 16;
+
+pub(super) struct Miniature {
+    pub(super) config: ModelConfig,
+    pub(super) weights: MapWeights,
+    pub(super) adapter: Adapter,
+}
+
+impl Miniature {
+    /// Creates a model with the head width and the kinds of layers of `real`.
+    pub(super) fn like(real: &ModelConfig) -> Result<Self> {
+        let config = shrunk(real);
+        let mut weights = MapWeights::random(&config, 1)?;
+        // With weights that bf16 can hold, both devices compute with the same numbers.
+        for tensor in weights.0.values_mut() {
+            let values = tensor.flatten_all()?.to_vec1::<f32>()?;
+            let rounded = values
+                .into_iter()
+                .map(|value| bf16::from_f32(value).to_f32());
+            *tensor = cpu_tensor(rounded.collect(), tensor.dims())?;
+        }
+        let adapter = Adapter::random(RANK, &config, 2)?;
+        Ok(Self {
+            config,
+            weights,
+            adapter,
+        })
+    }
+
+    /// Returns a copy in which these projections output zeros. The kernels that feed them then have
+    /// no effect on any result.
+    pub(super) fn without(&self, modules: &[LoraModule]) -> Result<Self> {
+        let is_muted = |name: &str| modules.iter().any(|module| name.contains(&module.path()));
+        let mut weights = MapWeights(self.weights.0.clone());
+        for (name, tensor) in &mut weights.0 {
+            if is_muted(name) {
+                *tensor = tensor.zeros_like()?;
+            }
+        }
+        // The adapter's names depend on the model's family, so its matrices are found by position.
+        let mut parameters = self.adapter.parameters();
+        let matrices = self.adapter.matrices.iter().flatten();
+        for (matrix, a_and_b) in matrices.zip(parameters.chunks_exact_mut(2)) {
+            if matrix.modules.iter().any(|module| modules.contains(module)) {
+                for tensor in a_and_b {
+                    *tensor = tensor.zeros_like()?;
+                }
+            }
+        }
+        Ok(Self {
+            config: self.config.clone(),
+            weights,
+            adapter: self.adapter.with_parameters(parameters)?,
+        })
+    }
+}
+
+/// The first layer gets the model's special kind of token mixer, and the second one has attention.
+fn shrunk(real: &ModelConfig) -> ModelConfig {
+    let kv_heads = real.kv_heads.min(MAX_KV_HEADS);
+    let recurrent = real.recurrent.as_ref().map(|real| Recurrent {
+        layers: vec![0],
+        conv_kernel_size: real.conv_kernel_size,
+        heads: real.heads.map(shrunk_delta_heads),
+    });
+    let window = real.window.as_ref().map(|real| SlidingWindow {
+        layers: vec![usize::from(recurrent.is_some())],
+        tokens: real.tokens.min(MAX_WINDOW),
+        rope_theta: real.rope_theta,
+    });
+    ModelConfig {
+        vocab_size: real.vocab_size.min(MAX_VOCABULARY),
+        hidden_size: real.hidden_size.min(MAX_WIDTH),
+        intermediate_size: real.intermediate_size.min(MAX_WIDTH),
+        layers: 2,
+        heads: kv_heads * (real.heads / real.kv_heads),
+        kv_heads,
+        max_positions: real.max_positions.max(POSITIONS),
+        recurrent,
+        window,
+        no_rope_layers: Vec::new(),
+        query_scaling: None,
+        // With random weights, tied embeddings or a model's own multipliers would let the embedding
+        // dominate the logits, and so hide errors in the layers. Neither needs other kernels.
+        tied_embeddings: false,
+        multipliers: Multipliers::default(),
+        ..real.clone()
+    }
+}
+
+fn shrunk_delta_heads(real: DeltaHeads) -> DeltaHeads {
+    let keys = real.keys.min(MAX_DELTA_KEY_HEADS);
+    DeltaHeads {
+        keys,
+        values: keys * (real.values / real.keys),
+        ..real
+    }
+}

@@ -1,0 +1,126 @@
+//! Names the kernels that can have made a check fail.
+//!
+//! Kernels that earlier checks ran with correct results are cleared. The check is then repeated
+//! with parts of the layers switched off, to find the part that the error comes from.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use tina_model_files::{LoraModule, Result};
+
+use super::{
+    checks::{self, CheckResult},
+    miniature::Miniature,
+};
+use crate::{
+    Gpu, LoadOptions,
+    cuda::{GRAPH, MATMUL},
+};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    /// The embedding, the final norm and the LM head, which every result depends on.
+    Trunk,
+    Mlp,
+    /// Attention and the recurrent layers.
+    Mixer,
+    Sampling,
+}
+
+/// Returns the parts through which a kernel's error can first show.
+fn parts_of(kernel: &str) -> &'static [Part] {
+    let is_any = |prefixes: &[&str]| prefixes.iter().any(|prefix| kernel.starts_with(prefix));
+    if is_any(&["draw", "forbid"]) {
+        &[Part::Sampling]
+    } else if is_any(&["embed", "score", "add"]) {
+        &[Part::Trunk]
+    } else if is_any(&["widen", "multiply", MATMUL]) {
+        &[Part::Trunk, Part::Mlp, Part::Mixer]
+    } else if is_any(&["rms_norm", "norm_onto", "gather_slopes"]) {
+        // Some errors of these only show if a layer passes them on.
+        &[Part::Trunk, Part::Mlp]
+    } else if is_any(&["silu", "gelu", "copy_columns", "drop"]) {
+        &[Part::Mlp]
+    } else {
+        &[Part::Mixer]
+    }
+}
+
+/// Describes the likely cause of the failure of the last check in `results`.
+pub(super) fn describe(
+    gpu: &Arc<Gpu>,
+    miniature: &Miniature,
+    options: &LoadOptions,
+    results: &[CheckResult],
+) -> Result<String> {
+    let parts = match results.last() {
+        Some(failed) if failed.is_about_sampling() => vec![Part::Sampling],
+        _ => locate(gpu, miniature, options, results.len())?,
+    };
+    let names: Vec<String> = suspects(results, &parts)
+        .iter()
+        .map(|name| format!("`{name}`"))
+        .collect();
+    Ok(match names.as_slice() {
+        [only] => format!("The likely cause is the kernel {only}"),
+        _ => format!(
+            "The likely cause is one of the kernels {}",
+            names.join(", ")
+        ),
+    })
+}
+
+/// Repeats the first `count` checks with parts of the layers switched off, and returns the parts
+/// that the error can come from.
+fn locate(
+    gpu: &Arc<Gpu>,
+    miniature: &Miniature,
+    options: &LoadOptions,
+    count: usize,
+) -> Result<Vec<Part>> {
+    let trials: [(&[LoraModule], Part); 2] = [
+        (&[LoraModule::O, LoraModule::Down], Part::Trunk),
+        (&[LoraModule::O], Part::Mlp),
+    ];
+    for (muted, part) in trials {
+        let repeated = checks::run(gpu, &miniature.without(muted)?, options, count)?;
+        match repeated.last() {
+            // NaN times zero is still NaN, so no part can be switched off.
+            Some(check) if check.error.is_nan() => {
+                return Ok(vec![Part::Trunk, Part::Mlp, Part::Mixer]);
+            }
+            Some(check) if !check.has_passed() => return Ok(vec![part]),
+            _ => {}
+        }
+    }
+    Ok(vec![Part::Mixer])
+}
+
+/// Returns the kernels of the failed check that belong to `parts` and are new in it. If there are
+/// none, a kernel is wrong only for some inputs, and the conditions are relaxed.
+fn suspects<'a>(results: &'a [CheckResult], parts: &[Part]) -> Vec<&'a str> {
+    let Some((failed, passed)) = results.split_last() else {
+        return Vec::new();
+    };
+    let cleared: BTreeSet<&String> = passed.iter().flat_map(|check| &check.launched).collect();
+    let all: Vec<&String> = failed
+        .launched
+        .iter()
+        .filter(|name| *name != GRAPH)
+        .collect();
+    let in_part: Vec<&String> = all
+        .iter()
+        .copied()
+        .filter(|name| parts_of(name).iter().any(|part| parts.contains(part)))
+        .collect();
+    let new: Vec<&String> = in_part
+        .iter()
+        .copied()
+        .filter(|name| !cleared.contains(name))
+        .collect();
+    let narrowest = [new, in_part].into_iter().find(|names| !names.is_empty());
+    narrowest
+        .unwrap_or(all)
+        .into_iter()
+        .map(String::as_str)
+        .collect()
+}
