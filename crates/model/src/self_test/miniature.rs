@@ -20,6 +20,9 @@ const MAX_KV_HEADS: usize = 2;
 const MAX_DELTA_KEY_HEADS: usize = 4;
 /// The test's long prompt exceeds this window many times.
 const MAX_WINDOW: usize = 24;
+/// A delta net's decays and step sizes get weights this many times as large as usual. Their share of
+/// the gradient would otherwise be within the tolerance.
+const GATE_GAIN: f32 = 4.0;
 const POSITIONS: usize = 512;
 const RANK: usize = 16;
 
@@ -35,11 +38,13 @@ impl Miniature {
         let config = shrunk(real);
         let mut weights = MapWeights::random(&config, 1)?;
         // With weights that bf16 can hold, both devices compute with the same numbers.
-        for tensor in weights.0.values_mut() {
+        for (name, tensor) in &mut weights.0 {
+            let is_gate = name.contains("in_proj_a") || name.contains("in_proj_b");
+            let gain = if is_gate { GATE_GAIN } else { 1.0 };
             let values = tensor.flatten_all()?.to_vec1::<f32>()?;
             let rounded = values
                 .into_iter()
-                .map(|value| bf16::from_f32(value).to_f32());
+                .map(|value| bf16::from_f32(gain * value).to_f32());
             *tensor = cpu_tensor(rounded.collect(), tensor.dims())?;
         }
         let adapter = Adapter::random(RANK, &config, 2)?;
@@ -78,16 +83,17 @@ impl Miniature {
     }
 }
 
-/// The first layer gets the model's special kind of token mixer, and the second one has attention.
+/// A recurrent layer comes second, because the gradient of the first layer's input is never needed,
+/// and errors in it wouldn't show.
 fn shrunk(real: &ModelConfig) -> ModelConfig {
     let kv_heads = real.kv_heads.min(MAX_KV_HEADS);
     let recurrent = real.recurrent.as_ref().map(|real| Recurrent {
-        layers: vec![0],
+        layers: vec![1],
         conv_kernel_size: real.conv_kernel_size,
         heads: real.heads.map(shrunk_delta_heads),
     });
     let window = real.window.as_ref().map(|real| SlidingWindow {
-        layers: vec![usize::from(recurrent.is_some())],
+        layers: vec![0],
         tokens: real.tokens.min(MAX_WINDOW),
         rope_theta: real.rope_theta,
     });

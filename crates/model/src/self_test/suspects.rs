@@ -16,6 +16,10 @@ use crate::{
     cuda::{GRAPH, MATMUL},
 };
 
+/// These kernels leave a recurrent state for the next pass, so a correct result in one check doesn't
+/// clear them.
+const STATE_WRITERS: [&str; 2] = ["remember", "delta"];
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
     /// The embedding, the final norm and the LM head, which every result depends on.
@@ -115,7 +119,7 @@ fn suspects<'a>(results: &'a [CheckResult], parts: &[Part]) -> Vec<&'a str> {
     let new: Vec<&String> = in_part
         .iter()
         .copied()
-        .filter(|name| !cleared.contains(name))
+        .filter(|name| !cleared.contains(name) || STATE_WRITERS.contains(&name.as_str()))
         .collect();
     let narrowest = [new, in_part].into_iter().find(|names| !names.is_empty());
     narrowest
