@@ -369,6 +369,33 @@ fn problems_that_cannot_teach_are_left_out_and_measured_once() {
 }
 
 #[test]
+fn cached_pass_rates_with_unscored_completions_say_how_to_measure_again() {
+    let bench = Bench::new();
+    let sets = [
+        "run.steps=1",
+        "data.pass_rate=[0.2, 0.8]",
+        "eval.problems=0",
+    ];
+    let sets = sets.map(|set| ["--set", set]).concat();
+    bench.up("first", &sets).finish().summary();
+    // A judge's outage leaves unscored completions like these.
+    let mut cached = std::fs::read_dir(bench.path("runs/pass-rates")).unwrap();
+    let cached = cached.next().unwrap().unwrap();
+    let journal = rusqlite::Connection::open(cached.path().join("run.db")).unwrap();
+    let outage = "UPDATE completions SET judged = 0 WHERE sample_index = 0";
+    assert_eq!(journal.execute(outage, []).unwrap(), 20);
+    drop(journal);
+
+    let ended = bench.up("second", &sets).finish();
+    let said = ended.stdout + &ended.stderr;
+    let folder = format!("pass-rates/{}", cached.file_name().display());
+    assert!(
+        said.contains("20 of 80 cached") && said.contains(&folder),
+        "{said}"
+    );
+}
+
+#[test]
 fn what_was_tried_is_not_sampled_again_and_changes_no_run() {
     let bench = Bench::new();
     let problem = |i| format!("{{\"question\": \"say {i}\", \"answer\": \"{i}\"}}\n");

@@ -1,7 +1,9 @@
 //! Tests `/v1/feedback` and `tina improve`. `browser` tests the same through the dashboard, with a
-//! real model.
+//! real model. `corrections` edits the corrections, and `resume` combines improving with training.
 
 mod browser;
+mod corrections;
+mod resume;
 
 use std::{
     fs,
@@ -13,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::{
     compatibility::server::Server,
-    support::{Bench, tina},
+    support::{Bench, Ended, tina},
 };
 
 /// Returns a run whose model is fine-tuned to answer every prompt with `a`.
@@ -30,6 +32,11 @@ fn train(bench: Bench, more: &[&str]) -> Bench {
     fs::write(path, template).unwrap();
     let rows = (0..24).map(|i| format!("{{\"question\": \"say {i}\", \"answer\": \"a\"}}\n"));
     fs::write(bench.path("problems.jsonl"), rows.collect::<String>()).unwrap();
+    assert_eq!(up(&bench, more).summary()["accuracy_after"], 1.0);
+    bench
+}
+
+fn up(bench: &Bench, more: &[&str]) -> Ended {
     let sets = [
         "run.steps=40",
         "warmup.steps=40",
@@ -37,14 +44,8 @@ fn train(bench: Bench, more: &[&str]) -> Bench {
         "learner.lr=5e-3",
         "reward.0.pattern='^a$'",
     ];
-    let ended = bench
-        .up(
-            "run",
-            &[&sets.map(|set| ["--set", set]).concat(), more].concat(),
-        )
-        .finish();
-    assert_eq!(ended.summary()["accuracy_after"], 1.0);
-    bench
+    let sets = sets.map(|set| ["--set", set]).concat();
+    bench.up("run", &[&sets, more].concat()).finish()
 }
 
 fn serve(bench: &Bench, command: &[&str]) -> Server {

@@ -20,6 +20,7 @@ mod improve;
 mod init;
 mod judge;
 mod layers;
+mod limits;
 mod membership;
 mod operation;
 mod ranks;

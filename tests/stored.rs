@@ -17,7 +17,9 @@ use tina_proto::version::sha256;
 
 use crate::support::{Bench, tina};
 
-const RELEASES: [&str; 2] = ["a161531", "b4f79bc"];
+const RELEASES: [&str; 3] = ["a161531", "b4f79bc", "1bca4a3c"];
+/// The releases that had `run.store` and the Tinker API.
+const WITH_STORES: [&str; 2] = ["b4f79bc", "1bca4a3c"];
 
 /// A temporary copy of the files that an earlier release wrote.
 struct Stored(tempfile::TempDir);
@@ -179,42 +181,76 @@ fn a_run_that_was_killed_under_any_release_is_resumed_to_its_end() {
 
 #[test]
 fn a_run_goes_on_from_the_store_of_a_release() {
-    let stored = Stored::of("b4f79bc");
-    let store = format!("run.store={}/store", stored.0.path().display());
-    let resume = [
-        "up",
-        "run.toml",
-        "--resume",
-        "--json",
-        "--set",
-        "run.name=stored",
-    ];
-    let more = ["--set", &store, "--set", "run.steps=6"];
-    let ended = stored.json(&[&resume[..], &more].concat());
-    assert_eq!(ended["steps"], 6);
-    assert!(ended["tokens"].as_u64() > Some(310), "{ended}");
+    for release in WITH_STORES {
+        let stored = Stored::of(release);
+        let store = format!("run.store={}/store", stored.0.path().display());
+        let resume = [
+            "up",
+            "run.toml",
+            "--resume",
+            "--json",
+            "--set",
+            "run.name=stored",
+        ];
+        let more = ["--set", &store, "--set", "run.steps=6"];
+        let ended = stored.json(&[&resume[..], &more].concat());
+        assert_eq!(ended["steps"], 6);
+        assert!(ended["tokens"].as_u64() > Some(310), "{ended}");
+    }
 }
 
 #[test]
 fn a_checkpoint_of_the_tinker_api_is_opened() {
-    let stored = Stored::of("b4f79bc");
-    let runs = fs::read_dir(stored.0.path().join("runs/tinker")).unwrap();
-    let run = runs.flatten().next().unwrap().path();
-    let page = stored.json(&["run", "report", run.to_str().unwrap(), "--json"]);
-    assert!(page["done"].as_u64() > Some(0), "{page}");
-    let checkpoint = run.join("weights/ck1");
-    let checkpoint = checkpoint.to_str().unwrap();
-    stored.run(&["export", checkpoint, "--to", "merged", "--model", "model"]);
+    for release in WITH_STORES {
+        let stored = Stored::of(release);
+        let runs = fs::read_dir(stored.0.path().join("runs/tinker")).unwrap();
+        let run = runs.flatten().next().unwrap().path();
+        let page = stored.json(&["run", "report", run.to_str().unwrap(), "--json"]);
+        assert!(page["done"].as_u64() > Some(0), "{page}");
+        let checkpoint = run.join("weights/ck1");
+        let checkpoint = checkpoint.to_str().unwrap();
+        stored.run(&["export", checkpoint, "--to", "merged", "--model", "model"]);
+        stored.run(&[
+            "sample",
+            "--adapter",
+            checkpoint,
+            "--model",
+            "model",
+            "--max-tokens",
+            "2",
+            "say 3",
+        ]);
+    }
+}
+
+#[test]
+fn an_improvement_of_a_release_is_used_survives_a_resume_and_can_be_undone() {
+    let stored = Stored::of("1bca4a3c");
+    let answer = || {
+        let of_run = ["sample", "--run", "runs/improved", "--model", "model"];
+        let greedy = ["--temperature", "0", "--max-tokens", "8", "say 99"];
+        stored
+            .run(&[&of_run[..], &greedy].concat())
+            .trim()
+            .to_owned()
+    };
+    let improvement = || stored.json(&["status", "runs/improved", "--json"])["improvement"].take();
+    assert_eq!(answer(), "a");
+
+    let modules = "lora.target_modules=['v_proj', 'up_proj', 'down_proj']";
     stored.run(&[
-        "sample",
-        "--adapter",
-        checkpoint,
-        "--model",
-        "model",
-        "--max-tokens",
-        "2",
-        "say 3",
+        "up",
+        "run.toml",
+        "--resume",
+        "--set",
+        "run.name=improved",
+        "--set",
+        modules,
     ]);
+    assert_eq!((answer(), improvement()), ("a".into(), "improved-1".into()));
+    stored.run(&["improve", "runs/improved", "--undo", "--model", "model"]);
+    assert_ne!(answer(), "a");
+    assert_eq!(improvement(), "");
 }
 
 /// Newer releases put more dataset columns into the prompt, such as `context`. A resumed run must

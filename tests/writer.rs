@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::support::{
     Bench, Ended,
-    judge::{FAILED, Judge, TRUNCATED},
+    judge::{FAILED, Judge, TRUNCATED, WEB_PAGE},
     tina,
 };
 
@@ -25,6 +25,7 @@ const TOOLS: &str = r#"{"tools": [
 fn run(bench: &Bench, arguments: &[&str]) -> Ended {
     let mut command = tina();
     command.current_dir(bench.path(".")).args(arguments);
+    command.env_remove("TINA_LOG");
     Bench::launch(command, bench.path("runs")).finish()
 }
 
@@ -217,6 +218,58 @@ fn a_writer_that_is_of_no_use_is_given_up_with_the_reason() {
     );
     let alone = run(&bench, &["init", "tools.json"]);
     assert!(alone.stderr.contains("--writer URL"), "{}", alone.stderr);
+}
+
+#[test]
+fn a_server_that_answered_nonsense_is_asked_again_once_it_is_mended() {
+    // The server fails from the start, from the first check of an example, or after some are kept.
+    for good_replies in [0, 3, 6] {
+        let (bench, numbers) = (Bench::new(), AtomicUsize::new(0));
+        let good = Arc::new(AtomicUsize::new(good_replies));
+        let left = good.clone();
+        let server = Judge::start(move |question| {
+            match left.fetch_update(Relaxed, Relaxed, |n| n.checked_sub(1)) {
+                Ok(_) => writer(question, &numbers),
+                Err(_) => (200, "Once upon a time {".to_owned()),
+            }
+        });
+        let start = || init(&bench, "tools.json", &server.url, &["--writer-slots", "1"]);
+        let first = start();
+        assert!(
+            first.stderr.contains("begins \"Once upon a time"),
+            "{}",
+            first.stderr
+        );
+
+        good.store(1000, Relaxed);
+        let second = start();
+        assert_eq!(second.status, Some(0), "{}", second.stderr);
+        assert_eq!(rows(&bench).len(), 20);
+    }
+}
+
+#[test]
+fn a_web_page_and_a_rate_limit_are_described_plainly() {
+    let bench = Bench::new();
+    let proxy = Judge::start(|_| (200, WEB_PAGE.to_owned()));
+    let said = init(&bench, "tools.json", &proxy.url, &[]).stderr;
+    assert!(
+        said.contains("Please sign in") && !said.contains("can't be reached"),
+        "{said}"
+    );
+
+    let (numbers, requests) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let limited = Judge::start(move |question| match requests.fetch_add(1, Relaxed) {
+        0..3 => (429, "Slow down.".to_owned()),
+        _ => writer(question, &numbers),
+    });
+    let ended = init(&bench, "tools.json", &limited.url, &[]);
+    let said = &ended.stderr;
+    assert_eq!(ended.status, Some(0), "{said}");
+    assert!(
+        said.matches("Slow down").count() == 1 && !said.contains("tina_hub"),
+        "{said}"
+    );
 }
 
 #[test]

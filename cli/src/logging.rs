@@ -8,9 +8,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use tracing::Level;
+use tracing::{Level, Subscriber};
 use tracing_subscriber::{
-    Layer as _, filter::Targets, layer::SubscriberExt as _, util::SubscriberInitExt as _,
+    Layer, filter::Targets, layer::SubscriberExt as _, registry::LookupSpan,
+    util::SubscriberInitExt as _,
 };
 
 const VARIABLE: &str = "TINA_LOG";
@@ -31,6 +32,25 @@ pub(crate) fn to_stderr(default: Level) {
     tracing_subscriber::registry().with(layer).init();
 }
 
+/// Prints warnings and errors to standard error as plain messages, for commands that a person
+/// watches. If TINA_LOG is set, this logs in full.
+pub(crate) fn warnings_to_stderr() {
+    if std::env::var_os(VARIABLE).is_some() {
+        return to_stderr(Level::WARN);
+    }
+    tracing_subscriber::registry().with(plain_warnings()).init();
+}
+
+fn plain_warnings<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
+    tracing_subscriber::fmt::layer()
+        .log_internal_errors(false)
+        .with_writer(io::stderr)
+        .with_ansi(io::stderr().is_terminal())
+        .without_time()
+        .with_target(false)
+        .with_filter(Targets::new().with_default(Level::WARN))
+}
+
 /// Logs to the run's log file. Warnings and errors also go to standard error.
 pub(crate) fn to_run_log() -> RunLog {
     let log = RunLog(Arc::new(Mutex::new(Sink::Waiting(Vec::new()))));
@@ -40,16 +60,9 @@ pub(crate) fn to_run_log() -> RunLog {
         .with_writer(move || writer.clone())
         .with_ansi(false)
         .with_filter(filter(Level::INFO));
-    let stderr_layer = tracing_subscriber::fmt::layer()
-        .log_internal_errors(false)
-        .with_writer(io::stderr)
-        .with_ansi(io::stderr().is_terminal())
-        .without_time()
-        .with_target(false)
-        .with_filter(Targets::new().with_default(Level::WARN));
     tracing_subscriber::registry()
         .with(file_layer)
-        .with(stderr_layer)
+        .with(plain_warnings())
         .init();
     log
 }

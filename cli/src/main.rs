@@ -119,7 +119,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         // `check`, `certs` and `token` log nothing.
         Command::Check(_) | Command::Certs(_) | Command::Token(_) => {}
         Command::Run(_) | Command::Verify(_) | Command::Completions(_) => {}
-        _ => logging::to_stderr(Level::WARN),
+        _ => logging::warnings_to_stderr(),
     }
     match command {
         Command::Up(args) => block_on(run::run(&args, true)),

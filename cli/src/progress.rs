@@ -124,7 +124,9 @@ impl Progress {
         let waits = matches!(status.phase(), v1::Phase::Starting | v1::Phase::Paused);
         let new_message = status.message != self.message && !status.message.is_empty();
         if self.bar.is_none() && waits && new_message {
-            lines.push(status.message.clone());
+            let is_paused = status.phase() == v1::Phase::Paused;
+            let phase = if is_paused { "paused: " } else { "" };
+            lines.push(format!("{phase}{}", status.message));
         }
         self.message.clone_from(&status.message);
         if self.bar.is_none() && lines.is_empty() && moment - self.last_line >= SILENCE {

@@ -36,6 +36,12 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
     } else if !status.message.is_empty() {
         lines.push(status.message.clone());
     }
+    if !status.improvement.is_empty() {
+        lines.push(format!(
+            "the best adapter is {}, from `tina improve`",
+            status.improvement
+        ));
+    }
     lines.extend(status.warnings.iter().map(|text| format!("warning {text}")));
     lines.extend(status.notes.iter().map(|text| format!("note: {text}")));
     add_workers(&mut lines, status);

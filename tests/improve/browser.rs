@@ -170,6 +170,10 @@ fn twelve_corrections_and_a_click_teach_a_new_department() {
     }
     browser.eval("document.querySelector('#improve button').click()");
     browser.wait_for(
+        "document.querySelector('#improve .state').innerText.startsWith('round 1 ')",
+        Duration::from_secs(900),
+    );
+    browser.wait_for(
         "document.querySelector('#improve p')",
         Duration::from_secs(900),
     );
@@ -187,5 +191,11 @@ fn twelve_corrections_and_a_click_teach_a_new_department() {
         12
     );
     assert!(known() >= 7);
+
+    browser.eval("document.querySelector('#improve summary').click()");
+    browser.wait("document.querySelectorAll('#improve details button').length == 12");
+    browser.eval("document.querySelector('#improve details button').click()");
+    browser.wait("document.querySelectorAll('#improve details button').length == 11");
+    browser.wait("document.querySelector('#improve b').innerText == '11 corrections'");
     assert_eq!(browser.thrown, Vec::<String>::new());
 }

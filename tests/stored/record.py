@@ -3,7 +3,7 @@
 
 Run it with the release's own binary and an empty folder, once a release. It leaves a tiny model, problems and a
 config; a run that ended, with an evaluation; one that was killed in the middle of a step; one that is in `run.store`
-alone; and a checkpoint of the Tinker API.
+alone; one that `tina improve` has changed; and a checkpoint of the Tinker API.
 """
 
 import json
@@ -202,6 +202,13 @@ class TinkerServer:
                 self.calls.append(answer["request_id"])
 
 
+def improve(tina: str, run: Path) -> None:
+    """Teaches the run to answer a new question with `a`."""
+    correction = {"question": "say 99", "answer": "a"}
+    (run / "corrections.jsonl").write_text(json.dumps(correction) + "\n")
+    subprocess.run([tina, "improve", str(run), "--rounds", "50", "--tolerance", "4"], check=True)
+
+
 def main() -> None:
     tina, folder = str(Path(sys.argv[1]).resolve()), Path(sys.argv[2]).resolve()
     requests = Path(__file__).resolve().parent.parent / "tinker/train_and_sample.jsonl"
@@ -223,6 +230,10 @@ def main() -> None:
     store = ["--set", f"run.store={folder}/store", "--set", "run.name=stored"]
     subprocess.run([*up, "run.steps=4", *store], check=True)
     shutil.rmtree(folder / "runs/stored")
+    # Two attention matrices are too few for this model to learn an answer.
+    teachable = ["--set", "learner.lr=0.005", "--set", "lora.target_modules=['v_proj', 'up_proj', 'down_proj']"]
+    subprocess.run([*up, "run.steps=4", "--set", "run.name=improved", *teachable], check=True)
+    improve(tina, folder / "runs/improved")
 
     server = TinkerServer(tina)
     server.replay(requests)
@@ -230,7 +241,7 @@ def main() -> None:
     server.process.wait()
     # What tokenizers of the SDK and copies within a run are made of again.
     for left_over in ("stand", "runs/tinker/.snapshots"):
-        shutil.rmtree(folder / left_over)
+        shutil.rmtree(folder / left_over, ignore_errors=True)
     for path in folder.rglob("*"):
         # SQLite makes its index anew, and empty files and addresses say nothing.
         if path.is_file() and (path.name.endswith("-shm") or path.name == "coordinator.addr" or not path.stat().st_size):

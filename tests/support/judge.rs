@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 pub(crate) const TRUNCATED: &str = "@truncated@";
 /// This response text makes a reply whose provider failed after the status was sent.
 pub(crate) const FAILED: &str = "@failed@";
+/// This response text makes a web page instead of a reply, as a proxy's login page would.
+pub(crate) const WEB_PAGE: &str = "<html>Please sign in</html>";
 
 pub(crate) struct Judge {
     pub(crate) url: String,
@@ -78,7 +80,10 @@ fn write(mut stream: TcpStream, status: u16, text: &str) {
     } else {
         json!({ "error": { "message": text } })
     };
-    let body = body.to_string();
+    let body = match text {
+        WEB_PAGE => text.to_owned(),
+        _ => body.to_string(),
+    };
     let head = format!(
         "HTTP/1.1 {status} X\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close",
         body.len()

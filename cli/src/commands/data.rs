@@ -1,15 +1,17 @@
 //! `tina data`: prints statistics of a config's dataset, and three rendered prompts.
 
-use std::{fmt, path::PathBuf};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+};
 
 use serde::Serialize;
 use tina_config::RunConfig;
 use tina_coordinator::load_config;
-use tina_data::{
-    DataReport, Dataset, PromptRenderer, ReaderVersion, ReferenceReport, SourceReport, WINDOWS_NOTE,
-};
+use tina_data::{DataReport, Dataset, PromptRenderer, ReferenceReport, SourceReport, WINDOWS_NOTE};
 use tina_model::{ModelSource, Tokenizer};
 use tina_reward::calls::display_reference;
+use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
 
 use crate::Failure;
 
@@ -85,8 +87,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let source: ModelSource = config.model.source.parse()?;
     let mut text = tina_model::open_text(&source)?;
     let renderer = PromptRenderer::new(&config, &mut text)?;
-    let note = |text| eprintln!("{text}");
-    let data = Dataset::read(&config, &renderer, ReaderVersion::Current, &note)?;
+    let data = load(&config, &renderer)?;
     config.settle_steps(data.train_len());
     let derived = tina_coordinator::fill_unset(&mut config, &text, &data);
     let summary = summarize(&config, &data, &text.tokenizer)?;
@@ -99,6 +100,33 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Loads a config's dataset, and prints the progress of a long read.
+pub(super) fn load(config: &RunConfig, renderer: &PromptRenderer<'_>) -> Result<Dataset, Failure> {
+    Ok(Dataset::read_again(config, renderer, &print_note, None)?)
+}
+
+/// Like [`load`], but returns the same prompts as the release that started the run did.
+pub(super) fn load_as_trained(
+    run: &Path,
+    config: &RunConfig,
+    renderer: &PromptRenderer<'_>,
+) -> Result<Dataset, Failure> {
+    let journal = JournalReader::open(&run.join(JOURNAL_FILE))?;
+    let digest = journal.map(|journal| journal.dataset_digest());
+    let digest = digest.transpose()?;
+    Ok(Dataset::read_again(
+        config,
+        renderer,
+        &print_note,
+        digest.as_deref(),
+    )?)
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "the signature of a callback")]
+pub(super) fn print_note(text: String) {
+    eprintln!("{text}");
 }
 
 fn summarize(

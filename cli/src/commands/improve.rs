@@ -17,15 +17,17 @@ use tina_config::RunConfig;
 use tina_data::{Dataset, PromptRenderer, QuestionTemplate};
 use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder};
 use tina_run_state::{
-    adapters,
-    folder::{self, ADAPTERS, CORRECTIONS_FILE},
+    corrections::count_corrections,
+    folder::{self, ADAPTERS, CORRECTIONS_FILE, LockHolder},
+    improvement::{ImproveProgress, adopt_improvement, undo_improvement},
 };
-use tina_serve::{ChatFormat, Correction, CorrectionFormat};
+use tina_serve::{ChatFormat, Correction, CorrectionFormat, CorrectionsFile};
 
 use self::{
     improver::{Improver, TokenizedCorrection},
     report::{CheckedResponse, HeldOut, ImprovementReport},
 };
+use super::data;
 use crate::{Failure, policy};
 
 /// Fine-tune a run's adapter on user corrections, and keep the result unless held-out accuracy
@@ -60,14 +62,9 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let run = super::report::folder(&args.run);
     let config = policy::run_config(&run, args.model.as_deref())?;
-    let remedy = |error| {
-        format!(
-            "{error}; `tina improve` needs a writable run folder that no other process is training or improving"
-        )
-    };
-    let _lock = folder::lock(&run).map_err(remedy)?;
+    let _lock = folder::lock(&run, LockHolder::Improve)?;
     let report = if args.undo {
-        ImprovementReport::for_undo(&adapters::undo_improvement(&run.join(ADAPTERS))?)
+        ImprovementReport::for_undo(&undo_improvement(&run.join(ADAPTERS))?)
     } else {
         improve(args, &run, &config).await?
     };
@@ -96,22 +93,25 @@ async fn improve(
             "a run with an [environment] can't be improved: it has no held-out reference answers to validate the result".into(),
         );
     }
-    if folder::count_corrections(run) == 0 {
+    if count_corrections(run) == 0 {
         let (file, run) = (file.display(), run.display());
         return Err(format!("{file} has no corrections; run `tina serve {run}` and submit some in the dashboard or to /v1/feedback").into());
     }
+    let progress = ImproveProgress::start(run)?;
+    progress.set("loading the model");
     let best = tina_coordinator::evaluation::adapter_folder("best", run)?;
     let compute = args.compute.as_in_run(config);
     let lora = AdapterFolder::open(&best)?;
     let (mut text, decoder, adapter) = compute.load(&config.model.source, Some(&lora), true)?;
-    let data = Dataset::load(config, &PromptRenderer::new(config, &mut text)?)?;
+    let renderer = PromptRenderer::new(config, &mut text)?;
+    let data = data::load_as_trained(run, config, &renderer)?;
     let format = ChatFormat::for_run(config, text);
     let template = QuestionTemplate::from_config(config).ok();
-    let mut corrections = CorrectionFormat {
+    let rows = CorrectionFormat {
         format: &format,
         template: template.as_ref(),
-    }
-    .read(&file)?;
+    };
+    let mut corrections = CorrectionsFile::new(run, rows).read()?;
     normalize_label_case(&mut corrections, &data);
     let corrections = corrections
         .into_iter()
@@ -121,13 +121,14 @@ async fn improve(
         adapter.ok_or("the run has no adapter to improve; train one first with `tina up`")?;
     let mut improver = Improver::new(config, &format, &data, &corrections, decoder, adapter)?;
 
+    progress.set("evaluating the current adapter");
     let first = improver.answer_corrections()?;
-    let last = train(args, &mut improver, &first).await?;
+    let last = train(args, &mut improver, &first, &progress).await?;
     let mut name = None;
     if let Some(weights) = &last.weights {
         let peft = std::fs::read(best.join(ADAPTER_CONFIG))?;
         let files = [(ADAPTER_WEIGHTS, &**weights), (ADAPTER_CONFIG, &*peft)];
-        name = Some(adapters::adopt_improvement(&run.join(ADAPTERS), &files)?);
+        name = Some(adopt_improvement(&run.join(ADAPTERS), &files)?);
     }
     let answers = [first, last.answers];
     Ok(ImprovementReport::new(
@@ -154,6 +155,7 @@ async fn train(
     args: &Args,
     improver: &mut Improver<'_>,
     first: &[CheckedResponse],
+    progress: &ImproveProgress,
 ) -> Result<RoundResult, Failure> {
     let say = |text: String| {
         if !args.json {
@@ -183,7 +185,14 @@ async fn train(
         if best_satisfied == first.len() {
             break;
         }
-        improver.train_round().await?;
+        let show = |activity: &str| {
+            let (rounds, all) = (args.rounds, first.len());
+            progress.set(&format!(
+                "round {round} of at most {rounds}: {activity}; {best_satisfied} of {all} corrections satisfied so far"
+            ));
+        };
+        improver.train_round(show).await?;
+        show("evaluating");
         let answers = improver.answer_corrections()?;
         let after = improver.count_correct_held_out().await?;
         say(format!(

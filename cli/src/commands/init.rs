@@ -1,10 +1,10 @@
 //! `tina init`: generates a starter config for a dataset.
 //!
 //! `columns` detects the question and answer columns, with the help of `layouts` and `languages`.
-//! `task` recognizes the kind of target, `examples` reads the rows, `schedule` chooses the length of
-//! supervised fine-tuning (SFT), and `draft` writes the config. `trial` times a few steps for
-//! `--minutes`. `synthetic` first generates the
-//! dataset with a larger model.
+//! `task` recognizes the kind of target, `examples` reads the rows, and `survey` summarizes them.
+//! `schedule` chooses the length of supervised fine-tuning (SFT), and `draft` writes the config.
+//! `trial` times a few steps for `--minutes`. `synthetic` first generates the dataset with a larger
+//! model.
 
 mod columns;
 mod draft;
@@ -12,6 +12,7 @@ mod examples;
 mod languages;
 mod layouts;
 mod schedule;
+mod survey;
 mod synthetic;
 mod task;
 mod trial;
@@ -113,11 +114,14 @@ fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure>
     let mut model = tina_model::open_text(&model)?;
     let mut draft = Draft::new(args, source, columns, out, &model)?;
     let text = draft.to_toml();
-    let folder = out.parent().unwrap_or(Path::new(""));
+    // Later commands resolve paths against the config's absolute folder. Doing the same here lets
+    // them reuse the cached prompts.
+    let absolute = std::path::absolute(out)?;
+    let folder = absolute.parent().unwrap_or(Path::new("/"));
     let mut config = parse_config(&text, &out.display().to_string(), folder, &[])?;
 
     let renderer = PromptRenderer::new(&config, &mut model)?;
-    let dataset = Dataset::load(&config, &renderer)?;
+    let dataset = data::load(&config, &renderer)?;
     let derived = fill_unset(&mut config, &model, &dataset);
 
     write(out, &text, args.overwrite)?;

@@ -8,7 +8,7 @@ use tina_coordinator::{
     environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall},
     fill_unset, load_config,
 };
-use tina_data::{Dataset, Prompt, PromptRenderer};
+use tina_data::{Prompt, PromptRenderer};
 use tina_model::{Decoder, TextModel, Tokenizer};
 use tina_proto::version::sha256;
 use tina_reward::RewardScore;
@@ -108,7 +108,7 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
     let compute = args.compute.as_in_run(&config);
     let (mut text, decoder, _) = compute.load(&config.model.source, None, false)?;
     let renderer = PromptRenderer::new(&config, &mut text)?;
-    let data = Dataset::load(&config, &renderer)?;
+    let data = super::data::load(&config, &renderer)?;
     fill_unset(&mut config, &text, &data);
     let steps = (1..).map(|step| data.prompts_of_step(step));
     let tasks = steps.flatten().take(args.episodes).collect();

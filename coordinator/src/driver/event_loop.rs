@@ -21,7 +21,9 @@ use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
 use tina_run_state::{
     Completion, Version,
+    adapters::AdapterChange,
     folder::RunFolder,
+    improvement::current_improvement,
     journal::{JournalWrite, ResumeState},
     summary::best_step,
 };
@@ -98,6 +100,9 @@ pub(super) struct EventLoop {
     roles: Roles,
     reporter: Reporter,
     policies: Policies,
+    /// The adapter of `tina improve` that a resumed run still uses, and the steps that the run had
+    /// completed before it was resumed.
+    improvement: Option<(String, u64)>,
     prompts: Prompts,
     sft_schedule: SftSchedule,
     episodes: Option<Episodes>,
@@ -132,11 +137,11 @@ impl EventLoop {
         let plan = plan::plan(&prepared);
         let mut adapters = None;
         let mut curves = None;
+        let done = resumed.tail.last().map_or(0, |record| record.step);
         if prepared.trains() {
             let best = best_step(&resumed.evals);
             adapters = Some(open_adapters(&prepared, folder, best, results.clone())?);
             if prepared.config.run.trackers.contains(&Tracker::TensorBoard) {
-                let done = resumed.tail.last().map_or(0, |record| record.step);
                 curves = Some(EventFile::for_run(folder, done)?);
             }
         }
@@ -159,6 +164,7 @@ impl EventLoop {
             pending: VecDeque::new(),
             roles: Roles::new(prepared.keep_workers),
             policies: Policies::new(shared.adapters.clone(), adapters, prepared.fixed_policies),
+            improvement: current_improvement(&folder.adapters()).map(|name| (name, done)),
             prompts: Prompts::new(&config, prepared.data, &prepared.text.stop_token_ids, write),
             sft_schedule: prepared.sft_schedule,
             episodes,
@@ -372,12 +378,26 @@ impl EventLoop {
             // Save the adapter after executing the commands, because one of the commands may be a
             // rollback, which deletes the adapters of later steps.
             if is_new && let Some(version) = policy {
+                self.leave_improvement(version.step);
                 self.policies.save(version);
                 if is_first {
                     self.report_ready(version);
                 }
             }
         }
+    }
+
+    /// Hands `best` and `latest` back to the run's own adapters if `step` is a new one. Steps that
+    /// are only repeated after a restart add nothing, so they leave an improvement in place.
+    fn leave_improvement(&mut self, step: u64) {
+        let Some((name, _)) = self.improvement.take_if(|(_, done)| step > *done) else {
+            return;
+        };
+        self.policies.change(AdapterChange::LeaveImprovement);
+        self.reporter.warn(format!(
+            "training continues without the corrections that `tina improve` added, so `best` and `latest` no \
+             longer point to {name}, which stays in adapters/; run `tina improve` again when the run has ended"
+        ));
     }
 
     /// Makes a version's adapter available to the workers, and returns whether the version is new.

@@ -13,8 +13,8 @@ use tina_remote_store::{PreviousSnapshot, SnapshotWriter, Store, StoreError};
 use tina_run_state::{
     atomic::remove_folder,
     folder::{
-        CONFIG_FILE, DATASET_SUMMARY_FILE, FolderError, JOURNAL_FILE, LOCK, PASS_RATES, RunFolder,
-        STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
+        CONFIG_FILE, DATASET_SUMMARY_FILE, FolderError, JOURNAL_FILE, LOCK, LockHolder, PASS_RATES,
+        RunFolder, STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
     },
     journal::{self, Journal, JournalReader},
 };
@@ -56,7 +56,10 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
         Err(StoreError::Store { .. }) if folder.join(JOURNAL_FILE).exists() => return Ok(()),
         Err(error) => return Err(error.into()),
     };
-    let _lock = folder.is_dir().then(|| lock(&folder)).transpose()?;
+    let _lock = folder
+        .is_dir()
+        .then(|| lock(&folder, LockHolder::Coordinator))
+        .transpose()?;
     if let Some(here) = JournalReader::open(&folder.join(JOURNAL_FILE))? {
         if here.run_id()? != state.run_id {
             let message = format!(

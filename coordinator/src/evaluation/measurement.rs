@@ -110,6 +110,9 @@ impl Measurement {
         shutdown: &mut watch::Receiver<u32>,
     ) -> Result<JournalReader, CoordinatorError> {
         if let Some(done) = self.done()? {
+            if let Some(warning) = self.unscored_warning(&done)? {
+                tracing::warn!("{warning}");
+            }
             return Ok(done);
         }
         if workers.launch {
@@ -163,6 +166,24 @@ impl Measurement {
                 journal.display()
             ))
         })
+    }
+
+    /// Warns if cached results have unscored completions, as they do after a judge's outage. They
+    /// aren't discarded, because a resumed run must keep the examples that they have selected.
+    fn unscored_warning(&self, done: &JournalReader) -> Result<Option<String>, CoordinatorError> {
+        let completions = done.eval_completions(ROUND)?;
+        let unscored = completions.iter().filter(|one| !one.judged).count();
+        let mut places = self.config.run_dir().display().to_string();
+        if self.copy.exists() {
+            places += &format!(" and {}", self.copy.display());
+        }
+        Ok((unscored > 0).then(|| {
+            format!(
+                "{unscored} of {} cached completions of the base model couldn't be scored, and count \
+                 as incorrect; to sample them again, delete {places}",
+                completions.len()
+            )
+        }))
     }
 
     /// Copies the journal to the run directory, so that it is uploaded to `run.store`.

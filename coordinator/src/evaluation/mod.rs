@@ -28,7 +28,7 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_data::{Dataset, Example, Prompt, PromptRenderer, SftSchedule};
+use tina_data::{Dataset, Example, ProgressCallback, Prompt, PromptRenderer, SftSchedule};
 use tina_model::{LoraConfig, ModelSource, TextModel};
 use tina_proto::version::{hex, sha256};
 use tina_reward::{Accuracy, ReferenceAnswer, Reward, RewardKind};
@@ -166,7 +166,9 @@ pub async fn evaluate(
         "opening the model {} (downloaded first if necessary)",
         options.config.model.source
     )));
-    let loaded = run_unless_stopped(&mut shutdown, move || load(&options)).await?;
+    let sender = events.clone();
+    let note = move |text| drop(sender.send(RunEvent::Note(text)));
+    let loaded = run_unless_stopped(&mut shutdown, move || load(&options, &note)).await?;
     let (mut prepared, asked) = (loaded.prepared, loaded.spec);
     for note in loaded.notes {
         let _ = events.send(RunEvent::Note(note));
@@ -184,6 +186,11 @@ pub async fn evaluate(
         }
         let done = drive(prepared, run_folder, started, events, shutdown).await?;
         stopped_early = done.stopped_early;
+    } else {
+        let _ = events.send(RunEvent::Note(format!(
+            "this evaluation has been done before; to sample and score it again, delete {}",
+            folder.display()
+        )));
     }
     let report = report::read(&folder.join(JOURNAL_FILE), &asked)?;
     report::write(&folder, &report)?;
@@ -254,7 +261,10 @@ fn find_suites(options: &EvaluationOptions) -> Result<Vec<suites::Suite>, Coordi
 }
 
 /// Loads and validates everything that doesn't need a worker. This function blocks.
-fn load(options: &EvaluationOptions) -> Result<LoadedEvaluation, CoordinatorError> {
+fn load(
+    options: &EvaluationOptions,
+    note: &ProgressCallback<'_>,
+) -> Result<LoadedEvaluation, CoordinatorError> {
     let run = &options.config;
     let found = find_suites(options)?;
     let source: ModelSource = run.model.source.parse().map_err(model_error(run))?;
@@ -264,7 +274,7 @@ fn load(options: &EvaluationOptions) -> Result<LoadedEvaluation, CoordinatorErro
     let (names, fixed_policies): (Vec<String>, Vec<FixedPolicy>) = adapters.into_iter().unzip();
 
     let mut problems = Vec::new();
-    let (prompts, sizes) = prompts(options, &found, &mut text, &mut problems)?;
+    let (prompts, sizes) = prompts(options, &found, &mut text, &mut problems, note)?;
     let data = Dataset::to_evaluate(&prompts);
     let counts = sizes.iter().map(|(name, count)| format!("{name} {count}"));
     let mut notes = vec![format!(
@@ -336,6 +346,7 @@ fn read_suite(
     options: &EvaluationOptions,
     suite: &suites::Suite,
     renderer: &PromptRenderer<'_>,
+    note: &ProgressCallback<'_>,
 ) -> Result<(Vec<Prompt>, Option<SuiteExamples>), CoordinatorError> {
     let (run, name) = (&options.config, suite.name.clone());
     let limit = options.limit.unwrap_or(usize::MAX);
@@ -364,7 +375,7 @@ fn read_suite(
     let begun_with = journal
         .map(|journal| journal.dataset_digest())
         .transpose()?;
-    let data = Dataset::read_again(run, renderer, &|_| {}, begun_with.as_deref())?;
+    let data = Dataset::read_again(run, renderer, note, begun_with.as_deref())?;
     let problems = options
         .keeps_examples
         .then(|| data.held_out_examples(run, renderer, limit));
@@ -388,6 +399,7 @@ fn prompts(
     suites: &[suites::Suite],
     text: &mut TextModel,
     problems: &mut Vec<SuiteExamples>,
+    note: &ProgressCallback<'_>,
 ) -> Result<(Vec<Prompt>, Vec<(String, usize)>), CoordinatorError> {
     let run = &options.config;
     // The paper evaluates with the base model's chat template, whichever one training used.
@@ -404,7 +416,7 @@ fn prompts(
             Some(_) => &benchmark_renderer,
             None => &run_renderer,
         };
-        let (rendered, kept) = read_suite(options, suite, renderer)?;
+        let (rendered, kept) = read_suite(options, suite, renderer, note)?;
         problems.extend(kept);
         if rendered.is_empty() {
             let message = "the suite has no examples; for the held-out suite, check data.held_out";
@@ -431,6 +443,13 @@ fn prompts(
             add(suite.name.clone(), &own_grammar);
             add(format!("{}{UNCONSTRAINED}", suite.name), &|_| String::new());
         } else {
+            if !run.grammar().is_empty() {
+                note(format!(
+                    "{} is sampled without constrained decoding: sampling.choices, sampling.regex and \
+                     sampling.schema only apply to the held-out suite",
+                    suite.name
+                ));
+            }
             add(suite.name.clone(), &|_| String::new());
         }
     }

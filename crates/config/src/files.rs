@@ -1,6 +1,10 @@
 //! Reads a config file and the chain of base configs that it inherits from through `extends`.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+};
 
 use tina_config_schema::{
     KeyError, toml,
@@ -18,6 +22,8 @@ const QUICKSTART: &str = include_str!("../../../deploy/quickstart.toml");
 const DATASET_EXTENSIONS: [&str; 6] = ["jsonl", "ndjson", "json", "csv", "tsv", "parquet"];
 /// The maximum length of an `extends` chain.
 const MAX_FILES: usize = 16;
+/// The maximum size of a config file. The largest of the paper's recipes has a few kilobytes.
+const MAX_MEGABYTES: u64 = 4;
 
 /// A single TOML file, which is either the main config or a base config that it extends.
 #[derive(Clone, Debug)]
@@ -43,8 +49,15 @@ impl ConfigFile {
     }
 
     /// Reads the file at `path`. Error messages call it `name`.
-    fn read(path: &Path, name: String) -> std::io::Result<Self> {
-        let text = std::fs::read_to_string(path)?;
+    fn read(path: &Path, name: String) -> io::Result<Self> {
+        let (mut bytes, limit) = (Vec::new(), MAX_MEGABYTES << 20);
+        File::open(path)?.take(limit + 1).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > limit {
+            return Err(io::Error::other(format!(
+                "a config may have at most {MAX_MEGABYTES} MB; examples belong in the file that data.source names"
+            )));
+        }
+        let text = io::read_to_string(&bytes[..])?;
         let absolute = std::path::absolute(path)?;
         Ok(Self {
             name,

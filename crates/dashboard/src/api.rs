@@ -16,10 +16,12 @@ use tina_proto::v1;
 use tina_run_state::{
     RoundId,
     answers::labels_text,
+    corrections::count_corrections,
     folder::{
-        ADDRESS_FILE, CONFIG_FILE, DATASET_SUMMARY_FILE, JOURNAL_FILE, TOKENIZER_FILE,
-        count_corrections, end_of_log,
+        ADAPTERS, ADDRESS_FILE, CONFIG_FILE, DATASET_SUMMARY_FILE, JOURNAL_FILE, TOKENIZER_FILE,
+        end_of_log,
     },
+    improvement::{ImproveProgress, current_improvement},
     journal::{JournalReader, PromptRow},
     messages,
     notes::LOOK_BACK,
@@ -151,7 +153,10 @@ impl Runs {
                 let mut answer = self.run(run, number(after)?)?;
                 if let Some(api) = self.api {
                     answer["api"] = json!(api);
-                    answer["corrections"] = count_corrections(&self.folder_of(run)?).into();
+                    let folder = self.folder_of(run)?;
+                    answer["corrections"] = count_corrections(&folder).into();
+                    answer["improving"] = ImproveProgress::read(&folder).into();
+                    answer["improvement"] = current_improvement(&folder.join(ADAPTERS)).into();
                 }
                 serde_json::to_string(&answer)
             }

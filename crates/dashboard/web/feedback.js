@@ -1,6 +1,7 @@
 // User feedback on the model's responses, and the button that fine-tunes the model on that feedback.
 
-/** @typedef {{ name: string, api?: string, corrections?: number }} ServedRun */
+/** @typedef {{ name: string, api?: string, corrections?: number, improving?: ?string, improvement?: ?string }} ServedRun */
+/** @typedef {{ id: string, line: number, question: string, answer: string, reward: number, error?: string }} Listed */
 /** @typedef {{ text: string, meets: boolean }} CheckedAnswer */
 /** @typedef {{ question: string, answer: string, reward: number, before: CheckedAnswer, after: CheckedAnswer }} Compared */
 
@@ -81,39 +82,81 @@ function submitOnEnter(field, form) {
   };
 }
 
+/** @param {{ answer: string, reward: number }} correction */
+function correctionText({ answer, reward }) {
+  return reward < 1 ? `${answer} (rated ${reward})` : answer;
+}
+
 /** @param {Compared[]} corrections */
 function beforeAndAfterTable(corrections) {
   const cell = (/** @type {CheckedAnswer} */ { text, meets }) =>
     el('div', { class: meets ? 'right' : 'wrong' }, folded(`${meets ? '✓' : '✗'} ${text}`));
-  const said = (/** @type {Compared} */ one) => (one.reward < 1 ? `${one.answer} (rated ${one.reward})` : one.answer);
-  const rows = corrections.map((one) => [folded(one.question), folded(said(one)), cell(one.before), cell(one.after)]);
+  const rows = corrections.map((one) => [folded(one.question), folded(correctionText(one)), cell(one.before), cell(one.after)]);
   return table(['Question', 'Correction', 'Before', 'After'], rows);
 }
 
 /**
- * Shows how many corrections a run has, with buttons to fine-tune on them and to undo the fine-tuning.
+ * Fills `root` with a run's corrections, each with a button that deletes it.
+ * @param {HTMLElement} root
+ * @param {ServedRun} run
+ * @param {string} [deleted] The ID of a correction to delete first.
+ */
+async function listCorrections(root, run, deleted) {
+  const row = (/** @type {Listed} */ one) => [
+    folded(one.question),
+    one.error ? el('div', { class: 'wrong' }, `line ${one.line}: ${one.error}`) : folded(correctionText(one)),
+    el('button', { onclick: () => listCorrections(root, run, one.id) }, 'Delete'),
+  ];
+  try {
+    if (deleted) await callApi(run, 'feedback/delete', { id: deleted });
+    const { data } = await (await callApi(run, 'feedback/list', {})).json();
+    root.replaceChildren(table(['Question', 'Correction', 'Action'], data.map(row)));
+  } catch (error) {
+    root.replaceChildren(el('div', { class: 'wrong' }, /** @type {Error} */ (error).message));
+  }
+}
+
+/**
+ * Builds the buttons that fine-tune on a run's corrections and undo that, and the list of the corrections.
+ * @param {ServedRun} run
+ */
+function improvePanel(run) {
+  const outcome = el('div', { role: 'status' });
+  const start = async (/** @type {boolean} */ undo) => {
+    buttons.forEach((button) => (button.disabled = true));
+    outcome.replaceChildren(undo ? '' : 'Fine-tuning on the corrections takes a few minutes. The current adapter is served meanwhile.');
+    try {
+      const { message, corrections } = await (await callApi(run, 'improve', { undo })).json();
+      outcome.replaceChildren(el('p', {}, message), beforeAndAfterTable(corrections));
+    } catch (error) {
+      outcome.replaceChildren(el('p', { class: 'wrong' }, /** @type {Error} */ (error).message));
+    }
+    buttons.forEach((button) => (button.disabled = false));
+  };
+  const buttons = [el('button', { onclick: () => start(false) }, 'Improve'), el('button', { onclick: () => start(true) }, 'Undo')];
+  const list = el('div');
+  const details = el('details', {}, el('summary', {}, 'List the corrections'), list);
+  details.ontoggle = () => details.open && listCorrections(list, run);
+  const state = el('span', { class: 'soft state', role: 'status' });
+  return [el('div', { class: 'controls' }, el('b'), buttons, state), details, outcome];
+}
+
+/**
+ * Shows how many corrections a run has, and what `tina improve` is doing or has done with them.
  * @param {ServedRun} run
  */
 function showImprove(run) {
   const root = /** @type {HTMLElement} */ (document.getElementById('improve'));
-  root.hidden = !run.api || !run.corrections;
+  root.hidden = !run.api || !(run.corrections || run.improvement);
   if (root.dataset.run !== run.name) {
     root.dataset.run = run.name;
-    const outcome = el('div', { role: 'status' });
-    const start = async (/** @type {boolean} */ undo) => {
-      buttons.forEach((button) => (button.disabled = true));
-      outcome.replaceChildren(undo ? '' : 'Fine-tuning on the corrections takes a few minutes. The current adapter is served meanwhile.');
-      try {
-        const { message, corrections } = await (await callApi(run, 'improve', { undo })).json();
-        outcome.replaceChildren(el('p', {}, message), beforeAndAfterTable(corrections));
-      } catch (error) {
-        outcome.replaceChildren(el('p', { class: 'wrong' }, /** @type {Error} */ (error).message));
-      }
-      buttons.forEach((button) => (button.disabled = false));
-    };
-    const buttons = [el('button', { onclick: () => start(false) }, 'Improve'), el('button', { onclick: () => start(true) }, 'Undo')];
-    root.replaceChildren(el('div', { class: 'controls' }, el('b'), buttons), outcome);
+    root.replaceChildren(...improvePanel(run));
   }
-  const count = /** @type {HTMLElement} */ (root.querySelector('b'));
-  count.textContent = `${run.corrections} correction${run.corrections === 1 ? '' : 's'}`;
+  const part = (/** @type {string} */ selector) => /** @type {HTMLElement} */ (root.querySelector(selector));
+  const count = `${run.corrections} correction${run.corrections === 1 ? '' : 's'}`;
+  if (part('b').textContent !== count && root.querySelector('details[open]')) listCorrections(part('details > div'), run);
+  part('b').textContent = count;
+  const state = run.improving ?? (run.improvement ? `${run.improvement} is in use` : '');
+  // Screen readers announce every change of a status, so an equal text isn't written again.
+  if (part('.state').textContent !== state) part('.state').textContent = state;
 }

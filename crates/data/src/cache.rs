@@ -4,12 +4,12 @@
 
 use std::{
     fs,
-    io::{self, Read as _, Write as _},
+    io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write as _},
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
-use tina_proto::version::{Sha256, hex, sha256};
+use tina_proto::version::{Sha256, hex};
 
 use super::{DataError, PromptRenderer, prompt_filter::PreparedPrompts, spec::Sources};
 use tina_config::RunConfig;
@@ -21,6 +21,10 @@ const VERSION: &str = "tina prompts 10\n";
 const MAX_CACHE_FILES: usize = 4;
 /// The minimum size of a dataset's files, in bytes, for its tokenized prompts to be cached.
 const MIN_CACHED_BYTES: u64 = 1 << 20;
+
+const CHECKSUM_BYTES: usize = 32;
+/// The position of the prompts in a cache file.
+const CONTENT: SeekFrom = SeekFrom::Start(CHECKSUM_BYTES as u64);
 
 /// A cache file, which holds a SHA-256 checksum followed by the prompts in MessagePack.
 #[derive(Debug)]
@@ -76,11 +80,8 @@ impl CacheFile {
         hash.update(format!("{VERSION}{settings:?}{}", renderer.identity()));
         for (name, path, _) in &files {
             let failed = |error| DataError::unreadable(name, error);
-            let mut content = fs::File::open(path).map_err(failed)?;
-            let mut buffer = vec![0; 1 << 20];
-            while let length @ 1.. = content.read(&mut buffer).map_err(failed)? {
-                hash.update(&buffer[..length]);
-            }
+            let content = fs::File::open(path).map_err(failed)?;
+            hash_all(&mut hash, content).map_err(failed)?;
         }
         let name = hex(&hash.finish()[..16]);
         Ok(Some(Self(cache_dir.join("problems").join(name))))
@@ -93,10 +94,14 @@ impl CacheFile {
 
     /// Returns the cached prompts, or `None` if the file is missing or corrupt.
     pub(super) fn read(&self) -> Option<PreparedPrompts> {
-        let content = fs::read(&self.0).ok()?;
-        let (digest, prepared) = content.split_first_chunk()?;
-        let is_whole = sha256(prepared) == *digest;
-        is_whole.then(|| rmp_serde::from_slice(prepared).ok())?
+        let mut file = fs::File::open(&self.0).ok()?;
+        let mut stored = [0; CHECKSUM_BYTES];
+        file.read_exact(&mut stored).ok()?;
+        if checksum(&file).ok()? != stored {
+            return None;
+        }
+        file.seek(CONTENT).ok()?;
+        rmp_serde::from_read(BufReader::new(file)).ok()
     }
 
     /// Stores the prompts. A failure is only logged, because it merely slows down the next command.
@@ -107,18 +112,12 @@ impl CacheFile {
     }
 
     fn try_write(&self, prepared: &PreparedPrompts) -> io::Result<()> {
-        let prepared = rmp_serde::to_vec(prepared).map_err(io::Error::other)?;
-        // MessagePack stores string lengths in 32 bits and would silently truncate longer ones.
-        u32::try_from(prepared.len()).map_err(io::Error::other)?;
         let folder = self.0.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder)?;
         // Write to a per-process temporary file and rename it, so that readers never see a partial
         // file.
         let fresh = self.0.with_extension(std::process::id().to_string());
-        let written = fs::File::create(&fresh).and_then(|mut file| {
-            file.write_all(&sha256(&prepared))?;
-            file.write_all(&prepared)
-        });
+        let written = write_with_checksum(&fresh, prepared);
         if let Err(error) = written.and_then(|()| fs::rename(&fresh, &self.0)) {
             let _ = fs::remove_file(&fresh);
             return Err(error);
@@ -134,4 +133,33 @@ impl CacheFile {
         all.drain(..old)
             .try_for_each(|(_, path)| fs::remove_file(path))
     }
+}
+
+/// Streams the prompts to a file, because a serialized copy in memory would double the peak.
+fn write_with_checksum(path: &Path, prepared: &PreparedPrompts) -> io::Result<()> {
+    let mut file = fs::File::create(path)?;
+    file.seek(CONTENT)?;
+    let mut writer = BufWriter::new(file);
+    rmp_serde::encode::write(&mut writer, prepared).map_err(io::Error::other)?;
+    let mut file = writer.into_inner()?;
+    // MessagePack stores string lengths in 32 bits and would silently truncate longer ones.
+    u32::try_from(file.stream_position()?).map_err(io::Error::other)?;
+    let checksum = checksum(&fs::File::open(path)?)?;
+    file.rewind()?;
+    file.write_all(&checksum)
+}
+
+fn checksum(mut file: &fs::File) -> io::Result<[u8; CHECKSUM_BYTES]> {
+    file.seek(CONTENT)?;
+    let mut hash = Sha256::default();
+    hash_all(&mut hash, file)?;
+    Ok(hash.finish())
+}
+
+fn hash_all(hash: &mut Sha256, mut input: impl Read) -> io::Result<()> {
+    let mut buffer = vec![0; 1 << 20];
+    while let length @ 1.. = input.read(&mut buffer)? {
+        hash.update(&buffer[..length]);
+    }
+    Ok(())
 }

@@ -6,7 +6,7 @@
 //!   row), `labelled_lines` (fastText), `label_folders` (a folder of texts per label) and `conll`
 //!   read the file formats. `text` decodes text, `object` and `backslashes` parse JSON leniently,
 //!   and [`rows`] looks up fields. `arithmetic` generates the built-in tasks.
-//!   `parallel` joins line-aligned files.
+//!   `parallel` joins line-aligned files, and `line_limit` refuses endless lines.
 //! - [`Fields`] detects the question and answer fields, and [`Parts`] detects context fields.
 //!   `conversation` parses multi-turn prompts, `markup` parses prompts that already contain chat
 //!   markup, and `choices` handles multiple choice.
@@ -52,6 +52,7 @@ pub mod instruction;
 mod json;
 mod label_folders;
 mod labelled_lines;
+mod line_limit;
 pub mod looks;
 mod markup;
 mod migration;
@@ -63,6 +64,7 @@ mod packed;
 mod parallel;
 mod parquet;
 mod parts;
+mod progress;
 mod prompt_filter;
 mod question_template;
 mod references;
@@ -97,6 +99,7 @@ pub use label_folders::LabelledFile;
 pub use migration::ReaderVersion;
 pub use object::{object, object_of_line};
 pub use parts::Parts;
+pub use progress::{ProgressCallback, ReadProgress};
 pub use question_template::QuestionTemplate;
 pub use references::{ReferenceKind, ReferenceReport, UnverifiableReference};
 pub use render::{PromptRenderer, TEMPLATE_TIME};
@@ -106,7 +109,7 @@ pub use set::{Dataset, Prompt};
 pub use sft::{SftExample, SftSchedule, answer_tokens, sft_schedule};
 pub use source::{Source, SourceFile};
 pub use spec::{read_for_evaluation, scores_by_program};
-pub use stream::{SourceExamples, read_examples};
+pub use stream::{SourceExamples, read_examples, stream_examples};
 pub use target::tokens;
 pub use template::PromptTemplate;
 pub use text::{Text, WINDOWS_NOTE, is_blank, utf8, utf8_noting};

@@ -5,7 +5,7 @@
 
 use tina_config::RunConfig;
 
-use super::{DataError, Dataset, PromptRenderer, prompt_filter::ProgressCallback};
+use super::{DataError, Dataset, ProgressCallback, PromptRenderer};
 
 /// A version of the conversion from rows to prompts. Add a version whenever a release produces
 /// different prompts from the same rows.

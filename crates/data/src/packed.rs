@@ -40,8 +40,8 @@ struct SharedPrefixes {
     whole: (usize, usize),
 }
 
-/// The minimum length of a common prefix, in tokens or bytes, for it to be stored only once.
-/// Shorter prefixes would save too little memory.
+/// A long item that shares fewer tokens or bytes than this with the last whole item is stored whole
+/// itself, because it may start a series with another long prefix, such as other tools.
 const MIN_SHARED_PREFIX: usize = 128;
 
 impl SharedPrefixes {
@@ -49,7 +49,8 @@ impl SharedPrefixes {
     /// length of its common prefix with the most recent item that was stored in full. Returns the
     /// number of leading elements that the caller doesn't need to store.
     fn push(&mut self, begin: usize, length: usize, same: usize) -> usize {
-        let shared = if same < MIN_SHARED_PREFIX { 0 } else { same };
+        let starts_series = same < MIN_SHARED_PREFIX && length >= MIN_SHARED_PREFIX;
+        let shared = if starts_series { 0 } else { same };
         if shared == 0 {
             self.whole = (begin, begin + length);
         }

@@ -5,14 +5,14 @@ use std::{
     collections::{HashMap, HashSet},
     hash::{DefaultHasher, Hash as _, Hasher as _},
     ops::RangeInclusive,
-    time::{Duration, Instant},
 };
 
 use rayon::prelude::*;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DataError, Example, Prompt, PromptRenderer, SourceReport, cache, near_duplicates,
+    DataError, Example, ProgressCallback, Prompt, PromptRenderer, ReadProgress, SourceReport,
+    cache, near_duplicates,
     packed::PackedPrompts,
     spec::{SourceSpec, Sources},
     stream::stream_examples,
@@ -20,16 +20,11 @@ use super::{
 use tina_config::{BadRows, RunConfig};
 use tina_task::TaskName;
 
-/// Interval between progress messages.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of oversized prompts that are reported individually. All of them are counted.
+/// Maximum number of oversized prompts, and of oversized answers, that are reported individually. All of them are counted.
 const MAX_REPORTED: usize = 5;
 /// The minimum number of prompts for a tokenized dataset to be cached. Smaller datasets load
 /// quickly anyway.
 const MIN_CACHED_PROMPTS: usize = 50_000;
-
-/// A callback for messages about loading progress and skipped examples.
-pub(super) type ProgressCallback<'a> = dyn Fn(String) + Sync + 'a;
 
 /// The tokenized prompts and the report of each source.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -169,14 +164,10 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
     /// counted in the report.
     fn read(&mut self, spec: &SourceSpec, number: usize) -> Result<SourcePrompts, DataError> {
         let bad_rows = self.bad_rows;
-        let (mut prompts, mut seen, mut noted) = (Vec::new(), 0, Instant::now());
+        let (mut prompts, mut progress) = (Vec::new(), ReadProgress::new(&spec.source, self.note));
         let mut take = |examples: Vec<Example>, report: &mut SourceReport| {
-            seen += examples.len();
             prompts.extend(self.take(spec, number, &examples, report)?);
-            if noted.elapsed() >= PROGRESS_INTERVAL {
-                (self.note)(format!("reading {}: {seen} examples so far", spec.source));
-                noted = Instant::now();
-            }
+            progress.add(examples.len());
             Ok(())
         };
         let read = stream_examples(&spec.source, &spec.format, bad_rows, &mut take)?;
@@ -197,11 +188,22 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         let mut distinct = self.distinct(spec, number, examples, report);
         if self.max_target_tokens > 0 {
             let (renderer, limit) = (self.renderer, self.max_target_tokens);
-            let count = distinct.len();
             let fits =
                 |(example, _): &(&Example, u64)| renderer.target_fits(&example.answer, limit);
-            distinct = distinct.into_par_iter().filter(fits).collect();
-            report.target_too_long += count - distinct.len();
+            let too_long: Vec<(&Example, u64)>;
+            (distinct, too_long) = distinct.into_par_iter().partition(fits);
+            for (example, _) in too_long {
+                report.target_too_long += 1;
+                if report.target_too_long <= MAX_REPORTED {
+                    (self.note)(format!(
+                        "skipped: the answer of example {} of {} has {} bytes, more than the {limit} tokens of \
+                         data.max_target_tokens",
+                        example.id,
+                        spec.source,
+                        example.answer.text().len()
+                    ));
+                }
+            }
         }
         self.render(spec, distinct, report)
     }

@@ -19,13 +19,13 @@ use tina_proto::version::{Sha256, hex};
 use tina_reward::{CommaStyle, ReferenceAnswer};
 
 use super::{
-    DataError, DataReport, Example, PromptRenderer, ReaderVersion, SourceReport,
+    DataError, DataReport, Example, ProgressCallback, PromptRenderer, ReaderVersion, SourceReport,
     mixture::Mixture,
     near_duplicates,
     packed::PackedPrompts,
-    prompt_filter::{PreparedPrompts, ProgressCallback},
-    read_examples,
+    prompt_filter::PreparedPrompts,
     spec::{SourceSpec, Sources},
+    stream_examples,
 };
 use tina_config::{BadRows, RunConfig, Shares};
 
@@ -328,14 +328,23 @@ impl Dataset {
                 .prefix
                 .as_ref()
                 .map_or(String::new(), |name| format!("{name}/"));
-            for example in read_examples(&spec.source, &spec.format, BadRows::Skip)?.examples {
-                if ids.contains(&*format!("{prefix}{}", example.id)) {
-                    let text = renderer.render_as(&example, spec.system.as_deref())?.text;
-                    by_text
-                        .entry(text)
-                        .or_insert((example, spec.system.clone()));
+            let mut keep_held_out = |examples: Vec<Example>, _: &mut SourceReport| {
+                for example in examples {
+                    if ids.contains(&*format!("{prefix}{}", example.id)) {
+                        let text = renderer.render_as(&example, spec.system.as_deref())?.text;
+                        by_text
+                            .entry(text)
+                            .or_insert((example, spec.system.clone()));
+                    }
                 }
-            }
+                Ok(())
+            };
+            stream_examples(
+                &spec.source,
+                &spec.format,
+                BadRows::Skip,
+                &mut keep_held_out,
+            )?;
         }
         let found: Option<_> = prompts
             .iter()

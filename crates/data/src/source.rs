@@ -18,6 +18,7 @@ use tina_hub::DatasetFile;
 
 use super::{
     DataError, LabelledFile, ReaderVersion, arithmetic, conll, csv, folder, json, labelled_lines,
+    line_limit::LineLimit,
     parallel, parquet,
     rows::Rows,
     text::{unicode, utf8_noting},
@@ -275,6 +276,7 @@ impl SourceFile {
             } else {
                 Box::new(MultiGzDecoder::new(file))
             };
+            let file = LineLimit::new(file);
             if how.version < ReaderVersion::WithParts {
                 return unicode(file);
             }

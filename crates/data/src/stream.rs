@@ -60,7 +60,7 @@ pub fn read_examples(
 type ExampleSink<'a> = dyn FnMut(Vec<Example>, &mut SourceReport) -> Result<(), DataError> + 'a;
 
 /// Like [`read_examples`], but passes the examples to `take` in batches instead of returning them.
-pub(super) fn stream_examples(
+pub fn stream_examples(
     source: &Source,
     format: &RowFormat,
     bad_rows: BadRows,

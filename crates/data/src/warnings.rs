@@ -27,6 +27,8 @@ const MAX_LONE: usize = 2;
 const MAX_NON_NUMERIC: usize = 5;
 /// Non-numeric answers are reported only if at least this percentage of the answers are numbers.
 const MIN_NUMERIC_PERCENT: usize = 90;
+/// The length in bytes up to which a warning quotes a whole answer.
+const MAX_QUOTED: usize = 500;
 
 /// Counts how often each reference answer occurs. Counting stops when there are too many distinct
 /// answers for a classification dataset.
@@ -136,7 +138,8 @@ pub(super) fn for_source(
         return warnings;
     }
     warnings.extend(labels.only().map(|only| {
-        format!("all examples have the same answer, {only:?}; to use another column: tina init {source:?} --answer NAME")
+        let only = abbreviated(only);
+        format!("all examples have the same answer, {only}; to use another column: tina init {source:?} --answer NAME")
     }));
     // Skip the warning about rare labels for function-calling data, where it is normal for an
     // answer to occur in only one row.
@@ -157,7 +160,7 @@ fn answer_warnings(labels: &LabelCounts, field: &str, filters: &[Filter]) -> Vec
     let non_numeric = labels.among_numbers();
     if let Some(first) = non_numeric.first() {
         let answers: Vec<&str> = non_numeric.iter().map(|one| one.answer.as_str()).collect();
-        let shown: Vec<String> = answers.iter().map(|answer| quoted(answer)).collect();
+        let shown: Vec<String> = answers.iter().map(|answer| abbreviated(answer)).collect();
         let count: usize = non_numeric.iter().map(|one| one.count).sum();
         warnings.push(format!(
             "the answers are numbers, except for {} in {count} of {} examples, such as example {}; if that is a \
@@ -175,7 +178,7 @@ fn answer_warnings(labels: &LabelCounts, field: &str, filters: &[Filter]) -> Vec
         warnings.push(format!(
             "only example {} has the answer {}; if that is a mistake, {} leaves it out",
             lone.first_id,
-            quoted(&lone.answer),
+            abbreviated(&lone.answer),
             exclusion_flag(field, &[&lone.answer], filters)
         ));
     }
@@ -183,14 +186,26 @@ fn answer_warnings(labels: &LabelCounts, field: &str, filters: &[Filter]) -> Vec
 }
 
 /// Returns the flag, quoted for a shell, that filters out these answers. It repeats the current
-/// filters, because `--set` replaces the whole list.
+/// filters, because `--set` replaces the whole list. Very long answers don't fit in a flag.
 fn exclusion_flag(field: &str, answers: &[&str], filters: &[Filter]) -> String {
+    if answers.iter().any(|answer| answer.len() > MAX_QUOTED) {
+        return "data.max_target_tokens".to_owned();
+    }
     let mut list: Vec<String> = filters.iter().map(|filter| quoted(filter.text())).collect();
     for answer in answers {
         list.push(quoted(&format!("{field} != {}", quoted(answer))));
     }
     let list = list.join(", ").replace('\'', r"'\''");
     format!("--set 'data.filter=[{list}]'")
+}
+
+/// Quotes an answer, or only its start if it is long.
+fn abbreviated(answer: &str) -> String {
+    if answer.len() <= MAX_QUOTED {
+        return quoted(answer);
+    }
+    let start: String = answer.chars().take(60).collect();
+    format!("{}... ({} bytes)", quoted(&start), answer.len())
 }
 
 /// Returns a string literal that is valid in both JSON and TOML. Only TOML forbids a literal DEL.

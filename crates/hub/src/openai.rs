@@ -2,14 +2,17 @@
 
 use std::{
     env, fmt,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread,
     time::{Duration, Instant},
 };
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tracing::warn;
+use tracing::{debug, warn};
 use ureq::{Agent, http::Uri};
 
 use crate::{
@@ -23,6 +26,10 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// The minimum time between two warnings about retries.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of characters of a malformed response that its error message shows.
+const SHOWN_OF_RESPONSE: usize = 100;
 
 /// HTTP 402, Payment Required.
 const NO_CREDIT: u16 = 402;
@@ -63,6 +70,11 @@ impl ServerError {
             || matches!(source, ureq::Error::Io(error) if timed_out(error))
     }
 
+    /// Whether the server has answered, but not in the API's format.
+    pub fn is_malformed(&self) -> bool {
+        matches!(self.0, HubError::BadResponse { .. })
+    }
+
     /// Whether the account is out of credit, so that all further requests will fail.
     pub fn lacks_credit(&self) -> bool {
         self.status() == Some(NO_CREDIT)
@@ -87,6 +99,8 @@ pub struct OpenAiServer {
     pause: Duration,
     /// Which of [`OPTIONAL_FIELDS`] the server has rejected.
     refuses: [AtomicBool; OPTIONAL_FIELDS.len()],
+    /// When the user was last warned about a retry.
+    warned: Mutex<Option<Instant>>,
 }
 
 impl fmt::Display for OpenAiServer {
@@ -133,6 +147,7 @@ impl OpenAiServer {
             timeout: DEFAULT_TIMEOUT,
             pause: INITIAL_BACKOFF,
             refuses: Default::default(),
+            warned: Mutex::default(),
         })
     }
 
@@ -193,10 +208,22 @@ impl OpenAiServer {
             if began.elapsed() + wait >= self.timeout {
                 return Err(error.into());
             }
-            warn!(%error, "retrying in {wait:?}");
+            self.report_retry(&error, wait);
             thread::sleep(wait);
             pause = MAX_BACKOFF.min(2 * pause);
         }
+    }
+
+    /// Warns about a retry, unless it has done so recently. A rate limit makes all concurrent
+    /// requests fail in the same way.
+    fn report_retry(&self, error: &HubError, wait: Duration) {
+        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned.is_some_and(|warned| warned.elapsed() < WARNING_INTERVAL) {
+            debug!("{error}; retrying in {wait:?}");
+            return;
+        }
+        *warned = Some(Instant::now());
+        warn!("{error}; retrying in {wait:?}");
     }
 
     fn post(&self, url: &str, body: &str) -> Result<Value, HubError> {
@@ -208,12 +235,16 @@ impl OpenAiServer {
         let response = request.send(body);
         let response = response.map_err(|error| HubError::new(url, error))?;
         let (status, retry_after) = (response.status(), retry_after(response.headers()));
-        let value: Result<Value, _> = serde_json::from_str(&body_text(url, response)?);
+        let text = body_text(url, response)?;
+        let value: Result<Value, _> = serde_json::from_str(&text);
         if !status.is_success() {
             let body = value.unwrap_or_default();
             return Err(status_error(url, status.as_u16(), &body, retry_after));
         }
-        let value = value.map_err(|error| HubError::bad_response(url, error))?;
+        let value = value.map_err(|error| {
+            let start: String = text.trim().chars().take(SHOWN_OF_RESPONSE).collect();
+            HubError::bad_response(url, format!("not JSON ({error}); it begins {start:?}"))
+        })?;
         // A gateway sends status 200 before its provider replies, so it reports later failures in
         // the body.
         let choice = &value["choices"][0];

@@ -1,5 +1,5 @@
-//! A run's adapters on disk, in PEFT's format: `adapters/000010/` for each kept step, `improved-1/` for each
-//! result of `tina improve`, and the links `latest` and `best`.
+//! A run's adapters on disk, in PEFT's format: `adapters/000010/` for each kept step, and the links
+//! `latest` and `best`.
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +13,10 @@ use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
 use tina_net::platform::BlockingWorker;
 use tokio::sync::{mpsc::UnboundedSender, oneshot};
 
-use crate::atomic::{recover_folders, replace_folder};
+use crate::{
+    atomic::{recover_folders, replace_folder},
+    improvement::current_improvement,
+};
 
 /// The retention policy for saved adapters. The best adapter is always kept.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +45,9 @@ pub enum AdapterChange {
     /// Removes the adapters of all steps after the first field. The second field is the remaining
     /// step with the best evaluation.
     RollBack(u64, Option<u64>),
+    /// Lets `latest` and `best` follow the run's own steps again. Until this change, they keep
+    /// pointing to the adapter of `tina improve` that they pointed to at the start.
+    LeaveImprovement,
     /// Requests a notification once all earlier changes are on disk.
     Flush(oneshot::Sender<()>),
 }
@@ -67,6 +73,7 @@ impl AdapterDir {
         fs::create_dir_all(&folder)?;
         recover_folders(&folder)?;
         let mut writer = AdapterWriter {
+            keeps_improvement: current_improvement(&folder).is_some(),
             folder,
             peft_config,
             keep,
@@ -108,6 +115,7 @@ struct AdapterWriter {
     peft_config: String,
     keep: RetentionPolicy,
     best: Option<u64>,
+    keeps_improvement: bool,
 }
 
 fn name(step: u64) -> String {
@@ -121,37 +129,54 @@ impl AdapterWriter {
                 let config = self.peft_config.as_bytes();
                 let files = [(ADAPTER_WEIGHTS, &*bytes), (ADAPTER_CONFIG, config)];
                 replace_folder(&self.folder.join(name(step)), &files)?;
-                point(&self.folder, "latest", &name(step))?;
+                self.point("latest", step)?;
                 if self.best.is_none() {
-                    point(&self.folder, "best", &name(step))?;
+                    self.point("best", step)?;
                 }
             }
             AdapterChange::SetBest(step) => {
                 if self.folder.join(name(step)).is_dir() {
                     self.best = Some(step);
-                    point(&self.folder, "best", &name(step))?;
+                    self.point("best", step)?;
                 }
+            }
+            AdapterChange::LeaveImprovement => {
+                self.keeps_improvement = false;
+                self.point_to_saved(self.best)?;
             }
             AdapterChange::Flush(done) => {
                 let _ = done.send(()); // The receiver may have stopped waiting.
             }
             AdapterChange::RollBack(step, best) => {
-                let mut saved = self.saved_steps()?;
-                for undone in saved.split_off(&(step + 1)) {
+                for undone in self.saved_steps()?.split_off(&(step + 1)) {
                     fs::remove_dir_all(self.folder.join(name(undone)))?;
                 }
-                self.best = best.filter(|best| saved.contains(best));
-                // If no adapter is left, the links are set when the next one is saved.
-                if let Some(&latest) = saved.last() {
-                    point(&self.folder, "latest", &name(latest))?;
-                    point(&self.folder, "best", &name(self.best.unwrap_or(latest)))?;
-                }
+                self.point_to_saved(best)?;
             }
         }
         for stale in self.keep.stale(&self.saved_steps()?, self.best) {
             fs::remove_dir_all(self.folder.join(name(stale)))?;
         }
         Ok(())
+    }
+
+    /// Points `latest` to the newest saved step, and `best` to the step `best` if that is saved.
+    fn point_to_saved(&mut self, best: Option<u64>) -> io::Result<()> {
+        let saved = self.saved_steps()?;
+        self.best = best.filter(|best| saved.contains(best));
+        // If no adapter is left, the links are set when the next one is saved.
+        if let Some(&latest) = saved.last() {
+            self.point("latest", latest)?;
+            self.point("best", self.best.unwrap_or(latest))?;
+        }
+        Ok(())
+    }
+
+    fn point(&self, link: &str, step: u64) -> io::Result<()> {
+        if self.keeps_improvement {
+            return Ok(());
+        }
+        point(&self.folder, link, &name(step))
     }
 
     fn saved_steps(&self) -> io::Result<BTreeSet<u64>> {
@@ -167,57 +192,8 @@ impl AdapterWriter {
     }
 }
 
-/// The symlinks that `tina improve` updates, in this order. `tina serve` uses `latest` by default.
-const LINKS: [&str; 2] = ["best", "latest"];
-/// The file in which `tina improve` records where the `best` and `latest` symlinks pointed before,
-/// one target per line, so that the change can be undone.
-const REPLACED: &str = "replaced.txt";
-
-/// Saves these files as adapter `improved-N`, points `best` and `latest` to it, and returns its
-/// name. Names are never reused, because servers cache adapters by directory.
-pub fn adopt_improvement(folder: &Path, files: &[(&str, &[u8])]) -> io::Result<String> {
-    let mut names = (1..).map(|number| format!("improved-{number}"));
-    let name = names
-        .find(|name| !folder.join(name).exists())
-        .unwrap_or_default();
-    let mut replaced = String::new();
-    for link in LINKS {
-        replaced += &format!("{}\n", fs::read_link(folder.join(link))?.display());
-    }
-    let files = [files, &[(REPLACED, replaced.as_bytes())]].concat();
-    replace_folder(&folder.join(&name), &files)?;
-    for link in LINKS {
-        point(folder, link, &name)?;
-    }
-    Ok(name)
-}
-
-/// Undoes the last `tina improve` by pointing the `best` and `latest` symlinks back to their
-/// previous adapters. Returns the name of the restored best adapter.
-pub fn undo_improvement(folder: &Path) -> io::Result<String> {
-    let replaced = match fs::read_to_string(folder.join("best").join(REPLACED)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(io::Error::other(
-                "there is nothing to undo: the best adapter is one of the run's own steps",
-            ));
-        }
-        replaced => replaced?,
-    };
-    let names: Vec<&str> = replaced.lines().collect();
-    if let Some(gone) = names.iter().find(|name| !folder.join(name).is_dir()) {
-        return Err(io::Error::other(format!(
-            "the improvement can't be undone, because the previous adapter {gone} has been deleted"
-        )));
-    }
-    // The undo information is found through `best`, so update that link last.
-    for (link, name) in LINKS.iter().zip(&names).rev() {
-        point(folder, link, name)?;
-    }
-    Ok(names.first().copied().unwrap_or_default().to_owned())
-}
-
 /// Atomically points the symlink `link` to the adapter with this name.
-fn point(folder: &Path, link: &str, name: &str) -> io::Result<()> {
+pub(crate) fn point(folder: &Path, link: &str, name: &str) -> io::Result<()> {
     let fresh = folder.join(format!(".{link}.new"));
     if fresh.symlink_metadata().is_ok() {
         fs::remove_file(&fresh)?;

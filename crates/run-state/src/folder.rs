@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File, TryLockError},
-    io::{self, Read as _, Seek as _, SeekFrom},
+    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
     path::{Path, PathBuf},
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -97,25 +97,42 @@ impl From<JournalError> for FolderError {
     }
 }
 
-/// Locks a run directory against other coordinators until the returned file is closed.
-pub fn lock(run_dir: &Path) -> Result<File, FolderError> {
-    let path = run_dir.join(LOCK);
-    let locked = File::create(&path).map_err(TryLockError::Error);
-    match locked.and_then(|lock| lock.try_lock().map(|()| lock)) {
-        Ok(lock) => Ok(lock),
-        Err(TryLockError::WouldBlock) => Err(FolderError(format!(
-            "{} is in use by another coordinator",
-            run_dir.display()
-        ))),
-        Err(TryLockError::Error(source)) => Err(FolderError::file(&path, &source)),
-    }
+/// The kind of process that holds the lock of a run directory.
+#[derive(Clone, Copy, Debug)]
+pub enum LockHolder {
+    Coordinator,
+    Improve,
 }
 
-/// Counts the rows in a run's corrections file.
-pub fn count_corrections(run_dir: &Path) -> usize {
-    let bytes = fs::read(run_dir.join(CORRECTIONS_FILE)).unwrap_or_default();
-    let lines = bytes.split(|byte| *byte == b'\n');
-    lines.filter(|line| line.contains(&b'{')).count()
+/// What `tina improve` writes to the lock file. A coordinator leaves the file empty.
+const IMPROVE_MARK: &[u8] = b"improve\n";
+
+/// Locks a run directory against other writers until the returned file is closed.
+pub fn lock(run_dir: &Path, holder: LockHolder) -> Result<File, FolderError> {
+    let path = run_dir.join(LOCK);
+    let failed = |source| FolderError::file(&path, &source);
+    // The file is only emptied once it is locked, because it names the current holder.
+    let file = File::options().create(true).append(true).open(&path);
+    let mut file = file.map_err(failed)?;
+    match file.try_lock() {
+        Ok(()) => file.set_len(0).map_err(failed)?,
+        Err(TryLockError::WouldBlock) => {
+            let other = if fs::read(&path).is_ok_and(|mark| mark == IMPROVE_MARK) {
+                "`tina improve`; wait until that has ended"
+            } else if matches!(holder, LockHolder::Improve) {
+                "a coordinator; wait until its run has ended, or stop it"
+            } else {
+                "another coordinator"
+            };
+            let run_dir = run_dir.display();
+            return Err(FolderError(format!("{run_dir} is in use by {other}")));
+        }
+        Err(TryLockError::Error(source)) => return Err(failed(source)),
+    }
+    if matches!(holder, LockHolder::Improve) {
+        file.write_all(IMPROVE_MARK).map_err(failed)?;
+    }
+    Ok(file)
 }
 
 /// Reads the last `most` bytes of a log, dropping a partial first line.
@@ -158,7 +175,7 @@ impl RunFolder {
         let path = fs::create_dir_all(&path_as_set).and_then(|()| path_as_set.canonicalize());
         let path = path.map_err(|source| FolderError::file(&path_as_set, &source))?;
         let folder = Self {
-            _lock: lock(&path)?,
+            _lock: lock(&path, LockHolder::Coordinator)?,
             path,
             name: config.run.name.clone(),
         };

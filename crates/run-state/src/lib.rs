@@ -6,6 +6,8 @@
 //!   [`journal::JournalReader`] reads it.
 //! - [`adapters`] stores adapters on disk, and [`atomic`] replaces files and directories
 //!   atomically.
+//! - [`corrections`] counts the user's feedback, and [`improvement`] stores what `tina improve`
+//!   makes of it.
 //! - [`Completion`] is a scored rollout, and `ids` identifies steps, groups and samples.
 //!   [`Comparison`] aggregates rewards for comparison within a group.
 //! - [`summary`] summarizes steps and evaluations, and [`notes`] diagnoses training problems.
@@ -18,8 +20,10 @@ pub mod answers;
 pub mod atomic;
 mod comparison;
 mod completion;
+pub mod corrections;
 pub mod folder;
 mod ids;
+pub mod improvement;
 pub mod journal;
 pub mod messages;
 pub mod notes;

@@ -7,7 +7,8 @@ use tina_config::RunConfig;
 use tina_proto::v1;
 
 use crate::{
-    folder::JOURNAL_FILE,
+    folder::{ADAPTERS, JOURNAL_FILE},
+    improvement::current_improvement,
     journal::{Counters, JournalError, JournalReader},
     messages,
     notes::notes,
@@ -123,6 +124,7 @@ pub fn status_of_ended_run(
         message: message.to_owned(),
         error: failure.unwrap_or_default(),
         warnings: messages::warnings(run_dir),
+        improvement: current_improvement(&run_dir.join(ADAPTERS)).unwrap_or_default(),
         ..v1::RunStatus::default()
     };
     let report = complete_report(report, config, &counters, tail, evals);

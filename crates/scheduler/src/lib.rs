@@ -231,7 +231,8 @@ impl Scheduler {
             return;
         }
         self.waits_until = self.now;
-        if self.policy.is_none() {
+        // Nobody waits for anybody else during a pause.
+        if self.policy.is_none() || self.paused && self.is_between_rounds() {
             return;
         }
         if self.learner.as_ref().is_some_and(Learner::is_idle) {

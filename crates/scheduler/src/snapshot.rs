@@ -120,7 +120,7 @@ impl Scheduler {
     }
 
     /// The most important message for the user. It is empty if all is well.
-    fn message(&self) -> String {
+    pub(crate) fn message(&self) -> String {
         if self.over.is_some() {
             String::new()
         } else if let Some(missing) = self.missing() {
@@ -128,7 +128,7 @@ impl Scheduler {
         } else if self.stop_after.is_some() {
             "finishing this step, then stopping".into()
         } else if self.paused && self.is_between_rounds() {
-            "paused".into()
+            "`tina control resume` continues the run".into()
         } else if self.paused {
             "pausing after this step".into()
         } else if self.is_catching_up() {

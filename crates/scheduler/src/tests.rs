@@ -566,6 +566,27 @@ fn a_pause_holds_the_next_step_and_not_this_one() {
 }
 
 #[test]
+fn a_pause_is_not_counted_as_waiting_and_is_named_once() {
+    let mut bench = Bench::with_workers(&[8]);
+    bench.send(Event::Pause);
+    bench.samples_are_done();
+    bench.step_is_learned(1);
+    bench.loads(0, version(1), &[-1.0, -2.0]);
+    let before = bench.scheduler.waits();
+    bench.beats(5, &[0], |_| 0);
+    assert_eq!(bench.scheduler.phase(), v1::Phase::Paused);
+    assert_eq!(bench.scheduler.waits(), before);
+    assert_eq!(
+        bench.scheduler.message(),
+        "`tina control resume` continues the run"
+    );
+
+    bench.send(Event::Resume);
+    bench.beats(5, &[0], |second| second);
+    assert!(bench.scheduler.waits().0 > before.0);
+}
+
+#[test]
 fn a_run_without_workers_in_mid_step_ends_after_the_start_timeout_and_not_before() {
     let mut bench = Bench::with_workers(&[8]);
     let lost = |stream| Event::Lost(stream, "gone".into());

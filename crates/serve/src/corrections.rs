@@ -1,15 +1,9 @@
-//! Human feedback on a model's answers. A run stores corrections in a JSONL dataset, on which `tina
-//! improve` trains.
-
-use std::{
-    fs::{self, File},
-    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
-    path::Path,
-};
+//! Human feedback on a model's answers, on which `tina improve` trains.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tina_data::{QuestionTemplate, ToolList};
+use tina_data::{QuestionTemplate, ToolList, answer_tokens};
+use tina_model::TextModel;
 use tina_reward::calls::ExpectedCall;
 
 use crate::{ChatFormat, UserPromptTemplate, messages, request::Fields};
@@ -67,41 +61,43 @@ impl Correction {
     pub fn is_correct(&self) -> bool {
         self.reward >= 1.0
     }
+
+    /// Returns the tokens of the prompt and of the answer, as they are trained on.
+    ///
+    /// # Errors
+    /// Fails if they can't be trained on, for example because they exceed the model's context.
+    pub fn tokens(&self, model: &TextModel) -> Result<[Vec<u32>; 2], String> {
+        let (tokenizer, context) = (&model.tokenizer, model.config.max_positions);
+        let too_long = |length: String| {
+            format!(
+                "the correction has {length} tokens, but the model's context length is {context}; shorten it"
+            )
+        };
+        for text in [&self.prompt, &self.answer] {
+            if let Some(estimate) = tokenizer.tokens_beyond(text, context) {
+                return Err(too_long(format!("about {estimate}")));
+            }
+        }
+        let prompt = match model.chat {
+            Some(_) => tokenizer.encode(&self.prompt),
+            None => tokenizer.encode_document(&self.prompt),
+        };
+        let prompt = prompt.map_err(|error| error.to_string())?;
+        if prompt.is_empty() {
+            return Err("the prompt is empty".to_owned());
+        }
+        let answer = answer_tokens(model, &self.answer, &self.prompt);
+        let answer = answer.map_err(|error| error.to_string())?;
+        let length = prompt.len() + answer.len();
+        if length > context {
+            return Err(too_long(length.to_string()));
+        }
+        Ok([prompt, answer])
+    }
 }
 
 impl CorrectionFormat<'_> {
-    /// Reads a corrections file. A later row replaces an earlier row for the same prompt if both
-    /// have the same answer or both are reference answers.
-    ///
-    /// # Errors
-    /// Fails if the file can't be read or a row is invalid. The error gives the line number.
-    pub fn read(self, path: &Path) -> Result<Vec<Correction>, String> {
-        let mut text = String::new();
-        let read = File::open(path).and_then(tina_data::utf8);
-        read.and_then(|mut file| file.read_to_string(&mut text))
-            .map_err(|error| format!("{}: {error}", path.display()))?;
-        let mut all: Vec<Correction> = Vec::new();
-        for (line, text) in (1..)
-            .zip(text.lines())
-            .filter(|(_, text)| !text.trim().is_empty())
-        {
-            let row =
-                serde_json::from_str::<CorrectionRow>(text).map_err(|error| error.to_string());
-            let new = row.and_then(|row| self.check(&row)).map_err(|message| {
-                format!(
-                    "{}, line {line}: {message}; fix or delete this line",
-                    path.display()
-                )
-            })?;
-            all.retain(|old| {
-                old.prompt != new.prompt
-                    || !(old.answer == new.answer || old.is_correct() && new.is_correct())
-            });
-            all.push(new);
-        }
-        Ok(all)
-    }
-
+    /// Converts a row to a correction. It fails for every row that `tina improve` can't train on.
     pub(crate) fn check(self, row: &CorrectionRow) -> Result<Correction, String> {
         let (answer, reward) = match (&row.answer, &row.rated, row.reward) {
             (Some(answer), ..) => (self.reference_answer(row, answer)?, 1.0),
@@ -118,7 +114,7 @@ impl CorrectionFormat<'_> {
         let last = row.messages.as_ref().and_then(|messages| messages.last());
         let last =
             last.and_then(|message| messages::content_text(&message["content"], "content").ok());
-        Ok(Correction {
+        let correction = Correction {
             question: row
                 .question
                 .clone()
@@ -128,7 +124,9 @@ impl CorrectionFormat<'_> {
             prompt: self.prompt(row)?,
             answer,
             reward,
-        })
+        };
+        correction.tokens(&self.format.text)?;
+        Ok(correction)
     }
 
     /// Returns the reference answer as text. Tool calls must match the tool definitions.
@@ -217,21 +215,4 @@ fn text_of(answer: &Value) -> String {
     answer
         .as_str()
         .map_or_else(|| answer.to_string(), |text| text.trim().to_owned())
-}
-
-/// Appends a line to a file. If the file doesn't end with a newline, for example after manual
-/// editing, a newline is added first.
-pub(crate) fn append(path: &Path, line: &str) -> io::Result<()> {
-    let mut file = fs::OpenOptions::new()
-        .create(true)
-        .read(true)
-        .append(true)
-        .open(path)?;
-    let mut last = [b'\n'];
-    if file.seek(SeekFrom::End(-1)).is_ok() {
-        file.read_exact(&mut last)?;
-    }
-    let before = if last == *b"\n" { "" } else { "\n" };
-    file.write_all(format!("{before}{line}\n").as_bytes())?;
-    file.sync_data()
 }

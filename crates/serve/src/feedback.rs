@@ -1,11 +1,11 @@
-//! `POST /v1/feedback` adds a correction to a run, and `POST /v1/improve` runs `tina improve` to
-//! fine-tune on the corrections.
+//! The routes under `/v1/feedback` add, list and delete a run's corrections, and `POST /v1/improve`
+//! runs `tina improve` to fine-tune on them.
 
 use std::{
     collections::VecDeque,
     ffi::OsString,
     fs::File,
-    io::{BufRead as _, BufReader},
+    io::{self, BufRead as _, BufReader},
     path::PathBuf,
     process::Command,
     sync::{Mutex, PoisonError},
@@ -14,19 +14,25 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tina_data::QuestionTemplate;
-use tina_reward::calls::ExpectedCall;
-use tina_run_state::folder::{CONVERSATIONS_FILE, CORRECTIONS_FILE, count_corrections};
+use tina_reward::calls::{ExpectedCall, display_reference};
+use tina_run_state::{
+    corrections::count_corrections,
+    folder::{CONVERSATIONS_FILE, CORRECTIONS_FILE},
+};
 
 use crate::{
     ApiError, ServedModel,
     choice::Choice,
-    corrections::{CorrectionFormat, CorrectionRow, append},
+    corrections::CorrectionFormat,
+    corrections_file::{CorrectionsFile, Entry, append},
     reply::Reply,
     request::Fields,
 };
 
 /// The memory budget in bytes for recent conversations, which feedback can refer to by id.
 const MAX_RECENT: usize = 64 << 20;
+/// The number of characters of an invalid row that the list of corrections shows.
+const SHOWN_OF_INVALID: usize = 200;
 
 /// Collects feedback for the run that is being served.
 #[derive(Debug)]
@@ -80,6 +86,17 @@ impl Feedback {
             keeps_conversations: true,
             ..self
         }
+    }
+
+    fn format<'a>(&'a self, served: &'a ServedModel) -> CorrectionFormat<'a> {
+        CorrectionFormat {
+            format: &served.format,
+            template: self.template.as_ref(),
+        }
+    }
+
+    fn file<'a>(&'a self, served: &'a ServedModel) -> CorrectionsFile<'a> {
+        CorrectionsFile::new(&self.folder, self.format(served))
     }
 
     /// Stores a conversation so that feedback can refer to it. The oldest conversations are evicted
@@ -150,10 +167,7 @@ fn run_feedback(served: &ServedModel) -> Result<&Feedback, ApiError> {
 /// (`rated`) itself.
 pub(crate) fn add(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
     let (feedback, fields) = (run_feedback(served)?, Fields(body));
-    let rows = CorrectionFormat {
-        format: &served.format,
-        template: feedback.template.as_ref(),
-    };
+    let rows = feedback.format(served);
     let (mut row, given) = match (fields.get::<String>("id")?, fields.get::<String>("prompt")?) {
         (Some(id), None) => {
             let found = feedback.find(&id)?;
@@ -204,16 +218,48 @@ pub(crate) fn add(body: &Map<String, Value>, served: &ServedModel) -> Result<Val
     if checked.is_correct() && !ExpectedCall::from_reference(&checked.answer).is_empty() {
         row.answer = serde_json::from_str(&checked.answer).ok();
     }
-    write(feedback, &row)
+    let written = feedback.file(served).add(&json!(row).to_string());
+    written.map_err(|error| file_error("written", &error))?;
+    Ok(json!({"correction": row, "corrections": count_corrections(&feedback.folder)}))
 }
 
-fn write(feedback: &Feedback, row: &CorrectionRow) -> Result<Value, ApiError> {
-    let path = feedback.folder.join(CORRECTIONS_FILE);
-    let written = append(&path, &json!(row).to_string());
-    written.map_err(|error| {
-        ApiError::internal(format!("{CORRECTIONS_FILE} can't be written: {error}"))
-    })?;
-    Ok(json!({"correction": row, "corrections": count_corrections(&feedback.folder)}))
+/// Handles `POST /v1/feedback/list`. Invalid rows are listed with their error, so that the user can
+/// delete them.
+pub(crate) fn list(_: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
+    let entries = run_feedback(served)?.file(served).entries();
+    let entries = entries.map_err(|error| file_error("read", &error))?;
+    let describe = |entry: Entry| match entry.correction {
+        Ok(one) => json!({
+            "id": entry.id, "line": entry.line, "question": one.question,
+            "answer": display_reference(&one.answer), "reward": one.reward,
+        }),
+        Err(error) => {
+            let start: String = entry.text.chars().take(SHOWN_OF_INVALID).collect();
+            json!({"id": entry.id, "line": entry.line, "question": start, "error": error})
+        }
+    };
+    let data: Vec<Value> = entries.into_iter().map(describe).collect();
+    Ok(json!({"object": "list", "data": data}))
+}
+
+/// Handles `POST /v1/feedback/delete`.
+pub(crate) fn delete(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
+    let feedback = run_feedback(served)?;
+    let id = Fields(body).get::<String>("id")?;
+    let id = id.ok_or_else(|| ApiError::field("id", "give an id from /v1/feedback/list"))?;
+    let deleted = feedback.file(served).delete(&id);
+    if !deleted.map_err(|error| file_error("written", &error))? {
+        let message = "no correction has this id; /v1/feedback/list has the current ones";
+        return Err(ApiError {
+            status: 404,
+            ..ApiError::field("id", message)
+        });
+    }
+    Ok(json!({"corrections": count_corrections(&feedback.folder)}))
+}
+
+fn file_error(action: &str, error: &io::Error) -> ApiError {
+    ApiError::internal(format!("{CORRECTIONS_FILE} can't be {action}: {error}"))
 }
 
 /// Runs `tina improve` and returns its report. It runs as a subprocess so that its memory is

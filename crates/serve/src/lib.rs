@@ -13,7 +13,8 @@
 //! - [`ChatRequest`] is a chat request for callers that sample the completion themselves.
 //! - `translation` maps the Responses and Messages APIs to chat completions and back.
 //! - `generate` is vLLM's token-in, token-out endpoint.
-//! - `corrections` stores human feedback, and `feedback` has the routes that receive it.
+//! - `corrections` checks human feedback, `corrections_file` stores it, and `feedback` has the
+//!   routes that receive it.
 //! - `answer` executes a request. `server` has the routes, `on_demand` serves them for `tina show`,
 //!   and `cors` has the CORS policy.
 
@@ -22,6 +23,7 @@ mod answer;
 mod chat;
 mod choice;
 mod corrections;
+mod corrections_file;
 mod cors;
 pub mod engines;
 mod error;
@@ -48,6 +50,7 @@ use tina_proto::v1::SamplingParams;
 
 pub use chat::{ChatRequest, ChatResponse};
 pub use corrections::{Correction, CorrectionFormat};
+pub use corrections_file::CorrectionsFile;
 pub use error::ApiError;
 pub use feedback::Feedback;
 pub use on_demand::on_demand;

@@ -114,6 +114,8 @@ pub(crate) fn router(served: ServedModel, admission: AuthPolicy) -> Router {
         .route("/v1/completions", post(completions))
         .route("/inference/v1/generate", post(generate))
         .route("/v1/feedback", reading(feedback::add))
+        .route("/v1/feedback/list", reading(feedback::list))
+        .route("/v1/feedback/delete", reading(feedback::delete))
         .route("/v1/improve", reading(feedback::improve))
         .route("/tokenize", reading(request::tokenize))
         .route("/detokenize", reading(request::detokenize))

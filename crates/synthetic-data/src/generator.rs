@@ -5,6 +5,7 @@
 //! that still needs more, and then checks self-consistency by having the model answer each new
 //! example. The process is deterministic given the cached replies. After a restart, the generator
 //! therefore replays its earlier work without sending requests, and continues from there.
+//! Replayed failures don't count towards giving up, because the server may have been mended since.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -28,6 +29,8 @@ const MAX_FAILED_BATCHES: usize = 4;
 /// The number of batches after which generation is aborted if none has produced a valid example
 /// yet.
 const MAX_INITIAL_FAILED_BATCHES: usize = 8;
+/// The number of characters of an unusable reply that the error message shows.
+const SHOWN_OF_REPLY: usize = 200;
 /// Rough sizes for the cost estimate: bytes per token, tokens per example and tokens per answer.
 const TOKEN_BYTES: usize = 4;
 const EXAMPLE_TOKENS: usize = 60;
@@ -41,8 +44,8 @@ struct Quota {
     wanted: usize,
     kept: usize,
     batches: usize,
-    /// The value of `batches` when the most recent example was kept.
-    batches_at_last_success: usize,
+    /// The number of batches that this process has requested since an example was last kept.
+    failed_batches: usize,
 }
 
 impl Quota {
@@ -51,7 +54,7 @@ impl Quota {
     }
 
     fn is_open(&self) -> bool {
-        self.remaining() > 0 && self.batches < self.batches_at_last_success + MAX_FAILED_BATCHES
+        self.remaining() > 0 && self.failed_batches < MAX_FAILED_BATCHES
     }
 }
 
@@ -67,6 +70,8 @@ pub struct GenerationReport {
     /// examples than planned, with the number that it got.
     pub short: Vec<String>,
     left_out: BTreeMap<RejectionReason, usize>,
+    /// The start of the most recent reply that was unreadable or contradicted its example.
+    last_unusable: Option<String>,
 }
 
 impl GenerationReport {
@@ -78,6 +83,18 @@ impl GenerationReport {
 
     fn leave_out(&mut self, flaw: RejectionReason) {
         *self.left_out.entry(flaw).or_default() += 1;
+    }
+
+    fn note_unusable(&mut self, reply: &RemoteReply) {
+        self.last_unusable = Some(reply.text.chars().take(SHOWN_OF_REPLY).collect());
+    }
+
+    /// Says that too few examples were kept, with a reply that may show why.
+    fn too_few(&self) -> String {
+        let shown = self.last_unusable.as_ref();
+        let shown = shown.map(|start| format!("; the last unusable reply begins {start:?}"));
+        let shown = shown.unwrap_or_default();
+        format!("too few of the generated examples are usable{shown}")
     }
 
     fn count(&mut self, replies: &[RemoteReply]) {
@@ -125,7 +142,9 @@ impl SyntheticDataGenerator {
         if file.exists() && !state.exists() {
             let file = file.display();
             return Err(format!(
-                "{file} exists and wasn't created by the generator; choose another file with --writer-out"
+                "{file} exists, but the generator's state in {} doesn't; delete the file, or choose another with \
+                 --writer-out",
+                state.display()
             ));
         }
         fs::create_dir_all(&state).map_err(|error| format!("{}: {error}", state.display()))?;
@@ -139,7 +158,7 @@ impl SyntheticDataGenerator {
             wanted,
             kept: 0,
             batches: 0,
-            batches_at_last_success: 0,
+            failed_batches: 0,
         };
         Ok(Self {
             quotas: task.quotas(rows).into_iter().map(share).collect(),
@@ -186,7 +205,7 @@ impl SyntheticDataGenerator {
         let ended = self.rounds(progress);
         let wanted: usize = self.quotas.iter().map(|share| share.wanted).sum();
         let is_poor = 2 * self.report.kept < wanted;
-        let poor = is_poor.then(|| "too few of the generated examples are usable".to_owned());
+        let poor = is_poor.then(|| self.report.too_few());
         let short = self.quotas.iter().filter(|share| share.kept < share.wanted);
         let short =
             short.map(|share| format!("{} {} of {}", share.kind.name(), share.kept, share.wanted));
@@ -203,8 +222,8 @@ impl SyntheticDataGenerator {
         }
         loop {
             let batches = self.next_batches();
-            let asked: usize = self.quotas.iter().map(|share| share.batches).sum();
-            if batches.is_empty() || self.report.kept == 0 && asked >= MAX_INITIAL_FAILED_BATCHES {
+            let failed: usize = self.quotas.iter().map(|share| share.failed_batches).sum();
+            if batches.is_empty() || self.report.kept == 0 && failed >= MAX_INITIAL_FAILED_BATCHES {
                 return Ok(());
             }
             let examples = self.write(&batches)?;
@@ -246,19 +265,21 @@ impl SyntheticDataGenerator {
         self.report.count(&replies);
         error.map_or(Ok(()), Err)?;
         let read = |(one, reply): (&(usize, usize), RemoteReply)| {
-            (one.0, batch(one).read(&reply.text), reply.finish)
+            (one.0, batch(one).read(&reply.text), reply)
         };
         let read: Vec<_> = numbers.iter().zip(replies).map(read).collect();
         let mut new = Vec::new();
-        for (at, examples, finish) in read {
+        for (at, examples, reply) in read {
             self.quotas[at].batches += 1;
+            self.quotas[at].failed_batches += usize::from(!reply.is_cached);
             for example in examples {
                 match example {
                     Ok(example) if self.seen.insert(example.key()) => new.push((at, example)),
                     Ok(_) => self.report.leave_out(RejectionReason::Duplicate),
-                    Err(RejectionReason::Unreadable) => self
-                        .report
-                        .leave_out(cause(finish, RejectionReason::Unreadable)),
+                    Err(flaw @ RejectionReason::Unreadable) => {
+                        self.report.leave_out(cause(reply.finish, flaw));
+                        self.report.note_unusable(&reply);
+                    }
                     Err(flaw) => self.report.leave_out(flaw),
                 }
             }
@@ -288,11 +309,12 @@ impl SyntheticDataGenerator {
                 if !self.task.agrees(example, &reply.text) {
                     self.report
                         .leave_out(cause(reply.finish, RejectionReason::Inconsistent));
+                    self.report.note_unusable(reply);
                     continue;
                 }
                 self.add(example)?;
                 let share = &mut self.quotas[*at];
-                (share.kept, share.batches_at_last_success) = (share.kept + 1, share.batches);
+                (share.kept, share.failed_batches) = (share.kept + 1, 0);
                 self.report.kept += 1;
             }
             error.map_or(Ok(()), Err)?;

@@ -123,6 +123,9 @@ pub struct RemoteReply {
     pub seconds: f64,
     #[serde(default)]
     pub finish: RemoteFinish,
+    /// Whether the reply comes from the cache, so that no request was sent for it.
+    #[serde(skip)]
+    pub is_cached: bool,
 }
 
 #[derive(Debug)]
@@ -185,7 +188,10 @@ impl RemoteModel {
         let key = hex(&sha256(format!("{} {request}", self.server).as_bytes())[..16]);
         let replies = || self.replies.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(reply) = replies().get(&key) {
-            return Ok(reply.clone());
+            return Ok(RemoteReply {
+                is_cached: true,
+                ..reply.clone()
+            });
         }
         let began = Instant::now();
         let answer = match self.server.chat(request.clone()) {
@@ -216,6 +222,7 @@ impl RemoteModel {
                 Some("content_filter") => RemoteFinish::Flagged,
                 _ => RemoteFinish::Stop,
             },
+            is_cached: false,
         };
         self.file.append(&json!([key, reply]))?;
         replies().insert(key, reply.clone());
@@ -242,6 +249,7 @@ fn explain(error: &ServerError) -> String {
     let what = match error.status() {
         _ if error.lacks_credit() => "the account has no credit left",
         _ if error.is_timeout() => "the request timed out",
+        _ if error.is_malformed() => "the server's response isn't that of an OpenAI-compatible API",
         Some(401 | 403) => "the API key was rejected",
         Some(404) => "the URL or the model was not found",
         Some(_) => "the server rejected a request",

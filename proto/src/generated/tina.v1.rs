@@ -2298,6 +2298,10 @@ pub struct RunStatus {
     /// The newest warnings (5 at most), oldest first: restarts, refused workers, damaged checkpoints.
     #[prost(string, repeated, tag = "41")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The adapter of `tina improve` that stands in for the run's own, such as "improved-1". It is
+    /// empty if there is none.
+    #[prost(string, tag = "42")]
+    pub improvement: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -131,7 +131,8 @@ impl Baseline {
         self,
         evaluated: &EvaluationResult,
     ) -> Result<Vec<SuiteComparison>, String> {
-        let model = RemoteModel::open(self.server, SLOTS, &evaluated.folder.join("against.jsonl"))?;
+        let cache = evaluated.folder.join("against.jsonl");
+        let model = RemoteModel::open(self.server, SLOTS, &cache)?;
         let default_limit = evaluated.report.max_tokens.max(MAX_TOKENS);
         let max_tokens = self.max_tokens.unwrap_or(default_limit);
         let results = |suite: &SuiteExamples| {
@@ -142,6 +143,12 @@ impl Baseline {
                     "--against: {error}. Run the same command again to resume. If the model doesn't allow \
                      replies of {max_tokens} tokens, add --against-max-tokens"
                 ));
+            }
+            if replies.iter().all(|reply| reply.is_cached) {
+                let (name, cache) = (&suite.name, cache.display());
+                eprintln!(
+                    "--against: the replies for {name} are cached; to ask again, delete {cache}"
+                );
             }
             let count = |finish| {
                 replies

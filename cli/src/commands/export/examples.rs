@@ -61,7 +61,12 @@ pub(super) fn held_out(
     renderer: &PromptRenderer<'_>,
 ) -> Result<Vec<ChatExample>, Failure> {
     let digest = journal.dataset_digest()?;
-    let dataset = Dataset::read_again(config, renderer, &|_| {}, Some(&digest))?;
+    let dataset = Dataset::read_again(
+        config,
+        renderer,
+        &crate::commands::data::print_note,
+        Some(&digest),
+    )?;
     let mut recorded: HashMap<String, PromptRow> = HashMap::new();
     if let Some(eval) = journal.evals()?.last() {
         let prompts = journal.prompts(RoundId::eval(eval.step))?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tina_config::RunConfig;
 use tina_coordinator::scoring::{CompletionToScore, Scorer};
-use tina_data::{Dataset, Prompt, answer_tokens};
+use tina_data::{Dataset, Prompt};
 use tina_model::{Adapter, Decoder, TextModel};
 use tina_proto::v1::{FinishReason, SamplingParams};
 use tina_reward::{
@@ -40,16 +40,7 @@ pub(super) struct TokenizedCorrection {
 
 impl TokenizedCorrection {
     pub(super) fn new(correction: Correction, model: &TextModel) -> Result<Self, Failure> {
-        let prompt = match model.chat {
-            Some(_) => model.tokenizer.encode(&correction.prompt)?,
-            None => model.tokenizer.encode_document(&correction.prompt)?,
-        };
-        let tokens = answer_tokens(model, &correction.answer, &correction.prompt)?;
-        let (length, context) = (prompt.len() + tokens.len(), model.config.max_positions);
-        if length > context {
-            let question: String = correction.question.chars().take(60).collect();
-            return Err(format!("the correction of {question:?} has {length} tokens, but the model's context length is {context}; shorten or delete it").into());
-        }
+        let [prompt, tokens] = correction.tokens(model)?;
         let sequence = TrainingSequence {
             // Rewards from 0 to 1 map to advantages from -1 to 1, so 0.5 gives no gradient.
             advantage: (2.0 * correction.reward - 1.0).into(),
@@ -148,7 +139,9 @@ impl<'a> Improver<'a> {
         Ok(self.trainer.adapter_file()?)
     }
 
-    pub(super) async fn train_round(&mut self) -> Result<(), Failure> {
+    /// Trains for one round, and tells `show` what it is doing.
+    pub(super) async fn train_round(&mut self, show: impl Fn(&str)) -> Result<(), Failure> {
+        show("sampling examples to replay");
         let steps =
             STEPS_PER_ROUND.max((2 * self.corrections.len()).div_ceil(CORRECTIONS_PER_STEP));
         let examples: Vec<_> = self
@@ -159,6 +152,7 @@ impl<'a> Improver<'a> {
         self.engine.load_adapter(self.first.clone());
         let replay = self.correct_completions(&examples).await?;
         for step in 0..steps {
+            show(&format!("step {} of {steps}", step + 1));
             self.train(&replay, step, steps)?;
         }
         let adapter = self.trainer.adapter().clone();
@@ -277,11 +271,12 @@ impl<'a> Improver<'a> {
         let completions = self.complete(prompts, max_tokens)?;
         let answers = self.corrections.iter().zip(completions);
         Ok(answers
-            .map(|(one, completion)| self.compare(&one.correction, completion.text.trim()))
+            .map(|(one, completion)| self.compare(&one.correction, &completion))
             .collect())
     }
 
-    fn compare(&self, correction: &Correction, text: &str) -> CheckedResponse {
+    fn compare(&self, correction: &Correction, completion: &GreedyCompletion) -> CheckedResponse {
+        let text = completion.text.trim();
         let wanted = ExpectedCall::from_reference(&correction.answer);
         let calls = parse_completion_calls(text, &wanted, &correction.prompt);
         let judge = if correction.is_correct() {
@@ -297,7 +292,12 @@ impl<'a> Improver<'a> {
                     &correction.prompt,
                 )
             };
+            // The user may have rated a response that was truncated at a lower token limit.
+            let continues_rated = !correction.is_correct()
+                && completion.is_truncated
+                && text.starts_with(&correction.answer);
             text == correction.answer
+                || continues_rated
                 || judge.is_some_and(|judge| judged(judge).outcome.reason().is_none())
         } else {
             score_tool_calls(&wanted, &calls) >= 1.0

@@ -6,14 +6,14 @@ use serde_json::Value;
 use tina_data::{
     Choices, Fields, Source,
     answer_kinds::{MAX_LABELS, mostly, occurs_in},
-    first_names, first_rows,
+    first_names,
     instruction::are_questions,
     looks::{is_address, is_date},
     rows::{self, Row, answers, field},
 };
 use tina_task::{TaskName, word_count};
 
-use super::{Args, languages::language, layouts::Table};
+use super::{Args, examples, languages::language, layouts::Table};
 use crate::{Failure, words::argument};
 
 /// The fields in which `examples/rewards/unit_tests.py` looks for an example's unit tests.
@@ -71,7 +71,7 @@ enum Fit {
 impl Columns {
     /// Detects the question and answer columns, unless `--question` and `--answer` specify them.
     pub(super) fn detect(args: &Args, source: &Source) -> Result<Self, Failure> {
-        let rows = first_rows(&source.files()?)?;
+        let rows = examples::first_rows(source, examples::LAYOUT_ROWS)?;
         let fields = Fields::from_rows(&rows);
         let table = Table {
             rows: &rows,

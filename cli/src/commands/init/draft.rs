@@ -2,19 +2,15 @@
 
 mod text;
 
-use std::{
-    collections::HashSet,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use tina_config::scheme;
 use tina_data::{
-    Example, PromptTemplate, Source, SourceExamples,
+    Example, PromptTemplate, Source,
     answer_kinds::AnswerKind,
     instruction::{are_questions, instruction, subject},
 };
 use tina_model::TextModel;
-use tina_reward::ReferenceAnswer;
 use tina_task::{Description, TaskName, json_schema};
 
 use super::{
@@ -22,6 +18,7 @@ use super::{
     columns::Columns,
     examples::{self, longest},
     schedule::{DatasetStats, Schedule},
+    survey::Survey,
     task::{self, TaskChoice},
 };
 use crate::Failure;
@@ -96,7 +93,7 @@ pub(super) fn plain(name: &str) -> String {
 
 /// A dataset's examples, and what they ask of the model.
 struct Inspection {
-    read: SourceExamples,
+    survey: Survey,
     task: TaskChoice,
     /// The kind of short answer. It is `Words` for a task with longer targets.
     answers: AnswerKind,
@@ -105,7 +102,7 @@ struct Inspection {
 }
 
 impl Inspection {
-    fn new(args: &Args, source: &Source, columns: &Columns) -> Result<Self, Failure> {
+    fn new(args: &Args, source: &Source, columns: &Columns, room: usize) -> Result<Self, Failure> {
         let chosen = match args.task {
             Some(name) => Some(TaskChoice::new(name, "--task says so")),
             None => task::recognize(
@@ -115,7 +112,8 @@ impl Inspection {
             )?,
         };
         let name = chosen.as_ref().map_or(TaskName::Answer, |task| task.name);
-        let read = examples::read(args, source, columns, name)?;
+        let survey = Survey::read(source, &examples::format(args, columns, name)?, room)?;
+        let read = &survey.read;
         let asks = are_questions(read.examples.iter().map(|one| one.question.as_str()));
         let subject = if asks || columns.question == columns.answer {
             None
@@ -135,7 +133,7 @@ impl Inspection {
         };
         let task = chosen.unwrap_or_else(|| short_answer_task(&answers));
         Ok(Self {
-            read,
+            survey,
             task,
             answers,
             subject,
@@ -144,13 +142,18 @@ impl Inspection {
 
     /// Returns every reference answer.
     fn targets(&self) -> Vec<&str> {
-        let all = self.read.examples.iter().flat_map(|one| one.answer.each());
-        all.map(ReferenceAnswer::text).collect()
+        self.survey.targets.iter().map(String::as_str).collect()
     }
 
     fn instruction(&self, columns: &Columns, model: &TextModel) -> String {
         // An instruction would only be added to the last message of each conversation.
-        if self.read.examples.iter().any(examples::has_earlier_replies) {
+        if self
+            .survey
+            .read
+            .examples
+            .iter()
+            .any(examples::has_earlier_replies)
+        {
             return String::new();
         }
         if let Some(language) = columns.language() {
@@ -166,13 +169,12 @@ impl Inspection {
     }
 
     fn stats(&self, model: &TextModel) -> Result<DatasetStats<'_>, Failure> {
-        let examples = &self.read.examples;
+        let examples = &self.survey.read.examples;
         let [question_tokens, answer_tokens] = examples::mean_lengths(examples, model)?;
-        let answers: HashSet<&str> = examples.iter().map(|one| one.answer.text()).collect();
         Ok(DatasetStats {
             answers: &self.answers,
-            count: examples::count_distinct(examples),
-            different_answers: answers.len(),
+            count: self.survey.distinct,
+            different_answers: self.survey.different_answers,
             question_tokens,
             answer_tokens,
             task_examples: self.task.name.task().training_examples(),
@@ -208,8 +210,11 @@ impl Draft {
         out: &Path,
         model: &TextModel,
     ) -> Result<Self, Failure> {
-        let data = Inspection::new(args, source, &columns)?;
-        let (examples, targets, task) = (&data.read.examples, data.targets(), data.task.name);
+        // Half of the context is for the prompt, and the other half for the completion.
+        let room = model.config.max_positions / 2;
+        let data = Inspection::new(args, source, &columns, room)?;
+        let (read, targets, task) = (&data.survey.read, data.targets(), data.task.name);
+        let examples = &read.examples;
         let instruction = args.instruction.clone();
         let instruction = instruction.unwrap_or_else(|| data.instruction(&columns, model));
         let all_turns = examples.iter().any(examples::has_earlier_replies);
@@ -223,8 +228,6 @@ impl Draft {
         let thinks =
             template.contains("</think>") && !skips_thinking && facts.task_examples.is_none();
         let max_tokens = max_tokens(&data.answers, targets.iter().copied(), thinks, model)?;
-        // Half of the context is for the prompt, and the other half for the completion.
-        let room = model.config.max_positions / 2;
         let prompt_tokens =
             (examples::longest_prompt(examples, model)? + TEMPLATE_TOKENS).min(room);
         let uses_sft = needs_no_reward || data.answers == AnswerKind::Choice && !thinks;
@@ -243,14 +246,16 @@ impl Draft {
             held_out,
             sft,
             rl_steps: RL_STEPS,
-            bad_row: data.read.report.first_bad.first().map(ToString::to_string),
+            bad_row: read.report.first_bad.first().map(ToString::to_string),
             tools: tools.transpose()?,
             has_one_tool_list: has_one_tool_list(examples),
             max_prompt_tokens: (prompt_tokens > DEFAULT_MAX_PROMPT_TOKENS).then_some(prompt_tokens),
             template: prompt_template(&instruction, uses_sft && !facts.are_long()),
             max_tokens: max_tokens.map(|tokens| tokens.min(room)),
             max_target_tokens: max_tokens
-                .is_some_and(|tokens| tokens > room)
+                .is_some_and(|tokens| {
+                    tokens > room || uses_sft && data.survey.has_oversized_answers
+                })
                 .then(|| room.saturating_sub(SENTENCE_TOKENS)),
             schema: is_json
                 .then(|| json_schema(&targets))
@@ -259,7 +264,7 @@ impl Draft {
             all_turns,
             skips_thinking,
             judge: out.with_file_name("unit_tests.py"),
-            contexts: data.read.parts.contexts,
+            contexts: read.parts.contexts.clone(),
             answers: data.answers,
             task: data.task,
         })

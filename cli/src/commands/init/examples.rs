@@ -1,11 +1,13 @@
 //! Reads a dataset's examples for `tina init`, and measures their lengths.
 
-use std::{collections::HashSet, fs};
+use std::fs;
+
+use serde_json::Value;
 
 use tina_config::BadRows;
 use tina_data::{
     Example, Filter, PromptTemplate, RowFormat, Source, SourceExamples, ToolList, ToolReader,
-    read_examples,
+    first_rows_up_to, read_examples, rows::Row,
 };
 use tina_model::TextModel;
 use tina_task::TaskName;
@@ -15,6 +17,30 @@ use crate::Failure;
 
 /// The maximum number of texts that are tokenized to estimate the longest or mean length.
 const SAMPLE_SIZE: usize = 100;
+/// The size in bytes from which a cell may be a stray one, such as a pasted file.
+const HUGE_CELL: usize = 256 << 10;
+/// The number of rows from which the layout of the columns is detected, as in training.
+pub(super) const LAYOUT_ROWS: usize = 100;
+
+/// Returns up to `count` of the dataset's first rows. If only a few of them have a huge cell, those
+/// are left out, because they would dominate both the statistics and the time to compute them.
+pub(super) fn first_rows(source: &Source, count: usize) -> Result<Vec<Row>, Failure> {
+    let mut rows = first_rows_up_to(&source.files()?, count)?;
+    let is_usual = |row: &Row| !row.values().any(has_huge_text);
+    if 2 * rows.iter().filter(|row| is_usual(row)).count() > rows.len() {
+        rows.retain(is_usual);
+    }
+    Ok(rows)
+}
+
+fn has_huge_text(value: &Value) -> bool {
+    match value {
+        Value::String(text) => text.len() >= HUGE_CELL,
+        Value::Array(items) => items.iter().any(has_huge_text),
+        Value::Object(fields) => fields.values().any(has_huge_text),
+        _ => false,
+    }
+}
 
 /// Returns the format that reads these columns for a task, without any instruction.
 pub(super) fn format(args: &Args, columns: &Columns, task: TaskName) -> Result<RowFormat, Failure> {
@@ -57,16 +83,7 @@ fn tool_reader(args: &Args) -> Result<ToolReader, Failure> {
     Ok(ToolReader::with(tools))
 }
 
-/// Counts the examples that differ in their conversation.
-pub(super) fn count_distinct(examples: &[Example]) -> usize {
-    let distinct: HashSet<_> = examples
-        .iter()
-        .map(|one| (&one.question, &one.tool_chat, earlier_texts(one)))
-        .collect();
-    distinct.len()
-}
-
-fn earlier_texts(example: &Example) -> Vec<&str> {
+pub(super) fn earlier_texts(example: &Example) -> Vec<&str> {
     example.earlier.iter().map(|turn| &*turn.content).collect()
 }
 
@@ -109,9 +126,19 @@ pub(super) fn longest<'a>(
     texts.dedup();
     let mut longest = 0;
     for text in texts.into_iter().take(SAMPLE_SIZE) {
-        longest = longest.max(model.tokenizer.encode(text)?.len());
+        longest = longest.max(count_tokens(text, model)?);
     }
     Ok(longest)
+}
+
+/// Counts a text's tokens. For a text that is far longer than the model's context, this estimates
+/// the count from its start.
+fn count_tokens(text: &str, model: &TextModel) -> Result<usize, Failure> {
+    let (tokenizer, context) = (&model.tokenizer, model.config.max_positions);
+    Ok(match tokenizer.tokens_beyond(text, context) {
+        Some(estimate) => estimate,
+        None => tokenizer.encode(text)?.len(),
+    })
 }
 
 /// Estimates the mean number of tokens of a prompt, and of an answer.
@@ -124,11 +151,8 @@ pub(super) fn mean_lengths(examples: &[Example], model: &TextModel) -> Result<[u
         let prompt = [earlier_texts(example), vec![&example.prompt]]
             .concat()
             .join("\n");
-        prompts += model.tokenizer.encode(&prompt)?.len();
-        answers += model
-            .tokenizer
-            .encode(example.answer.each()[0].text())?
-            .len();
+        prompts += count_tokens(&prompt, model)?;
+        answers += count_tokens(example.answer.each()[0].text(), model)?;
     }
     Ok([prompts / count, answers / count])
 }

@@ -2,18 +2,17 @@
 
 use std::collections::HashSet;
 
-use tina_data::{
-    Fields, RowFormat, Source, answer_kinds::MAX_LABELS, first_rows_up_to, read_raw_target,
-};
+use tina_data::{Fields, RowFormat, Source, answer_kinds::MAX_LABELS, read_raw_target};
 use tina_task::{RawTarget, TaskName, word_count};
 
-use super::columns::Columns;
+use super::{
+    columns::Columns,
+    examples::{LAYOUT_ROWS, first_rows},
+};
 use crate::Failure;
 
 /// The number of rows that are examined. Labels only show that they recur in a large sample.
 const SAMPLE_ROWS: usize = 2_000;
-/// The number of rows from which the layout of the columns is detected, as in training.
-const LAYOUT_ROWS: usize = 100;
 /// A set of repeated answers counts as labels if each occurs this often on average.
 const ROWS_PER_LABEL: usize = 5;
 /// An answer of more words than this is a text, even if it is repeated.
@@ -63,7 +62,7 @@ pub(super) fn recognize(
         )));
     }
     let files = source.files()?;
-    let rows = first_rows_up_to(&files, SAMPLE_ROWS)?;
+    let rows = first_rows(source, SAMPLE_ROWS)?;
     let first = &rows[..rows.len().min(LAYOUT_ROWS)];
     let format = format.completed(first, &Fields::from_rows(first).with_labels(&files));
     if columns.has_tests || format.tools.is_some() || format.choice_answer.is_some() {
