@@ -23,6 +23,7 @@ mod derive;
 mod driver;
 pub mod environment;
 pub mod evaluation;
+mod overwrite;
 mod program_files;
 mod programs;
 mod records;

@@ -28,6 +28,7 @@ use crate::{
         drive, model_error, run_unless_stopped,
     },
     evaluation::pass_rates::{self, PassRates},
+    overwrite,
     program_files::ProgramDigests,
     services::Services,
     teacher, weight_type,
@@ -85,6 +86,9 @@ pub fn run(
         }
         let folder = RunFolder::claim(&options.config, options.resume, options.overwrite)?;
         folder.check_links()?;
+        if options.overwrite {
+            overwrite::check(&options.config, &folder, options.launch)?;
+        }
         let saver = claim_store(&options, &folder).await?;
         let mut config = options.config;
         // Check that the port is available before the slow loading starts. Release the port again,

@@ -9,13 +9,14 @@ use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use tina_config::RunConfig;
 use tina_net::{host, platform};
-use tina_remote_store::{PreviousSnapshot, SnapshotWriter, Store, StoreError};
+use tina_remote_store::{Manifest, PreviousSnapshot, SnapshotWriter, Store, StoreError};
 use tina_run_state::{
     atomic::remove_folder,
     folder::{
-        CONFIG_FILE, DATASET_SUMMARY_FILE, FolderError, JOURNAL_FILE, LOCK, LockHolder, PASS_RATES,
-        RunFolder, STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
+        ADAPTERS, CONFIG_FILE, DATASET_SUMMARY_FILE, FolderError, JOURNAL_FILE, LOCK, LockHolder,
+        PASS_RATES, RunFolder, STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
     },
+    improvement::{current_improvement, is_improvement},
     journal::{self, Journal, JournalReader},
 };
 use tokio::{
@@ -71,7 +72,10 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
             );
             return Err(CoordinatorError::for_key("run.store", &message));
         }
-        if here.steps_done()? >= state.step {
+        let steps = here.steps_done()?;
+        if steps > state.step
+            || steps == state.step && !has_unknown_improvement(&state, &folder, &notify)
+        {
             return Ok(());
         }
     }
@@ -87,6 +91,26 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
     install_restored(&back, &folder, name, notify)
         .map_err(|source| FolderError::file(&folder, &source))?;
     Ok(())
+}
+
+/// Compares a stored run with the same steps in `folder`. Returns whether the store uses an adapter
+/// of `tina improve` that the folder lacks. If they only differ in which adapter they use, either
+/// may be the newer one, so the folder wins and the user is told.
+fn has_unknown_improvement(stored: &Manifest, folder: &Path, notify: impl Fn(&str)) -> bool {
+    let adapters = folder.join(ADAPTERS);
+    let best = stored.link(&format!("{ADAPTERS}/best"));
+    let there = best.filter(|name| is_improvement(name));
+    if there.is_some_and(|name| !adapters.join(name).is_dir()) {
+        return true;
+    }
+    let here = current_improvement(&adapters);
+    if here.as_deref() != there {
+        let [here, there] = [here.as_deref(), there].map(|name| name.unwrap_or("no improvement"));
+        notify(&format!(
+            "this folder uses {here}, and run.store uses {there}; the store gets the folder's state"
+        ));
+    }
+    false
 }
 
 /// Moves the downloaded directory `restored` to `folder`. Existing contents are kept in

@@ -45,6 +45,15 @@ impl Dataset {
         use ReaderVersion::{Current, QuestionOnly, WithChoices, WithParts};
         let read = |version| Self::read(config, renderer, version, note);
         let current = read(Current);
+        if let (Some(_), Err(DataError::Unreadable { file, source })) = (begun_with, &current) {
+            return Err(DataError::source(
+                file,
+                format!(
+                    "the run's dataset can't be read: {source}. If it has moved, `tina up CONFIG --resume` with the \
+                     new path in CONFIG records that in the run's config.toml"
+                ),
+            ));
+        }
         let is_same = |data: &Self| begun_with == Some(&data.digest());
         if begun_with.is_none() || current.as_ref().is_ok_and(is_same) {
             return current;

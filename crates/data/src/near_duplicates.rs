@@ -29,6 +29,12 @@ fn essence(text: &str) -> String {
     let mut kept = String::with_capacity(text.len());
     let mut separator = None;
     for letter in text.chars() {
+        // Most characters are ASCII letters, and this function runs for every row.
+        if letter.is_ascii_alphabetic() {
+            separator = None;
+            kept.push(letter.to_ascii_lowercase());
+            continue;
+        }
         if letter.is_whitespace() || ".,;:!?'\"‘’“”…。，！？¿¡".contains(letter) {
             separator = separator.or(Some(letter));
             continue;

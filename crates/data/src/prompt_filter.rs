@@ -168,6 +168,8 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         let mut take = |examples: Vec<Example>, report: &mut SourceReport| {
             prompts.extend(self.take(spec, number, &examples, report)?);
             progress.add(examples.len());
+            // Freeing a batch takes long enough to leave the other cores idle.
+            examples.into_par_iter().for_each(drop);
             Ok(())
         };
         let read = stream_examples(&spec.source, &spec.format, bad_rows, &mut take)?;

@@ -21,6 +21,11 @@ const TOKEN_FIELDS: [&str; 3] = ["tokens", "words", "token"];
 
 /// Returns the tokens of a field that holds a text as a list of tokens.
 pub fn tokens(row: &Row, name: &str) -> Option<Vec<String>> {
+    // A text without a bracket holds no list. Most rows end here, before the slower checks.
+    let text_of_field = row.get(name).and_then(Value::as_str);
+    if text_of_field.is_some_and(|text| !text.contains(['[', '(', '{'])) {
+        return None;
+    }
     if !TOKEN_FIELDS.contains(&&*normalize_name(name)) && !is_beside_tags(row, name) {
         return None;
     }

@@ -50,6 +50,11 @@ impl Manifest {
         sizes.fold(0, u64::saturating_add)
     }
 
+    /// Returns the target of the symbolic link at `path`.
+    pub fn link(&self, path: &str) -> Option<&str> {
+        self.links.get(path).map(String::as_str)
+    }
+
     /// Parses and validates a manifest.
     pub fn read(json: &[u8]) -> Result<Self, String> {
         let read: Self = serde_json::from_slice(json).map_err(|error| error.to_string())?;

@@ -1,13 +1,7 @@
 //! A run's adapters on disk, in PEFT's format: `adapters/000010/` for each kept step, and the links
 //! `latest` and `best`.
 
-use std::{
-    collections::BTreeSet,
-    fs, io,
-    ops::ControlFlow,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, fs, io, ops::ControlFlow, path::PathBuf, sync::Arc};
 
 use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
 use tina_net::platform::BlockingWorker;
@@ -16,6 +10,7 @@ use tokio::sync::{mpsc::UnboundedSender, oneshot};
 use crate::{
     atomic::{recover_folders, replace_folder},
     improvement::current_improvement,
+    links,
 };
 
 /// The retention policy for saved adapters. The best adapter is always kept.
@@ -72,6 +67,7 @@ impl AdapterDir {
     ) -> io::Result<Self> {
         fs::create_dir_all(&folder)?;
         recover_folders(&folder)?;
+        links::restore(&folder)?;
         let mut writer = AdapterWriter {
             keeps_improvement: current_improvement(&folder).is_some(),
             folder,
@@ -176,7 +172,7 @@ impl AdapterWriter {
         if self.keeps_improvement {
             return Ok(());
         }
-        point(&self.folder, link, &name(step))
+        links::point(&self.folder, link, &name(step))
     }
 
     fn saved_steps(&self) -> io::Result<BTreeSet<u64>> {
@@ -192,18 +188,10 @@ impl AdapterWriter {
     }
 }
 
-/// Atomically points the symlink `link` to the adapter with this name.
-pub(crate) fn point(folder: &Path, link: &str, name: &str) -> io::Result<()> {
-    let fresh = folder.join(format!(".{link}.new"));
-    if fresh.symlink_metadata().is_ok() {
-        fs::remove_file(&fresh)?;
-    }
-    std::os::unix::fs::symlink(name, &fresh)?;
-    fs::rename(&fresh, folder.join(link))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     fn steps(folder: &Path) -> Vec<String> {

@@ -203,6 +203,15 @@ impl RunFolder {
         })
     }
 
+    /// Returns whether [`RunFolder::clear`] would delete this existing file or directory.
+    pub fn clear_would_delete(&self, path: &Path) -> bool {
+        path.canonicalize().is_ok_and(|path| {
+            RUN_FILES
+                .iter()
+                .any(|part| path.starts_with(self.path.join(part)))
+        })
+    }
+
     pub fn clear(&self) -> Result<(), FolderError> {
         for part in RUN_FILES {
             let path = self.path.join(part);

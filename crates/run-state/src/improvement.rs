@@ -8,27 +8,29 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{adapters::point, atomic::replace_folder};
+use crate::{
+    atomic::replace_folder,
+    links::{self, LINKS, point},
+};
 
 const PREFIX: &str = "improved-";
 const PROGRESS_FILE: &str = ".improving";
 
-/// The symlinks that `tina improve` updates, in this order. `tina serve` uses `latest` by default.
-const LINKS: [&str; 2] = ["best", "latest"];
 /// The file in which `tina improve` records where the `best` and `latest` symlinks pointed before,
 /// one target per line, so that the change can be undone.
 const REPLACED: &str = "replaced.txt";
 
 /// Saves these files as adapter `improved-N`, points `best` and `latest` to it, and returns its
-/// name. Names are never reused, because servers cache adapters by directory.
+/// name. Names are never reused, so that an undone improvement can still be selected.
 pub fn adopt_improvement(folder: &Path, files: &[(&str, &[u8])]) -> io::Result<String> {
+    links::restore(folder)?;
     let mut names = (1..).map(|number| format!("{PREFIX}{number}"));
     let name = names
         .find(|name| !folder.join(name).exists())
         .unwrap_or_default();
     let mut replaced = String::new();
     for link in LINKS {
-        replaced += &format!("{}\n", fs::read_link(folder.join(link))?.display());
+        replaced += &format!("{}\n", links::target(folder, link)?);
     }
     let files = [files, &[(REPLACED, replaced.as_bytes())]].concat();
     replace_folder(&folder.join(&name), &files)?;
@@ -41,6 +43,7 @@ pub fn adopt_improvement(folder: &Path, files: &[(&str, &[u8])]) -> io::Result<S
 /// Undoes the last `tina improve` by pointing the `best` and `latest` symlinks back to their
 /// previous adapters. Returns the name of the restored best adapter.
 pub fn undo_improvement(folder: &Path) -> io::Result<String> {
+    links::restore(folder)?;
     let replaced = match fs::read_to_string(folder.join("best").join(REPLACED)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Err(io::Error::other(
@@ -65,9 +68,14 @@ pub fn undo_improvement(folder: &Path) -> io::Result<String> {
 /// Returns the name of the improved adapter that is the run's `best`, if there is one. `folder` is
 /// the run's adapter directory.
 pub fn current_improvement(folder: &Path) -> Option<String> {
-    let target = fs::read_link(folder.join("best")).ok()?;
-    let name = target.to_str().filter(|name| name.starts_with(PREFIX))?;
-    Some(name.to_owned())
+    links::target(folder, "best")
+        .ok()
+        .filter(|name| is_improvement(name))
+}
+
+/// Returns whether this is the name of an adapter that `tina improve` has made.
+pub fn is_improvement(name: &str) -> bool {
+    name.starts_with(PREFIX)
 }
 
 /// Publishes the progress of `tina improve` to other processes, such as the dashboard's server.

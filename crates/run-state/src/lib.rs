@@ -4,8 +4,8 @@
 //! - [`folder`] defines the layout of the run directory and its lock.
 //! - [`journal`] is the run's database. [`journal::Journal`] writes it, and
 //!   [`journal::JournalReader`] reads it.
-//! - [`adapters`] stores adapters on disk, and [`atomic`] replaces files and directories
-//!   atomically.
+//! - [`adapters`] stores adapters on disk, `links` moves `best` and `latest`, and [`atomic`] replaces
+//!   files and directories atomically.
 //! - [`corrections`] counts the user's feedback, and [`improvement`] stores what `tina improve`
 //!   makes of it.
 //! - [`Completion`] is a scored rollout, and `ids` identifies steps, groups and samples.
@@ -25,6 +25,7 @@ pub mod folder;
 mod ids;
 pub mod improvement;
 pub mod journal;
+mod links;
 pub mod messages;
 pub mod notes;
 mod questions;

@@ -4,7 +4,10 @@
 use std::{
     fs::{self, DirEntry},
     path::{Path, PathBuf},
+    time::SystemTime,
 };
+
+use tina_model::ADAPTER_WEIGHTS;
 
 use crate::ApiError;
 
@@ -59,6 +62,29 @@ pub(crate) fn find(
     // if the link changes.
     let folder = folder.as_ref().map(|folder| folder.canonicalize());
     Ok((name.clone(), folder.transpose().map_err(|_| unknown())?))
+}
+
+/// Identifies an adapter by its folder and by the time at which its weights were written. The time
+/// is needed because a run that is overwritten or rolled back reuses its folder names.
+pub(crate) struct AdapterKey {
+    folder: PathBuf,
+    written: Option<SystemTime>,
+}
+
+impl AdapterKey {
+    pub(crate) fn new(folder: &Path) -> Self {
+        let weights = folder.join(ADAPTER_WEIGHTS).metadata();
+        Self {
+            folder: folder.to_owned(),
+            written: weights.and_then(|about| about.modified()).ok(),
+        }
+    }
+
+    /// Whether an engine that was loaded under this key can serve a request for `wanted`. An
+    /// adapter whose files have been deleted since is still served from memory.
+    pub(crate) fn serves(&self, wanted: &Self) -> bool {
+        self.folder == wanted.folder && (wanted.written.is_none() || self.written == wanted.written)
+    }
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use tina_sampler::{
 };
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
 
-use crate::{ApiError, ServedModel, request::GenerationRequest};
+use crate::{ApiError, ServedModel, adapters::AdapterKey, request::GenerationRequest};
 
 const MAX_ENGINES: usize = 4;
 /// An engine's initial limit on concurrent sequences.
@@ -111,9 +111,9 @@ pub struct EngineHandle {
     scoring: Arc<Semaphore>,
 }
 
-/// An entry of the engine pool: the adapter's folder (`None` for the base model), and the adapter's
-/// engine once it is loaded.
-type Entry = (Option<PathBuf>, Arc<OnceCell<EngineHandle>>);
+/// An entry of the engine pool: the adapter (`None` for the base model), and its engine once it is
+/// loaded.
+type Entry = (Option<AdapterKey>, Arc<OnceCell<EngineHandle>>);
 
 pub struct Engines {
     served: Arc<ServedModel>,
@@ -146,12 +146,17 @@ impl Engines {
     /// least recently used engine is evicted, and the new engine starts after the evicted one has
     /// finished its completions.
     pub async fn get(&self, adapter: Option<PathBuf>) -> Result<EngineHandle, HttpError> {
+        let wanted = adapter.as_deref().map(AdapterKey::new);
         let cell = {
             let mut engines = self.engines.lock().unwrap_or_else(PoisonError::into_inner);
             engines.retain(|(_, cell)| cell.get().is_none_or(|engine| !engine.calls.is_closed()));
-            let known = engines.iter().position(|(folder, _)| *folder == adapter);
-            let cell = known.map(|at| engines.remove(at).1).unwrap_or_default();
-            engines.push((adapter.clone(), Arc::clone(&cell)));
+            let known = engines.iter().position(|(key, _)| match (key, &wanted) {
+                (Some(key), Some(wanted)) => key.serves(wanted),
+                (key, wanted) => key.is_none() && wanted.is_none(),
+            });
+            let (key, cell) =
+                known.map_or_else(|| (wanted, Arc::default()), |at| engines.remove(at));
+            engines.push((key, Arc::clone(&cell)));
             if engines.len() > MAX_ENGINES {
                 engines.remove(0);
             }

@@ -70,7 +70,9 @@ pub(super) struct WriterArgs {
 /// tool must have a parameter schema, because a `name` field doesn't distinguish a tool from a
 /// dataset row.
 pub(super) fn tools_in(file: &str) -> Option<ToolList> {
-    let is_small = fs::metadata(file).ok()?.len() < 16 << 20;
+    // A device or a pipe reports a length of 0, however much it holds.
+    let about = fs::metadata(file).ok()?;
+    let is_small = about.is_file() && about.len() < 16 << 20;
     let text = is_small.then(|| fs::read_to_string(file).ok())??;
     let tools = ToolList::parse(&text).ok()?;
     let has_schema =
