@@ -1,17 +1,17 @@
-"""Measures the ablations of docs/paper.md on the word problems: ablations.py TINA FOLDER ASDIV_JSONL
+"""Measures the ablations of docs/paper.md on the word problems, and draws the curve of GRPO."""
 
-Run it again to resume after an interruption.
-"""
-
-import argparse
 import random
 import statistics
-from pathlib import Path
+from typing import Any
 
-from runs import Experiment, percent
+from curve import Series, write_chart
+from runs import ROOT, Experiment, percent, table
 
 SEEDS = [1, 2, 3]
 TEST_PROBLEMS = 200
+STEPS = 50
+# A run keeps the adapter of every tenth step.
+KEPT_STEPS = range(10, STEPS, 10)
 BARE_NUMBER = r"sampling.regex=[0-9]+(\.[0-9]+)?"
 
 # Each condition has a name for its runs, a description, a config and settings.
@@ -24,40 +24,50 @@ CONDITIONS: list[tuple[str, str, str, dict[str, object]]] = [
 ]
 
 
-def print_row(description: str, accuracies: list[float], lengths: list[float]) -> None:
+def row(description: str, accuracies: list[float], lengths: list[float]) -> list[str]:
     by_seed = ", ".join(map(percent, accuracies))
-    mean, length = percent(statistics.fmean(accuracies)), statistics.fmean(lengths)
-    print(f"| {description} | {by_seed} | {mean} | {length:.0f} |")
+    return [description, by_seed, percent(statistics.fmean(accuracies)), f"{statistics.fmean(lengths):.0f}"]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description="Measure the ablations on the word problems.")
-    for name in ("tina", "folder", "asdiv"):
-        parser.add_argument(name, type=Path)
-    options = parser.parse_args()
-    experiment = Experiment(options.tina.resolve(), options.folder.resolve())
-    experiment.folder.mkdir(parents=True, exist_ok=True)
+def results(experiment: Experiment, seed: int, adapters: list[str], options: list[str]) -> list[dict[str, Any]]:
+    """Evaluates adapters of the run that has the correctness reward and rank 16."""
+    report = experiment.evaluate(f"rank-16-{seed}", adapters, options)
+    return [adapter["suites"][0] for adapter in report["adapters"]]
+
+
+def curve(experiment: Experiment, seed: int) -> Series:
+    measured = results(experiment, SEEDS[0], ["base"], [])
+    measured += results(experiment, seed, [str(step) for step in KEPT_STEPS], [])
+    accuracies = [one["pass_at_1"]["value"] for one in measured]
+    accuracies.append(experiment.report(f"rank-16-{seed}")["evals"][-1]["accuracy"])
+    return Series(f"seed {seed}", list(zip([0, *KEPT_STEPS, STEPS], accuracies, strict=True)))
+
+
+def measure(experiment: Experiment) -> str:
     # All seeds are tested on the same problems, which Tina removes from the training data.
-    problems = options.asdiv.read_text(encoding="utf-8").splitlines(keepends=True)
+    asdiv = experiment.data / "asdiv.jsonl"
+    problems = asdiv.read_text(encoding="utf-8").splitlines(keepends=True)
     random.Random(0).shuffle(problems)
     test = experiment.folder / "test.jsonl"
     test.write_text("".join(problems[:TEST_PROBLEMS]), encoding="utf-8")
-    common: dict[str, object] = {"run.steps": 50, "model.dtype": "w8a8", "eval.before": "false"}
-    common |= {"data.source": options.asdiv.resolve(), "data.held_out_source": test}
+    common: dict[str, object] = {"run.steps": STEPS, "model.dtype": "w8a8", "eval.before": "false"}
+    common |= {"data.source": asdiv, "data.held_out_source": test}
 
-    print("| Model | Accuracy by seed | Mean | Tokens per answer |", "|---|--:|--:|--:|", sep="\n")
+    rows = []
     for name, description, config, settings in CONDITIONS:
         reports = [experiment.train(config, f"{name}-{seed}", common | settings | {"run.seed": seed}) for seed in SEEDS]
         last = [report["evals"][-1] for report in reports]
-        print_row(description, [one["accuracy"] for one in last], [one["completion_tokens_mean"] for one in last])
+        lengths = [one["completion_tokens_mean"] for one in last]
+        rows.append(row(description, [one["accuracy"] for one in last], lengths))
+    evaluated = []
     for description, adapter, seeds, more in [
-        ("rank 16, forced to give a bare number", "latest", SEEDS, ["--set", BARE_NUMBER]),
         ("base model", "base", SEEDS[:1], []),
         ("base model, forced to give a bare number", "base", SEEDS[:1], ["--set", BARE_NUMBER]),
+        ("rank 16, forced to give a bare number", "latest", SEEDS, ["--set", BARE_NUMBER]),
     ]:
-        suites = [experiment.evaluate(f"rank-16-{seed}", [adapter], more)["adapters"][0]["suites"][0] for seed in seeds]
-        print_row(description, [one["pass_at_1"]["value"] for one in suites], [one["length_mean"] for one in suites])
-
-
-if __name__ == "__main__":
-    main()
+        suites = [results(experiment, seed, [adapter], more)[0] for seed in seeds]
+        accuracies, lengths = [one["pass_at_1"]["value"] for one in suites], [one["length_mean"] for one in suites]
+        evaluated.append(row(description, accuracies, lengths))
+    series = [curve(experiment, seed) for seed in SEEDS]
+    write_chart(ROOT / "docs/page/word_problems.svg", "test accuracy", series, top=0.6)
+    return table(["Model", "Accuracy by seed", "Mean", "Tokens per answer"], [evaluated[0], *rows, *evaluated[1:]])

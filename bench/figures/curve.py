@@ -24,7 +24,14 @@ def line(points: list[tuple[float, float]], colour: str, attributes: str = "") -
     return f'<polyline points="{coordinates}" fill="none" stroke="{colour}" {attributes}/>'
 
 
-def write_chart(path: Path, series: list[Series], boundary: tuple[int, str, str], reference: tuple[float, str]) -> None:
+def write_chart(
+    path: Path,
+    title: str,
+    series: list[Series],
+    top: float = 1.0,
+    boundary: tuple[int, str, str] | None = None,
+    reference: tuple[float, str] | None = None,
+) -> None:
     """`boundary` is the step between two stages, with their names. `reference` is an accuracy to compare with."""
     steps = sorted({step for one in series for step, _ in one.points})
 
@@ -32,24 +39,24 @@ def write_chart(path: Path, series: list[Series], boundary: tuple[int, str, str]
         return LEFT + (RIGHT - LEFT) * (step - steps[0]) / (steps[-1] - steps[0])
 
     def y(accuracy: float) -> float:
-        return BOTTOM - (BOTTOM - TOP) * accuracy
+        return BOTTOM - (BOTTOM - TOP) * accuracy / top
 
-    parts = [f'<rect width="{WIDTH}" height="{HEIGHT}" fill="white"/>', text(10, 16, "validation accuracy")]
-    for share in (0, 0.25, 0.5, 0.75, 1):
+    parts = [f'<rect width="{WIDTH}" height="{HEIGHT}" fill="white"/>', text(10, 16, title)]
+    for share in (top * quarter / 4 for quarter in range(5)):
         parts += [
             line([(LEFT, y(share)), (RIGHT, y(share))], "#ddd"),
             text(LEFT - 6, y(share) + 4, f"{share:.0%}", "end"),
         ]
     parts += [text(x(step), BOTTOM + 18, str(step), "middle") for step in steps]
     parts.append(text((LEFT + RIGHT) / 2, HEIGHT - 8, "step", "middle"))
-    border = x(boundary[0])
-    parts.append(line([(border, TOP), (border, BOTTOM)], "#999"))
-    parts += [text(border - 6, BOTTOM - 8, boundary[1], "end"), text(border + 6, BOTTOM - 8, boundary[2])]
-    level = y(reference[0])
-    parts += [
-        line([(LEFT, level), (RIGHT, level)], "#555", 'stroke-dasharray="5 4"'),
-        text(LEFT + 4, level - 5, reference[1]),
-    ]
+    if boundary:
+        border = x(boundary[0])
+        parts.append(line([(border, TOP), (border, BOTTOM)], "#999"))
+        parts += [text(border - 6, BOTTOM - 8, boundary[1], "end"), text(border + 6, BOTTOM - 8, boundary[2])]
+    if reference:
+        level = y(reference[0])
+        parts.append(line([(LEFT, level), (RIGHT, level)], "#555", 'stroke-dasharray="5 4"'))
+        parts.append(text(LEFT + 4, level - 5, reference[1]))
     for index, (one, colour) in enumerate(zip(series, COLOURS, strict=True)):
         parts.append(line([(x(step), y(accuracy)) for step, accuracy in one.points], colour, 'stroke-width="2"'))
         parts.append(text(RIGHT + 8, TOP + 30 + 18 * index, one.name, colour=colour))

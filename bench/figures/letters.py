@@ -1,17 +1,12 @@
-"""Measures the letter-counting results of docs/paper.md: letters.py TINA FOLDER
+"""Measures the letter-counting results of docs/paper.md, and draws their curve."""
 
-It prints the table, and draws docs/page/letters.svg. Run it again to resume after an interruption.
-"""
-
-import argparse
 import statistics
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 from curve import Series, write_chart
-from runs import EXAMPLES, Experiment, percent
+from runs import EXAMPLES, ROOT, Experiment, percent, table
 
 SEEDS = [42, 43, 44]
 TEST_PROBLEMS = 500
@@ -35,7 +30,7 @@ def train(experiment: Experiment, seed: int) -> dict[str, dict[str, Any]]:
     }
 
 
-def table_row(experiment: Experiment, seed: int) -> tuple[str, list[float]]:
+def table_row(experiment: Experiment, seed: int) -> tuple[list[str], list[float]]:
     adapters = [experiment.adapter(f"{stage}-{seed}") for stage in ("sft", "grpo", "more")]
     suite = ["--suite", str(experiment.folder / "test.jsonl"), "--limit", str(TEST_PROBLEMS)]
     report = experiment.evaluate(f"grpo-{seed}", adapters, suite)
@@ -44,7 +39,7 @@ def table_row(experiment: Experiment, seed: int) -> tuple[str, list[float]]:
     for score, change in zip(scores[1:], report["changes"], strict=True):
         gain = "{:+.1f} ({:+.1f} to {:+.1f})".format(*(100 * change[key] for key in ("value", "low", "high")))
         cells += [percent(score), gain]
-    return f"| {seed} | {' | '.join(cells)} |", scores
+    return [str(seed), *cells], scores
 
 
 def curve(seed: int, reports: dict[str, dict[str, Any]]) -> Series:
@@ -54,31 +49,19 @@ def curve(seed: int, reports: dict[str, dict[str, Any]]) -> Series:
     return Series(f"seed {seed}", points)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description="Measure the letter-counting results.")
-    parser.add_argument("tina", type=Path)
-    parser.add_argument("folder", type=Path)
-    options = parser.parse_args()
-    experiment = Experiment(options.tina.resolve(), options.folder.resolve())
+def measure(experiment: Experiment) -> str:
     subprocess.run([sys.executable, EXAMPLES / "count_letters/make_data.py", experiment.folder], check=True)
     reports = {seed: train(experiment, seed) for seed in SEEDS}
     rows, scores = zip(*(table_row(experiment, seed) for seed in SEEDS), strict=True)
     sft, grpo, more = (percent(statistics.fmean(column)) for column in zip(*scores, strict=True))
-    print(
-        "| Seed | After SFT | Then GRPO | GRPO's gain | Further SFT instead | Its gain |",
-        "|---|" + "--:|" * 5,
-        sep="\n",
-    )
-    print(*rows, f"| mean | {sft} | **{grpo}** | | {more} | |", sep="\n")
     for seed, stages in reports.items():
         print(f"seed {seed}, minutes:", {stage: round(report["seconds"] / 60, 1) for stage, report in stages.items()})
     write_chart(
-        EXAMPLES.parent / "docs/page/letters.svg",
+        ROOT / "docs/page/letters.svg",
+        "validation accuracy",
         [curve(seed, stages) for seed, stages in reports.items()],
         boundary=(reports[SEEDS[0]]["sft"]["done"], "SFT", "GRPO"),
         reference=(0.6, "verl, all weights on a GPU"),
     )
-
-
-if __name__ == "__main__":
-    main()
+    head = ["Seed", "After SFT", "Then GRPO", "GRPO's gain", "Further SFT instead", "Its gain"]
+    return table(head, [*rows, ["mean", sft, f"**{grpo}**", "", f"**{more}**", ""]])

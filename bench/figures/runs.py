@@ -1,12 +1,15 @@
-"""Starts and reads the Tina runs of an experiment. Finished runs and evaluations are reused, so an experiment resumes."""
+"""Starts, times and reads the Tina commands of an experiment. Finished runs and evaluations are reused."""
 
 import json
+import os
 import subprocess
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES = ROOT / "examples"
 
 
 def set_options(settings: dict[str, object]) -> list[str]:
@@ -17,10 +20,46 @@ def percent(share: float) -> str:
     return f"{100 * share:.1f}"
 
 
+def table(head: list[str], rows: list[list[str]]) -> str:
+    """Formats a Markdown table whose first column has names, and whose other columns have numbers."""
+    lines = [f"| {' | '.join(cells)} |" for cells in [head, *rows]]
+    lines.insert(1, "|---|" + "--:|" * (len(head) - 1))
+    return "\n".join(lines)
+
+
+@dataclass
+class Usage:
+    """What a command printed, its wall time, and the peak resident memory of its largest process."""
+
+    output: str
+    seconds: float
+    megabytes: float
+
+
 @dataclass
 class Experiment:
     tina: Path
     folder: Path
+    # The folder with the public datasets that bench/README.md lists.
+    data: Path
+    # llama.cpp's llama-batched-bench.
+    llama: Path
+
+    def timed(self, *arguments: str, environment: dict[str, str] | None = None) -> Usage:
+        began = time.monotonic()
+        variables = {**os.environ, **(environment or {})}
+        process = subprocess.Popen([self.tina, *arguments], cwd=self.folder, env=variables, stdout=subprocess.PIPE)
+        assert process.stdout
+        output = process.stdout.read().decode()
+        _, status, usage = os.wait4(process.pid, 0)
+        if status:
+            raise subprocess.CalledProcessError(os.waitstatus_to_exitcode(status), process.args)
+        return Usage(output, time.monotonic() - began, usage.ru_maxrss * 1024 / 1e6)
+
+    def bench(self, *arguments: str) -> str:
+        """Runs `tina-bench`, which is built next to `tina`, and returns its output."""
+        command = [str(self.tina.with_name("tina-bench")), *arguments]
+        return subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
 
     def json_of(self, *arguments: str) -> dict[str, Any]:
         done = subprocess.run([self.tina, *arguments, "--json"], cwd=self.folder, check=True, stdout=subprocess.PIPE)

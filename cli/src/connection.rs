@@ -64,7 +64,7 @@ impl Credentials {
 /// TLS and authentication arguments of the HTTP servers.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Port {
-    /// File with the secret or reader token that clients must send [default: the environment variable TINA_TOKEN]
+    /// File with the secret or access token that clients must send [default: the environment variable TINA_TOKEN]
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Certificate chain (PEM) of this server; turns on TLS

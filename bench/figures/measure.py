@@ -1,0 +1,109 @@
+#!/usr/bin/env python3
+"""Measures tables of the docs on this machine, and writes them there with the processor's name.
+
+Each table stands between `<!-- measured: NAME -->` and `<!-- end -->`. Finished training runs and
+evaluations in the output folder are reused, so the same command resumes after an interruption.
+"""
+
+import argparse
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import ablations
+import gsm8k
+import large_input
+import letters
+import models
+import throughput
+from runs import ROOT, Experiment
+
+
+@dataclass
+class Table:
+    page: str
+    measure: Callable[[Experiment], str]
+    datasets: tuple[str, ...] = ()
+
+
+# The quick ones come first.
+TABLES = {
+    "large_input": Table("docs/limits.md", large_input.measure),
+    "coordinator": Table("docs/performance.md", throughput.measure_coordinator),
+    "throughput": Table("docs/performance.md", throughput.measure),
+    "models": Table("docs/models.md", models.measure),
+    "letters": Table("docs/paper.md", letters.measure),
+    "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
+    "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
+}
+
+
+def machine() -> str:
+    name = re.search(r"^model name\s*: (.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    count = len(os.sched_getaffinity(0))
+    return f"{count} vCPU{'s' * (count > 1)} of {name[1] if name else platform.machine()}"
+
+
+def start_mark(name: str) -> str:
+    return f"<!-- measured: {name} -->"
+
+
+def write(name: str, text: str) -> None:
+    page = ROOT / TABLES[name].page
+    before, rest = page.read_text("utf-8").split(start_mark(name))
+    after = rest[rest.index("<!-- end -->") :]
+    caption = f"Measured on {machine()} by `bench/figures/measure.py {name}`."
+    page.write_text(f"{before}{start_mark(name)}\n\n{text}\n\n{caption}\n\n{after}", "utf-8")
+
+
+def problems(names: list[str], options: argparse.Namespace) -> list[str]:
+    """Lists what is missing for these tables, so that the command doesn't fail after hours."""
+    found = [f"there is no table {name}; the tables are {', '.join(TABLES)}" for name in names if name not in TABLES]
+    if not options.tina.is_file():
+        found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
+    if "throughput" in names and not shutil.which(options.llama):
+        found.append(f"{options.llama} is missing; --llama names it")
+    for name in filter(TABLES.__contains__, names):
+        if start_mark(name) not in (ROOT / TABLES[name].page).read_text("utf-8"):
+            found.append(f"{TABLES[name].page} has no place marked {start_mark(name)}")
+        missing = [file for file in TABLES[name].datasets if not (options.data / file).is_file()]
+        found += [f"{options.data / file} is missing; --data names its folder" for file in missing]
+    return found
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("tables", nargs="*", metavar="TABLE", help=f"{', '.join(TABLES)} (default: all)")
+    parser.add_argument("--tina", type=Path, default=ROOT / "target/release/tina", help="the program to measure")
+    parser.add_argument("--out", type=Path, default=ROOT / "runs/figures", help="folder for the runs")
+    parser.add_argument("--data", type=Path, default=Path("data"), help="folder with the datasets of bench/README.md")
+    parser.add_argument("--llama", default="llama-batched-bench", help="llama.cpp's benchmark")
+    options = parser.parse_args()
+    names = options.tables or list(TABLES)
+    if found := problems(names, options):
+        parser.error("\n".join(found))
+    llama = Path(shutil.which(options.llama) or options.llama).absolute()
+    failed = []
+    for name in names:
+        folder = (options.out / name).resolve()
+        folder.mkdir(parents=True, exist_ok=True)
+        try:
+            text = TABLES[name].measure(Experiment(options.tina.resolve(), folder, options.data.resolve(), llama))
+        except subprocess.CalledProcessError as error:
+            print(f"{name}: {error}", file=sys.stderr)
+            failed.append(name)
+            continue
+        write(name, text)
+        print(f"{TABLES[name].page}:\n{text}\n", flush=True)
+    if failed:
+        sys.exit(f"these tables were left unchanged: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
