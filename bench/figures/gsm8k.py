@@ -18,9 +18,10 @@ TRAINING_LIMIT, GENEROUS_LIMIT = 256, 640
 
 @dataclass
 class Completion:
+    prompt: str
+    reference: str
     text: str
     tokens: tuple[int, ...]
-    reference: str
 
 
 def sample(experiment: Experiment, adapter: str, settings: list[str]) -> list[Completion]:
@@ -29,10 +30,14 @@ def sample(experiment: Experiment, adapter: str, settings: list[str]) -> list[Co
     greedy = ["--temperature", "0", "--max-tokens", str(GENEROUS_LIMIT)]
     command = ["eval", str(EXAMPLES / CONFIG), *settings, *suite, *greedy]
     experiment.json_of(*command, "--adapter", adapter, "--out", adapter)
-    select = "SELECT c.text, c.tokens, p.gold FROM completions c JOIN prompts p USING (group_id) ORDER BY group_id"
+    select = """SELECT p.text, p.gold, c.text, c.tokens
+                FROM completions c JOIN prompts p USING (group_id) ORDER BY group_id"""
     with closing(sqlite3.connect(experiment.folder / adapter / "run.db")) as journal:
         rows = journal.execute(select).fetchall()
-    return [Completion(text, struct.unpack(f"<{len(ids) // 4}I", ids), reference) for text, ids, reference in rows]
+    return [
+        Completion(prompt, reference, text, struct.unpack(f"<{len(ids) // 4}I", ids))
+        for prompt, reference, text, ids in rows
+    ]
 
 
 def score(experiment: Experiment, completions: list[Completion], limit: int, settings: list[str]) -> list[float]:
@@ -43,7 +48,9 @@ def score(experiment: Experiment, completions: list[Completion], limit: int, set
     lines = []
     for one in completions:
         start = one.text.encode()[: sum(sizes[token] for token in one.tokens[:limit])].decode(errors="ignore")
-        lines.append(json.dumps({"completion": start, "gold": one.reference, "truncated": len(one.tokens) > limit}))
+        is_truncated = len(one.tokens) > limit
+        line = {"prompt": one.prompt, "completion": start, "gold": one.reference, "truncated": is_truncated}
+        lines.append(json.dumps(line))
     command = [str(experiment.tina), "reward", str(EXAMPLES / CONFIG), *settings]
     scored = subprocess.run(command, input="\n".join(lines), check=True, stdout=subprocess.PIPE, text=True)
     return [float(json.loads(line)["correct"]) for line in scored.stdout.splitlines()]
