@@ -15,11 +15,7 @@ pub(crate) fn check(
     folder: &RunFolder,
     has_local_learner: bool,
 ) -> Result<(), CoordinatorError> {
-    for (key, path) in [
-        ("lora.init_from", &config.lora.init_from),
-        ("teacher.adapter", &config.teacher.adapter),
-    ] {
-        let Some(path) = path else { continue };
+    let check_adapter = |key: &str, path: &str, shape: Option<LoraConfig>| {
         if folder.clear_would_delete(Path::new(path)) {
             let message = format!(
                 "{path} belongs to the run that --overwrite would delete; give the new run another run.name, \
@@ -27,13 +23,21 @@ pub(crate) fn check(
             );
             return Err(CoordinatorError::for_key(key, &message));
         }
-        if has_local_learner {
-            let usable = AdapterFolder::open(Path::new(path)).and_then(|adapter| match key {
-                "lora.init_from" => adapter.config.check_is(&LoraConfig::from(&config.lora)),
-                _ => Ok(()),
-            });
-            usable.map_err(|error| CoordinatorError::for_key(key, &format!("{path}: {error}")))?;
+        if !has_local_learner {
+            return Ok(());
         }
+        let unusable = |error| CoordinatorError::for_key(key, &format!("{path}: {error}"));
+        let adapter = AdapterFolder::open(Path::new(path)).map_err(unusable)?;
+        match shape {
+            Some(shape) => adapter.config.check_is(&shape).map_err(unusable),
+            None => Ok(()),
+        }
+    };
+    if let Some(path) = &config.lora.init_from {
+        check_adapter("lora.init_from", path, Some(LoraConfig::from(&config.lora)))?;
+    }
+    if let Some(path) = &config.teacher.adapter {
+        check_adapter("teacher.adapter", path, None)?;
     }
     Ok(())
 }

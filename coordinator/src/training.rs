@@ -81,14 +81,7 @@ pub fn run(
     // The future is boxed so that it is compiled once here, not in every program that awaits it.
     Box::pin(async move {
         let started = Instant::now();
-        if options.launch {
-            check_training_gpus(&options.config)?;
-        }
-        let folder = RunFolder::claim(&options.config, options.resume, options.overwrite)?;
-        folder.check_links()?;
-        if options.overwrite {
-            overwrite::check(&options.config, &folder, options.launch)?;
-        }
+        let folder = claim_folder(&options)?;
         let saver = claim_store(&options, &folder).await?;
         let mut config = options.config;
         // Check that the port is available before the slow loading starts. Release the port again,
@@ -155,6 +148,19 @@ pub fn run(
         };
         drive(prepared, folder, started, events, shutdown).await
     })
+}
+
+/// Locks the run's folder, and makes the checks that need neither the model nor the dataset.
+fn claim_folder(options: &CoordinatorOptions) -> Result<RunFolder, CoordinatorError> {
+    if options.launch {
+        check_training_gpus(&options.config)?;
+    }
+    let folder = RunFolder::claim(&options.config, options.resume, options.overwrite)?;
+    folder.check_links()?;
+    if options.overwrite {
+        overwrite::check(&options.config, &folder, options.launch)?;
+    }
+    Ok(folder)
 }
 
 /// Loads the dataset and the model's tokenizer and config, but not its weights. For a resumed run,

@@ -137,7 +137,6 @@ pub struct EvaluationResult {
 struct LoadedEvaluation {
     prepared: PreparedRun,
     spec: report::EvaluationSpec,
-    notes: Vec<String>,
     examples: Vec<SuiteExamples>,
 }
 
@@ -170,9 +169,6 @@ pub async fn evaluate(
     let note = move |text| drop(sender.send(RunEvent::Note(text)));
     let loaded = run_unless_stopped(&mut shutdown, move || load(&options, &note)).await?;
     let (mut prepared, asked) = (loaded.prepared, loaded.spec);
-    for note in loaded.notes {
-        let _ = events.send(RunEvent::Note(note));
-    }
     plan(&asked.names);
 
     let begun = prepared.config.run_dir().join(JOURNAL_FILE).exists();
@@ -277,13 +273,13 @@ fn load(
     let (prompts, sizes) = prompts(options, &found, &mut text, &mut problems, note)?;
     let data = Dataset::to_evaluate(&prompts);
     let counts = sizes.iter().map(|(name, count)| format!("{name} {count}"));
-    let mut notes = vec![format!(
+    note(format!(
         "{} examples ({}), {} each, for {}",
         data.held_out_len(),
         counts.collect::<Vec<_>>().join(", "),
         table::completions(options.samples),
         names.join(", "),
-    )];
+    ));
     let (room, longest) = (text.config.max_positions, data.longest_prompt());
     let left = u32::try_from(room.saturating_sub(longest)).unwrap_or(u32::MAX);
     if left == 0 {
@@ -295,7 +291,7 @@ fn load(
     }
     let max_tokens = options.max_tokens.min(left);
     if max_tokens < options.max_tokens {
-        notes.push(format!(
+        note(format!(
             "completions end after {max_tokens} tokens instead of {}: the model's context is {room} \
              tokens, and the longest prompt takes {longest}",
             options.max_tokens
@@ -336,7 +332,6 @@ fn load(
     Ok(LoadedEvaluation {
         prepared,
         spec: asked,
-        notes,
         examples: problems,
     })
 }

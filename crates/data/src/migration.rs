@@ -3,6 +3,8 @@
 //! stores only a hash of its prompts, so each release's parsing rules ([`ReaderVersion`]) are tried
 //! until the hash matches.
 
+use std::io::ErrorKind;
+
 use tina_config::RunConfig;
 
 use super::{DataError, Dataset, ProgressCallback, PromptRenderer};
@@ -45,20 +47,28 @@ impl Dataset {
         use ReaderVersion::{Current, QuestionOnly, WithChoices, WithParts};
         let read = |version| Self::read(config, renderer, version, note);
         let current = read(Current);
-        if let (Some(_), Err(DataError::Unreadable { file, source })) = (begun_with, &current) {
-            return Err(DataError::source(
-                file,
-                format!(
-                    "the run's dataset can't be read: {source}. If it has moved, `tina up CONFIG --resume` with the \
-                     new path in CONFIG records that in the run's config.toml"
-                ),
-            ));
-        }
         let is_same = |data: &Self| begun_with == Some(&data.digest());
         if begun_with.is_none() || current.as_ref().is_ok_and(is_same) {
             return current;
         }
         let earlier = [WithParts, WithChoices, QuestionOnly].into_iter();
-        earlier.flat_map(read).find(is_same).map_or(current, Ok)
+        match earlier.flat_map(read).find(is_same) {
+            Some(data) => Ok(data),
+            None => current.map_err(with_advice_if_moved),
+        }
+    }
+}
+
+/// Adds the remedy to the error for a run whose dataset is missing.
+fn with_advice_if_moved(error: DataError) -> DataError {
+    match error {
+        DataError::Unreadable { file, source } if source.kind() == ErrorKind::NotFound => {
+            let message = format!(
+                "the run's dataset can't be read: {source}. If it has moved, `tina up CONFIG --resume` with the \
+                 new path in CONFIG records that in the run's config.toml"
+            );
+            DataError::source(file, message)
+        }
+        other => other,
     }
 }

@@ -20,7 +20,8 @@ use super::{
 use tina_config::{BadRows, RunConfig};
 use tina_task::TaskName;
 
-/// Maximum number of oversized prompts, and of oversized answers, that are reported individually. All of them are counted.
+/// Maximum number of oversized prompts, and of oversized answers, that are reported individually.
+/// All of them are counted.
 const MAX_REPORTED: usize = 5;
 /// The minimum number of prompts for a tokenized dataset to be cached. Smaller datasets load
 /// quickly anyway.

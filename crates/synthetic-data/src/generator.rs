@@ -5,7 +5,7 @@
 //! that still needs more, and then checks self-consistency by having the model answer each new
 //! example. The process is deterministic given the cached replies. After a restart, the generator
 //! therefore replays its earlier work without sending requests, and continues from there.
-//! Replayed failures don't count towards giving up, because the server may have been mended since.
+//! Replayed failures don't count towards giving up, because the server may have been fixed since.
 
 use std::{
     collections::{BTreeMap, HashSet},
