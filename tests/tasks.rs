@@ -39,7 +39,19 @@ fn init(bench: &Bench, file: &str, header: &str, rows: &str) -> String {
 }
 
 /// Each case has a file name, a header, rows, and the texts that `tina init` must print.
-const DATASETS: [(&str, &str, &str, &[&str]); 29] = [
+const DATASETS: [(&str, &str, &str, &[&str]); 43] = [
+    (
+        "a.csv",
+        "text,label,split\n",
+        "Soup {n} was fine,up,train\nTea {n} was cold,down,train\nPie {n} was fine,up,test",
+        &["only rows of the training split", "60 examples to train on"],
+    ),
+    (
+        "a.jsonl",
+        "",
+        r#"{"input": "<|user|>\nIs room {n} free?\n<|assistant|>\n", "output": "Yes, it will be from noon on day {n}."}"#,
+        &["30 examples to train on"],
+    ),
     (
         "a.jsonl",
         "",
@@ -90,7 +102,7 @@ const DATASETS: [(&str, &str, &str, &[&str]); 29] = [
         "a.csv",
         "comment,rude,funny,false\n",
         "Nobody likes number {n},0.5,0,0.{n}",
-        &["task: record", "JSON: rude, funny, false."],
+        &["task: labels", "apply: false, rude.", "from 0.5 on"],
     ),
     (
         "a.csv",
@@ -222,7 +234,121 @@ const DATASETS: [(&str, &str, &str, &[&str]); 29] = [
         r#"{"text": "The room with number {n} was free."}"#,
         &["task: document", "30 examples to train on"],
     ),
+    (
+        "a.csv",
+        "id,sentence,aspect,polarity,annotator\n",
+        "{n},The soup in room {n} was cold,soup,bad,A\n1{n},The waiter at desk {n} was kind,waiter,good,B",
+        &["question: \"aspect\" with sentence, answer: \"polarity\""],
+    ),
+    (
+        "a.csv",
+        "Tweet,Target,Stance\n",
+        "We need {n} more trams,transit,for\nNo more than {n} towers,housing,against",
+        &["question: \"Target\" with Tweet, answer: \"Stance\""],
+    ),
+    (
+        "a.csv",
+        "complaint,our_words,TARGET\n",
+        "The lift in house {n} is broken again,We are sorry and will send somebody there before day {n}.,staff\n\
+         Nobody cleans floor {n} of this building,Thank you for telling us that we missed the corner {n}.,owner",
+        &["answer: \"our_words\"", "could also be TARGET"],
+    ),
+    (
+        "a.tsv",
+        "",
+        "What a day, this {n}th!\t4,27\nSo sad about number {n}.\t27\nWell, well, {n} again.\t4,7,27",
+        &["task: labels", "apply: 27, 4, 7."],
+    ),
+    (
+        "a.jsonl",
+        "",
+        r#"{"text": "Cold and dear {n}", "labels": [1, 0, 1]}
+{"text": "Loud at {n}", "labels": [0, 1, 0]}"#,
+        &["task: labels", "apply: 0, 1, 2."],
+    ),
+    (
+        "a.conll",
+        "",
+        "# intent = go\n1\tto\tO\n2\t{n}\tB-stop\n\n# intent = stay\n1\tat\tO\n2\t{n}\tB-stop\n",
+        &["task: record", r#""ner_tags": {"stop": [""#],
+    ),
+    (
+        "a.jsonl",
+        "",
+        r#"{"tokens": ["去", "伯", "尔", "尼", "{n}"], "tags": ["O", "B-LOC", "M-LOC", "E-LOC", "O"]}"#,
+        &["task: entities", "去伯尔尼", r#"{"LOC": ["伯尔尼"]}"#],
+    ),
+    (
+        "a.jsonl",
+        "",
+        r#"{"sent": "Hall {n} stands in Bern.", "triples": [["Hall {n}", "in", "Bern"]]}"#,
+        &["task: record", r#"", "in", "Bern"]]"#],
+    ),
+    (
+        "a.jsonl",
+        "",
+        r#"{"tripleset": [["Hall {n}", "in", "Bern"]], "annotations": [{"by": "a", "text": "Hall {n} stands in Bern."}]}"#,
+        &[
+            "task: text",
+            "question: \"tripleset\", answer: \"annotations.*.text\"",
+        ],
+    ),
+    (
+        "a.csv",
+        "toxic,neutral1,neutral2\n",
+        "Move your damn car {n} now,Move your car {n} now,Please move your car {n} now",
+        &["task: rewrite", "several reference answers"],
+    ),
+    (
+        "a.jsonl",
+        "",
+        r#"{"title": "Talk {n}", "lines": [{"en": "Room {n} is free.", "de": "Zimmer {n} ist frei."}, {"en": "Desk {n} is not.", "de": "Tisch {n} ist es nicht."}]}"#,
+        &[
+            "each item of the list \"lines\"",
+            "60 examples to train on",
+            "into German.",
+        ],
+    ),
+    (
+        "a.jsonl",
+        "",
+        r#"{"dialog": [{"speaker": "guest", "text": "Is room {n} free?"}, {"speaker": "host", "text": "Room {n} is free today."}]}"#,
+        &["task: text", "question: \"dialog\", answer: \"dialog\""],
+    ),
 ];
+
+#[test]
+fn init_takes_the_training_split_of_a_folder_and_later_commands_read_the_same() {
+    let bench = Bench::new();
+    fs::create_dir(bench.path("reviews")).unwrap();
+    for (split, count) in [("train", 40), ("test", 8)] {
+        let row = |n: usize| {
+            format!(
+                "<row><text>Soup {n} was fine</text><mood>{}</mood></row>",
+                ["up", "down"][n % 2]
+            )
+        };
+        let rows: String = (0..count).map(row).collect();
+        fs::write(
+            bench.path(&format!("reviews/{split}.xml")),
+            format!("<all>{rows}</all>"),
+        )
+        .unwrap();
+    }
+    let (shown, _) = run(&bench, "init reviews --model model");
+    for words in [
+        "only reviews/train.xml is trained on",
+        "answer: \"mood\"",
+        "tina up reviews.toml",
+    ] {
+        assert!(shown.contains(words), "{words}: {shown}");
+    }
+    assert!(
+        run(&bench, "data reviews.toml")
+            .0
+            .contains("30 to train on")
+    );
+}
 
 #[test]
 fn init_recognizes_each_task_and_reads_all_of_its_rows() {

@@ -70,6 +70,7 @@ targets! {
     texts::config, texts::config_seeds, 20_000;
     texts::json_lines, texts::json_lines_seeds, 20_000;
     texts::conll, texts::conll_seeds, 10_000;
+    texts::xml, texts::xml_seeds, 10_000;
     texts::parquet, texts::parquet_seeds, 10_000;
     texts::chat_template, texts::chat_template_seeds, 20_000;
     texts::verify, texts::verify_seeds, 20_000;

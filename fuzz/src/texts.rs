@@ -122,6 +122,19 @@ pub fn conll_seeds() -> Vec<Vec<u8>> {
     ])
 }
 
+/// Reads the input as an XML dataset.
+pub fn xml(bytes: &[u8]) -> Option<()> {
+    try_row_formats(&file("rows.xml", bytes))
+}
+
+/// Returns a file with attributes, lists and inline entities.
+pub fn xml_seeds() -> Vec<Vec<u8>> {
+    texts([
+        r#"<?xml version="1.0"?><all><row level="1"><question>1 &lt; 2?</question><answer>yes</answer></row>
+<row><question>Where?</question><answer>Bern</answer><answer>Berne</answer><note>In <e type="LOC">Bern</e></note></row></all>"#,
+    ])
+}
+
 /// Reads the input as a Parquet dataset.
 pub fn parquet(bytes: &[u8]) -> Option<()> {
     try_row_formats(&file("problems.parquet", bytes))

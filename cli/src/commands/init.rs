@@ -1,19 +1,28 @@
 //! `tina init`: generates a starter config for a dataset.
 //!
-//! `columns` detects the question and answer columns, with the help of `layouts` and `languages`.
+//! `locate` finds the training examples in a folder or a file, and `columns` their question and
+//! answer. `layouts` recognizes the usual formats. For any other, `profile` describes the columns,
+//! `names` and `languages` read their names, `targets` scores them, `roles` chooses among them, and
+//! `companions` adds those that go with the chosen ones.
 //! `task` recognizes the kind of target, `examples` reads the rows, and `survey` summarizes them.
 //! `schedule` chooses the length of supervised fine-tuning (SFT), and `draft` writes the config.
 //! `trial` times a few steps for `--minutes`. `synthetic` first generates the dataset with a larger
 //! model.
 
 mod columns;
+mod companions;
 mod draft;
 mod examples;
 mod languages;
 mod layouts;
+mod locate;
+mod names;
+mod profile;
+mod roles;
 mod schedule;
 mod survey;
 mod synthetic;
+mod targets;
 mod task;
 mod trial;
 
@@ -29,7 +38,7 @@ use tina_model::ModelSource;
 use tina_task::TaskName;
 
 pub(super) use self::task::task_name;
-use self::{columns::Columns, draft::Draft};
+use self::{draft::Draft, locate::Located};
 use super::data;
 use crate::Failure;
 
@@ -97,22 +106,27 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         return Err(message.into());
     }
     match &args.writer.writer {
-        Some(url) => write_config(&synthetic::write(args, url)?, &source, &out),
+        Some(url) => write_config(&synthetic::write(args, url)?, source.name(), &out),
         None if synthetic::tools_in(&args.problems).is_some() => Err(format!(
             "{0} is a tool list without example requests. To generate some with a larger model: tina init {0} --writer URL \
              --writer-model NAME. If you have requests: tina init REQUESTS --tools {0}",
             args.problems
         )
         .into()),
-        None => write_config(args, &source, &out),
+        None => write_config(args, source.name(), &out),
     }
 }
 
-fn write_config(args: &Args, source: &Source, out: &Path) -> Result<(), Failure> {
-    let columns = Columns::detect(args, source)?;
+fn write_config(args: &Args, name: &str, out: &Path) -> Result<(), Failure> {
+    let Located {
+        args,
+        source,
+        columns,
+    } = locate::examples(args)?;
     let model: ModelSource = args.model.parse()?;
     let mut model = tina_model::open_text(&model)?;
-    let mut draft = Draft::new(args, source, columns, out, &model)?;
+    let mut draft = Draft::new(&args, &source, columns, out, &model)?;
+    draft.name = draft::plain(name);
     let text = draft.to_toml();
     // Later commands resolve paths against the config's absolute folder. Doing the same here lets
     // them reuse the cached prompts.
@@ -186,6 +200,12 @@ fn describe(draft: &Draft, dataset: &Dataset) {
         println!(
             "some examples have several reference answers, which count as equally good; to train only on the \
              first item of a list, add .0 to the column's name in --answer"
+        );
+    }
+    let sources = &dataset.report().sources;
+    if sources.iter().any(|source| 4 * source.bad > source.rows) {
+        println!(
+            "warning: many rows are skipped, so these are probably the wrong columns or files"
         );
     }
     for row in dataset.report().first_bad() {

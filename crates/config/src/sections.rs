@@ -192,7 +192,7 @@ section! {
         /// Field with the reference answer (the target). It is looked up like question_field.
         answer_field: String = String::from("answer");
         /// Several fields that form the target together, instead of answer_field: the fields of a
-        /// `record`, or one flag for each label of `labels`.
+        /// `record`, one flag for each label of `labels`, or the references of `text` and `rewrite`.
         answer_fields: Vec<String> = Vec::new();
         /// The kind of target, which decides how it is read, written and measured; see
         /// `docs/tasks.md`. With a task, near-duplicates of held-out examples aren't trained on.

@@ -10,11 +10,14 @@ pub fn check(config: &RunConfig, reader: &mut ConfigReader) {
     let data = &config.data;
     let mut report_error = |key: &str, message: String| reader.error_at(key, message);
     if !data.answer_fields.is_empty()
-        && !matches!(data.task, Some(TaskName::Record | TaskName::Labels))
+        && !matches!(
+            data.task,
+            Some(TaskName::Record | TaskName::Labels | TaskName::Text | TaskName::Rewrite)
+        )
     {
         report_error(
             "data.answer_fields",
-            "needs data.task = \"record\" or \"labels\"".to_owned(),
+            "needs data.task = \"record\", \"labels\", \"text\" or \"rewrite\"".to_owned(),
         );
     }
     if !data.answer_fields.is_empty() && data.answer_field != "answer" {

@@ -74,10 +74,10 @@ impl Choices {
     /// lists of texts and labels, an object keyed by letter, a single string, one field per choice,
     /// a correct answer with separate distractors, and objects with ids.
     pub(super) fn from_row(row: &Row, version: ReaderVersion) -> Option<Self> {
-        let (is_current, names) = match version {
+        let (is_lenient, names) = match version {
             ReaderVersion::QuestionOnly | ReaderVersion::WithChoices => return Self::listed(row),
             ReaderVersion::WithParts => (false, &COLUMNS[..7]),
-            ReaderVersion::Current => (true, &COLUMNS[..]),
+            ReaderVersion::Lenient | ReaderVersion::Current => (true, &COLUMNS[..]),
         };
         let listed = |row: &Row| {
             LISTS.iter().find_map(|name| {
@@ -86,10 +86,10 @@ impl Choices {
                     .find(|(own, _)| normalize_name(own) == normalize_name(name))?;
                 let found = match value {
                     Value::String(list) => match cell(list) {
-                        Some(value) => labelled(&value, is_current),
+                        Some(value) => labelled(&value, is_lenient),
                         None => written::split(list).map(|texts| (texts, Vec::new())),
                     },
-                    value => labelled(value, is_current),
+                    value => labelled(value, is_lenient),
                 };
                 Some((vec![field.clone()], found?))
             })
@@ -118,7 +118,7 @@ impl Choices {
         Some(Self {
             written: texts,
             first,
-            takes_lists: is_current,
+            takes_lists: is_lenient,
             ..choices
         })
     }

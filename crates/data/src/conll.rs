@@ -5,16 +5,11 @@ use std::io::BufRead as _;
 
 use super::{
     DataError,
-    answer_kinds::mostly,
     rows::{RawRow, Row, Rows},
     text::{Text, checked},
 };
 
-pub(super) const EXTENSIONS: [&str; 4] = ["conll", "iob", "iob2", "bio"];
-
-pub(super) const CONLL_U_ERROR: &str = "CoNLL-U and other files with numbered tokens are not \
-    supported: keep only the columns of the token and its BIO tag, or write JSON lines with the \
-    fields \"tokens\" and \"ner_tags\"";
+pub(super) const EXTENSIONS: [&str; 5] = ["conll", "iob", "iob2", "bio", "conllu"];
 
 /// Number of lines that are examined to detect the format and its columns.
 const SAMPLE: usize = 2000;
@@ -22,47 +17,70 @@ const SAMPLE: usize = 2000;
 const LINES_PER_ERROR: usize = 50;
 
 /// The columns of a token's line.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Columns {
     count: usize,
     token: usize,
-    tag: usize,
+    /// The columns with tags, starting with the one that most likely has the named entities.
+    tags: Vec<usize>,
+    /// Whether tags are bare types, such as `PER`, as in the IO scheme.
+    has_bare_tags: bool,
 }
 
 impl Columns {
-    /// Chooses the layout that fits most lines. The tag is in the last column or in the first.
-    fn detect(lines: &[&str]) -> Option<Self> {
-        let mut counts: Vec<usize> = lines.iter().map(|line| cells(line).len()).collect();
+    /// Chooses the layout that fits most lines.
+    fn detect(sentences: &[Vec<&str>]) -> Option<Self> {
+        let mut lines: Vec<Vec<&str>> =
+            sentences.iter().flatten().map(|line| cells(line)).collect();
+        let mut counts: Vec<usize> = lines.iter().map(Vec::len).collect();
         counts.sort_unstable();
         let count = *counts.get(counts.len() / 2)?;
-        if count < 2 {
-            return None;
-        }
-        let tag_first = Self {
-            count,
-            token: 1,
-            tag: 0,
+        lines.retain(|cells| cells.len() == count);
+        let share = |at: usize, test: &dyn Fn(&str) -> bool| {
+            let passing = lines.iter().filter(|cells| test(tag_in(cells[at])));
+            passing.count() as f64 / lines.len() as f64
         };
-        let tag_last = Self {
-            count,
-            token: 0,
-            tag: count - 1,
+        let mut tags: Vec<usize> = (0..count).filter(|at| share(*at, &is_tag) >= 0.5).collect();
+        // CoNLL-2003 also has a column of phrases, and GermEval a sparse one of nested entities.
+        let has_phrases = |at: usize| share(at, &|tag| tag == "B-NP") > 0.0;
+        let outside = |at: usize| share(at, &|tag| tag == "O");
+        tags.sort_by(|a, b| {
+            let by_phrases = has_phrases(*a).cmp(&has_phrases(*b));
+            by_phrases.then(outside(*a).total_cmp(&outside(*b)))
+        });
+        let first = *tags.first()?;
+        let is_token = |at: &usize| {
+            !tags.contains(at) && share(*at, &|cell| cell.parse::<usize>().is_ok()) < 0.9
         };
-        let fitting = |columns: &Self| lines.iter().filter_map(|line| columns.parse(line)).count();
-        let best = [tag_first, tag_last].into_iter().max_by_key(fitting)?;
-        (2 * fitting(&best) >= lines.len()).then_some(best)
+        Some(Self {
+            count,
+            token: (0..count).find(is_token)?,
+            has_bare_tags: share(first, &|tag| tag != "O" && is_tag(tag)) == 0.0,
+            tags,
+        })
     }
 
-    /// Returns the token and its tag, or `None` if the line doesn't have this layout.
-    fn parse(self, line: &str) -> Option<(&str, &str)> {
+    /// Returns the token and its tags, or `None` if the line doesn't have this layout.
+    fn parse<'a>(&self, line: &'a str) -> Option<(&'a str, Vec<&'a str>)> {
         let cells = cells(line);
         // A comment such as `# text = Plan B` may happen to end with a tag.
         let is_metadata = line.starts_with("# ") && line.contains(" = ");
-        if cells.len() != self.count || !is_tag(cells[self.tag]) || is_metadata {
+        if cells.len() != self.count || is_metadata {
             return None;
         }
-        Some((cells[self.token], cells[self.tag]))
+        let tags: Vec<&str> = self.tags.iter().map(|at| tag_in(cells[*at])).collect();
+        let is_bare = self.has_bare_tags && !is_comment(line);
+        (is_tag(tags[0]) || is_bare).then_some((cells[self.token], tags))
     }
+}
+
+/// Returns the tag among the attributes in CoNLL-U's last column, such as `name=B-PER|SpaceAfter=No`.
+/// Any other cell is returned unchanged.
+fn tag_in(cell: &str) -> &str {
+    let mut values = cell
+        .split('|')
+        .filter_map(|part| Some(part.split_once('=')?.1));
+    values.find(|value| is_tag(value)).unwrap_or(cell)
 }
 
 fn cells(line: &str) -> Vec<&str> {
@@ -73,10 +91,10 @@ fn cells(line: &str) -> Vec<&str> {
 }
 
 /// Returns whether the text is a tag of the BIO, BIOES or BILOU scheme.
-fn is_tag(text: &str) -> bool {
-    match text.split_once('-') {
+pub(super) fn is_tag(text: &str) -> bool {
+    match text.split_once(['-', '_']) {
         Some((position, class)) => {
-            ["B", "I", "E", "S", "L", "U"].contains(&position) && !class.is_empty()
+            ["B", "I", "M", "E", "S", "L", "U"].contains(&position) && !class.is_empty()
         }
         None => ["O", "B", "I", "E", "S"].contains(&text),
     }
@@ -96,7 +114,9 @@ fn is_comment(line: &str) -> bool {
 fn sample(start: &[u8]) -> Vec<Vec<&str>> {
     let lines = start.split(|byte| *byte == b'\n').take(SAMPLE);
     let lines = lines.filter_map(|line| std::str::from_utf8(line).ok());
-    let lines: Vec<&str> = lines.filter(|line| !is_comment(line)).collect();
+    let lines: Vec<&str> = lines
+        .filter(|line| !is_comment(line) && !is_multiword(line))
+        .collect();
     let sentences = lines.split(|line| ends_sentence(line));
     sentences
         .filter(|lines| !lines.is_empty())
@@ -104,13 +124,14 @@ fn sample(start: &[u8]) -> Vec<Vec<&str>> {
         .collect()
 }
 
-/// Returns whether the first column counts the tokens of each sentence, as in CoNLL-U.
-fn are_numbered(sentences: &[Vec<&str>]) -> bool {
-    let is_numbered = |lines: &Vec<&str>| match cells(lines[0])[..] {
-        [first, _, _, ..] => ["0", "1", "1-2"].contains(&first),
-        _ => false,
-    };
-    !sentences.is_empty() && mostly(sentences, is_numbered)
+/// Returns whether the line is a word of CoNLL-U, such as `1-2 im`, whose tokens follow it.
+fn is_multiword(line: &str) -> bool {
+    let range = line
+        .split_once('\t')
+        .and_then(|(first, _)| first.split_once('-'));
+    let is_range =
+        range.is_some_and(|(from, to)| from.parse::<u16>().is_ok() && to.parse::<u16>().is_ok());
+    is_range && line.contains("\t_")
 }
 
 /// Returns whether the text is clearly CoNLL, for files whose extension doesn't say so.
@@ -118,35 +139,32 @@ pub(super) fn is_in(start: &[u8]) -> bool {
     let sentences = sample(start);
     let lines = sentences.concat();
     // A table has no blank lines, or one after every row.
-    if sentences.len() < 2 || lines.len() < 2 * sentences.len() || are_numbered(&sentences) {
+    if sentences.len() < 2 || lines.len() < 2 * sentences.len() {
         return false;
     }
-    let Some(columns) = Columns::detect(&lines) else {
+    let Some(columns) = Columns::detect(&sentences) else {
         return false;
     };
     let tagged = lines.iter().filter_map(|line| columns.parse(line));
     let words = tagged.filter(|(token, _)| !token.contains(' '));
-    let tags: Vec<&str> = words.map(|(_, tag)| tag).collect();
+    let tags: Vec<&str> = words.map(|(_, tags)| tags[0]).collect();
     let has_header = columns.parse(lines[0]).is_none();
     !has_header
         && LINES_PER_ERROR * (lines.len() - tags.len()) <= lines.len()
         && tags.contains(&"O")
-        && tags.iter().any(|tag| tag.contains('-'))
+        && tags.iter().any(|tag| tag.len() > 2)
 }
 
-/// Reads each sentence as a row with the fields `tokens` and `ner_tags`. A row has the number of
-/// the line with its first token.
+/// Reads each sentence as a row with the fields `tokens` and `ner_tags`. Further tags are named after
+/// their column, as `tags_3`. A row has the number of the line with its first token.
 pub(super) fn rows(mut input: Text, name: &str) -> Result<Rows, DataError> {
     let start = input.fill_buf();
     let sentences = sample(start.map_err(|error| DataError::unreadable(name, error))?);
-    if are_numbered(&sentences) {
-        return Err(DataError::source(name, CONLL_U_ERROR));
-    }
-    let Some(columns) = Columns::detect(&sentences.concat()) else {
+    let Some(columns) = Columns::detect(&sentences) else {
         return Err(DataError::source(
             name,
             "no BIO tags were found: write one token on each line, with a tag such as O, B-PER or \
-             I-PER in the last or the first column",
+             I-PER in one of the columns",
         ));
     };
     let name = name.to_owned();
@@ -159,13 +177,13 @@ pub(super) fn rows(mut input: Text, name: &str) -> Result<Rows, DataError> {
                 Err(error) => return Some(Err(DataError::unreadable(&name, error))),
             };
             match checked(&line) {
-                Ok(line) if !ends_sentence(line) => sentence.add(number, line, columns),
+                Ok(line) if !ends_sentence(line) => sentence.add(number, line, &columns),
                 Ok(_) if sentence.first_line.is_some() => break,
                 Ok(_) => {}
                 Err(message) => sentence.fail(number, &message),
             }
         }
-        sentence.into_row().map(Ok)
+        sentence.into_row(&columns).map(Ok)
     })))
 }
 
@@ -173,22 +191,28 @@ pub(super) fn rows(mut input: Text, name: &str) -> Result<Rows, DataError> {
 struct Sentence {
     first_line: Option<usize>,
     tokens: Vec<String>,
-    tags: Vec<String>,
+    /// The tags of each token, one for each column of tags.
+    tags: Vec<Vec<String>>,
+    /// The value of a comment such as `# intent = play_music`.
+    intent: Option<String>,
     /// The first malformed line makes the whole sentence a bad row.
     error: Option<String>,
 }
 
 impl Sentence {
-    fn add(&mut self, number: usize, line: &str, columns: Columns) {
-        if let Some((token, tag)) = columns.parse(line) {
+    fn add(&mut self, number: usize, line: &str, columns: &Columns) {
+        if let Some((token, tags)) = columns.parse(line) {
             self.first_line.get_or_insert(number);
             self.tokens.push(token.to_owned());
-            self.tags.push(tag.to_owned());
-        } else if !is_comment(line) {
+            self.tags
+                .push(tags.into_iter().map(str::to_owned).collect());
+        } else if let Some(intent) = line.strip_prefix("# intent") {
+            self.intent = Some(intent.trim_matches([' ', '=', ':', '\r']).to_owned());
+        } else if !is_comment(line) && !is_multiword(line) {
             let message = format!(
                 "write {} columns, with a tag such as O or B-PER in column {}",
                 columns.count,
-                columns.tag + 1
+                columns.tags[0] + 1
             );
             self.fail(number, &message);
         }
@@ -200,15 +224,24 @@ impl Sentence {
             .get_or_insert_with(|| format!("line {number}: {message}"));
     }
 
-    fn into_row(self) -> Option<RawRow> {
-        let row = match self.error {
-            Some(message) => Err(message),
-            None => Ok(Row::from_iter([
-                ("tokens".to_owned(), self.tokens.into()),
-                ("ner_tags".to_owned(), self.tags.into()),
-            ])),
-        };
-        Some(RawRow::ready(self.first_line?, row))
+    fn into_row(self, columns: &Columns) -> Option<RawRow> {
+        let number = self.first_line?;
+        if let Some(message) = self.error {
+            return Some(RawRow::ready(number, Err(message)));
+        }
+        let mut row = Row::from_iter([("tokens".to_owned(), self.tokens.into())]);
+        for (layer, column) in columns.tags.iter().enumerate() {
+            let name = match layer {
+                0 => "ner_tags".to_owned(),
+                _ => format!("tags_{}", column + 1),
+            };
+            row.insert(name, self.tags.iter().map(|tags| &*tags[layer]).collect());
+        }
+        row.extend(
+            self.intent
+                .map(|intent| ("intent".to_owned(), intent.into())),
+        );
+        Some(RawRow::ready(number, Ok(row)))
     }
 }
 
@@ -217,7 +250,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{ReaderVersion, Source, SourceFile, source::FileReading};
+    use crate::{ReaderVersion, SourceFile, source::FileReading};
 
     type Read = Vec<(usize, Result<Value, String>)>;
 
@@ -255,6 +288,34 @@ mod tests {
     }
 
     #[test]
+    fn tokens_and_tags_are_found_in_any_column() {
+        for (text, tag) in [
+            ("1\tIn\tO\t-\n2\tBern\tB-LOC\t-\n", "B-LOC"),
+            (
+                "1-2\tInBern\t_\n1\tIn\tname=O\n2\tBern\tSpaceAfter=No|name=B-LOC\n",
+                "B-LOC",
+            ),
+            ("In B-PP O\nBern B-NP B_LOC\n", "B_LOC"),
+            ("In\tO\nBern\tLOC\n", "LOC"),
+        ] {
+            let rows = read("a.txt", &format!("{text}\n{text}")).unwrap();
+            let row = rows[0].1.as_ref().unwrap();
+            assert_eq!(row["tokens"], json!(["In", "Bern"]), "{text}");
+            assert_eq!(row["ner_tags"], json!(["O", tag]), "{text}");
+        }
+        let rows = read(
+            "a.conll",
+            "# intent = go\nIn O B-x\nBern B-LOC I-x\nnow B-T O\nso B-T O",
+        )
+        .unwrap();
+        let row = rows[0].1.as_ref().unwrap();
+        assert_eq!(
+            (&row["intent"], &row["tags_3"][0]),
+            (&json!("go"), &json!("B-x"))
+        );
+    }
+
+    #[test]
     fn tables_stay_tables() {
         for text in [
             "a\tO\nb\tB-X\nc\tO\nd\tO\n",
@@ -287,10 +348,10 @@ mod tests {
         );
         assert!(rows[1].1.is_ok());
         let error = |text| read("a.conll", text).unwrap_err().to_string();
-        assert!(error("# text = Hi\n1\tHi\thi\tINTJ\t_\t_\t0\troot\t_\t_\n").contains("CoNLL-U"));
+        assert!(
+            error("# text = Hi\n1\tHi\thi\tINTJ\t_\t_\t0\troot\t_\t_\n").contains("no BIO tags")
+        );
         assert!(error("The DET\ncat NOUN\n").contains("no BIO tags"));
         assert!(error("").contains("no BIO tags"));
-        let error = "a.conllu".parse::<Source>().unwrap_err().to_string();
-        assert!(error.contains("CoNLL-U"), "{error}");
     }
 }

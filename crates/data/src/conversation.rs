@@ -43,12 +43,12 @@ fn speaker(turn: &Row, version: ReaderVersion) -> Option<(&str, &Value)> {
     let read = |who: &str, what: &str| Some((turn.get(who)?.as_str()?, turn.get(what)?));
     if let Some((name, message_text)) = LAYOUTS.iter().find_map(|(who, what)| read(who, what)) {
         let role = match version {
-            ReaderVersion::Current => role(name),
+            ReaderVersion::Lenient | ReaderVersion::Current => role(name),
             _ => earlier_role(name),
         };
         return Some((role.unwrap_or(name), message_text));
     }
-    if !version.is_current() {
+    if !version.is_lenient() {
         return None;
     }
     let mut others = SPEAKERS
@@ -113,7 +113,7 @@ fn turns(value: &Value, version: ReaderVersion) -> Option<Vec<(&str, &Value)>> {
         let item = item.as_object()?;
         match speaker(item, version) {
             Some(turn) => Some(vec![turn]),
-            None if version.is_current() => pair(item).or_else(|| exchange(item)),
+            None if version.is_lenient() => pair(item).or_else(|| exchange(item)),
             None => None,
         }
     });
@@ -128,7 +128,7 @@ fn message_text(content: &Value, version: ReaderVersion) -> Option<String> {
     };
     let parts = parts.iter().map(|part| match part.get("text") {
         Some(content) => text(content),
-        None if version.is_current() => text(part.get("value")?),
+        None if version.is_lenient() => text(part.get("value")?),
         None => None,
     });
     let parts: Option<Vec<String>> = parts.collect();
@@ -139,7 +139,7 @@ fn message_text(content: &Value, version: ReaderVersion) -> Option<String> {
 /// message.
 pub(super) fn last_answer(value: &Value, version: ReaderVersion) -> Option<String> {
     let (role, content) = match value {
-        Value::Object(turn) if version.is_current() => speaker(turn, version)?,
+        Value::Object(turn) if version.is_lenient() => speaker(turn, version)?,
         value => turns(value, version)?.pop()?,
     };
     (role == "assistant").then(|| message_text(content, version))?

@@ -15,6 +15,7 @@ use super::{
     rows::{RawRow, Row, Rows},
     source::{FileReading, extension},
     text::{Text, checked},
+    token_rows,
 };
 
 /// Candidate column separators, in order of preference. Excel writes semicolons in locales with a
@@ -32,7 +33,7 @@ const NO_VALUES: [&[u8]; 8] = [
 /// Reads a table row by row and skips empty rows. Rows are numbered from 1 as in a spreadsheet,
 /// including any lines above the header. `name` is used in error messages.
 pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
-    if !how.version.is_current() {
+    if !how.version.is_lenient() {
         return earlier::rows(input, name);
     }
     let file = name.to_owned();
@@ -45,20 +46,25 @@ pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
         }
         None => (SEPARATORS.to_vec(), 0),
     };
-    let layout = TableLayout::detect(&start[skipped..], &separators);
+    let layout = TableLayout::detect(&start[skipped..], &separators, how.version);
     input.consume(skipped);
     let records = Records::new(input, layout.dialect, how.doubtful_line.clone());
     let records = records.enumerate().skip(layout.first_data);
-    Ok(Box::new(records.filter_map(
-        move |(index, record)| match record {
-            Ok((_, record)) if is_nothing(&record) || is_repeated(&layout.names, &record) => None,
-            Ok((_, record)) => {
-                let number = layout.above + index - layout.first + 1;
-                Some(Ok(RawRow::ready(number, row(&layout.names, &record))))
-            }
-            Err(error) => Some(Err(unreadable(error))),
-        },
-    )))
+    let rows = Box::new(records.filter_map(move |(index, record)| match record {
+        Ok((_, record)) if is_nothing(&record) || is_repeated(&layout.names, &record) => None,
+        Ok((_, record)) => {
+            let number = layout.above + index - layout.first + 1;
+            Some(Ok(RawRow::ready(
+                number,
+                row(&layout.names_for(&record), &record),
+            )))
+        }
+        Err(error) => Some(Err(unreadable(error))),
+    }));
+    if how.version.is_current() {
+        return token_rows::rows(rows);
+    }
+    Ok(rows)
 }
 
 /// Returns whether a file looks like CSV or TSV, for files whose extension doesn't say so. The text
@@ -231,6 +237,17 @@ mod tests {
                 &table(&|n| format!("Which is {n}?,{n},x,{}\n", ["A", "B"][n % 2])),
                 "question A B answer",
             ),
+            (
+                &table(&|n| format!("we saw it rain on day {n}\tes regnete am Tag {n}\n")),
+                "column_1 column_2",
+            ),
+            (
+                &format!(
+                    "said,kind,is_new,good\n{}",
+                    table(&|n| format!("{n}x,{},{},{}\n", labels(n), n % 2, labels(n)))
+                ),
+                "said kind is_new good",
+            ),
             (&format!("mark,said\n{questions}"), "mark said"),
             (
                 &format!("Timestamp,When?,Who?\n{dates}"),
@@ -250,6 +267,15 @@ mod tests {
             assert_eq!(cells.len(), 21, "{text}");
         }
         assert_eq!(read_as(&tabs, ReaderVersion::Current)[0].0, 1);
+    }
+
+    #[test]
+    fn rows_of_a_tabbed_table_without_a_header_may_have_more_cells() {
+        let text = "It is one.\tIt's one.\nIt is two.\tIt's two.\n".repeat(2)
+            + "It is six.\tIt's six.\tSix.\n";
+        let text = format!("It is ten.\tIt's ten.\n{text}");
+        assert_eq!(cells(&text)[6], ["It is six.", "It's six.", "Six."]);
+        assert!(read_as(&text, ReaderVersion::Lenient)[5].1.is_err());
     }
 
     #[test]

@@ -16,10 +16,11 @@ use super::{
     markup,
     object::cell,
     rows::{Row, answers_as, field, question, shown, text},
+    speakers::dialogue_messages,
     target,
     tokenized::TokenizedRow,
     tools::{ToolChat, ToolReader, ToolRow},
-    transcript::split_transcript,
+    transcript::split_prompt,
 };
 
 /// The length above which the start of a document is taken to be more than a word.
@@ -79,24 +80,25 @@ pub fn read_raw_target(row: &Row, format: &RowFormat) -> Option<RawTarget> {
     Some(target::raw(&row, format, value, texts, &input))
 }
 
-/// Replaces a text that holds both the question and the answer by its messages.
+/// Replaces a dialogue that holds both the question and the answer by its messages.
 fn with_messages<'a>(row: &'a Row, format: &RowFormat) -> Result<Cow<'a, Row>, String> {
     let name = &format.question_field;
     let is_both = format.task.is_some() && *name == format.answer_field;
-    let Some(text) = row
-        .get(name)
-        .and_then(Value::as_str)
-        .filter(|text| is_both && !text.trim().is_empty())
-    else {
+    let Some(value) = row.get(name).filter(|value| is_both && **value != "") else {
         return Ok(Cow::Borrowed(row));
     };
-    let listed = cell(text).filter(|value| Conversation::read(value, format.version).is_some());
-    let messages = listed.or_else(|| split_transcript(text)).ok_or_else(|| {
-        format!(
-            "field {name:?} is both the question and the answer, but has no turns in a known format; \
-             to train on whole texts, set data.task = \"document\""
-        )
-    })?;
+    // A list of messages that has no reply is refused later, with a more precise message.
+    let is_listed = || Conversation::read(value, format.version).is_some();
+    let messages = match dialogue_messages(value) {
+        Some(messages) => messages,
+        None if is_listed() => return Ok(Cow::Borrowed(row)),
+        None => {
+            return Err(format!(
+                "field {name:?} is both the question and the answer, but has no turns in a known format; \
+                 to train on whole texts, set data.task = \"document\""
+            ));
+        }
+    };
     let mut row = row.clone();
     row.insert(name.clone(), messages);
     Ok(Cow::Owned(row))
@@ -128,26 +130,15 @@ fn document(row: &Row, format: &RowFormat) -> Result<Example, String> {
 /// Reads the question with its context, and the messages before it.
 fn read_conversation(row: &Row, format: &RowFormat) -> Result<Conversation, String> {
     let key = "data.question_field";
-    let tokens = format
-        .task
-        .and_then(|_| target::tokens(row, &format.question_field));
-    let base = required(
-        row,
-        &format.question_field,
-        key,
-        |value| match conversation(value, format) {
-            Some(conversation) => conversation.map(Some),
-            None => {
-                let sentence = tokens.map(|tokens| tokens.join(" "));
-                let sentence =
-                    sentence.or_else(|| format.task.and_then(|_| target::sentences(value)));
-                Ok(sentence
-                    .or_else(|| question(value))
-                    .map(Conversation::from_question))
-            }
-        },
-    )?;
-    format.parts.add_to(base, row, format.version)
+    let name = &format.question_field;
+    let base = required(row, name, key, |value| match conversation(value, format) {
+        Some(conversation) => conversation.map(Some),
+        None if format.task.is_some() => {
+            Ok(target::input_text(row, name).map(Conversation::from_question))
+        }
+        None => Ok(question(value).map(Conversation::from_question)),
+    })?;
+    format.parts.add_to(base, row, format)
 }
 
 fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
@@ -260,6 +251,12 @@ fn conversation(value: &Value, format: &RowFormat) -> Option<Result<Conversation
     };
     match rendered_turns {
         Some(Ok(turns)) => Conversation::read(&turns, format.version),
+        Some(Err(_))
+            if format.task.is_some()
+                && let Some(turns) = split_prompt(text) =>
+        {
+            Conversation::read(&turns, format.version)
+        }
         Some(Err(message)) => Some(Err(message)),
         None => Conversation::read(&cell(text)?, format.version),
     }
@@ -277,7 +274,7 @@ fn reference_answers(
         // Older releases didn't convert span annotations to text, so runs that they started keep
         // the raw value.
         let value = match row.get(&format.answer_field) {
-            Some(written) if !format.version.is_current() => written,
+            Some(written) if !format.version.is_lenient() => written,
             _ => value,
         };
         match (choices, value.as_i64()) {
@@ -312,7 +309,11 @@ fn written_by_task(
     let write = || {
         let value =
             target::value(row, format).map_err(|name| missing(row, name, "data.answer_field"))?;
-        let raw = target::raw(row, format, value, texts.clone().unwrap_or_default(), input);
+        let plain = match format.answer_fields[..] {
+            [] => texts.clone().unwrap_or_default(),
+            _ => Vec::new(),
+        };
+        let raw = target::raw(row, format, value, plain, input);
         task.task().write_target(&raw).map_err(|message| {
             match (&texts, &format.answer_fields[..]) {
                 // For a plain answer, the reader's own message is the more precise one.
@@ -344,7 +345,7 @@ fn spelt_out(answers: Vec<String>, format: &RowFormat) -> Vec<String> {
     };
     let texts = object.and_then(|object| answers_as(object.get("text")?, format.version));
     let mut texts = texts.unwrap_or(answers);
-    if format.version.is_current() {
+    if format.version.is_lenient() {
         for text in &mut texts {
             text.truncate(markup::without_ending(text).len());
         }

@@ -177,9 +177,9 @@ impl Fields {
             let text = field(row, name).and_then(|value| text(&value));
             text.is_some_and(|text| text.split_whitespace().count() >= TEXT_WORDS)
         };
-        let is_current = version.is_current();
+        let is_lenient = version.is_lenient();
         let mut question = find(QUESTIONS, &holds_question).or_else(|| find(TEXTS, &has_words));
-        if question.is_none() && is_current {
+        if question.is_none() && is_lenient {
             question = find(LATER_QUESTIONS, &holds_question);
         }
         let holds_answer = |row: &Row, name: &str| {
@@ -194,7 +194,7 @@ impl Fields {
             rows.iter().any(ends).then_some(name)
         };
         let label = || match find(VAGUE_ANSWERS, &holds_answer) {
-            None if is_current => find(LATER_ANSWERS, &holds_answer),
+            None if is_lenient => find(LATER_ANSWERS, &holds_answer),
             found => found,
         };
         let answer = find(ANSWERS, &holds_answer)
@@ -211,7 +211,7 @@ impl Fields {
         let are_decisions = answer.as_deref() == Some(DECISION) && decisions::are_in(rows);
         let label = label().filter(|label| are_decisions && decisions::has_labels(rows, label));
         let is_unclear = question.is_none() || answer.is_none() || tools::are_described(rows);
-        let with_calls = (is_current && is_unclear).then(|| tools::fields(rows));
+        let with_calls = (is_lenient && is_unclear).then(|| tools::fields(rows));
         let (question, answer) = with_calls
             .flatten()
             .map_or((question, answer), |[question, answer]| {
@@ -248,11 +248,11 @@ impl Fields {
     /// Replaces the default question and answer fields in `format` with the detected ones, if the
     /// source lacks the default fields.
     pub(super) fn complete(&self, format: &mut RowFormat) {
-        let is_current = format.version >= ReaderVersion::WithParts;
+        let is_lenient = format.version >= ReaderVersion::WithParts;
         let lacks = |name: &str, found: &Option<String>| {
             let within = found.as_ref().and_then(|found| found.strip_prefix(name));
             let is_nested = within.is_some_and(|rest| rest.starts_with('.'));
-            is_nested && is_current || !self.names.iter().any(|own| own == name)
+            is_nested && is_lenient || !self.names.iter().any(|own| own == name)
         };
         let default = RowFormat::default();
         let field = &format.question_field;
@@ -273,7 +273,7 @@ impl Fields {
             && *field == default.answer_field
             && lacks(field, &self.answer)
         {
-            let chosen = if is_current {
+            let chosen = if is_lenient {
                 self.chosen.clone()
             } else {
                 None

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{
-    SourceFile, conll, label_folders, parallel,
+    SourceFile, conll, label_folders, paired, parallel,
     source::{EXTENSIONS, extension},
     workbook,
 };
@@ -48,6 +48,10 @@ pub(super) fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
             return Ok(aligned);
         }
         if path.is_dir() {
+            let examples = paired::files(path)?;
+            if !examples.is_empty() {
+                return Ok(examples);
+            }
             let texts = label_folders::files(path)?;
             if !texts.is_empty() {
                 return Ok(texts);
@@ -123,7 +127,7 @@ pub(super) fn is_training(path: &Path) -> bool {
     has_word(path, &["train", "training"])
 }
 
-fn has_word(path: &Path, words: &[&str]) -> bool {
+pub(super) fn has_word(path: &Path, words: &[&str]) -> bool {
     let name = name(path).to_lowercase();
     name.split(|c: char| !c.is_alphabetic())
         .any(|word| words.contains(&word))

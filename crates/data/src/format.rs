@@ -148,7 +148,7 @@ impl RowFormat {
                 (0..names.len()).all(|number| self.template.contains_word(&number.to_string()));
             format.label_names = if are_in_prompt { Vec::new() } else { names };
         }
-        if format.version.is_current() {
+        if format.version.is_lenient() {
             format.filter.extend(decisions::filter(sample, &format));
         }
         let reference = |row| text(&*field(row, &format.answer_field)?);

@@ -45,7 +45,7 @@ pub(super) fn rows(input: Text, name: &str, how: &FileReading) -> Result<Rows, D
         row.is_ok_and(|row| nested::rows(&row).is_some())
     };
     let first = rows.peek().and_then(|first| first.as_ref().ok());
-    if !how.version.is_current() || !first.is_some_and(is_nested) {
+    if !how.version.is_lenient() || !first.is_some_and(is_nested) {
         return Ok(Box::new(rows));
     }
     let rows = rows.flat_map(|row| match row.map(|row| row.parse().1) {
@@ -176,7 +176,7 @@ fn wrapped(
         }
         let is_row = match &first {
             Some(Value::Object(row)) => !is_turn(row, version),
-            Some(Value::Array(cells)) if version.is_current() => are_cells(cells) && !has_names,
+            Some(Value::Array(cells)) if version.is_lenient() => are_cells(cells) && !has_names,
             _ => false,
         };
         if text[member[1].start] == b'[' && is_row {

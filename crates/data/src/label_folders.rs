@@ -5,8 +5,6 @@
 //! text, and an error names the file that caused it.
 
 use std::{
-    collections::HashSet,
-    ffi::OsString,
     fs,
     io::{self, Cursor, Read as _},
     path::{Path, PathBuf},
@@ -23,26 +21,6 @@ use super::{
 
 /// Files and folders that operating systems add, and that are as irrelevant as hidden files.
 const SYSTEM_FILES: [&str; 3] = ["__MACOSX", "Thumbs.db", "desktop.ini"];
-
-/// Folder names, without a final `s`, that say what a file is for instead of naming its class.
-const COLUMNS: [&str; 16] = [
-    "text",
-    "txt",
-    "label",
-    "input",
-    "output",
-    "source",
-    "target",
-    "article",
-    "document",
-    "summary",
-    "summarie",
-    "annotation",
-    "question",
-    "answer",
-    "reference",
-    "key",
-];
 
 /// A text file whose label is the name of its folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +54,6 @@ pub(super) fn files(root: &Path) -> Result<Vec<SourceFile>, String> {
     if labels.len() < 2 {
         return Ok(Vec::new());
     }
-    check_columns(&labels)?;
     let mut warning = skipped_warning(root, &skipped);
     let longest = labels.iter().map(|(_, texts)| texts.len()).max();
     let mut files = Vec::new();
@@ -95,7 +72,7 @@ pub(super) fn files(root: &Path) -> Result<Vec<SourceFile>, String> {
 }
 
 /// Returns the visible entries of a folder, sorted by name.
-fn entries(folder: &Path) -> Result<Vec<PathBuf>, String> {
+pub(super) fn entries(folder: &Path) -> Result<Vec<PathBuf>, String> {
     let failed = |error: io::Error| format!("{} can't be read: {error}", folder.display());
     let mut paths = Vec::new();
     for entry in fs::read_dir(folder).map_err(failed)? {
@@ -115,7 +92,7 @@ fn is_text(path: &Path) -> bool {
     (is_absent_or_number || ["txt", "md"].contains(&extension.as_str())) && path.is_file()
 }
 
-fn is_documentation(path: &Path) -> bool {
+pub(super) fn is_documentation(path: &Path) -> bool {
     let name = name(path).to_lowercase();
     name.starts_with("readme") || name.starts_with("license")
 }
@@ -126,44 +103,15 @@ fn check_splits(folders: &[PathBuf]) -> Result<(), String> {
         return Ok(());
     };
     // "train" can also be a label, next to "bus" and "car". Its folder then holds the texts itself.
-    let are_all_splits = folders
-        .iter()
-        .all(|folder| is_training(folder) || is_test(folder));
     let inside = entries(training)?;
     let subfolders = inside.iter().filter(|path| path.is_dir()).count();
-    if are_all_splits || subfolders > 1 {
+    if folders.iter().any(|folder| is_test(folder)) || subfolders > 1 {
         let names: Vec<String> = folders.iter().map(|folder| name(folder)).collect();
         return Err(format!(
             "the folder has a subfolder for each split ({}): specify the one to train on, {}",
             names.join(", "),
             training.display()
         ));
-    }
-    Ok(())
-}
-
-/// Fails if the subfolders hold the inputs and the targets of the same examples, rather than classes.
-fn check_columns(folders: &[(String, Vec<PathBuf>)]) -> Result<(), String> {
-    // Classes may number their files alike, so equal names alone don't tell.
-    let is_column = |name: &str| COLUMNS.contains(&name.to_lowercase().trim_end_matches('s'));
-    let stems = |files: &'_ [PathBuf]| -> HashSet<OsString> {
-        files
-            .iter()
-            .filter_map(|path| Some(path.file_stem()?.to_owned()))
-            .collect()
-    };
-    for pair in folders.windows(2) {
-        let [(one, first), (other, second)] = pair else {
-            continue;
-        };
-        if (is_column(one) || is_column(other))
-            && 2 * stems(first).intersection(&stems(second)).count() > first.len()
-        {
-            return Err(format!(
-                "{one}/ and {other}/ have files of the same names, so they are parts of the same examples and \
-                 not classes: join each pair into one row of a .jsonl or .csv file"
-            ));
-        }
     }
     Ok(())
 }
@@ -186,15 +134,8 @@ impl LabelledFile {
         if let Some(warning) = &self.warning {
             how.warn(warning.clone());
         }
-        let bytes = self.decode(how);
-        let bytes =
-            bytes.map_err(|error| DataError::unreadable(&self.path.to_string_lossy(), error))?;
         let id = format!("{}/{}", self.label, name(&self.path));
-        let row = checked(&bytes).map(|text| {
-            let text = text
-                .trim_start_matches('\u{feff}')
-                .trim()
-                .replace("\r\n", "\n");
+        let row = read_text(&self.path, how)?.map(|text| {
             Row::from_iter([
                 ("id".to_owned(), id.into()),
                 ("text".to_owned(), text.into()),
@@ -203,21 +144,32 @@ impl LabelledFile {
         });
         Ok(Box::new(std::iter::once(Ok(RawRow::ready(1, row)))))
     }
+}
 
-    fn decode(&self, how: &FileReading) -> io::Result<Vec<u8>> {
-        let mut bytes = fs::read(&self.path)?;
-        // The decoder's large buffers would dominate the time for thousands of small files.
-        if !bytes.contains(&0) && std::str::from_utf8(&bytes).is_ok() {
-            return Ok(bytes);
-        }
-        // Without this, a final Windows-1252 letter would be taken for truncated UTF-8.
-        bytes.push(b'\n');
-        let is_windows = how.is_windows.clone();
-        let on_windows = move || is_windows.store(true, Ordering::Relaxed);
-        let mut decoded = Vec::new();
-        utf8_noting(Cursor::new(bytes), on_windows)?.read_to_end(&mut decoded)?;
-        Ok(decoded)
+/// Reads a small text file whole. The inner error makes it a bad row, because it is no valid text.
+pub(super) fn read_text(
+    path: &Path,
+    how: &FileReading,
+) -> Result<Result<String, String>, DataError> {
+    let bytes = decode(path, how);
+    let bytes = bytes.map_err(|error| DataError::unreadable(&path.to_string_lossy(), error))?;
+    let trimmed = checked(&bytes).map(|text| text.trim_start_matches('\u{feff}').trim());
+    Ok(trimmed.map(|text| text.replace("\r\n", "\n")))
+}
+
+fn decode(path: &Path, how: &FileReading) -> io::Result<Vec<u8>> {
+    let mut bytes = fs::read(path)?;
+    // The decoder's large buffers would dominate the time for thousands of small files.
+    if !bytes.contains(&0) && std::str::from_utf8(&bytes).is_ok() {
+        return Ok(bytes);
     }
+    // Without this, a final Windows-1252 letter would be taken for truncated UTF-8.
+    bytes.push(b'\n');
+    let is_windows = how.is_windows.clone();
+    let on_windows = move || is_windows.store(true, Ordering::Relaxed);
+    let mut decoded = Vec::new();
+    utf8_noting(Cursor::new(bytes), on_windows)?.read_to_end(&mut decoded)?;
+    Ok(decoded)
 }
 
 #[cfg(test)]
@@ -236,13 +188,6 @@ mod tests {
             fs::write(path, format!("About {name}\r\n")).unwrap();
         }
         root
-    }
-
-    #[test]
-    fn folders_of_texts_and_of_their_labels_are_not_two_classes() {
-        let root = write(&["text/1.txt", "text/2.txt", "labels/1.txt", "labels/2.txt"]);
-        let error = folder::files(root.path()).unwrap_err();
-        assert!(error.contains("parts of the same examples"), "{error}");
     }
 
     #[test]

@@ -6,7 +6,9 @@
 //!   row), `labelled_lines` (fastText), `label_folders` (a folder of texts per label) and `conll`
 //!   read the file formats. `text` decodes text, `object` and `backslashes` parse JSON leniently,
 //!   and [`rows`] looks up fields. `arithmetic` generates the built-in tasks.
-//!   `parallel` joins line-aligned files, and `line_limit` refuses endless lines.
+//!   `xml` and `separated` (`a ||| b`) read two more formats. `parallel` joins line-aligned files,
+//!   `paired` the files of one example, and `token_rows` the tokens of a sentence. `explode` makes
+//!   rows of a list, `splits` finds a folder's training data, and `line_limit` refuses endless lines.
 //! - [`Fields`] detects the question and answer fields, and [`Parts`] detects context fields.
 //!   `conversation` parses multi-turn prompts, `markup` parses prompts that already contain chat
 //!   markup, and `choices` handles multiple choice.
@@ -16,8 +18,8 @@
 //! - [`answer_kinds`] classifies the reference answers, and [`instruction`] derives a default
 //!   instruction from the result. `decisions` handles annotation exports, `warnings` reports likely
 //!   mistakes, and [`looks`] recognizes dates and addresses.
-//! - `target` reads a target through the run's task, and `transcript` splits a text that holds a
-//!   whole conversation.
+//! - `target` reads a target through the run's task. `transcript` splits a text that holds a
+//!   whole conversation, and `speakers` gives roles to any two speakers.
 //! - [`ToolReader`] reads function-calling conversations.
 //! - `tokenized` reads rows that are already tokenized.
 //! - `check` validates the config before any file is read. [`ExcludedSources`] says to which
@@ -44,6 +46,7 @@ mod csv;
 mod decisions;
 mod error;
 mod example;
+mod explode;
 mod fields;
 mod filter;
 mod folder;
@@ -61,6 +64,7 @@ mod near_duplicates;
 mod nested;
 mod object;
 mod packed;
+mod paired;
 mod parallel;
 mod parquet;
 mod parts;
@@ -72,32 +76,39 @@ mod render;
 mod report;
 mod reward_sources;
 pub mod rows;
+mod separated;
 mod set;
 mod sft;
 mod source;
+mod speakers;
 mod spec;
+mod splits;
 mod stream;
 mod tables;
 mod target;
 mod template;
 mod text;
+mod token_rows;
 mod tokenized;
 mod tools;
 mod transcript;
 mod warnings;
 mod workbook;
+mod xml;
 
 pub use check::check;
 pub use choices::Choices;
 pub use conversation::turn;
 pub use error::{BadRow, DataError};
 pub use example::{Example, read_example, read_raw_target};
+pub use explode::can_explode;
 pub use fields::{Fields, first_rows, first_rows_up_to};
 pub use filter::Filter;
 pub use format::RowFormat;
 pub use label_folders::LabelledFile;
 pub use migration::ReaderVersion;
 pub use object::{object, object_of_line};
+pub use paired::PairedFiles;
 pub use parts::Parts;
 pub use progress::{ProgressCallback, ReadProgress};
 pub use question_template::QuestionTemplate;
@@ -108,14 +119,17 @@ pub use reward_sources::ExcludedSources;
 pub use set::{Dataset, Prompt};
 pub use sft::{SftExample, SftSchedule, answer_tokens, sft_schedule};
 pub use source::{Source, SourceFile};
+pub use speakers::dialogue_messages;
 pub use spec::{read_for_evaluation, scores_by_program};
+pub use splits::{Split, training_split};
 pub use stream::{SourceExamples, read_examples, stream_examples};
-pub use target::tokens;
+pub use target::{input_text, parsed, tokens};
 pub use template::PromptTemplate;
 pub use text::{Text, WINDOWS_NOTE, is_blank, utf8, utf8_noting};
 pub use tina_reward::literal;
 pub use tools::{ToolChat, ToolList, ToolReader};
-pub use transcript::split_transcript;
 
+#[cfg(test)]
+mod testing;
 #[cfg(test)]
 mod tests;

@@ -52,6 +52,22 @@ pub fn is_address(text: &str) -> bool {
     !text.contains(' ') && (is_mailbox || is_machine || text.starts_with("http"))
 }
 
+/// Splits a name such as `answer_text`, `answerText` or `answers.*.text` into words in lower case.
+pub fn name_words(name: &str) -> Vec<String> {
+    let mut spaced = String::new();
+    for letter in name.chars() {
+        if letter.is_uppercase() && spaced.ends_with(char::is_lowercase) {
+            spaced.push(' ');
+        }
+        spaced.push(letter);
+    }
+    let words = spaced.split(|c: char| !c.is_alphabetic());
+    words
+        .filter(|word| !word.is_empty())
+        .map(str::to_lowercase)
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -22,13 +22,19 @@ pub enum ReaderVersion {
     /// The rules of release bea0253, which also adds context fields ([`Parts`](super::Parts)) to
     /// the prompt and decodes Windows-1252.
     WithParts,
-    /// The current release also parses files leniently. For example, it detects tables without a
-    /// header.
+    /// The rules of release 1bca4a3c, which also parses files leniently. For example, it detects
+    /// tables without a header.
+    Lenient,
+    /// The current release also detects more layouts of tables, such as one token in each row.
     #[default]
     Current,
 }
 
 impl ReaderVersion {
+    pub(super) fn is_lenient(self) -> bool {
+        self >= Self::Lenient
+    }
+
     pub(super) fn is_current(self) -> bool {
         self == Self::Current
     }
@@ -44,14 +50,14 @@ impl Dataset {
         note: &ProgressCallback<'_>,
         begun_with: Option<&str>,
     ) -> Result<Self, DataError> {
-        use ReaderVersion::{Current, QuestionOnly, WithChoices, WithParts};
+        use ReaderVersion::{Current, Lenient, QuestionOnly, WithChoices, WithParts};
         let read = |version| Self::read(config, renderer, version, note);
         let current = read(Current);
         let is_same = |data: &Self| begun_with == Some(&data.digest());
         if begun_with.is_none() || current.as_ref().is_ok_and(is_same) {
             return current;
         }
-        let earlier = [WithParts, WithChoices, QuestionOnly].into_iter();
+        let earlier = [Lenient, WithParts, WithChoices, QuestionOnly].into_iter();
         match earlier.flat_map(read).find(is_same) {
             Some(data) => Ok(data),
             None => current.map_err(with_advice_if_moved),

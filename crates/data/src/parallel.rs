@@ -1,10 +1,11 @@
 //! Reads line-aligned text files, such as `train.en` and `train.de`, as one table. Each file is a
-//! column that is named after its extension.
+//! column that is named after its extension, or after the word that sets its name apart, as in
+//! `train_text.txt` and `train_labels.txt`.
 
 use std::{
     collections::BTreeMap,
     fs::File,
-    io::Read as _,
+    io::{BufRead as _, BufReader, Read as _},
     path::{Path, PathBuf},
     sync::atomic::Ordering,
 };
@@ -14,6 +15,7 @@ use serde_json::Value;
 use super::{
     DataError, SourceFile,
     folder::{is_test, is_training, name},
+    label_folders::is_documentation,
     rows::{Row, Rows, numbered},
     source::{FileReading, extension},
     text::utf8_noting,
@@ -86,6 +88,9 @@ pub(super) fn files(paths: &[PathBuf]) -> Result<Vec<SourceFile>, String> {
         }
     }
     groups.retain(|_, files| files.len() > 1);
+    if groups.is_empty() {
+        return Ok(Vec::from_iter(differing_in_a_word(paths)));
+    }
     // A file of labels may have no extension, as in `seq.in`, `seq.out` and `label`.
     for (stem, files) in &mut groups {
         let labels = stem.with_file_name(LABELS);
@@ -115,10 +120,64 @@ pub(super) fn files(paths: &[PathBuf]) -> Result<Vec<SourceFile>, String> {
     Ok(ordered.collect())
 }
 
+fn words(path: &Path) -> Vec<String> {
+    name(path)
+        .split(['.', '_', '-'])
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Returns the word in each file's name that sets it apart, if the names differ in just one word.
+fn differing_words(paths: &[PathBuf]) -> Option<Vec<String>> {
+    let names: Vec<Vec<String>> = paths.iter().map(|path| words(path)).collect();
+    let first = names.first()?;
+    let differs = |at: &usize| names.iter().any(|name| name.get(*at) != first.get(*at));
+    let places: Vec<usize> = (0..first.len()).filter(differs).collect();
+    let [at] = places[..] else { return None };
+    let word = |name: &Vec<String>| (name.len() == first.len()).then(|| name[at].clone());
+    names.iter().map(word).collect()
+}
+
+/// Groups all data files, if their names differ in one word and they have equally many lines.
+fn differing_in_a_word(paths: &[PathBuf]) -> Option<SourceFile> {
+    let is_data =
+        |path: &&PathBuf| path.is_file() && !is_documentation(path) && !name(path).starts_with('.');
+    let mut files: Vec<PathBuf> = paths.iter().filter(is_data).cloned().collect();
+    files.sort();
+    // Numbered files and splits have the same kind of lines, and so are no columns.
+    let is_column = |word: &String| {
+        let path = Path::new(word);
+        !word.contains(|c: char| c.is_ascii_digit()) && !is_test(path) && !is_training(path)
+    };
+    if !differing_words(&files)?.iter().all(is_column) {
+        return None;
+    }
+    let count = |path: &PathBuf| {
+        Some(
+            BufReader::new(File::open(path).ok()?)
+                .split(b'\n')
+                .map_while(Result::ok)
+                .count(),
+        )
+    };
+    let lines = count(&files[0]).filter(|lines| *lines > 1)?;
+    let are_aligned = files[1..].iter().all(|path| count(path) == Some(lines));
+    are_aligned.then_some(SourceFile::Parallel(files))
+}
+
+/// Returns the name of each file's column.
+fn sides(paths: &[PathBuf]) -> Vec<String> {
+    let by_extension: Vec<String> = paths.iter().map(|path| side(path)).collect();
+    if by_extension.iter().any(|side| *side != by_extension[0]) {
+        return by_extension;
+    }
+    differing_words(paths).unwrap_or(by_extension)
+}
+
 /// Reads one row for each line. Numbered files, such as `ref0` and `ref1`, become one list.
 pub(super) fn rows(paths: &[PathBuf], how: &FileReading) -> Result<Rows, DataError> {
     let mut rows: Vec<Row> = Vec::new();
-    for (index, path) in paths.iter().enumerate() {
+    for (index, (path, side)) in paths.iter().zip(sides(paths)).enumerate() {
         let text = read(path, how)
             .map_err(|error| DataError::unreadable(&path.to_string_lossy(), error))?;
         let lines: Vec<&str> = text.trim_end_matches(['\r', '\n']).lines().collect();
@@ -133,7 +192,6 @@ pub(super) fn rows(paths: &[PathBuf], how: &FileReading) -> Result<Rows, DataErr
             );
             return Err(DataError::source(path.to_string_lossy(), message));
         }
-        let side = side(path);
         let column = without_number(&side).to_owned();
         let is_list = column != side;
         for (row, line) in rows.iter_mut().zip(lines) {
@@ -161,23 +219,7 @@ fn read(path: &Path, how: &FileReading) -> std::io::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Source, first_rows};
-
-    fn read(files: &[(&str, &str)], pattern: &str) -> Result<String, String> {
-        let folder = tempfile::tempdir().unwrap();
-        for (name, text) in files {
-            std::fs::write(folder.path().join(name), text).unwrap();
-        }
-        let source: Source = folder
-            .path()
-            .join(pattern)
-            .to_str()
-            .unwrap()
-            .parse()
-            .unwrap();
-        let rows = source.files().and_then(|files| first_rows(&files));
-        Ok(serde_json::to_string(&rows.map_err(|error| error.to_string())?).unwrap())
-    }
+    use crate::testing::first_rows_of as read;
 
     #[test]
     fn each_file_is_a_column_and_numbered_files_are_a_list() {
@@ -220,6 +262,17 @@ mod tests {
             read(&files, "").unwrap(),
             r#"[{"in":"to Bern","label":"flight","out":"O B-to"}]"#
         );
+    }
+
+    #[test]
+    fn names_may_differ_in_any_one_word_unless_it_is_a_split() {
+        let files = [("a_text.txt", "Yes\nNo\n"), ("a_labels.txt", "1\n0\n")];
+        assert_eq!(
+            read(&files, "").unwrap(),
+            r#"[{"labels":"1","text":"Yes"},{"labels":"0","text":"No"}]"#
+        );
+        let files = [("a_train.txt", "Yes\nNo\n"), ("a_test.txt", "1\n0\n")];
+        assert!(read(&files, "").unwrap_err().contains("no dataset files"));
     }
 
     #[test]

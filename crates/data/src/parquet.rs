@@ -56,7 +56,7 @@ pub(super) fn rows(
     });
     Ok(Box::new(rows.enumerate().map(move |(index, row)| {
         let mut row = row?;
-        if version.is_current() {
+        if version.is_lenient() {
             row = with_times(row, &nanoseconds);
         }
         Ok(RawRow::ready(index + 1, Ok(object(row, version))))
@@ -185,7 +185,7 @@ fn value(field: Field, version: ReaderVersion) -> Value {
         Field::Float16(number) => float(number.into()),
         // Use the shortest decimal that round-trips as `f32`, so that 0.1 doesn't become
         // 0.10000000149011612.
-        Field::Float(number) if version.is_current() => {
+        Field::Float(number) if version.is_lenient() => {
             float(number.to_string().parse().unwrap_or(number.into()))
         }
         Field::Float(number) => float(number.into()),
@@ -210,7 +210,7 @@ fn value(field: Field, version: ReaderVersion) -> Value {
                     .collect(),
             )
         }
-        time @ (Field::TimestampMillis(_) | Field::TimestampMicros(_)) if version.is_current() => {
+        time @ (Field::TimestampMillis(_) | Field::TimestampMicros(_)) if version.is_lenient() => {
             short(&time.to_string()).into()
         }
         other @ (Field::Decimal(_)

@@ -4,10 +4,11 @@
 use serde_json::Value;
 
 use super::{
-    ReaderVersion, RowFormat,
+    RowFormat,
     conversation::{Conversation, history, turn},
     fields::{is_text, normalize_name},
     rows::{Row, field, text},
+    target::{input_text, tokens},
 };
 
 /// Names of context fields. Matching ignores case, spaces and underscores.
@@ -77,8 +78,8 @@ impl Parts {
                 known.split(' ').any(|known| known == name || known == one)
             })
         };
-        let is_current = format.version.is_current();
-        let later = |known| is_current.then(|| named(known)).into_iter().flatten();
+        let is_lenient = format.version.is_lenient();
+        let later = |known| is_lenient.then(|| named(known)).into_iter().flatten();
         let input = if has_question && is_instruction(&format.question_field) {
             named(INPUT).next().cloned()
         } else {
@@ -134,7 +135,7 @@ impl Parts {
         &self,
         mut conversation: Conversation,
         row: &Row,
-        version: ReaderVersion,
+        format: &RowFormat,
     ) -> Result<Conversation, String> {
         let is_filled = |name: &&String| row.get(*name).is_some_and(is_media_file);
         let media = self.media.iter().find(is_filled).map(String::as_str);
@@ -145,7 +146,14 @@ impl Parts {
                 "the example has images, video or audio ({place}), but the model accepts only text"
             ));
         }
-        let text_of = |name: &String| context(&*field(row, name)?);
+        let text_of = |name: &String| {
+            let plain = || context(&*field(row, name)?);
+            match format.task {
+                None => plain(),
+                Some(_) if tokens(row, name).is_some() => input_text(row, name),
+                Some(_) => plain().or_else(|| input_text(row, name)),
+            }
+        };
         let contexts = self.contexts.iter().filter_map(text_of);
         // Some datasets already include the context in the question.
         let contexts = contexts.filter(|text| !conversation.question.contains(text.trim()));
@@ -153,7 +161,7 @@ impl Parts {
         texts.push(std::mem::take(&mut conversation.question));
         texts.extend(self.input.as_ref().and_then(text_of));
         conversation.question = texts.join("\n\n");
-        let history = |name| history(row.get::<String>(name)?, version);
+        let history = |name| history(row.get::<String>(name)?, format.version);
         let turns = self.history.as_ref().and_then(history);
         let first = conversation.earlier.first();
         let has_system = first.is_some_and(|turn| turn.role == "system");

@@ -39,7 +39,7 @@ impl RawRow {
     /// release that `version` selects.
     pub(super) fn json(number: usize, text: Vec<u8>, version: ReaderVersion) -> Self {
         let content = match version {
-            ReaderVersion::Current => Content::Typed(text),
+            ReaderVersion::Lenient | ReaderVersion::Current => Content::Typed(text),
             _ => Content::Json(text),
         };
         Self { number, content }
@@ -114,7 +114,8 @@ pub(super) fn are_cells(items: &[Value]) -> bool {
 }
 
 /// Looks up a field by its exact name, or else by a nested path such as `extra.answer` or
-/// `choices.0`. A path can descend into a string that contains a JSON object or list.
+/// `choices.0`. A path can descend into a string that contains a JSON object or list. A `*` stands
+/// for all items of a list, and gives a list.
 pub fn field<'a>(row: &'a Row, path: &str) -> Option<Cow<'a, Value>> {
     if let Some(value) = row.get(path) {
         return Some(marked_texts(row, value).map_or(Cow::Borrowed(value), Cow::Owned));
@@ -146,6 +147,10 @@ fn walk<'a>(value: &'a Value, steps: &[&str]) -> Option<Cow<'a, Value>> {
     };
     match value {
         Value::Object(fields) => walk(fields.get(*step)?, rest),
+        Value::Array(items) if *step == "*" => {
+            let found = items.iter().filter_map(|item| walk(item, rest));
+            Some(Cow::Owned(found.map(Cow::into_owned).collect()))
+        }
         Value::Array(items) => walk(items.get(step.parse::<usize>().ok()?)?, rest),
         Value::String(text) if text.trim_start().starts_with(['{', '[']) => {
             let inner = cell(text)?;
@@ -185,17 +190,17 @@ pub fn answers(value: &Value) -> Option<Vec<String>> {
 
 /// Like [`answers`], but with the dataset parsing rules of the Tina release that `version` selects.
 pub(super) fn answers_as(value: &Value, version: ReaderVersion) -> Option<Vec<String>> {
-    let is_current = version.is_current();
+    let is_lenient = version.is_lenient();
     // SQuAD stores each answer as an object with its text and offset.
     let of_item = |item: &Value| match item.get("text") {
-        Some(answer) if is_current => text(answer),
+        Some(answer) if is_lenient => text(answer),
         _ => text(item),
     };
     let all = match (last_answer(value, version), value) {
         (Some(answer), _) => vec![answer],
-        (None, Value::Array(rows)) if is_current && is_grid(rows) => vec![value.to_string()],
+        (None, Value::Array(rows)) if is_lenient && is_grid(rows) => vec![value.to_string()],
         (None, Value::Array(items)) => items.iter().map(of_item).collect::<Option<_>>()?,
-        (None, Value::Object(labels)) if is_current => labelled(labels)?,
+        (None, Value::Object(labels)) if is_lenient => labelled(labels)?,
         (None, value) => vec![text(value)?],
     };
     let is_filled = |one: &String| !one.trim().is_empty();
@@ -282,6 +287,10 @@ mod tests {
                 .expect("a row");
         let found = |path: &str| field(&row, path).and_then(|value| text(&value));
         assert_eq!(found("a.j.0.v").as_deref(), Some("7"), "JSON in a text");
+        assert_eq!(
+            field(&row, "a.b.*.c").as_deref(),
+            Some(&serde_json::json!(["x"]))
+        );
         let salad = serde_json::json!(["salt", "2 tomatoes"]);
         assert_eq!(question(&salad).as_deref(), Some("salt, 2 tomatoes"));
         assert_eq!(question(&serde_json::json!([])), None);

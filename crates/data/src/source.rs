@@ -17,12 +17,14 @@ use flate2::read::MultiGzDecoder;
 use tina_hub::DatasetFile;
 
 use super::{
-    DataError, LabelledFile, ReaderVersion, arithmetic, conll, csv, folder, json, labelled_lines,
+    DataError, LabelledFile, PairedFiles, ReaderVersion, arithmetic, conll, csv, explode, folder,
+    json, labelled_lines,
     line_limit::LineLimit,
     parallel, parquet,
     rows::Rows,
-    text::{unicode, utf8_noting},
-    workbook,
+    separated,
+    text::{Text, unicode, utf8_noting},
+    workbook, xml,
 };
 use tina_config::scheme;
 
@@ -52,6 +54,8 @@ pub enum SourceFile {
     Labelled(LabelledFile),
     /// Two or more line-aligned files, each of which is a column.
     Parallel(Vec<PathBuf>),
+    /// The files of one example, each of which is a cell.
+    Paired(PairedFiles),
 }
 
 /// The state for reading dataset files: which release's parsing rules to use, and the warnings
@@ -94,6 +98,7 @@ enum DatasetFormat {
     Parquet,
     Workbook,
     Conll,
+    Xml,
 }
 
 impl FromStr for Source {
@@ -151,7 +156,7 @@ impl Source {
         match self {
             Self::Arithmetic { task } => task,
             Self::Files { text, .. } => {
-                let text = without_gzip(without_sheet(text)).trim_end_matches('/');
+                let text = without_gzip(without_selection(text)).trim_end_matches('/');
                 let file = text.rsplit(['/', ':']).next().unwrap_or(text);
                 file.rsplit_once('.').map_or(file, |(stem, _)| stem)
             }
@@ -183,6 +188,7 @@ impl fmt::Display for SourceFile {
             Self::Hub(file) => write!(f, "{file}"),
             Self::Labelled(file) => write!(f, "{}", file.path.display()),
             Self::Parallel(paths) => write!(f, "{}", paths[0].with_extension("*").display()),
+            Self::Paired(example) => write!(f, "{}", example.files[0].1.display()),
         }
     }
 }
@@ -195,6 +201,7 @@ impl SourceFile {
             Self::Hub(file) => Path::new(&file.path),
             Self::Labelled(file) => &file.path,
             Self::Parallel(paths) => &paths[0],
+            Self::Paired(example) => &example.files[0].1,
         };
         let stem = path.file_stem().unwrap_or_default();
         stem.to_string_lossy().into_owned()
@@ -204,16 +211,17 @@ impl SourceFile {
     pub(super) fn path(&self) -> Result<PathBuf, DataError> {
         Ok(match self {
             Self::Local(path) => match path.to_str() {
-                Some(name) => without_sheet(name).into(),
+                Some(name) => without_selection(name).into(),
                 None => path.clone(),
             },
             Self::Hub(file) => {
                 let mut whole = file.clone();
-                whole.path = without_sheet(&file.path).to_owned();
+                whole.path = without_selection(&file.path).to_owned();
                 whole.fetch()?
             }
             Self::Labelled(file) => file.path.clone(),
             Self::Parallel(paths) => paths[0].clone(),
+            Self::Paired(example) => example.files[0].1.clone(),
         })
     }
 
@@ -221,6 +229,9 @@ impl SourceFile {
     pub(super) fn paths(&self) -> Result<Vec<PathBuf>, DataError> {
         match self {
             Self::Parallel(paths) => Ok(paths.clone()),
+            Self::Paired(example) => {
+                Ok(example.files.iter().map(|(_, path)| path.clone()).collect())
+            }
             _ => Ok(vec![self.path()?]),
         }
     }
@@ -254,65 +265,86 @@ impl SourceFile {
     /// Like [`SourceFile::rows`], but `how` selects which release's parsing rules to use, and
     /// collects warnings.
     pub(super) fn rows_as(&self, wanted: &[String], how: &FileReading) -> Result<Rows, DataError> {
-        if let Self::Labelled(file) = self {
-            return file.rows(how);
-        }
-        if let Self::Parallel(paths) = self {
-            return parallel::rows(paths, how);
+        match self {
+            Self::Labelled(file) => return file.rows(how),
+            Self::Parallel(paths) => return parallel::rows(paths, how),
+            Self::Paired(example) => return example.rows(how),
+            Self::Local(_) | Self::Hub(_) => {}
         }
         let path = self.path()?;
         let name = self.to_string();
         let format = DatasetFormat::from_extension(&name)
             .map_err(|message| DataError::source(&name, message))?;
-        if format == DatasetFormat::Parquet {
-            return parquet::rows(&path, &name, wanted, how);
-        }
-        if format == DatasetFormat::Workbook {
-            return workbook::rows(&path, &name, how);
-        }
-        let input = File::open(&path).and_then(|file| {
-            let file: Box<dyn Read + Send> = if without_gzip(&name) == name {
-                Box::new(file)
-            } else {
-                Box::new(MultiGzDecoder::new(file))
-            };
-            let file = LineLimit::new(file);
-            if how.version < ReaderVersion::WithParts {
-                return unicode(file);
+        match (format, explode::split_name(&name)) {
+            (DatasetFormat::Parquet, _) => parquet::rows(&path, &name, wanted, how),
+            (DatasetFormat::Workbook, _) => workbook::rows(&path, &name, how),
+            (_, Some((file, list))) => {
+                Ok(explode::rows(text_rows(&path, file, format, how)?, list))
             }
-            let is_windows = how.is_windows.clone();
-            utf8_noting(file, move || is_windows.store(true, Ordering::Relaxed))
-        });
-        let has_ending =
-            format == DatasetFormat::Conll || EXTENSIONS.iter().any(|end| name.ends_with(end));
-        let is_repository = !has_ending && tina_hub::repository_name(&name).is_ok();
-        let mut input = input.map_err(|source| match source.kind() {
-            ErrorKind::NotFound if is_repository => DataError::source(
-                &name,
-                "no such file; for a dataset on the Hugging Face Hub, write hf:ORG/NAME:PATH",
-            ),
-            _ => DataError::unreadable(&name, source),
-        })?;
-        let start = input.fill_buf();
-        let start = start.map_err(|error| DataError::unreadable(&name, error))?;
-        let may_be_conll = match extension(Path::new(without_gzip(&name))).as_str() {
-            // Older releases read such a file as a table, and their runs must keep their prompts.
-            "tsv" | "tab" => how.version.is_current(),
-            other => !EXTENSIONS.contains(&other),
-        };
-        if format == DatasetFormat::Conll || may_be_conll && conll::is_in(start) {
-            return conll::rows(input, &name);
+            (_, None) => text_rows(&path, &name, format, how),
         }
-        match format {
-            DatasetFormat::Json if labelled_lines::are_in(start) => {
-                Ok(labelled_lines::rows(input, &name))
-            }
-            DatasetFormat::Json if labelled_lines::are_at_ends(start) => {
-                Ok(labelled_lines::rows_with_final_labels(input, &name))
-            }
-            DatasetFormat::Json if !csv::is_table(start) => json::rows(input, &name, how),
-            _ => csv::rows(input, &name, how),
+    }
+}
+
+/// Opens a text file, and decompresses and decodes it.
+fn open_text(path: &Path, name: &str, how: &FileReading) -> std::io::Result<Text> {
+    let file = File::open(path)?;
+    let file: Box<dyn Read + Send> = if without_gzip(name) == name {
+        Box::new(file)
+    } else {
+        Box::new(MultiGzDecoder::new(file))
+    };
+    let file = LineLimit::new(file);
+    if how.version < ReaderVersion::WithParts {
+        return unicode(file);
+    }
+    let is_windows = how.is_windows.clone();
+    utf8_noting(file, move || is_windows.store(true, Ordering::Relaxed))
+}
+
+/// Reads a text file in the format of its extension, or else in the one that its start shows.
+fn text_rows(
+    path: &Path,
+    name: &str,
+    format: DatasetFormat,
+    how: &FileReading,
+) -> Result<Rows, DataError> {
+    let has_ending =
+        format != DatasetFormat::Json || EXTENSIONS.iter().any(|end| name.ends_with(end));
+    let is_repository = !has_ending && tina_hub::repository_name(name).is_ok();
+    let mut input = open_text(path, name, how).map_err(|source| match source.kind() {
+        ErrorKind::NotFound if is_repository => DataError::source(
+            name,
+            "no such file; for a dataset on the Hugging Face Hub, write hf:ORG/NAME:PATH",
+        ),
+        _ => DataError::unreadable(name, source),
+    })?;
+    let start = input.fill_buf();
+    let start = start.map_err(|error| DataError::unreadable(name, error))?;
+    let may_be_conll = match extension(Path::new(without_gzip(name))).as_str() {
+        // Older releases read such a file as a table, and their runs must keep their prompts.
+        "tsv" | "tab" => how.version.is_current(),
+        other => !EXTENSIONS.contains(&other),
+    };
+    match format {
+        DatasetFormat::Xml => xml::rows(input, name),
+        DatasetFormat::Json if start.starts_with(b"<?xml") => xml::rows(input, name),
+        DatasetFormat::Conll => conll::rows(input, name),
+        _ if may_be_conll && conll::is_in(start) => conll::rows(input, name),
+        DatasetFormat::Json
+            if how.version.is_current()
+                && let Some(separator) = separated::separator_in(start) =>
+        {
+            Ok(separated::rows(input, name, separator))
         }
+        DatasetFormat::Json if labelled_lines::are_in(start) => {
+            Ok(labelled_lines::rows(input, name))
+        }
+        DatasetFormat::Json if labelled_lines::are_at_ends(start) => {
+            Ok(labelled_lines::rows_with_final_labels(input, name))
+        }
+        DatasetFormat::Json if !csv::is_table(start) => json::rows(input, name, how),
+        _ => csv::rows(input, name, how),
     }
 }
 
@@ -320,9 +352,10 @@ impl SourceFile {
 pub(super) const EXTENSIONS: [&str; 7] =
     ["jsonl", "ndjson", "json", "csv", "tsv", "tab", "parquet"];
 
-/// Removes the sheet from a name such as `book.xlsx#Sheet name`.
-fn without_sheet(name: &str) -> &str {
-    workbook::split_sheet(name).map_or(name, |(file, _)| file)
+/// Removes what follows the file in a name such as `book.xlsx#Sheet name` or `all.json#turns`.
+fn without_selection(name: &str) -> &str {
+    let split = workbook::split_sheet(name).or_else(|| explode::split_name(name));
+    split.map_or(name, |(file, _)| file)
 }
 
 /// Removes `.gz` from the name of a compressed text file. Other formats can't be read as a stream.
@@ -344,13 +377,13 @@ impl DatasetFormat {
     /// Chooses the format by file extension. Unknown extensions give `Json`, and the content is
     /// then checked for other text formats.
     fn from_extension(name: &str) -> Result<Self, String> {
-        let extension = extension(Path::new(without_gzip(without_sheet(name))));
+        let extension = extension(Path::new(without_gzip(without_selection(name))));
         match extension.as_str() {
             "parquet" => Ok(Self::Parquet),
             "csv" | "tsv" | "tab" => Ok(Self::Table),
             other if workbook::EXTENSIONS.contains(&other) => Ok(Self::Workbook),
             other if conll::EXTENSIONS.contains(&other) => Ok(Self::Conll),
-            "conllu" => Err(conll::CONLL_U_ERROR.to_owned()),
+            "xml" => Ok(Self::Xml),
             "xlsb" | "numbers" => Err(format!(
                 ".{extension} files are not supported: save the table as .xlsx or as CSV (UTF-8)"
             )),

@@ -128,7 +128,8 @@ fn stream_rows(
     let how = FileReading::new(version);
     for file in &files {
         // Line numbers restart in each file, so prefix ids with the file name to keep them unique.
-        let needs_prefix = files.len() > 1 && !matches!(file, SourceFile::Labelled(_));
+        let needs_prefix =
+            files.len() > 1 && !matches!(file, SourceFile::Labelled(_) | SourceFile::Paired(_));
         let prefix = needs_prefix.then(|| file.stem());
         reader.read_file(file, prefix.as_deref(), &how, bad_rows, take)?;
     }
@@ -177,11 +178,15 @@ fn sample(
         Ok::<_, DataError>((has_all, (version, rows, fields)))
     };
     let (has_all, own) = read(format.version)?;
-    if has_all || files.is_empty() || !format.version.is_current() {
+    if has_all || files.is_empty() || !format.version.is_lenient() {
         return Ok(own);
     }
-    let (has_all, earlier) = read(ReaderVersion::WithParts)?;
-    Ok(if has_all { earlier } else { own })
+    for version in [ReaderVersion::Lenient, ReaderVersion::WithParts] {
+        if let Ok((true, earlier)) = read(version) {
+            return Ok(earlier);
+        }
+    }
+    Ok(own)
 }
 
 /// Fails if the config names an optional field that no row has.

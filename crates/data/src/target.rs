@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 use tina_reward::{CommaStyle, ReferenceAnswer};
-use tina_task::{RawTarget, TaskName};
+use tina_task::{RawTarget, TaskName, join_tokens};
 
 use super::{
     Example, ReaderVersion, RowFormat,
@@ -13,11 +13,13 @@ use super::{
     conversation::last_answer,
     fields::normalize_name,
     object::cell,
-    rows::{Row, field, text},
+    rows::{Row, field, question, text},
 };
 
 /// Names of fields that hold a text as a list of its tokens.
 const TOKEN_FIELDS: [&str; 3] = ["tokens", "words", "token"];
+/// Under any other name, a list of single words counts as tokens from this length on.
+const MIN_TOKENS: usize = 5;
 
 /// Returns the tokens of a field that holds a text as a list of tokens.
 pub fn tokens(row: &Row, name: &str) -> Option<Vec<String>> {
@@ -26,16 +28,34 @@ pub fn tokens(row: &Row, name: &str) -> Option<Vec<String>> {
     if text_of_field.is_some_and(|text| !text.contains(['[', '(', '{'])) {
         return None;
     }
-    if !TOKEN_FIELDS.contains(&&*normalize_name(name)) && !is_beside_tags(row, name) {
-        return None;
-    }
     let value = parsed(field(row, name)?.into_owned());
     let items = value.as_array().filter(|items| !items.is_empty())?;
-    items.iter().map(text).collect()
+    let items: Vec<String> = items.iter().map(text).collect::<Option<_>>()?;
+    let are_words = items.len() >= MIN_TOKENS && !items.iter().any(|item| item.contains(' '));
+    let is_named = TOKEN_FIELDS.contains(&&*normalize_name(name));
+    (are_words || is_named || is_beside_tags(row, name)).then_some(items)
+}
+
+/// Returns a field as the text that a task's prompt has. Tokens and sentences are joined, and a
+/// structure, such as the triples to describe, is written as JSON.
+pub fn input_text(row: &Row, name: &str) -> Option<String> {
+    if let Some(tokens) = tokens(row, name) {
+        return Some(join_tokens(&tokens));
+    }
+    let value = field(row, name)?;
+    let listed = value
+        .as_str()
+        .and_then(cell)
+        .and_then(|list| sentences(&list));
+    let is_filled = value.as_array().is_some_and(|items| !items.is_empty()) || value.is_object();
+    listed
+        .or_else(|| sentences(&value))
+        .or_else(|| question(&value))
+        .or_else(|| is_filled.then(|| value.to_string()))
 }
 
 /// Joins a text that a dataset stores as a list of sentences.
-pub(super) fn sentences(value: &Value) -> Option<String> {
+fn sentences(value: &Value) -> Option<String> {
     let items: Vec<String> = value.as_array()?.iter().map(text).collect::<Option<_>>()?;
     let items: Vec<&str> = items.iter().map(|item| item.trim()).collect();
     (!items.is_empty() && mostly(&items, |item| item.ends_with(['.', '!', '?'])))
@@ -51,7 +71,7 @@ fn is_beside_tags(row: &Row, name: &str) -> bool {
 }
 
 /// Parses a text that holds a JSON or Python literal. Any other value is returned unchanged.
-fn parsed(value: Value) -> Value {
+pub fn parsed(value: Value) -> Value {
     let Some(text) = value.as_str() else {
         return value;
     };
@@ -115,11 +135,19 @@ pub(super) fn raw(
     texts: Vec<String>,
     input: &str,
 ) -> RawTarget {
+    // Tags may also mark the answer to a question in its context.
+    let count = value.as_array().map(Vec::len);
+    let inputs = [&format.question_field]
+        .into_iter()
+        .chain(&format.parts.contexts);
+    let lists = inputs.map(|name| tokens(row, name).unwrap_or_default());
     RawTarget {
+        tokens: lists
+            .min_by_key(|list| Some(list.len()) != count)
+            .unwrap_or_default(),
         value,
         texts,
         input: input.to_owned(),
-        tokens: tokens(row, &format.question_field).unwrap_or_default(),
     }
 }
 

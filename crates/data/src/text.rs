@@ -162,7 +162,7 @@ pub(super) fn checked(bytes: &[u8]) -> std::result::Result<&str, String> {
 pub fn is_blank(line: &[u8]) -> bool {
     let line = line.trim_ascii();
     let is_space = |c: char| c.is_whitespace() || c == '\u{feff}';
-    ["```", "//", "# "]
+    ["```", "//", "# ", "###"]
         .iter()
         .any(|mark| line.starts_with(mark.as_bytes()))
         || line.first().is_none_or(|byte| {

@@ -157,7 +157,7 @@ impl ToolReader {
     /// no tools and no tool call reward, the rows must contain actual tool calls. Older releases
     /// skipped such rows, so this detection doesn't change the prompts of other datasets.
     pub(super) fn detect(rows: &[Row], format: &RowFormat) -> Option<Self> {
-        if !format.version.is_current() || !format.is_chat {
+        if !format.version.is_lenient() || !format.is_chat {
             return None;
         }
         let Some(reader) = &format.tools else {

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::markup;
+use super::{looks::name_words, markup};
 
 /// The markers that begin a user's message and an assistant's message in each format. A format
 /// comes before those whose markers are part of its own.
@@ -25,8 +25,12 @@ const FORMATS: [[&str; 2]; 16] = [
     ["Question:", "Answer:"],
     ["Q:", "A:"],
 ];
+/// Words in the last heading of a template that show that the reply follows it.
+const REPLY_HEADINGS: &str = "\
+    response answer output reply completion assistant summary translation correction label sentiment sql json";
 /// Markup that belongs to no message. Alpaca's input simply follows its instruction.
-const NOISE: [&str; 8] = [
+const NOISE: [&str; 9] = [
+    "<|end|>",
     "### Input:\n",
     "### Input:",
     "<s>",
@@ -40,13 +44,47 @@ const NOISE: [&str; 8] = [
 const PREAMBLE: &str = "Below is an instruction";
 
 /// Returns the messages of a text in a known format, which must end with an assistant's message.
-pub fn split_transcript(text: &str) -> Option<Value> {
+pub(super) fn split_transcript(text: &str) -> Option<Value> {
     let messages = match markup::turns(text) {
         Some(Ok(messages)) => messages,
-        _ => FORMATS.iter().find_map(|markers| split(text, *markers))?,
+        _ => {
+            let known = FORMATS.iter().find_map(|markers| split(text, *markers));
+            known.or_else(|| split_at_reply_heading(text))?
+        }
     };
     let last = messages.as_array()?.last()?;
     (last["role"] == "assistant").then_some(messages)
+}
+
+/// Splits a template with headings of its own, such as `### Minutes:` and `### Summary:`. The
+/// earlier headings stay in the prompt, because they tell its parts apart.
+fn split_at_reply_heading(text: &str) -> Option<Value> {
+    let (prompt, last) = text.rsplit_once("### ")?;
+    let (heading, reply) = last.split_once(':')?;
+    let words = name_words(heading);
+    let is_reply = REPLY_HEADINGS
+        .split(' ')
+        .any(|known| words.iter().any(|word| word == known));
+    let reply = markup::without_ending(reply).trim();
+    if !is_reply || heading.contains('\n') || !prompt.contains("### ") || reply.is_empty() {
+        return None;
+    }
+    Some(json!([
+        {"role": "user", "content": prompt.trim()},
+        {"role": "assistant", "content": reply},
+    ]))
+}
+
+/// Returns the messages of a prompt in a known format, which must end where the reply would begin.
+pub(super) fn split_prompt(text: &str) -> Option<Value> {
+    let markers = FORMATS
+        .iter()
+        .find(|[_, assistant]| text.trim_end().ends_with(assistant))?;
+    let mut messages = split(text, *markers)?;
+    messages
+        .as_array_mut()?
+        .pop_if(|reply| reply["content"] == "")?;
+    Some(messages)
 }
 
 /// Splits a text at the first place where `marker` isn't the end of a longer word.
@@ -123,6 +161,23 @@ mod tests {
         assert_eq!(contents(text), expected);
         let text = "### Instruction:\nAdd.\n\n### Input:\n1, 2\n\n### Response:\n3";
         assert_eq!(contents(text), ["user: Add.\n\n1, 2", "assistant: 3"]);
+        let text = "### Minutes:\nWe met.\n\n### Short summary:\nMet.";
+        assert_eq!(
+            contents(text),
+            ["user: ### Minutes:\nWe met.", "assistant: Met."]
+        );
+    }
+
+    #[test]
+    fn a_prompt_is_split_unless_it_prefills_the_reply() {
+        let expected = json!([{"role": "user", "content": "Hi"}]);
+        for text in [
+            "<s>[INST] Hi [/INST]",
+            "<|user|>\nHi<|end|>\n<|assistant|>\n",
+        ] {
+            assert_eq!(split_prompt(text).as_ref(), Some(&expected), "{text}");
+        }
+        assert_eq!(split_prompt("[INST] Hi [/INST] Well,"), None);
     }
 
     #[test]
@@ -130,6 +185,8 @@ mod tests {
         for text in [
             "See the FAQ: it is from the USA: really",
             "Human: no reply",
+            "### Ingredients:\nTea\n### Steps:\nBrew it.",
+            "### Minutes:\nWe met.\n### Summary:\n",
             "",
         ] {
             assert_eq!(split_transcript(text), None, "{text}");

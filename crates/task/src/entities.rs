@@ -6,37 +6,25 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value};
 
 use crate::{
-    Description, Metric, MetricName, Output, RawTarget, Task, is_named, list_names, mostly,
+    Description, Metric, MetricName, Output, RawTarget, Task, is_named, join_tokens, list_names,
+    mostly,
     output::{find_json, scalar, write_json},
     record::Record,
 };
 
-const TEXT_KEYS: [&str; 7] = ["text", "word", "mention", "span", "value", "name", "entity"];
-const TYPE_KEYS: [&str; 8] = [
-    "type",
-    "label",
-    "labels",
-    "entity_type",
-    "entity_group",
-    "tag",
-    "category",
-    "entity",
-];
-const START_KEYS: [&str; 3] = ["start", "start_offset", "begin"];
-const END_KEYS: [&str; 2] = ["end", "end_offset"];
+/// Keys of a span, without underscores and in lower case. Annotation tools have no common format.
+const TEXT_KEYS: &str =
+    "text word mention span value name entity term phrase surface quote entitytext entityname";
+const TYPE_KEYS: &str = "\
+    type label labels entitytype entitygroup entitylabel tag category class kind slot slotname ner polarity entity";
+const START_KEYS: &str =
+    "start startoffset begin from startindex startidx startchar startpos charstart";
+const END_KEYS: &str = "end endoffset stop to endindex endidx endchar endpos charend";
 /// Keys under which the start and the end are a pair.
-const PAIR_KEYS: [&str; 5] = ["span", "offsets", "offset", "position", "pos"];
+const PAIR_KEYS: &str = "span offsets offset position pos indices range";
 /// Annotation tools add these keys. They say nothing that the target lacks.
-const OTHER_KEYS: [&str; 8] = [
-    "source",
-    "input_hash",
-    "pattern",
-    "id",
-    "token_start",
-    "token_end",
-    "score",
-    "confidence",
-];
+const OTHER_KEYS: &str =
+    "source inputhash pattern id entityid tokenstart tokenend score confidence";
 
 pub(crate) struct Entities;
 
@@ -84,7 +72,7 @@ fn by_type(types: &Map<String, Value>) -> Option<Vec<Entity>> {
 /// Splits a tag such as `B-PER` into its prefix and its type. A bare type continues an entity.
 fn split_tag(tag: &str) -> (char, &str) {
     match tag.split_once(['-', '_']) {
-        Some((prefix @ ("B" | "I" | "E" | "S" | "L" | "U"), kind)) => {
+        Some((prefix @ ("B" | "I" | "M" | "E" | "S" | "L" | "U"), kind)) => {
             (prefix.chars().next().unwrap_or('I'), kind)
         }
         _ if tag == "B" => ('B', "entity"),
@@ -113,10 +101,18 @@ fn from_tags(raw: &RawTarget, tags: &[&str]) -> Result<Vec<Entity>, String> {
             is_open = false;
             continue;
         }
-        let (prefix, kind) = split_tag(tag);
+        let (prefix, mut kind) = split_tag(tag);
+        // Some datasets name the type only in an entity's first tag.
+        let open_kind = entities.last().map(|(kind, _)| kind.clone());
+        if *tag == "I" && is_open {
+            kind = open_kind.as_deref().unwrap_or(kind);
+        }
         match entities.last_mut() {
             Some((open, text)) if is_open && open == kind && !"BSU".contains(prefix) => {
-                *text += &format!(" {token}")
+                *text = match raw.tokens[..] {
+                    [] => format!("{text} {token}"),
+                    _ => join_tokens(&[text.clone(), token.to_owned()]),
+                }
             }
             _ => entities.push((kind.to_owned(), token.to_owned())),
         }
@@ -125,23 +121,50 @@ fn from_tags(raw: &RawTarget, tags: &[&str]) -> Result<Vec<Entity>, String> {
     Ok(entities)
 }
 
+fn is_key(key: &str, keys: &str) -> bool {
+    let key = key.replace('_', "");
+    keys.split(' ').any(|known| key.eq_ignore_ascii_case(known))
+}
+
+/// Lists the fields of a span, with those of any object that it wraps, as in `{"points": [{…}]}`.
+fn span_fields(span: &Value) -> Vec<(&String, &Value)> {
+    let fields = span.as_object().into_iter().flatten();
+    let inner =
+        |field @ (_, value): (_, _)| match (value, Value::as_array(value).map(Vec::as_slice)) {
+            (object @ Value::Object(_), _) | (_, Some([object @ Value::Object(_)])) => {
+                span_fields(object)
+            }
+            _ => vec![field],
+        };
+    fields.flat_map(inner).collect()
+}
+
+/// Returns the values of the fields with one of these keys, in the order of the keys.
+fn values_of<'a>(fields: &[(&String, &'a Value)], keys: &str) -> Vec<&'a Value> {
+    let value = |known| Some(fields.iter().find(|(key, _)| is_key(key, known))?.1);
+    keys.split(' ').filter_map(value).collect()
+}
+
 /// Reads `{"text", "type"}`, `{"start", "end", "label"}`, `[start, end, label]` or `[text, type]`.
 fn from_span(span: &Value, raw: &RawTarget) -> Result<Entity, String> {
-    let find = |keys: &[&str]| keys.iter().find_map(|key| span.get(key));
+    let fields = span_fields(span);
+    let find = |keys| values_of(&fields, keys).first().copied();
+    // Protocol Buffers leave out a start of 0.
+    let zero = Value::from(0);
     let (kind, text, offsets) = match span.as_array().map(Vec::as_slice) {
         Some([start, end, kind]) => (Some(kind), None, Some((start, end))),
         Some([text, kind]) => (Some(kind), Some(text), None),
         _ => {
-            let kind = find(&TYPE_KEYS);
-            let mut texts = TEXT_KEYS.iter().filter_map(|key| span.get(key));
+            let kind = find(TYPE_KEYS);
             let is_text = |text: &&Value| {
                 !text.is_array() && kind.is_none_or(|kind| !std::ptr::eq(*text, kind))
             };
-            let pair = find(&PAIR_KEYS).and_then(|pair| pair.get(0).zip(pair.get(1)));
+            let pair = find(PAIR_KEYS).and_then(|pair| pair.get(0).zip(pair.get(1)));
+            let offsets = find(END_KEYS).map(|end| (find(START_KEYS).unwrap_or(&zero), end));
             (
                 kind,
-                texts.find(is_text),
-                find(&START_KEYS).zip(find(&END_KEYS)).or(pair),
+                values_of(&fields, TEXT_KEYS).into_iter().find(is_text),
+                offsets.or(pair),
             )
         }
     };
@@ -156,7 +179,8 @@ fn from_span(span: &Value, raw: &RawTarget) -> Result<Entity, String> {
 /// Returns the text between two offsets. They count tokens if the input is a list of tokens, and
 /// else characters.
 fn cut((start, end): (&Value, &Value), raw: &RawTarget) -> Option<String> {
-    let span = start.as_u64()? as usize..end.as_u64()? as usize;
+    let offset = |value: &Value| scalar(value)?.parse::<usize>().ok();
+    let span = offset(start)?..offset(end)?;
     let text: String = match raw.tokens[..] {
         [] => raw
             .input
@@ -165,7 +189,7 @@ fn cut((start, end): (&Value, &Value), raw: &RawTarget) -> Option<String> {
             .get(span)?
             .iter()
             .collect(),
-        _ => raw.tokens.get(span)?.join(" "),
+        _ => join_tokens(raw.tokens.get(span)?),
     };
     Some(text.trim().to_owned()).filter(|text| !text.is_empty())
 }
@@ -173,17 +197,18 @@ fn cut((start, end): (&Value, &Value), raw: &RawTarget) -> Option<String> {
 /// Whether a value can only mean entities, and has nothing that their target would lose.
 fn is_annotation(name: &str, raw: &RawTarget) -> bool {
     let is_tag = |tag: &str| tag == "O" || split_tag(tag).1 != tag;
-    let is_known = |key: &String| {
-        [
-            &TEXT_KEYS[..],
-            &TYPE_KEYS,
-            &START_KEYS,
-            &END_KEYS,
-            &PAIR_KEYS,
-            &OTHER_KEYS,
-        ]
-        .concat()
-        .contains(&&**key)
+    let is_known = |span: &Value| {
+        let fields = span_fields(span);
+        let known = [
+            TEXT_KEYS, TYPE_KEYS, START_KEYS, END_KEYS, PAIR_KEYS, OTHER_KEYS,
+        ];
+        // A second type, such as a polarity beside a category, would be lost.
+        let mut types = values_of(&fields, TYPE_KEYS);
+        types.retain(|kind| kind.as_str().is_none_or(|kind| !raw.input.contains(kind)));
+        types.len() < 2
+            && fields
+                .iter()
+                .all(|(key, _)| known.iter().any(|keys| is_key(key, keys)))
     };
     let are_tags = |tags: &[Value]| tags.iter().all(|tag| tag.as_str().is_some_and(is_tag));
     match raw.value.get("entities").unwrap_or(&raw.value) {
@@ -198,16 +223,38 @@ fn is_annotation(name: &str, raw: &RawTarget) -> bool {
         }
         Value::Array(tags) if tags.first().is_some_and(Value::is_string) => are_tags(tags),
         value => {
-            let mut objects = value
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(Value::as_object);
-            objects.all(|object| object.keys().all(is_known))
+            value.as_array().into_iter().flatten().all(is_known)
                 && read_entities(raw)
                     .is_ok_and(|all| all.iter().all(|(_, text)| raw.input.contains(text)))
         }
     }
+}
+
+/// Converts one tag for each token to the texts of each type. Returns `None` for any other value.
+pub(crate) fn tags_as_entities(value: &Value, raw: &RawTarget) -> Option<Value> {
+    let tags: Vec<&str> = match value {
+        Value::String(tags) => tags.split_whitespace().collect(),
+        value => value
+            .as_array()?
+            .iter()
+            .map(Value::as_str)
+            .collect::<Option<_>>()?,
+    };
+    let are_tags = tags
+        .iter()
+        .all(|tag| *tag == "O" || split_tag(tag).1 != *tag);
+    let entities = from_tags(raw, &tags).ok()?;
+    are_tags.then(|| group_by_type(entities))
+}
+
+fn group_by_type(entities: Vec<Entity>) -> Value {
+    let mut types = Map::new();
+    for (kind, text) in entities {
+        if let Value::Array(texts) = types.entry(kind).or_insert(Value::Array(Vec::new())) {
+            texts.push(text.into());
+        }
+    }
+    types.into()
 }
 
 impl Task for Entities {
@@ -219,13 +266,7 @@ impl Task for Entities {
     }
 
     fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
-        let mut types = Map::new();
-        for (kind, text) in read_entities(raw)? {
-            if let Value::Array(texts) = types.entry(kind).or_insert(Value::Array(Vec::new())) {
-                texts.push(text.into());
-            }
-        }
-        Ok(vec![write_json(&types.into())])
+        Ok(vec![write_json(&group_by_type(read_entities(raw)?))])
     }
 
     fn instruction(&self, data: Description<'_>) -> Option<String> {
@@ -282,6 +323,12 @@ mod tests {
             json!([[0, 8, "PER"], [13, 17, "PER"], [21, 25, "LOC"]]),
             json!({"entities": [{"start": 0, "end": 8, "entity": "PER"}, {"text": "Timo", "type": "PER"}, ["Bern", "LOC"]]}),
             json!({"PER": ["Zoë Venn", "Timo"], "LOC": ["Bern"]}),
+            json!("B_PER I O B_PER O B_LOC"),
+            json!([
+                {"slot": "PER", "valueSpan": {"endIndex": 8}},
+                {"label": ["PER"], "points": [{"start": 13, "end": 16, "text": "Timo"}]},
+                {"class": "LOC", "from": "21", "to": "25"},
+            ]),
             json!({"PER": {"Zoë Venn": [[0, 7]], "Timo": [[13, 16]]}, "LOC": {"Bern": [[21, 24]]}}),
         ] {
             let raw = raw(TEXT, value);

@@ -43,6 +43,16 @@ pub(crate) fn label_key(label: &str) -> String {
 fn read_labels(value: &Value) -> Option<Vec<String>> {
     match value {
         Value::Null => Some(Vec::new()),
+        // Ids don't repeat, so a longer list of 0 and 1 has a flag for each label's position.
+        Value::Array(flags)
+            if flags.len() > 2
+                && flags
+                    .iter()
+                    .all(|flag| flag.as_f64().is_some_and(|flag| [0.0, 1.0].contains(&flag))) =>
+        {
+            let set = (0..flags.len()).filter(|at| read_flag(&flags[*at]) == Some(true));
+            Some(set.map(|at| at.to_string()).collect())
+        }
         Value::Array(items) => items.iter().map(scalar).collect(),
         Value::Object(flags) => {
             let mut labels = Vec::new();
@@ -62,11 +72,15 @@ fn read_labels(value: &Value) -> Option<Vec<String>> {
     }
 }
 
-fn read_flag(flag: &Value) -> Option<bool> {
+pub(crate) fn read_flag(flag: &Value) -> Option<bool> {
     match &*scalar(flag).unwrap_or_default().to_lowercase() {
         "1" | "1.0" | "true" | "yes" | "x" => Some(true),
         "0" | "0.0" | "false" | "no" | "" if !flag.is_array() && !flag.is_object() => Some(false),
-        _ => None,
+        // This is the share of the annotators who chose the label.
+        text => {
+            let share: f64 = text.parse().ok()?;
+            (0.0..=1.0).contains(&share).then_some(share >= 0.5)
+        }
     }
 }
 
@@ -140,6 +154,9 @@ impl Task for Labels {
                 "labels",
                 "tags",
                 "keywords",
+                "keyphrases",
+                "keys",
+                "key",
                 "categories",
                 "genres",
                 "topics",

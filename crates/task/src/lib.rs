@@ -108,6 +108,25 @@ pub struct RawTarget {
     pub tokens: Vec<String>,
 }
 
+impl RawTarget {
+    /// Returns the texts of a target that may also be several columns, each with one reference.
+    fn references(&self) -> Result<Vec<String>, String> {
+        let columns = self
+            .value
+            .as_object()
+            .into_iter()
+            .flat_map(|fields| fields.values());
+        let mut texts = self.texts.clone();
+        if texts.is_empty() {
+            texts.extend(columns.filter_map(output::scalar));
+        }
+        if texts.is_empty() {
+            return Err("must be text or a number, and not empty".to_owned());
+        }
+        Ok(texts)
+    }
+}
+
 /// What an instruction may mention about a dataset.
 #[derive(Clone, Copy, Debug)]
 pub struct Description<'a> {
@@ -209,12 +228,26 @@ fn mostly<T>(items: &[T], test: impl Fn(&T) -> bool) -> bool {
 /// Estimates the number of words in a text. Chinese, Japanese and Thai have no spaces, so every two
 /// of their characters count as a word.
 pub fn word_count(text: &str) -> usize {
-    let is_unspaced =
-        |letter: &char| matches!(letter, '\u{e00}'..='\u{e7f}' | '\u{3040}'..='\u{9fff}');
     let words = text.split_whitespace();
     words
-        .map(|word| (word.chars().filter(is_unspaced).count() / 2).max(1))
+        .map(|word| (word.chars().filter(|letter| is_unspaced(*letter)).count() / 2).max(1))
         .sum()
+}
+
+fn is_unspaced(letter: char) -> bool {
+    matches!(letter, '\u{e00}'..='\u{e7f}' | '\u{3040}'..='\u{9fff}')
+}
+
+/// Joins tokens with spaces, except next to a character of a script that has none.
+pub fn join_tokens(tokens: &[String]) -> String {
+    let mut text = String::new();
+    for token in tokens {
+        if !text.is_empty() && !text.ends_with(is_unspaced) && !token.starts_with(is_unspaced) {
+            text.push(' ');
+        }
+        text += token;
+    }
+    text
 }
 
 /// Whether a word of a column's name, such as `ner` in `ner_tags`, is one of `words`.

@@ -3,7 +3,10 @@
 use serde_json::{Map, Value, json};
 
 use crate::{
-    Description, Metric, MetricName, Output, RawTarget, Task, list_names,
+    Description, Metric, MetricName, Output, RawTarget, Task,
+    entities::tags_as_entities,
+    labels::read_flag,
+    list_names,
     matches::{Item, Matches},
     mostly,
     output::{find_json, normalize, scalar, write_json},
@@ -62,9 +65,19 @@ fn matches(outputs: &[Output<'_>]) -> Matches {
     }))
 }
 
+/// Whether a value is a list such as `["Bern", "capital of", "Switzerland"]`. A list of numbers alone
+/// is a row of a grid.
+fn is_tuple(value: &Value) -> bool {
+    value
+        .as_array()
+        .is_some_and(|items| !items.iter().all(Value::is_number))
+}
+
 fn is_record(value: &Value) -> bool {
     match value {
-        Value::Array(items) => items.first().is_some_and(Value::is_object),
+        Value::Array(items) => items
+            .first()
+            .is_some_and(|item| item.is_object() || is_tuple(item)),
         value => value.is_object(),
     }
 }
@@ -153,15 +166,8 @@ fn schema_of(values: &[&Value]) -> Option<Value> {
 impl Task for Record {
     fn recognize(&self, _: &str, sample: &[RawTarget]) -> Option<String> {
         // SQuAD's answers are objects too, and so are flags for each label.
-        let is_flags = |fields: &Map<String, Value>| {
-            let is_flag = |value: &Value| {
-                matches!(
-                    scalar(value).as_deref(),
-                    Some("0" | "1" | "0.0" | "1.0" | "true" | "false" | "")
-                )
-            };
-            fields.values().all(is_flag)
-        };
+        let is_flags =
+            |fields: &Map<String, Value>| fields.values().all(|value| read_flag(value).is_some());
         let is_answer = |value: &Value| {
             value.get("answer_start").is_some()
                 || value
@@ -184,7 +190,14 @@ impl Task for Record {
         if !is_record(&raw.value) && raw.value != json!([]) {
             return Err("must be a JSON object, or a list of objects".to_owned());
         }
-        Ok(vec![write_json(&raw.value)])
+        let mut value = raw.value.clone();
+        // A model can't count tokens, so the tags beside an intent are written as the texts they mark.
+        for (_, field) in value.as_object_mut().into_iter().flatten() {
+            if let Some(entities) = tags_as_entities(field, raw) {
+                *field = entities;
+            }
+        }
+        Ok(vec![write_json(&value)])
     }
 
     fn instruction(&self, data: Description<'_>) -> Option<String> {

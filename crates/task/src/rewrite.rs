@@ -42,6 +42,10 @@ impl Task for Rewrite {
             .then(|| "each answer is an edited copy of its input".to_owned())
     }
 
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
+        raw.references()
+    }
+
     fn merges_rows(&self) -> bool {
         true
     }

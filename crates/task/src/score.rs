@@ -3,7 +3,7 @@
 use crate::{Description, Metric, MetricName, Output, RawTarget, Task, is_named, mostly};
 
 /// Words in the names of such columns. A table without a header has the generated name `column`.
-const SCALES: [&str; 9] = [
+const SCALES: [&str; 17] = [
     "column",
     "score",
     "scores",
@@ -13,6 +13,14 @@ const SCALES: [&str; 9] = [
     "label",
     "grade",
     "quality",
+    "mos",
+    "mean",
+    "complexity",
+    "difficulty",
+    "intensity",
+    "relevance",
+    "valence",
+    "arousal",
 ];
 /// A scale with more whole numbers than this isn't learned as class labels.
 const MAX_CLASSES: usize = 11;
@@ -92,6 +100,11 @@ impl Task for Score {
             || !mostly(sample, |raw| number(raw).is_some())
             || mostly(sample, is_in_input)
         {
+            return None;
+        }
+        // In a column that also has `4,7,27`, the cell `4,27` is two class ids.
+        let mut texts = sample.iter().flat_map(|raw| &raw.texts);
+        if texts.any(|text| text.matches(',').count() > 1) {
             return None;
         }
         let mut values: Vec<f64> = sample.iter().filter_map(number).collect();

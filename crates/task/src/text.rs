@@ -4,8 +4,8 @@
 use tina_verifier::{ReferenceAnswer, ReferenceAnswerKind};
 
 use crate::{
-    Description, Metric, MetricName, Output, RawTarget, Task, chrf::Chrf, is_named, mostly,
-    rouge::rouge_l, word_count,
+    Description, Metric, MetricName, Output, RawTarget, Task, chrf::Chrf, is_named, rouge::rouge_l,
+    word_count,
 };
 
 const SUMMARIES: [&str; 5] = ["summary", "summaries", "highlights", "abstract", "tldr"];
@@ -35,13 +35,17 @@ impl Task for Text {
         };
         if 10 * texts.iter().filter(is_long).count() > texts.len() {
             Some("many answers are too long to be either right or wrong".to_owned())
-        } else if mostly(&texts, is_sentence) {
+        } else if 2 * texts.iter().copied().filter(is_sentence).count() > texts.len() {
             Some("the answers are sentences".to_owned())
         } else {
             let is_text = is_named(name, &SUMMARIES)
                 || is_named(name, &["translation", "headline", "title", "reply"]);
             is_text.then(|| format!("the answer's column is called {name:?}"))
         }
+    }
+
+    fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
+        raw.references()
     }
 
     fn merges_rows(&self) -> bool {

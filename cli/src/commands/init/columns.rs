@@ -1,36 +1,27 @@
-//! Detects a dataset's question and answer columns, by their names or else by their contents.
+//! Finds the columns of a dataset's inputs and targets, and explains the choice.
 
-use std::collections::HashSet;
-
-use serde_json::Value;
 use tina_data::{
-    Choices, Fields, Source,
-    answer_kinds::{MAX_LABELS, mostly, occurs_in},
-    first_names,
-    instruction::are_questions,
-    looks::{is_address, is_date},
-    rows::{self, Row, answers, field},
+    Fields, Parts, PromptTemplate, RowFormat, Source, answer_kinds::mostly, first_names,
 };
-use tina_task::{TaskName, word_count};
+use tina_task::TaskName;
 
-use super::{Args, examples, languages::language, layouts::Table};
+use super::{
+    Args, companions, examples,
+    languages::language,
+    layouts::Table,
+    profile::{self, Column, Kind},
+    roles::{self, Given},
+    targets::CLEAR_NAME,
+};
 use crate::{Failure, words::argument};
 
-/// The fields in which `examples/rewards/unit_tests.py` looks for an example's unit tests.
-const TESTS: [&str; 3] = ["tests", "test_list", "test"];
-
-/// Column names which indicate that the column holds code, such as a database query or a shell
-/// command.
-const CODE: [&str; 6] = ["query", "sql", "sparql", "cypher", "cmd", "command"];
-
-/// Names of columns that may be the answer, but often only say what a row is about.
-const GROUPINGS: [&str; 2] = ["topic", "category"];
-
-/// Names of columns that look like labels, but say where a row comes from.
-const PROVENANCE: [&str; 5] = ["dataset", "corpus", "split", "subset", "fold"];
-
-/// The number of equally suitable columns from which the user has to choose the answer.
-const MANY_CANDIDATES: usize = 4;
+/// The number of rows that are read to describe the columns. In a file that is sorted by label, the
+/// first hundred would all have the same one.
+const READ_ROWS: usize = 5_000;
+/// The number of these rows that are examined, at even distances.
+const EXAMINED_ROWS: usize = 400;
+/// The most alternative targets that a note lists.
+const SHOWN_RIVALS: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Columns {
@@ -38,103 +29,252 @@ pub(super) struct Columns {
     pub(super) answer: String,
     /// The columns that form the target together. If there are any, they replace `answer`.
     pub(super) answer_fields: Vec<String>,
+    /// Whether each of `answer_fields` is a reference of its own. `answer` is then the first of them.
+    pub(super) has_references: bool,
     /// The columns that come before the question, if they can't be found by their names.
     pub(super) contexts: Vec<String>,
-    /// The condition for the rows that are good examples, if some aren't.
-    pub(super) filter: Option<String>,
+    /// The conditions for the rows to train on, if some are bad replies or belong to a test set.
+    pub(super) filters: Vec<String>,
     /// Whether the rows are whole texts without an answer.
     pub(super) has_documents: bool,
     /// What the user should know about the choice of columns.
     pub(super) notes: Vec<String>,
     /// Whether the answer is code that the row's unit tests score.
     pub(super) has_tests: bool,
-}
-
-/// How likely a column is to hold the answer, from least to most likely.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Fit {
-    /// The column holds row numbers, ids or long texts.
-    None,
-    /// The column has the same value in all of the first rows. The column may still hold the
-    /// answer, if the file is sorted by answer.
-    Same,
-    /// The column holds dates, which are usually timestamps but can be the answer.
-    Date,
-    /// The column's values are short, but have no visible relation to the question.
-    Possible,
-    /// The column's values occur in the question's text, or come from a small set of labels.
-    Good,
-    /// The column's value identifies one of the row's multiple-choice options.
-    Choice,
+    /// The list in each row whose items are the examples, if the rows themselves aren't.
+    pub(super) list: Option<String>,
 }
 
 impl Columns {
     /// Detects the question and answer columns, unless `--question` and `--answer` specify them.
     pub(super) fn detect(args: &Args, source: &Source) -> Result<Self, Failure> {
-        let rows = examples::first_rows(source, examples::LAYOUT_ROWS)?;
-        let fields = Fields::from_rows(&rows);
+        let mut rows = examples::first_rows(source, READ_ROWS)?;
+        let first = rows[..rows.len().min(examples::LAYOUT_ROWS)].to_vec();
+        let every = rows.len().div_ceil(EXAMINED_ROWS).max(1);
+        // An odd distance doesn't pick just one of two labels that take turns.
+        rows = rows.into_iter().step_by(every | 1).collect();
+        let fields = Fields::from_rows(&first);
         let table = Table {
-            rows: &rows,
-            names: &fields.names,
+            rows: &first,
+            fields: &fields,
+            columns: &profile::columns(&rows, &fields.names),
         };
-        let paths: Vec<String> = fields
-            .names
-            .iter()
-            .flat_map(|name| paths(&rows, name))
-            .collect();
-        let asserts = |name: &&&str| {
-            let mut tests = rows.iter().filter_map(|row| row.get(**name));
-            tests.any(|tests| tests.to_string().contains("assert"))
-        };
-        let tests = TESTS.iter().find(asserts);
-        let (question, mut answers) = find_columns(args, table, &fields, &paths, tests.copied());
-        let has_documents = question.as_ref().is_some_and(|name| {
-            args.task == Some(TaskName::Document) || answers.is_empty() && table.has_documents(name)
-        });
-        if has_documents {
-            answers = Vec::from_iter(question.clone());
+        let mut found = Self::find(args, table)?;
+        found.has_tests = table.tests().is_some();
+        found.add_filters(table);
+        found.add_notes(args, table);
+        Ok(found)
+    }
+
+    fn find(args: &Args, table: Table<'_>) -> Result<Self, String> {
+        let answers = given_answers(args, table.fields);
+        if let Some([question, answer]) = table.certain_pair()
+            && args
+                .question
+                .as_ref()
+                .is_none_or(|given| *given == question)
+            && args.answer.as_ref().is_none_or(|given| *given == answer)
+            && args.task != Some(TaskName::Document)
+        {
+            return Ok(Self::of(question, vec![answer]));
         }
-        let question = match question {
-            Some(question) if !answers.is_empty() => question,
-            // No columns were found, so the dataset is either built in or unreadable. If it is
-            // unreadable, the dataset reader reports the error later.
-            _ if paths.is_empty() => "question".to_owned(),
-            question => return Err(unclear(args, &paths, question).into()),
+        if table.fields.names.is_empty() || args.question.is_some() && args.answer.is_some() {
+            // Without columns, the dataset is either built in or unreadable. If it is unreadable,
+            // the dataset reader reports the error later.
+            return Ok(Self::of(
+                args.question.as_deref().unwrap_or("question"),
+                answers,
+            ));
+        }
+        let given = Given {
+            input: args.question.as_deref(),
+            targets: &answers,
         };
+        let roles =
+            roles::choose(table.columns, given).ok_or_else(|| unclear(args, table, None))?;
+        let (input, target) = (roles.input, roles.targets.first().copied());
+        if args.task == Some(TaskName::Document) {
+            return Ok(Self::of_documents(input));
+        }
+        if !answers.is_empty() {
+            let targets: Vec<&Column> = answers
+                .iter()
+                .filter_map(|path| table.column(path))
+                .collect();
+            return Ok(Self::of(&input.path, answers.clone()).with_inputs(input, &targets, table));
+        }
+        if Table::is_chat(input, target) {
+            return Ok(Self::of(&input.path, vec![input.path.clone()]));
+        }
+        match target {
+            Some(_) => Ok(Self::of_roles(&roles, table)),
+            None if table.has_documents(input) && input.enclosing_list().is_none() => {
+                Ok(Self::of_documents(input))
+            }
+            None => Err(unclear(args, table, Some(&input.path))),
+        }
+    }
+
+    fn of(question: impl Into<String>, answers: Vec<String>) -> Self {
         let (answer, answer_fields) = match &answers[..] {
+            [] => ("answer".to_owned(), Vec::new()),
             [one] => (one.clone(), Vec::new()),
             _ => ("answer".to_owned(), answers),
         };
-        let (question, contexts) = if args.question.is_none() && fields.question.is_none() {
-            with_siblings(table, question, &answer, &answer_fields)
-        } else {
-            (question, Vec::new())
-        };
-        let filter = table.good_rows(&answer);
-        let mut notes = notes(table, &question, &answer, filter.as_deref());
-        if args.task.is_none() && table.has_steps(&answer) {
-            notes.push(
-                "only the result after #### is used; to train on the steps before it: --task reasoning"
-                    .to_owned(),
-            );
-        }
-        let is_named = args.answer.is_some()
-            || fields.answer.is_some()
-            || answer == "ner_tags"
-            || table.text_target(None) == Some(&answer) && table.last_numbers().is_none();
-        if !is_named && question != answer && !paths.is_empty() {
-            notes.push("the answer's column was guessed: check the examples below".to_owned());
-        }
-        Ok(Self {
-            notes,
-            question,
+        Self {
+            question: question.into(),
             answer,
             answer_fields,
-            contexts,
-            filter,
-            has_documents,
-            has_tests: tests.is_some(),
-        })
+            ..Self::default()
+        }
+    }
+
+    fn of_documents(column: &Column) -> Self {
+        Self {
+            has_documents: true,
+            ..Self::of(&column.path, vec![column.path.clone()])
+        }
+    }
+
+    /// Completes a guessed pair with the columns that belong to its input or to its target.
+    fn of_roles(roles: &roles::Roles<'_>, table: Table<'_>) -> Self {
+        let (input, first) = (roles.input, roles.targets[0]);
+        let mut references = companions::references(first, table.columns);
+        references.retain(|column| column.path != input.path);
+        let targets = match companions::intent_with_slots(first, table.columns) {
+            Some(both) => both.to_vec(),
+            None if references.len() > 1 => references.clone(),
+            None => roles.targets.clone(),
+        };
+        let paths = |columns: &[&Column]| -> Vec<String> {
+            columns.iter().map(|column| column.path.clone()).collect()
+        };
+        let mut found = Self::of(&input.path, paths(&targets)).with_inputs(input, &targets, table);
+        if references.len() > 1 {
+            found.has_references = true;
+            found.answer.clone_from(&references[0].path);
+        }
+        let is_examples =
+            input.has_lists && input.name.is("pattern example sample phrase question");
+        let list = input
+            .enclosing_list()
+            .or((is_examples && first.kind != Kind::Tags).then_some(&*input.path));
+        found.list = list.map(str::to_owned);
+        let mut rivals = paths(&roles.rivals);
+        rivals.retain(|path| {
+            !found.answer_fields.contains(path)
+                && !found.contexts.contains(path)
+                && *path != found.question
+        });
+        rivals.truncate(SHOWN_RIVALS);
+        if !rivals.is_empty() {
+            found.notes.push(format!(
+                "the answer's column was guessed, and could also be {}: --answer selects one",
+                rivals.join(" or ")
+            ));
+        } else if first.name.target_weight() < CLEAR_NAME && first.kind != Kind::Tags {
+            found
+                .notes
+                .push("the answer's column was guessed: check the examples below".to_owned());
+        }
+        found
+    }
+
+    /// Adds the other columns that the target depends on to the prompt.
+    fn with_inputs(mut self, input: &Column, targets: &[&Column], table: Table<'_>) -> Self {
+        let inputs = companions::inputs(input, targets, table.columns);
+        let question = last_input(input, &inputs);
+        let format = RowFormat {
+            answer_fields: self.answer_fields.clone(),
+            ..RowFormat::new(
+                &question.path,
+                &self.answer,
+                PromptTemplate::field("question"),
+            )
+        };
+        let mut contexts = Parts::detect(table.rows, &table.fields.names, &format).contexts;
+        for column in inputs {
+            if column.path != question.path && !contexts.contains(&column.path) {
+                contexts.push(column.path.clone());
+            }
+        }
+        self.question.clone_from(&question.path);
+        self.contexts = contexts;
+        self
+    }
+
+    fn add_filters(&mut self, table: Table<'_>) {
+        for (rows, filter) in [
+            (
+                "replies that are marked as good",
+                table.good_rows(&self.answer),
+            ),
+            (
+                "rows of the training split",
+                table.training_rows(&self.answer),
+            ),
+        ] {
+            if let Some(filter) = filter {
+                self.notes
+                    .push(format!("only {rows} are trained on ({filter})"));
+                self.filters.push(filter);
+            }
+        }
+    }
+
+    /// Says which parts of the data look like targets, but aren't trained on.
+    fn add_notes(&mut self, args: &Args, table: Table<'_>) {
+        let (answer, notes) = (&self.answer, &mut self.notes);
+        let has_rejected = table
+            .fields
+            .names
+            .iter()
+            .any(|name| name.contains("rejected"));
+        let target = table.column(answer);
+        if has_rejected && target.is_some_and(|column| column.name.has("chosen selected preferred"))
+        {
+            notes.push(format!(
+                "the replies in \"rejected\" are left out: SFT trains only on those in {answer:?}"
+            ));
+        } else if has_rejected && table.column("chosen").is_some() {
+            notes.push("to train on the preferred replies instead: --answer chosen".to_owned());
+        }
+        let layers = table
+            .columns
+            .iter()
+            .filter(|column| column.kind == Kind::Tags);
+        let layers: Vec<&str> = layers.map(|column| &*column.path).collect();
+        if layers.len() > 1 && layers.contains(&&**answer) {
+            let names = layers.join(", ");
+            notes.push(format!(
+                "of the columns with tags ({names}), only {answer:?} is trained on"
+            ));
+        }
+        let is_share = |path: &String| {
+            table
+                .column(path)
+                .is_some_and(|column| column.kind == Kind::Scale)
+        };
+        if self.answer_fields.iter().any(is_share) {
+            notes.push("with task labels, a share of votes counts as the label from 0.5 on; --task record keeps the numbers".to_owned());
+        }
+        let has_markup = |column: &Column| {
+            mostly(&column.cells, |text| {
+                text.contains("<|") || text.contains("### ")
+            })
+        };
+        if self.has_documents && args.task.is_none() && target.is_some_and(has_markup) {
+            notes.push(
+                "warning: the texts look like prompts with replies, but in no known format, so they are trained on \
+                 whole; to train on the replies alone, put them in a column of their own".to_owned(),
+            );
+        }
+        let has_steps = |column: &Column| mostly(&column.cells, |text| text.contains("\n####"));
+        if args.task.is_none() && target.is_some_and(has_steps) {
+            notes.push(
+                "only the result after #### is used; to train on the steps before it: --task reasoning".to_owned(),
+            );
+        }
     }
 
     /// Returns the language of the answers, if the columns hold the same text in two languages.
@@ -144,326 +284,34 @@ impl Columns {
     }
 }
 
-/// Returns the question's column and the target's columns, as far as they can be found. `tests` is
-/// the column with unit tests, if there is one.
-fn find_columns(
-    args: &Args,
-    table: Table<'_>,
-    fields: &Fields,
-    paths: &[String],
-    tests: Option<&str>,
-) -> (Option<String>, Vec<String>) {
-    let rows = table.rows;
-    let given = args.answer.as_ref().map(|answer| {
+/// Returns the input that ends the prompt. It must be in every row, because only a context may be
+/// missing. A question or a claim follows the texts that it is about.
+fn last_input<'a>(main: &'a Column, inputs: &[&'a Column]) -> &'a Column {
+    let mut complete = inputs
+        .iter()
+        .copied()
+        .filter(|column| column.share_with_text() == 1.0);
+    let is_request = |column: &&Column| {
+        column
+            .name
+            .has("question instruction prompt query claim hypothesis")
+    };
+    let request = complete.clone().rfind(is_request);
+    let last = complete.next_back();
+    let term = last.filter(|column| column.kind != Kind::Text);
+    term.or(request).or(last).unwrap_or(main)
+}
+
+/// Returns the columns that `--answer` names.
+fn given_answers(args: &Args, fields: &Fields) -> Vec<String> {
+    match &args.answer {
+        None => Vec::new(),
         // A column's own name may have a comma.
-        if table.names.contains(answer) {
-            return vec![answer.clone()];
-        }
-        answer
+        Some(answer) if fields.names.contains(answer) => vec![answer.clone()],
+        Some(answer) => answer
             .split(',')
             .map(|name| name.trim().to_owned())
-            .collect()
-    });
-    if let Some([question, answer]) = table.pair(fields, paths) {
-        let is_given = |given: &Option<String>, found: &String| {
-            given.as_ref().is_none_or(|name| name == found)
-        };
-        if is_given(&args.question, &question) && is_given(&args.answer, &answer) {
-            return (Some(question), vec![answer]);
-        }
-    }
-    let named = fields.chosen.clone().or(fields.answer.clone());
-    let named = named.or_else(|| tests.map(str::to_owned));
-    let question = args.question.clone().or(fields.question.clone());
-    let question = question.or_else(|| table.flawed().cloned());
-    let text_target = table.text_target(question.as_deref());
-    let reply = table.reply(question.as_deref());
-    let likely = args
-        .answer
-        .as_ref()
-        .or(named.as_ref())
-        .or(text_target)
-        .or(reply);
-    let guess = || {
-        let longest = longest(rows, paths, likely.map(String::as_str))?;
-        // Of two versions of a text, the first is the input, even if it is the shorter one.
-        let other = table
-            .counterpart(&longest)
-            .filter(|name| Some(*name) != likely);
-        let first = paths
-            .iter()
-            .find(|name| **name == longest || Some(*name) == other);
-        first.cloned()
-    };
-    let Some(question) = question.or_else(guess) else {
-        return (None, given.unwrap_or_default());
-    };
-    if let Some(given) = given {
-        return (Some(question), given);
-    }
-    let answers = match (&named, reply) {
-        (Some(name), Some(reply))
-            if GROUPINGS.contains(&&*name.to_lowercase()) && reply.starts_with("answer") =>
-        {
-            Some(vec![reply.clone()])
-        }
-        _ => find_answers(
-            table,
-            paths,
-            &question,
-            named.as_ref(),
-            text_target.or(reply),
-        ),
-    };
-    // A target that contains its own question would only teach the model to copy.
-    let is_apart = |names: &Vec<String>| {
-        !names
-            .iter()
-            .any(|name| question.starts_with(&format!("{name}.")))
-    };
-    let answers = answers.filter(is_apart);
-    (Some(question), answers.unwrap_or_default())
-}
-
-/// Adds the columns that are named like a guessed question to the input. The last of them is
-/// returned as the question, and the others as its context.
-fn with_siblings(
-    table: Table<'_>,
-    question: String,
-    answer: &str,
-    answer_fields: &[String],
-) -> (String, Vec<String>) {
-    let mut inputs: Vec<String> = table.siblings(&question).into_iter().cloned().collect();
-    inputs.retain(|name| {
-        name != answer && !answer_fields.contains(name) && !table.repeats(name, &question)
-    });
-    (inputs.pop().unwrap_or(question), inputs)
-}
-
-/// Chooses the target's columns. `named` has a usual name of an answer, and `text_target` that of a
-/// text to write.
-fn find_answers(
-    table: Table<'_>,
-    paths: &[String],
-    question: &str,
-    named: Option<&String>,
-    text_target: Option<&String>,
-) -> Option<Vec<String>> {
-    let rows = table.rows;
-    let one = |name: &String| vec![name.clone()];
-    if let Some(name) = named {
-        // Such a column may only say what a row is about, or that an annotator accepted it.
-        let (fit, is_grouping) = (
-            fit(rows, name, question),
-            GROUPINGS.contains(&&*name.to_lowercase()),
-        );
-        let is_decision =
-            texts(rows, name).all(|text| ["accept", "reject", "ignore"].contains(&&*text));
-        let is_weak = is_grouping || is_decision && texts(rows, name).next().is_some();
-        let structure = if is_weak {
-            table.named_structure(question)
-        } else {
-            None
-        };
-        let text = if is_grouping && fit < Fit::Good {
-            text_target
-        } else {
-            None
-        };
-        return Some(one(structure.or(text).unwrap_or(name)));
-    }
-    // A number after a pair of sentences says how they are related.
-    let of_pair = || {
-        if table.siblings(question).len() == 2 {
-            table.last_numbers()
-        } else {
-            None
-        }
-    };
-    let with_parts = |name: String| match &table.parts_of(&name, question)[..] {
-        parts @ [_, _, ..] => parts.iter().copied().cloned().collect(),
-        _ => vec![name],
-    };
-    text_target
-        .map(one)
-        .or_else(|| code_column(paths, question).map(|name| vec![name]))
-        .or_else(|| table.counterpart(question).map(one))
-        .or_else(|| table.target(question))
-        .or_else(|| of_pair().map(one))
-        .or_else(|| best_answer(rows, paths, question).map(with_parts))
-        .or_else(|| table.other_text(question).map(one))
-}
-
-/// Says which parts of the data look like targets, but aren't trained on.
-fn notes(table: Table<'_>, question: &str, answer: &str, filter: Option<&str>) -> Vec<String> {
-    let mut notes = Vec::new();
-    let has = |wanted: &str| table.names.iter().any(|name| name == wanted);
-    if answer != "chosen" && has("chosen") && has("rejected") {
-        notes.push("to train on the preferred replies instead: --answer chosen".to_owned());
-    }
-    let is_preferred = ["chosen", "selected", "preferred"]
-        .iter()
-        .any(|word| answer.contains(word));
-    if is_preferred && table.names.iter().any(|name| name.contains("rejected")) {
-        notes.push(format!(
-            "the replies in \"rejected\" are left out: SFT trains only on those in {answer:?}"
-        ));
-    }
-    notes.extend(
-        filter.map(|filter| {
-            format!("only replies that are marked as good are trained on ({filter})")
-        }),
-    );
-    let layers = table.tag_layers();
-    if layers.len() > 1 && layers.iter().any(|name| *name == answer) {
-        let names: Vec<&str> = layers.iter().map(|name| name.as_str()).collect();
-        notes.push(format!(
-            "of the columns with tags ({}), only {answer:?} is trained on",
-            names.join(", ")
-        ));
-    }
-    let extracts = table.extracts(question);
-    if extracts.len() > 1 && extracts.iter().any(|name| name == answer) {
-        let all = argument(&extracts.join(","));
-        notes.push(format!(
-            "to learn several columns as one record: --answer {all}"
-        ));
-    }
-    notes
-}
-
-/// Returns the dotted paths of a column's nested fields. A list of objects is represented by its
-/// first element.
-fn paths(rows: &[Row], name: &str) -> Vec<String> {
-    let first = rows.iter().find_map(|row| row.get(name));
-    first.map_or_else(Vec::new, |value| within(value, name.to_owned()))
-}
-
-fn within(value: &Value, path: String) -> Vec<String> {
-    match value {
-        // An object of one-hot labels, such as `{"spam": 1, "ham": 0}`, is a single answer, so its
-        // fields aren't treated as separate columns.
-        Value::Object(_) if answers(value).is_some() => vec![path],
-        Value::Object(fields) => {
-            let fields = fields.iter();
-            let paths = fields.flat_map(|(key, value)| within(value, format!("{path}.{key}")));
-            paths.collect()
-        }
-        Value::Array(items) if items.first().is_some_and(Value::is_object) => {
-            within(&items[0], format!("{path}.0"))
-        }
-        _ => vec![path],
-    }
-}
-
-/// Returns a column's value in each row, converted to text in the same way as a question column.
-fn texts(rows: &[Row], name: &str) -> impl Iterator<Item = String> {
-    rows.iter()
-        .filter_map(move |row| rows::question(&*field(row, name)?))
-}
-
-/// Returns the column with the most text, counting duplicate values once. If columns have similar
-/// lengths, the first is chosen, because tables usually start with the input.
-fn longest(rows: &[Row], names: &[String], answer: Option<&str>) -> Option<String> {
-    let length = |name: &String| {
-        let texts: HashSet<String> = texts(rows, name).collect();
-        // A value without spaces is probably a URL or an id. Chinese text and "3+4=?" have no
-        // spaces either, so a value is treated as an id for this reason only if it is long and
-        // ASCII.
-        let is_long_word = |text: &str| text.len() > 15 && text.is_ascii() && !text.contains(' ');
-        let is_id = |text: &&String| {
-            is_long_word(text)
-                || text.trim().parse::<f64>().is_ok()
-                || is_date(text)
-                || is_address(text)
-        };
-        let (ids, texts): (Vec<&String>, Vec<&String>) = texts.iter().partition(is_id);
-        let length = texts.iter().map(|text| text.chars().count()).sum::<usize>();
-        (texts.len() > 1 && texts.len() > ids.len()).then_some(length)
-    };
-    let others = names.iter().filter(|name| answer != Some(name.as_str()));
-    let lengths = others.filter_map(|name| Some((length(name)?, name)));
-    let longest = lengths.reduce(|best, next| if 2 * next.0 > 3 * best.0 { next } else { best });
-    longest.map(|(_, name)| name.clone())
-}
-
-/// Finds a column whose name indicates code, such as `sql`. Such a column is preferred to a column
-/// of labels as the answer column.
-fn code_column(names: &[String], question: &str) -> Option<String> {
-    let is_code = |name: &&String| CODE.iter().any(|code| name.eq_ignore_ascii_case(code));
-    let mut others = names.iter().filter(|name| *name != question);
-    others.find(is_code).cloned()
-}
-
-/// Returns the column that most likely holds the answer. Ties go to the last column, because tables
-/// usually end with the target.
-fn best_answer(rows: &[Row], names: &[String], question: &str) -> Option<String> {
-    let others = names.iter().filter(|name| *name != question);
-    let fits = others.map(|name| (fit(rows, name, question), name));
-    let fits: Vec<(Fit, &String)> = fits.filter(|(fit, _)| *fit > Fit::None).collect();
-    let (best, name) = fits.iter().max_by_key(|(fit, _)| *fit)?;
-    let alike = fits.iter().filter(|(fit, _)| fit == best).count();
-    let is_only = *best == Fit::Possible && alike == 1 || fits.len() == 1;
-    // Among many such columns in the middle of a table, any choice would be arbitrary.
-    let is_likely = alike < MANY_CANDIDATES || names.last() == Some(*name);
-    (*best >= Fit::Good && is_likely || is_only).then(|| (*name).clone())
-}
-
-fn fit(rows: &[Row], name: &str, question: &str) -> Fit {
-    if Choices::named_by(rows, name).is_some() {
-        return Fit::Choice;
-    }
-    if PROVENANCE
-        .iter()
-        .any(|known| name.eq_ignore_ascii_case(known))
-    {
-        return Fit::None;
-    }
-    let pairs = rows.iter().filter_map(|row| {
-        let answer = answers(&*field(row, name)?)?.into_iter().next()?;
-        Some((
-            answer.trim().to_owned(),
-            rows::question(&*field(row, question)?)?,
-        ))
-    });
-    let (answers, questions): (Vec<String>, Vec<String>) = pairs.unzip();
-    let values = answers.iter().collect::<HashSet<_>>().len();
-    let is_long = |text: &String| word_count(text) > 12;
-    let parsed = answers.iter().filter_map(|text| text.parse().ok());
-    let numbers: Vec<u64> = parsed.collect();
-    let are_numbers = numbers.len() == answers.len();
-    let is_row_number = are_numbers && numbers.windows(2).all(|pair| pair[1] == pair[0] + 1);
-    let is_rare = 2 * answers.len() < rows.len();
-    if is_rare || is_row_number || mostly(&answers, is_long) {
-        return Fit::None;
-    }
-    if values < 2 {
-        return Fit::Same;
-    }
-    let pairs: Vec<(&String, &String)> = answers.iter().zip(&questions).collect();
-    let is_extract = mostly(&pairs, |(answer, question)| occurs_in(answer, question));
-    if is_extract {
-        return Fit::Good;
-    }
-    if mostly(&answers, |text| is_date(text)) {
-        return Fit::Date;
-    }
-    if values <= MAX_LABELS && 3 * values <= answers.len() {
-        return Fit::Good;
-    }
-    let has = |text: &String, test: fn(char) -> bool| text.contains(test);
-    let is_id = values == answers.len()
-        && mostly(&answers, |text| {
-            let is_mixed = has(text, char::is_alphabetic) && has(text, |c| c.is_ascii_digit());
-            !text.contains(' ') && (is_mixed || text.contains(['@', '/']))
-        });
-    if are_numbers && numbers.is_sorted() || is_id {
-        return Fit::None;
-    }
-    if are_questions(questions.iter().map(String::as_str)) {
-        Fit::Good
-    } else {
-        Fit::Possible
+            .collect(),
     }
 }
 
@@ -473,15 +321,15 @@ const NO_ANSWERS: &str = "\nReference answers aren't needed if a regex, a progra
 
 /// Builds the error message for when the question or answer column can't be detected. The message
 /// includes a command that the user can copy.
-fn unclear(args: &Args, names: &[String], question: Option<String>) -> String {
-    let file = &args.problems;
+fn unclear(args: &Args, table: Table<'_>, question: Option<&String>) -> String {
+    let (file, names) = (&args.problems, &table.fields.names);
     let columns = first_names(names);
     let first = |other: Option<&String>| names.iter().rev().find(|name| Some(*name) != other);
     let missing = match question {
         Some(_) => "the answer",
         None => "the question and the answer",
     };
-    let question = question.as_ref().or(names.first());
+    let question = question.or(names.first());
     let answer = args.answer.as_ref().or(first(question));
     let (Some(question), Some(answer)) = (question, answer) else {
         return format!(

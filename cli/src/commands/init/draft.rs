@@ -42,7 +42,7 @@ const RL_TRAINING_SHARE: f64 = 0.85;
 
 /// The values from which the config file is rendered.
 pub(super) struct Draft {
-    name: String,
+    pub(super) name: String,
     model: String,
     is_small_model: bool,
     source: String,

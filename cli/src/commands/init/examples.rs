@@ -45,7 +45,7 @@ fn has_huge_text(value: &Value) -> bool {
 /// Returns the format that reads these columns for a task, without any instruction.
 pub(super) fn format(args: &Args, columns: &Columns, task: TaskName) -> Result<RowFormat, Failure> {
     let template = PromptTemplate::field("question");
-    let filter = columns.filter.iter().map(|text| Filter::parse(text));
+    let filter = columns.filters.iter().map(|text| Filter::parse(text));
     Ok(RowFormat {
         tools: Some(tool_reader(args)?),
         task: Some(task),

@@ -8,7 +8,9 @@ const LANGUAGES: &str = "\
     Japanese ja jpn,Korean ko kor,Latvian lv lav,Lithuanian lt lit,Norwegian no nb nob,Persian fa fas,\
     Polish pl pol,Portuguese pt por,Romanian ro ron,Russian ru rus,Serbian sr srp,Slovak sk slk,\
     Slovenian sl slv,Spanish es spa,Swahili sw swa,Swedish sv swe,Tamil ta tam,Thai th tha,Turkish tr tur,\
-    Ukrainian uk ukr,Urdu ur urd,Vietnamese vi vie";
+    Ukrainian uk ukr,Urdu ur urd,Vietnamese vi vie,Afrikaans af afr,Amharic am amh,Basque eu eus,\
+    Gujarati gu guj,Hausa ha hau,Icelandic isl,Igbo ig ibo,Irish ga gle,Kannada kn kan,Malay ms msa,\
+    Malayalam ml mal,Marathi,Nepali ne nep,Tagalog tl tgl,Telugu te,Welsh cy cym,Yoruba yo yor,Zulu zu zul";
 
 /// Returns the language in a column's name, such as German for `translation.de` or `text_deu`.
 pub(super) fn language(column: &str) -> Option<&'static str> {

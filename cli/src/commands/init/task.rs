@@ -64,6 +64,10 @@ pub(super) fn recognize(
     let files = source.files()?;
     let rows = first_rows(source, SAMPLE_ROWS)?;
     let first = &rows[..rows.len().min(LAYOUT_ROWS)];
+    let mut format = format.clone();
+    if columns.has_references {
+        format.answer_fields.clear();
+    }
     let format = format.completed(first, &Fields::from_rows(first).with_labels(&files));
     if columns.has_tests || format.tools.is_some() || format.choice_answer.is_some() {
         return Ok(None);
@@ -83,6 +87,11 @@ pub(super) fn recognize(
         let reason = name.task().recognize(&columns.answer, &sample)?;
         Some(TaskChoice { name, reason })
     });
+    if columns.has_references {
+        let is_rewrite = |task: &TaskChoice| task.name == TaskName::Rewrite;
+        let text = || TaskChoice::new(TaskName::Text, "each answer column is one reference");
+        return Ok(Some(recognized.filter(is_rewrite).unwrap_or_else(text)));
+    }
     let of_several = || {
         TaskChoice::new(
             TaskName::Labels,

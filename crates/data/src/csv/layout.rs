@@ -1,15 +1,17 @@
 //! Detects a table's separator and header row. If the first row looks like data, the table has no
 //! header, and the columns are named by position.
 
-use std::{cmp::Reverse, collections::HashSet};
+use std::{borrow::Cow, cmp::Reverse, collections::HashSet};
 
 use csv::{ByteRecord, StringRecord};
+use tina_task::word_count;
 
 use super::{
     HEADER_SEARCH_ROWS, SEPARATORS,
     records::{Dialect, Records},
 };
 use crate::{
+    ReaderVersion,
     answer_kinds::mostly,
     fields::{is_known, is_question},
     looks::{is_address, is_date},
@@ -29,6 +31,8 @@ const MIN_CONSISTENT_ROWS: usize = 10;
 const ROWS_PER_LABEL: usize = 3;
 /// Minimum number of words for a cell to count as a sentence.
 const SENTENCE: usize = 6;
+/// A column's name has fewer words than this.
+const MAX_NAME_WORDS: usize = 5;
 
 /// The layout of a table, detected from the start of the file.
 pub(super) struct TableLayout {
@@ -40,6 +44,9 @@ pub(super) struct TableLayout {
     pub(super) first_data: usize,
     /// Number of lines before the table.
     pub(super) above: usize,
+    /// Whether a row may have more cells than the first one. Only a tab is safe to take for a
+    /// further separator, because text rarely contains one.
+    is_ragged: bool,
 }
 
 /// The start of a table, parsed with one candidate separator.
@@ -63,14 +70,17 @@ impl TableLayout {
     }
 
     /// Detects the layout. If several separators fit equally well, the first one wins.
-    pub(super) fn detect(start: &[u8], separators: &[u8]) -> Self {
+    pub(super) fn detect(start: &[u8], separators: &[u8], version: ReaderVersion) -> Self {
         let splits = separators
             .iter()
             .rev()
             .map(|one| CandidateSplit::by(start, *one));
         let best = splits.max_by_key(|split| {
             let first = split.first.map(Reverse);
-            (split.is_even, first, split.cells)
+            // Text has many commas, so a file that is known to have tabs is split at those.
+            let is_expected =
+                version.is_current() && separators[0] == b'\t' && split.dialect.separator == b'\t';
+            (split.is_even, first, is_expected, split.cells)
         });
         let split = best.unwrap_or_else(|| CandidateSplit::by(start, SEPARATORS[0]));
         let first = split.first.unwrap_or(0);
@@ -79,7 +89,8 @@ impl TableLayout {
         let names = StringRecord::from_byte_record_lossy(names);
         let rest = rows.map(|(_, row)| StringRecord::from_byte_record_lossy(row));
         let rest: Vec<StringRecord> = rest.collect();
-        let (names, rows) = if split.first.is_some() && is_data(&names, &rest) {
+        let lacks_header = split.first.is_some() && is_data(&names, &rest, version);
+        let (names, rows) = if lacks_header {
             (by_place(&names, &rest), 0)
         } else {
             (names, 1 + explanations(&rest))
@@ -90,7 +101,18 @@ impl TableLayout {
             first,
             first_data: first + rows,
             above,
+            is_ragged: lacks_header && split.dialect.separator == b'\t' && version.is_current(),
         }
+    }
+
+    /// Returns the names of a row's cells.
+    pub(super) fn names_for(&self, record: &ByteRecord) -> Cow<'_, StringRecord> {
+        if !self.is_ragged || record.len() <= self.names.len() {
+            return Cow::Borrowed(&self.names);
+        }
+        let mut names = self.names.clone();
+        names.extend((self.names.len()..record.len()).map(place_name));
+        Cow::Owned(names)
     }
 }
 
@@ -124,7 +146,7 @@ impl CandidateSplit {
 
 /// Returns whether the first row is data rather than a header. It is data if some cell looks like
 /// the other values in its column and no cell looks like a column name.
-fn is_data(first: &StringRecord, rest: &[StringRecord]) -> bool {
+fn is_data(first: &StringRecord, rest: &[StringRecord], version: ReaderVersion) -> bool {
     // Concatenated files repeat the header.
     let rest: Vec<&StringRecord> = rest.iter().filter(|row| *row != first).collect();
     if rest.len() < MIN_ROWS {
@@ -139,7 +161,17 @@ fn is_data(first: &StringRecord, rest: &[StringRecord]) -> bool {
         })
         .filter(|(name, values): &(&str, Vec<&str>)| !name.is_empty() && !values.is_empty())
         .collect();
-    if columns.iter().any(|(name, values)| is_label(name, values)) {
+    let labels = columns
+        .iter()
+        .filter(|(name, values)| is_label(name, values))
+        .count();
+    // A column may be named after one of its labels, but then the other names stand out.
+    let stands_out = |(name, values): &&(&str, Vec<&str>)| {
+        is_label(values[0], values) && !values.contains(name)
+            || is_one_of(name, values) == Some(false)
+    };
+    if labels > 0 && (!version.is_current() || labels >= columns.iter().filter(stands_out).count())
+    {
         return true;
     }
     // pandas writes `0,1,2` as the header of unnamed columns.
@@ -147,10 +179,22 @@ fn is_data(first: &StringRecord, rest: &[StringRecord]) -> bool {
     let is_name = |(name, values): &(&str, Vec<&str>)| {
         is_known(name) || is_one_of(name, values) == Some(false)
     };
-    let is_value = |(name, values): &(&str, Vec<&str>)| is_one_of(name, values) == Some(true);
+    let is_value = |(name, values): &(&str, Vec<&str>)| {
+        is_one_of(name, values) == Some(true) || version.is_current() && is_as_long(name, values)
+    };
     !first.iter().enumerate().all(is_place)
         && !columns.iter().any(is_name)
         && columns.iter().any(is_value)
+}
+
+/// Returns whether `text` is too long for a column's name, and about as long as the column's values.
+/// A survey's column is named by its question, which may be that long too.
+fn is_as_long(text: &str, values: &[&str]) -> bool {
+    let words = word_count(text);
+    let is_similar = |value: &&str| (words / 4..=4 * words).contains(&word_count(value));
+    // Chinese names of columns have up to five characters, which count as two words.
+    let is_long = words >= MAX_NAME_WORDS || words > 2 && !text.contains(' ');
+    is_long && !text.ends_with(['?', ':']) && mostly(values, is_similar)
 }
 
 /// Returns whether the column holds class labels and `text` is one of them.

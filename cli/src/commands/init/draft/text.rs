@@ -53,10 +53,10 @@ impl Draft {
             [] => format!("answer_field = {}\n", text(&columns.answer)),
             fields => format!("answer_fields = {}\n", Value::from(fields.to_vec())),
         };
-        if let Some(filter) = &columns.filter {
+        if !columns.filters.is_empty() {
             keys += &format!(
-                "# Replies that are marked as bad are left out.\nfilter = [{}]\n",
-                text(filter)
+                "# Rows that are marked as bad or as test data are left out.\nfilter = {}\n",
+                Value::from(columns.filters.clone())
             );
         }
         if task.name == TaskName::Document {

@@ -1,0 +1,121 @@
+//! Chooses the input and the target among a dataset's columns. Each column gets a score for either
+//! role from its name, its kind of values and its place, and the best pair wins.
+
+use super::{
+    profile::{Column, Kind},
+    targets::{self, Candidate},
+};
+
+/// The number of best inputs for which targets are scored.
+const TRIED_INPUTS: usize = 3;
+/// A target with a lower score is taken only if there is no other.
+const MIN_TARGET_SCORE: f64 = 1.3;
+/// A target whose score is this close to the best one is mentioned as an alternative.
+const RIVAL_MARGIN: f64 = 1.2;
+
+/// What the user has chosen, as paths of columns.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Given<'a> {
+    pub(super) input: Option<&'a str>,
+    pub(super) targets: &'a [String],
+}
+
+/// The columns that are trained on.
+pub(super) struct Roles<'a> {
+    /// The main input.
+    pub(super) input: &'a Column,
+    /// One column, or several that form the target together. It is empty if none suits.
+    pub(super) targets: Vec<&'a Column>,
+    /// The columns that would have suited nearly as well as the target.
+    pub(super) rivals: Vec<&'a Column>,
+}
+
+/// Returns the best input with its target, or `None` if no column can be an input.
+pub(super) fn choose<'a>(columns: &'a [Column], given: Given<'_>) -> Option<Roles<'a>> {
+    let is_free = |column: &&Column| !given.targets.contains(&column.path);
+    let score = |column: &'a Column| match given.input {
+        Some(path) => (path == column.path).then_some((0.0, column)),
+        None => Some((input_score(column, columns)?, column)),
+    };
+    let mut inputs: Vec<(f64, &Column)> =
+        columns.iter().filter(is_free).filter_map(score).collect();
+    inputs.sort_by(|a, b| b.0.total_cmp(&a.0));
+    inputs.truncate(if given.targets.is_empty() {
+        TRIED_INPUTS
+    } else {
+        1
+    });
+    let pairs = inputs.into_iter().map(|(score, input)| {
+        let candidates = targets::candidates(input, columns);
+        let best = candidates.first().map_or(0.0, |best| best.score);
+        (score + best, input, candidates)
+    });
+    let (_, input, candidates) = pairs.rev().max_by(|a, b| a.0.total_cmp(&b.0))?;
+    let is_clear = |best: &&Candidate<'_>| best.score >= MIN_TARGET_SCORE || candidates.len() == 1;
+    let best = candidates.first().filter(is_clear);
+    Some(Roles {
+        input,
+        targets: best.map(|best| best.columns.clone()).unwrap_or_default(),
+        rivals: best
+            .map(|best| rivals(best, &candidates))
+            .unwrap_or_default(),
+    })
+}
+
+fn rivals<'a>(best: &Candidate<'a>, candidates: &[Candidate<'a>]) -> Vec<&'a Column> {
+    let is_close = |other: &&Candidate<'_>| {
+        other.columns.len() == 1 && other.score + RIVAL_MARGIN >= best.score
+    };
+    let close = candidates
+        .iter()
+        .filter(is_close)
+        .map(|other| other.columns[0]);
+    close
+        .filter(|rival| !best.columns.iter().any(|own| own.overlaps(rival)))
+        .collect()
+}
+
+/// Scores a column as the main input. Returns `None` if it can't be one.
+fn input_score(column: &Column, columns: &[Column]) -> Option<f64> {
+    let name = &column.name;
+    let mut score = match column.kind {
+        _ if column.share_with_text() < 0.5 => return None,
+        _ if columns
+            .iter()
+            .any(|outer| outer.has_dialogues && column.is_within(outer)) =>
+        {
+            return None;
+        }
+        Kind::Text => 2.0,
+        Kind::Structure if column.has_dialogues => 2.5,
+        Kind::Phrase => 0.5,
+        Kind::Structure => -1.5,
+        Kind::Label | Kind::Id if name.input_weight() >= 2.0 || name.is("text") => -3.0,
+        _ => return None,
+    };
+    score += name.input_weight() - 0.15 * name.target_weight();
+    score -= 5.0 * (1.0 - column.share_with_text());
+    let is_text = |other: &&Column| other.kind == Kind::Text && !other.name.is_metadata();
+    let most = columns
+        .iter()
+        .filter(is_text)
+        .map(|other| other.volume)
+        .max();
+    score += column.volume as f64 / most.unwrap_or(0).max(column.volume) as f64;
+    // Tables usually start with the input, even if the target is longer.
+    if columns
+        .iter()
+        .find(is_text)
+        .is_some_and(|first| first.path == column.path)
+    {
+        score += 1.1;
+    }
+    if name.is_metadata() {
+        score -= 4.0;
+    }
+    // A text in a list is more often a part of the target, above all if the list's name says so.
+    if column.enclosing_list().is_some() {
+        score -= 0.7 + name.target_weight();
+    }
+    Some(score)
+}
