@@ -7,7 +7,7 @@ use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
 use tina_data::{
     DataError, Example, Fields, PromptTemplate, RowFormat, Source, SourceFile, first_rows,
-    read_example,
+    input_text, read_example,
     rows::{Row, field, text},
     scores_by_program,
 };
@@ -210,6 +210,14 @@ impl<'a> SuiteReader<'a> {
         let mut bare = RowFormat::new(question, answer, template);
         bare.keep_row = scores_by_program(config);
         bare.task = config.data.task.filter(|task| !task.has_own_metrics());
+        // A test set with the run's columns must give the model the context that it was trained with.
+        let is_present = |name: &String| sample.iter().any(|row| field(row, name).is_some());
+        if style == PromptStyle::Config
+            && question == config.data.question_field
+            && config.data.context_fields.iter().flatten().all(is_present)
+        {
+            bare.context_fields.clone_from(&config.data.context_fields);
+        }
         let format = of_calls.unwrap_or_else(|| bare.completed(&sample, &fields));
         Ok(Self {
             config,
@@ -292,15 +300,20 @@ fn field_names<'a>(
         })
     };
     let data = &config.data;
-    Ok([
+    // With a task, an input may also be a list of tokens or sentences.
+    let input = input_text(row, &data.question_field).unwrap_or_default();
+    let question = if data.task.is_some() && !input.trim().is_empty() {
+        &data.question_field
+    } else {
         find(
             "question",
             &data.question_field,
             &QUESTIONS,
             &fields.question,
-        )?,
-        find("answer", &data.answer_field, &ANSWERS, &fields.answer)?,
-    ])
+        )?
+    };
+    let answer = find("answer", &data.answer_field, &ANSWERS, &fields.answer)?;
+    Ok([question, answer])
 }
 
 /// Returns the question with lettered choices, and the letter of the correct one. The correct
@@ -360,6 +373,20 @@ mod tests {
             let source = suite.source.clone().unwrap();
             let examples = read(&suite, &source, &config, PromptStyle::Paper, 1).unwrap();
             assert_eq!(examples[0].answer.text(), reference);
+        }
+    }
+
+    #[test]
+    fn a_test_set_is_prompted_with_the_columns_of_the_run() {
+        let config =
+            config("task = \"label\"\nquestion_field = \"claim\"\ncontext_fields = [\"evidence\"]");
+        for row in [
+            r#"{"claim": "It rains.", "evidence": "All is wet.", "answer": "yes"}"#,
+            r#"{"claim": ["It rains."], "evidence": "All is wet.", "answer": "yes"}"#,
+            r#"{"question": "It rains.", "passage": "All is wet.", "answer": "yes"}"#,
+        ] {
+            let examples = read_text(row, &config, PromptStyle::Config).unwrap();
+            assert_eq!(examples[0].prompt, "All is wet.\n\nIt rains.", "{row}");
         }
     }
 
