@@ -101,7 +101,7 @@ const DATASETS: [(&str, &str, &str, &[&str]); 43] = [
     (
         "a.csv",
         "comment,rude,funny,false\n",
-        "Nobody likes number {n},0.5,0,0.{n}",
+        "Nobody likes number {n},0.5,0.{n},0.9{n}",
         &["task: labels", "apply: false, rude.", "from 0.5 on"],
     ),
     (
@@ -248,15 +248,15 @@ const DATASETS: [(&str, &str, &str, &[&str]); 43] = [
     ),
     (
         "a.csv",
-        "complaint,our_words,TARGET\n",
+        "complaint,our_remarks,TARGET\n",
         "The lift in house {n} is broken again,We are sorry and will send somebody there before day {n}.,staff\n\
          Nobody cleans floor {n} of this building,Thank you for telling us that we missed the corner {n}.,owner",
-        &["answer: \"our_words\"", "could also be TARGET"],
+        &["answer: \"our_remarks\"", "could also be TARGET"],
     ),
     (
         "a.tsv",
         "",
-        "What a day, this {n}th!\t4,27\nSo sad about number {n}.\t27\nWell, well, {n} again.\t4,7,27",
+        "What a day, this {n}th!\t4,27\nSo sad about number {n}.\t27\nWell, well, {n} again.\t4,7,27\nWho took {n}, then?\t7",
         &["task: labels", "apply: 27, 4, 7."],
     ),
     (
@@ -276,7 +276,12 @@ const DATASETS: [(&str, &str, &str, &[&str]); 43] = [
         "a.jsonl",
         "",
         r#"{"tokens": ["去", "伯", "尔", "尼", "{n}"], "tags": ["O", "B-LOC", "M-LOC", "E-LOC", "O"]}"#,
-        &["task: entities", "去伯尔尼", r#"{"LOC": ["伯尔尼"]}"#],
+        // The test tokenizer has no Chinese, but still shows that no spaces were added.
+        &[
+            "task: entities",
+            "<unk><unk><unk><unk>",
+            r#"{"LOC": ["伯尔尼"]}"#,
+        ],
     ),
     (
         "a.jsonl",

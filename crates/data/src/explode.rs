@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn each_item_is_a_row_with_the_fields_of_its_parent() {
-        let text = r#"{"id": 7, "tag": "a", "turns": [{"words": ["x", "y"]}, {"words": ["z"], "tag": "b"}]}"#;
+        let text = r#"{"id": 7, "tag": "a", "turns": [{"words": ["x", "y"]}, {"words": ["z"], "tag": "b"}]}
+{"id": 8, "tag": "c", "turns": []}"#;
         let read = |source| first_rows_of(&[("d.jsonl", text)], source).unwrap();
         assert_eq!(
             read("d.jsonl#turns"),

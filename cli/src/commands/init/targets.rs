@@ -39,8 +39,10 @@ pub(super) fn candidates<'a>(input: &Column, columns: &'a [Column]) -> Vec<Candi
     };
     let mut all: Vec<Candidate<'a>> = others.iter().filter_map(single).collect();
     let mut plain = others;
-    plain.retain(|column| !column.name.is_metadata() && column.enclosing_list().is_none());
-    let groups = [flags(&plain), aspects(&plain), record_fields(&plain, input)];
+    plain.retain(|column| column.enclosing_list().is_none());
+    let record = record_fields(&plain, input);
+    plain.retain(|column| !column.name.is_metadata());
+    let groups = [flags(&plain), aspects(&plain), record];
     all.extend(groups.into_iter().flatten().map(|columns| Candidate {
         columns,
         score: GROUP_SCORE,
@@ -111,6 +113,13 @@ fn is_unnamed_reply(column: &Column, input: &Column) -> bool {
         && !column.shares_words_with(input)
 }
 
+/// Whether one of two columns looks like the reply to the other.
+fn is_exchange(column: &Column, input: &Column) -> bool {
+    let may_be_reversed =
+        column.kind == Kind::Text && column.place < input.place && input.name.input_weight() == 0.0;
+    is_unnamed_reply(column, input) || may_be_reversed && is_unnamed_reply(input, column)
+}
+
 fn name_score(column: &Column, input: &Column, columns: &[Column]) -> f64 {
     let name = &column.name;
     let is_text = matches!(column.kind, Kind::Text | Kind::Phrase);
@@ -122,11 +131,14 @@ fn name_score(column: &Column, input: &Column, columns: &[Column]) -> f64 {
     if is_subject(column)
         && columns
             .iter()
-            .any(|other| is_opinion(other) || is_unnamed_reply(other, input))
+            .any(|other| is_opinion(other) || is_exchange(other, input))
     {
         score = 0.0;
     }
-    score -= 0.4 * name.input_weight();
+    // A survey names all its columns alike, as in `Q1` and `Q2`, whatever they hold.
+    if is_text || !name.is_pair_with(&input.name) {
+        score -= 0.4 * name.input_weight();
+    }
     if name.is_numbered && !name.is_generated() {
         score -= 0.3;
     }
@@ -205,6 +217,8 @@ fn place_score(column: &Column, input: &Column, columns: &[Column]) -> f64 {
         Kind::Text if !is_named => {
             0.2 * place(column).unwrap_or(0) as f64 / usable.len().max(1) as f64
         }
+        // Of several columns of tags, the first is the main one.
+        Kind::Tags if is_next => 0.4,
         _ if !is_next => 0.0,
         _ if is_named => 0.4,
         _ => 0.2,
@@ -264,8 +278,10 @@ fn aspects<'a>(columns: &[&'a Column]) -> Option<Vec<&'a Column>> {
     })
 }
 
-/// Finds the fields of a record, whose values are parts of the input.
+/// Finds the fields of a record, whose values are parts of the input. Some may be named like
+/// metadata, as `count` or `order_id` are.
 fn record_fields<'a>(columns: &[&'a Column], input: &Column) -> Option<Vec<&'a Column>> {
     let fields = select(columns, |column| column.is_extract_of(input));
-    (fields.len() > 1).then_some(fields)
+    let has_content = fields.iter().any(|field| !field.name.is_metadata());
+    (fields.len() > 1 && has_content).then_some(fields)
 }
