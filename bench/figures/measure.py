@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import ablations
+import gradient_filter
 import gsm8k
 import large_input
 import letters
@@ -38,6 +39,7 @@ TABLES = {
     "coordinator": Table("docs/performance.md", throughput.measure_coordinator),
     "throughput": Table("docs/performance.md", throughput.measure),
     "models": Table("docs/models.md", models.measure),
+    "gradient_filter": Table("docs/performance.md", gradient_filter.measure, (gradient_filter.DATASET,)),
     "letters": Table("docs/paper.md", letters.measure),
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),

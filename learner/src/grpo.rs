@@ -172,6 +172,7 @@ impl LearnerRun {
         let iterations = train.algorithm.iterations;
         let optimizer = train.optimizer(self.version.step);
         metrics.lr = optimizer.lr();
+        self.trainer.options.gradient_filter = train.gradient_filter(self.version.step);
         let completions = count_weighted(&sequences);
         let progress = &self.trainer.options.progress;
         progress.begin(completions * iterations as usize);

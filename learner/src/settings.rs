@@ -46,6 +46,7 @@ pub struct TrainSettings {
     pub sft_min_lr_ratio: f64,
     /// The number of learning rate warm-up steps at the start of SFT.
     pub sft_ramp_steps: u64,
+    pub sft_gradient_filter: f32,
     /// The teacher for on-policy distillation, if the run has one.
     pub teacher: Option<TeacherSettings>,
     /// The memory limit of the process in bytes, which is met by activation checkpointing. `None`
@@ -148,6 +149,7 @@ impl TrainSettings {
             schedule_start,
             sft_lr: sft_peak_lr,
             sft_ramp_steps: config.sft.ramp_steps,
+            sft_gradient_filter: config.sft.gradient_filter as f32,
             sft_min_lr_ratio: config.sft.min_lr_ratio,
             teacher: has_teacher.then_some(TeacherSettings {
                 section: config.teacher,
@@ -176,6 +178,15 @@ impl TrainSettings {
             every.max(SFT_CHECKPOINT_INTERVAL)
         } else {
             every
+        }
+    }
+
+    /// Returns the tolerance of gradient filtering at `step`. RL steps use the exact gradient.
+    pub(crate) fn gradient_filter(&self, step: u64) -> f32 {
+        if step < self.sft_steps {
+            self.sft_gradient_filter
+        } else {
+            0.0
         }
     }
 

@@ -610,6 +610,11 @@ section! {
         /// Use one learning-rate schedule, that of `[learner]`, for the SFT steps and the steps
         /// after them. `lr`, `ramp_steps` and `min_lr_ratio` must then keep their defaults.
         shared_schedule: bool = false;
+        /// Gradient filtering, which speeds up SFT on a CPU. In the backward pass, each linear
+        /// layer skips the tokens with the smallest gradients, as many as together have at most
+        /// this fraction of the squared norm. 0: the gradient is exact, as it always is on a GPU.
+        #[range = 0.0..=0.1]
+        gradient_filter: f64 = 0.0;
     }
 }
 

@@ -14,6 +14,7 @@
 //! - [`attention`]: causal attention over a paged KV cache, and its backward pass
 //! - [`delta_net`]: Gated DeltaNet and its backward pass
 //! - [`rows`]: RMSNorm, SwiGLU, GeGLU and RoPE
+//! - [`row_selection`]: the rows of a gradient that gradient filtering keeps
 //! - [`distribution`]: sampling a token from logits, and log-probs
 //! - [`math`]: exp, dot products and sums in lanes of 16
 //! - [`scatter`]: pseudo-random numbers from a position
@@ -38,6 +39,7 @@ mod level;
 pub mod math;
 pub mod matmul;
 pub mod memory;
+pub mod row_selection;
 pub mod rows;
 pub mod scatter;
 pub mod thread_pool;

@@ -315,18 +315,36 @@ impl Decoder {
         adapter: &Adapter,
         gradients: &mut Gradients,
     ) -> Result<()> {
+        self.filtered_backward(saved, logprob_grads, adapter, 0.0, gradients)
+    }
+
+    /// Like [`Decoder::backward`], but with gradient filtering. Each linear layer skips the tokens
+    /// with the smallest output gradients, as many as together have at most the fraction
+    /// `gradient_filter` of that gradient's squared norm. A GPU computes the exact gradient.
+    pub fn filtered_backward(
+        &self,
+        saved: SavedActivations,
+        logprob_grads: &[f32],
+        adapter: &Adapter,
+        gradient_filter: f32,
+        gradients: &mut Gradients,
+    ) -> Result<()> {
         match (&self.backend, saved.backend) {
             (Backend::Cpu(model), DeviceActivations::Cpu(mut saved)) => {
-                let scored = check_scored(
+                let mut scored = check_scored(
                     saved.requires_grad,
                     saved.scored.take(),
                     |s| &s.targets,
                     logprob_grads,
                 )?;
-                let d = model.log_probs_backward(&saved.hidden, scored, logprob_grads);
+                let mut logprob_grads = logprob_grads.to_vec();
+                if gradient_filter > 0.0 {
+                    scored.filter(&mut logprob_grads, gradient_filter);
+                }
+                let d = model.log_probs_backward(&saved.hidden, scored, &logprob_grads);
                 let zeros = || Sums::Cpu(LayerGradients::zeros(adapter));
                 match gradients.0.get_or_insert_with(zeros) {
-                    Sums::Cpu(sums) => model.backward(saved, &d, adapter, sums),
+                    Sums::Cpu(sums) => model.backward(saved, &d, adapter, gradient_filter, sums),
                     Sums::Cuda(_) => Err(another_decoder()),
                 }
             }

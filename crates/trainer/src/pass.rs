@@ -156,6 +156,8 @@ pub(crate) struct PassComputer<'a> {
     pub(crate) adapter: &'a Adapter,
     pub(crate) loss: &'a Loss,
     pub(crate) dropout: Option<Dropout>,
+    /// See [`TrainerOptions::gradient_filter`](crate::TrainerOptions::gradient_filter).
+    pub(crate) gradient_filter: f32,
     /// See [`TrainerOptions::memory`](crate::TrainerOptions::memory).
     pub(crate) memory: Option<usize>,
     /// The token count of this process's largest micro-batch, whose working memory stays allocated.
@@ -223,8 +225,13 @@ impl PassComputer<'_> {
         let (tape, logprob_grads, mut outcome) = self.forward(pass, &packed, keep)?;
         let started = Instant::now();
         let mut gradients = self.decoder.gradients();
-        self.decoder
-            .backward(tape, &logprob_grads, self.adapter, &mut gradients)?;
+        self.decoder.filtered_backward(
+            tape,
+            &logprob_grads,
+            self.adapter,
+            self.gradient_filter,
+            &mut gradients,
+        )?;
         outcome.seconds_backward = started.elapsed().as_secs_f64();
         Ok((gradients, outcome))
     }

@@ -75,6 +75,8 @@ pub struct TrainerOptions {
     pub memory: Option<usize>,
     /// The LoRA dropout for the following forward passes.
     pub dropout: Option<Dropout>,
+    /// The tolerance of [`Decoder::filtered_backward`]. With 0 the gradient is exact.
+    pub gradient_filter: f32,
     /// Reports finished sequences, and allows cancelling a gradient computation.
     pub progress: Progress,
     /// The other data-parallel ranks, among which the micro-batches are divided.
@@ -90,6 +92,7 @@ impl Default for TrainerOptions {
             pass_tokens: 1024,
             memory: None,
             dropout: None,
+            gradient_filter: 0.0,
             progress: Progress::default(),
             ranks: None,
             grammars: None,
@@ -386,6 +389,7 @@ impl Trainer {
             adapter: &self.weights.adapter,
             loss,
             dropout: self.options.dropout,
+            gradient_filter: self.options.gradient_filter,
             memory: step_limit(&self.decoder, self.options.memory),
             max_rows: passes.iter().map(Pass::rows).max().unwrap_or(0),
             passes: passes.len(),

@@ -305,6 +305,22 @@ fn held_out_examples_are_measured_after_the_step_and_not_trained_on() {
 }
 
 #[test]
+fn gradient_filtering_changes_sft_steps_and_no_others() {
+    let version_after_step = |sft_steps, sft_gradient_filter| {
+        let mut trainer = trainer(TrainSettings {
+            sft_steps,
+            sft_gradient_filter,
+            ..settings()
+        });
+        let batch = batch_for(&trainer);
+        trainer.step(&batch, &Progress::default()).unwrap().version
+    };
+    assert_ne!(version_after_step(1, 0.1), version_after_step(1, 0.0));
+    assert_eq!(version_after_step(1, 0.1), version_after_step(1, 0.1));
+    assert_eq!(version_after_step(0, 0.1), version_after_step(0, 0.0));
+}
+
+#[test]
 fn sft_minimises_the_cross_entropy_of_its_examples() {
     let mut settings = settings();
     settings.sft_steps = 1;

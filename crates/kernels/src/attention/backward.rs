@@ -7,8 +7,6 @@
 //! weights are recomputed from the `stats` of [`forward`](super::forward()), as in flash attention
 //! (arXiv 2205.14135).
 
-use std::ops::Range;
-
 use super::{
     AttentionRows, Heads, NO_WINDOW, PAGE,
     lanes::{LANES, Lanes, dispatch_simd},
@@ -42,6 +40,9 @@ struct BackwardContext<'a> {
     out: &'a [f32],
     stats: &'a [f32],
     d_out: &'a [f32],
+    /// The rows whose `d_out` isn't all zeros, in ascending order. Other rows add nothing to any
+    /// gradient, and with gradient filtering they are the majority.
+    active: Vec<usize>,
     heads: Heads,
     shape: PageLayout,
     d_k: Shared<'a, f32>,
@@ -49,6 +50,11 @@ struct BackwardContext<'a> {
 }
 
 impl BackwardContext<'_> {
+    fn active_rows(&self, run: &SeenBy) -> &[usize] {
+        let place = |row: usize| self.active.partition_point(|active| *active < row);
+        &self.active[place(run.rows.start)..place(run.rows.end)]
+    }
+
     /// Whether `strip`, a range of keys, is the first to write its queries' gradients. The first
     /// strip overwrites the gradients, and later strips add to them.
     fn is_first(&self, strip: &Strip) -> bool {
@@ -120,9 +126,10 @@ pub(super) fn backward_at(
         end += s.len;
     }
     let trees = strips(segments, window);
-    if window != NO_WINDOW {
+    let active = nonzero_rows(d_out, heads.query_row());
+    if window != NO_WINDOW || active.len() < rows {
         // Normally the first range of keys (strip) initializes all query gradients. With a sliding
-        // window some queries don't attend to those keys, so the gradients are zeroed here.
+        // window or skipped rows it misses some of them, so the gradients are zeroed here.
         d_q.fill(0.0);
     }
     let call = BackwardContext {
@@ -130,6 +137,7 @@ pub(super) fn backward_at(
         out,
         stats,
         d_out,
+        active,
         heads,
         shape: PageLayout::new(heads),
         d_k: Shared::new(d_k),
@@ -155,6 +163,15 @@ pub(super) fn backward_at(
             compute_strip(level, &call, s, key_head, &queries);
         }
     });
+}
+
+fn nonzero_rows(matrix: &[f32], width: usize) -> Vec<usize> {
+    let is_nonzero = |row: &usize| {
+        matrix[row * width..][..width]
+            .iter()
+            .any(|value| *value != 0.0)
+    };
+    (0..matrix.len() / width).filter(is_nonzero).collect()
 }
 
 /// Processes all ranges of keys (strips) in parallel, which keeps many threads busy even with few
@@ -330,12 +347,11 @@ fn strip_body<V: Lanes, const M: usize, const P: usize, const C: usize>(
         d_v: d_v.as_mut_ptr(),
     };
     for run in &strip.seen_by {
-        for from in run.rows.clone().step_by(block_rows / share) {
-            let block = from..run.rows.end.min(from + block_rows / share);
+        for block in call.active_rows(run).chunks(block_rows / share) {
             let rows = block.len() * share;
             d_q[..rows * padded].fill(0.0);
             for r in 0..rows {
-                let (row, head) = (from + r / share, key_head * share + r % share);
+                let (row, head) = (block[r / share], key_head * share + r % share);
                 let place = r * padded..(r + 1) * padded;
                 let (q, d_out) = (&mut q[place.clone()], &mut d_out[place]);
                 numbers[r] = load_row::<V>(call, run, row, head, q, d_out, out);
@@ -372,12 +388,12 @@ fn write_queries(
     call: &BackwardContext<'_>,
     strip: &Strip,
     queries: &QueryGradients<'_>,
-    block: Range<usize>,
+    block: &[usize],
     d_q: &mut [f32],
 ) {
     let PageLayout { width, padded, .. } = call.shape;
     let share = call.heads.group_size();
-    for (row, from) in block.zip(d_q.chunks_exact_mut(share * padded)) {
+    for (&row, from) in block.iter().zip(d_q.chunks_exact_mut(share * padded)) {
         // SAFETY: concurrent tasks write different rows, different heads or different buffers.
         let to = unsafe { queries.to.part(queries.at(row), share * width) };
         for (to, from) in to

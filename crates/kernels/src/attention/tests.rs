@@ -436,6 +436,15 @@ fn naive_gradients(x: &Inputs, heads: Heads, segments: &[Segment], probe: &[f32]
 
 #[test]
 fn gradients_equal_those_in_f64_however_they_are_shared_out() {
+    compare_gradients_with_f64(|_| true);
+}
+
+#[test]
+fn rows_without_a_gradient_are_skipped_without_changing_the_result() {
+    compare_gradients_with_f64(|row| row % 7 == 2 || row % 50 > 40);
+}
+
+fn compare_gradients_with_f64(has_gradient: fn(usize) -> bool) {
     for (heads, window) in SHAPES {
         let (rows, mut segments) = pass();
         let long = 530 * usize::from([16, 24].contains(&heads.width));
@@ -449,7 +458,12 @@ fn gradients_equal_those_in_f64_however_they_are_shared_out() {
         }
         let rows = rows + long + 40 * usize::from(long > 0);
         let x = inputs(heads, rows, window);
-        let probe = wave(x.q.len(), 0.9);
+        let mut probe = wave(x.q.len(), 0.9);
+        for (row, values) in probe.chunks_mut(heads.query_row()).enumerate() {
+            if !has_gradient(row) {
+                values.fill(0.0);
+            }
+        }
         let got = gradients(&x, heads, &segments, &probe, (simd_level(), 1));
         let want = naive_gradients(&x, heads, &segments, &probe);
         for (got, want) in got.iter().zip(&want) {

@@ -242,6 +242,7 @@ impl KSlice {
         // SAFETY: the panels and this slice of K lie inside w.
         let w = unsafe { job.w.add(self.panel * panel + job.kind.panel(self.k.start)) };
         let partial = room.cast::<f32>();
+        let full_kernel = kernel::select(job.level, job.kind, job.height, width);
         for (tile, row) in self.rows.clone().step_by(job.height).enumerate() {
             let height = job.height.min(self.rows.end - row);
             let (x, x_stride) = match job.kind {
@@ -279,7 +280,12 @@ impl KSlice {
                     columns: job.columns - column,
                     finish: job.finish,
                 };
-                match kernel::select(job.level, job.kind, height, width) {
+                let kernel = if height == job.height {
+                    full_kernel
+                } else {
+                    kernel::select(job.level, job.kind, height, width)
+                };
+                match kernel {
                     Some(kernel) => kernel(&tile),
                     None => panel_by_panel(job, &tile, height, width),
                 }

@@ -4,17 +4,12 @@
 //! gradient, and LoRA gradients are accumulated over micro-batches.
 
 use super::{
-    Activations, CpuLayer, CpuMixer, CpuModel, CpuRmsNorm, LayerLora, RopeAngles, Scratch,
-    Workspace, resize_buffer,
+    Activations, CpuLayer, CpuMixer, CpuModel, CpuRmsNorm, LayerLora, RopeAngles, Workspace,
+    resize_buffer,
 };
 use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
-    kernels::{
-        attention::Segment,
-        elementwise,
-        matmul::{Addend, Epilogue, LoraTerm, lora_gradient, matmul, matmul_scaled},
-        rows,
-    },
+    kernels::{attention::Segment, elementwise, matmul::Addend, rows},
     training::another_adapter,
 };
 use tina_model_files::{Result, lora::LoraModule};
@@ -101,6 +96,8 @@ pub(crate) struct LayerBackward<'a> {
     /// The RoPE angles, with one entry for each RoPE configuration of the model.
     pub(crate) rope: &'a [RopeAngles],
     pub(crate) segments: &'a [Segment],
+    /// The tolerance of gradient filtering, which is off at 0.
+    pub(super) gradient_filter: f32,
 }
 
 impl CpuRmsNorm {
@@ -176,72 +173,5 @@ impl LayerBackward<'_> {
             d_x,
             scratch,
         )
-    }
-
-    /// Backpropagates through a linear layer with LoRA. `d` is the gradient of its output, and
-    /// `d_x` receives the gradient of its input x, `[rows, inner]`, plus `add`.
-    ///
-    /// Let s be the LoRA scale, `u = s dY B` and `t = s dropout(x) Aᵀ`. The gradients are then `dB
-    /// = dYᵀ t`, `dA = uᵀ dropout(x)` and `dx = dY W + dropout(u A)`.
-    pub(crate) fn linear(
-        &mut self,
-        module: LoraModule,
-        x: &[f32],
-        d: &[f32],
-        add: Addend<'_>,
-        d_x: &mut Vec<f32>,
-        scratch: &mut Scratch,
-    ) -> Result<()> {
-        let (lora, index) = (&self.lora, module as usize);
-        let Scratch {
-            half,
-            lora_hidden_grad,
-            weight,
-        } = scratch;
-        let linear = &self.layer.linears[index];
-        resize_buffer(d_x, x.len());
-        let w = linear.for_gradients(weight);
-        let operand = self.model.operand(d, half);
-        let then = Epilogue {
-            add,
-            ..Epilogue::default()
-        };
-        let pair = lora.pair(module).zip(self.sums.pairs[index].as_mut());
-        let Some((pair, sums)) = pair else {
-            matmul(operand.rows, w, d_x, then);
-            return Ok(());
-        };
-        let (rank, packed) = (pair.rank(), pair.packed_backward()?);
-        resize_buffer(lora_hidden_grad, x.len() / linear.forward.inner() * rank);
-        matmul_scaled(d, &packed.b, lora_hidden_grad, lora.scale);
-        let lora_hidden = &self.activations.lora_hidden[index];
-        lora_gradient(lora_hidden, rank, d, 1.0, &mut sums.b);
-        match lora.mask(module) {
-            None => {
-                lora_gradient(lora_hidden_grad, rank, x, 1.0, &mut sums.a);
-                let thin = LoraTerm {
-                    lora_hidden: lora_hidden_grad,
-                    stride: rank,
-                    b: &packed.a,
-                };
-                let lora = Some(thin);
-                matmul(operand.rows, w, d_x, Epilogue { lora, ..then });
-            }
-            Some(mask) => {
-                let inner = linear.forward.inner();
-                lora_gradient(
-                    lora_hidden_grad,
-                    rank,
-                    &mask.apply(x, inner),
-                    1.0,
-                    &mut sums.a,
-                );
-                matmul(operand.rows, w, d_x, then);
-                let mut through = vec![0f32; d_x.len()];
-                matmul_scaled(lora_hidden_grad, &packed.a, &mut through, 1.0);
-                elementwise::add(d_x, &mask.apply(&through, inner));
-            }
-        }
-        Ok(())
     }
 }

@@ -18,6 +18,7 @@
 pub(crate) mod backward;
 mod buffers;
 pub(crate) mod layer;
+mod linear_backward;
 mod sampled_rows;
 mod sampling;
 mod training;

@@ -18,6 +18,7 @@ use crate::{
     kernels::{
         attention::{self, AttentionRows, Heads, Segment},
         delta_net::{self, DeltaRows, previous_rows},
+        row_selection::RowSelection,
         thread_pool,
     },
     packed_rows::{PackedRows, Target},
@@ -52,18 +53,30 @@ pub(crate) struct ScoredTargets {
     /// The tokens that constrained decoding allowed for each target. An empty list allows all.
     pub(super) allowed: Vec<AllowedTokens>,
     pub(super) dist: Distribution,
-    pub(super) saved_probs: Option<Probabilities>,
-}
-
-/// The softmax probabilities, which the backward pass multiplies by the LM head.
-#[derive(Debug)]
-pub(super) struct Probabilities {
-    /// The probabilities of all tokens other than the target, `[targets, vocab]`. The target's
-    /// entry is set to 0 and stored separately as 1 − p, because bf16 can't distinguish 0.998 from
-    /// 1.
-    pub(super) others: Vec<bf16>,
+    /// The softmax probabilities of all tokens other than the target, `[targets, vocab]`. The
+    /// target's entry is set to 0, because bf16 can't distinguish 0.998 from 1.
+    pub(super) saved_probs: Option<Vec<bf16>>,
     /// For each target token, 1 − p, where p is the token's probability.
     pub(super) complements: Vec<f32>,
+}
+
+impl ScoredTargets {
+    /// Applies gradient filtering to the targets and their `logprob_grads`. The gradient of a
+    /// target's logits has a norm of 1 to √2 times 1 − p, so it needn't be computed to judge it.
+    pub(crate) fn filter(&mut self, logprob_grads: &mut Vec<f32>, tolerance: f32) {
+        let pairs = logprob_grads.iter().zip(&self.complements);
+        let norms: Vec<f32> = pairs
+            .map(|(grad, complement)| (grad * complement).powi(2))
+            .collect();
+        let selection = RowSelection::from_squared_norms(&norms, tolerance);
+        selection.retain(logprob_grads);
+        selection.retain(&mut self.targets);
+        selection.retain(&mut self.allowed);
+        selection.retain(&mut self.complements);
+        if let Some(saved_probs) = &mut self.saved_probs {
+            selection.retain(saved_probs);
+        }
+    }
 }
 
 /// Attends to earlier tokens within the packed batch, without a KV cache.
@@ -191,6 +204,7 @@ impl CpuModel {
         mut saved: CpuActivations,
         d_hidden: &[f32],
         adapter: &Adapter,
+        gradient_filter: f32,
         gradients: &mut [LayerGradients],
     ) -> Result<()> {
         let _hot = thread_pool::keep_awake();
@@ -212,6 +226,7 @@ impl CpuModel {
                         sums: &mut gradients[index],
                         rope: &saved.rope,
                         segments: &saved.segments,
+                        gradient_filter,
                     };
                     layer.run(&mut d, w)
                 });

@@ -4,10 +4,7 @@
 
 use half::bf16;
 
-use super::{
-    CpuActivations, CpuModel, resize_buffer,
-    training::{Probabilities, ScoredTargets},
-};
+use super::{CpuActivations, CpuModel, resize_buffer, training::ScoredTargets};
 use crate::{
     kernels::distribution::{AllowedTokens, Distribution, TokenLogProb, each_row},
     kernels::{
@@ -115,16 +112,13 @@ impl CpuModel {
             saved_probs
         });
         let complement = |token: &TokenLogProb| -f64::from(token.logprob).exp_m1() as f32;
-        let saved_probs = saved_probs.map(|others| Probabilities {
-            others,
-            complements: found.iter().map(complement).collect(),
-        });
         if saved.requires_grad {
             saved.scored = Some(ScoredTargets {
                 targets: targets.to_vec(),
                 allowed: allowed.to_vec(),
                 dist: *dist,
                 saved_probs,
+                complements: found.iter().map(complement).collect(),
             });
         }
         Ok(found)
@@ -151,6 +145,7 @@ impl CpuModel {
             allowed,
             dist,
             saved_probs,
+            complements,
         } = scored;
         let inverse_temperature = 1.0 / dist.scored().temperature;
         self.with_workspace(|w| {
@@ -160,9 +155,8 @@ impl CpuModel {
                 let logprob_grads = &logprob_grads[i * Self::SLICE..][..slice.len()];
                 resize_buffer(&mut w.next, slice.len() * width);
                 if let Some(saved_probs) = &saved_probs {
-                    let others =
-                        &saved_probs.others[i * Self::SLICE * vocab..][..slice.len() * vocab];
-                    let complements = &saved_probs.complements[i * Self::SLICE..][..slice.len()];
+                    let others = &saved_probs[i * Self::SLICE * vocab..][..slice.len() * vocab];
+                    let complements = &complements[i * Self::SLICE..][..slice.len()];
                     matmul(
                         MatmulInput::Bf16(others),
                         w_out,
@@ -202,7 +196,7 @@ impl CpuModel {
                 }
             }
             if let Some(saved_probs) = saved_probs {
-                w.probabilities = saved_probs.others;
+                w.probabilities = saved_probs;
             }
         });
         sum

@@ -79,13 +79,25 @@ fn loss(policy: &Reference<'_>, adapter: &Adapter) -> f64 {
 }
 
 fn gradients(decoder: &Decoder, adapter: &Adapter, options: ForwardOptions) -> Vec<Vec<f32>> {
-    let (rows, targets, d) = rows();
+    filtered_gradients(decoder, adapter, options, &rows().2, 0.0)
+}
+
+fn filtered_gradients(
+    decoder: &Decoder,
+    adapter: &Adapter,
+    options: ForwardOptions,
+    logprob_grads: &[f32],
+    filter: f32,
+) -> Vec<Vec<f32>> {
+    let (rows, targets, _) = rows();
     let mut saved = decoder.forward(&rows, Some(adapter), &options).unwrap();
     decoder
         .log_probs(&mut saved, &targets, &Distribution::FULL)
         .unwrap();
     let mut sums = decoder.gradients();
-    decoder.backward(saved, &d, adapter, &mut sums).unwrap();
+    decoder
+        .filtered_backward(saved, logprob_grads, adapter, filter, &mut sums)
+        .unwrap();
     let found = sums.into_tensors(adapter).unwrap().unwrap();
     found
         .iter()
@@ -150,6 +162,45 @@ fn lora_gradients_equal_finite_differences_in_f64() {
                 );
             }
         }
+    }
+}
+
+fn relative_squared_error(found: &[f32], exact: &[f32]) -> f32 {
+    let error: f32 = exact.iter().zip(found).map(|(a, b)| (a - b).powi(2)).sum();
+    error / exact.iter().map(|a| a * a).sum::<f32>()
+}
+
+#[test]
+fn gradient_filtering_is_exact_for_zero_rows_and_close_for_small_ones() {
+    let dropout = Some(Dropout { p: 0.2, seed: 8 });
+    for (model_type, dtype, dropout) in [
+        ("llama", Dtype::Bf16, None),
+        ("qwen3", Dtype::F32, dropout),
+        ("qwen3_5_text", Dtype::F32, None),
+        ("lfm2", Dtype::F32, None),
+        ("gemma3_text", Dtype::W8A8, None),
+    ] {
+        let config = config(model_type);
+        let decoder = load(&config, &MapWeights::random(&config, 9).unwrap(), dtype);
+        let adapter = Adapter::random(3, &config, 2).unwrap();
+        let options = ForwardOptions {
+            save: SavePolicy::ALL,
+            dropout,
+        };
+        let run =
+            |d: &[f32], filter| filtered_gradients(&decoder, &adapter, options, d, filter).concat();
+
+        let sparse = [0.0, 1.0, 0.0, 0.0, 0.0, -1.0, 0.0, 0.5, 0.0, 0.0];
+        let share = relative_squared_error(&run(&sparse, 1e-30), &run(&sparse, 0.0));
+        // With dropout, the terms of an input's gradient are added in another order.
+        let rounding = if dropout.is_some() { 1e-11 } else { 0.0 };
+        assert!(share <= rounding, "{model_type}: {share}");
+        assert!(run(&[0.0; 10], 0.01).iter().all(|value| *value == 0.0));
+
+        let skewed = sparse.map(|d| d + 0.003);
+        let share = relative_squared_error(&run(&skewed, 1e-4), &run(&skewed, 0.0));
+        // Each of the 15 linear layers may add an error of the tolerance's size.
+        assert!(share > 0.0 && share < 15e-4, "{model_type}: {share}");
     }
 }
 

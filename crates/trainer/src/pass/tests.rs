@@ -53,6 +53,7 @@ fn computer<'a>(decoder: &'a Decoder, adapter: &'a Adapter, pass: &Pass) -> Pass
         adapter,
         loss: &Loss::PPO,
         dropout: None,
+        gradient_filter: 0.0,
         // An unlimited memory budget disables activation checkpointing.
         memory: Some(usize::MAX),
         max_rows: pass.rows(),

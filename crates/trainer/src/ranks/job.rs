@@ -87,6 +87,8 @@ impl RankJob {
             loss,
             memory: step_limit(decoder, memory),
             dropout: self.dropout_seed.map(|seed| Dropout { p, seed }),
+            // Only SFT filters gradients, and rank 0 computes its steps alone.
+            gradient_filter: 0.0,
             max_rows: self.passes.values().map(Pass::rows).max().unwrap_or(0),
             passes: self.all_passes,
             grammars,

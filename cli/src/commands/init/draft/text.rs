@@ -132,6 +132,8 @@ impl Draft {
         if self.all_turns {
             more += "# Every assistant message of a conversation is trained on, not only the last.\nall_turns = true\n";
         }
+        more += "# Uncomment this for faster steps on a CPU, with an approximate gradient (docs/performance.md).\n\
+                 # gradient_filter = 0.002\n";
         let learner = self.sft_learner(schedule.is_short);
         format!(
             "[algorithm]\nprompts_per_step = {prompts}\n\n{learner}\

@@ -1,0 +1,46 @@
+"""Compares SFT with and without gradient filtering on CLINC150, for docs/performance.md."""
+
+import statistics
+from typing import Any
+
+from runs import Experiment, percent, table
+
+DATASET = "intents150.csv"
+TOLERANCES = [0.0, 0.002]
+VALIDATION: dict[str, object] = {"data.held_out": 400, "eval.problems": 400, "eval.every": 0, "eval.patience": 0}
+# This is the recipe that `tina init` writes for short runs.
+SHORT_RUN: dict[str, object] = {
+    "run.steps": 60,
+    "sft.steps": 60,
+    "sft.ramp_steps": 4,
+    "algorithm.prompts_per_step": 16,
+    "lora.rank": 8,
+    "learner.beta1": 0.7,
+    "learner.beta2": 0.95,
+}
+
+
+def mean_seconds(reports: list[dict[str, Any]], key: str) -> str:
+    return f"{statistics.fmean(step['learner'][key] for report in reports for step in report['steps']):.2f}"
+
+
+def compare(experiment: Experiment, name: str, recipe: dict[str, object], seeds: list[int]) -> list[list[str]]:
+    """Trains with each tolerance in turn, so that changing load affects all of them alike."""
+    config = str(experiment.folder / "clinc.toml")
+    reports: dict[float, list[dict[str, Any]]] = {tolerance: [] for tolerance in TOLERANCES}
+    for seed in seeds:
+        for number, tolerance in enumerate(TOLERANCES):
+            settings = VALIDATION | recipe | {"run.seed": seed, "sft.gradient_filter": tolerance}
+            reports[tolerance].append(experiment.train(config, f"{name}-{seed}-{number}", settings))
+    rows = []
+    for tolerance, runs in reports.items():
+        seconds = [mean_seconds(runs, key) for key in ("seconds_forward", "seconds_backward", "seconds_total")]
+        accuracies = ", ".join(percent(run["evals"][-1]["accuracy"]) for run in runs)
+        rows.append([f"{name}, {runs[0]['done']} steps", f"{tolerance:g}", *seconds, accuracies])
+    return rows
+
+
+def measure(experiment: Experiment) -> str:
+    experiment.timed("init", str(experiment.data / DATASET), "--out", "clinc.toml", "--overwrite")
+    rows = compare(experiment, "short", SHORT_RUN, [1, 2, 3]) + compare(experiment, "default", {}, [1])
+    return table(["Run", "Filter", "Forward (s)", "Backward (s)", "Step (s)", "Accuracy by seed (%)"], rows)

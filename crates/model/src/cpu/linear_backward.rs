@@ -1,0 +1,151 @@
+//! The backward pass of a linear layer with LoRA, for all tokens or for those that gradient
+//! filtering keeps.
+
+use std::mem;
+
+use super::{LayerLora, Scratch, backward::LayerBackward, resize_buffer};
+use crate::{
+    dropout::DropMask,
+    kernels::{
+        elementwise,
+        matmul::{Addend, Epilogue, LoraTerm, lora_gradient, matmul, matmul_scaled},
+        row_selection::RowSelection,
+    },
+};
+use tina_model_files::{Result, lora::LoraModule};
+
+/// The tokens for which a linear layer's gradients are computed. Each matrix has a row per token.
+struct LinearRows<'a> {
+    /// The layer's input.
+    x: &'a [f32],
+    /// The gradient of the layer's output.
+    d: &'a [f32],
+    lora_hidden: &'a [f32],
+    mask: Option<DropMask<'a>>,
+}
+
+/// Buffers for the rows that gradient filtering keeps.
+#[derive(Debug, Default)]
+pub(crate) struct SelectedRows {
+    x: Vec<f32>,
+    d: Vec<f32>,
+    lora_hidden: Vec<f32>,
+    d_x: Vec<f32>,
+}
+
+impl LayerBackward<'_> {
+    /// Backpropagates through a linear layer with LoRA. `d` is the gradient of its output, and
+    /// `d_x` receives the gradient of its input x, `[rows, inner]`, plus `add`.
+    pub(crate) fn linear(
+        &mut self,
+        module: LoraModule,
+        x: &[f32],
+        d: &[f32],
+        add: Addend<'_>,
+        d_x: &mut Vec<f32>,
+        scratch: &mut Scratch,
+    ) -> Result<()> {
+        let lora_hidden = &self.activations.lora_hidden[module as usize];
+        if self.gradient_filter == 0.0 {
+            let mask = self.lora.mask(module);
+            let rows = LinearRows {
+                x,
+                d,
+                lora_hidden,
+                mask,
+            };
+            return self.linear_rows(module, rows, add, d_x, scratch);
+        }
+
+        let width = self.layer.linears[module as usize].forward.columns();
+        let selection = RowSelection::of_matrix(d, width, self.gradient_filter);
+        let mut kept = mem::take(&mut scratch.selected);
+        selection.gather(x, &mut kept.x);
+        selection.gather(d, &mut kept.d);
+        selection.gather(lora_hidden, &mut kept.lora_hidden);
+        // Each token must get the dropout mask that it had in the forward pass.
+        let mut keys = self
+            .lora
+            .dropout
+            .map_or_else(Vec::new, |(_, keys)| keys.to_vec());
+        selection.retain(&mut keys);
+        let dropout = self.lora.dropout.map(|(dropout, _)| (dropout, &keys[..]));
+        let rows = LinearRows {
+            x: &kept.x,
+            d: &kept.d,
+            lora_hidden: &kept.lora_hidden,
+            mask: LayerLora {
+                dropout,
+                ..self.lora
+            }
+            .mask(module),
+        };
+        self.linear_rows(module, rows, Addend::Nothing, &mut kept.d_x, scratch)?;
+
+        resize_buffer(d_x, x.len());
+        match add {
+            Addend::Nothing => d_x.fill(0.0),
+            Addend::Rows(rows) => d_x.copy_from_slice(rows),
+            Addend::Out => {}
+        }
+        selection.scatter_add(&kept.d_x, d_x);
+        scratch.selected = kept;
+        Ok(())
+    }
+
+    /// Let s be the LoRA scale, `u = s dY B` and `t = s dropout(x) Aᵀ`. The gradients are then `dB
+    /// = dYᵀ t`, `dA = uᵀ dropout(x)` and `dx = dY W + dropout(u A)`.
+    fn linear_rows(
+        &mut self,
+        module: LoraModule,
+        rows: LinearRows<'_>,
+        add: Addend<'_>,
+        d_x: &mut Vec<f32>,
+        scratch: &mut Scratch,
+    ) -> Result<()> {
+        let LinearRows {
+            x,
+            d,
+            lora_hidden,
+            mask,
+        } = rows;
+        let linear = &self.layer.linears[module as usize];
+        let inner = linear.forward.inner();
+        resize_buffer(d_x, x.len());
+        let w = linear.for_gradients(&mut scratch.weight);
+        let operand = self.model.operand(d, &mut scratch.half);
+        let then = Epilogue {
+            add,
+            ..Epilogue::default()
+        };
+        let sums = self.sums.pairs[module as usize].as_mut();
+        let Some((pair, sums)) = self.lora.pair(module).zip(sums) else {
+            matmul(operand.rows, w, d_x, then);
+            return Ok(());
+        };
+        let (rank, packed) = (pair.rank(), pair.packed_backward()?);
+        let u = &mut scratch.lora_hidden_grad;
+        resize_buffer(u, x.len() / inner * rank);
+        matmul_scaled(d, &packed.b, u, self.lora.scale);
+        lora_gradient(lora_hidden, rank, d, 1.0, &mut sums.b);
+        match mask {
+            None => {
+                lora_gradient(u, rank, x, 1.0, &mut sums.a);
+                let lora = Some(LoraTerm {
+                    lora_hidden: u,
+                    stride: rank,
+                    b: &packed.a,
+                });
+                matmul(operand.rows, w, d_x, Epilogue { lora, ..then });
+            }
+            Some(mask) => {
+                lora_gradient(u, rank, &mask.apply(x, inner), 1.0, &mut sums.a);
+                matmul(operand.rows, w, d_x, then);
+                let mut through = vec![0f32; d_x.len()];
+                matmul_scaled(u, &packed.a, &mut through, 1.0);
+                elementwise::add(d_x, &mask.apply(&through, inner));
+            }
+        }
+        Ok(())
+    }
+}
