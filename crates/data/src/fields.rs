@@ -248,11 +248,11 @@ impl Fields {
     /// Replaces the default question and answer fields in `format` with the detected ones, if the
     /// source lacks the default fields.
     pub(super) fn complete(&self, format: &mut RowFormat) {
-        let is_lenient = format.version >= ReaderVersion::WithParts;
+        let has_parts = format.version >= ReaderVersion::WithParts;
         let lacks = |name: &str, found: &Option<String>| {
             let within = found.as_ref().and_then(|found| found.strip_prefix(name));
             let is_nested = within.is_some_and(|rest| rest.starts_with('.'));
-            is_nested && is_lenient || !self.names.iter().any(|own| own == name)
+            is_nested && has_parts || !self.names.iter().any(|own| own == name)
         };
         let default = RowFormat::default();
         let field = &format.question_field;
@@ -273,11 +273,7 @@ impl Fields {
             && *field == default.answer_field
             && lacks(field, &self.answer)
         {
-            let chosen = if is_lenient {
-                self.chosen.clone()
-            } else {
-                None
-            };
+            let chosen = if has_parts { self.chosen.clone() } else { None };
             let found = chosen.or_else(|| self.answer.clone());
             format.answer_field = found.unwrap_or(default.answer_field);
         }

@@ -127,7 +127,7 @@ pub(super) fn is_training(path: &Path) -> bool {
     has_word(path, &["train", "training"])
 }
 
-pub(super) fn has_word(path: &Path, words: &[&str]) -> bool {
+fn has_word(path: &Path, words: &[&str]) -> bool {
     let name = name(path).to_lowercase();
     name.split(|c: char| !c.is_alphabetic())
         .any(|word| words.contains(&word))

@@ -25,7 +25,7 @@ dispatch!(
 impl RowSelection {
     /// Leaves out the smallest rows of a matrix, as many as together have at most the fraction
     /// `tolerance` of its squared Frobenius norm.
-    pub fn of_matrix(matrix: &[f32], width: usize, tolerance: f32) -> Self {
+    pub fn from_matrix(matrix: &[f32], width: usize, tolerance: f32) -> Self {
         let mut norms = vec![0.0; matrix.len() / width];
         thread_pool::for_each_chunk(&mut norms, TASK_ROWS, |task, out| {
             squared_norms(&matrix[task * TASK_ROWS * width..], width, out);
@@ -33,7 +33,7 @@ impl RowSelection {
         Self::from_squared_norms(&norms, tolerance)
     }
 
-    /// Does the same as [`Self::of_matrix`], given the squared norm of each row.
+    /// Does the same as [`Self::from_matrix`], given the squared norm of each row.
     pub fn from_squared_norms(norms: &[f32], tolerance: f32) -> Self {
         let total = norms.len();
         let mut rows: Vec<usize> = (0..total).collect();
@@ -95,23 +95,23 @@ mod tests {
 
     #[test]
     fn the_smallest_rows_are_left_out_up_to_the_tolerance() {
-        let rows = |tolerance| RowSelection::of_matrix(&MATRIX, 2, tolerance).rows;
+        let rows = |tolerance| RowSelection::from_matrix(&MATRIX, 2, tolerance).rows;
         assert_eq!(rows(0.0), [0, 1, 3, 4]);
         assert_eq!(rows(0.105), [1, 3, 4]);
         assert_eq!(rows(0.115), [1, 3]);
-        assert!(RowSelection::of_matrix(&[0.0; 4], 2, 0.1).rows.is_empty());
+        assert!(RowSelection::from_matrix(&[0.0; 4], 2, 0.1).rows.is_empty());
     }
 
     #[test]
     fn a_gradient_that_is_not_finite_keeps_all_rows() {
         for bad in [f32::NAN, f32::INFINITY] {
-            assert_eq!(RowSelection::of_matrix(&[1.0, bad], 1, 0.1).rows, [0, 1]);
+            assert_eq!(RowSelection::from_matrix(&[1.0, bad], 1, 0.1).rows, [0, 1]);
         }
     }
 
     #[test]
     fn selected_rows_return_to_their_places() {
-        let selection = RowSelection::of_matrix(&MATRIX, 2, 0.2);
+        let selection = RowSelection::from_matrix(&MATRIX, 2, 0.2);
         let (mut gathered, mut retained) = (Vec::new(), MATRIX.to_vec());
         selection.gather(&MATRIX, &mut gathered);
         selection.retain(&mut retained);

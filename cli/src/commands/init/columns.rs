@@ -76,12 +76,12 @@ impl Columns {
             && args.answer.as_ref().is_none_or(|given| *given == answer)
             && args.task != Some(TaskName::Document)
         {
-            return Ok(Self::of(question, vec![answer]));
+            return Ok(Self::new(question, vec![answer]));
         }
         if table.fields.names.is_empty() || args.question.is_some() && args.answer.is_some() {
             // Without columns, the dataset is either built in or unreadable. If it is unreadable,
             // the dataset reader reports the error later.
-            return Ok(Self::of(
+            return Ok(Self::new(
                 args.question.as_deref().unwrap_or("question"),
                 answers,
             ));
@@ -94,28 +94,28 @@ impl Columns {
             roles::choose(table.columns, given).ok_or_else(|| unclear(args, table, None))?;
         let (input, target) = (roles.input, roles.targets.first().copied());
         if args.task == Some(TaskName::Document) {
-            return Ok(Self::of_documents(input));
+            return Ok(Self::from_documents(input));
         }
         if !answers.is_empty() {
             let targets: Vec<&Column> = answers
                 .iter()
                 .filter_map(|path| table.column(path))
                 .collect();
-            return Ok(Self::of(&input.path, answers.clone()).with_inputs(input, &targets, table));
+            return Ok(Self::new(&input.path, answers.clone()).with_inputs(input, &targets, table));
         }
         if Table::is_chat(input, target) {
-            return Ok(Self::of(&input.path, vec![input.path.clone()]));
+            return Ok(Self::new(&input.path, vec![input.path.clone()]));
         }
         match target {
-            Some(_) => Ok(Self::of_roles(&roles, table)),
+            Some(_) => Ok(Self::from_roles(&roles, table)),
             None if table.has_documents(input) && input.enclosing_list().is_none() => {
-                Ok(Self::of_documents(input))
+                Ok(Self::from_documents(input))
             }
             None => Err(unclear(args, table, Some(&input.path))),
         }
     }
 
-    fn of(question: impl Into<String>, answers: Vec<String>) -> Self {
+    fn new(question: impl Into<String>, answers: Vec<String>) -> Self {
         let (answer, answer_fields) = match &answers[..] {
             [] => ("answer".to_owned(), Vec::new()),
             [one] => (one.clone(), Vec::new()),
@@ -129,15 +129,15 @@ impl Columns {
         }
     }
 
-    fn of_documents(column: &Column) -> Self {
+    fn from_documents(column: &Column) -> Self {
         Self {
             has_documents: true,
-            ..Self::of(&column.path, vec![column.path.clone()])
+            ..Self::new(&column.path, vec![column.path.clone()])
         }
     }
 
     /// Completes a guessed pair with the columns that belong to its input or to its target.
-    fn of_roles(roles: &roles::Roles<'_>, table: Table<'_>) -> Self {
+    fn from_roles(roles: &roles::Roles<'_>, table: Table<'_>) -> Self {
         let (input, first) = (roles.input, roles.targets[0]);
         let mut references = companions::references(first, table.columns);
         references.retain(|column| column.path != input.path);
@@ -149,7 +149,7 @@ impl Columns {
         let paths = |columns: &[&Column]| -> Vec<String> {
             columns.iter().map(|column| column.path.clone()).collect()
         };
-        let mut found = Self::of(&input.path, paths(&targets)).with_inputs(input, &targets, table);
+        let mut found = Self::new(&input.path, paths(&targets)).with_inputs(input, &targets, table);
         if references.len() > 1 {
             found.has_references = true;
             found.answer.clone_from(&references[0].path);

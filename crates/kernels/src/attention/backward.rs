@@ -41,7 +41,7 @@ struct BackwardContext<'a> {
     stats: &'a [f32],
     d_out: &'a [f32],
     /// The rows whose `d_out` isn't all zeros, in ascending order. Other rows add nothing to any
-    /// gradient, and with gradient filtering they are the majority.
+    /// gradient, and gradient filtering produces many of them.
     active: Vec<usize>,
     heads: Heads,
     shape: PageLayout,

@@ -58,7 +58,7 @@ impl LayerBackward<'_> {
         }
 
         let width = self.layer.linears[module as usize].forward.columns();
-        let selection = RowSelection::of_matrix(d, width, self.gradient_filter);
+        let selection = RowSelection::from_matrix(d, width, self.gradient_filter);
         let mut kept = mem::take(&mut scratch.selected);
         selection.gather(x, &mut kept.x);
         selection.gather(d, &mut kept.d);
