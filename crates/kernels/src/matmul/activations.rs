@@ -140,6 +140,41 @@ fn round_row_avx512(x: &[f32], rounding: Rounding, out: &mut [RowBlock], stride:
     }
 }
 
+/// Does the same as [`round_row`] with AVX2, for kernels that read 16-bit integers.
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+fn round_row_avx2(x: &[f32], rounding: Rounding, out: &mut [RowBlock], stride: usize) {
+    use std::arch::x86_64::*;
+    let blocks = x.as_chunks::<BLOCK>().0;
+    for (x, out) in blocks.iter().zip(out.iter_mut().step_by(stride)) {
+        // SAFETY: a block has 32 floats, which fill four registers.
+        let values = unsafe { x.as_ptr().cast::<[__m256; 4]>().read_unaligned() };
+        let mut most = _mm256_setzero_si256();
+        for value in values {
+            let magnitude = _mm256_andnot_ps(_mm256_set1_ps(-0.0), value);
+            most = _mm256_max_epu32(most, _mm256_castps_si256(magnitude));
+        }
+        most = _mm256_max_epu32(most, _mm256_permute2x128_si256::<1>(most, most));
+        most = _mm256_max_epu32(most, _mm256_shuffle_epi32::<0b01_00_11_10>(most));
+        most = _mm256_max_epu32(most, _mm256_shuffle_epi32::<0b10_11_00_01>(most));
+        let most = _mm256_cvtss_f32(_mm256_castsi256_ps(most));
+        let inverse = _mm256_set1_ps(rounding.inverse(most));
+        let mut sum = _mm256_setzero_si256();
+        for (half, words) in out.words.as_chunks_mut::<8>().0.iter_mut().enumerate() {
+            let low = _mm256_cvtps_epi32(_mm256_mul_ps(values[half], inverse));
+            let high = _mm256_cvtps_epi32(_mm256_mul_ps(values[half + 2], inverse));
+            let pairs = _mm256_blend_epi16::<0xaa>(low, _mm256_slli_epi32::<16>(high));
+            // SAFETY: `words` has room for 32 bytes.
+            unsafe { _mm256_storeu_si256(words.as_mut_ptr().cast(), pairs) };
+            sum = _mm256_add_epi32(sum, _mm256_add_epi32(low, high));
+        }
+        sum = _mm256_add_epi32(sum, _mm256_permute2x128_si256::<1>(sum, sum));
+        sum = _mm256_add_epi32(sum, _mm256_shuffle_epi32::<0b01_00_11_10>(sum));
+        sum = _mm256_add_epi32(sum, _mm256_shuffle_epi32::<0b10_11_00_01>(sum));
+        out.finish(rounding, most, _mm256_cvtsi256_si32(sum));
+    }
+}
+
 pub(super) fn blocks(inner: usize) -> usize {
     inner.div_ceil(BLOCK)
 }
@@ -161,6 +196,9 @@ pub(super) fn round_rows(
         if level >= SimdLevel::Avx512 {
             // SAFETY: the processor has AVX-512 at this level.
             return unsafe { round_row_avx512(x, rounding, out, stride) };
+        } else if level == SimdLevel::Avx2 && !rounding.as_bytes {
+            // SAFETY: the processor has AVX2 at this level.
+            return unsafe { round_row_avx2(x, rounding, out, stride) };
         }
         round_row(x, rounding, out, stride);
     };

@@ -2,6 +2,7 @@
 
 #[cfg(target_arch = "x86_64")]
 use std::arch::x86_64::*;
+use std::{cell::RefCell, ops::Range};
 
 use crate::{SimdLevel, math::LANES, simd_level, thread_pool};
 
@@ -45,7 +46,7 @@ pub(super) fn gradient_at(
     }
     let whole = &GradientTile {
         u: u.as_ptr(),
-        x: x.as_ptr(),
+        x: std::ptr::null(),
         out: out.as_mut_ptr(),
         rows,
         rank,
@@ -56,20 +57,49 @@ pub(super) fn gradient_at(
     thread_pool::for_each(n.div_ceil(TASK), |task| {
         let first = task * TASK;
         let columns = TASK.min(n - first);
-        for r in (0..rank).step_by(TILE_RANKS) {
-            // SAFETY: the tile lies inside u, x and out, and tasks write disjoint columns.
-            unsafe {
-                let part = GradientTile {
-                    u: whole.u.add(r),
-                    x: whole.x.add(first),
-                    out: whole.out.add(r * n + first),
-                    columns,
-                    ..*whole
-                };
-                part.run(level, TILE_RANKS.min(rank - r));
+        STRIP.with_borrow_mut(|strip| {
+            copy_columns(x, n, first..first + columns, strip);
+            for r in (0..rank).step_by(TILE_RANKS) {
+                // SAFETY: the tile lies inside u, the strip and out, and tasks write disjoint
+                // columns.
+                unsafe {
+                    let part = GradientTile {
+                        u: whole.u.add(r),
+                        x: strip.as_ptr().cast(),
+                        out: whole.out.add(r * n + first),
+                        columns,
+                        ..*whole
+                    };
+                    part.run(level, TILE_RANKS.min(rank - r));
+                }
             }
-        }
+        });
     });
+}
+
+/// One row of the columns of x that a task reads.
+#[derive(Clone, Copy)]
+#[repr(C, align(64))]
+struct StripRow([f32; TASK]);
+
+thread_local! {
+    static STRIP: RefCell<Vec<StripRow>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Copies up to [`TASK`] columns of x, `[rows, n]`, to `strip`. Every tile of a task reads them, and
+/// in x they are so far apart that they would evict each other from the cache.
+fn copy_columns(x: &[f32], n: usize, columns: Range<usize>, strip: &mut Vec<StripRow>) {
+    strip.resize(x.len() / n, StripRow([0.0; TASK]));
+    for (row, to) in x.chunks_exact(n).zip(strip) {
+        let from = &row[columns.clone()];
+        #[cfg(target_arch = "x86_64")]
+        fetch(from.as_ptr().wrapping_add(AHEAD * n));
+        // A copy of constant length needs no function call.
+        match from.first_chunk() {
+            Some(whole) => to.0 = *whole,
+            None => to.0[..from.len()].copy_from_slice(from),
+        }
+    }
 }
 
 /// A tile of a LoRA factor's gradient, covering some rank indices and some columns. The pointers
@@ -77,6 +107,7 @@ pub(super) fn gradient_at(
 #[derive(Clone, Copy)]
 struct GradientTile {
     u: *const f32,
+    /// This points into a task's copy of x, whose rows are [`TASK`] floats apart.
     x: *const f32,
     out: *mut f32,
     rows: usize,
@@ -159,7 +190,8 @@ unsafe fn avx2(part: &GradientTile, ranks: usize) {
 #[cfg(target_arch = "x86_64")]
 #[inline(always)]
 fn fetch(row: *const f32) {
-    for line in 0..TASK / LANES {
+    // The columns may start in the middle of a cache line, and then reach into one more.
+    for line in 0..=TASK / LANES {
         // SAFETY: prefetching reads nothing, so any address is allowed.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(row.wrapping_add(line * LANES).cast()) };
     }
@@ -177,8 +209,7 @@ unsafe fn avx2_tile<const R: usize>(part: &GradientTile) {
     // SAFETY: the tile has R ranks and 24 columns inside u, x and out.
     unsafe {
         for row in 0..part.rows {
-            let from = part.x.add(row * part.n);
-            fetch(from.wrapping_add(AHEAD * part.n));
+            let from = part.x.add(row * TASK);
             let x: [__m256; 3] = std::array::from_fn(|g| _mm256_loadu_ps(from.add(8 * g)));
             for r in 0..R {
                 let u = _mm256_set1_ps(*part.u.add(row * part.rank + r));
@@ -211,7 +242,7 @@ unsafe fn plain(part: &GradientTile, ranks: usize) {
             let (u, x) = unsafe {
                 (
                     *part.u.add(row * part.rank + r),
-                    std::slice::from_raw_parts(part.x.add(row * part.n), part.columns),
+                    std::slice::from_raw_parts(part.x.add(row * TASK), part.columns),
                 )
             };
             for (sum, x) in sums.iter_mut().zip(x) {
@@ -243,8 +274,7 @@ unsafe fn avx512<const R: usize>(part: &GradientTile) {
     // SAFETY: addresses are inside u, x and out, or masked off beyond the tile's columns.
     unsafe {
         for row in 0..part.rows {
-            let from = part.x.add(row * part.n);
-            fetch(from.wrapping_add(AHEAD * part.n));
+            let from = part.x.add(row * TASK);
             let mut x = [_mm512_setzero_ps(); TILE_GROUPS];
             for g in 0..TILE_GROUPS {
                 x[g] = _mm512_maskz_loadu_ps(masks[g], from.wrapping_add(g * LANES));

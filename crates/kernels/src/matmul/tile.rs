@@ -233,8 +233,8 @@ impl KSlice {
         let share = (width * panel / LANES).div_ceil(tiles);
         let fetch_lines = match job.kind {
             _ if self.k.len() < job.inner => 0,
-            // Integer kernels of one panel prefetch on their own.
-            Kind::Blocks(_) if width == 1 => 0,
+            // With a single tile, an integer kernel of one panel prefetches on its own.
+            Kind::Blocks(_) if width == 1 && tiles == 1 => 0,
             Kind::Blocks(_) => share.div_ceil(job.inner.div_ceil(BLOCK)),
             _ if self.rows.len() >= 4 => width.div_ceil(tiles).min(MAX_LINES),
             _ => 0,
