@@ -4,8 +4,9 @@
 //! - `progress`, `words` and `status_text` format terminal output.
 //! - `run` implements the subcommands `up` and `coordinator`.
 //! - `policy` loads a model for `sample`, `serve` and `logprobs`.
-//! - `connection`, `shutdown` and `logging` are shared by several commands.
+//! - `allocator`, `connection`, `shutdown` and `logging` are shared by several commands.
 
+mod allocator;
 mod commands;
 mod connection;
 mod example;
@@ -109,6 +110,10 @@ fn main() -> ExitCode {
 }
 
 fn execute(command: Command) -> Result<(), Failure> {
+    // Other commands parse and score text on many threads, which would contend for a single arena.
+    if let Command::RolloutWorker(_) | Command::Learner(_) | Command::LearnerRank(_) = command {
+        allocator::reuse_freed_memory();
+    }
     match &command {
         Command::RolloutWorker(_) | Command::Learner(_) | Command::LearnerRank(_) => {
             logging::to_stderr(Level::INFO);
