@@ -177,6 +177,31 @@ fn on_gpus_neither_workers_nor_deaths_change_a_byte() {
 }
 
 #[test]
+fn on_gpus_muon_trains_and_resumes_to_the_same_bytes() {
+    let bench = Bench::new();
+    let sets = [
+        "eval.problems=0",
+        "learner.device=cuda:0",
+        "learner.optimizer=muon",
+        "learner.lr=1e-4",
+        "learner.schedule_steps=3",
+        "sampling.max_tokens=4",
+        "algorithm.prompts_per_step=3",
+        "algorithm.completions_per_prompt=4",
+    ];
+    let sets = sets.map(|set| ["--set", set]).concat();
+    for (name, steps) in [("whole", "run.steps=3"), ("resumed", "run.steps=2")] {
+        let options = [&sets[..], &["--set", steps]].concat();
+        bench.up_on_gpu(name, &options).finish().summary();
+    }
+    assert!(bench.final_adapter("resumed") != bench.final_adapter("whole"));
+    let options = [&sets[..], &["--set", "run.steps=3", "--resume"]].concat();
+    bench.up_on_gpu("resumed", &options).finish().summary();
+    assert!(bench.final_adapter("resumed") == bench.final_adapter("whole"));
+    bench.assert_no_gpu_faults();
+}
+
+#[test]
 fn on_gpus_a_model_with_four_bits_a_weight_learns() {
     let bench = Bench::new();
     let sets = [

@@ -18,6 +18,7 @@ mod layouts;
 mod locate;
 mod names;
 mod profile;
+mod recipe;
 mod roles;
 mod schedule;
 mod survey;
@@ -32,6 +33,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use tina_config::RunConfig;
 use tina_coordinator::{fill_unset, parse_config};
 use tina_data::{Dataset, PromptRenderer, ReferenceReport, Source, SourceReport};
 use tina_model::ModelSource;
@@ -143,12 +145,7 @@ fn write_config(args: &Args, name: &str, out: &Path) -> Result<(), Failure> {
         write(judge, UNIT_TESTS, false)?;
     }
     if let Some(minutes) = args.minutes {
-        let seconds = trial::seconds_per_step(out, &config)?;
-        let steps = draft.fit_to(60.0 * minutes / seconds);
-        write(out, &draft.to_toml(), true)?;
-        println!(
-            "{steps} steps of {seconds:.1} s fit into {minutes} minutes, with the evaluations"
-        );
+        fit_to_minutes(&mut draft, minutes, out, &config)?;
     }
     describe(&draft, &dataset);
     for prompt in data::first_prompts(&dataset, &model.tokenizer)? {
@@ -172,6 +169,26 @@ fn write_config(args: &Args, name: &str, out: &Path) -> Result<(), Failure> {
         }
         None => println!("Start it with: tina up {name}"),
     }
+    Ok(())
+}
+
+/// Times the config in `out`, and rewrites it with as many steps as fit into `minutes`.
+fn fit_to_minutes(
+    draft: &mut Draft,
+    minutes: f64,
+    out: &Path,
+    config: &RunConfig,
+) -> Result<(), Failure> {
+    let mut seconds = trial::seconds_per_step(out, config)?;
+    let mut steps = draft.fit_to(60.0 * minutes / seconds);
+    if draft.update_recipe() {
+        // Another rank or batch size changes the time of a step.
+        write(out, &draft.to_toml(), true)?;
+        seconds = trial::seconds_per_step(out, config)?;
+        steps = draft.fit_to(60.0 * minutes / seconds);
+    }
+    write(out, &draft.to_toml(), true)?;
+    println!("{steps} steps of {seconds:.1} s fit into {minutes} minutes, with the evaluations");
     Ok(())
 }
 

@@ -178,6 +178,7 @@ impl Inspection {
             question_tokens,
             answer_tokens,
             task_examples: self.task.name.task().training_examples(),
+            is_small_model: model.config.is_small(),
         })
     }
 }
@@ -283,6 +284,11 @@ impl Draft {
                 self.rl_steps
             }
         }
+    }
+
+    /// Chooses the SFT recipe for the run's current length, and returns whether that is another one.
+    pub(super) fn update_recipe(&mut self) -> bool {
+        self.sft.as_mut().is_some_and(Schedule::update_recipe)
     }
 
     /// Returns the path of the reward program, if the config needs one to score code.

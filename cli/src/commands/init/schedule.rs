@@ -4,6 +4,8 @@ use std::ops::RangeInclusive;
 
 use tina_data::answer_kinds::AnswerKind;
 
+use super::recipe::Recipe;
+
 /// The number of training examples per distinct answer (class label). This is enough for
 /// SmolLM2-135M to learn to classify 150 intents.
 const EXAMPLES_PER_ANSWER: usize = 50;
@@ -29,11 +31,7 @@ const MAX_EPOCHS: usize = 3;
 /// has at least `MIN_STEPS` steps.
 const BATCH_SIZES: RangeInclusive<usize> = 8..=32;
 const MIN_STEPS: usize = 20;
-/// A run on up to this many examples is short, and gets the recipe of `docs/results.md`. Longer runs
-/// ended no better with it.
-const SHORT_RUN_EXAMPLES: usize = 1_200;
 const SHORT_RUN_BATCH: usize = 16;
-const SHORT_RUN_WARMUP_STEPS: usize = 4;
 /// The length in tokens from which questions count as long. Long questions are trained in smaller
 /// batches, with the instruction placed after the question.
 const LONG_QUESTION_TOKENS: usize = 100;
@@ -42,6 +40,8 @@ const LONG_QUESTION_TOKENS: usize = 100;
 const HELD_OUT: RangeInclusive<usize> = 100..=200;
 /// The bounds on the number of evaluations, including those before and after training.
 const EVALUATIONS: RangeInclusive<usize> = 2..=9;
+/// Gradient filtering speeds up training but not evaluations, so such a run has fewer of them.
+const FILTERED_EVALUATIONS: usize = 4;
 /// The time to evaluate an example and compute its loss, relative to the time to train on it.
 const EVALUATION_COST: f64 = 0.7;
 /// The share of a time budget that evaluations may take.
@@ -60,6 +60,7 @@ pub(super) struct DatasetStats<'a> {
     pub(super) answer_tokens: usize,
     /// The number of examples that the task asks for, unless that depends on `answers`.
     pub(super) task_examples: Option<usize>,
+    pub(super) is_small_model: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,11 +71,30 @@ pub(super) struct Schedule {
     /// The number of steps between evaluations, or 0 to evaluate only before and after training.
     pub(super) eval_every: usize,
     pub(super) warmup_steps: usize,
-    /// Whether the run gets the adapter and the optimizer for short runs.
-    pub(super) is_short: bool,
+    pub(super) recipe: Recipe,
+    /// The recipe that the run gets if a time budget makes it long.
+    long_recipe: Recipe,
 }
 
 impl Schedule {
+    /// Chooses the recipe for the run's current length, and returns whether that is another one.
+    pub(super) fn update_recipe(&mut self) -> bool {
+        let examples = self.steps.saturating_mul(self.prompts_per_step);
+        let recipe = Recipe::for_length(examples, self.long_recipe);
+        if recipe == self.recipe {
+            return false;
+        }
+        if recipe == Recipe::Short {
+            self.prompts_per_step = self.prompts_per_step.min(SHORT_RUN_BATCH);
+            self.steps = examples / self.prompts_per_step;
+        }
+        if recipe != Recipe::Defaults {
+            self.warmup_steps = recipe.warmup_steps(self.steps);
+        }
+        self.recipe = recipe;
+        true
+    }
+
     /// Changes the length so that training and evaluations together take as long as `budget` steps.
     pub(super) fn fit_to(&mut self, budget: f64) {
         let evaluation = EVALUATION_COST * self.held_out as f64 / self.prompts_per_step as f64;
@@ -100,6 +120,17 @@ impl DatasetStats<'_> {
         }
     }
 
+    /// Returns the recipe for a long run. Gradient filtering is limited to the cases in which its
+    /// accuracy has been measured.
+    fn long_recipe(&self) -> Recipe {
+        let has_labels_or_calls = matches!(self.answers, AnswerKind::Labels(_) | AnswerKind::Calls);
+        if self.is_small_model && has_labels_or_calls && self.task_examples.is_none() {
+            Recipe::Filtered
+        } else {
+            Recipe::Defaults
+        }
+    }
+
     fn for_long_targets(&self, wanted: usize) -> Schedule {
         let held_out = (self.count / 4).min(*HELD_OUT.start());
         let affordable = TOKEN_BUDGET / (self.question_tokens + self.answer_tokens + TURN_TOKENS);
@@ -107,7 +138,7 @@ impl DatasetStats<'_> {
             .max(EXTRACTION_EXAMPLES)
             .min(wanted)
             .min(MAX_EPOCHS * (self.count - held_out));
-        let is_short = examples <= SHORT_RUN_EXAMPLES;
+        let recipe = Recipe::for_length(examples, self.long_recipe());
         let is_small = examples < 2 * MIN_STEPS * LONG_TARGET_BATCH;
         let prompts_per_step = if is_small || self.are_long() {
             *BATCH_SIZES.start()
@@ -120,8 +151,9 @@ impl DatasetStats<'_> {
             prompts_per_step,
             held_out,
             eval_every: steps.div_ceil(LONG_TARGET_EVALUATIONS),
-            warmup_steps: short_run_warmup(is_short, steps).max(steps / 20),
-            is_short,
+            warmup_steps: recipe.warmup_steps(steps).max(steps / 20),
+            recipe,
+            long_recipe: self.long_recipe(),
         }
     }
 
@@ -134,11 +166,11 @@ impl DatasetStats<'_> {
             _ => clamp(EXAMPLES_PER_ANSWER * self.different_answers, EXAMPLES),
         };
         let examples = wanted.min(MAX_EPOCHS * trained_on);
-        let is_short = examples <= SHORT_RUN_EXAMPLES;
+        let recipe = Recipe::for_length(examples, self.long_recipe());
         let batch = clamp((examples / MIN_STEPS).next_power_of_two() / 2, BATCH_SIZES);
         let prompts_per_step = if self.are_long() {
             *BATCH_SIZES.start()
-        } else if is_short {
+        } else if recipe == Recipe::Short {
             batch.min(SHORT_RUN_BATCH)
         } else {
             batch
@@ -148,26 +180,22 @@ impl DatasetStats<'_> {
         // % as much as training on it, so evaluation takes 20 % as long as training.
         let answered = examples / 2;
         let held_out = clamp(answered / EVALUATIONS.end(), HELD_OUT).min(max_held_out);
-        let evaluations = clamp(answered / held_out.max(1), EVALUATIONS);
+        let evaluations = match recipe {
+            Recipe::Filtered => FILTERED_EVALUATIONS,
+            Recipe::Defaults | Recipe::Short => clamp(answered / held_out.max(1), EVALUATIONS),
+        };
         Schedule {
             steps,
             prompts_per_step,
             held_out,
-            warmup_steps: short_run_warmup(is_short, steps),
-            is_short,
+            warmup_steps: recipe.warmup_steps(steps),
+            recipe,
+            long_recipe: self.long_recipe(),
             eval_every: match evaluations - 1 {
                 1 => 0,
                 parts => steps.div_ceil(parts),
             },
         }
-    }
-}
-
-fn short_run_warmup(is_short: bool, steps: usize) -> usize {
-    if is_short {
-        SHORT_RUN_WARMUP_STEPS.min(steps / 4)
-    } else {
-        0
     }
 }
 
@@ -188,6 +216,7 @@ mod tests {
             question_tokens,
             answer_tokens: 30,
             task_examples: None,
+            is_small_model: false,
         };
         let Schedule {
             steps,
@@ -223,7 +252,8 @@ mod tests {
                 held_out: 100,
                 eval_every: 10,
                 warmup_steps: 2,
-                is_short: true,
+                recipe: Recipe::Short,
+                long_recipe: Recipe::Defaults,
             };
             schedule.fit_to(budget);
             [schedule.steps, schedule.eval_every, schedule.warmup_steps]
@@ -232,6 +262,52 @@ mod tests {
         assert_eq!(fitted(101.0), [81, 27, 2]);
         assert_eq!(fitted(1_000.5), [955, 120, 2]);
         assert_eq!(fitted(0.1), [1, 1, 0]);
+    }
+
+    const TOOL_CALLS: DatasetStats<'static> = DatasetStats {
+        answers: &AnswerKind::Calls,
+        count: 10_000,
+        different_answers: 10_000,
+        question_tokens: 14,
+        answer_tokens: 50,
+        task_examples: None,
+        is_small_model: true,
+    };
+
+    #[test]
+    fn only_long_runs_of_small_models_on_labels_or_tool_calls_filter_gradients() {
+        let filtered = TOOL_CALLS.schedule();
+        assert_eq!(filtered.recipe, Recipe::Filtered);
+        assert_eq!(
+            [filtered.steps, filtered.eval_every, filtered.warmup_steps],
+            [200, 67, 8]
+        );
+        let short = DatasetStats {
+            count: 400,
+            ..TOOL_CALLS
+        };
+        assert_eq!(short.schedule().recipe, Recipe::Short);
+        let large = DatasetStats {
+            is_small_model: false,
+            ..TOOL_CALLS
+        };
+        assert_eq!(large.schedule().recipe, Recipe::Defaults);
+        let words = DatasetStats {
+            answers: &AnswerKind::Words,
+            ..TOOL_CALLS
+        };
+        assert_eq!(words.schedule().recipe, Recipe::Defaults);
+    }
+
+    #[test]
+    fn the_recipe_follows_the_length_that_a_budget_allows() {
+        let mut schedule = TOOL_CALLS.schedule();
+        schedule.fit_to(1_000.0);
+        assert!(!schedule.update_recipe());
+        schedule.fit_to(30.0);
+        assert!(schedule.update_recipe());
+        assert_eq!(schedule.recipe, Recipe::Short);
+        assert_eq!([schedule.prompts_per_step, schedule.warmup_steps], [16, 4]);
     }
 
     #[test]
@@ -244,6 +320,7 @@ mod tests {
                 question_tokens: 14,
                 answer_tokens,
                 task_examples: Some(6_400),
+                is_small_model: true,
             };
             stats.schedule().steps
         };

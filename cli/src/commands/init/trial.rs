@@ -56,7 +56,7 @@ pub(super) fn seconds_per_step(file: &Path, config: &RunConfig) -> Result<f64, F
         .unwrap_or_default();
     if timed.is_empty() {
         return Err(format!(
-            "--minutes: the trial run failed, so {} has the default length. {}",
+            "--minutes: the trial run failed, so the length in {} isn't fitted to the budget. {}",
             file.display(),
             String::from_utf8_lossy(&output.stderr).trim()
         )

@@ -6,13 +6,14 @@ use tina_task::TaskName;
 use toml::Value;
 
 use super::Draft;
+use crate::commands::init::recipe::Recipe;
 
 /// The number of evaluations without improvement after which early stopping ends a run. A smaller
 /// value would stop the run before learning rate decay pays off.
 const PATIENCE: usize = 5;
 /// The number of prompts per RL step for datasets with short answers.
 const SHORT_ANSWER_PROMPTS: usize = 16;
-/// A small model learns as much in a short SFT run with this rank as with the default, in less time.
+/// A small model learns as much with this rank as with the default, in less time.
 const SMALL_MODEL_RANK: usize = 8;
 /// This many tokens hold a whole step of a small model, so its tool list is computed only once.
 const TOOL_LIST_MICRO_BATCH: usize = 4_096;
@@ -132,9 +133,14 @@ impl Draft {
         if self.all_turns {
             more += "# Every assistant message of a conversation is trained on, not only the last.\nall_turns = true\n";
         }
-        more += "# Uncomment this for faster steps on a CPU, with an approximate gradient (docs/performance.md).\n\
-                 # gradient_filter = 0.002\n";
-        let learner = self.sft_learner(schedule.is_short);
+        more += if schedule.recipe == Recipe::Filtered {
+            "# On a CPU, the backward pass skips tokens with tiny gradients (docs/performance.md). 0 gives the exact gradient.\n\
+             gradient_filter = 0.002\n"
+        } else {
+            "# Uncomment this for faster steps on a CPU, with an approximate gradient (docs/performance.md).\n\
+             # gradient_filter = 0.002\n"
+        };
+        let learner = self.sft_learner(schedule.recipe);
         format!(
             "[algorithm]\nprompts_per_step = {prompts}\n\n{learner}\
              [sft]\n# Steps of supervised fine-tuning on the reference answers. Any further run.steps use RL (GRPO).\n\
@@ -143,17 +149,16 @@ impl Draft {
         )
     }
 
-    /// Renders the adapter and the optimizer of an SFT run. `docs/results.md` has the comparison
-    /// from which they were chosen.
-    fn sft_learner(&self, is_short: bool) -> String {
+    /// Renders the adapter and the optimizer of an SFT run.
+    fn sft_learner(&self, recipe: Recipe) -> String {
         let (mut sections, mut learner) = (String::new(), String::new());
-        if is_short && self.is_small_model {
+        if recipe != Recipe::Defaults && self.is_small_model {
             sections += &format!(
-                "[lora]\n# A low rank makes steps faster, and is enough for a short run.\nrank = {SMALL_MODEL_RANK}\n\n"
+                "[lora]\n# A low rank makes steps faster, and is enough for a run like this one.\nrank = {SMALL_MODEL_RANK}\n\n"
             );
         }
-        if is_short {
-            learner += "# With a short memory, AdamW keeps up with the quickly changing gradients of a short run.\n\
+        if recipe != Recipe::Defaults {
+            learner += "# With a short memory, AdamW keeps up with quickly changing gradients.\n\
                         beta1 = 0.7\nbeta2 = 0.95\n";
         }
         if self.is_small_model && self.has_one_tool_list {
