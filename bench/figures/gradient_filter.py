@@ -18,6 +18,7 @@ SHORT_RUN: dict[str, object] = {
     "learner.beta1": 0.7,
     "learner.beta2": 0.95,
 }
+KEY_DEFAULTS: dict[str, object] = {"sft.ramp_steps": 0, "lora.rank": 32, "learner.beta1": 0.9, "learner.beta2": 0.999}
 
 
 def mean_seconds(reports: list[dict[str, Any]], key: str) -> str:
@@ -42,5 +43,5 @@ def compare(experiment: Experiment, name: str, recipe: dict[str, object], seeds:
 
 def measure(experiment: Experiment) -> str:
     experiment.timed("init", str(experiment.data / DATASET), "--out", "clinc.toml", "--overwrite")
-    rows = compare(experiment, "short", SHORT_RUN, [1, 2, 3]) + compare(experiment, "default", {}, [1])
+    rows = compare(experiment, "short", SHORT_RUN, [1, 2, 3]) + compare(experiment, "default", KEY_DEFAULTS, [1])
     return table(["Run", "Filter", "Forward (s)", "Backward (s)", "Step (s)", "Accuracy by seed (%)"], rows)

@@ -22,7 +22,10 @@ import gsm8k
 import large_input
 import letters
 import models
+import quickstart
+import sft_runs
 import throughput
+import trl_race
 from runs import ROOT, Experiment
 
 
@@ -39,7 +42,11 @@ TABLES = {
     "coordinator": Table("docs/performance.md", throughput.measure_coordinator),
     "throughput": Table("docs/performance.md", throughput.measure),
     "models": Table("docs/models.md", models.measure),
+    "quickstart": Table("docs/results.md", quickstart.measure),
+    "trl_race": Table("docs/performance.md", trl_race.measure, (gradient_filter.DATASET,)),
+    "memory": Table("docs/performance.md", gsm8k.measure_memory, ("gsm8k_train.jsonl",)),
     "gradient_filter": Table("docs/performance.md", gradient_filter.measure, (gradient_filter.DATASET,)),
+    "sft": Table("docs/results.md", sft_runs.measure, sft_runs.DATASETS),
     "letters": Table("docs/paper.md", letters.measure),
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
@@ -71,6 +78,8 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
     if "throughput" in names and not shutil.which(options.llama):
         found.append(f"{options.llama} is missing; --llama names it")
+    if "trl_race" in names and not options.python.is_file():
+        found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
     for name in filter(TABLES.__contains__, names):
         if start_mark(name) not in (ROOT / TABLES[name].page).read_text("utf-8"):
             found.append(f"{TABLES[name].page} has no place marked {start_mark(name)}")
@@ -86,17 +95,21 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=ROOT / "runs/figures", help="folder for the runs")
     parser.add_argument("--data", type=Path, default=Path("data"), help="folder with the datasets of bench/README.md")
     parser.add_argument("--llama", default="llama-batched-bench", help="llama.cpp's benchmark")
+    parser.add_argument("--python", type=Path, default=Path("venv/bin/python"), help="a Python that has TRL")
     options = parser.parse_args()
     names = options.tables or list(TABLES)
     if found := problems(names, options):
         parser.error("\n".join(found))
     llama = Path(shutil.which(options.llama) or options.llama).absolute()
+    # Resolving the link would leave the virtual environment.
+    python = options.python.absolute()
     failed = []
     for name in names:
         folder = (options.out / name).resolve()
         folder.mkdir(parents=True, exist_ok=True)
+        experiment = Experiment(options.tina.resolve(), folder, options.data.resolve(), llama, python)
         try:
-            text = TABLES[name].measure(Experiment(options.tina.resolve(), folder, options.data.resolve(), llama))
+            text = TABLES[name].measure(experiment)
         except subprocess.CalledProcessError as error:
             print(f"{name}: {error}", file=sys.stderr)
             failed.append(name)

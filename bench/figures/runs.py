@@ -44,6 +44,8 @@ class Experiment:
     data: Path
     # llama.cpp's llama-batched-bench.
     llama: Path
+    # A Python with the packages of bench/peers/requirements.txt.
+    python: Path
 
     def timed(self, *arguments: str, environment: dict[str, str] | None = None) -> Usage:
         began = time.monotonic()

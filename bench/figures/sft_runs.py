@@ -1,0 +1,87 @@
+"""Trains with `tina init` and `tina up` alone on public datasets, for docs/results.md."""
+
+import json
+import statistics
+from dataclasses import dataclass
+from pathlib import Path
+
+from runs import Experiment, percent, set_options, table
+
+
+@dataclass
+class Task:
+    name: str
+    description: str
+    train: str
+    seeds: list[int]
+    # Without a test file, every fifth row of the training file is set aside.
+    test: str | None = None
+    tools: str | None = None
+
+
+TASKS = [
+    Task("spam", "spam detection (SMS Spam Collection)", "sms_spam.tsv", [2]),
+    Task("clinc", "150 intents (CLINC150)", "intents150.csv", [2, 3, 4], "intents150_test.csv"),
+    Task("snips", "tool calls (SNIPS)", "assistant_train.jsonl", [2], "assistant_test.jsonl", "assistant_tools.json"),
+]
+DATASETS = tuple(file for task in TASKS for file in (task.train, task.test, task.tools) if file)
+
+
+def lines(path: Path) -> list[bytes]:
+    return [line + b"\n" for line in path.read_bytes().splitlines()]
+
+
+def split(experiment: Experiment, task: Task) -> tuple[Path, list[Path]]:
+    """Returns the training file, and a test file for each seed. No test example is used twice."""
+    train = experiment.data / task.train
+    if task.test:
+        test = lines(experiment.data / task.test)
+    else:
+        rows = list(dict.fromkeys(lines(train)))
+        test = rows[::5]
+        del rows[::5]
+        train = experiment.folder / task.train
+        train.write_bytes(b"".join(rows))
+    header = test.pop(0) if train.suffix == ".csv" else b""
+    parts = [experiment.folder / f"{task.name}-test-{seed}{train.suffix}" for seed in task.seeds]
+    for number, part in enumerate(parts):
+        part.write_bytes(header + b"".join(test[number :: len(parts)]))
+    return train, parts
+
+
+def train_minutes(experiment: Experiment, task: Task, train: Path, seed: int) -> float:
+    """Returns the wall time of both commands. An interrupted run starts again, so that all of it is timed."""
+    name = f"{task.name}-{seed}"
+    record = experiment.folder / f"{name}.minutes"
+    if not record.exists():
+        tools = ["--tools", str(experiment.data / task.tools)] if task.tools else []
+        init = experiment.timed("init", str(train), *tools, "--out", f"{name}.toml", "--overwrite")
+        up = experiment.timed("up", f"{name}.toml", "--overwrite", *set_options({"run.name": name, "run.seed": seed}))
+        record.write_text(json.dumps((init.seconds + up.seconds) / 60))
+    return float(record.read_text())
+
+
+def row(experiment: Experiment, task: Task) -> list[str]:
+    train, tests = split(experiment, task)
+    minutes, reports, suites = [], [], []
+    for seed, test in zip(task.seeds, tests, strict=True):
+        name = f"{task.name}-{seed}"
+        minutes.append(train_minutes(experiment, task, train, seed))
+        reports.append(experiment.report(name))
+        options = ["--suite", str(test), "--prompt", "config", "--temperature", "0"]
+        suites.append(experiment.evaluate(name, ["latest"], options)["adapters"][0]["suites"][0])
+    accuracies = [suite["pass_at_1"]["value"] for suite in suites]
+    return [
+        task.description,
+        f"{statistics.fmean(report['done'] for report in reports):.0f}",
+        f"{statistics.fmean(minutes):.1f}",
+        percent(statistics.fmean(report["evals"][0]["accuracy"] for report in reports)),
+        f"**{percent(statistics.fmean(accuracies))}**",
+        ", ".join(map(percent, accuracies)),
+        f"{sum(suite['problems'] for suite in suites):,}",
+    ]
+
+
+def measure(experiment: Experiment) -> str:
+    head = ["Task", "Steps", "Minutes", "Before (%)", "After (%)", "By seed (%)", "Test examples"]
+    return table(head, [row(experiment, task) for task in TASKS])

@@ -1,0 +1,61 @@
+"""Races Tina against TRL with bench/race/race.py, for docs/performance.md."""
+
+import re
+import subprocess
+import sys
+from dataclasses import dataclass
+
+from gradient_filter import DATASET, SHORT_RUN
+from runs import ROOT, Experiment, set_options, table
+
+SEED = 1
+# At its own learning rate, the quickstart is solved within three steps, and Tina then skips most groups.
+ADDITION: dict[str, object] = {"run.steps": 20, "algorithm.prompts_per_step": 4, "learner.lr": 5e-5}
+INTENTS = SHORT_RUN | {
+    "run.steps": 30,
+    "sft.steps": 30,
+    "sft.gradient_filter": 0,
+    "eval.problems": 100,
+    "eval.patience": 0,
+}
+
+
+@dataclass
+class Result:
+    minutes: float
+    accuracy: float
+
+    def __str__(self) -> str:
+        return f"{self.minutes:.2f} min, {100 * self.accuracy:.0f} %"
+
+
+def race(experiment: Experiment, name: str, config: str, settings: dict[str, object]) -> list[Result]:
+    """Returns the results of Tina and of TRL with the same recipe."""
+    record = experiment.folder / f"{name}.txt"
+    if not record.exists():
+        command = [sys.executable, str(ROOT / "bench/race/race.py"), config, *set_options(settings)]
+        command += ["--tina", str(experiment.tina), "--python", str(experiment.python), "--out", str(experiment.folder)]
+        command += ["--preload", "libtcmalloc_minimal.so.4", "--seeds", str(SEED)]
+        command += ["--every", str(settings["run.steps"])]
+        record.write_bytes(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+    ends = re.findall(r"([\d.]+) min (\d+)%$", record.read_text(), re.MULTILINE)
+    return [Result(float(minutes), int(accuracy) / 100) for minutes, accuracy in ends]
+
+
+def row(description: str, tina: Result, trl: Result) -> list[str]:
+    return [description, str(tina), str(trl), f"**{trl.minutes / tina.minutes:.1f}**"]
+
+
+def measure(experiment: Experiment) -> str:
+    addition = race(experiment, "addition", str(ROOT / "deploy/quickstart.toml"), ADDITION)
+    config = str(experiment.folder / "clinc.toml")
+    experiment.timed("init", str(experiment.data / DATASET), "--out", config, "--overwrite")
+    tina, trl = race(experiment, "intents", config, INTENTS)
+    report = experiment.train(config, "filtered", INTENTS | {"run.seed": SEED, "sft.gradient_filter": 0.002})
+    filtered = Result(sum(step["seconds_total"] for step in report["steps"]) / 60, report["evals"][-1]["accuracy"])
+    rows = [
+        row("GRPO on addition, 20 steps of 4 x 8", *addition),
+        row("SFT on CLINC150, 30 steps of 16", tina, trl),
+        row("the same, with gradient filtering in Tina", filtered, trl),
+    ]
+    return table(["Task", "Tina", "TRL", "Speedup"], rows)
