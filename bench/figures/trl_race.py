@@ -9,7 +9,7 @@ from gradient_filter import DATASET, SHORT_RUN
 from runs import ROOT, Experiment, set_options, table
 
 SEED = 1
-# At its own learning rate, the quickstart is solved within three steps, and Tina then skips most groups.
+# At its own learning rate, the quickstart is solved within a few steps, and Tina then skips most groups.
 ADDITION: dict[str, object] = {"run.steps": 20, "algorithm.prompts_per_step": 4, "learner.lr": 5e-5}
 INTENTS = SHORT_RUN | {
     "run.steps": 30,

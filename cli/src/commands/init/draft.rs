@@ -286,7 +286,7 @@ impl Draft {
         }
     }
 
-    /// Chooses the SFT recipe for the run's current length, and returns whether that is another one.
+    /// Chooses the SFT recipe for the run's current length, and returns whether it changed.
     pub(super) fn update_recipe(&mut self) -> bool {
         self.sft.as_mut().is_some_and(Schedule::update_recipe)
     }

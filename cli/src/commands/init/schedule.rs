@@ -77,7 +77,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Chooses the recipe for the run's current length, and returns whether that is another one.
+    /// Chooses the recipe for the run's current length, and returns whether it changed.
     pub(super) fn update_recipe(&mut self) -> bool {
         let examples = self.steps.saturating_mul(self.prompts_per_step);
         let recipe = Recipe::for_length(examples, self.long_recipe);
@@ -88,6 +88,7 @@ impl Schedule {
             self.prompts_per_step = self.prompts_per_step.min(SHORT_RUN_BATCH);
             self.steps = examples / self.prompts_per_step;
         }
+        // The defaults have no warm-up of their own, so the run keeps the one that it has.
         if recipe != Recipe::Defaults {
             self.warmup_steps = recipe.warmup_steps(self.steps);
         }
@@ -120,8 +121,8 @@ impl DatasetStats<'_> {
         }
     }
 
-    /// Returns the recipe for a long run. Gradient filtering is limited to the cases in which its
-    /// accuracy has been measured.
+    /// Returns the recipe for a long run. Gradient filtering is limited to tasks like those on which
+    /// its accuracy was measured, and to models near the size of SmolLM2-135M.
     fn long_recipe(&self) -> Recipe {
         let has_labels_or_calls = matches!(self.answers, AnswerKind::Labels(_) | AnswerKind::Calls);
         if self.is_small_model && has_labels_or_calls && self.task_examples.is_none() {

@@ -13,7 +13,7 @@ use crate::commands::init::recipe::Recipe;
 const PATIENCE: usize = 5;
 /// The number of prompts per RL step for datasets with short answers.
 const SHORT_ANSWER_PROMPTS: usize = 16;
-/// A small model learns as much with this rank as with the default, in less time.
+/// In the runs of `docs/results.md`, this rank was faster than the default and about as accurate.
 const SMALL_MODEL_RANK: usize = 8;
 /// This many tokens hold a whole step of a small model, so its tool list is computed only once.
 const TOOL_LIST_MICRO_BATCH: usize = 4_096;
