@@ -8,7 +8,7 @@ mod x86;
 use super::{
     activations::{PAIRS, RowBlock},
     int8,
-    kernel::{Kernel, begin, end},
+    kernel::{Kernel, begin, end, prefetch_output_row},
     quantised::{Width, block_lines},
     tile::Tile,
 };
@@ -266,6 +266,9 @@ pub(super) unsafe fn multiply<
                         .wrapping_add((b * tile.fetch_lines + line) * LANES),
                 );
             }
+            if b < H && tile.last {
+                prefetch_output_row::<V, P>(tile, b);
+            }
             let x = tile.x.add(b * tile.x_stride).cast::<RowBlock>();
             let dots = D::dots::<H, P>(x, blocks);
             for p in 0..P {
@@ -361,7 +364,7 @@ class!(
     avx512,
     Avx512,
     false,
-    [1 x 1, 2 x 1, 3 x 1, 4 x 1, 5 x 1, 6 x 1, 7 x 1, 8 x 1],
+    [8 x 3, 1 x 1, 2 x 1, 3 x 1, 4 x 1, 5 x 1, 6 x 1, 7 x 1, 8 x 1],
     "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c"
 );
 #[cfg(target_arch = "x86_64")]

@@ -32,6 +32,23 @@ fn fetch<V: Lanes>(tile: &Tile<'_>, k: usize) {
     }
 }
 
+/// Prefetches one row of the tile's output and of its addend. They are rarely in the cache, and the
+/// stores of the epilogue would otherwise hold up the next tile.
+#[inline(always)]
+pub(super) fn prefetch_output_row<V: Lanes, const P: usize>(tile: &Tile<'_>, row: usize) {
+    let offset = row * tile.out_stride;
+    // A row may start in the middle of a cache line, and then reaches into one more.
+    for line in 0..=P {
+        V::prefetch(tile.out.wrapping_add(offset + line * LANES));
+    }
+    if let Addend::Rows(rows) = tile.finish.epilogue.add {
+        let start = tile.row * tile.out_stride + tile.column + offset;
+        for line in 0..=P {
+            V::prefetch(rows.as_ptr().wrapping_add(start + line * LANES));
+        }
+    }
+}
+
 /// Computes `Σ x[k] w[k]` for a tile, and applies the epilogue.
 ///
 /// # Safety

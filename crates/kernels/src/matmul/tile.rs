@@ -9,7 +9,7 @@ use std::{mem::MaybeUninit, ops::Range};
 use super::{
     Epilogue,
     activations::RowBlock,
-    kernel,
+    int8, kernel,
     quantised::{Width, block_lines},
 };
 use crate::{SimdLevel, blocks::BLOCK, math::LANES, thread_pool};
@@ -22,6 +22,9 @@ const BLOCK_ROWS: usize = 96;
 const BLOCK_BYTES: usize = 4096;
 /// The maximum width, in panels of 16 columns, of a register tile that has more than four rows.
 const TILE_PANELS: usize = 3;
+/// Integer matmuls with AVX-512 but without VNNI use wide tiles from this many rows on. Fewer rows
+/// wait for the weights to arrive from memory, which is quicker one panel at a time.
+const MIN_WIDE_ROWS: usize = 24;
 /// The maximum number of cache lines that a tile prefetches for each step along K.
 pub(super) const MAX_LINES: usize = 3;
 /// The minimum number of multiplications per thread pool task, which is a few microseconds of work.
@@ -131,18 +134,32 @@ pub(super) struct Tile<'a> {
 /// the multiply-add latency. With more than 49 rows the result is always the maximum height, which
 /// divides [`BLOCK_ROWS`].
 pub(super) fn height(level: SimdLevel, kind: Kind, rows: usize) -> usize {
-    rows.div_ceil(rows.div_ceil(kernel::rows(level, kind)))
+    let full = kernel::rows(level, kind);
+    // The wide kernel exists only at the full height, and gains more than a short last tile loses.
+    if is_avx512_without_vnni(level, kind) && rows >= MIN_WIDE_ROWS {
+        return full;
+    }
+    rows.div_ceil(rows.div_ceil(full))
 }
 
-/// Returns the width, in panels of 16 columns, of the next register tile. The tile has `rows` rows,
-/// and `left` panels remain to be computed.
-fn width(level: SimdLevel, kind: Kind, rows: usize, left: usize) -> usize {
+/// Whether this is an integer matmul with AVX-512, on a processor without VNNI.
+fn is_avx512_without_vnni(level: SimdLevel, kind: Kind) -> bool {
+    matches!(kind, Kind::Blocks(_)) && level >= SimdLevel::Avx512 && !int8::is_supported(level)
+}
+
+/// Returns the width, in panels of 16 columns, of the next register tile if `left` panels remain to
+/// be computed.
+fn width(job: &Job<'_>, left: usize) -> usize {
+    let (level, kind) = (job.level, job.kind);
+    if job.rows < MIN_WIDE_ROWS && is_avx512_without_vnni(level, kind) {
+        return 1;
+    }
     // Split four remaining panels as 2 + 2 instead of 3 + 1, because a tile that is one panel wide
     // does little arithmetic per load.
     let left = if left == 4 { 2 } else { left };
     [6, TILE_PANELS, 2]
         .into_iter()
-        .find(|width| *width <= left && kernel::select(level, kind, rows, *width).is_some())
+        .find(|width| *width <= left && kernel::select(level, kind, job.height, *width).is_some())
         .unwrap_or(1)
 }
 
@@ -155,7 +172,7 @@ pub(super) unsafe fn run(job: &Job<'_>) {
     // tasks, so that all threads finish at about the same time. The result doesn't depend on which
     // thread runs a task.
     let panels = job.columns.div_ceil(LANES);
-    let unit = width(job.level, job.kind, job.height, panels);
+    let unit = width(job, panels);
     let threads = thread_pool::threads();
     let tasks = job.rows.max(8) * job.inner * job.columns / TASK;
     let tasks = match tasks {
@@ -194,7 +211,7 @@ unsafe fn rectangle(job: &Job<'_>, rows: Range<usize>, panels: Range<usize>) {
     let room = room.as_mut_ptr();
     let mut panel = panels.start;
     while panel < panels.end {
-        let width = width(job.level, job.kind, job.height, panels.end - panel);
+        let width = width(job, panels.end - panel);
         let block_k = BLOCK_BYTES / job.kind.size();
         for k0 in (0..job.inner).step_by(block_k) {
             let run = KSlice {
@@ -302,13 +319,17 @@ unsafe fn panel_by_panel(job: &Job<'_>, tile: &Tile<'_>, height: usize, width: u
     let Some(kernel) = kernel::select(job.level, job.kind, height, 1) else {
         unreachable!("no kernel for a tile of {height} rows");
     };
+    // The panels share the tile's prefetching, without which the next weights would arrive late.
+    let fetch_lines = tile.fetch_lines.div_ceil(width);
+    let fetched_floats = fetch_lines * tile.k.div_ceil(BLOCK) * LANES;
     for panel in 0..width {
         let offset = panel * LANES;
         // SAFETY: each panel lies inside the tile.
         unsafe {
             kernel(&Tile {
                 w: tile.w.add(panel * tile.w_stride),
-                fetch_lines: 0,
+                fetch: tile.fetch.wrapping_add(panel * fetched_floats),
+                fetch_lines,
                 out: tile.out.add(offset),
                 partial: tile.partial.add(offset),
                 column: tile.column + offset,

@@ -58,7 +58,7 @@ impl Integers for Avx512 {
         if VNNI {
             return unsafe { fused_dot(x, w, sum) };
         }
-        unsafe { _mm512_add_epi32(sum, _mm512_madd_epi16(x, w)) }
+        unsafe { wide_dot(x, w, sum) }
     }
     #[inline(always)]
     fn floats(sum: __m512i) -> Self {
@@ -77,6 +77,26 @@ fn fused_dot(x: __m512i, w: __m512i, mut sum: __m512i) -> __m512i {
             x = in(zmm_reg) x,
             w = in(zmm_reg) w,
             sum = inout(zmm_reg) sum,
+            options(pure, nomem, nostack, preserves_flags)
+        );
+    }
+    sum
+}
+
+/// Does the same as [`dot`] with AVX-512.
+#[inline]
+#[target_feature(enable = "avx512f,avx512bw")]
+fn wide_dot(x: __m512i, w: __m512i, mut sum: __m512i) -> __m512i {
+    // LLVM picks an invalid register if this output is discarded with `_`, so it has a type.
+    let _product: __m512i;
+    unsafe {
+        asm!(
+            "vpmaddwd {product}, {x}, {w}",
+            "vpaddd {sum}, {sum}, {product}",
+            x = in(zmm_reg) x,
+            w = in(zmm_reg) w,
+            sum = inout(zmm_reg) sum,
+            product = lateout(zmm_reg) _product,
             options(pure, nomem, nostack, preserves_flags)
         );
     }
