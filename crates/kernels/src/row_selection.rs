@@ -66,19 +66,32 @@ impl RowSelection {
     /// Copies the selected rows of a matrix to `out`.
     pub fn gather(&self, matrix: &[f32], out: &mut Vec<f32>) {
         let width = self.width(matrix);
+        let len = self.rows.len() * width;
         out.clear();
-        out.reserve_exact(self.rows.len() * width);
-        for row in &self.rows {
-            out.extend_from_slice(&matrix[row * width..][..width]);
-        }
+        out.reserve_exact(len);
+        let unwritten = &mut out.spare_capacity_mut()[..len];
+        thread_pool::for_each_chunk(unwritten, TASK_ROWS * width, |task, chunk| {
+            let rows = &self.rows[task * TASK_ROWS..];
+            for (to, row) in chunk.chunks_exact_mut(width).zip(rows) {
+                to.write_copy_of_slice(&matrix[row * width..][..width]);
+            }
+        });
+        // SAFETY: the tasks have written `width` floats for every selected row.
+        unsafe { out.set_len(len) };
     }
 
     /// Adds each row of `selected` to the row of `matrix` that it stands for.
     pub fn scatter_add(&self, selected: &[f32], matrix: &mut [f32]) {
         let width = self.width(matrix);
-        for (row, values) in self.rows.iter().zip(selected.chunks_exact(width)) {
-            math::add(values, &mut matrix[row * width..][..width]);
-        }
+        thread_pool::for_each_chunk(matrix, TASK_ROWS * width, |task, chunk| {
+            let first = task * TASK_ROWS;
+            let start = self.rows.partition_point(|row| *row < first);
+            let end = self.rows.partition_point(|row| *row < first + TASK_ROWS);
+            for place in start..end {
+                let to = &mut chunk[(self.rows[place] - first) * width..][..width];
+                math::add(&selected[place * width..][..width], to);
+            }
+        });
     }
 
     fn width<T>(&self, matrix: &[T]) -> usize {
@@ -120,5 +133,21 @@ mod tests {
         let mut sums = [1.0; 5];
         selection.scatter_add(&[2.0, 3.0], &mut sums);
         assert_eq!(sums, [1.0, 3.0, 1.0, 4.0, 1.0]);
+    }
+
+    #[test]
+    fn gathering_and_scattering_restores_a_matrix_of_several_tasks() {
+        let rows = 5 * TASK_ROWS + 3;
+        // Every third row is zero, and so are all rows of the second task.
+        let is_zero = |row: usize| row.is_multiple_of(3) || row / TASK_ROWS == 1;
+        let entry = |at: usize| if is_zero(at / 2) { 0.0 } else { at as f32 };
+        let matrix: Vec<f32> = (0..2 * rows).map(entry).collect();
+        let selection = RowSelection::from_matrix(&matrix, 2, 0.0);
+        let mut gathered = vec![f32::NAN; 7];
+        selection.gather(&matrix, &mut gathered);
+        assert!(gathered.iter().eq(matrix.iter().filter(|x| **x != 0.0)));
+        let mut restored = vec![0.0; matrix.len()];
+        selection.scatter_add(&gathered, &mut restored);
+        assert_eq!(restored, matrix);
     }
 }

@@ -124,38 +124,6 @@ impl LayerBackward<'_> {
         Ok(())
     }
 
-    /// Backpropagates through the MLP and its norm into `back.post_attn_residual`.
-    fn mlp(&mut self, d: &[f32], w: &mut Workspace) -> Result<()> {
-        use LoraModule::{Down, Gate, Up};
-        let (norms, a) = (&self.layer.norms, self.activations);
-        let (back, scratch) = (&mut w.back, &mut w.scratch);
-        resize_buffer(&mut w.inner, a.gate.len());
-        let activation = self.model.activation;
-        rows::gate_mul(activation, &a.gate, &a.up, &mut w.inner, None);
-        let mut d_result = d;
-        if let Some(norm) = &norms.results[1] {
-            norm.run_backward(&a.results[1], d, &mut back.temp);
-            d_result = &back.temp;
-        }
-        let d_inner = &mut back.inner;
-        self.linear(Down, &w.inner, d_result, Addend::Nothing, d_inner, scratch)?;
-        resize_buffer(&mut back.gate, a.gate.len());
-        resize_buffer(&mut back.up, a.up.len());
-        let (d_gate, d_up, d_normed) = (&mut back.gate, &mut back.up, &mut back.normed);
-        rows::gate_mul_backward(activation, &a.gate, &a.up, d_inner, d_gate, d_up);
-        norms
-            .post_attention
-            .run(&a.post_attn_residual, &mut w.normed);
-        self.linear(Gate, &w.normed, d_gate, Addend::Nothing, d_normed, scratch)?;
-        self.linear(Up, &w.normed, d_up, Addend::Out, d_normed, scratch)?;
-        let d_middle = &mut back.post_attn_residual;
-        norms
-            .post_attention
-            .run_backward(&a.post_attn_residual, d_normed, d_middle);
-        elementwise::add(d_middle, d);
-        Ok(())
-    }
-
     /// Backpropagates `back.post_attn_residual` through `o_proj` into `back.attn_output`.
     fn output(&mut self, w: &mut Workspace) -> Result<()> {
         let (a, back) = (self.activations, &mut w.back);

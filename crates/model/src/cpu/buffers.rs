@@ -4,7 +4,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use half::bf16;
 
-use super::{linear_backward::SelectedRows, sampled_rows::ReusedRows};
+use super::{
+    linear_backward::SelectedRows, mlp_backward::SelectedMlpRows, sampled_rows::ReusedRows,
+};
 use crate::kernels::matmul::FrozenMatrix;
 
 /// The activations that a layer's forward pass saves for its backward pass, in row-major f32.
@@ -125,6 +127,7 @@ pub(crate) struct Scratch {
     /// A weight transposed for the backward matmul, if the model doesn't keep a transposed copy.
     pub(crate) weight: Option<FrozenMatrix>,
     pub(super) selected: SelectedRows,
+    pub(super) selected_mlp: SelectedMlpRows,
 }
 
 /// What the forward pass has saved of one layer for the backward pass.

@@ -3,7 +3,7 @@
 
 use std::mem;
 
-use super::{LayerLora, Scratch, backward::LayerBackward, resize_buffer};
+use super::{Scratch, backward::LayerBackward, resize_buffer};
 use crate::{
     dropout::DropMask,
     kernels::{
@@ -45,40 +45,23 @@ impl LayerBackward<'_> {
         d_x: &mut Vec<f32>,
         scratch: &mut Scratch,
     ) -> Result<()> {
-        let lora_hidden = &self.activations.lora_hidden[module as usize];
         if self.gradient_filter == 0.0 {
-            let mask = self.lora.mask(module);
-            let rows = LinearRows {
-                x,
-                d,
-                lora_hidden,
-                mask,
-            };
-            return self.linear_rows(module, rows, add, d_x, scratch);
+            return self.unfiltered_linear(module, x, d, add, d_x, scratch);
         }
 
+        let lora_hidden = &self.activations.lora_hidden[module as usize];
         let width = self.layer.linears[module as usize].forward.columns();
         let selection = RowSelection::from_matrix(d, width, self.gradient_filter);
         let mut kept = mem::take(&mut scratch.selected);
         selection.gather(x, &mut kept.x);
         selection.gather(d, &mut kept.d);
         selection.gather(lora_hidden, &mut kept.lora_hidden);
-        // Each token must get the dropout mask that it had in the forward pass.
-        let mut keys = self
-            .lora
-            .dropout
-            .map_or_else(Vec::new, |(_, keys)| keys.to_vec());
-        selection.retain(&mut keys);
-        let dropout = self.lora.dropout.map(|(dropout, _)| (dropout, &keys[..]));
+        let keys = self.lora.selected_keys(&selection);
         let rows = LinearRows {
             x: &kept.x,
             d: &kept.d,
             lora_hidden: &kept.lora_hidden,
-            mask: LayerLora {
-                dropout,
-                ..self.lora
-            }
-            .mask(module),
+            mask: self.lora.with_keys(&keys).mask(module),
         };
         self.linear_rows(module, rows, Addend::Nothing, &mut kept.d_x, scratch)?;
 
@@ -91,6 +74,25 @@ impl LayerBackward<'_> {
         selection.scatter_add(&kept.d_x, d_x);
         scratch.selected = kept;
         Ok(())
+    }
+
+    /// Does the same as [`Self::linear`] for every token.
+    pub(super) fn unfiltered_linear(
+        &mut self,
+        module: LoraModule,
+        x: &[f32],
+        d: &[f32],
+        add: Addend<'_>,
+        d_x: &mut Vec<f32>,
+        scratch: &mut Scratch,
+    ) -> Result<()> {
+        let rows = LinearRows {
+            x,
+            d,
+            lora_hidden: &self.activations.lora_hidden[module as usize],
+            mask: self.lora.mask(module),
+        };
+        self.linear_rows(module, rows, add, d_x, scratch)
     }
 
     /// Let s be the LoRA scale, `u = s dY B` and `t = s dropout(x) Aᵀ`. The gradients are then `dB

@@ -2,7 +2,8 @@
 //! autograd.
 //!
 //! - `layer`: the forward pass of one layer, for both sampling and training
-//! - `backward`: the backward pass of one layer, from its saved activations
+//! - `backward`: the backward pass of one layer, from its saved activations; `mlp_backward` and
+//!   `linear_backward`: its parts that gradient filtering shortens
 //! - `sampling`: prefill and decode passes
 //! - `sampled_rows`: reuse of sampling's activations in training
 //! - `training`: training passes with activation checkpointing; `vocabulary`: log-probs and their
@@ -19,6 +20,7 @@ pub(crate) mod backward;
 mod buffers;
 pub(crate) mod layer;
 mod linear_backward;
+mod mlp_backward;
 mod sampled_rows;
 mod sampling;
 mod training;
@@ -36,6 +38,7 @@ use crate::{
         bf16::to_bf16,
         matmul::{Epilogue, FrozenMatrix, MatmulInput, WeightFormat, matmul, matmul_scaled},
         memory::resize_buffer,
+        row_selection::RowSelection,
         rows,
     },
     mixers::{CpuMixer, attention::Attention, recurrent::CpuConvolution},
@@ -190,6 +193,22 @@ impl<'a> LayerLora<'a> {
 
     fn pair(&self, module: LoraModule) -> Option<&'a LoraPair> {
         self.pairs[module as usize].as_ref()
+    }
+
+    /// Returns the dropout hashes of the selected rows, which must get the masks that they had in
+    /// the forward pass.
+    fn selected_keys(&self, selection: &RowSelection) -> Vec<u64> {
+        let mut keys = self.dropout.map_or(&[][..], |(_, keys)| keys).to_vec();
+        selection.retain(&mut keys);
+        keys
+    }
+
+    /// Returns the same weights for the rows that have these dropout hashes.
+    fn with_keys(&self, keys: &'a [u64]) -> Self {
+        Self {
+            dropout: self.dropout.map(|(dropout, _)| (dropout, keys)),
+            ..*self
+        }
     }
 
     fn mask(&self, module: LoraModule) -> Option<DropMask<'a>> {
