@@ -100,7 +100,10 @@ impl Schedule {
     pub(super) fn fit_to(&mut self, budget: f64) {
         let evaluation = EVALUATION_COST * self.held_out as f64 / self.prompts_per_step as f64;
         let affordable = (EVALUATION_SHARE * budget / evaluation) as usize;
-        let evaluations = clamp(affordable, EVALUATIONS);
+        let mut evaluations = clamp(affordable, EVALUATIONS);
+        if self.recipe == Recipe::Filtered {
+            evaluations = evaluations.min(FILTERED_EVALUATIONS);
+        }
         let steps = ((budget - evaluations as f64 * evaluation) as usize).max(1);
         self.warmup_steps = self.warmup_steps.min(steps / 4);
         self.eval_every = steps.div_ceil(evaluations - 1);
@@ -298,6 +301,14 @@ mod tests {
             ..TOOL_CALLS
         };
         assert_eq!(words.schedule().recipe, Recipe::Defaults);
+    }
+
+    #[test]
+    fn a_larger_budget_buys_steps_and_no_more_evaluations_if_gradients_are_filtered() {
+        let mut schedule = TOOL_CALLS.schedule();
+        schedule.fit_to(1_000.0);
+        // Each of the four evaluations takes as long as 4.375 steps.
+        assert_eq!([schedule.steps, schedule.eval_every], [982, 328]);
     }
 
     #[test]
