@@ -47,6 +47,7 @@ TABLES = {
     "memory": Table("docs/performance.md", gsm8k.measure_memory, ("gsm8k_train.jsonl",)),
     "gradient_filter": Table("docs/performance.md", gradient_filter.measure, (gradient_filter.DATASET,)),
     "sft": Table("docs/results.md", sft_runs.measure, sft_runs.DATASETS),
+    "sft_budget": Table("docs/results.md", sft_runs.measure_budget, ("intents150.csv", "intents150_test.csv")),
     "letters": Table("docs/paper.md", letters.measure),
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),

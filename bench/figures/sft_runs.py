@@ -17,6 +17,8 @@ class Task:
     # Without a test file, every fifth row of the training file is set aside.
     test: str | None = None
     tools: str | None = None
+    # The time budget that `tina init` is given.
+    minutes: int | None = None
 
 
 TASKS = [
@@ -24,6 +26,8 @@ TASKS = [
     Task("clinc", "150 intents (CLINC150)", "intents150.csv", [2, 3, 4], "intents150_test.csv"),
     Task("snips", "tool calls (SNIPS)", "assistant_train.jsonl", [2], "assistant_test.jsonl", "assistant_tools.json"),
 ]
+BUDGET_TASK = Task("clinc", "CLINC150, `--minutes 20`", "intents150.csv", [2], "intents150_test.csv", minutes=20)
+HEAD = ["Task", "Steps", "Minutes", "Before (%)", "After (%)", "By seed (%)", "Test examples"]
 DATASETS = tuple(file for task in TASKS for file in (task.train, task.test, task.tools) if file)
 
 
@@ -55,7 +59,8 @@ def train_minutes(experiment: Experiment, task: Task, train: Path, seed: int) ->
     record = experiment.folder / f"{name}.minutes"
     if not record.exists():
         tools = ["--tools", str(experiment.data / task.tools)] if task.tools else []
-        init = experiment.timed("init", str(train), *tools, "--out", f"{name}.toml", "--overwrite")
+        budget = ["--minutes", str(task.minutes)] if task.minutes else []
+        init = experiment.timed("init", str(train), *tools, *budget, "--out", f"{name}.toml", "--overwrite")
         up = experiment.timed("up", f"{name}.toml", "--overwrite", *set_options({"run.name": name, "run.seed": seed}))
         record.write_text(json.dumps((init.seconds + up.seconds) / 60))
     return float(record.read_text())
@@ -83,5 +88,8 @@ def row(experiment: Experiment, task: Task) -> list[str]:
 
 
 def measure(experiment: Experiment) -> str:
-    head = ["Task", "Steps", "Minutes", "Before (%)", "After (%)", "By seed (%)", "Test examples"]
-    return table(head, [row(experiment, task) for task in TASKS])
+    return table(HEAD, [row(experiment, task) for task in TASKS])
+
+
+def measure_budget(experiment: Experiment) -> str:
+    return table(HEAD, [row(experiment, BUDGET_TASK)])

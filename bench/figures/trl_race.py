@@ -1,5 +1,6 @@
 """Races Tina against TRL with bench/race/race.py, for docs/performance.md."""
 
+import json
 import re
 import subprocess
 import sys
@@ -18,6 +19,9 @@ INTENTS = SHORT_RUN | {
     "eval.problems": 100,
     "eval.patience": 0,
 }
+FILTERED_INTENTS = INTENTS | {"sft.gradient_filter": 0.002}
+# Batches of similar length need less padding. docs/performance.md names the other options that were tried.
+FASTEST_TRL = {"train_sampling_strategy": "group_by_length"}
 
 
 @dataclass
@@ -29,14 +33,16 @@ class Result:
         return f"{self.minutes:.2f} min, {100 * self.accuracy:.0f} %"
 
 
-def race(experiment: Experiment, name: str, config: str, settings: dict[str, object]) -> list[Result]:
-    """Returns the results of Tina and of TRL with the same recipe."""
+def race(
+    experiment: Experiment, name: str, config: str, settings: dict[str, object], trl_options: dict[str, str]
+) -> list[Result]:
+    """Returns the results of Tina and of TRL. Both follow `settings`, and TRL also gets `trl_options`."""
     record = experiment.folder / f"{name}.txt"
     if not record.exists():
         command = [sys.executable, str(ROOT / "bench/race/race.py"), config, *set_options(settings)]
         command += ["--tina", str(experiment.tina), "--python", str(experiment.python), "--out", str(experiment.folder)]
         command += ["--preload", "libtcmalloc_minimal.so.4", "--seeds", str(SEED)]
-        command += ["--every", str(settings["run.steps"])]
+        command += ["--every", str(settings["run.steps"]), "--trl", json.dumps(trl_options)]
         record.write_bytes(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
     ends = re.findall(r"([\d.]+) min (\d+)%$", record.read_text(), re.MULTILINE)
     return [Result(float(minutes), int(accuracy) / 100) for minutes, accuracy in ends]
@@ -47,15 +53,14 @@ def row(description: str, tina: Result, trl: Result) -> list[str]:
 
 
 def measure(experiment: Experiment) -> str:
-    addition = race(experiment, "addition", str(ROOT / "deploy/quickstart.toml"), ADDITION)
+    addition = race(experiment, "addition", str(ROOT / "deploy/quickstart.toml"), ADDITION, {})
     config = str(experiment.folder / "clinc.toml")
     experiment.timed("init", str(experiment.data / DATASET), "--out", config, "--overwrite")
-    tina, trl = race(experiment, "intents", config, INTENTS)
-    report = experiment.train(config, "filtered", INTENTS | {"run.seed": SEED, "sft.gradient_filter": 0.002})
-    filtered = Result(sum(step["seconds_total"] for step in report["steps"]) / 60, report["evals"][-1]["accuracy"])
+    same = race(experiment, "intents", config, INTENTS, {})
+    fastest = race(experiment, "intents-fastest", config, FILTERED_INTENTS, FASTEST_TRL)
     rows = [
         row("GRPO on addition, 20 steps of 4 x 8", *addition),
-        row("SFT on CLINC150, 30 steps of 16", tina, trl),
-        row("the same, with gradient filtering in Tina", filtered, trl),
+        row("SFT on CLINC150, 30 steps of 16", *same),
+        row("the same, with each program's fastest options", *fastest),
     ]
     return table(["Task", "Tina", "TRL", "Speedup"], rows)

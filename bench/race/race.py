@@ -31,6 +31,7 @@ parser.add_argument("--out", type=Path, default=Path("runs/race"), help="folder 
 parser.add_argument("--set", action="append", default=[], help="a key of the config: KEY=VALUE")
 parser.add_argument("--preload", help="tcmalloc, which makes torch faster (LD_PRELOAD)")
 parser.add_argument("--passes", type=int, default=1, help="passes of a step of TRL, for its memory")
+parser.add_argument("--trl", default="{}", help="more arguments of TRL's config, as JSON")
 args = parser.parse_args()
 
 
@@ -66,7 +67,7 @@ def with_trl(run: Path, adapter: Path) -> Curve:
     """The curve of the same run with TRL, up to the goal."""
     script = Path(__file__).with_name("train_trl.py")
     command = [args.python, script, run, adapter, "--tina", args.tina]
-    command += ["--every", str(args.every), "--passes", str(args.passes)]
+    command += ["--every", str(args.every), "--passes", str(args.passes), "--options", args.trl]
     command += ["--goal", str(args.goal)] if args.goal else []
     environment = os.environ | ({"LD_PRELOAD": args.preload} if args.preload else {})
     done = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, env=environment)

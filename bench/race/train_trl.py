@@ -36,6 +36,9 @@ parser.add_argument("--passes", type=int, default=1, help="passes of a step, for
 parser.add_argument(
     "--goal", type=float, default=float("inf"), help="accuracy at which training ends"
 )
+parser.add_argument(
+    "--options", type=json.loads, default={}, help="more arguments of TRL's config, as JSON"
+)
 args = parser.parse_args()
 
 config = tomllib.loads((args.run / "config.toml").read_text())
@@ -64,9 +67,12 @@ def score(prompts: list[str], completions: list[str], gold: list[str], **_: Any)
         for prompt, text, answer in zip(prompts, completions, gold, strict=True)
     ]
     command = [args.tina, "reward", str(args.run / "config.toml")]
+    began = time.perf_counter()
     done = subprocess.run(
         command, input="\n".join(lines), text=True, check=True, stdout=subprocess.PIPE
     )
+    # A script of TRL's own wouldn't start a process for its rewards, so the step's clock skips this.
+    evaluation.began += time.perf_counter() - began
     return [json.loads(line)["reward"] for line in done.stdout.splitlines()]
 
 
@@ -154,6 +160,7 @@ shared = {
     "logging_steps": 1,
     # The problems come in the order of Tina's run.
     "train_sampling_strategy": "sequential",
+    **args.options,
 }
 evaluation.report(model)
 
