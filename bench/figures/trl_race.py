@@ -21,7 +21,7 @@ INTENTS = SHORT_RUN | {
 }
 FILTERED_INTENTS = INTENTS | {"sft.gradient_filter": 0.002}
 # Batches of similar length need less padding. docs/performance.md names the other options that were tried.
-FASTEST_TRL = {"train_sampling_strategy": "group_by_length"}
+GROUP_BY_LENGTH = {"train_sampling_strategy": "group_by_length"}
 
 
 @dataclass
@@ -57,10 +57,10 @@ def measure(experiment: Experiment) -> str:
     config = str(experiment.folder / "clinc.toml")
     experiment.timed("init", str(experiment.data / DATASET), "--out", config, "--overwrite")
     same = race(experiment, "intents", config, INTENTS, {})
-    fastest = race(experiment, "intents-fastest", config, FILTERED_INTENTS, FASTEST_TRL)
+    faster = race(experiment, "intents-faster", config, FILTERED_INTENTS, GROUP_BY_LENGTH)
     rows = [
         row("GRPO on addition, 20 steps of 4 x 8", *addition),
         row("SFT on CLINC150, 30 steps of 16", *same),
-        row("the same, with each program's fastest options", *fastest),
+        row("the same, with a faster option in each program", *faster),
     ]
     return table(["Task", "Tina", "TRL", "Speedup"], rows)

@@ -71,7 +71,7 @@ def score(prompts: list[str], completions: list[str], gold: list[str], **_: Any)
     done = subprocess.run(
         command, input="\n".join(lines), text=True, check=True, stdout=subprocess.PIPE
     )
-    # A script of TRL's own wouldn't start a process for its rewards, so the step's clock skips this.
+    # A normal TRL script computes its rewards without starting a process, so this time isn't counted.
     evaluation.began += time.perf_counter() - began
     return [json.loads(line)["reward"] for line in done.stdout.splitlines()]
 

@@ -22,8 +22,8 @@ const BLOCK_ROWS: usize = 96;
 const BLOCK_BYTES: usize = 4096;
 /// The maximum width, in panels of 16 columns, of a register tile that has more than four rows.
 const TILE_PANELS: usize = 3;
-/// Integer matmuls with AVX-512 but without VNNI use wide tiles from this many rows on. Fewer rows
-/// wait for the weights to arrive from memory, which is quicker one panel at a time.
+/// Integer matmuls with AVX-512 but without VNNI use wide tiles from this many rows on. With fewer
+/// rows, loading the weights dominates, and wide tiles gain little or are slower.
 const MIN_WIDE_ROWS: usize = 24;
 /// The maximum number of cache lines that a tile prefetches for each step along K.
 pub(super) const MAX_LINES: usize = 3;

@@ -76,7 +76,7 @@ impl LayerBackward<'_> {
         Ok(())
     }
 
-    /// Does the same as [`Self::linear`] for every token.
+    /// Does the same as [`Self::linear`], but without gradient filtering.
     pub(super) fn unfiltered_linear(
         &mut self,
         module: LoraModule,
