@@ -4,7 +4,7 @@
 
 use std::{
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     sync::mpsc::RecvTimeoutError,
     time::{Duration, Instant},
 };
@@ -50,7 +50,7 @@ struct Cluster<'a> {
 
 impl<'a> Cluster<'a> {
     fn start(bench: &'a Bench, name: &str, more: &[&str]) -> Self {
-        let address = bench.path(&format!("runs/{name}/coordinator.addr"));
+        let address = address_file(bench, name);
         let mut cluster = Self {
             bench,
             name: name.to_owned(),
@@ -113,7 +113,11 @@ impl<'a> Cluster<'a> {
             if self.up.as_mut().unwrap().has_ended() {
                 return false;
             }
-            assert!(start.elapsed() < PATIENCE, "{point:?} was not reached");
+            assert!(
+                start.elapsed() < PATIENCE,
+                "{point:?} was not reached. The worker and the learner last logged:\n{}",
+                last_lines(&self.bench.joined_log())
+            );
         }
     }
 
@@ -122,7 +126,12 @@ impl<'a> Cluster<'a> {
             // Dropping the handle kills the process and waits for it to exit.
             Victim::Worker => drop(self.worker.take()),
             Victim::Learner => drop(self.learner.take()),
-            Victim::Coordinator => self.up.take().unwrap().kill_coordinator(),
+            Victim::Coordinator => {
+                self.up.take().unwrap().kill_coordinator();
+                // Another test's coordinator may get the free port, so the proxies must not
+                // connect to it again.
+                fs::remove_file(address_file(self.bench, &self.name)).unwrap();
+            }
         }
         // Bytes that a proxy held back are never delivered, and the peer sees the connection close.
         self.worker_wire.cut_where_held();
@@ -141,6 +150,15 @@ impl<'a> Cluster<'a> {
         let summary = self.up.take().unwrap().finish().summary();
         assert_eq!(summary["steps"], STEPS);
     }
+}
+
+fn address_file(bench: &Bench, name: &str) -> PathBuf {
+    bench.path(&format!("runs/{name}/coordinator.addr"))
+}
+
+fn last_lines(log: &str) -> String {
+    let lines: Vec<&str> = log.lines().collect();
+    lines[lines.len().saturating_sub(30)..].join("\n")
 }
 
 /// Returns whether a checkpoint is only partly written.
@@ -186,10 +204,8 @@ fn chaos(bench: &Bench, name: &str, more: &[&str], victim: Victim, traffic: &Tra
             Victim::Learner if kill % 4 == 3 => Point::Checkpoint,
             _ => Point::Byte(of, direction, rng.random_range(0..bytes[way] * 3 / 2) + 1),
         };
-        assert!(
-            cluster.reach(point),
-            "{name}: the run ended before kill {kill} at {point:?}"
-        );
+        println!("{name}: kill {kill} at {point:?}");
+        assert!(cluster.reach(point), "the run ended before the kill");
         cluster.kill(victim);
     }
     cluster.finish();

@@ -29,7 +29,7 @@ use tina_net::{
     gpu_link::NcclTransport,
     listener::ListenOptions,
     platform::run_blocking,
-    session::{self, Commands, Exit, Messages, Role, Session},
+    session::{self, Commands, Exit, Messages, Role, Session, SessionError},
 };
 use tina_proto::v1::{
     BatchRefused, Goodbye, LearnerFailed, LearnerHeartbeat, LearnerHello, LearnerMessage,
@@ -111,6 +111,7 @@ pub async fn run(
         progress: Progress::default(),
         activity: LearnerHeartbeat::default(),
         batch: None,
+        rejections: 0,
     };
     let ended = learner.work(shutdown.boxed()).await;
     let saved = learner.finish().await;
@@ -151,7 +152,13 @@ struct Learner {
     activity: LearnerHeartbeat,
     /// The batch that is currently being received from the coordinator.
     batch: Option<BatchAssembler>,
+    /// How often in a row the coordinator has answered that the run has another learner.
+    rejections: u32,
 }
+
+/// How often a learner reconnects after the answer that the run has another learner. With the
+/// backoff, these attempts take 1.5 to 3 seconds.
+const REJECTION_RETRIES: u32 = 4;
 
 const LOADING: &str = "loading";
 const LEARNING: &str = "learning";
@@ -192,6 +199,26 @@ impl Learner {
                 let saved = run.save();
                 (run, saved)
             }));
+        }
+    }
+
+    /// Waits for the coordinator's Welcome message. A restarted learner can connect before the
+    /// coordinator has noticed that its predecessor died, so the first rejections are retried.
+    async fn welcome(&mut self, session: &mut Session<Self>) -> Result<LearnerWelcome, End> {
+        match session.next().await {
+            Ok(Command::Welcome(welcome)) => {
+                self.rejections = 0;
+                Ok(welcome)
+            }
+            Ok(Command::Stop(stop)) => Err(stopped(stop)),
+            Ok(_) => Err(End::lost("its first message was not Welcome")),
+            Err(End::Failed(LearnerError::Session(SessionError::Refused { status, .. })))
+                if status.code() == Code::Aborted && self.rejections < REJECTION_RETRIES =>
+            {
+                self.rejections += 1;
+                Err(End::lost(status.message()))
+            }
+            Err(end) => Err(end),
         }
     }
 
@@ -391,11 +418,7 @@ impl Role for Learner {
     }
 
     async fn serve(&mut self, session: &mut Session<Self>) -> Result<Infallible, End> {
-        let first = match session.next().await? {
-            Command::Welcome(welcome) => welcome,
-            Command::Stop(stop) => return Err(stopped(stop)),
-            _ => return Err(End::lost("its first message was not Welcome")),
-        };
+        let first = self.welcome(session).await?;
         let mut heartbeats = session::heartbeats(first.heartbeat_ms);
         let mut welcome = Some(first);
         self.batch = None;

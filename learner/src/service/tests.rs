@@ -75,6 +75,13 @@ impl Peer {
         self.send(Command::Welcome(welcome)).await;
     }
 
+    /// Answers Hello as a coordinator does that already has a learner.
+    async fn reject(mut self) {
+        self.hello().await;
+        let status = Status::aborted("this run has a learner already");
+        self.commands.send(Err(status)).await.unwrap();
+    }
+
     async fn ready(&mut self) -> LearnerReady {
         match self.receive().await {
             Message::Ready(ready) => ready,
@@ -394,6 +401,32 @@ async fn a_learner_comes_back_when_the_stream_breaks_and_keeps_its_state() {
         .unwrap()
         .unwrap()
         .unwrap();
+}
+
+#[tokio::test]
+async fn a_restarted_learner_joins_once_the_coordinator_has_removed_its_predecessor() {
+    let mut stage = Stage::new().await;
+    let running = stage.start();
+    stage.peer().await.reject().await;
+    let mut peer = stage.peer().await;
+    peer.hello().await;
+    peer.welcome(&stage.spec(), None).await;
+    assert_eq!(peer.ready().await.version.unwrap().step, 0);
+    running.task.abort();
+}
+
+#[tokio::test]
+async fn a_second_learner_exits_with_the_reason_if_the_first_one_stays() {
+    let mut stage = Stage::new().await;
+    let mut running = stage.start();
+    for _ in 0..=REJECTION_RETRIES {
+        stage.peer().await.reject().await;
+    }
+    let error = running.end().await.unwrap_err().to_string();
+    assert!(
+        error.ends_with("refuses this learner: this run has a learner already"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
