@@ -225,6 +225,88 @@ fn columns_that_stay_unclear_are_asked_for_at_once() {
 }
 
 #[test]
+fn a_table_without_a_text_is_prompted_with_all_its_features() {
+    let bench = Bench::new();
+    let rows = (0..60).map(|n| {
+        format!(
+            "{n},{}.5,{},{}\n",
+            100 - n,
+            n * 7 % 31,
+            ["oak", "elm"][n % 2]
+        )
+    });
+    let table = format!("row,leaf_length,age,tree\n{}", rows.collect::<String>());
+    fs::write(bench.path("p.csv"), table).unwrap();
+    let init = ["init", "p.csv", "--model", "model", "--overwrite"];
+    let shown = printed(&run(&bench, &init));
+    for words in [
+        "one of: elm, oak.\n\nleaf_length: ",
+        ".5\nage: ",
+        "not in the prompt: row",
+        "task: label,",
+    ] {
+        assert!(shown.contains(words), "{words}: {shown}");
+    }
+    let shown = printed(&run(
+        &bench,
+        &[&init[..], &["--question", "age,row"]].concat(),
+    ));
+    assert!(shown.contains("not in the prompt: leaf_length"), "{shown}");
+    for (setting, reason) in [
+        ("data.answer_field=age", "\"age\" is also the target"),
+        (
+            "data.question_field=age",
+            "can't be combined with data.question_field",
+        ),
+    ] {
+        let output = run(&bench, &["data", "p.toml", "--set", setting]);
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && message.contains(reason),
+            "{message}"
+        );
+    }
+}
+
+#[test]
+fn the_target_of_a_table_with_several_categories_is_asked_for() {
+    let bench = Bench::new();
+    let rows = (0..60).map(|n| {
+        format!(
+            "{}.5,{},{}\n",
+            100 - n,
+            ["wet", "dry", "mixed"][n % 3],
+            n % 2
+        )
+    });
+    let table = format!("credit_score,soil,healthy\n{}", rows.collect::<String>());
+    fs::write(bench.path("p.csv"), table).unwrap();
+    let init = ["init", "p.csv", "--model", "model"];
+    let message = refused(&run(&bench, &init));
+    assert!(
+        message.contains("tina init p.csv --answer healthy"),
+        "{message}"
+    );
+    let shown = printed(&run(
+        &bench,
+        &[&init[..], &["--answer", "healthy"]].concat(),
+    ));
+    assert!(shown.contains("one of: 0, 1.\n\ncredit_score: "), "{shown}");
+}
+
+#[test]
+fn equal_features_with_different_classes_are_no_multi_label_task() {
+    let bench = Bench::new();
+    let rows = (0..120).map(|n| format!("{},{},{}\n", n % 5, n % 8, ["oak", "elm", "ash"][n % 3]));
+    let table = format!("soil,age,class\n{}", rows.collect::<String>());
+    fs::write(bench.path("p.csv"), table).unwrap();
+    let shown = printed(&run(&bench, &["init", "p.csv", "--model", "model"]));
+    for words in ["task: label,", "80 of the duplicates have another answer"] {
+        assert!(shown.contains(words), "{words}: {shown}");
+    }
+}
+
+#[test]
 fn what_a_question_needs_is_asked_and_the_rest_is_named() {
     let bench = Bench::new();
     write(

@@ -3,7 +3,7 @@
 //! `locate` finds the training examples in a folder or a file, and `columns` their question and
 //! answer. `layouts` recognizes the usual formats. For any other, `profile` describes the columns,
 //! `names` and `languages` read their names, `targets` scores them, `roles` chooses among them, and
-//! `companions` adds those that go with the chosen ones.
+//! `companions` adds those that go with the chosen ones. `features` handles tables without a text.
 //! `task` recognizes the kind of target, `examples` reads the rows, and `survey` summarizes them.
 //! `schedule` chooses the length of supervised fine-tuning (SFT), and `draft` writes the config.
 //! `trial` times a few steps for `--minutes`. `synthetic` first generates the dataset with a larger
@@ -13,6 +13,7 @@ mod columns;
 mod companions;
 mod draft;
 mod examples;
+mod features;
 mod languages;
 mod layouts;
 mod locate;
@@ -67,7 +68,8 @@ pub(crate) struct Args {
     /// MCP tool list
     #[arg(long, value_name = "FILE")]
     tools: Option<String>,
-    /// Column with the question, if it isn't detected
+    /// Column with the question, if it isn't detected; or several, as in age,city, for the features
+    /// of a table
     #[arg(long, value_name = "FIELD")]
     question: Option<String>,
     /// Column with the reference answer, if it isn't detected; or several, as in name,city, for the

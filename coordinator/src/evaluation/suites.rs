@@ -147,14 +147,16 @@ pub(super) fn read(
     let mut config = config.clone();
     if SUITES.iter().any(|(name, ..)| *name == suite.name) {
         config.data.question_field = QUESTIONS[0].to_owned();
+        config.data.question_fields.clear();
         config.data.answer_field = ANSWERS[0].to_owned();
     }
     let config = &config;
-    // Such targets can't be told from a benchmark's fields, so the file must be like the run's.
+    // Such inputs and targets can't be told from a benchmark's fields, so the file must be like the run's.
     let data = &config.data;
     let is_own_format =
         |task: TaskName| task.has_own_metrics() || data.question_field == data.answer_field;
-    if style == PromptStyle::Config && data.task.is_some_and(is_own_format) {
+    let needs_own_format = !data.question_fields.is_empty() || data.task.is_some_and(is_own_format);
+    if style == PromptStyle::Config && needs_own_format {
         let mut examples = tina_data::read_for_evaluation(config, source)?;
         examples.truncate(limit);
         return Ok(examples);
@@ -388,6 +390,14 @@ mod tests {
             let examples = read_text(row, &config, PromptStyle::Config).unwrap();
             assert_eq!(examples[0].prompt, "All is wet.\n\nIt rains.", "{row}");
         }
+    }
+
+    #[test]
+    fn a_test_set_of_features_is_prompted_like_the_training_set() {
+        let config = config("task = \"label\"\nquestion_fields = [\"age\", \"city\"]");
+        let row = r#"{"city": "Bern", "age": 31, "answer": "yes"}"#;
+        let examples = read_text(row, &config, PromptStyle::Config).unwrap();
+        assert_eq!(examples[0].prompt, "age: 31\ncity: Bern");
     }
 
     #[test]

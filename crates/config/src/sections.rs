@@ -189,6 +189,9 @@ section! {
         /// Field with the question. `a.b` is a field of a nested object, `a.0` an item of a list. If no row has a
         /// field `question`, common names are tried; `docs/data.md` lists them.
         question_field: String = String::from("question");
+        /// Several fields that form the question together, instead of question_field, such as the
+        /// features of a table. Each field that has a value becomes a line `name: value`.
+        question_fields: Vec<String> = Vec::new();
         /// Field with the reference answer (the target). It is looked up like question_field.
         answer_field: String = String::from("answer");
         /// Several fields that form the target together, instead of answer_field: the fields of a

@@ -4,9 +4,43 @@ use super::{Filter, PromptTemplate, Source, reward_sources};
 use tina_config::{ConfigReader, RunConfig};
 use tina_task::TaskName;
 
+/// Says why `data.question_fields` can't be used with the rest of the config, if it is set.
+fn question_fields_conflict(config: &RunConfig) -> Option<String> {
+    let data = &config.data;
+    if data.question_fields.is_empty() {
+        return None;
+    }
+    let is_target = |name: &&String| match data.answer_fields[..] {
+        [] => **name == data.answer_field,
+        _ => data.answer_fields.contains(name),
+    };
+    if let Some(name) = data.question_fields.iter().find(is_target) {
+        return Some(format!(
+            "{name:?} is also the target, so the prompt would give it away; remove it"
+        ));
+    }
+    let others = [
+        ("data.question_field", data.question_field != "question"),
+        ("data.tools", data.tools.is_some()),
+        ("data.tokenized", data.tokenized),
+        (
+            "data.task = \"document\"",
+            data.task == Some(TaskName::Document),
+        ),
+        ("an environment", config.has_environment()),
+    ];
+    let (other, _) = others.into_iter().find(|(_, is_set)| *is_set)?;
+    Some(format!(
+        "can't be combined with {other}; remove one of them"
+    ))
+}
+
 /// Reports an error for each source, template or filter that doesn't parse.
 pub fn check(config: &RunConfig, reader: &mut ConfigReader) {
     reward_sources::check(config, reader);
+    if let Some(conflict) = question_fields_conflict(config) {
+        reader.error_at("data.question_fields", conflict);
+    }
     let data = &config.data;
     let mut report_error = |key: &str, message: String| reader.error_at(key, message);
     if !data.answer_fields.is_empty()

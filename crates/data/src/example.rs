@@ -129,6 +129,12 @@ fn document(row: &Row, format: &RowFormat) -> Result<Example, String> {
 
 /// Reads the question with its context, and the messages before it.
 fn read_conversation(row: &Row, format: &RowFormat) -> Result<Conversation, String> {
+    if !format.question_fields.is_empty() {
+        let question = named_values(row, &format.question_fields)?;
+        return format
+            .parts
+            .add_to(Conversation::from_question(question), row, format);
+    }
     let key = "data.question_field";
     let name = &format.question_field;
     let base = required(row, name, key, |value| match conversation(value, format) {
@@ -139,6 +145,20 @@ fn read_conversation(row: &Row, format: &RowFormat) -> Result<Conversation, Stri
         None => Ok(question(value).map(Conversation::from_question)),
     })?;
     format.parts.add_to(base, row, format)
+}
+
+/// Writes each of these fields as a line `name: value`. Tables often have missing values, so empty
+/// fields are left out.
+fn named_values(row: &Row, names: &[String]) -> Result<String, String> {
+    let line = |name: &String| Some(format!("{name}: {}", target::input_text(row, name)?.trim()));
+    let lines: Vec<String> = names.iter().filter_map(line).collect();
+    if lines.is_empty() {
+        return Err(format!(
+            "none of data.question_fields has a value ({})",
+            names.join(", ")
+        ));
+    }
+    Ok(lines.join("\n"))
 }
 
 fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {

@@ -256,7 +256,10 @@ impl Fields {
         };
         let default = RowFormat::default();
         let field = &format.question_field;
-        if *field == default.question_field && lacks(field, &self.question) {
+        if format.question_fields.is_empty()
+            && *field == default.question_field
+            && lacks(field, &self.question)
+        {
             let found = self.question.clone();
             format.question_field = found.unwrap_or(default.question_field);
             format.parts.input = if is_instruction(&format.question_field) {

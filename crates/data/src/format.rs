@@ -19,6 +19,8 @@ use super::{
 #[derive(Clone, Debug)]
 pub struct RowFormat {
     pub question_field: String,
+    /// The fields that form the question together. If there are any, they replace `question_field`.
+    pub question_fields: Vec<String>,
     pub answer_field: String,
     /// The fields that form the target together. If there are any, they replace `answer_field`.
     pub answer_fields: Vec<String>,
@@ -74,6 +76,7 @@ impl Default for RowFormat {
     fn default() -> Self {
         Self {
             question_field: "question".to_owned(),
+            question_fields: Vec::new(),
             answer_field: "answer".to_owned(),
             answer_fields: Vec::new(),
             task: None,
@@ -123,7 +126,7 @@ impl RowFormat {
         }
         // A record can look like a tool call, but a task with its own metrics knows what it is.
         let has_own_targets = format.task.is_some_and(TaskName::has_own_metrics);
-        format.tools = if has_own_targets {
+        format.tools = if has_own_targets || !format.question_fields.is_empty() {
             None
         } else {
             ToolReader::detect(sample, &format)
@@ -157,6 +160,8 @@ impl RowFormat {
         if format.version >= ReaderVersion::WithChoices
             && !has_own_targets
             && format.answer_fields.is_empty()
+            // Features that are named like choices, such as `A` and `B`, are no choices.
+            && !format.question_fields.iter().any(|name| Choices::are_in(sample, name, format.version))
         {
             let by = Choices::named_by_as(sample, &format.answer_field, format.version);
             // If the prompt template already shows the choices, keep the reference answers as the
@@ -190,11 +195,21 @@ impl RowFormat {
         Ok(Some(format.completed(sample, fields)).filter(|format| format.tools.is_some()))
     }
 
+    /// Returns the fields that the question is read from.
+    pub(super) fn question_sources(&self) -> &[String] {
+        match self.question_fields[..] {
+            [] => std::slice::from_ref(&self.question_field),
+            _ => &self.question_fields,
+        }
+    }
+
     /// Returns the fields that prompts, answers and filters use.
     fn used(&self) -> impl Iterator<Item = &str> {
         let templates = self.template.fields().chain(self.answer_template.fields());
-        [&*self.question_field, &*self.answer_field]
-            .into_iter()
+        self.question_sources()
+            .iter()
+            .map(String::as_str)
+            .chain([&*self.answer_field])
             .chain(self.answer_fields.iter().map(String::as_str))
             .chain(self.parts.fields().map(String::as_str))
             .chain(self.filter.iter().map(Filter::field))

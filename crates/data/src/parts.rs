@@ -59,7 +59,7 @@ impl Parts {
     pub fn detect(sample: &[Row], names: &[String], format: &RowFormat) -> Self {
         let is_used = |name: &str| {
             let mut template = format.template.fields();
-            format.question_field == name
+            format.question_sources().iter().any(|field| field == name)
                 || format.answer_field == name
                 || format.answer_fields.iter().any(|field| field == name)
                 || template.any(|field| field == name)

@@ -83,6 +83,11 @@ impl SourceSpec {
         Ok(Self {
             format: RowFormat {
                 question_field: or(&own.question_field, &data.question_field).clone(),
+                // A source that names its own question field doesn't inherit several.
+                question_fields: match own.question_field {
+                    Some(_) => Vec::new(),
+                    None => data.question_fields.clone(),
+                },
                 answer_field: or(&own.answer_field, &data.answer_field).clone(),
                 // A source that names its own answer field doesn't inherit several.
                 answer_fields: match own.answer_field {

@@ -162,7 +162,7 @@ fn record_fields(report: &mut SourceReport, format: &RowFormat, sample: &[Row], 
     if !format.answer_fields.is_empty() {
         report.answer_field = Some(format.answer_fields.join(", "));
     }
-    report.question_field = Some(format.question_field.clone());
+    report.question_field = Some(format.question_sources().join(", "));
 }
 
 /// Reads the first rows, detects their fields, and chooses which release's parsing rules to use.
@@ -203,7 +203,9 @@ fn check_named_fields(
     // A row without this field has an empty target, so a wrong name wouldn't cause any bad row.
     let optional =
         target::may_lack_target(format).then_some((&format.answer_field, "answer_field"));
-    let mut named = contexts.chain(optional).chain(
+    let questions = format.question_fields.iter();
+    let questions = questions.map(|name| (name, "question_fields"));
+    let mut named = questions.chain(contexts).chain(optional).chain(
         format
             .answer_fields
             .iter()

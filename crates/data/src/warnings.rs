@@ -215,6 +215,9 @@ fn quoted(text: &str) -> String {
 
 /// Returns a warning if the question column doesn't seem to contain questions.
 fn question_column_warning(source: &str, format: &RowFormat, sample: &[Row]) -> Option<String> {
+    let [question_field] = format.question_sources() else {
+        return None;
+    };
     let texts = |name: &str| -> Vec<String> {
         let texts = sample.iter().map(|row| text(&*field(row, name)?));
         texts.flatten().collect()
@@ -224,7 +227,7 @@ fn question_column_warning(source: &str, format: &RowFormat, sample: &[Row]) -> 
         let different = texts.iter().collect::<HashSet<_>>().len();
         different * REPEATS < texts.len()
     };
-    let questions = texts(&format.question_field);
+    let questions = texts(question_field);
     let first = questions.first()?;
     let what = if mostly(&questions, is_no_text) {
         "dates or addresses"

@@ -6,7 +6,7 @@ use tina_data::{
 use tina_task::TaskName;
 
 use super::{
-    Args, companions, examples,
+    Args, companions, examples, features,
     languages::language,
     layouts::Table,
     profile::{self, Column, Kind},
@@ -26,6 +26,8 @@ const SHOWN_RIVALS: usize = 4;
 #[derive(Default)]
 pub(super) struct Columns {
     pub(super) question: String,
+    /// The columns that form the question together. If there are any, they replace `question`.
+    pub(super) question_fields: Vec<String>,
     pub(super) answer: String,
     /// The columns that form the target together. If there are any, they replace `answer`.
     pub(super) answer_fields: Vec<String>,
@@ -67,7 +69,11 @@ impl Columns {
     }
 
     fn find(args: &Args, table: Table<'_>) -> Result<Self, String> {
-        let answers = given_answers(args, table.fields);
+        let questions = given_columns(args.question.as_ref(), table.fields);
+        let answers = given_columns(args.answer.as_ref(), table.fields);
+        if questions.len() > 1 && !table.fields.names.is_empty() {
+            return Self::from_features(args, table, questions, answers);
+        }
         if let Some([question, answer]) = table.certain_pair()
             && args
                 .question
@@ -90,8 +96,13 @@ impl Columns {
             input: args.question.as_deref(),
             targets: &answers,
         };
-        let roles =
-            roles::choose(table.columns, given).ok_or_else(|| unclear(args, table, None))?;
+        let Some(roles) = roles::choose(table.columns, given) else {
+            // No column has a text, so the input is spread over several.
+            return match args.question {
+                None => Self::from_features(args, table, Vec::new(), answers),
+                Some(_) => Err(unclear(args, table, None)),
+            };
+        };
         let (input, target) = (roles.input, roles.targets.first().copied());
         if args.task == Some(TaskName::Document) {
             return Ok(Self::from_documents(input));
@@ -134,6 +145,36 @@ impl Columns {
             has_documents: true,
             ..Self::new(&column.path, vec![column.path.clone()])
         }
+    }
+
+    /// Chooses the columns of a table whose input is several columns. Either list is empty if the
+    /// user didn't give it.
+    fn from_features(
+        args: &Args,
+        table: Table<'_>,
+        mut questions: Vec<String>,
+        mut answers: Vec<String>,
+    ) -> Result<Self, String> {
+        let mut notes = Vec::new();
+        if answers.is_empty() {
+            match &features::targets(table.columns, &questions)[..] {
+                [one] => answers.push(one.clone()),
+                several => return Err(unclear_target(args, table, several)),
+            }
+            notes.push("the answer's column was guessed: check the examples below".to_owned());
+        }
+        if questions.is_empty() {
+            questions = features::inputs(table.columns, &answers);
+        }
+        let found = match &questions[..] {
+            [] => return Err(unclear(args, table, None)),
+            [one] => Self::new(one, answers),
+            _ => Self {
+                question_fields: questions,
+                ..Self::new("question", answers)
+            },
+        };
+        Ok(Self { notes, ..found })
     }
 
     /// Completes a guessed pair with the columns that belong to its input or to its target.
@@ -302,13 +343,13 @@ fn last_input<'a>(main: &'a Column, inputs: &[&'a Column]) -> &'a Column {
     term.or(request).or(last).unwrap_or(main)
 }
 
-/// Returns the columns that `--answer` names.
-fn given_answers(args: &Args, fields: &Fields) -> Vec<String> {
-    match &args.answer {
+/// Returns the columns that `--question` or `--answer` names.
+fn given_columns(option: Option<&String>, fields: &Fields) -> Vec<String> {
+    match option {
         None => Vec::new(),
         // A column's own name may have a comma.
-        Some(answer) if fields.names.contains(answer) => vec![answer.clone()],
-        Some(answer) => answer
+        Some(name) if fields.names.contains(name) => vec![name.clone()],
+        Some(names) => names
             .split(',')
             .map(|name| name.trim().to_owned())
             .collect(),
@@ -341,6 +382,28 @@ fn unclear(args: &Args, table: Table<'_>, question: Option<&String>) -> String {
          tina init {} --question {} --answer {}{NO_ANSWERS}",
         argument(file),
         argument(question),
+        argument(answer)
+    )
+}
+
+/// Builds the error message for a table of features in which no column, or more than one, suits as
+/// the target.
+fn unclear_target(args: &Args, table: Table<'_>, candidates: &[String]) -> String {
+    let (file, names) = (&args.problems, &table.fields.names);
+    let Some(answer) = candidates
+        .last()
+        .or(names.last())
+        .filter(|_| names.len() > 1)
+    else {
+        return unclear(args, table, None);
+    };
+    let question = args.question.as_deref().map(argument);
+    let question = question.map_or_else(String::new, |names| format!(" --question {names}"));
+    format!(
+        "{file}: can't detect which column has the answer; the columns are {}. Specify it, for example: \
+         tina init {}{question} --answer {}{NO_ANSWERS}",
+        first_names(names),
+        argument(file),
         argument(answer)
     )
 }

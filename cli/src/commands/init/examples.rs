@@ -51,6 +51,7 @@ pub(super) fn format(args: &Args, columns: &Columns, task: TaskName) -> Result<R
         task: Some(task),
         merges_rows: true,
         context_fields: (!columns.contexts.is_empty()).then(|| columns.contexts.clone()),
+        question_fields: columns.question_fields.clone(),
         answer_fields: columns.answer_fields.clone(),
         filter: filter.collect::<Result<_, _>>()?,
         ..RowFormat::new(&columns.question, &columns.answer, template)

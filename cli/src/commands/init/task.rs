@@ -75,9 +75,14 @@ pub(super) fn recognize(
     let kept = rows
         .iter()
         .filter(|row| format.filter.iter().all(|filter| filter.keeps(row)));
-    let sample: Vec<RawTarget> = kept
+    let mut sample: Vec<RawTarget> = kept
         .filter_map(|row| read_raw_target(row, &format))
         .collect();
+    if !columns.question_fields.is_empty() {
+        // Rows with equal features are different cases, and not several labels of one case.
+        let mut inputs = HashSet::new();
+        sample.retain(|raw| inputs.insert(raw.input.clone()));
+    }
     let has_labels = are_labels(&sample);
     let recognized = TaskName::RECOGNIZED.into_iter().find_map(|name| {
         // A label may well be a sentence.

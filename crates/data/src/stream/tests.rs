@@ -434,6 +434,49 @@ fn a_question_is_asked_with_the_text_that_it_is_about() {
 }
 
 #[test]
+fn several_question_fields_become_named_lines() {
+    let read = |rows: &str, fields: &[&str]| {
+        let format = RowFormat {
+            question_fields: fields.iter().map(ToString::to_string).collect(),
+            ..RowFormat::default()
+        };
+        read_text(rows, &format, BadRows::Fail)
+    };
+    for (row, fields, prompt) in [
+        (
+            r#"{"age": 0, "city": " Bern ", "paid": false, "answer": "no"}"#,
+            &["city", "age", "paid"][..],
+            "city: Bern\nage: 0\npaid: false",
+        ),
+        (
+            r#"{"age": null, "city": "", "size": {"cm": 1.5}, "answer": "no"}"#,
+            &["age", "city", "size.cm"],
+            "size.cm: 1.5",
+        ),
+        (
+            r#"{"context": "Ice is cold.", "text": "Left out.", "n": 1, "answer": "no"}"#,
+            &["context", "n"],
+            "context: Ice is cold.\nn: 1",
+        ),
+        (
+            r#"{"A": 7, "B": 8, "C": 9, "answer": "B"}"#,
+            &["A", "B", "C"],
+            "A: 7\nB: 8\nC: 9",
+        ),
+    ] {
+        assert_eq!(read(row, fields).unwrap().examples[0].prompt, prompt);
+    }
+    let row = r#"{"age": null, "city": "", "answer": "no"}"#;
+    let error = read(row, &["age", "town"]).unwrap_err();
+    assert!(error.contains("\"town\" (data.question_fields)"), "{error}");
+    let error = read(row, &["age", "city"]).unwrap_err();
+    assert!(
+        error.contains("none of data.question_fields has a value"),
+        "{error}"
+    );
+}
+
+#[test]
 fn the_config_says_which_texts_stand_before_a_question() {
     let row = r#"{"context": "Ice is cold.", "note": "Fire is hot.", "question": "Is it?", "answer": "yes"}"#;
     let read = |fields: &[&str], template: &str| {

@@ -44,12 +44,18 @@ impl Draft {
     fn columns(&self) -> String {
         let (columns, task) = (&self.columns, &self.task);
         let mut keys = format!(
-            "source = {}\n# The kind of target (docs/tasks.md), chosen because {}.\ntask = {}\nquestion_field = {}\n",
+            "source = {}\n# The kind of target (docs/tasks.md), chosen because {}.\ntask = {}\n",
             text(&self.source),
             task.reason.replace(char::is_control, " "),
             text(task.name.as_str()),
-            text(&columns.question),
         );
+        keys += &match &columns.question_fields[..] {
+            [] => format!("question_field = {}\n", text(&columns.question)),
+            fields => format!(
+                "# Each of these columns becomes a line of the question, as `name: value`.\nquestion_fields = {}\n",
+                Value::from(fields.to_vec())
+            ),
+        };
         keys += &match &columns.answer_fields[..] {
             [] => format!("answer_field = {}\n", text(&columns.answer)),
             fields => format!("answer_fields = {}\n", Value::from(fields.to_vec())),
