@@ -390,13 +390,10 @@ fn unclear(args: &Args, table: Table<'_>, question: Option<&String>) -> String {
 /// the target.
 fn unclear_target(args: &Args, table: Table<'_>, candidates: &[String]) -> String {
     let (file, names) = (&args.problems, &table.fields.names);
-    let Some(answer) = candidates
-        .last()
-        .or(names.last())
-        .filter(|_| names.len() > 1)
-    else {
+    let [_, .., last_column] = names.as_slice() else {
         return unclear(args, table, None);
     };
+    let answer = candidates.last().unwrap_or(last_column);
     let question = args.question.as_deref().map(argument);
     let question = question.map_or_else(String::new, |names| format!(" --question {names}"));
     format!(
