@@ -86,3 +86,29 @@ fn a_launched_worker_is_restarted_after_a_crash_but_not_after_it_has_left() {
     assert_eq!(status.warnings.len(), 1, "{status:?}");
     assert_eq!(up.pids("rollout-worker").len(), 1);
 }
+
+#[test]
+fn the_learner_stays_connected_when_a_batch_comes_with_held_out_examples() {
+    let bench = Bench::new();
+    let problems: String = (0..100)
+        .map(|i| format!("{{\"question\": \"say {i}\", \"answer\": \"{i}\"}}\n"))
+        .collect();
+    fs::write(bench.path("problems.jsonl"), problems).unwrap();
+    // Every step sends the largest set of held-out examples together with its batch.
+    let settings = [
+        "run.steps=20",
+        "sft.steps=20",
+        "sampling.max_tokens=32",
+        "data.held_out=64",
+        "eval.every=1",
+        "eval.problems=1",
+        "algorithm.max_resamples=0",
+    ];
+    let arguments: Vec<&str> = settings.iter().flat_map(|one| ["--set", one]).collect();
+    bench.up("burst", &arguments).finish().summary();
+    let logged = fs::read_to_string(bench.path("runs/burst/logs/coordinator.log")).unwrap();
+    assert_eq!(logged.matches("learner joined").count(), 1, "{logged}");
+    let steps = bench.steps("burst");
+    let losses = steps.iter().filter_map(|step| step.learner?.held_out_loss);
+    assert_eq!(losses.count(), 20);
+}

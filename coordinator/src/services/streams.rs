@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use tina_data::HELD_OUT_LOSS_EXAMPLES;
 use tina_proto::v1::{
     self, LearnerCommand, LearnerMessage, WorkerCommand, WorkerMessage, learner_message,
     learning_server, rollouts_server, worker_message,
@@ -26,7 +27,7 @@ use super::{Service, Shared, limits::check_hello};
 
 /// The capacity of a worker's command queue.
 const WORKER_OUTBOX: usize = 4096;
-/// The capacity of the learner's command queue, in addition to one batch.
+/// The capacity of the learner's command queue, in addition to the groups of one step.
 const LEARNER_OUTBOX: usize = 64;
 const HELLO_DEADLINE: Duration = Duration::from_secs(10);
 /// The maximum length of a peer's description of its host and process, in characters.
@@ -164,7 +165,8 @@ impl learning_server::Learning for Service {
     ) -> Result<Response<Self::LearnStream>, Status> {
         let (shared, peer) = (self.0.clone(), request.remote_addr());
         let messages = request.into_inner();
-        let room = LEARNER_OUTBOX + shared.limits.groups as usize;
+        // A step's batch and its held-out examples are queued at once, before any of them is sent.
+        let room = LEARNER_OUTBOX + shared.limits.groups as usize + HELD_OUT_LOSS_EXAMPLES;
         let read = |stream, outbox| read_learner(shared, stream, outbox, messages, peer);
         Ok(self.open(room, read))
     }

@@ -117,7 +117,7 @@ pub use render::{PromptRenderer, TEMPLATE_TIME};
 pub use report::{DataReport, SourceReport, first_names};
 pub use reward_sources::ExcludedSources;
 pub use set::{Dataset, Prompt};
-pub use sft::{SftExample, SftSchedule, answer_tokens, sft_schedule};
+pub use sft::{HELD_OUT_LOSS_EXAMPLES, SftExample, SftSchedule, answer_tokens, sft_schedule};
 pub use source::{Source, SourceFile};
 pub use speakers::dialogue_messages;
 pub use spec::{read_for_evaluation, scores_by_program};

@@ -18,7 +18,7 @@ use super::{
 const ANSWER: &str = "@answer@";
 /// The number of held-out examples on which the loss is measured. They are the same each time, so
 /// a few are enough to show its trend, and cost about as much as one training step.
-const HELD_OUT_LOSS_EXAMPLES: usize = 64;
+pub const HELD_OUT_LOSS_EXAMPLES: usize = 64;
 
 /// The SFT target for one prompt.
 #[derive(Clone, Debug)]
