@@ -48,6 +48,11 @@ TABLES = {
     "gradient_filter": Table("docs/performance.md", gradient_filter.measure, (gradient_filter.DATASET,)),
     "sft": Table("docs/results.md", sft_runs.measure, sft_runs.DATASETS),
     "sft_budget": Table("docs/results.md", sft_runs.measure_budget, ("intents150.csv", "intents150_test.csv")),
+    "tool_calls_budget": Table(
+        "docs/results.md",
+        sft_runs.measure_tool_calls_budget,
+        ("assistant_train.jsonl", "assistant_test.jsonl", "assistant_tools.json"),
+    ),
     "letters": Table("docs/paper.md", letters.measure),
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),

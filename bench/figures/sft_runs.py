@@ -2,7 +2,7 @@
 
 import json
 import statistics
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from runs import Experiment, percent, set_options, table
@@ -21,12 +21,16 @@ class Task:
     minutes: int | None = None
 
 
+SNIPS = Task(
+    "snips", "tool calls (SNIPS)", "assistant_train.jsonl", [2], "assistant_test.jsonl", "assistant_tools.json"
+)
 TASKS = [
     Task("spam", "spam detection (SMS Spam Collection)", "sms_spam.tsv", [2]),
     Task("clinc", "150 intents (CLINC150)", "intents150.csv", [2, 3, 4], "intents150_test.csv"),
-    Task("snips", "tool calls (SNIPS)", "assistant_train.jsonl", [2], "assistant_test.jsonl", "assistant_tools.json"),
+    SNIPS,
 ]
 BUDGET_TASK = Task("clinc", "CLINC150, `--minutes 20`", "intents150.csv", [2], "intents150_test.csv", minutes=20)
+TOOL_CALLS_BUDGET_TASK = replace(SNIPS, description="SNIPS, `--minutes 100`", minutes=100)
 HEAD = ["Task", "Steps", "Minutes", "Before (%)", "After (%)", "By seed (%)", "Test examples"]
 DATASETS = tuple(file for task in TASKS for file in (task.train, task.test, task.tools) if file)
 
@@ -93,3 +97,7 @@ def measure(experiment: Experiment) -> str:
 
 def measure_budget(experiment: Experiment) -> str:
     return table(HEAD, [row(experiment, BUDGET_TASK)])
+
+
+def measure_tool_calls_budget(experiment: Experiment) -> str:
+    return table(HEAD, [row(experiment, TOOL_CALLS_BUDGET_TASK)])
