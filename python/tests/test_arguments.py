@@ -130,3 +130,10 @@ def test_the_built_in_rewards():
     assert rewards.get_cosine_scaled_reward(4)(completions, solution, [[1, 1]] * 3) == pytest.approx(
         [0.75, 0.75, -0.75]
     )
+
+
+def test_a_dict_may_be_given_as_json_text():
+    assert GRPOConfig(generation_kwargs='{"top_k": 5}').generation_kwargs == {"top_k": 5}
+    for text in ("top_k=5", "[5]"):
+        with pytest.raises(ValueError, match="generation_kwargs must be a dict or a JSON object"):
+            GRPOConfig(generation_kwargs=text)

@@ -14,13 +14,22 @@ import logging
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from tina_rl._binary import UnsupportedError
 from tina_rl._device import default_device
 from tina_rl._optional import is_installed
 
 Config = TypeVar("Config", bound="TrainingArguments")
+# `HfArgumentParser` calls a field's type on the flag's text, so a field that takes any object must also name `str`.
+ObjectOrText = Any | str | None
+if TYPE_CHECKING:
+    JsonDict = dict[str, Any] | None
+else:
+    # On a command line a dict is JSON text, which `__post_init__` parses before any other code reads it.
+    JsonDict = dict[str, Any] | str | None
+# This metadata lets `HfArgumentParser` accept the flag without a value.
+_SWITCH = {"nargs": "?", "const": True}
 # A field's metadata can't hold this mark, because `HfArgumentParser` passes metadata on to argparse.
 _UNSUPPORTED = {
     "delta",
@@ -46,7 +55,7 @@ class TrainingArguments:
 
     output_dir: str = "trainer_output"
     # These are Tina's own config keys, such as {"rollout.workers": [{"device": "cuda:0"}, {"device": "cuda:1"}]}.
-    tina: dict[str, Any] | None = None
+    tina: JsonDict = None
 
     per_device_train_batch_size: int = 8
     gradient_accumulation_steps: int = 1
@@ -54,7 +63,7 @@ class TrainingArguments:
     max_steps: int = -1
     learning_rate: float = 5e-5
     lr_scheduler_type: str = "linear"
-    lr_scheduler_kwargs: dict[str, Any] | None = None
+    lr_scheduler_kwargs: JsonDict = None
     warmup_steps: float = 0
     warmup_ratio: float | None = None
     optim: str = "adamw_torch"
@@ -65,11 +74,11 @@ class TrainingArguments:
     max_grad_norm: float | None = 1.0
     seed: int = 42
     data_seed: int | None = None
-    bf16: bool | None = None
+    bf16: bool | None = field(default=None, metadata=_SWITCH)
     fp16: bool = False
     use_cpu: bool = False
     no_cuda: bool = False
-    model_init_kwargs: dict[str, Any] | None = field(default=None, repr=False)
+    model_init_kwargs: JsonDict = field(default=None, repr=False)
     trust_remote_code: bool = False
     train_sampling_strategy: str = "random"
     dataloader_drop_last: bool = False
@@ -106,9 +115,9 @@ class TrainingArguments:
     hub_strategy: str = "every_save"
 
     # The remaining fields up to the unsupported ones have no effect.
-    accelerator_config: Any = None
-    activation_checkpointing: bool | None = None
-    activation_checkpointing_kwargs: dict[str, Any] | None = None
+    accelerator_config: ObjectOrText = None
+    activation_checkpointing: bool | None = field(default=None, metadata=_SWITCH)
+    activation_checkpointing_kwargs: JsonDict = None
     auto_find_batch_size: bool = False
     average_tokens_across_devices: bool = True
     batch_eval_metrics: bool = False
@@ -125,8 +134,8 @@ class TrainingArguments:
     ddp_find_unused_parameters: bool | None = None
     ddp_static_graph: bool | None = None
     ddp_timeout: int = 1800
-    debug: Any = ""
-    deepspeed: Any = None
+    debug: ObjectOrText = field(default="", metadata={"nargs": "+"})
+    deepspeed: ObjectOrText = None
     do_eval: bool = False
     do_predict: bool = False
     do_train: bool = False
@@ -135,26 +144,26 @@ class TrainingArguments:
     eval_do_concat_batches: bool = True
     eval_use_gather_object: bool = False
     fp16_full_eval: bool = False
-    fsdp: Any = None
-    fsdp_config: Any = None
+    fsdp: ObjectOrText = field(default=None, metadata=_SWITCH)
+    fsdp_config: ObjectOrText = None
     full_determinism: bool = False
-    gradient_checkpointing: bool | None = None
-    gradient_checkpointing_kwargs: dict[str, Any] | None = None
+    gradient_checkpointing: bool | None = field(default=None, metadata=_SWITCH)
+    gradient_checkpointing_kwargs: JsonDict = None
     half_precision_backend: str = "auto"
     hub_always_push: bool = False
     include_for_metrics: list[str] | None = None
-    include_num_input_tokens_seen: Any = "no"
+    include_num_input_tokens_seen: ObjectOrText = field(default="no", metadata=_SWITCH)
     include_tokens_per_second: bool = False
     label_names: list[str] | None = None
     length_column_name: str = "length"
-    liger_kernel_config: dict[str, Any] | None = None
+    liger_kernel_config: JsonDict = None
     local_rank: int = -1
     log_level_replica: str = "warning"
     log_on_each_node: bool = True
     logging_nan_inf_filter: bool = True
     overwrite_output_dir: bool = False
-    pad_to_multiple_of: Any = None
-    parallelism_config: Any = None
+    pad_to_multiple_of: int | None = None
+    parallelism_config: ObjectOrText = None
     per_device_eval_batch_size: int = 8
     prediction_loss_only: bool = False
     remove_unused_columns: bool | None = False
@@ -170,7 +179,7 @@ class TrainingArguments:
     torch_compile_mode: str | None = None
     torch_empty_cache_steps: int | None = None
     trackio_bucket_id: str | None = None
-    trackio_static_space_id: Any = None
+    trackio_static_space_id: ObjectOrText = None
     use_cache: bool = False
     use_liger_kernel: bool = False
     use_mps_device: bool = False
@@ -181,12 +190,14 @@ class TrainingArguments:
     label_smoothing_factor: float = 0.0
     neftune_noise_alpha: float | None = None
     optim_args: str | None = None
-    optim_target_modules: Any = None
+    optim_target_modules: ObjectOrText = None
 
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
             if isinstance(value, enum.Enum):
                 setattr(self, name, value.value)
+            elif isinstance(value, str) and name in _JSON_FIELDS:
+                setattr(self, name, _parse_json_dict(name, value))
         self.output_dir = os.path.expanduser(self.output_dir or "trainer_output")
         self.eval_strategy = self.evaluation_strategy or self.eval_strategy or "no"
         if self.eval_strategy != "no":
@@ -268,18 +279,18 @@ class GRPOConfig(TrainingArguments):
     max_prompt_length: int | None = None
     max_completion_length: int | None = 512
     shuffle_dataset: bool = True
-    chat_template_kwargs: dict[str, Any] | None = None
+    chat_template_kwargs: JsonDict = None
     disable_dropout: bool = False
 
     temperature: float = 1.0
     top_p: float = 1.0
     top_k: int | None = 0
     min_p: float | None = None
-    generation_kwargs: dict[str, Any] | None = None
+    generation_kwargs: JsonDict = None
     vllm_structured_outputs_regex: str | None = None
     vllm_guided_decoding_regex: str | None = None
     # This is Unsloth's argument.
-    vllm_sampling_params: Any = None
+    vllm_sampling_params: ObjectOrText = None
 
     loss_type: str = "dapo"
     beta: float = 0.0
@@ -312,7 +323,7 @@ class GRPOConfig(TrainingArguments):
     ref_model_sync_steps: int = 512
     sapo_temperature_neg: float = 1.05
     sapo_temperature_pos: float = 1.0
-    transformers_continuous_batching_config: dict[str, Any] | None = None
+    transformers_continuous_batching_config: JsonDict = None
     unsloth_num_chunks: int = -1
     use_liger_loss: bool | None = None
     use_transformers_continuous_batching: bool = False
@@ -358,6 +369,7 @@ class GRPOConfig(TrainingArguments):
 @dataclass
 class SFTConfig(TrainingArguments):
     learning_rate: float = 2e-5
+    remove_unused_columns: bool | None = True
     chat_template_path: str | None = None
     dataset_text_field: str = "text"
     eos_token: str | None = None
@@ -370,7 +382,7 @@ class SFTConfig(TrainingArguments):
     completion_only_loss: bool | None = None
     assistant_only_loss: bool = False
     loss_type: str = "nll"
-    dataset_kwargs: dict[str, Any] | None = None
+    dataset_kwargs: JsonDict = None
 
     # The remaining fields have no effect.
     activation_offloading: bool = False
@@ -397,6 +409,19 @@ def refuse_unsupported(args: TrainingArguments) -> None:
             refused.append(f"{item.name}={value!r}")
     if refused:
         raise UnsupportedError(f"Tina doesn't support {', '.join(refused)}; remove it to train without it")
+
+
+# `HfArgumentParser` overwrites the types of the fields, so these names are collected before it can run.
+_JSON_FIELDS = {
+    item.name for kind in (GRPOConfig, SFTConfig) for item in dataclasses.fields(kind) if item.type == "JsonDict"
+}
+
+
+def _parse_json_dict(name: str, text: str) -> dict[str, Any]:
+    with contextlib.suppress(json.JSONDecodeError):
+        if isinstance(parsed := json.loads(text), dict):
+            return parsed
+    raise ValueError(f'{name} must be a dict or a JSON object, such as {{"key": 1}}, not {text!r}')
 
 
 def convert_arguments(args: Any, config_class: type[Config]) -> Config:

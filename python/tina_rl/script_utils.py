@@ -34,7 +34,7 @@ class ModelConfig:
     lora_r: int = 16
     lora_alpha: int = 32
     lora_dropout: float = 0.05
-    lora_target_modules: list[str] | str | None = None
+    lora_target_modules: list[str] | str | None = field(default=None, metadata={"nargs": "+"})
     lora_target_parameters: list[str] | None = None
     lora_modules_to_save: list[str] | None = None
     lora_task_type: str = "CAUSAL_LM"

@@ -10,6 +10,7 @@ import torch
 import transformers
 import trl
 
+import tina_rl
 from tina_rl import GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer, UnsupportedError
 from tina_rl.unsloth import FastLanguageModel, SamplingParams
 
@@ -192,9 +193,22 @@ def test_reward_functions_get_the_same_arguments_as_from_trl(model, tmp_path):
 
 @pytest.mark.parametrize("kind", [GRPOConfig, SFTConfig])
 def test_the_parser_of_transformers_reads_the_configs(kind):
-    flags = ["--learning_rate", "1e-4", "--bf16", "--report_to", "none"]
+    flags = ["--learning_rate", "1e-4", "--bf16", "--report_to", "none", "--lr_scheduler_kwargs", '{"min_lr": 0}']
     [args] = transformers.HfArgumentParser(kind).parse_args_into_dataclasses(flags)
-    assert args == kind(learning_rate=1e-4, bf16=True)
+    assert args == kind(learning_rate=1e-4, bf16=True, lr_scheduler_kwargs={"min_lr": 0})
+
+
+@pytest.mark.parametrize("name", ["GRPOConfig", "SFTConfig", "ModelConfig", "ScriptArguments"])
+def test_the_parser_of_transformers_takes_every_flag_that_it_takes_for_trl(name):
+    ours, theirs = (transformers.HfArgumentParser(getattr(package, name)) for package in (tina_rl, trl))
+    for action in theirs._actions[1:]:
+        value = str(next(iter(action.choices))) if action.choices else "1"
+        # These are the ways to write a flag, by the number of values that it takes.
+        spellings = {None: [[value]], 0: [[]], "?": [[], [value]], "+": [[value], [value, value]]}[action.nargs]
+        for values in spellings:
+            # An argument that the parser refuses makes it exit.
+            _, unknown = ours.parse_known_args([action.option_strings[0], *values])
+            assert not unknown
 
 
 def test_early_stopping_of_transformers(sft):
