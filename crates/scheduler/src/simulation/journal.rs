@@ -1,6 +1,9 @@
 //! An in-memory stand-in for the run's database, which also checks that each write is valid.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tina_run_state::{Completion, Purpose, RoundId, SampleId, Version, journal::RestoredState};
 
@@ -20,6 +23,8 @@ pub(super) struct Journal {
     pub(super) evals: Vec<u64>,
     pub(super) completions: BTreeMap<SampleId, Arc<Completion>>,
     pub(super) model: Option<String>,
+    /// The stored completions that the current coordinator may write once more.
+    replaceable: BTreeSet<SampleId>,
 }
 
 impl Journal {
@@ -43,7 +48,8 @@ impl Journal {
                     let id = scored.id();
                     let before = journal.completions.insert(id, scored.clone());
                     recorded.push(scored);
-                    assert!(before.is_none(), "{id:?} was counted twice");
+                    let may_replace = journal.replaceable.remove(&id);
+                    assert!(before.is_none() || may_replace, "{id:?} was counted twice");
                 }
                 Write::Step(version, groups) => {
                     assert_eq!(version.step, journal.versions.len() as u64);
@@ -85,6 +91,23 @@ impl Journal {
                 assert_eq!(&self.completions[&id], scored);
             }
         }
+    }
+
+    /// Notes that the coordinator restarts. If rewards need the whole batch, it samples a partly
+    /// stored batch again, and the new completions replace the stored ones.
+    pub(super) fn restart(&mut self, plan: &SchedulerPlan) {
+        let is_partly_stored = |round: RoundId| {
+            let total = match round.purpose() {
+                Purpose::Train => plan.groups_of(round.step()) * plan.samples_per_group,
+                Purpose::Eval => plan.eval_examples * plan.eval_samples,
+            };
+            let stored = self.completions.keys();
+            stored.filter(|id| id.group.round() == round).count() < total as usize
+        };
+        let stored = self.completions.keys().copied();
+        self.replaceable = stored
+            .filter(|id| plan.scores_whole_rounds && is_partly_stored(id.group.round()))
+            .collect();
     }
 
     /// The state from which a restarted coordinator resumes.

@@ -322,6 +322,7 @@ impl Simulation {
         self.started = self.now;
         self.writes.clear();
         self.give_up_episodes();
+        self.journal.restart(&self.world.plan);
         self.scheduler = Scheduler::new(self.world.plan.clone(), self.journal.restored());
         for stream in self.streams.keys().copied().collect::<Vec<_>>() {
             self.hang_up(stream);
@@ -481,8 +482,10 @@ fn any_order_of_faults_ends_as_a_run_without_faults_would() {
     // With this seed, the coordinator dies after sending a batch but before recording the preceding
     // evaluation.
     const LOST_EVALUATION: u64 = 9042;
+    // With this seed, it dies after storing a part of a batch that is scored as a whole.
+    const PARTLY_STORED_BATCH: u64 = 3670;
     let seeds = 0..number("TINA_SIMULATION_SEEDS").unwrap_or(500);
-    for seed in seeds.chain([LOST_EVALUATION]) {
+    for seed in seeds.chain([LOST_EVALUATION, PARTLY_STORED_BATCH]) {
         if let Err(panic) = std::panic::catch_unwind(|| check(seed)) {
             eprintln!("seed {seed}");
             std::panic::resume_unwind(panic);
