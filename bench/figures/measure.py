@@ -25,7 +25,9 @@ import models
 import quickstart
 import sft_runs
 import throughput
+import trl_parity
 import trl_race
+import verifier
 from runs import ROOT, Experiment
 
 
@@ -43,6 +45,8 @@ TABLES = {
     "throughput": Table("docs/performance.md", throughput.measure),
     "models": Table("docs/models.md", models.measure),
     "quickstart": Table("docs/results.md", quickstart.measure),
+    "verifier": Table("docs/reward-reference.md", verifier.measure, (verifier.FOLDER,)),
+    "trl_replay": Table("docs/paper.md", trl_parity.measure),
     "trl_race": Table("docs/performance.md", trl_race.measure, (gradient_filter.DATASET,)),
     "memory": Table("docs/performance.md", gsm8k.measure_memory, ("gsm8k_train.jsonl",)),
     "gradient_filter": Table("docs/performance.md", gradient_filter.measure, (gradient_filter.DATASET,)),
@@ -89,7 +93,7 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
     for name in filter(TABLES.__contains__, names):
         if start_mark(name) not in (ROOT / TABLES[name].page).read_text("utf-8"):
             found.append(f"{TABLES[name].page} has no place marked {start_mark(name)}")
-        missing = [file for file in TABLES[name].datasets if not (options.data / file).is_file()]
+        missing = [file for file in TABLES[name].datasets if not (options.data / file).exists()]
         found += [f"{options.data / file} is missing; --data names its folder" for file in missing]
     return found
 

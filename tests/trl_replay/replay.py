@@ -113,7 +113,8 @@ def main() -> int:
     parser.add_argument("--record", action="store_true")
     options = parser.parse_args()
     model = TINY_MODEL if options.record else REAL_MODEL
-    table = [f"| Loss | {' | '.join(TOLERANCES)} |", "|---|" + "--:|" * len(TOLERANCES)]
+    head = " | ".join(name.capitalize() for name in TOLERANCES)
+    table = [f"| `algorithm.loss` | {head} |", "|---|" + "--:|" * len(TOLERANCES)]
     problems = []
     recorded = {}
     for name, arguments in RECIPES.items():

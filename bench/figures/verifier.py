@@ -1,0 +1,28 @@
+"""Tests the answer verifier on the reference answers of public math datasets, for docs/reward-reference.md."""
+
+import os
+import re
+import subprocess
+from collections import defaultdict
+
+from runs import ROOT, Experiment, table
+
+FOLDER = "math"
+# The test's name for each way of writing an answer, and the name in the docs.
+VARIANTS = {"repeated": "repeated", "otherwise": "rewritten", "changed": "changed"}
+
+
+def measure(experiment: Experiment) -> str:
+    command = ["cargo", "test", "--workspace", "--test", "main", "references::", "--", "--ignored", "--nocapture"]
+    variables = {**os.environ, "TINA_DATA": str(experiment.data / FOLDER), "TINA_SHOWN": "0"}
+    output = subprocess.run(command, cwd=ROOT, env=variables, check=True, stdout=subprocess.PIPE, text=True).stdout
+    files: dict[str, list[tuple[float, int]]] = defaultdict(list)
+    for variant, accuracy, cases in re.findall(r"^  (\w+): ([\d.]+) % of (\d+)$", output, re.MULTILINE):
+        files[VARIANTS[variant]].append((float(accuracy), int(cases)))
+    rows = []
+    for variant, results in files.items():
+        total = sum(cases for _, cases in results)
+        mean = sum(accuracy * cases for accuracy, cases in results) / total
+        worst = min(accuracy for accuracy, _ in results)
+        rows.append([variant, f"{total:,}", f"{mean:.2f}", f"{worst:.2f}"])
+    return table([f"Answers of {len(files['repeated'])} files", "Cases", "Accuracy (%)", "In the worst file (%)"], rows)
