@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use regex::{Captures, regex};
 
-use crate::number;
+use crate::{math::expr::Expr, number};
 
 use super::{
     compare::is_plain, datetime, find::LONGEST, numerals, read::ParsedAnswer, rules, text,
@@ -295,11 +295,21 @@ pub(super) fn in_reference_notation<'t>(
         if reference.written == "0" && regex!(r"(?i)\bhow (?:many|much)\b").is_match(question) {
             replace(&rules::NONE, "0");
         }
-        if rules::SCORE.is_match(question)
-            || Labels::from_question(question, &reference.text).is_some()
-        {
+        let asks_for_rating = rules::SCORE.is_match(question)
+            || Labels::from_question(question, &reference.text).is_some();
+        // Math problems also mention scores and ranges. If the reference answer is a fraction, then
+        // `4/9` is a fraction too, and not a rating of 4.
+        if asks_for_rating && !is_fraction(tree) {
             replace(regex!(r"\b(\d+)\s*/\s*\d+\b"), "$1");
         }
     }
     text.into()
+}
+
+fn is_fraction(answer: &Expr) -> bool {
+    match answer {
+        Expr::Number(value) => !value.is_integer(),
+        Expr::Negated(inner) => is_fraction(inner),
+        _ => false,
+    }
 }
