@@ -25,8 +25,8 @@ import models
 import quickstart
 import sft_runs
 import throughput
-import trl_parity
 import trl_race
+import trl_replay
 import verifier
 from runs import ROOT, Experiment
 
@@ -46,7 +46,7 @@ TABLES = {
     "models": Table("docs/models.md", models.measure),
     "quickstart": Table("docs/results.md", quickstart.measure),
     "verifier": Table("docs/reward-reference.md", verifier.measure, (verifier.FOLDER,)),
-    "trl_replay": Table("docs/paper.md", trl_parity.measure),
+    "trl_replay": Table("docs/paper.md", trl_replay.measure),
     "trl_race": Table("docs/performance.md", trl_race.measure, (gradient_filter.DATASET,)),
     "memory": Table("docs/performance.md", gsm8k.measure_memory, ("gsm8k_train.jsonl",)),
     "gradient_filter": Table("docs/performance.md", gradient_filter.measure, (gradient_filter.DATASET,)),

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +26,15 @@ def table(head: list[str], rows: list[list[str]]) -> str:
     lines = [f"| {' | '.join(cells)} |" for cells in [head, *rows]]
     lines.insert(1, "|---|" + "--:|" * (len(head) - 1))
     return "\n".join(lines)
+
+
+def output_of_check(command: list[str], environment: dict[str, str] | None = None) -> str:
+    """Runs a check of this repository and returns its output. The output is also shown, since it explains a failure."""
+    variables = {**os.environ, **(environment or {})}
+    done = subprocess.run(command, cwd=ROOT, env=variables, check=False, stdout=subprocess.PIPE, text=True)
+    print(done.stdout, file=sys.stderr)
+    done.check_returncode()
+    return done.stdout
 
 
 @dataclass

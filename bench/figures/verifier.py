@@ -1,11 +1,9 @@
 """Tests the answer verifier on the reference answers of public math datasets, for docs/reward-reference.md."""
 
-import os
 import re
-import subprocess
 from collections import defaultdict
 
-from runs import ROOT, Experiment, table
+from runs import Experiment, output_of_check, table
 
 FOLDER = "math"
 # The test's name for each way of writing an answer, and the name in the docs.
@@ -14,8 +12,7 @@ VARIANTS = {"repeated": "repeated", "otherwise": "rewritten", "changed": "change
 
 def measure(experiment: Experiment) -> str:
     command = ["cargo", "test", "--workspace", "--test", "main", "references::", "--", "--ignored", "--nocapture"]
-    variables = {**os.environ, "TINA_DATA": str(experiment.data / FOLDER), "TINA_SHOWN": "0"}
-    output = subprocess.run(command, cwd=ROOT, env=variables, check=True, stdout=subprocess.PIPE, text=True).stdout
+    output = output_of_check(command, {"TINA_DATA": str(experiment.data / FOLDER), "TINA_SHOWN": "0"})
     files: dict[str, list[tuple[float, int]]] = defaultdict(list)
     for variant, accuracy, cases in re.findall(r"^  (\w+): ([\d.]+) % of (\d+)$", output, re.MULTILINE):
         files[VARIANTS[variant]].append((float(accuracy), int(cases)))

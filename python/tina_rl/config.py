@@ -369,7 +369,6 @@ class GRPOConfig(TrainingArguments):
 @dataclass
 class SFTConfig(TrainingArguments):
     learning_rate: float = 2e-5
-    remove_unused_columns: bool | None = True
     chat_template_path: str | None = None
     dataset_text_field: str = "text"
     eos_token: str | None = None
@@ -386,6 +385,7 @@ class SFTConfig(TrainingArguments):
 
     # The remaining fields have no effect.
     activation_offloading: bool = False
+    remove_unused_columns: bool | None = True
     dataset_batch_size: int | None = None
     dataset_num_proc: int | None = None
     eval_packing: bool | None = None
