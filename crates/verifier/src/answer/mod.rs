@@ -22,6 +22,7 @@ mod formula;
 mod layout;
 mod numerals;
 mod question;
+mod rating;
 mod read;
 mod reasoning;
 mod rules;

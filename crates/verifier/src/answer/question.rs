@@ -5,10 +5,11 @@ use std::borrow::Cow;
 
 use regex::{Captures, regex};
 
-use crate::{math::expr::Expr, number};
+use crate::number;
 
 use super::{
-    compare::is_plain, datetime, find::LONGEST, numerals, read::ParsedAnswer, rules, text,
+    compare::is_plain, datetime, find::LONGEST, numerals, rating::RatingScale, read::ParsedAnswer,
+    rules, text,
 };
 
 /// The class labels that a classification prompt lists, as in `Answer with one of: Billing,
@@ -67,6 +68,12 @@ impl<'a> Labels<'a> {
             queried,
             question,
         })
+    }
+
+    /// Returns the largest label that is an integer.
+    pub(super) fn largest_number(&self) -> Option<u64> {
+        let numbers = self.all.iter().filter_map(|(label, _)| label.parse().ok());
+        numbers.max()
     }
 
     /// Returns the class label that a completion chooses. A label that stands on its own wins, even
@@ -295,21 +302,9 @@ pub(super) fn in_reference_notation<'t>(
         if reference.written == "0" && regex!(r"(?i)\bhow (?:many|much)\b").is_match(question) {
             replace(&rules::NONE, "0");
         }
-        let asks_for_rating = rules::SCORE.is_match(question)
-            || Labels::from_question(question, &reference.text).is_some();
-        // Math problems also mention scores and ranges. If the reference answer is a fraction, then
-        // `4/9` is a fraction too, and not a rating of 4.
-        if asks_for_rating && !is_fraction(tree) {
-            replace(regex!(r"\b(\d+)\s*/\s*\d+\b"), "$1");
-        }
+    }
+    if let Some(scale) = RatingScale::from_question(question, reference) {
+        text = scale.without_denominators(&text);
     }
     text.into()
-}
-
-fn is_fraction(answer: &Expr) -> bool {
-    match answer {
-        Expr::Number(value) => !value.is_integer(),
-        Expr::Negated(inner) => is_fraction(inner),
-        _ => false,
-    }
 }

@@ -97,8 +97,14 @@ patterns! {
     SHARE = r"(?i)\b([a-z]+)( (?:out )?of (?:the |these |those )?\d)";
     /// Matches phrases that mean 0, such as `there are no candles left` or `none of them`.
     NONE = r"(?i)\bnone\b(?: of (?:the|them|these)\b)?|\b(?:no(?: more)? \w*[^s\W]s|(?:no \w+|nothing) (?:is|was|left|remains)|\w+n't(?: have| be)? any)\b";
-    /// Matches a question that requests a rating, for which `9/10` means 9.
-    SCORE = r"(?i)\b(?:scor|rat(?:e|ing)\b|grade|stars\b|scale\b|from 1 to \d)";
+    /// Matches a question that may request a rating, for which `9/10` means 9. A range counts only
+    /// if it doesn't describe a noun, as it does in `How many numbers from 1 to 9 are even?`
+    RATING = r"(?i)\b(?:scor|rat(?:e|ed|ing)\b|grad(?:e|ing)|stars?\b|scale\b|out of \d|(?:from|between) [01](?: \([^()]*\))? (?:to|and) \d+\s*(?:[^\w\s]|$|how\b)|[01] ?[-–] ?\d+\))";
+    /// Matches a question that asks for a quotient, even if it is about ratings.
+    ASKS_FOR_QUOTIENT = r"(?i)\b(?:what(?:'s| is)?|find|compute|calculate) (?:the )?(?:probability|chance|fraction|proportion|ratio|slope|scale factor)\b";
+    /// Captures the top of a scale, as in `0-20`, `from 1 (poor) to 7`, `out of 4`, `7-point` or
+    /// `6 = highest`.
+    SCALE_MAXIMUM = r"(?i)\b(?:[01](?:\.0)?(?: \([^()]*\))? ?(?:to|and|through|-|–)|out of|maximum(?: of| is|:)?|scale of) ?(\d+)|\b(\d+)(?:-point| ?(?:=|is|being) (?:the )?(?:best|highest|most|excellent))";
     /// Matches the leading parts of a compound quantity, such as `1 hour and` before `30 minutes`.
     QUANTITY = r"(?:\b\d+ ?[A-Za-z]+,? (?:and )?){1,3}$";
     /// Matches a negation or a comparison, which rules out the following number or letter as the
