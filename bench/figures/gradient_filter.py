@@ -3,22 +3,13 @@
 import statistics
 from typing import Any
 
+from recipe import KEY_DEFAULTS, RECIPE
 from runs import Experiment, percent, table
 
 DATASET = "intents150.csv"
 TOLERANCES = [0.0, 0.002]
 VALIDATION: dict[str, object] = {"data.held_out": 400, "eval.problems": 400, "eval.every": 0, "eval.patience": 0}
-# This is the recipe that `tina init` writes for short runs.
-SHORT_RUN: dict[str, object] = {
-    "run.steps": 60,
-    "sft.steps": 60,
-    "sft.ramp_steps": 4,
-    "algorithm.prompts_per_step": 16,
-    "lora.rank": 8,
-    "learner.beta1": 0.7,
-    "learner.beta2": 0.95,
-}
-KEY_DEFAULTS: dict[str, object] = {"sft.ramp_steps": 0, "lora.rank": 32, "learner.beta1": 0.9, "learner.beta2": 0.999}
+SHORT_RUN = RECIPE | {"run.steps": 60, "sft.steps": 60, "algorithm.prompts_per_step": 16}
 
 
 def mean_seconds(reports: list[dict[str, Any]], key: str) -> str:

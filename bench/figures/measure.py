@@ -17,17 +17,23 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import ablations
+import baselines
+import builds
 import gradient_filter
 import gsm8k
 import large_input
 import letters
 import models
+import quantization
 import quickstart
+import recipe
 import sft_runs
+import tasks
 import throughput
 import trl_race
 import trl_replay
 import verifier
+import word_problems
 from runs import ROOT, Experiment
 
 
@@ -40,18 +46,29 @@ class Table:
 
 # The quick ones come first.
 TABLES = {
+    "linear_classifier": Table("docs/results.md", baselines.measure_linear_classifier, baselines.INTENT_DATASETS),
     "large_input": Table("docs/limits.md", large_input.measure),
     "coordinator": Table("docs/performance.md", throughput.measure_coordinator),
     "throughput": Table("docs/performance.md", throughput.measure),
     "models": Table("docs/models.md", models.measure),
     "quickstart": Table("docs/results.md", quickstart.measure),
+    "quantization": Table("docs/gpu.md", quantization.measure, (quantization.DATASET,)),
     "verifier": Table("docs/reward-reference.md", verifier.measure, (verifier.FOLDER,)),
+    "word_problems": Table("docs/results.md", word_problems.measure, (word_problems.DATASET,)),
+    "builds": Table("docs/installation.md", builds.measure, (builds.DATASET,)),
+    "small_datasets": Table(
+        "docs/results.md",
+        sft_runs.measure_small_datasets,
+        ("intents150.csv", "intents150_test.csv", "receipts.jsonl"),
+    ),
     "trl_replay": Table("docs/paper.md", trl_replay.measure),
     "trl_race": Table("docs/performance.md", trl_race.measure, (gradient_filter.DATASET,)),
     "memory": Table("docs/performance.md", gsm8k.measure_memory, ("gsm8k_train.jsonl",)),
     "gradient_filter": Table("docs/performance.md", gradient_filter.measure, (gradient_filter.DATASET,)),
-    "sft": Table("docs/results.md", sft_runs.measure, sft_runs.DATASETS),
+    "tasks": Table("docs/results.md", tasks.measure, tasks.DATASETS),
+    "recipe": Table("docs/results.md", recipe.measure, recipe.DATASETS),
     "sft_budget": Table("docs/results.md", sft_runs.measure_budget, ("intents150.csv", "intents150_test.csv")),
+    "sft": Table("docs/results.md", sft_runs.measure, sft_runs.DATASETS),
     "tool_calls_budget": Table(
         "docs/results.md",
         sft_runs.measure_tool_calls_budget,
@@ -88,7 +105,7 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
     if "throughput" in names and not shutil.which(options.llama):
         found.append(f"{options.llama} is missing; --llama names it")
-    if "trl_race" in names and not options.python.is_file():
+    if {"trl_race", "tasks", "linear_classifier"} & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
     for name in filter(TABLES.__contains__, names):
         if start_mark(name) not in (ROOT / TABLES[name].page).read_text("utf-8"):
@@ -105,7 +122,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=ROOT / "runs/figures", help="folder for the runs")
     parser.add_argument("--data", type=Path, default=Path("data"), help="folder with the datasets of bench/README.md")
     parser.add_argument("--llama", default="llama-batched-bench", help="llama.cpp's benchmark")
-    parser.add_argument("--python", type=Path, default=Path("venv/bin/python"), help="a Python that has TRL")
+    parser.add_argument("--python", type=Path, default=Path("venv/bin/python"), help="a Python that has the baselines")
     options = parser.parse_args()
     names = options.tables or list(TABLES)
     if found := problems(names, options):

@@ -31,6 +31,17 @@ TASKS = [
 ]
 BUDGET_TASK = Task("clinc", "CLINC150, `--minutes 20`", "intents150.csv", [2], "intents150_test.csv", minutes=20)
 TOOL_CALLS_BUDGET_TASK = replace(SNIPS, description="SNIPS, `--minutes 100`", minutes=100)
+RECEIPTS = Task("receipts", "the total of a scanned receipt (SROIE)", "receipts.jsonl", [2])
+BANKING_INTENTS = {
+    b"balance",
+    b"bill_balance",
+    b"bill_due",
+    b"freeze_account",
+    b"interest_rate",
+    b"pay_bill",
+    b"transactions",
+    b"transfer",
+}
 HEAD = ["Task", "Steps", "Minutes", "Before (%)", "After (%)", "By seed (%)", "Test examples"]
 DATASETS = tuple(file for task in TASKS for file in (task.train, task.test, task.tools) if file)
 
@@ -101,3 +112,17 @@ def measure_budget(experiment: Experiment) -> str:
 
 def measure_tool_calls_budget(experiment: Experiment) -> str:
     return table(HEAD, [row(experiment, TOOL_CALLS_BUDGET_TASK)])
+
+
+def banking_rows(experiment: Experiment, file: str) -> str:
+    """Copies the rows of CLINC150 that have one of the banking intents, and returns the path of the copy."""
+    header, *rows = lines(experiment.data / file)
+    copy = experiment.folder / f"banking-{file}"
+    copy.write_bytes(header + b"".join(row for row in rows if row.rpartition(b",")[2].strip() in BANKING_INTENTS))
+    return str(copy)
+
+
+def measure_small_datasets(experiment: Experiment) -> str:
+    train, test = banking_rows(experiment, "intents150.csv"), banking_rows(experiment, "intents150_test.csv")
+    banking = Task("banking", "eight banking intents of CLINC150", train, [2, 3, 4], test)
+    return table(HEAD, [row(experiment, banking), row(experiment, RECEIPTS)])

@@ -56,9 +56,45 @@ def test_snips_becomes_tool_calls_without_the_test_utterances(tmp_path):
     calls = [reply["tool_calls"][0]["function"] for _, reply in rows]
     assert {"name": "get_weather", "arguments": {"time_range": "noon, one"}} in calls
     assert len(read_jsonl(tmp_path / "assistant_test.jsonl")) == 7
+    records = [row["output"] for row in read_jsonl(tmp_path / "snips_records_train.jsonl")]
+    assert {"intent": "get_weather", "time_range": "noon, one"} in records
     tools = [tool["function"] for tool in json.loads((tmp_path / "assistant_tools.json").read_text())]
     assert {tool["name"] for tool in tools} == {call["name"] for call in calls}
     assert tools[0]["parameters"]["properties"] == {"time_range": {"type": "string"}}
+
+
+def test_restaurant_queries_are_split_at_blank_lines(tmp_path):
+    for split in ("train", "test"):
+        write(tmp_path / f"mit/data/mit-restaurant/{split}.txt", "cheap B-Price\nfood O\n\nnear B-Location\n\n")
+    assert prepare(tmp_path, "--restaurant", tmp_path / "mit").returncode == 0
+    assert read_jsonl(tmp_path / "restaurant_test.jsonl") == [
+        {"tokens": ["cheap", "food"], "tags": ["B-Price", "O"]},
+        {"tokens": ["near"], "tags": ["B-Location"]},
+    ]
+
+
+def test_emotions_get_their_names_and_keep_quotes(tmp_path):
+    write(tmp_path / "go/data/original/labels.txt", "anger\njoy\nneutral")
+    for split in ("train", "dev", "test"):
+        write(tmp_path / f"go/data/original/{split}.tsv", f'"{split}" it is\t0,2\tid\n')
+    assert prepare(tmp_path, "--emotions", tmp_path / "go").returncode == 0
+    assert read_jsonl(tmp_path / "emotions_dev.jsonl") == [{"text": '"dev" it is', "emotions": ["anger", "neutral"]}]
+
+
+def test_e2e_trains_on_its_development_set(tmp_path):
+    write(tmp_path / "e2e/devset.csv", 'mr,ref\n"name[A], area[river]",A is by the river.\n')
+    write(tmp_path / "e2e/testset_w_refs.csv", "mr,ref\nname[B],It is B.\n")
+    assert prepare(tmp_path, "--e2e", tmp_path / "e2e").returncode == 0
+    assert read_jsonl(tmp_path / "e2e_train.jsonl") == [{"mr": "name[A], area[river]", "ref": "A is by the river."}]
+    assert read_jsonl(tmp_path / "e2e_test.jsonl") == [{"mr": "name[B]", "ref": "It is B."}]
+
+
+def test_receipts_lose_their_coordinates_and_need_a_total(tmp_path):
+    for name, total in (("000", "1,009.00"), ("001", "")):
+        write(tmp_path / f"sroie/data/key/{name}.json", json.dumps({"total": total}))
+        write(tmp_path / f"sroie/data/box/{name}.csv", "1,2,3,4,5,6,7,8,TOTAL\r\n1,2,3,4,5,6,7,8,1,009.00\r\n\r\n")
+    assert prepare(tmp_path, "--receipts", tmp_path / "sroie").returncode == 0
+    assert read_jsonl(tmp_path / "receipts.jsonl") == [{"receipt": "TOTAL\n1,009.00", "total": "1,009.00"}]
 
 
 def test_a_wrong_checkout_is_named_with_its_repository(tmp_path):

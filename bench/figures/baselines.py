@@ -1,0 +1,20 @@
+"""Runs the baselines of bench/peers/simple_baselines.py, for docs/results.md."""
+
+import json
+import subprocess
+
+from runs import ROOT, Experiment, percent, table
+
+INTENT_DATASETS = ("intents150.csv", "intents150_test.csv")
+
+
+def scores(experiment: Experiment, name: str) -> dict[str, float]:
+    command = [experiment.python, ROOT / "bench/peers/simple_baselines.py", experiment.data, name]
+    result: dict[str, float] = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+    return result
+
+
+def measure_linear_classifier(experiment: Experiment) -> str:
+    result = scores(experiment, "intents")
+    row = ["CLINC150", f"{result['training_seconds']:.0f}", percent(result["accuracy"])]
+    return table(["Dataset", "Training (s)", "Test accuracy (%)"], [row])

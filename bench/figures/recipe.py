@@ -1,0 +1,73 @@
+"""Compares the recipe that `tina init` writes for short SFT runs with the defaults of the config keys."""
+
+import statistics
+from dataclasses import dataclass
+from typing import Any
+
+from runs import Experiment, percent, table
+
+SEEDS = [1, 2, 3]
+RECIPE: dict[str, object] = {"sft.ramp_steps": 4, "lora.rank": 8, "learner.beta1": 0.7, "learner.beta2": 0.95}
+KEY_DEFAULTS: dict[str, object] = {"sft.ramp_steps": 0, "lora.rank": 32, "learner.beta1": 0.9, "learner.beta2": 0.999}
+
+
+@dataclass
+class Comparison:
+    name: str
+    file: str
+    examples: int
+    # The batch sizes with the defaults and with the recipe.
+    batch_sizes: tuple[int, int]
+    metric: str
+    held_out: int = 100
+    tools: str | None = None
+
+
+COMPARISONS = [
+    Comparison("CLINC150", "intents150.csv", 960, (32, 16), "accuracy", held_out=200),
+    Comparison("MIT Restaurant", "restaurant_train.jsonl", 400, (8, 8), "f1"),
+    Comparison("SNIPS tool calls", "assistant_train.jsonl", 288, (8, 8), "accuracy", tools="assistant_tools.json"),
+    Comparison("GoEmotions", "emotions_train.jsonl", 800, (16, 16), "micro_f1"),
+    Comparison("E2E", "e2e_train.jsonl", 320, (8, 8), "chrf"),
+]
+DATASETS = tuple(file for one in COMPARISONS for file in (one.file, one.tools) if file)
+
+
+def metric_of(evaluation: dict[str, Any], name: str) -> float:
+    values = {metric["name"]: metric["value"] for metric in evaluation["metrics"]}
+    return float(evaluation["accuracy"] if name == "accuracy" else values[name])
+
+
+def scores(experiment: Experiment, comparison: Comparison, settings: dict[str, object], batch_size: int) -> str:
+    """Trains with each seed on the comparison's number of examples, and formats the final held-out scores."""
+    stem = comparison.file.partition(".")[0]
+    steps = comparison.examples // batch_size
+    settings = settings | {"run.steps": steps, "sft.steps": steps, "algorithm.prompts_per_step": batch_size}
+    settings |= {"sft.gradient_filter": 0, "data.held_out": comparison.held_out}
+    settings |= {"eval.before": "false", "eval.every": 0, "eval.patience": 0}
+    values = []
+    for seed in SEEDS:
+        name = f"{stem}-rank-{settings['lora.rank']}-{seed}"
+        report = experiment.train(str(experiment.folder / f"{stem}.toml"), name, settings | {"run.seed": seed})
+        values.append(metric_of(report["evals"][-1], comparison.metric))
+    return f"{percent(statistics.fmean(values))} ({percent(min(values))} to {percent(max(values))})"
+
+
+def row(experiment: Experiment, comparison: Comparison) -> list[str]:
+    tools = ["--tools", str(experiment.data / comparison.tools)] if comparison.tools else []
+    config = f"{comparison.file.partition('.')[0]}.toml"
+    experiment.timed("init", str(experiment.data / comparison.file), *tools, "--out", config, "--overwrite")
+    default_batch_size, recipe_batch_size = comparison.batch_sizes
+    return [
+        comparison.name,
+        str(comparison.examples),
+        f"{default_batch_size}, {recipe_batch_size}",
+        f"`{comparison.metric}`",
+        scores(experiment, comparison, KEY_DEFAULTS, default_batch_size),
+        scores(experiment, comparison, RECIPE, recipe_batch_size),
+    ]
+
+
+def measure(experiment: Experiment) -> str:
+    head = ["Dataset", "Examples", "Batch size, defaults and recipe", "Metric", "Defaults", "Recipe"]
+    return table(head, [row(experiment, comparison) for comparison in COMPARISONS])
