@@ -105,6 +105,15 @@ fn a_defect_in_any_kernel_of_a_run_is_noticed_and_named() {
     assert!(misses.is_empty(), "{misses:#?}");
 }
 
+/// Only GGUF files have 4-bit embeddings, and `tina doctor` doesn't read a model's weights.
+#[test]
+fn a_defect_in_the_4_bit_embedding_is_noticed_and_named() {
+    let bench = bench();
+    for defect in DEFECTS {
+        assert_eq!(miss(&bench, "q8_0", "embed_4", defect), None);
+    }
+}
+
 /// Changes to `config.json`, each with a weight type. Together they need every kernel.
 fn families() -> Vec<(Value, &'static str)> {
     let grouped = json!({ "num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 64 });

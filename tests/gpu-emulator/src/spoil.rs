@@ -12,13 +12,16 @@ pub(crate) const MATMUL: &str = "cuBLASLt";
 /// A defect strikes one in this many of the instructions that it applies to. The number is prime,
 /// so that unrolled loops don't make it strike the same instruction every time.
 const PERIOD: u32 = 7;
+/// In these kernels, `Index` would only strike loads in which neighbouring lanes read the same word
+/// anyway, so it would change nothing. A block of the self-test's `embed_4` makes exactly [`PERIOD`]
+/// loads, and the one that is struck reads the token.
+const SHARED_LOADS: [&str; 2] = ["forbid", "embed_4"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Defect {
     /// In a load from global memory, odd lanes read their neighbour's address.
     Index,
-    /// `Index` becomes this in the kernel `forbid`, where all lanes of a warp read the same word anyway:
-    /// they read the word after the right one.
+    /// Lanes read the word after the correct one. `Index` becomes this in [`SHARED_LOADS`].
     NextWord,
     /// A floating-point sum leaves out a term. A kernel without sums stores zeros instead.
     Term,
@@ -98,7 +101,7 @@ impl Spoiler {
     pub(crate) fn new(kernel: &Kernel, defect: Defect) -> Self {
         let has_sums = kernel.code.iter().any(is_sum);
         Self {
-            defect: if defect == Defect::Index && kernel.name == "forbid" {
+            defect: if defect == Defect::Index && SHARED_LOADS.contains(&&*kernel.name) {
                 Defect::NextWord
             } else {
                 defect

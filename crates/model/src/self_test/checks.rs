@@ -262,7 +262,7 @@ const PROMPT_OF_SLOT: [usize; 3] = [0, 1, 0];
 
 impl Side {
     fn new(miniature: &Miniature, options: &LoadOptions) -> Result<Self> {
-        let decoder = Decoder::load(&miniature.config, &miniature.weights, options)?;
+        let decoder = Decoder::load(&miniature.config, miniature, options)?;
         Ok(Self {
             cache: decoder.new_cache(PROMPT_OF_SLOT.len(), LONG_PROMPT + 16)?,
             saved: None,

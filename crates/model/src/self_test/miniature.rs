@@ -1,11 +1,16 @@
 //! A random model of two layers that needs the same kernels as a real model.
 
+use candle_core::Tensor;
 use half::bf16;
 use tina_model_files::{
     LoraModule, ModelConfig, Result,
     config::{Multipliers, Recurrent, SlidingWindow},
+    gguf::quantize_blocks,
     tensors::cpu_tensor,
-    weights::MapWeights,
+    weights::{
+        MapWeights, Weights,
+        blocks::{BlockFormat, Blocks},
+    },
 };
 
 use crate::{Adapter, kernels::delta_net::DeltaHeads};
@@ -25,11 +30,14 @@ const MAX_WINDOW: usize = 24;
 const GATE_GAIN: f32 = 4.0;
 const POSITIONS: usize = 512;
 const RANK: usize = 16;
+const EMBEDDING: &str = "model.embed_tokens.weight";
 
 pub(super) struct Miniature {
     pub(super) config: ModelConfig,
-    pub(super) weights: MapWeights,
+    weights: MapWeights,
     pub(super) adapter: Adapter,
+    /// If set, the embedding is stored in this format, as it is in a GGUF file.
+    pub(super) embedding_format: Option<BlockFormat>,
 }
 
 impl Miniature {
@@ -52,6 +60,7 @@ impl Miniature {
             config,
             weights,
             adapter,
+            embedding_format: None,
         })
     }
 
@@ -79,7 +88,27 @@ impl Miniature {
             config: self.config.clone(),
             weights,
             adapter: self.adapter.with_parameters(parameters)?,
+            embedding_format: self.embedding_format,
         })
+    }
+}
+
+impl Weights for Miniature {
+    fn load(&self, name: &str, expected: &[usize]) -> Result<Tensor> {
+        self.weights.load(name, expected)
+    }
+
+    fn blocks(&self, name: &str, expected: &[usize]) -> Result<Option<Blocks>> {
+        match self.embedding_format {
+            Some(format) if name == EMBEDDING => {
+                Ok(Some(quantize_blocks(&self.load(name, expected)?, format)?))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn is_wide(&self, name: &str) -> bool {
+        self.weights.is_wide(name)
     }
 }
 

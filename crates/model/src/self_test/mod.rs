@@ -15,7 +15,9 @@ mod suspects;
 
 use std::{sync::Arc, time::Instant};
 
-use tina_model_files::{ModelConfig, ModelError, OpenedModel, Result};
+use tina_model_files::{
+    Dtype, ModelConfig, ModelError, OpenedModel, Result, weights::blocks::BlockFormat,
+};
 use tracing::{info, warn};
 
 pub use self::checks::CheckResult;
@@ -71,15 +73,32 @@ pub fn self_test(config: &ModelConfig, options: &LoadOptions) -> Result<SelfTest
     };
     CudaModel::check(config)?;
     let started = Instant::now();
-    let miniature = Miniature::like(config)?;
+    let mut miniature = Miniature::like(config)?;
+    let mut checks = pass_checks(gpu, &miniature, options, usize::MAX)?;
+    if matches!(options.dtype, Dtype::Blocks(_)) {
+        // Tina quantizes an embedding to 8 bits, but uses a GGUF file's 4 bits as they are. That
+        // needs another kernel, whose errors show in the first check.
+        miniature.embedding_format = Some(BlockFormat::Q4_0);
+        checks.extend(pass_checks(gpu, &miniature, options, 1)?);
+    }
+    let seconds = started.elapsed().as_secs_f64();
+    Ok(SelfTestReport { checks, seconds })
+}
+
+/// Runs the first `count` checks, and falls back until they pass.
+fn pass_checks(
+    gpu: &Arc<Gpu>,
+    miniature: &Miniature,
+    options: &LoadOptions,
+    count: usize,
+) -> Result<Vec<CheckResult>> {
     loop {
-        let checks = checks::run(gpu, &miniature, options, usize::MAX)?;
+        let checks = checks::run(gpu, miniature, options, count)?;
         let Some(failed) = checks.last().filter(|check| !check.has_passed()) else {
-            let seconds = started.elapsed().as_secs_f64();
-            return Ok(SelfTestReport { checks, seconds });
+            return Ok(checks);
         };
         let Some(fallback) = fall_back(gpu, failed)? else {
-            let suspects = suspects::describe(gpu, &miniature, options, &checks)?;
+            let suspects = suspects::describe(gpu, miniature, options, &checks)?;
             return Err(ModelError::WrongResults(format!(
                 "cuda:{} fails its self-test: {failed}. {suspects}",
                 gpu.ordinal()
