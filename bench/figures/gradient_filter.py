@@ -33,6 +33,6 @@ def compare(experiment: Experiment, name: str, recipe: dict[str, object], seeds:
 
 
 def measure(experiment: Experiment) -> str:
-    experiment.timed("init", str(experiment.data / DATASET), "--out", "clinc.toml", "--overwrite")
+    experiment.init(experiment.data / DATASET, "clinc.toml")
     rows = compare(experiment, "short", SHORT_RUN, [1, 2, 3]) + compare(experiment, "default", KEY_DEFAULTS, [1])
     return table(["Run", "Filter", "Forward (s)", "Backward (s)", "Step (s)", "Accuracy by seed (%)"], rows)

@@ -2,9 +2,8 @@
 
 import statistics
 from dataclasses import dataclass
-from typing import Any
 
-from runs import Experiment, percent, table
+from runs import Experiment, metric_of, percent, table
 
 SEEDS = [1, 2, 3]
 RECIPE: dict[str, object] = {"sft.ramp_steps": 4, "lora.rank": 8, "learner.beta1": 0.7, "learner.beta2": 0.95}
@@ -33,11 +32,6 @@ COMPARISONS = [
 DATASETS = tuple(file for one in COMPARISONS for file in (one.file, one.tools) if file)
 
 
-def metric_of(evaluation: dict[str, Any], name: str) -> float:
-    values = {metric["name"]: metric["value"] for metric in evaluation["metrics"]}
-    return float(evaluation["accuracy"] if name == "accuracy" else values[name])
-
-
 def scores(experiment: Experiment, comparison: Comparison, settings: dict[str, object], batch_size: int) -> str:
     """Trains with each seed on the comparison's number of examples, and formats the final held-out scores."""
     stem = comparison.file.partition(".")[0]
@@ -54,9 +48,8 @@ def scores(experiment: Experiment, comparison: Comparison, settings: dict[str, o
 
 
 def row(experiment: Experiment, comparison: Comparison) -> list[str]:
-    tools = ["--tools", str(experiment.data / comparison.tools)] if comparison.tools else []
     config = f"{comparison.file.partition('.')[0]}.toml"
-    experiment.timed("init", str(experiment.data / comparison.file), *tools, "--out", config, "--overwrite")
+    experiment.init(experiment.data / comparison.file, config, comparison.tools)
     default_batch_size, recipe_batch_size = comparison.batch_sizes
     return [
         comparison.name,

@@ -21,6 +21,11 @@ def percent(share: float) -> str:
     return f"{100 * share:.1f}"
 
 
+def metric_of(evaluation: dict[str, Any], name: str) -> float:
+    values = {metric["name"]: metric["value"] for metric in evaluation["metrics"]}
+    return float(evaluation["accuracy"] if name == "accuracy" else values[name])
+
+
 def table(head: list[str], rows: list[list[str]]) -> str:
     """Formats a Markdown table whose first column has names, and whose other columns have numbers."""
     lines = [f"| {' | '.join(cells)} |" for cells in [head, *rows]]
@@ -67,6 +72,12 @@ class Experiment:
         if status:
             raise subprocess.CalledProcessError(os.waitstatus_to_exitcode(status), process.args)
         return Usage(output, time.monotonic() - began, usage.ru_maxrss * 1024 / 1e6)
+
+    def init(self, dataset: Path, config: str, tools: str | None = None, minutes: int | None = None) -> Usage:
+        """Writes a config with `tina init`. `tools` names a file in the data folder."""
+        tool_options = ["--tools", str(self.data / tools)] if tools else []
+        budget = ["--minutes", str(minutes)] if minutes else []
+        return self.timed("init", str(dataset), *tool_options, *budget, "--out", config, "--overwrite")
 
     def bench(self, *arguments: str) -> str:
         """Runs `tina-bench`, which is built next to `tina`, and returns its output."""

@@ -73,9 +73,7 @@ def train_minutes(experiment: Experiment, task: Task, train: Path, seed: int) ->
     name = f"{task.name}-{seed}"
     record = experiment.folder / f"{name}.minutes"
     if not record.exists():
-        tools = ["--tools", str(experiment.data / task.tools)] if task.tools else []
-        budget = ["--minutes", str(task.minutes)] if task.minutes else []
-        init = experiment.timed("init", str(train), *tools, *budget, "--out", f"{name}.toml", "--overwrite")
+        init = experiment.init(train, f"{name}.toml", task.tools, task.minutes)
         up = experiment.timed("up", f"{name}.toml", "--overwrite", *set_options({"run.name": name, "run.seed": seed}))
         record.write_text(json.dumps((init.seconds + up.seconds) / 60))
     return float(record.read_text())

@@ -3,8 +3,7 @@
 from dataclasses import dataclass
 
 import baselines
-from recipe import metric_of
-from runs import Experiment, percent, table
+from runs import Experiment, metric_of, percent, table
 from sft_runs import Task, train_minutes
 
 SEED = 1

@@ -55,7 +55,7 @@ def row(description: str, tina: Result, trl: Result) -> list[str]:
 def measure(experiment: Experiment) -> str:
     addition = race(experiment, "addition", str(ROOT / "deploy/quickstart.toml"), ADDITION, {})
     config = str(experiment.folder / "clinc.toml")
-    experiment.timed("init", str(experiment.data / DATASET), "--out", config, "--overwrite")
+    experiment.init(experiment.data / DATASET, config)
     same = race(experiment, "intents", config, INTENTS, {})
     faster = race(experiment, "intents-faster", config, FILTERED_INTENTS, GROUP_BY_LENGTH)
     rows = [
