@@ -83,6 +83,15 @@ impl Warp {
             .wrapping_add_signed(address.offset)
     }
 
+    /// Tells whether any active odd lane has another address than the active lane before it.
+    pub(crate) fn neighbours_differ(&self, address: &Address, active: u32) -> bool {
+        lanes(active).any(|lane| {
+            let neighbour = lane & !1;
+            active >> neighbour & 1 == 1
+                && self.address(address, neighbour) != self.address(address, lane)
+        })
+    }
+
     /// Returns the address that a lane reads from.
     fn source(&self, address: &Address, lane: usize, active: u32) -> u64 {
         if self.defect == Some(Defect::NextWord) {

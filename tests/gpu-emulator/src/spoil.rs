@@ -5,23 +5,21 @@
 
 use std::sync::LazyLock;
 
-use crate::ptx::{Instruction, Kernel, Operation, Space};
+use crate::ptx::{Address, Instruction, Kernel, Operation, Space};
 
 /// The name that selects cuBLASLt's matmuls instead of one of Tina's kernels.
 pub(crate) const MATMUL: &str = "cuBLASLt";
 /// A defect strikes one in this many of the instructions that it applies to. The number is prime,
 /// so that unrolled loops don't make it strike the same instruction every time.
 const PERIOD: u32 = 7;
-/// In these kernels, `Index` would only strike loads in which neighbouring lanes read the same word
-/// anyway, so it would change nothing. A block of the self-test's `embed_4` makes exactly [`PERIOD`]
-/// loads, and the one that is struck reads the token.
-const SHARED_LOADS: [&str; 2] = ["forbid", "embed_4"];
+/// This kernel has a single load, in which all lanes read the same word, so `Index` can't strike it.
+const ONLY_SHARED_LOADS: &str = "forbid";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Defect {
     /// In a load from global memory, odd lanes read their neighbour's address.
     Index,
-    /// Lanes read the word after the correct one. `Index` becomes this in [`SHARED_LOADS`].
+    /// Lanes read the word after the correct one. `Index` becomes this in [`ONLY_SHARED_LOADS`].
     NextWord,
     /// A floating-point sum leaves out a term. A kernel without sums stores zeros instead.
     Term,
@@ -101,7 +99,7 @@ impl Spoiler {
     pub(crate) fn new(kernel: &Kernel, defect: Defect) -> Self {
         let has_sums = kernel.code.iter().any(is_sum);
         Self {
-            defect: if defect == Defect::Index && SHARED_LOADS.contains(&&*kernel.name) {
+            defect: if defect == Defect::Index && &*kernel.name == ONLY_SHARED_LOADS {
                 Defect::NextWord
             } else {
                 defect
@@ -111,12 +109,20 @@ impl Spoiler {
         }
     }
 
-    /// Returns the defect if it strikes this execution of an instruction.
-    pub(crate) fn strikes(&mut self, instruction: &Instruction) -> Option<Defect> {
+    /// Returns the defect if it strikes this execution of an instruction. `differs_by_lane` tells
+    /// whether neighbouring lanes resolve an address differently; if not, `Index` would change nothing.
+    pub(crate) fn strikes(
+        &mut self,
+        instruction: &Instruction,
+        differs_by_lane: impl Fn(&Address) -> bool,
+    ) -> Option<Defect> {
         let is_global = |space| matches!(space, Space::Global | Space::Constant | Space::Generic);
         let applies = match (self.defect, &instruction.operation) {
-            (Defect::Index | Defect::NextWord, Operation::Load(load)) => is_global(load.space),
-            (Defect::Index, Operation::Copy(_)) => true,
+            (Defect::Index, Operation::Load(load)) => {
+                is_global(load.space) && differs_by_lane(&load.address)
+            }
+            (Defect::Index, Operation::Copy(copy)) => differs_by_lane(&copy.from),
+            (Defect::NextWord, Operation::Load(load)) => is_global(load.space),
             (Defect::Term, _) if self.has_sums => is_sum(instruction),
             (Defect::Term | Defect::Sign, Operation::Store(store)) => is_global(store.space),
             _ => false,

@@ -135,7 +135,9 @@ impl Warp {
                 if let Some(spoiler) = &mut block.spoiler
                     && active != 0
                 {
-                    self.defect = spoiler.strikes(instruction);
+                    self.defect = spoiler.strikes(instruction, |address| {
+                        self.neighbours_differ(address, active)
+                    });
                 }
                 let went_on = match &instruction.operation {
                     Operation::Lanes(_, rows) if self.defect.is_some() => {
