@@ -99,9 +99,11 @@ patterns! {
     NONE = r"(?i)\bnone\b(?: of (?:the|them|these)\b)?|\b(?:no(?: more)? \w*[^s\W]s|(?:no \w+|nothing) (?:is|was|left|remains)|\w+n't(?: have| be)? any)\b";
     /// Matches a question that may request a rating, for which `9/10` means 9. A range counts only
     /// if it doesn't describe a noun, as it does in `How many numbers from 1 to 9 are even?`
-    RATING = r"(?i)\b(?:scor|rat(?:e|ed|ing)\b|grad(?:e|ing)|stars?\b|scale\b|out of \d|(?:from|between) [01](?: \([^()]*\))? (?:to|and) \d+\s*(?:[^\w\s]|$|how\b)|[01] ?[-–] ?\d+\))";
+    MENTIONS_RATING = r"(?i)\b(?:scor|rat(?:e|ed|ing)\b|grad(?:e|ing)|stars?\b|scale\b|out of \d|(?:from|between) [01](?: \([^()]*\))? (?:to|and) \d+\s*(?:[^\w\s]|$|how\b)|[01] ?[-–] ?\d+\))";
+    /// Matches a question that does request a rating, as `Grade this essay` and `How many stars?` do.
+    REQUESTS_RATING = r"(?i)\b(?:(?:rate|grade|score|mark) (?:it|this|these|the|my)|rating|how many stars|(?:what|which|(?:give|assign|predict)(?: \S+){1,3}) (?:score|grade|mark))\b";
     /// Matches a question that asks for a quotient, even if it is about ratings.
-    ASKS_FOR_QUOTIENT = r"(?i)\b(?:what(?:'s| is)?|find|compute|calculate) (?:the )?(?:probability|chance|fraction|proportion|ratio|slope|scale factor)\b";
+    ASKS_FOR_QUOTIENT = r"(?i)\b(?:what(?:'s| is)?|find|compute|calculate) (?:the )?(?:probability|chance|fraction|proportion|portion|share|part|ratio|rate|slope|scale factor)\b";
     /// Captures the top of a scale, as in `0-20`, `from 1 (poor) to 7`, `out of 4`, `7-point` or
     /// `6 = highest`.
     SCALE_MAXIMUM = r"(?i)\b(?:[01](?:\.0)?(?: \([^()]*\))? ?(?:to|and|through|-|–)|out of|maximum(?: of| is|:)?|scale of) ?(\d+)|\b(\d+)(?:-point| ?(?:=|is|being) (?:the )?(?:best|highest|most|excellent))";
