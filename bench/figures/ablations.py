@@ -5,7 +5,7 @@ import statistics
 from typing import Any
 
 from curve import Series, write_chart
-from runs import ROOT, Experiment, percent, table
+from experiments import ROOT, Experiment, percent, table
 
 SEEDS = [1, 2, 3]
 TEST_PROBLEMS = 200

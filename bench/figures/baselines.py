@@ -3,7 +3,7 @@
 import json
 import subprocess
 
-from runs import ROOT, Experiment, percent, table
+from experiments import ROOT, Experiment, percent, table
 
 INTENT_DATASETS = ("intents150.csv", "intents150_test.csv")
 

@@ -6,7 +6,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from runs import ROOT, Experiment, table
+from experiments import ROOT, Experiment, table
 
 DATASET = "intents150.csv"
 # Each profile has its folder in the target directory.

@@ -3,8 +3,8 @@
 import statistics
 from typing import Any
 
+from experiments import Experiment, percent, table
 from recipe import KEY_DEFAULTS, RECIPE
-from runs import Experiment, percent, table
 
 DATASET = "intents150.csv"
 TOLERANCES = [0.0, 0.002]

@@ -9,7 +9,7 @@ import subprocess
 from contextlib import closing
 from dataclasses import dataclass
 
-from runs import EXAMPLES, Experiment, percent, set_options, table
+from experiments import EXAMPLES, Experiment, percent, set_options, table
 
 CONFIG = "gsm8k.toml"
 TEST_PROBLEMS = 500

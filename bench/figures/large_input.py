@@ -5,7 +5,7 @@ import random
 import tempfile
 from collections.abc import Iterator
 
-from runs import Experiment, table
+from experiments import Experiment, table
 
 WORDS = ["order", "parcel", "invoice", "refund", "late", "broken", "charge", "account", "password", "delivery", "why"]
 LABELS = ["Billing", "Careers", "Sales", "Shipping", "Support"]

@@ -6,7 +6,7 @@ import sys
 from typing import Any
 
 from curve import Series, write_chart
-from runs import EXAMPLES, ROOT, Experiment, percent, table
+from experiments import EXAMPLES, ROOT, Experiment, percent, table
 
 SEEDS = [42, 43, 44]
 TEST_PROBLEMS = 500

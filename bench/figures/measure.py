@@ -34,7 +34,7 @@ import trl_race
 import trl_replay
 import verifier
 import word_problems
-from runs import ROOT, Experiment
+from experiments import ROOT, Experiment
 
 
 @dataclass

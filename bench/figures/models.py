@@ -2,7 +2,7 @@
 
 import json
 
-from runs import Experiment, set_options, table
+from experiments import Experiment, set_options, table
 
 
 def measure(experiment: Experiment) -> str:

@@ -4,8 +4,8 @@ import json
 import statistics
 from pathlib import Path
 
+from experiments import Experiment, percent, table
 from quickstart import SEEDS
-from runs import Experiment, percent, table
 
 DATASET = "gsm8k_test.jsonl"
 PROBLEMS = 50

@@ -2,7 +2,7 @@
 
 import statistics
 
-from runs import Experiment, percent, table
+from experiments import Experiment, percent, table
 
 SEEDS = [1, 2, 3]
 OPTIMIZERS: dict[str, dict[str, object]] = {

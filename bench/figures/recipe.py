@@ -3,7 +3,7 @@
 import statistics
 from dataclasses import dataclass
 
-from runs import Experiment, metric_of, percent, table
+from experiments import Experiment, metric_of, percent, table
 
 SEEDS = [1, 2, 3]
 RECIPE: dict[str, object] = {"sft.ramp_steps": 4, "lora.rank": 8, "learner.beta1": 0.7, "learner.beta2": 0.95}

@@ -5,7 +5,7 @@ import statistics
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from runs import Experiment, percent, set_options, table
+from experiments import Experiment, percent, set_options, table
 
 
 @dataclass

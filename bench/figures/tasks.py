@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 import baselines
-from runs import Experiment, metric_of, percent, table
+from experiments import Experiment, metric_of, percent, table
 from sft_runs import Task, train_minutes
 
 SEED = 1

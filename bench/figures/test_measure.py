@@ -3,7 +3,7 @@
 import re
 
 import measure
-from runs import ROOT
+from experiments import ROOT
 
 
 def test_each_marked_table_of_the_docs_has_a_measurement_and_a_caption():

@@ -3,7 +3,7 @@
 import re
 from dataclasses import dataclass
 
-from runs import Experiment, table
+from experiments import Experiment, table
 
 RUNS = "2"
 # The title of each workload in the output of `tina-bench cpu`, with its description and its unit.

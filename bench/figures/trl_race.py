@@ -6,8 +6,8 @@ import subprocess
 import sys
 from dataclasses import dataclass
 
+from experiments import ROOT, Experiment, set_options, table
 from gradient_filter import DATASET, SHORT_RUN
-from runs import ROOT, Experiment, set_options, table
 
 SEED = 1
 # At its own learning rate, the quickstart is solved within a few steps, and Tina then skips most groups.

@@ -1,6 +1,6 @@
 """Tabulates the nightly check that compares Tina's updates with TRL's. It installs TRL itself."""
 
-from runs import Experiment, output_of_check
+from experiments import Experiment, output_of_check
 
 
 def measure(_: Experiment) -> str:

@@ -3,7 +3,7 @@
 import re
 from collections import defaultdict
 
-from runs import Experiment, output_of_check, table
+from experiments import Experiment, output_of_check, table
 
 FOLDER = "math"
 # The test's name for each way of writing an answer, and the name in the docs.

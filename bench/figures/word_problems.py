@@ -1,6 +1,6 @@
 """Trains examples/word_problems.toml as it is, for docs/results.md."""
 
-from runs import Experiment, percent, table
+from experiments import Experiment, percent, table
 
 DATASET = "asdiv.jsonl"
 
