@@ -59,7 +59,7 @@ def show(status: RunStatus) -> None:
     print(f"step {status['step']}/{status['steps']}, {phase}, {status['remaining_seconds']:.0f} s left")
     for worker in status["workers"]:
         device = worker.get("device", {}).get("device", "")
-        print(f"  {worker['worker_id']:<12} {device:<8} {worker['state']:<8} {worker['tokens_per_second']:.0f} tokens/s")
+        print(f"  {worker['worker_id']:<12} {device:<8} {worker['state']:<8} {worker['tokens_per_busy_second']:.0f} tokens/s")
     if status["evals"]:
         latest = status["evals"][-1]
         print(f"  accuracy {latest['accuracy']:.1%} at step {latest['step']}")

@@ -79,11 +79,17 @@ fn a_launched_worker_is_restarted_after_a_crash_but_not_after_it_has_left() {
     // If the first worker were wrongly restarted, that would happen before the worker killed here
     // is restarted. Waiting for the latter is therefore enough, and the test needs no sleep.
     signal(crashed, "KILL");
-    let status = up.wait_for("a restart", |status| !status.warnings.is_empty());
+    let status = up.wait_for("a restart", |status| status.warnings.len() >= 2);
     let status = up.wait_for_step(status.step + 3);
 
     assert_eq!(count_in_state(&status, "left"), 1, "{status:?}");
-    assert_eq!(status.warnings.len(), 1, "{status:?}");
+    // One warning is about the loss, and one about the restart.
+    assert_eq!(status.warnings.len(), 2, "{status:?}");
+    let losses = status
+        .warnings
+        .iter()
+        .filter(|one| one.contains("was lost"));
+    assert_eq!(losses.count(), 1, "{status:?}");
     assert_eq!(up.pids("rollout-worker").len(), 1);
 }
 

@@ -27,6 +27,7 @@ import models
 import quantization
 import quickstart
 import recipe
+import scaling
 import sft_runs
 import tasks
 import throughput
@@ -52,6 +53,9 @@ TABLES = {
     "throughput": Table("docs/performance.md", throughput.measure),
     "models": Table("docs/models.md", models.measure),
     "quickstart": Table("docs/results.md", quickstart.measure),
+    "dispatch": Table("docs/scaling.md", scaling.measure_dispatch),
+    "workers": Table("docs/scaling.md", scaling.measure_workers),
+    "advice": Table("docs/scaling.md", scaling.measure_advice),
     "quantization": Table("docs/gpu.md", quantization.measure, (quantization.DATASET,)),
     "verifier": Table("docs/reward-reference.md", verifier.measure, (verifier.FOLDER,)),
     "word_problems": Table("docs/results.md", word_problems.measure, (word_problems.DATASET,)),

@@ -265,6 +265,7 @@ async fn worker(mut client: RolloutsClient<AuthChannel>, number: usize) -> Resul
                 }
             }
             C::Stop(_) => return Ok(()),
+            C::Refused(refused) => return Err(refused.reason.into()),
             C::Cancel(_) | C::CompletionAck(_) => {}
         }
     }

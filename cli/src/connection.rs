@@ -105,12 +105,25 @@ impl Port {
     }
 }
 
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct Reconnect {
+    /// Exit after this many seconds without a connection, at the start or after losing it
+    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    reconnect_timeout: u32,
+}
+
+impl Reconnect {
+    pub(crate) fn timeout(&self) -> Duration {
+        Duration::from_secs(self.reconnect_timeout.into())
+    }
+}
+
 /// Command-line arguments of a learner or rollout worker that joins a run.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Join {
     /// Address of the coordinator, e.g. http://127.0.0.1:7461
     #[arg(long, value_name = "URL", required_unless_present = "run")]
-    coordinator: Option<String>,
+    pub(crate) coordinator: Option<String>,
     /// Folder of the run, instead of --coordinator: waits for the coordinator to write its address
     /// there (cluster.advertise)
     #[arg(long, value_name = "DIR", conflicts_with = "coordinator")]
@@ -123,6 +136,8 @@ pub(crate) struct Join {
     id: Option<String>,
     #[command(flatten)]
     credentials: Credentials,
+    #[command(flatten)]
+    pub(crate) reconnect: Reconnect,
     /// Exit when the parent process with this id exits
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) exit_with_parent: Option<u32>,

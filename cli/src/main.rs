@@ -3,6 +3,7 @@
 //! - `commands` has one module per subcommand.
 //! - `progress`, `words` and `status_text` format terminal output.
 //! - `run` implements the subcommands `up` and `coordinator`.
+//! - `remote_workers` opens a run to other machines, and `join_file` carries their credentials.
 //! - `policy` loads a model for `sample`, `serve` and `logprobs`.
 //! - `allocator`, `connection`, `shutdown` and `logging` are shared by several commands.
 
@@ -10,10 +11,12 @@ mod allocator;
 mod commands;
 mod connection;
 mod example;
+mod join_file;
 mod lines;
 mod logging;
 mod policy;
 mod progress;
+mod remote_workers;
 mod run;
 mod shutdown;
 mod status_text;
@@ -28,8 +31,8 @@ use commands::{
     certs, check, completions, control, data, doctor, drive, eval, export, improve, init, learner,
     learner_rank, logprobs, play,
     report::{self, RunCommand},
-    reward, rollout_worker, sample, serve, show, status, tinker, token, tokenize, try_config,
-    verify,
+    reward, rollout_worker, sample, serve, show, status, tinker, token, tokenize, trace,
+    try_config, verify,
 };
 use run::RunArgs;
 
@@ -151,6 +154,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Token(args) => token::run(&args),
         Command::Completions(args) => completions::run(&args),
         Command::Run(RunCommand::Report(args)) => report::run(&args),
+        Command::Run(RunCommand::Trace(args)) => trace::run(&args),
         Command::Data(args) => data::run(&args),
         Command::Verify(args) => verify::run(&args),
         Command::Sample(args) => sample::run(&args),

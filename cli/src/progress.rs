@@ -36,6 +36,9 @@ pub(crate) struct Progress {
     notes: BTreeSet<String>,
     /// Whether the time per training step has already been estimated, which is done only once.
     step_time_printed: bool,
+    /// Whether the bottleneck has been named, which is done only once. `tina status` has the
+    /// current one.
+    bottleneck_printed: bool,
     last_line: Instant,
     /// The names of the adapters that `tina eval` evaluates, set once they are known.
     names: Option<Arc<OnceLock<Vec<String>>>>,
@@ -52,6 +55,7 @@ impl Progress {
             message: String::new(),
             notes: BTreeSet::new(),
             step_time_printed: false,
+            bottleneck_printed: false,
             last_line: Instant::now(),
             names: None,
         }
@@ -76,6 +80,7 @@ impl Progress {
     /// run doesn't repeat them.
     pub(crate) fn skip(&mut self, status: &v1::RunStatus) {
         self.new_notes(status);
+        self.bottleneck_printed = !status.bottleneck.is_empty();
         self.last_step = status.step;
         self.evals.extend(status.evals.iter().map(|eval| eval.step));
     }
@@ -119,6 +124,10 @@ impl Progress {
         let mut lines: Vec<String> = lines.into_iter().map(|(_, line)| line).collect();
         lines.extend(self.new_notes(status));
         lines.extend(self.step_time(status));
+        if !self.bottleneck_printed && !status.bottleneck.is_empty() {
+            self.bottleneck_printed = true;
+            lines.push(format!("bottleneck: {}", status.bottleneck));
+        }
         // Without a progress bar, print a line when the run is starting or paused, because nothing
         // else would be printed for a long time.
         let waits = matches!(status.phase(), v1::Phase::Starting | v1::Phase::Paused);
@@ -233,6 +242,21 @@ mod tests {
         assert_eq!(printed(&["99 % say \"B\""]).len(), 1);
         assert_eq!(printed(&[]).len(), 0);
         assert_eq!(printed(&["99 % say \"B\""]).len(), 1);
+    }
+
+    #[test]
+    fn the_bottleneck_is_named_once() {
+        let mut progress = Progress::new(true);
+        let mut printed = |bottleneck: &str| {
+            let status = v1::RunStatus {
+                bottleneck: bottleneck.to_owned(),
+                ..Default::default()
+            };
+            progress.new_lines(&status, Instant::now())
+        };
+        assert_eq!(printed(""), [""; 0]);
+        assert_eq!(printed("Sampling"), ["bottleneck: Sampling"]);
+        assert_eq!(printed("Training"), [""; 0]);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, IsTerminal as _},
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
@@ -23,8 +24,10 @@ use tokio::sync::{mpsc, watch};
 use crate::{
     Failure,
     commands::show::RunDashboard,
+    join_file::JoinFile,
     logging::{self, RunLog},
     progress::Progress,
+    remote_workers,
     shutdown::{self, Stopped},
     words,
 };
@@ -49,15 +52,27 @@ pub(crate) struct RunArgs {
     /// Delete the existing run of this name, if there is one, and start a new one
     #[arg(long, conflicts_with_all = ["resume", "resume_or_start"])]
     overwrite: bool,
+    /// Let workers on other machines join, and write the file that they need (`tina rollout-worker
+    /// --join FILE`). Listens beyond loopback, and creates a token and certificates if the config has none
+    #[arg(long, value_name = "FILE")]
+    join_file: Option<PathBuf>,
     /// Print only one JSON object, at the end
     #[arg(long)]
     json: bool,
 }
 
 impl RunArgs {
-    /// Returns the config overrides of `--device`, followed by those of `--set`.
-    fn sets(&self) -> Vec<String> {
-        overrides(self.device.as_deref(), &self.sets)
+    /// Returns the config overrides of `--device`, `--set` and `--join-file`, in that order.
+    fn sets(&self) -> Result<Vec<String>, Failure> {
+        let mut sets = overrides(self.device.as_deref(), &self.sets);
+        if let Some(path) = &self.join_file {
+            JoinFile::check_destination(path)?;
+            let config = load_config_before_resume(&self.config, &sets)?;
+            sets.extend(remote_workers::overrides(&config)?);
+            // The file is written once the port is known. Missing credentials are reported now.
+            JoinFile::new(&load_config_before_resume(&self.config, &sets)?, 0)?;
+        }
+        Ok(sets)
     }
 }
 
@@ -85,6 +100,7 @@ pub(crate) fn device(text: &str) -> Result<String, &'static str> {
 /// with. Returns `None` for a new run.
 async fn find_stored(
     args: &RunArgs,
+    sets: &[String],
     config: &RunConfig,
     progress: &Progress,
 ) -> Result<Option<RunConfig>, Failure> {
@@ -97,7 +113,7 @@ async fn find_stored(
     if !args.resume && JournalReader::open(&run_dir.join(JOURNAL_FILE))?.is_none() {
         return Ok(None);
     }
-    let config = load_resumed_config(&args.config, &args.sets(), &run_dir, say)?;
+    let config = load_resumed_config(&args.config, sets, &run_dir, say)?;
     Ok(Some(config))
 }
 
@@ -105,35 +121,23 @@ async fn find_stored(
 /// rollout workers.
 pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
     let may_resume = args.resume || args.resume_or_start;
+    let sets = args.sets()?;
     let config = if may_resume {
-        load_config_before_resume(&args.config, &args.sets())?
+        load_config_before_resume(&args.config, &sets)?
     } else {
-        load_config(&args.config, &args.sets())?
+        load_config(&args.config, &sets)?
     };
     config.check_programs_and_keys(&args.config)?;
     let log = logging::to_run_log();
     let progress = Progress::new(args.json);
-    let stored = find_stored(args, &config, &progress).await?;
+    let stored = find_stored(args, &sets, &config, &progress).await?;
     let resume = stored.is_some();
     let config = match stored {
         Some(stored) => stored,
-        None if may_resume => load_config(&args.config, &args.sets())?,
+        None if may_resume => load_config(&args.config, &sets)?,
         None => config,
     };
-    let length = match (config.run.steps, config.data.epochs) {
-        (0, Some(epochs)) => format!("data.epochs = {epochs}"),
-        (steps, Some(epochs)) => {
-            format!("{} at most, data.epochs = {epochs}", words::steps(steps))
-        }
-        (steps, None) => words::steps(steps),
-    };
-    progress.print_line(&format!(
-        "run {}: {length}, {} x {} each, {}",
-        config.run.name,
-        words::count(config.algorithm.prompts_per_step.into(), "prompt"),
-        words::count(config.algorithm.completions_per_prompt.into(), "completion"),
-        config.model.source,
-    ));
+    progress.print_line(&describe_run(&config));
     let view = RunDisplay {
         progress,
         log,
@@ -144,6 +148,7 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
         },
         resumed: resume,
         dashboard: RunDashboard::from_config(&config)?,
+        join_file: args.join_file.clone().map(|path| (path, config.clone())),
     };
     let options = CoordinatorOptions {
         config: config.clone(),
@@ -173,6 +178,23 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
             Err(error.into())
         }
     }
+}
+
+fn describe_run(config: &RunConfig) -> String {
+    let length = match (config.run.steps, config.data.epochs) {
+        (0, Some(epochs)) => format!("data.epochs = {epochs}"),
+        (steps, Some(epochs)) => {
+            format!("{} at most, data.epochs = {epochs}", words::steps(steps))
+        }
+        (steps, None) => words::steps(steps),
+    };
+    format!(
+        "run {}: {length}, {} x {} each, {}",
+        config.run.name,
+        words::count(config.algorithm.prompts_per_step.into(), "prompt"),
+        words::count(config.algorithm.completions_per_prompt.into(), "completion"),
+        config.model.source,
+    )
 }
 
 /// Prints the summary of a run that finished or was stopped.
@@ -209,6 +231,8 @@ pub(crate) struct RunDisplay {
     joining: &'static [&'static str],
     resumed: bool,
     dashboard: Option<RunDashboard>,
+    /// Where to write the join file, and the config that has its credentials.
+    join_file: Option<(PathBuf, RunConfig)>,
 }
 
 impl RunDisplay {
@@ -225,6 +249,7 @@ impl RunDisplay {
             joining: if launch { &[] } else { &["rollout-worker"] },
             resumed: false,
             dashboard: None,
+            join_file: None,
         }
     }
 
@@ -263,7 +288,7 @@ impl RunDisplay {
             match event {
                 None => return,
                 Some(RunEvent::Bound { address, run_dir }) => {
-                    self.begin(&address.to_string(), &run_dir).await;
+                    self.begin(address, &run_dir).await;
                 }
                 Some(RunEvent::Status(status)) => {
                     if let Some(dashboard) = &self.dashboard {
@@ -286,7 +311,7 @@ impl RunDisplay {
     }
 
     /// Opens the log and the dashboard, and prints the run's folder and address.
-    async fn begin(&self, address: &str, run_dir: &Path) {
+    async fn begin(&self, address: SocketAddr, run_dir: &Path) {
         let say = |line: &str| self.progress.print_line(line);
         if let Err(error) = self.log.open(&run_dir.join("logs/coordinator.log")) {
             say(&format!("the run's log file can't be written: {error}"));
@@ -297,11 +322,33 @@ impl RunDisplay {
             say(&dashboard.open(run_dir).await);
         }
         for role in self.joining {
-            say(&format!(
-                "to join: tina {role} --coordinator http://{address}"
-            ));
+            // With a join file, roles on this machine need the run's credentials too.
+            say(&match self.join_file {
+                Some(_) => format!("to join: tina {role} --run {}", place.display()),
+                None => format!("to join: tina {role} --coordinator http://{address}"),
+            });
+        }
+        if let Some((path, config)) = &self.join_file {
+            match write_join_file(path, config, address.port()) {
+                Ok(instructions) => say(&instructions),
+                Err(error) => eprintln!("the join file can't be written: {error}"),
+            }
         }
     }
+}
+
+/// Writes a join file, and returns how to use it.
+fn write_join_file(path: &Path, config: &RunConfig, port: u16) -> Result<String, Failure> {
+    let file = JoinFile::new(config, port)?;
+    file.write(path)?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    Ok(format!(
+        "to add a worker, copy {} to its machine and run: tina rollout-worker --join {}\n  \
+         it connects to {}; cluster.advertise sets another address",
+        path.display(),
+        words::argument(&name),
+        file.coordinator()
+    ))
 }
 
 async fn count_signals(stop: watch::Sender<u32>) {

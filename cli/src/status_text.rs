@@ -1,10 +1,13 @@
 //! Formats a run's status as text and as JSON.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 use serde_json::Value;
 use tina_proto::v1;
-use tina_run_state::{answers::labels_text, notes::has_completions};
+use tina_run_state::{
+    answers::labels_text,
+    notes::{has_completions, percent},
+};
 
 use crate::words;
 
@@ -44,6 +47,9 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
     }
     lines.extend(status.warnings.iter().map(|text| format!("warning {text}")));
     lines.extend(status.notes.iter().map(|text| format!("note: {text}")));
+    if !status.bottleneck.is_empty() {
+        lines.push(format!("bottleneck: {}", status.bottleneck));
+    }
     add_workers(&mut lines, status);
     add_learner(&mut lines, status);
     if let Some(queues) = &status.queues {
@@ -52,6 +58,7 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
             queues.groups_waiting, queues.samples_in_flight, queues.groups_complete
         ));
     }
+    lines.extend(status.phases.as_ref().and_then(phase_times));
     lines.push(format!(
         "idle: learner {} (waiting for batches), workers {} (waiting for the learner); coordinator busy for \
          {:.2} s",
@@ -63,13 +70,24 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
     lines.join("\n") + "\n"
 }
 
+/// Formats each phase's time and share. Runs of earlier releases have no such times.
+fn phase_times(phases: &v1::PhaseTimes) -> Option<String> {
+    let phases = phases.by_name();
+    let total: f64 = phases.iter().map(|(_, seconds)| seconds).sum();
+    if total == 0.0 {
+        return None;
+    }
+    let part = |(name, seconds)| format!("{name} {seconds:.1} s ({})", percent(seconds / total));
+    Some(format!("time: {}", phases.map(part).join(", ")))
+}
+
 /// The titles of the columns that [`worker_row`] fills.
-const WORKER_COLUMNS: [&str; 10] = [
-    "WORKER", "DEVICE", "STATE", "TOKENS/S", "TOKENS", "SLOTS", "KV CACHE", "POLICY", "SEEN",
-    "HOST:PID",
+const WORKER_COLUMNS: [&str; 12] = [
+    "WORKER", "DEVICE", "STATE", "TOKENS/S", "BUSY", "IDLE", "TOKENS", "SLOTS", "KV CACHE",
+    "POLICY", "SEEN", "HOST:PID",
 ];
 
-fn worker_row(status: &v1::RunStatus, worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
+fn worker_row(worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
     let device = worker.device.as_ref().map_or("", |info| &info.device);
     // `address` has the worker's host and process, followed by its network address in parentheses.
     // Drop the network address to keep the table narrow.
@@ -78,7 +96,9 @@ fn worker_row(status: &v1::RunStatus, worker: &v1::WorkerStatus) -> [String; WOR
         worker.worker_id.clone(),
         device.to_owned(),
         worker.state_name().to_owned(),
-        format!("{:.0}", status.sampling_throughput(worker)),
+        format!("{:.0}", worker.tokens_per_busy_second),
+        words::clock(worker.busy_seconds),
+        words::clock(worker.idle_seconds),
         worker.tokens_total.to_string(),
         format!("{}/{}", worker.slots_used, worker.slots),
         kv_usage(worker),
@@ -96,10 +116,10 @@ fn worker_row(status: &v1::RunStatus, worker: &v1::WorkerStatus) -> [String; WOR
 fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
     let workers = &status.workers;
     if workers.is_empty() {
-        return;
+        return add_recent_workers(lines, status);
     }
     let mut rows = vec![WORKER_COLUMNS.map(str::to_owned)];
-    rows.extend(workers.iter().map(|worker| worker_row(status, worker)));
+    rows.extend(workers.iter().map(worker_row));
     let mut widths = [0; WORKER_COLUMNS.len()];
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
@@ -120,17 +140,40 @@ fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
     }
 }
 
+/// Adds a line for each worker of the recent steps. A run that has ended has no other record of
+/// its workers.
+fn add_recent_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
+    let mut totals = BTreeMap::<&str, v1::WorkerActivity>::new();
+    for one in status.tail.iter().flat_map(|step| &step.activity) {
+        let total = totals.entry(&one.worker_id).or_default();
+        total.busy_seconds += one.busy_seconds;
+        total.idle_seconds += one.idle_seconds;
+        total.tokens += one.tokens;
+    }
+    for (id, total) in totals {
+        lines.push(format!(
+            "worker {id} in the last {}: {:.0} tokens per busy second, busy {}, idle {}",
+            words::steps(status.tail.len() as u64),
+            total.tokens as f64 / total.busy_seconds.max(1e-3),
+            words::clock(total.busy_seconds),
+            words::clock(total.idle_seconds),
+        ));
+    }
+}
+
 fn add_learner(lines: &mut Vec<String>, status: &v1::RunStatus) {
     if let Some(learner) = &status.learner {
         let device = learner.device.clone().unwrap_or_default();
+        let progress = match learner.total {
+            0 => String::new(),
+            total => format!(" {}/{total}", learner.done),
+        };
         lines.push(format!(
-            "learner {} ({}): {} {}/{}, {} {}, policy {}, {} of {} parameters trainable, last heartbeat {:.1} s \
+            "learner {} ({}): {}{progress}, {} {}, policy {}, {} of {} parameters trainable, last heartbeat {:.1} s \
              ago",
             learner.learner_id,
             learner.address,
             learner.phase,
-            learner.done,
-            learner.total,
             device.device,
             device.name,
             words::version(learner.version.as_ref()),
@@ -231,7 +274,9 @@ mod tests {
                     state: "ready".into(),
                     slots: 64,
                     slots_used: 12,
-                    tokens_per_second: 2100.0,
+                    tokens_per_busy_second: 2100.0,
+                    busy_seconds: 20.0,
+                    idle_seconds: 70.0,
                     address: "node:77 (10.0.0.2:50000)".into(),
                     device: Some(v1::DeviceInfo {
                         device: "cuda:1".into(),
@@ -256,9 +301,9 @@ mod tests {
         );
         assert!(
             page.contains(
-                "WORKER  DEVICE  STATE  TOKENS/S  TOKENS  SLOTS  KV CACHE  POLICY  SEEN     HOST:PID\n\
-                 w0      cuda:1  ready  2100      0       12/64  -         -       0 s ago  node:77\n\
-                 w1              lost   0         0       0/0    -         -       0 s ago\n\
+                "WORKER  DEVICE  STATE  TOKENS/S  BUSY  IDLE  TOKENS  SLOTS  KV CACHE  POLICY  SEEN     HOST:PID\n\
+                 w0      cuda:1  ready  2100      0:20  1:10  0       12/64  -         -       0 s ago  node:77\n\
+                 w1              lost   0         0:00  0:00  0       0/0    -         -       0 s ago\n\
                  worker w1: lost: the connection broke\n"
             ),
             "{page}"

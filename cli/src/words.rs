@@ -73,7 +73,7 @@ pub(crate) fn time_left(separator: &str, seconds: f64) -> String {
 /// Formats a policy version as its training step and the start of its hash, such as `12·9f3a1c2b`.
 pub(crate) fn version(version: Option<&v1::PolicyVersion>) -> String {
     let Some(version) = version else {
-        return "none".to_owned();
+        return "not loaded yet".to_owned();
     };
     format!("{}·{:.8}", version.step, version.digest_hex())
 }
@@ -205,6 +205,9 @@ pub(crate) fn log_prob_difference(metrics: &v1::StepMetrics) -> String {
     match metrics.tokens_trained {
         0 => "log-prob mismatch between learner and workers: - (no group had a learning signal)"
             .to_owned(),
+        tokens if metrics.logprob_diff_max == 0.0 => {
+            format!("log-prob mismatch between learner and workers: none, over {tokens} tokens")
+        }
         tokens => format!(
             "log-prob mismatch between learner and workers: at most {:.2e}, over {tokens} tokens",
             metrics.logprob_diff_max

@@ -78,6 +78,9 @@ impl SchedulerHarness {
     fn new(max_staleness: u64) -> Self {
         let seconds = Duration::from_secs;
         let plan = SchedulerPlan {
+            prompt_tokens: 20.0,
+            silence_timeout: Duration::from_secs(2),
+            learner_gpus: vec!["cuda:0".to_owned()],
             offline_sft_steps: 0,
             steps: 3,
             groups_per_step: 2,

@@ -63,4 +63,6 @@ def error_text(stderr: str, exit_code: int) -> str:
     text, advice, _ = stderr.strip().removeprefix("error: ").partition("Restore the old values")
     if advice:
         return f"{text}{advice} (docs/python.md has the arguments behind these keys), or train without resuming"
+    if not text and exit_code < 0:
+        return f"tina was killed by signal {-exit_code}; trainer.train(resume_from_checkpoint=True) continues the run"
     return text or f"tina ended with exit code {exit_code}"

@@ -4,11 +4,12 @@
 //!
 //! The engine keeps sampling meanwhile, and switches to the new adapter between two decoding steps.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use tina_model::{Adapter, Decoder, Distribution, ModelError};
 use tina_proto::v1::{AdapterLoaded, PolicyVersion};
 use tina_sampler::PolicyAdapter;
+use tokio::time::Instant;
 
 use crate::check::RunPlan;
 

@@ -9,11 +9,14 @@
 //! - `state`: which actions follow from each command and event.
 //! - `fetch` obtains new adapters, `stored` reads them from `run.store`, and `adapter` prepares
 //!   them while the engine keeps sampling.
+//! - `model` loads the base model, which `model_download` can copy from the coordinator.
 //! - `service`: carries the actions out.
 
 mod adapter;
 pub mod check;
 mod fetch;
+mod model;
+mod model_download;
 mod samples;
 mod service;
 mod state;

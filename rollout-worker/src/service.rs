@@ -14,35 +14,32 @@ use futures::{
     StreamExt as _,
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
-use tina_config::{AdapterTransport, MAX_SLOTS, RunConfig, WorkerSection};
-use tina_grammar::GrammarCompiler;
-use tina_model::{Decoder, Device, LoadOptions, ModelError, ModelSource, parse_device};
+use tina_model::{ModelError, ModelSource, parse_device};
 use tina_net::{
     adapters::MAX_ADAPTER_BYTES,
     client::{AuthInterceptor, ClientOptions, rollouts_client},
     gpu_link::NcclTransport,
-    host, platform,
+    host,
     session::{self, Commands, End, Exit, Messages, Role, Session, SessionError},
 };
 use tina_proto::v1::{
-    DeviceInfo, Goodbye, PolicyVersion, WorkerHeartbeat, WorkerHello, WorkerMessage, WorkerReady,
-    WorkerWelcome, worker_command::Command, worker_message::Message,
+    Goodbye, PolicyVersion, WorkerFailed, WorkerHeartbeat, WorkerHello, WorkerMessage,
+    worker_command::Command, worker_message::Message,
 };
-use tina_sampler::{Engine, EngineOptions, EngineThread};
-use tina_trainer::gpu_plan::GpuPlan;
+use tina_sampler::EngineThread;
 use tokio::{
-    runtime::Handle,
+    sync::Notify,
     task::{JoinHandle, JoinSet},
     time::Instant,
 };
 use tonic::{Status, transport::Channel};
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::{
     adapter::{AdapterLoader, ReadyAdapter},
-    check::{self, ParsedRunSpec},
     fetch::AdapterFetch,
-    state::{Action, LoadedModel, WorkerState},
+    model::{Loaded, device_info, obtain_and_load},
+    state::{Action, WorkerState},
     stored::StoredAdapters,
 };
 
@@ -58,6 +55,10 @@ pub struct WorkerOptions {
     /// Whether the run's learner is colocated in this process. The two then share one copy of the
     /// model.
     pub with_learner: bool,
+    /// A copy of the run's model to use instead of `model.source`.
+    pub model: Option<ModelSource>,
+    /// Whether the coordinator has started this worker, and restarts it if it exits.
+    pub is_supervised: bool,
     /// The worker exits after this long without contact with the coordinator.
     pub give_up_after: Duration,
 }
@@ -72,6 +73,8 @@ impl WorkerOptions {
             device: "cpu".to_owned(),
             slots: None,
             with_learner: false,
+            model: None,
+            is_supervised: false,
             give_up_after: Duration::from_secs(120),
         }
     }
@@ -93,6 +96,8 @@ pub enum WorkerError {
     /// reason.
     #[error("the coordinator stopped this worker before the end of the run: {0}")]
     Stopped(String),
+    #[error("the coordinator refuses this worker: {0}")]
+    Refused(String),
     #[error("{0}")]
     Other(String),
 }
@@ -127,8 +132,6 @@ pub async fn run(
     info!(reason = exit.reason(), "the worker exits");
     Ok(())
 }
-
-type Loaded = Result<(LoadedModel, EngineThread, AdapterLoader), WorkerError>;
 
 struct Worker {
     options: WorkerOptions,
@@ -165,9 +168,7 @@ impl Worker {
                 self.stored =
                     StoredAdapters::open(&run.config.run, &options.coordinator.url).map(Arc::new);
                 let links = self.links.clone();
-                self.model_task = Some(platform::run_blocking(move || {
-                    load(run, &offer, &options, &links)
-                }));
+                self.model_task = Some(tokio::spawn(obtain_and_load(run, offer, options, links)));
             }
             Action::Fetch {
                 version,
@@ -196,6 +197,11 @@ impl Worker {
             }
             Action::Stop(stop) if stop.over => return Err(End::Stopped(stop.reason)),
             Action::Stop(stop) => return Err(WorkerError::Stopped(stop.reason).into()),
+            // A restart would change nothing, so a supervised worker stays connected.
+            Action::Refused(reason) if self.options.is_supervised => {
+                warn!("{}", WorkerError::Refused(reason));
+            }
+            Action::Refused(reason) => return Err(WorkerError::Refused(reason).into()),
             Action::BadConfig(problem) => return Err(WorkerError::Spec(problem).into()),
             Action::Fail(problem) => {
                 let url = &self.options.coordinator.url;
@@ -230,6 +236,7 @@ impl Worker {
             slots: gauges.slots.load(Ordering::Relaxed),
             kv_bytes: gauges.kv_bytes.load(Ordering::Relaxed),
             kv_limit_bytes: gauges.kv_limit.load(Ordering::Relaxed),
+            pass_cost: engine.pass_cost(),
             tokens_total,
             tokens_per_second: if seconds > 0.0 {
                 sampled / seconds
@@ -264,6 +271,15 @@ impl Role for Worker {
         Some(Message::Goodbye(Goodbye {}))
     }
 
+    fn error_message(error: &WorkerError) -> Option<Message> {
+        // The coordinator already knows about the errors that it caused.
+        if let WorkerError::Session(_) | WorkerError::Stopped(_) | WorkerError::Refused(_) = error {
+            return None;
+        }
+        let error = error.to_string();
+        Some(Message::Failed(WorkerFailed { error }))
+    }
+
     async fn open(
         channel: Channel,
         auth: AuthInterceptor,
@@ -278,11 +294,20 @@ impl Role for Worker {
         let outgoing = session.sender();
         let mut heartbeats = session::heartbeats(0);
         loop {
+            let idle_after_cancel = self
+                .engine
+                .as_ref()
+                .map(|engine| engine.0.idle_after_cancel());
             // Branches are polled in a fixed order, so that runs are reproducible. Rare events come
             // first, so that frequent ones can't starve them.
             let actions = tokio::select! {
                 biased;
                 _ = heartbeats.tick(), if self.state.welcomed => {
+                    self.heartbeat();
+                    Vec::new()
+                }
+                // A learner on the same GPU gets its batch once the coordinator knows of this.
+                Some(()) = OptionFuture::from(idle_after_cancel.as_deref().map(Notify::notified)) => {
                     self.heartbeat();
                     Vec::new()
                 }
@@ -298,6 +323,8 @@ impl Role for Worker {
                 Some(fetched) = self.fetches.join_next() => {
                     let fetched = fetched.map_err(|e| engine_gone(&format!("fetching an adapter: {e}")));
                     let (version, adapter) = fetched?;
+                    // The coordinator divides the next step by the speeds that it knows by then.
+                    self.heartbeat();
                     self.state.fetched(version, adapter)
                 }
                 command = session.next() => {
@@ -326,139 +353,8 @@ impl Role for Worker {
     }
 }
 
-fn engine_gone(why: &str) -> WorkerError {
+pub(crate) fn engine_gone(why: &str) -> WorkerError {
     WorkerError::Other(format!("the sampling engine stopped unexpectedly: {why}"))
-}
-
-/// Opens and loads the run's model, and builds the engine. This blocks for seconds.
-fn load(
-    run: Arc<ParsedRunSpec>,
-    offer: &WorkerWelcome,
-    options: &WorkerOptions,
-    links: &NcclTransport,
-) -> Loaded {
-    let [slots, max_slots] = slots(options.slots, offer)?;
-    let config = &run.config;
-    let source: ModelSource = config.model.source.parse()?;
-    info!(source = %source, device = options.device, "loading the model");
-    let model = tina_model::open(&source)?;
-    let plan = check::run_plan(&run, &model.text.config).map_err(WorkerError::Spec)?;
-    let dtype = config.model.dtype;
-    let decoder = if options.with_learner {
-        Decoder::load_shared(&model, &options.device, dtype)?
-    } else {
-        let load_options = LoadOptions {
-            dtype,
-            ..LoadOptions::for_sampling(parse_device(&options.device)?)
-        };
-        let decoder = Decoder::load_verified(&model, &load_options)?;
-        Arc::new(decoder)
-    };
-    let text = model.text;
-    let engine_options = EngineOptions {
-        seed: plan.seed,
-        max_sequence_tokens: plan.max_sequence_tokens,
-        slots: slots as usize,
-        max_slots: max_slots as usize,
-        kv_bytes: match offer.kv_memory_mb {
-            0 => kv_bytes(config, &decoder, options, plan.max_sequence_tokens)?,
-            mb => usize::try_from(mb << 20).ok(),
-        },
-        shares_gpu: config.learner.device == options.device,
-        has_environment: config.has_environment(),
-        swap: plan.swap,
-        grammars: Some(Arc::new(GrammarCompiler::new(&text))),
-        ..EngineOptions::new(Arc::new(text.tokenizer))
-    };
-    let wants_link = config.cluster.adapter_transport == AdapterTransport::Nccl
-        && options.device.starts_with("cuda");
-    let ready = WorkerReady {
-        model_digest: model.digest,
-        slots,
-        device: Some(device_info(&options.device, decoder.numerics())),
-        gpu_link: if wants_link {
-            Handle::current().block_on(links.unique_id())
-        } else {
-            Vec::new()
-        },
-        // A colocated learner reports the same warning.
-        warning: if options.with_learner {
-            String::new()
-        } else {
-            decoder.device_warning()
-        },
-    };
-    let engine = Engine::new(Arc::clone(&decoder), engine_options)?;
-    let engine = EngineThread::start(engine).map_err(|error| engine_gone(&error.to_string()))?;
-    let loader = AdapterLoader {
-        decoder,
-        plan: plan.clone(),
-    };
-    Ok((LoadedModel { run, ready, plan }, engine, loader))
-}
-
-/// The default KV cache limit: half of the free memory on a CPU, and all of it on a GPU. If other
-/// processes of the run share the GPU, their planned memory is left free.
-fn kv_bytes(
-    config: &RunConfig,
-    decoder: &Decoder,
-    options: &WorkerOptions,
-    longest: usize,
-) -> Result<Option<usize>, ModelError> {
-    let free = decoder.available_bytes();
-    let Device::Cuda(gpu) = decoder.device() else {
-        return Ok(free.map(|bytes| bytes / 2));
-    };
-    let mut config = config.clone();
-    let workers = &mut config.rollout.workers;
-    if !host::is_loopback_url(&options.coordinator.url) {
-        // The coordinator is remote, so the devices in the config belong to another machine.
-        config.learner.device.clear();
-        workers.clear();
-    }
-    if workers.iter().all(|worker| worker.device != options.device) {
-        // This worker was started manually and isn't in the config, so add it to the memory plan.
-        workers.push(WorkerSection {
-            device: options.device.clone(),
-            slots: options.slots,
-        });
-    }
-    let plan = GpuPlan::new(&config, decoder.config(), &options.device, longest)?;
-    if plan.processes == 1 {
-        return Ok(free);
-    }
-    let planned = plan.kv_bytes(gpu.total_bytes()?);
-    Ok(Some(free.map_or(planned, |free| planned.min(free))))
-}
-
-/// Returns the initial and the maximum number of sequences to decode at a time.
-fn slots(own: Option<u32>, offer: &WorkerWelcome) -> Result<[u32; 2], WorkerError> {
-    let own = own.filter(|&own| own > 0);
-    let slots = match (own, offer.slots) {
-        (Some(own), 0) => own,
-        (Some(own), suggested) => own.min(suggested),
-        (None, suggested) => suggested,
-    };
-    if !(1..=MAX_SLOTS).contains(&slots) {
-        return Err(WorkerError::Spec(format!(
-            "{slots} slots are invalid: the number must be 1 to {MAX_SLOTS} (a slot is one concurrently sampled sequence)"
-        )));
-    }
-    // If the user set the number of concurrent sequences, the engine doesn't scale it
-    // automatically.
-    let most = match own {
-        Some(_) => slots,
-        None => offer.max_slots.clamp(slots, MAX_SLOTS),
-    };
-    Ok([slots, most])
-}
-
-fn device_info(device: &str, numerics: String) -> DeviceInfo {
-    host::device_info(
-        device,
-        numerics,
-        tina_model::kernels::thread_pool::threads(),
-    )
 }
 
 #[cfg(test)]

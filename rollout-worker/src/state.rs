@@ -41,6 +41,8 @@ pub(crate) enum Action {
     },
     Engine(EngineCommand),
     Stop(WorkerStop),
+    /// The coordinator won't give this worker any work. The string is the reason.
+    Refused(String),
     /// Stop the worker with an error, because the coordinator violated the protocol. The string
     /// describes the violation.
     Fail(String),
@@ -130,6 +132,7 @@ impl WorkerState {
         match command {
             Command::Welcome(welcome) => self.welcome(welcome, &mut actions),
             Command::Stop(stop) => actions.push(Action::Stop(stop)),
+            Command::Refused(refused) => actions.push(Action::Refused(refused.reason)),
             _ if !self.welcomed => {
                 let problem = "it sent a command before its Welcome";
                 actions.push(Action::Fail(problem.to_owned()));
@@ -151,12 +154,27 @@ impl WorkerState {
                         "it sent more than {MAX_PENDING} commands while an adapter was loading"
                     )));
                 } else {
+                    if let Command::LoadAdapter(_) = command {
+                        self.skip_outdated_loads();
+                    }
                     self.pending.push_back(command);
                     self.run_pending(&mut actions);
                 }
             }
         }
         actions
+    }
+
+    /// Drops the adapters that are still waiting for their turn, so that a worker which loads more
+    /// slowly than the learner trains doesn't fall further and further behind. An adapter is kept if
+    /// the learner is sending it over NCCL, or if a request is waiting.
+    fn skip_outdated_loads(&mut self) {
+        let is_request = |command: &Command| matches!(command, Command::Sample(_));
+        if !self.pending.iter().any(is_request) {
+            self.pending.retain(
+                |command| matches!(command, Command::LoadAdapter(load) if load.by_gpu_link),
+            );
+        }
     }
 
     fn welcome(&mut self, mut offer: WorkerWelcome, actions: &mut Vec<Action>) {

@@ -132,6 +132,7 @@ fn check_page(server: &Server) {
         "/data/batch/live/eval/0",
         "/data/batch/live/train/1",
         "/data/tokens/live/train/1/0",
+        "/data/timeline/live/1",
         "/data/log/live/coordinator.log",
     ] {
         server.add_get(&mut page, path);

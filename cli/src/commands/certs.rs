@@ -2,7 +2,7 @@
 
 mod certificates;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::Failure;
 
@@ -23,6 +23,17 @@ pub(crate) struct Args {
     days: u32,
 }
 
+/// Creates the certificates for `--join-file`. Nobody renews them, so they last as long as
+/// possible, and the key that could sign more of them is discarded.
+pub(crate) fn create_for_cluster(folder: &Path, hosts: Vec<String>) -> Result<(), Failure> {
+    certificates::make_certificates(&Args {
+        out: folder.to_owned(),
+        hosts,
+        days: certificates::MAX_DAYS,
+    })?;
+    Ok(std::fs::remove_file(folder.join("ca.key"))?)
+}
+
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     for file in certificates::make_certificates(args)? {
         println!("{}", file.display());
@@ -34,7 +45,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
          tls_key = \"{folder}/coordinator.key\"\n\
          tls_ca = \"{folder}/ca.pem\"\n\
          tls_client_ca = \"{folder}/ca.pem\"   # mutual TLS\n\
-         Copy ca.pem, worker.pem and worker.key to the worker machines. Keep {folder}/ca.key off the \
+         `tina up CONFIG --join-file FILE` then writes what the workers need. Keep {folder}/ca.key off the \
          cluster: anyone who has it can issue certificates."
     );
     Ok(())

@@ -1,9 +1,11 @@
 //! `tina check`: prints the resolved config with the origin of each key, or all of its errors. It
-//! also estimates whether the run fits in GPU memory (`fit`) and how long it takes (`forecast`).
+//! also estimates whether the run fits in GPU memory (`fit`) and how long it takes (`forecast`),
+//! and compares the `layouts` on several GPUs.
 
 mod datasheets;
 mod fit;
 mod forecast;
+mod layouts;
 
 use std::path::{Path, PathBuf};
 
@@ -15,6 +17,7 @@ use self::{
     datasheets::GpuKind,
     fit::{GpuRun, gpus},
     forecast::{Forecast, Lengths},
+    layouts::Comparison,
 };
 use crate::{Failure, words};
 use tina_trainer::gpu_plan::CONTEXT;
@@ -42,6 +45,10 @@ pub(crate) struct Args {
     /// 3060" or H100, or a size such as 12GB. Without KIND, this machine's GPU is benchmarked
     #[arg(long, value_name = "KIND", num_args = 0..=1)]
     gpu: Option<Option<GpuKind>>,
+    /// Number of GPUs for which --gpu compares layouts of the learner and the workers [default: as
+    /// many as the config uses]
+    #[arg(long, value_name = "N", requires = "gpu", value_parser = clap::value_parser!(u32).range(1..=64))]
+    cards: Option<u32>,
     /// Prompt length that --gpu assumes, in tokens
     #[arg(long, default_value_t = 200)]
     prompt_tokens: usize,
@@ -103,7 +110,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 fn memory(config: RunConfig, args: &Args) -> Result<String, Failure> {
     let run = args.gpu_run(config)?;
     let mut lines = Vec::new();
-    for device in gpus(&run.config) {
+    for device in &gpus(&run.config) {
         let found = match parse_device(device).ok().and_then(|gpu| gpu_bytes(&gpu)) {
             Some(bytes) => format!("{device}  {}", run.verdict(device, bytes)?),
             None => run.table(device)?,
@@ -136,13 +143,16 @@ fn this_gpu() -> Result<GpuKind, Failure> {
 
 fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure> {
     let mut config = load_config(path, &args.sets)?;
+    let given = config.clone();
     // If the config puts the learner or a rollout worker on the CPU, estimate as if it ran on the
     // first GPU.
     config.learner.device = config.learner.device.replace("cpu", "cuda:0");
     for worker in &mut config.rollout.workers {
         worker.device = worker.device.replace("cpu", "cuda:0");
     }
-    let run = args.gpu_run(config)?.on_gpus_of(kind.memory as usize);
+    let opened = args.gpu_run(config)?;
+    let bytes = kind.memory as usize;
+    let run = opened.on_gpus_of(bytes);
     let name = match kind.name {
         Some(name) => name.to_owned(),
         None => format!("{:.0} GB", kind.memory / 1e9),
@@ -151,30 +161,43 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
         "Estimate for GPUs like {name}, with prompts of {} and completions of {} tokens (not verified on a GPU):",
         run.lengths.prompt, run.lengths.completion
     );
-    let mut fits = true;
-    for device in gpus(&run.config) {
+    let devices = gpus(&run.config);
+    for device in &devices {
         println!("{device}   {}", run.verdict(device, kind.memory)?);
-        fits &= run.plan(device)?.min_gpu_bytes() <= kind.memory as usize;
-    }
-    if !fits {
-        return Ok(());
     }
     let Some(speed) = kind.speed else {
+        if args.cards.is_some() {
+            return Err(
+                "--cards needs the GPU's speed: give --gpu its name instead of its size".into(),
+            );
+        }
         return Ok(());
     };
-    let sequences = |device: &str| {
-        let plan = run.plan(device);
-        plan.map_or(1, |plan| plan.sequences(kind.memory as usize))
-    };
-    let found = Forecast::new(&run.config, &run.model, speed, run.lengths, sequences);
-    let step = found.sampling + found.training;
+    if let Some(forecast) = run.forecast(bytes, speed)? {
+        print_time_and_cost(&run.config, &forecast);
+    }
+    let cards = args.cards.unwrap_or(devices.len() as u32);
+    if cards > 1 {
+        let mut as_given = opened;
+        as_given.config = given;
+        let comparison = Comparison::new(&as_given, cards, bytes, speed)?;
+        println!("\nLayouts for {cards} GPUs:\n{}", comparison.to_text());
+    } else if args.cards.is_some() {
+        println!(
+            "\nOne GPU has one layout: `tina up --device cuda:0` puts the learner and a worker on it."
+        );
+    }
+    Ok(())
+}
+
+fn print_time_and_cost(config: &RunConfig, forecast: &Forecast) {
     println!(
-        "per step {step:.2} s: sampling {:.2}, training {:.2} (at least {:.2})",
-        found.sampling, found.training, found.min_training
+        "per step {:.2} s: sampling {:.2}, training {:.2} (at least {:.2})",
+        forecast.step, forecast.sampling, forecast.training, forecast.min_training
     );
-    let steps = run.config.run.steps;
-    let seconds = steps as f64 * step;
-    let price = match run.config.cost.usd_per_hour {
+    let steps = config.run.steps;
+    let seconds = steps as f64 * forecast.step;
+    let price = match config.cost.usd_per_hour {
         0.0 => "no price (set cost.usd_per_hour)".to_owned(),
         hourly => words::dollars(hourly * seconds / 3600.0),
     };
@@ -183,5 +206,4 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
         words::steps(steps),
         words::clock(seconds)
     );
-    Ok(())
 }

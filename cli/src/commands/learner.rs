@@ -53,6 +53,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let coordinator = join.client_options(Role::Learner).await?;
     let mut options = LearnerOptions::new(coordinator, join.id(Role::Learner));
     options.device.clone_from(&join.device);
+    options.give_up_after = join.reconnect.timeout();
     options.state_dir.clone_from(&args.state_dir);
     options.listen = ListenOptions {
         address: args.ranks_listen.clone(),
@@ -63,6 +64,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         Some(id) => Some(WorkerOptions {
             device: join.device.clone(),
             with_learner: true,
+            is_supervised: true,
+            give_up_after: join.reconnect.timeout(),
             ..WorkerOptions::new(join.client_options(Role::Worker).await?, id)
         }),
         None => None,
@@ -82,7 +85,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
             (Ok(()) | Err(LearnerError::Stopped(_)), Some(Err(error))) => {
                 Err(rollout_worker::failure(error))
             }
-            (Err(LearnerError::Stopped(_)), _) => Err(shutdown::Stopped.into()),
+            (Err(error @ LearnerError::Stopped(_)), _) => {
+                eprintln!("{error}");
+                Err(shutdown::Stopped.into())
+            }
             (learned, _) => Ok(learned?),
         }
     })

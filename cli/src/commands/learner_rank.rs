@@ -6,7 +6,11 @@ use std::path::PathBuf;
 use tina_learner::ranks::{ADDRESS_FILE, Rank0, RankOptions};
 use tina_net::auth::Role;
 
-use crate::{Failure, connection::Credentials, shutdown};
+use crate::{
+    Failure,
+    connection::{Credentials, Reconnect},
+    shutdown,
+};
 
 /// Join a learner as an additional data-parallel rank (learner.ranks), from any machine
 #[derive(Debug, clap::Args)]
@@ -25,6 +29,8 @@ pub(crate) struct Args {
     id: Option<String>,
     #[command(flatten)]
     credentials: Credentials,
+    #[command(flatten)]
+    reconnect: Reconnect,
     /// Exit when the parent process with this id exits
     #[arg(long, value_name = "PID", hide = true)]
     exit_with_parent: Option<u32>,
@@ -43,6 +49,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let client = args.credentials.client_options("", Role::Learner)?;
     let mut options = RankOptions::new(rank0, client, id);
     options.device.clone_from(&args.device);
+    options.give_up_after = args.reconnect.timeout();
     shutdown::watched(args.exit_with_parent, |shutdown| {
         tina_learner::ranks::run(options, shutdown)
     })

@@ -25,6 +25,7 @@ pub(crate) mod status;
 pub(crate) mod tinker;
 pub(crate) mod token;
 pub(crate) mod tokenize;
+pub(crate) mod trace;
 pub(crate) mod try_config;
 pub(crate) mod verify;
 

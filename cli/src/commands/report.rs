@@ -17,6 +17,7 @@ const RUNS: &str = "runs";
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RunCommand {
     Report(Args),
+    Trace(super::trace::Args),
 }
 
 /// Save a run's dashboard (see `tina show`) as one HTML file to share: curves, examples, selected

@@ -1,28 +1,57 @@
 //! `tina rollout-worker`: samples completions for a coordinator.
 
+use std::path::PathBuf;
+
 use futures::TryFutureExt as _;
-use tina_net::auth::Role;
+use tina_model::ModelSource;
+use tina_net::{auth::Role, client::ClientOptions};
 use tina_rollout_worker::{WorkerError, WorkerOptions};
 
-use crate::{Failure, connection::Join, shutdown};
+use crate::{Failure, connection::Join, join_file::JoinFile, shutdown};
 
 /// Join a run as a rollout worker, from any machine
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("coordinator", |arg| arg.required_unless_present("join_file")))]
 pub(crate) struct Args {
+    /// File with the coordinator's address and this worker's credentials, from `tina up
+    /// --join-file`. --coordinator overrides its address
+    #[arg(long = "join", value_name = "FILE", conflicts_with_all = ["run", "token_file", "ca", "cert", "key"])]
+    join_file: Option<PathBuf>,
     #[command(flatten)]
     join: Join,
+    /// A copy of the run's model: a folder, a GGUF file or hf:ORG/NAME [default: the run's
+    /// model.source, or else a download from the coordinator]
+    #[arg(long, value_name = "SOURCE")]
+    model: Option<ModelSource>,
     /// Maximum decode batch size, in sequences; at most rollout.slots of the run [default:
     /// rollout.slots]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     slots: Option<u32>,
 }
 
+impl Args {
+    async fn client_options(&self) -> Result<ClientOptions, Failure> {
+        let Some(path) = &self.join_file else {
+            return self.join.client_options(Role::Worker).await;
+        };
+        let mut options = JoinFile::read(path)?.into_client_options();
+        if let Some(url) = &self.join.coordinator {
+            options.url.clone_from(url);
+        }
+        Ok(options)
+    }
+}
+
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let join = &args.join;
-    let coordinator = join.client_options(Role::Worker).await?;
-    let mut options = WorkerOptions::new(coordinator, join.id(Role::Worker));
-    options.device.clone_from(&join.device);
-    options.slots = args.slots;
+    let options = WorkerOptions {
+        device: join.device.clone(),
+        slots: args.slots,
+        model: args.model.clone(),
+        is_supervised: join.exit_with_parent.is_some(),
+        give_up_after: join.reconnect.timeout(),
+        ..WorkerOptions::new(args.client_options().await?, join.id(Role::Worker))
+    };
     let worker = |shutdown| tina_rollout_worker::run(options, shutdown).map_err(failure);
     shutdown::watched(join.exit_with_parent, worker).await
 }
@@ -30,7 +59,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 /// Converts a worker's error, so that a requested stop exits as [`shutdown::Stopped`].
 pub(super) fn failure(error: WorkerError) -> Failure {
     match error {
-        WorkerError::Stopped(_) => shutdown::Stopped.into(),
+        WorkerError::Stopped(_) => {
+            eprintln!("{error}");
+            shutdown::Stopped.into()
+        }
         error => error.into(),
     }
 }

@@ -14,7 +14,7 @@ use tina_proto::v1::RunStatus;
 use tokio::sync::watch;
 
 use super::report;
-use crate::{Failure, connection, policy, shutdown};
+use crate::{Failure, connection, policy, shutdown, words};
 
 /// Serve the dashboard: curves, completions, configs and logs of runs; chat with their models and
 /// give feedback
@@ -53,6 +53,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 pub(crate) struct RunDashboard {
     options: ListenOptions,
     token: Option<String>,
+    token_file: Option<String>,
     /// Whether the dashboard listens only on loopback.
     local: bool,
     status: watch::Sender<Arc<RunStatus>>,
@@ -67,6 +68,10 @@ impl RunDashboard {
             return Ok(None);
         }
         let tls = ServerTls::read(&cluster.tls_cert, &cluster.tls_key, &cluster.tls_client_ca)?;
+        let tls = tls.map(|tls| ServerTls {
+            admits_readers: true,
+            ..tls
+        });
         let mut address: SocketAddr = cluster.listen.parse()?;
         address.set_port(cluster.page_port.try_into()?);
         Ok(Some(Self {
@@ -76,6 +81,7 @@ impl RunDashboard {
                 insecure: cluster.insecure,
             },
             token: config.token()?,
+            token_file: cluster.token_file.clone(),
             local: address.ip().is_loopback(),
             status: watch::Sender::default(),
         }))
@@ -93,9 +99,17 @@ impl RunDashboard {
         };
         let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
         match serve().await {
-            Ok(url) => format!("dashboard: {url}/#run={name}"),
+            Ok(url) => format!("dashboard: {url}/#run={name}{}", self.token_hint()),
             Err(error) => format!("the dashboard can't be served: {error}"),
         }
+    }
+
+    fn token_hint(&self) -> String {
+        let Some(file) = &self.token_file else {
+            return String::new();
+        };
+        let file = words::argument(file);
+        format!("\n  its token: tina token --role reader --token-file {file}")
     }
 
     pub(crate) fn publish_status(&self, status: Arc<RunStatus>) {

@@ -283,6 +283,7 @@ impl EventLoop {
                 self.roles.learners.insert(stream, outbox);
                 self.handle(Event::LearnerHello(stream, address, hello));
             }
+            Inbound::Refused(text) => self.reporter.warn(text),
             Inbound::Event(Event::Left(stream)) => {
                 self.handle(Event::Left(stream));
                 // The departing process exits when its stream closes. By then the published status
@@ -308,6 +309,7 @@ impl EventLoop {
             heartbeat_ms: self.shared.heartbeat_ms,
             max_slots: rollout.max_slots.unwrap_or(4 * slots).max(slots),
             kv_memory_mb: rollout.kv_memory_mb.unwrap_or(0),
+            model_digest: self.scheduler.model_digest().unwrap_or_default().to_owned(),
         }
     }
 
@@ -340,6 +342,7 @@ impl EventLoop {
                 self.train(stream, version, self.trained_on(batch));
             }
             TaskResult::Ranked(stream, version, groups) => {
+                self.pending.push_back(Event::RankingEnded);
                 self.write(JournalWrite::Rewards(
                     groups.iter().flatten().cloned().collect(),
                 ));

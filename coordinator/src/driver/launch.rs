@@ -57,7 +57,7 @@ pub(super) fn processes(
         sharing = config.colocated_worker();
         processes.push(launch.learner(url, sharing)?);
         let run = folder.path().to_string_lossy();
-        for (device, rank) in rank_devices(config).iter().zip(1..) {
+        for (device, rank) in config.rank_devices().iter().zip(1..) {
             let id = format!("learner-rank-{rank}");
             let args = ["learner-rank", "--run", &run, "--id", &id];
             processes.push(launch.process(Role::Learner, &id, device, &args)?);
@@ -144,7 +144,7 @@ pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), CoordinatorE
         return Ok(());
     }
     let learner = &config.learner;
-    let ranks = rank_devices(config);
+    let ranks = config.rank_devices();
     let mut cpu_options = "--device cpu".to_owned();
     // `--device` doesn't override `learner.rank_devices`.
     if learner.rank_devices.is_some() && ranks.iter().any(|device| device != "cpu") {
@@ -187,19 +187,4 @@ fn check_gpu(key: &str, device: &str, cpu_options: &str) -> Result<(), Coordinat
         );
         CoordinatorError::for_key(key, &message)
     })
-}
-
-/// Returns the devices of the learner's data-parallel ranks from rank 1 on.
-fn rank_devices(config: &RunConfig) -> Vec<String> {
-    let learner = &config.learner;
-    let others = learner.ranks.saturating_sub(1);
-    match (&learner.rank_devices, learner.device.strip_prefix("cuda:")) {
-        (Some(devices), _) => devices.clone(),
-        (None, None) => vec![learner.device.clone(); others as usize],
-        (None, Some(first)) => {
-            let first: u32 = first.parse().unwrap_or_default();
-            let devices = (1..=others).map(|rank| format!("cuda:{}", first.saturating_add(rank)));
-            devices.collect()
-        }
-    }
 }

@@ -33,12 +33,12 @@ use futures::future::{BoxFuture, OptionFuture};
 use tina_config::RunConfig;
 use tina_data::{Dataset, SftSchedule};
 use tina_model::{LoraConfig, ModelError, ModelSource, TextModel};
-use tina_net::{adapters::AdapterStore, platform};
+use tina_net::{adapters::AdapterStore, platform, refusals::RefusalLog};
 use tina_proto::v1;
 use tina_remote_store::SnapshotWriter;
 use tina_run_state::{
     adapters::{AdapterDir, RetentionPolicy},
-    folder::{DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
+    folder::{ADDRESS_FILE, DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
     journal::{Journal, ResumeState},
     messages,
     statistics::Estimate,
@@ -60,7 +60,7 @@ pub(crate) use self::{
 use crate::{
     Caller,
     program_files::ProgramDigests,
-    services::{Inbound, Services, Shared},
+    services::{Inbound, ModelFiles, Services, Shared},
     supervise::Supervisor,
     teacher::PromptPrefixes,
 };
@@ -167,6 +167,16 @@ impl PreparedRun {
     fn trains(&self) -> bool {
         self.fixed_policies.is_empty()
     }
+
+    async fn bind(&self) -> Result<Services, CoordinatorError> {
+        let cluster = &self.config.cluster;
+        // An evaluation with its own workers may run while training occupies the config's port.
+        let has_own_workers = self.launches() && !self.config.rollout.workers.is_empty();
+        if has_own_workers && !self.trains() && !self.keep_workers {
+            return Ok(Services::bind_or_free_port(cluster).await?);
+        }
+        Ok(Services::bind(cluster).await?)
+    }
 }
 
 /// Opens services and journal, runs the event loop to its end, and closes everything.
@@ -182,7 +192,7 @@ pub(crate) fn drive(
         plan::check_caller(&prepared)?;
         let longest = plan::longest_sequence(&prepared)?;
         let keep_workers = prepared.keep_workers;
-        let services = Services::bind(&prepared.config.cluster).await?;
+        let services = prepared.bind().await?;
         if prepared.discard_previous {
             folder.clear()?;
         }
@@ -190,6 +200,7 @@ pub(crate) fn drive(
         let (journal, resumed) = open_journal(&prepared, &folder, results.clone())?;
         plan::check_time(&prepared.config, &resumed)?;
         folder.create_dirs(&prepared.config)?;
+        record_restart(&folder, &resumed);
         messages::forget_failure(folder.path());
         write_dashboard_files(&prepared, &folder)?;
         let (status, reports) = watch::channel(Arc::new(v1::RunStatus::default()));
@@ -246,7 +257,12 @@ fn shared_state(
     journal: Journal,
 ) -> Arc<Shared> {
     let (config, model) = (&prepared.config, &prepared.text.config);
+    let to_event_loop = inbound.clone();
+    let refusals =
+        RefusalLog::new(move |text| drop(to_event_loop.try_send(Inbound::Refused(text))));
     Arc::new(Shared {
+        refusals,
+        model: ModelFiles::new(&config.model.source),
         inbound,
         streams: 1.into(),
         limits: plan::limits(config, model, &spec.probe_tokens),
@@ -257,6 +273,24 @@ fn shared_state(
         journal,
         store: prepared.saver.as_ref().map(|saver| saver.store.clone()),
     })
+}
+
+/// Adds a warning if the run continues after its coordinator had crashed or failed, because the
+/// files that show this are about to be replaced.
+fn record_restart(folder: &RunFolder, resumed: &ResumeState) {
+    let how = if folder.path().join(ADDRESS_FILE).exists() {
+        "it had been killed, or its machine had gone down".to_owned()
+    } else if let Some(reason) = messages::failure(folder.path()) {
+        format!(
+            "it had exited with an error: {}",
+            reason.lines().next().unwrap_or_default()
+        )
+    } else {
+        return;
+    };
+    let step = resumed.tail.last().map_or(0, |record| record.step);
+    let line = format!("after step {step}: the coordinator was restarted; {how}");
+    messages::record_warning(folder.path(), &line);
 }
 
 fn record_failure(folder: &RunFolder, error: &CoordinatorError) {

@@ -1,16 +1,17 @@
 //! Derives the scheduler's plan and the size limits for messages, sequences and adapters from the
 //! config, the model and the dataset.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tina_config::{MAX_STOPS, RunConfig};
-use tina_model::ModelConfig;
+use tina_data::Prompt;
+use tina_model::{ModelConfig, shared_prefix_len};
 use tina_reward::RewardKind;
 use tina_run_state::{Comparison, journal::ResumeState};
 use tina_scheduler::SchedulerPlan;
 
 use super::{CoordinatorError, PreparedRun, launch::worker_id};
-use crate::{scoring::needs_caller, services::Limits};
+use crate::{records::mean, scoring::needs_caller, services::Limits};
 
 /// The maximum length of the probe, a short token sequence whose log-probs the workers and the
 /// learner compare to verify a weight sync. A few tokens suffice, because every weight affects the
@@ -20,6 +21,12 @@ const PROBE_TOKENS: usize = 16;
 /// The largest log-prob difference at which two adapters still count as identical when the numerics
 /// differ (bf16 on two GPU models, or a GPU and a CPU).
 const PROBE_TOLERANCE: f32 = 0.5;
+
+/// The number of held-out prompts from which a standalone evaluation estimates the prompt length.
+const TYPICAL_PROMPTS: usize = 16;
+
+/// How late a second missed heartbeat may be before a worker counts as unresponsive.
+const HEARTBEAT_SLACK: Duration = Duration::from_millis(250);
 
 /// Returns the run's maximum sequence length in tokens. Fails early on settings that the workers
 /// and the learner would only reject after loading the model.
@@ -98,16 +105,29 @@ pub(super) fn check_time(
     }
 }
 
+/// Returns the prompts of the first step, or some of those that a standalone evaluation samples.
+fn first_prompts(prepared: &PreparedRun) -> Vec<Arc<Prompt>> {
+    if prepared.trains() {
+        prepared.data.prompts_of_step(1)
+    } else {
+        prepared.data.held_out(TYPICAL_PROMPTS)
+    }
+}
+
+/// Estimates how many tokens a worker prefills for a prompt. The prefix that all prompts share,
+/// such as the system prompt, is cached.
+fn prefill_tokens(prompts: &[Arc<Prompt>]) -> f64 {
+    let pairs = prompts.windows(2);
+    let shared = pairs.map(|pair| shared_prefix_len(&pair[0].tokens, &pair[1].tokens));
+    let shared = shared.min().unwrap_or(0);
+    mean(prompts.iter().map(|one| (one.tokens.len() - shared) as f64))
+}
+
 /// Returns the probe: a prefix of the first prompt, whose log-probs verify that the workers and the
 /// learner hold the same weights.
 pub(super) fn probe(prepared: &PreparedRun) -> Vec<u32> {
-    let data = &prepared.data;
-    let first = if prepared.trains() {
-        data.prompts_of_step(1).first().cloned()
-    } else {
-        data.held_out(1).first().cloned()
-    };
-    let tokens = first.map(|prompt| prompt.tokens.clone());
+    let prompts = first_prompts(prepared);
+    let tokens = prompts.first().map(|prompt| prompt.tokens.clone());
     let mut probe = tokens.unwrap_or_default();
     probe.truncate(PROBE_TOKENS);
     // A single token has no log-prob. Prompts are that short when SFT trains on whole texts.
@@ -122,11 +142,14 @@ pub(super) fn plan(prepared: &PreparedRun) -> SchedulerPlan {
     let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
     let cluster = &config.cluster;
     let fixed = prepared.fixed_policies.iter();
+    let mut learner_gpus = config.learner_devices();
+    learner_gpus.retain(|device| device != "cpu");
     SchedulerPlan {
         steps: config.run.steps,
         offline_sft_steps: prepared.sft_schedule.steps.len() as u64,
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,
+        prompt_tokens: prefill_tokens(&first_prompts(prepared)),
         eval_examples: config.eval_examples() as u32,
         eval_samples: config.eval.samples,
         eval_before: config.eval.before,
@@ -148,9 +171,11 @@ pub(super) fn plan(prepared: &PreparedRun) -> SchedulerPlan {
         worker_timeout: seconds(cluster.worker_timeout_s),
         // The learner gets more time, because its heaviest work can delay its heartbeats.
         learner_timeout: seconds(2.0 * cluster.worker_timeout_s),
+        silence_timeout: 2 * Duration::from_millis(cluster.heartbeat_ms.into()) + HEARTBEAT_SLACK,
         sync_deadline: seconds(cluster.sync_timeout_s),
         start_timeout: seconds(cluster.start_timeout_s),
         progress_timeout: seconds(cluster.progress_timeout_s),
+        learner_gpus,
         launched_workers: if prepared.launches() {
             config.rollout.workers.len()
         } else {

@@ -113,6 +113,7 @@ impl Reporter {
             learner_wait_seconds: before.learner_wait_seconds + learner_wait.as_secs_f64(),
             rollout_wait_seconds: before.rollout_wait_seconds + rollout_wait.as_secs_f64(),
             coordinator_seconds: before.coordinator_seconds + self.busy.as_secs_f64(),
+            phases: before.phases + scheduler.phase_times(),
             judge_usd: before.judge_usd + self.scorer.judge_usd(),
             ..before
         }
@@ -157,7 +158,12 @@ impl Reporter {
         self.counters.tokens_trained += done.record.learner.map_or(0, |done| done.tokens_trained);
         let counters = self.counters(scheduler);
         let before = replace(&mut self.at_last_step, counters);
-        let record = step_record(done, prompts, &self.config, &before, &counters);
+        let mut record = step_record(done, prompts, &self.config, &before, &counters);
+        let mut timeline = record.timeline.take();
+        if let Some(timeline) = &mut timeline {
+            // The scheduler's clock doesn't include the time before the run was resumed.
+            timeline.start_seconds += self.counters.elapsed_seconds;
+        }
         if self.tail.len() == TAIL {
             self.tail.remove(0);
         }
@@ -165,11 +171,11 @@ impl Reporter {
         if let Some(curves) = &self.tensorboard {
             curves.step(&record);
         }
-        let record = Box::new(record);
-        self.send(RunEvent::Step(record.clone()));
+        self.send(RunEvent::Step(Box::new(record.clone())));
+        let stored = Box::new(v1::StepRecord { timeline, ..record });
         self.shared
             .journal
-            .write(JournalWrite::Step(record, counters));
+            .write(JournalWrite::Step(stored, counters));
     }
 
     pub(super) fn record_eval(

@@ -104,7 +104,12 @@ impl Limits {
 
     pub(super) fn check_heartbeat(beat: &v1::WorkerHeartbeat) -> Result<(), String> {
         check_slots(beat.slots)?;
-        check_amounts(&[("throughput", beat.tokens_per_second)])
+        let cost = beat.pass_cost.unwrap_or_default();
+        check_amounts(&[
+            ("throughput", beat.tokens_per_second),
+            ("fixed time of a pass", cost.fixed_seconds),
+            ("time per row", cost.row_seconds),
+        ])
     }
 
     pub(super) fn check_learner_ready(&self, ready: &v1::LearnerReady) -> Result<(), String> {

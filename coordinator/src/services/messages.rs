@@ -37,6 +37,12 @@ impl Limits {
                 Event::WorkerHeartbeat(stream, heartbeat)
             }
             Message::Goodbye(_) => Event::Left(stream),
+            Message::Failed(mut failed) => {
+                shorten(&mut failed.error);
+                // The text is printed to the user's terminal.
+                let error = failed.error.replace(char::is_control, " ");
+                Event::Lost(stream, format!("it exited with an error: {error}"))
+            }
             Message::SampleFailed(mut failed) => {
                 shorten(&mut failed.error);
                 self.check_failed(&failed)?;

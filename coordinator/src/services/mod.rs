@@ -2,14 +2,15 @@
 //! loop.
 //!
 //! - [`Services`] owns the listening port and its access rules.
-//! - `streams` serves the workers and the learner, `adapters` serves weight sync, and `status`
-//!   serves status and control requests.
+//! - `streams` serves the workers and the learner, `adapters` serves weight sync, `models` the base
+//!   model, and `status` status and control requests.
 //! - [`Limits`] validates messages against the run's config, and `messages` converts them to
 //!   events.
 
 mod adapters;
 mod limits;
 mod messages;
+mod models;
 mod status;
 mod streams;
 
@@ -24,14 +25,15 @@ use tina_net::{
     adapters::AdapterStore,
     auth::{AuthGate, AuthPolicy, TokenError, read_token, role_of_token},
     listener::{ListenError, ListenOptions, Listener, ServerTls},
+    refusals::RefusalLog,
     tls::PemError,
 };
 use tina_proto::{
     FILE_DESCRIPTOR_SET,
     v1::{
         self, adapters_server::AdaptersServer, control_server::ControlServer,
-        learning_server::LearningServer, rollouts_server::RolloutsServer,
-        status_server::StatusServer,
+        learning_server::LearningServer, models_server::ModelsServer,
+        rollouts_server::RolloutsServer, status_server::StatusServer,
     },
 };
 use tina_remote_store::Store;
@@ -48,6 +50,7 @@ use tonic_health::{
 
 pub use self::{
     limits::Limits,
+    models::ModelFiles,
     streams::{Inbound, Outbox},
 };
 
@@ -74,6 +77,8 @@ pub struct Shared {
     pub spec: v1::RunSpec,
     pub heartbeat_ms: u32,
     pub adapters: Arc<AdapterStore>,
+    pub model: ModelFiles,
+    pub refusals: RefusalLog,
     pub status: watch::Receiver<Arc<v1::RunStatus>>,
     pub journal: Journal,
     /// The remote store (`run.store`), from which workers can also download adapters.
@@ -84,6 +89,23 @@ pub struct Shared {
 #[derive(Clone, Debug)]
 struct Service(Arc<Shared>);
 
+enum PortChoice {
+    Exact,
+    AnyIfTaken,
+}
+
+impl PortChoice {
+    /// The default address falls back to a free port, so that several runs can share a machine
+    /// without configuring ports.
+    fn for_address(listen: &str) -> Self {
+        if listen == DEFAULT_ADDRESS {
+            Self::AnyIfTaken
+        } else {
+            Self::Exact
+        }
+    }
+}
+
 pub struct Services {
     pub(crate) listener: Listener,
     /// The shared secret from which the tokens of local processes are derived.
@@ -92,6 +114,15 @@ pub struct Services {
 
 impl Services {
     pub async fn bind(cluster: &ClusterSection) -> Result<Self, ServiceError> {
+        Self::bind_port(cluster, PortChoice::for_address(&cluster.listen)).await
+    }
+
+    /// Like [`Services::bind`], but takes any free port if the configured one is in use.
+    pub async fn bind_or_free_port(cluster: &ClusterSection) -> Result<Self, ServiceError> {
+        Self::bind_port(cluster, PortChoice::AnyIfTaken).await
+    }
+
+    async fn bind_port(cluster: &ClusterSection, port: PortChoice) -> Result<Self, ServiceError> {
         let secret = read_token(cluster.token_file.as_deref().map(Path::new))?;
         if let Some(role) = secret.as_deref().and_then(role_of_token) {
             return Err(ServiceError::Other(format!(
@@ -107,21 +138,20 @@ impl Services {
         };
         allow_connections();
         let token = secret.as_deref();
-        let listener = match &*cluster.listen {
-            // The default address falls back to a free port, so that several runs can share a
-            // machine without configuring ports.
-            DEFAULT_ADDRESS => Listener::bind_or_free_port(&options, token).await?,
-            _ => Listener::bind(&options, token).await?,
+        let listener = match port {
+            PortChoice::AnyIfTaken => Listener::bind_or_free_port(&options, token).await?,
+            PortChoice::Exact => Listener::bind(&options, token).await?,
         };
         Ok(Self { listener, secret })
     }
 
     /// Serves until `stop` is cancelled. The task finishes when all open calls have ended.
     pub async fn serve(
-        self,
+        mut self,
         shared: Arc<Shared>,
         stop: CancellationToken,
     ) -> Result<JoinHandle<Result<(), tonic::transport::Error>>, ServiceError> {
+        self.listener.report_refusals(shared.refusals.clone());
         let (server, admission) = self.listener.server();
         let health = HealthReporter::new();
         report_health(&health, ServingStatus::Serving).await;
@@ -140,10 +170,11 @@ impl Services {
 }
 
 /// The services that the coordinator offers. The API's `Ranks` is served by learners.
-const SERVICES: [&str; 5] = [
+const SERVICES: [&str; 6] = [
     RolloutsServer::<Service>::NAME,
     LearningServer::<Service>::NAME,
     AdaptersServer::<Service>::NAME,
+    ModelsServer::<Service>::NAME,
     StatusServer::<Service>::NAME,
     ControlServer::<Service>::NAME,
 ];
@@ -174,6 +205,7 @@ fn routes(
         .max_decoding_message_size(Limits::LEARNER_MESSAGE_BYTES);
     let adapters = AdaptersServer::new(service.clone())
         .max_decoding_message_size(Limits::ADAPTER_MESSAGE_BYTES);
+    let models = ModelsServer::new(service.clone()).max_decoding_message_size(4096);
     let status = StatusServer::new(service.clone()).max_decoding_message_size(4096);
     let control = ControlServer::new(service).max_decoding_message_size(4096);
 
@@ -190,10 +222,11 @@ fn routes(
     let reflection_v1alpha = reflection().build_v1alpha()?;
     Ok(server
         // Health checks need no token.
-        .add_service(health_service)
+        .add_service(AuthGate::public(health_service, admission.clone()))
         .add_service(AuthGate::new(rollouts, admission.clone()))
         .add_service(AuthGate::new(learning, admission.clone()))
         .add_service(AuthGate::new(adapters, admission.clone()))
+        .add_service(AuthGate::new(models, admission.clone()))
         .add_service(AuthGate::new(status, admission.clone()))
         .add_service(AuthGate::new(control, admission.clone()))
         .add_service(AuthGate::new(reflection_v1, admission.clone()))

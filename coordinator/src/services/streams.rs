@@ -105,6 +105,8 @@ pub enum Inbound {
     /// A worker has connected. The variant carries its Hello message and its command channel.
     Worker(StreamId, Address, v1::WorkerHello, Outbox<WorkerCommand>),
     Learner(StreamId, Address, v1::LearnerHello, Outbox<LearnerCommand>),
+    /// A client was turned away before it could join. The string says who and why.
+    Refused(String),
     Event(Event),
 }
 
@@ -186,7 +188,9 @@ async fn read_worker(
     };
     let name = shown(&hello.worker_id);
     let bad = |what: String| Status::invalid_argument(format!("worker {name}: {what}"));
-    check_hello(&hello.worker_id, &hello.version, hello.device.as_ref()).map_err(bad)?;
+    check_hello(&hello.worker_id, &hello.version, hello.device.as_ref())
+        .map_err(bad)
+        .inspect_err(|status| shared.refusals.refused(peer, status.message()))?;
     let address = address(&hello.address, peer);
     let opened = Inbound::Worker(stream, address, hello, outbox);
     shared.send(opened).await?;
@@ -195,7 +199,11 @@ async fn read_worker(
             continue;
         };
         let event = shared.limits.worker_event(stream, message).map_err(bad)?;
+        let is_last = matches!(event, Event::Lost(..));
         shared.send(Inbound::Event(event)).await?;
+        if is_last {
+            break;
+        }
     }
     Ok(())
 }
@@ -214,7 +222,9 @@ async fn read_learner(
     };
     let name = shown(&hello.learner_id);
     let bad = |what: String| Status::invalid_argument(format!("learner {name}: {what}"));
-    check_hello(&hello.learner_id, &hello.version, hello.device.as_ref()).map_err(bad)?;
+    check_hello(&hello.learner_id, &hello.version, hello.device.as_ref())
+        .map_err(bad)
+        .inspect_err(|status| shared.refusals.refused(peer, status.message()))?;
     let address = address(&hello.address, peer);
     let opened = Inbound::Learner(stream, address, hello, outbox);
     shared.send(opened).await?;

@@ -364,6 +364,34 @@ impl RunConfig {
         Some((file("pem"), file("key")))
     }
 
+    /// Returns the devices of the learner's data-parallel ranks from rank 1 on, as far as they are
+    /// on the learner's machine.
+    pub fn rank_devices(&self) -> Vec<String> {
+        let learner = &self.learner;
+        let others = learner.ranks.saturating_sub(1);
+        match (&learner.rank_devices, learner.device.strip_prefix("cuda:")) {
+            (Some(devices), _) => devices.clone(),
+            (None, None) => vec![learner.device.clone(); others as usize],
+            (None, Some(first)) => {
+                let first: u32 = first.parse().unwrap_or_default();
+                let device = |rank| format!("cuda:{}", first.saturating_add(rank));
+                (1..=others).map(device).collect()
+            }
+        }
+    }
+
+    /// Returns the devices of the learner and of the ranks on its machine.
+    pub fn learner_devices(&self) -> Vec<String> {
+        let mut devices = vec![self.learner.device.clone()];
+        devices.extend(self.rank_devices());
+        devices
+    }
+
+    /// Whether the learner or one of its ranks trains on this device.
+    pub fn trains_on(&self, device: &str) -> bool {
+        self.learner_devices().iter().any(|own| own == device)
+    }
+
     /// The index of the worker that runs in the learner's process, if there is one (`rollout.share_model`).
     pub fn colocated_worker(&self) -> Option<usize> {
         let takes_turns = self.algorithm.max_staleness == 0;

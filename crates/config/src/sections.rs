@@ -892,7 +892,7 @@ section! {
         listen: String = String::from(DEFAULT_ADDRESS);
         /// Address at which other machines reach this one, `HOST` or `HOST:PORT`, if `listen` is a wildcard
         /// address such as 0.0.0.0. It is written to the run's folder, where `tina rollout-worker --run DIR`
-        /// finds it.
+        /// finds it, and to the join file (`tina up --join-file`).
         advertise: Option<String> = None;
         /// Port of the dashboard and of `/metrics` (`docs/reports.md`), on the address of `listen`
         /// and with the same security rules. If the port is in use, any free port is chosen. 0: no
@@ -923,14 +923,16 @@ section! {
         tls_client_dir: Option<String> = None;
         /// Allow addresses other than loopback without TLS. A token is still required.
         insecure: bool = false;
-        /// Interval between heartbeats.
+        /// Interval between heartbeats. The samples of a worker that misses two are also sent to other
+        /// workers.
         #[unit = "ms"]
         #[range = 100..]
         heartbeat_ms: u32 = 1000;
         /// A worker without a heartbeat for this long is considered lost, and its samples are reassigned.
         #[unit = "s"]
         worker_timeout_s: f64 = 30.0;
-        /// A worker that takes longer than this to load a new adapter is considered lost.
+        /// A worker that hasn't loaded a new adapter after this long is asked again. Steps don't wait
+        /// for it.
         #[unit = "s"]
         #[range = POSITIVE]
         sync_timeout_s: f64 = 120.0;
@@ -941,7 +943,7 @@ section! {
         #[range = POSITIVE]
         start_timeout_s: f64 = 1800.0;
         /// If a worker makes no progress on any of its samples for this long, the samples are also
-        /// sent to idle workers. Whichever result arrives first is used.
+        /// sent to other workers, even to busy ones. Whichever result arrives first is used.
         #[unit = "s"]
         #[range = POSITIVE]
         stall_timeout_s: f64 = 20.0;

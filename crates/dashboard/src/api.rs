@@ -16,6 +16,7 @@ use tina_proto::v1;
 use tina_run_state::{
     RoundId,
     answers::labels_text,
+    bottleneck::bottleneck,
     corrections::count_corrections,
     folder::{
         ADAPTERS, ADDRESS_FILE, CONFIG_FILE, DATASET_SUMMARY_FILE, JOURNAL_FILE, TOKENIZER_FILE,
@@ -31,7 +32,7 @@ use tina_run_state::{
 };
 use tokio::sync::watch;
 
-use crate::{DashboardError, completions, episode::task_text, examples, metrics, notes};
+use crate::{DashboardError, completions, episode::task_text, examples, metrics, notes, timeline};
 
 /// A run is considered dead if it hasn't written to its database (the journal) for `SILENCE`. A
 /// live run writes at least every ten seconds.
@@ -175,6 +176,9 @@ impl Runs {
                 let tokenizer = self.tokenizer(&run)?;
                 serde_json::to_string(&completions::tokens(&run, group, &tokenizer)?)
             }
+            ["timeline", run, step] => {
+                serde_json::to_string(&timeline::lanes(&self.find(run)?.reader, number(step)?)?)
+            }
             ["log", run, file] => {
                 let run = self.find(run)?;
                 let file = run.logs().into_iter().find(|log| log == file);
@@ -269,6 +273,7 @@ impl Runs {
             notes.extend(problems.map(|text| format!("Dataset: {text}.")));
         }
         let turn = notes::transition(&steps, config);
+        let bottleneck = config.and_then(|config| bottleneck(&steps, config));
         let about =
             (after == 0).then(|| json!({"config": run.keys(), "logs": run.logs(), "turn": turn}));
         steps.retain(|step| step.step > after);
@@ -290,6 +295,8 @@ impl Runs {
             "cost_usd": config.map_or(0.0, |config| counters.cost_usd(config)),
             "learner_wait_seconds": counters.learner_wait_seconds,
             "rollout_wait_seconds": counters.rollout_wait_seconds,
+            "phases": counters.phases,
+            "bottleneck": bottleneck,
             "steps": steps,
             "evals": evals,
             "best": best_step(&evals),

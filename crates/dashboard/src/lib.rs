@@ -3,6 +3,7 @@
 //!
 //! - [`Runs`] implements the JSON API (`api`), using `completions`, `episode`, `examples` and
 //!   `notes`. `turning_point` finds peaks and troughs in training curves.
+//! - `timeline` arranges the spans of each step in lanes, and writes them as a [`trace`].
 //! - [`serve`] serves the dashboard and Prometheus `metrics` over HTTP. [`router`] returns the same
 //!   routes for another server. [`save`] writes a standalone HTML file with the data embedded.
 //! - `web/` has the HTML, CSS and scripts, which are concatenated into one document.
@@ -15,6 +16,7 @@ mod metrics;
 mod notes;
 mod saved;
 mod server;
+mod timeline;
 mod turning_point;
 
 use std::{io, path::PathBuf};
@@ -25,6 +27,7 @@ use tina_run_state::journal::JournalError;
 pub use api::{ModelApi, Runs};
 pub use saved::save;
 pub use server::{router, serve, serve_with_routes};
+pub use timeline::trace;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DashboardError {
@@ -33,6 +36,8 @@ pub enum DashboardError {
              that contains runs"
     )]
     NoRun(PathBuf),
+    #[error("{0}: no timeline: the run has no finished step, or is from an earlier release")]
+    NoTimeline(PathBuf),
     #[error("not found: {0}")]
     Unknown(String),
     #[error(transparent)]
@@ -66,6 +71,7 @@ const SCRIPTS: &str = concat!(
     include_str!("../web/completions.js"),
     include_str!("../web/episodes.js"),
     include_str!("../web/problems.js"),
+    include_str!("../web/timeline.js"),
     include_str!("../web/config.js"),
     include_str!("../web/feedback.js"),
     include_str!("../web/ask.js"),

@@ -6,8 +6,15 @@ use tina_proto::v1::{Phase, RunStatus, WorkerStatus};
 
 /// All worker states. Each state is always exported as a time series with the value 0 or 1, so that
 /// an alert rule can refer to a state that hasn't occurred yet.
-const WORKER_STATES: [&str; 7] = [
-    "loading", "syncing", "ready", "failing", "refused", "left", "lost",
+const WORKER_STATES: [&str; 8] = [
+    "loading",
+    "syncing",
+    "ready",
+    "unresponsive",
+    "failing",
+    "refused",
+    "left",
+    "lost",
 ];
 
 pub(crate) fn text(status: &RunStatus) -> String {
@@ -15,6 +22,7 @@ pub(crate) fn text(status: &RunStatus) -> String {
     add_progress(&mut out, status);
     add_last_step(&mut out, status);
     add_workers(&mut out, status);
+    add_worker_load(&mut out, &status.workers);
     out.text
 }
 
@@ -53,6 +61,13 @@ fn add_progress(out: &mut Exposition, status: &RunStatus) {
         "Time that rollout workers waited for the learner.",
         status.rollout_wait_seconds,
     );
+    out.family(
+        "phase_seconds_total",
+        "Wall time by what the run was waiting for.",
+    );
+    for (phase, seconds) in status.phases.unwrap_or_default().by_name() {
+        out.sample(&[("phase", phase)], seconds);
+    }
     out.metric(
         "sampled_tokens_total",
         "Tokens sampled.",
@@ -142,11 +157,27 @@ fn add_workers(out: &mut Exposition, status: &RunStatus) {
             out.sample(&labels, f64::from(state == worker.state_name()));
         }
     }
+}
+
+fn add_worker_load(out: &mut Exposition, workers: &[WorkerStatus]) {
     out.family(
         "worker_tokens_per_second",
-        "The worker's sampling throughput in the last step.",
+        "The worker's tokens per busy second; 0 once it has gone.",
     );
-    out.per_worker(workers, |worker| status.sampling_throughput(worker));
+    out.per_worker(workers, |worker| match worker.state_name() {
+        "left" | "lost" => 0.0,
+        _ => worker.tokens_per_busy_second,
+    });
+    out.family(
+        "worker_busy_seconds_total",
+        "Time in which the worker had samples.",
+    );
+    out.per_worker(workers, |worker| worker.busy_seconds);
+    out.family(
+        "worker_idle_seconds_total",
+        "Time in which the worker had no samples.",
+    );
+    out.per_worker(workers, |worker| worker.idle_seconds);
     out.family(
         "worker_sampled_tokens_total",
         "Tokens that the worker has sampled.",
@@ -255,7 +286,8 @@ mod tests {
             workers: vec![WorkerStatus {
                 worker_id: "w".into(),
                 state: "failing: out of memory".into(),
-                tokens_per_second: 12.5,
+                tokens_per_busy_second: 12.5,
+                idle_seconds: 4.0,
                 device: Some(tina_proto::v1::DeviceInfo {
                     device: "cuda:1".into(),
                     name: "L40S".into(),
@@ -276,6 +308,8 @@ mod tests {
             r#"tina_worker_info{worker="w",device="cuda:1",device_name="L40S"} 1"#,
             r#"tina_worker_state{worker="w",state="failing"} 1"#,
             r#"tina_worker_state{worker="w",state="ready"} 0"#,
+            r#"tina_phase_seconds_total{phase="score"} 0"#,
+            r#"tina_worker_idle_seconds_total{worker="w"} 4"#,
             r#"tina_worker_tokens_per_second{worker="w"} 12.5"#,
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");

@@ -39,6 +39,9 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
         }
     }
     let rounds: Vec<_> = candidates.into_iter().unique().collect();
+    for (_, step) in rounds.iter().filter(|(purpose, _)| *purpose == "train") {
+        saved.embed_for_run("timeline", &[step])?;
+    }
     for (purpose, step) in &rounds {
         saved.embed_for_run("batch", &[purpose, step])?;
     }

@@ -63,6 +63,7 @@ pub fn router(runs: Runs, admission: AuthPolicy) -> Router {
             "/data/tokens/{run}/{purpose}/{step}/{group}",
             data("tokens"),
         )
+        .route("/data/timeline/{run}/{step}", data("timeline"))
         .route("/data/log/{run}/{file}", data("log"))
         .with_state(Arc::new(runs));
     guard(admission, open, closed)

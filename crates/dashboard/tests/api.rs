@@ -268,7 +268,11 @@ async fn what_is_wrong_is_said_in_sentences() {
             record.truncated_share = 0.5;
             record.rewards[1].not_judged = 4;
             record.learner.as_mut().unwrap().skipped = step == 22;
-            record.seconds_learner_wait = 9.0;
+            record.phases = Some(v1::PhaseTimes {
+                sample: 9.0,
+                train: 1.0,
+                ..Default::default()
+            });
             record.policy_change = Some(0.001);
         });
     }
@@ -288,13 +292,17 @@ async fn what_is_wrong_is_said_in_sentences() {
         "The policy hardly changes: by 0.0010 nats per token and step in the last 5 steps. The learner.lr",
         "50 % of completions were truncated",
         "100 % of completions could not be scored",
-        "The learner waited for completions 90 %",
     ];
     assert_eq!(notes.len(), words.len(), "{notes:#?}");
     for (note, words) in notes.iter().zip(words) {
         assert!(note.contains(words), "{note}");
     }
     assert!(notes[0].contains("a worker is <gone>"), "{}", notes[0]);
+    let bottleneck = response["bottleneck"].as_str().unwrap();
+    assert!(
+        bottleneck.starts_with("Sampling takes 90 %"),
+        "{bottleneck}"
+    );
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use std::{
 
 use tina_dashboard::{ModelApi, Runs, save, serve};
 use tina_net::listener::ListenOptions;
+use tina_proto::v1::{self, SpanKind};
 
 use crate::{api::LOOKED_UP, chromium::Browser, fake_run::FakeRun};
 
@@ -325,5 +326,46 @@ async fn a_real_run_is_shown_on_a_desk_and_on_a_phone() {
             }
         }
     }
+    assert_eq!(browser.thrown, Vec::<String>::new());
+}
+
+#[ignore = "needs Chromium"]
+#[tokio::test(flavor = "multi_thread")]
+async fn the_timeline_has_a_lane_for_each_worker() {
+    let run = FakeRun::begin((3, 4));
+    let span = |kind: SpanKind, worker_id: &str, start, end| v1::TimelineSpan {
+        kind: kind.into(),
+        worker_id: worker_id.to_owned(),
+        start,
+        end,
+    };
+    for step in 1..=2 {
+        run.record(step, |record| {
+            record.phases = Some(v1::PhaseTimes::default());
+            record.timeline = Some(v1::Timeline {
+                start_seconds: 0.0,
+                duration_seconds: 4.0 * step as f64,
+                spans: vec![
+                    span(SpanKind::Sample, "<b>fast</b>", 0.0, 2.0),
+                    span(SpanKind::Duplicate, "slow", 1.0, 2.0),
+                    span(SpanKind::Train, "", 2.0, 4.0),
+                ],
+            });
+        });
+    }
+    run.flush().await;
+    let url = served(run.folder.path()).await;
+    let mut browser = Browser::start();
+    browser.look(1280, 900, false);
+    browser.open(&format!("{url}/#view=timeline"));
+    let training = "document.querySelector('.span[data-kind=train]')?.style.width";
+    browser.wait(&format!("{training} === '25%'"));
+    let names = "[...document.querySelectorAll('.lane')].map((lane) => lane.previousSibling.textContent).join()";
+    assert_eq!(
+        browser.eval(names),
+        "adapter transfer,worker <b>fast</b>,worker slow,scoring,learner"
+    );
+    browser.eval("document.querySelector('button[aria-label=earlier]').click()");
+    browser.wait(&format!("{training} === '50%'"));
     assert_eq!(browser.thrown, Vec::<String>::new());
 }

@@ -1,6 +1,6 @@
 // The page: which runs, which view, and that it stays up to date.
 
-const VIEWS = { curves: 'Curves', completions: 'Completions', problems: 'Examples', config: 'Config', logs: 'Logs', ask: 'Chat' };
+const VIEWS = { curves: 'Curves', timeline: 'Timeline', completions: 'Completions', problems: 'Examples', config: 'Config', logs: 'Logs', ask: 'Chat' };
 const MOST = 4; // runs over each other
 const EVERY = 2000; // ms between looks at a run
 const byId = (id) => document.getElementById(id);
@@ -83,16 +83,10 @@ function workers(run) {
   const bar = (used, all) => [el('span', { class: 'bar' }, el('i', { style: `width: ${(100 * used) / (all || 1)}%` })), ` ${used} of ${all}`];
   const device = (info) => (info ? `${info.device} (${info.name})` : '');
   const step = run.steps.at(-1);
-  // A worker's own figure is 0 while the learner computes, so its rate in the last step is shown if there is one.
-  const throughput = (worker) => {
-    if (/^(left|lost)/.test(worker.state)) return 0;
-    const share = step?.workers?.find((one) => one.worker_id === worker.worker_id);
-    return share && step.seconds_sample > 0 ? share.tokens / step.seconds_sample : worker.tokens_per_second;
-  };
   if (now?.length) {
     return table(
-      ['Worker', 'Slots in use', 'Tokens/s', 'Device', 'State'],
-      now.map((one) => [one.worker_id, bar(one.slots_used, one.slots), figure(throughput(one)), device(one.device), one.state]),
+      ['Worker', 'Slots in use', 'Tokens per busy second', 'Idle', 'Device', 'State'],
+      now.map((one) => [one.worker_id, bar(one.slots_used, one.slots), figure(one.tokens_per_busy_second), duration(one.idle_seconds), device(one.device), one.state]),
     );
   }
   return table(
@@ -185,6 +179,7 @@ async function show(fresh) {
   else if (reading || (view === 'ask' && !moved)) return;
   else if (view === 'ask') await asking(root, runs[0]);
   else if (view === 'completions') await showCompletions(root, runs[0]);
+  else if (view === 'timeline') await showTimeline(root, runs[0]);
   else if (view === 'problems') await problems(root, runs[0]);
   else config(root, runs);
 }

@@ -25,10 +25,12 @@ use crate::{
     weights::{Weights, mapped::MappedFile, safetensors::SafetensorsWeights},
 };
 
+mod files;
 mod folder;
 mod hub;
 mod wheel;
 
+pub use files::{file_digest, model_files};
 pub use folder::below as folder_below;
 pub use wheel::cache_folder;
 

@@ -57,6 +57,7 @@ pub use tina_model_files::{
     gguf::quantize_blocks,
     hf_folder::TEMPLATE as CHAT_TEMPLATE,
     open, open_text,
+    source::{file_digest, model_files},
     weights::{
         MapWeights, Weights,
         blocks::{Bits, BlockFormat, Blocks},

@@ -11,8 +11,8 @@ use tonic::{
 
 use tina_proto::v1::{
     adapters_client::AdaptersClient, control_client::ControlClient,
-    learning_client::LearningClient, ranks_client::RanksClient, rollouts_client::RolloutsClient,
-    status_client::StatusClient,
+    learning_client::LearningClient, models_client::ModelsClient, ranks_client::RanksClient,
+    rollouts_client::RolloutsClient, status_client::StatusClient,
 };
 
 /// The largest message that either end accepts. Adapters travel in much smaller chunks.
@@ -102,7 +102,38 @@ fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     while let Some(source) = deepest.source() {
         deepest = source;
     }
-    deepest.to_string()
+    let cause = deepest.to_string();
+    match tls_remedy(&cause) {
+        Some(remedy) => format!("{cause}; {remedy}"),
+        None => cause,
+    }
+}
+
+/// If a connection error means that the two sides' TLS settings don't match, returns what to do.
+/// The errors come from rustls and h2 through several layers, which preserve only their text.
+pub(crate) fn tls_remedy(error: &str) -> Option<&'static str> {
+    let has = |parts: &[&str]| parts.iter().any(|part| error.contains(part));
+    if has(&["frame with invalid size"]) {
+        Some("the server seems to use TLS: give its CA certificate with --ca, or use its join file")
+    } else if has(&["InvalidContentType"]) {
+        Some("the server doesn't seem to use TLS: leave out --ca")
+    } else if has(&["CertificateRequired"]) {
+        Some(
+            "the server requires a client certificate: give --cert and --key, or use its join file",
+        )
+    } else if has(&["not valid for name", "NotValidForName"]) {
+        Some("use an address that the server's certificate names (`tina certs --host`)")
+    } else if has(&["invalid peer certificate"]) {
+        Some(
+            "--ca or the join file must be this server's, and both machines' clocks must be correct",
+        )
+    } else if has(&["received fatal alert"]) {
+        Some(
+            "the server rejects the client certificate: --cert must be signed by its tls_client_ca",
+        )
+    } else {
+        None
+    }
 }
 
 impl ClientOptions {
@@ -244,6 +275,7 @@ clients! {
     /// Creates the client for weight sync, which is mostly used through
     /// [`crate::adapters::GrpcTransport`].
     adapters_client -> AdaptersClient;
+    models_client -> ModelsClient;
     status_client -> StatusClient;
     control_client -> ControlClient;
 }

@@ -7,7 +7,8 @@
 //!   breaks.
 //! - [`backoff`]: computes the delay before a retry.
 //! - [`listener`]: opens and serves a port, and refuses insecure settings.
-//! - [`auth`]: authenticates callers and checks their roles.
+//! - [`auth`]: authenticates callers and checks their roles. [`refusals`] reports those that are
+//!   turned away.
 //! - [`tls`]: locates and reads certificates.
 //! - [`adapters`]: weight sync over gRPC, which is chunked, size-limited, resumable and verified.
 //! - [`gpu_link`]: optional weight sync over NCCL between GPUs of one machine.
@@ -22,5 +23,6 @@ pub mod gpu_link;
 pub mod host;
 pub mod listener;
 pub mod platform;
+pub mod refusals;
 pub mod session;
 pub mod tls;

@@ -19,6 +19,7 @@ use crate::{
     auth::{AuthPolicy, TokenCheck},
     client::{KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT},
     platform::{self, Socket},
+    refusals::RefusalLog,
     tls::{PemError, read_pem},
 };
 
@@ -34,6 +35,10 @@ pub struct ServerTls {
     /// The CA certificate (PEM) that client certificates must be signed by (mutual TLS). With
     /// `None`, clients need no certificate.
     pub client_ca_pem: Option<Vec<u8>>,
+    /// Whether a client without a certificate may connect despite mutual TLS. It can then use the
+    /// routes that need no credentials, and those of a reader if it has a token. This is for
+    /// browsers and health checks, which rarely have a certificate.
+    pub admits_readers: bool,
 }
 
 impl ServerTls {
@@ -51,6 +56,7 @@ impl ServerTls {
             cert_pem: read_pem(cert)?,
             key_pem: read_pem(key)?,
             client_ca_pem: client_ca.as_ref().map(read_pem).transpose()?,
+            admits_readers: false,
         }))
     }
 }
@@ -113,6 +119,7 @@ pub struct Listener {
     address: SocketAddr,
     server: Server,
     admission: AuthPolicy,
+    handshakes: Option<RefusalLog>,
     scheme: &'static str,
 }
 
@@ -133,11 +140,16 @@ impl Listener {
         let server = server(tls)?;
         let failed = |source| ListenError::Bind { address, source };
         let socket = Socket::bind(address).await.map_err(failed)?;
+        let mut admission = AuthPolicy::new(TokenCheck::new(token), mutual);
+        if tls.is_some_and(|tls| tls.admits_readers) {
+            admission = admission.admitting_readers();
+        }
         Ok(Self {
             address: socket.address().map_err(failed)?,
             socket,
             server,
-            admission: AuthPolicy::new(TokenCheck::new(token), mutual),
+            admission,
+            handshakes: None,
             scheme: if tls.is_some() { "https" } else { "http" },
         })
     }
@@ -158,6 +170,13 @@ impl Listener {
             }
             bound => bound,
         }
+    }
+
+    /// Reports the clients that are turned away to `log`. Every service must then be wrapped in an
+    /// [`AuthGate`](crate::auth::AuthGate), which tells the log that a handshake has succeeded.
+    pub fn report_refusals(&mut self, log: RefusalLog) {
+        self.handshakes = (self.scheme == "https").then(|| log.clone());
+        self.admission.refusals = log;
     }
 
     /// Returns the bound address, including the port that the system chose.
@@ -186,7 +205,7 @@ impl Listener {
         router: Router,
         stop: BoxFuture<'static, ()>,
     ) -> JoinHandle<Result<(), Error>> {
-        platform::serve(router, self.socket, stop)
+        platform::serve(router, self.socket, self.handshakes, stop)
     }
 }
 
@@ -233,7 +252,9 @@ fn server(tls: Option<&ServerTls>) -> Result<Server, Error> {
         .identity(Identity::from_pem(&tls.cert_pem, &tls.key_pem))
         .timeout(HANDSHAKE_DEADLINE);
     server.tls_config(match &tls.client_ca_pem {
-        Some(authority) => config.client_ca_root(Certificate::from_pem(authority)),
+        Some(authority) => config
+            .client_ca_root(Certificate::from_pem(authority))
+            .client_auth_optional(tls.admits_readers),
         None => config,
     })
 }
@@ -275,6 +296,7 @@ mod tests {
     #[test]
     fn debug_shows_no_key() {
         let tls = ServerTls {
+            admits_readers: false,
             cert_pem: b"cert".to_vec(),
             key_pem: b"s3cret".to_vec(),
             client_ca_pem: None,

@@ -22,6 +22,8 @@ mod connection;
 use self::connection::Dial;
 pub use self::connection::{Connection, Duplex};
 
+use crate::refusals::RefusalLog;
+
 /// The delay before retrying after `accept` fails.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
@@ -100,15 +102,17 @@ impl Socket {
 
 /// Serves incoming connections until `stop` completes. The task ends when all calls have ended. All
 /// of Tina's servers share this non-generic function, because a tonic server is slow to compile.
+/// `handshakes` receives the TLS handshakes that fail.
 pub fn serve(
     router: Router,
     socket: Socket,
+    handshakes: Option<RefusalLog>,
     stop: BoxFuture<'static, ()>,
 ) -> JoinHandle<Result<(), Error>> {
     let incoming = match socket {
         Socket::System(listener) => TcpIncoming::from(listener)
             .with_nodelay(Some(true))
-            .map_ok(Connection::accepted)
+            .map_ok(move |stream| Connection::accepted(stream, handshakes.clone()))
             // When file descriptors run out, every `accept` fails immediately, and the loop would
             // spin without this delay.
             .or_else(|error| sleep(ACCEPT_RETRY).map(|()| Err(error)))

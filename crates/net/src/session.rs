@@ -32,7 +32,10 @@ use tracing::warn;
 use crate::{
     adapters::GrpcTransport,
     backoff::{self, Backoff},
-    client::{AuthInterceptor, ClientError, ClientOptions, STREAM_OPEN_DEADLINE, connect, reason},
+    client::{
+        AuthInterceptor, ClientError, ClientOptions, STREAM_OPEN_DEADLINE, connect, reason,
+        tls_remedy,
+    },
 };
 
 /// The timeout for the server's response to Hello.
@@ -160,8 +163,16 @@ pub enum SessionError {
         role: &'static str,
         status: Box<Status>,
     },
+    /// The TLS settings of the two sides don't match. `reason` includes the remedy.
+    #[error("this {role} can't connect to {server}: {reason}")]
+    Tls {
+        server: String,
+        role: &'static str,
+        reason: String,
+    },
     #[error(
-        "no contact with {server} for {seconds} s: {last}; restart this {role} once the server is running"
+        "no contact with {server} for {seconds} s: {last}; restart this {role} once the server is running, \
+         or let it wait longer with --reconnect-timeout"
     )]
     Away {
         server: String,
@@ -212,6 +223,12 @@ pub async fn run<R: Role>(
         if welcomed {
             last_contact = Instant::now();
             backoff.reset();
+        } else if tls_remedy(&last).is_some() {
+            return Err(R::Error::from(SessionError::Tls {
+                server: role.server(),
+                role: R::NAME,
+                reason: last,
+            }));
         }
         let (server, away) = (role.server(), last_contact.elapsed());
         if away >= give_up_after {

@@ -11,6 +11,7 @@
 //! - [`Completion`] is a scored rollout, and `ids` identifies steps, groups and samples.
 //!   [`Comparison`] aggregates rewards for comparison within a group.
 //! - [`summary`] summarizes steps and evaluations, and [`notes`] diagnoses training problems.
+//!   [`bottleneck`] names the phase that limits the run's speed.
 //!   [`answers`] aggregates answers across examples, and [`statistics`] computes pass@1 and pass@k.
 //!   [`task_metrics`] formats the metrics of the run's task.
 //! - [`messages`] stores the run's warnings and the reason for its failure.
@@ -18,6 +19,7 @@
 pub mod adapters;
 pub mod answers;
 pub mod atomic;
+pub mod bottleneck;
 mod comparison;
 mod completion;
 pub mod corrections;

@@ -63,7 +63,6 @@ pub fn notes(
         unscored(history),
         accuracy_drop(history),
         logprob_mismatch(history),
-        idle(history),
     ];
     notes.into_iter().flatten().collect()
 }
@@ -424,47 +423,6 @@ fn logprob_mismatch(history: &RecentHistory<'_>) -> Option<String> {
     Some(format!(
         "The log-probs of workers and learner differ by {logprob_mismatch:.2} nats per token {}: {cause}",
         lately(history)
-    ))
-}
-
-fn idle(history: &RecentHistory<'_>) -> Option<String> {
-    let share = |wait: fn(&StepRecord) -> f64| {
-        // The learner's waiting time may include an evaluation, which is not part of the step's
-        // time.
-        mean(history, |step| {
-            (wait(step) / step.seconds_total.max(1e-9)).min(1.0)
-        })
-        .filter(|share| *share >= 0.8)
-    };
-    if let Some(share) = share(|step| step.seconds_learner_wait) {
-        let help = if has_environment(history) {
-            "more workers, a faster environment or a higher environment.processes would speed up \
-             the run."
-        } else {
-            "more workers would speed up the run."
-        };
-        return Some(format!(
-            "The learner waited for completions {} of the time: {help}",
-            percent(share)
-        ));
-    }
-    let share = share(|step| step.seconds_rollout_wait)?;
-    let shares_cpu = |config: &RunConfig| {
-        let mut workers = config.rollout.workers.iter();
-        config.learner.device == "cpu" && workers.any(|worker| worker.device == "cpu")
-    };
-    let help = match history.config {
-        // On a shared CPU, the learner uses the cores of the idle workers.
-        Some(config) if shares_cpu(config) => return None,
-        Some(config) if config.algorithm.max_staleness == 0 => {
-            "if they have their own devices, algorithm.max_staleness = 1 lets them sample ahead \
-             (off-policy), but the run is then no longer bit-for-bit reproducible."
-        }
-        _ => "there are more workers than the learner can use.",
-    };
-    Some(format!(
-        "Workers waited for the learner {} of the time: {help}",
-        percent(share)
     ))
 }
 

@@ -7,6 +7,7 @@ use tina_config::RunConfig;
 use tina_proto::v1;
 
 use crate::{
+    bottleneck::bottleneck,
     folder::{ADAPTERS, JOURNAL_FILE},
     improvement::current_improvement,
     journal::{Counters, JournalError, JournalReader},
@@ -79,6 +80,8 @@ pub fn complete_report(
     v1::RunStatus {
         steps: config.run.steps,
         notes: notes(&tail, &evals, Some(config)),
+        bottleneck: bottleneck(&tail, config).unwrap_or_default(),
+        phases: Some(counters.phases),
         tail,
         evals,
         elapsed_seconds: counters.elapsed_seconds,

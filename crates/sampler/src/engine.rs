@@ -104,6 +104,9 @@ pub struct Gauges {
     pub tokens: AtomicU64,
     /// The number of prompt tokens that were prefilled since the start.
     pub prompt_tokens: AtomicU64,
+    /// The number of rows that forward passes have computed since the start, for prefill and
+    /// decoding. Sequences that share a row count once.
+    pub rows: AtomicU64,
 }
 
 /// The inference engine, which samples completions with continuous batching. Each running

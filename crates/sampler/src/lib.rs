@@ -14,9 +14,10 @@
 //! - `sequence`: tracks one completion's tokens, log-probs and finish reason.
 //! - `request`: the inputs and outputs of an engine.
 //! - `engine`: carries out the scheduler's decisions on a `Decoder` and its KV cache.
-//! - `thread`: runs an engine on its own thread.
+//! - `thread`: runs an engine on its own thread, and `pass_meter` measures its speed.
 
 mod engine;
+mod pass_meter;
 mod request;
 mod scheduler;
 pub mod seed;

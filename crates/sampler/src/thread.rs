@@ -3,14 +3,22 @@
 //! In simulation tests, an async task replaces the thread, and the simulator decides how long a
 //! decoding step takes.
 
-use std::{io, sync::Arc, thread};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+    thread,
+};
 
 use tina_net::platform;
-use tina_proto::v1::PolicyVersion;
-use tokio::sync::mpsc;
+use tina_proto::v1::{PassCost, PolicyVersion};
+use tokio::{
+    sync::{Notify, mpsc, watch},
+    time::Instant,
+};
 
 use crate::{
     engine::{Engine, Gauges},
+    pass_meter::PassMeter,
     request::{Event, PolicyAdapter, Request},
 };
 
@@ -54,6 +62,8 @@ pub struct EngineThread {
     commands: mpsc::UnboundedSender<EngineCommand>,
     events: mpsc::UnboundedReceiver<Event>,
     gauges: Arc<Gauges>,
+    pass_cost: watch::Receiver<Option<PassCost>>,
+    idle_after_cancel: Arc<Notify>,
 }
 
 impl EngineThread {
@@ -66,13 +76,22 @@ impl EngineThread {
         let (commands, mut inbox) = mpsc::unbounded_channel();
         let (outbox, events) = mpsc::unbounded_channel();
         let gauges = engine.gauges();
-        let mut driver = Driver { engine, outbox };
+        let (measured, pass_cost) = watch::channel(None);
+        let idle_after_cancel = Arc::new(Notify::new());
+        let mut driver = Driver {
+            idle_after_cancel: Arc::clone(&idle_after_cancel),
+            engine,
+            outbox,
+            has_cancelled: false,
+            meter: PassMeter::default(),
+            measured,
+        };
         match platform::world() {
             None => {
                 let thread = thread::Builder::new().name("engine".to_owned());
                 thread.spawn(move || {
                     while driver.take(&mut inbox, mpsc::UnboundedReceiver::blocking_recv) {
-                        driver.step();
+                        driver.step(Instant::now());
                     }
                 })?;
             }
@@ -87,8 +106,9 @@ impl EngineThread {
                         if !driver.take(&mut inbox, |_| first) {
                             return;
                         }
+                        let started = Instant::now();
                         tokio::time::sleep(world.duration()).await;
-                        driver.step();
+                        driver.step(started);
                     }
                 });
             }
@@ -97,6 +117,8 @@ impl EngineThread {
             commands,
             events,
             gauges,
+            pass_cost,
+            idle_after_cancel,
         })
     }
 
@@ -113,6 +135,17 @@ impl EngineThread {
     pub fn gauges(&self) -> &Gauges {
         &self.gauges
     }
+
+    /// Returns a signal that is notified when the engine is idle after a cancellation. By then it
+    /// has freed the GPU memory that it shares with a learner.
+    pub fn idle_after_cancel(&self) -> Arc<Notify> {
+        Arc::clone(&self.idle_after_cancel)
+    }
+
+    /// The measured cost of a forward pass, or `None` before the first pass.
+    pub fn pass_cost(&self) -> Option<PassCost> {
+        *self.pass_cost.borrow()
+    }
 }
 
 type Inbox = mpsc::UnboundedReceiver<EngineCommand>;
@@ -120,6 +153,11 @@ type Inbox = mpsc::UnboundedReceiver<EngineCommand>;
 struct Driver {
     engine: Engine,
     outbox: mpsc::UnboundedSender<Event>,
+    idle_after_cancel: Arc<Notify>,
+    /// Whether a sample was cancelled since the engine was last idle.
+    has_cancelled: bool,
+    meter: PassMeter,
+    measured: watch::Sender<Option<PassCost>>,
 }
 
 impl Driver {
@@ -132,24 +170,47 @@ impl Driver {
     ) -> bool {
         if self.engine.is_idle() {
             match wait(inbox) {
-                Some(command) => command.run(&mut self.engine),
+                Some(command) => self.run(command),
                 None => return false,
             }
         }
         loop {
             match inbox.try_recv() {
-                Ok(command) => command.run(&mut self.engine),
+                Ok(command) => self.run(command),
                 Err(mpsc::error::TryRecvError::Empty) => return true,
                 Err(mpsc::error::TryRecvError::Disconnected) => return false,
             }
         }
     }
 
-    fn step(&mut self) {
-        for event in self.engine.step() {
+    fn run(&mut self, command: EngineCommand) {
+        self.has_cancelled |= matches!(command, EngineCommand::Cancel { .. });
+        command.run(&mut self.engine);
+        self.notify_if_idle();
+    }
+
+    fn notify_if_idle(&mut self) {
+        if self.has_cancelled && self.engine.is_idle() {
+            self.has_cancelled = false;
+            self.idle_after_cancel.notify_one();
+        }
+    }
+
+    /// Runs one step of the engine, and measures it from `started` on.
+    fn step(&mut self, started: Instant) {
+        let gauges = self.engine.gauges();
+        let before = gauges.rows.load(Ordering::Relaxed);
+        let events = self.engine.step();
+        let rows = gauges.rows.load(Ordering::Relaxed) - before;
+        if rows > 0 {
+            self.meter.record(rows, started.elapsed().as_secs_f64());
+            self.measured.send_replace(self.meter.cost());
+        }
+        for event in events {
             // A send error is ignored. It means that the engine's handle was dropped, so the thread
             // will stop when it next reads the command channel.
             let _ = self.outbox.send(event);
         }
+        self.notify_if_idle();
     }
 }

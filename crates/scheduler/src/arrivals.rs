@@ -33,19 +33,15 @@ impl Scheduler {
         let Some(worker) = self.workers.alive(stream, now) else {
             return;
         };
-        let asked_at = worker.in_flight.remove(&id);
-        if asked_at.is_some() {
+        if worker.in_flight.contains(&id) {
             worker.progress = now;
         }
         completion.worker = worker.id.clone();
-        self.workers.free.insert(stream);
+        let was_assigned = self.workers.end_sample(stream, id, now);
         let cancel = Command::cancel(stream, id);
         let Some(round) = self.rounds.for_group(id.group) else {
             return self.completion_of_no_round(stream, completion);
         };
-        if let Some(asked) = asked_at {
-            round.slowest = round.slowest.max(now - asked);
-        }
         let admitted = round
             .allowed_versions
             .admits(&completion, &self.done.versions);
@@ -56,7 +52,7 @@ impl Scheduler {
             None | Some(SampleState::Arrived | SampleState::Playing) => self.out.push(cancel),
             Some(SampleState::Pending | SampleState::InFlight(_)) if !admitted => {
                 self.out.push(cancel);
-                if asked_at.is_some() {
+                if was_assigned {
                     let versions = completion.versions();
                     let error = format!(
                         "the completion was sampled under policy versions {versions:?} instead of {}",
@@ -116,6 +112,7 @@ impl Scheduler {
         let Some(round) = self.rounds.for_group(id.group) else {
             return;
         };
+        round.lengths.add(completion.tokens().len());
         let samplers = if self.plan.episodes {
             round.answer_call(id, stream)
         } else {
@@ -123,7 +120,7 @@ impl Scheduler {
             round.end_sampling(id, self.now)
         };
         for other in samplers.into_iter().filter(|&other| other != stream) {
-            self.workers.forget(other, id);
+            self.workers.cancel_sample(other, id, self.now);
             self.out.push(Command::cancel(other, id));
         }
         if let Some(worker) = self.workers.open.get_mut(&stream) {

@@ -7,6 +7,7 @@
 //! 3. Those workers are then told to expect the adapter. A worker that receives nothing fetches the
 //!    adapter over gRPC.
 
+use tina_proto::v1;
 use tina_run_state::Version;
 
 use super::{Scheduler, learner::Learner, types::Command, workers::Worker};
@@ -25,8 +26,12 @@ impl Scheduler {
             if !worker.is_due_to_load(version, self.plan.sync_deadline, self.now) {
                 continue;
             }
-            worker.load_requested_at = Some(self.now);
-            let by_gpu_link = !worker.gpu_link.is_empty()
+            // The learner blocks until a worker receives, so a worker that is still busy with an
+            // earlier adapter fetches this one over gRPC.
+            let is_receptive = worker.loading_since.is_none();
+            worker.request_load(self.now);
+            let by_gpu_link = is_receptive
+                && !worker.gpu_link.is_empty()
                 && sender.is_some_and(|learner| are_on_peer_gpus(worker, learner));
             if by_gpu_link {
                 gpu_links.push(worker.gpu_link.clone());
@@ -47,20 +52,24 @@ impl Scheduler {
     }
 }
 
+/// Returns `cpu` or `cuda:N`, or an empty string if the device is unknown.
+pub(super) fn device_name(device: Option<&v1::DeviceInfo>) -> &str {
+    match device.map_or("", |device| &device.device) {
+        "cuda" => "cuda:0",
+        name => name,
+    }
+}
+
 /// Whether the worker and the learner use different GPUs of the same machine.
 fn are_on_peer_gpus(worker: &Worker, learner: &Learner) -> bool {
-    let [own, other] = [&worker.device, &learner.device].map(|device| {
-        let device = device.as_ref().map_or("", |device| &device.device);
-        if device == "cuda" { "cuda:0" } else { device }
-    });
+    let own = device_name(worker.device.as_ref());
+    let other = device_name(learner.device.as_ref());
     let are_gpus = own.starts_with("cuda") && other.starts_with("cuda");
     are_gpus && own != other && worker.address.machine() == learner.address.machine()
 }
 
 #[cfg(test)]
 mod tests {
-    use tina_proto::v1;
-
     use super::*;
     use crate::{
         Address, Event, StreamId,

@@ -1,66 +1,104 @@
-//! Load balancing: assigns samples to workers, and hedges stragglers by giving their samples to a
-//! second worker.
+//! Assigns samples to workers by their measured speed.
+//!
+//! The forecast gives the earliest time at which the workers together can finish a round's pending
+//! samples. A worker's share is the number of samples that it can finish by then, and it gets as
+//! many of them as it has free slots. The others stay pending, and the shares are computed again
+//! as completions arrive. `duplicates` covers the cases in which the forecast is wrong.
 
-use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    mem::take,
+};
 
-use tina_run_state::{GroupId, SampleId, Version};
+use tina_proto::v1::SpanKind;
+use tina_run_state::{GroupId, RoundId, SampleId, Version};
 
 use crate::{
     Assignment, Command, Scheduler, StreamId, episode_of,
+    forecast::{Outlook, Workload, earliest_finish},
     round::{AllowedVersions, Round},
     workers::Worker,
 };
 
-/// A sample is a straggler if its running time exceeds this factor times that of the slowest
-/// completed sample in the same step or evaluation.
-const STRAGGLER_FACTOR: u32 = 4;
+/// A forecast examines every worker. A cluster with n times this many workers makes one only after
+/// every n-th event, so that the cost of an event doesn't grow with the cluster.
+const WORKERS_PER_EVENT: usize = 8;
 
-/// The workers that can take more samples, sorted by free capacity with the largest first. Ties go
-/// to the worker that connected first.
-type FreeWorkers = BTreeSet<(Reverse<u32>, StreamId)>;
+/// A model call returns to the worker that has its conversation cached, unless that worker is
+/// expected to take this many times as long as the best one.
+const CACHE_AFFINITY: f64 = 2.0;
 
-/// The samples of one group that have not been assigned to a worker yet.
-struct PendingSamples {
-    group: GroupId,
-    indices: Vec<u32>,
+/// How many more samples each worker may take right now. Workers without a share aren't listed.
+#[derive(Default)]
+struct Shares {
+    by_worker: BTreeMap<StreamId, usize>,
+    /// The largest share comes first. Ties go to the worker that connected first.
+    by_size: BTreeSet<(Reverse<usize>, StreamId)>,
 }
 
-/// A worker, the samples of a group that it gets, and the policy version that it samples them with.
-struct Choice {
-    stream: StreamId,
-    version: Version,
-    indices: Vec<u32>,
+impl Shares {
+    fn insert(&mut self, stream: StreamId, share: usize) {
+        if share > 0 {
+            self.by_worker.insert(stream, share);
+            self.by_size.insert((Reverse(share), stream));
+        }
+    }
+
+    fn take_one(&mut self, stream: StreamId) {
+        if let Some(share) = self.by_worker.remove(&stream) {
+            self.by_size.remove(&(Reverse(share), stream));
+            self.insert(stream, share - 1);
+        }
+    }
+
+    fn largest(&self) -> Option<StreamId> {
+        self.by_size.first().map(|(_, stream)| *stream)
+    }
 }
 
 impl Scheduler {
-    /// Assigns pending samples to workers with free capacity, starting with the earliest step or
-    /// evaluation. The cost per sample depends on the number of workers with free capacity, not on
-    /// the cluster size.
+    /// Assigns pending samples, starting with the earliest step or evaluation, and then lets idle
+    /// workers duplicate outstanding ones.
     pub(super) fn dispatch(&mut self) {
         self.begin_episodes();
-        let check_all = std::mem::take(&mut self.workers.needs_dispatch);
-        if check_all {
-            self.workers.free = self.workers.open.keys().copied().collect();
-        } else if !self.rounds.has_pending() {
-            return;
+        let check_all = take(&mut self.workers.needs_dispatch);
+        let changed = take(&mut self.workers.changed);
+        self.events_since_forecast += 1;
+        let is_forecast_due =
+            check_all || self.events_since_forecast * WORKERS_PER_EVENT >= self.workers.open.len();
+        if is_forecast_due {
+            self.events_since_forecast = 0;
         }
-        let mut rounds = std::mem::take(&mut self.rounds.open);
-        for round in rounds.values_mut() {
-            self.assign_pending(round);
+        let pending = self.rounds.open.values().filter(|one| one.has_pending());
+        let ids: Vec<_> = pending.map(|round| round.id).collect();
+        let mut backlog = 0;
+        for id in ids {
+            let Some(round) = self.rounds.open.get(&id) else {
+                continue;
+            };
+            let shares = if is_forecast_due || round.expected_finish.is_none() {
+                let seconds = self.expected_finish(round, backlog);
+                let shares = self.shares(round, seconds, self.workers.open.values());
+                if let Some(round) = self.rounds.open.get_mut(&id) {
+                    round.expected_finish = seconds;
+                }
+                shares
+            } else {
+                let workers = changed.iter().filter_map(|at| self.workers.open.get(at));
+                self.shares(round, round.expected_finish, workers)
+            };
+            backlog += self.assign_pending(id, shares);
         }
-        self.rounds.open = rounds;
-        let workers = &self.workers.open;
-        let has_free = |stream: &StreamId| workers.get(stream).is_some_and(|w| w.free_slots() > 0);
-        self.workers.free.retain(has_free);
-        if check_all && !self.workers.free.is_empty() && !self.rounds.has_pending() {
-            self.hedge();
+        if is_forecast_due && (take(&mut self.workers.has_new_idle) || check_all) {
+            self.duplicate_outstanding();
         }
     }
 
     /// Returns the policy version that a worker would use for a step or evaluation, or `None` if
     /// the worker may not sample for it. A worker that is finishing its requests before loading a
     /// new adapter gets no more samples.
-    fn eligible_version(&self, worker: &Worker, round: &Round) -> Option<Version> {
+    pub(super) fn eligible_version(&self, worker: &Worker, round: &Round) -> Option<Version> {
         let version = worker.loaded?;
         let is_ready = worker.is_usable() && !worker.health.in_backoff(self.now);
         let is_draining = self.plan.drain && worker.loaded != self.policy();
@@ -69,229 +107,158 @@ impl Scheduler {
         fits.then_some(version)
     }
 
-    /// Assigns pending groups to workers, in order. A group goes to a worker that has already
-    /// prefilled its prompt, or else to the worker with the most free capacity. Samples that don't
-    /// fit there go to the next worker.
-    fn assign_pending(&mut self, round: &mut Round) {
-        if !round.has_pending() {
-            return;
-        }
-        let workers = self.workers.with_free_slots();
-        let mut free: FreeWorkers = workers
-            .filter(|worker| self.eligible_version(worker, round).is_some())
-            .map(|worker| (Reverse(worker.free_slots()), worker.stream))
+    /// Returns the seconds in which the workers can finish a round's pending samples, after the
+    /// `backlog` of earlier rounds.
+    fn expected_finish(&self, round: &Round, backlog: usize) -> Option<f64> {
+        let workers = self.workers.open.values();
+        let outlooks: Vec<Outlook> = workers
+            .filter_map(|worker| self.outlook_for(worker, round))
             .collect();
-        let mut skipped = None;
-        while !free.is_empty()
-            && let Some((group, indices)) = round.next_pending(skipped)
+        let samples = backlog + round.pending_count();
+        earliest_finish(&outlooks, samples, &self.workload(round))
+    }
+
+    fn shares<'a>(
+        &self,
+        round: &Round,
+        seconds: Option<f64>,
+        workers: impl Iterator<Item = &'a Worker>,
+    ) -> Shares {
+        let mut shares = Shares::default();
+        let Some(seconds) = seconds else {
+            return shares;
+        };
+        let workload = self.workload(round);
+        for worker in workers.filter(|worker| self.can_take(worker, round)) {
+            let share = self.outlook(worker).share(seconds, &workload);
+            shares.insert(worker.stream, share.min(worker.free_slots()));
+        }
+        shares
+    }
+
+    /// Whether a worker can start a sample of this round right now.
+    pub(super) fn can_take(&self, worker: &Worker, round: &Round) -> bool {
+        worker.free_slots() > 0
+            && !self.is_unresponsive(worker)
+            && self.eligible_version(worker, round).is_some()
+    }
+
+    /// Assigns a round's pending samples in order, until the shares are used up. Returns how many
+    /// samples remain pending.
+    fn assign_pending(&mut self, id: RoundId, mut shares: Shares) -> usize {
+        let mut last_group = None;
+        while shares.largest().is_some()
+            && let Some(round) = self.rounds.open.get(&id)
+            && let Some((group, indices)) = round.next_pending(last_group)
         {
-            let pending = PendingSamples { group, indices };
-            let Some(choice) = self.choose(round, &pending, &free) else {
-                skipped = Some(group);
-                continue;
+            last_group = Some(group);
+            self.assign_group(group, &indices, &mut shares);
+        }
+        let Some(round) = self.rounds.open.get_mut(&id) else {
+            return 0;
+        };
+        if !round.has_pending() {
+            round.expected_finish = None;
+        }
+        round.pending_count()
+    }
+
+    fn assign_group(&mut self, group: GroupId, indices: &[u32], shares: &mut Shares) {
+        let mut assigned = BTreeMap::<StreamId, Vec<u32>>::new();
+        for &index in indices {
+            let id = SampleId { group, index };
+            let Some(stream) = self.choose_worker(id, shares) else {
+                break;
             };
-            let stream = choice.stream;
-            let Some(worker) = self.workers.open.get_mut(&stream) else {
-                return;
-            };
-            free.remove(&(Reverse(worker.free_slots()), stream));
-            self.out
-                .push(assign(worker, round, group, choice, self.now));
-            if worker.free_slots() > 0 {
-                free.insert((Reverse(worker.free_slots()), stream));
-            }
+            self.cancel_duplicates(stream);
+            self.start_sample(stream, id, SpanKind::Sample);
+            shares.take_one(stream);
+            assigned.entry(stream).or_default().push(index);
+        }
+        for (stream, indices) in assigned {
+            self.request_samples(stream, group, indices);
         }
     }
 
-    /// Chooses a worker for pending samples of a group, and the samples that it gets. Workers that
-    /// already have the prompt in their KV cache are preferred.
-    fn choose(
-        &self,
-        round: &Round,
-        pending: &PendingSamples,
-        free: &FreeWorkers,
-    ) -> Option<Choice> {
-        if let Some(choice) = self.choose_previous_worker(round, pending, free) {
-            return Some(choice);
+    fn choose_worker(&self, id: SampleId, shares: &Shares) -> Option<StreamId> {
+        let round = self.rounds.open.get(&id.group.round())?;
+        let workload = self.workload(round);
+        if !round.sample(id)?.failures.is_empty() {
+            return self.choose_for_retry(id, round, &workload);
         }
-        let with_cached_prompt: FreeWorkers = round
-            .workers_of_group(pending.group)
-            .filter_map(|stream| self.free_entry(stream, free))
-            .collect();
-        let mut candidates = with_cached_prompt.iter().chain(free);
-        candidates.find_map(|&(_, stream)| self.offer(stream, round, pending, free))
-    }
-
-    /// Routes a model call of a multi-turn episode to the worker that served the episode's previous
-    /// call, if that worker has free capacity. That worker's prefix cache holds the conversation.
-    fn choose_previous_worker(
-        &self,
-        round: &Round,
-        pending: &PendingSamples,
-        free: &FreeWorkers,
-    ) -> Option<Choice> {
-        let group = pending.group;
-        let stream = previous_worker(round, group, *pending.indices.first()?)?;
-        self.free_entry(stream, free)?;
-        let mut indices = pending.indices.clone();
-        indices.retain(|&index| previous_worker(round, group, index) == Some(stream));
-        self.offer(stream, round, &PendingSamples { group, indices }, free)
-    }
-
-    /// Returns a worker's entry in the set `free`, or `None` if the worker can't take more samples.
-    fn free_entry(&self, stream: StreamId, free: &FreeWorkers) -> Option<(Reverse<u32>, StreamId)> {
-        let worker = self.workers.open.get(&stream)?;
-        free.get(&(Reverse(worker.free_slots()), stream)).copied()
-    }
-
-    /// Selects the pending samples that this worker can take. Returns `None` if it can take none.
-    fn offer(
-        &self,
-        stream: StreamId,
-        round: &Round,
-        pending: &PendingSamples,
-        free: &FreeWorkers,
-    ) -> Option<Choice> {
-        let worker = self.workers.open.get(&stream)?;
-        let version = self.eligible_version(worker, round)?;
-        let group = pending.group;
-        let indices: Vec<u32> = pending
-            .indices
-            .iter()
-            .copied()
-            .filter(|&index| self.may_try(worker, round, SampleId { group, index }, free))
-            .take(worker.free_slots() as usize)
-            .collect();
-        if indices.is_empty() {
-            return None;
+        if let Some(stream) = self.previous_worker(id, round, &workload) {
+            return Some(stream);
         }
-        Some(Choice {
-            stream,
-            version,
-            indices,
+        let mut held = BTreeMap::<StreamId, usize>::new();
+        for stream in round.workers_of_group(id.group) {
+            *held.entry(stream).or_default() += 1;
+        }
+        // A worker that has begun a piece of the group has already paid for the prompt.
+        let has_begun = held.into_iter().filter(|(_, n)| n % workload.piece != 0);
+        let mut candidates = has_begun.map(|(stream, _)| stream).chain(shares.largest());
+        // A retry or a model call may have taken a slot beyond a worker's share.
+        candidates.find(|stream| {
+            let worker = self.workers.open.get(stream);
+            shares.by_worker.contains_key(stream) && worker.is_some_and(|one| one.free_slots() > 0)
         })
     }
 
-    /// Whether a worker may be assigned a sample. A worker that has failed on the sample may retry
-    /// only if every available worker has failed on it at least as often.
-    fn may_try(&self, worker: &Worker, round: &Round, id: SampleId, free: &FreeWorkers) -> bool {
-        let own_failures = failure_count(worker, round, id);
-        if own_failures == 0 {
-            return true;
-        }
-        free.iter()
-            .filter_map(|(_, stream)| self.workers.open.get(stream))
-            .all(|other| failure_count(other, round, id) >= own_failures)
+    /// Chooses the available worker that has failed on the sample least often, and of those the one
+    /// that would finish first.
+    fn choose_for_retry(
+        &self,
+        id: SampleId,
+        round: &Round,
+        workload: &Workload,
+    ) -> Option<StreamId> {
+        let finish = |worker: &Worker| self.outlook(worker).finish(1, workload);
+        let workers = self.workers.open.values();
+        let best = workers
+            .filter(|worker| self.can_take(worker, round))
+            .min_by(|a, b| {
+                let by_failures = round.failures(id, &a.id).cmp(&round.failures(id, &b.id));
+                by_failures.then(finish(a).total_cmp(&finish(b)))
+            });
+        best.map(|worker| worker.stream)
     }
 
-    /// Sends duplicate requests to idle workers for samples that are unusually slow or whose worker
-    /// has stalled. The first result is used, since the same seed and policy version give the same
-    /// tokens.
-    fn hedge(&mut self) {
-        for id in self.late_samples() {
-            let Some(choice) = self.choose_second_worker(id) else {
-                continue;
+    /// Given a model call of a multi-turn episode, returns the worker that served the episode's
+    /// previous call, if it should serve this one too.
+    fn previous_worker(
+        &self,
+        call: SampleId,
+        round: &Round,
+        workload: &Workload,
+    ) -> Option<StreamId> {
+        let stream = round.sample(episode_of(call))?.last_worker?;
+        let worker = self.workers.open.get(&stream)?;
+        let is_in_time =
+            self.outlook(worker).finish(1, workload) <= CACHE_AFFINITY * round.expected_finish?;
+        (is_in_time && self.can_take(worker, round)).then_some(stream)
+    }
+
+    /// Records that a worker has a sample. [`Scheduler::request_samples`] must follow.
+    pub(super) fn start_sample(&mut self, stream: StreamId, id: SampleId, kind: SpanKind) {
+        if let Some(worker) = self.workers.open.get_mut(&stream)
+            && let Some(round) = self.rounds.for_group(id.group)
+        {
+            round.send(id, stream);
+            worker.start_sample(id, kind, self.now);
+        }
+    }
+
+    pub(super) fn request_samples(&mut self, stream: StreamId, group: GroupId, indices: Vec<u32>) {
+        if let Some(worker) = self.workers.open.get(&stream)
+            && let Some(version) = worker.loaded
+            && let Some(round) = self.rounds.open.get(&group.round())
+        {
+            let assignment = Assignment {
+                group,
+                indices,
+                version,
+                exact: matches!(round.allowed_versions, AllowedVersions::Exactly(_)),
             };
-            if let Some(worker) = self.workers.open.get_mut(&choice.stream)
-                && let Some(round) = self.rounds.for_group(id.group)
-            {
-                self.out
-                    .push(assign(worker, round, id.group, choice, self.now));
-            }
+            self.out.push(Command::Sample(stream, assignment));
         }
     }
-
-    /// Returns the samples that are overdue: all samples on stalled workers, and unusually slow
-    /// samples on the other workers.
-    fn late_samples(&self) -> Vec<SampleId> {
-        let mut late = Vec::new();
-        for worker in self.workers.open.values() {
-            let is_stalled = self.is_stalled(worker);
-            for (&id, &assigned_at) in &worker.in_flight {
-                if is_stalled || self.now > assigned_at + self.straggler_timeout(id) {
-                    late.push(id);
-                }
-            }
-        }
-        late
-    }
-
-    fn is_stalled(&self, worker: &Worker) -> bool {
-        self.now > worker.progress + self.plan.stall_timeout
-    }
-
-    /// Returns how long a sample may take before it counts as a straggler. The timeout is a
-    /// multiple of the slowest completed sample's time in the same step or evaluation, or in the
-    /// previous one if no sample has completed yet.
-    fn straggler_timeout(&self, id: SampleId) -> Duration {
-        let slowest = match self.rounds.open.get(&id.group.round()) {
-            Some(round) if !round.slowest.is_zero() => round.slowest,
-            _ => self.rounds.slowest,
-        };
-        let timeout = if slowest.is_zero() {
-            self.plan.progress_timeout
-        } else {
-            slowest * STRAGGLER_FACTOR
-        };
-        timeout.max(self.plan.stall_timeout)
-    }
-
-    /// Chooses a healthy worker with free capacity to run a duplicate of a slow sample. Returns
-    /// `None` if the sample is already duplicated.
-    fn choose_second_worker(&self, id: SampleId) -> Option<Choice> {
-        let round = self.rounds.open.get(&id.group.round())?;
-        if round.workers_of_sample(id).len() != 1 {
-            return None;
-        }
-        for worker in self.workers.with_free_slots() {
-            if worker.in_flight.contains_key(&id) || self.is_stalled(worker) {
-                continue;
-            }
-            if let Some(version) = self.eligible_version(worker, round) {
-                return Some(Choice {
-                    stream: worker.stream,
-                    version,
-                    indices: vec![id.index],
-                });
-            }
-        }
-        None
-    }
-}
-
-/// Given a model call of a multi-turn episode, returns the worker that served the episode's
-/// previous call.
-fn previous_worker(round: &Round, group: GroupId, index: u32) -> Option<StreamId> {
-    let episode = episode_of(SampleId { group, index });
-    round.sample(episode)?.last_worker
-}
-
-fn failure_count(worker: &Worker, round: &Round, id: SampleId) -> u32 {
-    round
-        .sample(id)
-        .and_then(|sample| sample.failures.get(&worker.id))
-        .map_or(0, |failure| failure.times)
-}
-
-/// Records that a worker is sampling these samples of a group, and returns the command to send to
-/// it.
-fn assign(
-    worker: &mut Worker,
-    round: &mut Round,
-    group: GroupId,
-    choice: Choice,
-    now: Duration,
-) -> Command {
-    for &index in &choice.indices {
-        let id = SampleId { group, index };
-        round.send(id, worker.stream);
-        worker.in_flight.insert(id, now);
-    }
-    let assignment = Assignment {
-        group,
-        indices: choice.indices,
-        version: choice.version,
-        exact: matches!(round.allowed_versions, AllowedVersions::Exactly(_)),
-    };
-    Command::Sample(worker.stream, assignment)
 }

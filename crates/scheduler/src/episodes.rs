@@ -1,7 +1,7 @@
 //! Episodes: multi-turn rollouts that an environment program runs.
 //!
 //! The program may call the model any number of times, also concurrently. Workers sample the
-//! response to a call like any completion, with the same failover and hedging. Only the finished
+//! response to a call like any completion, with the same failover and duplication. Only the finished
 //! episode is written to the journal. If the coordinator crashes during an episode, the episode is
 //! run again and gives the same tokens.
 //!
@@ -58,7 +58,7 @@ impl Scheduler {
     /// cancel the later call.
     pub(super) fn discard_answer(&mut self, stream: StreamId, call: SampleId) {
         let worker = self.workers.open.get(&stream);
-        if !worker.is_some_and(|worker| worker.in_flight.contains_key(&call)) {
+        if !worker.is_some_and(|worker| worker.in_flight.contains(&call)) {
             self.out.push(Command::cancel(stream, call));
         }
     }
@@ -71,7 +71,7 @@ impl Scheduler {
         round.end_sampling(episode, self.now);
         for call in call_ids(episode) {
             for stream in round.end_call(call) {
-                self.workers.forget(stream, call);
+                self.workers.cancel_sample(stream, call, self.now);
                 self.out.push(Command::cancel(stream, call));
             }
         }

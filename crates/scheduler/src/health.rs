@@ -89,10 +89,10 @@ impl Scheduler {
         for &index in indices {
             let id = SampleId { group, index };
             if let Some(worker) = self.workers.alive(stream, self.now)
-                && worker.in_flight.remove(&id).is_some()
+                && worker.in_flight.contains(&id)
             {
                 worker.progress = self.now;
-                self.workers.free.insert(stream);
+                self.workers.end_sample(stream, id, self.now);
                 self.note_failure(stream, id, &failed.error);
             }
         }
@@ -253,7 +253,7 @@ mod tests {
                 group: RoundId::train(1).group(0),
                 index: 0,
             };
-            let stream = asked.find(|w| w.in_flight.contains_key(&id));
+            let stream = asked.find(|w| w.in_flight.contains(&id));
             let stream = stream.unwrap().stream;
             commands = fail(&mut bench, stream, 0);
         }
@@ -268,16 +268,13 @@ mod tests {
     fn samples_of_one_that_only_says_that_it_gets_on_go_to_idle_workers_too() {
         let mut bench = Bench::with_workers(&[4, 8]);
         bench.beats(1, &[0, 1], |second| second);
+        let mut duplicated = 0;
         for index in 0..4 {
-            assert!(is_taken(&bring(&mut bench, 1, 0, index)));
+            let commands = bring(&mut bench, 1, 1, index);
+            assert!(is_taken(&commands));
+            duplicated += samples_for(&commands, 1);
         }
-        let mut tokens = 100;
-        let mut hedged = Vec::new();
-        for _ in 0..25 {
-            tokens += 100;
-            hedged.extend(bench.beats(1, &[0, 1], |_| tokens));
-        }
-        assert_eq!(samples_for(&hedged, 1), 4, "{hedged:?}");
+        assert_eq!(duplicated, 4);
     }
 
     #[test]

@@ -14,9 +14,11 @@ use tina_run_state::{RoundId, Version};
 
 use crate::{
     Address, Command, Scheduler, StepDone, StreamId,
+    direct::device_name,
     membership::{Departure, describe_join},
     policy::{Policy, Probe},
     round::Round,
+    workers::Worker,
 };
 
 #[derive(Debug, Default)]
@@ -90,7 +92,9 @@ impl Scheduler {
             }
             self.close(other.stream, "the same learner connected again".to_owned());
         }
-        self.announce_learner(&describe_join(hello.device.as_ref(), &address));
+        let joined = describe_join(hello.device.as_ref(), &address);
+        self.out
+            .push(Command::Announce(format!("learner {joined}")));
         self.learner = Some(Learner {
             stream,
             id: hello.learner_id,
@@ -138,7 +142,8 @@ impl Scheduler {
         if removed.is_none() {
             return;
         }
-        self.announce_learner(&departure.describe());
+        let line = format!("learner {}", departure.describe());
+        self.out.push(departure.announce(line));
         if let Some(batch) = &mut self.batch {
             batch.sent = false;
         }
@@ -175,7 +180,7 @@ impl Scheduler {
             );
             return self.fail(reason);
         }
-        self.workers.check_models(model);
+        self.check_models();
         match (self.done.versions.last().copied(), ready.last_result) {
             (None, _) if version.step > 0 => {
                 let reason = format!(
@@ -301,9 +306,11 @@ impl Scheduler {
     /// Sends the waiting batch to the learner, if the learner holds the weights of the preceding
     /// step.
     pub(super) fn send_batch(&mut self) {
+        if self.batch.as_ref().is_none_or(|batch| batch.sent) || self.is_gpu_occupied() {
+            return;
+        }
         if let (Some(batch), Some(learner)) = (&mut self.batch, &mut self.learner)
             && let Some(version) = self.done.base_version(batch.round.id)
-            && !batch.sent
             && learner.is_idle()
             && learner.held == Some(version)
         {
@@ -312,6 +319,22 @@ impl Scheduler {
             let send = Command::SendBatch(learner.stream, version, batch.round.batch());
             self.out.push(send);
         }
+    }
+
+    /// Whether a worker on one of the learner's GPUs has yet to drop samples that another worker
+    /// finished first. In synchronous training, the learner needs the memory of their KV cache.
+    fn is_gpu_occupied(&self) -> bool {
+        let Some(learner) = &self.learner else {
+            return false;
+        };
+        let occupies = |worker: &Worker| {
+            let device = device_name(worker.device.as_ref());
+            worker.is_cancelling
+                && !self.is_unresponsive(worker)
+                && worker.address.machine() == learner.address.machine()
+                && self.plan.learner_gpus.iter().any(|gpu| gpu == device)
+        };
+        self.plan.max_staleness == 0 && self.workers.usable().any(occupies)
     }
 
     pub(super) fn step_result(
@@ -344,6 +367,8 @@ impl Scheduler {
 
     /// Records the finished step, and makes its version the one that workers sample with.
     fn close_step(&mut self, batch: Batch, version: Version, result: v1::StepResult) {
+        let metrics = result.metrics.unwrap_or_default();
+        let times = self.end_timeline(metrics.seconds_publish);
         let (before, begun) = (batch.record, self.policy.as_ref());
         let seconds_learn = (self.now - batch.since).as_secs_f64();
         let record = v1::StepRecord {
@@ -351,17 +376,24 @@ impl Scheduler {
             version: Some(version.to_wire()),
             seconds_learn,
             // With asynchronous training, steps overlap, so a step's duration is the time since the
-            // previous step ended.
+            // previous step ended, without pauses and waiting for processes to connect.
             seconds_total: if self.plan.max_staleness == 0 {
                 before.seconds_sync + before.seconds_sample + before.seconds_score + seconds_learn
             } else {
-                (self.now - self.step_since).as_secs_f64()
+                let since_last = (self.now - self.step_since).as_secs_f64();
+                since_last.min(times.timeline.duration_seconds - times.phases.wait)
             },
-            learner: Some(result.metrics.unwrap_or_default()),
+            learner: Some(metrics),
             policy_change: begun.and_then(|policy| policy.change(&result.probe_logprobs)),
             tokens_sampled: batch.round.tokens,
             groups_resampled: batch.round.resampled,
             groups_outdated: batch.round.outdated(),
+            phases: Some(times.phases),
+            activity: times.activity,
+            timeline: Some(times.timeline),
+            sampling_with_extra_worker: self
+                .sampling_with_extra_worker(&batch.round)
+                .unwrap_or(0.0),
             ..before
         };
         self.step_since = self.now;

@@ -4,7 +4,7 @@
 //! so it can be simulated with hundreds of workers and any order of faults (`simulation`).
 //!
 //! A training step:
-//! 1. Workers load the policy version and acknowledge it.
+//! 1. Workers load the policy version. The step begins when the first has acknowledged it.
 //! 2. They sample the step's groups. Each completion is scored, journaled, and only then acknowledged.
 //! 3. The learner gets the batch, in a fixed order. Its result is the next policy version.
 //!
@@ -14,10 +14,12 @@
 //!   done. `round` holds one round, and `sample` one of its samples.
 //! - `learner`: the learner and its batch; resuming and replaying.
 //! - `policy`: the policy version to sample with, and the log-prob check that verifies weight sync.
+//! - `timeline`: where the time goes. `activity` measures one worker, and `lane` holds spans.
 //!
 //! Modules that act on it:
-//! - `dispatch` assigns samples to workers, and `arrivals` handles completions. `episodes`:
-//!   multi-turn rollouts in an environment.
+//! - `dispatch` assigns samples to workers by the `forecast`, whose inputs come from `speed`.
+//!   `duplicates` gives outstanding samples to idle workers.
+//! - `arrivals` handles completions. `episodes`: multi-turn rollouts in an environment.
 //! - `direct` schedules weight sync over NCCL. `fixed_policies` replaces the learner in a
 //!   standalone evaluation.
 //! - `pacing` lets a caller, such as a Python script, request each step and evaluation.
@@ -27,14 +29,18 @@
 //! `types` defines the scheduler's settings, events and commands. `address` identifies a worker's
 //! or learner's process.
 
+mod activity;
 mod address;
 mod arrivals;
 mod deadlines;
 mod direct;
 mod dispatch;
+mod duplicates;
 mod episodes;
 mod fixed_policies;
+mod forecast;
 mod health;
+mod lane;
 mod learner;
 mod membership;
 mod pacing;
@@ -45,14 +51,20 @@ mod sample;
 #[cfg(test)]
 mod simulation;
 mod snapshot;
+mod speed;
+#[cfg(test)]
+mod speed_simulation;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod tests_ahead;
 #[cfg(test)]
+mod tests_dispatch;
+#[cfg(test)]
 mod tests_learner;
 #[cfg(test)]
 mod tests_pacing;
+mod timeline;
 mod types;
 mod workers;
 
@@ -72,6 +84,7 @@ use self::{
     policy::Policy,
     round::Round,
     rounds::{History, Rounds},
+    timeline::Timeline,
     workers::{Worker, Workers},
 };
 
@@ -110,6 +123,8 @@ pub struct Scheduler {
     rollout_wait: Duration,
     /// The time up to which `learner_wait` and `rollout_wait` have been accumulated.
     waits_until: Duration,
+    timeline: Timeline,
+    events_since_forecast: usize,
     /// The commands produced so far for the event that is being handled.
     out: Vec<Command>,
 }
@@ -182,6 +197,8 @@ impl Scheduler {
             }
             Event::Left(stream) => self.remove_role(stream, &Departure::Left),
             Event::Lost(stream, reason) => self.lost(stream, &reason),
+            Event::RankingStarted => self.timeline.is_ranking = true,
+            Event::RankingEnded => self.timeline.is_ranking = false,
             Event::TrainUntil(step) => self.allowed_steps = step,
             Event::Evaluate => self.request_evaluation(),
             Event::Tick => self.check_deadlines(),
@@ -190,6 +207,7 @@ impl Scheduler {
             Event::Stop => self.stop(),
         }
         self.advance();
+        self.update_lanes();
         out.append(&mut self.out);
     }
 
@@ -231,6 +249,7 @@ impl Scheduler {
             return;
         }
         self.waits_until = self.now;
+        self.count_phase(passed);
         // Nobody waits for anybody else during a pause.
         if self.policy.is_none() || self.paused && self.is_between_rounds() {
             return;
@@ -250,6 +269,11 @@ impl Scheduler {
     /// The version that workers have to sample with, once it is known.
     pub fn policy(&self) -> Option<Version> {
         self.policy.as_ref().map(|policy| policy.version)
+    }
+
+    /// The digest of the run's base model, once it is known.
+    pub fn model_digest(&self) -> Option<&str> {
+        self.model_digest.as_deref()
     }
 
     /// Returns how long the learner waited for batches, and how long workers waited for the
@@ -314,20 +338,15 @@ impl Scheduler {
         });
     }
 
-    /// Marks weight sync as finished when all connected workers hold the policy version, or when
-    /// the deadline has passed and at least one does.
+    /// Marks weight sync as finished when the first worker holds the policy version. The others
+    /// get their shares when they have loaded it, so no step waits for a slow one.
     fn note_sync(&mut self) {
         let policy = self.policy.as_mut();
         let Some(policy) = policy.filter(|policy| policy.synced_at.is_none()) else {
             return;
         };
         let holds_it = |worker: &Worker| worker.loaded == Some(policy.version);
-        // The search stops at the first worker that is still loading, so it is fast in large
-        // clusters.
-        let is_awaited = |worker: &Worker| !holds_it(worker) && !worker.gave_up_loading();
-        let overdue = self.now >= policy.since + self.plan.sync_deadline;
-        let is_synced = (overdue || !self.workers.usable().any(is_awaited))
-            && self.workers.usable().any(holds_it);
+        let is_synced = self.workers.usable().any(holds_it);
         policy.synced_at = is_synced.then_some(self.now);
     }
 

@@ -15,6 +15,8 @@ pub(super) enum Departure {
     /// The process crashed, became unreachable or was disconnected. The string describes what
     /// happened.
     Lost(String),
+    /// The worker had been refused, for this reason.
+    Refused(String),
 }
 
 impl Departure {
@@ -23,6 +25,7 @@ impl Departure {
         match self {
             Self::Left => STATE_LEFT.to_owned(),
             Self::Lost(reason) => format!("lost: {reason}"),
+            Self::Refused(reason) => format!("refused: {reason}"),
         }
     }
 
@@ -30,8 +33,17 @@ impl Departure {
     /// learner.
     pub(super) fn describe(&self) -> String {
         match self {
-            Self::Left => "left".to_owned(),
+            Self::Left | Self::Refused(_) => "left".to_owned(),
             Self::Lost(reason) => format!("was lost: {reason}"),
+        }
+    }
+
+    /// Returns the command that shows `line`. A loss is a warning, so that it is still visible
+    /// after the run.
+    pub(super) fn announce(&self, line: String) -> Command {
+        match self {
+            Self::Lost(_) => Command::Warn(line),
+            Self::Left | Self::Refused(_) => Command::Announce(line),
         }
     }
 }
@@ -48,20 +60,19 @@ pub(super) fn describe_join(device: Option<&v1::DeviceInfo>, address: &Address) 
 }
 
 impl Scheduler {
-    /// Tells the user that a worker joined, left or was lost. Update the list of workers first,
-    /// because the message includes the number of workers.
-    pub(super) fn announce_worker(&mut self, id: &str, change: &str) {
+    /// Describes that a worker joined, left or was lost. Update the list of workers first, because
+    /// the text includes the number of workers.
+    pub(super) fn describe_worker(&self, id: &str, change: &str) -> String {
         let connected = match self.workers.open.len() {
             1 => "1 worker".to_owned(),
             count => format!("{count} workers"),
         };
-        let line = format!("worker {id} {change}; {connected} connected");
-        self.out.push(Command::Announce(line));
+        format!("worker {id} {change}; {connected} connected")
     }
 
-    pub(super) fn announce_learner(&mut self, change: &str) {
-        let line = format!("learner {change}");
-        self.out.push(Command::Announce(line));
+    pub(super) fn announce_worker_departure(&mut self, id: &str, departure: &Departure) {
+        let line = self.describe_worker(id, &departure.describe());
+        self.out.push(departure.announce(line));
     }
 }
 
@@ -75,7 +86,7 @@ mod tests {
 
     fn announcements(commands: &[Command]) -> Vec<&str> {
         let lines = commands.iter().filter_map(|command| match command {
-            Command::Announce(line) => Some(line.as_str()),
+            Command::Announce(line) | Command::Warn(line) => Some(line.as_str()),
             _ => None,
         });
         lines.collect()
@@ -125,6 +136,7 @@ mod tests {
             announcements(commands),
             ["worker w1 was lost: the connection broke; 0 workers connected"]
         );
+        assert!(matches!(bench.commands[0], Command::Warn(_)));
         assert_eq!(bench.status("w1").state, "lost: the connection broke");
         assert_eq!(
             announcements(bench.send(Event::Left(LEARNER))),
@@ -136,9 +148,8 @@ mod tests {
     fn the_samples_of_a_worker_that_left_go_to_another() {
         let mut bench = Bench::with_workers(&[8]);
         bench.worker_joins(1, 8, "cpu-x");
-        bench.loads(1, version(0), &[-1.0, -2.0]);
-        assert_eq!(bench.status("w1").slots_used, 0);
         bench.send(Event::Left(0));
+        bench.loads(1, version(0), &[-1.0, -2.0]);
         assert_eq!(bench.status("w1").slots_used, 8);
     }
 }

@@ -17,7 +17,7 @@ pub(super) struct Policy {
     pub(super) probe: Option<Probe>,
     /// When workers were first told to load this version.
     pub(super) since: Duration,
-    /// When the workers finished loading this version.
+    /// When the first worker finished loading this version.
     pub(super) synced_at: Option<Duration>,
 }
 

@@ -14,6 +14,7 @@ use tina_run_state::{Comparison, Completion, GroupId, RoundId, SampleId, Version
 use crate::{
     Group, PromptKey, StreamId,
     episodes::{episode_of, is_call},
+    forecast::Lengths,
     sample::{SampleRecord, SampleState},
 };
 
@@ -79,9 +80,10 @@ pub(super) struct Round {
     pub(super) allowed_versions: AllowedVersions,
     pub(super) opened: Duration,
     pub(super) last_arrival: Duration,
-    /// The longest time that a sample took so far, from the request to a worker until the
-    /// completion arrived.
-    pub(super) slowest: Duration,
+    /// The lengths of the completions that workers have sent so far.
+    pub(super) lengths: Lengths,
+    /// The seconds in which the workers could finish the pending samples, at the last forecast.
+    pub(super) expected_finish: Option<f64>,
     /// When the last completion of this step or evaluation was written to the run's database.
     pub(super) completed: Option<Duration>,
     pub(super) tokens: u64,
@@ -95,11 +97,15 @@ pub(super) struct Round {
     samples: Vec<SampleRecord>,
     /// The episodes' model calls that are in flight, by call id.
     calls: BTreeMap<SampleId, SampleRecord>,
+    /// Whether the samples are episodes, which an environment runs instead of a worker.
+    has_episodes: bool,
     pending: BTreeSet<SampleId>,
     /// The completions that wait for the rest of the batch, because a reward function scores them
     /// all together.
     unscored: Vec<Completion>,
     pub(super) in_flight: usize,
+    /// The number of samples that have arrived, but aren't in the journal yet.
+    arrived: usize,
     pub(super) done: usize,
 }
 
@@ -118,7 +124,8 @@ impl Round {
             allowed_versions: admits,
             opened: now,
             last_arrival: now,
-            slowest: Duration::ZERO,
+            lengths: Lengths::default(),
+            expected_finish: None,
             completed: None,
             tokens: 0,
             resampled: 0,
@@ -126,10 +133,12 @@ impl Round {
             resamples: BTreeMap::new(),
             samples: (0..count).map(|_| SampleRecord::default()).collect(),
             calls: BTreeMap::new(),
+            has_episodes: false,
             pending,
             unscored: Vec::new(),
             shape,
             in_flight: 0,
+            arrived: 0,
             done: 0,
         }
     }
@@ -203,6 +212,8 @@ impl Round {
             |state: &SampleState| matches!(state, SampleState::InFlight(_) | SampleState::Playing);
         let new = &sample.state;
         let (under_way, done) = (is_under_way(new), new.done().is_some());
+        let has_arrived = |state: &SampleState| usize::from(matches!(state, SampleState::Arrived));
+        let arrived = has_arrived(new);
         if matches!(new, SampleState::Pending) {
             self.pending.insert(id);
         } else {
@@ -212,11 +223,13 @@ impl Round {
             return;
         }
         self.in_flight = self.in_flight + usize::from(under_way) - usize::from(is_under_way(&old));
+        self.arrived = self.arrived + arrived - has_arrived(&old);
         self.done = self.done + usize::from(done) - usize::from(old.done().is_some());
     }
 
     /// Returns the episodes that haven't started, and marks them as running.
     pub(super) fn begin_episodes(&mut self) -> Vec<SampleId> {
+        self.has_episodes = true;
         let pending = self.pending.iter().copied();
         let episodes: Vec<SampleId> = pending.filter(|&id| !is_call(id)).collect();
         for &episode in &episodes {
@@ -403,6 +416,12 @@ impl Round {
         }
     }
 
+    /// How often a worker has failed on this sample or call.
+    pub(super) fn failures(&self, id: SampleId, worker: &str) -> u32 {
+        let failure = self.sample(id).and_then(|one| one.failures.get(worker));
+        failure.map_or(0, |failure| failure.times)
+    }
+
     /// The workers that are sampling this sample or call.
     pub(super) fn workers_of_sample(&self, id: SampleId) -> &[StreamId] {
         self.state(id).map_or(&[], SampleState::workers)
@@ -430,6 +449,25 @@ impl Round {
 
     pub(super) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
+    }
+
+    pub(super) fn pending_count(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Whether a sample or a model call has yet to arrive from a worker.
+    pub(super) fn needs_workers(&self) -> bool {
+        let is_sampling = self.in_flight > 0 && !self.has_episodes;
+        is_sampling || self.has_pending() || !self.calls.is_empty()
+    }
+
+    /// Whether completions are being scored or written to the journal.
+    pub(super) fn is_scoring(&self) -> bool {
+        self.arrived > self.unscored.len()
+    }
+
+    pub(super) fn group_size(&self) -> u32 {
+        self.shape.per_group
     }
 
     pub(super) fn total(&self) -> usize {

@@ -10,7 +10,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use tina_proto::v1;
@@ -18,6 +17,7 @@ use tina_run_state::{Comparison, Completion, GroupId, Purpose, RoundId, Version}
 
 use crate::{
     Command, EvalDone, Scheduler, SchedulerPlan, StreamId,
+    forecast::Lengths,
     learner::Batch,
     round::{AllowedVersions, Round, RoundShape},
 };
@@ -67,8 +67,8 @@ pub(super) struct Rounds {
     /// Completions that workers sent after a coordinator restart, before the coordinator had
     /// resumed sampling.
     pub(super) early: Vec<(StreamId, Completion)>,
-    /// The time taken by the slowest sample of the most recently finished batch or evaluation.
-    pub(super) slowest: Duration,
+    /// The completion lengths of the most recently finished batch or evaluation.
+    pub(super) lengths: Lengths,
 }
 
 impl Rounds {
@@ -121,7 +121,7 @@ impl Scheduler {
     }
 
     /// Whether sampling may start for a training step or evaluation. The current policy must be
-    /// within the staleness limit. For on-policy training and evaluations, the workers must also
+    /// within the staleness limit. For on-policy training and evaluations, a worker must also
     /// have loaded that policy.
     fn may_open(&self, id: RoundId) -> bool {
         if self.paused || self.stop_after.is_some() {
@@ -211,8 +211,8 @@ impl Scheduler {
         let Some(round) = self.rounds.open.remove(&id) else {
             return false;
         };
-        if !round.slowest.is_zero() {
-            self.rounds.slowest = round.slowest;
+        if !round.lengths.is_empty() {
+            self.rounds.lengths = round.lengths;
         }
         if let (Purpose::Eval, AllowedVersions::Exactly(version)) =
             (round.id.purpose(), round.allowed_versions)
@@ -220,14 +220,12 @@ impl Scheduler {
             self.close_evaluation(&round, version);
             return true;
         }
-        let policy = self.policy.as_ref();
-        let sync = policy.and_then(|policy| Some(policy.synced_at? - policy.since));
         let scored = round.completed.unwrap_or(self.now);
         let record = v1::StepRecord {
             // With asynchronous training, weight sync overlaps sampling and takes no time of its
             // own.
             seconds_sync: match self.plan.max_staleness {
-                0 => sync.unwrap_or_default().as_secs_f64(),
+                0 => self.timeline.phases.sync,
                 _ => 0.0,
             },
             seconds_sample: (round.last_arrival - round.opened).as_secs_f64(),

@@ -13,8 +13,7 @@ pub(super) enum SampleState {
     Pending,
     /// The episode is running. Each of its model calls is tracked in a separate record.
     Playing,
-    /// The listed workers are generating the sample. There are two workers if the request was
-    /// duplicated because it was slow.
+    /// The listed workers are generating the sample. All but the first run duplicates.
     InFlight(Vec<StreamId>),
     /// The completion has arrived, and is being scored or written to the journal.
     Arrived,

@@ -23,7 +23,7 @@ impl Scheduler {
             }
             (_, Some(_), _) => v1::Phase::Sampling,
             (_, None, Some(_)) => v1::Phase::Learning,
-            (_, None, None) if self.is_synced() && self.paused => v1::Phase::Paused,
+            (_, None, None) if self.paused => v1::Phase::Paused,
             (_, None, None) if self.done.versions.len() == 1 && self.done.evals.is_empty() => {
                 v1::Phase::Starting
             }
@@ -77,7 +77,19 @@ impl Scheduler {
     }
 
     fn worker_statuses(&self) -> Vec<v1::WorkerStatus> {
-        let status = |worker: &Worker, state: String| v1::WorkerStatus {
+        let open = self.workers.open.values();
+        let open = open.map(|worker| self.worker_status(worker, self.worker_state(worker)));
+        let departed = self.workers.departed.values();
+        let departed =
+            departed.map(|(worker, departure)| self.worker_status(worker, departure.state()));
+        let mut all: Vec<v1::WorkerStatus> = open.chain(departed).collect();
+        all.sort_by(|a, b| a.worker_id.cmp(&b.worker_id));
+        all
+    }
+
+    fn worker_status(&self, worker: &Worker, state: String) -> v1::WorkerStatus {
+        let usage = worker.activity.usage(self.now);
+        v1::WorkerStatus {
             worker_id: worker.id.to_string(),
             address: worker.address.to_string(),
             device: worker.device.clone(),
@@ -93,14 +105,10 @@ impl Scheduler {
             kv_limit_bytes: worker.heartbeat.kv_limit_bytes,
             failures: worker.health.failures,
             unasked: 0,
-        };
-        let open = self.workers.open.values();
-        let open = open.map(|worker| status(worker, self.worker_state(worker)));
-        let departed = self.workers.departed.values();
-        let departed = departed.map(|(worker, departure)| status(worker, departure.state()));
-        let mut all: Vec<v1::WorkerStatus> = open.chain(departed).collect();
-        all.sort_by(|a, b| a.worker_id.cmp(&b.worker_id));
-        all
+            busy_seconds: usage.busy.as_secs_f64(),
+            idle_seconds: usage.idle.as_secs_f64(),
+            tokens_per_busy_second: usage.tokens_per_busy_second(),
+        }
     }
 
     fn worker_state(&self, worker: &Worker) -> String {
@@ -112,6 +120,8 @@ impl Scheduler {
             format!("syncing: {error}")
         } else if let Some(trouble) = worker.health.trouble() {
             trouble
+        } else if self.is_unresponsive(worker) {
+            "unresponsive: other workers get its samples".into()
         } else if worker.loaded.is_some() && worker.loaded == self.policy() {
             "ready".into()
         } else {
@@ -154,7 +164,7 @@ impl Scheduler {
             _ => {}
         }
         let needs_worker = self.rounds.open.values().any(|round| !round.is_complete())
-            || (self.is_between_rounds() && !self.is_synced());
+            || (self.is_between_rounds() && !self.is_synced() && !self.next_step_is_offline_sft());
         let at_work =
             |worker: &Worker| !worker.in_flight.is_empty() || self.worker_state(worker) == "ready";
         if !needs_worker || self.workers.open.values().any(at_work) {
@@ -170,6 +180,8 @@ impl Scheduler {
             "waiting for a rollout worker to connect"
         } else if workers.all(|worker| worker.model_digest.is_none()) {
             "the rollout workers are loading the model"
+        } else if self.workers.usable().all(|one| self.is_unresponsive(one)) {
+            "the rollout workers aren't responding"
         } else {
             "the rollout workers are loading the adapter"
         };

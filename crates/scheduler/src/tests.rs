@@ -22,6 +22,7 @@ pub(super) fn plan() -> SchedulerPlan {
         steps: 2,
         groups_per_step: 2,
         samples_per_group: 4,
+        prompt_tokens: 0.0,
         eval_examples: 0,
         eval_samples: 1,
         eval_before: false,
@@ -36,10 +37,12 @@ pub(super) fn plan() -> SchedulerPlan {
         comparison: Comparison::Sum,
         worker_timeout: Duration::from_secs(5),
         learner_timeout: Duration::from_secs(5),
+        silence_timeout: Duration::from_secs(15),
         sync_deadline: Duration::from_secs(3),
         start_timeout: Duration::from_secs(60),
         stall_timeout: Duration::from_secs(20),
         progress_timeout: Duration::from_secs(30),
+        learner_gpus: Vec::new(),
         launched_workers: 0,
         fixed_policies: Vec::new(),
         episodes: false,
@@ -448,13 +451,14 @@ fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
     bench.loads(0, version(0), &[f32::NAN, -2.0]);
     assert!(bench.status("w0").state.contains("not finite"));
     bench.loads(1, version(0), &[-1.0, -2.0]);
+    assert_eq!(bench.handed(), [(1, 0, 3)]);
     bench.loads(2, version(0), &[-1.0, (-2.0f32).next_up()]);
     assert!(
         bench.status("w2").state.contains("worker w1"),
         "{:?}",
         bench.status("w2")
     );
-    assert_eq!(bench.handed(), [(1, 0, 3), (1, 1, 3)]);
+    assert_eq!(bench.handed(), [(1, 1, 3)]);
 
     let hello = v1::LearnerHello::default();
     let commands = bench.send(Event::LearnerHello(LEARNER, Address::default(), hello));
@@ -537,9 +541,8 @@ fn a_worker_that_does_not_acknowledge_in_time_is_left_out_until_it_does() {
     bench.worker_joins(1, 4, "cpu-x");
     bench.learner_joins();
     bench.loads(0, version(0), &[-1.0, -2.0]);
-    assert!(bench.handed().is_empty(), "did not wait");
-    bench.wait(3);
     assert_eq!(bench.handed(), [(0, 0, 4)]);
+    bench.wait(3);
     let asked = |c: &Command| matches!(c, Command::LoadAdapter { stream: 1, .. });
     assert!(bench.commands.iter().any(asked), "not asked again");
     bench.loads(1, version(0), &[-1.0, -2.0]);

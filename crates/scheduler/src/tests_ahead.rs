@@ -230,15 +230,12 @@ fn what_the_journal_holds_of_steps_ahead_is_taken_and_what_is_too_old_is_sampled
 }
 
 #[test]
-fn samples_of_a_stalled_worker_are_given_to_an_idle_one_and_the_first_result_counts() {
+fn samples_of_a_stalled_worker_are_given_to_a_busy_one_and_the_first_result_counts() {
     let mut bench = Bench::with_workers(&[8, 8]);
-    let of_group_1: Vec<_> = (0..4)
-        .map(|index| completion(1, index, version(0)))
-        .collect();
-    for completion in &of_group_1 {
-        bench.completes(1, completion.clone(), 1.0);
-    }
-    let commands = bench.beats(19, &[0, 1], |_| 0);
+    let mut commands = bench.beats(10, &[0, 1], |_| 0);
+    // Only worker 1 makes progress.
+    bench.completes(1, completion(1, 0, version(0)), 1.0);
+    commands.extend(bench.beats(9, &[0, 1], |_| 0));
     assert_eq!(samples_for(&commands, 1), 0, "slow is not stalled");
     let commands = bench.beats(3, &[0, 1], |_| 0);
     assert_eq!(samples_for(&commands, 1), 4, "{commands:?}");

@@ -15,6 +15,8 @@ pub struct SchedulerPlan {
     pub offline_sft_steps: u64,
     pub groups_per_step: u32,
     pub samples_per_group: u32,
+    /// The mean number of tokens to prefill for a prompt, without the prefix that all prompts share.
+    pub prompt_tokens: f64,
     /// The number of held-out examples to evaluate on. 0 disables evaluation.
     pub eval_examples: u32,
     pub eval_samples: u32,
@@ -45,16 +47,20 @@ pub struct SchedulerPlan {
     pub worker_timeout: Duration,
     /// The learner counts as lost after this time without a message.
     pub learner_timeout: Duration,
-    /// How long workers may take to load a new adapter. After that the run goes on without them.
+    /// A worker gets no samples after this time without a message, and those that it has are
+    /// duplicated on other workers.
+    pub silence_timeout: Duration,
+    /// A worker that hasn't loaded a new adapter after this time is asked again.
     pub sync_deadline: Duration,
     /// How long the run may wait for a usable worker or learner, both at startup and after losing
     /// one.
     pub start_timeout: Duration,
-    /// If a worker makes no progress for this long, its samples are also sent to idle workers, and
-    /// whichever result arrives first is used.
+    /// If a worker makes no progress for this long, its samples are duplicated on other workers.
     pub stall_timeout: Duration,
     /// If a busy worker or learner makes no progress for this long, its process is told to exit.
     pub progress_timeout: Duration,
+    /// The GPUs of the learner and its ranks, such as `cuda:0`.
+    pub learner_gpus: Vec<String>,
     /// How many workers the run starts itself. With 0 the user may start workers at any time.
     pub launched_workers: usize,
     /// The policy versions to evaluate in turn in a standalone evaluation. The `step` of each
@@ -129,6 +135,9 @@ pub enum Event {
     /// The listed completions are now stored in the run's database. They must be the same `Arc`s
     /// that `Command::Record` carried.
     Recorded(Vec<Arc<Completion>>),
+    /// LLM judges have started to rank the batch, which reaches the learner only afterwards.
+    RankingStarted,
+    RankingEnded,
     /// The caller of a paced run allows training up to and including this step.
     TrainUntil(u64),
     /// The caller of a paced run requests an evaluation of the newest policy version.
@@ -213,6 +222,8 @@ pub enum Command {
     RespondToEpisode(Completion),
     /// Close the stream of a worker or a learner. The string explains why.
     Close(StreamId, String),
+    /// Tell a worker that it gets no work, and why.
+    Refuse(StreamId, String),
     /// End the process of a worker or a learner, because it is stuck or not needed.
     Stop(StreamId, String),
     /// Accept a learner's connection, and tell it the newest recorded policy version to resume
@@ -236,7 +247,7 @@ pub enum Command {
     /// Discard everything after the given policy version. The learner repeated that version's step
     /// and got a different adapter, because its arithmetic isn't deterministic.
     Rollback(Version),
-    /// Log a join, departure or loss of a worker or the learner, and show it to the user.
+    /// Log a join or departure of a worker or the learner, and show it to the user.
     Announce(String),
     /// Log a warning, and show it to the user.
     Warn(String),

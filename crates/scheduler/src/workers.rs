@@ -10,13 +10,15 @@ use std::{
     time::Duration,
 };
 
-use tina_proto::v1;
+use tina_proto::v1::{self, SpanKind};
 use tina_run_state::{SampleId, Version};
 
 use crate::{
     Address, Command, Scheduler, StreamId,
+    activity::Activity,
     health::Health,
     membership::{Departure, describe_join},
+    speed::cost_from_probe,
 };
 
 /// The number of failed attempts to load an adapter after which a worker is left unused until the
@@ -33,9 +35,12 @@ const MAX_WORKERS: usize = 1 << 14;
 #[derive(Debug, Default)]
 pub(super) struct Workers {
     pub(super) open: BTreeMap<StreamId, Worker>,
-    /// The workers that may be able to take more samples. The set includes every worker with free
-    /// capacity, but may also include full workers.
-    pub(super) free: BTreeSet<StreamId>,
+    /// The workers that have ended a sample or loaded an adapter since the last dispatch.
+    pub(super) changed: BTreeSet<StreamId>,
+    /// Whether a worker has become idle since outstanding samples were last duplicated.
+    pub(super) has_new_idle: bool,
+    /// The newest `probe_cost` of any worker.
+    pub(super) last_probe_cost: Option<v1::PassCost>,
     /// Whether the next dispatch has to examine every worker, which is needed after a timer tick or
     /// an event such as a worker joining or leaving.
     pub(super) needs_dispatch: bool,
@@ -65,8 +70,18 @@ pub(super) struct Worker {
     pub(super) load_requested_at: Option<Duration>,
     load_failures: u32,
     pub(super) load_error: Option<String>,
-    /// The samples assigned to the worker, each with the time of its assignment.
-    pub(super) in_flight: BTreeMap<SampleId, Duration>,
+    /// Since when the worker has been loading an adapter, which may be an outdated one by now.
+    pub(super) loading_since: Option<Duration>,
+    /// How long the worker took to load its last adapter.
+    pub(super) load_time: Duration,
+    /// The speed that the last probe suggests. It is used until the worker has measured its own.
+    pub(super) probe_cost: Option<v1::PassCost>,
+    pub(super) in_flight: BTreeSet<SampleId>,
+    /// Whether the worker may still be computing samples that were cancelled.
+    pub(super) is_cancelling: bool,
+    /// The token count of the last heartbeat on this connection.
+    reported_tokens: Option<u64>,
+    pub(super) activity: Activity,
     pub(super) last_seen: Duration,
     /// When the worker last made progress, or was last idle.
     pub(super) progress: Duration,
@@ -80,7 +95,7 @@ impl Worker {
         self.model_digest.is_some() && self.refused.is_none()
     }
 
-    pub(super) fn gave_up_loading(&self) -> bool {
+    fn gave_up_loading(&self) -> bool {
         self.load_failures >= MAX_LOAD_FAILURES
     }
 
@@ -110,14 +125,54 @@ impl Worker {
         owes_load || !self.in_flight.is_empty()
     }
 
-    /// How many more samples may be assigned to the worker.
-    pub(super) fn free_slots(&self) -> u32 {
-        let slots = if self.health.on_probation() {
+    /// How many samples the worker may have at a time.
+    pub(super) fn usable_slots(&self) -> u32 {
+        if self.health.on_probation() {
             self.slots.min(1)
         } else {
             self.slots
-        };
-        slots.saturating_sub(self.in_flight.len() as u32)
+        }
+    }
+
+    /// How many more samples may be assigned to the worker.
+    pub(super) fn free_slots(&self) -> usize {
+        (self.usable_slots() as usize).saturating_sub(self.own_samples())
+    }
+
+    /// Whether all of the worker's samples are duplicates that it started because it was idle.
+    pub(super) fn is_duplicating(&self) -> bool {
+        self.activity.sampling.current() == Some(SpanKind::Duplicate)
+    }
+
+    /// The number of the worker's samples, without duplicates that would give way to others.
+    pub(super) fn own_samples(&self) -> usize {
+        if self.is_duplicating() {
+            0
+        } else {
+            self.in_flight.len()
+        }
+    }
+
+    pub(super) fn start_sample(&mut self, id: SampleId, kind: SpanKind, now: Duration) {
+        if self.in_flight.is_empty() {
+            self.progress = now;
+        }
+        self.in_flight.insert(id);
+        self.activity.set_sampling(Some(kind), now);
+    }
+
+    pub(super) fn request_load(&mut self, now: Duration) {
+        self.load_requested_at = Some(now);
+        self.loading_since.get_or_insert(now);
+        self.activity.loading.set(Some(SpanKind::Load), now);
+    }
+
+    /// Records the end of an adapter load, whether it succeeded or not.
+    fn end_load(&mut self, now: Duration) {
+        if let Some(since) = self.loading_since.take() {
+            self.load_time = now - since;
+        }
+        self.activity.loading.set(None, now);
     }
 
     pub(super) fn numerics(&self) -> &str {
@@ -146,16 +201,32 @@ impl Workers {
         self.open.values().filter(|worker| worker.is_usable())
     }
 
-    pub(super) fn with_free_slots(&self) -> impl Iterator<Item = &Worker> {
-        let workers = self.free.iter().filter_map(|at| self.open.get(at));
-        workers.filter(|worker| worker.free_slots() > 0)
+    pub(super) fn connected_and_departed(&mut self) -> impl Iterator<Item = &mut Worker> {
+        let departed = self.departed.values_mut().map(|(worker, _)| worker);
+        self.open.values_mut().chain(departed)
     }
 
-    /// Removes a sample from a worker's assignments, so that the worker can take another sample.
-    pub(super) fn forget(&mut self, stream: StreamId, sample: SampleId) {
+    /// Takes a sample off a worker, so that it can take another. Returns whether the worker had it.
+    pub(super) fn end_sample(&mut self, stream: StreamId, id: SampleId, now: Duration) -> bool {
+        let Some(worker) = self.open.get_mut(&stream) else {
+            return false;
+        };
+        if !worker.in_flight.remove(&id) {
+            return false;
+        }
+        if worker.in_flight.is_empty() {
+            worker.activity.set_sampling(None, now);
+            self.has_new_idle = true;
+        }
+        self.changed.insert(stream);
+        true
+    }
+
+    /// Takes a sample off a worker that is being told to drop it.
+    pub(super) fn cancel_sample(&mut self, stream: StreamId, id: SampleId, now: Duration) {
+        self.end_sample(stream, id, now);
         if let Some(worker) = self.open.get_mut(&stream) {
-            worker.in_flight.remove(&sample);
-            self.free.insert(stream);
+            worker.is_cancelling = true;
         }
     }
 
@@ -166,6 +237,14 @@ impl Workers {
         if beat.tokens_total != worker.heartbeat.tokens_total {
             worker.progress = now;
         }
+        if beat.slots_used == 0 && beat.queued == 0 {
+            worker.is_cancelling = false;
+        }
+        // A worker that reconnects starts with the tokens of its earlier connections.
+        if let Some(before) = worker.reported_tokens.replace(beat.tokens_total) {
+            let tokens = beat.tokens_total.saturating_sub(before);
+            worker.activity.add_tokens(tokens);
+        }
         // If the worker's capacity has grown, more samples are assigned at once. If the capacity
         // has shrunk, the running samples still finish.
         let slots = beat.slots.min(worker.max_slots);
@@ -175,18 +254,6 @@ impl Workers {
         }
         worker.heartbeat = beat;
         self.needs_dispatch |= grown;
-    }
-
-    pub(super) fn check_models(&mut self, expected: &str) {
-        for worker in self.open.values_mut() {
-            let digest = worker.model_digest.as_ref();
-            if let Some(digest) = digest.filter(|digest| *digest != expected) {
-                worker.refused = Some(format!(
-                    "the worker's model has digest {digest}, but the run's has {expected}: the model's files \
-                     differ between the machines"
-                ));
-            }
-        }
     }
 
     /// Prepares for a new policy version that workers have to load.
@@ -248,6 +315,7 @@ impl Scheduler {
             return self.out.push(Command::Close(stream, reason));
         }
         let before = self.workers.departed.remove(&id);
+        let before = before.map(|(worker, _)| worker).unwrap_or_default();
         let joined = describe_join(hello.device.as_ref(), &address);
         let worker = Worker {
             stream,
@@ -257,11 +325,13 @@ impl Scheduler {
             max_slots,
             last_seen: self.now,
             progress: self.now,
-            health: before.map(|(lost, _)| lost.health).unwrap_or_default(),
+            health: before.health,
+            activity: before.activity,
             ..Worker::default()
         };
         self.workers.open.insert(stream, worker);
-        self.announce_worker(&id, &joined);
+        let line = self.describe_worker(&id, &joined);
+        self.out.push(Command::Announce(line));
     }
 
     pub(super) fn worker_ready(&mut self, stream: StreamId, ready: v1::WorkerReady) {
@@ -271,38 +341,70 @@ impl Scheduler {
         worker.slots = ready.slots.min(worker.max_slots);
         worker.device = ready.device.or(worker.device.take());
         worker.gpu_link = ready.gpu_link;
+        worker.activity.arrive(self.now);
         if !ready.warning.is_empty() {
             let text = format!("worker {}: {}", worker.id, ready.warning);
             self.out.push(Command::Warn(text));
         }
+        worker.model_digest = Some(ready.model_digest.clone());
         if ready.slots == 0 {
-            worker.refused =
-                Some("the worker offers no slots, so it can't sample any sequences".into());
-        } else if !self.plan.fixed_policies.is_empty() {
+            let reason = "the worker offers no slots, so it can't sample any sequences";
+            self.refuse(stream, reason.to_owned());
+        } else if self.has_fixed_policies() {
             // Without a learner, the first worker's model is the one that all others must match.
-            self.model_digest
-                .get_or_insert_with(|| ready.model_digest.clone());
+            self.model_digest.get_or_insert(ready.model_digest);
         }
-        worker.model_digest = Some(ready.model_digest);
-        if let Some(expected) = &self.model_digest {
-            self.workers.check_models(expected);
+        self.check_models();
+    }
+
+    /// Refuses the workers whose model differs from the run's.
+    pub(super) fn check_models(&mut self) {
+        let Some(expected) = &self.model_digest else {
+            return;
+        };
+        let mut refusals = Vec::new();
+        for worker in self.workers.usable() {
+            if let Some(digest) = worker.model_digest.as_ref().filter(|own| *own != expected) {
+                let reason = format!(
+                    "the worker's model has digest {digest}, but the run's has {expected}: the model's files \
+                     differ between the machines. A worker that is started now without --model gets the run's \
+                     model from the coordinator"
+                );
+                refusals.push((worker.stream, reason));
+            }
         }
-        if let Some(worker) = self.workers.open.get(&stream)
-            && let Some(reason) = &worker.refused
-        {
-            let text = format!("worker {} is refused: {reason}", worker.id);
-            self.out.push(Command::Warn(text));
+        for (stream, reason) in refusals {
+            self.refuse(stream, reason);
         }
+    }
+
+    /// Leaves a worker unused, and tells both the worker and the user why.
+    fn refuse(&mut self, stream: StreamId, reason: String) {
+        let Some(worker) = self.workers.open.get_mut(&stream) else {
+            return;
+        };
+        let text = format!("worker {} is refused: {reason}", worker.id);
+        self.out.push(Command::Warn(text));
+        self.out.push(Command::Refuse(stream, reason.clone()));
+        worker.refused = Some(reason);
+        worker.loaded = None;
     }
 
     pub(super) fn adapter_loaded(&mut self, stream: StreamId, loaded: &v1::AdapterLoaded) {
         let version = loaded.version.as_ref().and_then(Version::from_wire);
+        let current = self.policy();
         let Some(worker) = self.workers.progressing(stream, self.now) else {
             return;
         };
+        worker.end_load(self.now);
         let policy = self.policy.as_mut();
         let Some(policy) = policy.filter(|policy| Some(policy.version) == version) else {
-            return; // The report is about an outdated version.
+            // The report is about an outdated version, so the worker only now starts on the
+            // current one.
+            if worker.load_requested_at.is_some() && worker.loaded != current {
+                worker.request_load(self.now);
+            }
+            return;
         };
         let (id, error) = (&worker.id, &loaded.error);
         if !error.is_empty() {
@@ -314,23 +416,22 @@ impl Scheduler {
             )));
             return;
         }
-        match policy.compare(worker, &loaded.probe_logprobs, self.plan.probe_tolerance) {
-            Ok(difference) => {
-                if worker.loaded.is_none() {
-                    self.out
-                        .extend(policy.numerics_warning(worker).map(Command::Warn));
-                }
-                worker.probe_diff = difference;
-                worker.loaded = version;
-                worker.load_error = None;
-            }
-            Err(reason) => {
-                let text = format!("worker {id} is refused: {reason}");
-                self.out.push(Command::Warn(text));
-                worker.refused = Some(reason);
-                worker.loaded = None;
-            }
+        let tolerance = self.plan.probe_tolerance;
+        let difference = match policy.compare(worker, &loaded.probe_logprobs, tolerance) {
+            Ok(difference) => difference,
+            Err(reason) => return self.refuse(stream, reason),
+        };
+        if worker.loaded.is_none() {
+            self.out
+                .extend(policy.numerics_warning(worker).map(Command::Warn));
         }
+        worker.probe_diff = difference;
+        worker.loaded = version;
+        worker.load_error = None;
+        worker.probe_cost = Some(cost_from_probe(loaded));
+        self.workers.last_probe_cost = worker.probe_cost;
+        self.workers.changed.insert(stream);
+        self.workers.has_new_idle = true;
     }
 
     /// Removes a worker, and frees its samples for others.
@@ -338,19 +439,26 @@ impl Scheduler {
         let Some(mut worker) = self.workers.open.remove(&stream) else {
             return;
         };
-        for id in std::mem::take(&mut worker.in_flight).into_keys() {
+        for id in std::mem::take(&mut worker.in_flight) {
             if let Some(round) = self.rounds.for_group(id.group) {
                 round.take_from(id, stream);
             }
         }
-        self.announce_worker(&worker.id, &departure.describe());
-        self.workers.remember(worker, departure);
+        worker.activity.depart(self.now);
+        // A refused worker exits, and that isn't a second fault.
+        let departure = match &worker.refused {
+            Some(reason) => Departure::Refused(reason.clone()),
+            None => departure.clone(),
+        };
+        self.announce_worker_departure(&worker.id, &departure);
+        self.workers.remember(worker, &departure);
     }
 
     pub(super) fn cancel_all(&mut self) {
         for worker in self.workers.open.values_mut() {
             let samples = std::mem::take(&mut worker.in_flight);
-            let samples: Vec<SampleId> = samples.into_keys().collect();
+            let samples: Vec<SampleId> = samples.into_iter().collect();
+            worker.activity.set_sampling(None, self.now);
             for group in samples.chunk_by(|one, next| one.group == next.group) {
                 let indices = group.iter().map(|sample| sample.index).collect();
                 self.out

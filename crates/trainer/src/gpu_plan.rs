@@ -40,7 +40,7 @@ pub struct GpuPlan {
 }
 
 impl GpuPlan {
-    /// Plans the learner and workers that `config` places on `device`. `longest` is the maximum
+    /// Plans the learner, ranks and workers that `config` places on `device`. `longest` is the maximum
     /// length of a prompt plus its completion, in tokens.
     ///
     /// # Errors
@@ -55,7 +55,7 @@ impl GpuPlan {
         let workers: Vec<_> = all_workers
             .filter(|worker| worker.device == device)
             .collect();
-        let learns = config.learner.device == device;
+        let learns = config.trains_on(device);
         let shared = learns && config.colocated_worker().is_some();
         let processes = workers.len() + usize::from(learns) - usize::from(shared);
 

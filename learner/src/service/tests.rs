@@ -214,6 +214,7 @@ impl Stage {
         platform::serve(
             server,
             platform::Socket::System(listener),
+            None,
             Box::pin(std::future::pending()),
         );
         let folder = tempfile::tempdir().unwrap();

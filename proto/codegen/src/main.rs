@@ -9,17 +9,18 @@ use std::{error::Error, fs, path::Path};
 
 use prost::Message as _;
 
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "tina/v1/common.proto",
     "tina/v1/rollouts.proto",
     "tina/v1/learning.proto",
     "tina/v1/adapters.proto",
+    "tina/v1/models.proto",
     "tina/v1/ranks.proto",
     "tina/v1/status.proto",
 ];
 
 /// The status messages, which are also serialized as JSON.
-const REPORTED: [&str; 16] = [
+const REPORTED: [&str; 18] = [
     "RunStatus",
     "WorkerStatus",
     "LearnerStatus",
@@ -29,6 +30,8 @@ const REPORTED: [&str; 16] = [
     "RewardRecord",
     "CommonAnswer",
     "WorkerShare",
+    "WorkerActivity",
+    "PhaseTimes",
     "EvalRecord",
     "LabelRecord",
     "TaskMetric",
@@ -58,10 +61,13 @@ fn generate(folder: &Path) -> Result<(), Box<dyn Error>> {
     let mut config = tonic_prost_build::configure()
         .out_dir(folder)
         .field_attribute("PolicyVersion.digest", hex)
-        .field_attribute("StepRecord.no_signal", "#[serde(skip)]");
+        .field_attribute("StepRecord.no_signal", "#[serde(skip)]")
+        .field_attribute("StepRecord.timeline", "#[serde(skip)]");
     for message in REPORTED {
         config = config.message_attribute(message, "#[derive(serde::Serialize)]");
     }
+    // The journal's counters store the phase times as JSON.
+    config = config.message_attribute("PhaseTimes", "#[derive(serde::Deserialize)]");
     config.compile_fds(descriptors)?;
     Ok(())
 }

@@ -183,7 +183,7 @@ impl FinishReason {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerMessage {
-    #[prost(oneof = "worker_message::Message", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "worker_message::Message", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub message: ::core::option::Option<worker_message::Message>,
 }
 /// Nested message and enum types in `WorkerMessage`.
@@ -204,6 +204,8 @@ pub mod worker_message {
         SampleFailed(super::SampleFailed),
         #[prost(message, tag = "7")]
         Goodbye(super::Goodbye),
+        #[prost(message, tag = "8")]
+        Failed(super::WorkerFailed),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -281,6 +283,24 @@ pub struct WorkerHeartbeat {
     pub kv_bytes: u64,
     #[prost(uint64, tag = "8")]
     pub kv_limit_bytes: u64,
+    /// Unset until the worker has run a forward pass.
+    #[prost(message, optional, tag = "9")]
+    pub pass_cost: ::core::option::Option<PassCost>,
+}
+/// The measured speed of a worker. A forward pass over n rows takes fixed_seconds + n * row_seconds,
+/// where a row is a decoding sequence or a prompt token.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct PassCost {
+    #[prost(double, tag = "1")]
+    pub fixed_seconds: f64,
+    #[prost(double, tag = "2")]
+    pub row_seconds: f64,
+}
+/// The last message of a worker that exits with an error.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkerFailed {
+    #[prost(string, tag = "1")]
+    pub error: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SampleFailed {
@@ -293,7 +313,7 @@ pub struct SampleFailed {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerCommand {
-    #[prost(oneof = "worker_command::Command", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "worker_command::Command", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub command: ::core::option::Option<worker_command::Command>,
 }
 /// Nested message and enum types in `WorkerCommand`.
@@ -312,6 +332,8 @@ pub mod worker_command {
         CompletionAck(super::CompletionAck),
         #[prost(message, tag = "6")]
         Stop(super::WorkerStop),
+        #[prost(message, tag = "7")]
+        Refused(super::WorkerRefused),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -329,6 +351,9 @@ pub struct WorkerWelcome {
     /// The KV cache limit in MiB; 0: half of the memory available when the model is loaded.
     #[prost(uint64, tag = "5")]
     pub kv_memory_mb: u64,
+    /// The digest of the run's model, as in WorkerReady. It is empty until the model was first loaded.
+    #[prost(string, tag = "6")]
+    pub model_digest: ::prost::alloc::string::String,
 }
 /// Fetch this adapter (service Adapters), verify its digest, load it, acknowledge it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -380,6 +405,12 @@ pub struct CompletionAck {
     pub group_id: u64,
     #[prost(uint32, tag = "2")]
     pub sample_index: u32,
+}
+/// The worker gets no work, because its model or its log-probs differ from the run's.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkerRefused {
+    #[prost(string, tag = "1")]
+    pub reason: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WorkerStop {
@@ -1685,6 +1716,404 @@ pub mod adapters_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ModelRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ModelManifest {
+    /// Either one GGUF file, or the files of a folder in Hugging Face layout.
+    #[prost(message, repeated, tag = "1")]
+    pub files: ::prost::alloc::vec::Vec<ModelFile>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ModelFile {
+    /// The file's name, without a directory.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The SHA-256 (32 bytes) of the file's content.
+    #[prost(bytes = "vec", tag = "3")]
+    pub digest: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ModelFileRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ModelFileChunk {
+    #[prost(bytes = "vec", tag = "1")]
+    pub data: ::prost::alloc::vec::Vec<u8>,
+}
+/// Generated client implementations.
+pub mod models_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct ModelsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl ModelsClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> ModelsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ModelsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ModelsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        pub async fn describe(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ModelRequest>,
+        ) -> std::result::Result<tonic::Response<super::ModelManifest>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/tina.v1.Models/Describe");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("tina.v1.Models", "Describe"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Streams a file of the manifest from `offset` to its end.
+        pub async fn fetch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ModelFileRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ModelFileChunk>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/tina.v1.Models/Fetch");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("tina.v1.Models", "Fetch"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod models_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with ModelsServer.
+    #[async_trait]
+    pub trait Models: std::marker::Send + std::marker::Sync + 'static {
+        async fn describe(
+            &self,
+            request: tonic::Request<super::ModelRequest>,
+        ) -> std::result::Result<tonic::Response<super::ModelManifest>, tonic::Status>;
+        /// Server streaming response type for the Fetch method.
+        type FetchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ModelFileChunk, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Streams a file of the manifest from `offset` to its end.
+        async fn fetch(
+            &self,
+            request: tonic::Request<super::ModelFileRequest>,
+        ) -> std::result::Result<tonic::Response<Self::FetchStream>, tonic::Status>;
+    }
+    #[derive(Debug)]
+    pub struct ModelsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> ModelsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for ModelsServer<T>
+    where
+        T: Models,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/tina.v1.Models/Describe" => {
+                    #[allow(non_camel_case_types)]
+                    struct DescribeSvc<T: Models>(pub Arc<T>);
+                    impl<T: Models> tonic::server::UnaryService<super::ModelRequest>
+                    for DescribeSvc<T> {
+                        type Response = super::ModelManifest;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ModelRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Models>::describe(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DescribeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tina.v1.Models/Fetch" => {
+                    #[allow(non_camel_case_types)]
+                    struct FetchSvc<T: Models>(pub Arc<T>);
+                    impl<
+                        T: Models,
+                    > tonic::server::ServerStreamingService<super::ModelFileRequest>
+                    for FetchSvc<T> {
+                        type Response = super::ModelFileChunk;
+                        type ResponseStream = T::FetchStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ModelFileRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Models>::fetch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FetchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for ModelsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "tina.v1.Models";
+    impl<T> tonic::server::NamedService for ModelsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RankMessage {
     #[prost(oneof = "rank_message::Message", tags = "1, 2, 3, 4, 5, 6, 7")]
@@ -2302,6 +2731,35 @@ pub struct RunStatus {
     /// empty if there is none.
     #[prost(string, tag = "42")]
     pub improvement: ::prost::alloc::string::String,
+    /// Where the run's time has gone so far.
+    #[prost(message, optional, tag = "43")]
+    pub phases: ::core::option::Option<PhaseTimes>,
+    /// The phase that limits the recent steps, and what would shorten it. It is empty until a few RL
+    /// steps have been timed.
+    #[prost(string, tag = "44")]
+    pub bottleneck: ::prost::alloc::string::String,
+}
+/// Wall time in seconds, by what the run was waiting for. Each moment counts for one phase, so work
+/// that overlaps an earlier phase, such as scoring during sampling, doesn't count.
+#[derive(serde::Serialize)]
+#[derive(serde::Deserialize)]
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct PhaseTimes {
+    /// Weight sync: publishing an adapter, until the first worker has loaded it.
+    #[prost(double, tag = "1")]
+    pub sync: f64,
+    #[prost(double, tag = "2")]
+    pub sample: f64,
+    /// Reward functions, LLM judges and environment programs.
+    #[prost(double, tag = "3")]
+    pub score: f64,
+    #[prost(double, tag = "4")]
+    pub train: f64,
+    #[prost(double, tag = "5")]
+    pub evaluate: f64,
+    /// Startup, pauses, and waiting for a worker, a learner or the script that drives the run.
+    #[prost(double, tag = "6")]
+    pub wait: f64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2325,8 +2783,8 @@ pub struct WorkerStatus {
     pub version: ::core::option::Option<PolicyVersion>,
     #[prost(double, tag = "9")]
     pub seconds_since_heartbeat: f64,
-    /// "loading", "syncing", "ready", "failing", "refused", "left" (it was stopped properly) or "lost" (it crashed or is
-    /// unreachable). A colon and a reason may follow.
+    /// "loading", "syncing", "ready", "unresponsive", "failing", "refused", "left" (it was stopped properly) or "lost"
+    /// (it crashed or is unreachable). A colon and a reason may follow.
     #[prost(string, tag = "10")]
     pub state: ::prost::alloc::string::String,
     #[prost(double, tag = "11")]
@@ -2342,6 +2800,14 @@ pub struct WorkerStatus {
     /// Always 0; kept for older clients.
     #[prost(uint32, tag = "15")]
     pub unasked: u32,
+    /// The time that the worker has spent with and without samples, since it loaded the model.
+    #[prost(double, tag = "16")]
+    pub busy_seconds: f64,
+    #[prost(double, tag = "17")]
+    pub idle_seconds: f64,
+    /// The worker's speed: its tokens, including those of duplicated samples, divided by busy_seconds.
+    #[prost(double, tag = "18")]
+    pub tokens_per_busy_second: f64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2457,6 +2923,60 @@ pub struct StepRecord {
     /// Unset where completions have no answer in common, or there are none.
     #[prost(message, optional, tag = "40")]
     pub common_answer: ::core::option::Option<CommonAnswer>,
+    /// The next three fields cover the time since the previous step, including any evaluation. Older
+    /// journals don't have them.
+    #[prost(message, optional, tag = "41")]
+    pub phases: ::core::option::Option<PhaseTimes>,
+    #[prost(message, repeated, tag = "42")]
+    pub activity: ::prost::alloc::vec::Vec<WorkerActivity>,
+    /// Only the journal stores this. Status reports leave it out, because it is large.
+    #[prost(message, optional, tag = "43")]
+    #[serde(skip)]
+    pub timeline: ::core::option::Option<Timeline>,
+    /// The expected sampling time with one more worker like the fastest, as a fraction of the expected
+    /// time with the present workers. 0 if unknown.
+    #[prost(double, tag = "44")]
+    pub sampling_with_extra_worker: f64,
+}
+/// What one worker did since the previous step.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WorkerActivity {
+    #[prost(string, tag = "1")]
+    pub worker_id: ::prost::alloc::string::String,
+    #[prost(double, tag = "2")]
+    pub busy_seconds: f64,
+    #[prost(double, tag = "3")]
+    pub idle_seconds: f64,
+    /// All tokens that it sampled, including those of duplicated samples.
+    #[prost(uint64, tag = "4")]
+    pub tokens: u64,
+    /// Whether it computes on the learner's CPU or GPU.
+    #[prost(bool, tag = "5")]
+    pub shares_learner_device: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Timeline {
+    /// The run's elapsed time at the timeline's start.
+    #[prost(double, tag = "1")]
+    pub start_seconds: f64,
+    #[prost(double, tag = "2")]
+    pub duration_seconds: f64,
+    #[prost(message, repeated, tag = "3")]
+    pub spans: ::prost::alloc::vec::Vec<TimelineSpan>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TimelineSpan {
+    #[prost(enumeration = "SpanKind", tag = "1")]
+    pub kind: i32,
+    /// Empty unless the span is a worker's.
+    #[prost(string, tag = "2")]
+    pub worker_id: ::prost::alloc::string::String,
+    /// Both are seconds since the timeline's start.
+    #[prost(double, tag = "3")]
+    pub start: f64,
+    #[prost(double, tag = "4")]
+    pub end: f64,
 }
 /// The most frequent answer of a step, or the few answers that cover nearly all completions. It is
 /// used to detect mode collapse.
@@ -2645,6 +3165,58 @@ impl Phase {
             "PHASE_DONE" => Some(Self::Done),
             "PHASE_FAILED" => Some(Self::Failed),
             "PHASE_STOPPED" => Some(Self::Stopped),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SpanKind {
+    Unspecified = 0,
+    /// A worker samples.
+    Sample = 1,
+    /// An otherwise idle worker duplicates the outstanding samples of another.
+    Duplicate = 2,
+    /// A worker fetches and loads an adapter.
+    Load = 3,
+    Score = 4,
+    Train = 5,
+    /// The learner uploads the new adapter.
+    Publish = 6,
+    /// The adapter is published, and no worker has loaded it yet.
+    Sync = 7,
+    Evaluate = 8,
+}
+impl SpanKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SPAN_KIND_UNSPECIFIED",
+            Self::Sample => "SPAN_KIND_SAMPLE",
+            Self::Duplicate => "SPAN_KIND_DUPLICATE",
+            Self::Load => "SPAN_KIND_LOAD",
+            Self::Score => "SPAN_KIND_SCORE",
+            Self::Train => "SPAN_KIND_TRAIN",
+            Self::Publish => "SPAN_KIND_PUBLISH",
+            Self::Sync => "SPAN_KIND_SYNC",
+            Self::Evaluate => "SPAN_KIND_EVALUATE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SPAN_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "SPAN_KIND_SAMPLE" => Some(Self::Sample),
+            "SPAN_KIND_DUPLICATE" => Some(Self::Duplicate),
+            "SPAN_KIND_LOAD" => Some(Self::Load),
+            "SPAN_KIND_SCORE" => Some(Self::Score),
+            "SPAN_KIND_TRAIN" => Some(Self::Train),
+            "SPAN_KIND_PUBLISH" => Some(Self::Publish),
+            "SPAN_KIND_SYNC" => Some(Self::Sync),
+            "SPAN_KIND_EVALUATE" => Some(Self::Evaluate),
             _ => None,
         }
     }

@@ -7,16 +7,18 @@ use std::{
 
 use futures::stream::BoxStream;
 use tempfile::TempDir;
+use tina_config::RunConfig;
 use tina_gpu_emulator::with_gpu_where;
 use tina_net::{
     adapters::chunks,
     auth::{AuthGate, AuthPolicy, TokenCheck},
     gpu_link::{INTERFACE_VARIABLE, UNIQUE_ID_BYTES},
+    platform,
 };
 use tina_proto::{
     v1::{
         AdapterChunk, AdapterRequest, Completion, CompletionAck, LoadAdapter, PublishReply,
-        RunSpec, Sample, SamplingParams, WorkerCommand, WorkerStop, WorkerWelcome,
+        RunSpec, Sample, SamplingParams, WorkerCommand, WorkerReady, WorkerStop, WorkerWelcome,
         adapters_server::{Adapters, AdaptersServer},
         rollouts_server::{Rollouts, RolloutsServer},
     },
@@ -216,6 +218,7 @@ impl Stage {
         platform::serve(
             server,
             platform::Socket::System(listener),
+            None,
             Box::pin(std::future::pending()),
         );
         let model = tempfile::tempdir().unwrap();

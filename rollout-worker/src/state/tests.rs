@@ -129,6 +129,7 @@ fn said(state: &mut WorkerState) -> Vec<String> {
             Message::Heartbeat(beat) => format!("heartbeat {}", beat.queued),
             Message::SampleFailed(failed) => format!("failed {}", failed.group_id),
             Message::Goodbye(_) => "goodbye".to_owned(),
+            Message::Failed(failed) => format!("exit {}", failed.error),
         })
         .collect()
 }
@@ -147,6 +148,7 @@ fn done(actions: Vec<Action>) -> Vec<String> {
             format!("load {}", adapter.version().step)
         }
         Action::Stop(stop) => format!("stop {}", stop.reason),
+        Action::Refused(reason) => format!("refused {reason}"),
         Action::Fail(problem) | Action::BadConfig(problem) => format!("fail {problem}"),
     };
     actions.into_iter().map(told).collect()
@@ -438,4 +440,15 @@ fn a_stop_ends_the_worker() {
         over: true,
     };
     assert_eq!(done(state.command(Command::Stop(stop))), ["stop done"]);
+}
+
+#[test]
+fn a_worker_that_loads_slowly_skips_to_the_newest_adapter() {
+    let mut state = ready();
+    assert_eq!(done(state.command(load(1, "one"))), ["fetch 1"]);
+    for (step, content) in [(2, "two"), (3, "three")] {
+        assert!(done(state.command(load(step, content))).is_empty());
+    }
+    let actions = state.fetched(version(1, "one"), Err("it is gone".to_owned()));
+    assert_eq!(done(actions), ["fetch 3"]);
 }

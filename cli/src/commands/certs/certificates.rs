@@ -27,7 +27,7 @@ use super::Args;
 const OWN_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// How far certificates are backdated, to tolerate clock skew between machines.
 const CLOCK_SLACK: Duration = Duration::days(1);
-const MAX_DAYS: u32 = 3650;
+pub(super) const MAX_DAYS: u32 = 3650;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CertsError {

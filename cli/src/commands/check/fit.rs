@@ -2,10 +2,10 @@
 
 use tina_config::RunConfig;
 use tina_coordinator::widest_that_fits;
-use tina_model::{BlockFormat, Dtype, ModelConfig, ModelError, ModelSource, open_text};
+use tina_model::{BlockFormat, Dtype, GpuSpeed, ModelConfig, ModelError, ModelSource, open_text};
 use tina_trainer::gpu_plan::GpuPlan;
 
-use super::forecast::Lengths;
+use super::forecast::{Forecast, Lengths};
 use crate::Failure;
 
 /// Common GPU memory sizes, in GB.
@@ -26,11 +26,11 @@ pub(super) struct GpuRun {
 }
 
 /// Returns the GPU devices that a run uses, without duplicates.
-pub(super) fn gpus(config: &RunConfig) -> Vec<&str> {
+pub(super) fn gpus(config: &RunConfig) -> Vec<String> {
+    let mut devices = config.learner_devices();
     let workers = config.rollout.workers.iter();
-    let mut devices: Vec<&str> = workers.map(|worker| &*worker.device).collect();
-    devices.push(&config.learner.device);
-    devices.retain(|device| *device != "cpu");
+    devices.extend(workers.map(|worker| worker.device.clone()));
+    devices.retain(|device| device != "cpu");
     devices.sort_unstable();
     devices.dedup();
     devices
@@ -61,8 +61,8 @@ impl GpuRun {
     pub(super) fn on_gpus_of(&self, total: usize) -> Self {
         let mut run = self.clone();
         if run.config.model.dtype == Dtype::Auto {
-            let with_size = |device| (device, total);
-            let gpus: Vec<_> = gpus(&self.config).into_iter().map(with_size).collect();
+            let devices = gpus(&self.config);
+            let gpus: Vec<_> = devices.iter().map(|device| (&**device, total)).collect();
             let widest = widest_that_fits(&self.config, &self.model, self.longest(), &gpus);
             run.config.model.dtype = widest.unwrap_or(Dtype::Blocks(BlockFormat::Q4_0));
         }
@@ -83,6 +83,22 @@ impl GpuRun {
             }
             _ => Ok(plan),
         }
+    }
+
+    /// Estimates a step on GPUs with `total` bytes each. Returns `None` if the run doesn't fit.
+    pub(super) fn forecast(
+        &self,
+        total: usize,
+        speed: GpuSpeed,
+    ) -> Result<Option<Forecast>, ModelError> {
+        for device in gpus(&self.config) {
+            if self.plan(&device)?.min_gpu_bytes() > total {
+                return Ok(None);
+            }
+        }
+        let sequences = |device: &str| self.plan(device).map_or(1, |plan| plan.sequences(total));
+        let forecast = Forecast::new(&self.config, &self.model, speed, self.lengths, sequences);
+        Ok(Some(forecast))
     }
 
     /// Describes how the learner and rollout workers on `device` fit in `total` bytes of GPU
@@ -200,7 +216,7 @@ impl GpuRun {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::path::Path;
 
     use tina_coordinator::parse_config;
@@ -217,7 +233,7 @@ mod tests {
     ";
 
     /// Returns a run whose model has the architecture of Qwen2.5-1.5B.
-    fn run(sets: &[String]) -> GpuRun {
+    pub(in super::super) fn run(sets: &[String]) -> GpuRun {
         let json = serde_json::json!({
             "model_type": "qwen2", "vocab_size": 151_936, "hidden_size": 1536, "intermediate_size": 8960,
             "num_hidden_layers": 28, "num_attention_heads": 12, "num_key_value_heads": 2, "hidden_act": "silu",

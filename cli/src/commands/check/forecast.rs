@@ -1,11 +1,13 @@
 //! Estimates a run's time on GPUs with a roofline model, from memory bandwidth and peak FLOP/s.
 
 use tina_config::RunConfig;
-use tina_model::{Dtype, GpuSpeed, ModelConfig, PassMemory, PassShape};
+use tina_model::{Dtype, GpuSpeed, LoraConfig, ModelConfig, PassMemory, PassShape};
 
 /// The fraction of peak bandwidth and FLOP/s that a run is assumed to reach. This is a guess that
 /// hasn't been checked on a GPU.
 const EFFICIENCY: f64 = 0.5;
+/// The bytes per second at which learner ranks are assumed to exchange adapters and gradients.
+const RANK_BANDWIDTH: f64 = 0.5e9;
 /// The size in bytes of one bf16 element of the KV cache.
 const BF16: usize = 2;
 
@@ -23,6 +25,8 @@ pub(super) struct Forecast {
     pub(super) sampling: f64,
     /// The time to train on the step's completions.
     pub(super) training: f64,
+    /// The time of both. In asynchronous training on separate GPUs, they overlap.
+    pub(super) step: f64,
     /// The training time at the GPU's peak FLOP/s, which is a lower bound.
     pub(super) min_training: f64,
 }
@@ -46,9 +50,20 @@ impl Forecast {
         let fitting = room.saturating_sub(prompt) / completion.max(1);
         let parts = samples.div_ceil(fitting.clamp(1, samples));
         let in_pass = samples.div_ceil(parts);
-        let passes = prompts * parts * config.algorithm.iterations as usize;
-        let flops = training_flops(model, lengths, in_pass);
-        let min_training = passes as f64 * flops / speed.flops;
+        let ranks = config.learner.ranks.max(1) as usize;
+        let passes = (prompts * parts).div_ceil(ranks);
+        let iterations = f64::from(config.algorithm.iterations);
+        let flops = PassFlops::new(model, lengths, in_pass);
+        let mut flops_per_pass = iterations * (flops.forward + flops.backward);
+        if config.algorithm.kl_beta > 0.0 {
+            // The KL penalty needs the reference model's log-probs.
+            flops_per_pass += flops.forward;
+        }
+        let min_training = passes as f64 * flops_per_pass / speed.flops;
+        // Each other rank receives the adapter and returns a gradient, both in f32.
+        let parameters = LoraConfig::from(&config.lora).parameter_count(model);
+        let exchange = iterations * (8 * parameters * (ranks - 1)) as f64 / RANK_BANDWIDTH;
+        let training = min_training / EFFICIENCY + exchange;
 
         let mut sampling = 0.0;
         let workers = &config.rollout.workers;
@@ -60,9 +75,16 @@ impl Forecast {
             let round = decode_seconds(model, config.model.dtype, speed, lengths, batch);
             sampling = f64::max(sampling, rounds * round);
         }
+        let has_own_gpus = !workers.iter().any(|one| config.trains_on(&one.device));
+        let step = if config.algorithm.max_staleness > 0 && has_own_gpus {
+            sampling.max(training)
+        } else {
+            sampling + training
+        };
         Self {
             sampling,
-            training: min_training / EFFICIENCY,
+            training,
+            step,
             min_training,
         }
     }
@@ -88,18 +110,29 @@ fn decode_seconds(
     lengths.completion as f64 * reading.max(computing) / EFFICIENCY
 }
 
-/// Counts the FLOPs of training on one prompt with `completions` completions. Each weight costs two
-/// FLOPs per token in the forward pass and two for the input gradient. The weights are frozen, so
-/// they need no gradient, and the adapter is negligible.
-fn training_flops(model: &ModelConfig, lengths: Lengths, completions: usize) -> f64 {
-    let [prompt, completion] = [lengths.prompt, lengths.completion].map(|tokens| tokens as f64);
-    let count = completions as f64;
-    let matmul_flops = 4.0 * model.parameter_count() as f64 * (prompt + count * completion);
-    // For each query-key pair that the causal mask allows, attention takes two matmuls in the
-    // forward pass and four in the backward pass.
-    let pairs = prompt * prompt / 2.0 + count * completion * (prompt + completion / 2.0);
-    let attention = 12.0 * pairs * (model.layers * model.heads * model.head_dim) as f64;
-    matmul_flops + attention
+/// The FLOPs of one micro-batch.
+struct PassFlops {
+    forward: f64,
+    backward: f64,
+}
+
+impl PassFlops {
+    /// Counts the FLOPs for one prompt with `completions` completions. Each weight costs two FLOPs
+    /// per token in the forward pass and two for the input gradient. The weights are frozen, so they
+    /// need no gradient, and the adapter is negligible.
+    fn new(model: &ModelConfig, lengths: Lengths, completions: usize) -> Self {
+        let [prompt, completion] = [lengths.prompt, lengths.completion].map(|tokens| tokens as f64);
+        let count = completions as f64;
+        let matmuls = 2.0 * model.parameter_count() as f64 * (prompt + count * completion);
+        // For each query-key pair that the causal mask allows, attention takes two matmuls in the
+        // forward pass and four in the backward pass.
+        let pairs = prompt * prompt / 2.0 + count * completion * (prompt + completion / 2.0);
+        let attention = 4.0 * pairs * (model.layers * model.heads * model.head_dim) as f64;
+        Self {
+            forward: matmuls + attention,
+            backward: matmuls + 2.0 * attention,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -152,6 +185,19 @@ mod tests {
         let (h100, l40s) = (on("h100"), on("L40S"));
         assert!(h100.sampling + h100.training < 20.0, "{h100:?}");
         assert!(l40s.sampling > 2.0 * h100.sampling);
+    }
+
+    #[test]
+    fn the_reference_model_costs_one_more_forward_pass() {
+        let speed = "L40S".parse::<GpuKind>().unwrap().speed.unwrap();
+        let training = |kl_beta: &str| {
+            let sets = [format!("algorithm.kl_beta={kl_beta}")];
+            let config = parse_config(PAPER, "paper.toml", Path::new("/"), &sets).unwrap();
+            Forecast::new(&config, &model(), speed, LENGTHS, |_| usize::MAX).training
+        };
+        // The forward pass is half of the matmuls, and a third of attention.
+        let ratio = training("0.04") / training("0.0");
+        assert!((4.0 / 3.0..1.5).contains(&ratio), "{ratio}");
     }
 
     #[test]

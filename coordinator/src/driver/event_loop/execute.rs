@@ -49,6 +49,9 @@ impl EventLoop {
                 self.send_to_worker(stream, ToWorker::CompletionAck(ack));
             }
             Command::Close(stream, reason) => self.roles.close(stream, &reason),
+            Command::Refuse(stream, reason) => {
+                self.send_to_worker(stream, ToWorker::Refused(v1::WorkerRefused { reason }));
+            }
             Command::Stop(stream, reason) => self.roles.stop(stream, reason),
             Command::WelcomeLearner(stream, resume) => self.welcome_learner(stream, resume),
             Command::SendBatch(stream, version, groups) => self.train(stream, version, groups),
@@ -234,6 +237,7 @@ impl EventLoop {
 
     /// Lets the LLM judges rank the groups. The result arrives as [`TaskResult::Ranked`].
     fn start_ranking(&mut self, stream: StreamId, version: Version, groups: Vec<Group>) {
+        self.pending.push_back(Event::RankingStarted);
         let mut with_prompts = Vec::with_capacity(groups.len());
         for group in groups {
             let prompt = group

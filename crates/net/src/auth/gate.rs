@@ -3,6 +3,7 @@
 use std::{
     convert::Infallible,
     future::{Ready, ready},
+    net::SocketAddr,
 };
 
 use futures::future::Either;
@@ -25,6 +26,7 @@ use tonic::{
 use webpki::EndEntityCert;
 
 use super::{Role, Roles, TokenCheck, allowed_roles};
+use crate::refusals::RefusalLog;
 
 /// The credentials that callers must present. If both a certificate and a token are required, a
 /// caller has only the roles that both of them grant.
@@ -32,6 +34,9 @@ use super::{Role, Roles, TokenCheck, allowed_roles};
 pub struct AuthPolicy {
     tokens: TokenCheck,
     certificates: bool,
+    /// Whether a token is enough for the reader role, even if other roles need a certificate.
+    admits_readers: bool,
+    pub(crate) refusals: RefusalLog,
 }
 
 impl AuthPolicy {
@@ -41,6 +46,16 @@ impl AuthPolicy {
         Self {
             tokens,
             certificates,
+            admits_readers: false,
+            refusals: RefusalLog::default(),
+        }
+    }
+
+    #[must_use]
+    pub(crate) fn admitting_readers(self) -> Self {
+        Self {
+            admits_readers: true,
+            ..self
         }
     }
 
@@ -82,10 +97,15 @@ impl AuthPolicy {
         chain: Option<&[CertificateDer<'_>]>,
     ) -> Result<(), Status> {
         let mut roles = Roles::ALL;
-        if self.certificates {
-            let own = chain
-                .and_then(|chain| chain.first())
-                .ok_or_else(|| Status::unauthenticated("a client certificate is required"))?;
+        let own = chain.and_then(|chain| chain.first());
+        if self.certificates && own.is_none() {
+            if !self.admits_readers || !self.tokens.requires_token() {
+                return Err(Status::unauthenticated("a client certificate is required"));
+            }
+            roles = Roles::new(&[Role::Reader]);
+        } else if self.certificates
+            && let Some(own) = own
+        {
             roles = certificate_roles(own);
             if roles.is_empty() {
                 return Err(Status::permission_denied(format!(
@@ -107,6 +127,8 @@ impl AuthPolicy {
         }
         let held = if !self.certificates {
             format!("the token is for {by_token}")
+        } else if own.is_none() {
+            "without a client certificate, only a reader's token is accepted".to_owned()
         } else if by_token == Roles::ALL {
             format!("the certificate is for {roles}")
         } else {
@@ -116,6 +138,13 @@ impl AuthPolicy {
             "{path} is for {demanded}; {held}"
         )))
     }
+}
+
+fn peer_of<B>(request: &Request<B>) -> Option<SocketAddr> {
+    let extensions = request.extensions();
+    let with_tls = extensions.get::<TlsConnectInfo<TcpConnectInfo>>();
+    let info = with_tls.map(TlsConnectInfo::get_ref).or(extensions.get());
+    info?.remote_addr()
 }
 
 /// Returns the host and port that the caller addressed the request to.
@@ -152,11 +181,24 @@ pub fn certificate_roles(certificate: &CertificateDer<'_>) -> Roles {
 pub struct AuthGate<S> {
     inner: S,
     admission: AuthPolicy,
+    is_public: bool,
 }
 
 impl<S> AuthGate<S> {
     pub fn new(inner: S, admission: AuthPolicy) -> Self {
-        Self { inner, admission }
+        Self {
+            inner,
+            admission,
+            is_public: false,
+        }
+    }
+
+    /// Wraps a service that anyone who can connect may call.
+    pub fn public(inner: S, admission: AuthPolicy) -> Self {
+        Self {
+            is_public: true,
+            ..Self::new(inner, admission)
+        }
     }
 }
 
@@ -177,10 +219,18 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        match self.admission.authorize_request(&request) {
-            Ok(()) => Either::Left(self.inner.call(request)),
-            Err(status) => Either::Right(ready(Ok(status.into_http()))),
+        let peer = peer_of(&request);
+        let refusals = &self.admission.refusals;
+        if let Some(peer) = peer {
+            refusals.called(peer);
         }
+        if !self.is_public
+            && let Err(status) = self.admission.authorize_request(&request)
+        {
+            refusals.refused(peer, status.message());
+            return Either::Right(ready(Ok(status.into_http())));
+        }
+        Either::Left(self.inner.call(request))
     }
 }
 

@@ -114,7 +114,7 @@ pub fn allowed_roles(path: &str) -> Roles {
         .and_then(|path| path.split_once('/'))
         .unwrap_or_default();
     match (service, method) {
-        ("tina.v1.Rollouts", "Work") => WORKER,
+        ("tina.v1.Rollouts", "Work") | ("tina.v1.Models", "Describe" | "Fetch") => WORKER,
         ("tina.v1.Learning", "Learn") | ("tina.v1.Ranks", "Join") => LEARNER,
         ("tina.v1.Adapters", "Fetch") => FETCHERS,
         ("tina.v1.Adapters", "Publish") => LEARNER,

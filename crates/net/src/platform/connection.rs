@@ -22,6 +22,7 @@ use tonic::transport::{
 use tower_service::Service;
 
 use super::World;
+use crate::refusals::{Handshake, RefusalLog};
 
 /// The length of the HTTP/2 connection preface. hyper reads up to this length to detect the HTTP
 /// version, and applies none of its timeouts until it has done so.
@@ -40,6 +41,10 @@ pub struct Connection {
     info: TcpConnectInfo,
     /// The number of preface bytes still missing, and the deadline for them.
     preface: Option<(usize, Pin<Box<Sleep>>)>,
+    /// The log for a failed TLS handshake, until the client has sent its first bytes. A probe that
+    /// only opens the port isn't reported.
+    handshakes: Option<RefusalLog>,
+    handshake: Option<Handshake>,
 }
 
 impl Connection {
@@ -52,15 +57,19 @@ impl Connection {
                 remote_addr: None,
             },
             preface: None,
+            handshakes: None,
+            handshake: None,
         }
     }
 
     /// Wraps an accepted stream. Reading fails if the client doesn't start a request in time.
-    pub(super) fn accepted(stream: TcpStream) -> Self {
+    pub(super) fn accepted(stream: TcpStream, handshakes: Option<RefusalLog>) -> Self {
         Self {
             info: stream.connect_info(),
             bytes: Box::new(stream),
             preface: Some((PREFACE_BYTES, Box::pin(sleep(PREFACE_DEADLINE)))),
+            handshakes,
+            handshake: None,
         }
     }
 }
@@ -81,6 +90,11 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.bytes).poll_read(cx, buf);
+        if buf.filled().len() > before
+            && let Some(log) = self.handshakes.take()
+        {
+            self.handshake = self.info.remote_addr.map(|peer| log.watch_handshake(peer));
+        }
         if let Some((missing, deadline)) = &mut self.preface {
             *missing = missing.saturating_sub(buf.filled().len() - before);
             if *missing == 0 {
@@ -161,7 +175,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut client = TcpStream::connect(address).await.unwrap();
-        let mut server = Connection::accepted(listener.accept().await.unwrap().0);
+        let mut server = Connection::accepted(listener.accept().await.unwrap().0, None);
         client.write_all(sent).await.unwrap();
         server.read_exact(&mut vec![0; sent.len()]).await.unwrap();
         pause();

@@ -81,6 +81,7 @@ pub struct Counters {
     pub tokens_trained: u64,
     /// The cost of LLM judges in dollars.
     pub judge_usd: f64,
+    pub phases: v1::PhaseTimes,
 }
 
 impl Counters {

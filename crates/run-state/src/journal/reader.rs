@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashMap,
+    ops::RangeInclusive,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -174,11 +175,23 @@ impl JournalReader {
         Ok(step.max(0) as u64)
     }
 
-    /// The records of the steps after `after`, in order.
+    /// The records of the steps after `after`, in order, without their timelines.
     pub fn steps(&self, after: u64) -> Result<Vec<v1::StepRecord>> {
         let select =
             "SELECT record FROM steps WHERE step > ?1 AND record IS NOT NULL ORDER BY step";
-        self.records(select, [after as i64], "step")
+        let mut records: Vec<v1::StepRecord> = self.records(select, [after as i64], "step")?;
+        records.iter_mut().for_each(|record| record.timeline = None);
+        Ok(records)
+    }
+
+    /// Returns the timeline of each of these steps. Steps that earlier releases recorded have none.
+    pub fn timelines(&self, steps: RangeInclusive<u64>) -> Result<Vec<(u64, v1::Timeline)>> {
+        let select = "SELECT record FROM steps WHERE step BETWEEN ?1 AND ?2 AND record IS NOT NULL
+                      ORDER BY step";
+        let bounds = [*steps.start(), *steps.end()].map(|step| step.min(i64::MAX as u64) as i64);
+        let records: Vec<v1::StepRecord> = self.records(select, bounds, "step")?;
+        let with_step = |record: v1::StepRecord| Some((record.step, record.timeline?));
+        Ok(records.into_iter().filter_map(with_step).collect())
     }
 
     pub fn evals(&self) -> Result<Vec<v1::EvalRecord>> {

@@ -142,6 +142,9 @@ impl Engine {
         let computed: usize = batch.prompts.iter().map(|(_, rows)| rows).sum();
         let counter = &self.gauges.prompt_tokens;
         counter.fetch_add(computed as u64, Ordering::Relaxed);
+        let decoded: usize = slots.iter().map(|(_, tokens)| tokens.len()).sum();
+        let rows = (computed + decoded) as u64;
+        self.gauges.rows.fetch_add(rows, Ordering::Relaxed);
 
         // The last prompt is removed first, so that the others keep their indices.
         for (which, _) in batch.prompts.iter().rev() {

@@ -306,7 +306,7 @@ impl Simulation {
                 self.give_up_episodes();
                 self.write(Write::Rollback(version));
             }
-            Command::Announce(_) | Command::Warn(_) => {}
+            Command::Announce(_) | Command::Warn(_) | Command::Refuse(..) => {}
             Command::Finish { stopped_early } => {
                 assert!(!stopped_early);
                 let writes = std::mem::take(&mut self.writes);
@@ -339,6 +339,16 @@ impl Simulation {
                 let hostile = self.workers[index].kind == Kind::Hostile;
                 let heartbeat = v1::WorkerHeartbeat {
                     tokens_total: if hostile { self.now } else { 0 },
+                    // The reported speeds are unrelated to the real ones, which must not matter for
+                    // the result. The malicious worker claims to be the fastest.
+                    pass_cost: Some(v1::PassCost {
+                        fixed_seconds: if hostile { 0.0 } else { 0.01 },
+                        row_seconds: if hostile {
+                            0.0
+                        } else {
+                            0.001 * (1 + index % 10) as f64
+                        },
+                    }),
                     ..Default::default()
                 };
                 self.happen(Event::WorkerHeartbeat(stream, heartbeat));

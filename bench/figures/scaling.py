@@ -1,0 +1,218 @@
+"""Measures clusters of unequal workers and the advice on bottlenecks, for docs/scaling.md."""
+
+import hashlib
+import json
+import os
+import re
+import signal
+import statistics
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from experiments import ROOT, Experiment, output_of_check, set_options, table
+
+ROUNDS = 5
+FREEZE_STEP = 2
+# A slow worker is suspended for a part of each such period, which is shorter than a forward pass.
+PERIOD_SECONDS = 0.02
+POLL_SECONDS = 0.05
+STARTUP_SECONDS = 120
+NO_EVALUATION: dict[str, object] = {"eval.before": "false", "eval.after": "false"}
+
+SLOW_REWARD = """import json, sys, time
+for line in sys.stdin:
+    time.sleep(0.1)
+    print(json.dumps({"id": json.loads(line)["id"], "reward": 0}), flush=True)
+"""
+
+
+@dataclass
+class Cluster:
+    """A run of the quickstart whose roles are started separately, so that each can have its own cores."""
+
+    # Worker n runs on core n at this fraction of its speed.
+    speeds: list[float]
+    settings: dict[str, object] = field(default_factory=dict)
+    # The cores of the learner's ranks, or none for one learner on all cores.
+    rank_cores: list[int] = field(default_factory=list)
+    freezes: bool = False
+
+
+def start(stack: ExitStack, experiment: Experiment, arguments: list[str], core: int | None) -> subprocess.Popen[bytes]:
+    command = [str(experiment.tina), *arguments]
+    if core is not None:
+        command = ["taskset", "-c", str(sorted(os.sched_getaffinity(0))[core]), *command]
+    log = stack.enter_context((experiment.folder / "roles.log").open("a"))
+    process = subprocess.Popen(command, cwd=experiment.folder, stdout=log, stderr=log)
+    stack.callback(process.wait)
+    stack.callback(process.kill)
+    return process
+
+
+def throttle(process: subprocess.Popen[bytes], speed: float) -> None:
+    """Lets a process run for the fraction `speed` of the time, until it exits."""
+    # This thread's own time must not be taken from the other worker's core.
+    os.sched_setaffinity(0, os.sched_getaffinity(process.pid))
+    running, began = 0.0, time.monotonic()
+    while process.poll() is None:
+        resumed = time.monotonic()
+        process.send_signal(signal.SIGCONT)
+        time.sleep(speed * PERIOD_SECONDS)
+        process.send_signal(signal.SIGSTOP)
+        running += time.monotonic() - resumed
+        # Sleeps overshoot, so the pause follows the time that the process has really had.
+        time.sleep(max(0.0, began + running / speed - time.monotonic()))
+
+
+def wait_for(experiment: Experiment, name: str, is_wanted: Callable[[dict[str, Any]], bool]) -> None:
+    command = [str(experiment.tina), "status", f"runs/{name}", "--json"]
+    deadline = time.monotonic() + STARTUP_SECONDS
+    while time.monotonic() < deadline:
+        done = subprocess.run(command, cwd=experiment.folder, capture_output=True, check=False)
+        if done.returncode == 0 and is_wanted(json.loads(done.stdout)):
+            return
+        time.sleep(POLL_SECONDS)
+    raise subprocess.CalledProcessError(1, command)
+
+
+def run(experiment: Experiment, name: str, cluster: Cluster) -> dict[str, Any]:
+    """Trains the quickstart on a cluster, unless it has been, and returns the run's report."""
+    if (experiment.folder / "runs" / name).exists() and experiment.report(name)["state"] == "finished":
+        return experiment.report(name)
+    options = set_options({"run.name": name, "cluster.listen": "127.0.0.1:0", **NO_EVALUATION, **cluster.settings})
+    config = str(ROOT / "deploy/quickstart.toml")
+    place = ["--run", f"runs/{name}"]
+    with ExitStack() as stack:
+        coordinator = start(stack, experiment, ["coordinator", config, "--overwrite", *options], None)
+        wait_for(experiment, name, lambda status: status["phase"] == "starting")
+        workers = [
+            start(stack, experiment, ["rollout-worker", *place, "--id", f"w{core}"], core)
+            for core in range(len(cluster.speeds))
+        ]
+        count = len(workers)
+        wait_for(experiment, name, lambda status: [one["state"] for one in status["workers"]] == ["syncing"] * count)
+        for worker, speed in zip(workers, cluster.speeds, strict=True):
+            if speed < 1:
+                threading.Thread(target=throttle, args=(worker, speed), daemon=True).start()
+        start(stack, experiment, ["learner", *place], cluster.rank_cores[0] if cluster.rank_cores else None)
+        for core in cluster.rank_cores[1:]:
+            start(stack, experiment, ["learner-rank", *place], core)
+        if cluster.freezes:
+            wait_for(experiment, name, lambda now: now["step"] >= FREEZE_STEP - 1 and now["workers"][-1]["slots_used"])
+            workers[-1].send_signal(signal.SIGSTOP)
+        if coordinator.wait():
+            raise subprocess.CalledProcessError(coordinator.returncode, coordinator.args)
+    return experiment.report(name)
+
+
+def outside_training(report: dict[str, Any]) -> list[float]:
+    return [step["seconds_total"] - step["seconds_learn"] for step in report["steps"]]
+
+
+def adapter_digest(experiment: Experiment, name: str) -> str:
+    return hashlib.sha256((Path(experiment.adapter(name)) / "adapter_model.safetensors").read_bytes()).hexdigest()
+
+
+def compare(experiment: Experiment, label: str, clusters: dict[str, Cluster]) -> list[list[str]]:
+    """Returns a row for each cluster, which compares it with the first."""
+    seconds: dict[str, list[list[float]]] = {title: [] for title in clusters}
+    digests: dict[str, set[str]] = {title: set() for title in clusters}
+    # Each round runs every cluster once, so that a change in the machine's load affects all alike.
+    for round_number in range(ROUNDS):
+        for number, (title, cluster) in enumerate(clusters.items()):
+            name = f"{label}-{number}-{round_number}"
+            seconds[title].append(outside_training(run(experiment, name, cluster)))
+            digests[title].add(adapter_digest(experiment, name))
+    first = next(iter(clusters))
+    rows = []
+    for title, rounds in seconds.items():
+        pairs = list(zip(rounds, seconds[first], strict=True))
+        ratios = [sum(own) / sum(alone) for own, alone in pairs]
+        delays = [max(step - other for step, other in zip(own, alone, strict=True)) for own, alone in pairs]
+        rows.append(
+            [
+                title,
+                label,
+                f"{statistics.median(map(sum, rounds)):.1f}",
+                f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
+                f"{max(0.0, statistics.median(delays)):.1f}",
+                "yes" if len(digests[title] | digests[first]) == 1 else "**no**",
+            ]
+        )
+    return rows
+
+
+def measure_workers(experiment: Experiment) -> str:
+    speeds: dict[str, list[float]] = {
+        "One worker": [1],
+        "Two equal workers": [1, 1],
+        "The second is half as fast": [1, 0.5],
+        "The second is a tenth as fast": [1, 0.1],
+    }
+    large: dict[str, object] = {"algorithm.prompts_per_step": 32, "run.steps": 2}
+    small: dict[str, object] = {"run.steps": 4}
+    frozen = {f"The second freezes in step {FREEZE_STEP}": Cluster([1, 1], small, freezes=True)}
+    rows = compare(experiment, "256", {title: Cluster(of_workers, large) for title, of_workers in speeds.items()})
+    clusters = {title: Cluster(of_workers, small) for title, of_workers in speeds.items()}
+    rows += compare(experiment, "64", clusters | frozen)
+    head = ["Cluster", "Completions per step", "Outside training (s)", "Ratio", "Longest delay (s)", "Same adapter"]
+    return table(head, rows)
+
+
+def measure_dispatch(_: Experiment) -> str:
+    test = ["cargo", "test", "-p", "tina-scheduler", "--lib", "print_the_table", "--", "--ignored", "--nocapture"]
+    results = re.findall(r"ratios (\w+) (\d+) (\w+) (\d+) (\S+) (\S+) (\S+)", output_of_check(test))
+    speeds = {"TwoKinds": "two kinds", "EvenlySpaced": "evenly spaced"}
+    cells: dict[str, list[str]] = {}
+    worst: dict[str, float] = {}
+    for device, count, kinds, _completions, to_bound, to_known_lengths, to_one_less in results:
+        title = f"{count} {device}s, {speeds[kinds]}"
+        cells.setdefault(title, []).append(f"{float(to_bound):.2f} ({float(to_known_lengths):.2f})")
+        worst[title] = max(worst.get(title, 0.0), float(to_one_less))
+    sizes = [f"{int(size):,} completions" for size in dict.fromkeys(result[3] for result in results)]
+    rows = [[title, *row, f"{worst[title]:.2f}"] for title, row in cells.items()]
+    return table(["Workers", *sizes, "Ratio to one worker less, at worst"], rows)
+
+
+def measure_advice(experiment: Experiment) -> str:
+    program = experiment.folder / "slow_reward.py"
+    program.write_text(SLOW_REWARD)
+    command = json.dumps([sys.executable, str(program)])
+    rewards = f'[{{kind="numeric"}},{{kind="external",weight=0.0,command={command}}}]'
+    small_passes: dict[str, object] = {"learner.micro_batch_tokens": 128}
+    cases = [
+        ("Another worker", "sample", Cluster([1]), Cluster([1, 1])),
+        (
+            "Asynchronous training",
+            "sample",
+            Cluster([1], rank_cores=[1]),
+            Cluster([1], {"algorithm.max_staleness": 1}, [1]),
+        ),
+        (
+            "Another learner rank",
+            "train",
+            Cluster([1, 1], small_passes, [0]),
+            Cluster([1, 1], small_passes | {"learner.ranks": 2}, [0, 1]),
+        ),
+        (
+            "Four reward processes",
+            "score",
+            Cluster([1], {"reward": rewards}),
+            Cluster([1], {"reward": rewards, "reward.1.slots": 4}),
+        ),
+    ]
+    rows = []
+    for number, (remedy, phase, *clusters) in enumerate(cases):
+        reports = [run(experiment, f"{number}-{at}", cluster) for at, cluster in enumerate(clusters)]
+        print(f"{remedy}: {reports[0]['bottleneck']}", file=sys.stderr)
+        of_phase = [report["phases"][phase] for report in reports]
+        of_steps = [sum(step["seconds_total"] for step in report["steps"]) for report in reports]
+        rows.append([remedy, f"`{phase}`", *(f"{before:.1f} to {after:.1f}" for before, after in [of_phase, of_steps])])
+    return table(["Remedy", "Phase", "Its time (s)", "Time of all steps (s)"], rows)

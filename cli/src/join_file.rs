@@ -1,0 +1,212 @@
+//! A join file has everything that a worker on another machine needs to connect: the coordinator's
+//! address, the worker's token, and the certificates.
+
+use std::{
+    fs,
+    io::{self, Write as _},
+    net::SocketAddr,
+    path::Path,
+};
+
+use serde::{Deserialize, Serialize};
+use tina_config::RunConfig;
+use tina_net::{
+    auth::{Role, role_token},
+    client::{ClientIdentity, ClientOptions},
+    host,
+};
+
+use crate::Failure;
+
+const HEADER: &str =
+    "# A join file for `tina rollout-worker --join`. Keep it private, like a password.\n";
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct JoinFile {
+    coordinator: String,
+    token: Option<String>,
+    /// The next three are PEM.
+    ca: Option<String>,
+    cert: Option<String>,
+    key: Option<String>,
+}
+
+impl JoinFile {
+    /// Collects a worker's credentials for the coordinator of `config`, which listens on `port`.
+    pub(crate) fn new(config: &RunConfig, port: u16) -> Result<Self, Failure> {
+        let cluster = &config.cluster;
+        let read = |path: &Path| {
+            fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
+        };
+        let ca = cluster.tls_ca.as_ref().or(cluster.tls_cert.as_ref());
+        let ca = ca.map(|path| read(path.as_ref())).transpose()?;
+        let (cert, key) = config.client_files(Role::Worker).unzip();
+        let scheme = if ca.is_some() { "https" } else { "http" };
+        let advertised = Advertised::new(config)?;
+        Ok(Self {
+            coordinator: format!("{scheme}://{}", advertised.with_port(port)),
+            token: config
+                .token()?
+                .map(|secret| role_token(&secret, Role::Worker)),
+            // A file with the coordinator's certificate may have its private key too.
+            ca: ca.as_deref().map(certificates_only),
+            cert: cert.as_deref().map(read).transpose()?,
+            key: key.as_deref().map(read).transpose()?,
+        })
+    }
+
+    pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
+        let text = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let text = String::from_utf8_lossy(&text);
+        // The parser's own message would quote the file, which has secrets.
+        toml::from_str(text.trim_start_matches('\u{feff}')).map_err(|_| {
+            let path = path.display();
+            format!("{path}: not a join file, or an incomplete copy; `tina up CONFIG --join-file FILE` writes one").into()
+        })
+    }
+
+    /// Fails if a join file can't be written to `path`, or would replace some other file.
+    pub(crate) fn check_destination(path: &Path) -> Result<(), Failure> {
+        if path.exists() && Self::read(path).is_err() {
+            let path = path.display();
+            return Err(format!(
+                "--join-file: {path} exists and is not a join file; choose another name"
+            )
+            .into());
+        }
+        let created = tempfile::NamedTempFile::new_in(folder_of(path));
+        created.map_err(|error| {
+            format!(
+                "--join-file: {} can't be written: {}",
+                path.display(),
+                error.kind()
+            )
+        })?;
+        Ok(())
+    }
+
+    /// Replaces the file atomically. Only its owner can read it.
+    pub(crate) fn write(&self, path: &Path) -> Result<(), Failure> {
+        let text = HEADER.to_owned() + &toml::to_string(self)?;
+        let write = || -> io::Result<()> {
+            let mut file = tempfile::NamedTempFile::new_in(folder_of(path))?;
+            file.write_all(text.as_bytes())?;
+            file.persist(path)?;
+            Ok(())
+        };
+        Ok(write().map_err(|error| format!("{}: {error}", path.display()))?)
+    }
+
+    pub(crate) fn coordinator(&self) -> &str {
+        &self.coordinator
+    }
+
+    pub(crate) fn into_client_options(self) -> ClientOptions {
+        let identity = self.cert.zip(self.key).map(|(cert, key)| ClientIdentity {
+            cert_pem: cert.into_bytes(),
+            key_pem: key.into_bytes(),
+        });
+        ClientOptions {
+            url: self.coordinator,
+            token: self.token,
+            ca_pem: self.ca.map(String::into_bytes),
+            identity,
+        }
+    }
+}
+
+fn folder_of(path: &Path) -> &Path {
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    }
+}
+
+fn certificates_only(pem: &str) -> String {
+    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+    const END: &str = "-----END CERTIFICATE-----";
+    let bodies = pem.split(BEGIN).skip(1);
+    let bodies = bodies.filter_map(|rest| Some(rest.split_once(END)?.0));
+    bodies.map(|body| format!("{BEGIN}{body}{END}\n")).collect()
+}
+
+/// The address by which other machines reach the coordinator.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Advertised {
+    /// A name, or an IP address without brackets.
+    pub(crate) host: String,
+    /// This is set if it differs from the port that the coordinator listens on.
+    port: Option<u16>,
+}
+
+impl Advertised {
+    /// Takes `cluster.advertise`, or the address that the coordinator listens on. If that is a
+    /// wildcard, the address of the default route is used, or else the machine's name.
+    pub(crate) fn new(config: &RunConfig) -> Result<Self, Failure> {
+        if let Some(text) = &config.cluster.advertise {
+            return Ok(Self::parse(text));
+        }
+        let listen: SocketAddr = config.cluster.listen.parse()?;
+        let host = if listen.ip().is_unspecified() {
+            host::routable_ip().map_or_else(host::name, |ip| ip.to_string())
+        } else {
+            listen.ip().to_string()
+        };
+        Ok(Self { host, port: None })
+    }
+
+    fn parse(text: &str) -> Self {
+        let (host, port) = match text.rsplit_once(':') {
+            // The colons of an IPv6 address don't start a port.
+            Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
+                match port.parse() {
+                    Ok(port) => (host, Some(port)),
+                    Err(_) => (text, None),
+                }
+            }
+            _ => (text, None),
+        };
+        let host = host.trim_matches(['[', ']']).to_owned();
+        Self { host, port }
+    }
+
+    fn with_port(&self, listening: u16) -> String {
+        let (host, port) = (&self.host, self.port.unwrap_or(listening));
+        if host.contains(':') {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_advertised_address_keeps_its_port_or_gets_the_listening_one() {
+        for (text, address) in [
+            ("trainer", "trainer:7"),
+            ("10.0.0.5:9", "10.0.0.5:9"),
+            ("fd00::5", "[fd00::5]:7"),
+            ("[fd00::5]", "[fd00::5]:7"),
+            ("[fd00::5]:9", "[fd00::5]:9"),
+        ] {
+            assert_eq!(Advertised::parse(text).with_port(7), address);
+        }
+    }
+
+    #[test]
+    fn the_coordinators_private_key_stays_out_of_a_join_file() {
+        let block = |kind: &str| format!("-----BEGIN {kind}-----\nAAAA\n-----END {kind}-----\n");
+        let certificate = block("CERTIFICATE");
+        let combined = [
+            block("PRIVATE KEY"),
+            certificate.clone(),
+            block("PRIVATE KEY"),
+        ]
+        .concat();
+        assert_eq!(certificates_only(&combined), certificate);
+    }
+}

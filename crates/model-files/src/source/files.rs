@@ -1,0 +1,60 @@
+//! Lists and hashes the files that make up a model, so that it can be copied to another machine.
+
+use std::{
+    fs::File,
+    io::Read as _,
+    path::{Path, PathBuf},
+};
+
+use ring::digest::{Context, SHA256};
+
+use super::{DownloadScope, ModelLocation, ModelSource, locate};
+use crate::{
+    error::{ModelError, Result},
+    weights::safetensors::shards,
+};
+
+/// The files of a model folder other than its weights. Some of them are optional.
+const TEXT_FILES: [&str; 5] = [
+    "config.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "generation_config.json",
+    "chat_template.jinja",
+];
+
+/// Returns the files that [`open`](super::open) reads, and fetches them first if necessary. Other
+/// files in the model's folder are left out.
+pub fn model_files(source: &ModelSource) -> Result<Vec<PathBuf>> {
+    let folder = match locate(source, DownloadScope::All)? {
+        ModelLocation::Gguf(path) => return Ok(vec![path]),
+        ModelLocation::Folder(folder) => folder,
+    };
+    let mut files: Vec<PathBuf> = TEXT_FILES.iter().map(|name| folder.join(name)).collect();
+    files.retain(|path| path.exists());
+    let single = folder.join("model.safetensors");
+    if single.exists() {
+        files.push(single);
+    } else {
+        let index = folder.join("model.safetensors.index.json");
+        files.extend(shards(&index)?.keys().map(|name| folder.join(name)));
+        files.push(index);
+    }
+    Ok(files)
+}
+
+/// Returns the size and the SHA-256 of a file.
+pub fn file_digest(path: &Path) -> Result<(u64, Vec<u8>)> {
+    let mut file = File::open(path).map_err(ModelError::io(path))?;
+    let mut hash = Context::new(&SHA256);
+    let mut buffer = vec![0; 1 << 20];
+    let mut bytes = 0;
+    loop {
+        let read = file.read(&mut buffer).map_err(ModelError::io(path))?;
+        if read == 0 {
+            return Ok((bytes, hash.finish().as_ref().to_vec()));
+        }
+        hash.update(&buffer[..read]);
+        bytes += read as u64;
+    }
+}

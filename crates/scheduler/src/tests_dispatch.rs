@@ -1,0 +1,202 @@
+//! Tests dispatch by speed, duplicates, and the timeline in individual scenarios.
+
+use tina_proto::v1::{self, SpanKind};
+
+use super::{tests::*, *};
+
+const PROBE: [f32; 2] = [-1.0, -2.0];
+
+fn reports_speed(bench: &mut Bench, stream: StreamId, row_seconds: f64) {
+    let heartbeat = v1::WorkerHeartbeat {
+        pass_cost: Some(v1::PassCost {
+            fixed_seconds: 0.0,
+            row_seconds,
+        }),
+        ..Default::default()
+    };
+    bench.send(Event::WorkerHeartbeat(stream, heartbeat));
+}
+
+/// Connects workers with these times per row and a learner. No worker has loaded the adapter yet.
+fn connected(row_seconds: &[f64]) -> Bench {
+    let mut bench = Bench::new(SchedulerPlan {
+        silence_timeout: Duration::from_secs(2),
+        ..plan()
+    });
+    for (stream, &seconds) in (0..).zip(row_seconds) {
+        bench.worker_joins(stream, 8, "cpu-x");
+        reports_speed(&mut bench, stream, seconds);
+    }
+    bench.learner_joins();
+    bench
+}
+
+/// Lets a worker load the first adapter, and returns how many samples it gets.
+fn loads(bench: &mut Bench, stream: StreamId) -> usize {
+    samples_for(bench.loads(stream, version(0), &PROBE), stream)
+}
+
+/// Lets a worker finish all samples of a group of step 1, and returns the resulting commands.
+fn finishes(bench: &mut Bench, stream: StreamId, group: u32) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for index in 0..4 {
+        let completion = completion(group, index, version(0));
+        commands.extend_from_slice(bench.send(brings(stream, completion.clone())));
+        let scored = scored(completion);
+        bench.send(Event::Scored(scored.clone()));
+        commands.extend_from_slice(bench.send(Event::Recorded(vec![scored])));
+    }
+    commands
+}
+
+fn cancelled(commands: &[Command], who: StreamId) -> usize {
+    let count = |command: &Command| match command {
+        Command::Cancel(stream, _, indices) if *stream == who => indices.len(),
+        _ => 0,
+    };
+    commands.iter().map(count).sum()
+}
+
+#[test]
+fn shares_follow_the_speeds_whichever_worker_is_first() {
+    let mut bench = connected(&[0.03, 0.01]);
+    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [2, 6]);
+    let mut bench = connected(&[0.03, 0.01]);
+    assert_eq!([loads(&mut bench, 1), loads(&mut bench, 0)], [6, 2]);
+}
+
+#[test]
+fn a_share_is_kept_only_briefly_for_a_worker_that_is_loading() {
+    let mut bench = connected(&[0.01, 0.01]);
+    assert_eq!(loads(&mut bench, 0), 4);
+    bench.now += Duration::from_millis(300);
+    assert_eq!(samples_for(bench.send(Event::Tick), 0), 4);
+}
+
+#[test]
+fn no_share_is_kept_for_a_worker_that_still_loads_an_earlier_adapter() {
+    let mut bench = connected(&[0.01, 0.01]);
+    loads(&mut bench, 0);
+    bench.wait(1);
+    bench.samples_are_done();
+    bench.step_is_learned(1);
+    assert_eq!(samples_for(bench.loads(0, version(1), &PROBE), 0), 8);
+}
+
+#[test]
+fn an_idle_worker_duplicates_outstanding_samples_and_the_first_result_wins() {
+    let mut bench = connected(&[0.01, 0.01]);
+    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
+    assert_eq!(samples_for(&finishes(&mut bench, 0, 0), 0), 4);
+    let commands = finishes(&mut bench, 0, 1);
+    assert_eq!(cancelled(&commands, 1), 4);
+    let is_batch = |command: &Command| matches!(command, Command::SendBatch(..));
+    assert!(commands.iter().any(is_batch), "{commands:?}");
+}
+
+#[test]
+fn a_slow_workers_duplicate_doesnt_keep_a_fast_worker_from_helping() {
+    let mut bench = connected(&[0.01, 0.01, 1.0, 1.0]);
+    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
+    assert_eq!([loads(&mut bench, 2), loads(&mut bench, 3)], [4, 4]);
+    assert_eq!(samples_for(&finishes(&mut bench, 0, 0), 0), 4);
+}
+
+#[test]
+fn duplicates_give_way_to_a_workers_own_samples() {
+    let mut bench = Bench::new(SchedulerPlan {
+        max_resamples: 1,
+        ..plan()
+    });
+    bench.worker_joins(0, 4, "cpu-x");
+    bench.worker_joins(1, 4, "cpu-x");
+    bench.learner_joins();
+    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
+    // All rewards of group 0 are equal, so a new group replaces it once they are in the journal.
+    let commands = finishes(&mut bench, 0, 0);
+    assert_eq!(cancelled(&commands, 0), 4);
+    assert_eq!(bench.handed(), [(0, 2, 4)]);
+}
+
+#[test]
+fn the_samples_of_a_silent_worker_are_duplicated_on_a_busy_one() {
+    let mut bench = connected(&[0.01, 0.01]);
+    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
+    assert_eq!(samples_for(&bench.beats(2, &[0], |second| second), 0), 0);
+    assert_eq!(samples_for(bench.wait(1), 0), 4);
+    assert_eq!(bench.status("w1").state_name(), "unresponsive");
+    reports_speed(&mut bench, 1, 0.01);
+    assert_eq!(bench.status("w1").state, "ready");
+}
+
+#[test]
+fn a_step_records_its_phases_and_each_workers_time() {
+    let mut bench = connected(&[0.01, 0.01]);
+    bench.now += Duration::from_secs(1);
+    loads(&mut bench, 0);
+    loads(&mut bench, 1);
+    bench.beats(1, &[0, 1], |_| 40);
+    finishes(&mut bench, 0, 0);
+    bench.beats(2, &[0, 1], |_| 90);
+    finishes(&mut bench, 1, 1);
+    bench.beats(4, &[0, 1], |_| 90);
+    bench.step_is_learned(1);
+    let record = bench.commands.iter().find_map(|command| match command {
+        Command::RecordStep(done) => Some(done.record.clone()),
+        _ => None,
+    });
+    let record = record.unwrap();
+    let expected = v1::PhaseTimes {
+        sync: 1.0,
+        sample: 3.0,
+        train: 4.0,
+        ..Default::default()
+    };
+    assert_eq!(record.phases, Some(expected));
+    let own = &record.activity[0];
+    assert_eq!((own.busy_seconds, own.idle_seconds), (3.0, 5.0));
+    assert_eq!(bench.status("w0").tokens_per_busy_second, 30.0);
+    let timeline = record.timeline.unwrap();
+    let spans = |worker: &str| -> Vec<(SpanKind, f64, f64)> {
+        let own = timeline.spans.iter().filter(|one| one.worker_id == worker);
+        own.map(|one| (one.kind(), one.start, one.end)).collect()
+    };
+    let of_worker = [
+        (SpanKind::Sample, 1.0, 2.0),
+        (SpanKind::Duplicate, 2.0, 4.0),
+        (SpanKind::Load, 0.0, 1.0),
+    ];
+    assert_eq!(spans("w0"), of_worker);
+    assert!(spans("").contains(&(SpanKind::Train, 4.0, 8.0)));
+    assert!(spans("").contains(&(SpanKind::Sync, 0.0, 1.0)));
+}
+
+#[test]
+fn waiting_for_the_first_worker_is_not_part_of_the_first_step() {
+    let mut bench = connected(&[]);
+    bench.beats(40, &[], |_| 0);
+    bench.worker_joins(0, 8, "cpu-x");
+    bench.now += Duration::from_secs(1);
+    loads(&mut bench, 0);
+    bench.samples_are_done();
+    bench.step_is_learned(1);
+    let Command::RecordStep(done) = &bench.commands[0] else {
+        panic!("{:?}", bench.commands)
+    };
+    assert_eq!(done.record.seconds_total, 1.0);
+    assert_eq!(bench.scheduler.phase_times().wait, 40.0);
+}
+
+#[test]
+fn the_learner_waits_until_a_worker_on_its_gpu_has_dropped_cancelled_samples() {
+    let mut bench = connected(&[0.01, 0.01]);
+    bench.scheduler.plan.learner_gpus = vec!["cuda:0".to_owned()];
+    let on_gpu = bench.scheduler.workers.open.get_mut(&1).unwrap();
+    on_gpu.device.as_mut().unwrap().device = "cuda:0".to_owned();
+    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
+    finishes(&mut bench, 0, 0);
+    let is_batch = |command: &Command| matches!(command, Command::SendBatch(..));
+    assert!(!finishes(&mut bench, 0, 1).iter().any(is_batch));
+    reports_speed(&mut bench, 1, 0.01);
+    assert!(bench.commands.iter().any(is_batch), "{:?}", bench.commands);
+}

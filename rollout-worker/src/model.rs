@@ -1,0 +1,207 @@
+//! Finds and loads the run's base model, and starts an engine for it.
+
+use std::sync::Arc;
+
+use tina_config::{AdapterTransport, MAX_SLOTS, RunConfig, WorkerSection};
+use tina_grammar::GrammarCompiler;
+use tina_model::{
+    Decoder, Device, LoadOptions, ModelError, ModelSource, OpenedModel, parse_device,
+};
+use tina_net::{gpu_link::NcclTransport, host, platform};
+use tina_proto::v1::{DeviceInfo, WorkerReady, WorkerWelcome};
+use tina_sampler::{Engine, EngineOptions, EngineThread};
+use tina_trainer::gpu_plan::GpuPlan;
+use tokio::runtime::Handle;
+use tracing::info;
+
+use crate::{
+    WorkerError, WorkerOptions,
+    adapter::AdapterLoader,
+    check::{self, ParsedRunSpec},
+    model_download::download,
+    service::engine_gone,
+    state::LoadedModel,
+};
+
+pub(crate) type Loaded = Result<(LoadedModel, EngineThread, AdapterLoader), WorkerError>;
+
+pub(crate) async fn obtain_and_load(
+    run: Arc<ParsedRunSpec>,
+    offer: WorkerWelcome,
+    options: WorkerOptions,
+    links: NcclTransport,
+) -> Loaded {
+    let model = obtain(&run.config, &offer.model_digest, &options).await?;
+    blocking(move || load(model, run, &offer, &options, &links)).await
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, WorkerError> + Send + 'static,
+) -> Result<T, WorkerError> {
+    let joined = platform::run_blocking(work).await;
+    joined.map_err(|error| engine_gone(&format!("loading the model: {error}")))?
+}
+
+async fn open(source: ModelSource) -> Result<OpenedModel, WorkerError> {
+    info!(source = %source, "opening the model");
+    blocking(move || Ok(tina_model::open(&source)?)).await
+}
+
+/// Opens the model that the user gave, or else `model.source`. If this machine can't open that, or
+/// has other weights under its name, the model comes from the coordinator. `digest` is that of the
+/// run's model, or empty if it isn't known yet.
+async fn obtain(
+    config: &RunConfig,
+    digest: &str,
+    options: &WorkerOptions,
+) -> Result<OpenedModel, WorkerError> {
+    if let Some(source) = &options.model {
+        return open(source.clone()).await;
+    }
+    let why = match open(config.model.source.parse()?).await {
+        // The coordinator's own workers have the same files as it does.
+        opened if options.is_supervised => return opened,
+        Ok(model) if digest.is_empty() || model.digest == digest => return Ok(model),
+        Ok(_) => format!("{} has other weights on this machine", config.model.source),
+        Err(error) => error.to_string(),
+    };
+    info!(why, "getting the model from the coordinator instead");
+    match download(&options.coordinator, options.give_up_after).await {
+        Ok(source) => open(source).await,
+        Err(error) => Err(WorkerError::Other(format!(
+            "the model isn't on this machine ({why}), and can't be downloaded from the coordinator: \
+             {error}. A copy can be given with --model"
+        ))),
+    }
+}
+
+/// Loads the model, and builds the engine. This blocks for seconds.
+fn load(
+    model: OpenedModel,
+    run: Arc<ParsedRunSpec>,
+    offer: &WorkerWelcome,
+    options: &WorkerOptions,
+    links: &NcclTransport,
+) -> Loaded {
+    let [slots, max_slots] = slots(options.slots, offer)?;
+    let config = &run.config;
+    info!(device = options.device, "loading the model");
+    let plan = check::run_plan(&run, &model.text.config).map_err(WorkerError::Spec)?;
+    let dtype = config.model.dtype;
+    let decoder = if options.with_learner {
+        Decoder::load_shared(&model, &options.device, dtype)?
+    } else {
+        let load_options = LoadOptions {
+            dtype,
+            ..LoadOptions::for_sampling(parse_device(&options.device)?)
+        };
+        let decoder = Decoder::load_verified(&model, &load_options)?;
+        Arc::new(decoder)
+    };
+    let text = model.text;
+    let engine_options = EngineOptions {
+        seed: plan.seed,
+        max_sequence_tokens: plan.max_sequence_tokens,
+        slots: slots as usize,
+        max_slots: max_slots as usize,
+        kv_bytes: match offer.kv_memory_mb {
+            0 => kv_bytes(config, &decoder, options, plan.max_sequence_tokens)?,
+            mb => usize::try_from(mb << 20).ok(),
+        },
+        shares_gpu: config.trains_on(&options.device),
+        has_environment: config.has_environment(),
+        swap: plan.swap,
+        grammars: Some(Arc::new(GrammarCompiler::new(&text))),
+        ..EngineOptions::new(Arc::new(text.tokenizer))
+    };
+    let wants_link = config.cluster.adapter_transport == AdapterTransport::Nccl
+        && options.device.starts_with("cuda");
+    let ready = WorkerReady {
+        model_digest: model.digest,
+        slots,
+        device: Some(device_info(&options.device, decoder.numerics())),
+        gpu_link: if wants_link {
+            Handle::current().block_on(links.unique_id())
+        } else {
+            Vec::new()
+        },
+        // A colocated learner reports the same warning.
+        warning: if options.with_learner {
+            String::new()
+        } else {
+            decoder.device_warning()
+        },
+    };
+    let engine = Engine::new(Arc::clone(&decoder), engine_options)?;
+    let engine = EngineThread::start(engine).map_err(|error| engine_gone(&error.to_string()))?;
+    let loader = AdapterLoader {
+        decoder,
+        plan: plan.clone(),
+    };
+    Ok((LoadedModel { run, ready, plan }, engine, loader))
+}
+
+/// The default KV cache limit: half of the free memory on a CPU, and all of it on a GPU. If other
+/// processes of the run share the GPU, their planned memory is left free.
+fn kv_bytes(
+    config: &RunConfig,
+    decoder: &Decoder,
+    options: &WorkerOptions,
+    longest: usize,
+) -> Result<Option<usize>, ModelError> {
+    let free = decoder.available_bytes();
+    let Device::Cuda(gpu) = decoder.device() else {
+        return Ok(free.map(|bytes| bytes / 2));
+    };
+    let mut config = config.clone();
+    let workers = &mut config.rollout.workers;
+    if !host::is_loopback_url(&options.coordinator.url) {
+        // The coordinator is remote, so the devices in the config belong to another machine.
+        config.learner.device.clear();
+        config.learner.rank_devices = Some(Vec::new());
+        workers.clear();
+    }
+    if workers.iter().all(|worker| worker.device != options.device) {
+        // This worker was started manually and isn't in the config, so add it to the memory plan.
+        workers.push(WorkerSection {
+            device: options.device.clone(),
+            slots: options.slots,
+        });
+    }
+    let plan = GpuPlan::new(&config, decoder.config(), &options.device, longest)?;
+    if plan.processes == 1 {
+        return Ok(free);
+    }
+    let planned = plan.kv_bytes(gpu.total_bytes()?);
+    Ok(Some(free.map_or(planned, |free| planned.min(free))))
+}
+
+/// Returns the initial and the maximum number of sequences to decode at a time.
+fn slots(own: Option<u32>, offer: &WorkerWelcome) -> Result<[u32; 2], WorkerError> {
+    let own = own.filter(|&own| own > 0);
+    let slots = match (own, offer.slots) {
+        (Some(own), 0) => own,
+        (Some(own), suggested) => own.min(suggested),
+        (None, suggested) => suggested,
+    };
+    if !(1..=MAX_SLOTS).contains(&slots) {
+        return Err(WorkerError::Spec(format!(
+            "{slots} slots are invalid: the number must be 1 to {MAX_SLOTS} (a slot is one concurrently sampled sequence)"
+        )));
+    }
+    // If the user set the number of concurrent sequences, the engine doesn't scale it
+    // automatically.
+    let most = match own {
+        Some(_) => slots,
+        None => offer.max_slots.clamp(slots, MAX_SLOTS),
+    };
+    Ok([slots, most])
+}
+
+pub(crate) fn device_info(device: &str, numerics: String) -> DeviceInfo {
+    host::device_info(
+        device,
+        numerics,
+        tina_model::kernels::thread_pool::threads(),
+    )
+}

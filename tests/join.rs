@@ -1,0 +1,230 @@
+//! Tests how a worker on another machine joins: with a join file, without the model, and with
+//! credentials or weights that the coordinator refuses.
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt as _,
+    path::PathBuf,
+    process::{Command, Output},
+};
+
+use serde_json::Value;
+
+use crate::support::{Bench, Up, tina};
+
+const ENDLESS: [&str; 2] = ["--set", "run.steps=1000000"];
+
+/// Starts a run that writes `worker.join`, and waits for its first step.
+fn open_run(bench: &Bench, more: &[&str]) -> Up {
+    let joinable = [
+        "--join-file",
+        "worker.join",
+        "--set",
+        "cluster.advertise=localhost",
+    ];
+    let mut up = bench.up("open", &[&ENDLESS[..], &joinable, more].concat());
+    up.wait("a step", |_| status(bench)["step"].as_u64() > Some(0));
+    up
+}
+
+/// Returns the run's status. `tina status` finds the credentials in the run's folder.
+fn status(bench: &Bench) -> Value {
+    let mut command = tina();
+    command.current_dir(bench.path(""));
+    let output = command.args(["status", "runs/open", "--json"]).output();
+    serde_json::from_slice(&output.unwrap().stdout).unwrap_or_default()
+}
+
+fn worker(bench: &Bench, arguments: &[&str]) -> Command {
+    let mut command = tina();
+    command
+        .current_dir(bench.path(""))
+        .env("TINA_CACHE", bench.path("cache"))
+        .arg("rollout-worker")
+        .args(arguments);
+    command
+}
+
+fn wait_for_tokens(bench: &Bench, up: &mut Up, id: &str) {
+    up.wait("the worker's tokens", |_| {
+        let status = status(bench);
+        let mut workers = status["workers"].as_array().into_iter().flatten();
+        workers.any(|one| one["worker_id"] == id && one["tokens_total"].as_u64() > Some(0))
+    });
+}
+
+fn wait_for_warning(bench: &Bench, up: &mut Up, words: &str) {
+    up.wait(words, |_| {
+        let warnings = fs::read_to_string(bench.path("runs/open/warnings.txt"));
+        warnings.unwrap_or_default().contains(words)
+    });
+}
+
+fn assert_fails_with(output: &Output, words: &str) {
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains(words), "{words}:\n{error}");
+    assert_eq!(output.status.code(), Some(1), "{error}");
+}
+
+fn downloaded(bench: &Bench) -> PathBuf {
+    let mut folders = fs::read_dir(bench.path("cache/coordinator-models")).unwrap();
+    folders.next().unwrap().unwrap().path()
+}
+
+#[test]
+fn a_worker_needs_only_the_join_file_and_gets_the_model_from_the_coordinator() {
+    let bench = Bench::new();
+    fs::write(bench.path("model/notes.txt"), "private").unwrap();
+    // This path names the coordinator's own folder in the coordinator, and an empty one in the
+    // worker, as on a machine that doesn't have the model.
+    let mut up = open_run(&bench, &["--set", "model.source=/proc/self/cwd/model"]);
+    let file = bench.path("worker.join");
+    let mode = fs::metadata(&file).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+    let secret = fs::read_to_string(bench.path("runs/.credentials/token")).unwrap();
+    let text = fs::read_to_string(&file).unwrap();
+    assert!(text.contains("https://localhost:") && !text.contains(&secret));
+    fs::create_dir(bench.path("elsewhere")).unwrap();
+    let remote = |id: &str| {
+        let mut command = worker(&bench, &["--join", "../worker.join", "--id", id]);
+        command.current_dir(bench.path("elsewhere"));
+        bench.spawn_role(command)
+    };
+
+    let _first = remote("first");
+    wait_for_tokens(&bench, &mut up, "first");
+    let weights = fs::read(bench.path("model/model.safetensors")).unwrap();
+    let copy = downloaded(&bench).join("model.safetensors");
+    assert!(fs::read(&copy).unwrap() == weights);
+    assert!(!downloaded(&bench).join("notes.txt").exists());
+
+    // An interrupted download is continued.
+    fs::remove_file(&copy).unwrap();
+    let partial = downloaded(&bench).join(".model.safetensors.part");
+    fs::write(&partial, &weights[..1000]).unwrap();
+    let _second = remote("second");
+    wait_for_tokens(&bench, &mut up, "second");
+    assert!(fs::read(&copy).unwrap() == weights && !partial.exists());
+}
+
+#[test]
+fn a_refusal_is_explained_on_both_sides() {
+    let bench = Bench::new();
+    let mut up = open_run(&bench, &[]);
+    let address = up.address();
+    let other = Bench::new();
+    other.write_model([32, 64, 4, 2]);
+    let other_model = other.path("model").display().to_string();
+    let ca = "runs/.credentials/certs-localhost/ca.pem";
+    let cases: [(&[&str], &str, &str); 4] = [
+        (
+            &["--join", "worker.join", "--model", &other_model],
+            "the model's files differ",
+            "is refused: the worker's model has digest",
+        ),
+        (
+            &["--join", "worker.join", "--model", "missing"],
+            "no such folder",
+            "exited with an error: missing: no such folder",
+        ),
+        (
+            &["--coordinator", &address, "--ca", ca],
+            "refuses this worker",
+            "was refused: missing or wrong token",
+        ),
+        (
+            &["--coordinator", &address],
+            "give its CA certificate with --ca",
+            "the TLS handshake failed",
+        ),
+    ];
+    for (arguments, on_worker, on_coordinator) in cases {
+        assert_fails_with(&worker(&bench, arguments).output().unwrap(), on_worker);
+        wait_for_warning(&bench, &mut up, on_coordinator);
+    }
+}
+
+#[test]
+fn a_join_file_replaces_no_other_file_and_a_damaged_one_is_named() {
+    let bench = Bench::new();
+    let config = fs::read(bench.path("run.toml")).unwrap();
+    let ended = bench.up("open", &["--join-file", "run.toml"]).finish();
+    assert!(
+        ended.stderr.contains("is not a join file"),
+        "{}",
+        ended.stderr
+    );
+    assert!(fs::read(bench.path("run.toml")).unwrap() == config);
+    let output = worker(&bench, &["--join", "run.toml"]).output().unwrap();
+    assert_fails_with(&output, "run.toml: not a join file");
+}
+
+#[test]
+fn a_worker_waits_for_a_coordinator_as_long_as_it_is_told_to() {
+    let bench = Bench::new();
+    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = closed.local_addr().unwrap().to_string();
+    drop(closed);
+    let arguments = ["--coordinator", &address, "--reconnect-timeout", "0"];
+    let output = worker(&bench, &arguments).output().unwrap();
+    assert_fails_with(&output, "for 0 s");
+}
+
+/// A client without a certificate. It prints the status of a request, given a port, a path and a token.
+const HTTPS_CLIENT: &str = "
+import http.client, ssl, sys
+context = ssl.create_default_context(cafile='certs/ca.pem')
+connection = http.client.HTTPSConnection('localhost', int(sys.argv[1]), context=context, timeout=60)
+headers = {'authorization': 'Bearer ' + sys.argv[3]} if sys.argv[3] else {}
+connection.request('GET', sys.argv[2], headers=headers)
+print(connection.getresponse().status, end='')
+";
+
+fn http_status(bench: &Bench, port: u16, path: &str, token: &str) -> String {
+    let mut python = Command::new("python3");
+    python.current_dir(bench.path(""));
+    python.args(["-c", HTTPS_CLIENT, &port.to_string(), path, token]);
+    let output = python.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn with_mutual_tls_the_join_file_has_a_certificate_and_the_dashboard_needs_none() {
+    let bench = Bench::new();
+    let print = |arguments: &[&str]| {
+        let output = tina().current_dir(bench.path("")).args(arguments).output();
+        String::from_utf8(output.unwrap().stdout)
+            .unwrap()
+            .trim()
+            .to_owned()
+    };
+    print(&["certs"]);
+    fs::write(bench.path("token"), print(&["token", "--new"])).unwrap();
+    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = free.local_addr().unwrap().port();
+    drop(free);
+    let settings = [
+        "cluster.token_file=token",
+        "cluster.tls_cert=certs/coordinator.pem",
+        "cluster.tls_key=certs/coordinator.key",
+        "cluster.tls_ca=certs/ca.pem",
+        "cluster.tls_client_ca=certs/ca.pem",
+        &format!("cluster.page_port={port}"),
+    ];
+    let arguments: Vec<&str> = settings.iter().flat_map(|one| ["--set", one]).collect();
+    let mut up = open_run(&bench, &arguments);
+    let _worker = bench.spawn_role(worker(&bench, &["--join", "worker.join", "--id", "w"]));
+    wait_for_tokens(&bench, &mut up, "w");
+
+    let token = |role| print(&["token", "--role", role, "--token-file", "token"]);
+    for (path, token, expected) in [
+        ("healthz", String::new(), "200"),
+        ("metrics", token("reader"), "200"),
+        ("metrics", String::new(), "401"),
+        ("metrics", token("worker"), "403"),
+    ] {
+        let status = http_status(&bench, port, &format!("/{path}"), &token);
+        assert_eq!(status, expected, "{path}");
+    }
+}
