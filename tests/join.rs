@@ -108,6 +108,23 @@ fn a_worker_needs_only_the_join_file_and_gets_the_model_from_the_coordinator() {
 }
 
 #[test]
+fn a_worker_uses_whichever_address_of_the_join_file_answers() {
+    let bench = Bench::new();
+    let mut up = open_run(&bench, &[]);
+    let text = fs::read_to_string(bench.path("worker.join")).unwrap();
+    let mut file: toml::Table = text.parse().unwrap();
+    // The certificate doesn't name this address, as it wouldn't name one behind NAT.
+    let working = up.address().replace("localhost", "127.0.0.2");
+    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    file["coordinator"] = closed.local_addr().unwrap().to_string().into();
+    file["other_addresses"] = vec![working].into();
+    drop(closed);
+    fs::write(bench.path("several.join"), file.to_string()).unwrap();
+    let _worker = bench.spawn_role(worker(&bench, &["--join", "several.join", "--id", "w"]));
+    wait_for_tokens(&bench, &mut up, "w");
+}
+
+#[test]
 fn a_refusal_is_explained_on_both_sides() {
     let bench = Bench::new();
     let mut up = open_run(&bench, &[]);

@@ -58,6 +58,7 @@ impl Cluster {
             token: Some(token.to_owned()),
             ca_pem: Some(fs::read(self.certs.join("ca.pem")).unwrap()),
             identity: certificate.map(|role| self.identity(role)),
+            ..ClientOptions::default()
         }
     }
 

@@ -57,6 +57,7 @@ impl Credentials {
             token: token.map(|token| token_for(role, &token)),
             ca_pem: self.ca.as_ref().map(read_pem).transpose()?,
             identity,
+            ..ClientOptions::default()
         })
     }
 }
@@ -133,7 +134,7 @@ pub(crate) struct Join {
     pub(crate) device: String,
     /// Name of this process, unique in the run [default: from host name and process id]
     #[arg(long, value_name = "NAME")]
-    id: Option<String>,
+    pub(crate) id: Option<String>,
     #[command(flatten)]
     credentials: Credentials,
     #[command(flatten)]

@@ -8,6 +8,7 @@ use std::{
     path::Path,
 };
 
+use if_addrs::Interface;
 use serde::{Deserialize, Serialize};
 use tina_config::RunConfig;
 use tina_net::{
@@ -16,7 +17,7 @@ use tina_net::{
     host,
 };
 
-use crate::Failure;
+use crate::{Failure, remote_workers};
 
 const HEADER: &str =
     "# A join file for `tina rollout-worker --join`. Keep it private, like a password.\n";
@@ -24,6 +25,11 @@ const HEADER: &str =
 #[derive(Serialize, Deserialize)]
 pub(crate) struct JoinFile {
     coordinator: String,
+    /// The coordinator's other addresses, if it has several and the config chooses none.
+    #[serde(default)]
+    other_addresses: Vec<String>,
+    /// The name in the coordinator's certificate, if that doesn't list its addresses.
+    server_name: Option<String>,
     token: Option<String>,
     /// The next three are PEM.
     ca: Option<String>,
@@ -42,9 +48,17 @@ impl JoinFile {
         let ca = ca.map(|path| read(path.as_ref())).transpose()?;
         let (cert, key) = config.client_files(Role::Worker).unzip();
         let scheme = if ca.is_some() { "https" } else { "http" };
-        let advertised = Advertised::new(config)?;
+        let url = |address: &Advertised| format!("{scheme}://{}", address.with_port(port));
+        let mut urls: Vec<String> = Advertised::all(config)?.iter().map(url).collect();
+        let coordinator = urls.remove(0);
+        // Without TLS, a worker couldn't tell the coordinator from a stranger at a private address.
+        if ca.is_none() {
+            urls.clear();
+        }
         Ok(Self {
-            coordinator: format!("{scheme}://{}", advertised.with_port(port)),
+            coordinator,
+            other_addresses: urls,
+            server_name: remote_workers::server_name(config),
             token: config
                 .token()?
                 .map(|secret| role_token(&secret, Role::Worker)),
@@ -97,8 +111,9 @@ impl JoinFile {
         Ok(write().map_err(|error| format!("{}: {error}", path.display()))?)
     }
 
-    pub(crate) fn coordinator(&self) -> &str {
-        &self.coordinator
+    pub(crate) fn addresses(&self) -> String {
+        let all = [&self.coordinator].into_iter().chain(&self.other_addresses);
+        all.cloned().collect::<Vec<_>>().join(" or ")
     }
 
     pub(crate) fn into_client_options(self) -> ClientOptions {
@@ -108,6 +123,8 @@ impl JoinFile {
         });
         ClientOptions {
             url: self.coordinator,
+            other_urls: self.other_addresses,
+            server_name: self.server_name,
             token: self.token,
             ca_pem: self.ca.map(String::into_bytes),
             identity,
@@ -130,7 +147,7 @@ fn certificates_only(pem: &str) -> String {
     bodies.map(|body| format!("{BEGIN}{body}{END}\n")).collect()
 }
 
-/// The address by which other machines reach the coordinator.
+/// An address by which other machines reach the coordinator.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Advertised {
     /// A name, or an IP address without brackets.
@@ -140,22 +157,33 @@ pub(crate) struct Advertised {
 }
 
 impl Advertised {
-    /// Takes `cluster.advertise`, or the address that the coordinator listens on. If that is a
-    /// wildcard, the address of the default route is used, or else the machine's name.
-    pub(crate) fn new(config: &RunConfig) -> Result<Self, Failure> {
+    /// Returns `cluster.advertise`, or the address that the coordinator listens on. If that is a
+    /// wildcard, returns the IPv4 address of every interface, or else the machine's name. The list
+    /// is never empty.
+    fn all(config: &RunConfig) -> Result<Vec<Self>, Failure> {
         if let Some(text) = &config.cluster.advertise {
-            return Ok(Self::parse(text));
+            return Ok(vec![Self::parse(text)]);
         }
         let listen: SocketAddr = config.cluster.listen.parse()?;
-        let host = if listen.ip().is_unspecified() {
-            host::routable_ip().map_or_else(host::name, |ip| ip.to_string())
-        } else {
-            listen.ip().to_string()
-        };
-        Ok(Self { host, port: None })
+        let mut ips = vec![listen.ip()];
+        if listen.ip().is_unspecified() {
+            ips = if_addrs::get_if_addrs()?
+                .iter()
+                .map(Interface::ip)
+                .collect();
+            ips.retain(|ip| ip.is_ipv4() && !ip.is_loopback());
+        }
+        let mut hosts: Vec<String> = ips.iter().map(ToString::to_string).collect();
+        if hosts.is_empty() {
+            hosts.push(host::name());
+        }
+        Ok(hosts
+            .into_iter()
+            .map(|host| Self { host, port: None })
+            .collect())
     }
 
-    fn parse(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         let (host, port) = match text.rsplit_once(':') {
             // The colons of an IPv6 address don't start a port.
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => {

@@ -22,12 +22,10 @@ const CREDENTIALS: &str = ".credentials";
 
 /// Returns the config overrides with which workers on other machines can join securely.
 pub(crate) fn overrides(config: &RunConfig) -> Result<Vec<String>, Failure> {
-    let mut config = config.clone();
     let mut overrides = Vec::new();
     let mut listen: SocketAddr = config.cluster.listen.parse()?;
     if is_loopback(listen.ip()) {
         listen.set_ip(Ipv4Addr::UNSPECIFIED.into());
-        config.cluster.listen = listen.to_string();
         overrides.push(format!("cluster.listen='{listen}'"));
     }
     let folder = path::absolute(&config.run.dir)?.join(CREDENTIALS);
@@ -36,7 +34,11 @@ pub(crate) fn overrides(config: &RunConfig) -> Result<Vec<String>, Failure> {
         overrides.push(set_path("cluster.token_file", &secret_file(&folder)?));
     }
     if cluster.tls_cert.is_none() && !cluster.insecure {
-        let mut hosts = vec![Advertised::new(&config)?.host];
+        // Commands on this machine connect to these hosts. Workers use `server_name`.
+        let advertised = cluster.advertise.iter();
+        let mut hosts: Vec<String> = advertised
+            .map(|text| Advertised::parse(text).host)
+            .collect();
         if !listen.ip().is_unspecified() {
             hosts.push(listen.ip().to_string());
         }
@@ -47,6 +49,15 @@ pub(crate) fn overrides(config: &RunConfig) -> Result<Vec<String>, Failure> {
         overrides.push(set_path("cluster.tls_ca", &certs.join("ca.pem")));
     }
     Ok(overrides)
+}
+
+/// Returns the name by which workers verify a certificate that was created here. Its CA signs no
+/// other server, so the name needn't be the address, and the join file also works through NAT or a
+/// tunnel.
+pub(crate) fn server_name(config: &RunConfig) -> Option<String> {
+    let certificate = Path::new(config.cluster.tls_cert.as_ref()?);
+    let is_generated = certificate.parent()?.parent()?.ends_with(CREDENTIALS);
+    is_generated.then(|| "localhost".to_owned())
 }
 
 fn set_path(key: &str, path: &Path) -> String {
@@ -81,7 +92,7 @@ fn secret_file(folder: &Path) -> Result<PathBuf, Failure> {
 
 /// Returns the folder with certificates for these hosts, which are created on first use.
 fn certificate_folder(folder: &Path, hosts: Vec<String>) -> Result<PathBuf, Failure> {
-    let certs = folder.join(format!("certs-{}", hosts.join("+")));
+    let certs = folder.join([&["certs".to_owned()], &hosts[..]].concat().join("-"));
     if !certs.join("coordinator.key").exists() {
         create_private_folder(folder)?;
         let created = certs::create_for_cluster(&certs, hosts);

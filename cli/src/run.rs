@@ -347,7 +347,7 @@ fn write_join_file(path: &Path, config: &RunConfig, port: u16) -> Result<String,
          it connects to {}; cluster.advertise sets another address",
         path.display(),
         words::argument(&name),
-        file.coordinator()
+        file.addresses()
     ))
 }
 

@@ -283,6 +283,7 @@ impl EventLoop {
                 self.roles.learners.insert(stream, outbox);
                 self.handle(Event::LearnerHello(stream, address, hello));
             }
+            Inbound::Note(text) => self.reporter.announce(text),
             Inbound::Refused(text) => self.reporter.warn(text),
             Inbound::Event(Event::Left(stream)) => {
                 self.handle(Event::Left(stream));

@@ -15,7 +15,10 @@ use tokio::{
 };
 use tonic::{Request, Response, Status};
 
-use super::Service;
+use super::{Inbound, Service};
+
+/// The download of a file of at least this many bytes is announced, since it may take a while.
+const ANNOUNCED_BYTES: u64 = 10_000_000;
 
 /// The files of the run's model. They are listed and hashed when the first worker asks for them.
 #[derive(Debug)]
@@ -83,14 +86,25 @@ impl models_server::Models for Service {
         &self,
         request: Request<ModelFileRequest>,
     ) -> Result<Response<Self::FetchStream>, Status> {
+        let peer = request.remote_addr();
         let ModelFileRequest { name, offset } = request.into_inner();
         // The name is only compared with the manifest, and never used as a path.
         let files = self.0.model.get().await?;
-        let Some((path, _)) = files.iter().find(|(_, file)| file.name == name) else {
+        let Some((path, ModelFile { bytes, .. })) =
+            files.iter().find(|(_, file)| file.name == name)
+        else {
             return Err(Status::invalid_argument(
                 "the model has no such file; Describe lists its files",
             ));
         };
+        if let Some(peer) = peer
+            && *bytes >= ANNOUNCED_BYTES
+        {
+            let megabytes = bytes.saturating_sub(offset) / 1_000_000;
+            let ip = peer.ip().to_canonical();
+            let text = format!("a worker at {ip} is downloading {name} ({megabytes} MB)");
+            self.0.send(Inbound::Note(text)).await?;
+        }
         let mut file = File::open(path).await.map_err(unreadable)?;
         let start = SeekFrom::Start(offset);
         file.seek(start).await.map_err(unreadable)?;

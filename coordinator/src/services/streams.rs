@@ -107,6 +107,8 @@ pub enum Inbound {
     Learner(StreamId, Address, v1::LearnerHello, Outbox<LearnerCommand>),
     /// A client was turned away before it could join. The string says who and why.
     Refused(String),
+    /// A line to show to the user.
+    Note(String),
     Event(Event),
 }
 

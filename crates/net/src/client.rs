@@ -2,6 +2,7 @@
 
 use std::{fmt, time::Duration};
 
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataValue},
@@ -36,6 +37,10 @@ pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct ClientOptions {
     /// `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`.
     pub url: String,
+    /// Other addresses of the same server. The first that accepts a connection is used.
+    pub other_urls: Vec<String>,
+    /// The name that the server's certificate must have, instead of the host in the address.
+    pub server_name: Option<String>,
     /// The bearer token: either the cluster's shared secret, or a per-role token derived from it.
     pub token: Option<String>,
     /// The CA certificate (PEM) that signed the coordinator's certificate. Setting it enables TLS.
@@ -178,8 +183,34 @@ impl ClientOptions {
     }
 }
 
-/// Makes one connection attempt. Callers retry with [`crate::backoff`].
+/// Makes one connection attempt to each address, and returns the first that succeeds. Callers retry
+/// with [`crate::backoff`].
 pub async fn connect(options: &ClientOptions) -> Result<Channel, ClientError> {
+    let mut attempts = FuturesUnordered::new();
+    for (at, url) in [&options.url]
+        .into_iter()
+        .chain(&options.other_urls)
+        .enumerate()
+    {
+        let at_url = ClientOptions {
+            url: url.clone(),
+            ..options.clone()
+        };
+        attempts.push(async move { (at == 0, connect_to_url(&at_url).await) });
+    }
+    let mut failure = ClientError::Other("no address was tried".to_owned());
+    while let Some((is_first, outcome)) = attempts.next().await {
+        match outcome {
+            Ok(channel) => return Ok(channel),
+            // Another address may belong to some other server, whose errors would mislead.
+            Err(error) if is_first => failure = error,
+            Err(_) => {}
+        }
+    }
+    Err(failure)
+}
+
+async fn connect_to_url(options: &ClientOptions) -> Result<Channel, ClientError> {
     let url = options.full_url()?;
     let mut endpoint = Endpoint::from_shared(url.clone())
         .map_err(|error| ClientError::BadUrl {
@@ -193,6 +224,9 @@ pub async fn connect(options: &ClientOptions) -> Result<Channel, ClientError> {
         .keep_alive_while_idle(true);
     if let Some(pem) = &options.ca_pem {
         let mut tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem));
+        if let Some(name) = &options.server_name {
+            tls = tls.domain_name(name);
+        }
         if let Some(ClientIdentity { cert_pem, key_pem }) = &options.identity {
             tls = tls.identity(Identity::from_pem(cert_pem, key_pem));
         }
@@ -289,7 +323,7 @@ mod tests {
             url: url.to_owned(),
             token: Some("s3cret".to_owned()),
             ca_pem: ca.then(|| b"-----BEGIN".to_vec()),
-            identity: None,
+            ..ClientOptions::default()
         }
     }
 

@@ -1,10 +1,7 @@
 //! Describes this machine and its compute device, for the Hello message that a worker or learner
 //! sends when it connects.
 
-use std::{
-    fs,
-    net::{IpAddr, UdpSocket},
-};
+use std::fs;
 
 use tina_proto::v1::DeviceInfo;
 
@@ -15,16 +12,6 @@ pub fn name() -> String {
         .map(|name| name.trim().to_owned())
         .filter(|name| !name.is_empty())
         .unwrap_or_else(|| "localhost".to_owned())
-}
-
-/// Returns the address by which other machines most likely reach this one: that of the interface
-/// with the default route. Returns `None` if there is no such route.
-pub fn routable_ip() -> Option<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    // Connecting a UDP socket only looks up the route, and sends nothing. The address is reserved
-    // for documentation, so no specific route exists for it.
-    socket.connect("192.0.2.1:9").ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Returns whether `HOST` or `HOST:PORT` is `localhost` or a loopback address.

@@ -15,15 +15,6 @@ pub(super) struct Usage {
     pub(super) tokens: u64,
 }
 
-impl Usage {
-    pub(super) fn tokens_per_busy_second(&self) -> f64 {
-        if self.busy.is_zero() {
-            return 0.0;
-        }
-        self.tokens as f64 / self.busy.as_secs_f64()
-    }
-}
-
 /// A worker's lanes and totals. They survive a reconnect.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
@@ -33,6 +24,8 @@ pub(super) struct Activity {
     /// The time up to which `total` has been accumulated, or `None` while the worker is away.
     counted_until: Option<Duration>,
     at_last_step: Usage,
+    /// The totals before the last step in which the worker was busy.
+    before_last_work: Usage,
 }
 
 impl Activity {
@@ -67,10 +60,23 @@ impl Activity {
         usage
     }
 
+    /// Returns the worker's speed since the start of the last step in which it was busy.
+    pub(super) fn tokens_per_busy_second(&self, now: Duration) -> f64 {
+        let (total, before) = (self.usage(now), self.before_last_work);
+        let busy = total.busy - before.busy;
+        if busy.is_zero() {
+            return 0.0;
+        }
+        (total.tokens - before.tokens) as f64 / busy.as_secs_f64()
+    }
+
     /// Returns the usage since the previous call.
     pub(super) fn end_step(&mut self, now: Duration) -> Usage {
         let total = self.usage(now);
         let before = std::mem::replace(&mut self.at_last_step, total);
+        if total.busy > before.busy {
+            self.before_last_work = before;
+        }
         Usage {
             busy: total.busy - before.busy,
             idle: total.idle - before.idle,

@@ -294,12 +294,17 @@ impl Scheduler {
             logprobs,
             numerics: device().map_or_else(String::new, |device| device.numerics.clone()),
         });
-        self.policy = Some(Policy {
+        let earlier = self.policy.replace(Policy {
             version,
             probe,
             since: self.now,
             synced_at: None,
         });
+        if let Some(earlier) = earlier {
+            self.earlier_policies.push_front(earlier);
+            self.earlier_policies
+                .truncate(self.plan.max_staleness as usize);
+        }
         self.workers.new_policy();
     }
 

@@ -68,7 +68,7 @@ mod timeline;
 mod types;
 mod workers;
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use tina_run_state::{Version, journal::RestoredState};
 
@@ -103,6 +103,8 @@ pub struct Scheduler {
     learner: Option<Learner>,
     batch: Option<Batch>,
     policy: Option<Policy>,
+    /// The policies before the current one that asynchronous training may still sample with.
+    earlier_policies: VecDeque<Policy>,
     done: History,
     model_digest: Option<String>,
     /// Whether the scheduler is waiting for the early-stopping decision on the last evaluation.

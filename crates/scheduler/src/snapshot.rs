@@ -107,7 +107,7 @@ impl Scheduler {
             unasked: 0,
             busy_seconds: usage.busy.as_secs_f64(),
             idle_seconds: usage.idle.as_secs_f64(),
-            tokens_per_busy_second: usage.tokens_per_busy_second(),
+            tokens_per_busy_second: worker.activity.tokens_per_busy_second(self.now),
         }
     }
 
@@ -124,6 +124,12 @@ impl Scheduler {
             "unresponsive: other workers get its samples".into()
         } else if worker.loaded.is_some() && worker.loaded == self.policy() {
             "ready".into()
+        } else if worker.is_behind {
+            format!(
+                "syncing: fetching and loading an adapter takes it {:.1} s, longer than a step; it needs a \
+                 faster connection, a lower lora.rank or a higher algorithm.max_staleness",
+                worker.load_time.as_secs_f64()
+            )
         } else {
             "syncing".into()
         }

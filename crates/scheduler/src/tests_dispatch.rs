@@ -200,3 +200,33 @@ fn the_learner_waits_until_a_worker_on_its_gpu_has_dropped_cancelled_samples() {
     reports_speed(&mut bench, 1, 0.01);
     assert!(bench.commands.iter().any(is_batch), "{:?}", bench.commands);
 }
+
+#[test]
+fn an_adapter_that_arrives_late_is_used_if_the_staleness_allows_it() {
+    for max_staleness in [0, 1] {
+        let mut bench = Bench::new(SchedulerPlan {
+            max_staleness,
+            drain: false,
+            ..plan()
+        });
+        bench.worker_joins(0, 4, "cpu-x");
+        bench.worker_joins(1, 8, "cpu-x");
+        bench.learner_joins();
+        loads(&mut bench, 0);
+        bench.samples_are_done();
+        bench.step_is_learned(1);
+        bench.now += Duration::from_secs(2);
+        let samples = loads(&mut bench, 1);
+        let state = bench.status("w1").state;
+        if max_staleness == 0 {
+            assert_eq!(samples, 0);
+            assert!(
+                state.contains("takes it 2.0 s, longer than a step"),
+                "{state}"
+            );
+        } else {
+            assert!(samples > 0);
+            assert_eq!(state, "syncing");
+        }
+    }
+}

@@ -74,6 +74,8 @@ pub(super) struct Worker {
     pub(super) loading_since: Option<Duration>,
     /// How long the worker took to load its last adapter.
     pub(super) load_time: Duration,
+    /// Whether the last adapter was already too old to sample with when the worker had loaded it.
+    pub(super) is_behind: bool,
     /// The speed that the last probe suggests. It is used until the worker has measured its own.
     pub(super) probe_cost: Option<v1::PassCost>,
     pub(super) in_flight: BTreeSet<SampleId>,
@@ -397,15 +399,18 @@ impl Scheduler {
             return;
         };
         worker.end_load(self.now);
-        let policy = self.policy.as_mut();
-        let Some(policy) = policy.filter(|policy| Some(policy.version) == version) else {
-            // The report is about an outdated version, so the worker only now starts on the
-            // current one.
-            if worker.load_requested_at.is_some() && worker.loaded != current {
-                worker.request_load(self.now);
-            }
+        let is_current = version == current;
+        if !is_current && worker.load_requested_at.is_some() && worker.loaded != current {
+            // The worker only now starts on the current version.
+            worker.request_load(self.now);
+        }
+        let mut usable = self.policy.iter_mut().chain(&mut self.earlier_policies);
+        let policy = usable.find(|policy| Some(policy.version) == version);
+        worker.is_behind = policy.is_none();
+        let Some(policy) = policy else { return };
+        if !is_current && (!loaded.error.is_empty() || worker.loaded == current) {
             return;
-        };
+        }
         let (id, error) = (&worker.id, &loaded.error);
         if !error.is_empty() {
             worker.load_failures += 1;

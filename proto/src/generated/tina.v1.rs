@@ -2805,7 +2805,8 @@ pub struct WorkerStatus {
     pub busy_seconds: f64,
     #[prost(double, tag = "17")]
     pub idle_seconds: f64,
-    /// The worker's speed: its tokens, including those of duplicated samples, divided by busy_seconds.
+    /// The worker's speed: its tokens, including those of duplicated samples, per second of busy time,
+    /// since the start of the last step in which it was busy.
     #[prost(double, tag = "18")]
     pub tokens_per_busy_second: f64,
 }

@@ -123,7 +123,7 @@ impl TokenCheck {
             roles if token.is_some() && !roles.is_empty() => Ok(roles),
             _ => Err(Status::unauthenticated(format!(
                 "missing or wrong token: pass the coordinator's secret, or a role token derived \
-                 from it, in {TOKEN_VARIABLE} or in a token file"
+                 from it, in {TOKEN_VARIABLE} or in a token file, or copy its current join file"
             ))),
         }
     }
