@@ -18,7 +18,8 @@ from typing import Any
 
 from experiments import ROOT, Experiment, output_of_check, set_options, table
 
-ROUNDS = 5
+# The number of rounds, by the completions per step.
+ROUNDS = {"256": 7, "64": 5}
 FREEZE_STEP = 2
 # A slow worker is suspended for a part of each such period, which is shorter than a forward pass.
 PERIOD_SECONDS = 0.02
@@ -125,7 +126,7 @@ def compare(experiment: Experiment, label: str, clusters: dict[str, Cluster]) ->
     seconds: dict[str, list[list[float]]] = {title: [] for title in clusters}
     digests: dict[str, set[str]] = {title: set() for title in clusters}
     # Each round runs every cluster once, so that a change in the machine's load affects all alike.
-    for round_number in range(ROUNDS):
+    for round_number in range(ROUNDS[label]):
         for number, (title, cluster) in enumerate(clusters.items()):
             name = f"{label}-{number}-{round_number}"
             seconds[title].append(outside_training(run(experiment, name, cluster)))
@@ -187,13 +188,15 @@ def measure_advice(experiment: Experiment) -> str:
     command = json.dumps([sys.executable, str(program)])
     rewards = f'[{{kind="numeric"}},{{kind="external",weight=0.0,command={command}}}]'
     small_passes: dict[str, object] = {"learner.micro_batch_tokens": 128}
+    # With a tiny learning rate, both runs sample alike even if one is off-policy.
+    few_slots: dict[str, object] = {"rollout.slots": 8, "rollout.max_slots": 8, "learner.lr": 1e-6, "run.steps": 4}
     cases = [
-        ("Another worker", "sample", Cluster([1]), Cluster([1, 1])),
+        ("Another worker", "sample", Cluster([1], few_slots), Cluster([1, 1], few_slots)),
         (
             "Asynchronous training",
             "sample",
-            Cluster([1], rank_cores=[1]),
-            Cluster([1], {"algorithm.max_staleness": 1}, [1]),
+            Cluster([1], few_slots, [1]),
+            Cluster([1], few_slots | {"algorithm.max_staleness": 1}, [1]),
         ),
         (
             "Another learner rank",
@@ -211,8 +214,9 @@ def measure_advice(experiment: Experiment) -> str:
     rows = []
     for number, (remedy, phase, *clusters) in enumerate(cases):
         reports = [run(experiment, f"{number}-{at}", cluster) for at, cluster in enumerate(clusters)]
-        print(f"{remedy}: {reports[0]['bottleneck']}", file=sys.stderr)
+        named = reports[0]["bottleneck"].split(" of the time")[0]
         of_phase = [report["phases"][phase] for report in reports]
         of_steps = [sum(step["seconds_total"] for step in report["steps"]) for report in reports]
-        rows.append([remedy, f"`{phase}`", *(f"{before:.1f} to {after:.1f}" for before, after in [of_phase, of_steps])])
-    return table(["Remedy", "Phase", "Its time (s)", "Time of all steps (s)"], rows)
+        changes = [f"{before:.1f} to {after:.1f}" for before, after in [of_phase, of_steps]]
+        rows.append([remedy, named, f"`{phase}`", *changes])
+    return table(["Remedy", "Bottleneck before", "Phase", "Its time (s)", "Time of all steps (s)"], rows)

@@ -64,5 +64,5 @@ def error_text(stderr: str, exit_code: int) -> str:
     if advice:
         return f"{text}{advice} (docs/python.md has the arguments behind these keys), or train without resuming"
     if not text and exit_code < 0:
-        return f"tina was killed by signal {-exit_code}; trainer.train(resume_from_checkpoint=True) continues the run"
+        return f"tina was killed by signal {-exit_code}; resume_from_checkpoint=True continues an interrupted run"
     return text or f"tina ended with exit code {exit_code}"
