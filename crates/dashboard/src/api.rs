@@ -253,25 +253,7 @@ impl Runs {
         let mut steps = reader.steps(after.min(done.saturating_sub(LOOK_BACK as u64)))?;
         let evals = reader.evals()?;
         let counters = reader.counters()?;
-        let why = match state {
-            RunLifecycle::Failed => messages::failure(&run.folder),
-            RunLifecycle::Killed | RunLifecycle::Stopped => run.last_log_line(),
-            RunLifecycle::Running | RunLifecycle::Finished => None,
-        };
-        let end = notes::early_end(state, done, run.planned(), why);
-        let no_config = config.is_none().then(|| {
-            "The run's config.toml is missing or can't be read: prices, planned steps and rewards are unknown.".into()
-        });
-        let mut notes: Vec<String> = end.into_iter().chain(no_config).collect();
-        notes.extend(tina_run_state::notes::notes(&steps, &evals, config));
-        let warnings = messages::warnings(&run.folder).into_iter();
-        notes.extend(warnings.map(|warning| format!("Warning {warning}")));
-        // Filtering the training set by pass rate shifts every training curve, so the dashboard
-        // shows a note about it.
-        if config.is_some_and(|config| config.data.pass_rate.is_some()) {
-            let problems = fs::read_to_string(run.folder.join(DATASET_SUMMARY_FILE));
-            notes.extend(problems.map(|text| format!("Dataset: {text}.")));
-        }
+        let notes = run.notes(state, done, &steps, &evals);
         let turn = notes::transition(&steps, config);
         let bottleneck = config.and_then(|config| bottleneck(&steps, config));
         let about =
@@ -360,6 +342,37 @@ impl OpenRun {
         }
         let questions = questions(&prompts.iter().map(|prompt| &*prompt.text).collect_vec());
         Ok(prompts.into_iter().zip(questions).collect())
+    }
+
+    /// Returns the notes for the dashboard's header: how the run ended, diagnostics and warnings.
+    fn notes(
+        &self,
+        state: RunLifecycle,
+        done: u64,
+        steps: &[v1::StepRecord],
+        evals: &[v1::EvalRecord],
+    ) -> Vec<String> {
+        let config = self.config.as_ref();
+        let why = match state {
+            RunLifecycle::Failed => messages::failure(&self.folder),
+            RunLifecycle::Killed | RunLifecycle::Stopped => self.last_log_line(),
+            RunLifecycle::Running | RunLifecycle::Finished => None,
+        };
+        let end = notes::early_end(state, done, self.planned(), why);
+        let no_config = config.is_none().then(|| {
+            "The run's config.toml is missing or can't be read: prices, planned steps and rewards are unknown.".into()
+        });
+        let mut notes: Vec<String> = end.into_iter().chain(no_config).collect();
+        notes.extend(tina_run_state::notes::notes(steps, evals, config));
+        let warnings = messages::warnings(&self.folder).into_iter();
+        notes.extend(warnings.map(|warning| format!("Warning {warning}")));
+        // Filtering the training set by pass rate shifts every training curve, so the dashboard
+        // shows a note about it.
+        if config.is_some_and(|config| config.data.pass_rate.is_some()) {
+            let problems = fs::read_to_string(self.folder.join(DATASET_SUMMARY_FILE));
+            notes.extend(problems.map(|text| format!("Dataset: {text}.")));
+        }
+        notes
     }
 
     fn planned(&self) -> Option<u64> {
