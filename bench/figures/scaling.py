@@ -19,7 +19,7 @@ from typing import Any
 from experiments import ROOT, Experiment, output_of_check, set_options, table
 
 # The number of rounds, by the completions per step.
-ROUNDS = {"256": 7, "64": 5}
+ROUNDS = {"256": 7, "64": 3}
 FREEZE_STEP = 2
 # A slow worker is suspended for a part of each such period, which is shorter than a forward pass.
 PERIOD_SECONDS = 0.02
@@ -55,6 +55,19 @@ def start(stack: ExitStack, experiment: Experiment, arguments: list[str], core: 
     stack.callback(process.wait)
     stack.callback(process.kill)
     return process
+
+
+def keep_awake(stack: ExitStack, process: subprocess.Popen[bytes]) -> None:
+    """Occupies a process's core whenever nothing else wants it.
+
+    A virtual core that has been idle runs the worker about a fifth slower, so a worker that is suspended
+    for half of the time would otherwise have only 0.4 of its speed.
+    """
+    spinner = subprocess.Popen([sys.executable, "-c", "while True: pass"])
+    stack.callback(spinner.wait)
+    stack.callback(spinner.kill)
+    os.sched_setaffinity(spinner.pid, os.sched_getaffinity(process.pid))
+    os.sched_setscheduler(spinner.pid, os.SCHED_IDLE, os.sched_param(0))
 
 
 def throttle(process: subprocess.Popen[bytes], speed: float) -> None:
@@ -101,6 +114,7 @@ def run(experiment: Experiment, name: str, cluster: Cluster) -> dict[str, Any]:
         wait_for(experiment, name, lambda status: [one["state"] for one in status["workers"]] == ["syncing"] * count)
         for worker, speed in zip(workers, cluster.speeds, strict=True):
             if speed < 1:
+                keep_awake(stack, worker)
                 threading.Thread(target=throttle, args=(worker, speed), daemon=True).start()
         start(stack, experiment, ["learner", *place], cluster.rank_cores[0] if cluster.rank_cores else None)
         for core in cluster.rank_cores[1:]:
@@ -159,10 +173,13 @@ def measure_workers(experiment: Experiment) -> str:
     }
     large: dict[str, object] = {"algorithm.prompts_per_step": 32, "run.steps": 2}
     small: dict[str, object] = {"run.steps": 4}
-    frozen = {f"The second freezes in step {FREEZE_STEP}": Cluster([1, 1], small, freezes=True)}
+    others = {
+        f"The second freezes in step {FREEZE_STEP}": Cluster([1, 1], small, freezes=True),
+        "Control: the half-speed worker alone": Cluster([0.5], small),
+    }
     rows = compare(experiment, "256", {title: Cluster(of_workers, large) for title, of_workers in speeds.items()})
     clusters = {title: Cluster(of_workers, small) for title, of_workers in speeds.items()}
-    rows += compare(experiment, "64", clusters | frozen)
+    rows += compare(experiment, "64", clusters | others)
     head = ["Cluster", "Completions per step", "Outside training (s)", "Ratio", "Longest delay (s)", "Same adapter"]
     return table(head, rows)
 

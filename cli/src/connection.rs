@@ -132,7 +132,7 @@ pub(crate) struct Join {
     /// Device to compute on: cpu or cuda:N
     #[arg(long, default_value = "cpu")]
     pub(crate) device: String,
-    /// Name of this process, unique in the run [default: from host name and process id]
+    /// Name of this process, unique in the run [default: from host name, process id and a random part]
     #[arg(long, value_name = "NAME")]
     pub(crate) id: Option<String>,
     #[command(flatten)]
@@ -162,10 +162,8 @@ impl Join {
     }
 
     /// Returns the id under which this process registers with the coordinator.
-    pub(crate) fn id(&self, role: Role) -> String {
-        self.id
-            .clone()
-            .unwrap_or_else(|| crate::commands::default_id(role.as_str()))
+    pub(crate) fn id(&self, role: Role) -> Result<String, Failure> {
+        crate::commands::process_id(self.id.as_deref(), role.as_str())
     }
 }
 
@@ -190,7 +188,6 @@ pub(crate) fn options_for_run(
         (None, None) => config.client_files(role).unzip(),
         (cert, key) => (cert.clone(), key.clone()),
     };
-    let cluster = config.cluster;
     let url = std::fs::read_to_string(run_dir.join(ADDRESS_FILE)).map_err(|_| {
         format!(
             "{}: no coordinator is running for this run; `tina up {} --resume` resumes it",
@@ -198,8 +195,8 @@ pub(crate) fn options_for_run(
             path.display()
         )
     })?;
-    let token_file = cluster.token_file.map(PathBuf::from);
-    let ca = cluster.tls_ca.or(cluster.tls_cert).map(PathBuf::from);
+    let ca = config.ca_file().map(PathBuf::from);
+    let token_file = config.cluster.token_file.map(PathBuf::from);
     let credentials = Credentials {
         token_file: given.token_file.clone().or(token_file),
         ca: given.ca.clone().or(ca),

@@ -40,12 +40,13 @@ pub(crate) struct JoinFile {
 impl JoinFile {
     /// Collects a worker's credentials for the coordinator of `config`, which listens on `port`.
     pub(crate) fn new(config: &RunConfig, port: u16) -> Result<Self, Failure> {
-        let cluster = &config.cluster;
         let read = |path: &Path| {
             fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
         };
-        let ca = cluster.tls_ca.as_ref().or(cluster.tls_cert.as_ref());
-        let ca = ca.map(|path| read(path.as_ref())).transpose()?;
+        let ca = config
+            .ca_file()
+            .map(|path| read(path.as_ref()))
+            .transpose()?;
         let (cert, key) = config.client_files(Role::Worker).unzip();
         let scheme = if ca.is_some() { "https" } else { "http" };
         let url = |address: &Advertised| format!("{scheme}://{}", address.with_port(port));

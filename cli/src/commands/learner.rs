@@ -51,7 +51,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let join = &args.join;
     let coordinator = join.client_options(Role::Learner).await?;
-    let mut options = LearnerOptions::new(coordinator, join.id(Role::Learner));
+    let mut options = LearnerOptions::new(coordinator, join.id(Role::Learner)?);
     options.device.clone_from(&join.device);
     options.give_up_after = join.reconnect.timeout();
     options.state_dir.clone_from(&args.state_dir);

@@ -24,7 +24,7 @@ pub(crate) struct Args {
     /// Device to compute on: cpu or cuda:N, the same kind as the learner's
     #[arg(long, default_value = "cpu")]
     device: String,
-    /// Name of this process, unique among the learner's ranks [default: from host name and process id]
+    /// Name of this process, unique among the learner's ranks [default: from host name, process id and a random part]
     #[arg(long, value_name = "NAME")]
     id: Option<String>,
     #[command(flatten)]
@@ -44,8 +44,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
             return Err("specify the learner to join: give --learner URL, or --run DIR".into());
         }
     };
-    let id = args.id.clone();
-    let id = id.unwrap_or_else(|| super::default_id("learner-rank"));
+    let id = super::process_id(args.id.as_deref(), "learner-rank")?;
     let client = args.credentials.client_options("", Role::Learner)?;
     let mut options = RankOptions::new(rank0, client, id);
     options.device.clone_from(&args.device);

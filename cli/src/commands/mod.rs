@@ -29,8 +29,14 @@ pub(crate) mod trace;
 pub(crate) mod try_config;
 pub(crate) mod verify;
 
-/// Returns a unique id for a manually started process, such as a rollout worker, from the host name
-/// and the process id.
-pub(crate) fn default_id(role: &str) -> String {
-    format!("{role}-{}-{}", tina_net::host::name(), std::process::id())
+/// Returns the id of a manually started process, such as a rollout worker. Unless one is given, it
+/// is made of the host name, the process id and a random part, because cloned machines and
+/// containers may share the first two.
+pub(crate) fn process_id(given: Option<&str>, role: &str) -> Result<String, crate::Failure> {
+    if let Some(id) = given {
+        return Ok(id.to_owned());
+    }
+    let host = tina_net::host::name();
+    let random = tina_net::auth::new_secret()?;
+    Ok(format!("{role}-{host}-{}-{random:.4}", std::process::id()))
 }

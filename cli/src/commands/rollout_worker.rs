@@ -4,10 +4,7 @@ use std::path::PathBuf;
 
 use futures::TryFutureExt as _;
 use tina_model::ModelSource;
-use tina_net::{
-    auth::{Role, new_secret},
-    client::ClientOptions,
-};
+use tina_net::{auth::Role, client::ClientOptions};
 use tina_rollout_worker::{WorkerError, WorkerOptions};
 
 use crate::{Failure, connection::Join, join_file::JoinFile, shutdown};
@@ -44,15 +41,6 @@ impl Args {
         }
         Ok(options)
     }
-
-    fn id(&self) -> Result<String, Failure> {
-        let id = self.join.id(Role::Worker);
-        if self.join_file.is_none() || self.join.id.is_some() {
-            return Ok(id);
-        }
-        // Cloned machines and containers may have the same host name and process id.
-        Ok(format!("{id}-{:.4}", new_secret()?))
-    }
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -63,7 +51,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         model: args.model.clone(),
         is_supervised: join.exit_with_parent.is_some(),
         give_up_after: join.reconnect.timeout(),
-        ..WorkerOptions::new(args.client_options().await?, args.id()?)
+        ..WorkerOptions::new(args.client_options().await?, join.id(Role::Worker)?)
     };
     let worker = |shutdown| tina_rollout_worker::run(options, shutdown).map_err(failure);
     shutdown::watched(join.exit_with_parent, worker).await

@@ -115,9 +115,8 @@ impl Launch<'_> {
     ) -> Result<ProcessSpec, ServiceError> {
         let mut args: Vec<String> = args.iter().map(ToString::to_string).collect();
         args.extend(["--device".to_owned(), device.to_owned()]);
-        let cluster = &self.config.cluster;
-        if let Some(ca) = cluster.tls_ca.as_ref().or(cluster.tls_cert.as_ref()) {
-            args.extend(["--ca".to_owned(), ca.clone()]);
+        if let Some(ca) = self.config.ca_file() {
+            args.extend(["--ca".to_owned(), ca.to_owned()]);
         }
         if let Some((cert, key)) = self.config.client_files(role) {
             for (option, path) in [("--cert", cert), ("--key", key)] {

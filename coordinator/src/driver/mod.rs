@@ -258,8 +258,12 @@ fn shared_state(
 ) -> Arc<Shared> {
     let (config, model) = (&prepared.config, &prepared.text.config);
     let to_event_loop = inbound.clone();
-    let refusals =
-        RefusalLog::new(move |text| drop(to_event_loop.try_send(Inbound::Refused(text))));
+    let runtime = tokio::runtime::Handle::current();
+    // A refusal is reported only once, so it waits for room in the queue. The log bounds their number.
+    let refusals = RefusalLog::new(move |text| {
+        let to_event_loop = to_event_loop.clone();
+        runtime.spawn(async move { drop(to_event_loop.send(Inbound::Refused(text)).await) });
+    });
     Arc::new(Shared {
         refusals,
         model: ModelFiles::new(&config.model.source),

@@ -351,6 +351,13 @@ impl RunConfig {
         read_token(self.cluster.token_file.as_deref().map(Path::new))
     }
 
+    /// Returns the file with which clients verify the coordinator, or `None` without TLS. Without a
+    /// CA, that is the coordinator's own, self-signed certificate.
+    pub fn ca_file(&self) -> Option<&str> {
+        let cluster = &self.cluster;
+        cluster.tls_ca.as_deref().or(cluster.tls_cert.as_deref())
+    }
+
     /// Returns the client certificate and private key files that a process of type `role`, such as
     /// a worker, uses for mutual TLS. Returns `None` if the coordinator doesn't require client
     /// certificates.

@@ -207,6 +207,11 @@ pub async fn connect(options: &ClientOptions) -> Result<Channel, ClientError> {
             Err(_) => {}
         }
     }
+    if let ClientError::Connect { url, .. } = &mut failure
+        && !options.other_urls.is_empty()
+    {
+        *url = format!("{url} (or {})", options.other_urls.join(", "));
+    }
     Err(failure)
 }
 

@@ -69,6 +69,7 @@ impl Scheduler {
             check_all || self.events_since_forecast * WORKERS_PER_EVENT >= self.workers.open.len();
         if is_forecast_due {
             self.events_since_forecast = 0;
+            self.find_fastest();
         }
         let pending = self.rounds.open.values().filter(|one| one.has_pending());
         let ids: Vec<_> = pending.map(|round| round.id).collect();

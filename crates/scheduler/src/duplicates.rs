@@ -107,15 +107,12 @@ impl Scheduler {
         {
             return false;
         }
-        let token_seconds = |worker: &Worker| {
-            let cost = self.outlook(worker).cost;
-            cost.fixed_seconds + cost.row_seconds
-        };
         let mut duplicators = duplicators
             .iter()
             .filter_map(|at| self.workers.open.get(at));
         duplicators.all(|other| {
-            self.is_unresponsive(other) || token_seconds(other) > FASTER * token_seconds(helper)
+            self.is_unresponsive(other)
+                || self.token_seconds(other) > FASTER * self.token_seconds(helper)
         })
     }
 

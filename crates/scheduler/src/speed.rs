@@ -18,6 +18,10 @@ const ASSUMED_FIXED_ROWS: f64 = 8.0;
 const MIN_ROW_SECONDS: f64 = 1e-9;
 const MAX_PASS_SECONDS: f64 = 1e4;
 
+/// The fraction by which the times of a very slow worker are overestimated. It covers the usual
+/// error of a forecast, most of which comes from lengths that change from step to step.
+const MAX_SAFETY_MARGIN: f64 = 0.3;
+
 /// An adapter load is overdue once it has taken half as long again as expected, plus this time.
 const LOAD_GRACE: Duration = Duration::from_millis(250);
 
@@ -28,6 +32,14 @@ pub(super) fn cost_from_probe(loaded: &v1::AdapterLoaded) -> PassCost {
         fixed_seconds: ASSUMED_FIXED_ROWS * row_seconds,
         row_seconds,
     }
+}
+
+/// Returns the factor by which a worker's times are overestimated, given its speed as a fraction of
+/// the fastest worker's. If a slow worker finishes early, little of the cluster is idle, but if it
+/// finishes late, all of it waits. So the slower it is, the earlier it is planned to finish.
+fn safety_margin(relative_speed: f64) -> f64 {
+    let shortfall = (1.0 - relative_speed).max(0.0);
+    1.0 + MAX_SAFETY_MARGIN * shortfall * shortfall
 }
 
 impl Scheduler {
@@ -47,17 +59,42 @@ impl Scheduler {
         is_silent || (is_stalled && !worker.in_flight.is_empty())
     }
 
-    /// Returns the outlook of a worker that can sample at once.
-    pub(super) fn outlook(&self, worker: &Worker) -> Outlook {
+    fn pass_cost(&self, worker: &Worker) -> PassCost {
         // A worker that hasn't been measured is assumed to be like the others.
         let measured = worker.heartbeat.pass_cost.or(worker.probe_cost);
         let cost = measured
             .or(self.workers.last_probe_cost)
             .unwrap_or_default();
+        PassCost {
+            fixed_seconds: cost.fixed_seconds.min(MAX_PASS_SECONDS),
+            row_seconds: cost.row_seconds.clamp(MIN_ROW_SECONDS, MAX_PASS_SECONDS),
+        }
+    }
+
+    /// Returns the seconds in which a worker decodes one token of a single sequence.
+    pub(super) fn token_seconds(&self, worker: &Worker) -> f64 {
+        let cost = self.pass_cost(worker);
+        cost.fixed_seconds + cost.row_seconds
+    }
+
+    /// Finds the fastest worker that responds, with which [`Scheduler::outlook`] compares the others.
+    pub(super) fn find_fastest(&mut self) {
+        let workers = self.workers.usable();
+        let responsive = workers.filter(|worker| !self.is_unresponsive(worker));
+        let seconds = responsive.map(|worker| self.token_seconds(worker));
+        self.workers.fastest_token_seconds = seconds.reduce(f64::min);
+    }
+
+    /// Returns the outlook of a worker that can sample at once.
+    pub(super) fn outlook(&self, worker: &Worker) -> Outlook {
+        let cost = self.pass_cost(worker);
+        let seconds = self.token_seconds(worker);
+        let fastest = self.workers.fastest_token_seconds.unwrap_or(seconds);
+        let margin = safety_margin(fastest / seconds);
         Outlook {
             cost: PassCost {
-                fixed_seconds: cost.fixed_seconds.min(MAX_PASS_SECONDS),
-                row_seconds: cost.row_seconds.clamp(MIN_ROW_SECONDS, MAX_PASS_SECONDS),
+                fixed_seconds: margin * cost.fixed_seconds,
+                row_seconds: margin * cost.row_seconds,
             },
             slots: worker.usable_slots() as usize,
             held: worker.own_samples(),

@@ -36,6 +36,12 @@ fn loads(bench: &mut Bench, stream: StreamId) -> usize {
     samples_for(bench.loads(stream, version(0), &PROBE), stream)
 }
 
+/// Lets a worker load the first adapter, and returns how many samples it gets that aren't duplicates.
+fn own_samples(bench: &mut Bench, stream: StreamId) -> usize {
+    loads(bench, stream);
+    bench.scheduler.workers.open[&stream].own_samples()
+}
+
 /// Lets a worker finish all samples of a group of step 1, and returns the resulting commands.
 fn finishes(bench: &mut Bench, stream: StreamId, group: u32) -> Vec<Command> {
     let mut commands = Vec::new();
@@ -63,6 +69,15 @@ fn shares_follow_the_speeds_whichever_worker_is_first() {
     assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [2, 6]);
     let mut bench = connected(&[0.03, 0.01]);
     assert_eq!([loads(&mut bench, 1), loads(&mut bench, 0)], [6, 2]);
+}
+
+#[test]
+fn a_much_slower_worker_gets_no_sample_that_it_would_finish_only_just_in_time() {
+    // The fast worker alone needs 8 units of time for the step. One sample takes the other 7 or 6.
+    let mut bench = connected(&[0.01, 0.07]);
+    assert_eq!([loads(&mut bench, 0), own_samples(&mut bench, 1)], [8, 0]);
+    let mut bench = connected(&[0.01, 0.06]);
+    assert_eq!([loads(&mut bench, 0), own_samples(&mut bench, 1)], [7, 1]);
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub(super) struct Workers {
     pub(super) has_new_idle: bool,
     /// The newest `probe_cost` of any worker.
     pub(super) last_probe_cost: Option<v1::PassCost>,
+    /// The time per token of the fastest worker at the last forecast.
+    pub(super) fastest_token_seconds: Option<f64>,
     /// Whether the next dispatch has to examine every worker, which is needed after a timer tick or
     /// an event such as a worker joining or leaving.
     pub(super) needs_dispatch: bool,
@@ -79,6 +81,8 @@ pub(super) struct Worker {
     /// The speed that the last probe suggests. It is used until the worker has measured its own.
     pub(super) probe_cost: Option<v1::PassCost>,
     pub(super) in_flight: BTreeSet<SampleId>,
+    /// Whether the samples were last added as duplicates, because the worker was idle.
+    has_duplicates: bool,
     /// Whether the worker may still be computing samples that were cancelled.
     pub(super) is_cancelling: bool,
     /// The token count of the last heartbeat on this connection.
@@ -143,7 +147,7 @@ impl Worker {
 
     /// Whether all of the worker's samples are duplicates that it started because it was idle.
     pub(super) fn is_duplicating(&self) -> bool {
-        self.activity.sampling.current() == Some(SpanKind::Duplicate)
+        self.has_duplicates && !self.in_flight.is_empty()
     }
 
     /// The number of the worker's samples, without duplicates that would give way to others.
@@ -160,6 +164,7 @@ impl Worker {
             self.progress = now;
         }
         self.in_flight.insert(id);
+        self.has_duplicates = kind == SpanKind::Duplicate;
         self.activity.set_sampling(Some(kind), now);
     }
 

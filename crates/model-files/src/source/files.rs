@@ -14,14 +14,16 @@ use crate::{
     weights::safetensors::shards,
 };
 
-/// The files of a model folder other than its weights. Some of them are optional.
-const TEXT_FILES: [&str; 5] = [
-    "config.json",
-    "tokenizer.json",
+pub(super) const CONFIG: &str = "config.json";
+pub(super) const TOKENIZER: &str = "tokenizer.json";
+pub(super) const OPTIONAL_FILES: [&str; 3] = [
     "tokenizer_config.json",
     "generation_config.json",
     "chat_template.jinja",
 ];
+/// The weights are either in this file, or in the shards that the index lists.
+pub(super) const SINGLE: &str = "model.safetensors";
+pub(super) const INDEX: &str = "model.safetensors.index.json";
 
 /// Returns the files that [`open`](super::open) reads, and fetches them first if necessary. Other
 /// files in the model's folder are left out.
@@ -30,13 +32,14 @@ pub fn model_files(source: &ModelSource) -> Result<Vec<PathBuf>> {
         ModelLocation::Gguf(path) => return Ok(vec![path]),
         ModelLocation::Folder(folder) => folder,
     };
-    let mut files: Vec<PathBuf> = TEXT_FILES.iter().map(|name| folder.join(name)).collect();
+    let names = [CONFIG, TOKENIZER].into_iter().chain(OPTIONAL_FILES);
+    let mut files: Vec<PathBuf> = names.map(|name| folder.join(name)).collect();
     files.retain(|path| path.exists());
-    let single = folder.join("model.safetensors");
+    let single = folder.join(SINGLE);
     if single.exists() {
         files.push(single);
     } else {
-        let index = folder.join("model.safetensors.index.json");
+        let index = folder.join(INDEX);
         files.extend(shards(&index)?.keys().map(|name| folder.join(name)));
         files.push(index);
     }

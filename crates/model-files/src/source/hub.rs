@@ -4,23 +4,19 @@ use std::path::{Path, PathBuf};
 
 use tina_hub::Repository;
 
-use super::DownloadScope;
+use super::{
+    DownloadScope,
+    files::{CONFIG, INDEX, OPTIONAL_FILES, SINGLE, TOKENIZER},
+};
 use crate::{error::Result, weights::safetensors::shards};
-
-const SINGLE: &str = "model.safetensors";
-const INDEX: &str = "model.safetensors.index.json";
 
 /// Downloads those of a model's files that aren't cached yet, and returns the folder that contains
 /// the model.
 pub(super) fn fetch(repo: &str, revision: Option<&str>, parts: DownloadScope) -> Result<PathBuf> {
     let repository = Repository::model(repo, revision)?;
-    let config = repository.require("config.json")?;
-    repository.require("tokenizer.json")?;
-    for name in [
-        "tokenizer_config.json",
-        "generation_config.json",
-        "chat_template.jinja",
-    ] {
+    let config = repository.require(CONFIG)?;
+    repository.require(TOKENIZER)?;
+    for name in OPTIONAL_FILES {
         repository.fetch_optional(name)?;
     }
     if parts == DownloadScope::All && repository.file(SINGLE)?.is_none() {

@@ -1,0 +1,180 @@
+//! Shows a run while it lasts: progress in the terminal, the log file and the dashboard.
+
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
+};
+
+use tina_config::RunConfig;
+use tina_coordinator::{CoordinatorOptions, RunEvent};
+use tina_proto::v1::Phase;
+use tokio::sync::{mpsc, watch};
+
+use super::shortest;
+use crate::{
+    Failure,
+    commands::show::RunDashboard,
+    join_file::JoinFile,
+    logging::{self, RunLog},
+    progress::Progress,
+    shutdown, words,
+};
+
+/// The progress display, log and dashboard of a training run, of `tina eval` or of `tina try`.
+pub(crate) struct RunDisplay {
+    progress: Progress,
+    log: RunLog,
+    /// The kinds of process, such as the learner, that the user must start manually. The command
+    /// that joins the run is printed for each.
+    joining: &'static [&'static str],
+    resumed: bool,
+    dashboard: Option<RunDashboard>,
+    /// Where to write the join file, and the config that has its credentials.
+    join_file: Option<(PathBuf, RunConfig)>,
+}
+
+impl RunDisplay {
+    /// Creates the display of a training run.
+    pub(super) fn for_training(
+        progress: Progress,
+        log: RunLog,
+        options: &CoordinatorOptions,
+        join_file: Option<PathBuf>,
+    ) -> Result<Self, Failure> {
+        let config = &options.config;
+        Ok(Self {
+            progress,
+            log,
+            joining: if options.launch {
+                &[]
+            } else {
+                &["learner", "rollout-worker"]
+            },
+            resumed: options.resume,
+            dashboard: RunDashboard::from_config(config)?,
+            join_file: join_file.map(|path| (path, config.clone())),
+        })
+    }
+
+    /// Creates the display for `tina eval` on the adapters in `names`. If `launch` is false, the
+    /// user starts the rollout workers manually.
+    pub(crate) fn for_evaluation(
+        quiet: bool,
+        names: Arc<OnceLock<Vec<String>>>,
+        launch: bool,
+    ) -> Self {
+        Self {
+            log: logging::to_run_log(),
+            progress: Progress::for_evaluation(quiet, names),
+            joining: if launch { &[] } else { &["rollout-worker"] },
+            resumed: false,
+            dashboard: None,
+            join_file: None,
+        }
+    }
+
+    /// Runs `work` and displays its events. `work` also receives the number of stop signals so far.
+    pub(crate) async fn during<F: Future>(
+        self,
+        work: impl FnOnce(mpsc::UnboundedSender<RunEvent>, watch::Receiver<u32>) -> F,
+    ) -> F::Output {
+        let (events, receiver) = mpsc::unbounded_channel();
+        let (stop, stops) = watch::channel(0);
+        let signals = tokio::spawn(count_signals(stop));
+        let shown = tokio::spawn(self.show(receiver, stops.clone()));
+        let outcome = work(events, stops).await;
+        signals.abort();
+        let _ = shown.await;
+        outcome
+    }
+
+    async fn show(
+        mut self,
+        mut receiver: mpsc::UnboundedReceiver<RunEvent>,
+        mut stops: watch::Receiver<u32>,
+    ) {
+        let mut step_under_way = false;
+        loop {
+            let event = tokio::select! {
+                Ok(()) = stops.changed() => {
+                    if *stops.borrow_and_update() == 1 {
+                        let now = if step_under_way { "finishing this step" } else { "stopping" };
+                        self.progress.print_line(&format!("{now}; press Ctrl-C again to exit at once"));
+                    }
+                    continue;
+                }
+                event = receiver.recv() => event,
+            };
+            match event {
+                None => return,
+                Some(RunEvent::Bound { address, run_dir }) => {
+                    self.begin(address, &run_dir).await;
+                }
+                Some(RunEvent::Status(status)) => {
+                    if let Some(dashboard) = &self.dashboard {
+                        dashboard.publish_status(status.clone());
+                    }
+                    if status.phase() != Phase::Stopping {
+                        step_under_way =
+                            matches!(status.phase(), Phase::Sampling | Phase::Learning);
+                    }
+                    if std::mem::take(&mut self.resumed) {
+                        self.progress.skip(&status);
+                    }
+                    self.progress.update(&status);
+                }
+                Some(RunEvent::Note(text)) => self.progress.print_line(&text),
+                // Steps and evaluations are printed from the status update that accompanies them.
+                Some(RunEvent::Step(_) | RunEvent::Eval(_)) => {}
+            }
+        }
+    }
+
+    /// Opens the log and the dashboard, and prints the run's folder and address.
+    async fn begin(&self, address: SocketAddr, run_dir: &Path) {
+        let say = |line: &str| self.progress.print_line(line);
+        if let Err(error) = self.log.open(&run_dir.join("logs/coordinator.log")) {
+            say(&format!("the run's log file can't be written: {error}"));
+        }
+        let place = shortest(run_dir);
+        say(&format!("{}; coordinator at {address}", place.display()));
+        if let Some(dashboard) = &self.dashboard {
+            say(&dashboard.open(run_dir).await);
+        }
+        for role in self.joining {
+            // With a join file, roles on this machine need the run's credentials too.
+            say(&match self.join_file {
+                Some(_) => format!("to join: tina {role} --run {}", place.display()),
+                None => format!("to join: tina {role} --coordinator http://{address}"),
+            });
+        }
+        if let Some((path, config)) = &self.join_file {
+            match write_join_file(path, config, address.port()) {
+                Ok(instructions) => say(&instructions),
+                Err(error) => eprintln!("the join file can't be written: {error}"),
+            }
+        }
+    }
+}
+
+/// Writes a join file, and returns how to use it.
+fn write_join_file(path: &Path, config: &RunConfig, port: u16) -> Result<String, Failure> {
+    let file = JoinFile::new(config, port)?;
+    file.write(path)?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    Ok(format!(
+        "to add a worker, copy {} to its machine and run: tina rollout-worker --join {}\n  \
+         it connects to {}; cluster.advertise sets another address",
+        path.display(),
+        words::argument(&name),
+        file.addresses()
+    ))
+}
+
+async fn count_signals(stop: watch::Sender<u32>) {
+    loop {
+        shutdown::requested(None).await;
+        stop.send_modify(|count| *count += 1);
+    }
+}

@@ -1,0 +1,163 @@
+//! Prints the result of a run that has ended, as text and as JSON.
+
+use std::io::{self, IsTerminal as _};
+
+use serde_json::{Value, json};
+use tina_config::RunConfig;
+use tina_coordinator::RunSummary;
+use tina_proto::v1::TaskMetric;
+use tina_run_state::{answers::labels_text, statistics::Estimate, task_metrics};
+
+use super::{program, resume_command, shortest};
+use crate::{Failure, shutdown::Stopped, words};
+
+/// Prints the summary of a run that finished or was stopped.
+pub(super) fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Result<(), Failure> {
+    if let Some(why) = &summary.unsaved {
+        eprintln!(
+            "The run's latest state is only on this machine, not in run.store: {why}\n\
+             When that is fixed, save it with: {}",
+            resume_command()
+        );
+    }
+    if !json {
+        print_summary(summary, config);
+    } else if summary.stopped_early {
+        eprintln!("Stopped early. Resume with: {}", resume_command());
+    }
+    // Scripts get the JSON summary even without --json, because their standard output isn't a
+    // terminal.
+    if json || !io::stdout().is_terminal() {
+        println!("{}", report(summary));
+    }
+    if summary.stopped_early {
+        return Err(Stopped.into());
+    }
+    Ok(())
+}
+
+/// Builds the JSON summary that is the last line of output.
+fn report(summary: &RunSummary) -> Value {
+    let mean = |result: Option<Estimate>| result.map(|result| result.mean);
+    let interval = |result: Option<Estimate>| result.map(|result| [result.low, result.high]);
+    let adapter = summary.adapter.as_ref().map(|path| path.display());
+    let by_name = |metrics: &[TaskMetric]| {
+        let entries = metrics
+            .iter()
+            .map(|metric| (metric.name.clone(), metric.value));
+        (!metrics.is_empty()).then(|| entries.collect::<Value>())
+    };
+    let mut report = json!({
+        "accuracy_before": mean(summary.accuracy_before),
+        "accuracy_before_interval": interval(summary.accuracy_before),
+        "accuracy_after": mean(summary.accuracy_after),
+        "accuracy_after_interval": interval(summary.accuracy_after),
+        "reward_before": mean(summary.reward_before),
+        "reward_after": mean(summary.reward_after),
+        "labels": summary.labels,
+        "metrics_before": by_name(&summary.metrics_before),
+        "metrics_after": by_name(&summary.metrics_after),
+        "held_out_loss": summary.held_out_loss,
+        "steps": summary.steps,
+        "seconds": (summary.seconds * 10.0).round() / 10.0,
+        "tokens": summary.tokens,
+        "cost_usd": (summary.cost_usd * 1e6).round() / 1e6,
+        "adapter": adapter.map(|path| path.to_string()),
+    });
+    // Omit empty optional fields, because only some runs have partial credit, labels, a task or SFT.
+    let is_empty = |value: &Value| value.is_null() || value == &json!([]);
+    let optional = [
+        "reward_before",
+        "reward_after",
+        "labels",
+        "metrics_before",
+        "metrics_after",
+        "held_out_loss",
+    ];
+    if let Value::Object(fields) = &mut report {
+        fields.retain(|name, value| !optional.contains(&&**name) || !is_empty(value));
+    }
+    report
+}
+
+/// Prints the human-readable summary of a run, and commands to try next.
+fn print_summary(summary: &RunSummary, config: &RunConfig) {
+    println!();
+    if summary.stopped_early {
+        println!(
+            "Stopped after step {} of {}; everything is saved. Resume with:\n  {}",
+            summary.steps,
+            summary.planned_steps,
+            resume_command()
+        );
+    } else {
+        println!(
+            "{} in {}, {} tokens sampled{}",
+            words::steps(summary.steps),
+            words::clock(summary.seconds),
+            summary.tokens,
+            words::cost(", ", summary.cost_usd)
+        );
+        if summary.eval_examples > 0 {
+            print_results(summary);
+        }
+        if let Some(loss) = summary.held_out_loss {
+            println!("Held-out loss: {loss:.3}");
+        }
+    }
+    let Some(adapter) = &summary.adapter else {
+        return;
+    };
+    let source = config.data.source.as_deref().unwrap_or_default();
+    let question = if source.starts_with("arithmetic:") {
+        "What is 17 + 5?"
+    } else {
+        "your question"
+    };
+    let (adapter, run) = (shortest(adapter), shortest(&summary.run_dir));
+    let (tina, adapter, run) = (program(), adapter.display(), run.display());
+    println!(
+        "The adapter, in PEFT's format: {adapter}\n\
+         View the run in a browser:\n  {tina} show {run}\n\
+         Chat with the trained model:\n  {tina} sample --run {run} \"{question}\"\n\
+         Serve it, for a browser and via the OpenAI API:\n  {tina} serve {run}\n\
+         Export it for llama.cpp and Ollama (or to a folder, for transformers):\n  {tina} export {run} --to model.gguf"
+    );
+}
+
+/// Prints the results on the held-out examples before and after training.
+fn print_results(summary: &RunSummary) {
+    let print = |what: &str, results: [Option<Estimate>; 2], words: fn(Estimate) -> String| {
+        let [before, after] = results.map(|one| one.map_or("not measured".to_owned(), words));
+        let problems = summary.eval_examples;
+        println!("{what} on {problems} held-out examples: {before} before training, {after} after");
+    };
+    let accuracies = [summary.accuracy_before, summary.accuracy_after];
+    let is_graded = summary.reward_before.or(summary.reward_after).is_some();
+    if is_graded {
+        // If all rewards of an evaluation were 0 or 1, the mean reward equals the accuracy.
+        let rewards = [
+            summary.reward_before.or(accuracies[0]),
+            summary.reward_after.or(accuracies[1]),
+        ];
+        print("Mean reward", rewards, words::number);
+    }
+    if !is_graded || summary.accuracy_after.is_some_and(|after| after.mean > 0.0) {
+        print("Accuracy", accuracies, words::percent);
+    }
+    for after in task_metrics::overall(&summary.metrics_after) {
+        let before = summary
+            .metrics_before
+            .iter()
+            .find(|one| one.name == after.name);
+        let before = before.map_or("not measured".to_owned(), task_metrics::value_text);
+        let (title, after) = (
+            task_metrics::title(&after.name),
+            task_metrics::value_text(after),
+        );
+        println!("{title}: {before} before training, {after} after");
+    }
+    if let Some(labels) = labels_text(&summary.labels) {
+        println!("Correct per label: {labels}");
+    }
+}
