@@ -105,6 +105,13 @@ fn a_worker_needs_only_the_join_file_and_gets_the_model_from_the_coordinator() {
     let _second = remote("second");
     wait_for_tokens(&bench, &mut up, "second");
     assert!(fs::read(&copy).unwrap() == weights && !partial.exists());
+
+    // A damaged copy is replaced. The running workers may have mapped the old file, so it stays whole.
+    fs::remove_file(&copy).unwrap();
+    fs::write(&copy, &weights[..1000]).unwrap();
+    let _third = remote("third");
+    wait_for_tokens(&bench, &mut up, "third");
+    assert!(fs::read(&copy).unwrap() == weights);
 }
 
 #[test]

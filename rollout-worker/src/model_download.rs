@@ -101,6 +101,10 @@ async fn attempt(
     let _lock = lock(&folder.join(".lock")).await?;
     for file in &files {
         let path = folder.join(&file.name);
+        // This removes a damaged file, which is then downloaded again.
+        if path.exists() && verify(file, &path).await.is_err() {
+            warn!(path = %path.display(), "the cached file is damaged");
+        }
         if !path.exists() {
             info!(path = %path.display(), bytes = file.bytes, "downloading from the coordinator");
             let partial = folder.join(format!(".{}.part", file.name));

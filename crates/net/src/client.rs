@@ -130,7 +130,8 @@ pub(crate) fn tls_remedy(error: &str) -> Option<&'static str> {
         Some("use an address that the server's certificate names (`tina certs --host`)")
     } else if has(&["invalid peer certificate"]) {
         Some(
-            "--ca or the join file must be this server's, and both machines' clocks must be correct",
+            "--ca or the join file must be this server's, so copy it again if the server has new \
+             credentials; both machines' clocks must also be correct",
         )
     } else if has(&["received fatal alert"]) {
         Some(
