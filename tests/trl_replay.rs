@@ -13,7 +13,7 @@ use crate::support::tina;
 struct TrlStep {
     loss: f64,
     grad_norm: f64,
-    /// The L2 norm of all B matrices after the step. They start at zero.
+    /// The L2 norm of all B matrices after the step. In a new adapter they start at zero.
     lora_b_norm: f64,
 }
 
@@ -28,29 +28,39 @@ fn lora_b_norm(adapter: &Path) -> f64 {
         .sqrt()
 }
 
+/// Trains the tiny model with a config of `trl_replay/`.
+fn train(name: &str, runs: &Path, sets: &[String]) {
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests");
+    let places = [
+        format!(
+            "model.source={}",
+            tests.join("stored/b4f79bc/model").display()
+        ),
+        format!("run.dir={}", runs.display()),
+    ];
+    let trained = tina()
+        .arg("up")
+        .arg(tests.join(format!("trl_replay/{name}.toml")))
+        .args(places.iter().chain(sets).flat_map(|set| ["--set", set]))
+        .output()
+        .unwrap();
+    assert!(trained.status.success(), "{trained:?}");
+}
+
 #[test]
 fn losses_gradients_and_adapters_are_those_of_trl() {
     let recorded: BTreeMap<String, Vec<TrlStep>> =
         serde_json::from_str(include_str!("trl_replay/recorded.json")).unwrap();
-    assert_eq!(recorded.len(), 3);
-    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests");
+    assert_eq!(recorded.len(), 4);
     let runs = tempfile::tempdir().unwrap();
     for (name, expected) in recorded {
-        let trained = tina()
-            .arg("up")
-            .arg(tests.join(format!("trl_replay/{name}.toml")))
-            .args([
-                "--set",
-                &format!(
-                    "model.source={}",
-                    tests.join("stored/b4f79bc/model").display()
-                ),
-            ])
-            .args(["--set", &format!("run.dir={}", runs.path().display())])
-            .args(["--set", &format!("run.steps={}", expected.len())])
-            .output()
-            .unwrap();
-        assert!(trained.status.success(), "{trained:?}");
+        let mut sets = vec![format!("run.steps={}", expected.len())];
+        if name == "after_sft" {
+            train("sft", runs.path(), &[]);
+            let adapter = runs.path().join("sft/adapters/latest");
+            sets.push(format!("lora.init_from={}", adapter.display()));
+        }
+        train(&name, runs.path(), &sets);
         let run = runs.path().join(&name);
         let report = tina()
             .args(["run", "report", "--json"])

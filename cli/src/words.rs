@@ -243,6 +243,12 @@ pub(crate) fn labeled_evaluation(what: &str, examples: &str, record: &v1::EvalRe
     if record.reward.is_some() && record.accuracy > 0.0 {
         fields.push(format!("{:.1} % correct", 100.0 * record.accuracy));
     }
+    fields.extend(
+        record
+            .sources
+            .iter()
+            .map(tina_run_state::answers::source_text),
+    );
     fields.extend(task_metrics::fields(&record.metrics));
     fields.push(format!("length {:.1}", record.completion_tokens_mean));
     fields.push(format!("{:.1} s", record.seconds));

@@ -3,7 +3,7 @@
 
 use std::{fs, path::Path};
 
-use tina_config::{ConfigError, ConfigReader, RunConfig, without_retired_keys};
+use tina_config::{ConfigError, ConfigReader, RunConfig, migrate_stored};
 use tina_run_state::{
     RoundId,
     folder::{CONFIG_FILE, JOURNAL_FILE},
@@ -33,7 +33,7 @@ pub fn load_run_config(run_dir: &Path, sets: &[String]) -> Result<RunConfig, Con
         source,
     })?;
     let name = path.display().to_string();
-    let mut config = parse_config(&without_retired_keys(&text), &name, run_dir, sets)?;
+    let mut config = parse_config(&migrate_stored(&text), &name, run_dir, sets)?;
     if let Ok(run_dir) = run_dir.canonicalize()
         && let (Some(parent), Some(name)) = (run_dir.parent(), run_dir.file_name())
     {

@@ -10,6 +10,7 @@ use tina_run_state::{
     Comparison, Completion, RewardValue,
     answers::{common_answer, labels},
     journal::Counters,
+    repeats::Repeats,
     statistics::{self, Estimate, Tally},
 };
 use tina_scheduler::{EvalDone, Group, StepDone};
@@ -139,15 +140,15 @@ fn reward_records<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1:
     rewards.iter().map(record).collect()
 }
 
-/// Computes the metrics of an evaluation. `prompts` has the prompt of each group, and `reward`
-/// names the reward that determines correctness. Unscored completions count as incorrect and are
-/// also reported separately.
+/// Computes the metrics of an evaluation. `prompts` has the prompt of each group. Unscored
+/// completions count as incorrect and are also reported separately.
 pub(crate) fn eval_record(
     done: &EvalDone,
     prompts: &[Arc<Prompt>],
-    reward: &str,
-    task: Option<TaskName>,
+    config: &RunConfig,
 ) -> v1::EvalRecord {
+    let reward = config.eval.reward.as_deref().unwrap_or_default();
+    let task = config.data.task;
     let verdict = |scored: &Arc<Completion>| {
         let named = scored
             .rewards
@@ -157,19 +158,26 @@ pub(crate) fn eval_record(
     };
     let all = || done.groups.iter().flatten();
     let tally = |group: &Group| Tally::from_outcomes(group.iter().map(|one| one.correct));
-    let tallies: Vec<Tally> = done.groups.iter().map(tally).collect();
+    let rows: Vec<Tally> = done.groups.iter().map(tally).collect();
+    let repeats = find_repeats(
+        config,
+        (0..rows.len()).map(|row| prompts.get(row).map(|one| &**one)),
+    );
+    let tallies = repeats.merge(&rows, config.eval.temperature);
+    let firsts = || repeats.examples().filter_map(|rows| prompts.get(rows[0]));
     let samples = tallies.iter().map(|tally| tally.samples).min().unwrap_or(0);
     let accuracy = statistics::pass_at_1(&tallies);
     // An unscored completion counts as 0, because it isn't known to be correct.
     let value = |scored: &Arc<Completion>| verdict(scored).flatten().unwrap_or(0.0);
     let is_graded = all().any(|scored| ![0.0, 1.0].contains(&value(scored)));
     let mean_reward = is_graded.then(|| {
-        let groups = done.groups.iter();
-        let means: Vec<f64> = groups.map(|group| mean(group.iter().map(value))).collect();
+        let of_example =
+            |rows: &[usize]| mean(rows.iter().flat_map(|row| &done.groups[*row]).map(value));
+        let means: Vec<f64> = repeats.examples().map(of_example).collect();
         let Estimate { mean, low, high } = statistics::mean_reward(&means);
         v1::MeanReward { mean, low, high }
     });
-    let references = prompts.iter().map(|prompt| prompt.reference.clone());
+    let references = firsts().map(|prompt| prompt.reference.clone());
     let outputs = prompts
         .iter()
         .zip(&done.groups)
@@ -182,7 +190,7 @@ pub(crate) fn eval_record(
         });
     v1::EvalRecord {
         step: done.version.step,
-        problems: done.groups.len() as u32,
+        problems: tallies.len() as u32,
         accuracy: accuracy.mean,
         completion_tokens_mean: mean(all().map(|scored| scored.tokens().len() as f64)),
         seconds: done.seconds.as_secs_f64(),
@@ -194,9 +202,50 @@ pub(crate) fn eval_record(
         tokens: all().map(|scored| scored.tokens().len() as u64).sum(),
         pass_at_k: statistics::pass_at_powers(&tallies),
         reward: mean_reward,
+        sources: by_source(
+            firsts()
+                .map(|prompt| &**prompt)
+                .zip(tallies.iter().copied()),
+        ),
         labels: labels_of(task, references.zip(tallies)),
         metrics: task_metrics(task, outputs.collect()),
     }
+}
+
+/// Finds the rows that the model can't tell apart, and that have the same reference answer.
+pub(crate) fn find_repeats<'a>(
+    config: &RunConfig,
+    prompts: impl Iterator<Item = Option<&'a Prompt>>,
+) -> Repeats {
+    let key = |(row, prompt): (usize, Option<&'a Prompt>)| match prompt {
+        // An environment writes its own prompts, which may differ even for equal tasks.
+        Some(prompt) if !config.has_environment() => Ok((&prompt.tokens, prompt.reference.text())),
+        _ => Err(row),
+    };
+    Repeats::new(prompts.enumerate().map(key))
+}
+
+/// Computes the accuracy on each dataset of a mixture, in the order of their names.
+pub(crate) fn by_source<'a>(
+    examples: impl Iterator<Item = (&'a Prompt, Tally)>,
+) -> Vec<v1::SourceAccuracy> {
+    let mut sources = BTreeMap::<&str, Vec<Tally>>::new();
+    for (prompt, tally) in examples {
+        if let Some(source) = &prompt.source {
+            sources.entry(source).or_default().push(tally);
+        }
+    }
+    let record = |(source, tallies): (&str, Vec<Tally>)| {
+        let Estimate { mean, low, high } = statistics::pass_at_1(&tallies);
+        v1::SourceAccuracy {
+            source: source.to_owned(),
+            examples: tallies.len() as u32,
+            accuracy: mean,
+            low,
+            high,
+        }
+    };
+    sources.into_iter().map(record).collect()
 }
 
 /// Counts the correct completions per label, unless the task measures its targets in another way.

@@ -1,7 +1,7 @@
 //! A training run, from its config to its summary.
 //!
 //! 1. [`run()`] loads the tokenizer, the chat template and the dataset.
-//! 2. If `data.pass_rate` is set, it evaluates the base model and filters out examples that are too
+//! 2. If `data.pass_rate` is set, it evaluates the initial policy and filters out examples that are too
 //!    easy or too hard.
 //! 3. [`drive`] runs the training loop.
 
@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use tina_config::RunConfig;
 use tina_data::{Dataset, PromptRenderer, ReferenceReport, sft_schedule};
 use tina_model::{Dtype, ModelSource, TextModel};
+use tina_proto::version::Digest;
 use tina_run_state::{
     folder::RunFolder,
     journal::{self, JournalReader},
@@ -27,7 +28,10 @@ use crate::{
         CoordinatorError, PreparedRun, RunEvent, RunSummary, check_training_gpus, claim_store,
         drive, model_error, run_unless_stopped,
     },
-    evaluation::pass_rates::{self, PassRates},
+    evaluation::{
+        initial_adapter::InitialAdapter,
+        pass_rates::{self, PassRates},
+    },
     overwrite,
     program_files::ProgramDigests,
     services::Services,
@@ -51,6 +55,7 @@ pub struct CoordinatorOptions {
 struct EarlierStart {
     weight_type: Option<Dtype>,
     dataset_digest: Option<String>,
+    initial_adapter: Option<Digest>,
     programs: ProgramDigests,
 }
 
@@ -63,6 +68,7 @@ impl EarlierStart {
         Ok(Self {
             weight_type: Some(journal.weight_type()?),
             dataset_digest: Some(journal.dataset_digest()?),
+            initial_adapter: journal.initial_digest()?,
             programs: ProgramDigests::from_json(&journal.program_digests()?),
         })
     }
@@ -111,10 +117,29 @@ pub fn run(
         let mut measured = PassRates::default();
         if let Some(range) = config.data.pass_rate {
             let run = (&config, &text, &data);
-            measured = pass_rates::measure(run, options.launch, &events, &mut shutdown).await?;
+            let adapter = InitialAdapter::find(&config, &text.config, earlier.initial_adapter)?;
+            measured = pass_rates::measure(
+                run,
+                adapter.as_ref(),
+                options.launch,
+                &events,
+                &mut shutdown,
+            )
+            .await?;
             data.keep_pass_rates(&measured.rates, range)?;
         }
         note(data.summary());
+        if config.sft.source.is_some() && config.sft.steps == 0 {
+            note("sft.source isn't used, because sft.steps is 0".to_owned());
+        }
+        if let Some(name) = config.doubtful_eval_reward()
+            && config.eval_examples() > 0
+        {
+            note(format!(
+                "evaluations count a completion as correct if the reward {name:?} gives it 1; if that \
+                 doesn't check the answer, set eval.reward to a reward that does"
+            ));
+        }
         let references = ReferenceReport::new(&config, &data, false);
         match references.error_message() {
             // SFT trains without rewards, so only its evaluations are affected.

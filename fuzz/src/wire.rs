@@ -89,6 +89,7 @@ impl SchedulerHarness {
             eval_samples: 1,
             eval_before: false,
             eval_after: true,
+            eval_after_sft: None,
             eval_every: 0,
             may_end_after_eval: false,
             is_paced: false,

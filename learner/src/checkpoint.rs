@@ -3,6 +3,7 @@
 //! A checkpoint is a folder `STEP-RUN` (RUN: start of the run id's digest) with these files:
 //! - `adapter.safetensors` (PEFT's names) and `optimizer.safetensors` (the moments)
 //! - `state.json`, and `step_result.pb`: the result of the step that made it, when there is one
+//! - `reference.safetensors`: the adapter of the KL penalty's reference model, when there is one
 //! - `SHA256SUMS`, which `sha256sum -c` reads as well
 //!
 //! A checkpoint is written atomically: to a temporary folder, which is then synced and renamed. The
@@ -27,6 +28,7 @@ const CHECKPOINTS_KEPT: usize = 2;
 const TEMPORARY: &str = ".writing-";
 const ADAPTER: &str = "adapter.safetensors";
 const OPTIMIZER: &str = "optimizer.safetensors";
+const REFERENCE: &str = "reference.safetensors";
 const STATE: &str = "state.json";
 const RESULT: &str = "step_result.pb";
 const SUMS: &str = "SHA256SUMS";
@@ -70,6 +72,8 @@ pub struct Checkpoint {
     pub adapter: Arc<[u8]>,
     /// The optimizer state (Adam's moments) in safetensors format.
     pub optimizer: Vec<u8>,
+    /// The adapter of the KL penalty's reference model as safetensors, if that model has one.
+    pub reference: Option<Arc<[u8]>>,
     /// The result of the training step that produced `version`.
     pub result: Option<StepResult>,
 }
@@ -85,6 +89,8 @@ struct CheckpointState {
     parent_digest: Option<String>,
     updates: u64,
     has_result: bool,
+    #[serde(default)]
+    has_reference: bool,
 }
 
 /// The checkpoints of one run in one folder.
@@ -236,6 +242,7 @@ impl CheckpointStore {
             parent_digest: checkpoint.parent.as_ref().map(PolicyVersion::digest_hex),
             updates: checkpoint.updates,
             has_result: checkpoint.result.is_some(),
+            has_reference: checkpoint.reference.is_some(),
         };
         let json = serde_json::to_string_pretty(&state)
             .map_err(|error| io_error(folder)(error.into()))?
@@ -247,6 +254,8 @@ impl CheckpointStore {
             (STATE, json.as_bytes()),
         ];
         files.extend(result.as_deref().map(|result| (RESULT, result)));
+        let reference = checkpoint.reference.as_deref();
+        files.extend(reference.map(|reference| (REFERENCE, reference)));
         let sums: String = files.iter().map(|(name, bytes)| sum(name, bytes)).collect();
         files.push((SUMS, sums.as_bytes()));
         for (name, bytes) in files {
@@ -283,6 +292,11 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
     } else {
         None
     };
+    let reference = if state.has_reference {
+        Some(read_verified(folder, REFERENCE, &sums)?.into())
+    } else {
+        None
+    };
     let adapter = read_verified(folder, ADAPTER, &sums)?;
     let parent_digest = state.parent_digest.as_deref().and_then(unhex);
     let parent = state.parent_step.zip(parent_digest);
@@ -293,6 +307,7 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
         updates: state.updates,
         optimizer: read_verified(folder, OPTIMIZER, &sums)?,
         adapter: adapter.into(),
+        reference,
         result,
     })
 }

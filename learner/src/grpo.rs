@@ -24,8 +24,9 @@ use crate::{
     grammars::without_forced_tokens,
     host,
     objective::{Rewards, count_weighted, logprob_mismatches, sft_sequences, weighted_sequences},
+    reference::ReferenceAdapter,
     run::LearnerRun,
-    seed,
+    seed, temperature,
 };
 
 /// The number of consecutive steps with a non-finite gradient after which the learner stops with an
@@ -131,11 +132,19 @@ impl LearnerRun {
     fn grpo_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepOutcome, LearnerError> {
         let train = &self.model.settings.train;
         let loss = train.loss;
-        let trained = without_forced_tokens(batch, &self.trainer)?;
+        if train.has_reference_adapter && self.version.step == train.sft_steps {
+            self.reference = Some(ReferenceAdapter::from_policy(&self.trainer)?);
+        }
+        let mut trained = without_forced_tokens(batch, &self.trainer)?;
         let mut metrics = StepMetrics::default();
+        if let Some(value) = train.algorithm.logprob_temperature {
+            let cost = temperature::rescore(trained.to_mut(), &self.trainer, value)?;
+            add_cost(&mut metrics, &cost);
+        }
 
         // Subtract the KL penalty from the rewards, if it is applied there and not in the loss.
-        let rewards = Rewards::new(&self.trainer, &trained, &loss.kl)?;
+        let reference = self.reference.as_ref().map(|reference| &reference.adapter);
+        let rewards = Rewards::new(&self.trainer, &trained, &loss.kl, reference)?;
         metrics.kl = rewards.mean_kl;
         add_cost(&mut metrics, &rewards.cost);
 
@@ -146,6 +155,14 @@ impl LearnerRun {
         if let Some(teacher) = &self.model.teacher {
             let (kl, cost) = teacher.add_distillation_advantages(&self.trainer, &mut sequences)?;
             metrics.teacher_kl = kl;
+            add_cost(&mut metrics, &cost);
+        }
+
+        // Without a reference adapter, the trainer runs the base model itself.
+        if let Some(reference) = &self.reference
+            && loss.kl.in_loss()
+        {
+            let cost = reference.add_logprobs(&self.trainer, &mut sequences)?;
             add_cost(&mut metrics, &cost);
         }
 
@@ -264,8 +281,9 @@ fn remember_log_probs(sequences: &mut [TrainingSequence], output: &ForwardOutput
     for (index, sequence) in sequences.iter_mut().enumerate() {
         if !sequence.has_zero_weight() {
             sequence.start_logprobs = Some(output.logprobs[index].clone());
-            let base = output.base_logprobs.as_ref();
-            sequence.base_logprobs = base.map(|base| base[index].clone());
+            if let Some(base) = &output.base_logprobs {
+                sequence.base_logprobs = Some(base[index].clone());
+            }
         }
     }
 }

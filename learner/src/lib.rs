@@ -27,12 +27,14 @@ mod host;
 mod model;
 mod objective;
 pub mod ranks;
+mod reference;
 mod run;
 pub mod schedule;
 mod seed;
 mod service;
 pub mod settings;
 mod teacher;
+mod temperature;
 #[cfg(test)]
 mod testing;
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tina_model::Distribution;
+use tina_model::{Adapter, Distribution};
 use tina_proto::v1::LogprobsApart;
 use tina_trainer::{
     ForwardOutput, TrainError, Trainer, TrainingSequence,
@@ -33,8 +33,13 @@ pub(crate) struct Rewards {
 
 impl Rewards {
     /// Collects the rewards. If the KL penalty is applied to them, this runs the reference model on
-    /// the scored completions.
-    pub(crate) fn new(trainer: &Trainer, batch: &Batch, kl: &Kl) -> Result<Self, TrainError> {
+    /// the scored completions. That is the base model with the adapter `reference`, if there is one.
+    pub(crate) fn new(
+        trainer: &Trainer,
+        batch: &Batch,
+        kl: &Kl,
+        reference: Option<&Adapter>,
+    ) -> Result<Self, TrainError> {
         let mut rewards = Self {
             by_group: batch.groups.iter().map(group_rewards).collect(),
             mean_kl: 0.0,
@@ -49,7 +54,7 @@ impl Rewards {
             .iter()
             .filter(|sequence| !sequence.has_zero_weight());
         let tokens: usize = scored.map(TrainingSequence::target_count).sum();
-        rewards.cost = trainer.forward_base(&sequences)?;
+        rewards.cost = trainer.forward_as(trainer.decoder(), reference, &sequences)?;
         let mut base_logprobs = rewards.cost.logprobs.iter();
         let mut sum = 0.0;
         for (reward, sample) in rewards.by_group.iter_mut().flatten().zip(batch.samples()) {

@@ -16,6 +16,7 @@ use crate::{
     error::LearnerError,
     host,
     model::LearnerModel,
+    reference::ReferenceAdapter,
     seed,
 };
 
@@ -35,6 +36,9 @@ pub struct LearnerRun {
     pub model: LearnerModel,
     pub trainer: Trainer,
     pub version: PolicyVersion,
+    /// The adapter of the KL penalty's reference model. It is set in the first RL step, unless the
+    /// reference is the base model.
+    pub(crate) reference: Option<ReferenceAdapter>,
     /// Earlier policy versions, oldest first. The last entry is the parent of the current version.
     pub(crate) history: Vec<PolicyVersion>,
     /// The result of the step that produced the current version. Version 0 has none.
@@ -131,6 +135,17 @@ impl LearnerRun {
                 checkpoint.model_digest, model.digest
             )));
         }
+        let train = &model.settings.train;
+        let reference = match checkpoint.reference {
+            Some(file) => Some(ReferenceAdapter::from_file(file, &model)?),
+            None if train.has_reference_adapter && step > train.sft_steps => {
+                return Err(LearnerError::Incompatible(format!(
+                    "the checkpoint of step {step} was trained with the base model as the reference \
+                     model; set algorithm.kl_reference = \"base\""
+                )));
+            }
+            None => None,
+        };
         let saved = SavedTrainer {
             adapter: checkpoint.adapter,
             lora: model.settings.train.lora.clone(),
@@ -147,6 +162,7 @@ impl LearnerRun {
         };
         info!(version = %version.short(), "restored from a checkpoint");
         Ok(Self {
+            reference,
             history: Vec::from_iter(checkpoint.parent),
             result: checkpoint.result,
             saved: Some(version.clone()),
@@ -164,6 +180,7 @@ impl LearnerRun {
             model,
             trainer,
             version,
+            reference: None,
             history: Vec::new(),
             result: None,
             skipped: 0,
@@ -298,6 +315,7 @@ impl LearnerRun {
             updates,
             adapter: saved.adapter,
             optimizer,
+            reference: self.reference.as_ref().map(|one| one.file.clone()),
             result: self.result.clone(),
         })?;
         self.saved = version;

@@ -30,6 +30,8 @@ pub struct TrainSettings {
     pub learner: LearnerSection,
     /// The loss with its constants, from `[algorithm]`.
     pub loss: Loss,
+    /// Whether the reference model is the policy at the start of RL, and not the base model.
+    pub has_reference_adapter: bool,
     /// How rewards become advantages, from `[algorithm]`.
     pub advantage: Advantage,
     /// How tokens are weighted in the loss.
@@ -129,6 +131,7 @@ impl TrainSettings {
         let sft_peak_lr = config.sft_lr();
         let schedule_start = config.schedule_start();
         let has_teacher = config.has_teacher();
+        let has_reference_adapter = config.has_reference_adapter();
         let RunConfig {
             algorithm, learner, ..
         } = config;
@@ -142,6 +145,7 @@ impl TrainSettings {
             lora: LoraConfig::from(&config.lora),
             init_from: config.lora.init_from.map(PathBuf::from),
             loss: Loss::from(&algorithm),
+            has_reference_adapter,
             advantage: algorithm.advantage.unwrap_or(usual_advantage),
             aggregation: recipe.aggregation,
             max_completion_tokens: max_tokens as usize,

@@ -29,6 +29,7 @@ BETA1 = 0.9
 # TRL's arguments for each config of this folder.
 RECIPES: dict[str, dict[str, Any]] = {
     "grpo": {"loss_type": "grpo", "beta": 0.04},
+    "after_sft": {"loss_type": "grpo", "beta": 0.04},
     "dr_grpo": {"loss_type": "dr_grpo", "scale_rewards": "none"},
     "dapo": {
         "loss_type": "dapo",
@@ -43,6 +44,7 @@ RECIPES: dict[str, dict[str, Any]] = {
 # Each of these is a mistake that a trainer could plausibly make.
 WRONG_ARGUMENTS: dict[str, list[dict[str, Any]]] = {
     "grpo": [{"loss_type": "bnpo"}, {"beta": 0.05}, {"use_bias_correction_kl": True}, {"temperature": 1.0}],
+    "after_sft": [{"beta": 0.0}],
     "dr_grpo": [{"scale_rewards": "group"}],
     "dapo": [{"epsilon_high": 0.2}],
 }
@@ -114,7 +116,7 @@ def main() -> int:
     options = parser.parse_args()
     model = TINY_MODEL if options.record else REAL_MODEL
     head = " | ".join(name.capitalize() for name in TOLERANCES)
-    table = [f"| `algorithm.loss` | {head} |", "|---|" + "--:|" * len(TOLERANCES)]
+    table = [f"| Config in `tests/trl_replay` | {head} |", "|---|" + "--:|" * len(TOLERANCES)]
     problems = []
     recorded = {}
     for name, arguments in RECIPES.items():

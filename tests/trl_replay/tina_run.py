@@ -48,7 +48,11 @@ class TinaRun:
         self.command += ["--set", f"model.source={model}"]
         self.folder = work / config.stem
         self.states: dict[int, StepState] = {}
-        self.initial_adapter = self.write_initial_adapter(work)
+        if config.stem == "after_sft":
+            self.initial_adapter = self.train_initial_adapter(config.with_name("sft.toml"), work)
+            self.command += ["--set", f"lora.init_from={self.initial_adapter}"]
+        else:
+            self.initial_adapter = self.write_initial_adapter(work)
 
     def up(self, *settings: str) -> None:
         options = [part for setting in settings for part in ("--set", setting)]
@@ -66,6 +70,11 @@ class TinaRun:
         [(digest,)] = self.query("SELECT digest FROM steps WHERE step = 0")
         assert hashlib.sha256((adapter / "adapter_model.safetensors").read_bytes()).digest() == digest
         return adapter
+
+    def train_initial_adapter(self, config: Path, work: Path) -> Path:
+        tina, up, _, *options = self.command
+        subprocess.run([tina, up, str(config), *options], check=True, stdout=subprocess.DEVNULL)
+        return work / config.stem / "adapters/latest"
 
     def query(self, sql: str, *values: int) -> list[Any]:
         with closing(sqlite3.connect(self.folder / "run.db")) as journal:

@@ -239,6 +239,9 @@ fn words(summary: &DataSummary) -> String {
     if let Some(source) = &summary.report.held_out_source {
         lines.extend(source_lines(source, " (held out)"));
     }
+    if let Some(source) = &summary.report.sft_source {
+        lines.extend(source_lines(source, " (SFT)"));
+    }
     lines.push(format!(
         "total: {} to train on, {} held out; steps per epoch: {:.1}, total steps: {}",
         summary.train, summary.held_out, summary.steps_per_epoch, summary.steps

@@ -1,4 +1,4 @@
-//! `tina try`: samples the base model on a config's first examples, to predict whether training
+//! `tina try`: samples the initial policy on a config's first examples, to predict whether training
 //! will work.
 
 use std::path::PathBuf;
@@ -24,8 +24,8 @@ const ANSWER: usize = 300;
 /// Check before training whether a config gives a learning signal: samples 8 completions for each
 /// of 50 examples, and suggests changes
 ///
-/// The base model is prompted with the first training examples, using the sampling settings of
-/// training. Nothing is trained. The completions are cached: running the command again is instant,
+/// The base model, with the adapter of lora.init_from if there is one, is prompted with the first
+/// training examples, using the sampling settings of training. Nothing is trained. The completions are cached: running the command again is instant,
 /// and a run with data.pass_rate reuses them.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -176,7 +176,7 @@ fn advice(advice: &Advice, args: &Args) -> String {
     let config = args.config.display();
     match (key, value) {
         (Some(key), Some(value)) => {
-            // Changing a `data` or `sampling` key changes the base model's completions, so `tina
+            // Changing a `data` or `sampling` key changes the initial completions, so `tina
             // try` can show the effect without training.
             let changes_answers = ["data.", "sampling."]
                 .iter()

@@ -6,7 +6,12 @@ use serde_json::{Value, json};
 use tina_config::RunConfig;
 use tina_coordinator::RunSummary;
 use tina_proto::v1::TaskMetric;
-use tina_run_state::{answers::labels_text, statistics::Estimate, task_metrics};
+use tina_run_state::{
+    answers::{labels_text, sources_text},
+    statistics::Estimate,
+    summary::{accuracy_of, reward_of},
+    task_metrics,
+};
 
 use super::{program, resume_command, shortest};
 use crate::{Failure, shutdown::Stopped, words};
@@ -28,7 +33,7 @@ pub(super) fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Re
     // Scripts get the JSON summary even without --json, because their standard output isn't a
     // terminal.
     if json || !io::stdout().is_terminal() {
-        println!("{}", report(summary));
+        println!("{}", report(summary, config));
     }
     if summary.stopped_early {
         return Err(Stopped.into());
@@ -37,7 +42,7 @@ pub(super) fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Re
 }
 
 /// Builds the JSON summary that is the last line of output.
-fn report(summary: &RunSummary) -> Value {
+fn report(summary: &RunSummary, config: &RunConfig) -> Value {
     let mean = |result: Option<Estimate>| result.map(|result| result.mean);
     let interval = |result: Option<Estimate>| result.map(|result| [result.low, result.high]);
     let adapter = summary.adapter.as_ref().map(|path| path.display());
@@ -50,11 +55,14 @@ fn report(summary: &RunSummary) -> Value {
     let mut report = json!({
         "accuracy_before": mean(summary.accuracy_before),
         "accuracy_before_interval": interval(summary.accuracy_before),
+        "accuracy_after_sft": mean(summary.after_sft.as_ref().map(accuracy_of)),
         "accuracy_after": mean(summary.accuracy_after),
         "accuracy_after_interval": interval(summary.accuracy_after),
         "reward_before": mean(summary.reward_before),
         "reward_after": mean(summary.reward_after),
+        "eval_reward": config.eval.reward,
         "labels": summary.labels,
+        "sources": summary.sources,
         "metrics_before": by_name(&summary.metrics_before),
         "metrics_after": by_name(&summary.metrics_after),
         "held_out_loss": summary.held_out_loss,
@@ -67,9 +75,11 @@ fn report(summary: &RunSummary) -> Value {
     // Omit empty optional fields, because only some runs have partial credit, labels, a task or SFT.
     let is_empty = |value: &Value| value.is_null() || value == &json!([]);
     let optional = [
+        "accuracy_after_sft",
         "reward_before",
         "reward_after",
         "labels",
+        "sources",
         "metrics_before",
         "metrics_after",
         "held_out_loss",
@@ -99,7 +109,7 @@ fn print_summary(summary: &RunSummary, config: &RunConfig) {
             words::cost(", ", summary.cost_usd)
         );
         if summary.eval_examples > 0 {
-            print_results(summary);
+            print_results(summary, config);
         }
         if let Some(loss) = summary.held_out_loss {
             println!("Held-out loss: {loss:.3}");
@@ -126,11 +136,25 @@ fn print_summary(summary: &RunSummary, config: &RunConfig) {
 }
 
 /// Prints the results on the held-out examples before and after training.
-fn print_results(summary: &RunSummary) {
-    let print = |what: &str, results: [Option<Estimate>; 2], words: fn(Estimate) -> String| {
+fn print_results(summary: &RunSummary, config: &RunConfig) {
+    let by_reward = config
+        .doubtful_eval_reward()
+        .map(|name| format!(" (by the reward {name:?})"));
+    let by_reward = by_reward.unwrap_or_default();
+    let after_sft = summary.after_sft.as_ref();
+    let print = |what: &str,
+                 results: [Option<Estimate>; 2],
+                 between: Option<Estimate>,
+                 words: fn(Estimate) -> String| {
         let [before, after] = results.map(|one| one.map_or("not measured".to_owned(), words));
+        let after = match between {
+            Some(between) => format!("{} after SFT, {after} after RL", words(between)),
+            None => format!("{after} after"),
+        };
         let problems = summary.eval_examples;
-        println!("{what} on {problems} held-out examples: {before} before training, {after} after");
+        println!(
+            "{what}{by_reward} on {problems} held-out examples: {before} before training, {after}"
+        );
     };
     let accuracies = [summary.accuracy_before, summary.accuracy_after];
     let is_graded = summary.reward_before.or(summary.reward_after).is_some();
@@ -140,10 +164,16 @@ fn print_results(summary: &RunSummary) {
             summary.reward_before.or(accuracies[0]),
             summary.reward_after.or(accuracies[1]),
         ];
-        print("Mean reward", rewards, words::number);
+        let between = after_sft.map(|record| reward_of(record).unwrap_or(accuracy_of(record)));
+        print("Mean reward", rewards, between, words::number);
     }
     if !is_graded || summary.accuracy_after.is_some_and(|after| after.mean > 0.0) {
-        print("Accuracy", accuracies, words::percent);
+        print(
+            "Accuracy",
+            accuracies,
+            after_sft.map(accuracy_of),
+            words::percent,
+        );
     }
     for after in task_metrics::overall(&summary.metrics_after) {
         let before = summary
@@ -156,6 +186,9 @@ fn print_results(summary: &RunSummary) {
             task_metrics::value_text(after),
         );
         println!("{title}: {before} before training, {after} after");
+    }
+    if let Some(sources) = sources_text(&summary.sources) {
+        println!("Accuracy per dataset: {sources}");
     }
     if let Some(labels) = labels_text(&summary.labels) {
         println!("Correct per label: {labels}");

@@ -87,6 +87,8 @@ pub struct RunSummary {
     pub eval_examples: u32,
     /// pass@1 on the held-out set before the first step.
     pub accuracy_before: Option<Estimate>,
+    /// The evaluation between SFT and RL.
+    pub after_sft: Option<v1::EvalRecord>,
     /// pass@1 after the latest step.
     pub accuracy_after: Option<Estimate>,
     /// The mean reward on the held-out set before the first step, if the reward is not binary.
@@ -95,6 +97,8 @@ pub struct RunSummary {
     pub reward_after: Option<Estimate>,
     /// Per-label accuracy after the latest step, for classification datasets.
     pub labels: Vec<v1::LabelRecord>,
+    /// The accuracy on each dataset of a mixture after the latest step.
+    pub sources: Vec<v1::SourceAccuracy>,
     /// The metrics of `data.task` before the first step.
     pub metrics_before: Vec<v1::TaskMetric>,
     /// The metrics of `data.task` after the latest step.

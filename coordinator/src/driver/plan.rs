@@ -154,6 +154,11 @@ pub(super) fn plan(prepared: &PreparedRun) -> SchedulerPlan {
         eval_samples: config.eval.samples,
         eval_before: config.eval.before,
         eval_after: config.eval.after,
+        eval_after_sft: if config.sft.evaluate && config.eval.after {
+            config.end_of_sft()
+        } else {
+            None
+        },
         eval_every: config.eval.every,
         may_end_after_eval: prepared.trains() && config.eval.patience > 0,
         is_paced: prepared.caller.is_some(),

@@ -21,7 +21,7 @@ use tokio::{
 
 use super::{RunEvent, RunSummary, event_files::EventFile};
 use crate::{
-    records::{eval_record, mean, step_record},
+    records::{eval_record, step_record},
     scoring::Scorer,
     services::Shared,
 };
@@ -30,7 +30,7 @@ use crate::{
 const REPORT: Duration = Duration::from_millis(250);
 /// How often the counters are written to the journal, so that a run that is killed keeps its costs.
 const COUNT: Duration = Duration::from_secs(10);
-/// The number of recent steps whose mean duration is used to estimate the remaining time.
+/// The number of recent steps whose median duration is used to estimate the remaining time.
 const ESTIMATE: usize = 8;
 
 pub(super) struct Reporter {
@@ -186,8 +186,7 @@ impl Reporter {
     ) {
         self.counters.tokens_sampled += done.tokens;
         let counters = self.counters(scheduler);
-        let reward = self.config.eval.reward.as_deref().unwrap_or_default();
-        let mut record = eval_record(done, prompts, reward, self.config.data.task);
+        let mut record = eval_record(done, prompts, &self.config);
         if scheduler.has_fixed_policies() {
             // In a standalone evaluation this process does nothing else, so the evaluation's time
             // includes model loading and earlier attempts.
@@ -219,7 +218,7 @@ impl Reporter {
 
     /// Whether early stopping applies because the evaluations stopped improving (`eval.patience`).
     pub(super) fn has_stopped_improving(&self) -> bool {
-        has_stopped_improving(&self.evals, self.config.eval.patience)
+        has_stopped_improving(&self.evals, &self.config)
     }
 
     /// Counts consecutive steps without a learning signal. When the count reaches
@@ -254,10 +253,13 @@ impl Reporter {
         })
     }
 
-    /// Returns the mean duration of the recent steps, or 0 if there are none.
+    /// Returns the median duration of the recent steps, or 0 if there are none. A mean would treat
+    /// one outage as if it happened in every step.
     fn step_seconds(&self) -> f64 {
         let last = self.tail.iter().rev().take(ESTIMATE);
-        mean(last.map(|record| record.seconds_total))
+        let mut seconds: Vec<f64> = last.map(|record| record.seconds_total).collect();
+        seconds.sort_by(f64::total_cmp);
+        seconds.get(seconds.len() / 2).copied().unwrap_or(0.0)
     }
 
     /// Estimates the seconds needed for `steps` steps and one evaluation from the recent steps.
@@ -332,10 +334,12 @@ impl Reporter {
         RunSummary {
             eval_examples: self.evals.last().map_or(0, |record| record.problems),
             accuracy_before: before.map(accuracy_of),
+            after_sft: self.config.end_of_sft().and_then(evaluation).cloned(),
             accuracy_after: after.map(accuracy_of),
             reward_before: before.and_then(reward_of),
             reward_after: after.and_then(reward_of),
             labels: after.map_or_else(Vec::new, |record| record.labels.clone()),
+            sources: after.map_or_else(Vec::new, |record| record.sources.clone()),
             metrics_before: before.map_or_else(Vec::new, |record| record.metrics.clone()),
             metrics_after: after.map_or_else(Vec::new, |record| record.metrics.clone()),
             held_out_loss: self

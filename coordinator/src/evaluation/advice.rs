@@ -1,4 +1,4 @@
-//! Recommends the single most helpful config change, based on the base model's completions.
+//! Recommends the single most helpful config change, based on the initial policy's completions.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ pub(super) struct ReferenceProfile {
     pub(super) have_solutions: bool,
 }
 
-/// Measurements of the base model before training. Fractions are over all completions.
+/// Measurements of the policy before training. Fractions are over all completions.
 #[derive(Clone, Debug)]
 pub(super) struct TrialMetrics {
     pub(super) accuracy: f64,
@@ -267,6 +267,7 @@ mod tests {
 
     fn prompt(text: &str, reference: &str) -> Arc<Prompt> {
         Arc::new(Prompt {
+            source: None,
             id: text.to_owned(),
             text: text.to_owned(),
             tokens: Vec::new(),

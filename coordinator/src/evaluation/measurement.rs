@@ -1,5 +1,5 @@
-//! Evaluates the base model on a run's training examples, with the run's sampling parameters and
-//! workers.
+//! Evaluates the initial policy on a run's training examples, with the run's sampling parameters and
+//! workers. That policy is the base model, with the adapter of `lora.init_from` if there is one.
 //!
 //! The results are cached in a directory named by a hash of everything that affects them. Later
 //! runs and `tina try` with the same settings reuse the journal, and an interrupted measurement
@@ -28,17 +28,17 @@ use tokio::{
 };
 use toml::Table;
 
-use super::adapters;
+use super::{adapters, initial_adapter::InitialAdapter};
 use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_evaluation_gpus, drive,
 };
 use crate::program_files::ProgramDigests;
 
-/// The step under which the results are stored. Only the base model is evaluated, which counts as
-/// step 0.
+/// The step under which the results are stored. Only the initial policy is evaluated, which
+/// is that of step 0.
 pub(super) const ROUND: u64 = 0;
 
-/// Settings for the rollout workers that sample the base model before training.
+/// Settings for the rollout workers that sample before training.
 #[derive(Clone, Debug)]
 pub(super) struct WorkerSettings {
     /// Whether to start the local workers listed in the config.
@@ -48,10 +48,11 @@ pub(super) struct WorkerSettings {
     pub(super) run_follows: bool,
 }
 
-/// Samples several completions per example from the base model and stores them.
+/// Samples several completions per example from the initial policy and stores them.
 pub(super) struct Measurement {
     config: RunConfig,
     fingerprint: String,
+    adapter: Option<InitialAdapter>,
     pub(super) data: Dataset,
     /// The path in the run directory to which the results database is copied. The copy is uploaded
     /// to `run.store` and restored with the run.
@@ -68,8 +69,14 @@ impl Measurement {
 
     /// Prepares to sample `samples` completions per example of `data`, with the training sampling
     /// parameters of `run`, and to score them with `rewards`.
-    pub(super) fn new(run: &RunConfig, data: Dataset, samples: u32, rewards: Vec<Reward>) -> Self {
-        let (mut config, fingerprint) = config(run, &data, samples, rewards);
+    pub(super) fn new(
+        run: &RunConfig,
+        adapter: Option<&InitialAdapter>,
+        data: Dataset,
+        samples: u32,
+        rewards: Vec<Reward>,
+    ) -> Self {
+        let (mut config, fingerprint) = config(run, adapter, &data, samples, rewards);
         let digest = sha256(format!("{fingerprint}{}", data.digest()).as_bytes());
         config.run.dir = format!("{}/{PASS_RATES}", run.run.dir);
         config.run.name = hex(&digest[..8]);
@@ -78,6 +85,7 @@ impl Measurement {
             copy: copies.join(format!("{}.db", config.run.name)),
             config,
             fingerprint,
+            adapter: adapter.cloned(),
             data,
         }
     }
@@ -118,10 +126,11 @@ impl Measurement {
         if workers.launch {
             check_evaluation_gpus(&self.config)?;
         }
+        let policy = self.policy(text)?;
         let begun = self.journal().exists();
         let folder = RunFolder::claim(&self.config, begun, false)?;
         let prepared = PreparedRun {
-            fixed_policies: vec![base(&self.config, text)?],
+            fixed_policies: vec![policy],
             config: Arc::new(self.config.clone()),
             fingerprint: self.fingerprint.clone(),
             text: text.clone(),
@@ -168,6 +177,25 @@ impl Measurement {
         })
     }
 
+    /// Returns the policy to sample from. The base model is represented by a no-op adapter.
+    fn policy(&self, text: &TextModel) -> Result<FixedPolicy, CoordinatorError> {
+        let (bytes, digest) = if let Some(adapter) = &self.adapter {
+            (adapter.read(&text.config)?, adapter.digest)
+        } else {
+            let bytes = adapters::base(&LoraConfig::from(&self.config.lora), &text.config);
+            let bytes = bytes.map_err(crate::driver::model_error(&self.config))?;
+            let digest = sha256(&bytes);
+            (bytes, digest)
+        };
+        Ok(FixedPolicy {
+            version: Version {
+                step: ROUND,
+                digest,
+            },
+            weights: Weights::Bytes(bytes),
+        })
+    }
+
     /// Warns if cached results have unscored completions, as they do after a judge's outage. They
     /// aren't discarded, because a resumed run must keep the examples that they have selected.
     fn unscored_warning(&self, done: &JournalReader) -> Result<Option<String>, CoordinatorError> {
@@ -179,7 +207,7 @@ impl Measurement {
         }
         Ok((unscored > 0).then(|| {
             format!(
-                "{unscored} of {} cached completions of the base model couldn't be scored, and count \
+                "{unscored} of {} cached completions of the initial policy couldn't be scored, and count \
                  as incorrect; to sample them again, delete {places}",
                 completions.len()
             )
@@ -208,11 +236,12 @@ fn copy_if_missing(from: &Path, to: &Path) -> Result<(), CoordinatorError> {
     Ok(())
 }
 
-/// Returns the config for evaluating the base model, and the fingerprint under which the results
-/// are cached. The seed and the LoRA shape are set to constants, so that runs with different seeds
-/// or LoRA shapes can share the results.
+/// Returns the config of the evaluation, and the fingerprint under which the results are cached. The
+/// seed, and for the base model the LoRA shape, are set to constants, so that runs which differ in
+/// them can share the results.
 fn config(
     run: &RunConfig,
+    adapter: Option<&InitialAdapter>,
     data: &Dataset,
     samples: u32,
     rewards: Vec<Reward>,
@@ -220,7 +249,9 @@ fn config(
     let mut config = run.clone();
     (config.run.seed, config.run.steps) = (0, ROUND);
     (config.run.max_hours, config.cost.budget_usd) = (None, None);
-    (config.lora.rank, config.lora.target_modules) = (1, LoraModule::ALL.to_vec());
+    if adapter.is_none() {
+        (config.lora.rank, config.lora.target_modules) = (1, LoraModule::ALL.to_vec());
+    }
     let max_tokens = config.max_tokens();
     let eval = &mut config.eval;
     eval.problems = Some(data.held_out_len());
@@ -233,16 +264,8 @@ fn config(
 
     let mut table: Table = config.to_toml().parse().unwrap_or_default();
     table.retain(|section, _| ["model", "sampling", "reward", "eval"].contains(&section));
+    if let Some(adapter) = adapter {
+        table.insert("adapter".to_owned(), adapter.fingerprint().into());
+    }
     (config, table.to_string())
-}
-
-/// Represents the base model as a policy with a no-op adapter.
-fn base(config: &RunConfig, text: &TextModel) -> Result<FixedPolicy, CoordinatorError> {
-    let bytes = adapters::base(&LoraConfig::from(&config.lora), &text.config);
-    let bytes = bytes.map_err(crate::driver::model_error(config))?;
-    let (step, digest) = (ROUND, sha256(&bytes));
-    Ok(FixedPolicy {
-        version: Version { step, digest },
-        weights: Weights::Bytes(bytes),
-    })
 }

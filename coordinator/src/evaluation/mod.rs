@@ -4,16 +4,18 @@
 //! 2. It starts a run with one evaluation round per adapter, over the examples of all suites. It
 //!    uses the same workers and journal as training, so repeating the command resumes after a
 //!    crash.
-//! 3. It reads the results from the journal (`report`) and writes them as JSON and Markdown
-//!    (`table`).
+//! 3. It reads the results from the journal (`report`, with `majority` for voting) and writes them
+//!    as JSON and Markdown (`table`).
 //!
-//! The base model can also be evaluated on the training set before a run (`measurement`).
+//! The initial policy can also be evaluated on the training set before a run (`measurement`).
 //! `data.pass_rate` uses all examples for difficulty filtering (`pass_rates`). `tina try` uses a
 //! few (`trial`) to forecast the fraction of groups with a nonzero advantage (`signal`) and to
 //! recommend a config change (`advice`).
 
 mod adapters;
 mod advice;
+pub(crate) mod initial_adapter;
+mod majority;
 mod measurement;
 pub(crate) mod pass_rates;
 mod report;
@@ -309,11 +311,7 @@ fn load(
         names,
         digests: digests.collect(),
         suites: sizes,
-        inputs: data
-            .held_out(usize::MAX)
-            .iter()
-            .map(|prompt| prompt.input.clone())
-            .collect(),
+        prompts: data.held_out(usize::MAX),
     };
     let prepared = PreparedRun {
         config,

@@ -1,4 +1,4 @@
-//! Measures the base model's pass rate on each training example for difficulty filtering
+//! Measures the initial policy's pass rate on each training example for difficulty filtering
 //! (`data.pass_rate`), and keeps its completions for SFT.
 
 use std::collections::HashMap;
@@ -13,6 +13,7 @@ use tokio::{
 };
 
 use super::{
+    initial_adapter::InitialAdapter,
     measurement::{Measurement, ROUND, WorkerSettings},
     trial,
 };
@@ -22,7 +23,7 @@ use crate::driver::{CoordinatorError, RunEvent};
 /// like 0 or 1.
 pub(super) const SAMPLES: u32 = 4;
 
-/// The base model's results on the training set.
+/// The initial policy's results on the training set.
 #[derive(Default)]
 pub(crate) struct PassRates {
     /// The fraction of correct completions for each prompt of [`Dataset::train`].
@@ -36,6 +37,7 @@ pub(crate) struct PassRates {
 /// interrupts the measurement. `launch` selects whether to start local workers.
 pub(crate) async fn measure(
     (run, text, data): (&RunConfig, &TextModel, &Dataset),
+    adapter: Option<&InitialAdapter>,
     launch: bool,
     events: &mpsc::UnboundedSender<RunEvent>,
     shutdown: &mut watch::Receiver<u32>,
@@ -56,13 +58,17 @@ pub(crate) async fn measure(
     };
     let mut tallies = vec![Tally::default(); data.train_len()];
     let mut answers = HashMap::new();
-    for part in parts(run, data)? {
+    for part in parts(run, adapter, data)? {
         let started = Instant::now();
         let is_new = part.done()?.is_none();
         if is_new {
             note(format!(
-                "data.pass_rate: sampling the base model on {} examples, {SAMPLES} completions \
-                 each",
+                "data.pass_rate: sampling {} on {} examples, {SAMPLES} completions each",
+                if adapter.is_some() {
+                    "the adapter of lora.init_from"
+                } else {
+                    "the base model"
+                },
                 part.data.held_out_len()
             ));
         }
@@ -106,11 +112,16 @@ pub(crate) async fn measure(
 /// Splits the work of measuring pass rates so that cached results are reused. If `tina try` has
 /// already measured some examples, returns one measurement for those and one for the rest.
 /// Otherwise returns a single measurement of all examples.
-fn parts(run: &RunConfig, data: &Dataset) -> Result<Vec<Measurement>, CoordinatorError> {
+fn parts(
+    run: &RunConfig,
+    adapter: Option<&InitialAdapter>,
+    data: &Dataset,
+) -> Result<Vec<Measurement>, CoordinatorError> {
     let judge = || run.reward.get(run.eval_reward()).cloned();
-    let measure = |data| Measurement::new(run, data, SAMPLES, judge().into_iter().collect());
+    let measure =
+        |data| Measurement::new(run, adapter, data, SAMPLES, judge().into_iter().collect());
     let whole = measure(data.train_to_evaluate());
-    let (trial, others) = trial::measurement(run, data);
+    let (trial, others) = trial::measurement(run, adapter, data);
     if whole.is_begun() || trial.done()?.is_none() {
         return Ok(vec![whole]);
     }

@@ -4,34 +4,48 @@ use std::{path::Path, sync::Arc};
 
 use serde::Serialize;
 use tina_config::RunConfig;
+use tina_data::Prompt;
 use tina_proto::{
     v1,
     version::{Digest, hex},
 };
-use tina_reward::ReferenceAnswer;
+use tina_reward::Verifier;
 use tina_run_state::{
-    RoundId,
     atomic::replace_file,
     folder::FolderError,
     journal::{EvalCompletion, JournalError, JournalReader},
+    repeats::Repeats,
     statistics::{self, Estimate, Tally},
 };
-use tina_task::{Output, TaskName};
+use tina_task::Output;
 
-use super::{PromptStyle, REPORT_JSON, REPORT_MARKDOWN};
+use super::{
+    PromptStyle, REPORT_JSON, REPORT_MARKDOWN,
+    majority::{self, Ballot, MajorityAtK, Vote},
+};
 use crate::{
     driver::CoordinatorError,
-    records::{labels_of, task_metrics},
+    records::{by_source, find_repeats, labels_of, task_metrics},
 };
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct SuiteReport {
     pub suite: String,
+    /// The number of distinct examples.
     pub problems: usize,
+    /// The number of rows that repeat an earlier one. They count as further completions of it.
+    pub repeated_rows: usize,
     /// The fraction of correct completions, averaged over examples.
     pub pass_at_1: Estimate,
     /// pass@k for k = 1, 2, 4, … up to the number of completions per example.
     pub pass_at_k: Vec<v1::PassAtK>,
+    /// The accuracy of majority voting. It needs several completions per example, and a verifier
+    /// that extracts their answers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub maj_at_k: Vec<MajorityAtK>,
+    /// The accuracy on each dataset, for the held-out examples of a mixture.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sources: Vec<v1::SourceAccuracy>,
     /// The mean length of a completion, in tokens.
     pub length_mean: f64,
     pub truncated_share: f64,
@@ -88,6 +102,8 @@ pub struct EvaluationReport {
     /// The prompt style, either `paper` or `config`.
     pub prompt: &'static str,
     pub seed: u64,
+    /// The name of the reward that decides whether a completion is correct.
+    pub reward: String,
     /// The adapters whose evaluation has finished, in the order in which the user named them.
     pub adapters: Vec<AdapterReport>,
     pub changes: Vec<AccuracyChange>,
@@ -101,8 +117,8 @@ pub(super) struct EvaluationSpec {
     pub(super) digests: Vec<Digest>,
     /// The name and number of examples of each suite, in evaluation order.
     pub(super) suites: Vec<(String, usize)>,
-    /// The [`tina_data::Prompt::input`] of each example, which the journal doesn't store.
-    pub(super) inputs: Vec<String>,
+    /// The prompts of all suites, in evaluation order.
+    pub(super) prompts: Vec<Arc<Prompt>>,
 }
 
 /// The results of one adapter on a suite.
@@ -111,11 +127,9 @@ struct SuiteResults {
     examples: Vec<ScoredExample>,
 }
 
-#[derive(Clone, Default)]
+/// One row of a suite.
 struct ScoredExample {
-    prompt: String,
-    input: String,
-    reference: ReferenceAnswer,
+    prompt: Arc<Prompt>,
     answers: Vec<EvalCompletion>,
 }
 
@@ -132,6 +146,7 @@ pub(super) fn read(
         max_tokens: eval.max_tokens.unwrap_or(0),
         prompt: asked.prompt.as_str(),
         seed: asked.config.run.seed,
+        reward: eval.reward.clone().unwrap_or_default(),
         adapters: Vec::new(),
         changes: Vec::new(),
     };
@@ -150,7 +165,7 @@ pub(super) fn read(
         let seconds_per_token = record.seconds / tokens.max(1) as f64;
         let reports = suites
             .iter()
-            .map(|suite| suite.report(asked.config.data.task, seconds_per_token, usd_per_second));
+            .map(|suite| suite.report(&asked.config, seconds_per_token, usd_per_second));
         let reports: Vec<SuiteReport> = reports.collect();
         let sum: f64 = reports.iter().map(|suite| suite.pass_at_1.mean).sum();
         report.adapters.push(AdapterReport {
@@ -164,7 +179,11 @@ pub(super) fn read(
         });
         match &first {
             None => first = Some((name, suites)),
-            Some((than, before)) => report.changes.extend(changes(name, than, &suites, before)),
+            Some((than, before)) => {
+                report
+                    .changes
+                    .extend(changes(&asked.config, name, than, &suites, before))
+            }
         }
     }
     Ok(report)
@@ -177,17 +196,11 @@ fn suites(
     asked: &EvaluationSpec,
 ) -> Result<Vec<SuiteResults>, JournalError> {
     let sizes = &asked.suites;
-    let count = sizes.iter().map(|(_, count)| count).sum();
-    let mut problems = vec![ScoredExample::default(); count];
-    for prompt in reader.prompts(RoundId::eval(step))? {
-        if let Some(problem) = problems.get_mut(prompt.group.number() as usize) {
-            problem.reference = ReferenceAnswer::read(&prompt.reference);
-            problem.prompt = prompt.text;
-        }
-    }
-    for (problem, input) in problems.iter_mut().zip(&asked.inputs) {
-        problem.input.clone_from(input);
-    }
+    let unanswered = |prompt: &Arc<Prompt>| ScoredExample {
+        prompt: prompt.clone(),
+        answers: Vec::new(),
+    };
+    let mut problems: Vec<ScoredExample> = asked.prompts.iter().map(unanswered).collect();
     for answer in reader.eval_completions(step)? {
         if let Some(problem) = problems.get_mut(answer.sample.group.number() as usize) {
             problem.answers.push(answer);
@@ -201,32 +214,39 @@ fn suites(
     Ok(sizes.iter().map(suite).collect())
 }
 
+/// Finds the repeats among the rows of some suites, and counts the completions of each example.
+fn tally(config: &RunConfig, suites: &[SuiteResults]) -> (Repeats, Vec<Tally>) {
+    let rows = || suites.iter().flat_map(|suite| &suite.examples);
+    let repeats = find_repeats(config, rows().map(|row| Some(&*row.prompt)));
+    let of_row =
+        |row: &ScoredExample| Tally::from_outcomes(row.answers.iter().map(|one| one.correct));
+    let rows: Vec<Tally> = rows().map(of_row).collect();
+    let tallies = repeats.merge(&rows, config.eval.temperature);
+    (repeats, tallies)
+}
+
 fn changes(
+    config: &RunConfig,
     adapter: &str,
     than: &str,
     after: &[SuiteResults],
     before: &[SuiteResults],
 ) -> Vec<AccuracyChange> {
-    let change = |suite: &str, after: &[Tally], before: &[Tally]| {
+    let change = |suite: &str, after: &[SuiteResults], before: &[SuiteResults]| {
+        let [(_, after), (_, before)] = [after, before].map(|suites| tally(config, suites));
         Some(AccuracyChange {
             adapter: adapter.to_owned(),
             than: than.to_owned(),
             suite: suite.to_owned(),
-            difference: statistics::difference(after, before)?,
+            difference: statistics::difference(&after, &before)?,
         })
     };
-    let pairs = after.iter().zip(before);
+    let pairs = after.chunks(1).zip(before.chunks(1));
     let mut all: Vec<AccuracyChange> = pairs
-        .filter_map(|(after, before)| change(&after.name, &after.tallies(), &before.tallies()))
+        .filter_map(|(after, before)| change(&after[0].name, after, before))
         .collect();
     if after.len() > 1 {
-        let tallies = |suites: &[SuiteResults]| {
-            suites
-                .iter()
-                .flat_map(SuiteResults::tallies)
-                .collect::<Vec<_>>()
-        };
-        all.extend(change("all", &tallies(after), &tallies(before)));
+        all.extend(change("all", after, before));
     }
     all
 }
@@ -240,19 +260,49 @@ impl SuiteResults {
         self.answers().map(|answer| u64::from(answer.tokens)).sum()
     }
 
-    fn tallies(&self) -> Vec<Tally> {
-        let tally = |problem: &ScoredExample| {
-            Tally::from_outcomes(problem.answers.iter().map(|answer| answer.correct))
+    /// Returns the votes of the completions in these rows, which all have the same prompt.
+    fn votes(&self, rows: &[usize], verifier: Verifier) -> Vec<Vote> {
+        let prompt = &self.examples[rows[0]].prompt;
+        let mut ballot = Ballot::default();
+        let vote = |completion: &EvalCompletion| {
+            if completion.correct {
+                return Vote::Correct;
+            }
+            let verified = verifier.verify(&prompt.reference, &completion.text, &prompt.text);
+            verified
+                .answer
+                .map_or(Vote::Abstains, |answer| ballot.incorrect(&answer))
         };
-        self.examples.iter().map(tally).collect()
+        let completions = rows.iter().flat_map(|row| &self.examples[*row].answers);
+        completions.map(vote).collect()
+    }
+
+    fn majority(&self, config: &RunConfig, repeats: &Repeats) -> Vec<MajorityAtK> {
+        // Greedy completions are all alike, and free text has no answers to compare.
+        let has_free_text = config.data.task.is_some_and(|task| task.has_own_metrics());
+        if config.eval.temperature == 0.0 || has_free_text {
+            return Vec::new();
+        }
+        let Some(verifier) = config.eval_verifier() else {
+            return Vec::new();
+        };
+        let votes: Vec<_> = repeats
+            .examples()
+            .map(|rows| self.votes(rows, verifier))
+            .collect();
+        majority::at_powers(&votes)
     }
 
     fn outputs(&self) -> Vec<Output<'_>> {
         let outputs = self.examples.iter().flat_map(|example| {
             example.answers.iter().map(|answer| Output {
-                input: &example.input,
+                input: &example.prompt.input,
                 is_correct: answer.correct,
-                ..Output::new(&answer.text, &example.prompt, &example.reference)
+                ..Output::new(
+                    &answer.text,
+                    &example.prompt.text,
+                    &example.prompt.reference,
+                )
             })
         });
         outputs.collect()
@@ -260,23 +310,29 @@ impl SuiteResults {
 
     fn report(
         &self,
-        task: Option<TaskName>,
+        config: &RunConfig,
         seconds_per_token: f64,
         usd_per_second: f64,
     ) -> SuiteReport {
-        let (tallies, tokens) = (self.tallies(), self.tokens());
-        let references = self
-            .examples
-            .iter()
-            .map(|problem| problem.reference.clone());
+        let (task, tokens) = (config.data.task, self.tokens());
+        let (repeats, tallies) = tally(config, std::slice::from_ref(self));
+        let prompts = || {
+            repeats
+                .examples()
+                .map(|rows| &*self.examples[rows[0]].prompt)
+        };
+        let references = prompts().map(|prompt| prompt.reference.clone());
         let count = self.answers().count().max(1) as f64;
         let truncated = self.answers().filter(|answer| answer.truncated);
         let seconds = seconds_per_token * tokens as f64;
         SuiteReport {
             suite: self.name.clone(),
-            problems: self.examples.len(),
+            problems: tallies.len(),
+            repeated_rows: self.examples.len() - tallies.len(),
             pass_at_1: statistics::pass_at_1(&tallies),
             pass_at_k: statistics::pass_at_powers(&tallies),
+            maj_at_k: self.majority(config, &repeats),
+            sources: by_source(prompts().zip(tallies.iter().copied())),
             length_mean: tokens as f64 / count,
             truncated_share: truncated.count() as f64 / count,
             not_judged: self.answers().filter(|answer| !answer.judged).count(),

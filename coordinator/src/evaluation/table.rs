@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use tina_run_state::{answers::labels_text, statistics::Estimate, task_metrics};
 
-use super::EvaluationReport;
+use super::{EvaluationReport, SuiteReport};
 
 impl EvaluationReport {
     pub fn markdown(&self) -> String {
         let mut text = format!(
             "# Evaluation\n\n{}: {} per example, temperature {}, top-p {}, {} tokens at most, {}, \
-             seed {}. Ranges are 95 % confidence intervals over examples.\n\n",
+             seed {}, scored by the reward {:?}. Ranges are 95 % confidence intervals over examples.\n\n",
             self.model,
             completions(self.samples),
             self.temperature,
@@ -21,8 +21,12 @@ impl EvaluationReport {
                 _ => "the config's prompt",
             },
             self.seed,
+            self.reward,
         );
         text += &results(self);
+        text += &repeats(self);
+        text += &majority(self);
+        text += &sources(self);
         text += &metrics(self);
         let suites = self.adapters.iter().flat_map(|adapter| {
             let name = &adapter.adapter;
@@ -108,6 +112,67 @@ fn results(report: &EvaluationReport) -> String {
         }
     }
     table(&header, rows)
+}
+
+/// Explains why suites have fewer examples than rows.
+fn repeats(report: &EvaluationReport) -> String {
+    let suites = report.adapters.iter().take(1).flat_map(|one| &one.suites);
+    let note = |suite: &SuiteReport| {
+        format!(
+            "\n{} rows of {} repeat an earlier question, and count as further completions of it.\n",
+            suite.repeated_rows, suite.suite
+        )
+    };
+    suites
+        .filter(|suite| suite.repeated_rows > 0)
+        .map(note)
+        .collect()
+}
+
+/// Returns a section with the rows that `rows_of` gives for each adapter and suite, if there are any.
+fn section(
+    report: &EvaluationReport,
+    title: &str,
+    columns: &[&str],
+    rows_of: impl Fn(&SuiteReport) -> Vec<Vec<String>>,
+) -> String {
+    let mut rows = Vec::new();
+    for adapter in &report.adapters {
+        for suite in &adapter.suites {
+            let names = vec![adapter.adapter.clone(), suite.suite.clone()];
+            rows.extend(
+                rows_of(suite)
+                    .into_iter()
+                    .map(|row| [names.clone(), row].concat()),
+            );
+        }
+    }
+    if rows.is_empty() {
+        return String::new();
+    }
+    let header = [&["adapter", "suite"], columns].concat();
+    format!("\n## {title}\n\n{}", table(&header, rows))
+}
+
+fn majority(report: &EvaluationReport) -> String {
+    section(report, "Majority voting", &["k", "maj@k"], |suite| {
+        let votes = suite.maj_at_k.iter().map(|one| {
+            let Estimate { mean, low, high } = one.accuracy;
+            vec![one.k.to_string(), percent(mean, low, high)]
+        });
+        votes.collect()
+    })
+}
+
+fn sources(report: &EvaluationReport) -> String {
+    let columns = ["dataset", "examples", "pass@1"];
+    section(report, "Accuracy per dataset", &columns, |suite| {
+        let sources = suite.sources.iter().map(|one| {
+            let accuracy = percent(one.accuracy, one.low, one.high);
+            vec![one.source.clone(), one.examples.to_string(), accuracy]
+        });
+        sources.collect()
+    })
 }
 
 /// Returns the section with the task's metrics, which has a column for each adapter and suite.

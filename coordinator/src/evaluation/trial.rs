@@ -1,4 +1,4 @@
-//! Previews a run (`tina try`) by sampling the base model on a few training examples, as in step 1.
+//! Previews a run (`tina try`) by sampling the initial policy on a few training examples, as in step 1.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::{
     advice::{Advice, ReferenceProfile, TrialMetrics, advise},
+    initial_adapter::InitialAdapter,
     measurement::{Measurement, ROUND, WorkerSettings},
     pass_rates,
     signal::{RL_STEP_GAIN, SFT_STEP_GAIN, ScoredCompletions, SignalForecast},
@@ -45,7 +46,7 @@ pub struct TrialOptions {
     pub launch: bool,
 }
 
-/// The base model's results, and the learning signal that a run can expect from them.
+/// The initial policy's results, and the learning signal that a run can expect from them.
 #[derive(Clone, Debug, Serialize)]
 pub struct Trial {
     #[serde(skip)]
@@ -81,15 +82,22 @@ pub struct TrialCompletion {
     pub readable: bool,
 }
 
-/// Splits the training set for `tina try`. Returns a base model evaluation of the first few
+/// Splits the training set for `tina try`. Returns an evaluation of the first few
 /// examples, and a dataset of the remaining examples.
-pub(super) fn measurement(run: &RunConfig, data: &Dataset) -> (Measurement, Dataset) {
+pub(super) fn measurement(
+    run: &RunConfig,
+    adapter: Option<&InitialAdapter>,
+    data: &Dataset,
+) -> (Measurement, Dataset) {
     let (first, others) = data.split_to_evaluate(EXAMPLES);
     let rewards = run.reward.clone();
-    (Measurement::new(run, first, COMPLETIONS, rewards), others)
+    (
+        Measurement::new(run, adapter, first, COMPLETIONS, rewards),
+        others,
+    )
 }
 
-/// Samples the base model, unless the results are cached. Repeating a stopped command resumes it.
+/// Samples the initial policy, unless the results are cached. Repeating a stopped command resumes it.
 /// `events` and `shutdown` work as in [`crate::run()`].
 pub async fn try_out(
     options: TrialOptions,
@@ -109,11 +117,17 @@ pub async fn try_out(
     if let Some(message) = ReferenceReport::new(&config, &data, false).error_message() {
         return Err(CoordinatorError::for_key("reward", &message));
     }
-    let (measurement, _) = measurement(&config, &data);
+    let adapter = InitialAdapter::find(&config, &text.config, None)?;
+    let (measurement, _) = measurement(&config, adapter.as_ref(), &data);
     if measurement.done()?.is_none() {
         let problems = measurement.data.held_out_len();
+        let with = if adapter.is_some() {
+            " with the adapter of lora.init_from"
+        } else {
+            ""
+        };
         let _ = events.send(RunEvent::Note(format!(
-            "sampling {} on {problems} examples, {COMPLETIONS} completions each",
+            "sampling {}{with} on {problems} examples, {COMPLETIONS} completions each",
             config.model.source
         )));
     }
@@ -137,7 +151,7 @@ pub async fn try_out(
 }
 
 impl Trial {
-    /// Summarizes the base model's results. `prompts` is the subset of `data` that was sampled.
+    /// Summarizes the results. `prompts` is the subset of `data` that was sampled.
     fn new(
         config: &RunConfig,
         text: &TextModel,

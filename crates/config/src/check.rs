@@ -43,6 +43,11 @@ fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
         let message = "must not be more than learner.schedule_steps";
         reader.error_at("learner.warmup_steps", message);
     }
+    if algorithm.logprob_temperature.is_some() && algorithm.max_staleness > 0 {
+        let message = "replaces the log-probs of sampling, which off-policy training needs; remove \
+                       it, or set algorithm.max_staleness = 0";
+        reader.error_at("algorithm.logprob_temperature", message);
+    }
     check_sft(config, reader);
     check_teacher(config, reader);
     let is_paid = |reward: &Reward| match &reward.kind {
@@ -75,6 +80,18 @@ fn check_sft(config: &RunConfig, reader: &mut ConfigReader) {
     }
     if sft.solution_field.is_some() && sft.from != ExampleSource::Answers {
         reader.error_at("sft.solution_field", "needs sft.from = \"answers\"");
+    }
+    if sft.source.is_some() && sft.from != ExampleSource::Answers {
+        reader.error_at("sft.source", "needs sft.from = \"answers\"");
+    }
+    for (key, field) in [
+        ("sft.question_field", &sft.question_field),
+        ("sft.answer_field", &sft.answer_field),
+    ] {
+        if field.is_some() && sft.source.is_none() {
+            let message = "needs sft.source; without it, set the field in [data]";
+            reader.error_at(key, message);
+        }
     }
     let has_own_schedule = sft.lr.is_some() || sft.ramp_steps > 0 || sft.min_lr_ratio < 1.0;
     if sft.shared_schedule && has_own_schedule {

@@ -10,8 +10,8 @@
 //! - `sections`: every key, its default, unit and range; `tina-reward` has those of `[[reward]]`, which
 //!   `rewards` checks.
 //! - `derived`: keys whose defaults depend on the model. `escapes`: unintended TOML escapes.
-//!   `foreign`: other trainers' names for our keys. `retired`: keys that only older stored configs
-//!   have. `reference`: the documentation of all keys.
+//!   `foreign`: other trainers' names for our keys. `migration`: reads the stored configs of older
+//!   releases. `reference`: the documentation of all keys.
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
 //! - `paths`: where input files are looked for.
 //! - `programs`: the files of reward programs and environments. `release`: whether two roles run
@@ -25,11 +25,11 @@ mod escapes;
 mod files;
 mod foreign;
 mod grammar;
+mod migration;
 mod paths;
 mod programs;
 mod reference;
 mod release;
-mod retired;
 mod rewards;
 mod rules;
 mod sections;
@@ -41,17 +41,17 @@ mod wire;
 use std::path::{Path, PathBuf};
 
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
+pub use migration::migrate_stored;
 pub use reference::SetKey;
 pub use release::{check_release, release};
-pub use retired::without_retired_keys;
 pub use rewards::ENVIRONMENT_REWARD;
 pub use rules::{DEFAULT_ADDRESS, MAX_SLOTS, MAX_STOP_BYTES, MAX_STOPS, Shares};
 pub use sections::{
     AdapterSwap, AdapterTransport, Advantage, AlgorithmSection, Answers, BadRows, ClusterSection,
-    CostSection, DataSection, Decay, EnvironmentSection, EvalSection, ExampleSource, Importance,
-    ImportanceMode, KlEstimator, KlIn, LearnerSection, LoraSection, LossName, ModelSection,
-    OptimizerName, RewardAggregation, RolloutSection, RunSection, SamplingSection, SftSection,
-    SourceSection, TeacherSection, Tracker, WorkerSection,
+    CostSection, DataSection, Decay, EnvironmentSection, EvalSection, ExampleSource, FrozenPolicy,
+    Importance, ImportanceMode, KlEstimator, KlIn, LearnerSection, LoraSection, LossName,
+    ModelSection, OptimizerName, RewardAggregation, RolloutSection, RunSection, SamplingSection,
+    SftSection, SourceSection, TeacherSection, Tracker, WorkerSection,
 };
 pub use sft_alias::with_documented_section;
 
@@ -273,7 +273,7 @@ impl RunConfig {
     /// with [`RunConfig::to_toml`]. Floats round-trip exactly. Only names, types and ranges are
     /// checked, because the other checks need files on the machine that wrote the config.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
-        let text = without_retired_keys(text);
+        let text = migrate_stored(text);
         let files = ConfigFiles::from_text(&text, "the run's config", Path::new(""));
         let root = files.parse(0);
         let root = root.map_err(|finding| invalid_config(vec![finding], &files, &[]))?;
@@ -434,6 +434,14 @@ impl RunConfig {
         !self.environment.command.is_empty()
     }
 
+    /// Whether the reference model of the KL penalty has an adapter. A new adapter changes nothing,
+    /// so without earlier training the initial policy is the base model.
+    pub fn has_reference_adapter(&self) -> bool {
+        let is_trained = self.lora.init_from.is_some() || self.sft.steps > 0;
+        let algorithm = &self.algorithm;
+        algorithm.kl_beta > 0.0 && algorithm.kl_reference == FrozenPolicy::Initial && is_trained
+    }
+
     /// Whether on-policy distillation is enabled.
     pub fn has_teacher(&self) -> bool {
         let teacher = &self.teacher;
@@ -454,6 +462,7 @@ impl RunConfig {
         let per_step = f64::from(self.algorithm.prompts_per_step.max(1));
         // The small subtraction keeps rounding errors from adding a step: 0.1 x 170 must give 17.
         let steps = (epochs * examples as f64 / per_step - 1e-9).ceil().max(1.0) as u64;
+        let steps = steps.saturating_add(self.steps_on_sft_source());
         self.run.steps = match self.run.steps {
             0 => steps,
             limit => limit.min(steps),
@@ -466,6 +475,21 @@ impl RunConfig {
     pub fn is_offline_sft_step(&self, step: u64) -> bool {
         let are_there = self.sft.from == ExampleSource::Answers || self.data.pass_rate.is_some();
         step <= self.sft.steps && are_there
+    }
+
+    /// Returns the number of steps at the start of the run that train on `sft.source`.
+    pub fn steps_on_sft_source(&self) -> u64 {
+        if self.sft.source.is_some() {
+            self.sft.steps
+        } else {
+            0
+        }
+    }
+
+    /// Returns the last SFT step, if RL steps follow it.
+    pub fn end_of_sft(&self) -> Option<u64> {
+        let steps = self.sft.steps;
+        (1..self.run.steps).contains(&steps).then_some(steps)
     }
 
     /// Whether any reward scores tool calls.
@@ -531,6 +555,7 @@ impl RunConfig {
                 "data.held_out_source".to_owned(),
                 data.held_out_source.as_mut(),
             ),
+            ("sft.source".to_owned(), self.sft.source.as_mut()),
             ("model.source".to_owned(), Some(&mut self.model.source)),
             ("teacher.source".to_owned(), self.teacher.source.as_mut()),
         ];

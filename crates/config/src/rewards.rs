@@ -58,10 +58,24 @@ impl RunConfig {
             let name = || ENVIRONMENT_REWARD.to_owned();
             self.eval.reward.get_or_insert_with(name);
         }
-        let right = |reward: &&Reward| reward.kind.rule().measures_accuracy();
-        if let Some(judge) = self.reward.iter().find(right).or(self.reward.first()) {
-            self.eval.reward.get_or_insert_with(|| judge.name.clone());
+        let verifies = |reward: &&Reward| reward.kind.rule().measures_accuracy();
+        let may_verify = |reward: &&Reward| reward.kind.rule().may_measure_accuracy();
+        let rewards = || self.reward.iter();
+        let chosen = rewards().find(verifies).or(rewards().find(may_verify));
+        if let Some(reward) = chosen.or(self.reward.first()) {
+            self.eval.reward.get_or_insert_with(|| reward.name.clone());
         }
+    }
+
+    /// Returns the name of the evaluation's reward, if Tina can't know that it measures accuracy.
+    /// The one program or judge of a config is taken to do so.
+    pub fn doubtful_eval_reward(&self) -> Option<&str> {
+        let reward = self.reward.get(self.eval_reward())?;
+        let rule = reward.kind.rule();
+        let may_verify = |other: &&Reward| other.kind.rule().may_measure_accuracy();
+        let candidates = self.reward.iter().filter(may_verify).count();
+        let is_clear = rule.measures_accuracy() || rule.may_measure_accuracy() && candidates == 1;
+        (!is_clear).then_some(&reward.name)
     }
 
     /// The index of the reward that decides whether an evaluation's completion is correct.
@@ -171,5 +185,40 @@ fn check_environment(config: &RunConfig, reader: &mut ConfigReader) {
             "data.pass_rate",
             "difficulty filtering isn't possible with an [environment]; remove this key",
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn accuracy_comes_from_a_reward_that_can_check_the_answer() {
+        let format = "{kind = 'regex', name = 'digit', pattern = '[0-9]'}";
+        let [first, second] =
+            ["a", "b"].map(|name| format!("{{kind = 'caller', name = '{name}'}}"));
+        for (rewards, chosen, is_doubtful) in [
+            (format!("{format}, {first}"), "a", false),
+            (format!("{format}, {first}, {second}"), "a", true),
+            (
+                format!("{first}, {second}, {{kind = 'numeric'}}"),
+                "numeric",
+                false,
+            ),
+            (format.to_owned(), "digit", true),
+        ] {
+            let text = format!(
+                "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'hf:a/c'\nreward = [{rewards}]"
+            );
+            let config = RunConfig::parse(&text, "t", Path::new("/"), &[], |_, _| ()).unwrap();
+            assert_eq!(config.eval.reward.as_deref(), Some(chosen), "{rewards}");
+            assert_eq!(
+                config.doubtful_eval_reward().is_some(),
+                is_doubtful,
+                "{rewards}"
+            );
+        }
     }
 }

@@ -118,6 +118,16 @@ section! {
 }
 
 choices! {
+    /// A policy that the run doesn't change.
+    FrozenPolicy {
+        /// The policy that training starts from.
+        Initial = "initial",
+        /// The base model without an adapter.
+        Base = "base",
+    }
+}
+
+choices! {
     /// What to do with invalid rows.
     BadRows {
         /// An invalid row is an error.
@@ -268,7 +278,7 @@ section! {
         /// predict the majority class.
         balance_labels: bool = false;
         /// Number of passes over the training set. The run ends after them, or after run.steps if
-        /// that comes first. Unset: only run.steps applies.
+        /// that comes first. Steps on sft.source are added. Unset: only run.steps applies.
         #[unit = "epochs"]
         #[range = 1e-6..=1e6]
         epochs: Option<f64> = None;
@@ -282,13 +292,16 @@ section! {
         /// counted. 0: no limit.
         #[unit = "tokens"]
         max_target_tokens: u32 = 0;
-        /// Difficulty filtering: keep only examples whose pass rate under the base model is in this
+        /// Difficulty filtering: keep only examples whose pass rate before training is in this
         /// range, such as `[0.1, 0.9]`. Examples that are always or never solved give zero
         /// advantage; they are skipped and counted. The pass rate is measured before step 1 with 4
         /// completions per example, scored by eval.reward. It is cached in `pass-rates` next to the
         /// runs, and reused by runs with the same model, dataset and sampling settings. Unset: keep
         /// all.
         pass_rate: Option<Shares> = None;
+        /// The policy that data.pass_rate and `tina try` measure. `initial`: the base model with
+        /// the adapter of lora.init_from, if there is one. `base`: the base model alone.
+        pass_rate_policy: FrozenPolicy = FrozenPolicy::Initial;
     }
 }
 
@@ -518,10 +531,14 @@ section! {
         /// The ratio is clipped above at 1 + clip_high. Unset: the loss's default.
         #[range = 0.0..]
         clip_high: Option<f64> = None;
-        /// Weight of the KL penalty against the reference model, which is the base model (the
-        /// paper: 0.04). 0: off, which saves the reference model's forward pass.
+        /// Weight of the KL penalty against the reference model (the paper: 0.04). 0: off, which
+        /// saves the reference model's forward pass.
         #[range = 0.0..]
         kl_beta: f64 = 0.0;
+        /// The reference model of the KL penalty. `initial`: the policy at the start of RL, after
+        /// lora.init_from and the SFT steps. `base`: the base model, so that the penalty also works
+        /// against earlier training.
+        kl_reference: FrozenPolicy = FrozenPolicy::Initial;
         /// Estimator of the KL divergence. `k1`: difference of the log-probs; `k2`: half its square; `k3`:
         /// unbiased and never negative.
         kl_estimator: KlEstimator = KlEstimator::K3;
@@ -540,6 +557,11 @@ section! {
         /// `mask`: mask out tokens whose weight is above importance_cap or below 1 /
         /// importance_cap.
         importance_mode: ImportanceMode = ImportanceMode::Truncate;
+        /// Temperature at which the learner computes log-probs, over the whole vocabulary. The
+        /// paper samples at 0.7 and trains at 1. This biases the gradient and costs a forward pass,
+        /// so it is only for reproductions. Unset: the distribution that was sampled from.
+        #[range = POSITIVE]
+        logprob_temperature: Option<f64> = None;
         /// Optimiser updates per batch.
         #[range = 1..]
         iterations: u32 = 1;
@@ -591,6 +613,17 @@ section! {
         /// before the run; without it, each step samples as usual. A prompt without a correct
         /// completion contributes nothing to its step.
         from: ExampleSource = ExampleSource::Answers;
+        /// The dataset of the SFT steps, written like data.source. It is prompted like `[data]`,
+        /// whose filter and limit don't apply to it, and it loses the prompts that are held out.
+        /// Unset: SFT and RL share `[data]`.
+        source: Option<String> = None;
+        /// Field of sft.source with the question. Unset: as in `[data]`.
+        question_field: Option<String> = None;
+        /// Field of sft.source with the target. Unset: as in `[data]`.
+        answer_field: Option<String> = None;
+        /// Evaluate between SFT and RL, so that the gain of each can be told apart. Like the
+        /// last evaluation, this one is skipped if eval.after is false.
+        evaluate: bool = true;
         /// Field with worked solutions (chain of thought) to use as targets instead of the bare
         /// answers. Calculator annotations such as `<<48/2=24>>` are removed, and a last line `####
         /// 72` becomes `The answer is 72.`
@@ -867,8 +900,8 @@ section! {
         #[unit = "tokens"]
         #[range = 1..=MAX_TOKENS]
         max_tokens: Option<u32> = None;
-        /// Name of the reward that decides whether an answer is correct (a value of 1). Unset: the first of kind
-        /// `accuracy`, `boxed` or `numeric`, else the first reward.
+        /// Name of the reward that decides whether an answer is correct (a value of 1). Unset: the first that
+        /// compares with the reference answer, else the first program or judge, else the first reward.
         reward: Option<String> = None;
     }
 }

@@ -15,7 +15,7 @@ use tina_model_files::Tokenizer;
 use tina_proto::v1;
 use tina_run_state::{
     RoundId,
-    answers::labels_text,
+    answers::{labels_text, sources_text},
     bottleneck::bottleneck,
     corrections::count_corrections,
     folder::{
@@ -289,6 +289,9 @@ impl Runs {
         // Classification tasks also report the latest evaluation's accuracy per label.
         if let Some(labels) = evals.last().and_then(|eval| labels_text(&eval.labels)) {
             answer["labels"] = labels.into();
+        }
+        if let Some(sources) = evals.last().and_then(|eval| sources_text(&eval.sources)) {
+            answer["sources"] = sources.into();
         }
         if let Some(eval) = evals.last().filter(|eval| !eval.metrics.is_empty()) {
             answer["metrics"] = task_metrics::fields(&eval.metrics).join(", ").into();

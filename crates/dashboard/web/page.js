@@ -65,6 +65,7 @@ function line(run, at) {
     phase,
     reward && `held-out reward ${interval(reward)}`,
     last && !reward && `accuracy ${percent(last.accuracy)} (${percent(last.accuracy_low)} to ${percent(last.accuracy_high)})`,
+    run.sources && `per dataset: ${run.sources}`,
     run.metrics,
     run.labels && `correct per label: ${run.labels}`,
     run.best && `best after step ${run.best}`,

@@ -71,7 +71,12 @@ pub fn check(config: &RunConfig, reader: &mut ConfigReader) {
     let one = data.source.iter().map(|s| ("data.source".to_owned(), s));
     let held_out = data.held_out_source.iter();
     let held_out = held_out.map(|s| ("data.held_out_source".to_owned(), s));
-    for (key, source) in sources.chain(one).chain(held_out) {
+    let sft = config
+        .sft
+        .source
+        .iter()
+        .map(|s| ("sft.source".to_owned(), s));
+    for (key, source) in sources.chain(one).chain(held_out).chain(sft) {
         if let Err(error) = source.parse::<Source>() {
             report_error(&key, error.to_string());
         }

@@ -79,6 +79,7 @@ pub mod rows;
 mod separated;
 mod set;
 mod sft;
+mod sft_source;
 mod source;
 mod speakers;
 mod spec;

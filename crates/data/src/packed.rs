@@ -125,6 +125,7 @@ impl PackedPrompts {
     pub(super) fn get(&self, at: u32) -> Arc<Prompt> {
         let row = Some(self.rows.get(at as usize)).filter(|row| !row.is_empty());
         Arc::new(Prompt {
+            source: None,
             id: self.ids.get(at as usize).to_owned(),
             text: self.texts.get_shared(at as usize),
             tokens: self.tokens(at),
@@ -174,6 +175,7 @@ mod tests {
     fn prompts_that_begin_alike_are_kept_once_and_come_back_whole() {
         let tools = "ä".repeat(1000);
         let prompt = |text: String| Prompt {
+            source: None,
             id: String::new(),
             tokens: text.chars().map(u32::from).collect(),
             text,

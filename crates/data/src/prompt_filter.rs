@@ -35,6 +35,8 @@ pub(super) struct PreparedPrompts {
     pub(super) sources: Vec<SourcePrompts>,
     /// The separate held-out source, if there is one.
     pub(super) held_out: Option<SourcePrompts>,
+    /// The separate source of the SFT steps, if there is one.
+    pub(super) sft: Option<SourcePrompts>,
     /// The token length of every prompt that was rendered from the training sources.
     pub(super) lengths: Vec<u32>,
     /// For each prompt of `packed`, the hash that it shares with its near-duplicates.
@@ -62,9 +64,18 @@ impl PreparedPrompts {
         }
         let train = sources.train.iter().enumerate();
         let train = train.map(|(number, spec)| prompt_filter.read(spec, number));
+        let train = train.collect::<Result<_, _>>()?;
+        let mut sft = None;
+        if let Some(spec) = &sources.sft {
+            // RL may train on the prompts of SFT again, so these aren't duplicates.
+            prompt_filter.prompts.clear();
+            prompt_filter.questions.clear();
+            sft = Some(prompt_filter.read(spec, 0)?);
+        }
         let prepared = Self {
-            sources: train.collect::<Result<_, _>>()?,
+            sources: train,
             held_out,
+            sft,
             packed: prompt_filter.packed,
             lengths: prompt_filter.lengths,
             near_keys: prompt_filter.near_keys,

@@ -149,6 +149,7 @@ impl<'a> PromptRenderer<'a> {
             }
         };
         Ok(Prompt {
+            source: None,
             id: example.id.clone(),
             text,
             tokens: tokens.map_err(|error| failed(example, error))?,

@@ -13,6 +13,9 @@ pub struct DataReport {
     pub sources: Vec<SourceReport>,
     /// The report for `data.held_out_source`, if it is set.
     pub held_out_source: Option<SourceReport>,
+    /// The report for `sft.source`, if any step trains on it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sft_source: Option<SourceReport>,
     /// The sorted token lengths of the prompts from the training sources, including prompts that
     /// were dropped for their length.
     #[serde(skip)]
@@ -72,9 +75,9 @@ pub struct SourceReport {
     pub too_long: usize,
     /// Number of rows dropped by `data.limit`.
     pub over_limit: usize,
-    /// Number of rows dropped by `data.pass_rate` because the base model's pass rate is too low.
+    /// Number of rows dropped by `data.pass_rate` because their pass rate is too low.
     pub too_hard: usize,
-    /// Number of rows dropped by `data.pass_rate` because the base model's pass rate is too high.
+    /// Number of rows dropped by `data.pass_rate` because their pass rate is too high.
     pub too_easy: usize,
     pub train: usize,
     pub held_out: usize,
@@ -178,20 +181,31 @@ impl fmt::Display for SourceReport {
 impl DataReport {
     /// Returns the first bad row for each distinct error in each source.
     pub fn first_bad(&self) -> impl Iterator<Item = &BadRow> {
-        let sources = self.sources.iter().chain(&self.held_out_source);
-        sources.flat_map(|report| &report.first_bad)
+        self.all().flat_map(|report| &report.first_bad)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &SourceReport> {
+        let others = self.held_out_source.iter().chain(&self.sft_source);
+        self.sources.iter().chain(others)
     }
 
     /// Formats the example counts, the dropped rows and the notes on each source.
     pub fn summary(&self) -> String {
         let mut summary = self.counts();
-        for source in &self.sources {
+        if let Some(sft) = &self.sft_source {
+            summary += &format!("\n{} examples for SFT, from {sft}", sft.train);
+        }
+        if let Some(own) = &self.held_out_source
+            && own.held_out < own.rows
+        {
+            summary += &format!("\n{} held out (data.held_out), from {own}", own.held_out);
+        }
+        for source in self.sources.iter().chain(&self.sft_source) {
             for note in source.notes() {
                 summary += &format!("\n{}: {note}", source.source);
             }
         }
-        let sources = self.sources.iter().chain(&self.held_out_source);
-        for source in sources.filter(|source| source.is_windows) {
+        for source in self.all().filter(|source| source.is_windows) {
             summary += &format!("\n{}: {WINDOWS_NOTE}", source.source);
         }
         summary

@@ -24,7 +24,8 @@ use super::{
     near_duplicates,
     packed::PackedPrompts,
     prompt_filter::PreparedPrompts,
-    spec::{SourceSpec, Sources},
+    sft_source::SftPrompts,
+    spec::{SourceSpec, Sources, distinct_names},
     stream_examples,
 };
 use tina_config::{BadRows, RunConfig, Shares};
@@ -45,6 +46,8 @@ pub struct Prompt {
     pub row: Option<Arc<str>>,
     /// The text to rewrite, without the instruction. It is empty for other tasks.
     pub input: String,
+    /// The name of the example's dataset. It is only set for the held-out prompts of a mixture.
+    pub source: Option<Arc<str>>,
 }
 
 /// The training and held-out prompts of a run.
@@ -59,6 +62,10 @@ pub struct Dataset {
     /// per source or class label).
     mixture: Option<Mixture>,
     held_out: Vec<u32>,
+    /// The [`Prompt::source`] of the held-out prompts that have one.
+    held_out_sources: HashMap<u32, Arc<str>>,
+    /// The prompts of the first steps, if SFT has a dataset of its own.
+    sft: SftPrompts,
     /// For a dataset that is a subset of a larger one, maps each held-out prompt's index to its
     /// index in the larger dataset. The list is empty for other datasets.
     places: Vec<u32>,
@@ -105,10 +112,12 @@ impl Dataset {
         let mut report = DataReport {
             sources,
             held_out_source: None,
+            sft_source: None,
             prompt_tokens: prepared.lengths,
         };
         report.prompt_tokens.sort_unstable();
         let mut held_out = Vec::new();
+        let mut held_out_sources = HashMap::new();
         let has_own = prepared.held_out.is_some();
         if let Some(source) = prepared.held_out {
             let (prompts, own) = held_out_of(config, source.prompts, source.report)?;
@@ -130,7 +139,9 @@ impl Dataset {
             if pools.iter().map(Vec::len).sum::<usize>() <= wanted {
                 return Err(nothing_left(&report));
             }
-            held_out = hold_out(&mut pools, wanted, seed, &mut report.sources);
+            let drawn = hold_out(&mut pools, wanted, seed, &mut report.sources);
+            held_out = drawn.iter().map(|(_, prompt)| *prompt).collect();
+            held_out_sources = name_sources(&drawn, specs);
         }
         near_duplicates::remove(
             config,
@@ -139,6 +150,11 @@ impl Dataset {
             &mut pools,
             &mut report.sources,
         );
+        let mut sft = SftPrompts::default();
+        if let Some(mut source) = prepared.sft {
+            sft = SftPrompts::new(config, &mut source, &prepared.near_keys, &held_out)?;
+            report.sft_source = Some(source.report);
+        }
         for (at, (pool, spec)) in pools.iter_mut().zip(specs).enumerate() {
             limit(config, pool, spec.limit, at, &mut report.sources[at]);
         }
@@ -158,6 +174,8 @@ impl Dataset {
             train: pools,
             mixture,
             held_out,
+            held_out_sources,
+            sft,
             report,
             seed,
             shuffle: config.data.shuffle,
@@ -167,7 +185,7 @@ impl Dataset {
         })
     }
 
-    /// Filters the training set by difficulty. `rates` holds the base model's pass rate for each
+    /// Filters the training set by difficulty. `rates` holds the initial pass rate for each
     /// prompt of [`Dataset::train`]. Fails if too few prompts remain for one step, or if a weighted
     /// source becomes empty.
     pub fn keep_pass_rates(
@@ -200,8 +218,12 @@ impl Dataset {
     /// Creates an evaluation-only dataset from these prompts.
     pub fn to_evaluate(prompts: &[Prompt]) -> Self {
         let mut packed = PackedPrompts::default();
-        let held_out = prompts.iter().map(|prompt| packed.push(prompt)).collect();
-        Self::over(Arc::new(packed), held_out)
+        let held_out: Vec<u32> = prompts.iter().map(|prompt| packed.push(prompt)).collect();
+        let source = |(number, prompt): (&u32, &Prompt)| Some((*number, prompt.source.clone()?));
+        Self {
+            held_out_sources: held_out.iter().zip(prompts).filter_map(source).collect(),
+            ..Self::over(Arc::new(packed), held_out)
+        }
     }
 
     /// Returns a dataset whose held-out set is this dataset's training set, so that the model can
@@ -219,9 +241,8 @@ impl Dataset {
         let places: HashMap<u64, u32> = whole.iter().zip(0..).map(place).collect();
         // In a weighted mixture, prompts repeat before all have been seen. Limit the number of
         // prompts examined, because a source with a tiny weight could take very long to appear.
-        let scheduled = (1..).flat_map(|step| self.prompts_of_step(step));
         let mut first = Vec::new();
-        for prompt in scheduled.take(8 * count) {
+        for prompt in self.train_in_order().take(8 * count) {
             if let Some(place) = places
                 .get(&key(&prompt.tokens))
                 .filter(|at| !first.contains(*at))
@@ -254,9 +275,22 @@ impl Dataset {
     /// and the step. Each epoch visits every example once in a new order, and a step may span two
     /// epochs. Weighted sources each have their own epochs.
     pub fn prompts_of_step(&self, step: u64) -> Vec<Arc<Prompt>> {
-        let first = step
-            .saturating_sub(1)
-            .saturating_mul(self.prompts_per_step as u64);
+        let earlier_steps = step.saturating_sub(1);
+        if let Some(batch) = earlier_steps.checked_sub(self.sft.steps) {
+            return self.train_batch(batch);
+        }
+        let numbers = self.sft.batch(earlier_steps);
+        numbers.into_iter().map(|at| self.prompts.get(at)).collect()
+    }
+
+    /// Iterates endlessly over the prompts of `[data]`, in the order in which the run trains on them.
+    pub fn train_in_order(&self) -> impl Iterator<Item = Arc<Prompt>> {
+        (0..).flat_map(|batch| self.train_batch(batch))
+    }
+
+    /// Returns a step's worth of the prompts of `[data]`. Batches count from 0.
+    fn train_batch(&self, batch: u64) -> Vec<Arc<Prompt>> {
+        let first = batch.saturating_mul(self.prompts_per_step as u64);
         let mut orders: Vec<(Option<u64>, Vec<usize>)> = vec![(None, Vec::new()); self.train.len()];
         (first..first.saturating_add(self.prompts_per_step as u64))
             .map(|position| {
@@ -308,8 +342,12 @@ impl Dataset {
 
     /// Returns the first `count` held-out prompts, in a fixed order.
     pub fn held_out(&self, count: usize) -> Vec<Arc<Prompt>> {
-        let first = self.held_out.iter().take(count);
-        first.map(|number| self.prompts.get(*number)).collect()
+        let prompt = |number: &u32| {
+            let mut prompt = self.prompts.get(*number);
+            Arc::make_mut(&mut prompt).source = self.held_out_sources.get(number).cloned();
+            prompt
+        };
+        self.held_out.iter().take(count).map(prompt).collect()
     }
 
     /// Returns the examples and system messages of the first `count` held-out prompts. This reads
@@ -399,7 +437,12 @@ impl Dataset {
 
     /// Returns the length of the longest prompt in tokens.
     pub fn longest_prompt(&self) -> usize {
-        let all = self.train.iter().flatten().chain(&self.held_out);
+        let all = self
+            .train
+            .iter()
+            .flatten()
+            .chain(&self.held_out)
+            .chain(&self.sft.prompts);
         let lengths = all.map(|number| self.prompts.length(*number));
         lengths.max().unwrap_or(0)
     }
@@ -408,7 +451,8 @@ impl Dataset {
     pub fn digest(&self) -> String {
         let mut hash = Sha256::default();
         let mut bytes = b"tina problems ".to_vec();
-        for part in self.train.iter().chain([&self.held_out]) {
+        let sft = (self.sft.steps > 0).then_some(&self.sft.prompts);
+        for part in self.train.iter().chain([&self.held_out]).chain(sft) {
             bytes.extend((part.len() as u64).to_le_bytes());
             for number in part {
                 let (tokens, reference) = (
@@ -513,13 +557,13 @@ fn mixture(sources: &[SourceSpec], reports: &mut [SourceReport]) -> Option<Mixtu
 }
 
 /// Removes `wanted` uniformly sampled prompts from the lists of training prompts, and returns them
-/// as the held-out set.
+/// as the held-out set, each after the index of its list.
 fn hold_out(
     pools: &mut [Vec<u32>],
     wanted: usize,
     seed: u64,
     reports: &mut [SourceReport],
-) -> Vec<u32> {
+) -> Vec<(usize, u32)> {
     let all: Vec<(usize, u32)> = pools
         .iter()
         .enumerate()
@@ -530,17 +574,29 @@ fn hold_out(
     for &at in &order[..wanted] {
         let (pool, prompt) = all[at];
         reports[pool].held_out += 1;
-        held_out.push(prompt);
+        held_out.push((pool, prompt));
     }
-    let drawn: HashSet<&u32> = held_out.iter().collect();
+    let drawn: HashSet<&u32> = held_out.iter().map(|(_, prompt)| prompt).collect();
     for pool in pools {
         pool.retain(|prompt| !drawn.contains(prompt));
     }
     held_out
 }
 
+/// Maps each prompt that [`hold_out`] has drawn to the name of its source, if there are several.
+fn name_sources(drawn: &[(usize, u32)], specs: &[SourceSpec]) -> HashMap<u32, Arc<str>> {
+    if specs.len() < 2 {
+        return HashMap::new();
+    }
+    let names = distinct_names(specs);
+    let named = drawn
+        .iter()
+        .map(|(at, prompt)| (*prompt, names[*at].clone()));
+    named.collect()
+}
+
 /// Returns a seeded permutation of `0..size`. Each `purpose` gets an independent random stream.
-fn order_by(purpose: &str, seed: u64, number: u64, size: usize) -> Vec<usize> {
+pub(super) fn order_by(purpose: &str, seed: u64, number: u64, size: usize) -> Vec<usize> {
     let mut hash = Sha256::default();
     hash.update(b"tina data ");
     hash.update(purpose.as_bytes());

@@ -91,7 +91,10 @@ pub fn sft_schedule(
     };
     let steps: Vec<Vec<SftExample>> = steps.map(of_step).collect::<Result<_, _>>()?;
     // Rejection sampling doesn't train on the dataset's answers, so their loss would say nothing.
-    let is_measured = !steps.is_empty() && config.sft.from == ExampleSource::Answers;
+    // The same holds for the held-out answers if SFT trains on those of another dataset.
+    let sft = &config.sft;
+    let has_like_targets = sft.source.is_none() || sft.solution_field.is_some();
+    let is_measured = !steps.is_empty() && sft.from == ExampleSource::Answers && has_like_targets;
     let held_out = data.held_out(if is_measured {
         HELD_OUT_LOSS_EXAMPLES
     } else {
@@ -347,6 +350,7 @@ mod tests {
 
     fn prompt(reference: &str, row: Option<&str>) -> Prompt {
         Prompt {
+            source: None,
             id: "7".to_owned(),
             text: "?".to_owned(),
             tokens: vec![1],

@@ -1,5 +1,7 @@
 //! Resolves the sources in a config. Keys that a source doesn't set are inherited from `[data]`.
 
+use std::sync::Arc;
+
 use tina_reward::{Reward, RewardKind};
 
 use super::{
@@ -27,6 +29,8 @@ pub(super) struct Sources {
     pub(super) train: Vec<SourceSpec>,
     /// The separate held-out source, if there is one.
     pub(super) held_out: Option<SourceSpec>,
+    /// The separate source of the SFT steps, if there is one.
+    pub(super) sft: Option<SourceSpec>,
 }
 
 impl Sources {
@@ -54,15 +58,39 @@ impl Sources {
         Ok(Self {
             train: train.collect::<Result<_, DataError>>()?,
             held_out,
+            sft: SourceSpec::for_sft(config, version)?,
         })
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &SourceSpec> {
-        self.train.iter().chain(&self.held_out)
+        self.train.iter().chain(&self.held_out).chain(&self.sft)
     }
 }
 
 impl SourceSpec {
+    /// Returns the settings of `sft.source`, if any step trains on it.
+    fn for_sft(config: &RunConfig, version: ReaderVersion) -> Result<Option<Self>, DataError> {
+        let sft = &config.sft;
+        let (Some(source), 1..) = (&sft.source, sft.steps) else {
+            return Ok(None);
+        };
+        let own = SourceSection {
+            question_field: sft.question_field.clone(),
+            answer_field: sft.answer_field.clone(),
+            // The template of `[data]` would refer to other fields than the one that is named here.
+            answer_template: sft.answer_field.as_ref().map(|_| "{answer}".to_owned()),
+            filter: Some(Vec::new()),
+            answer: Some(Answers::Any),
+            limit: Some(0),
+            ..bare(source)
+        };
+        let mut spec = Self::new(config, version, &own)?;
+        // No reward scores these examples, so they need an answer only as their target.
+        spec.format.needs_answer = has_answers_as_targets(config);
+        spec.prefix = Some("sft".to_owned());
+        Ok(Some(spec))
+    }
+
     fn new(
         config: &RunConfig,
         version: ReaderVersion,
@@ -128,6 +156,33 @@ impl SourceSpec {
     }
 }
 
+/// Returns a short name for each source. Files of the same name get their folder's name in front,
+/// and sources that are still alike get their number.
+pub(super) fn distinct_names(specs: &[SourceSpec]) -> Vec<Arc<str>> {
+    let is_repeated =
+        |names: &[String], at: usize| names.iter().filter(|name| **name == names[at]).count() > 1;
+    let short: Vec<String> = specs
+        .iter()
+        .map(|spec| spec.source.name().to_owned())
+        .collect();
+    let mut longer = short.clone();
+    for (at, spec) in specs.iter().enumerate() {
+        if is_repeated(&short, at)
+            && let Some(folder) = spec.source.to_string().rsplit(['/', ':']).nth(1)
+        {
+            longer[at] = format!("{folder}/{}", short[at]);
+        }
+    }
+    let name = |at: usize| {
+        if is_repeated(&longer, at) {
+            format!("{} (data.sources.{at})", short[at]).into()
+        } else {
+            longer[at].as_str().into()
+        }
+    };
+    (0..specs.len()).map(name).collect()
+}
+
 /// Reads a dataset for evaluation in the same way as the config's own, but without its filters.
 pub fn read_for_evaluation(config: &RunConfig, source: &str) -> Result<Vec<Example>, DataError> {
     let mut spec = SourceSpec::new(config, ReaderVersion::Current, &bare(source))?;
@@ -148,11 +203,16 @@ pub fn scores_by_program(config: &RunConfig) -> bool {
 
 /// Returns whether the verifier of one of `rewards`, SFT or a `[data]` option needs reference answers.
 fn needs_answers<'a>(config: &RunConfig, mut rewards: impl Iterator<Item = &'a Reward>) -> bool {
-    let has_other_targets = config.sft.solution_field.is_some() || config.data.tokenized;
     rewards.any(|reward| reward.kind.rule().verifier().is_some())
-        || config.is_offline_sft_step(1) && !has_other_targets
+        || has_answers_as_targets(config) && config.sft.source.is_none()
         || config.data.answer != Answers::Any
         || config.data.balance_labels
+}
+
+/// Returns whether the run has SFT steps that train on reference answers.
+fn has_answers_as_targets(config: &RunConfig) -> bool {
+    let has_other_targets = config.sft.solution_field.is_some() || config.data.tokenized;
+    config.is_offline_sft_step(1) && !has_other_targets
 }
 
 /// Creates a source section that inherits every setting from `[data]`.

@@ -12,6 +12,10 @@ section! {
 }
 
 impl Rule for Caller {
+    fn may_measure_accuracy(&self) -> bool {
+        true
+    }
+
     fn scores_whole_steps(&self) -> bool {
         true
     }

@@ -53,6 +53,10 @@ fn program(words: &[String]) -> Option<String> {
 }
 
 impl Rule for External {
+    fn may_measure_accuracy(&self) -> bool {
+        true
+    }
+
     fn scores_whole_steps(&self) -> bool {
         self.per == RequestScope::Step
     }

@@ -142,6 +142,10 @@ impl FromNode for Criterion {
 }
 
 impl Rule for LlmJudge {
+    fn may_measure_accuracy(&self) -> bool {
+        !self.is_relative()
+    }
+
     fn is_relative(&self) -> bool {
         self.compare == Compare::Group
     }

@@ -30,6 +30,12 @@ pub trait Rule {
         self.verifier().is_some() && self.weighs_lengths().is_none()
     }
 
+    /// Returns whether the reward can tell a correct answer from an incorrect one. That may be true
+    /// of any program or judge, but not of a rule that checks the format or the length.
+    fn may_measure_accuracy(&self) -> bool {
+        self.measures_accuracy()
+    }
+
     /// Returns whether the score depends on the other completions of the same prompt.
     fn is_relative(&self) -> bool {
         false

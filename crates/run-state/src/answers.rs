@@ -125,6 +125,22 @@ pub fn labels(
     }
 }
 
+/// Formats the accuracy on one dataset of a mixture, such as `sums 40.0 % of 25`.
+pub fn source_text(one: &v1::SourceAccuracy) -> String {
+    format!(
+        "{} {:.1} % of {}",
+        one.source,
+        100.0 * one.accuracy,
+        one.examples
+    )
+}
+
+/// Formats the accuracy on each dataset of a mixture. Returns `None` for a single dataset.
+pub fn sources_text(sources: &[v1::SourceAccuracy]) -> Option<String> {
+    let texts: Vec<String> = sources.iter().map(source_text).collect();
+    (!texts.is_empty()).then(|| texts.join(", "))
+}
+
 /// Formats per-label accuracy as `Billing 20 of 20, Shipping 0 of 25`, listing only the worst
 /// labels if there are many. Returns `None` if there are no labels.
 pub fn labels_text(labels: &[v1::LabelRecord]) -> Option<String> {

@@ -31,6 +31,8 @@ mod links;
 pub mod messages;
 pub mod notes;
 mod questions;
+mod regression;
+pub mod repeats;
 pub mod statistics;
 pub mod summary;
 pub mod task_metrics;

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use tina_config::RunConfig;
 use tina_proto::v1::{CommonAnswer, EvalRecord, NoSignal, StepRecord};
 
-use crate::{answers::NEARLY_ALL, summary::best_step};
+use crate::{answers::NEARLY_ALL, regression};
 
 /// The maximum number of recent steps that the notes consider.
 pub const LOOK_BACK: usize = 20;
@@ -61,7 +61,7 @@ pub fn notes(
         policy_change_note(history),
         truncation(history),
         unscored(history),
-        accuracy_drop(history),
+        regression::note(evals, config),
         logprob_mismatch(history),
     ];
     notes.into_iter().flatten().collect()
@@ -378,23 +378,6 @@ fn unscored(history: &RecentHistory<'_>) -> Option<String> {
         format!(
             "{share} of completions could not be scored {lately}. `tina data` shows the reference \
              answers, and docs/rewards.md describes what each reward accepts."
-        )
-    })
-}
-
-fn accuracy_drop(history: &RecentHistory<'_>) -> Option<String> {
-    let last = history.evals.last()?;
-    let best = best_step(history.evals)?;
-    let best = history.evals.iter().find(|eval| eval.step == best)?;
-    (last.accuracy_high < best.accuracy_low).then(|| {
-        format!(
-            "Accuracy fell from {} after step {} to {} after step {}. adapters/best is the better \
-             adapter; a smaller learner.lr or a KL penalty (algorithm.kl_beta) helps to prevent \
-             this.",
-            percent(best.accuracy),
-            best.step,
-            percent(last.accuracy),
-            last.step
         )
     })
 }

@@ -56,15 +56,21 @@ pub fn best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
     best.map(|(step, _)| step)
 }
 
-/// Decides on early stopping: held-out accuracy is perfect, or the last `patience` evaluations were
-/// no better than an earlier one. A patience of 0 disables early stopping.
-pub fn has_stopped_improving(evals: &[v1::EvalRecord], patience: u32) -> bool {
+/// Decides on early stopping: held-out accuracy is perfect, or the last `eval.patience` evaluations
+/// were no better than an earlier one. A patience of 0 disables early stopping.
+pub fn has_stopped_improving(evals: &[v1::EvalRecord], config: &RunConfig) -> bool {
+    // If RL follows SFT, it gets its turn however SFT went, and is compared with its own start.
+    let start = config.end_of_sft().unwrap_or(0);
+    let evals = &evals[evals.partition_point(|record| record.step < start)..];
+    let patience = config.eval.patience;
     let (mut best, mut without_gain) = (f64::NEG_INFINITY, 0);
     for (_, value) in lower_bounds(evals) {
         without_gain = if value > best { 0 } else { without_gain + 1 };
         best = best.max(value);
     }
-    let is_perfect = evals.last().is_some_and(|last| last.accuracy >= 1.0);
+    // A perfect score on one of several rewards, such as a format, doesn't mean that the task is solved.
+    let is_whole_task = config.reward.len() <= 1 || config.doubtful_eval_reward().is_none();
+    let is_perfect = is_whole_task && evals.last().is_some_and(|last| last.accuracy >= 1.0);
     patience > 0 && (is_perfect || without_gain >= patience)
 }
 
@@ -112,7 +118,7 @@ pub fn status_of_ended_run(
         (v1::Phase::Failed, "")
     } else if step >= config.run.steps {
         (v1::Phase::Done, "all steps are done")
-    } else if has_stopped_improving(&evals, config.eval.patience) {
+    } else if has_stopped_improving(&evals, config) {
         (v1::Phase::Done, EARLY_STOPPING_MESSAGE)
     } else {
         let message = "the run ended before its last step; --resume continues it";
@@ -163,17 +169,40 @@ mod tests {
         assert_eq!(best_step(&evals), Some(3));
     }
 
+    /// Decides on early stopping after steps 0, 1, … with these accuracies.
+    fn has_stopped_with(accuracies: &[f64], sets: &[&str]) -> bool {
+        let text = "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'arithmetic:add1'\n\
+                    reward = [{kind = 'numeric'}]";
+        let sets: Vec<String> = sets.iter().map(ToString::to_string).collect();
+        let config = RunConfig::parse(text, "t", Path::new("/"), &sets, |_, _| ()).unwrap();
+        let record = |(step, &accuracy)| v1::EvalRecord {
+            step: step as u64,
+            accuracy,
+            accuracy_low: accuracy - 0.1,
+            ..Default::default()
+        };
+        let evals: Vec<_> = accuracies.iter().enumerate().map(record).collect();
+        has_stopped_improving(&evals, &config)
+    }
+
+    #[test]
+    fn a_plateau_in_sft_doesnt_end_a_run_before_rl() {
+        let sets = ["eval.patience=2", "sft.steps=3"];
+        assert!(!has_stopped_with(&[0.5, 0.1, 0.1], &sets));
+        assert!(!has_stopped_with(&[0.5, 0.1, 0.1, 0.1, 0.2, 0.3], &sets));
+        assert!(has_stopped_with(&[0.5, 0.1, 0.1, 0.1, 0.1, 0.1], &sets));
+    }
+
+    #[test]
+    fn a_perfect_score_on_one_of_several_programs_doesnt_end_a_run() {
+        let rewards = "reward=[{kind='caller', name='format'}, {kind='caller', name='correct'}]";
+        assert!(!has_stopped_with(&[1.0], &["eval.patience=2", rewards]));
+    }
+
     #[test]
     fn early_stopping_triggers_on_a_plateau_or_perfect_accuracy() {
-        let has_stopped = |accuracies: &[f64], patience| {
-            let record = |(step, &accuracy)| v1::EvalRecord {
-                step: step as u64,
-                accuracy,
-                accuracy_low: accuracy - 0.1,
-                ..Default::default()
-            };
-            let evals: Vec<_> = accuracies.iter().enumerate().map(record).collect();
-            has_stopped_improving(&evals, patience)
+        let has_stopped = |accuracies: &[f64], patience: u32| {
+            has_stopped_with(accuracies, &[&format!("eval.patience={patience}")])
         };
         assert!(!has_stopped(&[], 1));
         assert!(!has_stopped(&[0.2, 0.5, 0.5, 0.6, 0.4], 2));

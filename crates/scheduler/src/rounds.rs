@@ -46,6 +46,7 @@ impl History {
     pub(super) fn eval_is_due(&self, plan: &SchedulerPlan) -> bool {
         let done = self.steps();
         let due = (done == 0 && plan.eval_before)
+            || plan.eval_after_sft == Some(done)
             || self.requested_eval == Some(done)
             || (done == plan.steps && plan.eval_after)
             || (plan.eval_every > 0

@@ -22,6 +22,8 @@ pub struct SchedulerPlan {
     pub eval_samples: u32,
     pub eval_before: bool,
     pub eval_after: bool,
+    /// The step between SFT and RL, if it is followed by an evaluation.
+    pub eval_after_sft: Option<u64>,
     /// The number of steps between evaluations. 0 disables periodic evaluation.
     pub eval_every: u64,
     /// Whether early stopping is enabled. If so, no step starts after an evaluation until

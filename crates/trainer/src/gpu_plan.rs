@@ -17,7 +17,7 @@ pub const CONTEXT: usize = 450_000_000;
 /// The bytes per adapter parameter on a GPU. There are three 16-bit copies: the learner's, the
 /// worker's, and the worker's next one.
 const ADAPTERS: usize = 3 * 2;
-/// The size of one KV cache element in bytes.
+/// The size in bytes of a KV cache element, or of a parameter of the reference model's adapter.
 const BF16: usize = 2;
 
 /// The memory that a run's learner and workers need on one GPU. All sizes are in bytes.
@@ -81,10 +81,12 @@ impl GpuPlan {
             .map(|worker| worker.slots.unwrap_or(config.rollout.slots) as usize);
         let slots = worker_slots.max().unwrap_or(0).min(samples);
         let sampling = gpu_sampling_bytes(model, &lora, slots, longest);
+        let reference = usize::from(learns && config.has_reference_adapter()) * BF16 * parameters;
         Ok(Self {
             fixed: processes * (CONTEXT + pass.weights)
                 + workers.len() * sampling
-                + ADAPTERS * parameters,
+                + ADAPTERS * parameters
+                + reference,
             sequence: BF16 * longest * model.kv_elements_per_token(),
             processes,
             workers: workers.len(),

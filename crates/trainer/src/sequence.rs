@@ -48,8 +48,8 @@ pub struct TrainingSequence {
     /// The log-probs before the first of several updates on the same sequences, or `None` during
     /// the first update. Only [`Importance`](crate::loss::Importance) corrections use them.
     pub start_logprobs: Option<Arc<[f32]>>,
-    /// The log-probs under the reference model. With `None`, they are computed if the loss needs
-    /// them.
+    /// The log-probs under the reference model. With `None`, the base model's are computed if the
+    /// loss needs them.
     pub base_logprobs: Option<Arc<[f32]>>,
 }
 

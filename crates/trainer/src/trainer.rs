@@ -269,15 +269,6 @@ impl Trainer {
         Ok(ForwardOutput::new(sequences, &cuts, outcomes))
     }
 
-    /// Computes the log-probs of `sequences` under the reference model, which is the base model
-    /// without the adapter.
-    pub fn forward_base(
-        &self,
-        sequences: &[TrainingSequence],
-    ) -> Result<ForwardOutput, TrainError> {
-        self.forward_as(&self.decoder, None, sequences)
-    }
-
     /// Log-probs of `sequences` under another policy, such as a teacher with the same vocabulary.
     pub fn forward_as(
         &self,

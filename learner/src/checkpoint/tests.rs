@@ -19,6 +19,7 @@ fn checkpoint(step: u64) -> Checkpoint {
         ..Default::default()
     };
     Checkpoint {
+        reference: None,
         model_digest: "00ff".to_owned(),
         version,
         parent,

@@ -559,7 +559,7 @@ fn a_divergence_in_the_reward_changes_advantages_and_adds_no_term() {
     let fresh = trainer(with.clone());
     let adapter = nonzero_adapter(fresh.trainer.adapter());
     let batch = batch(&decoder, &adapter, &fresh.version);
-    let rewards = Rewards::new(&fresh.trainer, &batch, &with.loss.kl).unwrap();
+    let rewards = Rewards::new(&fresh.trainer, &batch, &with.loss.kl, None).unwrap();
     assert!(rewards.cost.rows > 0);
     let progress = &fresh.trainer.options.progress;
     assert_eq!(progress.done_of_total(), (12, 12));

@@ -20,7 +20,7 @@ const FILES: [&str; 7] = [
 ];
 
 /// The status messages, which are also serialized as JSON.
-const REPORTED: [&str; 18] = [
+const REPORTED: [&str; 19] = [
     "RunStatus",
     "WorkerStatus",
     "LearnerStatus",
@@ -35,6 +35,7 @@ const REPORTED: [&str; 18] = [
     "EvalRecord",
     "LabelRecord",
     "TaskMetric",
+    "SourceAccuracy",
     "PassAtK",
     "MeanReward",
     "PolicyVersion",

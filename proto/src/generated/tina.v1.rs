@@ -3020,6 +3020,7 @@ pub struct WorkerShare {
 pub struct EvalRecord {
     #[prost(uint64, tag = "1")]
     pub step: u64,
+    /// The number of examples. Rows that repeat a prompt and its reference answer count as one.
     #[prost(uint32, tag = "2")]
     pub problems: u32,
     /// pass@1: the fraction of correct completions, averaged over examples.
@@ -3058,6 +3059,26 @@ pub struct EvalRecord {
     /// The metrics of data.task, such as micro_f1. Empty if the run names no task.
     #[prost(message, repeated, tag = "41")]
     pub metrics: ::prost::alloc::vec::Vec<TaskMetric>,
+    /// The accuracy on each dataset. Empty unless the examples come from several (data.sources).
+    #[prost(message, repeated, tag = "42")]
+    pub sources: ::prost::alloc::vec::Vec<SourceAccuracy>,
+}
+/// The results of the held-out examples of one dataset.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SourceAccuracy {
+    /// The end of the dataset's path, as far as is needed to tell it from the others.
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub examples: u32,
+    #[prost(double, tag = "3")]
+    pub accuracy: f64,
+    /// The 95 % confidence interval of the accuracy.
+    #[prost(double, tag = "4")]
+    pub low: f64,
+    #[prost(double, tag = "5")]
+    pub high: f64,
 }
 /// A measure of a whole evaluation.
 #[derive(serde::Serialize)]

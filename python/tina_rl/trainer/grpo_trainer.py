@@ -77,6 +77,8 @@ class GRPOTrainer(Trainer):
         super().__init__(
             model, config, train_dataset, eval_dataset, tokenizer, callbacks, peft_config, quantization_config
         )
+        # TRL fixes its reference model here, so a new adapter doesn't become the reference of a second `train()`.
+        self._has_reference_adapter = self.policy.has_lora and self.policy.starts_from_trained_adapter
 
     def record_step(self, event: Event) -> None:
         completions, learner = event["completions"], event["learner"]
@@ -118,10 +120,6 @@ class GRPOTrainer(Trainer):
         self._held_out = self.eval_dataset if evaluates and not isinstance(self.eval_dataset, dict) else None
         if self._held_out is not None:
             keys.update(self._write_held_out(folder, tokenizer, self._held_out))
-        if args.beta != 0 and self.policy.has_lora and self.policy.starts_from_trained_adapter:
-            notify(
-                "warning: the KL penalty is relative to the base model, and not to the adapter that the run starts from"
-            )
         steps_per_epoch = max(len(rows) // prompts_per_step, 1)
         return Schedule.of(args, prompts_per_step, steps_per_epoch, args.num_iterations), keys
 
@@ -132,7 +130,9 @@ class GRPOTrainer(Trainer):
             {"kind": "caller", "name": name, "weight": float(weight), "not_judged": "omit"}
             for name, weight in zip(self.reward_func_names, self.reward_weights, strict=True)
         ]
-        return {**grpo_keys(self.args), "reward": rewards}
+        # The default is the initial adapter. It is left unset, so that runs of older releases resume with their own.
+        reference = None if self._has_reference_adapter or self.args.beta == 0 else "base"
+        return {**grpo_keys(self.args), "algorithm.kl_reference": reference, "reward": rewards}
 
     def _write_held_out(self, folder: Path, tokenizer: Tokenizer, dataset: Any) -> Keys:
         rows = self._rows["eval"] = read_rows(dataset, "eval_dataset")

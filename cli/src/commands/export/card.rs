@@ -148,7 +148,12 @@ impl ModelCard<'_> {
     fn rows(&self) -> Result<Vec<(&'static str, String)>, Failure> {
         let config = self.config;
         let sources = config.data.sources.iter().map(|source| &source.source);
-        let sources = config.data.source.iter().chain(sources);
+        let sft = config
+            .sft
+            .source
+            .iter()
+            .take(usize::from(config.sft.steps > 0));
+        let sources = sft.chain(&config.data.source).chain(sources);
         let sources: Vec<String> = sources.map(|source| without_directory(source)).collect();
         let rewards = config.reward.iter();
         let rewards = rewards.map(|reward| match reward.weight {

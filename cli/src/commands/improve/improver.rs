@@ -109,7 +109,7 @@ impl<'a> Improver<'a> {
         };
         let first = PolicyAdapter::from_weights(0, adapter.clone())?;
         let trainer = Trainer::new(Arc::clone(&decoder), adapter, TrainerOptions::default())?;
-        let examples = (1..).flat_map(|step| data.prompts_of_step(step));
+        let examples = data.train_in_order();
         let mut improver = Self {
             config,
             format,

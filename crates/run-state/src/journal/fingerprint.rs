@@ -3,7 +3,7 @@
 
 use toml::{Table, Value};
 
-use tina_config::{RunConfig, with_documented_section, without_retired_keys};
+use tina_config::{RunConfig, migrate_stored, with_documented_section};
 
 /// The config sections that may change on resume, because they affect where and how fast a run
 /// computes, but not its results.
@@ -17,7 +17,7 @@ pub fn from_config(config: &RunConfig) -> String {
 /// Normalizes the stored config of a run for comparison. Earlier releases stored keys that have
 /// since been removed or are now allowed to change on resume.
 pub(super) fn from_stored(text: &str) -> String {
-    without_free_keys(&without_retired_keys(text))
+    without_free_keys(&migrate_stored(text))
 }
 
 fn without_free_keys(config: &str) -> String {

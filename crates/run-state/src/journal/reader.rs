@@ -175,6 +175,12 @@ impl JournalReader {
         Ok(step.max(0) as u64)
     }
 
+    /// Returns the digest of policy version 0, or `None` if no learner has reported it yet.
+    pub fn initial_digest(&self) -> Result<Option<tina_proto::version::Digest>> {
+        let select = "SELECT digest FROM steps WHERE step = 0";
+        Ok(self.rows(select, [], |row| row.get(0))?.pop())
+    }
+
     /// The records of the steps after `after`, in order, without their timelines.
     pub fn steps(&self, after: u64) -> Result<Vec<v1::StepRecord>> {
         let select =

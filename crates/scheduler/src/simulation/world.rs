@@ -45,6 +45,7 @@ fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
         eval_samples: rng.random_range(1..4),
         eval_before: true,
         eval_after: true,
+        eval_after_sft: None,
         eval_every: rng.random_range(0..3),
         may_end_after_eval: false,
         is_paced: false,

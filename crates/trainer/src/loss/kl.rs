@@ -1,6 +1,6 @@
-//! Single-sample estimators for the KL penalty against the reference model, which is the base model
-//! without the adapter (Schulman, "Approximating KL Divergence", 2020). For a sampled token with `d
-//! = log base - log new`:
+//! Single-sample estimators for the KL penalty against the reference model (Schulman,
+//! "Approximating KL Divergence", 2020). For a sampled token with the log-prob `base` under that model
+//! and `new` under the policy, let `d = base - new`:
 //!
 //! | | value | derivative in log new | |
 //! |---|---|---|---|

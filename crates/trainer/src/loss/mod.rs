@@ -108,7 +108,7 @@ pub fn recipe(name: LossName) -> Recipe {
     }
 }
 
-/// The KL penalty against the reference model, which is the base model without the adapter.
+/// The KL penalty against the reference model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Kl {
     /// The KL coefficient. If it is 0, the reference model is never run.

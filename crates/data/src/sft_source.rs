@@ -1,0 +1,75 @@
+//! The prompts of the SFT steps, if those have a dataset of their own (`sft.source`).
+
+use std::collections::HashSet;
+
+use tina_config::RunConfig;
+
+use super::{DataError, prompt_filter::SourcePrompts, set::order_by};
+
+/// The default value supplies no step.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SftPrompts {
+    /// The number of steps at the start of the run that train on these prompts.
+    pub(super) steps: u64,
+    /// Indices into the dataset's packed prompts.
+    pub(super) prompts: Vec<u32>,
+    prompts_per_step: u64,
+    seed: u64,
+    shuffle: bool,
+}
+
+impl SftPrompts {
+    /// Takes the prompts of `source` that aren't held out, and counts the others in its report.
+    /// `near_keys` has, for every prompt, the hash that it shares with its near-duplicates.
+    pub(super) fn new(
+        config: &RunConfig,
+        source: &mut SourcePrompts,
+        near_keys: &[u64],
+        held_out: &[u32],
+    ) -> Result<Self, DataError> {
+        let mut prompts = source.prompts.clone();
+        if config.data.deduplicate {
+            let held_out: HashSet<u64> =
+                held_out.iter().map(|at| near_keys[*at as usize]).collect();
+            prompts.retain(|at| !held_out.contains(&near_keys[*at as usize]));
+        }
+        let report = &mut source.report;
+        report.near_held_out = source.prompts.len() - prompts.len();
+        report.train = prompts.len();
+        if prompts.is_empty() {
+            return Err(DataError::Other(format!(
+                "sft.source: nothing is left to train on ({report})"
+            )));
+        }
+        Ok(Self {
+            steps: config.sft.steps,
+            prompts,
+            prompts_per_step: config.algorithm.prompts_per_step.into(),
+            seed: config.run.seed,
+            shuffle: config.data.shuffle,
+        })
+    }
+
+    /// Returns a step's prompts. Batches count from 0, and each epoch has a new order.
+    pub(super) fn batch(&self, number: u64) -> Vec<u32> {
+        let size = self.prompts.len() as u64;
+        let first = number.saturating_mul(self.prompts_per_step);
+        let mut order = self.order(first / size);
+        let mut batch = Vec::new();
+        for position in first..first.saturating_add(self.prompts_per_step) {
+            if position > first && position.is_multiple_of(size) {
+                order = self.order(position / size);
+            }
+            batch.push(self.prompts[order[(position % size) as usize]]);
+        }
+        batch
+    }
+
+    fn order(&self, epoch: u64) -> Vec<usize> {
+        if self.shuffle {
+            order_by("epoch of SFT", self.seed, epoch, self.prompts.len())
+        } else {
+            (0..self.prompts.len()).collect()
+        }
+    }
+}
