@@ -1,4 +1,4 @@
-"""Draws accuracy by training step as an SVG file."""
+"""Draws accuracy or another value by training step as an SVG file."""
 
 from dataclasses import dataclass
 from html import escape
@@ -31,6 +31,7 @@ def write_chart(
     top: float = 1.0,
     boundary: tuple[int, str, str] | None = None,
     reference: tuple[float, str] | None = None,
+    tick_format: str = ".0%",
 ) -> None:
     """`boundary` is the step between two stages, with their names. `reference` is an accuracy to compare with."""
     steps = sorted({step for one in series for step, _ in one.points})
@@ -45,7 +46,7 @@ def write_chart(
     for share in (top * quarter / 4 for quarter in range(5)):
         parts += [
             line([(LEFT, y(share)), (RIGHT, y(share))], "#ddd"),
-            text(LEFT - 6, y(share) + 4, f"{share:.0%}", "end"),
+            text(LEFT - 6, y(share) + 4, format(share, tick_format), "end"),
         ]
     parts += [text(x(step), BOTTOM + 18, str(step), "middle") for step in steps]
     parts.append(text((LEFT + RIGHT) / 2, HEIGHT - 8, "step", "middle"))

@@ -23,6 +23,7 @@ import gradient_filter
 import gsm8k
 import large_input
 import letters
+import long_sums
 import models
 import quantization
 import quickstart
@@ -78,6 +79,7 @@ TABLES = {
         sft_runs.measure_tool_calls_budget,
         ("assistant_train.jsonl", "assistant_test.jsonl", "assistant_tools.json"),
     ),
+    "long_sums": Table("docs/thinking.md", long_sums.measure),
     "letters": Table("docs/paper.md", letters.measure),
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),

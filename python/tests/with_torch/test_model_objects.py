@@ -227,3 +227,18 @@ def test_unsloths_loader(sft, model, tmp_path):
     assert given.fast_generate("some", greedy)[0].outputs[0].text != " words"
     given.save_pretrained_merged(tmp_path / "merged", tokenizer)
     assert torch_loss(load(tmp_path / "merged")) == pytest.approx(torch_loss(given), rel=1e-3)
+
+
+def test_the_reference_model_is_the_one_that_the_trainer_was_created_with(grpo, tmp_path):
+    def kl_of(trainer):
+        trainer.train()
+        return [entry["kl"] for entry in trainer.state.log_history if "kl" in entry][-3:]
+
+    fresh = grpo(beta=0.1)
+    assert kl_of(fresh)[0] == 0
+    fresh.save_model(tmp_path / "trained")
+    assert kl_of(fresh)[0] > 0
+
+    options = {"model": str(tmp_path / "trained"), "peft_config": None}
+    first, *later = kl_of(grpo(beta=0.1, trainer=options, output_dir=str(tmp_path / "continued")))
+    assert first == 0 and min(later) > 0

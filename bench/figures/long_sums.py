@@ -1,0 +1,63 @@
+"""Measures the long-sums example of docs/thinking.md, and draws its curves."""
+
+import statistics
+import subprocess
+import sys
+from typing import Any
+
+from curve import Series, write_chart
+from experiments import EXAMPLES, ROOT, Experiment, percent, set_options, table
+
+SEEDS = [42, 43, 44]
+SFT_STEPS = 120
+TEST_EXAMPLES = 300
+# The steps for eleven terms don't fit into the limit of training.
+MAX_TOKENS = 140
+
+
+def train(experiment: Experiment, seed: int) -> dict[str, Any]:
+    files = {"sft.source": "sft", "data.source": "rl", "data.held_out_source": "validation"}
+    settings: dict[str, object] = {key: experiment.folder / f"{name}.jsonl" for key, name in files.items()}
+    return experiment.train("long_sums/train.toml", f"seed-{seed}", settings | {"run.seed": seed})
+
+
+def accuracy_with_forced_steps(experiment: Experiment, seed: int) -> float:
+    """Evaluates the SFT adapter on the test set, with every answer constrained to begin like a worked solution."""
+    settings: dict[str, object] = {
+        "data.held_out_source": experiment.folder / "test.jsonl",
+        "data.held_out": TEST_EXAMPLES,
+        "sampling.regex": r"'Steps:(.|\n)*'",
+    }
+    report = experiment.evaluate(f"seed-{seed}", [str(SFT_STEPS)], set_options(settings))
+    return float(report["adapters"][0]["suites"][0]["pass_at_1"]["value"])
+
+
+def test_accuracies(experiment: Experiment, seed: int) -> list[float]:
+    """Returns the accuracies in the order of the table's columns."""
+    suites = ",".join(str(experiment.folder / name) for name in ("test.jsonl", "longer.jsonl"))
+    options = ["--suite", suites, "--max-tokens", str(MAX_TOKENS)]
+    report = experiment.evaluate(f"seed-{seed}", [str(SFT_STEPS), "latest"], options)
+    sft, grpo = ([suite["pass_at_1"]["value"] for suite in adapter["suites"]] for adapter in report["adapters"])
+    return [sft[0], accuracy_with_forced_steps(experiment, seed), grpo[0], sft[1], grpo[1]]
+
+
+def curves(reports: dict[int, dict[str, Any]], field: str) -> list[Series]:
+    return [
+        Series(f"seed {seed}", [(point["step"], point[field]) for point in report["evals"]])
+        for seed, report in reports.items()
+    ]
+
+
+def measure(experiment: Experiment) -> str:
+    subprocess.run([sys.executable, EXAMPLES / "long_sums/make_data.py", experiment.folder], check=True)
+    reports = {seed: train(experiment, seed) for seed in SEEDS}
+    accuracies = {seed: test_accuracies(experiment, seed) for seed in SEEDS}
+    boundary = (SFT_STEPS, "SFT", "GRPO")
+    pictures = ROOT / "docs/page"
+    write_chart(pictures / "long_sums.svg", "validation accuracy", curves(reports, "accuracy"), boundary=boundary)
+    lengths = curves(reports, "completion_tokens_mean")
+    write_chart(pictures / "long_sums_length.svg", "tokens per answer", lengths, 60, boundary, tick_format=".0f")
+    rows = [[str(seed), *map(percent, accuracies[seed]), f"{reports[seed]['seconds'] / 60:.1f}"] for seed in SEEDS]
+    means = [percent(statistics.fmean(column)) for column in zip(*accuracies.values(), strict=True)]
+    head = ["After SFT", "After SFT, steps forced", "After GRPO", "Longer sums, after SFT", "Longer sums, after GRPO"]
+    return table(["Seed", *head, "Minutes"], [*rows, ["mean", *means, ""]])
