@@ -128,29 +128,7 @@ pub fn run(
             .await?;
             data.keep_pass_rates(&measured.rates, range)?;
         }
-        note(data.summary());
-        if config.sft.source.is_some() && config.sft.steps == 0 {
-            note("sft.source isn't used, because sft.steps is 0".to_owned());
-        }
-        if let Some(name) = config.doubtful_eval_reward()
-            && config.eval_examples() > 0
-        {
-            note(format!(
-                "evaluations count a completion as correct if the reward {name:?} gives it 1; if that \
-                 doesn't check the answer, set eval.reward to a reward that does"
-            ));
-        }
-        let references = ReferenceReport::new(&config, &data, false);
-        match references.error_message() {
-            // SFT trains without rewards, so only its evaluations are affected.
-            Some(message) if config.is_sft_only() => {
-                note(format!("evaluations will say little, because {message}"))
-            }
-            Some(message) => return Err(CoordinatorError::for_key("reward", &message)),
-            None => {}
-        }
-        let bad_rows = data.report().first_bad();
-        bad_rows.for_each(|row| note(format!("skipped: {row}")));
+        describe_data(&config, &data, note)?;
         if let Some(epochs) = config.data.epochs {
             config.settle_steps(data.train_len());
             let steps = config.run.steps;
@@ -173,6 +151,39 @@ pub fn run(
         };
         drive(prepared, folder, started, events, shutdown).await
     })
+}
+
+/// Tells the user what the run trains on and how it is evaluated. Fails if the rewards can't score
+/// the dataset's reference answers.
+fn describe_data(
+    config: &RunConfig,
+    data: &Dataset,
+    note: impl Fn(String),
+) -> Result<(), CoordinatorError> {
+    note(data.summary());
+    if config.sft.source.is_some() && config.sft.steps == 0 {
+        note("sft.source isn't used, because sft.steps is 0".to_owned());
+    }
+    if let Some(name) = config.doubtful_eval_reward()
+        && config.eval_examples() > 0
+    {
+        note(format!(
+            "evaluations count a completion as correct if the reward {name:?} gives it 1; if that \
+             doesn't check the answer, set eval.reward to a reward that does"
+        ));
+    }
+    match ReferenceReport::new(config, data, false).error_message() {
+        // SFT trains without rewards, so only its evaluations are affected.
+        Some(message) if config.is_sft_only() => {
+            note(format!("evaluations will say little, because {message}"))
+        }
+        Some(message) => return Err(CoordinatorError::for_key("reward", &message)),
+        None => {}
+    }
+    for row in data.report().first_bad() {
+        note(format!("skipped: {row}"));
+    }
+    Ok(())
 }
 
 /// Locks the run's folder, and makes the checks that need neither the model nor the dataset.

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use tina_config::{ExampleSource, RunConfig};
 use tina_data::{Dataset, SftExample};
 use tina_model::TextModel;
-use tina_run_state::statistics::Tally;
+use tina_run_state::{journal::JournalReader, statistics::Tally};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -90,23 +90,28 @@ pub(crate) async fn measure(
             }
         }
         if run.sft.steps > 0 && run.sft.from == ExampleSource::Own {
-            let best = journal.best_completions(ROUND, SAMPLES)?.into_iter();
-            answers.extend(best.map(|best| {
-                let (tokens, is_right) = (best.tokens, best.correct);
-                (
-                    best.prompt,
-                    SftExample {
-                        is_correct: is_right,
-                        ..SftExample::new(tokens)
-                    },
-                )
-            }));
+            answers.extend(best_completions(&journal)?);
         }
     }
     Ok(PassRates {
         rates: tallies.into_iter().map(Tally::accuracy).collect(),
         answers,
     })
+}
+
+/// Returns the best completion of each prompt as an SFT target, keyed by the prompt's tokens.
+fn best_completions(
+    journal: &JournalReader,
+) -> Result<HashMap<Vec<u32>, SftExample>, CoordinatorError> {
+    let mut examples = HashMap::new();
+    for best in journal.best_completions(ROUND, SAMPLES)? {
+        let example = SftExample {
+            is_correct: best.correct,
+            ..SftExample::new(best.tokens)
+        };
+        examples.insert(best.prompt, example);
+    }
+    Ok(examples)
 }
 
 /// Splits the work of measuring pass rates so that cached results are reused. If `tina try` has

@@ -44,6 +44,7 @@ mod conll;
 mod conversation;
 mod csv;
 mod decisions;
+mod epochs;
 mod error;
 mod example;
 mod explode;

@@ -4,29 +4,23 @@
 //! 2. A held-out set is split off for evaluation. It never overlaps with the training set.
 //! 3. [`Dataset::prompts_of_step`] selects each step's prompts from only the seed and the step.
 
+mod split;
+
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{HashMap, HashSet},
     hash::{DefaultHasher, Hash as _, Hasher as _},
     sync::Arc,
 };
 
-use rand::{
-    Rng as _, SeedableRng as _,
-    seq::{IndexedRandom as _, SliceRandom as _},
-};
+use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use tina_proto::version::{Sha256, hex};
 use tina_reward::{CommaStyle, ReferenceAnswer};
 
 use super::{
     DataError, DataReport, Example, ProgressCallback, PromptRenderer, ReaderVersion, SourceReport,
-    mixture::Mixture,
-    near_duplicates,
-    packed::PackedPrompts,
-    prompt_filter::PreparedPrompts,
-    sft_source::SftPrompts,
-    spec::{SourceSpec, Sources, distinct_names},
-    stream_examples,
+    epochs::Epochs, mixture::Mixture, packed::PackedPrompts, prompt_filter::PreparedPrompts,
+    sft_source::SftPrompts, spec::Sources, stream_examples,
 };
 use tina_config::{BadRows, RunConfig, Shares};
 
@@ -96,93 +90,6 @@ impl Dataset {
         let prepared = PreparedPrompts::read(config, &sources, renderer, note)?;
         let data = Self::split(config, &sources.train, prepared)?;
         Ok(Self { version, ..data })
-    }
-
-    /// Splits the prompts into the training set and the held-out set.
-    fn split(
-        config: &RunConfig,
-        specs: &[SourceSpec],
-        prepared: PreparedPrompts,
-    ) -> Result<Self, DataError> {
-        let (seed, wanted) = (config.run.seed, config.data.held_out);
-        let sources = prepared.sources.into_iter();
-        let (mut pools, sources): (Vec<Vec<u32>>, Vec<SourceReport>) = sources
-            .map(|usable| (usable.prompts, usable.report))
-            .unzip();
-        let mut report = DataReport {
-            sources,
-            held_out_source: None,
-            sft_source: None,
-            prompt_tokens: prepared.lengths,
-        };
-        report.prompt_tokens.sort_unstable();
-        let mut held_out = Vec::new();
-        let mut held_out_sources = HashMap::new();
-        let has_own = prepared.held_out.is_some();
-        if let Some(source) = prepared.held_out {
-            let (prompts, own) = held_out_of(config, source.prompts, source.report)?;
-            (held_out, report.held_out_source) = (prompts, Some(own));
-        }
-        let nothing_left = |report: &DataReport| {
-            let sources: Vec<String> = report.sources.iter().map(ToString::to_string).collect();
-            let kept = if has_own {
-                String::new()
-            } else {
-                format!("; data.held_out keeps {wanted} examples for evaluation")
-            };
-            DataError::Other(format!(
-                "nothing is left to train on: {}{kept}",
-                sources.join("; ")
-            ))
-        };
-        if !has_own {
-            if pools.iter().map(Vec::len).sum::<usize>() <= wanted {
-                return Err(nothing_left(&report));
-            }
-            let drawn = hold_out(&mut pools, wanted, seed, &mut report.sources);
-            held_out = drawn.iter().map(|(_, prompt)| *prompt).collect();
-            held_out_sources = name_sources(&drawn, specs);
-        }
-        near_duplicates::remove(
-            config,
-            &prepared.near_keys,
-            &held_out,
-            &mut pools,
-            &mut report.sources,
-        );
-        let mut sft = SftPrompts::default();
-        if let Some(mut source) = prepared.sft {
-            sft = SftPrompts::new(config, &mut source, &prepared.near_keys, &held_out)?;
-            report.sft_source = Some(source.report);
-        }
-        for (at, (pool, spec)) in pools.iter_mut().zip(specs).enumerate() {
-            limit(config, pool, spec.limit, at, &mut report.sources[at]);
-        }
-        let mut mixture = mixture(specs, &mut report.sources);
-        if mixture.is_none() {
-            pools = vec![pools.concat()];
-        }
-        if config.data.balance_labels {
-            pools = by_label(&pools.concat(), &prepared.packed);
-            mixture = Some(Mixture::new(&vec![1.0; pools.len()]));
-        }
-        if pools.iter().any(Vec::is_empty) {
-            return Err(nothing_left(&report));
-        }
-        Ok(Self {
-            prompts: Arc::new(prepared.packed),
-            train: pools,
-            mixture,
-            held_out,
-            held_out_sources,
-            sft,
-            report,
-            seed,
-            shuffle: config.data.shuffle,
-            is_tokenized: config.data.tokenized,
-            prompts_per_step: config.algorithm.prompts_per_step as usize,
-            ..Self::default()
-        })
     }
 
     /// Filters the training set by difficulty. `rates` holds the initial pass rate for each
@@ -291,22 +198,28 @@ impl Dataset {
     /// Returns a step's worth of the prompts of `[data]`. Batches count from 0.
     fn train_batch(&self, batch: u64) -> Vec<Arc<Prompt>> {
         let first = batch.saturating_mul(self.prompts_per_step as u64);
-        let mut orders: Vec<(Option<u64>, Vec<usize>)> = vec![(None, Vec::new()); self.train.len()];
-        (first..first.saturating_add(self.prompts_per_step as u64))
-            .map(|position| {
-                let (pool, nth) = match &self.mixture {
-                    Some(mixture) => mixture.draw(position),
-                    None => (0, position),
-                };
-                let size = self.train[pool].len() as u64;
-                let (round, order) = (nth / size, &mut orders[pool]);
-                if order.0 != Some(round) {
-                    *order = (Some(round), self.order(pool, round));
-                }
-                self.prompts
-                    .get(self.train[pool][order.1[(nth % size) as usize]])
-            })
-            .collect()
+        let mut pools: Vec<Epochs<'_>> = (0..self.train.len()).map(|at| self.epochs(at)).collect();
+        let mut prompts = Vec::with_capacity(self.prompts_per_step);
+        for position in first..first.saturating_add(self.prompts_per_step as u64) {
+            let (pool, nth) = match &self.mixture {
+                Some(mixture) => mixture.draw(position),
+                None => (0, position),
+            };
+            prompts.push(self.prompts.get(pools[pool].prompt_at(nth)));
+        }
+        prompts
+    }
+
+    fn epochs(&self, pool: usize) -> Epochs<'_> {
+        let purpose = match pool {
+            0 => "epoch".to_owned(),
+            _ => format!("epoch of source {pool} "),
+        };
+        Epochs::new(
+            &self.train[pool],
+            &purpose,
+            self.shuffle.then_some(self.seed),
+        )
     }
 
     /// Samples a replacement prompt for a group whose rewards have zero variance (dynamic
@@ -325,19 +238,6 @@ impl Dataset {
         };
         let drawn = self.train.get(pool)?.choose(&mut rng)?;
         Some(self.prompts.get(*drawn))
-    }
-
-    /// Returns the order in which the prompts of `self.train[pool]` are used in epoch number
-    /// `round`.
-    fn order(&self, pool: usize, round: u64) -> Vec<usize> {
-        let size = self.train[pool].len();
-        if !self.shuffle {
-            return (0..size).collect();
-        }
-        match pool {
-            0 => order_by("epoch", self.seed, round, size),
-            _ => order_by(&format!("epoch of source {pool} "), self.seed, round, size),
-        }
     }
 
     /// Returns the first `count` held-out prompts, in a fixed order.
@@ -483,126 +383,10 @@ impl Dataset {
     }
 }
 
-/// Selects up to `data.held_out` prompts from a separate held-out source, and updates the source's
-/// report.
-fn held_out_of(
-    config: &RunConfig,
-    prompts: Vec<u32>,
-    mut report: SourceReport,
-) -> Result<(Vec<u32>, SourceReport), DataError> {
-    if prompts.is_empty() && config.data.held_out > 0 {
-        return Err(DataError::Other(format!(
-            "data.held_out_source: the dataset has no usable examples ({report})"
-        )));
-    }
-    let wanted = config.data.held_out.min(prompts.len());
-    let order = order_by("held out", config.run.seed, 0, prompts.len());
-    let chosen = order[..wanted].iter().map(|&at| prompts[at]);
-    report.held_out = wanted;
-    Ok((chosen.collect(), report))
-}
-
-/// Reduces `pool`, the prompts of the source with index `at`, to `limit` prompts. This keeps a
-/// random sample if `data.shuffle` is set, and otherwise the first prompts. A limit of 0 means no
-/// limit.
-fn limit(
-    config: &RunConfig,
-    pool: &mut Vec<u32>,
-    limit: usize,
-    at: usize,
-    report: &mut SourceReport,
-) {
-    if limit > 0 && pool.len() > limit {
-        report.over_limit = pool.len() - limit;
-        if config.data.shuffle {
-            let mut order = order_by("limit", config.run.seed, at as u64, pool.len());
-            order.truncate(limit);
-            order.sort_unstable();
-            *pool = order.into_iter().map(|at| pool[at]).collect();
-        } else {
-            pool.truncate(limit);
-        }
-    }
-    report.train = pool.len();
-}
-
 /// Hashes a prompt's tokens. The hash may differ between builds, so it must only be used to compare
 /// prompts within one loaded dataset.
 fn key(tokens: &[u32]) -> u64 {
     let mut hasher = DefaultHasher::new();
     tokens.hash(&mut hasher);
     hasher.finish()
-}
-
-/// Groups prompts by their reference answer, ignoring case.
-fn by_label(prompts: &[u32], packed: &PackedPrompts) -> Vec<Vec<u32>> {
-    let mut lists = BTreeMap::<String, Vec<u32>>::new();
-    for prompt in prompts {
-        let label = packed.reference(*prompt).trim().to_lowercase();
-        lists.entry(label).or_default().push(*prompt);
-    }
-    lists.into_values().collect()
-}
-
-/// If the sources have weights, builds the weighted mixture and records in each source's report the
-/// fraction of prompts that it supplies.
-fn mixture(sources: &[SourceSpec], reports: &mut [SourceReport]) -> Option<Mixture> {
-    let weights: Option<Vec<f64>> = sources.iter().map(|source| source.weight).collect();
-    let weights = weights?;
-    let sum: f64 = weights.iter().sum();
-    for (report, weight) in reports.iter_mut().zip(&weights) {
-        report.share = Some(weight / sum);
-    }
-    Some(Mixture::new(&weights))
-}
-
-/// Removes `wanted` uniformly sampled prompts from the lists of training prompts, and returns them
-/// as the held-out set, each after the index of its list.
-fn hold_out(
-    pools: &mut [Vec<u32>],
-    wanted: usize,
-    seed: u64,
-    reports: &mut [SourceReport],
-) -> Vec<(usize, u32)> {
-    let all: Vec<(usize, u32)> = pools
-        .iter()
-        .enumerate()
-        .flat_map(|(pool, prompts)| prompts.iter().map(move |prompt| (pool, *prompt)))
-        .collect();
-    let order = order_by("held out", seed, 0, all.len());
-    let mut held_out = Vec::with_capacity(wanted);
-    for &at in &order[..wanted] {
-        let (pool, prompt) = all[at];
-        reports[pool].held_out += 1;
-        held_out.push((pool, prompt));
-    }
-    let drawn: HashSet<&u32> = held_out.iter().map(|(_, prompt)| prompt).collect();
-    for pool in pools {
-        pool.retain(|prompt| !drawn.contains(prompt));
-    }
-    held_out
-}
-
-/// Maps each prompt that [`hold_out`] has drawn to the name of its source, if there are several.
-fn name_sources(drawn: &[(usize, u32)], specs: &[SourceSpec]) -> HashMap<u32, Arc<str>> {
-    if specs.len() < 2 {
-        return HashMap::new();
-    }
-    let names = distinct_names(specs);
-    let named = drawn
-        .iter()
-        .map(|(at, prompt)| (*prompt, names[*at].clone()));
-    named.collect()
-}
-
-/// Returns a seeded permutation of `0..size`. Each `purpose` gets an independent random stream.
-pub(super) fn order_by(purpose: &str, seed: u64, number: u64, size: usize) -> Vec<usize> {
-    let mut hash = Sha256::default();
-    hash.update(b"tina data ");
-    hash.update(purpose.as_bytes());
-    hash.update(seed.to_le_bytes());
-    hash.update(number.to_le_bytes());
-    let mut order: Vec<usize> = (0..size).collect();
-    order.shuffle(&mut ChaCha8Rng::from_seed(hash.finish()));
-    order
 }

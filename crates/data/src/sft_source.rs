@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use tina_config::RunConfig;
 
-use super::{DataError, prompt_filter::SourcePrompts, set::order_by};
+use super::{DataError, epochs::Epochs, prompt_filter::SourcePrompts};
 
 /// The default value supplies no step.
 #[derive(Clone, Debug, Default)]
@@ -14,8 +14,7 @@ pub(super) struct SftPrompts {
     /// Indices into the dataset's packed prompts.
     pub(super) prompts: Vec<u32>,
     prompts_per_step: u64,
-    seed: u64,
-    shuffle: bool,
+    shuffle_seed: Option<u64>,
 }
 
 impl SftPrompts {
@@ -45,31 +44,15 @@ impl SftPrompts {
             steps: config.sft.steps,
             prompts,
             prompts_per_step: config.algorithm.prompts_per_step.into(),
-            seed: config.run.seed,
-            shuffle: config.data.shuffle,
+            shuffle_seed: config.data.shuffle.then_some(config.run.seed),
         })
     }
 
     /// Returns a step's prompts. Batches count from 0, and each epoch has a new order.
     pub(super) fn batch(&self, number: u64) -> Vec<u32> {
-        let size = self.prompts.len() as u64;
         let first = number.saturating_mul(self.prompts_per_step);
-        let mut order = self.order(first / size);
-        let mut batch = Vec::new();
-        for position in first..first.saturating_add(self.prompts_per_step) {
-            if position > first && position.is_multiple_of(size) {
-                order = self.order(position / size);
-            }
-            batch.push(self.prompts[order[(position % size) as usize]]);
-        }
-        batch
-    }
-
-    fn order(&self, epoch: u64) -> Vec<usize> {
-        if self.shuffle {
-            order_by("epoch of SFT", self.seed, epoch, self.prompts.len())
-        } else {
-            (0..self.prompts.len()).collect()
-        }
+        let mut epochs = Epochs::new(&self.prompts, "epoch of SFT", self.shuffle_seed);
+        let positions = first..first.saturating_add(self.prompts_per_step);
+        positions.map(|at| epochs.prompt_at(at)).collect()
     }
 }
