@@ -167,6 +167,7 @@ impl LearnerRun {
         }
 
         let start_logprobs = self.optimize(sequences, &loss, before, &mut metrics)?;
+        metrics.lr *= self.limit_policy_change(before)?;
         let logprob_mismatch = logprob_mismatches(&trained, &start_logprobs);
         Ok(StepOutcome {
             metrics,
@@ -248,6 +249,25 @@ impl LearnerRun {
             Err(error) => return Err(error.into()),
         };
         Ok(Update { output, grad_norm })
+    }
+
+    /// Scales down the update since `before` if it exceeds `learner.max_policy_change`, and returns
+    /// the fraction that is kept. Log-probs are nearly linear in a small update, so one scaling
+    /// lands close to the limit.
+    fn limit_policy_change(&mut self, before: &Snapshot) -> Result<f64, LearnerError> {
+        let Some(limit) = self.model.settings.train.learner.max_policy_change else {
+            return Ok(1.0);
+        };
+        let after = self.probe()?;
+        let pairs = self.probe_logprobs.iter().zip(&after);
+        let sum: f64 = pairs.map(|(old, new)| f64::from((new - old).abs())).sum();
+        let change = sum / after.len().max(1) as f64;
+        if change <= limit {
+            return Ok(1.0);
+        }
+        let fraction = limit / change;
+        self.trainer.scale_update(before, fraction as f32)?;
+        Ok(fraction)
     }
 
     /// Returns the LoRA dropout for one iteration of the current step, if dropout is enabled.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use tina_config_schema::ConfigReader;
+use tina_model_files::Dtype;
 use tina_net::{auth::TOKEN_VARIABLE, listener::is_loopback};
 use tina_reward::{Reward, RewardKind};
 
@@ -47,6 +48,11 @@ fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
         let message = "replaces the log-probs of sampling, which off-policy training needs; remove \
                        it, or set algorithm.max_staleness = 0";
         reader.error_at("algorithm.logprob_temperature", message);
+    }
+    if learner.max_policy_change.is_some() && config.model.dtype == Dtype::W8A8 {
+        let message = "can't be measured with model.dtype = \"w8a8\", whose rounding alone changes \
+                       log-probs by about 0.2; remove it, or use another dtype";
+        reader.error_at("learner.max_policy_change", message);
     }
     check_sft(config, reader);
     check_teacher(config, reader);

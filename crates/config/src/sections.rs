@@ -741,6 +741,11 @@ section! {
         /// Gradient clipping: the maximum global norm. 0: off.
         #[range = 0.0..]
         max_grad_norm: f64 = 1.0;
+        /// A trust region for RL steps: an update whose `policy_change` exceeds this limit is
+        /// scaled down in proportion, as if its learning rate had been lower. Unset: no limit.
+        #[unit = "nats"]
+        #[range = positive_to(100.0)]
+        max_policy_change: Option<f64> = None;
         /// Micro-batch size for gradient accumulation: the maximum number of tokens per forward and
         /// backward pass. A longer sequence gets a pass of its own. On a CPU, a pass whose prompts
         /// share a long prefix may hold four times the prefix's length. It changes the gradient

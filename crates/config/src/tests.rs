@@ -45,6 +45,14 @@ fn a_tilde_is_the_home_folder() {
 }
 
 #[test]
+fn a_limit_on_the_policy_change_is_refused_with_quantized_activations() {
+    let limit = "learner.max_policy_change=0.03";
+    assert!(parse(SMALL, &[limit]).is_ok());
+    let problems = parse(SMALL, &[limit, "model.dtype=w8a8"]).unwrap_err();
+    assert!(problems[0].contains("can't be measured"), "{problems:?}");
+}
+
+#[test]
 fn defaults_and_what_follows_from_them() {
     let config = parse(SMALL, &[]).expect("valid");
     assert_eq!(config.run.steps, 30);

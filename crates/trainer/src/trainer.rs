@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use candle_core::Tensor;
 use tina_grammar::{GrammarCompiler, GrammarError};
 use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig, ModelError};
 
@@ -310,6 +311,24 @@ impl Trainer {
         };
         self.weights = Snapshot::new(adapter.with_parameters(updated)?, moments);
         Ok(norm)
+    }
+
+    /// Keeps only `fraction` of the adapter's change since `before`. The optimizer state stays as it
+    /// is, because it doesn't depend on the learning rate.
+    pub fn scale_update(&mut self, before: &Snapshot, fraction: f32) -> Result<(), TrainError> {
+        let adapter = &self.weights.adapter;
+        let mut scaled = Vec::new();
+        for (old, new) in before.adapter.parameters().iter().zip(adapter.parameters()) {
+            let mut values = old.flatten_all()?.to_vec1::<f32>()?;
+            let targets = new.flatten_all()?.to_vec1::<f32>()?;
+            for (value, target) in values.iter_mut().zip(targets) {
+                *value += fraction * (target - *value);
+            }
+            scaled.push(Tensor::from_vec(values, new.dims(), new.device())?);
+        }
+        let moments = self.weights.moments.clone();
+        self.weights = Snapshot::new(adapter.with_parameters(scaled)?, moments);
+        Ok(())
     }
 
     /// Captures the state for a later [`Trainer::restore`].

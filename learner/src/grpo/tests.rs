@@ -305,6 +305,33 @@ fn held_out_examples_are_measured_after_the_step_and_not_trained_on() {
 }
 
 #[test]
+fn an_rl_step_above_the_limit_on_the_policy_change_is_scaled_down_to_it() {
+    let change_and_lr = |sft_steps, limit| {
+        let mut settings = TrainSettings {
+            sft_steps,
+            ..settings()
+        };
+        settings.learner.lr = Some(1e-4);
+        settings.learner.max_policy_change = limit;
+        let mut run = trainer(settings);
+        let before = run.probe().unwrap();
+        let result = run.step(&batch_for(&run), &Progress::default()).unwrap();
+        let pairs = before.iter().zip(&result.probe_logprobs);
+        let sum: f64 = pairs.map(|(old, new)| f64::from((new - old).abs())).sum();
+        (sum / before.len() as f64, result.metrics.unwrap().lr)
+    };
+    let (change, lr) = change_and_lr(0, None);
+    assert_eq!(change_and_lr(0, Some(2.0 * change)), (change, lr));
+    let (limited_change, limited_lr) = change_and_lr(0, Some(change / 4.0));
+    assert!(
+        (limited_change / change - 0.25).abs() < 0.02,
+        "{limited_change} of {change}"
+    );
+    assert!((limited_lr / lr - 0.25).abs() < 1e-9);
+    assert_eq!(change_and_lr(1, Some(1e-9)), change_and_lr(1, None));
+}
+
+#[test]
 fn gradient_filtering_changes_sft_steps_and_no_others() {
     let version_after_step = |sft_steps, sft_gradient_filter| {
         let mut trainer = trainer(TrainSettings {
