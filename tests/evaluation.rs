@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::support::Bench;
+use crate::support::{Bench, tina};
 
 fn write_questions(bench: &Bench, name: &str, questions: impl Iterator<Item = String>) {
     let row = |question| format!("{{\"question\": \"{question}\", \"answer\": \"1\"}}\n");
@@ -74,4 +74,87 @@ fn held_out_rows_that_are_left_out_are_counted() {
         text.contains("long.jsonl: 6 rows, 2 left out for their length"),
         "{text}"
     );
+}
+
+/// Runs `tina eval` on the run `runs/NAME`, and returns the caveats of its report as one text.
+fn eval_caveats(bench: &Bench, name: &str, options: &str) -> String {
+    let mut command = tina();
+    command.current_dir(bench.path(""));
+    command
+        .args(["eval", name, "--json"])
+        .args(options.split(' '));
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    report["caveats"].to_string()
+}
+
+#[test]
+fn examples_that_were_trained_on_or_selected_the_adapter_are_named() {
+    let bench = Bench::new();
+    let sets = ["--set", "run.steps=2", "--set", "eval.every=1"];
+    bench.up("seen", &sets).finish().summary();
+    for style in ["config", "paper"] {
+        let options = format!("--suite problems.jsonl --adapter latest --prompt {style}");
+        // The paper's prompt is longer than the tiny model's context, unless the context is raised.
+        let config = fs::read_to_string(bench.path("model/config.json")).unwrap();
+        let config = config.replace(":256", ":1024");
+        fs::write(bench.path("model/config.json"), config).unwrap();
+        let caveats = eval_caveats(&bench, "seen", &options);
+        assert!(
+            caveats.contains("trained on 16 of the 24 prompts"),
+            "{caveats}"
+        );
+    }
+    write_questions(&bench, "new.jsonl", (0..4).map(|row| format!("new {row}")));
+    assert_eq!(
+        eval_caveats(&bench, "seen", "--suite new.jsonl --limit 5"),
+        "null"
+    );
+    let caveats = eval_caveats(&bench, "seen", "--suite new.jsonl --limit 2");
+    assert!(
+        caveats.contains("--limit stopped at row 2 of new"),
+        "{caveats}"
+    );
+    let caveats = eval_caveats(&bench, "seen", "--adapter best");
+    assert!(caveats.contains("was selected among 2"), "{caveats}");
+}
+
+#[test]
+fn a_reward_program_that_fails_or_changes_qualifies_the_figures() {
+    let bench = Bench::new();
+    let program = "import json, sys\nfor line in sys.stdin:\n    request = json.loads(line)\n    \
+                   reward = None if request['step'] == 0 else 1\n    \
+                   print(json.dumps({'id': request['id'], 'reward': reward}), flush=True)\n";
+    fs::write(bench.path("reward.py"), program).unwrap();
+    let reward = "reward=[{kind='external', command=['python3', 'reward.py']}]";
+    let sets = ["--set", "run.steps=1", "--set", reward];
+    let summary = bench.up("outage", &sets).finish().summary();
+    let expected = "100 % of the held-out completions before training could not be scored";
+    assert!(
+        summary["caveats"].to_string().contains(expected),
+        "{summary}"
+    );
+
+    let mut export = tina();
+    export.current_dir(bench.path(""));
+    export.args([
+        "export",
+        "runs/outage",
+        "--format",
+        "peft",
+        "--to",
+        "exported",
+    ]);
+    assert!(export.status().unwrap().success());
+    let card = fs::read_to_string(bench.path("exported/README.md")).unwrap();
+    assert!(card.contains(expected), "{card}");
+
+    assert_eq!(
+        eval_caveats(&bench, "outage", "--adapter base,latest"),
+        "null"
+    );
+    fs::write(bench.path("reward.py"), program.replace("None", "0")).unwrap();
+    let caveats = eval_caveats(&bench, "outage", "--adapter base,latest");
+    assert!(caveats.contains("reward.py"), "{caveats}");
 }

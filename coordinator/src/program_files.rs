@@ -34,18 +34,23 @@ impl ProgramDigests {
         serde_json::json!(self.0).to_string()
     }
 
+    /// Names the files that differ from the `earlier` ones.
+    pub(crate) fn changed_since(&self, earlier: &Self) -> impl Iterator<Item = &String> {
+        let files = self.0.iter();
+        files
+            .filter(|(file, digest)| earlier.0.get(*file).is_some_and(|was| was != *digest))
+            .map(|(file, _)| file)
+    }
+
     /// Returns a warning for each file that differs from the `earlier` one.
     pub(crate) fn warnings(&self, earlier: &Self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        for (file, digest) in &self.0 {
-            if earlier.0.get(file).is_some_and(|was| was != digest) {
-                warnings.push(format!(
-                    "the program file {file} has changed since the run was last started, so rewards \
-                     and evaluations from now on may not be comparable with earlier ones"
-                ));
-            }
-        }
-        warnings
+        let warning = |file| {
+            format!(
+                "the program file {file} has changed since the run was last started, so rewards \
+                 and evaluations from now on may not be comparable with earlier ones"
+            )
+        };
+        self.changed_since(earlier).map(warning).collect()
     }
 }
 

@@ -66,6 +66,7 @@ fn report(summary: &RunSummary, config: &RunConfig) -> Value {
         "metrics_before": by_name(&summary.metrics_before),
         "metrics_after": by_name(&summary.metrics_after),
         "held_out_loss": summary.held_out_loss,
+        "caveats": summary.caveats,
         "steps": summary.steps,
         "seconds": (summary.seconds * 10.0).round() / 10.0,
         "tokens": summary.tokens,
@@ -83,6 +84,7 @@ fn report(summary: &RunSummary, config: &RunConfig) -> Value {
         "metrics_before",
         "metrics_after",
         "held_out_loss",
+        "caveats",
     ];
     if let Value::Object(fields) = &mut report {
         fields.retain(|name, value| !optional.contains(&&**name) || !is_empty(value));
@@ -110,6 +112,7 @@ fn print_summary(summary: &RunSummary, config: &RunConfig) {
         );
         if summary.eval_examples > 0 {
             print_results(summary, config);
+            print_caveats(summary);
         }
         if let Some(loss) = summary.held_out_loss {
             println!("Held-out loss: {loss:.3}");
@@ -133,6 +136,21 @@ fn print_summary(summary: &RunSummary, config: &RunConfig) {
          Serve it, for a browser and via the OpenAI API:\n  {tina} serve {run}\n\
          Export it for llama.cpp and Ollama (or to a folder, for transformers):\n  {tina} export {run} --to model.gguf"
     );
+}
+
+fn print_caveats(summary: &RunSummary) {
+    for caveat in &summary.caveats {
+        println!("{caveat}");
+    }
+    if let Some(best) = &summary.earlier_best {
+        let result =
+            reward_of(best).map_or_else(|| words::percent(accuracy_of(best)), words::number);
+        println!(
+            "`tina export` takes the best adapter by default, which is that of step {}: {result}. \
+             That figure is optimistic, because it selected the adapter.",
+            best.step
+        );
+    }
 }
 
 /// Prints the results on the held-out examples before and after training.

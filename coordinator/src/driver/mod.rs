@@ -105,6 +105,10 @@ pub struct RunSummary {
     pub metrics_after: Vec<v1::TaskMetric>,
     /// The loss on held-out examples, if the latest step was an SFT step that measured it.
     pub held_out_loss: Option<f64>,
+    /// Sentences about what undermines these figures, such as unscored completions.
+    pub caveats: Vec<String>,
+    /// The evaluation of `adapters/best`, if that isn't the latest adapter.
+    pub earlier_best: Option<v1::EvalRecord>,
     pub steps: u64,
     pub planned_steps: u64,
     /// Wall-clock time, summed over the first start and all resumes.

@@ -7,6 +7,7 @@ use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1::{self, NoSignal, Phase};
 use tina_run_state::{
+    caveats,
     folder::RunFolder,
     journal::{Counters, JournalWrite, ResumeState},
     messages,
@@ -331,7 +332,11 @@ impl Reporter {
         let evaluation = |step: u64| self.evals.iter().find(|record| record.step == step);
         let before = evaluation(0);
         let after = if steps > 0 { evaluation(steps) } else { None };
+        let shown = [0, self.config.end_of_sft().unwrap_or(0), steps];
+        let earlier_best = best_step(&self.evals).filter(|best| *best != steps);
         RunSummary {
+            caveats: caveats::of_steps(&self.evals, &shown),
+            earlier_best: earlier_best.and_then(evaluation).cloned(),
             eval_examples: self.evals.last().map_or(0, |record| record.problems),
             accuracy_before: before.map(accuracy_of),
             after_sft: self.config.end_of_sft().and_then(evaluation).cloned(),

@@ -5,7 +5,7 @@
 //!    uses the same workers and journal as training, so repeating the command resumes after a
 //!    crash.
 //! 3. It reads the results from the journal (`report`, with `majority` for voting) and writes them
-//!    as JSON and Markdown (`table`).
+//!    as JSON and Markdown (`table`), with what undermines them (`caveats`).
 //!
 //! The initial policy can also be evaluated on the training set before a run (`measurement`).
 //! `data.pass_rate` uses all examples for difficulty filtering (`pass_rates`). `tina try` uses a
@@ -14,6 +14,7 @@
 
 mod adapters;
 mod advice;
+mod caveats;
 pub(crate) mod initial_adapter;
 mod majority;
 mod measurement;
@@ -170,13 +171,16 @@ pub async fn evaluate(
     let sender = events.clone();
     let note = move |text| drop(sender.send(RunEvent::Note(text)));
     let loaded = run_unless_stopped(&mut shutdown, move || load(&options, &note)).await?;
-    let (mut prepared, asked) = (loaded.prepared, loaded.spec);
+    let mut prepared = loaded.prepared;
+    let mut asked = loaded.spec;
     plan(&asked.names);
 
     let begun = prepared.config.run_dir().join(JOURNAL_FILE).exists();
     let run_folder = RunFolder::claim(&prepared.config, begun, false)?;
     prepared.discard_previous = !begun;
     let folder = run_folder.path().to_owned();
+    let changed_programs = caveats::changed_programs(&prepared.config, &folder)?;
+    asked.caveats.extend(changed_programs);
     let mut stopped_early = false;
     if adapters_done(&folder, &prepared)? < asked.names.len() {
         if prepared.launch {
@@ -282,23 +286,7 @@ fn load(
         table::completions(options.samples),
         names.join(", "),
     ));
-    let (room, longest) = (text.config.max_positions, data.longest_prompt());
-    let left = u32::try_from(room.saturating_sub(longest)).unwrap_or(u32::MAX);
-    if left == 0 {
-        let message = format!(
-            "a prompt of {longest} tokens leaves no room for a completion in \
-            the model's context of {room} tokens"
-        );
-        return Err(option_error("suite", &message));
-    }
-    let max_tokens = options.max_tokens.min(left);
-    if max_tokens < options.max_tokens {
-        note(format!(
-            "completions end after {max_tokens} tokens instead of {}: the model's context is {room} \
-             tokens, and the longest prompt takes {longest}",
-            options.max_tokens
-        ));
-    }
+    let max_tokens = fit_into_context(options.max_tokens, &text, &data, note)?;
     let named = names.iter().zip(&fixed_policies);
     let fingerprint = fingerprint(options, max_tokens, named, &sizes);
     let mut config = config(options, max_tokens, &sizes, &fingerprint, &data);
@@ -310,6 +298,7 @@ fn load(
         prompt: options.prompt,
         names,
         digests: digests.collect(),
+        caveats: caveats::of_suites(options, &found, &sizes, &text)?,
         suites: sizes,
         prompts: data.held_out(usize::MAX),
     };
@@ -332,6 +321,33 @@ fn load(
         spec: asked,
         examples: problems,
     })
+}
+
+/// Lowers the completion limit `wanted` to what the model's context leaves after the longest prompt.
+fn fit_into_context(
+    wanted: u32,
+    text: &TextModel,
+    data: &Dataset,
+    note: &ProgressCallback<'_>,
+) -> Result<u32, CoordinatorError> {
+    let room = text.config.max_positions;
+    let longest = data.longest_prompt();
+    let left = u32::try_from(room.saturating_sub(longest)).unwrap_or(u32::MAX);
+    if left == 0 {
+        let message = format!(
+            "a prompt of {longest} tokens leaves no room for a completion in \
+            the model's context of {room} tokens"
+        );
+        return Err(option_error("suite", &message));
+    }
+    let max_tokens = wanted.min(left);
+    if max_tokens < wanted {
+        note(format!(
+            "completions end after {max_tokens} tokens instead of {wanted}: the model's context is \
+             {room} tokens, and the longest prompt takes {longest}"
+        ));
+    }
+    Ok(max_tokens)
 }
 
 /// Returns the prompts of a suite, and also its examples if `keeps_examples` is set.

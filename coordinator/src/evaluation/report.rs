@@ -107,6 +107,9 @@ pub struct EvaluationReport {
     /// The adapters whose evaluation has finished, in the order in which the user named them.
     pub adapters: Vec<AdapterReport>,
     pub changes: Vec<AccuracyChange>,
+    /// Sentences about what undermines the figures, such as examples that were trained on.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub caveats: Vec<String>,
 }
 
 pub(super) struct EvaluationSpec {
@@ -119,6 +122,7 @@ pub(super) struct EvaluationSpec {
     pub(super) suites: Vec<(String, usize)>,
     /// The prompts of all suites, in evaluation order.
     pub(super) prompts: Vec<Arc<Prompt>>,
+    pub(super) caveats: Vec<String>,
 }
 
 /// The results of one adapter on a suite.
@@ -149,6 +153,7 @@ pub(super) fn read(
         reward: eval.reward.clone().unwrap_or_default(),
         adapters: Vec::new(),
         changes: Vec::new(),
+        caveats: asked.caveats.clone(),
     };
     let Some(reader) = JournalReader::open(journal)? else {
         return Ok(report);

@@ -24,6 +24,9 @@ impl EvaluationReport {
             self.reward,
         );
         text += &results(self);
+        for caveat in &self.caveats {
+            text += &format!("\n{caveat}\n");
+        }
         text += &repeats(self);
         text += &majority(self);
         text += &sources(self);

@@ -13,13 +13,14 @@
 //! - [`summary`] summarizes steps and evaluations, and [`notes`] diagnoses training problems.
 //!   [`bottleneck`] names the phase that limits the run's speed.
 //!   [`answers`] aggregates answers across examples, and [`statistics`] computes pass@1 and pass@k.
-//!   [`task_metrics`] formats the metrics of the run's task.
+//!   [`task_metrics`] formats the metrics of the run's task, and [`caveats`] qualifies the figures.
 //! - [`messages`] stores the run's warnings and the reason for its failure.
 
 pub mod adapters;
 pub mod answers;
 pub mod atomic;
 pub mod bottleneck;
+pub mod caveats;
 mod comparison;
 mod completion;
 pub mod corrections;

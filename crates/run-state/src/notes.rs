@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use tina_config::RunConfig;
 use tina_proto::v1::{CommonAnswer, EvalRecord, NoSignal, StepRecord};
 
-use crate::{answers::NEARLY_ALL, regression};
+use crate::{answers::NEARLY_ALL, caveats, regression};
 
 /// The maximum number of recent steps that the notes consider.
 pub const LOOK_BACK: usize = 20;
@@ -55,6 +55,7 @@ pub fn notes(
         evals,
         config,
     };
+    let trained = evals.last().filter(|eval| eval.step > 0);
     let notes = [
         skipped_steps(steps),
         mode_collapse(history).or_else(|| no_signal(history)),
@@ -62,6 +63,12 @@ pub fn notes(
         truncation(history),
         unscored(history),
         regression::note(evals, config),
+        evals
+            .iter()
+            .find(|eval| eval.step == 0)
+            .and_then(caveats::unscored),
+        trained.and_then(caveats::unscored),
+        trained.and_then(caveats::truncated),
         logprob_mismatch(history),
     ];
     notes.into_iter().flatten().collect()

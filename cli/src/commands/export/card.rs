@@ -5,15 +5,20 @@ mod usage;
 
 use tina_config::RunConfig;
 use tina_model::{ExportDtype, ModelSource, SamplingDefaults};
+use tina_proto::v1::EvalRecord;
 use tina_run_state::{
+    caveats,
     journal::JournalReader,
-    summary::{accuracy_of, reward_of},
+    summary::{accuracy_of, best_step, reward_of},
     task_metrics,
 };
 use tina_task::TaskName;
 
 use super::prompt::ExportPrompt;
 use crate::{Failure, words};
+
+/// The name and the value of a row of the card's table.
+type Row = (&'static str, String);
 
 /// The kind of export that the model card describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,7 +150,7 @@ impl ModelCard<'_> {
     }
 
     /// Returns the rows of the model card's table. Rows with an empty value are not shown.
-    fn rows(&self) -> Result<Vec<(&'static str, String)>, Failure> {
+    fn rows(&self) -> Result<Vec<Row>, Failure> {
         let config = self.config;
         let sources = config.data.sources.iter().map(|source| &source.source);
         let sft = config
@@ -172,49 +177,7 @@ impl ModelCard<'_> {
             ("teacher", self.teacher()),
         ];
         if let Some(journal) = self.journal {
-            let evals = journal.evals()?;
-            let mut add_results = |[accuracy, reward, metrics]: [&'static str; 3],
-                                   step: Option<u64>| {
-                let eval = evals.iter().find(|eval| Some(eval.step) == step);
-                let measured = eval.map(|eval| {
-                    let percent = words::percent(accuracy_of(eval));
-                    format!("{percent} of {} held-out examples", eval.problems)
-                });
-                rows.push((
-                    accuracy,
-                    measured.unwrap_or_else(|| "not measured".to_owned()),
-                ));
-                // If all rewards are 0 or 1, the mean reward equals the accuracy and isn't reported
-                // separately.
-                let mean = eval.and_then(reward_of).map(words::number);
-                rows.push((reward, mean.unwrap_or_default()));
-                let fields = eval.map(|eval| task_metrics::fields(&eval.metrics));
-                rows.push((metrics, fields.unwrap_or_default().join(", ")));
-            };
-            add_results(
-                ["accuracy before", "reward before", "metrics before"],
-                Some(0),
-            );
-            if self.step != Some(0) {
-                add_results(
-                    ["accuracy after", "reward after", "metrics after"],
-                    self.step,
-                );
-            }
-            let steps = journal.steps(self.step.unwrap_or(0).saturating_sub(1))?;
-            let own = steps
-                .first()
-                .filter(|record| Some(record.step) == self.step);
-            let loss = own.and_then(|record| record.learner?.held_out_loss);
-            rows.push((
-                "held-out loss",
-                loss.map(|loss| format!("{loss:.3}")).unwrap_or_default(),
-            ));
-            let seconds = journal.counters()?.elapsed_seconds;
-            let cost = words::cost(", ", seconds / 3600.0 * config.cost.usd_per_hour);
-            let steps = words::steps(journal.steps_done()?);
-            let time = words::clock(seconds);
-            rows.push(("training", format!("{steps} in {time}{cost}")));
+            rows.extend(self.result_rows(journal)?);
         }
         let adapter = match (self.step, self.journal) {
             (Some(step @ 1..), _) => format!("from step {step}"),
@@ -227,6 +190,60 @@ impl ModelCard<'_> {
         }
         Ok(rows)
     }
+
+    /// Returns the rows with the run's evaluations and its cost.
+    fn result_rows(&self, journal: &JournalReader) -> Result<Vec<Row>, Failure> {
+        let evals = journal.evals()?;
+        let eval_at = |step: Option<u64>| evals.iter().find(|eval| Some(eval.step) == step);
+        let before = ["accuracy before", "reward before", "metrics before"];
+        let mut rows = evaluation_rows(before, eval_at(Some(0)));
+        if self.step != Some(0) {
+            let after = ["accuracy after", "reward after", "metrics after"];
+            rows.extend(evaluation_rows(after, eval_at(self.step)));
+        }
+        let mut sentences = caveats::of_steps(&evals, &[0, self.step.unwrap_or(0)]);
+        if self.step == best_step(&evals) {
+            sentences.extend(caveats::selection(&evals));
+        }
+        rows.push(("caveats", sentences.join(" ")));
+
+        let steps = journal.steps(self.step.unwrap_or(0).saturating_sub(1))?;
+        let own = steps
+            .first()
+            .filter(|record| Some(record.step) == self.step);
+        let loss = own.and_then(|record| record.learner?.held_out_loss);
+        rows.push((
+            "held-out loss",
+            loss.map(|loss| format!("{loss:.3}")).unwrap_or_default(),
+        ));
+        let seconds = journal.counters()?.elapsed_seconds;
+        let cost = words::cost(", ", seconds / 3600.0 * self.config.cost.usd_per_hour);
+        let steps = words::steps(journal.steps_done()?);
+        let time = words::clock(seconds);
+        rows.push(("training", format!("{steps} in {time}{cost}")));
+        Ok(rows)
+    }
+}
+
+/// Returns the rows of one evaluation. `names` has the names of its accuracy, reward and metrics.
+fn evaluation_rows(names: [&'static str; 3], eval: Option<&EvalRecord>) -> Vec<Row> {
+    let [accuracy, reward, metrics] = names;
+    let Some(eval) = eval else {
+        return vec![(accuracy, "not measured".to_owned())];
+    };
+    let percent = words::percent(accuracy_of(eval));
+    vec![
+        (
+            accuracy,
+            format!("{percent} of {} held-out examples", eval.problems),
+        ),
+        // If all rewards are 0 or 1, the mean reward equals the accuracy and isn't reported separately.
+        (
+            reward,
+            reward_of(eval).map(words::number).unwrap_or_default(),
+        ),
+        (metrics, task_metrics::fields(&eval.metrics).join(", ")),
+    ]
 }
 
 /// Shortens an absolute path to its file name, so that the card doesn't leak local paths.
