@@ -5,7 +5,9 @@ use std::{collections::HashSet, path::Path};
 use tina_config::RunConfig;
 use tina_data::PromptRenderer;
 use tina_model::TextModel;
-use tina_run_state::{RoundId, caveats, folder::JOURNAL_FILE, journal::JournalReader};
+use tina_run_state::{
+    caveats, folder::JOURNAL_FILE, journal::JournalReader, overlap, summary::best_step,
+};
 
 use super::{
     EvaluationOptions, PromptStyle,
@@ -13,39 +15,65 @@ use super::{
 };
 use crate::{driver::CoordinatorError, program_files::ProgramDigests};
 
-/// Returns the caveats of the suites. `sizes` has the name and the number of rows of each.
+/// Returns the caveats of the suites.
 pub(super) fn of_suites(
     options: &EvaluationOptions,
     suites: &[Suite],
-    sizes: &[(String, usize)],
     text: &TextModel,
 ) -> Result<Vec<String>, CoordinatorError> {
     let journal = JournalReader::open(&options.config.run_dir().join(JOURNAL_FILE))?;
     let mut found = Vec::new();
     for suite in suites {
-        let Some(source) = &suite.source else {
-            if let Some(journal) = &journal
-                && options.adapters.iter().any(|name| name == "best")
-            {
-                found.extend(caveats::selection(&journal.evals()?));
-            }
-            continue;
-        };
-        if let Some(limit) = options.limit
-            && sizes.contains(&(suite.name.clone(), limit))
-        {
-            found.push(format!(
-                "--limit stopped at row {limit} of {}. Its first rows may be easier or harder \
-                 than the whole suite.",
-                suite.name
-            ));
+        if let Some(source) = &suite.source {
+            found.extend(cut_short(options, suite, source));
         }
-        if let Some(journal) = &journal {
-            let prompts = prompts_as_in_training(options, suite, source, text)?;
-            found.extend(training_overlap(&suite.name, prompts, journal)?);
+        match (&journal, &suite.source) {
+            (Some(journal), Some(source)) => {
+                found.extend(training_overlap(options, suite, source, text, journal)?);
+            }
+            (Some(journal), None) => {
+                found.extend(selection(options, journal)?);
+                let prompts = overlap::held_out_prompts(journal)?;
+                let run = &options.config;
+                found.extend(overlap::with_initial_adapter(
+                    run,
+                    prompts,
+                    overlap::HELD_OUT,
+                ));
+            }
+            (None, _) => {}
         }
     }
     Ok(found)
+}
+
+fn cut_short(options: &EvaluationOptions, suite: &Suite, source: &str) -> Option<String> {
+    let limit = options.limit?;
+    let one_more = limit.saturating_add(1);
+    let rows = suites::read(suite, source, &options.config, options.prompt, one_more);
+    // The rows up to the limit have been read before, so an error comes from a row after them.
+    let is_whole = rows.is_ok_and(|rows| rows.len() <= limit);
+    (!is_whole).then(|| {
+        format!(
+            "--limit stopped at row {limit} of {}. Its first rows may be easier or harder than the \
+             whole suite.",
+            suite.name
+        )
+    })
+}
+
+fn selection(
+    options: &EvaluationOptions,
+    journal: &JournalReader,
+) -> Result<Option<String>, CoordinatorError> {
+    let evals = journal.evals()?;
+    let best = best_step(&evals);
+    let is_best =
+        |name: &String| name == "best" || best.is_some_and(|step| name.parse() == Ok(step));
+    if !options.adapters.iter().any(is_best) {
+        return Ok(None);
+    }
+    Ok(caveats::selection(&evals))
 }
 
 /// Renders a suite's rows as the run would have, whichever prompt style the evaluation uses.
@@ -57,11 +85,11 @@ fn prompts_as_in_training(
 ) -> Result<HashSet<String>, CoordinatorError> {
     let run = &options.config;
     let limit = options.limit.unwrap_or(usize::MAX);
-    // Rows that the run's templates can't read or render can't have been trained on.
-    let examples = suites::read(suite, source, run, PromptStyle::Config, limit).unwrap_or_default();
+    let examples = suites::read(suite, source, run, PromptStyle::Config, limit)?;
     let mut text = text.clone();
     let renderer = PromptRenderer::new(run, &mut text)?;
     let system = run.data.system_prompt.as_deref();
+    // A row that the run's chat template can't render can't have been trained on.
     let prompts = examples
         .iter()
         .filter_map(|example| renderer.render_as(example, system).ok());
@@ -69,23 +97,33 @@ fn prompts_as_in_training(
 }
 
 fn training_overlap(
-    suite: &str,
-    mut prompts: HashSet<String>,
+    options: &EvaluationOptions,
+    suite: &Suite,
+    source: &str,
+    text: &TextModel,
     journal: &JournalReader,
-) -> Result<Option<String>, CoordinatorError> {
-    let total = prompts.len();
-    for step in 1..=journal.steps_done()? {
-        for trained in journal.prompts(RoundId::train(step))? {
-            prompts.remove(&trained.text);
+) -> Result<Vec<String>, CoordinatorError> {
+    let name = format!("prompts of {}", suite.name);
+    let mut prompts = match prompts_as_in_training(options, suite, source, text) {
+        Ok(prompts) => prompts,
+        Err(error) => {
+            return Ok(vec![format!(
+                "Whether the run trained on {name} is unknown, because the suite can't be read \
+                 like the run's dataset: {error}"
+            )]);
         }
-    }
+    };
+    let inherited = overlap::with_initial_adapter(&options.config, prompts.clone(), &name);
+    let total = prompts.len();
+    overlap::remove_trained(&mut prompts, journal, u64::MAX)?;
     let seen = total - prompts.len();
-    Ok((seen > 0).then(|| {
+    let own = (seen > 0).then(|| {
         format!(
-            "The run trained on {seen} of the {total} prompts of {suite}, so its adapters' results \
-             there are optimistic."
+            "The run trained on {seen} of the {total} {name}, so its adapters' results there are \
+             optimistic."
         )
-    }))
+    });
+    Ok(own.into_iter().chain(inherited).collect())
 }
 
 /// Reports reward programs that have changed since they scored the stored evaluation in `folder`.

@@ -298,7 +298,7 @@ fn load(
         prompt: options.prompt,
         names,
         digests: digests.collect(),
-        caveats: caveats::of_suites(options, &found, &sizes, &text)?,
+        caveats: caveats::of_suites(options, &found, &text)?,
         suites: sizes,
         prompts: data.held_out(usize::MAX),
     };

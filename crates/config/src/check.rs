@@ -50,8 +50,8 @@ fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
         reader.error_at("algorithm.logprob_temperature", message);
     }
     if learner.max_policy_change.is_some() && config.model.dtype == Dtype::W8A8 {
-        let message = "can't be measured with model.dtype = \"w8a8\", whose rounding alone changes \
-                       log-probs by about 0.2; remove it, or use another dtype";
+        let message = "can't be measured with model.dtype = \"w8a8\", whose rounding hides the change \
+                       of a small update; remove it, or use another dtype";
         reader.error_at("learner.max_policy_change", message);
     }
     check_sft(config, reader);

@@ -99,6 +99,19 @@ pub struct SetKey {
     pub changed: bool,
 }
 
+impl SetKey {
+    /// Returns the value with absolute paths shortened to file names, so that it doesn't reveal the
+    /// layout of the user's directories.
+    pub fn value_without_paths(&self) -> String {
+        let parts = self.value.split('"');
+        let parts = parts.map(|part| match part.rsplit_once('/') {
+            Some((_, name)) if part.starts_with('/') => name,
+            _ => part,
+        });
+        parts.collect::<Vec<_>>().join("\"")
+    }
+}
+
 /// Keys that are derived from other keys when they are unset.
 const FOLLOWING: [&str; 6] = [
     "learner.schedule_steps",

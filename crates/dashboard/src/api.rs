@@ -401,19 +401,10 @@ impl OpenRun {
         }
     }
 
-    /// Returns the config's keys. Absolute paths are shortened to file names, so that they don't
-    /// leak the directory layout.
     fn keys(&self) -> Vec<Value> {
         let keys = self.config.iter().flat_map(RunConfig::keys);
         keys.map(|key| {
-            let parts = key
-                .value
-                .split('"')
-                .map(|part| match part.rsplit_once('/') {
-                    Some((_, name)) if part.starts_with('/') => name,
-                    _ => part,
-                });
-            let value = parts.collect::<Vec<_>>().join("\"");
+            let value = key.value_without_paths();
             json!({"key": key.key, "value": value, "default": key.default, "changed": key.changed})
         })
         .collect()

@@ -14,6 +14,7 @@
 //!   [`bottleneck`] names the phase that limits the run's speed.
 //!   [`answers`] aggregates answers across examples, and [`statistics`] computes pass@1 and pass@k.
 //!   [`task_metrics`] formats the metrics of the run's task, and [`caveats`] qualifies the figures.
+//!   [`overlap`] finds evaluated prompts that were trained on.
 //! - [`messages`] stores the run's warnings and the reason for its failure.
 
 pub mod adapters;
@@ -31,6 +32,7 @@ pub mod journal;
 mod links;
 pub mod messages;
 pub mod notes;
+pub mod overlap;
 mod questions;
 mod regression;
 pub mod repeats;

@@ -1,6 +1,7 @@
 //! Generates the model card (README.md) from the run's config and its journal, the database of
 //! steps and evaluations.
 
+mod conditions;
 mod usage;
 
 use tina_config::RunConfig;
@@ -9,6 +10,7 @@ use tina_proto::v1::EvalRecord;
 use tina_run_state::{
     caveats,
     journal::JournalReader,
+    overlap,
     summary::{accuracy_of, best_step, reward_of},
     task_metrics,
 };
@@ -26,6 +28,32 @@ pub(super) enum ExportKind {
     Folder,
     Gguf,
     Adapter,
+}
+
+/// How the exported adapter was trained.
+#[derive(Clone, Copy)]
+enum Method {
+    Sft,
+    Grpo,
+    SftThenGrpo,
+}
+
+impl Method {
+    fn description(self) -> &'static str {
+        match self {
+            Self::Sft => "supervised fine-tuning of",
+            Self::Grpo => "reinforcement learning (GRPO) on",
+            Self::SftThenGrpo => "supervised fine-tuning and then reinforcement learning (GRPO) on",
+        }
+    }
+
+    fn tags(self) -> &'static str {
+        match self {
+            Self::Sft => "sft, ",
+            Self::Grpo => "grpo, ",
+            Self::SftThenGrpo => "sft, grpo, ",
+        }
+    }
 }
 
 pub(super) struct ModelCard<'a> {
@@ -60,25 +88,71 @@ impl ModelCard<'_> {
         let made = match self.step {
             Some(0) => format!("{base}, the base model without training.\n"),
             _ if !self.is_of_training() => format!("{base} with {adapter}.\n"),
-            _ if (1..=config.sft.steps).contains(&config.run.steps) => {
-                format!("{base}, trained with Tina: supervised fine-tuning of {adapter}.\n")
-            }
             _ => {
-                format!("{base}, trained with Tina: reinforcement learning (GRPO) on {adapter}.\n")
+                let method = self.method().description();
+                format!("{base}, trained with Tina: {method} {adapter}.\n")
             }
         };
+        let caveats = self.caveats()?;
         let rows: String = self
-            .rows()?
+            .rows(&caveats)?
             .into_iter()
             .filter(|(_, value)| !value.is_empty())
             .map(|(name, value)| format!("| {name} | {} |\n", value.replace('|', "\\|")))
             .collect();
         Ok(format!(
-            "{}# {}\n\n{made}\n| | |\n|---|---|\n{rows}\n## Usage\n\n{}",
+            "{}# {}\n\n{made}\n| | |\n|---|---|\n{rows}\n## Usage\n\n{}\n{}",
             self.front_matter(),
             config.run.name,
-            self.usage()
+            self.usage().trim_end(),
+            self.conditions(&caveats)?
         ))
+    }
+
+    fn method(&self) -> Method {
+        let sft_steps = self.config.sft.steps;
+        let step = self.step.filter(|step| *step > 0);
+        if sft_steps == 0 {
+            Method::Grpo
+        } else if (1..=sft_steps).contains(&step.unwrap_or(self.config.run.steps)) {
+            Method::Sft
+        } else {
+            Method::SftThenGrpo
+        }
+    }
+
+    /// Returns the step that ended SFT, if the adapter had RL steps after it.
+    fn end_of_sft(&self) -> Option<u64> {
+        let end = self.config.end_of_sft();
+        end.filter(|end| self.step.is_none_or(|step| step > *end))
+    }
+
+    fn caveats(&self) -> Result<Vec<String>, Failure> {
+        let Some(journal) = self.journal else {
+            return Ok(Vec::new());
+        };
+        let evals = journal.evals()?;
+        let shown = [0, self.end_of_sft().unwrap_or(0), self.step.unwrap_or(0)];
+        let mut sentences = caveats::of_steps(&evals, &shown);
+        if self.step == best_step(&evals) {
+            sentences.extend(caveats::selection(&evals));
+        }
+        let prompts = overlap::held_out_prompts(journal)?;
+        sentences.extend(overlap::with_initial_adapter(
+            self.config,
+            prompts,
+            overlap::HELD_OUT,
+        ));
+        Ok(sentences)
+    }
+
+    fn conditions(&self, caveats: &[String]) -> Result<String, Failure> {
+        let Some(journal) = self.journal else {
+            return Ok(String::new());
+        };
+        let step = self.step.unwrap_or(0);
+        let warnings = conditions::warnings(self.config, journal, step, caveats)?;
+        Ok(warnings + &conditions::settings(self.config))
     }
 
     /// Whether the config comes from a training run. For an adapter exported without a run, the
@@ -136,13 +210,10 @@ impl ModelCard<'_> {
         let base = self.repository().map_or_else(String::new, |repo| {
             format!("base_model: {repo}\nbase_model_relation: {relation}\n")
         });
-        let (sft, steps) = (self.config.sft.steps, self.config.run.steps);
-        let training = if !self.is_of_training() {
-            ""
-        } else if (1..=sft).contains(&steps) {
-            "sft, "
+        let training = if self.is_of_training() {
+            self.method().tags()
         } else {
-            "grpo, "
+            ""
         };
         format!(
             "---\n{base}library_name: {library}\npipeline_tag: text-generation\ntags: [{training}lora, tina]\n---\n"
@@ -150,7 +221,7 @@ impl ModelCard<'_> {
     }
 
     /// Returns the rows of the model card's table. Rows with an empty value are not shown.
-    fn rows(&self) -> Result<Vec<Row>, Failure> {
+    fn rows(&self, caveats: &[String]) -> Result<Vec<Row>, Failure> {
         let config = self.config;
         let sources = config.data.sources.iter().map(|source| &source.source);
         let sft = config
@@ -177,7 +248,7 @@ impl ModelCard<'_> {
             ("teacher", self.teacher()),
         ];
         if let Some(journal) = self.journal {
-            rows.extend(self.result_rows(journal)?);
+            rows.extend(self.result_rows(journal, caveats)?);
         }
         let adapter = match (self.step, self.journal) {
             (Some(step @ 1..), _) => format!("from step {step}"),
@@ -192,20 +263,28 @@ impl ModelCard<'_> {
     }
 
     /// Returns the rows with the run's evaluations and its cost.
-    fn result_rows(&self, journal: &JournalReader) -> Result<Vec<Row>, Failure> {
+    fn result_rows(
+        &self,
+        journal: &JournalReader,
+        caveats: &[String],
+    ) -> Result<Vec<Row>, Failure> {
         let evals = journal.evals()?;
         let eval_at = |step: Option<u64>| evals.iter().find(|eval| Some(eval.step) == step);
         let before = ["accuracy before", "reward before", "metrics before"];
         let mut rows = evaluation_rows(before, eval_at(Some(0)));
+        if let Some(step) = self.end_of_sft() {
+            let names = [
+                "accuracy after SFT",
+                "reward after SFT",
+                "metrics after SFT",
+            ];
+            rows.extend(evaluation_rows(names, eval_at(Some(step))));
+        }
         if self.step != Some(0) {
             let after = ["accuracy after", "reward after", "metrics after"];
             rows.extend(evaluation_rows(after, eval_at(self.step)));
         }
-        let mut sentences = caveats::of_steps(&evals, &[0, self.step.unwrap_or(0)]);
-        if self.step == best_step(&evals) {
-            sentences.extend(caveats::selection(&evals));
-        }
-        rows.push(("caveats", sentences.join(" ")));
+        rows.push(("caveats", caveats.join(" ")));
 
         let steps = journal.steps(self.step.unwrap_or(0).saturating_sub(1))?;
         let own = steps
