@@ -108,7 +108,7 @@ fn examples_that_were_trained_on_or_selected_the_adapter_are_named() {
     }
     write_questions(&bench, "new.jsonl", (0..4).map(|row| format!("new {row}")));
     assert_eq!(
-        eval_caveats(&bench, "seen", "--suite new.jsonl --limit 5"),
+        eval_caveats(&bench, "seen", "--suite new.jsonl --limit 4"),
         "null"
     );
     let caveats = eval_caveats(&bench, "seen", "--suite new.jsonl --limit 2");
@@ -118,6 +118,24 @@ fn examples_that_were_trained_on_or_selected_the_adapter_are_named() {
     );
     let caveats = eval_caveats(&bench, "seen", "--adapter best");
     assert!(caveats.contains("was selected among 2"), "{caveats}");
+    let is_selected = |step: &&str| {
+        eval_caveats(&bench, "seen", &format!("--adapter {step}")).contains("was selected")
+    };
+    let selected: Vec<&str> = ["1", "2"].into_iter().filter(is_selected).collect();
+    assert_eq!(selected.len(), 1);
+    assert!(caveats.contains(&format!("(step {})", selected[0])));
+
+    let mut export = tina();
+    export.current_dir(bench.path(""));
+    export.args("export runs/seen --adapter best --format peft --to exported".split(' '));
+    assert!(export.status().unwrap().success());
+    let card = fs::read_to_string(bench.path("exported/README.md")).unwrap();
+    assert!(card.contains("was selected among 2"), "{card}");
+
+    // The paper's prompt doesn't use the template, whose field this suite lacks.
+    let options = "--suite new.jsonl --prompt paper --set data.prompt_template={question}{hint}";
+    let caveats = eval_caveats(&bench, "seen", options);
+    assert!(caveats.contains("of new is unknown"), "{caveats}");
 }
 
 #[test]
@@ -157,4 +175,79 @@ fn a_reward_program_that_fails_or_changes_qualifies_the_figures() {
     fs::write(bench.path("reward.py"), program.replace("None", "0")).unwrap();
     let caveats = eval_caveats(&bench, "outage", "--adapter base,latest");
     assert!(caveats.contains("reward.py"), "{caveats}");
+}
+
+/// Exports a run's latest adapter, and returns its model card.
+fn card_of(bench: &Bench, name: &str) -> String {
+    let mut export = tina();
+    export.current_dir(bench.path(""));
+    export.args(["export", name, "--to", &format!("{name}-export")]);
+    export.args(["--adapter", "latest", "--format", "peft"]);
+    assert!(export.status().unwrap().success());
+    fs::read_to_string(bench.path(&format!("{name}-export/README.md"))).unwrap()
+}
+
+#[test]
+fn held_out_examples_that_an_earlier_stage_trained_on_are_named() {
+    let bench = Bench::new();
+    write_questions(&bench, "old.jsonl", (0..4).map(|row| format!("old {row}")));
+    write_questions(
+        &bench,
+        "other.jsonl",
+        (0..4).map(|row| format!("other {row}")),
+    );
+    write_questions(&bench, "held.jsonl", (1..5).map(|row| format!("old {row}")));
+    let train = |name: &str, sets: &[&str]| {
+        let sets = ["run.steps=1"].iter().chain(sets);
+        let arguments: Vec<&str> = sets.flat_map(|set| ["--set", *set]).collect();
+        bench.up(name, &arguments).finish().summary()
+    };
+    let start = |name: &str| {
+        let adapter = bench.path(&format!("runs/{name}/adapters/latest"));
+        format!("lora.init_from={adapter:?}")
+    };
+    train(
+        "first",
+        &["data.source=old.jsonl", "data.held_out_source=other.jsonl"],
+    );
+    let second = train("second", &[&start("first")]);
+    assert!(!second["caveats"].to_string().contains("lora.init_from"));
+
+    // The third run inherits the overlap through the second.
+    let third = train(
+        "third",
+        &[&start("second"), "data.held_out_source=held.jsonl"],
+    );
+    let expected = "lora.init_from was trained on 3 of the 4 held-out examples";
+    assert!(third["caveats"].to_string().contains(expected), "{third}");
+    assert!(card_of(&bench, "third").contains(expected));
+    assert!(eval_caveats(&bench, "third", "--adapter latest").contains(expected));
+    let caveats = eval_caveats(&bench, "third", "--adapter latest --suite old.jsonl");
+    assert!(caveats.contains("4 of the 4 prompts of old"), "{caveats}");
+}
+
+#[test]
+fn the_card_has_both_stages_the_warnings_and_the_settings() {
+    let bench = Bench::new();
+    // No completion matches this pattern, so the RL steps have no learning signal.
+    let reward = "reward=[{kind='regex', pattern='a{99}'}]";
+    let sets = [
+        "run.steps=4",
+        "sft.steps=1",
+        "lora.alpha=7",
+        "sampling.max_tokens=16",
+        reward,
+    ];
+    let arguments: Vec<&str> = sets.iter().flat_map(|set| ["--set", set]).collect();
+    bench.up("both", &arguments).finish().summary();
+    let card = card_of(&bench, "both");
+    for words in [
+        "tags: [sft, grpo, lora, tina]",
+        "supervised fine-tuning and then reinforcement learning",
+        "| accuracy after SFT | 0.0 %",
+        "learning signal",
+        "    lora.alpha = 7.0\n",
+    ] {
+        assert!(card.contains(words), "{words}: {card}");
+    }
 }

@@ -35,6 +35,21 @@ pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> 
     })
 }
 
+/// Warns that the derived learning rate, which was measured with new adapters, can undo the training
+/// of the adapter that RL starts from. `config` must not have its derived defaults yet.
+pub(crate) fn learning_rate_advice(config: &RunConfig, hidden_size: usize) -> Option<String> {
+    let is_trained = config.lora.init_from.is_some() || config.sft.steps > 0;
+    let has_rl_steps = config.run.steps > config.sft.steps;
+    if config.learner.lr.is_some() || !is_trained || !has_rl_steps {
+        return None;
+    }
+    let third = rounded(learning_rate(hidden_size, &LoraConfig::from(&config.lora)) / 3.0);
+    Some(format!(
+        "RL starts from a trained adapter, whose accuracy may fall at the derived learner.lr; \
+         learner.lr = {third:e} is safer (docs/algorithms.md, \"When accuracy dips\")"
+    ))
+}
+
 /// Wider models need a lower learning rate. The size of a LoRA update grows with `alpha` but not
 /// with the rank, because each of the `rank` directions is scaled by `alpha / rank`.
 pub(crate) fn learning_rate(width: usize, lora: &LoraConfig) -> f64 {
@@ -98,6 +113,23 @@ mod tests {
             rounded(measured / 2.0)
         );
         assert_eq!(learning_rate(8, &lora(32, 128.0)), HIGHEST_LR);
+    }
+
+    #[test]
+    fn a_lower_learning_rate_is_advised_only_for_rl_from_a_trained_adapter() {
+        let text = "[run]\nname = \"t\"\nsteps = 9\n[model]\nsource = \"m\"\n\
+                    [data]\nsource = \"p.jsonl\"\n[[reward]]\nkind = \"numeric\"\n";
+        let mut config = crate::parse_config(text, "t.toml", ".".as_ref(), &[]).unwrap();
+        let advice = |config: &RunConfig| learning_rate_advice(config, 576);
+        assert_eq!(advice(&config), None);
+        config.sft.steps = 9;
+        assert_eq!(advice(&config), None);
+        config.sft.steps = 3;
+        assert!(advice(&config).unwrap().contains("learner.lr = 5e-5"));
+        (config.sft.steps, config.lora.init_from) = (0, Some("adapter".to_owned()));
+        assert!(advice(&config).is_some());
+        config.learner.lr = Some(1e-3);
+        assert_eq!(advice(&config), None);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use tina_proto::version::Digest;
 use tina_run_state::{
     folder::RunFolder,
     journal::{self, JournalReader},
+    overlap,
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -23,7 +24,7 @@ use tokio::{
 
 use crate::{
     Caller,
-    derive::fill_unset,
+    derive::{fill_unset, learning_rate_advice},
     driver::{
         CoordinatorError, PreparedRun, RunEvent, RunSummary, check_training_gpus, claim_store,
         drive, model_error, run_unless_stopped,
@@ -107,10 +108,7 @@ pub fn run(
         let earlier = EarlierStart::read(&folder, options.resume)?;
         let load = move || load(&loading, earlier.dataset_digest, &notes);
         let (text, mut data) = run_unless_stopped(&mut shutdown, load).await?;
-        let derived = fill_unset(&mut config, &text, &data);
-        if !derived.is_empty() {
-            note(format!("derived from the model: {}", derived.join(", ")));
-        }
+        derive_defaults(&mut config, &text, &data, note);
         let longest = data.longest_prompt() + config.max_tokens() as usize;
         weight_type::select_quantization(&mut config, &text.config, longest, earlier.weight_type)
             .map(&note);
@@ -118,22 +116,13 @@ pub fn run(
         if let Some(range) = config.data.pass_rate {
             let run = (&config, &text, &data);
             let adapter = InitialAdapter::find(&config, &text.config, earlier.initial_adapter)?;
-            measured = pass_rates::measure(
-                run,
-                adapter.as_ref(),
-                options.launch,
-                &events,
-                &mut shutdown,
-            )
-            .await?;
+            let (adapter, launch) = (adapter.as_ref(), options.launch);
+            measured = pass_rates::measure(run, adapter, launch, &events, &mut shutdown).await?;
             data.keep_pass_rates(&measured.rates, range)?;
         }
         describe_data(&config, &data, note)?;
-        if let Some(epochs) = config.data.epochs {
-            config.settle_steps(data.train_len());
-            let steps = config.run.steps;
-            note(format!("data.epochs = {epochs}: run.steps = {steps}"));
-        }
+        let inherited = inherited_overlap(&config, &data).inspect(|caveat| note(caveat.clone()));
+        settle_steps(&mut config, &data, note);
         let examples = sft_schedule(&config, &text, &data, &measured.answers)?;
         let prepared = PreparedRun {
             fingerprint: journal::fingerprint(&config),
@@ -149,8 +138,41 @@ pub fn run(
             caller: options.caller,
             earlier_programs: earlier.programs,
         };
-        drive(prepared, folder, started, events, shutdown).await
+        let mut summary = drive(prepared, folder, started, events, shutdown).await?;
+        summary.caveats.extend(inherited);
+        Ok(summary)
     })
+}
+
+fn derive_defaults(
+    config: &mut RunConfig,
+    text: &TextModel,
+    data: &Dataset,
+    note: impl Fn(String),
+) {
+    let advice = learning_rate_advice(config, text.config.hidden_size);
+    let derived = fill_unset(config, text, data);
+    if !derived.is_empty() {
+        note(format!("derived from the model: {}", derived.join(", ")));
+    }
+    if let Some(advice) = advice {
+        note(advice);
+    }
+}
+
+fn inherited_overlap(config: &RunConfig, data: &Dataset) -> Option<String> {
+    let held_out = data.held_out(config.eval_examples());
+    let prompts = held_out.iter().map(|prompt| prompt.text.clone());
+    overlap::with_initial_adapter(config, prompts.collect(), overlap::HELD_OUT)
+}
+
+/// Computes `run.steps` from `data.epochs`, if that is set.
+fn settle_steps(config: &mut RunConfig, data: &Dataset, note: impl Fn(String)) {
+    if let Some(epochs) = config.data.epochs {
+        config.settle_steps(data.train_len());
+        let steps = config.run.steps;
+        note(format!("data.epochs = {epochs}: run.steps = {steps}"));
+    }
 }
 
 /// Tells the user what the run trains on and how it is evaluated. Fails if the rewards can't score
