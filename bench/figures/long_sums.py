@@ -8,37 +8,49 @@ from typing import Any
 from curve import Series, write_chart
 from experiments import EXAMPLES, ROOT, Experiment, percent, set_options, table
 
+CONFIG = "long_sums/train.toml"
 SEEDS = [42, 43, 44]
-SFT_STEPS = 120
+SFT_STEPS = 240
 TEST_EXAMPLES = 300
 # The steps for eleven terms don't fit into the limit of training.
 MAX_TOKENS = 140
 
 
-def train(experiment: Experiment, seed: int) -> dict[str, Any]:
+def write_data(experiment: Experiment) -> None:
+    subprocess.run([sys.executable, EXAMPLES / "long_sums/make_data.py", experiment.folder], check=True)
+
+
+def data_settings(experiment: Experiment) -> dict[str, object]:
     files = {"sft.source": "sft", "data.source": "rl", "data.held_out_source": "validation"}
-    settings: dict[str, object] = {key: experiment.folder / f"{name}.jsonl" for key, name in files.items()}
-    return experiment.train("long_sums/train.toml", f"seed-{seed}", settings | {"run.seed": seed})
+    return {key: experiment.folder / f"{name}.jsonl" for key, name in files.items()}
 
 
-def accuracy_with_forced_steps(experiment: Experiment, seed: int) -> float:
-    """Evaluates the SFT adapter on the test set, with every answer constrained to begin like a worked solution."""
+def train(experiment: Experiment, seed: int) -> dict[str, Any]:
+    return experiment.train(CONFIG, f"seed-{seed}", data_settings(experiment) | {"run.seed": seed})
+
+
+def accuracy_with_forced_steps(experiment: Experiment, run: str, adapter: str) -> float:
+    """Evaluates an adapter on the test set, with every answer constrained to begin like a worked solution."""
     settings: dict[str, object] = {
         "data.held_out_source": experiment.folder / "test.jsonl",
         "data.held_out": TEST_EXAMPLES,
         "sampling.regex": r"'Steps:(.|\n)*'",
     }
-    report = experiment.evaluate(f"seed-{seed}", [str(SFT_STEPS)], set_options(settings))
+    report = experiment.evaluate(run, [adapter], set_options(settings))
     return float(report["adapters"][0]["suites"][0]["pass_at_1"]["value"])
 
 
-def test_accuracies(experiment: Experiment, seed: int) -> list[float]:
-    """Returns the accuracies in the order of the table's columns."""
+def test_accuracies(experiment: Experiment, run: str, adapters: list[str]) -> list[list[float]]:
+    """Returns each adapter's accuracy on the test sums and on the longer sums."""
     suites = ",".join(str(experiment.folder / name) for name in ("test.jsonl", "longer.jsonl"))
-    options = ["--suite", suites, "--max-tokens", str(MAX_TOKENS)]
-    report = experiment.evaluate(f"seed-{seed}", [str(SFT_STEPS), "latest"], options)
-    sft, grpo = ([suite["pass_at_1"]["value"] for suite in adapter["suites"]] for adapter in report["adapters"])
-    return [sft[0], accuracy_with_forced_steps(experiment, seed), grpo[0], sft[1], grpo[1]]
+    report = experiment.evaluate(run, adapters, ["--suite", suites, "--max-tokens", str(MAX_TOKENS)])
+    return [[suite["pass_at_1"]["value"] for suite in adapter["suites"]] for adapter in report["adapters"]]
+
+
+def accuracy_columns(experiment: Experiment, seed: int) -> list[float]:
+    run = f"seed-{seed}"
+    sft, grpo = test_accuracies(experiment, run, [str(SFT_STEPS), "latest"])
+    return [sft[0], accuracy_with_forced_steps(experiment, run, str(SFT_STEPS)), grpo[0], sft[1], grpo[1]]
 
 
 def curves(reports: dict[int, dict[str, Any]], field: str) -> list[Series]:
@@ -49,9 +61,9 @@ def curves(reports: dict[int, dict[str, Any]], field: str) -> list[Series]:
 
 
 def measure(experiment: Experiment) -> str:
-    subprocess.run([sys.executable, EXAMPLES / "long_sums/make_data.py", experiment.folder], check=True)
+    write_data(experiment)
     reports = {seed: train(experiment, seed) for seed in SEEDS}
-    accuracies = {seed: test_accuracies(experiment, seed) for seed in SEEDS}
+    accuracies = {seed: accuracy_columns(experiment, seed) for seed in SEEDS}
     boundary = (SFT_STEPS, "SFT", "GRPO")
     pictures = ROOT / "docs/page"
     write_chart(pictures / "long_sums.svg", "validation accuracy", curves(reports, "accuracy"), boundary=boundary)

@@ -19,11 +19,14 @@ from pathlib import Path
 import ablations
 import baselines
 import builds
+import dips
 import gradient_filter
 import gsm8k
+import gym_tasks
 import large_input
 import letters
 import long_sums
+import long_sums_controls
 import models
 import quantization
 import quickstart
@@ -80,6 +83,9 @@ TABLES = {
         ("assistant_train.jsonl", "assistant_test.jsonl", "assistant_tools.json"),
     ),
     "long_sums": Table("docs/thinking.md", long_sums.measure),
+    "long_sums_controls": Table("docs/thinking.md", long_sums_controls.measure),
+    "dips": Table("docs/algorithms.md", dips.measure),
+    "gym_tasks": Table("docs/thinking.md", gym_tasks.measure),
     "letters": Table("docs/paper.md", letters.measure),
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
@@ -111,7 +117,7 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
     if "throughput" in names and not shutil.which(options.llama):
         found.append(f"{options.llama} is missing; --llama names it")
-    if {"trl_race", "tasks", "linear_classifier"} & set(names) and not options.python.is_file():
+    if {"trl_race", "tasks", "linear_classifier", "gym_tasks"} & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
     for name in filter(TABLES.__contains__, names):
         if start_mark(name) not in (ROOT / TABLES[name].page).read_text("utf-8"):

@@ -2,8 +2,9 @@
 
     python3 examples/long_sums/make_data.py [FOLDER]
 
-A question is a sum of single digits. Only sft.jsonl has solutions: a quarter of them keep a running total, one addition
-per line, and the others state the result. No question occurs twice, within a file or across files.
+A question is a sum of single digits, except that the first term is larger in sft.jsonl. Only that file has solutions: a
+quarter of them keep a running total, one addition per line, and the others state the result. No question occurs twice,
+within a file or across files.
 """
 
 import argparse
@@ -23,14 +24,18 @@ class Split:
     size: int
     min_terms: int
     max_terms: int
+    max_first_term: int = 9
 
 
 SPLITS = [
-    Split("sft", 1500, 4, 6),
+    # With a narrow range of lengths, the model learns to stop after a fixed number of lines, not at the last term.
+    # Larger first terms show it additions to large totals, which short sums would rarely have.
+    Split("sft", 3000, 2, 8, max_first_term=50),
     Split("rl", 3000, 5, 8),
     Split("validation", 100, 5, 8),
     Split("test", 300, 5, 8),
     Split("longer", 200, 9, 11),
+    Split("longer_validation", 100, 9, 11),
 ]
 
 
@@ -41,8 +46,9 @@ def worked_solution(terms: list[int]) -> str:
 
 
 def make_example(split: Split, rng: random.Random) -> dict[str, str]:
-    terms = [rng.randint(2, 9) for _ in range(rng.randint(split.min_terms, split.max_terms))]
-    example = {"question": f"What is {' + '.join(map(str, terms))}?", "answer": str(sum(terms))}
+    count = rng.randint(split.min_terms, split.max_terms)
+    terms = [rng.randint(2, split.max_first_term), *(rng.randint(2, 9) for _ in range(count - 1))]
+    example = {"question": f"What is {'+'.join(map(str, terms))}?", "answer": str(sum(terms))}
     if split.name == "sft":
         example["solution"] = worked_solution(terms) if rng.random() < WORKED_SHARE else f"Answer: {sum(terms)}"
     return example

@@ -1,0 +1,111 @@
+"""Trains on five tasks of reasoning-gym that nobody tuned for, for docs/thinking.md.
+
+The tasks are chosen before any training: the candidates are tried from the shortest questions to the longest, and the
+first five on which the base model's validation accuracy is in `ACCURACY_RANGE` are taken.
+"""
+
+import json
+import subprocess
+from collections import Counter
+from typing import Any
+
+from experiments import EXAMPLES, Experiment, percent, set_options, table
+
+TASK_COUNT = 5
+ACCURACY_RANGE = (0.05, 0.6)
+CONFIG = "reasoning_gym/train.toml"
+# These are the tasks of reasoning-gym 0.1.25 whose questions have at most 240 characters on average, shortest first.
+CANDIDATES = [
+    "number_sequence",
+    "basic_arithmetic",
+    "simple_equations",
+    "complex_arithmetic",
+    "spell_backward",
+    "lcm",
+    "coin_flip",
+    "count_primes",
+    "chain_sum",
+    "count_bits",
+    "calendar_arithmetic",
+    "products",
+    "decimal_chain_sum",
+    "gcd",
+    "letter_counting",
+    "sentence_reordering",
+    "fraction_simplification",
+    "prime_factorization",
+    "time_intervals",
+    "number_filtering",
+    "caesar_cipher",
+    "decimal_arithmetic",
+    "syllogism",
+    "word_sequence_reversal",
+    "base_conversion",
+    "leg_counting",
+    "bf",
+    "word_ladder",
+    "family_relationships",
+    "rotate_matrix",
+    "power_function",
+    "simple_geometry",
+    "number_format",
+]
+
+
+def settings_of(experiment: Experiment, task: str) -> dict[str, object]:
+    folder = experiment.folder / task
+    return {
+        "data.source": folder / "train.jsonl",
+        "data.held_out_source": folder / "validation.jsonl",
+        "reward.0.command": json.dumps([str(experiment.python), str(EXAMPLES / "reasoning_gym/score.py")]),
+    }
+
+
+def base_accuracy(experiment: Experiment, task: str) -> float | None:
+    """Returns None for a task that has too few distinct questions."""
+    command = [experiment.python, EXAMPLES / "reasoning_gym/make_data.py", task, experiment.folder / task]
+    if not (experiment.folder / task / "train.jsonl").exists() and subprocess.run(command, check=False).returncode:
+        return None
+    # Only a run scores with the config's own reward, so this is the evaluation before the smallest possible run.
+    smallest = {"run.steps": 1, "algorithm.prompts_per_step": 1, "eval.after": "false"}
+    report = experiment.train(CONFIG, f"{task}-base", settings_of(experiment, task) | smallest)
+    return float(report["evals"][0]["accuracy"])
+
+
+def choose_tasks(experiment: Experiment) -> list[str]:
+    chosen: list[str] = []
+    low, high = ACCURACY_RANGE
+    for task in CANDIDATES:
+        accuracy = base_accuracy(experiment, task)
+        print(f"{task}: {accuracy}", flush=True)
+        if accuracy is not None and low <= accuracy <= high:
+            chosen.append(task)
+        if len(chosen) == TASK_COUNT:
+            break
+    return chosen
+
+
+def majority_accuracy(experiment: Experiment, task: str) -> float:
+    """Returns the test accuracy of always giving the most frequent answer of the training set."""
+    answers = {}
+    for split in ("train", "test"):
+        lines = (experiment.folder / task / f"{split}.jsonl").read_text("utf-8").splitlines()
+        answers[split] = [json.loads(line)["answer"] for line in lines]
+    [(most_frequent, _)] = Counter(answers["train"]).most_common(1)
+    return answers["test"].count(most_frequent) / len(answers["test"])
+
+
+def table_row(experiment: Experiment, task: str) -> list[str]:
+    run = experiment.train(CONFIG, task, settings_of(experiment, task))
+    test_set: dict[str, object] = {"data.held_out_source": experiment.folder / task / "test.jsonl"}
+    options = set_options(test_set | {"data.held_out": 200})
+    report: dict[str, Any] = experiment.evaluate(task, ["base", "latest"], options)
+    before, after = (adapter["suites"][0]["pass_at_1"]["value"] for adapter in report["adapters"])
+    gain = "{:+.1f} ({:+.1f} to {:+.1f})".format(*(100 * report["changes"][0][key] for key in ("value", "low", "high")))
+    accuracies = [percent(majority_accuracy(experiment, task)), percent(before), percent(after)]
+    return [f"`{task}`", str(run["done"]), f"{run['seconds'] / 60:.1f}", *accuracies, gain]
+
+
+def measure(experiment: Experiment) -> str:
+    rows = [table_row(experiment, task) for task in choose_tasks(experiment)]
+    return table(["Task", "Steps", "Minutes", "Most frequent answer", "Before", "After", "Gain"], rows)
