@@ -37,7 +37,7 @@ pub(super) fn settings(config: &RunConfig) -> String {
             lines.push(format!("{key} = {}", shortened(&set.value_without_paths())));
         }
     }
-    let intro = "These settings of training and evaluation differ from Tina's defaults:";
+    let intro = "These settings differ from Tina's defaults, or were derived from the model:";
     section("Settings", intro, &lines)
 }
 
