@@ -7,7 +7,7 @@ from typing import Any
 import long_sums
 from experiments import EXAMPLES, Experiment, percent, table
 
-# This is not the seed on which the example's settings were chosen.
+# The example's settings were chosen mostly with another seed.
 SEED = 42
 GRPO_RUN = f"seed-{SEED}"
 # This is one more epoch over the SFT examples.
