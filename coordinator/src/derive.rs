@@ -44,9 +44,14 @@ pub(crate) fn learning_rate_advice(config: &RunConfig, hidden_size: usize) -> Op
         return None;
     }
     let third = rounded(learning_rate(hidden_size, &LoraConfig::from(&config.lora)) / 3.0);
+    let sft_reminder = if config.sft.steps > 0 && config.sft.lr.is_none() {
+        ". Set sft.lr too, because its default is a multiple of learner.lr"
+    } else {
+        ""
+    };
     Some(format!(
         "RL starts from a trained adapter, whose accuracy may fall at the derived learner.lr; \
-         learner.lr = {third:e} is safer (docs/algorithms.md, \"When accuracy dips\")"
+         learner.lr = {third:e} is safer (docs/algorithms.md, \"When accuracy dips\"){sft_reminder}"
     ))
 }
 
@@ -126,8 +131,9 @@ mod tests {
         assert_eq!(advice(&config), None);
         config.sft.steps = 3;
         assert!(advice(&config).unwrap().contains("learner.lr = 5e-5"));
+        assert!(advice(&config).unwrap().contains("Set sft.lr too"));
         (config.sft.steps, config.lora.init_from) = (0, Some("adapter".to_owned()));
-        assert!(advice(&config).is_some());
+        assert!(!advice(&config).unwrap().contains("sft.lr"));
         config.learner.lr = Some(1e-3);
         assert_eq!(advice(&config), None);
     }
