@@ -11,7 +11,7 @@ use std::{
 };
 
 use serde_json::Value;
-use tina_data::{Dataset, PromptRenderer, ReaderVersion};
+use tina_data::{Dataset, PromptRenderer, legacy};
 use tina_model::ModelSource;
 use tina_proto::version::sha256;
 
@@ -268,7 +268,7 @@ fn a_run_goes_on_with_the_questions_that_it_began_with() {
     let source: ModelSource = config.model.source.parse().unwrap();
     let mut model = tina_model::open_text(&source).unwrap();
     let renderer = PromptRenderer::new(&config, &mut model).unwrap();
-    let earlier = Dataset::read(&config, &renderer, ReaderVersion::WithChoices, &|_| {});
+    let earlier = Dataset::read(&config, &renderer, &legacy::RELEASE_344026D, &|_| {});
     let earlier = earlier.unwrap().digest();
     let again = |begun_with| {
         let data = Dataset::read_again(&config, &renderer, &|_| {}, begun_with).unwrap();

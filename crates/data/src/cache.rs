@@ -16,7 +16,7 @@ use tina_config::RunConfig;
 
 /// The cache format version, which is part of the cache key. Bump it when the conversion from rows
 /// to prompts or the file format changes.
-const VERSION: &str = "tina prompts 12\n";
+const VERSION: &str = "tina prompts 13\n";
 /// Maximum number of cache files. The oldest are deleted first.
 const MAX_CACHE_FILES: usize = 4;
 /// The minimum size of a dataset's files, in bytes, for its tokenized prompts to be cached.

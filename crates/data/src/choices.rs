@@ -6,14 +6,14 @@ mod written;
 use serde_json::Value;
 
 use super::{
-    ReaderVersion,
+    ReaderOptions,
     fields::normalize_name,
     object::cell,
     rows::{Row, answers_as, field, text},
 };
 
 /// Names of fields that hold all the choices.
-const LISTS: [&str; 7] = [
+pub(super) const LISTS: [&str; 7] = [
     "choices",
     "options",
     "endings",
@@ -33,7 +33,7 @@ const DISTRACTOR_FIELDS: [&str; 4] = [
 ];
 /// Name prefixes of fields that hold one multiple-choice option each, as in `A`, `option_a`,
 /// `Answer 1` or `ending0`.
-const COLUMNS: [&str; 8] = [
+pub(super) const COLUMNS: [&str; 8] = [
     "", "option", "op", "choice", "answer", "ending", "sol", "ans",
 ];
 /// The maximum number of options in a multiple-choice question, because each needs a letter from A
@@ -58,6 +58,15 @@ pub struct Choices {
     takes_lists: bool,
 }
 
+/// The ways of writing choices that a reader accepts.
+#[derive(Clone, Copy)]
+pub(super) struct ChoiceSyntax {
+    /// How the names of fields that hold one choice each may begin.
+    pub(super) column_prefixes: &'static [&'static str],
+    /// Whether a choice's `id` is its label, and the answer may be a list with one item.
+    pub(super) is_prodigy_allowed: bool,
+}
+
 /// How the answer field of a source identifies the correct choice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChoiceAnswer {
@@ -73,12 +82,17 @@ impl Choices {
     /// Finds the choices of a row. The supported layouts are a list of strings, ARC's parallel
     /// lists of texts and labels, an object keyed by letter, a single string, one field per choice,
     /// a correct answer with separate distractors, and objects with ids.
-    pub(super) fn from_row(row: &Row, version: ReaderVersion) -> Option<Self> {
-        let (is_lenient, names) = match version {
-            ReaderVersion::QuestionOnly | ReaderVersion::WithChoices => return Self::listed(row),
-            ReaderVersion::WithParts => (false, &COLUMNS[..7]),
-            ReaderVersion::Lenient | ReaderVersion::Current => (true, &COLUMNS[..]),
+    pub(super) fn from_row(row: &Row) -> Option<Self> {
+        let syntax = ChoiceSyntax {
+            column_prefixes: &COLUMNS,
+            is_prodigy_allowed: true,
         };
+        Self::from_row_with(row, syntax)
+    }
+
+    pub(super) fn from_row_with(row: &Row, syntax: ChoiceSyntax) -> Option<Self> {
+        let with_ids = syntax.is_prodigy_allowed;
+        let names = syntax.column_prefixes;
         let listed = |row: &Row| {
             LISTS.iter().find_map(|name| {
                 let (field, value) = row
@@ -86,10 +100,10 @@ impl Choices {
                     .find(|(own, _)| normalize_name(own) == normalize_name(name))?;
                 let found = match value {
                     Value::String(list) => match cell(list) {
-                        Some(value) => labelled(&value, is_lenient),
+                        Some(value) => labelled(&value, with_ids),
                         None => written::split(list).map(|texts| (texts, Vec::new())),
                     },
-                    value => labelled(value, is_lenient),
+                    value => labelled(value, with_ids),
                 };
                 Some((vec![field.clone()], found?))
             })
@@ -118,25 +132,16 @@ impl Choices {
         Some(Self {
             written: texts,
             first,
-            takes_lists: is_lenient,
+            takes_lists: syntax.is_prodigy_allowed,
             ..choices
         })
     }
 
-    /// The behaviour of [`Choices::from_row`] in older releases, which supported only lists and one
-    /// field per choice.
-    fn listed(row: &Row) -> Option<Self> {
-        let listed = LISTS[..5]
-            .iter()
-            .find_map(|name| Some((*name, row.get(*name)?)));
-        let (fields, (texts, labels)) = match listed {
-            Some((name, value)) => (vec![name.to_owned()], labelled(value, false)?),
-            None => columns(row, &COLUMNS[..5], &["abcde", "12345"])?,
-        };
-        Self::new(fields, texts, labels)
-    }
-
-    fn new(fields: Vec<String>, texts: Vec<String>, mut labels: Vec<String>) -> Option<Self> {
+    pub(super) fn new(
+        fields: Vec<String>,
+        texts: Vec<String>,
+        mut labels: Vec<String>,
+    ) -> Option<Self> {
         if labels.len() != texts.len() {
             labels = (0..texts.len()).map(|at| letter(at).to_string()).collect();
         }
@@ -181,19 +186,18 @@ impl Choices {
     /// or as an index, by taking the first interpretation that fits all rows. A JSON number is
     /// tried as an index first, as in MMLU, unless the choices are numbers too.
     pub fn named_by(rows: &[Row], answer_field: &str) -> Option<ChoiceAnswer> {
-        Self::named_by_as(rows, answer_field, ReaderVersion::Current)
+        Self::named_by_as(rows, answer_field, &ReaderOptions::DEFAULT)
     }
 
-    /// Like [`Choices::named_by`], but with the dataset parsing rules of the Tina release that
-    /// `version` selects.
+    /// Like [`Choices::named_by`], but with the given options.
     pub(super) fn named_by_as(
         rows: &[Row],
         answer_field: &str,
-        version: ReaderVersion,
+        options: &ReaderOptions,
     ) -> Option<ChoiceAnswer> {
         let pairs = rows.iter().filter_map(|row| {
             let answer = field(row, answer_field)?.into_owned();
-            Some((Self::from_row(row, version)?, answer))
+            Some(((options.find_choices)(row)?, answer))
         });
         let pairs: Vec<(Self, Value)> = pairs.collect();
         let (first, answer) = pairs.first()?;
@@ -218,9 +222,9 @@ impl Choices {
     }
 
     /// Returns whether the template field `name` refers to the choices of these rows.
-    pub(super) fn are_in(rows: &[Row], name: &str, version: ReaderVersion) -> bool {
+    pub(super) fn are_in(rows: &[Row], name: &str, options: &ReaderOptions) -> bool {
         let own = name.split('.').next().unwrap_or(name);
-        let mut all = rows.iter().filter_map(|row| Self::from_row(row, version));
+        let mut all = rows.iter().filter_map(|row| (options.find_choices)(row));
         all.any(|choices| choices.fields[0] == own)
     }
 
@@ -270,12 +274,12 @@ impl Choices {
 }
 
 /// The names of the fields that hold the choices, and the texts and labels of the choices.
-type ChoiceFields = (Vec<String>, (Vec<String>, Vec<String>));
+pub(super) type ChoiceFields = (Vec<String>, (Vec<String>, Vec<String>));
 
 /// Finds multiple-choice options that are stored in separate fields, such as `option_a` and
 /// `option_b`. `before` lists the name prefixes to try (`option`), and `marks` lists the sequences
 /// of suffix characters to try (`abc…`).
-fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<ChoiceFields> {
+pub(super) fn columns(row: &Row, before: &[&str], marks: &[&str]) -> Option<ChoiceFields> {
     let named = |wanted: &str| row.iter().find(|(name, _)| normalize_name(name) == wanted);
     before.iter().find_map(|before| {
         // Fields whose name is only a number aren't choices.
@@ -308,10 +312,14 @@ fn with_distractors(row: &Row) -> Option<ChoiceFields> {
         .iter()
         .filter(|(name, _)| named(&DISTRACTOR_FIELDS, name));
     let fields: Vec<(&String, &Value)> = wrong.chain([correct]).collect();
-    // Use a fixed version of the parsing rules, under which only strings and lists of strings count
-    // as choices.
+    // Only strings and lists of strings count as choices.
+    let plain = ReaderOptions {
+        structured_answers: false,
+        more_message_formats: false,
+        ..ReaderOptions::DEFAULT
+    };
     let texts = fields.iter();
-    let texts = texts.map(|(_, value)| answers_as(value, ReaderVersion::WithParts));
+    let texts = texts.map(|(_, value)| answers_as(value, &plain));
     let mut texts = texts.collect::<Option<Vec<_>>>()?.concat();
     texts.sort_unstable();
     let names = fields.iter().map(|(name, _)| (*name).clone());
@@ -320,7 +328,7 @@ fn with_distractors(row: &Row) -> Option<ChoiceFields> {
 
 /// Returns the texts of the choices, and their labels if there are any. With `with_ids`, Prodigy's
 /// `id` fields count as labels.
-fn labelled(value: &Value, with_ids: bool) -> Option<(Vec<String>, Vec<String>)> {
+pub(super) fn labelled(value: &Value, with_ids: bool) -> Option<(Vec<String>, Vec<String>)> {
     let texts =
         |value: &Value| -> Option<Vec<String>> { value.as_array()?.iter().map(text).collect() };
     match value {
@@ -424,7 +432,7 @@ mod tests {
         assert_eq!(by, Some(ChoiceAnswer::Index(1)));
         let row = rows(&[json!({"A": "Rome", "B": "Paris", "C": "", "right": "B"})]);
         assert_eq!(Choices::named_by(&row, "right"), Some(ChoiceAnswer::Label));
-        let correct = Choices::from_row(&row[0], ReaderVersion::Current)
+        let correct = Choices::from_row(&row[0])
             .unwrap()
             .correct_choice(&json!("B"), ChoiceAnswer::Label);
         assert_eq!(correct.unwrap(), ["B", "Paris"]);
@@ -437,7 +445,7 @@ mod tests {
     #[test]
     fn choices_are_shown_once() {
         let row = json!({"choices": ["Rome", "Paris"]});
-        let choices = Choices::from_row(row.as_object().unwrap(), ReaderVersion::Current).unwrap();
+        let choices = Choices::from_row(row.as_object().unwrap()).unwrap();
         let below = |question, template: &[&str]| {
             choices.format_for_prompt(question, template.iter().copied())
         };

@@ -250,15 +250,15 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{ReaderVersion, SourceFile, source::FileReading};
+    use crate::{ReaderOptions, SourceFile, source::FileReading};
 
     type Read = Vec<(usize, Result<Value, String>)>;
 
-    fn read_as(name: &str, text: &str, version: ReaderVersion) -> Result<Read, DataError> {
+    fn read_as(name: &str, text: &str, options: &'static ReaderOptions) -> Result<Read, DataError> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join(name);
         std::fs::write(&path, text).unwrap();
-        let rows = SourceFile::Local(path).rows_as(&[], &FileReading::new(version))?;
+        let rows = SourceFile::Local(path).rows_as(&[], &FileReading::new(options))?;
         let rows = rows.map(|row| row.unwrap().parse());
         Ok(rows
             .map(|(line, row)| (line, row.map(Value::Object)))
@@ -266,7 +266,7 @@ mod tests {
     }
 
     fn read(name: &str, text: &str) -> Result<Read, DataError> {
-        read_as(name, text, ReaderVersion::Current)
+        read_as(name, text, &ReaderOptions::DEFAULT)
     }
 
     #[test]
@@ -329,7 +329,7 @@ mod tests {
         let text = "a\tO\nb\tB-X\n\nc\tO\nd\tO\n";
         assert_eq!(read("a.tsv", text).unwrap().len(), 2);
         assert_eq!(
-            read_as("a.tsv", text, ReaderVersion::WithParts)
+            read_as("a.tsv", text, &crate::legacy::RELEASE_BEA0253)
                 .unwrap()
                 .len(),
             3

@@ -5,7 +5,7 @@ use serde_json::Value;
 use tina_model_files::ChatMessage;
 
 use super::{
-    ReaderVersion,
+    ReaderOptions,
     rows::{Row, text},
 };
 
@@ -34,21 +34,18 @@ pub fn turn(role: &str, content: impl Into<String>) -> ChatMessage {
     }
 }
 
-pub(super) fn is_turn(row: &Row, version: ReaderVersion) -> bool {
-    speaker(row, version).is_some()
+pub(super) fn is_turn(row: &Row, options: &ReaderOptions) -> bool {
+    speaker(row, options).is_some()
 }
 
 /// Returns a message's normalized role and its content.
-fn speaker(turn: &Row, version: ReaderVersion) -> Option<(&str, &Value)> {
+fn speaker<'a>(turn: &'a Row, options: &ReaderOptions) -> Option<(&'a str, &'a Value)> {
     let read = |who: &str, what: &str| Some((turn.get(who)?.as_str()?, turn.get(what)?));
     if let Some((name, message_text)) = LAYOUTS.iter().find_map(|(who, what)| read(who, what)) {
-        let role = match version {
-            ReaderVersion::Lenient | ReaderVersion::Current => role(name),
-            _ => earlier_role(name),
-        };
+        let role = (options.role)(name);
         return Some((role.unwrap_or(name), message_text));
     }
-    if !version.is_lenient() {
+    if !options.more_message_formats {
         return None;
     }
     let mut others = SPEAKERS
@@ -61,23 +58,13 @@ fn speaker(turn: &Row, version: ReaderVersion) -> Option<(&str, &Value)> {
 }
 
 /// Maps a role name from a dataset to the name that chat templates use.
-fn role(name: &str) -> Option<&'static str> {
+pub(super) fn role(name: &str) -> Option<&'static str> {
     match name.to_lowercase().as_str() {
         "system" | "developer" => Some("system"),
         "user" | "human" | "prompter" | "customer" | "usr" => Some("user"),
         "assistant" | "gpt" | "chatgpt" | "model" | "bot" | "chatbot" | "ai" | "agent" => {
             Some("assistant")
         }
-        _ => None,
-    }
-}
-
-/// Maps a dataset's message role to a chat template role, as older Tina releases did. [`role`] is
-/// the current mapping.
-fn earlier_role(name: &str) -> Option<&'static str> {
-    match name {
-        "human" => Some("user"),
-        "gpt" | "chatgpt" | "model" | "bot" => Some("assistant"),
         _ => None,
     }
 }
@@ -107,13 +94,13 @@ fn exchange(row: &Row) -> Option<Vec<(&str, &Value)>> {
 }
 
 /// Returns the role and content of each message, or `None` if the value isn't a conversation.
-fn turns(value: &Value, version: ReaderVersion) -> Option<Vec<(&str, &Value)>> {
+fn turns<'a>(value: &'a Value, options: &ReaderOptions) -> Option<Vec<(&'a str, &'a Value)>> {
     let items = value.as_array().filter(|items| !items.is_empty())?;
     let turns = items.iter().map(|item| {
         let item = item.as_object()?;
-        match speaker(item, version) {
+        match speaker(item, options) {
             Some(turn) => Some(vec![turn]),
-            None if version.is_lenient() => pair(item).or_else(|| exchange(item)),
+            None if options.more_message_formats => pair(item).or_else(|| exchange(item)),
             None => None,
         }
     });
@@ -122,13 +109,13 @@ fn turns(value: &Value, version: ReaderVersion) -> Option<Vec<(&str, &Value)>> {
 }
 
 /// Returns a message's text. In OpenAI's format, the content may be a list of parts.
-fn message_text(content: &Value, version: ReaderVersion) -> Option<String> {
+fn message_text(content: &Value, options: &ReaderOptions) -> Option<String> {
     let Value::Array(parts) = content else {
         return text(content);
     };
     let parts = parts.iter().map(|part| match part.get("text") {
         Some(content) => text(content),
-        None if version.is_lenient() => text(part.get("value")?),
+        None if options.more_message_formats => text(part.get("value")?),
         None => None,
     });
     let parts: Option<Vec<String>> = parts.collect();
@@ -137,20 +124,20 @@ fn message_text(content: &Value, version: ReaderVersion) -> Option<String> {
 
 /// Returns the final assistant message of a conversation, or the text of a single assistant
 /// message.
-pub(super) fn last_answer(value: &Value, version: ReaderVersion) -> Option<String> {
+pub(super) fn last_answer(value: &Value, options: &ReaderOptions) -> Option<String> {
     let (role, content) = match value {
-        Value::Object(turn) if version.is_lenient() => speaker(turn, version)?,
-        value => turns(value, version)?.pop()?,
+        Value::Object(turn) if options.more_message_formats => speaker(turn, options)?,
+        value => turns(value, options)?.pop()?,
     };
-    (role == "assistant").then(|| message_text(content, version))?
+    (role == "assistant").then(|| message_text(content, options))?
 }
 
 /// Parses a chat history, given as messages or as Alpaca-style `[user, assistant]` pairs.
-pub(super) fn history(value: &Value, version: ReaderVersion) -> Option<Vec<ChatMessage>> {
-    if let Some(turns) = turns(value, version) {
+pub(super) fn history(value: &Value, options: &ReaderOptions) -> Option<Vec<ChatMessage>> {
+    if let Some(turns) = turns(value, options) {
         let turns = turns.into_iter();
         return turns
-            .map(|(role, content)| Some(turn(role, message_text(content, version)?)))
+            .map(|(role, content)| Some(turn(role, message_text(content, options)?)))
             .collect();
     }
     let pairs = value.as_array().filter(|pairs| !pairs.is_empty())?.iter();
@@ -175,14 +162,14 @@ impl Conversation {
     /// Parses a conversation and drops trailing assistant messages, which the model has to
     /// generate. Returns `None` if the value isn't a conversation, and an error if a message isn't
     /// text or the conversation doesn't end with a user message.
-    pub(super) fn read(value: &Value, version: ReaderVersion) -> Option<Result<Self, String>> {
-        let mut turns = turns(value, version)?;
+    pub(super) fn read(value: &Value, options: &ReaderOptions) -> Option<Result<Self, String>> {
+        let mut turns = turns(value, options)?;
         while turns.last().is_some_and(|(role, _)| *role == "assistant") {
             turns.pop();
         }
         let mut earlier = Vec::with_capacity(turns.len());
         for (index, (role, content)) in turns.iter().enumerate() {
-            let Some(content) = message_text(content, version) else {
+            let Some(content) = message_text(content, options) else {
                 return Some(Err(format!(
                     "turn {} of the conversation has non-text content, such as an image, but the model \
                      accepts only text",
@@ -228,7 +215,7 @@ mod tests {
             {"input": "And 3 more?", "output": "5"},
         ]);
         for value in [openai, sharegpt, xtuner] {
-            let read = Conversation::read(&value, ReaderVersion::Current)
+            let read = Conversation::read(&value, &ReaderOptions::DEFAULT)
                 .unwrap()
                 .unwrap();
             assert_eq!(read.question, "And 3 more?");
@@ -236,7 +223,7 @@ mod tests {
             assert_eq!(roles, ["system", "user", "assistant"]);
             assert_eq!(read.earlier[1].content, "1 + 1?");
             assert_eq!(
-                last_answer(&value, ReaderVersion::Current).as_deref(),
+                last_answer(&value, &ReaderOptions::DEFAULT).as_deref(),
                 Some("5")
             );
         }
@@ -246,7 +233,7 @@ mod tests {
     fn what_is_no_conversation_or_a_broken_one_is_told_apart() {
         for none in [json!("hi"), json!([]), json!(["a"]), json!([{"a": 1}])] {
             assert_eq!(
-                Conversation::read(&none, ReaderVersion::Current),
+                Conversation::read(&none, &ReaderOptions::DEFAULT),
                 None,
                 "{none}"
             );
@@ -254,7 +241,7 @@ mod tests {
         let image = json!([{"role": "user", "content": [{"type": "image_url", "image_url": "x"}]}]);
         let alone = json!([{"role": "assistant", "content": "2"}]);
         for (broken, word) in [(image, "turn 1"), (alone, "no final user message")] {
-            let error = Conversation::read(&broken, ReaderVersion::Current)
+            let error = Conversation::read(&broken, &ReaderOptions::DEFAULT)
                 .unwrap()
                 .unwrap_err();
             assert!(error.contains(word), "{error}");

@@ -1,7 +1,6 @@
-//! Reads CSV and TSV files. `records` splits the text into cells, `layout` finds the header row,
-//! and `earlier` keeps the parser of older releases.
+//! Reads CSV and TSV files. `records` splits the text into cells, and `layout` finds the header
+//! row.
 
-mod earlier;
 mod layout;
 mod records;
 
@@ -11,7 +10,7 @@ use std::io::BufRead as _;
 
 use self::{layout::TableLayout, records::Records};
 use super::{
-    DataError,
+    DataError, headings,
     rows::{RawRow, Row, Rows},
     source::{FileReading, extension},
     text::{Text, checked},
@@ -20,10 +19,10 @@ use super::{
 
 /// Candidate column separators, in order of preference. Excel writes semicolons in locales with a
 /// decimal comma.
-const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+pub(super) const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
 /// Number of leading rows that are searched for the header.
-const HEADER_SEARCH_ROWS: usize = 10;
+pub(super) const HEADER_SEARCH_ROWS: usize = 10;
 
 /// Markers that spreadsheets and pandas write for missing values.
 const NO_VALUES: [&[u8]; 8] = [
@@ -33,9 +32,6 @@ const NO_VALUES: [&[u8]; 8] = [
 /// Reads a table row by row and skips empty rows. Rows are numbered from 1 as in a spreadsheet,
 /// including any lines above the header. `name` is used in error messages.
 pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
-    if !how.version.is_lenient() {
-        return earlier::rows(input, name);
-    }
     let file = name.to_owned();
     let unreadable = move |error| DataError::unreadable(&file, error);
     let start = input.fill_buf().map_err(&unreadable)?;
@@ -46,8 +42,11 @@ pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
         }
         None => (SEPARATORS.to_vec(), 0),
     };
-    let layout = TableLayout::detect(&start[skipped..], &separators, how.version);
+    let layout = TableLayout::detect(&start[skipped..], &separators, how.options);
     input.consume(skipped);
+    if layout.has_headings {
+        how.warn(headings::warning(layout.above + 2, layout.above + 1));
+    }
     let records = Records::new(input, layout.dialect, how.doubtful_line.clone());
     let records = records.enumerate().skip(layout.first_data);
     let rows = Box::new(records.filter_map(move |(index, record)| match record {
@@ -61,7 +60,7 @@ pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Row
         }
         Err(error) => Some(Err(unreadable(error))),
     }));
-    if how.version.is_current() {
+    if how.options.more_table_layouts {
         return token_rows::rows(rows);
     }
     Ok(rows)
@@ -87,7 +86,7 @@ fn is_tabbed(start: &[u8]) -> bool {
 }
 
 /// Parses Excel's `sep=;` line, and returns the separator and the length of the line.
-fn named_separator(start: &[u8]) -> Option<(u8, usize)> {
+pub(super) fn named_separator(start: &[u8]) -> Option<(u8, usize)> {
     let line = start.split_inclusive(|byte| *byte == b'\n').next()?;
     let rest = line.trim_ascii_end().strip_prefix(b"sep=")?;
     Some((*rest.first()?, line.len()))
@@ -95,7 +94,7 @@ fn named_separator(start: &[u8]) -> Option<(u8, usize)> {
 
 /// Returns whether a CSV row has no data. A Markdown code fence also counts as empty, because
 /// tables that are pasted from a chatbot often end with one.
-fn is_nothing(record: &ByteRecord) -> bool {
+pub(super) fn is_nothing(record: &ByteRecord) -> bool {
     record.iter().all(|cell| cell.is_empty() || cell == b"```")
 }
 
@@ -105,7 +104,7 @@ fn is_repeated(names: &StringRecord, record: &ByteRecord) -> bool {
     names.as_byte_record() == record || record.iter().all(is_line)
 }
 
-fn row(header: &StringRecord, record: &ByteRecord) -> Result<Row, String> {
+pub(super) fn row(header: &StringRecord, record: &ByteRecord) -> Result<Row, String> {
     let is_beyond = record
         .iter()
         .skip(header.len())
@@ -135,14 +134,14 @@ fn row(header: &StringRecord, record: &ByteRecord) -> Result<Row, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ReaderVersion, text::utf8};
+    use crate::{ReaderOptions, text::utf8};
 
     type Read = Vec<(usize, Result<String, String>)>;
 
-    fn read_as(text: &str, version: ReaderVersion) -> Read {
+    fn read_as(text: &str, options: &'static ReaderOptions) -> Read {
         let input = utf8(std::io::Cursor::new(text.to_owned().into_bytes())).unwrap();
-        let how = FileReading::new(version);
-        let rows = rows(input, "p.csv", &how).unwrap();
+        let how = FileReading::new(options);
+        let rows = (options.read_table)(input, "p.csv", &how).unwrap();
         rows.map(|row| {
             let (line, row) = row.unwrap().parse();
             (line, row.map(|row| Value::Object(row).to_string()))
@@ -150,16 +149,36 @@ mod tests {
         .collect()
     }
 
+    #[test]
+    fn group_headings_above_the_header_are_skipped() {
+        let text = "Details,,Values,\nid,question,answer,added\n1,What is 1 + 30?,31,2026-03-11\n";
+        let row = r#"{"id":"1","question":"What is 1 + 30?","answer":"31","added":"2026-03-11"}"#;
+        assert_eq!(
+            read_as(text, &ReaderOptions::DEFAULT),
+            [(3, Ok(row.to_owned()))]
+        );
+        assert_eq!(read_as(text, &crate::legacy::RELEASE_1425F176).len(), 2);
+        // pandas leaves the name of the index empty.
+        assert_eq!(
+            cells(",text,label\n0,Hello,question\n")[0],
+            ["text", "label"]
+        );
+    }
+
     /// Reads a simple table and asserts that the current and the older reader agree.
     fn read(text: &str) -> Read {
-        let today = read_as(text, ReaderVersion::Current);
-        assert_eq!(today, read_as(text, ReaderVersion::WithParts), "{text}");
+        let today = read_as(text, &ReaderOptions::DEFAULT);
+        assert_eq!(
+            today,
+            read_as(text, &crate::legacy::RELEASE_BEA0253),
+            "{text}"
+        );
         today
     }
 
     /// Returns the header followed by the cells of each row.
     fn cells(text: &str) -> Vec<Vec<String>> {
-        let rows = read_as(text, ReaderVersion::Current).into_iter();
+        let rows = read_as(text, &ReaderOptions::DEFAULT).into_iter();
         let rows = rows.map(|(_, row)| crate::object(&row.unwrap()).unwrap());
         let rows: Vec<Row> = rows.collect();
         let names = rows[0].keys().cloned().collect();
@@ -266,7 +285,7 @@ mod tests {
             assert_eq!(cells[0].join(" "), names, "{text}");
             assert_eq!(cells.len(), 21, "{text}");
         }
-        assert_eq!(read_as(&tabs, ReaderVersion::Current)[0].0, 1);
+        assert_eq!(read_as(&tabs, &ReaderOptions::DEFAULT)[0].0, 1);
     }
 
     #[test]
@@ -275,7 +294,11 @@ mod tests {
             + "It is six.\tIt's six.\tSix.\n";
         let text = format!("It is ten.\tIt's ten.\n{text}");
         assert_eq!(cells(&text)[6], ["It is six.", "It's six.", "Six."]);
-        assert!(read_as(&text, ReaderVersion::Lenient)[5].1.is_err());
+        assert!(
+            read_as(&text, &crate::legacy::RELEASE_1BCA4A3C)[5]
+                .1
+                .is_err()
+        );
     }
 
     #[test]

@@ -9,7 +9,7 @@ use tina_reward::ReferenceAnswer;
 use tina_task::{RawTarget, TaskName};
 
 use super::{
-    PromptTemplate, ReaderVersion, RowFormat,
+    PromptTemplate, RowFormat,
     choices::{ChoiceAnswer, Choices},
     conversation::Conversation,
     format::IDS,
@@ -88,7 +88,7 @@ fn with_messages<'a>(row: &'a Row, format: &RowFormat) -> Result<Cow<'a, Row>, S
         return Ok(Cow::Borrowed(row));
     };
     // A list of messages that has no reply is refused later, with a more precise message.
-    let is_listed = || Conversation::read(value, format.version).is_some();
+    let is_listed = || Conversation::read(value, format.options).is_some();
     let messages = match dialogue_messages(value) {
         Some(messages) => messages,
         None if is_listed() => return Ok(Cow::Borrowed(row)),
@@ -167,7 +167,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
         mut question,
     } = read_conversation(row, format)?;
     let by = format.choice_answer;
-    let choices = by.and_then(|by| Some((by, Choices::from_row(row, format.version)?)));
+    let choices = by.and_then(|by| Some((by, (format.options.find_choices)(row)?)));
     let answers = reference_answers(row, format, choices.as_ref());
     let answers = match format.task {
         Some(task) if choices.is_none() => written_by_task(row, format, task, answers, &question)?,
@@ -261,8 +261,8 @@ fn grammar(row: &Row, name: &str) -> Result<String, String> {
 /// list, or text with chat template markup.
 fn conversation(value: &Value, format: &RowFormat) -> Option<Result<Conversation, String>> {
     let text = match value {
-        Value::String(text) if format.version >= ReaderVersion::WithParts => text,
-        value => return Conversation::read(value, format.version),
+        Value::String(text) if format.options.serialized_cells => text,
+        value => return Conversation::read(value, format.options),
     };
     let rendered_turns = if format.is_chat {
         markup::turns(text)
@@ -270,15 +270,15 @@ fn conversation(value: &Value, format: &RowFormat) -> Option<Result<Conversation
         None
     };
     match rendered_turns {
-        Some(Ok(turns)) => Conversation::read(&turns, format.version),
+        Some(Ok(turns)) => Conversation::read(&turns, format.options),
         Some(Err(_))
             if format.task.is_some()
                 && let Some(turns) = split_prompt(text) =>
         {
-            Conversation::read(&turns, format.version)
+            Conversation::read(&turns, format.options)
         }
         Some(Err(message)) => Some(Err(message)),
-        None => Conversation::read(&cell(text)?, format.version),
+        None => Conversation::read(&cell(text)?, format.options),
     }
 }
 
@@ -291,10 +291,9 @@ fn reference_answers(
 ) -> Result<Vec<String>, String> {
     let key = "data.answer_field";
     let found = required(row, &format.answer_field, key, |value| {
-        // Older releases didn't convert span annotations to text, so runs that they started keep
-        // the raw value.
+        // Looking up the field has converted span annotations to text.
         let value = match row.get(&format.answer_field) {
-            Some(written) if !format.version.is_lenient() => written,
+            Some(written) if !format.options.structured_answers => written,
             _ => value,
         };
         match (choices, value.as_i64()) {
@@ -309,7 +308,7 @@ fn reference_answers(
                 name.map(|name| Some(vec![name.clone()]))
                     .ok_or_else(unnamed)
             }
-            _ => Ok(answers_as(value, format.version).map(|found| spelt_out(found, format))),
+            _ => Ok(answers_as(value, format.options).map(|found| spelt_out(found, format))),
         }
     });
     match found {
@@ -360,12 +359,12 @@ fn written_by_task(
 /// end-of-text tokens.
 fn spelt_out(answers: Vec<String>, format: &RowFormat) -> Vec<String> {
     let object = match &answers[..] {
-        [one] if one.starts_with('{') && format.version >= ReaderVersion::WithParts => cell(one),
+        [one] if one.starts_with('{') && format.options.serialized_cells => cell(one),
         _ => None,
     };
-    let texts = object.and_then(|object| answers_as(object.get("text")?, format.version));
+    let texts = object.and_then(|object| answers_as(object.get("text")?, format.options));
     let mut texts = texts.unwrap_or(answers);
-    if format.version.is_lenient() {
+    if format.options.structured_answers {
         for text in &mut texts {
             text.truncate(markup::without_ending(text).len());
         }

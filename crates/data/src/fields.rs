@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{
-    Choices, DataError, ReaderVersion, RowFormat, SourceFile,
+    Choices, DataError, ReaderOptions, RowFormat, SourceFile,
     conversation::{Conversation, last_answer},
     decisions::{self, DECISION},
     parts::{INPUT, is_instruction},
@@ -43,10 +43,10 @@ const VAGUE_ANSWERS: &str = "\
 
 /// Fallback names of the question field (and, below, of the answer field). They cover Gemini
 /// conversations, OpenAI and Hugging Face preference data, Label Studio and others.
-const LATER_QUESTIONS: &str = "\
+const MORE_QUESTIONS: &str = "\
     contents request.contents input.messages body.messages dialog dialogue turns chat input_text data.text \
     utterances";
-const LATER_ANSWERS: &str = "\
+const MORE_ANSWERS: &str = "\
     cats preferred_output chosen output_text accept annotations.0.result.0.value.choices";
 
 /// Minimum number of words that a field needs to be treated as an input document, such as an email
@@ -67,8 +67,8 @@ pub struct Fields {
     /// is its last assistant message.
     pub answer: Option<String>,
     /// The field with the real reference answer, in datasets where the field detected as `answer`
-    /// holds something else: multiple-choice options (which older releases mistook for answers) or
-    /// an annotator's accept/reject decision.
+    /// holds something else: multiple-choice options or an annotator's
+    /// accept/reject decision.
     pub chosen: Option<String>,
     /// The class names of each field that stores labels as integers.
     pub labels: BTreeMap<String, Vec<String>>,
@@ -78,29 +78,28 @@ pub struct Fields {
 
 /// Returns a sample of the first rows of the files, skipping rows that don't parse.
 pub fn first_rows(files: &[SourceFile]) -> Result<Vec<Row>, DataError> {
-    first_rows_as(files, ReaderVersion::Current)
+    first_rows_as(files, &ReaderOptions::DEFAULT)
 }
 
 /// Like [`first_rows`], but returns up to `count` rows.
 pub fn first_rows_up_to(files: &[SourceFile], count: usize) -> Result<Vec<Row>, DataError> {
-    read_first_rows(files, ReaderVersion::Current, count)
+    read_first_rows(files, &ReaderOptions::DEFAULT, count)
 }
 
-/// Like [`first_rows`], but with the dataset parsing rules of the Tina release that `version`
-/// selects.
+/// Like [`first_rows`], but with the given options.
 pub(super) fn first_rows_as(
     files: &[SourceFile],
-    version: ReaderVersion,
+    options: &'static ReaderOptions,
 ) -> Result<Vec<Row>, DataError> {
-    read_first_rows(files, version, SAMPLE)
+    read_first_rows(files, options, SAMPLE)
 }
 
 fn read_first_rows(
     files: &[SourceFile],
-    version: ReaderVersion,
+    options: &'static ReaderOptions,
     count: usize,
 ) -> Result<Vec<Row>, DataError> {
-    let how = FileReading::new(version);
+    let how = FileReading::new(options);
     let mut rows = Vec::new();
     for file in files {
         for row in file.rows_as(&[], &how)?.take(count - rows.len()) {
@@ -145,12 +144,11 @@ pub(super) fn normalize_name(name: &str) -> String {
 impl Fields {
     /// Detects the fields from a sample of rows.
     pub fn from_rows(rows: &[Row]) -> Self {
-        Self::from_rows_as(rows, ReaderVersion::Current)
+        Self::from_rows_as(rows, &ReaderOptions::DEFAULT)
     }
 
-    /// Like [`Fields::from_rows`], but with the detection rules of the Tina release that `version`
-    /// selects.
-    pub(super) fn from_rows_as(rows: &[Row], version: ReaderVersion) -> Self {
+    /// Like [`Fields::from_rows`], but with the given options.
+    pub(super) fn from_rows_as(rows: &[Row], options: &'static ReaderOptions) -> Self {
         let mut names: Vec<String> = Vec::new();
         for name in rows.iter().flat_map(Row::keys) {
             if !names.contains(name) {
@@ -170,31 +168,30 @@ impl Fields {
         let holds_question = |row: &Row, name: &str| {
             field(row, name).is_some_and(|value| {
                 text(&value).is_some_and(|text| !text.trim().is_empty())
-                    || Conversation::read(&value, version).is_some()
+                    || Conversation::read(&value, options).is_some()
             })
         };
         let has_words = |row: &Row, name: &str| {
             let text = field(row, name).and_then(|value| text(&value));
             text.is_some_and(|text| text.split_whitespace().count() >= TEXT_WORDS)
         };
-        let is_lenient = version.is_lenient();
         let mut question = find(QUESTIONS, &holds_question).or_else(|| find(TEXTS, &has_words));
-        if question.is_none() && is_lenient {
-            question = find(LATER_QUESTIONS, &holds_question);
+        if question.is_none() && options.more_default_fields {
+            question = find(MORE_QUESTIONS, &holds_question);
         }
         let holds_answer = |row: &Row, name: &str| {
-            let answers = |value: &Value| answers_as(value, version);
+            let answers = |value: &Value| answers_as(value, options);
             question.as_deref() != Some(name)
                 && field(row, name).is_some_and(|value| answers(&value).is_some())
         };
         let in_conversation = || {
             let name = question.clone()?;
             let ends =
-                |row: &Row| field(row, &name).is_some_and(|v| last_answer(&v, version).is_some());
+                |row: &Row| field(row, &name).is_some_and(|v| last_answer(&v, options).is_some());
             rows.iter().any(ends).then_some(name)
         };
         let label = || match find(VAGUE_ANSWERS, &holds_answer) {
-            None if is_lenient => find(LATER_ANSWERS, &holds_answer),
+            None if options.more_default_fields => find(MORE_ANSWERS, &holds_answer),
             found => found,
         };
         let answer = find(ANSWERS, &holds_answer)
@@ -206,12 +203,12 @@ impl Fields {
             .as_ref()
             .filter(|name| normalize_name(name) == "answers");
         let chosen = several.and_then(|_| find(VAGUE_ANSWERS, &holds_answer));
-        let by = |name: &String| Choices::named_by_as(rows, name, version);
+        let by = |name: &String| Choices::named_by_as(rows, name, options);
         let chosen = chosen.filter(|name| by(name).is_some());
         let are_decisions = answer.as_deref() == Some(DECISION) && decisions::are_in(rows);
         let label = label().filter(|label| are_decisions && decisions::has_labels(rows, label));
         let is_unclear = question.is_none() || answer.is_none() || tools::are_described(rows);
-        let with_calls = (is_lenient && is_unclear).then(|| tools::fields(rows));
+        let with_calls = (options.tool_calls && is_unclear).then(|| tools::fields(rows));
         let (question, answer) = with_calls
             .flatten()
             .map_or((question, answer), |[question, answer]| {
@@ -248,7 +245,7 @@ impl Fields {
     /// Replaces the default question and answer fields in `format` with the detected ones, if the
     /// source lacks the default fields.
     pub(super) fn complete(&self, format: &mut RowFormat) {
-        let has_parts = format.version >= ReaderVersion::WithParts;
+        let has_parts = format.options.context_fields;
         let lacks = |name: &str, found: &Option<String>| {
             let within = found.as_ref().and_then(|found| found.strip_prefix(name));
             let is_nested = within.is_some_and(|rest| rest.starts_with('.'));

@@ -5,7 +5,7 @@ use tina_reward::CommaStyle;
 use tina_task::TaskName;
 
 use super::{
-    DataError, Fields, Filter, PromptTemplate, ReaderVersion,
+    DataError, Fields, Filter, PromptTemplate, ReaderOptions,
     choices::{ChoiceAnswer, Choices},
     decisions,
     parts::Parts,
@@ -39,7 +39,7 @@ pub struct RowFormat {
     /// The fields that go into the prompt along with the question, such as a passage or a system
     /// message. They are detected from the first rows.
     pub parts: Parts,
-    pub version: ReaderVersion,
+    pub options: &'static ReaderOptions,
     /// Whether a chat template is applied. If so, questions that already contain chat markup are
     /// first parsed back into messages.
     pub is_chat: bool,
@@ -85,7 +85,7 @@ impl Default for RowFormat {
             form_field: None,
             tools: None,
             parts: Parts::default(),
-            version: ReaderVersion::Current,
+            options: &ReaderOptions::DEFAULT,
             is_chat: true,
             needs_answer: true,
             choice_answer: None,
@@ -135,7 +135,7 @@ impl RowFormat {
             return format;
         }
         let mut are_labels = false;
-        if format.version >= ReaderVersion::WithParts {
+        if format.options.context_fields {
             format.parts = Parts::detect(sample, &fields.names, &format);
             let in_lists = || {
                 format
@@ -151,24 +151,23 @@ impl RowFormat {
                 (0..names.len()).all(|number| self.template.contains_word(&number.to_string()));
             format.label_names = if are_in_prompt { Vec::new() } else { names };
         }
-        if format.version.is_lenient() {
+        if format.options.more_default_fields {
             format.filter.extend(decisions::filter(sample, &format));
         }
         let reference = |row| text(&*field(row, &format.answer_field)?);
         let references: Vec<String> = sample.iter().filter_map(reference).collect();
         format.comma = CommaStyle::detect(references.iter().map(String::as_str));
-        if format.version >= ReaderVersion::WithChoices
-            && !has_own_targets
+        if !has_own_targets
             && format.answer_fields.is_empty()
             // Features that are named like choices, such as `A` and `B`, are no choices.
-            && !format.question_fields.iter().any(|name| Choices::are_in(sample, name, format.version))
+            && !format.question_fields.iter().any(|name| Choices::are_in(sample, name, format.options))
         {
-            let by = Choices::named_by_as(sample, &format.answer_field, format.version);
+            let by = Choices::named_by_as(sample, &format.answer_field, format.options);
             // If the prompt template already shows the choices, keep the reference answers as the
             // dataset has them. Answers that are indices are still converted, because an index
             // means nothing to the model.
             let mut shown = format.template.fields();
-            let shown = shown.any(|name| Choices::are_in(sample, name, format.version));
+            let shown = shown.any(|name| Choices::are_in(sample, name, format.options));
             let by =
                 by.filter(|by| !are_labels && (!shown || matches!(by, ChoiceAnswer::Index(_))));
             format.choice_answer = by;
@@ -245,9 +244,7 @@ impl RowFormat {
         }
         let are_in_prompt = self.choice_answer.is_some() && self.template.has_question();
         let choices = if are_in_prompt {
-            sample
-                .iter()
-                .find_map(|row| Choices::from_row(row, self.version))
+            sample.iter().find_map(self.options.find_choices)
         } else {
             None
         };

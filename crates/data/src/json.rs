@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{
-    DataError, ReaderVersion,
+    DataError, ReaderOptions,
     conversation::is_turn,
     fields::is_question,
     nested,
@@ -45,7 +45,7 @@ pub(super) fn rows(input: Text, name: &str, how: &FileReading) -> Result<Rows, D
         row.is_ok_and(|row| nested::rows(&row).is_some())
     };
     let first = rows.peek().and_then(|first| first.as_ref().ok());
-    if !how.version.is_lenient() || !first.is_some_and(is_nested) {
+    if !how.options.lenient_json || !first.is_some_and(is_nested) {
         return Ok(Box::new(rows));
     }
     let rows = rows.flat_map(|row| match row.map(|row| row.parse().1) {
@@ -88,13 +88,13 @@ fn whole_rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, Da
         if is_list || is_alone || !last.is_some_and(is_whole) {
             let text = start[filled[0].start..].trim_ascii_end();
             let text = text.strip_suffix(b"```").unwrap_or(text);
-            return document(text.to_vec(), name, how.version);
+            return document(text.to_vec(), name, how.options);
         }
     }
     let input = BufReader::new(Box::new(Cursor::new(start).chain(input)) as Box<_>);
-    let version = how.version;
+    let options = how.options;
     Ok(from_lines(input, name, move |number, line| {
-        RawRow::json(number, line, version)
+        RawRow::json(number, line, options)
     }))
 }
 
@@ -105,11 +105,11 @@ fn is_whole(text: &[u8]) -> bool {
 }
 
 /// Reads the rows of a JSON document.
-fn document(text: Vec<u8>, name: &str, version: ReaderVersion) -> Result<Rows, DataError> {
+fn document(text: Vec<u8>, name: &str, options: &'static ReaderOptions) -> Result<Rows, DataError> {
     let outer = values(&text, 0..text.len());
     let is_list = |value: &Range<usize>| text[value.start] == b'[';
     let rows: Vec<Range<usize>> = match &outer[..] {
-        [one] if !is_list(one) => match wrapped(&text, inside(&text, one), name, version)? {
+        [one] if !is_list(one) => match wrapped(&text, inside(&text, one), name, options)? {
             Some(list) => {
                 let rows = inside(&text, &list).into_iter();
                 rows.map(|row| unwrap_viewer_row(&text, &row).unwrap_or(row))
@@ -117,7 +117,7 @@ fn document(text: Vec<u8>, name: &str, version: ReaderVersion) -> Result<Rows, D
             }
             None => {
                 let whole = object_of_line(&text[one.clone()]).ok();
-                if let Some(rows) = whole.and_then(|whole| tables::rows(&whole, version)) {
+                if let Some(rows) = whole.and_then(|whole| tables::rows(&whole, options)) {
                     return Ok(rows);
                 }
                 outer
@@ -142,7 +142,7 @@ fn document(text: Vec<u8>, name: &str, version: ReaderVersion) -> Result<Rows, D
     };
     let rows = rows.into_iter().enumerate();
     Ok(Box::new(rows.map(move |(index, row)| {
-        Ok(RawRow::json(index + 1, text[row].to_vec(), version))
+        Ok(RawRow::json(index + 1, text[row].to_vec(), options))
     })))
 }
 
@@ -160,7 +160,7 @@ fn wrapped(
     text: &[u8],
     members: Vec<Range<usize>>,
     name: &str,
-    version: ReaderVersion,
+    options: &'static ReaderOptions,
 ) -> Result<Option<Range<usize>>, DataError> {
     let mut lists: Vec<(String, &Range<usize>)> = Vec::new();
     // pandas' `split` orientation stores the column names separately from the rows.
@@ -175,8 +175,8 @@ fn wrapped(
             return Ok(None);
         }
         let is_row = match &first {
-            Some(Value::Object(row)) => !is_turn(row, version),
-            Some(Value::Array(cells)) if version.is_lenient() => are_cells(cells) && !has_names,
+            Some(Value::Object(row)) => !is_turn(row, options),
+            Some(Value::Array(cells)) if options.lenient_json => are_cells(cells) && !has_names,
             _ => false,
         };
         if text[member[1].start] == b'[' && is_row {

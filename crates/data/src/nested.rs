@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::{Fields, ReaderVersion, conversation::is_turn, fields::normalize_name, rows::Row};
+use super::{Fields, ReaderOptions, conversation::is_turn, fields::normalize_name, rows::Row};
 
 /// Maximum nesting depth at which questions are found.
 const DEPTH: usize = 3;
@@ -48,7 +48,7 @@ fn below(row: &Row, depth: usize) -> Option<Vec<Row>> {
     }
     let is_turn = |item: &Value| {
         item.as_object()
-            .is_none_or(|item| is_turn(item, ReaderVersion::Current))
+            .is_none_or(|item| is_turn(item, &ReaderOptions::DEFAULT))
     };
     row.iter().find_map(|(name, value)| {
         let items = value

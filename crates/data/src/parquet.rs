@@ -17,7 +17,7 @@ use parquet::{
 use serde_json::{Number, Value};
 
 use super::{
-    DataError, ReaderVersion,
+    DataError, ReaderOptions,
     format::IDS,
     rows::{RawRow, Row, Rows},
     source::FileReading,
@@ -46,7 +46,7 @@ pub(super) fn rows(
         Ok((rows, nanoseconds))
     };
     let (rows, nanoseconds) = guarded(open).map_err(&failed)?;
-    let (mut rows, version) = (Some(rows), how.version);
+    let (mut rows, options) = (Some(rows), how.options);
     let rows = std::iter::from_fn(move || {
         let next = guarded(|| rows.as_mut().and_then(Iterator::next).transpose());
         if next.is_err() {
@@ -56,10 +56,10 @@ pub(super) fn rows(
     });
     Ok(Box::new(rows.enumerate().map(move |(index, row)| {
         let mut row = row?;
-        if version.is_lenient() {
+        if options.short_parquet_values {
             row = with_times(row, &nanoseconds);
         }
-        Ok(RawRow::ready(index + 1, Ok(object(row, version))))
+        Ok(RawRow::ready(index + 1, Ok(object(row, options))))
     })))
 }
 
@@ -162,14 +162,14 @@ fn short(time: &str) -> &str {
     time.strip_suffix(" 00:00:00").unwrap_or(time)
 }
 
-fn object(row: parquet::record::Row, version: ReaderVersion) -> Row {
+fn object(row: parquet::record::Row, options: &ReaderOptions) -> Row {
     let columns = row.into_columns().into_iter();
-    let columns = columns.map(|(name, field)| (name, value(field, version)));
+    let columns = columns.map(|(name, field)| (name, value(field, options)));
     columns.collect()
 }
 
 /// Converts a Parquet value to JSON. Types that JSON lacks (dates, decimals, bytes) become strings.
-fn value(field: Field, version: ReaderVersion) -> Value {
+fn value(field: Field, options: &ReaderOptions) -> Value {
     let float = |number: f64| Number::from_f64(number).map_or(Value::Null, Value::Number);
     match field {
         Field::Null => Value::Null,
@@ -185,7 +185,7 @@ fn value(field: Field, version: ReaderVersion) -> Value {
         Field::Float16(number) => float(number.into()),
         // Use the shortest decimal that round-trips as `f32`, so that 0.1 doesn't become
         // 0.10000000149011612.
-        Field::Float(number) if version.is_lenient() => {
+        Field::Float(number) if options.short_parquet_values => {
             float(number.to_string().parse().unwrap_or(number.into()))
         }
         Field::Float(number) => float(number.into()),
@@ -193,24 +193,26 @@ fn value(field: Field, version: ReaderVersion) -> Value {
         Field::Str(text) => text.into(),
         // Some writers store strings without the UTF-8 annotation.
         Field::Bytes(bytes) => String::from_utf8_lossy(bytes.data()).into(),
-        Field::Group(row) => Value::Object(object(row, version)),
+        Field::Group(row) => Value::Object(object(row, options)),
         Field::ListInternal(list) => {
             let elements = list.elements().iter().cloned();
-            Value::Array(elements.map(|field| value(field, version)).collect())
+            Value::Array(elements.map(|field| value(field, options)).collect())
         }
         Field::MapInternal(map) => {
             let entries = map.entries().iter();
-            let key = |key: &Field| match value(key.clone(), version) {
+            let key = |key: &Field| match value(key.clone(), options) {
                 Value::String(text) => text,
                 other => other.to_string(),
             };
             Value::Object(
                 entries
-                    .map(|(name, field)| (key(name), value(field.clone(), version)))
+                    .map(|(name, field)| (key(name), value(field.clone(), options)))
                     .collect(),
             )
         }
-        time @ (Field::TimestampMillis(_) | Field::TimestampMicros(_)) if version.is_lenient() => {
+        time @ (Field::TimestampMillis(_) | Field::TimestampMicros(_))
+            if options.short_parquet_values =>
+        {
             short(&time.to_string()).into()
         }
         other @ (Field::Decimal(_)

@@ -15,8 +15,8 @@ use super::{
 const CONTEXTS: &str = "\
     context passage paragraph article story background situation body document excerpt transcript dialogue \
     premise sentence1 question1 table schema sqlcontext email letter receipt review ticket";
-/// SciQ's context field, which older releases didn't include in the prompt.
-const LATER_CONTEXT: &str = "support";
+/// SciQ's context field.
+const MORE_CONTEXT: &str = "support";
 /// The keys under which a context passage's text is looked up, if the context field is a JSON
 /// object.
 const NESTED: &str = "contexts sentences paragraphs passage_text text";
@@ -24,8 +24,8 @@ const NESTED: &str = "contexts sentences paragraphs passage_text text";
 const TITLES: &str = "title subject headline";
 /// Names of the field with a row's system message.
 const SYSTEMS: &str = "system systemprompt systemmessage";
-/// Gemini's system message field, which older releases ignored.
-const LATER_SYSTEM: &str = "systeminstruction";
+/// Gemini's system message field.
+const MORE_SYSTEM: &str = "systeminstruction";
 /// Names of the field with the chat history.
 const HISTORIES: &str = "history chathistory";
 /// The name of the `input` field of Alpaca-style datasets. Its text is appended to the row's
@@ -78,8 +78,8 @@ impl Parts {
                 known.split(' ').any(|known| known == name || known == one)
             })
         };
-        let is_lenient = format.version.is_lenient();
-        let later = |known| is_lenient.then(|| named(known)).into_iter().flatten();
+        let has_more = format.options.more_default_fields;
+        let more = |known| has_more.then(|| named(known)).into_iter().flatten();
         let input = if has_question && is_instruction(&format.question_field) {
             named(INPUT).next().cloned()
         } else {
@@ -93,12 +93,12 @@ impl Parts {
         let contexts = || {
             named(titles)
                 .chain(named(CONTEXTS))
-                .chain(later(LATER_CONTEXT))
+                .chain(more(MORE_CONTEXT))
                 .filter(|name| has_words(name))
         };
         let has_turns = |name: &&String| {
             let mut values = sample.iter().filter_map(|row| row.get(*name));
-            values.any(|value| history(value, format.version).is_some())
+            values.any(|value| history(value, format.options).is_some())
         };
         Self {
             contexts: match &format.context_fields {
@@ -109,7 +109,7 @@ impl Parts {
             input,
             system: named(SYSTEMS)
                 .cloned()
-                .chain(later(LATER_SYSTEM).map(|name| format!("{name}.parts")))
+                .chain(more(MORE_SYSTEM).map(|name| format!("{name}.parts")))
                 .find(has_words),
             history: named(HISTORIES).find(has_turns).cloned(),
             media: free().filter(|name| is_media(name)).cloned().collect(),
@@ -161,7 +161,7 @@ impl Parts {
         texts.push(std::mem::take(&mut conversation.question));
         texts.extend(self.input.as_ref().and_then(text_of));
         conversation.question = texts.join("\n\n");
-        let history = |name| history(row.get::<String>(name)?, format.version);
+        let history = |name| history(row.get::<String>(name)?, format.options);
         let turns = self.history.as_ref().and_then(history);
         let first = conversation.earlier.first();
         let has_system = first.is_some_and(|turn| turn.role == "system");

@@ -6,7 +6,7 @@ use serde::Deserialize as _;
 use serde_json::{Map, Value};
 
 use super::{
-    DataError, ReaderVersion,
+    DataError, ReaderOptions,
     backslashes::escape_backslashes,
     conversation::last_answer,
     object::{cell, exact, object_of_line},
@@ -35,12 +35,12 @@ enum Content {
 }
 
 impl RawRow {
-    /// Creates a row from JSON text that will be parsed later, with the parsing rules of the Tina
-    /// release that `version` selects.
-    pub(super) fn json(number: usize, text: Vec<u8>, version: ReaderVersion) -> Self {
-        let content = match version {
-            ReaderVersion::Lenient | ReaderVersion::Current => Content::Typed(text),
-            _ => Content::Json(text),
+    /// Creates a row from JSON text that will be parsed later.
+    pub(super) fn json(number: usize, text: Vec<u8>, options: &ReaderOptions) -> Self {
+        let content = if options.lenient_json {
+            Content::Typed(text)
+        } else {
+            Content::Json(text)
         };
         Self { number, content }
     }
@@ -185,22 +185,23 @@ pub fn question(value: &Value) -> Option<String> {
 /// Returns the acceptable answers in a value. The value may be a scalar, a list, a conversation
 /// that ends with the answer, or an object with one-hot labels.
 pub fn answers(value: &Value) -> Option<Vec<String>> {
-    answers_as(value, ReaderVersion::Current)
+    answers_as(value, &ReaderOptions::DEFAULT)
 }
 
-/// Like [`answers`], but with the dataset parsing rules of the Tina release that `version` selects.
-pub(super) fn answers_as(value: &Value, version: ReaderVersion) -> Option<Vec<String>> {
-    let is_lenient = version.is_lenient();
+/// Like [`answers`], but with the given options.
+pub(super) fn answers_as(value: &Value, options: &ReaderOptions) -> Option<Vec<String>> {
     // SQuAD stores each answer as an object with its text and offset.
     let of_item = |item: &Value| match item.get("text") {
-        Some(answer) if is_lenient => text(answer),
+        Some(answer) if options.structured_answers => text(answer),
         _ => text(item),
     };
-    let all = match (last_answer(value, version), value) {
+    let all = match (last_answer(value, options), value) {
         (Some(answer), _) => vec![answer],
-        (None, Value::Array(rows)) if is_lenient && is_grid(rows) => vec![value.to_string()],
+        (None, Value::Array(rows)) if options.structured_answers && is_grid(rows) => {
+            vec![value.to_string()]
+        }
         (None, Value::Array(items)) => items.iter().map(of_item).collect::<Option<_>>()?,
-        (None, Value::Object(labels)) if is_lenient => labelled(labels)?,
+        (None, Value::Object(labels)) if options.structured_answers => labelled(labels)?,
         (None, value) => vec![text(value)?],
     };
     let is_filled = |one: &String| !one.trim().is_empty();

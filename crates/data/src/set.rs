@@ -18,7 +18,7 @@ use tina_proto::version::{Sha256, hex};
 use tina_reward::{CommaStyle, ReferenceAnswer};
 
 use super::{
-    DataError, DataReport, Example, ProgressCallback, PromptRenderer, ReaderVersion, SourceReport,
+    DataError, DataReport, Example, ProgressCallback, PromptRenderer, ReaderOptions, SourceReport,
     epochs::Epochs, mixture::Mixture, packed::PackedPrompts, prompt_filter::PreparedPrompts,
     sft_source::SftPrompts, spec::Sources, stream_examples,
 };
@@ -67,7 +67,7 @@ pub struct Dataset {
     seed: u64,
     shuffle: bool,
     prompts_per_step: usize,
-    version: ReaderVersion,
+    options: &'static ReaderOptions,
     /// Whether the rows are already tokenized, and so may hold SFT targets as labels.
     is_tokenized: bool,
 }
@@ -75,21 +75,20 @@ pub struct Dataset {
 impl Dataset {
     /// Loads and tokenizes the examples that the config specifies.
     pub fn load(config: &RunConfig, renderer: &PromptRenderer<'_>) -> Result<Self, DataError> {
-        Self::read(config, renderer, ReaderVersion::Current, &|_| {})
+        Self::read(config, renderer, &ReaderOptions::DEFAULT, &|_| {})
     }
 
-    /// Loads the dataset with the parsing rules of the Tina release that `version` selects, and
-    /// reports progress through the callback `note`.
+    /// Loads the dataset with the given options, and reports progress through the callback `note`.
     pub fn read(
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,
-        version: ReaderVersion,
+        options: &'static ReaderOptions,
         note: &ProgressCallback<'_>,
     ) -> Result<Self, DataError> {
-        let sources = Sources::from_config(config, version)?;
+        let sources = Sources::from_config(config, options)?;
         let prepared = PreparedPrompts::read(config, &sources, renderer, note)?;
         let data = Self::split(config, &sources.train, prepared)?;
-        Ok(Self { version, ..data })
+        Ok(Self { options, ..data })
     }
 
     /// Filters the training set by difficulty. `rates` holds the initial pass rate for each
@@ -261,7 +260,7 @@ impl Dataset {
         let prompts = self.held_out(count);
         let ids: HashSet<&str> = prompts.iter().map(|prompt| &*prompt.id).collect();
         let mut by_text = HashMap::new();
-        for spec in Sources::from_config(config, self.version)?.all() {
+        for spec in Sources::from_config(config, self.options)?.all() {
             let prefix = spec
                 .prefix
                 .as_ref()

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     fs::File,
-    io::{BufRead as _, ErrorKind, Read},
+    io::{BufRead as _, BufReader, Cursor, ErrorKind, Read},
     path::{Path, PathBuf},
     str::FromStr,
     sync::{
@@ -13,11 +13,12 @@ use std::{
     },
 };
 
+use encoding_rs::Encoding;
 use flate2::read::MultiGzDecoder;
 use tina_hub::DatasetFile;
 
 use super::{
-    DataError, LabelledFile, PairedFiles, ReaderVersion, arithmetic, conll, csv, explode, folder,
+    DataError, LabelledFile, PairedFiles, ReaderOptions, arithmetic, conll, csv, explode, folder,
     json, labelled_lines,
     line_limit::LineLimit,
     parallel, parquet,
@@ -58,11 +59,10 @@ pub enum SourceFile {
     Paired(PairedFiles),
 }
 
-/// The state for reading dataset files: which release's parsing rules to use, and the warnings
-/// collected so far.
+/// The state for reading dataset files: the options, and the warnings collected so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileReading {
-    pub(super) version: ReaderVersion,
+    pub(super) options: &'static ReaderOptions,
     /// Set if some text was decoded as Windows-1252 because it isn't UTF-8.
     pub(super) is_windows: Arc<AtomicBool>,
     /// The 1-based line number of the first quoted CSV field that appears to contain other table
@@ -73,9 +73,9 @@ pub(super) struct FileReading {
 }
 
 impl FileReading {
-    pub(super) fn new(version: ReaderVersion) -> Self {
+    pub(super) fn new(options: &'static ReaderOptions) -> Self {
         Self {
-            version,
+            options,
             ..Self::default()
         }
     }
@@ -262,8 +262,7 @@ impl SourceFile {
         self.rows_as(wanted, &FileReading::default())
     }
 
-    /// Like [`SourceFile::rows`], but `how` selects which release's parsing rules to use, and
-    /// collects warnings.
+    /// Like [`SourceFile::rows`], but `how` has the options and collects warnings.
     pub(super) fn rows_as(&self, wanted: &[String], how: &FileReading) -> Result<Rows, DataError> {
         match self {
             Self::Labelled(file) => return file.rows(how),
@@ -294,12 +293,42 @@ fn open_text(path: &Path, name: &str, how: &FileReading) -> std::io::Result<Text
     } else {
         Box::new(MultiGzDecoder::new(file))
     };
-    let file = LineLimit::new(file);
-    if how.version < ReaderVersion::WithParts {
+    let mut file = BufReader::new(LineLimit::new(file));
+    if how.options.xml_encodings_and_breaks {
+        let declared = xml::declared_encoding(file.fill_buf()?);
+        if declared != Ok(None) {
+            return decode_as_declared(file, declared);
+        }
+    }
+    if !how.options.windows_1252 {
         return unicode(file);
     }
     let is_windows = how.is_windows.clone();
     utf8_noting(file, move || is_windows.store(true, Ordering::Relaxed))
+}
+
+/// Decodes a whole document. Valid UTF-8 is kept, because converted files often still declare their
+/// old encoding.
+fn decode_as_declared(
+    mut input: impl Read,
+    declared: Result<Option<&'static Encoding>, String>,
+) -> std::io::Result<Text> {
+    let mut bytes = Vec::new();
+    input.read_to_end(&mut bytes)?;
+    if std::str::from_utf8(&bytes).is_err()
+        && let Some(encoding) = declared.map_err(std::io::Error::other)?
+    {
+        let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes);
+        let invalid = format!(
+            "the text isn't in the declared encoding {}; save the file as UTF-8",
+            encoding.name()
+        );
+        bytes = text
+            .ok_or(std::io::Error::other(invalid))?
+            .as_bytes()
+            .to_vec();
+    }
+    unicode(Cursor::new(bytes))
 }
 
 /// Reads a text file in the format of its extension, or else in the one that its start shows.
@@ -322,17 +351,16 @@ fn text_rows(
     let start = input.fill_buf();
     let start = start.map_err(|error| DataError::unreadable(name, error))?;
     let may_be_conll = match extension(Path::new(without_gzip(name))).as_str() {
-        // Older releases read such a file as a table, and their runs must keep their prompts.
-        "tsv" | "tab" => how.version.is_current(),
+        "tsv" | "tab" => how.options.more_table_layouts,
         other => !EXTENSIONS.contains(&other),
     };
     match format {
-        DatasetFormat::Xml => xml::rows(input, name),
-        DatasetFormat::Json if start.starts_with(b"<?xml") => xml::rows(input, name),
+        DatasetFormat::Xml => xml::rows(input, name, how),
+        DatasetFormat::Json if start.starts_with(b"<?xml") => xml::rows(input, name, how),
         DatasetFormat::Conll => conll::rows(input, name),
         _ if may_be_conll && conll::is_in(start) => conll::rows(input, name),
         DatasetFormat::Json
-            if how.version.is_current()
+            if how.options.more_table_layouts
                 && let Some(separator) = separated::separator_in(start) =>
         {
             Ok(separated::rows(input, name, separator))
@@ -344,7 +372,7 @@ fn text_rows(
             Ok(labelled_lines::rows_with_final_labels(input, name))
         }
         DatasetFormat::Json if !csv::is_table(start) => json::rows(input, name, how),
-        _ => csv::rows(input, name, how),
+        _ => (how.options.read_table)(input, name, how),
     }
 }
 

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{
-    ReaderVersion,
+    ReaderOptions,
     conversation::{Conversation, last_answer},
     object::cell,
     rows::text,
@@ -28,11 +28,11 @@ type Turn = (String, String);
 /// Returns the messages of a value that holds a whole dialogue, which end with the assistant's. The
 /// value is a list of messages or of texts, or a transcript.
 pub fn dialogue_messages(value: &Value) -> Option<Value> {
-    let version = ReaderVersion::Current;
+    let options = &ReaderOptions::DEFAULT;
     let parsed = value.as_str().and_then(cell);
     let value = parsed.as_ref().unwrap_or(value);
-    let is_standard = Conversation::read(value, version).is_some_and(|read| read.is_ok());
-    if is_standard && last_answer(value, version).is_some() {
+    let is_standard = Conversation::read(value, options).is_some_and(|read| read.is_ok());
+    if is_standard && last_answer(value, options).is_some() {
         return Some(value.clone());
     }
     match value {

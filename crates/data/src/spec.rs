@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tina_reward::{Reward, RewardKind};
 
 use super::{
-    DataError, Example, Filter, PromptTemplate, ReaderVersion, RowFormat, Source, ToolReader,
+    DataError, Example, Filter, PromptTemplate, ReaderOptions, RowFormat, Source, ToolReader,
     read_examples, reward_sources,
 };
 use tina_config::{Answers, BadRows, RunConfig, SourceSection};
@@ -36,19 +36,19 @@ pub(super) struct Sources {
 impl Sources {
     pub(super) fn from_config(
         config: &RunConfig,
-        version: ReaderVersion,
+        options: &'static ReaderOptions,
     ) -> Result<Self, DataError> {
         let data = &config.data;
         let one = data.source.iter().map(|source| bare(source));
         let named = one.chain(data.sources.iter().cloned());
         let train = named.map(|own| {
-            let spec = SourceSpec::new(config, version, &own)?;
+            let spec = SourceSpec::new(config, options, &own)?;
             let prefix = data.source.is_none().then(|| spec.source.name().to_owned());
             Ok(SourceSpec { prefix, ..spec })
         });
         let held_out = match &data.held_out_source {
             Some(source) => {
-                let mut spec = SourceSpec::new(config, version, &bare(source))?;
+                let mut spec = SourceSpec::new(config, options, &bare(source))?;
                 spec.format.filter.clear();
                 spec.limit = 0;
                 Some(spec)
@@ -58,7 +58,7 @@ impl Sources {
         Ok(Self {
             train: train.collect::<Result<_, DataError>>()?,
             held_out,
-            sft: SourceSpec::for_sft(config, version)?,
+            sft: SourceSpec::for_sft(config, options)?,
         })
     }
 
@@ -69,7 +69,10 @@ impl Sources {
 
 impl SourceSpec {
     /// Returns the settings of `sft.source`, if any step trains on it.
-    fn for_sft(config: &RunConfig, version: ReaderVersion) -> Result<Option<Self>, DataError> {
+    fn for_sft(
+        config: &RunConfig,
+        options: &'static ReaderOptions,
+    ) -> Result<Option<Self>, DataError> {
         let sft = &config.sft;
         let (Some(source), 1..) = (&sft.source, sft.steps) else {
             return Ok(None);
@@ -84,7 +87,7 @@ impl SourceSpec {
             limit: Some(0),
             ..bare(source)
         };
-        let mut spec = Self::new(config, version, &own)?;
+        let mut spec = Self::new(config, options, &own)?;
         // No reward scores these examples, so they need an answer only as their target.
         spec.format.needs_answer = has_answers_as_targets(config);
         spec.prefix = Some("sft".to_owned());
@@ -93,7 +96,7 @@ impl SourceSpec {
 
     fn new(
         config: &RunConfig,
-        version: ReaderVersion,
+        options: &'static ReaderOptions,
         own: &SourceSection,
     ) -> Result<Self, DataError> {
         let data = &config.data;
@@ -127,11 +130,9 @@ impl SourceSpec {
                 context_fields: context_fields.cloned(),
                 form_field: data.form_field.clone(),
                 tools: ToolReader::from_config(config)?,
-                version,
+                options,
                 is_chat: data.chat,
-                // Older releases always rejected rows without a reference answer, so the runs that
-                // they started must still do so.
-                needs_answer: needs_answers(config, rewards) || version < ReaderVersion::WithParts,
+                needs_answer: needs_answers(config, rewards) || !options.optional_answers,
                 template: PromptTemplate::parse(template)
                     .map_err(|error| DataError::Other(format!("data.prompt_template: {error}")))?,
                 answer_template: PromptTemplate::parse(answer_template)
@@ -185,7 +186,7 @@ pub(super) fn distinct_names(specs: &[SourceSpec]) -> Vec<Arc<str>> {
 
 /// Reads a dataset for evaluation in the same way as the config's own, but without its filters.
 pub fn read_for_evaluation(config: &RunConfig, source: &str) -> Result<Vec<Example>, DataError> {
-    let mut spec = SourceSpec::new(config, ReaderVersion::Current, &bare(source))?;
+    let mut spec = SourceSpec::new(config, &ReaderOptions::DEFAULT, &bare(source))?;
     spec.format.filter.clear();
     Ok(read_examples(&spec.source, &spec.format, BadRows::Fail)?.examples)
 }

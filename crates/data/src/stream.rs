@@ -6,12 +6,12 @@ use rayon::prelude::*;
 use tina_reward::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
 
 use super::{
-    BadRow, DataError, Example, Fields, Parts, ReaderVersion, RowFormat, Source, SourceFile,
-    SourceReport, arithmetic,
+    BadRow, DataError, Example, Fields, Parts, RowFormat, Source, SourceFile, SourceReport,
+    arithmetic,
     choices::{are_shown, is_letter},
     error::list_bad_rows,
     example::read_example,
-    fields::first_rows_as,
+    legacy,
     rows::{RawRow, Row, field, numbered},
     source::FileReading,
     target,
@@ -95,7 +95,7 @@ fn stream_rows(
     take: &mut ExampleSink<'_>,
 ) -> Result<SourceExamples, DataError> {
     let files = source.files()?;
-    let (version, sample, fields) = sample(&files, format)?;
+    let (options, sample, fields) = legacy::sample_with_named_fields(&files, format)?;
     let format = match source {
         // Built-in tasks have fixed field names.
         Source::Arithmetic { .. } => RowFormat {
@@ -105,7 +105,7 @@ fn stream_rows(
         },
         Source::Files { .. } => {
             let mut format = format.clone();
-            format.version = version;
+            format.options = options;
             format.completed(&sample, &fields)
         }
     };
@@ -125,7 +125,7 @@ fn stream_rows(
         let examples = reader.batch(&source.to_string(), None, rows);
         take(examples, &mut reader.report)?;
     }
-    let how = FileReading::new(version);
+    let how = FileReading::new(options);
     for file in &files {
         // Line numbers restart in each file, so prefix ids with the file name to keep them unique.
         let needs_prefix =
@@ -163,30 +163,6 @@ fn record_fields(report: &mut SourceReport, format: &RowFormat, sample: &[Row], 
         report.answer_field = Some(format.answer_fields.join(", "));
     }
     report.question_field = Some(format.question_sources().join(", "));
-}
-
-/// Reads the first rows, detects their fields, and chooses which release's parsing rules to use.
-/// Older rules are chosen if the fields in the config can only be found with those rules.
-fn sample(
-    files: &[SourceFile],
-    format: &RowFormat,
-) -> Result<(ReaderVersion, Vec<Row>, Fields), DataError> {
-    let read = |version| {
-        let rows = first_rows_as(files, version)?;
-        let fields = Fields::from_rows_as(&rows, version).with_labels(files);
-        let has_all = format.named().all(|name| fields.has(name));
-        Ok::<_, DataError>((has_all, (version, rows, fields)))
-    };
-    let (has_all, own) = read(format.version)?;
-    if has_all || files.is_empty() || !format.version.is_lenient() {
-        return Ok(own);
-    }
-    for version in [ReaderVersion::Lenient, ReaderVersion::WithParts] {
-        if let Ok((true, earlier)) = read(version) {
-            return Ok(earlier);
-        }
-    }
-    Ok(own)
 }
 
 /// Fails if the config names an optional field that no row has.
@@ -242,22 +218,26 @@ impl RowReader<'_> {
     /// Returns the report, or an error if the source can't be used.
     fn finish(self, bad_rows: BadRows, fields: &Fields) -> Result<SourceReport, DataError> {
         let report = self.report;
+        // A warning about the file often says why its rows are bad.
+        let warnings: String = report
+            .warnings
+            .iter()
+            .map(|one| format!("\n{one}"))
+            .collect();
         if report.rows == report.bad {
             let (file, rows) = (&report.source, report.rows);
             let all_bad = report
                 .first_bad
                 .first()
                 .map(|row| format!("; all its {rows} rows are bad, the first: {row}"));
-            let all_bad = all_bad.unwrap_or_default();
+            let all_bad = all_bad.unwrap_or_default() + &warnings;
             return Err(DataError::Other(format!(
                 "{file}: there are no examples in it{all_bad}"
             )));
         }
         if report.bad > 0 && bad_rows == BadRows::Fail {
-            return Err(DataError::Other(list_bad_rows(
-                &report.first_bad,
-                report.bad,
-            )));
+            let list = list_bad_rows(&report.first_bad, report.bad);
+            return Err(DataError::Other(list + &warnings));
         }
         let mut filters = self.format.filter.iter().zip(&self.filter_fields);
         match filters.find(|(_, there)| !there.load(Ordering::Relaxed)) {

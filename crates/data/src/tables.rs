@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use super::{
-    ReaderVersion,
+    ReaderOptions,
     conversation::is_turn,
     fields::is_question,
     rows::{Row, Rows, numbered},
@@ -12,9 +12,9 @@ use super::{
 
 /// Converts a JSON object to rows, if the object maps column names to columns or ids to rows.
 /// Returns `None` if the object is itself a single row.
-pub(super) fn rows(object: &Row, version: ReaderVersion) -> Option<Rows> {
+pub(super) fn rows(object: &Row, options: &ReaderOptions) -> Option<Rows> {
     let rows = split(object)
-        .or_else(|| columns(object, version))
+        .or_else(|| columns(object, options))
         .or_else(|| by_name(object))?;
     Some(Box::new(numbered(rows).map(Ok)))
 }
@@ -32,11 +32,11 @@ fn split(object: &Row) -> Option<Vec<Row>> {
 }
 
 /// Reads columns that are lists, or objects keyed by row number.
-fn columns(object: &Row, version: ReaderVersion) -> Option<Vec<Row>> {
+fn columns(object: &Row, options: &ReaderOptions) -> Option<Vec<Row>> {
     let column = |value: &Value| match value {
         Value::Array(items) => {
             let first = items.first()?.as_object();
-            let is_conversation = first.is_some_and(|first| is_turn(first, version));
+            let is_conversation = first.is_some_and(|first| is_turn(first, options));
             (!is_conversation).then(|| items.clone())
         }
         Value::Object(items) => {
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     fn read(value: &Value) -> Option<Vec<Value>> {
-        let rows = rows(value.as_object().unwrap(), ReaderVersion::Current)?;
+        let rows = rows(value.as_object().unwrap(), &ReaderOptions::DEFAULT)?;
         Some(
             rows.map(|row| Value::Object(row.unwrap().parse().1.unwrap()))
                 .collect(),

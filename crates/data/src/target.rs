@@ -8,7 +8,7 @@ use tina_reward::{CommaStyle, ReferenceAnswer};
 use tina_task::{RawTarget, TaskName, join_tokens};
 
 use super::{
-    Example, ReaderVersion, RowFormat,
+    Example, ReaderOptions, RowFormat,
     answer_kinds::mostly,
     conversation::last_answer,
     fields::normalize_name,
@@ -96,7 +96,7 @@ pub(super) fn value<'a>(row: &Row, format: &'a RowFormat) -> Result<Value, &'a s
         None if may_lack_target(format) => return Ok(Value::Null),
         None => return Err(&format.answer_field),
     };
-    let reply = last_answer(&value, ReaderVersion::Current);
+    let reply = last_answer(&value, &ReaderOptions::DEFAULT);
     let value = parsed(reply.map_or_else(|| value.into_owned(), Value::from));
     let name = |value: Value| {
         let number = value

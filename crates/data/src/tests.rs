@@ -43,7 +43,7 @@ fn build_config(config: &RunConfig) -> Result<Dataset, DataError> {
 }
 
 fn prepare(config: &RunConfig, note: &(dyn Fn(String) + Sync)) -> PreparedPrompts {
-    let sources = Sources::from_config(config, ReaderVersion::Current).expect("sources");
+    let sources = Sources::from_config(config, &ReaderOptions::DEFAULT).expect("sources");
     let mut model = model();
     let renderer = PromptRenderer::new(config, &mut model).expect("a renderer");
     PreparedPrompts::read(config, &sources, &renderer, note).expect("prompts")

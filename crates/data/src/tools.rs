@@ -154,10 +154,9 @@ impl ToolReader {
     }
 
     /// Returns a tool call reader if the sampled rows are function-calling data. If the config has
-    /// no tools and no tool call reward, the rows must contain actual tool calls. Older releases
-    /// skipped such rows, so this detection doesn't change the prompts of other datasets.
+    /// no tools and no tool call reward, the rows must contain actual tool calls.
     pub(super) fn detect(rows: &[Row], format: &RowFormat) -> Option<Self> {
-        if !format.version.is_lenient() || !format.is_chat {
+        if !format.options.tool_calls || !format.is_chat {
             return None;
         }
         let Some(reader) = &format.tools else {

@@ -1,7 +1,8 @@
 //! Reads one sheet of an Excel or OpenDocument workbook. Cells become the strings that a CSV export
-//! of the sheet would hold. `header` finds the column names.
+//! of the sheet would hold. `sheet` collects the cells, and `header` finds the column names.
 
 mod header;
+mod sheet;
 
 use std::{
     fs,
@@ -11,12 +12,12 @@ use std::{
 };
 
 use calamine::{
-    Data, Error, ExcelDateTime, OdsError, Range, Reader as _, SheetType, SheetVisible, Sheets,
-    XlsError, XlsxError, open_workbook_from_rs,
+    Data, Error, ExcelDateTime, OdsError, Reader as _, SheetType, SheetVisible, Sheets, XlsError,
+    XlsxError, open_workbook_from_rs,
 };
 use serde_json::Value;
 
-use self::header::Header;
+use self::{header::Header, sheet::Sheet};
 use super::{
     DataError,
     rows::{RawRow, Rows},
@@ -31,13 +32,6 @@ const NO_VALUES: [&str; 8] = [
 ];
 
 type Workbook = Sheets<Cursor<Vec<u8>>>;
-
-/// A row that has at least one filled cell.
-struct SheetRow {
-    /// The row's number as the spreadsheet shows it.
-    number: usize,
-    cells: Vec<String>,
-}
 
 /// Splits `book.xlsx#Sheet name` into the file and the sheet. Returns `None` for any other name,
 /// and for an existing file that has such a name.
@@ -60,9 +54,17 @@ pub(super) fn rows(path: &Path, name: &str, how: &FileReading) -> Result<Rows, D
         None => first_sheet(&mut open(bytes, name)?, name, how),
     };
     // The `calamine` crate panics on some corrupt files.
-    let table = catch_unwind(AssertUnwindSafe(read))
+    let mut sheet = catch_unwind(AssertUnwindSafe(read))
         .unwrap_or_else(|_| Err(damaged("the file is corrupt")))
         .map_err(|message| DataError::source(name, message))?;
+    if let Some(warning) = sheet.formula_warning() {
+        how.warn(warning);
+    }
+    if how.options.merged_cells {
+        sheet.fill_merged_cells();
+    }
+    let table = sheet.into_rows();
+    let table = table.map_err(|message| DataError::source(name, message))?;
     let header = Header::detect(&table)?;
     if let Some(warning) = header.warning(&table) {
         how.warn(format!("{name}: {warning}"));
@@ -114,34 +116,53 @@ fn damaged(reason: &str) -> String {
     )
 }
 
-fn named_sheet(workbook: &mut Workbook, sheet: &str) -> Result<Vec<SheetRow>, String> {
+fn named_sheet(workbook: &mut Workbook, name: &str) -> Result<Sheet, String> {
     let names = workbook.sheet_names();
-    if !names.iter().any(|name| name == sheet) {
+    if !names.iter().any(|other| other == name) {
         return Err(format!(
-            "there is no sheet {sheet:?}; after the #, write one of {names:?}"
+            "there is no sheet {name:?}; after the #, write one of {names:?}"
         ));
     }
-    Ok(table(&workbook.worksheet_range(sheet).map_err(explain)?))
+    Sheet::read(workbook, name).map_err(explain)
+}
+
+/// Returns the names of the worksheets. Hidden ones come last, because they usually hold lookup
+/// tables, and users don't count them as the first sheet.
+fn worksheets(workbook: &Workbook) -> Vec<String> {
+    let mut sheets = workbook.sheets_metadata().to_vec();
+    sheets.retain(|sheet| sheet.typ == SheetType::WorkSheet);
+    sheets.sort_by_key(|sheet| sheet.visible != SheetVisible::Visible);
+    sheets.into_iter().map(|sheet| sheet.name).collect()
+}
+
+/// Returns the names of the visible sheets of a local workbook. The list is empty if `source` is
+/// anything else, or already selects a sheet.
+pub fn visible_sheets(source: &str) -> Vec<String> {
+    if !EXTENSIONS.contains(&extension(Path::new(source)).as_str()) {
+        return Vec::new();
+    }
+    let read = || open(fs::read(source).ok()?, source).ok();
+    let Ok(Some(workbook)) = catch_unwind(AssertUnwindSafe(read)) else {
+        return Vec::new();
+    };
+    let sheets = workbook.sheets_metadata().iter();
+    sheets
+        .filter(|sheet| sheet.typ == SheetType::WorkSheet && sheet.visible == SheetVisible::Visible)
+        .map(|sheet| sheet.name.clone())
+        .collect()
 }
 
 /// Reads the first sheet with data, and warns if there are others.
-fn first_sheet(
-    workbook: &mut Workbook,
-    file: &str,
-    how: &FileReading,
-) -> Result<Vec<SheetRow>, String> {
-    let mut sheets = workbook.sheets_metadata().to_vec();
-    sheets.retain(|sheet| sheet.typ == SheetType::WorkSheet);
-    // Hidden sheets usually hold lookup tables, and users don't count them as the first sheet.
-    sheets.sort_by_key(|sheet| sheet.visible != SheetVisible::Visible);
-    let mut names = sheets.into_iter().map(|sheet| sheet.name);
+fn first_sheet(workbook: &mut Workbook, file: &str, how: &FileReading) -> Result<Sheet, String> {
+    let mut names = worksheets(workbook).into_iter();
     while let Some(name) = names.next() {
-        let rows = named_sheet(workbook, &name)?;
-        if rows.is_empty() {
+        let sheet = named_sheet(workbook, &name)?;
+        if sheet.is_empty() {
             continue;
         }
+        let is_empty = |sheet: Sheet| sheet.is_empty();
         let others: Vec<String> = names
-            .filter(|other| may_have_data(workbook, other))
+            .filter(|other| !Sheet::read(workbook, other).is_ok_and(is_empty))
             .collect();
         if let Some(other) = others.first() {
             how.warn(format!(
@@ -149,34 +170,9 @@ fn first_sheet(
                  to the source, as in \"{file}#{other}\""
             ));
         }
-        return Ok(rows);
+        return Ok(sheet);
     }
     Err("all sheets of the workbook are empty; check that it was saved".to_owned())
-}
-
-fn may_have_data(workbook: &mut Workbook, sheet: &str) -> bool {
-    match workbook.worksheet_range(sheet) {
-        Ok(range) => range.used_cells().any(|(.., cell)| !text(cell).is_empty()),
-        Err(_) => true,
-    }
-}
-
-/// Converts a sheet to text, without its empty rows.
-fn table(range: &Range<Data>) -> Vec<SheetRow> {
-    let above = range.start().map_or(0, |(row, _)| row as usize);
-    let mut rows = Vec::new();
-    for (index, cells) in range.rows().enumerate() {
-        if cells.iter().all(|cell| *cell == Data::Empty) {
-            continue;
-        }
-        let cells: Vec<String> = cells.iter().map(text).collect();
-        if cells.iter().any(|cell| !cell.is_empty()) {
-            let number = above + index + 1;
-            rows.push(SheetRow { number, cells });
-        }
-    }
-    header::drop_empty_columns(&mut rows);
-    rows
 }
 
 fn value(cell: String) -> Value {

@@ -1,17 +1,22 @@
 //! Reads XML. The outermost element that repeats is a row, and its attributes and children are the
 //! row's fields.
 
+mod tags;
+
 use std::{
     collections::{HashMap, HashSet},
     io::Read as _,
 };
 
+use encoding_rs::{Encoding, UTF_8};
 use roxmltree::{Document, Node, ParsingOptions};
 use serde_json::{Value, json};
 
+use self::tags::{depth, with_line_breaks};
 use super::{
     DataError,
     rows::{RawRow, Row, Rows},
+    source::FileReading,
     text::Text,
 };
 
@@ -25,10 +30,13 @@ const TYPE_ATTRIBUTES: [&str; 4] = ["type", "label", "class", "category"];
 type Lists<'a> = HashSet<(&'a str, &'a str)>;
 
 /// Reads the whole document. Rows are numbered from 1.
-pub(super) fn rows(mut input: Text, name: &str) -> Result<Rows, DataError> {
+pub(super) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
     let mut text = String::new();
     let read = input.read_to_string(&mut text);
     read.map_err(|error| DataError::unreadable(name, error))?;
+    if how.options.xml_encodings_and_breaks {
+        text = with_line_breaks(&text);
+    }
     let rows = parse(&text).map_err(|message| DataError::source(name, message))?;
     let numbered = (1..).zip(rows);
     Ok(Box::new(
@@ -63,21 +71,28 @@ fn parse(text: &str) -> Result<Vec<Row>, String> {
     Ok(rows)
 }
 
-/// Returns an upper bound of the nesting depth, without parsing the text.
-fn depth(text: &str) -> usize {
-    let (mut open, mut deepest) = (0_usize, 0);
-    for tag in text.split('<').skip(1) {
-        let is_empty = tag
-            .split_once('>')
-            .is_some_and(|(inside, _)| inside.ends_with('/'));
-        if tag.starts_with('/') {
-            open = open.saturating_sub(1);
-        } else if !tag.starts_with(['!', '?']) && !is_empty {
-            open += 1;
-        }
-        deepest = deepest.max(open);
+/// Returns the encoding that the start of an XML document declares, unless that is UTF-8 or can be
+/// told from a byte-order mark. The error names an encoding that isn't known.
+pub(super) fn declared_encoding(start: &[u8]) -> Result<Option<&'static Encoding>, String> {
+    let Some(label) = encoding_label(start) else {
+        return Ok(None);
+    };
+    match Encoding::for_label_no_replacement(label.as_bytes()) {
+        Some(known) if known.output_encoding() == UTF_8 => Ok(None),
+        Some(known) => Ok(Some(known)),
+        None => Err(format!(
+            "the XML declares the unknown encoding {label:?}; save the file as UTF-8"
+        )),
     }
-    deepest
+}
+
+fn encoding_label(start: &[u8]) -> Option<&str> {
+    let rest = start.trim_ascii_start().strip_prefix(b"<?xml")?;
+    let end = rest.iter().position(|byte| *byte == b'>')?;
+    let (_, value) = std::str::from_utf8(&rest[..end])
+        .ok()?
+        .split_once("encoding")?;
+    value.split(['"', '\'']).nth(1)
 }
 
 fn name<'a>(node: Node<'a, '_>) -> &'a str {
@@ -215,6 +230,54 @@ mod tests {
             {"text": "No.", "entities": []},
         ]);
         assert_eq!(read(text), expected);
+    }
+
+    fn read_file(bytes: &[u8]) -> Result<Vec<Row>, DataError> {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("a.xml");
+        std::fs::write(&path, bytes).unwrap();
+        crate::first_rows(&[crate::SourceFile::Local(path)])
+    }
+
+    #[test]
+    fn flat_rows_are_not_too_deep_whatever_they_quote() {
+        for row in [
+            "<s><![CDATA[a<br>b<p>]]></s>",
+            r#"<s text="a > b"/>"#,
+            "<s>a<!-- <b> --></s>",
+        ] {
+            let text = format!("<all>{}</all>", row.repeat(70));
+            assert_eq!(parse(&text).unwrap().len(), 70, "{row}");
+        }
+    }
+
+    #[test]
+    fn a_break_separates_words_and_is_no_entity() {
+        let rows = read_file(b"<all><s>one<br/>two<BR />three</s><s><![CDATA[<br/>]]></s></all>");
+        let expected = json!([{"text": "one\ntwo\nthree"}, {"text": "<br/>"}]);
+        assert_eq!(json!(rows.unwrap()), expected);
+    }
+
+    #[test]
+    fn the_declared_encoding_is_used() {
+        let declared = |encoding: &str, text: &[u8]| {
+            let start = format!("<?xml version='1.0' encoding='{encoding}'?><s>");
+            read_file(&[start.as_bytes(), text, b"</s>"].concat())
+        };
+        assert_eq!(
+            declared("ISO-8859-2", b"\xb3\xf3d\xbc").unwrap()[0]["text"],
+            "łódź"
+        );
+        // A file that was converted often keeps its old declaration.
+        assert_eq!(
+            declared("ISO-8859-2", "łódź".as_bytes()).unwrap()[0]["text"],
+            "łódź"
+        );
+        let error = declared("EBCDIC-X", b"\xb3").unwrap_err().to_string();
+        assert!(
+            error.contains("\"EBCDIC-X\"") && error.contains("UTF-8"),
+            "{error}"
+        );
     }
 
     #[test]

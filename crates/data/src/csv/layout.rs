@@ -11,9 +11,10 @@ use super::{
     records::{Dialect, Records},
 };
 use crate::{
-    ReaderVersion,
+    ReaderOptions,
     answer_kinds::mostly,
     fields::{is_known, is_question},
+    headings::names_below_headings,
     looks::{is_address, is_date},
     rows::place_name,
 };
@@ -44,6 +45,8 @@ pub(super) struct TableLayout {
     pub(super) first_data: usize,
     /// Number of lines before the table.
     pub(super) above: usize,
+    /// Whether the table's first row has group headings, and the names are in the second.
+    pub(super) has_headings: bool,
     /// Whether a row may have more cells than the first one. Only a tab is safe to take for a
     /// further separator, because text rarely contains one.
     is_ragged: bool,
@@ -70,7 +73,7 @@ impl TableLayout {
     }
 
     /// Detects the layout. If several separators fit equally well, the first one wins.
-    pub(super) fn detect(start: &[u8], separators: &[u8], version: ReaderVersion) -> Self {
+    pub(super) fn detect(start: &[u8], separators: &[u8], options: &ReaderOptions) -> Self {
         let splits = separators
             .iter()
             .rev()
@@ -78,18 +81,27 @@ impl TableLayout {
         let best = splits.max_by_key(|split| {
             let first = split.first.map(Reverse);
             // Text has many commas, so a file that is known to have tabs is split at those.
-            let is_expected =
-                version.is_current() && separators[0] == b'\t' && split.dialect.separator == b'\t';
+            let is_expected = options.more_table_layouts
+                && separators[0] == b'\t'
+                && split.dialect.separator == b'\t';
             (split.is_even, first, is_expected, split.cells)
         });
         let split = best.unwrap_or_else(|| CandidateSplit::by(start, SEPARATORS[0]));
         let first = split.first.unwrap_or(0);
         let mut rows = split.records.into_iter().skip(first);
         let (above, names) = rows.next().unwrap_or_default();
-        let names = StringRecord::from_byte_record_lossy(names);
+        let mut names = StringRecord::from_byte_record_lossy(names);
         let rest = rows.map(|(_, row)| StringRecord::from_byte_record_lossy(row));
-        let rest: Vec<StringRecord> = rest.collect();
-        let lacks_header = split.first.is_some() && is_data(&names, &rest, version);
+        let mut rest: Vec<StringRecord> = rest.collect();
+        let mut has_headings = false;
+        if options.csv_group_headings
+            && let Some(lower) = below_headings(&names, &rest)
+        {
+            names = lower;
+            rest.remove(0);
+            has_headings = true;
+        }
+        let lacks_header = split.first.is_some() && is_data(&names, &rest, options);
         let (names, rows) = if lacks_header {
             (by_place(&names, &rest), 0)
         } else {
@@ -99,9 +111,12 @@ impl TableLayout {
             dialect: split.dialect,
             names,
             first,
-            first_data: first + rows,
+            first_data: first + usize::from(has_headings) + rows,
+            has_headings,
             above,
-            is_ragged: lacks_header && split.dialect.separator == b'\t' && version.is_current(),
+            is_ragged: lacks_header
+                && split.dialect.separator == b'\t'
+                && options.more_table_layouts,
         }
     }
 
@@ -144,9 +159,16 @@ impl CandidateSplit {
     }
 }
 
+fn below_headings(first: &StringRecord, rest: &[StringRecord]) -> Option<StringRecord> {
+    let cells = |row: &StringRecord| row.iter().map(str::to_owned).collect();
+    let rows: Vec<Vec<String>> = [first].into_iter().chain(rest).map(cells).collect();
+    let rows: Vec<&[String]> = rows.iter().map(Vec::as_slice).collect();
+    names_below_headings(&rows).map(StringRecord::from)
+}
+
 /// Returns whether the first row is data rather than a header. It is data if some cell looks like
 /// the other values in its column and no cell looks like a column name.
-fn is_data(first: &StringRecord, rest: &[StringRecord], version: ReaderVersion) -> bool {
+fn is_data(first: &StringRecord, rest: &[StringRecord], options: &ReaderOptions) -> bool {
     // Concatenated files repeat the header.
     let rest: Vec<&StringRecord> = rest.iter().filter(|row| *row != first).collect();
     if rest.len() < MIN_ROWS {
@@ -170,7 +192,8 @@ fn is_data(first: &StringRecord, rest: &[StringRecord], version: ReaderVersion) 
         is_label(values[0], values) && !values.contains(name)
             || is_one_of(name, values) == Some(false)
     };
-    if labels > 0 && (!version.is_current() || labels >= columns.iter().filter(stands_out).count())
+    if labels > 0
+        && (!options.more_table_layouts || labels >= columns.iter().filter(stands_out).count())
     {
         return true;
     }
@@ -180,7 +203,8 @@ fn is_data(first: &StringRecord, rest: &[StringRecord], version: ReaderVersion) 
         is_known(name) || is_one_of(name, values) == Some(false)
     };
     let is_value = |(name, values): &(&str, Vec<&str>)| {
-        is_one_of(name, values) == Some(true) || version.is_current() && is_as_long(name, values)
+        is_one_of(name, values) == Some(true)
+            || options.more_table_layouts && is_as_long(name, values)
     };
     !first.iter().enumerate().all(is_place)
         && !columns.iter().any(is_name)

@@ -231,9 +231,9 @@ fn labels_are_answered_by_their_names() {
 fn times_and_small_floats_are_written_as_people_would() {
     let schema = "message schema { OPTIONAL INT64 due (TIMESTAMP(NANOS,true)); OPTIONAL INT64 n; }";
     let nanoseconds = nanoseconds(&parse_message_type(schema).expect("a schema"));
-    let read = |name: &str, field: Field, version| {
+    let read = |name: &str, field: Field, options| {
         let row = parquet::record::Row::new(vec![(name.to_owned(), field)]);
-        object(with_times(row, &nanoseconds), version)[name].to_string()
+        object(with_times(row, &nanoseconds), options)[name].to_string()
     };
     for (name, field, written) in [
         (
@@ -259,9 +259,9 @@ fn times_and_small_floats_are_written_as_people_would() {
         ("n", Field::Float(0.1), "0.1"),
         ("n", Field::Float(3.0), "3.0"),
     ] {
-        assert_eq!(read(name, field, ReaderVersion::Current), written);
+        assert_eq!(read(name, field, &ReaderOptions::DEFAULT), written);
     }
-    let earlier = read("n", Field::Float(0.1), ReaderVersion::WithParts);
+    let earlier = read("n", Field::Float(0.1), &crate::legacy::RELEASE_BEA0253);
     assert_eq!(earlier, "0.10000000149011612");
 }
 

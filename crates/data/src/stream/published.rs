@@ -1,17 +1,22 @@
 //! Tests with the formats of published datasets, annotation tools and APIs.
 
 use super::*;
-use crate::PromptTemplate;
+use crate::{PromptTemplate, ReaderOptions};
 
 /// Writes `text` to a file called `name`, and reads it with the given question and answer fields.
-fn read(name: &str, text: &str, fields: [&str; 2], version: ReaderVersion) -> SourceExamples {
+fn read(
+    name: &str,
+    text: &str,
+    fields: [&str; 2],
+    options: &'static ReaderOptions,
+) -> SourceExamples {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join(name);
     std::fs::write(&path, text).expect("written");
     let source: Source = path.display().to_string().parse().expect("a source");
     let [question, answer] = fields;
     let format = RowFormat {
-        version,
+        options,
         ..RowFormat::new(question, answer, PromptTemplate::field("question"))
     };
     read_examples(&source, &format, BadRows::Fail).expect(text)
@@ -56,7 +61,7 @@ fn question_and_answer_are_found_in_each_form() {
             rows(&|n| format!(r#"{{"text": "Soup {n}", "cats": {{"good": {}.0, "bad": {}.0}}}}"#, 1 - n % 2, n % 2) + "\n"),
         ),
     ] {
-        let read = read(name, &text, default, ReaderVersion::Current);
+        let read = read(name, &text, default, &ReaderOptions::DEFAULT);
         let first = &read.examples[0];
         assert_eq!((&*first.prompt, first.answer.text()), ("Soup 0", "good"), "{name}");
         let has_system = first.earlier.first().is_some_and(|turn| turn.content == "Be brief.");
@@ -84,7 +89,7 @@ fn question_and_answer_are_found_in_each_form() {
             ),
         ),
     ] {
-        let read = read(name, &text, unnamed, ReaderVersion::Current);
+        let read = read(name, &text, unnamed, &ReaderOptions::DEFAULT);
         assert_eq!(read.examples[0].prompt, "Soup 0, or not", "{name}");
         assert!(read.examples.len() >= 20, "{name}");
     }
@@ -97,14 +102,14 @@ fn a_config_may_name_what_earlier_releases_called_the_columns() {
         "p.csv",
         &table,
         ["column_2", "column_1"],
-        ReaderVersion::Current,
+        &ReaderOptions::DEFAULT,
     );
-    let named = read("p.csv", &table, ["Soup 0", "good"], ReaderVersion::Current);
+    let named = read("p.csv", &table, ["Soup 0", "good"], &ReaderOptions::DEFAULT);
     let earlier = read(
         "p.csv",
         &table,
         ["Soup 0", "good"],
-        ReaderVersion::WithParts,
+        &crate::legacy::RELEASE_BEA0253,
     );
     assert_eq!((today.examples.len(), named.examples.len()), (20, 19));
     assert_eq!(named.examples, earlier.examples);
@@ -113,12 +118,12 @@ fn a_config_may_name_what_earlier_releases_called_the_columns() {
 #[test]
 fn later_releases_ask_with_more_and_leave_out_what_was_rejected() {
     let science = r#"{"question": "What?", "support": "Soup is hot.", "correct_answer": "hot"}"#;
-    let prompt = |version| {
-        let read = read("p.jsonl", science, ["question", "answer"], version);
+    let prompt = |options| {
+        let read = read("p.jsonl", science, ["question", "answer"], options);
         read.examples[0].prompt.clone()
     };
-    assert_eq!(prompt(ReaderVersion::Current), "Soup is hot.\n\nWhat?");
-    assert_eq!(prompt(ReaderVersion::WithParts), "What?");
+    assert_eq!(prompt(&ReaderOptions::DEFAULT), "Soup is hot.\n\nWhat?");
+    assert_eq!(prompt(&crate::legacy::RELEASE_BEA0253), "What?");
     let marked = rows(&|n| {
         let decision = if n % 5 == 0 { "reject" } else { "accept" };
         format!(
@@ -126,34 +131,37 @@ fn later_releases_ask_with_more_and_leave_out_what_was_rejected() {
             n % 2
         )
     });
-    let count = |version| {
-        let read = read("p.jsonl", &marked, ["text", "label"], version);
+    let count = |options| {
+        let read = read("p.jsonl", &marked, ["text", "label"], options);
         (read.examples.len(), read.report.filtered)
     };
-    assert_eq!(count(ReaderVersion::Current), (16, 4));
-    assert_eq!(count(ReaderVersion::WithParts), (20, 0));
+    assert_eq!(count(&ReaderOptions::DEFAULT), (16, 4));
+    assert_eq!(count(&crate::legacy::RELEASE_BEA0253), (20, 0));
 }
 
 #[test]
 fn runs_of_earlier_releases_read_conversations_as_they_did() {
     let turns = r#"{"question": [{"role": "developer", "content": "Be brief."}, {"role": "User", "content": "Hi"},
         {"role": "ai", "content": "Hello"}, {"role": "user", "content": "Soup?"}], "answer": "good"}"#;
-    let roles = |version| {
+    let roles = |options| {
         let text = turns.replace('\n', "");
-        let read = read("p.jsonl", &text, ["question", "answer"], version);
+        let read = read("p.jsonl", &text, ["question", "answer"], options);
         let turns = read.examples[0].earlier.iter();
         turns.map(|turn| turn.role.clone()).collect::<Vec<_>>()
     };
     assert_eq!(
-        roles(ReaderVersion::Current),
+        roles(&ReaderOptions::DEFAULT),
         ["system", "user", "assistant"]
     );
-    assert_eq!(roles(ReaderVersion::WithParts), ["developer", "User", "ai"]);
+    assert_eq!(
+        roles(&crate::legacy::RELEASE_BEA0253),
+        ["developer", "User", "ai"]
+    );
     let preference = r#"{"prompt": "Soup?", "chosen": "good", "rejected": "bad"}"#;
     let row = serde_json::from_str(preference).expect("a row");
-    let answer = |version| Fields::from_rows_as(std::slice::from_ref(&row), version).answer;
-    assert_eq!(answer(ReaderVersion::Current).as_deref(), Some("chosen"));
-    assert_eq!(answer(ReaderVersion::WithParts), None);
+    let answer = |options| Fields::from_rows_as(std::slice::from_ref(&row), options).answer;
+    assert_eq!(answer(&ReaderOptions::DEFAULT).as_deref(), Some("chosen"));
+    assert_eq!(answer(&crate::legacy::RELEASE_BEA0253), None);
 }
 
 #[test]
@@ -168,7 +176,7 @@ fn what_looks_wrong_is_named_with_a_command() {
     let table = rows(&|n| format!("2024-03-{:02},Soup {n},{}\n", n + 1, label(n)));
     let table = format!("date,said,label\n{table}");
     let warnings = |fields| {
-        read("p.csv", &table, fields, ReaderVersion::Current)
+        read("p.csv", &table, fields, &ReaderOptions::DEFAULT)
             .report
             .warnings
     };
@@ -190,7 +198,7 @@ fn what_looks_wrong_is_named_with_a_command() {
         ),
     ] {
         let table = format!("said,team,city\n{text}Soup,z,y\n");
-        let read = read("p.csv", &table, ["said", "team"], ReaderVersion::Current);
+        let read = read("p.csv", &table, ["said", "team"], &ReaderOptions::DEFAULT);
         let all = read.report.warnings;
         let expected = (2, usize::from(!words.is_empty()));
         assert_eq!((read.examples.len(), all.len()), expected, "{all:?}");

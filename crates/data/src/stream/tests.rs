@@ -1,5 +1,5 @@
 use super::*;
-use crate::{Filter, PromptTemplate, ReaderVersion};
+use crate::{Filter, PromptTemplate, ReaderOptions};
 
 fn read_text(text: &str, format: &RowFormat, bad_rows: BadRows) -> Result<SourceExamples, String> {
     let folder = tempfile::tempdir().expect("a folder");
@@ -647,9 +647,9 @@ fn earlier_releases_asked_less() {
     let row = r#"{"context": "Ice is cold.", "system": "Be brief.", "question": "Which is 5?", "choices": "6|5",
         "options": ["A)6", "B)5"], "answer": "B"}"#
         .replace('\n', " ");
-    let prompt = |version| {
+    let prompt = |options| {
         let format = RowFormat {
-            version,
+            options,
             ..RowFormat::default()
         };
         let read = read_text(&row, &format, BadRows::Fail).expect("a row");
@@ -657,17 +657,17 @@ fn earlier_releases_asked_less() {
         (example.prompt.clone(), example.earlier.len())
     };
     assert_eq!(
-        prompt(ReaderVersion::QuestionOnly),
+        prompt(&crate::legacy::RELEASE_B4F79BC),
         ("Which is 5?".to_owned(), 0)
     );
-    let (text, turns) = prompt(ReaderVersion::Current);
+    let (text, turns) = prompt(&ReaderOptions::DEFAULT);
     assert!(
         text.starts_with("Ice is cold.") && text.ends_with("B) 5") && turns == 1,
         "{text}"
     );
     let old = row.replace("\"choices\": \"6|5\",", "");
     let format = RowFormat {
-        version: ReaderVersion::WithChoices,
+        options: &crate::legacy::RELEASE_344026D,
         ..RowFormat::default()
     };
     let read = read_text(&old, &format, BadRows::Fail).expect("a row");

@@ -2,10 +2,11 @@
 
 use std::io::Cursor;
 
-use super::SheetRow;
+use super::sheet::SheetRow;
 use crate::{
-    DataError, csv,
-    fields::{is_known, is_question},
+    DataError, ReaderOptions, csv,
+    fields::is_question,
+    headings::{self, names_below_headings},
     rows::{Row, place_name},
     source::FileReading,
     text::utf8,
@@ -15,6 +16,12 @@ use crate::{
 const HEADER_SEARCH_ROWS: usize = 10;
 /// Number of rows that are examined to tell a header from data.
 const SAMPLE: usize = 100;
+
+/// The CSV reader only sees the rows below any group headings.
+const WITHOUT_HEADINGS: ReaderOptions = ReaderOptions {
+    csv_group_headings: false,
+    ..ReaderOptions::DEFAULT
+};
 
 #[derive(Default)]
 pub(super) struct Header {
@@ -35,14 +42,11 @@ impl Header {
         let mut candidates = rows.iter().take(HEADER_SEARCH_ROWS);
         let mut first = candidates.position(starts_table).unwrap_or(0);
         let mut names = rows[first].cells.clone();
-        if is_above_header(&rows[first..]) {
+        let cells = rows[first..].iter().take(SAMPLE + 2);
+        let cells: Vec<&[String]> = cells.map(|row| &row.cells[..]).collect();
+        if let Some(lower) = names_below_headings(&cells) {
             first += 1;
-            // A name that is merged across both rows is stored in the upper one.
-            for (name, lower) in names.iter_mut().zip(&rows[first].cells) {
-                if !lower.is_empty() {
-                    name.clone_from(lower);
-                }
-            }
+            names = lower;
         }
         let mut first_data = first + 1;
         if let Some((index, row)) = first_csv_row(&rows[first..])? {
@@ -61,49 +65,12 @@ impl Header {
     /// Returns a warning if a row above the header is more than a title, because it may be data.
     pub(super) fn warning(&self, rows: &[SheetRow]) -> Option<String> {
         let skipped = rows[..self.first].iter().find(|row| filled(row) > 1)?;
-        Some(format!(
-            "row {} is read as the header, and row {} isn't read as data; if that is wrong, put \
-             the column names in the first row",
-            rows[self.first].number, skipped.number
-        ))
-    }
-}
-
-pub(super) fn drop_empty_columns(rows: &mut [SheetRow]) {
-    let width = rows.first().map_or(0, |row| row.cells.len());
-    let is_used = |column: usize| rows.iter().any(|row| !row.cells[column].is_empty());
-    let used: Vec<bool> = (0..width).map(is_used).collect();
-    for row in rows {
-        let mut used = used.iter();
-        row.cells.retain(|_| used.next() == Some(&true));
+        Some(headings::warning(rows[self.first].number, skipped.number))
     }
 }
 
 fn filled(row: &SheetRow) -> usize {
     row.cells.iter().filter(|cell| !cell.is_empty()).count()
-}
-
-/// Returns whether the first row is a title in several cells, or merged headings of column groups.
-/// Such a row has gaps, and the row below it has more of the usual column names.
-fn is_above_header(rows: &[SheetRow]) -> bool {
-    let [upper, lower, rest @ ..] = rows else {
-        return false;
-    };
-    // A class label such as "question" looks like a column name, but it recurs in its column.
-    let recurs = |column: usize, cell: &String| {
-        let mut sample = rest.iter().take(SAMPLE);
-        sample.any(|row| row.cells[column] == *cell)
-    };
-    let known = |row: &SheetRow| {
-        let cells = row.cells.iter().enumerate();
-        cells
-            .filter(|(column, cell)| is_known(cell) && !recurs(*column, cell))
-            .count()
-    };
-    let mut pairs = upper.cells.iter().zip(&lower.cells);
-    let has_gap = pairs.any(|(above, below)| above.is_empty() && !below.is_empty());
-    let has_number = lower.cells.iter().any(|cell| cell.parse::<f64>().is_ok());
-    has_gap && !has_number && known(lower) > known(upper)
 }
 
 /// Returns the index and the fields of the first row that the CSV reader takes for data, so that a
@@ -122,7 +89,7 @@ fn first_csv_row(rows: &[SheetRow]) -> Result<Option<(usize, Row)>, DataError> {
     }
     let name = "the sheet";
     let input = utf8(Cursor::new(text)).map_err(|error| DataError::unreadable(name, error))?;
-    let Some(first) = csv::rows(input, name, &FileReading::default())?.next() else {
+    let Some(first) = csv::rows(input, name, &FileReading::new(&WITHOUT_HEADINGS))?.next() else {
         return Ok(None);
     };
     let (number, row) = first?.parse();

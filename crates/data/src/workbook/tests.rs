@@ -16,10 +16,16 @@ fn archive(path: &Path, parts: &[(String, String)]) {
     zip.finish().unwrap();
 }
 
-/// Converts lines of cells that are separated by `;`. A cell that starts with `<` is XML.
+/// Converts lines of cells that are separated by `;`. A cell or a line that starts with `<` is XML,
+/// and so is everything below a line `---`.
 fn sheet_xml(table: &str) -> String {
     let mut xml = String::new();
+    let (table, after) = table.split_once("\n---\n").unwrap_or((table, ""));
     for (line, row) in table.lines().zip(1..) {
+        if line.starts_with("<row") {
+            xml += line;
+            continue;
+        }
         xml += &format!("<row r=\"{row}\">");
         for (cell, column) in line.split(';').zip('A'..) {
             let start = format!("<c r=\"{column}{row}\"");
@@ -31,7 +37,7 @@ fn sheet_xml(table: &str) -> String {
         }
         xml += "</row>";
     }
-    format!("<worksheet><sheetData>{xml}</sheetData></worksheet>")
+    format!("<worksheet><sheetData>{xml}</sheetData>{after}</worksheet>")
 }
 
 fn xlsx(folder: &Path, sheets: &[(&str, &str)]) -> PathBuf {
@@ -170,6 +176,53 @@ fn other_sheets_are_reported_and_can_be_selected() {
         error.contains("no sheet \"Test\"") && error.contains("Train"),
         "{error}"
     );
+}
+
+#[test]
+fn a_far_away_cell_costs_no_memory() {
+    let far = r#"<row r="1048576"><c r="XFD1048576"><v>1</v></c></row>"#;
+    let rows = read_table(&format!("question;answer\nq;a\n{far}"));
+    assert_eq!(rows[0].1["answer"], "a");
+    assert_eq!(rows[1].0, 1_048_576);
+}
+
+#[test]
+fn a_label_that_is_merged_over_rows_is_in_each_of_them() {
+    let merged =
+        r#"<mergeCells><mergeCell ref="B2:B3"/><mergeCell ref="B5:B1048576"/></mergeCells>"#;
+    let table = format!("text;label\na;up\nb;\nc;\nd;down\ne;\n---\n{merged}");
+    let folder = tempfile::tempdir().unwrap();
+    let path = xlsx(folder.path(), &[("Data", &table)]);
+    let labels = |options| -> Vec<Value> {
+        let rows = read(path.to_str().unwrap(), &FileReading::new(options)).unwrap();
+        rows.iter().map(|(_, row)| row["label"].clone()).collect()
+    };
+    assert_eq!(
+        labels(&crate::ReaderOptions::DEFAULT),
+        ["up", "up", "", "down", "down"]
+    );
+    assert_eq!(
+        labels(&crate::legacy::RELEASE_1425F176),
+        ["up", "", "", "down", ""]
+    );
+}
+
+#[test]
+fn formulas_without_saved_results_are_reported() {
+    let folder = tempfile::tempdir().unwrap();
+    let warnings = |cell: &str| {
+        let path = xlsx(folder.path(), &[("Data", &format!("text;label\na;{cell}"))]);
+        let how = FileReading::default();
+        read(path.to_str().unwrap(), &how).unwrap();
+        how.take_warnings().concat()
+    };
+    let warning = warnings("<c><f>1+1</f><v></v>");
+    assert!(
+        warning.contains("B2") && warning.contains("save it"),
+        "{warning}"
+    );
+    assert_eq!(warnings("<c><f>1+1</f><v>2</v>"), "");
+    assert_eq!(warnings("<c t=\"str\"><f>T(1)</f><v></v>"), "");
 }
 
 fn ods(path: &Path, manifest: &str) {

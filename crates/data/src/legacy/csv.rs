@@ -5,15 +5,16 @@
 use csv::{ByteRecord, ReaderBuilder, StringRecord, Trim};
 use std::{cmp::Reverse, io::BufRead as _};
 
-use super::{HEADER_SEARCH_ROWS, SEPARATORS, is_nothing, named_separator, row};
 use crate::{
     DataError,
+    csv::{HEADER_SEARCH_ROWS, SEPARATORS, is_nothing, named_separator, row},
     fields::is_question,
     rows::{RawRow, Rows},
+    source::FileReading,
     text::Text,
 };
 
-pub(super) fn rows(mut input: Text, name: &str) -> Result<Rows, DataError> {
+pub(super) fn rows(mut input: Text, name: &str, _: &FileReading) -> Result<Rows, DataError> {
     let file = name.to_owned();
     let unreadable = move |error| DataError::unreadable(&file, error);
     let start = input.fill_buf().map_err(&unreadable)?;

@@ -1,0 +1,86 @@
+//! The switches and parsers that decide how files become prompts.
+
+use std::fmt;
+
+use super::{
+    Choices, DataError, conversation, csv,
+    rows::{Row, Rows},
+    source::FileReading,
+    text::Text,
+};
+
+/// How files are parsed and rows are converted. New runs have [`ReaderOptions::DEFAULT`], which
+/// enables everything. A change that alters the prompts of an existing dataset gets a switch here,
+/// so that a stored run can be read without it.
+pub struct ReaderOptions {
+    /// Identifies these options in the key of the prompt cache.
+    pub(super) name: &'static str,
+    pub(super) read_table: fn(Text, &str, &FileReading) -> Result<Rows, DataError>,
+    pub(super) find_choices: fn(&Row) -> Option<Choices>,
+    /// Maps a dataset's name for a speaker to the role that chat templates use.
+    pub(super) role: fn(&str) -> Option<&'static str>,
+    /// Text that isn't UTF-8 may be decoded as Windows-1252.
+    pub(super) windows_1252: bool,
+    /// The prompt includes a row's context, history and system message, and class numbers are
+    /// replaced by their names. The default question and answer may be nested fields.
+    pub(super) context_fields: bool,
+    /// A string may hold chat markup, a list of messages or SQuAD's answers.
+    pub(super) serialized_cells: bool,
+    /// A row may lack a reference answer if nothing uses it.
+    pub(super) optional_answers: bool,
+    /// JSON may have unescaped backslashes, lists as rows, and several questions in a row.
+    pub(super) lenient_json: bool,
+    /// Messages may have other keys than those of OpenAI and ShareGPT.
+    pub(super) more_message_formats: bool,
+    /// The default fields include those of Gemini, preference data and annotation tools.
+    pub(super) more_default_fields: bool,
+    /// Spans, grids and objects of flags are answers, and end-of-text tokens are removed.
+    pub(super) structured_answers: bool,
+    /// Parquet's timestamps and single-precision numbers are written as people write them.
+    pub(super) short_parquet_values: bool,
+    pub(super) tool_calls: bool,
+    /// Tables may have a token in each row, rows of unequal length, or a separator such as `|||`.
+    pub(super) more_table_layouts: bool,
+    /// A row of group headings above the header of a CSV file is skipped.
+    pub(super) csv_group_headings: bool,
+    /// A cell that is merged over several rows has its value in each of them.
+    pub(super) merged_cells: bool,
+    /// XML is decoded as it declares, and `<br/>` is a line break.
+    pub(super) xml_encodings_and_breaks: bool,
+}
+
+impl ReaderOptions {
+    pub const DEFAULT: Self = Self {
+        name: "default",
+        read_table: csv::rows,
+        find_choices: Choices::from_row,
+        role: conversation::role,
+        windows_1252: true,
+        context_fields: true,
+        serialized_cells: true,
+        optional_answers: true,
+        lenient_json: true,
+        more_message_formats: true,
+        more_default_fields: true,
+        structured_answers: true,
+        short_parquet_values: true,
+        tool_calls: true,
+        more_table_layouts: true,
+        csv_group_headings: true,
+        merged_cells: true,
+        xml_encodings_and_breaks: true,
+    };
+}
+
+impl Default for &ReaderOptions {
+    fn default() -> Self {
+        &ReaderOptions::DEFAULT
+    }
+}
+
+/// Prints only the name, because the addresses of the functions differ between processes.
+impl fmt::Debug for ReaderOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+}
