@@ -146,3 +146,113 @@ fn a_reward_applies_only_to_its_sources_and_equal_prompts_can_be_kept() {
     assert!(misspelt.contains("no dataset is called \"wrods\"; there are problems, words"));
     assert!(misspelt.contains("no reward applies to this dataset"));
 }
+
+/// A reward file as verl's users write them. It prints, imports a neighbour and returns metrics.
+const COMPUTE_SCORE: &str = r#"
+from helper import BONUS
+
+def compute_score(data_source, solution_str, ground_truth, extra_info=None, scale=1):
+    print("scoring", solution_str)
+    assert data_source == "puzzles" and ground_truth == {"target": extra_info["index"]}
+    return {"score": scale * BONUS, "acc": False, "length": len(solution_str), "pred": "7"}
+"#;
+
+/// Writes rows in verl's layout, with sums and puzzles in turn, and returns the `data` key for them.
+fn write_verl_rows(bench: &Bench) -> &'static str {
+    let row = |index: usize| {
+        let (source, truth) = match index % 2 {
+            0 => ("sums", json!(index.to_string())),
+            _ => ("puzzles", json!({"target": index})),
+        };
+        let row = json!({
+            "data_source": source,
+            "prompt": [{"role": "user", "content": format!("{index} + 0?")}],
+            "reward_model": {"style": "rule", "ground_truth": truth},
+            "extra_info": {"index": index},
+        });
+        format!("{row}\n")
+    };
+    fs::write(
+        bench.path("verl.jsonl"),
+        (0..24).map(row).collect::<String>(),
+    )
+    .unwrap();
+    "data={source='verl.jsonl', held_out=4}"
+}
+
+#[test]
+fn a_verl_reward_file_scores_the_rows_of_its_source_and_its_metrics_are_logged() {
+    let bench = Bench::new();
+    let data = write_verl_rows(&bench);
+    fs::write(bench.path("score.py"), COMPUTE_SCORE).unwrap();
+    fs::write(bench.path("helper.py"), "BONUS = 2").unwrap();
+    let up = |name: &str, [first, second]: [&str; 2]| {
+        let path = json!(bench.path("score.py"));
+        let rewards = format!(
+            "reward=[{{kind='accuracy', filter=['data_source {first}']}}, \
+             {{kind='python', path={path}, kwargs={{scale=3}}, filter=['data_source {second}']}}]"
+        );
+        let arguments = short_run(&[data, &rewards, "algorithm.prompts_per_step=16"]);
+        bench.up(name, &as_strs(&arguments)).finish()
+    };
+    let summary = up("mixed", [r#"== "sums""#, r#"== "puzzles""#]).summary();
+    for step in bench.steps("mixed") {
+        let mean = |name: &str| {
+            step.rewards
+                .iter()
+                .find(|one| one.name == name)
+                .map(|one| one.mean)
+        };
+        assert_eq!(
+            [mean("python"), mean("python/acc"), mean("python/pred")],
+            [Some(6.0), Some(0.0), None]
+        );
+        assert!(mean("python/length").unwrap() > 0.0);
+        assert!(step.rewards.iter().all(|one| one.not_judged == 0));
+    }
+    // A score of 6 isn't a correct answer if the function says so.
+    assert_eq!(summary["accuracy_after"], 0.0, "{summary}");
+
+    let uncovered = up("uncovered", [r#"== "sums""#, r#"== "puzzle""#]).stderr;
+    assert!(
+        uncovered.contains("no reward applies to this row"),
+        "{uncovered}"
+    );
+    let unused = up("unused", [r#"== "sum""#, r#"!= "sum""#]).stderr;
+    assert!(
+        unused.contains("reward.0.filter: no example has"),
+        "{unused}"
+    );
+}
+
+#[test]
+fn a_reward_function_that_never_works_ends_the_run_with_the_reason() {
+    let bench = Bench::new();
+    let data = write_verl_rows(&bench);
+    let reward = format!(
+        "reward=[{{kind='python', path={}}}]",
+        json!(bench.path("score.py"))
+    );
+    let arguments = short_run(&[data, &reward]);
+    let error = |name: &str| bench.up(name, &as_strs(&arguments)).finish().stderr;
+    assert!(error("missing").contains("reward.0.path: there is no"));
+    for (name, code, reason) in [
+        (
+            "named",
+            "def score(solution_str): pass",
+            "`function` to one of: score",
+        ),
+        (
+            "raises",
+            "def compute_score(**arguments): return 1 / 0",
+            "ZeroDivisionError",
+        ),
+    ] {
+        fs::write(bench.path("score.py"), code).unwrap();
+        let message = error(name);
+        assert!(
+            message.contains(reason) && !message.contains("importlib"),
+            "{message}"
+        );
+    }
+}

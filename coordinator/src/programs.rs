@@ -56,6 +56,8 @@ pub(crate) struct ProgramSpec {
     /// The program's purpose, for error messages.
     pub(crate) name: String,
     pub(crate) command: Vec<String>,
+    /// The user's code that the command calls, if the command itself is Tina's. Errors name it.
+    pub(crate) wrapped: Option<String>,
     /// The number of concurrent processes.
     pub(crate) slots: u32,
     pub(crate) timeout: Duration,
@@ -316,12 +318,15 @@ impl PoolState {
     fn give_up(&self, reason: &str) {
         let (name, command) = (&self.spec.name, self.spec.command.join(" "));
         let folder = std::env::current_dir().unwrap_or_default();
-        let mut text = format!(
-            "{name}: the program `{command}` {reason}. Try running it manually in {}: it must \
-             read one JSON object per line from standard input, and for each one write and flush \
-             a line {{\"id\": ..., \"reward\": ...}}",
-            folder.display()
-        );
+        let mut text = match &self.spec.wrapped {
+            Some(code) => format!("{name}: {code} {reason}"),
+            None => format!(
+                "{name}: the program `{command}` {reason}. Try running it manually in {}: it must \
+                 read one JSON object per line from standard input, and for each one write and flush \
+                 a line {{\"id\": ..., \"reward\": ...}}",
+                folder.display()
+            ),
+        };
         if let Some(log) = &self.spec.log {
             let end = last_lines(log);
             text += &format!("\nThe end of {}:\n{end}", log.display());
@@ -483,8 +488,14 @@ fn parse_response(
     if let Some(count) = batch {
         let rewards = answer.get("rewards").and_then(Value::as_array);
         let rewards = rewards.filter(|rewards| rewards.len() == count);
-        let response = |reward| score(reward).map(ProgramResponse::from);
-        return match rewards.and_then(|rewards| rewards.iter().map(response).collect()) {
+        let response = |(at, reward): (usize, &Value)| {
+            Some(ProgramResponse {
+                metrics: parse_metrics(answer.get("metrics").and_then(|each| each.get(at))),
+                ..score(reward)?.into()
+            })
+        };
+        return match rewards.and_then(|rewards| rewards.iter().enumerate().map(response).collect())
+        {
             Some(responses) => Ok(Some(responses)),
             None => wrong(&format!(
                 "responded without \"rewards\", a list of {count} numbers or nulls"
@@ -494,14 +505,18 @@ fn parse_response(
     let Some(verdict) = answer.get("reward").and_then(score) else {
         return wrong("responded without a number, true, false or null as its reward");
     };
-    let metrics = answer.get("metrics").and_then(Value::as_object);
-    let metrics = metrics.into_iter().flatten().take(MAX_METRICS);
-    let metrics = metrics.filter_map(|(name, value)| Some((name.clone(), finite_number(value)?)));
     Ok(Some(vec![ProgramResponse {
         verdict,
         reason,
-        metrics: metrics.collect(),
+        metrics: parse_metrics(answer.get("metrics")),
     }]))
+}
+
+/// Reads the numbers in an object of metrics.
+fn parse_metrics(metrics: Option<&Value>) -> Vec<(String, f64)> {
+    let metrics = metrics.and_then(Value::as_object).into_iter().flatten();
+    let numbers = metrics.filter_map(|(name, value)| Some((name.clone(), finite_number(value)?)));
+    numbers.take(MAX_METRICS).collect()
 }
 
 /// Reads one reward. `reason` is the program's explanation for a null.

@@ -123,16 +123,24 @@ fn truncated_share<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> f64 {
 }
 
 fn reward_records<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1::RewardRecord> {
-    let mut rewards: Vec<(Arc<str>, Vec<Option<f64>>)> = Vec::new();
+    let mut rewards: Vec<(String, Vec<Option<f64>>)> = Vec::new();
     let values = all.flat_map(|scored| &scored.rewards);
     for reward in values.filter(|reward| !reward.is_inapplicable) {
-        // Episodes of an environment may have different metrics.
-        match rewards.iter_mut().find(|(name, _)| *name == reward.name) {
-            Some((_, values)) => values.push(reward.value),
-            None => rewards.push((reward.name.clone(), vec![reward.value])),
+        let metrics = reward
+            .named_metrics()
+            .map(|(name, value)| (name, Some(value)));
+        // Completions may have different metrics.
+        for (name, value) in [(reward.name.to_string(), reward.value)]
+            .into_iter()
+            .chain(metrics)
+        {
+            match rewards.iter_mut().find(|(other, _)| *other == name) {
+                Some((_, values)) => values.push(value),
+                None => rewards.push((name, vec![value])),
+            }
         }
     }
-    let record = |(name, values): &(Arc<str>, Vec<Option<f64>>)| v1::RewardRecord {
+    let record = |(name, values): &(String, Vec<Option<f64>>)| v1::RewardRecord {
         name: name.to_string(),
         mean: mean(values.iter().flatten().copied()),
         not_judged: values.iter().filter(|value| value.is_none()).count() as u32,

@@ -251,6 +251,9 @@ fn reply(scorer: &Scorer, rewards: &[RewardValue]) -> Value {
         "judged": total.judged,
         "correct": total.correct,
     });
+    for (name, value) in rewards.iter().flat_map(RewardValue::named_metrics) {
+        reply["metrics"][name] = value.into();
+    }
     for (field, reasons) in [("not_judged", not_judged), ("reasons", reasons)] {
         if !reasons.is_empty() {
             reply[field] = Value::Object(reasons);

@@ -108,6 +108,7 @@ impl Environment {
         let server = Server::start(key).await.map_err(|error| failed(&error))?;
         let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
         let programs = ProgramPool::start(ProgramSpec {
+            wrapped: None,
             name: "environment".to_owned(),
             command: config.command.clone(),
             slots: config.processes,

@@ -7,9 +7,8 @@ use rand_chacha::ChaCha8Rng;
 use tina_config::RunConfig;
 use tina_data::{
     DataError, Example, Fields, PromptTemplate, RowFormat, Source, SourceFile, first_rows,
-    input_text, read_example,
+    input_text, read_example, rewards_need_rows,
     rows::{Row, field, text},
-    scores_by_program,
 };
 use tina_proto::version::sha256;
 use tina_task::TaskName;
@@ -210,7 +209,7 @@ impl<'a> SuiteReader<'a> {
         let first = first.and_then(|row| field_names(row, config, &fields).ok());
         let [question, answer] = first.unwrap_or(["question", "answer"]);
         let mut bare = RowFormat::new(question, answer, template);
-        bare.keep_row = scores_by_program(config);
+        bare.keep_row = rewards_need_rows(config);
         bare.task = config.data.task.filter(|task| !task.has_own_metrics());
         // A test set with the run's columns must give the model the context that it was trained with.
         let is_present = |name: &String| sample.iter().any(|row| field(row, name).is_some());

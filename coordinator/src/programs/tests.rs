@@ -27,6 +27,7 @@ fn python() -> bool {
 
 fn start(command: &[&str], slots: u32, timeout_ms: u64) -> ProgramPool {
     ProgramPool::start(ProgramSpec {
+        wrapped: None,
         name: "reward \"mine\"".to_owned(),
         command: command.iter().map(ToString::to_string).collect(),
         slots,
@@ -166,6 +167,7 @@ async fn one_that_never_starts_is_given_up_with_a_reason() {
     let folder = tempfile::tempdir().expect("a folder");
     let log = folder.path().join("reward-0.log");
     let program = ProgramPool::start(ProgramSpec {
+        wrapped: None,
         name: "broken".to_owned(),
         command: ["sh", "-c", "echo no such module >&2; exit 1"]
             .map(String::from)
@@ -200,6 +202,7 @@ async fn one_may_start_slowly_but_not_for_ever() {
         ["sh", "-c", &text].map(str::to_owned).to_vec()
     };
     let spec = |before: &str, start_ms: u64| ProgramSpec {
+        wrapped: None,
         name: "reward \"mine\"".to_owned(),
         command: command(before),
         slots: 1,
@@ -267,6 +270,7 @@ async fn one_may_end_after_each_answer_and_say_more_than_a_reward() {
     let answer = r#"read -r line; id=${line##*'"id":'}; id=${id%%[,\}]*}
         echo '{"reason":"'$WHICH'","metrics":{"guesses":2,"won":true,"x":"y"},"reward":1,"id":'$id'}'"#;
     let program = ProgramPool::start(ProgramSpec {
+        wrapped: None,
         name: "environment".to_owned(),
         command: ["sh", "-c", answer].map(str::to_owned).to_vec(),
         slots: 1,

@@ -8,10 +8,11 @@
 
 mod input;
 mod judge;
+mod program_specs;
 mod whole_step;
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -21,12 +22,12 @@ use futures::{
     stream::{self, StreamExt as _, TryStreamExt as _},
 };
 use tina_config::RunConfig;
-use tina_data::{ExcludedSources, Prompt};
+use tina_data::{Prompt, RewardScope};
 use tina_model::Tokenizer;
 use tina_net::platform;
 use tina_reward::{
-    CompletionTokens, CompletionView, External, OutcomeCache, PendingScore, ReferenceAnswer,
-    Reward, RewardKind, RewardScore, RuleOutput, TokenNeeds, UnscoredPolicy, Verifier,
+    CompletionTokens, CompletionView, OutcomeCache, PendingScore, ReferenceAnswer, Reward,
+    RewardKind, RewardScore, RuleOutput, TokenNeeds, UnscoredPolicy, Verifier,
     llm_judge::JudgeTask,
 };
 use tina_run_state::{Completion, RewardValue};
@@ -40,14 +41,14 @@ use self::{
 };
 use crate::{
     Caller,
-    programs::{ProgramFailed, ProgramPool, ProgramSpec},
+    programs::{ProgramFailed, ProgramPool, ProgramResponse},
 };
 
 /// The maximum number of completions that [`Scorer::score_all`] scores concurrently.
 const MAX_PENDING_REQUESTS: usize = 512;
 
-/// The default for a reward program's `start_timeout_s`.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The metric with which a `python` reward says whether an answer is correct, as it does in verl.
+const ACCURACY_METRIC: &str = "acc";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RewardTotal {
@@ -71,7 +72,7 @@ enum ExternalScorer {
 struct ConfiguredReward {
     name: Arc<str>,
     reward: Reward,
-    excluded: ExcludedSources,
+    scope: RewardScope,
     external: Option<ExternalScorer>,
 }
 
@@ -88,40 +89,47 @@ impl ConfiguredReward {
     /// in the config.
     fn start(config: &RunConfig, index: usize, logs: Option<&Path>) -> Self {
         let reward = &config.reward[index];
+        let log = logs.map(|folder| folder.join(format!("reward-{index}.log")));
+        let pool = program_specs::program_of(reward, log).map(ProgramPool::start);
         let external = match &reward.kind {
-            RewardKind::External(program) => {
-                let log = logs.map(|folder| folder.join(format!("reward-{index}.log")));
-                let pool = start_program(&reward.name, program, log);
-                Some(if reward.kind.rule().scores_whole_steps() {
-                    ExternalScorer::StepProgram(pool)
-                } else {
-                    ExternalScorer::Program(pool)
-                })
-            }
             RewardKind::LlmJudge(judge) => {
                 let client = JudgeClient::new(&reward.name, judge);
                 Some(ExternalScorer::Judge(Box::new(client)))
             }
-            _ => None,
+            kind if kind.rule().scores_whole_steps() => pool.map(ExternalScorer::StepProgram),
+            _ => pool.map(ExternalScorer::Program),
         };
         Self {
             name: reward.name.as_str().into(),
             reward: reward.clone(),
-            excluded: ExcludedSources::new(config, reward),
+            scope: RewardScope::new(config, reward),
             external,
         }
     }
 
-    /// Scores a completion if this is a built-in reward that applies to its dataset.
-    fn score_builtin(&self, completion: &CompletionToScore<'_>) -> RewardValue {
-        if self.excluded.contain(completion.example_id) {
-            return RewardValue {
-                name: self.name.clone(),
-                is_inapplicable: true,
-                ..RewardValue::default()
-            };
+    fn applies_to(&self, completion: &CompletionToScore<'_>) -> bool {
+        let row = completion.row.unwrap_or_default();
+        self.scope.contains(completion.example_id, row)
+    }
+
+    fn inapplicable(&self) -> RewardValue {
+        RewardValue {
+            name: self.name.clone(),
+            is_inapplicable: true,
+            ..RewardValue::default()
         }
-        self.value(self.reward.kind.rule().score(&completion.view))
+    }
+
+    /// Whether this reward's value says that the completion is correct.
+    fn is_correct(&self, reward: &RewardValue) -> bool {
+        let accuracy = reward
+            .metrics
+            .iter()
+            .find(|(name, _)| name == ACCURACY_METRIC);
+        match (&self.reward.kind, accuracy) {
+            (RewardKind::Python(_), Some((_, accuracy))) => *accuracy >= 1.0,
+            _ => reward.value >= Some(1.0),
+        }
     }
 
     /// Fills in `value` by calling this reward's program or LLM judge. Does nothing for a built-in
@@ -136,7 +144,7 @@ impl ConfiguredReward {
             Some(ExternalScorer::Program(program)) => {
                 let request = input.request.clone();
                 let response = program.request(Box::new(move |_| request.clone())).await?;
-                *value = self.value(response.verdict.into());
+                *value = self.value_from_program(response);
             }
             Some(ExternalScorer::Judge(judge)) if value.share.is_none() => {
                 let score = judge.score(input.task(), &input.completion).await?;
@@ -169,6 +177,13 @@ impl ConfiguredReward {
         }
     }
 
+    fn value_from_program(&self, response: ProgramResponse) -> RewardValue {
+        RewardValue {
+            metrics: response.metrics,
+            ..self.value(response.verdict.into())
+        }
+    }
+
     fn value_from_judge(&self, JudgeScore { verdict, usd }: JudgeScore) -> RewardValue {
         let (value, reason) = match verdict {
             Ok((value, reason)) => (Some(value), reason),
@@ -189,20 +204,6 @@ impl ConfiguredReward {
             _ => None,
         }
     }
-}
-
-fn start_program(name: &str, program: &External, log: Option<PathBuf>) -> ProgramPool {
-    ProgramPool::start(ProgramSpec {
-        name: format!("reward {name:?}"),
-        command: program.command.clone(),
-        slots: program.slots,
-        timeout: Duration::from_secs_f64(program.timeout_s),
-        start_timeout: program
-            .start_timeout_s
-            .map_or(START_TIMEOUT, Duration::from_secs_f64),
-        log,
-        variables: Vec::new(),
-    })
 }
 
 #[derive(Clone)]
@@ -253,8 +254,26 @@ impl Scorer {
     /// Applies the built-in rewards to one completion. External rewards have no value until
     /// [`Scorer::score_externally`] has run.
     fn score_builtin(&self, completion: &CompletionToScore<'_>) -> Vec<RewardValue> {
-        let rules = self.rules.iter();
-        rules.map(|rule| rule.score_builtin(completion)).collect()
+        let mut applies: Vec<bool> = self
+            .rules
+            .iter()
+            .map(|rule| rule.applies_to(completion))
+            .collect();
+        // A test set may lack the field by which the rewards share out the training rows.
+        if !applies.contains(&true)
+            && let Some(own) = applies.get_mut(self.eval)
+        {
+            *own = true;
+        }
+        let mut values = Vec::with_capacity(applies.len());
+        for (rule, applies) in self.rules.iter().zip(applies) {
+            values.push(if applies {
+                rule.value(rule.reward.kind.rule().score(&completion.view))
+            } else {
+                rule.inapplicable()
+            });
+        }
+        values
     }
 
     async fn score_externally(
@@ -328,7 +347,10 @@ impl Scorer {
         RewardTotal {
             reward: sum,
             judged: !is_skipped && (has_value || !has_omitted),
-            correct: deciding.is_some_and(|reward| reward.value >= Some(1.0)),
+            correct: deciding.is_some_and(|reward| {
+                let mut rules = self.rules.iter();
+                rules.any(|rule| rule.name == reward.name && rule.is_correct(reward))
+            }),
         }
     }
 

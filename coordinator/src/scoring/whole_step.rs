@@ -36,7 +36,7 @@ impl Scorer {
             };
             let responses = program.request_batch(request, inputs.len()).await?;
             for (value, response) in values.into_iter().zip(responses) {
-                *value = rule.value(response.verdict.into());
+                *value = rule.value_from_program(response);
             }
         }
         self.score_by_caller(step).await

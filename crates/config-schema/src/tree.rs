@@ -28,12 +28,19 @@ pub enum Location {
 pub struct Node {
     pub tree: Tree,
     pub place: Location,
+    /// The characters of a `--set` value without quotes, which may be meant as text even if they
+    /// parse as a number or a date.
+    pub unquoted: Option<String>,
 }
 
 impl Node {
     fn empty_table(place: Location) -> Self {
         let tree = Tree::Table(Vec::new());
-        Self { tree, place }
+        Self {
+            tree,
+            place,
+            unquoted: None,
+        }
     }
 }
 
@@ -85,6 +92,7 @@ pub fn parse(text: &str, file: usize) -> Result<Node, (Option<Range<usize>>, Str
     Ok(Node {
         tree: from_table(table.get_ref(), &place),
         place: place(table.span().start),
+        unquoted: None,
     })
 }
 
@@ -105,7 +113,7 @@ pub fn merge(base: Node, over: Node) -> Node {
     }
     Node {
         tree: Tree::Table(merged),
-        place: over.place,
+        ..over
     }
 }
 
@@ -173,7 +181,11 @@ fn from_value(value: &Spanned<DeValue<'_>>, place: &dyn Fn(usize) -> Location) -
         DeValue::Table(table) => from_table(table, place),
     };
     let place = place(value.span().start);
-    Node { tree, place }
+    Node {
+        tree,
+        place,
+        unquoted: None,
+    }
 }
 
 /// Applies the override `section.key=value`. The value is parsed as TOML, or else taken as a
@@ -231,8 +243,19 @@ fn set_value(text: &str, place: Location) -> Node {
         && table.get_ref().len() == 1
         && let Some(value) = table.get_ref().get("value")
     {
-        return from_value(value, &|_| place);
+        let mut node = from_value(value, &|_| place);
+        if !matches!(
+            node.tree,
+            Tree::Text(_) | Tree::Array(_) | Tree::Table(_) | Tree::Bool(_)
+        ) {
+            node.unquoted = Some(text.to_owned());
+        }
+        return node;
     }
     let tree = Tree::Text(text.to_owned());
-    Node { tree, place }
+    Node {
+        tree,
+        place,
+        unquoted: None,
+    }
 }

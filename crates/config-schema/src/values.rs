@@ -38,11 +38,11 @@ impl FromNode for String {
         "text".to_owned()
     }
     fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {
-        match (&node.tree, node.place) {
-            (Tree::Text(text), _) => Some(text.clone()),
-            // A `--set` value has no quotes, so a string may parse as a number, as in `--set
-            // run.name=42`.
-            (Tree::Integer(number), Location::Set(_)) => Some(number.to_string()),
+        match (&node.tree, &node.unquoted) {
+            (Tree::Text(text), _) | (_, Some(text)) => Some(text.clone()),
+            (Tree::Integer(number), _) if matches!(node.place, Location::Set(_)) => {
+                Some(number.to_string())
+            }
             _ => mistyped(node, path, reader),
         }
     }

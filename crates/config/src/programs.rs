@@ -14,16 +14,20 @@ use super::{RunConfig, expand_home};
 const SCRIPTS: [&str; 9] = ["py", "js", "mjs", "ts", "sh", "rb", "pl", "lua", "jl"];
 
 /// Returns the command line of each external reward or environment program, with the config key
-/// that sets it.
-pub(super) fn commands(config: &mut RunConfig) -> impl Iterator<Item = (String, &mut Vec<String>)> {
+/// that sets it. That of a `python` reward is only its file.
+pub(super) fn commands(config: &mut RunConfig) -> impl Iterator<Item = (String, &mut [String])> {
     let rewards = config.reward.iter_mut().enumerate();
     let rewards = rewards.filter_map(|(at, reward)| match &mut reward.kind {
         RewardKind::External(program) => {
-            Some((format!("reward.{at}.command"), &mut program.command))
+            Some((format!("reward.{at}.command"), &mut program.command[..]))
         }
+        RewardKind::Python(python) => Some((
+            format!("reward.{at}.path"),
+            std::slice::from_mut(&mut python.path),
+        )),
         _ => None,
     });
-    let own = &mut config.environment.command;
+    let own = &mut config.environment.command[..];
     rewards.chain([("environment.command".to_owned(), own)])
 }
 
@@ -87,7 +91,13 @@ impl RunConfig {
         let config_file = here.join(config_file);
         let beside = config_file.parent().unwrap_or(Path::new(""));
         for (key, command) in commands(&mut self.clone()) {
-            let Some(file) = missing(command) else {
+            let file = match &*command {
+                [file] if key.ends_with(".path") => {
+                    Some(&**file).filter(|file| !Path::new(file).is_file())
+                }
+                _ => missing(command),
+            };
+            let Some(file) = file else {
                 continue;
             };
             let mut problem = format!("{key}: there is no {file} in {}", here.display());

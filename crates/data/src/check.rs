@@ -1,6 +1,6 @@
 //! Validates the `[data]` section of a config before any file is read.
 
-use super::{Filter, PromptTemplate, Source, reward_sources};
+use super::{Filter, PromptTemplate, Source, reward_scope};
 use tina_config::{ConfigReader, RunConfig};
 use tina_task::TaskName;
 
@@ -37,7 +37,7 @@ fn question_fields_conflict(config: &RunConfig) -> Option<String> {
 
 /// Reports an error for each source, template or filter that doesn't parse.
 pub fn check(config: &RunConfig, reader: &mut ConfigReader) {
-    reward_sources::check(config, reader);
+    reward_scope::check(config, reader);
     if let Some(conflict) = question_fields_conflict(config) {
         reader.error_at("data.question_fields", conflict);
     }

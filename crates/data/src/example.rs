@@ -26,6 +26,8 @@ use super::{
 /// The length above which the start of a document is taken to be more than a word.
 const MAX_WORD_BYTES: usize = 40;
 
+const NO_REWARD: &str = "no reward applies to this row; change a reward's filter, or leave the row out with data.filter";
+
 /// A question with its reference answer, before the chat template is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Example {
@@ -56,6 +58,10 @@ pub fn read_example(
     line: usize,
     format: &RowFormat,
 ) -> Result<Example, String> {
+    let rewards = &format.rewards;
+    if !rewards.is_empty() && !rewards.iter().any(|reward| reward.applies_to(row)) {
+        return Err(NO_REWARD.to_owned());
+    }
     let example = match &format.tools {
         _ if format.is_task => task(row),
         _ if format.is_tokenized => tokenized(row, format)?,
@@ -208,7 +214,7 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Examp
     let ToolRow {
         mut chat, answer, ..
     } = tools.read(row, fields)?;
-    if answer.is_none() && format.needs_answer {
+    if answer.is_none() && format.needs_answer_in(row) {
         return Err(
             "no reference answer: add a final assistant message, or set data.answer_field"
                 .to_owned(),
@@ -312,7 +318,7 @@ fn reference_answers(
         }
     });
     match found {
-        Err(_) if !format.needs_answer => Ok(Vec::new()),
+        Err(_) if !format.needs_answer_in(row) => Ok(Vec::new()),
         found => found,
     }
 }
@@ -350,7 +356,7 @@ fn written_by_task(
         })
     };
     match write() {
-        Err(_) if !format.needs_answer => Ok(Vec::new()),
+        Err(_) if !format.needs_answer_in(row) => Ok(Vec::new()),
         written => written,
     }
 }

@@ -5,12 +5,12 @@ use tina_reward::CommaStyle;
 use tina_task::TaskName;
 
 use super::{
-    DataError, Fields, Filter, PromptTemplate, ReaderOptions,
+    DataError, Fields, Filter, PromptTemplate, ReaderOptions, RowReward,
     choices::{ChoiceAnswer, Choices},
     decisions,
     parts::Parts,
+    rewards_need_rows,
     rows::{Row, field, text},
-    scores_by_program,
     tools::ToolReader,
 };
 
@@ -43,8 +43,10 @@ pub struct RowFormat {
     /// Whether a chat template is applied. If so, questions that already contain chat markup are
     /// first parsed back into messages.
     pub is_chat: bool,
-    /// Whether a row without a reference answer is an error, because a reward needs the answer.
+    /// Whether every row needs a reference answer, whatever rewards apply to it.
     pub needs_answer: bool,
+    /// The rewards of this source. If there are any, one of them must apply to each row.
+    pub rewards: Vec<RowReward>,
     /// How the reference answer identifies a choice, for multiple-choice datasets.
     pub choice_answer: Option<ChoiceAnswer>,
     /// Class names, indexed by the integer labels in the file. If this is empty, answers are used
@@ -88,6 +90,7 @@ impl Default for RowFormat {
             options: &ReaderOptions::DEFAULT,
             is_chat: true,
             needs_answer: true,
+            rewards: Vec::new(),
             choice_answer: None,
             label_names: Vec::new(),
             template: PromptTemplate::field("question"),
@@ -188,10 +191,16 @@ impl RowFormat {
         let (data, template) = (&config.data, PromptTemplate::field("question"));
         let format = Self {
             tools: Some(tools),
-            keep_row: scores_by_program(config),
+            keep_row: rewards_need_rows(config),
             ..Self::new(&data.question_field, &data.answer_field, template)
         };
         Ok(Some(format.completed(sample, fields)).filter(|format| format.tools.is_some()))
+    }
+
+    /// Whether it is an error if this row has no reference answer.
+    pub(super) fn needs_answer_in(&self, row: &Row) -> bool {
+        let mut rewards = self.rewards.iter();
+        self.needs_answer || rewards.any(|reward| reward.needs_answer && reward.applies_to(row))
     }
 
     /// Returns the fields that the question is read from.

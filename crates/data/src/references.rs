@@ -9,7 +9,7 @@ use tina_reward::{
     calls::{display_reference, reference_function_names},
 };
 
-use super::{Dataset, ExcludedSources};
+use super::{Dataset, RewardScope};
 use tina_config::RunConfig;
 
 /// Statistics about the reference answers of a dataset.
@@ -42,6 +42,16 @@ pub struct UnverifiableReference {
     pub help: &'static str,
 }
 
+/// An example's reference answer, as a dataset stores it.
+#[derive(Clone, Copy)]
+pub(super) struct StoredReference<'a> {
+    pub(super) example_id: &'a str,
+    pub(super) text: &'a str,
+    pub(super) comma: CommaStyle,
+    /// The example's row as JSON, or an empty string if the dataset doesn't keep rows.
+    pub(super) row: &'a str,
+}
+
 impl ReferenceReport {
     /// Analyzes the reference answers of the training set, and of the held-out set if
     /// `with_held_out` is true.
@@ -49,52 +59,51 @@ impl ReferenceReport {
         Self::from_texts(config, data.references(with_held_out))
     }
 
-    /// Builds the report from tuples of example id, reference answer and comma style (decimal or
-    /// thousands separator). Each distinct answer is parsed only once, because large datasets often
+    /// Builds the report. Each distinct answer is parsed only once, because large datasets often
     /// have few distinct answers.
     fn from_texts<'a>(
         config: &RunConfig,
-        references: impl Iterator<Item = (&'a str, &'a str, CommaStyle)>,
+        references: impl Iterator<Item = StoredReference<'a>>,
     ) -> Self {
-        let rewards = config.reward.iter();
-        let rewards = rewards.map(|reward| (reward, ExcludedSources::new(config, reward)));
-        let rewards: Vec<(&Reward, ExcludedSources)> = rewards.collect();
+        let scope = |reward| RewardScope::new(config, reward);
+        let scopes: Vec<RewardScope> = config.reward.iter().map(scope).collect();
         let mut numbers: HashMap<(&str, bool, Vec<bool>), usize> = HashMap::new();
-        let mut distinct: Vec<(&str, &str, CommaStyle, usize)> = Vec::new();
+        let mut distinct: Vec<(StoredReference<'_>, usize)> = Vec::new();
         // Some examples have no reference answer.
-        for (example_id, reference, comma) in
-            references.filter(|(_, reference, _)| !reference.is_empty())
-        {
-            let excluded = rewards
+        for one in references.filter(|one| !one.text.is_empty()) {
+            let applying = scopes
                 .iter()
-                .map(|(_, sources)| sources.contain(example_id));
-            let key = (reference, comma == CommaStyle::Decimal, excluded.collect());
+                .map(|scope| scope.contains(one.example_id, one.row));
+            let key = (
+                one.text,
+                one.comma == CommaStyle::Decimal,
+                applying.collect(),
+            );
             let number = *numbers.entry(key).or_insert(distinct.len());
             match distinct.get_mut(number) {
-                Some((.., count)) => *count += 1,
-                None => distinct.push((example_id, reference, comma, 1)),
+                Some((_, count)) => *count += 1,
+                None => distinct.push((one, 1)),
             }
         }
         let seen: Vec<_> = distinct
             .par_iter()
-            .map(|(example_id, reference, comma, _)| {
-                let reference = ReferenceAnswer::read_with(reference, *comma);
+            .map(|(one, _)| {
+                let reference = ReferenceAnswer::read_with(one.text, one.comma);
                 let kind = match reference_function_names(reference.text()) {
                     Some(_) => "call".to_owned(),
                     None => reference.kind().to_string(),
                 };
-                let applying = rewards
-                    .iter()
-                    .filter(|(_, sources)| !sources.contain(example_id));
+                let rewards = config.reward.iter().zip(&scopes);
+                let applying = rewards.filter(|(_, scope)| scope.contains(one.example_id, one.row));
                 (
                     kind,
-                    unverifiable_by(&reference, applying.map(|(reward, _)| *reward)),
+                    unverifiable_by(&reference, applying.map(|(reward, _)| reward)),
                 )
             })
             .collect();
         let mut references = Self::default();
-        for ((example_id, reference, _, count), (kind, unjudged)) in distinct.into_iter().zip(seen)
-        {
+        for ((one, count), (kind, unjudged)) in distinct.into_iter().zip(seen) {
+            let (example_id, reference) = (one.example_id, one.text);
             let kind = references
                 .kinds
                 .entry(kind)
@@ -192,8 +201,12 @@ mod tests {
             RunConfig::parse(&text, "t.toml", Path::new("."), &[], crate::check).expect("valid");
         let numbers: Vec<String> = (0..answers.len()).map(|at| at.to_string()).collect();
         let references = numbers.iter().zip(answers);
-        let references = references
-            .map(|(number, reference)| (number.as_str(), *reference, CommaStyle::Unknown));
+        let references = references.map(|(number, reference)| StoredReference {
+            example_id: number,
+            text: reference,
+            comma: CommaStyle::Unknown,
+            row: "",
+        });
         ReferenceReport::from_texts(&config, references)
     }
 

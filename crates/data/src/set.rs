@@ -15,12 +15,13 @@ use std::{
 use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use tina_proto::version::{Sha256, hex};
-use tina_reward::{CommaStyle, ReferenceAnswer};
+use tina_reward::ReferenceAnswer;
 
 use super::{
     DataError, DataReport, Example, ProgressCallback, PromptRenderer, ReaderOptions, SourceReport,
     epochs::Epochs, mixture::Mixture, packed::PackedPrompts, prompt_filter::PreparedPrompts,
-    sft_source::SftPrompts, spec::Sources, stream_examples,
+    references::StoredReference, reward_scope, sft_source::SftPrompts, spec::Sources,
+    stream_examples,
 };
 use tina_config::{BadRows, RunConfig, Shares};
 
@@ -88,6 +89,7 @@ impl Dataset {
         let sources = Sources::from_config(config, options)?;
         let prepared = PreparedPrompts::read(config, &sources, renderer, note)?;
         let data = Self::split(config, &sources.train, prepared)?;
+        reward_scope::check_matches(config, &data)?;
         Ok(Self { options, ..data })
     }
 
@@ -308,12 +310,12 @@ impl Dataset {
         all.map(|number| self.prompts.get(*number))
     }
 
-    /// Iterates over the id, reference answer and comma style (decimal or thousands separator) of
-    /// each training prompt, and then of each held-out prompt if `with_held_out` is true.
+    /// Iterates over the reference answers of the training prompts, and then of the held-out
+    /// prompts if `with_held_out` is true.
     pub(super) fn references(
         &self,
         with_held_out: bool,
-    ) -> impl Iterator<Item = (&str, &str, CommaStyle)> {
+    ) -> impl Iterator<Item = StoredReference<'_>> {
         let held_out = if with_held_out {
             &self.held_out[..]
         } else {
@@ -321,7 +323,12 @@ impl Dataset {
         };
         let all = self.train.iter().flatten().chain(held_out);
         let prompts = &self.prompts;
-        all.map(|at| (prompts.id(*at), prompts.reference(*at), prompts.comma(*at)))
+        all.map(|at| StoredReference {
+            example_id: prompts.id(*at),
+            text: prompts.reference(*at),
+            comma: prompts.comma(*at),
+            row: prompts.row(*at),
+        })
     }
 
     /// Returns the number of training prompts, which is the size of an epoch regardless of source

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tina_reward::{Reward, RewardKind};
 
 use super::{
-    DataError, Example, Filter, PromptTemplate, ReaderOptions, RowFormat, Source, ToolReader,
-    read_examples, reward_sources,
+    DataError, Example, Filter, PromptTemplate, ReaderOptions, RowFormat, RowReward, Source,
+    ToolReader, read_examples, reward_scope,
 };
 use tina_config::{Answers, BadRows, RunConfig, SourceSection};
 
@@ -89,6 +89,7 @@ impl SourceSpec {
         };
         let mut spec = Self::new(config, options, &own)?;
         // No reward scores these examples, so they need an answer only as their target.
+        spec.format.rewards.clear();
         spec.format.needs_answer = has_answers_as_targets(config);
         spec.prefix = Some("sft".to_owned());
         Ok(Some(spec))
@@ -109,7 +110,7 @@ impl SourceSpec {
         // Rewards for single datasets also score the held-out source, which isn't part of the
         // mixture.
         let is_mixed = data.sources.contains(own);
-        let applies = |reward: &&Reward| !is_mixed || reward_sources::applies(reward, &source);
+        let applies = |reward: &&Reward| !is_mixed || reward_scope::applies(reward, &source);
         let rewards = config.reward.iter().filter(applies);
         Ok(Self {
             format: RowFormat {
@@ -132,7 +133,8 @@ impl SourceSpec {
                 tools: ToolReader::from_config(config)?,
                 options,
                 is_chat: data.chat,
-                needs_answer: needs_answers(config, rewards) || !options.optional_answers,
+                needs_answer: needs_answers(config) || !options.optional_answers,
+                rewards: rewards.map(RowReward::new).collect(),
                 template: PromptTemplate::parse(template)
                     .map_err(|error| DataError::Other(format!("data.prompt_template: {error}")))?,
                 answer_template: PromptTemplate::parse(answer_template)
@@ -141,7 +143,7 @@ impl SourceSpec {
                     .map(|text| Filter::parse(text))
                     .collect::<Result<_, _>>()?,
                 answers: *or(&own.answer, &data.answer),
-                keep_row: scores_by_program(config)
+                keep_row: rewards_need_rows(config)
                     || config.has_environment()
                     || config.sft.solution_field.is_some(),
                 is_task: config.has_environment(),
@@ -196,16 +198,17 @@ pub(super) fn or<'a, T>(own: &'a Option<T>, data: &'a T) -> &'a T {
     own.as_ref().unwrap_or(data)
 }
 
-/// Returns whether any reward is an external program, which receives whole rows.
-pub fn scores_by_program(config: &RunConfig) -> bool {
-    let mut rewards = config.reward.iter();
-    rewards.any(|reward| matches!(reward.kind, RewardKind::External(_)))
+/// Returns whether any reward receives whole rows, or applies only to some of them.
+pub fn rewards_need_rows(config: &RunConfig) -> bool {
+    config.reward.iter().any(|reward| {
+        matches!(reward.kind, RewardKind::External(_) | RewardKind::Python(_))
+            || !reward.filter.is_empty()
+    })
 }
 
-/// Returns whether the verifier of one of `rewards`, SFT or a `[data]` option needs reference answers.
-fn needs_answers<'a>(config: &RunConfig, mut rewards: impl Iterator<Item = &'a Reward>) -> bool {
-    rewards.any(|reward| reward.kind.rule().verifier().is_some())
-        || has_answers_as_targets(config) && config.sft.source.is_none()
+/// Returns whether SFT or a `[data]` option needs reference answers.
+fn needs_answers(config: &RunConfig) -> bool {
+    has_answers_as_targets(config) && config.sft.source.is_none()
         || config.data.answer != Answers::Any
         || config.data.balance_labels
 }

@@ -78,7 +78,9 @@ impl LabelCounts {
     /// Returns the answer if all examples have the same one.
     fn only(&self) -> Option<&str> {
         if self.examples > 1 && self.counts.len() == 1 {
-            self.counts.values().next().map(|only| only.answer.trim())
+            // Rows that a program scores may have no answer at all.
+            let only = self.counts.values().next().map(|only| only.answer.trim());
+            only.filter(|answer| !answer.is_empty())
         } else {
             None
         }

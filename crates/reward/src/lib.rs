@@ -5,8 +5,8 @@
 //!   ([`Rule::is_relative`]), it returns a [`PendingScore`], and [`Rule::finish`] computes the
 //!   final scores.
 //! - `accuracy`, `format`, `tag_count`, `reasoning_steps`, `length`, `cosine`, `repetition`, `l1`,
-//!   `soft_overlong`, `pattern`, `external`, `caller`, `llm_judge`, `metric` and `tool_call` each
-//!   define a reward, with its config keys, formula and source.
+//!   `soft_overlong`, `pattern`, `external`, `python`, `caller`, `llm_judge`, `metric` and
+//!   `tool_call` each define a reward, with its config keys, formula and source.
 //! - [`CompletionView`] is the completion being scored.
 //! - `verifier` selects the verifier from `tina-verifier` that compares an answer with the
 //!   [`ReferenceAnswer`]. `compat` selects a published implementation to reproduce.
@@ -27,6 +27,7 @@ mod length;
 pub mod llm_judge;
 mod metric;
 mod pattern;
+mod python;
 mod reasoning_steps;
 mod repetition;
 mod reward;

@@ -83,6 +83,7 @@ kinds! {
     "numeric": accuracy::Numeric,
     "regex": pattern::Regex,
     "external": external::External,
+    "python": python::Python,
     "caller": caller::Caller,
     "judge": llm_judge::LlmJudge,
 }
@@ -118,6 +119,9 @@ section! {
         /// The datasets of data.sources to which this reward applies, each by its file name, with
         /// or without the extension. Unset: all of them.
         sources: Option<Vec<String>> = None;
+        /// Conditions that a row must meet for this reward to apply to it, written as in
+        /// data.filter: `['data_source == "gsm8k"']`.
+        filter: Vec<String> = Vec::new();
     }
 }
 
@@ -131,6 +135,8 @@ pub struct Reward {
     pub not_judged: UnscoredPolicy,
     /// The names of the datasets to which the reward applies, or `None` if it applies to all.
     pub sources: Option<Vec<String>>,
+    /// The conditions for the rows to which the reward applies.
+    pub filter: Vec<String>,
     pub kind: RewardKind,
 }
 
@@ -141,6 +147,7 @@ impl From<RewardKind> for Reward {
             weight: 1.0,
             not_judged: UnscoredPolicy::Skip,
             sources: None,
+            filter: Vec::new(),
             kind,
         }
     }
@@ -167,7 +174,8 @@ impl Reward {
             ("not_judged", self.not_judged.as_str().into()),
         ];
         let sources = self.sources.clone().map(|names| ("sources", names.into()));
-        let common = common.into_iter().chain(sources);
+        let filter = (!self.filter.is_empty()).then(|| ("filter", self.filter.clone().into()));
+        let common = common.into_iter().chain(sources).chain(filter);
         common.chain(self.kind.entries()).collect()
     }
 }
@@ -207,6 +215,7 @@ impl FromNode for Reward {
             weight: common.weight,
             not_judged: common.not_judged,
             sources: common.sources,
+            filter: common.filter,
             kind: kind.read_keys(entries, path, reader)?,
         })
     }

@@ -111,6 +111,10 @@ fn scoring_remedy(config: &RunConfig) -> String {
                 "More processes for the reward {name} (reward.{index}.slots, now {}) would shorten it.",
                 program.slots
             ),
+            RewardKind::Python(python) => format!(
+                "More processes for the reward {name} (reward.{index}.slots, now {}) would shorten it.",
+                python.slots
+            ),
             RewardKind::LlmJudge(judge) => format!(
                 "More concurrent requests to the judge {name} (reward.{index}.slots, now {}) would shorten it.",
                 judge.slots

@@ -153,11 +153,20 @@ pub struct RewardValue {
     pub reason: Option<String>,
     /// The cost of this score in dollars, if it came from a paid LLM judge.
     pub usd: f64,
-    /// Whether the reward has no value because it is meant for other datasets (`reward.sources`).
+    /// Further measurements that the reward's program returned, by name.
+    pub metrics: Vec<(String, f64)>,
+    /// Whether the reward has no value because it is meant for other examples (`reward.sources`,
+    /// `reward.filter`).
     pub is_inapplicable: bool,
 }
 
 impl RewardValue {
+    /// Iterates over the metrics under the names with which they are logged, such as `tests/passed`.
+    pub fn named_metrics(&self) -> impl Iterator<Item = (String, f64)> {
+        let metrics = self.metrics.iter();
+        metrics.map(|(name, value)| (format!("{}/{name}", self.name), *value))
+    }
+
     /// Returns the reward that decides whether a completion is correct. That is the one at index
     /// `preferred` (`eval.reward`), or else the first that applies to the completion's dataset.
     pub fn deciding(rewards: &[Self], preferred: usize) -> Option<&Self> {

@@ -1,7 +1,7 @@
 //! Encodes rewards for the journal as `{"name": value}`, in config order. Each value is a number,
 //! null (unscored), `{"length": ..., "value": ...}` (a pending group-level reward), or `{"value":
 //! ..., "reason": ..., "usd": ...}` (a score with its reason and cost). A reward for other datasets
-//! is `{"value": null, "applies": false}`.
+//! is `{"value": null, "applies": false}`. A score may also have an object `"metrics"`.
 
 use serde_json::{Map, Value, json};
 use tina_reward::PendingScore;
@@ -10,14 +10,18 @@ use crate::RewardValue;
 
 pub(super) fn to_json(rewards: &[RewardValue]) -> String {
     let member = |reward: &RewardValue| {
-        let value = match (&reward.share, &reward.reason) {
+        let mut value = match (&reward.share, &reward.reason) {
             _ if reward.is_inapplicable => json!({ "value": null, "applies": false }),
             (Some(PendingScore { length, value }), _) => {
                 json!({ "length": length, "value": value })
             }
             (None, Some(why)) => json!({ "value": reward.value, "reason": why, "usd": reward.usd }),
-            (None, None) => json!(reward.value),
+            (None, None) if reward.metrics.is_empty() => json!(reward.value),
+            (None, None) => json!({ "value": reward.value }),
         };
+        for (name, metric) in &reward.metrics {
+            value["metrics"][name] = (*metric).into();
+        }
         (reward.name.to_string(), value)
     };
     Value::Object(rewards.iter().map(member).collect()).to_string()
@@ -44,8 +48,16 @@ fn read(name: &str, value: &Value) -> RewardValue {
         share,
         reason: value["reason"].as_str().map(str::to_owned),
         usd: value["usd"].as_f64().unwrap_or(0.0),
+        metrics: metrics(value),
         is_inapplicable: value["applies"] == false,
     }
+}
+
+fn metrics(value: &Value) -> Vec<(String, f64)> {
+    let metrics = value["metrics"].as_object().into_iter().flatten();
+    metrics
+        .filter_map(|(name, value)| Some((name.clone(), value.as_f64()?)))
+        .collect()
 }
 
 fn share(value: &Value) -> Option<PendingScore> {

@@ -1,0 +1,51 @@
+//! The `python` reward: a function with the signature of verl's `compute_score`. This module defines
+//! its config keys, and the coordinator calls the function.
+
+use tina_config_schema::{Arguments, positive_to, section};
+
+use crate::{CompletionView, RewardScore, Rule, RuleOutput};
+
+section! {
+    /// A custom reward function in a Python file, as in verl: `compute_score(data_source,
+    /// solution_str, ground_truth, extra_info)`. `docs/rewards.md` describes the arguments.
+    Python {
+        /// The Python file (verl's `custom_reward_function.path`). If it isn't in the directory
+        /// where tina is started, it is looked up next to the config.
+        path: String;
+        /// The function's name.
+        function: String = "compute_score".to_owned();
+        /// Further keyword arguments of the function (verl's `reward_kwargs`).
+        kwargs: Arguments = Arguments::default();
+        /// Whether `solution_str` begins with the prompt, as it did in early versions of verl.
+        with_prompt: bool = false;
+        /// The Python interpreter, which must have the packages that the file imports.
+        #[resume = may_change]
+        interpreter: String = "python3".to_owned();
+        /// Number of processes, each of which scores one completion at a time.
+        #[resume = may_change]
+        #[unit = "processes"]
+        #[range = 1..=256]
+        slots: u32 = 1;
+        /// Time limit for one completion. A process that exceeds it is killed and restarted, and
+        /// the completion is unscored.
+        #[resume = may_change]
+        #[unit = "s"]
+        #[range = positive_to(86_400.0)]
+        timeout_s: f64 = 30.0;
+        /// Additional time for a process to import the file. Unset: 60.
+        #[resume = may_change]
+        #[unit = "s"]
+        #[range = positive_to(86_400.0)]
+        start_timeout_s: Option<f64> = None;
+    }
+}
+
+impl Rule for Python {
+    fn may_measure_accuracy(&self) -> bool {
+        true
+    }
+
+    fn score(&self, _: &CompletionView<'_>) -> RuleOutput {
+        RewardScore::Unscored("the reward function was not called".to_owned()).into()
+    }
+}
