@@ -8,7 +8,7 @@ use tina_coordinator::{
     evaluation::{Advice, Trial, TrialCompletion, TrialOptions, try_out},
     load_config,
 };
-use tina_data::instruction::capitalized;
+use tina_detect::instruction::capitalized;
 use tina_reward::calls::display_reference;
 use tina_run_state::{questions, statistics::Estimate};
 

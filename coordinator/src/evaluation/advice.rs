@@ -5,9 +5,9 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::json;
 use tina_config::RunConfig;
-use tina_data::{
-    Prompt, PromptTemplate,
-    answer_kinds::{AnswerKind, mostly},
+use tina_data::{Prompt, PromptTemplate, looks::mostly};
+use tina_detect::{
+    TargetKind,
     instruction::{self, are_questions, subject},
 };
 use tina_reward::Verifier;
@@ -39,7 +39,7 @@ pub struct Advice {
 /// Properties of the dataset's reference answers that determine whether SFT on them would help.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ReferenceProfile {
-    pub(super) kind: AnswerKind,
+    pub(super) kind: TargetKind,
     /// Whether the dataset's inputs state the task ("What is 2+2?"). Inputs that don't, such as a
     /// review to classify, need an added instruction.
     pub(super) are_asked_for: bool,
@@ -82,9 +82,9 @@ impl ReferenceProfile {
         let are_asked_for = are_questions(questions.iter().map(|text| &**text));
         Self {
             are_asked_for,
-            kind: match AnswerKind::detect(&references, are_asked_for) {
+            kind: match TargetKind::from_short_answers(&references, are_asked_for) {
                 // Without reference answers, a reward program scores the completions.
-                _ if mostly(prompts, is_missing) => AnswerKind::Code,
+                _ if mostly(prompts, is_missing) => TargetKind::CheckerData,
                 kind => kind,
             },
             have_solutions: mostly(prompts, has_solution),
@@ -94,11 +94,7 @@ impl ReferenceProfile {
     /// Whether SFT on the reference answers would teach the task. If the task requires reasoning
     /// and only final answers are given, SFT just teaches the model to guess.
     fn suits_sft(&self) -> bool {
-        let are_words = matches!(
-            self.kind,
-            AnswerKind::Labels(_) | AnswerKind::Extract | AnswerKind::Words | AnswerKind::Calls
-        );
-        are_words || self.have_solutions
+        self.kind.suits_sft() || self.have_solutions
     }
 }
 
@@ -214,7 +210,7 @@ fn advise_on_sft(config: &RunConfig, found: &TrialMetrics) -> Advice {
         low_accuracy_text(found)
     );
     let labels = match &found.references.kind {
-        AnswerKind::Labels(labels) => labels.len() as u64,
+        TargetKind::Label(labels) => labels.len() as u64,
         _ => 0,
     };
     let enough = (EXAMPLES_OF_LABEL * labels).div_ceil(config.algorithm.prompts_per_step.into());
@@ -251,8 +247,7 @@ fn instruction(config: &RunConfig, found: &TrialMetrics) -> String {
     };
     match &found.references.kind {
         _ if found.verifier == Some(Verifier::Boxed) => "Put the answer into \\boxed{}.".to_owned(),
-        // A reward program may score something other than code, so keep the instruction generic.
-        AnswerKind::Code => "Give only the answer.".to_owned(),
+        TargetKind::CheckerData => "Give only the answer.".to_owned(),
         kind => instruction::instruction(kind, subject.as_deref(), !found.is_small),
     }
 }
@@ -286,7 +281,7 @@ mod tests {
             ReferenceProfile::from_prompts(&examples.collect::<Vec<_>>())
         };
         let labels = |given: &ReferenceProfile| match &given.kind {
-            AnswerKind::Labels(labels) => labels.len(),
+            TargetKind::Label(labels) => labels.len(),
             _ => 0,
         };
         let colours = ["red", "green", "blue"];
@@ -295,27 +290,27 @@ mod tests {
         let stars = all(&|i| (format!("Film {i} was good."), (1 + i % 4).to_string()));
         assert_eq!(labels(&stars), 4);
         let digits = all(&|i| (format!("What is {i} - {}?", i - i % 8), (i % 8).to_string()));
-        assert!(digits.kind == AnswerKind::Number && !digits.suits_sft());
+        assert!(digits.kind == TargetKind::Number && !digits.suits_sft());
         let totals = all(&|i| (format!("Tea 2.5\nTotal: 1{i}.5 EUR"), format!("€1{i}.5")));
-        assert!(totals.kind == AnswerKind::Extract && totals.suits_sft());
+        assert!(totals.kind == TargetKind::Extract && totals.suits_sft());
         let commands = all(&|i| (format!("Delete file {i}"), format!("rm -- file-{i}.txt")));
-        assert!(commands.kind == AnswerKind::Words && commands.suits_sft());
+        assert!(commands.kind == TargetKind::Words && commands.suits_sft());
         let queries = all(&|i| {
             (
                 format!("Rows above {i}"),
                 format!("SELECT * FROM t WHERE a > {i}"),
             )
         });
-        assert!(queries.kind == AnswerKind::Words);
+        assert!(queries.kind == TargetKind::Words);
         let roots = all(&|i| (format!("Solve x^2 = {i}."), format!("\\pm\\sqrt{{{i}}}")));
-        assert!(roots.kind == AnswerKind::Formula && !roots.suits_sft());
+        assert!(roots.kind == TargetKind::Formula && !roots.suits_sft());
         let solved = all(&|i| (format!("{i} and 1?"), format!("{i} + 1\n#### {}", i + 1)));
         assert!(solved.have_solutions && solved.suits_sft());
         let unknown = all(&|i| (format!("Write poem {i}."), String::new()));
         assert!(!unknown.suits_sft());
     }
 
-    fn given(kind: AnswerKind) -> ReferenceProfile {
+    fn given(kind: TargetKind) -> ReferenceProfile {
         ReferenceProfile {
             kind,
             are_asked_for: true,
@@ -343,7 +338,7 @@ mod tests {
             signal: 0.2,
             signal_if_doubled: 0.35,
             longest_reference: 6,
-            references: given(AnswerKind::Number),
+            references: given(TargetKind::Number),
             verifier: Some(Verifier::General),
             is_small: true,
         };
@@ -352,17 +347,17 @@ mod tests {
             change(&mut found);
             found
         };
-        let of = |kind: AnswerKind| with(&|f| f.references = given(kind.clone()));
+        let of = |kind: TargetKind| with(&|f| f.references = given(kind.clone()));
         let template = r#""{question}\nAnswer with a number only.""#;
-        let labels = AnswerKind::Labels((0..77).map(|label| label.to_string()).collect());
+        let labels = TargetKind::Label((0..77).map(|label| label.to_string()).collect());
         let boxed = with(&|f| (f.unreadable, f.verifier) = (0.9, Some(Verifier::Boxed)));
         let boxes = r#""{question} Be short.\nPut the answer into \\boxed{{}}.""#;
         for (config, found, key, value) in [
             (&told, boxed, "data.prompt_template", boxes),
             (&plain, found.clone(), "data.prompt_template", template),
             (&told, found.clone(), "sampling.max_tokens", "48"),
-            (&plain, of(AnswerKind::Extract), "sft.steps", "20"),
-            (&told, of(AnswerKind::Words), "sft.steps", "20"),
+            (&plain, of(TargetKind::Extract), "sft.steps", "20"),
+            (&told, of(TargetKind::Words), "sft.steps", "20"),
             (&told, of(labels), "sft.steps", "97"),
             (
                 &told,

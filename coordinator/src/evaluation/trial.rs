@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use tina_config::{RunConfig, Shares};
-use tina_data::{Dataset, Prompt, ReferenceReport, answer_kinds::AnswerKind};
+use tina_data::{Dataset, Prompt, ReferenceReport};
+use tina_detect::TargetKind;
 use tina_model::{LoraConfig, TextModel};
 use tina_reward::{ReferenceAnswer, Verifier};
 use tina_run_state::{
@@ -162,7 +163,7 @@ impl Trial {
         let all: Vec<Arc<Prompt>> = data.train().collect();
         let given = ReferenceProfile::from_prompts(&all);
         let labels: Vec<ReferenceAnswer> = match &given.kind {
-            AnswerKind::Labels(labels) => labels
+            TargetKind::Label(labels) => labels
                 .iter()
                 .map(|label| ReferenceAnswer::read(label))
                 .collect(),

@@ -357,7 +357,7 @@ pub(super) fn is_letter(answer: &str) -> bool {
 }
 
 /// Returns whether the text contains a lettered list of choices.
-pub(super) fn are_shown(text: &str) -> bool {
+pub fn shows_choices(text: &str) -> bool {
     ['A', 'B'].iter().all(|letter| {
         let mut places = text.match_indices([*letter, letter.to_ascii_lowercase()]);
         places.any(|(at, found)| {
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn choices_are_shown_once() {
+    fn choices_shows_choices_once() {
         let row = json!({"choices": ["Rome", "Paris"]});
         let choices = Choices::from_row(row.as_object().unwrap()).unwrap();
         let below = |question, template: &[&str]| {

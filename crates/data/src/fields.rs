@@ -1,5 +1,5 @@
-//! Detects which fields hold the question and the reference answer, if the config doesn't name
-//! them.
+//! The defaults of `data.question_field` and `data.answer_field`. Configs that leave these keys
+//! unset rely on the lists of names below, so new names go to `tina-detect` instead.
 
 use std::collections::BTreeMap;
 
@@ -76,13 +76,19 @@ pub struct Fields {
     pub list_labels: BTreeMap<String, Vec<String>>,
 }
 
+/// The first rows of a source, and what the reader had to say about its files.
+pub struct FirstRows {
+    pub rows: Vec<Row>,
+    pub warnings: Vec<String>,
+}
+
 /// Returns a sample of the first rows of the files, skipping rows that don't parse.
 pub fn first_rows(files: &[SourceFile]) -> Result<Vec<Row>, DataError> {
     first_rows_as(files, &ReaderOptions::DEFAULT)
 }
 
 /// Like [`first_rows`], but returns up to `count` rows.
-pub fn first_rows_up_to(files: &[SourceFile], count: usize) -> Result<Vec<Row>, DataError> {
+pub fn first_rows_up_to(files: &[SourceFile], count: usize) -> Result<FirstRows, DataError> {
     read_first_rows(files, &ReaderOptions::DEFAULT, count)
 }
 
@@ -91,14 +97,14 @@ pub(super) fn first_rows_as(
     files: &[SourceFile],
     options: &'static ReaderOptions,
 ) -> Result<Vec<Row>, DataError> {
-    read_first_rows(files, options, SAMPLE)
+    Ok(read_first_rows(files, options, SAMPLE)?.rows)
 }
 
 fn read_first_rows(
     files: &[SourceFile],
     options: &'static ReaderOptions,
     count: usize,
-) -> Result<Vec<Row>, DataError> {
+) -> Result<FirstRows, DataError> {
     let how = FileReading::new(options);
     let mut rows = Vec::new();
     for file in files {
@@ -109,7 +115,8 @@ fn read_first_rows(
             break;
         }
     }
-    Ok(rows)
+    let warnings = how.take_warnings();
+    Ok(FirstRows { rows, warnings })
 }
 
 /// Returns whether this is a common name of a question field.

@@ -18,7 +18,7 @@ const FORMAT_GROUPS: [&[&str]; 3] = [&EXTENSIONS, &conll::EXTENSIONS, &workbook:
 
 /// Returns the files that a path refers to, sorted by name. A path that is neither a directory nor
 /// a pattern is returned unchanged, even if it doesn't exist.
-pub(super) fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
+pub fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
     let text = path.to_string_lossy();
     let saved = [
         (&["dataset_dict.json"][..], "[\"train\"]"),
@@ -96,7 +96,7 @@ fn dataset_files(paths: &[PathBuf]) -> Vec<PathBuf> {
     Vec::new()
 }
 
-pub(super) fn name(path: &Path) -> String {
+pub fn name(path: &Path) -> String {
     path.file_name()
         .unwrap_or_default()
         .to_string_lossy()
@@ -105,7 +105,7 @@ pub(super) fn name(path: &Path) -> String {
 
 /// Returns whether the file has a dataset extension and is neither hidden nor Hugging Face
 /// metadata.
-pub(super) fn is_rows(path: &Path) -> bool {
+pub fn is_rows(path: &Path) -> bool {
     let extension = extension(path);
     // Excel keeps a lock file named `~$book.xlsx` next to an open workbook.
     let is_lock =

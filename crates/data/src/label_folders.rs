@@ -72,7 +72,7 @@ pub(super) fn files(root: &Path) -> Result<Vec<SourceFile>, String> {
 }
 
 /// Returns the visible entries of a folder, sorted by name.
-pub(super) fn entries(folder: &Path) -> Result<Vec<PathBuf>, String> {
+pub fn entries(folder: &Path) -> Result<Vec<PathBuf>, String> {
     let failed = |error: io::Error| format!("{} can't be read: {error}", folder.display());
     let mut paths = Vec::new();
     for entry in fs::read_dir(folder).map_err(failed)? {
@@ -92,7 +92,7 @@ fn is_text(path: &Path) -> bool {
     (is_absent_or_number || ["txt", "md"].contains(&extension.as_str())) && path.is_file()
 }
 
-pub(super) fn is_documentation(path: &Path) -> bool {
+pub fn is_documentation(path: &Path) -> bool {
     let name = name(path).to_lowercase();
     name.starts_with("readme") || name.starts_with("license")
 }

@@ -1,29 +1,29 @@
-//! Dataset loading: reads examples, renders and tokenizes prompts, splits off the held-out set, and
-//! selects the prompts of each step.
+//! Dataset loading: reads the examples that a config names, renders and tokenizes prompts, splits
+//! off the held-out set, and selects the prompts of each step. Guesses about what a dataset means
+//! belong in `tina-detect`, which writes them into the config.
 //!
-//! - [`Source`] parses `data.source`, and `folder` lists its files. `json`, `csv`, `parquet`,
+//! - [`Source`] parses `data.source`, and [`folder`] lists its files. `json`, `csv`, `parquet`,
 //!   `workbook` (Excel, OpenDocument), `tables` (columnar JSON), `nested` (several questions per
 //!   row), `labelled_lines` (fastText), `label_folders` (a folder of texts per label) and `conll`
 //!   read the file formats. `text` decodes text, `object` and `backslashes` parse JSON leniently,
 //!   and [`rows`] looks up fields. `arithmetic` generates the built-in tasks.
 //!   `xml` and `separated` (`a ||| b`) read two more formats. `parallel` joins line-aligned files,
 //!   `paired` the files of one example, and `token_rows` the tokens of a sentence. `explode` makes
-//!   rows of a list, `splits` finds a folder's training data, and `line_limit` refuses endless lines.
-//! - [`Fields`] detects the question and answer fields, and [`Parts`] detects context fields.
-//!   `conversation` parses multi-turn prompts, `markup` parses prompts that already contain chat
-//!   markup, and `choices` handles multiple choice.
+//!   rows of a list, `headings` skips group headings, and `line_limit` refuses endless lines.
+//! - [`Fields`] and [`Parts`] are the documented defaults of the keys that name fields. Configs rely
+//!   on them, so they don't change. `conversation` parses multi-turn prompts, `markup` parses prompts
+//!   that already contain chat markup, and `choices` handles multiple choice.
 //! - [`RowFormat`] maps fields to an example. [`read_example`] converts one row, and `stream`
 //!   converts a whole source. [`Filter`] selects rows, and `template` fills in `{field}`
 //!   placeholders. [`QuestionTemplate`] applies a run's prompt template at inference time.
-//! - [`answer_kinds`] classifies the reference answers, and [`instruction`] derives a default
-//!   instruction from the result. `decisions` handles annotation exports, `warnings` reports likely
-//!   mistakes, and [`looks`] recognizes dates and addresses.
+//! - `decisions` handles annotation exports, `warnings` reports likely mistakes, and [`looks`]
+//!   recognizes dates, addresses and labels.
 //! - `target` reads a target through the run's task. `transcript` splits a text that holds a
 //!   whole conversation, and `speakers` gives roles to any two speakers.
 //! - [`ToolReader`] reads function-calling conversations.
 //! - `tokenized` reads rows that are already tokenized.
-//! - `check` validates the config before any file is read. [`ExcludedSources`] says to which
-//!   datasets of a mixture a reward doesn't apply.
+//! - `check` validates the config before any file is read. [`RewardScope`] says to which
+//!   examples a reward applies.
 //! - [`PromptRenderer`] applies the chat template and tokenizes.
 //! - `prompt_filter` deduplicates prompts and filters them by length. `packed` stores them
 //!   compactly, and `cache` keeps them on disk between commands.
@@ -31,10 +31,9 @@
 //! - [`sft_schedule`] builds the targets for supervised fine-tuning (SFT).
 //! - [`Dataset`] holds the tokenized prompts. [`Dataset::prompts_of_step`] depends only on the seed
 //!   and the step. `spec` resolves the sources of a config, `mixture` samples from them by weight,
-//!   and [`DataReport`] counts used and skipped rows. `migration` reproduces the prompts of runs
-//!   that were started by older releases.
+//!   and [`DataReport`] counts used and skipped rows.
+//! - [`ReaderOptions`] switch parsing rules, and [`legacy`] has the options of earlier releases.
 
-pub mod answer_kinds;
 mod arithmetic;
 mod backslashes;
 mod cache;
@@ -50,10 +49,9 @@ mod example;
 mod explode;
 mod fields;
 mod filter;
-mod folder;
+pub mod folder;
 mod format;
 mod headings;
-pub mod instruction;
 mod json;
 mod label_folders;
 mod labelled_lines;
@@ -86,7 +84,6 @@ mod sft_source;
 mod source;
 mod speakers;
 mod spec;
-mod splits;
 mod stream;
 mod tables;
 mod target;
@@ -101,15 +98,15 @@ mod workbook;
 mod xml;
 
 pub use check::check;
-pub use choices::Choices;
+pub use choices::{Choices, shows_choices};
 pub use conversation::turn;
 pub use error::{BadRow, DataError};
 pub use example::{Example, read_example, read_raw_target};
 pub use explode::can_explode;
-pub use fields::{Fields, first_rows, first_rows_up_to};
+pub use fields::{Fields, FirstRows, first_rows, first_rows_up_to};
 pub use filter::Filter;
 pub use format::RowFormat;
-pub use label_folders::LabelledFile;
+pub use label_folders::{LabelledFile, entries, is_documentation};
 pub use object::{object, object_of_line};
 pub use options::ReaderOptions;
 pub use paired::PairedFiles;
@@ -125,7 +122,6 @@ pub use sft::{HELD_OUT_LOSS_EXAMPLES, SftExample, SftSchedule, answer_tokens, sf
 pub use source::{Source, SourceFile};
 pub use speakers::dialogue_messages;
 pub use spec::{read_for_evaluation, rewards_need_rows};
-pub use splits::{Split, training_split};
 pub use stream::{SourceExamples, read_examples, stream_examples};
 pub use target::{input_text, parsed, tokens};
 pub use template::PromptTemplate;

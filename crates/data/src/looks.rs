@@ -1,10 +1,39 @@
-//! Heuristics that recognize dates and addresses.
+//! Recognizes dates, addresses and labels, for finding a table's header and for warnings.
 
+use unicode_normalization_alignments::UnicodeNormalization as _;
+
+/// Maximum number of class labels that are listed in the prompt's instruction. A longer list would
+/// make the prompt too long, so the model has to learn the labels through SFT instead.
+pub const MAX_LABELS: usize = 30;
 /// Maximum number of words in a timestamp.
 const MAX_WORDS: usize = 8;
 const MONTHS: &str =
     "january february march april may june july august september october november december";
 const DAYS: &str = "monday tuesday wednesday thursday friday saturday sunday";
+
+/// Returns whether the predicate holds for at least 80% of the items.
+pub fn mostly<T>(items: &[T], is: impl Fn(&T) -> bool) -> bool {
+    5 * items.iter().filter(|item| is(item)).count() >= 4 * items.len()
+}
+
+/// Returns the form in which labels are compared, which ignores case and Unicode normalization.
+pub fn label_key(label: &str) -> String {
+    let lower = label.trim().to_lowercase();
+    if lower.is_ascii() {
+        return lower;
+    }
+    lower.nfc().map(|(letter, _)| letter).collect()
+}
+
+/// Whether `total` values, of which `distinct` differ, recur often enough to be labels.
+pub fn recur(distinct: usize, total: usize) -> bool {
+    3 * distinct <= total
+}
+
+/// Whether such values recur so often that they can hardly be anything but classes.
+pub fn are_classes(distinct: usize, total: usize) -> bool {
+    5 * distinct <= total
+}
 
 /// Returns whether the text is a date, with or without a time, such as `2024-03-01T10:00:00Z`,
 /// `2024/03/01 1:00:00 AM GMT+1` or `Mon Apr 06 22:00:45 PDT 2009`.

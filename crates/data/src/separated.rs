@@ -5,7 +5,7 @@ use std::io::BufRead as _;
 
 use super::{
     DataError,
-    answer_kinds::mostly,
+    looks::mostly,
     rows::{RawRow, Row, Rows, place_name},
     text::{Text, checked},
 };

@@ -8,7 +8,7 @@ use tina_reward::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
 use super::{
     BadRow, DataError, Example, Fields, Parts, RowFormat, Source, SourceFile, SourceReport,
     arithmetic,
-    choices::{are_shown, is_letter},
+    choices::{is_letter, shows_choices},
     error::list_bad_rows,
     example::read_example,
     legacy,
@@ -286,7 +286,8 @@ impl RowReader<'_> {
         for outcome in outcomes {
             match outcome {
                 RowOutcome::Example(example) => {
-                    let is_bare = is_letter(example.answer.text()) && !are_shown(&example.prompt);
+                    let is_bare =
+                        is_letter(example.answer.text()) && !shows_choices(&example.prompt);
                     report.without_choices += usize::from(is_bare);
                     self.labels.add(&example);
                     examples.push(example);

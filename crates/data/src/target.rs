@@ -9,9 +9,9 @@ use tina_task::{RawTarget, TaskName, join_tokens};
 
 use super::{
     Example, ReaderOptions, RowFormat,
-    answer_kinds::mostly,
     conversation::last_answer,
     fields::normalize_name,
+    looks::mostly,
     object::cell,
     rows::{Row, field, question, text},
 };

@@ -3,9 +3,9 @@
 
 use super::{
     DataError,
-    answer_kinds::mostly,
     conll::is_tag,
     fields::normalize_name,
+    looks::mostly,
     rows::{RawRow, Row, Rows, text},
 };
 

@@ -8,15 +8,11 @@ use tina_task::TaskName;
 
 use super::{
     Example, Filter, RowFormat,
-    answer_kinds::{MAX_LABELS, label_key, mostly},
     decisions::{self, DECISION},
-    looks::{is_address, is_date},
+    looks::{MAX_LABELS, are_classes, is_address, is_date, label_key, mostly},
     rows::{Row, field, text},
 };
 
-/// The minimum average number of rows per class label for warning about labels that occur only
-/// once. With fewer rows, rare labels are expected.
-const ROWS_PER_LABEL: usize = 5;
 /// A warning about repetitive questions is shown if the average number of rows per distinct
 /// question exceeds this limit.
 const REPEATS: usize = 5;
@@ -104,7 +100,7 @@ impl LabelCounts {
         let lone: Vec<&Occurrences> = self.counts.values().filter(is_lone).collect();
         let are_labels = self.counts.len() <= MAX_LABELS
             && self.counts.len() > lone.len() + 1
-            && self.examples >= ROWS_PER_LABEL * self.counts.len();
+            && are_classes(self.counts.len(), self.examples);
         if are_labels && lone.len() <= MAX_LONE {
             lone
         } else {

@@ -23,10 +23,6 @@ impl Task for Answer {
             (texts, _) => Ok(texts.to_vec()),
         }
     }
-
-    fn training_examples(&self) -> Option<usize> {
-        None
-    }
 }
 
 #[cfg(test)]

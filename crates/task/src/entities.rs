@@ -7,7 +7,6 @@ use serde_json::{Map, Value};
 
 use crate::{
     Description, Metric, MetricName, Output, RawTarget, Task, is_named, join_tokens, list_names,
-    mostly,
     output::{find_json, scalar, write_json},
     record::Record,
 };
@@ -194,8 +193,13 @@ fn cut((start, end): (&Value, &Value), raw: &RawTarget) -> Option<String> {
     Some(text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
+/// Whether a value can be read as entities, but lists none.
+pub fn has_no_entities(raw: &RawTarget) -> bool {
+    read_entities(raw).is_ok_and(|all| all.is_empty())
+}
+
 /// Whether a value can only mean entities, and has nothing that their target would lose.
-fn is_annotation(name: &str, raw: &RawTarget) -> bool {
+pub fn is_annotation(name: &str, raw: &RawTarget) -> bool {
     let is_tag = |tag: &str| tag == "O" || split_tag(tag).1 != tag;
     let is_known = |span: &Value| {
         let fields = span_fields(span);
@@ -258,13 +262,6 @@ fn group_by_type(entities: Vec<Entity>) -> Value {
 }
 
 impl Task for Entities {
-    fn recognize(&self, name: &str, sample: &[RawTarget]) -> Option<String> {
-        let has_any = |raw: &&RawTarget| !read_entities(raw).is_ok_and(|all| all.is_empty());
-        let filled: Vec<&RawTarget> = sample.iter().filter(has_any).collect();
-        mostly(&filled, |raw| is_annotation(name, raw))
-            .then(|| "the answers mark parts of the text with a type".to_owned())
-    }
-
     fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
         Ok(vec![write_json(&group_by_type(read_entities(raw)?))])
     }
@@ -333,7 +330,7 @@ mod tests {
         ] {
             let raw = raw(TEXT, value);
             assert_eq!(Entities.write_target(&raw).unwrap(), [TARGET], "{raw:?}");
-            assert!(Entities.recognize("x", &[raw]).is_some());
+            assert!(is_annotation("x", &raw));
         }
         let adjacent = raw("Orla Timo", json!(["B-PER", "B-PER"]));
         assert_eq!(
@@ -360,7 +357,7 @@ mod tests {
             TEXT,
             json!([{"text": "Bern", "type": "LOC", "country": "CH"}]),
         );
-        assert_eq!(Entities.recognize("entities", &[with_more]), None);
+        assert!(!is_annotation("entities", &with_more));
     }
 
     #[test]

@@ -3,14 +3,14 @@
 use crate::output::normalize;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Errors {
+pub struct Errors {
     edits: usize,
     length: usize,
 }
 
 impl Errors {
     /// Counts the character edits to the nearest reference. Case, accents and punctuation count.
-    pub(crate) fn in_characters(text: &str, references: &[&str]) -> Self {
+    pub fn in_characters(text: &str, references: &[&str]) -> Self {
         Self::nearest(text, references, |text| normalize(text).chars().collect())
     }
 
@@ -35,7 +35,7 @@ impl Errors {
         all.min_by_key(|errors| errors.edits).unwrap_or_default()
     }
 
-    pub(crate) fn rate(self) -> f64 {
+    pub fn rate(self) -> f64 {
         self.edits as f64 / self.length.max(1) as f64
     }
 

@@ -14,10 +14,6 @@ impl Task for Label {
         Answer.write_target(raw)
     }
 
-    fn training_examples(&self) -> Option<usize> {
-        None
-    }
-
     fn metrics(&self, outputs: &[Output<'_>]) -> Vec<Metric> {
         let item = |text: &str| -> Vec<Item> { vec![(label_key(text), String::new())] };
         let pairs = outputs.iter().map(|output| {

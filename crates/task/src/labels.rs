@@ -5,18 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use crate::{
-    Description, Metric, MetricName, Output, RawTarget, Task, is_named, list_names,
+    Description, Metric, MetricName, Output, RawTarget, Task, list_names,
     matches::{Item, Matches},
-    mostly,
     output::{normalize, scalar},
 };
 
 /// The target of an input to which no label or answer applies.
 pub const NO_LABEL: &str = "none";
-/// A longer item is a phrase of a text, and not a label.
-const MAX_LABEL_WORDS: usize = 6;
-/// The number of times that an item must occur on average to count as a label.
-const MIN_OCCURRENCES: usize = 3;
 
 pub(crate) struct Labels;
 
@@ -40,7 +35,7 @@ pub(crate) fn label_key(label: &str) -> String {
 }
 
 /// Reads a list, a cell with separators, or an object with a flag for each label.
-fn read_labels(value: &Value) -> Option<Vec<String>> {
+pub fn read_labels(value: &Value) -> Option<Vec<String>> {
     match value {
         Value::Null => Some(Vec::new()),
         // Ids don't repeat, so a longer list of 0 and 1 has a flag for each label's position.
@@ -72,7 +67,8 @@ fn read_labels(value: &Value) -> Option<Vec<String>> {
     }
 }
 
-pub(crate) fn read_flag(flag: &Value) -> Option<bool> {
+/// Reads whether a label applies, or returns `None` if the value is no flag.
+pub fn read_flag(flag: &Value) -> Option<bool> {
     match &*scalar(flag).unwrap_or_default().to_lowercase() {
         "1" | "1.0" | "true" | "yes" | "x" => Some(true),
         "0" | "0.0" | "false" | "no" | "" if !flag.is_array() && !flag.is_object() => Some(false),
@@ -114,83 +110,7 @@ fn matches(outputs: &[Output<'_>]) -> Matches {
     }))
 }
 
-/// Whether the same input has different labels in many rows.
-fn has_row_per_label(sample: &[RawTarget]) -> bool {
-    let mut by_input = BTreeMap::<&str, BTreeSet<&String>>::new();
-    for raw in sample {
-        by_input.entry(&raw.input).or_default().extend(&raw.texts);
-    }
-    let with_several = by_input.values().filter(|labels| labels.len() > 1).count();
-    // If there are fewer inputs than labels, the columns are probably mixed up.
-    let labels: BTreeSet<&&String> = by_input.values().flatten().collect();
-    5 * with_several >= by_input.len() && by_input.len() > labels.len()
-}
-
 impl Task for Labels {
-    fn recognize(&self, name: &str, sample: &[RawTarget]) -> Option<String> {
-        let rows: Vec<Vec<String>> = sample
-            .iter()
-            .map(|raw| read_labels(&raw.value))
-            .collect::<Option<_>>()?;
-        let all: Vec<&String> = rows.iter().flatten().collect();
-        let distinct: BTreeSet<&String> = all.iter().copied().collect();
-        if !mostly(&all, |label| {
-            label.split_whitespace().count() <= MAX_LABEL_WORDS
-        }) {
-            return None;
-        }
-        // The parts of a sentence are no labels, even if they recur.
-        let is_sentence = |raw: &RawTarget| {
-            raw.value
-                .as_str()
-                .is_some_and(|text| text.trim_end().ends_with(['.', '!', '?']))
-        };
-        if mostly(sample, is_sentence) {
-            return None;
-        }
-        let is_keywords = is_named(
-            name,
-            &[
-                "labels",
-                "tags",
-                "keywords",
-                "keyphrases",
-                "keys",
-                "key",
-                "categories",
-                "genres",
-                "topics",
-            ],
-        );
-        let recur = MIN_OCCURRENCES * distinct.len() <= all.len();
-        let several: Vec<&Vec<String>> = rows.iter().filter(|row| row.len() > 1).collect();
-        let are_cells = sample
-            .iter()
-            .all(|raw| !raw.value.is_array() && !raw.value.is_object());
-        // A list under the name `answers` holds alternatives. In a cell, the comma may belong to a
-        // number or to a label such as "Card, lost", whose parts never occur in other combinations.
-        let are_separate = if are_cells {
-            let cells: BTreeSet<&Vec<String>> = rows.iter().filter(|row| !row.is_empty()).collect();
-            let are_numbers = all.iter().all(|label| label.parse::<f64>().is_ok());
-            let is_alone =
-                |label: &String| rows.iter().any(|row| row.len() == 1 && row[0] == *label);
-            let recombine =
-                distinct.len() < cells.len() || several.iter().any(|row| row.iter().all(is_alone));
-            is_keywords || (recombine && (!are_numbers || several.iter().any(|row| row.len() > 2)))
-        } else {
-            !is_named(name, &["answer", "answers", "aliases"])
-        };
-        if !several.is_empty() && are_separate && (recur || is_keywords) {
-            return Some(format!(
-                "{} of {} sampled rows have several labels",
-                several.len(),
-                rows.len()
-            ));
-        }
-        (recur && has_row_per_label(sample))
-            .then(|| "many inputs have several rows, each with another label".to_owned())
-    }
-
     fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
         let labels = read_labels(&raw.value).ok_or(
             "must be a list of labels, a text with commas between them, or flags of 0 and 1",
@@ -291,19 +211,5 @@ mod tests {
         ]);
         assert_metric(&metrics, "micro_f1", 4.0 / 7.0);
         assert_metric(&metrics, "macro_f1", 0.5);
-    }
-
-    #[test]
-    fn commas_in_one_label_or_in_numbers_are_no_separators() {
-        let recognizes = |cells: &[&str]| {
-            let rows = cells.iter().cycle().take(30).enumerate();
-            let sample: Vec<RawTarget> = rows
-                .map(|(at, cell)| raw(&at.to_string(), json!(cell)))
-                .collect();
-            Labels.recognize("label", &sample).is_some()
-        };
-        assert!(recognizes(&["food, price", "food", "price"]));
-        assert!(!recognizes(&["Card, lost", "Loans"]));
-        assert!(!recognizes(&["3,5", "3", "5", "4,5"]));
     }
 }

@@ -1,5 +1,5 @@
 //! Tasks. A task is a kind of target, such as a set of labels or a JSON record. It says how the
-//! target is written, which instruction and how much training suit it, and how an output is
+//! target is written, which instruction suits it, and how an output is
 //! measured. A config names its task in `data.task`.
 //!
 //! - Each task is one module that implements [`Task`], and has a [`TaskName`].
@@ -26,9 +26,13 @@ use serde_json::Value;
 use tina_config_schema::choices;
 
 pub use self::{
-    labels::{NO_LABEL, split_labels},
+    entities::{has_no_entities, is_annotation},
+    error_rate::Errors,
+    labels::{NO_LABEL, read_flag, read_labels, split_labels},
     output::{Output, final_answer},
-    record::json_schema,
+    record::{is_record, json_schema},
+    score::parse_score,
+    text::SUMMARIES,
 };
 
 choices! {
@@ -60,17 +64,6 @@ choices! {
 }
 
 impl TaskName {
-    /// The tasks that `tina init` tries to recognize, in this order. The more specific come first.
-    pub const RECOGNIZED: [Self; 7] = [
-        Self::Entities,
-        Self::Record,
-        Self::Reasoning,
-        Self::Score,
-        Self::Rewrite,
-        Self::Labels,
-        Self::Text,
-    ];
-
     /// Whether the task compares outputs with their references itself. The other tasks leave that
     /// to the answer verifier.
     pub fn has_own_metrics(self) -> bool {
@@ -152,11 +145,6 @@ impl Metric {
 }
 
 pub trait Task: Sync {
-    /// If the sampled targets of the column `name` look like this task's, says why.
-    fn recognize(&self, _name: &str, _sample: &[RawTarget]) -> Option<String> {
-        None
-    }
-
     /// Writes a row's target as the model should. Each text is a correct answer.
     ///
     /// # Errors
@@ -189,12 +177,6 @@ pub trait Task: Sync {
         None
     }
 
-    /// Returns how many examples SFT should train on, or `None` if it depends on the kind of short
-    /// answer.
-    fn training_examples(&self) -> Option<usize> {
-        Some(6_400)
-    }
-
     /// Returns the task's own reward metrics, starting with the default one. The list is empty if
     /// the answer verifier scores this task.
     fn reward_metrics(&self) -> &'static [MetricName] {
@@ -217,12 +199,6 @@ pub trait Task: Sync {
     fn metrics(&self, _outputs: &[Output<'_>]) -> Vec<Metric> {
         Vec::new()
     }
-}
-
-/// Whether at least 80 % of the items pass the test. This is false if there are no items.
-fn mostly<T>(items: &[T], test: impl Fn(&T) -> bool) -> bool {
-    let passed = items.iter().filter(|item| test(item)).count();
-    passed > 0 && 5 * passed >= 4 * items.len()
 }
 
 /// Estimates the number of words in a text. Chinese, Japanese and Thai have no spaces, so every two
@@ -251,7 +227,7 @@ pub fn join_tokens(tokens: &[String]) -> String {
 }
 
 /// Whether a word of a column's name, such as `ner` in `ner_tags`, is one of `words`.
-fn is_named(column: &str, words: &[&str]) -> bool {
+pub fn is_named(column: &str, words: &[&str]) -> bool {
     let name = column.to_lowercase();
     let mut parts = name.split(|c: char| !c.is_alphabetic());
     parts.any(|part| words.contains(&part))

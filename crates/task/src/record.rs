@@ -5,10 +5,8 @@ use serde_json::{Map, Value, json};
 use crate::{
     Description, Metric, MetricName, Output, RawTarget, Task,
     entities::tags_as_entities,
-    labels::read_flag,
     list_names,
     matches::{Item, Matches},
-    mostly,
     output::{find_json, normalize, scalar, write_json},
 };
 
@@ -73,7 +71,8 @@ fn is_tuple(value: &Value) -> bool {
         .is_some_and(|items| !items.iter().all(Value::is_number))
 }
 
-fn is_record(value: &Value) -> bool {
+/// Whether a value is an object, or a list of objects or of tuples.
+pub fn is_record(value: &Value) -> bool {
     match value {
         Value::Array(items) => items
             .first()
@@ -164,28 +163,6 @@ fn schema_of(values: &[&Value]) -> Option<Value> {
 }
 
 impl Task for Record {
-    fn recognize(&self, _: &str, sample: &[RawTarget]) -> Option<String> {
-        // SQuAD's answers are objects too, and so are flags for each label.
-        let is_flags =
-            |fields: &Map<String, Value>| fields.values().all(|value| read_flag(value).is_some());
-        let is_answer = |value: &Value| {
-            value.get("answer_start").is_some()
-                || value
-                    .get(0)
-                    .is_some_and(|first| first.get("answer_start").is_some())
-        };
-        let are_flags = sample
-            .iter()
-            .all(|raw| raw.value.as_object().is_some_and(is_flags));
-        let filled: Vec<&Value> = sample
-            .iter()
-            .map(|raw| &raw.value)
-            .filter(|value| !value.is_null() && **value != json!([]))
-            .collect();
-        (!are_flags && mostly(&filled, |value| is_record(value) && !is_answer(value)))
-            .then(|| "the answers have several fields".to_owned())
-    }
-
     fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
         if !is_record(&raw.value) && raw.value != json!([]) {
             return Err("must be a JSON object, or a list of objects".to_owned());

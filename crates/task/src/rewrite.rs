@@ -1,47 +1,11 @@
 //! A corrected copy of the input: punctuation, grammar or normalization. Copying the input is
 //! nearly correct, so its error rate is reported next to the model's.
 
-use crate::{Description, Metric, MetricName, Output, RawTarget, Task, error_rate::Errors, mostly};
-
-/// Unrelated sentences of one language differ in about three quarters of their characters.
-const MAX_ERROR_RATE: f64 = 0.5;
-/// Edit distances take quadratic time, so only this many rows and characters are compared to
-/// recognize the task.
-const COMPARED_ROWS: usize = 100;
-const COMPARED_CHARACTERS: usize = 300;
-const MIN_WORDS: usize = 3;
+use crate::{Description, Metric, MetricName, Output, RawTarget, Task, error_rate::Errors};
 
 pub(crate) struct Rewrite;
 
 impl Task for Rewrite {
-    fn recognize(&self, _: &str, sample: &[RawTarget]) -> Option<String> {
-        let start = |text: &str| {
-            text.to_lowercase()
-                .chars()
-                .take(COMPARED_CHARACTERS)
-                .collect::<String>()
-        };
-        let is_similar = |raw: &RawTarget| {
-            let Some(target) = raw.texts.first() else {
-                return false;
-            };
-            // The input may begin with its own instruction, as in "Fix the grammar: ...".
-            let inputs = [
-                Some(&*raw.input),
-                raw.input.split_once(": ").map(|(_, text)| text),
-            ];
-            let is_near = |input: &str| {
-                Errors::in_characters(&start(input), &[&start(target)]).rate() <= MAX_ERROR_RATE
-            };
-            let is_sentence = target.split_whitespace().count() >= MIN_WORDS || !target.is_ascii();
-            let is_much_shorter =
-                2 * target.len() < raw.input.len() && raw.input.len() > COMPARED_CHARACTERS;
-            is_sentence && !is_much_shorter && inputs.into_iter().flatten().any(is_near)
-        };
-        mostly(&sample[..sample.len().min(COMPARED_ROWS)], is_similar)
-            .then(|| "each answer is an edited copy of its input".to_owned())
-    }
-
     fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
         raw.references()
     }

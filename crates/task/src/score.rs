@@ -1,33 +1,11 @@
 //! Regression. The target is a number on a scale, and an output is measured by how far off it is.
 
-use crate::{Description, Metric, MetricName, Output, RawTarget, Task, is_named, mostly};
-
-/// Words in the names of such columns. A table without a header has the generated name `column`.
-const SCALES: [&str; 17] = [
-    "column",
-    "score",
-    "scores",
-    "similarity",
-    "relatedness",
-    "rating",
-    "label",
-    "grade",
-    "quality",
-    "mos",
-    "mean",
-    "complexity",
-    "difficulty",
-    "intensity",
-    "relevance",
-    "valence",
-    "arousal",
-];
-/// A scale with more whole numbers than this isn't learned as class labels.
-const MAX_CLASSES: usize = 11;
+use crate::{Description, Metric, MetricName, Output, RawTarget, Task};
 
 pub(crate) struct Score;
 
-fn parse(text: &str) -> Option<f64> {
+/// Reads a finite number with a decimal point or a decimal comma.
+pub fn parse_score(text: &str) -> Option<f64> {
     let number: f64 = text.trim().replace(',', ".").parse().ok()?;
     number.is_finite().then_some(number)
 }
@@ -37,11 +15,11 @@ fn first_number(text: &str) -> Option<f64> {
     let words = text.split(|c: char| !c.is_ascii_digit() && !"-.,".contains(c));
     words
         .map(|word| word.trim_end_matches(['.', ',']))
-        .find_map(parse)
+        .find_map(parse_score)
 }
 
 fn expected(output: &Output<'_>) -> Option<f64> {
-    parse(output.references.first()?)
+    parse_score(output.references.first()?)
 }
 
 fn mean(values: &[f64]) -> f64 {
@@ -79,49 +57,11 @@ fn ranks(values: &[f64]) -> Vec<f64> {
 }
 
 impl Task for Score {
-    fn recognize(&self, name: &str, sample: &[RawTarget]) -> Option<String> {
-        let number = |raw: &RawTarget| parse(raw.texts.first()?);
-        // The result of a calculation, or an amount that stands in the text, has to be exact.
-        let is_in_input = |raw: &RawTarget| {
-            raw.texts.first().is_some_and(|text| {
-                raw.input
-                    .replace(',', ".")
-                    .contains(&text.replace(',', "."))
-            })
-        };
-        // Under any other name, fractions are scores if there was nothing to calculate them from.
-        let is_rating = |raw: &&RawTarget| {
-            number(raw).is_some_and(|value| value.fract() != 0.0)
-                && !raw.input.contains(|c: char| c.is_numeric())
-        };
-        let are_ratings = !is_named(name, &["answer", "solution", "result"])
-            && 2 * sample.iter().filter(is_rating).count() > sample.len();
-        if !is_named(name, &SCALES) && !are_ratings
-            || !mostly(sample, |raw| number(raw).is_some())
-            || mostly(sample, is_in_input)
-        {
-            return None;
-        }
-        // In a column that also has `4,7,27`, the cell `4,27` is two class ids.
-        let mut texts = sample.iter().flat_map(|raw| &raw.texts);
-        if texts.any(|text| text.matches(',').count() > 1) {
-            return None;
-        }
-        let mut values: Vec<f64> = sample.iter().filter_map(number).collect();
-        values.sort_by(f64::total_cmp);
-        values.dedup();
-        let has_fractions = values.iter().any(|value| value.fract() != 0.0);
-        // Many whole numbers under the name `label` are class ids.
-        let is_scale =
-            has_fractions || (values.len() > MAX_CLASSES && !is_named(name, &["label", "column"]));
-        is_scale.then(|| "the answers are numbers on a scale".to_owned())
-    }
-
     fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
         let number = raw
             .texts
             .first()
-            .and_then(|text| parse(text))
+            .and_then(|text| parse_score(text))
             .ok_or("must be a number")?;
         // Datasets store 3.8 in single precision, which would otherwise be written as 3.799999952316284.
         let single = number as f32;
@@ -133,7 +73,7 @@ impl Task for Score {
     }
 
     fn instruction(&self, data: Description<'_>) -> Option<String> {
-        let values = || data.targets.iter().filter_map(|text| parse(text));
+        let values = || data.targets.iter().filter_map(|text| parse_score(text));
         let (low, high) = (
             values().reduce(f64::min)?.floor(),
             values().reduce(f64::max)?.ceil(),

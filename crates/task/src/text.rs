@@ -1,49 +1,16 @@
 //! Free text, such as a summary, a reply or a translation. It is measured by its overlap with the
 //! references.
 
-use tina_verifier::{ReferenceAnswer, ReferenceAnswerKind};
-
 use crate::{
     Description, Metric, MetricName, Output, RawTarget, Task, chrf::Chrf, is_named, rouge::rouge_l,
-    word_count,
 };
 
-const SUMMARIES: [&str; 5] = ["summary", "summaries", "highlights", "abstract", "tldr"];
-/// The number of words from which an answer with a full stop counts as a sentence.
-const SENTENCE_WORDS: usize = 3;
-/// The number of words above which an answer is too long to be compared exactly.
-const MAX_ANSWER_WORDS: usize = 12;
+/// Words in the names of columns with summaries.
+pub const SUMMARIES: [&str; 5] = ["summary", "summaries", "highlights", "abstract", "tldr"];
 
 pub(crate) struct Text;
 
 impl Task for Text {
-    fn recognize(&self, name: &str, sample: &[RawTarget]) -> Option<String> {
-        let texts: Vec<&String> = sample.iter().filter_map(|raw| raw.texts.first()).collect();
-        let is_long = |text: &&&String| match ReferenceAnswer::read(text).kind() {
-            ReferenceAnswerKind::Unparsable(_) => word_count(text) > SENTENCE_WORDS,
-            // The verifier takes a text without spaces for one word, however long it is.
-            ReferenceAnswerKind::Text => word_count(text) > MAX_ANSWER_WORDS,
-            _ => false,
-        };
-        let is_sentence = |text: &&String| {
-            let has_words = text
-                .split_whitespace()
-                .filter(|word| word.contains(char::is_alphabetic))
-                .count()
-                >= SENTENCE_WORDS;
-            text.ends_with('。') || (has_words && text.trim_end().ends_with(['.', '!', '?']))
-        };
-        if 10 * texts.iter().filter(is_long).count() > texts.len() {
-            Some("many answers are too long to be either right or wrong".to_owned())
-        } else if 2 * texts.iter().copied().filter(is_sentence).count() > texts.len() {
-            Some("the answers are sentences".to_owned())
-        } else {
-            let is_text = is_named(name, &SUMMARIES)
-                || is_named(name, &["translation", "headline", "title", "reply"]);
-            is_text.then(|| format!("the answer's column is called {name:?}"))
-        }
-    }
-
     fn write_target(&self, raw: &RawTarget) -> Result<Vec<String>, String> {
         raw.references()
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 use serde::Serialize;
 use tina_config::RunConfig;
 use tina_coordinator::evaluation::{EvaluationReport, EvaluationResult, SuiteExamples};
-use tina_data::answer_kinds::AnswerKind;
+use tina_detect::TargetKind;
 use tina_hub::OpenAiServer;
 use tina_reward::Verifier;
 use tina_run_state::statistics::{Estimate, mean_share};
@@ -199,10 +199,11 @@ fn questions(suite: &SuiteExamples) -> impl Iterator<Item = RemotePrompt> {
     let examples = suite.examples.iter().map(|(example, _)| example);
     let references: Vec<_> = examples.map(|one| (&*one.prompt, &one.answer)).collect();
     let known = suite.references.iter().map(|reference| ("", reference));
-    let labels = match AnswerKind::detect(&known.chain(references).collect::<Vec<_>>(), false) {
-        AnswerKind::Labels(labels) => BTreeSet::from_iter(labels),
-        _ => BTreeSet::new(),
-    };
+    let labels =
+        match TargetKind::from_short_answers(&known.chain(references).collect::<Vec<_>>(), false) {
+            TargetKind::Label(labels) => BTreeSet::from_iter(labels),
+            _ => BTreeSet::new(),
+        };
     suite.examples.iter().map(move |(example, system)| {
         let mut example = example.clone();
         if !labels.iter().all(|label| example.prompt.contains(label)) {

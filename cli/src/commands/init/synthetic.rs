@@ -8,13 +8,11 @@ use std::{
     time::Duration,
 };
 
-use tina_data::{Source, ToolList};
+use tina_data::ToolList;
 use tina_hub::OpenAiServer;
 use tina_synthetic_data::{GenerationTask, Price, SyntheticDataGenerator};
 
-use tina_task::TaskName;
-
-use super::{Args, columns::Columns, examples};
+use super::{Args, readings};
 use crate::{Failure, run::same_command, words};
 
 /// The options of the synthetic data generator.
@@ -138,17 +136,15 @@ pub(super) fn write(args: &Args, url: &str) -> Result<Args, Failure> {
 }
 
 fn task_from_rows(args: &Args) -> Result<GenerationTask, Failure> {
-    let source: Source = args.problems.parse()?;
-    let columns = Columns::detect(args, &source)?;
-    let problems = examples::read(args, &source, &columns, TaskName::Answer)?.examples;
+    let found = readings::decide(args, args.request(), tina_detect::locate)?;
+    let problems = found.examples()?;
     if problems.is_empty() {
         let file = &args.problems;
         return Err(format!("{file}: the file contains neither tools nor examples").into());
     }
-    let fields = [columns.question.as_str(), &columns.answer];
     Ok(GenerationTask::from_examples(
         &problems,
-        fields,
+        found.fields(),
         args.tools.is_some(),
     ))
 }

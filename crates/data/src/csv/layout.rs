@@ -12,10 +12,9 @@ use super::{
 };
 use crate::{
     ReaderOptions,
-    answer_kinds::mostly,
     fields::{is_known, is_question},
     headings::names_below_headings,
-    looks::{is_address, is_date},
+    looks::{is_address, is_date, mostly, recur},
     rows::place_name,
 };
 
@@ -27,9 +26,6 @@ const MIN_ROWS: usize = 3;
 /// Minimum number of rows that must split into equally many cells before the agreement is trusted
 /// not to be a coincidence.
 const MIN_CONSISTENT_ROWS: usize = 10;
-/// A column is treated as class labels only if its average number of rows per distinct value
-/// reaches this minimum.
-const ROWS_PER_LABEL: usize = 3;
 /// Minimum number of words for a cell to count as a sentence.
 const SENTENCE: usize = 6;
 /// A column's name has fewer words than this.
@@ -224,7 +220,7 @@ fn is_as_long(text: &str, values: &[&str]) -> bool {
 /// Returns whether the column holds class labels and `text` is one of them.
 fn is_label(text: &str, values: &[&str]) -> bool {
     let labels: HashSet<&&str> = values.iter().collect();
-    labels.contains(&text) && labels.len() > 1 && ROWS_PER_LABEL * labels.len() <= values.len()
+    labels.contains(&text) && labels.len() > 1 && recur(labels.len(), values.len())
 }
 
 /// Returns whether `text` has the same type (number, date, address, question or sentence) as the

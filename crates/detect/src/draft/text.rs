@@ -1,12 +1,15 @@
 //! Renders a draft as a commented config.
 
-use tina_data::answer_kinds::AnswerKind;
-use tina_model::kernels::matmul::has_fast_int8;
+use tina_kernels::matmul::has_fast_int8;
 use tina_task::TaskName;
 use toml::Value;
 
 use super::Draft;
-use crate::commands::init::recipe::Recipe;
+use crate::{
+    TargetKind,
+    prompts::{NEXT_QUESTION, PromptFormat},
+    recipe::Recipe,
+};
 
 /// The number of evaluations without improvement after which early stopping ends a run. A smaller
 /// value would stop the run before learning rate decay pays off.
@@ -20,14 +23,14 @@ const TOOL_LIST_MICRO_BATCH: usize = 4_096;
 
 impl Draft {
     /// Renders the config as commented TOML.
-    pub(crate) fn to_toml(&self) -> String {
+    pub fn to_toml(&self) -> String {
         format!(
             "# All keys: docs/keys.md or `tina check --keys`. Unset keys have defaults or are derived from the model.\n\n\
              [run]\nname = {}\n# Ctrl-C stops the run early and saves it; the same command with --resume continues it.\n\
              steps = {}\n\n\
              [model]\n# Larger models can learn harder tasks, but are slower.\nsource = {}\n{}\n\
              [data]\n{}\n{}{}\
-             [[reward]]\n{}\n{}",
+             {}{}",
             text(&self.name),
             (self.sft.as_ref()).map_or(self.rl_steps, |schedule| schedule.steps as u64),
             text(&self.model),
@@ -35,19 +38,19 @@ impl Draft {
             self.data(),
             self.sampling(),
             self.sft_sections(),
-            self.reward(),
+            self.rewards.toml,
             self.length_reward(),
         )
     }
 
     /// Renders the keys that say what the examples are.
     fn columns(&self) -> String {
-        let (columns, task) = (&self.columns, &self.task);
+        let columns = &self.columns;
         let mut keys = format!(
             "source = {}\n# The kind of target (docs/tasks.md), chosen because {}.\ntask = {}\n",
             text(&self.source),
-            task.reason.replace(char::is_control, " "),
-            text(task.name.as_str()),
+            self.target.reason.replace(char::is_control, " "),
+            text(self.task.as_str()),
         );
         keys += &match &columns.question_fields[..] {
             [] => format!("question_field = {}\n", text(&columns.question)),
@@ -57,20 +60,30 @@ impl Draft {
             ),
         };
         keys += &match &columns.answer_fields[..] {
+            [] if columns.lacks_references => String::new(),
             [] => format!("answer_field = {}\n", text(&columns.answer)),
             fields => format!("answer_fields = {}\n", Value::from(fields.to_vec())),
         };
         if !columns.filters.is_empty() {
             keys += &format!(
-                "# Rows that are marked as bad or as test data are left out.\nfilter = {}\n",
+                "# Only the rows that meet these conditions are used.\nfilter = {}\n",
                 Value::from(columns.filters.clone())
             );
         }
-        if task.name == TaskName::Document {
-            keys +=
-                "# Each text is trained on as it is, without the chat template.\nchat = false\n";
+        let why_no_chat = match self.prompt_format {
+            PromptFormat::ChatTemplate => None,
+            PromptFormat::BaseModel => {
+                Some("The model has no chat template, so it continues the prompt below")
+            }
+            PromptFormat::Rendered => Some("The prompts already have their chat markup"),
+            PromptFormat::Document => {
+                Some("Each text is trained on as it is, without the chat template")
+            }
+        };
+        if let Some(reason) = why_no_chat {
+            keys += &format!("# {reason}.\nchat = false\n");
         }
-        if let Some(most) = self.max_target_tokens {
+        if let Some(most) = self.limits.max_target_tokens {
             keys += &format!(
                 "# Longer answers don't fit the model's context, and are left out.\nmax_target_tokens = {most}\n"
             );
@@ -80,8 +93,8 @@ impl Draft {
 
     fn data(&self) -> String {
         let mut data = self.columns();
-        if !self.contexts.is_empty() {
-            let contexts = Value::from(self.contexts.clone());
+        if let Some(contexts) = &self.columns.contexts {
+            let contexts = Value::from(contexts.clone());
             data += "# Columns that are put before the question as context. Set [] to use only the question.\n";
             data += &format!("context_fields = {contexts}\n");
         }
@@ -99,7 +112,7 @@ impl Draft {
                 "# The prompt: an instruction, and the row's question in place of {question}.\n";
             data += &format!("prompt_template = {template}\n");
         }
-        if let Some(most) = self.max_prompt_tokens {
+        if let Some(most) = self.limits.max_prompt_tokens {
             data += "# Fits the longest prompt. A lower limit drops long examples, and saves memory and time.\n";
             data += &format!("max_prompt_tokens = {most}\n");
         }
@@ -123,7 +136,7 @@ impl Draft {
         };
         let (steps, prompts) = (schedule.steps, schedule.prompts_per_step);
         let every = match schedule.eval_every {
-            every if self.task.name == TaskName::Document => format!(
+            every if self.task == TaskName::Document => format!(
                 "[eval]\n# A text has no single correct continuation, so only the held-out loss is measured.\nproblems = 0\nevery = {every}\n\n"
             ),
             0 => String::new(),
@@ -190,19 +203,23 @@ impl Draft {
     /// Renders sampling and batch settings, if the defaults don't suit the answers.
     fn sampling(&self) -> String {
         let mut sampling = String::new();
-        if self.answers == AnswerKind::Choice && self.sft.is_none() {
+        if self.target.kind == TargetKind::Choice && self.sft.is_none() {
             // With few possible answers, the policy collapses to always giving the same answer,
             // unless a high temperature keeps it exploring.
             sampling += "# High enough for the model to keep exploring unlikely answers.\ntemperature = 1.0\n";
         }
-        if let Some(max_tokens) = self.max_tokens {
-            sampling += match self.answers {
-                AnswerKind::Number => {
+        if let Some(max_tokens) = self.limits.max_tokens {
+            sampling += match self.target.kind {
+                TargetKind::Number | TargetKind::MostlyNumber => {
                     "# Enough for a short calculation. Small models rarely finish a long one correctly.\n"
                 }
                 _ => "# Enough for the longest reference answer in a short sentence.\n",
             };
             sampling += &format!("max_tokens = {max_tokens}\n");
+        }
+        if self.prompt_format == PromptFormat::BaseModel {
+            sampling += "# A base model would go on with a question of its own.\n";
+            sampling += &format!("stop = [{}]\n", serde_json::Value::from(NEXT_QUESTION));
         }
         if let Some(schema) = &self.schema {
             sampling += "# Uncomment this for constrained decoding: every output then has only known fields and types.\n";
@@ -211,10 +228,10 @@ impl Draft {
         if !sampling.is_empty() {
             sampling = format!("[sampling]\n{sampling}\n");
         }
-        let completions = match self.answers {
+        let completions = match self.target.kind {
             _ if self.trained_on < SHORT_ANSWER_PROMPTS || self.sft.is_some() => return sampling,
-            AnswerKind::Choice => 16,
-            AnswerKind::Number if self.max_tokens.is_some() => 8,
+            TargetKind::Choice => 16,
+            TargetKind::Number | TargetKind::MostlyNumber if self.limits.max_tokens.is_some() => 8,
             _ => return sampling,
         };
         sampling
@@ -227,37 +244,14 @@ impl Draft {
     /// Renders the config section for the length penalty. Tasks that need a short calculation get
     /// no penalty, because it would make a small model skip the calculation and guess.
     fn length_reward(&self) -> &'static str {
-        match self.answers {
-            AnswerKind::Number if self.max_tokens.is_some() => "",
+        match self.target.kind {
+            TargetKind::Number | TargetKind::MostlyNumber if self.limits.max_tokens.is_some() => "",
             // SFT already teaches the model to end its completions, so no length penalty is needed.
-            _ if self.sft.is_some() => "",
+            _ if self.sft.is_some() || self.has_given_reward => "",
             _ => {
                 "\n[[reward]]\n# Penalty of up to 1 for completions that reach the token limit, so that the model learns to finish.\n\
                  kind = \"soft_overlong\"\n"
             }
-        }
-    }
-
-    fn reward(&self) -> String {
-        match self.judge() {
-            Some(judge) => format!(
-                "# The fraction of the row's unit tests that the code passes.\n\
-                 kind = \"external\"\nname = \"tests\"\ncommand = [\"python3\", {}]\ntimeout_s = 30.0",
-                text(&judge.display().to_string())
-            ),
-            None if self.task.name.has_own_metrics() => {
-                "# The task's main metric, from 0 to 1. It chooses the best adapter, and is the reward of any RL steps.\n\
-                 kind = \"metric\""
-                    .to_owned()
-            }
-            None if self.answers == AnswerKind::Calls => {
-                "# 1 if all tool calls and their arguments are correct, with partial credit if only some are.\n\
-                 kind = \"tool_call\""
-                    .to_owned()
-            }
-            None => "# 1 if the answer matches the reference answer, else 0. See docs/rewards.md for other kinds and \
-                     custom rewards.\nkind = \"accuracy\""
-                .to_owned(),
         }
     }
 }

@@ -2,9 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use tina_data::answer_kinds::AnswerKind;
-
-use super::recipe::Recipe;
+use crate::{TargetKind, recipe::Recipe};
 
 /// The number of training examples per distinct answer (class label). This is enough for
 /// SmolLM2-135M to learn to classify 150 intents.
@@ -17,6 +15,8 @@ const EXTRACTION_EXAMPLES: usize = 480;
 /// The number of training examples for tool calling, which needs many because arguments are harder
 /// to learn than labels.
 const TOOL_CALL_EXAMPLES: usize = 6_400;
+/// The most examples that a task with long targets is trained on.
+const LONG_TARGET_EXAMPLES: usize = 6_400;
 /// The number of tokens that a task with long targets is trained on.
 const TOKEN_BUDGET: usize = 80_000;
 /// The number of tokens that the chat template adds to each example.
@@ -49,36 +49,34 @@ const EVALUATION_SHARE: f64 = 0.2;
 
 /// The properties of a dataset that determine its schedule.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct DatasetStats<'a> {
-    pub(super) answers: &'a AnswerKind,
+pub(crate) struct DatasetStats<'a> {
+    pub(crate) kind: &'a TargetKind,
     /// The total number of examples, including those that will be held out.
-    pub(super) count: usize,
-    pub(super) different_answers: usize,
+    pub(crate) count: usize,
+    pub(crate) different_answers: usize,
     /// The mean number of tokens per question.
-    pub(super) question_tokens: usize,
+    pub(crate) question_tokens: usize,
     /// The mean number of tokens per answer.
-    pub(super) answer_tokens: usize,
-    /// The number of examples that the task asks for, unless that depends on `answers`.
-    pub(super) task_examples: Option<usize>,
-    pub(super) is_small_model: bool,
+    pub(crate) answer_tokens: usize,
+    pub(crate) is_small_model: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Schedule {
-    pub(super) steps: usize,
-    pub(super) prompts_per_step: usize,
-    pub(super) held_out: usize,
+pub(crate) struct Schedule {
+    pub(crate) steps: usize,
+    pub(crate) prompts_per_step: usize,
+    pub(crate) held_out: usize,
     /// The number of steps between evaluations, or 0 to evaluate only before and after training.
-    pub(super) eval_every: usize,
-    pub(super) warmup_steps: usize,
-    pub(super) recipe: Recipe,
+    pub(crate) eval_every: usize,
+    pub(crate) warmup_steps: usize,
+    pub(crate) recipe: Recipe,
     /// The recipe that the run gets if a time budget makes it long.
     long_recipe: Recipe,
 }
 
 impl Schedule {
     /// Chooses the recipe for the run's current length, and returns whether it changed.
-    pub(super) fn update_recipe(&mut self) -> bool {
+    pub(crate) fn update_recipe(&mut self) -> bool {
         let examples = self.steps.saturating_mul(self.prompts_per_step);
         let recipe = Recipe::for_length(examples, self.long_recipe);
         if recipe == self.recipe {
@@ -97,7 +95,7 @@ impl Schedule {
     }
 
     /// Changes the length so that training and evaluations together take as long as `budget` steps.
-    pub(super) fn fit_to(&mut self, budget: f64) {
+    pub(crate) fn fit_to(&mut self, budget: f64) {
         let evaluation = EVALUATION_COST * self.held_out as f64 / self.prompts_per_step as f64;
         let affordable = (EVALUATION_SHARE * budget / evaluation) as usize;
         let mut evaluations = clamp(affordable, EVALUATIONS);
@@ -112,35 +110,36 @@ impl Schedule {
 }
 
 impl DatasetStats<'_> {
-    pub(super) fn are_long(&self) -> bool {
+    pub(crate) fn are_long(&self) -> bool {
         self.question_tokens >= LONG_QUESTION_TOKENS
     }
 
     /// Returns the schedule of a run that uses only SFT.
-    pub(super) fn schedule(&self) -> Schedule {
-        match self.task_examples {
-            Some(wanted) => self.for_long_targets(wanted),
-            None => self.for_short_answers(),
+    pub(crate) fn schedule(&self) -> Schedule {
+        if self.kind.has_own_task() {
+            self.for_long_targets()
+        } else {
+            self.for_short_answers()
         }
     }
 
     /// Returns the recipe for a long run. Gradient filtering is limited to tasks like those on which
     /// its accuracy was measured, and to models near the size of SmolLM2-135M.
     fn long_recipe(&self) -> Recipe {
-        let has_labels_or_calls = matches!(self.answers, AnswerKind::Labels(_) | AnswerKind::Calls);
-        if self.is_small_model && has_labels_or_calls && self.task_examples.is_none() {
+        let has_labels_or_calls = matches!(self.kind, TargetKind::Label(_) | TargetKind::Calls);
+        if self.is_small_model && has_labels_or_calls {
             Recipe::Filtered
         } else {
             Recipe::Defaults
         }
     }
 
-    fn for_long_targets(&self, wanted: usize) -> Schedule {
+    fn for_long_targets(&self) -> Schedule {
         let held_out = (self.count / 4).min(*HELD_OUT.start());
         let affordable = TOKEN_BUDGET / (self.question_tokens + self.answer_tokens + TURN_TOKENS);
         let examples = affordable
             .max(EXTRACTION_EXAMPLES)
-            .min(wanted)
+            .min(LONG_TARGET_EXAMPLES)
             .min(MAX_EPOCHS * (self.count - held_out));
         let recipe = Recipe::for_length(examples, self.long_recipe());
         let is_small = examples < 2 * MIN_STEPS * LONG_TARGET_BATCH;
@@ -164,9 +163,9 @@ impl DatasetStats<'_> {
     fn for_short_answers(&self) -> Schedule {
         let max_held_out = self.count / 4;
         let trained_on = self.count - max_held_out.min(*HELD_OUT.end());
-        let wanted = match self.answers {
-            AnswerKind::Extract => EXTRACTION_EXAMPLES,
-            AnswerKind::Calls => TOOL_CALL_EXAMPLES,
+        let wanted = match self.kind {
+            TargetKind::Extract => EXTRACTION_EXAMPLES,
+            TargetKind::Calls => TOOL_CALL_EXAMPLES,
             _ => clamp(EXAMPLES_PER_ANSWER * self.different_answers, EXAMPLES),
         };
         let examples = wanted.min(MAX_EPOCHS * trained_on);
@@ -211,15 +210,14 @@ fn clamp(value: usize, range: RangeInclusive<usize>) -> usize {
 mod tests {
     use super::*;
 
-    fn schedule(answers: AnswerKind, numbers: [usize; 3]) -> [usize; 4] {
+    fn schedule(answers: TargetKind, numbers: [usize; 3]) -> [usize; 4] {
         let [count, different_answers, question_tokens] = numbers;
         let stats = DatasetStats {
-            answers: &answers,
+            kind: &answers,
             count,
             different_answers,
             question_tokens,
             answer_tokens: 30,
-            task_examples: None,
             is_small_model: false,
         };
         let Schedule {
@@ -234,17 +232,17 @@ mod tests {
 
     #[test]
     fn a_run_is_as_long_as_its_answers_are_many_and_evaluations_take_a_fifth_of_it() {
-        let labels = || AnswerKind::Labels(Vec::new());
+        let labels = || TargetKind::Label(Vec::new());
         assert_eq!(schedule(labels(), [7_500, 150, 12]), [235, 32, 200, 30]);
         assert_eq!(schedule(labels(), [5_000, 2, 25]), [79, 32, 138, 10]);
         assert_eq!(
-            schedule(AnswerKind::Extract, [600, 500, 400]),
+            schedule(TargetKind::Extract, [600, 500, 400]),
             [60, 8, 100, 0]
         );
         // Small datasets are trained for three epochs.
         assert_eq!(schedule(labels(), [320, 4, 20]), [45, 16, 80, 15]);
-        assert_eq!(schedule(AnswerKind::Words, [12, 12, 20]), [4, 8, 3, 2]);
-        assert_eq!(schedule(AnswerKind::Words, [1, 1, 1]), [1, 8, 0, 0]);
+        assert_eq!(schedule(TargetKind::Words, [12, 12, 20]), [4, 8, 3, 2]);
+        assert_eq!(schedule(TargetKind::Words, [1, 1, 1]), [1, 8, 0, 0]);
     }
 
     #[test]
@@ -269,12 +267,11 @@ mod tests {
     }
 
     const TOOL_CALLS: DatasetStats<'static> = DatasetStats {
-        answers: &AnswerKind::Calls,
+        kind: &TargetKind::Calls,
         count: 10_000,
         different_answers: 10_000,
         question_tokens: 14,
         answer_tokens: 50,
-        task_examples: None,
         is_small_model: true,
     };
 
@@ -297,7 +294,7 @@ mod tests {
         };
         assert_eq!(large.schedule().recipe, Recipe::Defaults);
         let words = DatasetStats {
-            answers: &AnswerKind::Words,
+            kind: &TargetKind::Words,
             ..TOOL_CALLS
         };
         assert_eq!(words.schedule().recipe, Recipe::Defaults);
@@ -326,12 +323,11 @@ mod tests {
     fn long_targets_are_trained_on_for_a_number_of_tokens() {
         let steps = |count, answer_tokens| {
             let stats = DatasetStats {
-                answers: &AnswerKind::Words,
+                kind: &TargetKind::Text,
                 count,
                 different_answers: count,
                 question_tokens: 14,
                 answer_tokens,
-                task_examples: Some(6_400),
                 is_small_model: true,
             };
             stats.schedule().steps

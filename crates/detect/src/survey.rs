@@ -1,15 +1,20 @@
-//! Summarizes a dataset for `tina init` in one pass, without keeping every example in memory.
+//! Summarizes a dataset in one pass, without keeping every example in memory.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     hash::{DefaultHasher, Hash, Hasher as _},
 };
 
 use tina_config::BadRows;
-use tina_data::{Example, ReadProgress, RowFormat, Source, SourceExamples, stream_examples};
+use tina_data::{
+    Example, ProgressCallback, ReadProgress, RowFormat, Source, SourceExamples, stream_examples,
+};
+use tina_reward::ReferenceAnswer;
 
-use super::examples::{earlier_texts, has_earlier_replies};
-use crate::{Failure, commands::data::print_note};
+use crate::{
+    DetectError,
+    examples::{earlier_texts, has_earlier_replies},
+};
 
 /// The size at which the sample is halved. A smaller dataset is examined whole.
 const MAX_SAMPLE: usize = 100_000;
@@ -22,28 +27,39 @@ const MAX_OVERSIZED: usize = 100;
 
 /// What the config depends on. Examples that are far too long for the model are left out, because
 /// one stray cell must not change how all the others are trained on.
-pub(super) struct Survey {
+pub(crate) struct Survey {
     /// The source's report, with a sample of its examples.
-    pub(super) read: SourceExamples,
+    pub(crate) read: SourceExamples,
     /// Every reference answer.
-    pub(super) targets: Vec<String>,
+    pub(crate) targets: Vec<String>,
     /// The number of examples that differ in their conversation.
-    pub(super) distinct: usize,
-    pub(super) different_answers: usize,
-    pub(super) has_oversized_answers: bool,
+    pub(crate) distinct: usize,
+    /// The number of examples whose conversation an earlier one has with another answer.
+    pub(crate) conflicting: usize,
+    pub(crate) different_answers: usize,
+    pub(crate) has_oversized_answers: bool,
 }
 
 impl Survey {
     /// Reads the dataset, skipping invalid rows. `room` is the number of tokens that a prompt may
     /// have, and also an answer.
-    pub(super) fn read(source: &Source, format: &RowFormat, room: usize) -> Result<Self, Failure> {
+    pub(crate) fn read(
+        source: &Source,
+        format: &RowFormat,
+        room: usize,
+        note: &ProgressCallback<'_>,
+    ) -> Result<Self, DetectError> {
         let max_bytes = BYTES_PER_TOKEN * room;
         let (mut tally, mut oversized) = (Tally::default(), Vec::new());
         let mut has_oversized_answers = false;
-        let mut progress = ReadProgress::new(source, &print_note);
+        let mut progress = ReadProgress::new(source, note);
         let read = stream_examples(source, format, BadRows::Skip, &mut |examples, _| {
             progress.add(examples.len());
-            for example in examples {
+            for mut example in examples {
+                // Test cases may be huge, and say nothing about the length of a completion.
+                if !format.needs_answer {
+                    example.answer = ReferenceAnswer::default();
+                }
                 let [prompt, answer] = lengths(&example);
                 has_oversized_answers |= answer > max_bytes;
                 if prompt.max(answer) <= max_bytes {
@@ -62,6 +78,7 @@ impl Survey {
             read: SourceExamples { examples, ..read },
             targets: tally.targets,
             distinct: tally.conversations.len(),
+            conflicting: tally.conflicting,
             different_answers: tally.answers.len(),
             has_oversized_answers,
         })
@@ -90,7 +107,11 @@ struct Tally {
     threshold: u32,
     seen: usize,
     targets: Vec<String>,
-    conversations: HashSet<u64>,
+    /// The hash of each conversation, with that of its first answer.
+    conversations: HashMap<u64, u64>,
+    conflicting: usize,
+    /// The number of different answers that aren't plain numbers.
+    non_numbers: usize,
     answers: HashSet<u64>,
     /// The largest [`lengths`] so far, and the length of the longest tool list.
     longest: [usize; 3],
@@ -104,7 +125,12 @@ impl Tally {
             &example.tool_chat,
             earlier_texts(&example),
         );
-        self.conversations.insert(hash(conversation));
+        let answer = hash(example.answer.text());
+        let first_answer = self
+            .conversations
+            .entry(hash(conversation))
+            .or_insert(answer);
+        self.conflicting += usize::from(*first_answer != answer);
         let targets = example.answer.each().iter();
         self.targets
             .extend(targets.map(|one| one.text().to_owned()));
@@ -127,6 +153,10 @@ impl Tally {
     fn is_unusual(&mut self, example: &Example) -> bool {
         let is_new_answer = self.answers.insert(hash(example.answer.text()));
         let mut is_unusual = is_new_answer && self.answers.len() <= KEPT_ANSWERS;
+        if is_new_answer && example.answer.text().parse::<f64>().is_err() {
+            self.non_numbers += 1;
+            is_unusual |= self.non_numbers <= KEPT_ANSWERS;
+        }
         let [prompt, answer] = lengths(example);
         let tools = example.tool_chat.as_ref();
         let tools = tools.map_or(0, |chat| chat.tools.text().len());
@@ -143,8 +173,6 @@ impl Tally {
 
 #[cfg(test)]
 mod tests {
-    use tina_reward::ReferenceAnswer;
-
     use super::*;
 
     #[test]

@@ -4,15 +4,15 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 use tina_data::{
-    answer_kinds::{MAX_LABELS, mostly, occurs_in},
     dialogue_messages, input_text,
-    looks::{is_address, is_date},
+    looks::{self, MAX_LABELS, is_address, is_date, mostly},
     parsed,
     rows::{self, Row, field},
 };
 use tina_task::{split_labels, word_count};
 
 use super::names::Name;
+use crate::kind::occurs_in;
 
 /// How deep the fields of nested objects are taken as columns.
 const MAX_DEPTH: usize = 4;
@@ -22,8 +22,6 @@ const MAX_NESTED_FIELDS: usize = 40;
 const TEXT_WORDS: f64 = 3.5;
 /// The mean number of words up to which recurring values are labels.
 const LABEL_WORDS: f64 = 6.0;
-/// Labels occur at least this often on average.
-const ROWS_PER_LABEL: usize = 3;
 /// Integers with more different values than this are amounts rather than class ids.
 const MAX_CLASS_IDS: usize = 12;
 /// Fractions up to this size are probably points on a scale, and larger ones amounts.
@@ -33,8 +31,9 @@ const COMPARED_ROWS: usize = 50;
 /// The number of words of one text that are looked for in another.
 const COMPARED_WORDS: usize = 50;
 
+/// The data type of any column, whether it is an input, a target or neither.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(crate) enum ValueType {
     /// Row numbers, keys, addresses and offsets, which can't be learned.
     Id,
     /// One value in all sampled rows. It may still be the label of a sorted file.
@@ -58,32 +57,32 @@ pub(super) enum Kind {
     Structure,
 }
 
-pub(super) struct Column {
+pub(crate) struct Column {
     /// The column's name, or the path of a nested field.
-    pub(super) path: String,
+    pub(crate) path: String,
     /// The column's position in the table.
-    pub(super) place: usize,
-    pub(super) name: Name,
-    pub(super) kind: Kind,
+    pub(crate) place: usize,
+    pub(crate) name: Name,
+    pub(crate) value_type: ValueType,
     /// The text of each sampled row, which is empty if the row has no value.
-    pub(super) cells: Vec<String>,
+    pub(crate) cells: Vec<String>,
     /// The share of rows that have a value.
-    pub(super) filled: f64,
+    pub(crate) filled: f64,
     /// The different values that the column has.
-    pub(super) values: HashSet<String>,
+    pub(crate) values: HashSet<String>,
     /// The mean number of words of these values.
-    pub(super) words: f64,
+    pub(crate) words: f64,
     /// Their number of characters.
-    pub(super) volume: usize,
+    pub(crate) volume: usize,
     /// Whether the values are lists.
-    pub(super) has_lists: bool,
+    pub(crate) has_lists: bool,
     /// Whether each value is a whole dialogue between two speakers.
-    pub(super) has_dialogues: bool,
+    pub(crate) has_dialogues: bool,
 }
 
 /// Describes the named columns and the fields within them, in the order of the table. Columns
 /// without any value are left out.
-pub(super) fn columns(rows: &[Row], names: &[String]) -> Vec<Column> {
+pub(crate) fn columns(rows: &[Row], names: &[String]) -> Vec<Column> {
     let mut paths = Vec::new();
     for name in names {
         let values: Vec<&Value> = rows.iter().filter_map(|row| row.get(name)).collect();
@@ -159,57 +158,57 @@ impl Column {
             .collect();
         let name = Name::new(&path);
         let first = &values[..values.len().min(COMPARED_ROWS)];
-        let kind = kind(&values, &name);
+        let value_type = value_type(&values, &name);
         Self {
             filled: (values.len() + empty_lists) as f64 / rows.len().max(1) as f64,
             words: mean_words(distinct.iter().map(String::as_str)),
             volume: distinct.iter().map(|value| value.chars().count()).sum(),
             values: distinct,
             has_lists: mostly(first, Value::is_array),
-            has_dialogues: matches!(kind, Kind::Text | Kind::Structure)
+            has_dialogues: matches!(value_type, ValueType::Text | ValueType::Structure)
                 && !path.contains(".*")
                 && mostly(first, |value| dialogue_messages(value).is_some()),
             path,
             place,
             name,
-            kind,
+            value_type,
             cells,
         }
     }
 
     /// Returns the path of the list within which this field is, such as `turns` for `turns.*.text`.
-    pub(super) fn enclosing_list(&self) -> Option<&str> {
+    pub(crate) fn enclosing_list(&self) -> Option<&str> {
         Some(self.path.split_once(".*")?.0)
     }
 
-    pub(super) fn is_within(&self, other: &Self) -> bool {
+    pub(crate) fn is_within(&self, other: &Self) -> bool {
         let rest = self.path.strip_prefix(&other.path);
         rest.is_some_and(|rest| rest.starts_with('.'))
     }
 
     /// Whether the two are the same column, or one is a field of the other.
-    pub(super) fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         self.path == other.path || self.is_within(other) || other.is_within(self)
     }
 
     /// The share of rows whose value could be a prompt. In contrast to `filled`, empty lists don't count.
-    pub(super) fn share_with_text(&self) -> f64 {
+    pub(crate) fn share_with_text(&self) -> f64 {
         self.cells.iter().filter(|cell| !cell.is_empty()).count() as f64 / self.cells.len() as f64
     }
 
-    pub(super) fn has_numbers(&self) -> bool {
+    pub(crate) fn has_numbers(&self) -> bool {
         self.values.iter().any(|value| value.parse::<f64>().is_ok())
     }
 
     /// Whether nine rows in ten have the same value.
-    pub(super) fn is_nearly_constant(&self) -> bool {
+    pub(crate) fn is_nearly_constant(&self) -> bool {
         let count = |value: &String| self.cells.iter().filter(|cell| *cell == value).count();
         self.values
             .iter()
             .any(|value| 10 * count(value) > 9 * self.cells.len())
     }
 
-    pub(super) fn has_as_many_words_as(&self, other: &Self) -> bool {
+    pub(crate) fn has_as_many_words_as(&self, other: &Self) -> bool {
         let count = |text: &str| text.split_whitespace().count();
         self.mostly_with(other, |own, other| {
             count(own) == count(other) || !other.is_ascii()
@@ -217,7 +216,7 @@ impl Column {
     }
 
     /// Whether more than half of the values end like a sentence.
-    pub(super) fn has_sentences(&self) -> bool {
+    pub(crate) fn has_sentences(&self) -> bool {
         let sentences = self
             .values
             .iter()
@@ -226,7 +225,7 @@ impl Column {
     }
 
     /// Whether a test holds for most rows in which both columns have a value.
-    pub(super) fn mostly_with(&self, other: &Self, test: impl Fn(&str, &str) -> bool) -> bool {
+    pub(crate) fn mostly_with(&self, other: &Self, test: impl Fn(&str, &str) -> bool) -> bool {
         let pairs = self.cells.iter().zip(&other.cells);
         let pairs = pairs.filter(|(own, other)| !own.is_empty() && !other.is_empty());
         let pairs: Vec<_> = pairs.take(COMPARED_ROWS).collect();
@@ -234,10 +233,10 @@ impl Column {
     }
 
     /// Whether the values are short parts of another column's.
-    pub(super) fn is_extract_of(&self, other: &Self) -> bool {
+    pub(crate) fn is_extract_of(&self, other: &Self) -> bool {
         // Row numbers and flags are in a text only by chance.
         let numbers: Option<Vec<u64>> = self.cells.iter().map(|cell| cell.parse().ok()).collect();
-        if matches!(self.kind, Kind::Flag | Kind::Structure)
+        if matches!(self.value_type, ValueType::Flag | ValueType::Structure)
             || numbers.is_some_and(|all| all.is_sorted())
         {
             return false;
@@ -249,7 +248,7 @@ impl Column {
     }
 
     /// Whether most words of this column's texts are also in the other's.
-    pub(super) fn shares_words_with(&self, other: &Self) -> bool {
+    pub(crate) fn shares_words_with(&self, other: &Self) -> bool {
         self.mostly_with(other, |own, other| {
             let other = other.to_lowercase();
             let words = first_words(&own.to_lowercase());
@@ -292,7 +291,7 @@ fn is_tag(text: &str) -> bool {
 }
 
 /// Classifies a column by its values, none of which is empty.
-fn kind(values: &[Value], name: &Name) -> Kind {
+fn value_type(values: &[Value], name: &Name) -> ValueType {
     let is_structure = |value: &Value| match value {
         // An object such as `{"spam": 1, "ham": 0}` is one label.
         Value::Object(_) => rows::answers(value).is_none(),
@@ -300,7 +299,7 @@ fn kind(values: &[Value], name: &Name) -> Kind {
         _ => false,
     };
     if mostly(values, is_structure) {
-        return Kind::Structure;
+        return ValueType::Structure;
     }
     let items: Vec<Vec<String>> = values.iter().filter_map(rows::answers).collect();
     let are_tags = |items: &Vec<String>| {
@@ -311,13 +310,13 @@ fn kind(values: &[Value], name: &Name) -> Kind {
         tags.len() > 1 && tags.into_iter().all(is_tag)
     };
     if mostly(&items, are_tags) && items.iter().flatten().any(|item| item.contains('O')) {
-        return Kind::Tags;
+        return ValueType::Tags;
     }
     let texts: Vec<&str> = items.iter().flatten().map(|text| text.trim()).collect();
     if mostly(values, Value::is_array) && texts.len() > items.len() {
-        return kind_of_lists(&texts, items.len(), name);
+        return type_of_lists(&texts, items.len(), name);
     }
-    kind_of_cells(&texts)
+    type_of_cells(&texts)
 }
 
 fn distinct<'a>(texts: &[&'a str]) -> HashSet<&'a str> {
@@ -325,7 +324,7 @@ fn distinct<'a>(texts: &[&'a str]) -> HashSet<&'a str> {
 }
 
 /// Classifies a column of lists by the items of all its `rows`.
-fn kind_of_lists(items: &[&str], rows: usize, name: &Name) -> Kind {
+fn type_of_lists(items: &[&str], rows: usize, name: &Name) -> ValueType {
     let different = distinct(items).len();
     let are_numbers = items.iter().all(|item| item.parse::<f64>().is_ok());
     let are_long = items.len() >= 5 * rows;
@@ -333,47 +332,51 @@ fn kind_of_lists(items: &[&str], rows: usize, name: &Name) -> Kind {
     if are_numbers {
         let are_integers = items.iter().all(|item| item.parse::<u16>().is_ok());
         let is_label = are_integers && (different <= 2 || !are_long || name.target_weight() > 0.0);
-        return if is_label { Kind::Label } else { Kind::Id };
+        return if is_label {
+            ValueType::Label
+        } else {
+            ValueType::Id
+        };
     }
     let are_tokens =
         name.has("token word") || are_long && words < 1.1 && name.target_weight() == 0.0;
     if words > LABEL_WORDS || are_tokens {
-        Kind::Text
-    } else if ROWS_PER_LABEL * different <= items.len() {
-        Kind::Label
+        ValueType::Text
+    } else if looks::recur(different, items.len()) {
+        ValueType::Label
     } else if words >= TEXT_WORDS {
-        Kind::Text
+        ValueType::Text
     } else {
-        Kind::Phrase
+        ValueType::Phrase
     }
 }
 
-fn kind_of_cells(cells: &[&str]) -> Kind {
+fn type_of_cells(cells: &[&str]) -> ValueType {
     let different = distinct(cells);
     let is_flag =
         |cell: &&str| ["0", "1", "0.0", "1.0", "true", "false"].contains(&&*cell.to_lowercase());
     if different.iter().all(is_flag) {
-        return Kind::Flag;
+        return ValueType::Flag;
     }
     let words = mean_words(cells.iter().copied());
     if different.len() == 1 && cells.len() > 1 && words <= LABEL_WORDS {
-        return Kind::Constant;
+        return ValueType::Constant;
     }
     let numbers: Vec<f64> = cells.iter().filter_map(|cell| cell.parse().ok()).collect();
     if 20 * numbers.len() >= 19 * cells.len() {
-        return kind_of_numbers(&numbers, different.len());
+        return type_of_numbers(&numbers, different.len());
     }
     if mostly(cells, |cell| is_date(cell)) {
-        return Kind::Date;
+        return ValueType::Date;
     }
     let labels: Vec<&str> = cells.iter().flat_map(|cell| split_labels(cell)).collect();
-    let recur = |texts: &[&str]| ROWS_PER_LABEL * distinct(texts).len() <= texts.len();
+    let recur = |texts: &[&str]| looks::recur(distinct(texts).len(), texts.len());
     let label_words = mean_words(labels.iter().copied());
     // Long texts recur too, as a question does that has many answers, but there are many of them.
     let are_few = different.len() <= MAX_LABELS && words <= LABEL_WORDS && recur(cells);
     let are_sentences = mostly(cells, |cell| cell.ends_with(['.', '!', '?', ']', ')']));
     if are_few || recur(&labels) && label_words < TEXT_WORDS && !are_sentences {
-        return Kind::Label;
+        return ValueType::Label;
     }
     let is_key = |cell: &&str| {
         let is_word = cell.is_ascii() && !cell.contains([' ', '(', '=', '?']);
@@ -382,27 +385,31 @@ fn kind_of_cells(cells: &[&str]) -> Kind {
     };
     let bytes = cells.iter().map(|cell| cell.len()).sum::<usize>() / cells.len().max(1);
     if mostly(cells, is_key) {
-        Kind::Id
+        ValueType::Id
     } else if words >= TEXT_WORDS || bytes > 30 {
-        Kind::Text
+        ValueType::Text
     } else {
-        Kind::Phrase
+        ValueType::Phrase
     }
 }
 
-fn kind_of_numbers(numbers: &[f64], different: usize) -> Kind {
+fn type_of_numbers(numbers: &[f64], different: usize) -> ValueType {
     if numbers.iter().any(|number| number.fract() != 0.0) {
         let is_scale = numbers.iter().all(|number| number.abs() <= MAX_SCALE);
-        return if is_scale { Kind::Scale } else { Kind::Amount };
+        return if is_scale {
+            ValueType::Scale
+        } else {
+            ValueType::Amount
+        };
     }
-    if different <= MAX_CLASS_IDS && ROWS_PER_LABEL * different <= numbers.len() {
-        return Kind::Label;
+    if different <= MAX_CLASS_IDS && looks::recur(different, numbers.len()) {
+        return ValueType::Label;
     }
     let is_unique = 10 * different >= 9 * numbers.len();
     if is_unique && (numbers.is_sorted() || mostly(numbers, |number| *number > 1e6)) {
-        return Kind::Id;
+        return ValueType::Id;
     }
-    Kind::Amount
+    ValueType::Amount
 }
 
 #[cfg(test)]
@@ -412,20 +419,20 @@ mod tests {
     #[test]
     fn each_kind_is_told_by_its_values() {
         for (value, expected) in [
-            ("{n}", Kind::Id),
-            (r#""row-{n}""#, Kind::Id),
-            (r#""x""#, Kind::Constant),
-            (r#""2024-03-{n}""#, Kind::Date),
-            ("{bit}", Kind::Flag),
-            ("{bit}.25", Kind::Scale),
-            ("{n}.25", Kind::Amount),
-            (r#""kind {bit}, other""#, Kind::Label),
-            (r#"["kind {bit}", "other"]"#, Kind::Label),
-            (r#""Room {n}""#, Kind::Phrase),
-            (r#""Room {n} is free today.""#, Kind::Text),
-            (r#"["Room", "{n}", "is", "free", "today"]"#, Kind::Text),
-            (r#""O B-room""#, Kind::Tags),
-            (r#""[('room', {n})]""#, Kind::Structure),
+            ("{n}", ValueType::Id),
+            (r#""row-{n}""#, ValueType::Id),
+            (r#""x""#, ValueType::Constant),
+            (r#""2024-03-{n}""#, ValueType::Date),
+            ("{bit}", ValueType::Flag),
+            ("{bit}.25", ValueType::Scale),
+            ("{n}.25", ValueType::Amount),
+            (r#""kind {bit}, other""#, ValueType::Label),
+            (r#"["kind {bit}", "other"]"#, ValueType::Label),
+            (r#""Room {n}""#, ValueType::Phrase),
+            (r#""Room {n} is free today.""#, ValueType::Text),
+            (r#"["Room", "{n}", "is", "free", "today"]"#, ValueType::Text),
+            (r#""O B-room""#, ValueType::Tags),
+            (r#""[('room', {n})]""#, ValueType::Structure),
         ] {
             let row = |n: usize| {
                 let value = value
@@ -435,7 +442,7 @@ mod tests {
             };
             let rows: Vec<Row> = (10..30).map(row).collect();
             assert_eq!(
-                columns(&rows, &["x".to_owned()])[0].kind,
+                columns(&rows, &["x".to_owned()])[0].value_type,
                 expected,
                 "{value}"
             );

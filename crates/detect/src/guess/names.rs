@@ -75,10 +75,10 @@ const PAIR_MARKS: &str = "a b left right first second";
 
 /// A column's name, split into words in lower case.
 #[derive(Clone, Debug)]
-pub(super) struct Name {
+pub(crate) struct Name {
     words: Vec<String>,
     /// Whether the name has a number, as `label2` has.
-    pub(super) is_numbered: bool,
+    pub(crate) is_numbered: bool,
 }
 
 fn is_in(list: &str, word: &str) -> bool {
@@ -88,7 +88,7 @@ fn is_in(list: &str, word: &str) -> bool {
 }
 
 impl Name {
-    pub(super) fn new(name: &str) -> Self {
+    pub(crate) fn new(name: &str) -> Self {
         Self {
             words: name_words(name),
             is_numbered: name.contains(|c: char| c.is_ascii_digit()),
@@ -96,21 +96,21 @@ impl Name {
     }
 
     /// Whether one of the name's words is in a list that is separated by spaces.
-    pub(super) fn has(&self, list: &str) -> bool {
+    pub(crate) fn has(&self, list: &str) -> bool {
         self.words.iter().any(|word| is_in(list, word))
     }
 
     /// Whether the name is a single word of the list.
-    pub(super) fn is(&self, list: &str) -> bool {
+    pub(crate) fn is(&self, list: &str) -> bool {
         self.words.len() == 1 && self.has(list)
     }
 
     /// Whether the table had no header.
-    pub(super) fn is_generated(&self) -> bool {
+    pub(crate) fn is_generated(&self) -> bool {
         self.is("column")
     }
 
-    pub(super) fn is_metadata(&self) -> bool {
+    pub(crate) fn is_metadata(&self) -> bool {
         let is_description = self
             .words
             .last()
@@ -122,15 +122,15 @@ impl Name {
         is_description && !has_role || self.has(METADATA) && !is_user
     }
 
-    pub(super) fn is_explanation(&self) -> bool {
+    pub(crate) fn is_explanation(&self) -> bool {
         self.has(EXPLANATIONS)
     }
 
-    pub(super) fn input_weight(&self) -> f64 {
+    pub(crate) fn input_weight(&self) -> f64 {
         self.weight(INPUTS)
     }
 
-    pub(super) fn target_weight(&self) -> f64 {
+    pub(crate) fn target_weight(&self) -> f64 {
         self.weight(TARGETS)
     }
 
@@ -159,7 +159,7 @@ impl Name {
     }
 
     /// Whether two names differ only in a number or a mark, as `sentence_a` and `sentence_b` do.
-    pub(super) fn is_pair_with(&self, other: &Self) -> bool {
+    pub(crate) fn is_pair_with(&self, other: &Self) -> bool {
         let is_kept = |word: &&String| !is_in(PAIR_MARKS, word);
         self.words
             .iter()
@@ -168,12 +168,12 @@ impl Name {
     }
 
     /// Whether two longer names begin alike, as `input_title` and `input_text` do.
-    pub(super) fn starts_like(&self, other: &Self) -> bool {
+    pub(crate) fn starts_like(&self, other: &Self) -> bool {
         self.words.len().min(other.words.len()) > 1 && self.words.first() == other.words.first()
     }
 
     /// Whether two longer names end alike, as `old_text` and `new_text` do.
-    pub(super) fn ends_like(&self, other: &Self) -> bool {
+    pub(crate) fn ends_like(&self, other: &Self) -> bool {
         let are_long = self.words.len().min(other.words.len()) > 1;
         are_long && self.words.last() == other.words.last() && !self.is_pair_with(other)
     }

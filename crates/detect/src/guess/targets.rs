@@ -1,29 +1,30 @@
 //! Scores the columns of a dataset, and groups of them, as the target for a given input.
 
-use tina_data::{answer_kinds::MAX_LABELS, instruction::are_questions};
+use tina_data::looks::MAX_LABELS;
 
 use super::{
     languages::language,
-    profile::{Column, Kind},
+    profile::{Column, ValueType},
 };
+use crate::instruction::are_questions;
 
 /// Columns that are alike are one target, unless another column's name says that it is.
 const GROUP_SCORE: f64 = 3.8;
 /// The weight from which a name clearly is that of a target.
-pub(super) const CLEAR_NAME: f64 = 2.0;
+pub(crate) const CLEAR_NAME: f64 = 2.0;
 /// The mean number of words from which texts are prose, rather than titles or phrases.
 const PROSE_WORDS: f64 = 8.0;
 /// The most annotators whose votes a column is taken to count.
 const MAX_VOTES: f64 = 5.0;
 
 /// A possible target.
-pub(super) struct Candidate<'a> {
-    pub(super) columns: Vec<&'a Column>,
-    pub(super) score: f64,
+pub(crate) struct Candidate<'a> {
+    pub(crate) columns: Vec<&'a Column>,
+    pub(crate) score: f64,
 }
 
 /// Returns the possible targets for an input, the best one first.
-pub(super) fn candidates<'a>(input: &Column, columns: &'a [Column]) -> Vec<Candidate<'a>> {
+pub(crate) fn candidates<'a>(input: &Column, columns: &'a [Column]) -> Vec<Candidate<'a>> {
     // A target that contains its own input would only teach the model to copy.
     let others: Vec<&Column> = columns
         .iter()
@@ -57,30 +58,34 @@ fn value_score(column: &Column, input: &Column, columns: &[Column]) -> Option<f6
     let is_named = column.name.target_weight() >= CLEAR_NAME;
     let is_in_list =
         column.enclosing_list().is_some() && column.enclosing_list() != input.enclosing_list();
-    let score = match column.kind {
+    let score = match column.value_type {
         // The parts of a structure are learned with it, unless they are texts to write.
         _ if is_in_list && !is_new_prose(column, input) => return None,
-        Kind::Tags if column.has_as_many_words_as(input) => 7.0,
-        Kind::Tags => 4.0,
-        Kind::Structure if holds_prose(column, input, columns) => 0.0,
-        Kind::Structure if column.path.contains('.') => 2.0,
-        Kind::Structure => 3.0,
-        Kind::Flag if column.values.len() == 1 => 0.1,
-        Kind::Flag | Kind::Label if !is_named && column.is_nearly_constant() => 0.5,
-        Kind::Flag | Kind::Scale => 2.0,
-        Kind::Label if column.values.len() <= MAX_LABELS => 2.0,
-        Kind::Label => 1.7,
-        Kind::Text => 1.5,
-        Kind::Amount | Kind::Phrase | Kind::Date | Kind::Id if column.is_extract_of(input) => 1.8,
-        Kind::Amount | Kind::Phrase if asks() || is_named => 1.5,
-        Kind::Amount | Kind::Phrase => 0.5,
-        Kind::Constant | Kind::Date => 0.1,
-        Kind::Id if is_named => 0.5,
-        Kind::Id => return None,
+        ValueType::Tags if column.has_as_many_words_as(input) => 7.0,
+        ValueType::Tags => 4.0,
+        ValueType::Structure if holds_prose(column, input, columns) => 0.0,
+        ValueType::Structure if column.path.contains('.') => 2.0,
+        ValueType::Structure => 3.0,
+        ValueType::Flag if column.values.len() == 1 => 0.1,
+        ValueType::Flag | ValueType::Label if !is_named && column.is_nearly_constant() => 0.5,
+        ValueType::Flag | ValueType::Scale => 2.0,
+        ValueType::Label if column.values.len() <= MAX_LABELS => 2.0,
+        ValueType::Label => 1.7,
+        ValueType::Text => 1.5,
+        ValueType::Amount | ValueType::Phrase | ValueType::Date | ValueType::Id
+            if column.is_extract_of(input) =>
+        {
+            1.8
+        }
+        ValueType::Amount | ValueType::Phrase if asks() || is_named => 1.5,
+        ValueType::Amount | ValueType::Phrase => 0.5,
+        ValueType::Constant | ValueType::Date => 0.1,
+        ValueType::Id if is_named => 0.5,
+        ValueType::Id => return None,
     };
     let missing = 1.0 - column.filled;
     // Only entities and labels are commonly missing from most rows.
-    if is_named && matches!(column.kind, Kind::Structure | Kind::Label) {
+    if is_named && matches!(column.value_type, ValueType::Structure | ValueType::Label) {
         return Some(score - 0.5 * missing);
     }
     (missing <= 0.5).then_some(score - 2.0 * missing)
@@ -88,9 +93,9 @@ fn value_score(column: &Column, input: &Column, columns: &[Column]) -> Option<f6
 
 /// Whether a column has sentences that aren't taken from the input.
 fn is_new_prose(column: &Column, input: &Column) -> bool {
-    column.kind == Kind::Text
+    column.value_type == ValueType::Text
         && column.has_sentences()
-        && (input.kind == Kind::Structure || !column.shares_words_with(input))
+        && (input.value_type == ValueType::Structure || !column.shares_words_with(input))
 }
 
 /// Whether a structure only wraps texts, as a list of references or of retrieved passages does.
@@ -104,7 +109,7 @@ fn holds_prose(structure: &Column, input: &Column, columns: &[Column]) -> bool {
 /// are labelled together are usually named as a pair, or as inputs.
 fn is_unnamed_reply(column: &Column, input: &Column) -> bool {
     let name = &column.name;
-    column.kind == Kind::Text
+    column.value_type == ValueType::Text
         && column.words > PROSE_WORDS
         && !column.overlaps(input)
         && name.input_weight() <= 1.5
@@ -115,14 +120,15 @@ fn is_unnamed_reply(column: &Column, input: &Column) -> bool {
 
 /// Whether one of two columns looks like the reply to the other.
 fn is_exchange(column: &Column, input: &Column) -> bool {
-    let may_be_reversed =
-        column.kind == Kind::Text && column.place < input.place && input.name.input_weight() == 0.0;
+    let may_be_reversed = column.value_type == ValueType::Text
+        && column.place < input.place
+        && input.name.input_weight() == 0.0;
     is_unnamed_reply(column, input) || may_be_reversed && is_unnamed_reply(input, column)
 }
 
 fn name_score(column: &Column, input: &Column, columns: &[Column]) -> f64 {
     let name = &column.name;
-    let is_text = matches!(column.kind, Kind::Text | Kind::Phrase);
+    let is_text = matches!(column.value_type, ValueType::Text | ValueType::Phrase);
     if name.is_metadata() || name.is("source") && !is_text {
         return -4.0;
     }
@@ -150,7 +156,7 @@ fn name_score(column: &Column, input: &Column, columns: &[Column]) -> f64 {
 
 /// Scores how well a text goes with the input.
 fn relation_score(column: &Column, input: &Column, columns: &[Column]) -> f64 {
-    if !matches!(column.kind, Kind::Text | Kind::Phrase) {
+    if !matches!(column.value_type, ValueType::Text | ValueType::Phrase) {
         return 0.0;
     }
     let (name, mut score) = (&column.name, 0.0);
@@ -181,23 +187,26 @@ fn relation_score(column: &Column, input: &Column, columns: &[Column]) -> f64 {
 }
 
 /// Whether the column's name and values suit what a stance or a sentiment is about.
-pub(super) fn is_subject(column: &Column) -> bool {
+pub(crate) fn is_subject(column: &Column) -> bool {
     column.name.has("target aspect topic entity term")
-        && matches!(column.kind, Kind::Label | Kind::Phrase | Kind::Constant)
+        && matches!(
+            column.value_type,
+            ValueType::Label | ValueType::Phrase | ValueType::Constant
+        )
         && !column.has_numbers()
         && !is_opinion(column)
 }
 
 fn is_opinion(column: &Column) -> bool {
     column.name.has("stance polarity sentiment label")
-        && matches!(column.kind, Kind::Label | Kind::Flag)
+        && matches!(column.value_type, ValueType::Label | ValueType::Flag)
 }
 
 /// Breaks ties. A target is usually the last column, but of several that are named as targets, the
 /// one next to the input is the main one.
 fn place_score(column: &Column, input: &Column, columns: &[Column]) -> f64 {
     let is_usable = |other: &&Column| {
-        other.kind != Kind::Id
+        other.value_type != ValueType::Id
             && other.filled >= 0.9
             && !other.name.is_metadata()
             && !other.path.contains(".*")
@@ -212,13 +221,13 @@ fn place_score(column: &Column, input: &Column, columns: &[Column]) -> f64 {
     let is_next = place(column)
         .zip(place(input))
         .is_some_and(|(own, other)| own.abs_diff(other) == 1);
-    let nearness = match column.kind {
+    let nearness = match column.value_type {
         // A reply follows all the texts that it replies to.
-        Kind::Text if !is_named => {
+        ValueType::Text if !is_named => {
             0.2 * place(column).unwrap_or(0) as f64 / usable.len().max(1) as f64
         }
         // Of several columns of tags, the first is the main one.
-        Kind::Tags if is_next => 0.4,
+        ValueType::Tags if is_next => 0.4,
         _ if !is_next => 0.0,
         _ if is_named => 0.4,
         _ => 0.2,
@@ -242,7 +251,7 @@ fn flags<'a>(columns: &[&'a Column]) -> Option<Vec<&'a Column>> {
                 .parse()
                 .is_ok_and(|value: f64| (0.0..=most).contains(&value))
         };
-        column.kind == Kind::Flag || column.values.iter().all(is_small)
+        column.value_type == ValueType::Flag || column.values.iter().all(is_small)
     };
     let is_mostly_zero = |column: &Column| {
         let zeros = column.cells.iter().filter(|cell| cell.parse() == Ok(0.0));
@@ -266,7 +275,7 @@ fn flags<'a>(columns: &[&'a Column]) -> Option<Vec<&'a Column>> {
 /// target, as `subtask_a` and `subtask_b` are. Numbered columns, in contrast, are annotators.
 fn aspects<'a>(columns: &[&'a Column]) -> Option<Vec<&'a Column>> {
     let labels = select(columns, |column| {
-        column.kind == Kind::Label && !column.name.is_numbered
+        column.value_type == ValueType::Label && !column.name.is_numbered
     });
     labels.iter().find_map(|first| {
         let same = select(&labels, |other| other.values == first.values);

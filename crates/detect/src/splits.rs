@@ -5,10 +5,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{
-    SourceFile,
+use tina_data::{
+    SourceFile, entries,
     folder::{self, is_rows, name},
-    label_folders::{entries, is_documentation},
+    is_documentation,
     looks::name_words,
 };
 
@@ -28,7 +28,7 @@ const SPLIT_WORDS: [(Split, &str); 3] = [
 
 /// A part of a dataset, by its purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Split {
+pub(crate) enum Split {
     Train,
     Validation,
     Test,
@@ -36,7 +36,7 @@ pub enum Split {
 
 impl Split {
     /// Returns the split that a word of the name stands for, as in `a_train`, `devset` or `MyTestData`.
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         let words = name_words(name);
         let is_named = |known: &str| {
             let mut endings = words.iter().filter_map(|word| word.strip_prefix(known));
@@ -67,7 +67,7 @@ impl Split {
 
 /// Returns the file, subfolder or glob pattern with a folder's training data. Returns `None` if the
 /// folder is one dataset as it is, or if nothing in it can be told to be the training data.
-pub fn training_split(folder: &Path) -> Option<PathBuf> {
+pub(crate) fn training_split(folder: &Path) -> Option<PathBuf> {
     search(folder, MAX_DEPTH).filter(|found| found != folder)
 }
 
@@ -149,10 +149,20 @@ fn among_files(folder: &Path, files: &[&PathBuf]) -> Option<PathBuf> {
 mod tests {
     use super::*;
 
+    fn folder_of(files: &[(&str, &str)]) -> tempfile::TempDir {
+        let folder = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            let path = folder.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+        folder
+    }
+
     #[test]
     fn a_list_of_labels_is_not_taken_for_the_training_data() {
         let rows = "So dull,1\n".repeat(50);
-        let folder = crate::testing::folder_of(&[("labels.csv", "1,bad\n"), ("test.csv", &rows)]);
+        let folder = folder_of(&[("labels.csv", "1,bad\n"), ("test.csv", &rows)]);
         assert_eq!(
             training_split(folder.path()),
             Some(folder.path().join("test.csv"))
@@ -198,7 +208,7 @@ mod tests {
             ("train/1.txt bus/2.txt", None),
         ] {
             let files: Vec<(&str, &str)> = names.split(' ').map(|name| (name, "x\ny\n")).collect();
-            let folder = crate::testing::folder_of(&files);
+            let folder = folder_of(&files);
             let expected = expected.map(|name| folder.path().join(name));
             assert_eq!(training_split(folder.path()), expected, "{names}");
         }

@@ -3,7 +3,7 @@
 
 use super::{
     languages::language,
-    profile::{Column, Kind},
+    profile::{Column, ValueType},
     targets::is_subject,
 };
 
@@ -12,7 +12,7 @@ const MAX_TERM_WORDS: f64 = 4.0;
 
 /// Returns the columns of the prompt, with the main input among them. Texts come in the order of the
 /// table, and then the terms that the target is about.
-pub(super) fn inputs<'a>(
+pub(crate) fn inputs<'a>(
     input: &'a Column,
     targets: &[&Column],
     columns: &'a [Column],
@@ -37,8 +37,8 @@ pub(super) fn inputs<'a>(
 /// Whether the target is a label or a number, which can depend on any text of its row.
 fn is_judgement(target: &Column) -> bool {
     matches!(
-        target.kind,
-        Kind::Label | Kind::Flag | Kind::Scale | Kind::Amount
+        target.value_type,
+        ValueType::Label | ValueType::Flag | ValueType::Scale | ValueType::Amount
     )
 }
 
@@ -50,8 +50,10 @@ fn are_versions(one: &Column, other: &Column) -> bool {
 fn is_further_text(column: &Column, input: &Column, target: &Column) -> bool {
     let name = &column.name;
     let is_pair = name.is_pair_with(&input.name) || name.has("premise hypothesis");
-    let is_text = column.kind == Kind::Text
-        || column.kind == Kind::Phrase && is_pair && (!name.is_generated() || column.words >= 1.5);
+    let is_text = column.value_type == ValueType::Text
+        || column.value_type == ValueType::Phrase
+            && is_pair
+            && (!name.is_generated() || column.words >= 1.5);
     if !is_text || column.filled < 0.5 || name.is_explanation() || column.is_extract_of(input) {
         return false;
     }
@@ -64,14 +66,14 @@ fn is_further_text(column: &Column, input: &Column, target: &Column) -> bool {
         return !name.has("chosen gold reference");
     }
     // Tags count the tokens of one text.
-    if target.kind == Kind::Tags {
+    if target.value_type == ValueType::Tags {
         return name.has("question query");
     }
     let is_named = name.input_weight() > name.target_weight() || name.starts_like(&input.name);
     let gives_away = !name.is_generated() && are_versions(column, target);
     // An unnamed reply depends on all the texts before it.
     let is_earlier = column.place < target.place
-        && target.kind == Kind::Text
+        && target.value_type == ValueType::Text
         && target.name.target_weight() == 0.0;
     (is_pair || is_named || is_earlier && language(&target.path).is_none())
         && !gives_away
@@ -88,10 +90,11 @@ fn is_term(column: &Column, input: &Column, target: &Column) -> bool {
 }
 
 /// Returns a text target with the columns that hold its other references, such as `summary2`.
-pub(super) fn references<'a>(target: &'a Column, columns: &'a [Column]) -> Vec<&'a Column> {
+pub(crate) fn references<'a>(target: &'a Column, columns: &'a [Column]) -> Vec<&'a Column> {
     let is_reference = |column: &Column| {
         let name = &column.name;
-        let are_texts = target.kind == Kind::Text && column.kind == Kind::Text;
+        let are_texts =
+            target.value_type == ValueType::Text && column.value_type == ValueType::Text;
         // Without names, only a column that some rows lack is known to be no input.
         let is_optional = || column.filled < 0.9 && column.shares_words_with(target);
         are_texts
@@ -106,18 +109,20 @@ pub(super) fn references<'a>(target: &'a Column, columns: &'a [Column]) -> Vec<&
 }
 
 /// Returns the columns of the intent and of the slots, if the target is one of the two.
-pub(super) fn intent_with_slots<'a>(
+pub(crate) fn intent_with_slots<'a>(
     target: &Column,
     columns: &'a [Column],
 ) -> Option<[&'a Column; 2]> {
     let is_slots = |column: &&Column| {
-        column.kind == Kind::Tags || column.kind == Kind::Structure && column.name.is("slot")
+        column.value_type == ValueType::Tags
+            || column.value_type == ValueType::Structure && column.name.is("slot")
     };
     let slots = columns.iter().find(is_slots)?;
     let is_intent = |column: &&Column| {
-        let is_label = matches!(column.kind, Kind::Label | Kind::Constant);
+        let is_label = matches!(column.value_type, ValueType::Label | ValueType::Constant);
         is_label
-            && (column.name.is("intent") || column.name.is("label") && slots.kind == Kind::Tags)
+            && (column.name.is("intent")
+                || column.name.is("label") && slots.value_type == ValueType::Tags)
     };
     let both = [columns.iter().find(is_intent)?, slots];
     both.iter()

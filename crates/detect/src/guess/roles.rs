@@ -2,7 +2,7 @@
 //! role from its name, its kind of values and its place, and the best pair wins.
 
 use super::{
-    profile::{Column, Kind},
+    profile::{Column, ValueType},
     targets::{self, Candidate},
 };
 
@@ -15,23 +15,23 @@ const RIVAL_MARGIN: f64 = 1.2;
 
 /// What the user has chosen, as paths of columns.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Given<'a> {
-    pub(super) input: Option<&'a str>,
-    pub(super) targets: &'a [String],
+pub(crate) struct Given<'a> {
+    pub(crate) input: Option<&'a str>,
+    pub(crate) targets: &'a [String],
 }
 
 /// The columns that are trained on.
-pub(super) struct Roles<'a> {
+pub(crate) struct Roles<'a> {
     /// The main input.
-    pub(super) input: &'a Column,
+    pub(crate) input: &'a Column,
     /// One column, or several that form the target together. It is empty if none suits.
-    pub(super) targets: Vec<&'a Column>,
+    pub(crate) targets: Vec<&'a Column>,
     /// The columns that would have suited nearly as well as the target.
-    pub(super) rivals: Vec<&'a Column>,
+    pub(crate) rivals: Vec<&'a Column>,
 }
 
 /// Returns the best input with its target, or `None` if no column can be an input.
-pub(super) fn choose<'a>(columns: &'a [Column], given: Given<'_>) -> Option<Roles<'a>> {
+pub(crate) fn choose<'a>(columns: &'a [Column], given: Given<'_>) -> Option<Roles<'a>> {
     let is_free = |column: &&Column| !given.targets.contains(&column.path);
     let score = |column: &'a Column| match given.input {
         Some(path) => (path == column.path).then_some((0.0, column)),
@@ -78,7 +78,7 @@ fn rivals<'a>(best: &Candidate<'a>, candidates: &[Candidate<'a>]) -> Vec<&'a Col
 /// Scores a column as the main input. Returns `None` if it can't be one.
 fn input_score(column: &Column, columns: &[Column]) -> Option<f64> {
     let name = &column.name;
-    let mut score = match column.kind {
+    let mut score = match column.value_type {
         _ if column.share_with_text() < 0.5 => return None,
         _ if columns
             .iter()
@@ -86,16 +86,17 @@ fn input_score(column: &Column, columns: &[Column]) -> Option<f64> {
         {
             return None;
         }
-        Kind::Text => 2.0,
-        Kind::Structure if column.has_dialogues => 2.5,
-        Kind::Phrase => 0.5,
-        Kind::Structure => -1.5,
-        Kind::Label | Kind::Id if name.input_weight() >= 2.0 || name.is("text") => -3.0,
+        ValueType::Text => 2.0,
+        ValueType::Structure if column.has_dialogues => 2.5,
+        ValueType::Phrase => 0.5,
+        ValueType::Structure => -1.5,
+        ValueType::Label | ValueType::Id if name.input_weight() >= 2.0 || name.is("text") => -3.0,
         _ => return None,
     };
     score += name.input_weight() - 0.15 * name.target_weight();
     score -= 5.0 * (1.0 - column.share_with_text());
-    let is_text = |other: &&Column| other.kind == Kind::Text && !other.name.is_metadata();
+    let is_text =
+        |other: &&Column| other.value_type == ValueType::Text && !other.name.is_metadata();
     let most = columns
         .iter()
         .filter(is_text)

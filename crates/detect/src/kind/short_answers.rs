@@ -1,17 +1,16 @@
-//! Detects what kind of answers a dataset has, such as labels, extracted spans or numbers. The kind
-//! determines the default instruction and training settings.
+//! Tells what kind of short answer a dataset has, such as labels, extracted spans or numbers.
 
 use std::collections::BTreeMap;
 
 use rayon::prelude::*;
+use tina_data::{
+    looks::{MAX_LABELS, are_classes, label_key, mostly},
+    shows_choices,
+};
 use tina_reward::{ReferenceAnswer, ReferenceAnswerKind, calls::reference_function_names};
-use unicode_normalization_alignments::UnicodeNormalization as _;
 
-use super::choices::are_shown;
+use super::TargetKind;
 
-/// Maximum number of class labels that are listed in the prompt's instruction. A longer list would
-/// make the prompt too long, so the model has to learn the labels through SFT instead.
-pub const MAX_LABELS: usize = 30;
 /// A dataset with no more distinct numeric answers than this limit (such as only 0 and 1) is
 /// treated as classification, even if its questions look like calculations.
 const MAX_CLASSES: usize = 3;
@@ -19,36 +18,12 @@ const MAX_CLASSES: usize = 3;
 /// rather than a classification task.
 const NUMBERS: &str =
     "two three four five six seven eight nine ten eleven twelve twenty half twice";
-/// A dataset is treated as classification only if its average number of rows per distinct answer
-/// reaches this minimum.
-const ROWS_PER_LABEL: usize = 5;
 
-/// The kind of reference answers that a dataset has.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AnswerKind {
-    /// Code that is scored by the row's tests.
-    Code,
-    /// Tool calls.
-    Calls,
-    /// The letter of a multiple-choice option.
-    Choice,
-    /// One of a fixed set of class labels. Each label has its most frequent spelling.
-    Labels(Vec<String>),
-    /// A span or number that is extracted from the question, such as the total of a receipt.
-    Extract,
-    /// A number that has to be calculated.
-    Number,
-    /// A mathematical answer other than a plain number, such as an expression or an equation.
-    Formula,
-    /// Free text that doesn't occur in the question.
-    Words,
-}
-
-impl AnswerKind {
+impl TargetKind {
     /// Detects the kind from pairs of a question and its reference answer, for rows without tests
     /// or a choices field. `asks` is true if the inputs are actual questions, and false if they are
     /// documents to classify or extract from.
-    pub fn detect(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Self {
+    pub fn from_short_answers(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Self {
         let has_calls = |(_, reference): &(&str, &ReferenceAnswer)| {
             reference_function_names(reference.text()).is_some()
         };
@@ -65,13 +40,13 @@ impl AnswerKind {
             && kinds
                 .iter()
                 .all(|kind| **kind == ReferenceAnswerKind::Letter);
-        if are_letters && mostly(examples, |(question, _)| are_shown(question)) {
+        if are_letters && mostly(examples, |(question, _)| shows_choices(question)) {
             return Self::Choice;
         }
         let labels = labels(examples, asks);
         let are_few = |labels: &Vec<String>| labels.len() <= MAX_LABELS;
         if let Some(labels) = labels.as_ref().filter(|labels| are_few(labels)) {
-            return Self::Labels(labels.clone());
+            return Self::Label(labels.clone());
         }
         if mostly(examples, |(question, reference)| {
             occurs_in(reference.text(), question)
@@ -79,7 +54,7 @@ impl AnswerKind {
             return Self::Extract;
         }
         if let Some(labels) = labels {
-            return Self::Labels(labels);
+            return Self::Label(labels);
         }
         let is_text = |kind: &&ReferenceAnswerKind| {
             matches!(
@@ -87,8 +62,12 @@ impl AnswerKind {
                 ReferenceAnswerKind::Text | ReferenceAnswerKind::Unparsable(_)
             )
         };
-        if mostly(&kinds, |kind| **kind == ReferenceAnswerKind::Number) {
+        let is_number = |kind: &&ReferenceAnswerKind| **kind == ReferenceAnswerKind::Number;
+        if kinds.iter().all(is_number) {
             return Self::Number;
+        }
+        if mostly(&kinds, is_number) {
+            return Self::MostlyNumber;
         }
         if mostly(&kinds, is_text) {
             return Self::Words;
@@ -107,20 +86,6 @@ impl AnswerKind {
 fn has_word(text: &str) -> bool {
     let mut parts = text.split(|c: char| !c.is_alphabetic() && c != '\\');
     parts.any(|part| part.chars().count() > 4 && !part.contains('\\'))
-}
-
-/// Returns whether the predicate holds for at least 80% of the items.
-pub fn mostly<T>(items: &[T], is: impl Fn(&T) -> bool) -> bool {
-    5 * items.iter().filter(|item| is(item)).count() >= 4 * items.len()
-}
-
-/// Returns the form in which labels are compared, which ignores case and Unicode normalization.
-pub(super) fn label_key(label: &str) -> String {
-    let lower = label.trim().to_lowercase();
-    if lower.is_ascii() {
-        return lower;
-    }
-    lower.nfc().map(|(letter, _)| letter).collect()
 }
 
 /// The spellings of one label with their counts, in order of first occurrence.
@@ -154,7 +119,7 @@ fn labels(examples: &[(&str, &ReferenceAnswer)], asks: bool) -> Option<Vec<Strin
         || labels.len() <= MAX_CLASSES
         || labels.keys().all(has_letter)
         || mostly(examples, |(question, _)| !has_number(question));
-    let are_repeated = ROWS_PER_LABEL * labels.len() <= examples.len();
+    let are_repeated = are_classes(labels.len(), examples.len());
     let mut labels: Vec<String> = labels.values().map(Spellings::most_frequent).collect();
     let number = |label: &String| label.parse::<f64>().ok();
     if labels.iter().all(|label| number(label).is_some()) {
@@ -173,7 +138,7 @@ fn has_number(text: &str) -> bool {
 }
 
 /// Returns whether the answer occurs in the text, either as whole words or as an equal number.
-pub fn occurs_in(answer: &str, text: &str) -> bool {
+pub(crate) fn occurs_in(answer: &str, text: &str) -> bool {
     if let Some(number) = number(answer) {
         let mut words = text.split(|c: char| !c.is_ascii_digit() && !".,".contains(c));
         return words.any(|word| self::number(word).as_ref() == Some(&number));
@@ -242,23 +207,26 @@ mod tests {
             let examples = examples
                 .iter()
                 .map(|(question, reference)| (&**question, reference));
-            AnswerKind::detect(&examples.collect::<Vec<_>>(), asks)
+            TargetKind::from_short_answers(&examples.collect::<Vec<_>>(), asks)
         };
         let stars = |number: usize| ["10", "2", "5", "1"][number % 4].to_owned();
         let labels = ["1", "2", "5", "10"].map(str::to_owned).to_vec();
-        assert_eq!(kind(&stars, false), AnswerKind::Labels(labels));
-        assert_eq!(kind(&stars, true), AnswerKind::Number);
+        assert_eq!(kind(&stars, false), TargetKind::Label(labels));
+        assert_eq!(kind(&stars, true), TargetKind::Number);
         let letters = |number: usize| ["A", "B", "C", "D"][number % 4].to_owned();
         let reference = ReferenceAnswer::read("B");
         let asked = [("Which is 5? (A) 4 (B) 5", &reference)];
-        assert_eq!(AnswerKind::detect(&asked, true), AnswerKind::Choice);
+        assert_eq!(
+            TargetKind::from_short_answers(&asked, true),
+            TargetKind::Choice
+        );
         // Single-letter answers are treated as class labels, not multiple choice, if the prompt
         // doesn't list any choices.
-        assert!(matches!(kind(&letters, true), AnswerKind::Labels(_)));
-        assert!(matches!(kind(&letters, false), AnswerKind::Labels(_)));
+        assert!(matches!(kind(&letters, true), TargetKind::Label(_)));
+        assert!(matches!(kind(&letters, false), TargetKind::Label(_)));
         assert_eq!(
             kind(&|number| format!("${number}.5"), false),
-            AnswerKind::Extract
+            TargetKind::Extract
         );
     }
 
@@ -286,7 +254,7 @@ mod tests {
             let examples = examples
                 .iter()
                 .map(|(question, reference)| (&**question, reference));
-            AnswerKind::detect(&examples.collect::<Vec<_>>(), true)
+            TargetKind::from_short_answers(&examples.collect::<Vec<_>>(), true)
         };
         let places = ["Yugoslavia", "Rome", "the Nile", "Dublin in 1916"];
         let classes = ["0", "1", "2", "3", "4", "5"].map(str::to_owned).to_vec();
@@ -294,14 +262,14 @@ mod tests {
             kind(&|a, b| format!("{} is {}?", ["Who", "What", "Where"][b], places[a / 3 * 3]));
         assert_eq!(
             asked,
-            AnswerKind::Number,
+            TargetKind::Number,
             "a quarter of the questions has a number"
         );
         let asked = kind(&|a, b| format!("{} is {}?", ["Who", "What", "Where"][b], places[a % 3]));
-        assert_eq!(asked, AnswerKind::Labels(classes));
+        assert_eq!(asked, TargetKind::Label(classes));
         assert_eq!(
             kind(&|a, b| format!("What is {a} + {b}?")),
-            AnswerKind::Number
+            TargetKind::Number
         );
         let words = ["two", "Three", "four", "five"];
         let asked = kind(&|a, b| {
@@ -310,6 +278,6 @@ mod tests {
                 words[a], words[b]
             )
         });
-        assert_eq!(asked, AnswerKind::Number);
+        assert_eq!(asked, TargetKind::Number);
     }
 }

@@ -7,7 +7,7 @@ const SHORT_RUN_WARMUP_STEPS: usize = 4;
 const FILTERED_WARMUP_STEPS: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Recipe {
+pub(crate) enum Recipe {
     /// The config keys keep their defaults.
     Defaults,
     /// AdamW gets a short memory and a warm-up, and a small model gets a low rank.
@@ -19,7 +19,7 @@ pub(super) enum Recipe {
 
 impl Recipe {
     /// Returns the recipe for a run on this many examples, given the task's recipe for long runs.
-    pub(super) fn for_length(examples: usize, long_recipe: Self) -> Self {
+    pub(crate) fn for_length(examples: usize, long_recipe: Self) -> Self {
         if examples <= SHORT_RUN_EXAMPLES {
             Self::Short
         } else {
@@ -27,7 +27,7 @@ impl Recipe {
         }
     }
 
-    pub(super) fn warmup_steps(self, steps: usize) -> usize {
+    pub(crate) fn warmup_steps(self, steps: usize) -> usize {
         let wanted = match self {
             Self::Defaults => 0,
             Self::Short => SHORT_RUN_WARMUP_STEPS,

@@ -1,6 +1,12 @@
-//! Generates the default instruction that tells the model how to format its answer.
+//! Writes the instruction that tells the model how to format its answer, unless the prompts already
+//! have one.
 
-use super::answer_kinds::{AnswerKind, MAX_LABELS};
+use std::sync::LazyLock;
+
+use regex::Regex;
+use tina_data::{Example, looks::MAX_LABELS};
+
+use crate::TargetKind;
 
 /// Generic words in the name of an answer field, which don't describe what the answer is.
 const NO_SUBJECT: &str = "\
@@ -10,6 +16,62 @@ const NO_SUBJECT: &str = "\
 
 /// Label pairs that indicate a yes/no question.
 const YES_NO: &str = "0 1,no yes,n y,false true,f t,ja nein,non oui,no sí,no si";
+
+/// The number of examples that are searched for an instruction.
+const SEARCHED_EXAMPLES: usize = 500;
+
+/// Matches a request to reason first, or to mark the final answer.
+static ASKS_FOR_REASONING: LazyLock<Option<Regex>> = LazyLock::new(|| {
+    Regex::new(r"(?i-u)\\boxed|<answer>|</?think>|####|step[- ]by[- ]step|final answer").ok()
+});
+/// Matches any other statement of how to answer.
+static ASKS_FOR_FORMAT: LazyLock<Option<Regex>> = LazyLock::new(|| {
+    let phrases = [
+        r"\b(answer|respond|reply|output) (with|only|using|in the|in a|in one|as a)\b",
+        r"\b(give|return|provide|write|output) (only|just)\b",
+        r"\b(put|format|enclose|wrap|give|provide|return) your (answer|response|solution|code)\b",
+        r"\b(following|this|json) format\b",
+    ];
+    Regex::new(&format!("(?i-u){}", phrases.join("|"))).ok()
+});
+
+/// What a dataset's prompts say about the answer's format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OwnInstruction {
+    None,
+    Format,
+    /// The completions will be longer than the reference answers, so SFT on those would contradict
+    /// the prompts.
+    Reasoning,
+}
+
+impl OwnInstruction {
+    /// A quarter of the prompts is enough, because a mixture has another wording for each source,
+    /// and a missing instruction does less harm than a contradicting one.
+    pub(crate) fn find(examples: &[Example]) -> Self {
+        let every = examples.len().div_ceil(SEARCHED_EXAMPLES).max(1);
+        let sample: Vec<&Example> = examples.iter().step_by(every).collect();
+        let is_common = |pattern: &Option<Regex>| {
+            let matches = |text: &str| {
+                pattern
+                    .as_ref()
+                    .is_some_and(|pattern| pattern.is_match(text))
+            };
+            let has_it = |example: &&&Example| {
+                matches(&example.question)
+                    || example.earlier.iter().any(|turn| matches(&turn.content))
+            };
+            4 * sample.iter().filter(has_it).count() > sample.len()
+        };
+        if is_common(&ASKS_FOR_REASONING) {
+            Self::Reasoning
+        } else if is_common(&ASKS_FOR_FORMAT) {
+            Self::Format
+        } else {
+            Self::None
+        }
+    }
+}
 
 /// Returns whether most inputs are actual questions, rather than documents to classify or extract
 /// from.
@@ -67,14 +129,16 @@ fn in_full(word: &str) -> &str {
 /// Returns the prompt instruction that tells the model how to format this kind of answer. `subject`
 /// says what to answer with, such as "total amount", for inputs that don't ask an explicit
 /// question. `reasons` is true if the model should use chain-of-thought reasoning for mathematics.
-pub fn instruction(answers: &AnswerKind, subject: Option<&str>, reasons: bool) -> String {
+pub fn instruction(answers: &TargetKind, subject: Option<&str>, reasons: bool) -> String {
     let asking = subject.map_or_else(String::new, asking);
     match (answers, subject) {
         // The chat template already describes the tools.
-        (AnswerKind::Calls, _) => String::new(),
-        (AnswerKind::Code, _) => "Answer with Python code in a fenced block.".to_owned(),
-        (AnswerKind::Choice, _) => "Answer with the letter of the right choice.".to_owned(),
-        (AnswerKind::Labels(labels), subject) if labels.len() <= MAX_LABELS => {
+        (TargetKind::Calls, _) => String::new(),
+        // Only the reward function knows which format it expects.
+        (TargetKind::CheckerData, _) => String::new(),
+        (TargetKind::Tests, _) => "Answer with Python code in a fenced block.".to_owned(),
+        (TargetKind::Choice, _) => "Answer with the letter of the right choice.".to_owned(),
+        (TargetKind::Label(labels), subject) if labels.len() <= MAX_LABELS => {
             let both = labels.join(" ").to_lowercase();
             let asking = match subject {
                 Some(subject) if YES_NO.split(',').any(|pair| pair == both) => {
@@ -84,10 +148,10 @@ pub fn instruction(answers: &AnswerKind, subject: Option<&str>, reasons: bool) -
             };
             format!("{asking}Answer with one of: {}.", labels.join(", "))
         }
-        (AnswerKind::Number | AnswerKind::Formula, _) if reasons => {
+        (TargetKind::Number | TargetKind::MostlyNumber | TargetKind::Formula, _) if reasons => {
             format!("{asking}Reason step by step, and put the final answer into \\boxed{{}}.")
         }
-        (AnswerKind::Number, _) => format!("{asking}Answer with a number only."),
+        (TargetKind::Number, _) => format!("{asking}Answer with a number only."),
         (_, Some(subject)) if !subject.ends_with('?') => {
             format!("{asking}Answer with the {subject} only.")
         }
@@ -119,7 +183,7 @@ mod tests {
     #[test]
     fn the_name_of_a_field_says_what_is_asked_for() {
         let labels =
-            |all: &[&str]| AnswerKind::Labels(all.iter().map(ToString::to_string).collect());
+            |all: &[&str]| TargetKind::Label(all.iter().map(ToString::to_string).collect());
         for (field, answers, words) in [
             (
                 "dept",
@@ -133,27 +197,27 @@ mod tests {
             ),
             (
                 "extra.total_amt",
-                AnswerKind::Extract,
+                TargetKind::Extract,
                 "What is the total amount? Answer with the total amount only.",
             ),
             (
                 "tags",
-                AnswerKind::Words,
+                TargetKind::Words,
                 "What are the tags? Answer with the tags only.",
             ),
             (
                 "Which team?",
-                AnswerKind::Words,
+                TargetKind::Words,
                 "Which team? Give only the answer, without an explanation.",
             ),
             (
                 "final_answer",
-                AnswerKind::Number,
+                TargetKind::Number,
                 "Answer with a number only.",
             ),
             (
                 "Q2",
-                AnswerKind::Words,
+                TargetKind::Words,
                 "Give only the answer, without an explanation.",
             ),
         ] {

@@ -13,7 +13,7 @@ const LANGUAGES: &str = "\
     Malayalam ml mal,Marathi,Nepali ne nep,Tagalog tl tgl,Telugu te,Welsh cy cym,Yoruba yo yor,Zulu zu zul";
 
 /// Returns the language in a column's name, such as German for `translation.de` or `text_deu`.
-pub(super) fn language(column: &str) -> Option<&'static str> {
+pub(crate) fn language(column: &str) -> Option<&'static str> {
     let last = column.rsplit('.').next()?;
     let mut words = last.split(|c: char| !c.is_alphabetic());
     words.find_map(|word| {

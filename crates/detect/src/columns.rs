@@ -1,0 +1,379 @@
+//! Chooses the columns of a dataset's questions and references. What the user names comes first,
+//! then a known layout, and then a guess.
+
+use serde_json::Value;
+use tina_data::{Fields, Parts, PromptTemplate, RowFormat, Source, looks::mostly};
+use tina_reward::calls::reference_function_names;
+use tina_task::TaskName;
+
+use crate::{
+    DetectError, Reading, Request, TargetKind, checkers, filters,
+    ground_truth::Sources,
+    guess::{self, languages::language, profile::ValueType},
+    kind::Target,
+    layouts::{self, Purpose},
+    notes,
+    table::Table,
+};
+
+/// Names of columns that a programming problem is incomplete without.
+const CODE_CONTEXTS: [&str; 6] = [
+    "input_format",
+    "output_format",
+    "input_spec",
+    "output_spec",
+    "starter_code",
+    "function_signature",
+];
+
+#[derive(Default)]
+pub(crate) struct Columns {
+    /// The name of the dataset's layout, if it is a known one.
+    pub(crate) layout: Option<&'static str>,
+    /// Whether the columns were chosen by their scores.
+    pub(crate) are_guessed: bool,
+    pub(crate) question: String,
+    /// The columns that form the question together. If there are any, they replace `question`.
+    pub(crate) question_fields: Vec<String>,
+    pub(crate) answer: String,
+    /// The columns that form the target together. If there are any, they replace `answer`.
+    pub(crate) answer_fields: Vec<String>,
+    /// Whether no column has references, so that the config names none.
+    pub(crate) lacks_references: bool,
+    /// Whether each of `answer_fields` is a reference of its own. `answer` is then the first of them.
+    pub(crate) has_references: bool,
+    /// The columns that come before the question. `None` leaves them to `data.context_fields`' default.
+    pub(crate) contexts: Option<Vec<String>>,
+    /// The conditions for the rows to train on.
+    pub(crate) filters: Vec<String>,
+    /// The condition among `filters` that was guessed from a column of split names.
+    pub(crate) split_filter: Option<String>,
+    /// The kind of target, if the columns settle it.
+    pub(crate) target: Option<Target>,
+    /// Whether the references are only for a reward, so that the run can't use SFT.
+    pub(crate) needs_rl: bool,
+    /// The sources of an RL dataset, if some need a reward function and others don't.
+    pub(crate) mixed_sources: Option<Sources>,
+    /// What the user should know about the choice of columns.
+    pub(crate) notes: Vec<String>,
+    /// The list in each row whose items are the examples, if the rows themselves aren't.
+    pub(crate) list: Option<String>,
+}
+
+impl Columns {
+    pub(crate) fn detect(
+        request: &Request,
+        source: &Source,
+        table: &Table,
+    ) -> Result<Self, DetectError> {
+        let mut found = Self::find(request, source, table)?;
+        if request.reward.is_some() {
+            found.mixed_sources = None;
+            found = found.for_reward(TargetKind::CheckerData, "--reward names a reward function");
+        }
+        if found.has_kind(&TargetKind::Tests) {
+            let present = CODE_CONTEXTS
+                .iter()
+                .filter(|name| table.column(name).is_some());
+            let mut contexts = found.contexts.take().unwrap_or_default();
+            contexts.retain(|name| !CODE_CONTEXTS.contains(&name.as_str()));
+            contexts.extend(present.map(|name| (*name).to_owned()));
+            found.contexts = Some(contexts);
+        }
+        found.add_filters(request, table);
+        let notes = notes::on_unused_data(request, table, &found);
+        found.notes.extend(notes);
+        Ok(found)
+    }
+
+    fn find(request: &Request, source: &Source, table: &Table) -> Result<Self, DetectError> {
+        let questions = given_columns(request.question.as_ref(), &table.fields);
+        let answers = given_columns(request.answer.as_ref(), &table.fields);
+        if table.fields.names.is_empty() {
+            // The dataset is either built in or unreadable, which the reader reports later.
+            return Ok(Self::new(
+                request.question.as_deref().unwrap_or("question"),
+                answers,
+            ));
+        }
+        if questions.len() > 1 {
+            return guess::features(request, table, questions, answers);
+        }
+        let agrees = |found: &layouts::Match| {
+            let is_target = found.purpose == Purpose::Target;
+            request
+                .question
+                .as_ref()
+                .is_none_or(|given| *given == found.question)
+                && (request.answer.is_none() || request.answer == found.reference)
+                && request.task != Some(TaskName::Document)
+                && (is_target || !asks_for_target(request))
+        };
+        if let Some(found) = layouts::declared(table).filter(agrees) {
+            return Self::from_layout(found, source, table);
+        }
+        if let Some(found) = Self::from_tests(request, table) {
+            return Ok(found);
+        }
+        let found = match (
+            layouts::with_default_fields(table).filter(agrees),
+            &request.question,
+        ) {
+            (Some(found), _) => Self::from_layout(found, source, table),
+            (None, Some(question)) if !answers.is_empty() => Ok(Self::new(question, answers)),
+            (None, _) => guess::columns(request, table, answers),
+        };
+        Self::checked_for_rewards(found, request, table)
+    }
+
+    pub(crate) fn new(question: impl Into<String>, answers: Vec<String>) -> Self {
+        let lacks_references = answers.is_empty();
+        let (answer, answer_fields) = match &answers[..] {
+            [] => ("answer".to_owned(), Vec::new()),
+            [one] => (one.clone(), Vec::new()),
+            _ => ("answer".to_owned(), answers),
+        };
+        Self {
+            question: question.into(),
+            answer,
+            answer_fields,
+            lacks_references,
+            ..Self::default()
+        }
+    }
+
+    fn from_layout(
+        found: layouts::Match,
+        source: &Source,
+        table: &Table,
+    ) -> Result<Self, DetectError> {
+        let columns = Self {
+            layout: Some(found.name),
+            ..Self::new(&found.question, Vec::from_iter(found.reference.clone()))
+        };
+        Ok(match (found.purpose, found.reference) {
+            (Purpose::Target, _) => columns,
+            (_, None) => columns.without_references(),
+            (Purpose::Tests, _) => columns.with_tests(),
+            (Purpose::Checker, _) => columns.with_checker_data(),
+            (Purpose::GroundTruth, _) => columns.with_ground_truth(source, table)?,
+        })
+    }
+
+    /// Returns the columns of a table that has test cases, unless the user wants another target.
+    fn from_tests(request: &Request, table: &Table) -> Option<Self> {
+        let tests: Vec<String> = checkers::test_columns(table)
+            .iter()
+            .map(|column| column.path.clone())
+            .collect();
+        let main = request.answer.as_ref().or(tests.first())?;
+        if asks_for_target(request) || !tests.contains(main) {
+            return None;
+        }
+        let question = guess::request_column(request, table, &tests)?;
+        Some(Self::new(question, vec![main.clone()]).with_tests())
+    }
+
+    /// Keeps data for a checker from becoming the target. `found` is the reading as a general table.
+    fn checked_for_rewards(
+        found: Result<Self, DetectError>,
+        request: &Request,
+        table: &Table,
+    ) -> Result<Self, DetectError> {
+        if request.task.is_some() {
+            return found;
+        }
+        if let (Some(checker), None) = (checkers::checker_column(table), &request.answer) {
+            let path = &checker.path;
+            let target = found.as_ref().ok().filter(|found| !found.are_guessed);
+            let target = target.and_then(|found| table.column(&found.answer));
+            match target.filter(|target| !target.overlaps(checker)) {
+                Some(target)
+                    if target.value_type == ValueType::Text && request.reward.is_none() =>
+                {
+                    let problem = format!(
+                        "the rows have both a text in {:?}, and {path:?} for a reward",
+                        target.path
+                    );
+                    let sft = Reading::with_columns(request, None, &target.path);
+                    return Err(DetectError::unsure(
+                        problem,
+                        vec![Reading::with_own_reward(request), sft],
+                    ));
+                }
+                Some(_) => {}
+                None => {
+                    if let Some(question) =
+                        guess::request_column(request, table, std::slice::from_ref(path))
+                    {
+                        return Ok(Self::new(question, vec![path.clone()]).with_checker_data());
+                    }
+                }
+            }
+        }
+        let found = found?;
+        if request.reward.is_some() || !found.has_structured_truth(table) {
+            return Ok(found);
+        }
+        if table.has_messages(&found.question) {
+            return Ok(found.with_checker_data());
+        }
+        let problem = format!(
+            "{:?} has several values, which may be meant for a checker",
+            found.answer
+        );
+        let record = Reading {
+            meaning: format!("train the model to write {:?} as JSON", found.answer),
+            request: Request {
+                task: Some(TaskName::Record),
+                ..request.clone()
+            },
+        };
+        Err(DetectError::unsure(
+            problem,
+            vec![Reading::with_own_reward(request), record],
+        ))
+    }
+
+    /// Whether the reference is a structure under a name that RL datasets use, and no tool call.
+    fn has_structured_truth(&self, table: &Table) -> bool {
+        let values = table.values(&self.answer);
+        let is_call = |value: &Value| reference_function_names(&value.to_string()).is_some();
+        let is_named = table
+            .column(&self.answer)
+            .is_some_and(|column| column.name.has("truth solution"));
+        is_named
+            && self.layout != Some("function calling")
+            && mostly(&values, checkers::is_structure)
+            && !values.iter().any(is_call)
+    }
+
+    fn for_reward(self, kind: TargetKind, reason: &str) -> Self {
+        Self {
+            target: Some(Target::new(kind, reason)),
+            needs_rl: true,
+            ..self
+        }
+    }
+
+    fn with_tests(self) -> Self {
+        let reason = format!("{:?} has tests for the model's code", self.answer);
+        self.for_reward(TargetKind::Tests, &reason)
+    }
+
+    fn with_checker_data(self) -> Self {
+        let reason = format!(
+            "{:?} is data for a checker, and no answer to compare with",
+            self.answer
+        );
+        self.for_reward(TargetKind::CheckerData, &reason)
+    }
+
+    pub(crate) fn without_references(self) -> Self {
+        self.for_reward(
+            TargetKind::CheckerData,
+            "the rows have no reference answers",
+        )
+    }
+
+    fn with_ground_truth(mut self, source: &Source, table: &Table) -> Result<Self, DetectError> {
+        // Search-R1 wraps its list of accepted answers in an object.
+        let is_wrapped = |value: &Value| {
+            value.as_object().is_some_and(|fields| fields.len() == 1)
+                && value["target"][0].is_string()
+        };
+        if mostly(&table.values(&self.answer), is_wrapped) {
+            self.answer += ".target";
+        }
+        let sources = Sources::examine(source, table, &self.question, &self.answer)?;
+        self.needs_rl = true;
+        // The prompts of an RL dataset are complete.
+        self.contexts = Some(Vec::new());
+        if sources.others.is_empty() {
+            return Ok(self);
+        }
+        if sources.verifiable.is_empty() {
+            let are_tests = sources
+                .others
+                .iter()
+                .all(|(_, kind)| *kind == TargetKind::Tests);
+            return Ok(if are_tests {
+                self.with_tests()
+            } else {
+                self.with_checker_data()
+            });
+        }
+        self.mixed_sources = Some(sources);
+        Ok(self.for_reward(
+            TargetKind::CheckerData,
+            "only some sources have answers to compare with",
+        ))
+    }
+
+    /// Returns the value of `--answer` that selects these targets.
+    pub(crate) fn answer_option(&self) -> String {
+        match self.answer_fields[..] {
+            [] => self.answer.clone(),
+            _ => self.answer_fields.join(","),
+        }
+    }
+
+    pub(crate) fn has_kind(&self, kind: &TargetKind) -> bool {
+        self.target
+            .as_ref()
+            .is_some_and(|target| target.kind == *kind)
+    }
+
+    fn add_filters(&mut self, request: &Request, table: &Table) {
+        if let Some(given) = &request.filter {
+            self.filters.clone_from(given);
+        } else if !(self.needs_rl && self.layout.is_some()) {
+            // RL datasets have a file for each split, and a field `split` only says where a row is from.
+            self.split_filter = filters::training_rows(table, &self.answer);
+            self.filters.extend(self.split_filter.clone());
+        }
+        if let Some(filter) = filters::good_replies(table, &self.answer) {
+            self.notes.push(format!(
+                "only replies that are marked as good are trained on ({filter})"
+            ));
+            self.filters.push(filter);
+        }
+    }
+
+    /// Returns the context fields that a config without `data.context_fields` would have.
+    pub(crate) fn default_contexts(&self, table: &Table) -> Vec<String> {
+        let format = RowFormat {
+            answer_fields: self.answer_fields.clone(),
+            ..RowFormat::new(
+                &self.question,
+                &self.answer,
+                PromptTemplate::field("question"),
+            )
+        };
+        Parts::detect(&table.rows, &table.fields.names, &format).contexts
+    }
+
+    /// Returns the language of the answers, if the columns hold the same text in two languages.
+    pub(crate) fn language(&self) -> Option<&'static str> {
+        let to = language(&self.answer)?;
+        (language(&self.question)? != to).then_some(to)
+    }
+}
+
+/// Whether the user has asked for a task whose targets the model is trained to write.
+fn asks_for_target(request: &Request) -> bool {
+    request.task.is_some_and(|task| task != TaskName::Answer)
+}
+
+/// Returns the columns that `--question` or `--answer` names.
+fn given_columns(option: Option<&String>, fields: &Fields) -> Vec<String> {
+    match option {
+        None => Vec::new(),
+        // A column's own name may have a comma.
+        Some(name) if fields.names.contains(name) => vec![name.clone()],
+        Some(names) => names
+            .split(',')
+            .map(|name| name.trim().to_owned())
+            .collect(),
+    }
+}

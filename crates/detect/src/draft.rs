@@ -1,0 +1,311 @@
+//! Chooses the settings of a config. `inspection` reads the whole dataset, and `text` renders the
+//! result.
+
+mod inspection;
+mod text;
+
+use std::path::Path;
+
+use tina_config::scheme;
+use tina_data::{Example, ProgressCallback};
+use tina_model_files::TextModel;
+use tina_task::{TaskName, json_schema};
+
+use self::inspection::Inspection;
+use crate::{
+    DetectError, Located, RewardFile, TargetKind,
+    columns::Columns,
+    examples::{self, longest},
+    instruction::OwnInstruction,
+    kind::Target,
+    prompts::{InstructionPlace, PromptFormat},
+    rewards::Rewards,
+    schedule::Schedule,
+};
+
+/// The number of held-out examples, which gives a confidence interval for accuracy that is at most
+/// 14 percentage points wide. For a small dataset, a quarter of the examples is held out instead.
+const HELD_OUT: usize = 200;
+/// The completion length, in tokens, that is enough for a short calculation.
+const CALCULATION_TOKENS: usize = 24;
+/// The number of tokens that a completion may have beyond the longest reference answer. The margin
+/// is needed because an untrained model wraps its answer in a sentence.
+const SENTENCE_TOKENS: usize = 12;
+/// The number of prompt tokens reserved for the instruction and the chat template.
+const TEMPLATE_TOKENS: usize = 128;
+/// The default of `data.max_prompt_tokens`.
+const DEFAULT_MAX_PROMPT_TOKENS: usize = 512;
+/// The number of RL steps. With the quickstart's model they take a few minutes on two cores.
+const RL_STEPS: u64 = 50;
+/// The share of an RL run's time that is left for its steps, beside the evaluations.
+const RL_TRAINING_SHARE: f64 = 0.85;
+
+/// Where a config is written, and which model it trains.
+pub struct Destination<'a> {
+    /// The path of the future config.
+    pub config: &'a Path,
+    /// The value of `run.name`.
+    pub run_name: String,
+    /// The value of `model.source`.
+    pub model_source: &'a str,
+    pub model: &'a TextModel,
+}
+
+/// The values from which the config file is rendered.
+pub struct Draft {
+    name: String,
+    model: String,
+    is_small_model: bool,
+    source: String,
+    columns: Columns,
+    target: Target,
+    /// The value of `data.task`.
+    task: TaskName,
+    trained_on: usize,
+    held_out: usize,
+    /// The schedule of supervised fine-tuning (SFT), or `None` if the run uses RL.
+    sft: Option<Schedule>,
+    /// The number of steps if the run uses RL.
+    rl_steps: u64,
+    /// The first invalid row, which the config quotes in a comment.
+    bad_row: Option<String>,
+    /// The value of `data.tools`.
+    tools: Option<String>,
+    /// Whether all examples have the same tool list. If so, the model can learn the tools without
+    /// their full JSON schemas in the prompt.
+    has_one_tool_list: bool,
+    prompt_format: PromptFormat,
+    /// The value of `data.prompt_template`.
+    template: String,
+    limits: Limits,
+    /// A JSON schema that all targets satisfy, if they are records.
+    schema: Option<String>,
+    /// Whether some conversations have several replies to train on.
+    all_turns: bool,
+    /// Whether the config disables the model's thinking mode.
+    skips_thinking: bool,
+    rewards: Rewards,
+    /// Whether the user has named the reward, which then stays the only one.
+    has_given_reward: bool,
+}
+
+/// The keys that limit lengths. `None` keeps a key's default.
+struct Limits {
+    max_prompt_tokens: Option<usize>,
+    max_tokens: Option<usize>,
+    max_target_tokens: Option<usize>,
+}
+
+/// How the run trains, and whether the model thinks before it answers.
+#[derive(Clone, Copy)]
+struct Method {
+    uses_sft: bool,
+    skips_thinking: bool,
+    /// Whether completions are much longer than the reference answers.
+    reasons: bool,
+}
+
+/// Turns a file name into a valid run name, which has only letters, digits, `-` and `_`.
+pub fn run_name(name: &str) -> String {
+    let plain = name.replace(|c: char| !c.is_alphanumeric() && c != '_', "-");
+    match plain.trim_matches('-') {
+        "" => "problems".to_owned(),
+        plain => plain.to_owned(),
+    }
+}
+
+impl Method {
+    fn choose(data: &Inspection, columns: &Columns, model: &TextModel) -> Self {
+        let kind = &data.target.kind;
+        let template = model.chat.as_ref().map_or("", |chat| chat.text());
+        let is_prompted_to_reason = data.own_instruction == OwnInstruction::Reasoning
+            && !kind.has_own_task()
+            && *kind != TargetKind::Calls;
+        let may_use_sft = !columns.needs_rl && !is_prompted_to_reason;
+        let needs_no_reward = may_use_sft
+            && (kind.suits_sft() || data.has_earlier_replies || data.task == TaskName::Label);
+        let has_thoughts = *kind == TargetKind::Reasoning
+            || data
+                .survey
+                .targets
+                .iter()
+                .any(|text| text.starts_with("<think>"));
+        let skips_thinking =
+            needs_no_reward && !has_thoughts && template.contains("enable_thinking");
+        let thinks = template.contains("</think>") && !skips_thinking && !kind.has_own_task();
+        Self {
+            uses_sft: needs_no_reward || may_use_sft && *kind == TargetKind::Choice && !thinks,
+            skips_thinking,
+            reasons: thinks || is_prompted_to_reason,
+        }
+    }
+}
+
+impl Limits {
+    /// `room` is the number of tokens that a prompt may have, and also a completion.
+    fn choose(
+        data: &Inspection,
+        method: Method,
+        room: usize,
+        model: &TextModel,
+    ) -> Result<Self, DetectError> {
+        let targets = data.survey.targets.iter().map(String::as_str);
+        let for_longest =
+            || Ok::<_, DetectError>(longest(targets, model)? * 4 / 3 + SENTENCE_TOKENS);
+        let kind = &data.target.kind;
+        let is_calculated = kind.is_number() || *kind == TargetKind::Formula;
+        let max_tokens = match kind {
+            _ if kind.is_for_checker() || method.reasons => None,
+            _ if is_calculated && !model.config.is_small() => None,
+            TargetKind::Number => Some(CALCULATION_TOKENS),
+            TargetKind::MostlyNumber => Some(for_longest()?.max(CALCULATION_TOKENS)),
+            _ => Some(for_longest()?),
+        };
+        let longest_prompt = examples::longest_prompt(&data.survey.read.examples, model)?;
+        let prompt_tokens = (longest_prompt + TEMPLATE_TOKENS).min(room);
+        let has_oversized_targets = method.uses_sft && data.survey.has_oversized_answers;
+        Ok(Self {
+            max_prompt_tokens: (prompt_tokens > DEFAULT_MAX_PROMPT_TOKENS).then_some(prompt_tokens),
+            max_tokens: max_tokens.map(|tokens| tokens.min(room)),
+            max_target_tokens: max_tokens
+                .is_some_and(|tokens| tokens > room || has_oversized_targets)
+                .then(|| room.saturating_sub(SENTENCE_TOKENS)),
+        })
+    }
+}
+
+impl Draft {
+    /// Reads the whole dataset and chooses the settings. `note` reports the progress.
+    pub fn new(
+        mut found: Located,
+        to: &Destination<'_>,
+        note: &ProgressCallback<'_>,
+    ) -> Result<Self, DetectError> {
+        let (model, out) = (to.model, to.config);
+        // Half of the context is for the prompt, and the other half for the completion.
+        let room = model.config.max_positions / 2;
+        let data = Inspection::new(&found, model, room, note)?;
+        data.check_guesses(&found)?;
+        data.settle(&mut found);
+        let (read, request) = (&data.survey.read, &found.request);
+        let method = Method::choose(&data, &found.columns, model);
+        let stats = data.stats(model)?;
+        let sft = method.uses_sft.then(|| stats.schedule());
+        let held_out = sft.as_ref().map(|schedule| schedule.held_out);
+        let held_out = held_out.unwrap_or(HELD_OUT.min(stats.count / 4));
+        let place = if method.uses_sft && !stats.are_long() {
+            InstructionPlace::Start
+        } else {
+            InstructionPlace::End
+        };
+        let is_json = [TaskName::Record, TaskName::Entities].contains(&data.task);
+        let schema = is_json.then(|| json_schema(&data.targets())).flatten();
+        let tools = request
+            .tools
+            .as_deref()
+            .map(|file| from_folder_of(out, file));
+        Ok(Self {
+            name: to.run_name.clone(),
+            model: from_folder_of(out, to.model_source)?,
+            is_small_model: model.config.is_small(),
+            source: from_folder_of(out, &request.source)?,
+            task: data.task,
+            trained_on: stats.count - held_out,
+            held_out,
+            sft,
+            rl_steps: RL_STEPS,
+            bad_row: read.report.first_bad.first().map(ToString::to_string),
+            tools: tools.transpose()?,
+            has_one_tool_list: has_one_tool_list(&read.examples),
+            prompt_format: data.prompt_format,
+            template: data
+                .prompt_format
+                .template(&data.instruction(&found, model), place),
+            limits: Limits::choose(&data, method, room, model)?,
+            schema: schema.map(|schema| schema.to_string()),
+            all_turns: data.has_earlier_replies,
+            skips_thinking: method.skips_thinking,
+            rewards: Rewards::choose(&found, &data.target.kind, out),
+            has_given_reward: request.reward.is_some(),
+            columns: found.columns,
+            target: data.target,
+        })
+    }
+
+    /// Says how the dataset was understood, in a line for each decision.
+    pub fn describe(&self) -> Vec<String> {
+        let layout = match self.columns.layout {
+            Some(name) => format!("layout: {name}"),
+            None if self.columns.are_guessed => {
+                "layout: none that Tina knows, so the columns were chosen by their names and values"
+                    .to_owned()
+            }
+            None => "layout: a table".to_owned(),
+        };
+        let task = format!(
+            "task: {}, because {} (--task selects another)",
+            self.task.as_str(),
+            self.target.reason
+        );
+        let method = match self.sft {
+            Some(_) => "method: supervised fine-tuning (SFT)",
+            None => "method: GRPO",
+        };
+        let mut lines = vec![layout, task, method.to_owned()];
+        lines.extend(self.columns.notes.iter().cloned());
+        lines
+    }
+
+    /// Changes the run's length so that it takes as long as `budget` steps, including its
+    /// evaluations. Returns the new number of steps.
+    pub fn fit_to(&mut self, budget: f64) -> u64 {
+        match &mut self.sft {
+            Some(schedule) => {
+                schedule.fit_to(budget);
+                schedule.steps as u64
+            }
+            None => {
+                self.rl_steps = ((RL_TRAINING_SHARE * budget) as u64).max(1);
+                self.rl_steps
+            }
+        }
+    }
+
+    /// Chooses the SFT recipe for the run's current length, and returns whether it changed.
+    pub fn update_recipe(&mut self) -> bool {
+        self.sft.as_mut().is_some_and(Schedule::update_recipe)
+    }
+
+    /// Whether the references are only for a reward function, and nothing that the model writes.
+    pub fn is_for_checker(&self) -> bool {
+        self.target.kind.is_for_checker()
+    }
+
+    /// Returns the file that the config's reward needs, if it needs one.
+    pub fn reward_file(&self) -> Option<&RewardFile> {
+        self.rewards.file.as_ref()
+    }
+}
+
+fn has_one_tool_list(examples: &[Example]) -> bool {
+    let chats = examples.iter().filter_map(|one| one.tool_chat.as_ref());
+    let mut lists = chats.map(|chat| chat.tools.text());
+    let first = lists
+        .next()
+        .filter(|first| *first != "[]" && !first.is_empty());
+    first.is_some_and(|first| lists.all(|other| other == first))
+}
+
+/// Returns the dataset path to write in the config. The path is made absolute if the config is
+/// outside the current folder, because paths in a config are relative to the config's folder.
+fn from_folder_of(config: &Path, source: &str) -> Result<String, DetectError> {
+    let elsewhere = config
+        .parent()
+        .is_some_and(|folder| !folder.as_os_str().is_empty());
+    if !elsewhere || scheme(source).is_some() {
+        return Ok(source.to_owned());
+    }
+    let absolute = std::path::absolute(source);
+    let absolute = absolute.map_err(|error| DetectError::Other(format!("{source}: {error}")))?;
+    Ok(absolute.display().to_string())
+}

@@ -1,0 +1,231 @@
+//! Reads all examples of a dataset, and checks the guesses about its columns against them.
+
+use tina_data::{ProgressCallback, RowFormat};
+use tina_model_files::TextModel;
+use tina_task::{Description, TaskName};
+
+use crate::{
+    DetectError, Located, Reading, Request, TargetKind, examples,
+    instruction::{OwnInstruction, are_questions, instruction, subject},
+    kind::{self, Target},
+    layouts::REASONING_GYM,
+    prompts::{self, PromptFormat},
+    schedule::DatasetStats,
+    survey::Survey,
+};
+
+/// A dataset's examples, and what they ask of the model.
+pub(super) struct Inspection {
+    pub(super) survey: Survey,
+    pub(super) target: Target,
+    pub(super) task: TaskName,
+    pub(super) prompt_format: PromptFormat,
+    pub(super) own_instruction: OwnInstruction,
+    /// Whether some conversations have a reply before their last question.
+    pub(super) has_earlier_replies: bool,
+    /// What the answer is, in plain words, unless the inputs ask for it themselves.
+    subject: Option<String>,
+}
+
+impl Inspection {
+    pub(super) fn new(
+        found: &Located,
+        model: &TextModel,
+        room: usize,
+        note: &ProgressCallback<'_>,
+    ) -> Result<Self, DetectError> {
+        let (request, columns) = (&found.request, &found.columns);
+        let prompt_format = prompt_format(found, model);
+        let format = |task| {
+            Ok::<_, DetectError>(RowFormat {
+                is_chat: prompt_format != PromptFormat::Rendered,
+                ..examples::format(request, columns, task)?
+            })
+        };
+        let known = match request.task {
+            _ if columns.needs_rl => columns.target.clone(),
+            Some(task) => TargetKind::from_task(task).map(|kind| Target::new(kind, "")),
+            None if columns.target.is_some() => columns.target.clone(),
+            None => kind::from_sample(&found.source, columns, &format(TaskName::Answer)?)?,
+        };
+        let task = request
+            .task
+            .or(known.as_ref().map(|target| target.kind.task()));
+        let survey = Survey::read(
+            &found.source,
+            &format(task.unwrap_or(TaskName::Answer))?,
+            room,
+            note,
+        )?;
+        let examples = &survey.read.examples;
+        let asks = are_questions(examples.iter().map(|one| one.question.as_str()));
+        let subject = if asks || columns.question == columns.answer || columns.needs_rl {
+            None
+        } else {
+            subject(&columns.answer)
+        };
+        let mut target = known.unwrap_or_else(|| {
+            let references: Vec<_> = examples
+                .iter()
+                .map(|one| (&*one.prompt, &one.answer))
+                .collect();
+            Target::for_short_answers(if survey.read.has_choices {
+                TargetKind::Choice
+            } else {
+                TargetKind::from_short_answers(&references, subject.is_none())
+            })
+        });
+        if request.task.is_some() {
+            "--task says so".clone_into(&mut target.reason);
+        }
+        if model.chat.is_none() && target.kind == TargetKind::Calls {
+            let message = "function calling needs a chat template, and the model has none; use its instruction-tuned version";
+            return Err(DetectError::Other(message.to_owned()));
+        }
+        Ok(Self {
+            task: task.unwrap_or(target.kind.task()),
+            prompt_format,
+            own_instruction: OwnInstruction::find(examples),
+            has_earlier_replies: examples.iter().any(examples::has_earlier_replies),
+            survey,
+            target,
+            subject,
+        })
+    }
+
+    /// Fails if a guess would leave out most of the rows.
+    pub(super) fn check_guesses(&self, found: &Located) -> Result<(), DetectError> {
+        let (request, columns, report) = (&found.request, &found.columns, &self.survey.read.report);
+        let rows = report.rows;
+        if let Some(filter) = &columns.split_filter
+            && 2 * report.filtered > rows
+        {
+            let with = |meaning: &str, filter: Vec<String>| Reading {
+                meaning: meaning.to_owned(),
+                request: Request {
+                    filter: Some(filter),
+                    ..request.clone()
+                },
+            };
+            let problem = format!(
+                "only {} of {rows} rows seem to be for training ({filter})",
+                rows - report.filtered
+            );
+            let readings = vec![
+                with("train on those rows", vec![filter.clone()]),
+                with("train on all rows", Vec::new()),
+            ];
+            return Err(DetectError::unsure(problem, readings));
+        }
+        // Cases with equal features may well differ in their class.
+        let conflicting = if columns.question_fields.is_empty() {
+            self.survey.conflicting
+        } else {
+            0
+        };
+        let dropped = report.bad + conflicting;
+        if !columns.are_guessed || 2 * dropped <= rows {
+            return Ok(());
+        }
+        let reason = match report.first_bad.first() {
+            Some(row) if report.bad > conflicting => row.to_string(),
+            _ => "they repeat a question with another answer".to_owned(),
+        };
+        let answer = columns.answer_option();
+        let problem = format!(
+            "the best guess is the question {:?} with the answer {answer:?}, but it leaves out {dropped} of {rows} \
+             rows ({reason}); --question and --answer select other columns",
+            columns.question
+        );
+        Err(DetectError::unsure(
+            problem,
+            vec![Reading::with_columns(request, None, &answer)],
+        ))
+    }
+
+    /// Leaves in `found` only what the config has to say, and adds notes on it.
+    pub(super) fn settle(&self, found: &mut Located) {
+        let columns = &mut found.columns;
+        let used = &self.survey.read.parts.contexts;
+        let is_needed = !used.is_empty() || !columns.default_contexts(&found.table).is_empty();
+        columns.contexts = is_needed.then(|| used.clone());
+        if self.survey.read.report.filtered == 0 && found.request.filter.is_none() {
+            columns
+                .filters
+                .retain(|filter| Some(filter) != columns.split_filter.as_ref());
+        } else if let Some(filter) = &columns.split_filter {
+            columns.notes.push(format!("only rows of the training split are trained on ({filter}); --all-rows keeps the others"));
+        }
+        if self.own_instruction != OwnInstruction::None && found.request.instruction.is_none() {
+            columns.notes.push(
+                "the prompts already say how to answer, so no instruction is added".to_owned(),
+            );
+        }
+        if columns.layout == Some("verl") && !self.target.kind.is_for_checker() {
+            columns.notes.push(
+                "Tina's verifier scores the answers; to use your own compute_score: --reward FILE"
+                    .to_owned(),
+            );
+        }
+    }
+
+    /// Returns every reference answer.
+    pub(super) fn targets(&self) -> Vec<&str> {
+        self.survey.targets.iter().map(String::as_str).collect()
+    }
+
+    pub(super) fn instruction(&self, found: &Located, model: &TextModel) -> String {
+        if let Some(given) = &found.request.instruction {
+            return given.clone();
+        }
+        // An instruction would only be added to the last message of a conversation, or after the
+        // start of the model's turn.
+        if self.has_earlier_replies
+            || self.prompt_format == PromptFormat::Rendered
+            || self.own_instruction != OwnInstruction::None
+        {
+            return String::new();
+        }
+        if let Some(language) = found.columns.language() {
+            return format!("Translate this text into {language}.");
+        }
+        // The scorers of reasoning-gym compare the whole answer.
+        let kind = match found.columns.layout {
+            Some(REASONING_GYM) => &TargetKind::Words,
+            _ => &self.target.kind,
+        };
+        let (subject, targets) = (self.subject.as_deref(), &self.targets());
+        let own = self
+            .task
+            .task()
+            .instruction(Description { subject, targets });
+        own.unwrap_or_else(|| instruction(kind, subject, !model.config.is_small()))
+    }
+
+    pub(super) fn stats(&self, model: &TextModel) -> Result<DatasetStats<'_>, DetectError> {
+        let examples = &self.survey.read.examples;
+        let [question_tokens, answer_tokens] = examples::mean_lengths(examples, model)?;
+        Ok(DatasetStats {
+            kind: &self.target.kind,
+            count: self.survey.distinct,
+            different_answers: self.survey.different_answers,
+            question_tokens,
+            answer_tokens,
+            is_small_model: model.config.is_small(),
+        })
+    }
+}
+
+fn prompt_format(found: &Located, model: &TextModel) -> PromptFormat {
+    if found.columns.has_kind(&TargetKind::Document)
+        || found.request.task == Some(TaskName::Document)
+    {
+        PromptFormat::Document
+    } else if prompts::are_rendered(&found.table, &found.columns) {
+        PromptFormat::Rendered
+    } else if model.chat.is_none() {
+        PromptFormat::BaseModel
+    } else {
+        PromptFormat::ChatTemplate
+    }
+}

@@ -1,0 +1,64 @@
+//! Detects what a dataset is, and writes a config that says so (`tina init`). Every guess about
+//! columns and targets belongs here. `tina-data` then reads what the config names.
+//!
+//! 1. [`locate()`] finds the training examples in a folder (`splits`), a workbook or a file.
+//! 2. `columns` chooses the question and the reference. `layouts` declares the known layouts, and
+//!    `guess` scores the columns of any other table. `checkers` recognizes data that is meant for a
+//!    reward function, `ground_truth` does so for each source of an RL dataset, and `filters` finds
+//!    the rows to leave out. All of them look at a `table` of the first rows.
+//! 3. `kind` tells the [`TargetKind`], from which the method, the reward and the [`instruction`]
+//!    follow. `survey` and `examples` read all rows for that.
+//! 4. [`Draft`] chooses the settings, with `schedule` and `recipe` for supervised fine-tuning (SFT),
+//!    `prompts` for the template and `rewards` for the rewards, and renders the config.
+//!
+//! If a dataset has several plausible readings, detection stops with [`Unsure`].
+
+mod checkers;
+mod columns;
+mod draft;
+mod error;
+mod examples;
+mod filters;
+mod ground_truth;
+mod guess;
+pub mod instruction;
+mod kind;
+mod layouts;
+mod locate;
+mod notes;
+mod prompts;
+mod recipe;
+mod rewards;
+mod schedule;
+mod splits;
+mod survey;
+mod table;
+
+use tina_task::TaskName;
+
+pub use self::{
+    draft::{Destination, Draft, run_name},
+    error::{DetectError, Reading, Unsure},
+    kind::TargetKind,
+    locate::{Located, locate},
+    rewards::RewardFile,
+};
+
+/// A dataset, and what the user has said about it. Everything else is detected.
+#[derive(Clone, Debug, Default)]
+pub struct Request {
+    /// The dataset, as `data.source` would name it.
+    pub source: String,
+    /// The column with the question, or several with commas between them.
+    pub question: Option<String>,
+    /// The column with the reference answer, or several with commas between them.
+    pub answer: Option<String>,
+    pub task: Option<TaskName>,
+    pub instruction: Option<String>,
+    /// A file with tool definitions.
+    pub tools: Option<String>,
+    /// A Python file whose `compute_score` is the reward.
+    pub reward: Option<String>,
+    /// The conditions for the rows to train on. An empty list selects all rows.
+    pub filter: Option<Vec<String>>,
+}

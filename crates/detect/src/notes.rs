@@ -1,0 +1,76 @@
+//! Says which parts of the data look like targets or inputs, but aren't trained on.
+
+use tina_data::looks::mostly;
+
+use crate::{
+    Request, TargetKind,
+    columns::Columns,
+    guess::profile::{Column, ValueType},
+    table::Table,
+};
+
+pub(crate) fn on_unused_data(request: &Request, table: &Table, columns: &Columns) -> Vec<String> {
+    let answer = &columns.answer;
+    let target = table.column(answer);
+    let mut notes = Vec::new();
+    let has_rejected = table
+        .fields
+        .names
+        .iter()
+        .any(|name| name.contains("rejected"));
+    if has_rejected && target.is_some_and(|column| column.name.has("chosen selected preferred")) {
+        notes.push(format!(
+            "the replies in \"rejected\" are left out: SFT trains only on those in {answer:?}"
+        ));
+    } else if has_rejected && table.column("chosen").is_some() {
+        notes.push("to train on the preferred replies instead: --answer chosen".to_owned());
+    }
+    let layers = table
+        .columns
+        .iter()
+        .filter(|column| column.value_type == ValueType::Tags);
+    let layers: Vec<&str> = layers.map(|column| &*column.path).collect();
+    if layers.len() > 1 && layers.contains(&&**answer) {
+        let names = layers.join(", ");
+        notes.push(format!(
+            "of the columns with tags ({names}), only {answer:?} is trained on"
+        ));
+    }
+    let is_share = |path: &String| {
+        let column = table.column(path);
+        column.is_some_and(|column| column.value_type == ValueType::Scale)
+    };
+    if columns.answer_fields.iter().any(is_share) {
+        notes.push("with task labels, a share of votes counts as the label from 0.5 on; --task record keeps the numbers".to_owned());
+    }
+    let has_markup = |column: &Column| {
+        mostly(&column.cells, |text| {
+            text.contains("<|") || text.contains("### ")
+        })
+    };
+    if columns.has_kind(&TargetKind::Document)
+        && request.task.is_none()
+        && target.is_some_and(has_markup)
+    {
+        notes.push(
+            "warning: the texts look like prompts with replies, but in no known format, so they are trained on \
+             whole; to train on the replies alone, put them in a column of their own".to_owned(),
+        );
+    }
+    let has_steps = |column: &Column| mostly(&column.cells, |text| text.contains("\n####"));
+    if request.task.is_none() && target.is_some_and(has_steps) {
+        notes.push(
+            "only the result after #### is used; to train on the steps before it: --task reasoning"
+                .to_owned(),
+        );
+    }
+    for tools in ["responses_create_params.tools", "extra_info.tools_kwargs"] {
+        if table.column(tools).is_some() {
+            notes.push(format!(
+                "warning: the rows have tools ({tools}), but this config gives the model one turn without them; \
+                 tools need an [environment] (docs/environments.md)"
+            ));
+        }
+    }
+    notes
+}
