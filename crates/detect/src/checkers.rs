@@ -1,6 +1,7 @@
 //! Recognizes columns that are meant for a reward function: test cases, rubrics and the arguments
 //! of a checker. The model must never be trained to write them.
 
+use regex::Regex;
 use serde_json::Value;
 use tina_data::looks::mostly;
 
@@ -78,6 +79,19 @@ pub(crate) fn test_columns(table: &Table) -> Vec<&Column> {
     // The tests that a prompt shows are only a few examples.
     columns.sort_by_key(|column| column.name.has("public example sample import"));
     columns
+}
+
+/// Whether a column's texts award points for several items, as rubrics do.
+pub(crate) fn are_rubrics(table: &Table, path: &str) -> bool {
+    let Ok(points) =
+        Regex::new(r"(?i-u)\b(points?|marks?): ?\d|[(\[]\+?[\d.]+ (points?|pts?|marks?)[)\]]")
+    else {
+        return false;
+    };
+    let is_rubric = |text: &String| points.find_iter(text).nth(1).is_some();
+    table
+        .column(path)
+        .is_some_and(|column| mostly(&column.cells, is_rubric))
 }
 
 /// Returns a column with a rubric or with the arguments of a checker.

@@ -115,6 +115,9 @@ impl Columns {
         if let Some(found) = Self::from_tests(request, table) {
             return Ok(found);
         }
+        if let Some(found) = layouts::prompts_with_ground_truth(table).filter(agrees) {
+            return Self::from_layout(found, source, table);
+        }
         let found = match (
             layouts::with_default_fields(table).filter(agrees),
             &request.question,
@@ -212,7 +215,10 @@ impl Columns {
             }
         }
         let found = found?;
-        if request.reward.is_some() || !found.has_structured_truth(table) {
+        if checkers::are_rubrics(table, &found.answer) {
+            return Ok(found.with_checker_data());
+        }
+        if found.needs_rl || request.reward.is_some() || !found.has_structured_truth(table) {
             return Ok(found);
         }
         if table.has_messages(&found.question) {
@@ -239,9 +245,11 @@ impl Columns {
     fn has_structured_truth(&self, table: &Table) -> bool {
         let values = table.values(&self.answer);
         let is_call = |value: &Value| reference_function_names(&value.to_string()).is_some();
-        let is_named = table
-            .column(&self.answer)
-            .is_some_and(|column| column.name.has("truth solution"));
+        let is_named = table.column(&self.answer).is_some_and(|column| {
+            let has_prompts = table.open_conversations().is_some();
+            column.name.has("truth solution")
+                || has_prompts && column.name.has("answer label target expected")
+        });
         is_named
             && self.layout != Some("function calling")
             && mostly(&values, checkers::is_structure)

@@ -95,7 +95,12 @@ pub(crate) fn request_column(
     table: &Table,
     references: &[String],
 ) -> Option<String> {
-    let named = request.question.as_ref().or(table.fields.question.as_ref());
+    let conversations = table.open_conversations().map(|column| &column.path);
+    let named = request
+        .question
+        .as_ref()
+        .or(conversations)
+        .or(table.fields.question.as_ref());
     // A column `task` or `input` may hold a name or a test case.
     let is_text = |path: &&String| {
         let column = table.column(path);
@@ -188,10 +193,34 @@ fn from_roles(request: &Request, roles: &Roles<'_>, table: &Table) -> Result<Col
     {
         return Err(error);
     }
+    if states_no_task(input, first) && request.instruction.is_none() {
+        let both = Request {
+            question: Some(format!("{},{}", input.path, first.path)),
+            ..request.clone()
+        };
+        let problem = format!(
+            "{:?} has only numbers, so {:?} may be the answer or the goal of a puzzle",
+            input.path, first.path
+        );
+        let readings = vec![
+            Reading::with_columns(request, None, &first.path),
+            Reading::with_own_reward(&both),
+        ];
+        return Err(DetectError::unsure(problem, readings));
+    }
     if first.name.target_weight() < CLEAR_NAME && first.value_type != ValueType::Tags {
         found.notes.push(GUESS_NOTE.to_owned());
     }
     Ok(found)
+}
+
+/// Whether numbers are to follow from numbers, without a word or an operator that says how.
+fn states_no_task(input: &Column, target: &Column) -> bool {
+    let is_bare = |text: &String| {
+        text.chars()
+            .all(|c| c.is_ascii_digit() || " ,;.[]()".contains(c))
+    };
+    input.values.iter().chain(&target.values).all(is_bare)
 }
 
 /// Returns the readings of a table in which another one is about as plausible as `found`.

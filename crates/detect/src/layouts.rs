@@ -4,7 +4,10 @@ use tina_data::Choices;
 
 use crate::{
     filters,
-    guess::{names::Name, profile::ValueType},
+    guess::{
+        names::Name,
+        profile::{Column, ValueType},
+    },
     table::Table,
 };
 
@@ -172,6 +175,11 @@ const LAYOUTS: &[Layout] = &[
 /// Words in the names of columns that hold nothing but the reference answer.
 const ANSWERS: &str = "answer gold truth solution completion expected chosen preferred";
 
+/// The weight of names that end in a word such as `answer` or `label`.
+const ANSWER_WEIGHT: f64 = 3.5;
+/// Names of columns with tool definitions.
+const TOOLS: &str = "tool function";
+
 /// A layout that a dataset has, with the fields that it has of it.
 pub(crate) struct Match {
     pub(crate) name: &'static str,
@@ -183,6 +191,25 @@ pub(crate) struct Match {
 /// Returns the layout that the names of the fields declare.
 pub(crate) fn declared(table: &Table) -> Option<Match> {
     LAYOUTS.iter().find_map(|layout| layout.match_in(table))
+}
+
+/// Returns the layout that RL frameworks have in common: a prompt, and a ground truth at any depth.
+pub(crate) fn prompts_with_ground_truth(table: &Table) -> Option<Match> {
+    let question = table.open_conversations().or(table.column("prompt"))?;
+    let is_truth = |column: &&Column| {
+        column.path.ends_with("ground_truth") && column.enclosing_list().is_none()
+    };
+    let reference = table.columns.iter().find(is_truth)?;
+    (!has_column(table, TOOLS)).then(|| Match {
+        name: "prompts with a ground truth",
+        question: question.path.clone(),
+        reference: Some(reference.path.clone()),
+        purpose: Purpose::GroundTruth,
+    })
+}
+
+fn has_column(table: &Table, words: &str) -> bool {
+    table.columns.iter().any(|column| column.name.is(words))
 }
 
 impl Layout {
@@ -216,6 +243,11 @@ pub(crate) fn with_default_fields(table: &Table) -> Option<Match> {
         purpose: Purpose::Target,
     };
     let fields = &table.fields;
+    if let Some(prompts) = table.open_conversations()
+        && !has_column(table, TOOLS)
+    {
+        return Some(conversational_prompts(table, prompts));
+    }
     let question = fields.question.as_ref();
     let Some(question) = question.filter(|name| !Name::new(name).has("chosen rejected")) else {
         table
@@ -237,9 +269,32 @@ pub(crate) fn with_default_fields(table: &Table) -> Option<Match> {
     Some(found("multiple choice", question, choice))
 }
 
+/// Pairs conversations with the column that is clearly named as their answer. Without one, a reward
+/// has to score the completions.
+fn conversational_prompts(table: &Table, prompts: &Column) -> Match {
+    let is_answer = |column: &&Column| {
+        !column.overlaps(prompts)
+            && !column.name.is_metadata()
+            && column.name.target_weight() >= ANSWER_WEIGHT
+    };
+    let named = table
+        .fields
+        .answer
+        .as_ref()
+        .and_then(|name| table.column(name));
+    let mut candidates = named.into_iter().chain(&table.columns);
+    let reference =
+        candidates.find(|column| is_answer(column) || column.name.is("solution expected"));
+    Match {
+        name: "conversational",
+        question: prompts.path.clone(),
+        reference: reference.map(|column| column.path.clone()),
+        purpose: reference.map_or(Purpose::Checker, |_| Purpose::Target),
+    }
+}
+
 fn default_layout_name(table: &Table, question: &str, answer: &str) -> Option<&'static str> {
-    let has_column = |words: &str| table.columns.iter().any(|column| column.name.is(words));
-    if has_column("tool function") {
+    if has_column(table, TOOLS) {
         Some("function calling")
     } else if Choices::named_by(&table.rows, answer).is_some() {
         Some("multiple choice")
@@ -250,7 +305,7 @@ fn default_layout_name(table: &Table, question: &str, answer: &str) -> Option<&'
     } else if table.has_messages(question) && (question == answer || is_named_answer(table, answer))
     {
         Some("conversational")
-    } else if has_column("instruction") {
+    } else if has_column(table, "instruction") {
         Some("Alpaca")
     } else {
         is_named_answer(table, answer).then_some("question and answer")

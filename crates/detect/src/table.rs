@@ -2,7 +2,9 @@
 
 use serde_json::Value;
 use tina_data::{
-    Fields, FirstRows, Source, first_rows_up_to, parsed,
+    Fields, FirstRows, Source, first_rows_up_to,
+    looks::mostly,
+    parsed,
     rows::{Row, field},
 };
 
@@ -61,6 +63,25 @@ impl Table {
     pub(crate) fn has(&self, path: &str) -> bool {
         let has_value = |row: &&Row| field(row, path).is_some_and(|value| !value.is_null());
         2 * self.rows.iter().filter(has_value).count() > self.rows.len()
+    }
+
+    /// Returns the column with conversations that await the model's reply. It is the whole prompt,
+    /// whatever parts of it other columns repeat.
+    pub(crate) fn open_conversations(&self) -> Option<&Column> {
+        let awaits_reply = |value: &Value| {
+            let last = value.as_array().and_then(|messages| messages.last());
+            last.is_some_and(|message| message["role"] == "user")
+        };
+        let has_them = |column: &&Column| {
+            let values = self.values(&column.path);
+            self.has(&column.path) && mostly(&values, awaits_reply)
+        };
+        let is_named = |column: &&Column| {
+            column
+                .name
+                .has("prompt message conversation input query question")
+        };
+        self.columns.iter().filter(is_named).find(has_them)
     }
 
     /// Whether the field holds lists of messages.

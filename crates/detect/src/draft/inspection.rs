@@ -124,7 +124,7 @@ impl Inspection {
             0
         };
         let dropped = report.bad + conflicting;
-        if !columns.are_guessed || 2 * dropped <= rows {
+        if request.answer.is_some() || request.question.is_some() || 2 * dropped <= rows {
             return Ok(());
         }
         let reason = match report.first_bad.first() {
@@ -159,6 +159,12 @@ impl Inspection {
         if self.own_instruction != OwnInstruction::None && found.request.instruction.is_none() {
             columns.notes.push(
                 "the prompts already say how to answer, so no instruction is added".to_owned(),
+            );
+        }
+        if self.target.kind == TargetKind::Reasoning && found.request.task.is_none() {
+            columns.notes.push(
+                "for GRPO on the final results instead of SFT on the worked answers: --task answer"
+                    .to_owned(),
             );
         }
         if columns.layout == Some("verl") && !self.target.kind.is_for_checker() {
