@@ -351,8 +351,13 @@ fn problems_that_a_pattern_judges_need_no_answers() {
         "p.jsonl",
         r#"{"prompt": "Write a sentence about the number {n}.", "answer": null}"#,
     );
-    let message = refused(&run(&bench, &["init", "p.jsonl", "--model", "model"]));
-    assert!(message.contains("docs/rewards.md"), "{message}");
+    let shown = printed(&run(&bench, &["init", "p.jsonl", "--model", "model"]));
+    assert!(
+        shown.contains("can't start yet: it needs a reward"),
+        "{shown}"
+    );
+    let placeholder = fs::read_to_string(bench.path("p_reward.py")).unwrap();
+    assert!(placeholder.contains("docs/rewards.md"), "{placeholder}");
     let config = |reward: &str| {
         let text = format!(
             "[run]\nname = \"p\"\n[model]\nsource = \"model\"\n[data]\nsource = \"p.jsonl\"\nheld_out = 10\n\

@@ -10,6 +10,7 @@
 mod chaos;
 mod cluster;
 mod compatibility;
+mod detection;
 mod disk_full;
 mod environments;
 mod evaluation;

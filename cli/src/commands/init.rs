@@ -16,7 +16,7 @@ use std::{
 use tina_config::RunConfig;
 use tina_coordinator::{fill_unset, parse_config};
 use tina_data::{Dataset, PromptRenderer, ReferenceReport, Source, SourceReport};
-use tina_detect::{Destination, Draft, Request, locate, run_name};
+use tina_detect::{Destination, Draft, Request, TargetKind, locate, run_name};
 use tina_model::ModelSource;
 use tina_task::TaskName;
 
@@ -243,14 +243,19 @@ fn describe(draft: &Draft, dataset: &Dataset) {
     println!("{}", dataset.summary());
     let sources = dataset.report().sources.iter();
     let conflicting: usize = sources.map(|source| source.conflicting).sum();
-    if conflicting > 0 {
+    let has_answers = !draft.kind().is_for_checker();
+    if has_answers && conflicting > 0 {
         println!(
             "{conflicting} of the duplicates have another answer than the row that is kept; if all their \
              answers apply, use --task labels or --task text"
         );
     }
     let mut first = dataset.train().take(100);
-    if !draft.is_for_checker() && first.any(|prompt| prompt.reference.each().len() > 1) {
+    // A choice is correct both as its letter and as its text.
+    if has_answers
+        && *draft.kind() != TargetKind::Choice
+        && first.any(|prompt| prompt.reference.each().len() > 1)
+    {
         println!(
             "some examples have several reference answers, which count as equally good; to train only on the \
              first item of a list, add .0 to the column's name in --answer"

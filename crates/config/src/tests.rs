@@ -121,6 +121,14 @@ fn another_role_reads_the_same_config() {
 }
 
 #[test]
+fn a_value_without_quotes_is_text_for_a_key_that_takes_text() {
+    for name in ["1e-5", "2026-03-01", "1_000", "inf"] {
+        let config = parse(SMALL, &[&format!("run.name={name}")]).expect(name);
+        assert_eq!(config.run.name, name);
+    }
+}
+
+#[test]
 fn every_key_can_be_set_from_the_command_line() {
     let config = parse(
         SMALL,

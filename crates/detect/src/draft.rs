@@ -240,7 +240,7 @@ impl Draft {
                 "layout: none that Tina knows, so the columns were chosen by their names and values"
                     .to_owned()
             }
-            None => "layout: a table".to_owned(),
+            None => "layout: none that Tina knows".to_owned(),
         };
         let task = format!(
             "task: {}, because {} (--task selects another)",
@@ -248,7 +248,9 @@ impl Draft {
             self.target.reason
         );
         let method = match self.sft {
-            Some(_) => "method: supervised fine-tuning (SFT)",
+            Some(_) => {
+                "method: supervised fine-tuning (SFT); without the config's [sft] section, it is GRPO"
+            }
             None => "method: GRPO",
         };
         let mut lines = vec![layout, task, method.to_owned()];
@@ -276,9 +278,8 @@ impl Draft {
         self.sft.as_mut().is_some_and(Schedule::update_recipe)
     }
 
-    /// Whether the references are only for a reward function, and nothing that the model writes.
-    pub fn is_for_checker(&self) -> bool {
-        self.target.kind.is_for_checker()
+    pub fn kind(&self) -> &TargetKind {
+        &self.target.kind
     }
 
     /// Returns the file that the config's reward needs, if it needs one.

@@ -121,16 +121,25 @@ fn unverifiable_kind(cases: &[Case]) -> Option<TargetKind> {
     if share(&|case| checkers::are_tests(&parsed(case.truth.clone()))) > 0.5 {
         return Some(TargetKind::Tests);
     }
-    // In puzzles such as Countdown and 24, the ground truth is the goal and not the answer.
+    // In puzzles such as Countdown and 24, the ground truth is the goal, or one of many solutions. The
+    // verifier would compare only their values, and accept the bare goal.
     let is_constant =
         cases.len() >= MIN_CONSTANT_ROWS && share(&|case| case.truth == cases[0].truth) == 1.0;
-    let is_goal = is_constant || share(&is_number_in_prompt) > 0.9;
+    let is_goal = is_constant || share(&is_number_in_prompt) > 0.9 || share(&is_calculation) > 0.5;
     (is_goal || share(&is_verifiable) < 0.9).then_some(TargetKind::CheckerData)
 }
 
 fn is_number_in_prompt(case: &Case) -> bool {
     let text = rows::text(&case.truth).unwrap_or_default();
     text.parse::<f64>().is_ok() && occurs_in(&text, &case.prompt)
+}
+
+/// Whether the ground truth is arithmetic that hasn't been worked out, such as `(3 + 5) * 3`.
+fn is_calculation(case: &Case) -> bool {
+    let text = rows::text(&case.truth).unwrap_or_default();
+    let operators = text.matches(['+', '*', '×', '÷', '/', '-']).count();
+    let is_date = tina_data::looks::is_date(&text);
+    operators > 1 && !is_date && !text.contains(|c: char| c.is_alphabetic() || c == ',')
 }
 
 fn is_verifiable(case: &Case) -> bool {

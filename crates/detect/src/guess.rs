@@ -230,13 +230,21 @@ fn doubt(
     table: &Table,
     found: &Columns,
 ) -> Option<DetectError> {
-    let mut rivals = paths(&roles.rivals);
+    let target = roles.targets[0];
+    let mut rivals = roles.rivals.clone();
+    // Further layers of tags get a note, and an annotator's decisions select rows.
+    let is_layer = |column: &Column| {
+        [column, target]
+            .iter()
+            .all(|one| one.value_type == ValueType::Tags)
+    };
+    rivals.retain(|column| !is_layer(column) && !column.has_decisions());
+    let mut rivals = paths(&rivals);
     rivals.retain(|path| {
         let is_context = found.contexts.iter().flatten().any(|own| own == path);
         !found.answer_fields.contains(path) && !is_context && *path != found.question
     });
     // Beside prompts, a column such as `difficulty` or `category` more often describes them.
-    let target = roles.targets[0];
     let may_describe =
         is_prompt(roles.input, table) && target.name.target_weight() < features::TARGET_NAME;
     if rivals.is_empty() && !may_describe {

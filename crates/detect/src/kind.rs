@@ -114,7 +114,7 @@ impl TargetKind {
     }
 
     /// Whether the references are only for a reward function, and nothing that the model writes.
-    pub(crate) fn is_for_checker(&self) -> bool {
+    pub fn is_for_checker(&self) -> bool {
         matches!(self, Self::Tests | Self::CheckerData)
     }
 }

@@ -55,6 +55,7 @@ const LAYOUT: Layout = Layout {
 const LAYOUTS: &[Layout] = &[
     Layout {
         name: "verl",
+        question: &["prompt", "question"],
         reference: &["reward_model.ground_truth"],
         required: &["reward_model"],
         purpose: Purpose::GroundTruth,
@@ -318,10 +319,7 @@ fn is_named_answer(table: &Table, answer: &str) -> bool {
         let column = table.column(name);
         column.is_some_and(|column| column.value_type == ValueType::Flag)
     };
-    let is_decision = |value: &String| ["accept", "reject", "ignore"].contains(&&**value);
-    let has_decisions = table
-        .column(answer)
-        .is_some_and(|column| column.values.iter().all(is_decision));
+    let has_decisions = table.column(answer).is_some_and(Column::has_decisions);
     // A flag beside a question and an answer says whether the answer fits.
     let is_rated = answer.eq_ignore_ascii_case("answer") && is_flag("label") && !is_flag(answer);
     Name::new(answer).has(ANSWERS) && !has_decisions && !is_rated

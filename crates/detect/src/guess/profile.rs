@@ -196,6 +196,13 @@ impl Column {
         self.cells.iter().filter(|cell| !cell.is_empty()).count() as f64 / self.cells.len() as f64
     }
 
+    /// Whether the values are Prodigy's record of what the annotator did with each row.
+    pub(crate) fn has_decisions(&self) -> bool {
+        self.values
+            .iter()
+            .all(|value| ["accept", "reject", "ignore"].contains(&&**value))
+    }
+
     pub(crate) fn has_numbers(&self) -> bool {
         self.values.iter().any(|value| value.parse::<f64>().is_ok())
     }

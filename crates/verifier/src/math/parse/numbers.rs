@@ -73,14 +73,14 @@ fn repeating(digits: &str, fraction: &str, period: &str) -> BigRational {
 }
 
 /// If the text starts with a thousands separator and exactly three digits, returns the text after
-/// the separator. The separator may be `{,}`, `,\!`, a LaTeX space or the character `bare`. In
-/// formulas, a plain comma is left to the parser, which has more context.
+/// the separator. The separator may be `{,}`, `,\!`, a LaTeX space, Python's `_` or the character
+/// `bare`. In formulas, a plain comma is left to the parser, which has more context.
 fn thousands(text: &str, bare: char) -> Option<&str> {
     static GROUPS: LazyLock<[Regex; 2]> = LazyLock::new(|| {
         [" ", ","].map(|bare| {
             let space = r"(?:\\!|\s)*";
             pattern(&format!(
-                r"^({space}\{{{space},{space}\}}(?:\\!)?|,\\!\s*|\\[,\ ;:]|~|{bare})[0-9]{{3}}(?:[^0-9]|$)"
+                r"^({space}\{{{space},{space}\}}(?:\\!)?|,\\!\s*|\\[,\ ;:]|~|_|{bare})[0-9]{{3}}(?:[^0-9]|$)"
             ))
         })
     });
