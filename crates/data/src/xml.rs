@@ -273,7 +273,8 @@ mod tests {
             declared("ISO-8859-2", "łódź".as_bytes()).unwrap()[0]["text"],
             "łódź"
         );
-        let error = declared("EBCDIC-X", b"\xb3").unwrap_err().to_string();
+        let error = declared("EBCDIC-X", b"\xb3").unwrap_err();
+        let error = std::error::Error::source(&error).unwrap().to_string();
         assert!(
             error.contains("\"EBCDIC-X\"") && error.contains("UTF-8"),
             "{error}"

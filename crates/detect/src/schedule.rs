@@ -138,8 +138,7 @@ impl DatasetStats<'_> {
         let held_out = (self.count / 4).min(*HELD_OUT.start());
         let affordable = TOKEN_BUDGET / (self.question_tokens + self.answer_tokens + TURN_TOKENS);
         let examples = affordable
-            .max(EXTRACTION_EXAMPLES)
-            .min(LONG_TARGET_EXAMPLES)
+            .clamp(EXTRACTION_EXAMPLES, LONG_TARGET_EXAMPLES)
             .min(MAX_EPOCHS * (self.count - held_out));
         let recipe = Recipe::for_length(examples, self.long_recipe());
         let is_small = examples < 2 * MIN_STEPS * LONG_TARGET_BATCH;
