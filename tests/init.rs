@@ -100,17 +100,17 @@ fn the_reward_and_the_instruction_suit_the_answers() {
         (
             "code",
             r#"{"prompt": "Write f, which gives {n}.", "tests": ["assert f() == {n}"]}"#,
-            "unit_tests.py",
+            "kind = \"code\"",
         ),
         (
             "humaneval",
             r#"{"prompt": "def f{n}():\n", "canonical_solution": "    return {n}", "entry_point": "f{n}", "test": "def check(candidate):\n    assert candidate() == {n}\n"}"#,
-            "unit_tests.py",
+            "kind = \"code\"",
         ),
         (
             "mbpp",
             r#"{"text": "Write f, which gives {n}.", "code": "f = 1", "test_list": ["assert f() == {n}"]}"#,
-            "unit_tests.py",
+            "kind = \"code\"",
         ),
     ] {
         let file = format!("{name}.jsonl");

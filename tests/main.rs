@@ -9,6 +9,7 @@
 
 mod chaos;
 mod cluster;
+mod code_reward;
 mod compatibility;
 mod detection;
 mod disk_full;

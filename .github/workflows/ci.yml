@@ -37,6 +37,11 @@ jobs:
             target/debug
             target/tools
           key: ${{ runner.os }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/deny') }}
+      # Ubuntu's AppArmor policy keeps bubblewrap from creating user namespaces.
+      - name: Install bubblewrap
+        run: |
+          sudo apt-get update && sudo apt-get install -y bubblewrap
+          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # Without cargo-deny, `.ci/run` would skip the checks of licences and advisories.
       - run: .ci/deny --install
       - run: .ci/run

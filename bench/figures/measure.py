@@ -19,6 +19,7 @@ from pathlib import Path
 import ablations
 import baselines
 import builds
+import code_reward
 import dips
 import gradient_filter
 import gsm8k
@@ -27,6 +28,7 @@ import large_input
 import letters
 import long_sums
 import long_sums_controls
+import mbpp
 import models
 import quantization
 import quickstart
@@ -86,6 +88,8 @@ TABLES = {
     "long_sums_controls": Table("docs/thinking.md", long_sums_controls.measure),
     "dips": Table("docs/algorithms.md", dips.measure),
     "gym_tasks": Table("docs/thinking.md", gym_tasks.measure),
+    "mbpp": Table("docs/results.md", mbpp.measure, (mbpp.DATASET,)),
+    "code_reward": Table("docs/code.md", code_reward.measure, code_reward.DATASETS),
     "letters": Table("docs/paper.md", letters.measure),
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
@@ -117,7 +121,7 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
     if "throughput" in names and not shutil.which(options.llama):
         found.append(f"{options.llama} is missing; --llama names it")
-    if {"trl_race", "tasks", "linear_classifier", "gym_tasks"} & set(names) and not options.python.is_file():
+    if {"trl_race", "tasks", "linear_classifier", "gym_tasks", "code_reward"} & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
     for name in filter(TABLES.__contains__, names):
         if start_mark(name) not in (ROOT / TABLES[name].page).read_text("utf-8"):

@@ -113,7 +113,7 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
     } else {
         load_config(&args.config, &sets)?
     };
-    config.check_programs_and_keys(&args.config)?;
+    check_rewards(&config, &args.config).await?;
     let log = logging::to_run_log();
     let progress = Progress::new(args.json);
     let stored = find_stored(args, &sets, &config, &progress).await?;
@@ -188,6 +188,18 @@ pub(crate) fn shortest(path: &Path) -> PathBuf {
 /// Returns the command line that resumes this run.
 fn resume_command() -> String {
     format!("{} --resume", same_command())
+}
+
+/// Checks that the programs, API keys and sandboxes of a config are there, before a model is loaded.
+pub(crate) async fn check_rewards(
+    config: &RunConfig,
+    file: &std::path::Path,
+) -> Result<(), Failure> {
+    config.check_programs_and_keys(file)?;
+    for note in tina_coordinator::scoring::check_sandboxes(config).await? {
+        eprintln!("note: {note}");
+    }
+    Ok(())
 }
 
 /// Returns this command line without `--resume`, `--resume-or-start` and `--overwrite`.

@@ -53,7 +53,7 @@ async fn drive(args: &Args, to_caller: &mpsc::UnboundedSender<Value>) -> Result<
     } else {
         load_config(&args.config, &args.sets)?
     };
-    config.check_programs_and_keys(&args.config)?;
+    crate::run::check_rewards(&config, &args.config).await?;
 
     let (caller, input) = Caller::new(to_caller.clone());
     let (stop, stops) = watch::channel(0);

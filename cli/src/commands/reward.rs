@@ -51,7 +51,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         )
         .into());
     }
-    config.check_programs_and_keys(&args.config)?;
+    crate::run::check_rewards(&config, &args.config).await?;
     config.fill_token_limits();
     let scorer = Scorer::start(&config, None, None);
     let mut tokenizer = None;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use tina_coordinator::{
-    evaluation::{Advice, Trial, TrialCompletion, TrialOptions, try_out},
+    evaluation::{Advice, TestCheck, Trial, TrialCompletion, TrialOptions, try_out},
     load_config,
 };
 use tina_detect::instruction::capitalized;
@@ -16,6 +16,7 @@ use crate::{Failure, run, shutdown::Stopped};
 
 /// The number of example completions that `tina try` prints.
 const SHOWN: usize = 5;
+const SHOWN_BROKEN_TESTS: usize = 20;
 /// The numbers of characters that are printed from the end of each question (`QUESTION`) and from
 /// the start of each completion (`ANSWER`).
 const QUESTION: usize = 160;
@@ -73,7 +74,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         )
         .into());
     }
-    config.check_programs_and_keys(&args.config)?;
+    crate::run::check_rewards(&config, &args.config).await?;
     let launch = config.cluster.launch;
     let view = run::RunDisplay::for_evaluation(args.json, Default::default(), launch);
     let options = TrialOptions { config, launch };
@@ -166,7 +167,26 @@ fn text(report: &TrialReport, args: &Args) -> String {
     for shown in &report.answers {
         text += &format!("\n{shown}\n");
     }
+    if let Some(tests) = &trial.tests {
+        text += &test_check(tests);
+    }
     text + "\n" + &advice(&trial.advice, args)
+}
+
+fn test_check(check: &TestCheck) -> String {
+    let mut text = format!(
+        "\nThe tests of {} examples were run on an empty solution, and {} on their reference solution. {} have a problem.\n",
+        check.examples,
+        check.with_solution,
+        check.problems.len()
+    );
+    for broken in check.problems.iter().take(SHOWN_BROKEN_TESTS) {
+        text += &format!("  example {}: {}\n", broken.example, broken.problem);
+    }
+    if check.problems.len() > SHOWN_BROKEN_TESTS {
+        text += "  --json lists the others\n";
+    }
+    text
 }
 
 /// Formats the advice, with a command that applies it.

@@ -23,8 +23,10 @@ mod report;
 mod signal;
 mod suites;
 mod table;
+mod test_check;
 mod trial;
 
+pub use self::test_check::{BrokenTests, TestCheck};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,

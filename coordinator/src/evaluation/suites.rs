@@ -210,6 +210,7 @@ impl<'a> SuiteReader<'a> {
         let [question, answer] = first.unwrap_or(["question", "answer"]);
         let mut bare = RowFormat::new(question, answer, template);
         bare.keep_row = rewards_need_rows(config);
+        bare.signature_from.clone_from(&config.data.signature_from);
         bare.task = config.data.task.filter(|task| !task.has_own_metrics());
         // A test set with the run's columns must give the model the context that it was trained with.
         let is_present = |name: &String| sample.iter().any(|row| field(row, name).is_some());
@@ -313,6 +314,12 @@ fn field_names<'a>(
             &fields.question,
         )?
     };
+    // A reward that gets the row can use a list or an object, such as tests.
+    let is_structured =
+        field(row, &data.answer_field).is_some_and(|value| value.is_array() || value.is_object());
+    if is_structured && rewards_need_rows(config) {
+        return Ok([question, &data.answer_field]);
+    }
     let answer = find("answer", &data.answer_field, &ANSWERS, &fields.answer)?;
     Ok([question, answer])
 }

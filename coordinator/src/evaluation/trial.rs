@@ -20,6 +20,7 @@ use super::{
     measurement::{Measurement, ROUND, WorkerSettings},
     pass_rates,
     signal::{RL_STEP_GAIN, SFT_STEP_GAIN, ScoredCompletions, SignalForecast},
+    test_check::{TestCheck, check_tests},
 };
 use crate::{
     derive::{fill_unset, learning_rate},
@@ -67,6 +68,9 @@ pub struct Trial {
     /// The number of SFT steps before RL starts.
     pub warmup_steps: u64,
     pub advice: Advice,
+    /// The check of the dataset's tests, if a reward runs code.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tests: Option<TestCheck>,
 }
 
 #[derive(Clone, Debug)]
@@ -118,6 +122,11 @@ pub async fn try_out(
     if let Some(message) = ReferenceReport::new(&config, &data, false).error_message() {
         return Err(CoordinatorError::for_key("reward", &message));
     }
+    let tests = tokio::select! {
+        tests = check_tests(&config, &data) => tests.map_err(|error| CoordinatorError::for_key("reward", &error.0))?,
+        // Sampling notices the request to stop, too.
+        Ok(_) = shutdown.wait_for(|stops| *stops > 0) => None,
+    };
     let adapter = InitialAdapter::find(&config, &text.config, None)?;
     let (measurement, _) = measurement(&config, adapter.as_ref(), &data);
     if measurement.done()?.is_none() {
@@ -148,7 +157,10 @@ pub async fn try_out(
         .await?;
     let prompts = measurement.data.held_out(EXAMPLES);
     let completions = journal.batch(RoundId::eval(ROUND))?;
-    Ok(Trial::new(&config, &text, &data, &prompts, &completions))
+    Ok(Trial {
+        tests,
+        ..Trial::new(&config, &text, &data, &prompts, &completions)
+    })
 }
 
 impl Trial {
@@ -216,6 +228,7 @@ impl Trial {
             warmup_steps: config.sft.steps,
             groups_with_signal: forecast.map(|one| one.in_steps(size, &learned(config, text))),
             advice: advise(config, &findings),
+            tests: None,
             problems,
         }
     }

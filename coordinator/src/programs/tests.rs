@@ -224,48 +224,6 @@ async fn one_may_start_slowly_but_not_for_ever() {
 }
 
 #[tokio::test]
-async fn the_example_runs_the_unit_tests_of_the_row() {
-    if !python() {
-        return;
-    }
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/rewards/unit_tests.py");
-    let program = start(&["python3", &path.display().to_string()], 1, 20_000);
-    let ask = |code: &str| {
-        let tests = ["assert add(1, 2) == 3", "assert add(2, 2) == 4"];
-        json!({ "completion": format!("So:\n```python\n{code}\n```"), "row": { "tests": tests } })
-    };
-    for (code, reward) in [
-        ("def add(a, b):\n    return a + b", 1.0),
-        ("def add(a, b):\n    return 3", 0.5),
-        ("import sys\nsys.exit(0)", 0.0),
-        (
-            "add = lambda a, b: open('x', 'w').write('x' * (1 << 24))",
-            0.0,
-        ),
-        ("x = ' ' * (1 << 31)\nadd = int.__add__", 0.0),
-    ] {
-        assert_eq!(
-            ask_for(&program, ask(code)).await,
-            Ok(RewardScore::Scored(reward)),
-            "{code}"
-        );
-    }
-    // HumanEval rows have a `check` function to call, and their imports are in the prompt.
-    let test = "def check(candidate):\n    assert candidate([1]) == 2\n";
-    let row = json!({ "prompt": "from typing import List\n\ndef f(a: List):\n", "entry_point": "f", "test": test });
-    for (result, reward) in [("a[0] + 1", 1.0), ("a[0]", 0.0)] {
-        let completion = format!("```python\ndef f(a: List):\n    return {result}\n```");
-        let ask = json!({ "completion": completion, "row": row });
-        assert_eq!(
-            ask_for(&program, ask).await,
-            Ok(RewardScore::Scored(reward))
-        );
-    }
-    let none = json!({ "completion": "x", "row": null });
-    not_judged(ask_for(&program, none).await, "no tests");
-}
-
-#[tokio::test]
 async fn one_may_end_after_each_answer_and_say_more_than_a_reward() {
     let answer = r#"read -r line; id=${line##*'"id":'}; id=${id%%[,\}]*}
         echo '{"reason":"'$WHICH'","metrics":{"guesses":2,"won":true,"x":"y"},"reward":1,"id":'$id'}'"#;

@@ -1,11 +1,12 @@
-//! Scores completions with built-in reward functions, external reward programs and LLM judges
-//! (`judge`).
+//! Scores completions with built-in reward functions, external reward programs, LLM judges
+//! (`judge`) and the tests of generated code (`code`).
 //!
 //! 1. [`Scorer::score`] scores each completion individually, as it arrives. If a reward needs a
 //!    whole step (`whole_step`), the scheduler passes all of its completions at once.
 //! 2. [`Scorer::rank_group`] lets LLM judges rank a group once it is complete.
 //! 3. [`Scorer::finish_round`] computes the remaining group-level rewards.
 
+mod code;
 mod input;
 mod judge;
 mod program_specs;
@@ -22,19 +23,20 @@ use futures::{
     stream::{self, StreamExt as _, TryStreamExt as _},
 };
 use tina_config::RunConfig;
-use tina_data::{Prompt, RewardScope};
+use tina_data::{Prompt, RewardScope, rows::Row};
 use tina_model::Tokenizer;
 use tina_net::platform;
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, PendingScore, ReferenceAnswer, Reward,
-    RewardKind, RewardScore, RuleOutput, TokenNeeds, UnscoredPolicy, Verifier,
+    RewardKind, RewardScore, RuleOutput, TokenNeeds, UnscoredPolicy, Verifier, code::code_blocks,
     llm_judge::JudgeTask,
 };
 use tina_run_state::{Completion, RewardValue};
 use tina_scheduler::Group;
 
-pub use self::input::CompletionToScore;
+pub(crate) use self::code::CodeScorer;
 pub(crate) use self::whole_step::needs_caller;
+pub use self::{code::check_sandboxes, input::CompletionToScore};
 use self::{
     input::ScoringInput,
     judge::{JudgeClient, JudgeScore},
@@ -67,6 +69,7 @@ enum ExternalScorer {
     /// A program that receives a whole step at once.
     StepProgram(ProgramPool),
     Judge(Box<JudgeClient>),
+    Code(Box<CodeScorer>),
 }
 
 struct ConfiguredReward {
@@ -90,14 +93,17 @@ impl ConfiguredReward {
     fn start(config: &RunConfig, index: usize, logs: Option<&Path>) -> Self {
         let reward = &config.reward[index];
         let log = logs.map(|folder| folder.join(format!("reward-{index}.log")));
-        let pool = program_specs::program_of(reward, log).map(ProgramPool::start);
+        let pool = || program_specs::program_of(reward, log).map(ProgramPool::start);
         let external = match &reward.kind {
+            _ if let Some(code) = CodeScorer::for_reward(reward) => {
+                Some(ExternalScorer::Code(Box::new(code)))
+            }
             RewardKind::LlmJudge(judge) => {
                 let client = JudgeClient::new(&reward.name, judge);
                 Some(ExternalScorer::Judge(Box::new(client)))
             }
-            kind if kind.rule().scores_whole_steps() => pool.map(ExternalScorer::StepProgram),
-            _ => pool.map(ExternalScorer::Program),
+            kind if kind.rule().scores_whole_steps() => pool().map(ExternalScorer::StepProgram),
+            _ => pool().map(ExternalScorer::Program),
         };
         Self {
             name: reward.name.as_str().into(),
@@ -146,6 +152,13 @@ impl ConfiguredReward {
                 let response = program.request(Box::new(move |_| request.clone())).await?;
                 *value = self.value_from_program(response);
             }
+            Some(ExternalScorer::Code(code)) => {
+                let prompt = input.request["prompt"].as_str().unwrap_or_default();
+                let blocks = code_blocks(&input.completion, prompt);
+                let no_row = Row::new();
+                let row = input.request["row"].as_object().unwrap_or(&no_row);
+                *value = self.value_from_program(code.score(&blocks, row).await?);
+            }
             Some(ExternalScorer::Judge(judge)) if value.share.is_none() => {
                 let score = judge.score(input.task(), &input.completion).await?;
                 *value = self.value_from_judge(score);
@@ -178,9 +191,11 @@ impl ConfiguredReward {
     }
 
     fn value_from_program(&self, response: ProgramResponse) -> RewardValue {
+        let value = self.value(response.verdict.into());
         RewardValue {
             metrics: response.metrics,
-            ..self.value(response.verdict.into())
+            reason: value.reason.or(response.reason),
+            ..value
         }
     }
 
@@ -628,7 +643,7 @@ fn has_pending_rewards(group: &Group) -> bool {
 
 fn log_unscored(completion: &Completion) {
     for reward in &completion.rewards {
-        if let Some(reason) = &reward.reason {
+        if let (None, Some(reason)) = (reward.value, &reward.reason) {
             let sample = completion.id();
             tracing::debug!(reward = %reward.name, ?sample, "unscored: {reason}");
         }

@@ -224,6 +224,9 @@ section! {
         /// expression or a JSON schema. It replaces sampling.choices, sampling.regex and
         /// sampling.schema.
         form_field: Option<String> = None;
+        /// Field with the tests of a programming problem. If the question doesn't name the function
+        /// that they call, its signature is added to the question.
+        signature_from: Option<String> = None;
         /// System message. Unset: the chat template's default.
         system_prompt: Option<String> = None;
         /// Format prompts with the chat template. false: the prompt is the plain text.

@@ -16,6 +16,7 @@ use super::{
     markup,
     object::cell,
     rows::{Row, answers_as, field, question, shown, text},
+    signature_line,
     speakers::dialogue_messages,
     target,
     tokenized::TokenizedRow,
@@ -181,6 +182,14 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
     };
     if let Some((_, choices)) = &choices {
         question += &choices.format_for_prompt(&question, format.template.fields());
+    }
+    if let Some(name) = &format.signature_from {
+        let texts: Vec<&str> = earlier
+            .iter()
+            .map(|turn| &*turn.content)
+            .chain([&*question])
+            .collect();
+        question += &signature_line(row, name, &texts.join("\n")).unwrap_or_default();
     }
     let fill = |template: &PromptTemplate, answer: Option<&String>, key: &str| {
         let filled = template.fill(|name| match name {

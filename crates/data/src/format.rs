@@ -33,6 +33,8 @@ pub struct RowFormat {
     pub context_fields: Option<Vec<String>>,
     /// The field with each row's constraint for structured output, if there is one.
     pub form_field: Option<String>,
+    /// The field with the tests whose function the question must name.
+    pub signature_from: Option<String>,
     /// The reader for function-calling rows. Whether a source needs it is detected from its first
     /// rows.
     pub tools: Option<ToolReader>,
@@ -85,6 +87,7 @@ impl Default for RowFormat {
             merges_rows: false,
             context_fields: None,
             form_field: None,
+            signature_from: None,
             tools: None,
             parts: Parts::default(),
             options: &ReaderOptions::DEFAULT,
@@ -222,6 +225,7 @@ impl RowFormat {
             .chain(self.parts.fields().map(String::as_str))
             .chain(self.filter.iter().map(Filter::field))
             .chain(self.form_field.as_deref())
+            .chain(self.signature_from.as_deref())
             // In templates, `question` and `answer` are placeholders rather than field names.
             .chain(templates.filter(|name| !["question", "answer"].contains(name)))
     }
@@ -236,6 +240,7 @@ impl RowFormat {
     /// Returns the fields that have to be read. An empty list means all fields.
     pub(super) fn wanted(&self) -> Vec<String> {
         if self.keep_row
+            || self.signature_from.is_some()
             || self.is_tokenized
             || self.choice_answer.is_some()
             || self.tools.is_some()

@@ -21,6 +21,7 @@
 //! - `target` reads a target through the run's task. `transcript` splits a text that holds a
 //!   whole conversation, and `speakers` gives roles to any two speakers.
 //! - [`ToolReader`] reads function-calling conversations.
+//! - `code` finds the tests of programming problems.
 //! - `tokenized` reads rows that are already tokenized.
 //! - `check` validates the config before any file is read. [`RewardScope`] says to which
 //!   examples a reward applies.
@@ -39,6 +40,7 @@ mod backslashes;
 mod cache;
 mod check;
 mod choices;
+mod code;
 mod conll;
 mod conversation;
 mod csv;
@@ -99,6 +101,7 @@ mod xml;
 
 pub use check::check;
 pub use choices::{Choices, shows_choices};
+pub use code::{read_tests, signature_line};
 pub use conversation::turn;
 pub use error::{BadRow, DataError};
 pub use example::{Example, read_example, read_raw_target};

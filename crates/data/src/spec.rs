@@ -130,6 +130,7 @@ impl SourceSpec {
                 merges_rows: data.deduplicate,
                 context_fields: context_fields.cloned(),
                 form_field: data.form_field.clone(),
+                signature_from: data.signature_from.clone(),
                 tools: ToolReader::from_config(config)?,
                 options,
                 is_chat: data.chat,
@@ -201,8 +202,10 @@ pub(super) fn or<'a, T>(own: &'a Option<T>, data: &'a T) -> &'a T {
 /// Returns whether any reward receives whole rows, or applies only to some of them.
 pub fn rewards_need_rows(config: &RunConfig) -> bool {
     config.reward.iter().any(|reward| {
-        matches!(reward.kind, RewardKind::External(_) | RewardKind::Python(_))
-            || !reward.filter.is_empty()
+        matches!(
+            reward.kind,
+            RewardKind::External(_) | RewardKind::Python(_) | RewardKind::Code(_)
+        ) || !reward.filter.is_empty()
     })
 }
 

@@ -181,12 +181,20 @@ fn check_named_fields(
         target::may_lack_target(format).then_some((&format.answer_field, "answer_field"));
     let questions = format.question_fields.iter();
     let questions = questions.map(|name| (name, "question_fields"));
-    let mut named = questions.chain(contexts).chain(optional).chain(
-        format
-            .answer_fields
-            .iter()
-            .map(|name| (name, "answer_fields")),
-    );
+    let tests = format
+        .signature_from
+        .iter()
+        .map(|name| (name, "signature_from"));
+    let mut named = questions
+        .chain(tests)
+        .chain(contexts)
+        .chain(optional)
+        .chain(
+            format
+                .answer_fields
+                .iter()
+                .map(|name| (name, "answer_fields")),
+        );
     let is_missing = |(path, _): &(&String, _)| !fields.names.is_empty() && !fields.has(path);
     let Some((name, key)) = named.find(is_missing) else {
         return Ok(());

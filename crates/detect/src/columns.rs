@@ -2,7 +2,10 @@
 //! then a known layout, and then a guess.
 
 use serde_json::Value;
-use tina_data::{Fields, Parts, PromptTemplate, RowFormat, Source, looks::mostly};
+use tina_data::{
+    Fields, Parts, PromptTemplate, RowFormat, Source, input_text, looks::mostly, read_tests,
+    rows::Row, signature_line,
+};
 use tina_reward::calls::reference_function_names;
 use tina_task::TaskName;
 
@@ -52,7 +55,9 @@ pub(crate) struct Columns {
     pub(crate) target: Option<Target>,
     /// Whether the references are only for a reward, so that the run can't use SFT.
     pub(crate) needs_rl: bool,
-    /// The sources of an RL dataset, if some need a reward function and others don't.
+    /// Whether some questions don't name the function that their tests call.
+    pub(crate) needs_signatures: bool,
+    /// The sources of an RL dataset, if they need different rewards.
     pub(crate) mixed_sources: Option<Sources>,
     /// What the user should know about the choice of columns.
     pub(crate) notes: Vec<String>,
@@ -157,7 +162,7 @@ impl Columns {
         Ok(match (found.purpose, found.reference) {
             (Purpose::Target, _) => columns,
             (_, None) => columns.without_references(),
-            (Purpose::Tests, _) => columns.with_tests(),
+            (Purpose::Tests, _) => columns.with_tests(table),
             (Purpose::Checker, _) => columns.with_checker_data(),
             (Purpose::GroundTruth, _) => columns.with_ground_truth(source, table)?,
         })
@@ -174,7 +179,7 @@ impl Columns {
             return None;
         }
         let question = guess::request_column(request, table, &tests)?;
-        Some(Self::new(question, vec![main.clone()]).with_tests())
+        Some(Self::new(question, vec![main.clone()]).with_tests(table))
     }
 
     /// Keeps data for a checker from becoming the target. `found` is the reading as a general table.
@@ -264,7 +269,16 @@ impl Columns {
         }
     }
 
-    fn with_tests(self) -> Self {
+    fn with_tests(mut self, table: &Table) -> Self {
+        // The tests may be for another language, or in a format of the dataset's own.
+        let is_readable = |row: &&Row| read_tests(row, Some(&self.answer)).is_ok();
+        if 2 * table.rows.iter().filter(is_readable).count() <= table.rows.len() {
+            return self.with_checker_data();
+        }
+        self.needs_signatures = table.rows.iter().any(|row| {
+            let question = input_text(row, &self.question).unwrap_or_default();
+            signature_line(row, &self.answer, &question).is_some()
+        });
         let reason = format!("{:?} has tests for the model's code", self.answer);
         self.for_reward(TargetKind::Tests, &reason)
     }
@@ -297,24 +311,16 @@ impl Columns {
         self.needs_rl = true;
         // The prompts of an RL dataset are complete.
         self.contexts = Some(Vec::new());
-        if sources.others.is_empty() {
-            return Ok(self);
-        }
-        if sources.verifiable.is_empty() {
-            let are_tests = sources
-                .others
-                .iter()
-                .all(|(_, kind)| *kind == TargetKind::Tests);
-            return Ok(if are_tests {
-                self.with_tests()
-            } else {
-                self.with_checker_data()
-            });
+        match [&sources.verifiable, &sources.with_tests, &sources.others].map(Vec::len) {
+            [_, 0, 0] => return Ok(self),
+            [0, _, 0] => return Ok(self.with_tests(table)),
+            [0, 0, _] => return Ok(self.with_checker_data()),
+            _ => {}
         }
         self.mixed_sources = Some(sources);
         Ok(self.for_reward(
             TargetKind::CheckerData,
-            "only some sources have answers to compare with",
+            "the sources need different rewards",
         ))
     }
 

@@ -30,6 +30,7 @@ pub(crate) fn format(
         needs_answer: !is_for_checker,
         task: Some(task),
         merges_rows: true,
+        signature_from: columns.needs_signatures.then(|| columns.answer.clone()),
         context_fields: columns.contexts.clone(),
         question_fields: columns.question_fields.clone(),
         answer_fields: columns.answer_fields.clone(),

@@ -8,7 +8,7 @@ use tina_data::{
     Source, input_text, parsed,
     rows::{self, Row, field},
 };
-use tina_reward::{ReferenceAnswer, Verifier};
+use tina_reward::{ReferenceAnswer, Verifier, code::Tests};
 
 use crate::{
     DetectError, checkers,
@@ -32,8 +32,10 @@ pub(crate) struct Sources {
     field: &'static str,
     /// The sources whose ground truth is an answer for the verifier.
     pub(crate) verifiable: Vec<String>,
-    /// The other sources, each with [`TargetKind::Tests`] or [`TargetKind::CheckerData`].
-    pub(crate) others: Vec<(String, TargetKind)>,
+    /// The sources whose ground truth is tests that the `code` reward can run.
+    pub(crate) with_tests: Vec<String>,
+    /// The sources that need a reward function.
+    pub(crate) others: Vec<String>,
 }
 
 /// A row's prompt, as JSON if it is a conversation, and its ground truth.
@@ -78,21 +80,24 @@ impl Sources {
         for (name, cases) in cases {
             match unverifiable_kind(&cases) {
                 None => sources.verifiable.push(name),
-                Some(kind) => sources.others.push((name, kind)),
+                Some(TargetKind::Tests) => sources.with_tests.push(name),
+                Some(_) => sources.others.push(name),
             }
         }
         Ok(sources)
     }
 
-    /// Returns the conditions for the rows of the verifiable sources, and for all other rows.
-    pub(crate) fn filters(&self) -> [Vec<String>; 2] {
+    /// Returns the condition for the rows of these sources.
+    pub(crate) fn filter(&self, names: &[String]) -> String {
         let value = |name: &String| match name.as_str() {
             "" => Value::Null,
             name => name.into(),
         };
-        let verifiable: Value = self.verifiable.iter().map(value).collect();
-        let others: Value = self.others.iter().map(|(name, _)| value(name)).collect();
-        [verifiable, others].map(|names| vec![format!("{} in {names}", self.field)])
+        format!(
+            "{} in {}",
+            self.field,
+            names.iter().map(value).collect::<Value>()
+        )
     }
 }
 
@@ -118,7 +123,7 @@ fn unverifiable_kind(cases: &[Case]) -> Option<TargetKind> {
     let share = |test: &dyn Fn(&Case) -> bool| {
         cases.iter().filter(|case| test(case)).count() as f64 / cases.len() as f64
     };
-    if share(&|case| checkers::are_tests(&parsed(case.truth.clone()))) > 0.5 {
+    if share(&has_runnable_tests) > 0.5 {
         return Some(TargetKind::Tests);
     }
     // In puzzles such as Countdown and 24, the ground truth is the goal, or one of many solutions. The
@@ -127,6 +132,12 @@ fn unverifiable_kind(cases: &[Case]) -> Option<TargetKind> {
         cases.len() >= MIN_CONSTANT_ROWS && share(&|case| case.truth == cases[0].truth) == 1.0;
     let is_goal = is_constant || share(&is_number_in_prompt) > 0.9 || share(&is_calculation) > 0.5;
     (is_goal || share(&is_verifiable) < 0.9).then_some(TargetKind::CheckerData)
+}
+
+fn has_runnable_tests(case: &Case) -> bool {
+    let truth = parsed(case.truth.clone());
+    let is_case_list = truth[0].get("input").is_some();
+    (is_case_list || checkers::are_tests(&truth)) && Tests::read(&truth, &Row::new()).is_ok()
 }
 
 fn is_number_in_prompt(case: &Case) -> bool {

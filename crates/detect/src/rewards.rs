@@ -2,15 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use serde_json::Value as Json;
 use toml::Value;
 
 use crate::{Located, TargetKind, layouts::REASONING_GYM, prompts::mentions_reply};
 
-/// A reward program that scores generated code with the unit tests in its row.
-const UNIT_TESTS: &str = include_str!("../../../examples/rewards/unit_tests.py");
-/// The fields in which that program looks for assertions.
-const UNIT_TEST_FIELDS: [&str; 3] = ["tests", "test_list", "test"];
 const PLACEHOLDER: &str = include_str!("rewards/placeholder.py");
 const REASONING_GYM_REWARD: &str = include_str!("rewards/reasoning_gym_reward.py");
 /// The number of characters of a reference that a placeholder quotes.
@@ -39,40 +34,43 @@ impl Rewards {
                 file: None,
             };
         }
-        if has_unit_tests(found, kind) {
-            return Self::unit_tests(config.with_file_name("unit_tests.py"));
+        let columns = &found.columns;
+        if *kind == TargetKind::Tests {
+            return Self {
+                toml: code(&columns.answer),
+                file: None,
+            };
         }
         let stem = config.file_stem().unwrap_or_default().to_string_lossy();
         let path = match &found.request.reward {
             Some(given) => PathBuf::from(given),
             None => config.with_file_name(format!("{stem}_reward.py")),
         };
-        let mut toml = function(&path);
-        if let Some(sources) = &found.columns.mixed_sources {
-            let [verifiable, others] = sources.filters().map(Value::from);
-            toml = format!(
-                "{}filter = {verifiable}\n\n{toml}filter = {others}\n",
-                built_in(&TargetKind::Formula)
-            );
-        }
-        Self {
-            toml,
-            file: Some(function_file(found, kind, path)),
-        }
-    }
-
-    fn unit_tests(path: PathBuf) -> Self {
-        Self {
-            toml: format!(
-                "[[reward]]\n# The fraction of the row's unit tests that the code passes.\n\
-                 kind = \"external\"\nname = \"tests\"\ncommand = [\"python3\", {}]\ntimeout_s = 30.0\n",
-                Value::from(path.display().to_string())
+        let Some(sources) = &columns.mixed_sources else {
+            return Self {
+                toml: function(&path),
+                file: Some(function_file(found, path)),
+            };
+        };
+        let mut tables = Vec::new();
+        for (names, table) in [
+            (
+                &sources.verifiable,
+                built_in(&TargetKind::Formula).to_owned(),
             ),
-            file: Some(RewardFile {
-                path,
-                text: UNIT_TESTS.to_owned(),
-                to_do: None,
-            }),
+            (&sources.with_tests, code(&columns.answer)),
+            (&sources.others, function(&path)),
+        ] {
+            if !names.is_empty() {
+                tables.push(format!(
+                    "{table}filter = [{}]\n",
+                    Value::from(sources.filter(names))
+                ));
+            }
+        }
+        Self {
+            toml: tables.join("\n"),
+            file: (!sources.others.is_empty()).then(|| function_file(found, path)),
         }
     }
 }
@@ -90,20 +88,12 @@ fn built_in(kind: &TargetKind) -> &'static str {
     }
 }
 
-fn has_unit_tests(found: &Located, kind: &TargetKind) -> bool {
-    let tests = &found.columns.answer;
-    let is_assertion = |value: &Json| {
-        let code = value.get(0).unwrap_or(value).as_str();
-        code.is_some_and(|code| code.contains("assert"))
-    };
-    *kind == TargetKind::Tests
-        && UNIT_TEST_FIELDS.contains(&tests.as_str())
-        && found
-            .table
-            .rows
-            .iter()
-            .filter_map(|row| row.get(tests))
-            .any(is_assertion)
+fn code(tests: &str) -> String {
+    format!(
+        "[[reward]]\n# 1 if the model's Python code passes all tests of its row, which run in a sandbox (docs/code.md).\n\
+         kind = \"code\"\ntests_field = {}\n",
+        Value::from(tests)
+    )
 }
 
 fn function(path: &Path) -> String {
@@ -119,7 +109,7 @@ fn function(path: &Path) -> String {
 }
 
 /// Returns the file that is written if the user has no reward function yet.
-fn function_file(found: &Located, kind: &TargetKind, path: PathBuf) -> RewardFile {
+fn function_file(found: &Located, path: PathBuf) -> RewardFile {
     let columns = &found.columns;
     if columns.layout == Some(REASONING_GYM) {
         return RewardFile {
@@ -130,18 +120,10 @@ fn function_file(found: &Located, kind: &TargetKind, path: PathBuf) -> RewardFil
     }
     let answer = &columns.answer;
     let first = found.table.values(answer).into_iter().next();
-    let mut needed = match (kind, &first, &columns.mixed_sources) {
-        (_, _, Some(sources)) => {
-            let names: Vec<&str> = sources
-                .others
-                .iter()
-                .map(|(name, _)| name.as_str())
-                .collect();
-            format!("scores the rows of {}", names.join(", "))
-        }
-        (TargetKind::Tests, ..) => format!("runs the model's code on the tests in {answer:?}"),
-        (_, Some(_), _) => format!("checks a completion with {answer:?}"),
-        (_, None, _) => "scores a completion".to_owned(),
+    let mut needed = match (&first, &columns.mixed_sources) {
+        (_, Some(sources)) => format!("scores the rows of {}", sources.others.join(", ")),
+        (Some(_), _) => format!("checks a completion with {answer:?}"),
+        (None, _) => "scores a completion".to_owned(),
     };
     let mut comment =
         format!("# To do: write a function that {needed}.").replace(char::is_control, " ");

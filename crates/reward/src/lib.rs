@@ -10,6 +10,7 @@
 //! - [`CompletionView`] is the completion being scored.
 //! - `verifier` selects the verifier from `tina-verifier` that compares an answer with the
 //!   [`ReferenceAnswer`]. `compat` selects a published implementation to reproduce.
+//! - [`code`] reads the tests of programming problems, and finds the code in a completion.
 //! - [`calls`] parses and scores tool calls (function calling).
 //!
 //! Scoring is deterministic, and takes bounded work for any input.
@@ -17,6 +18,7 @@
 mod accuracy;
 mod caller;
 pub mod calls;
+pub mod code;
 mod compat;
 mod completion;
 mod cosine;

@@ -78,6 +78,7 @@ kinds! {
     "l1_max": l1::L1Max,
     "soft_overlong": soft_overlong::SoftOverlong,
     "tool_call": tool_call::ToolCall,
+    "code": code::Code,
     "metric": metric::Metric,
     "boxed": accuracy::Boxed,
     "numeric": accuracy::Numeric,

@@ -115,6 +115,10 @@ fn scoring_remedy(config: &RunConfig) -> String {
                 "More processes for the reward {name} (reward.{index}.slots, now {}) would shorten it.",
                 python.slots
             ),
+            RewardKind::Code(code) => format!(
+                "Endless loops take the longest in the reward {name}; a lower reward.{index}.timeout_s (now {}) would shorten them.",
+                code.timeout_s
+            ),
             RewardKind::LlmJudge(judge) => format!(
                 "More concurrent requests to the judge {name} (reward.{index}.slots, now {}) would shorten it.",
                 judge.slots

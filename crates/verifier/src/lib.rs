@@ -16,7 +16,7 @@ mod pattern;
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-pub use answer::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
+pub use answer::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind, reasoning::reply};
 pub use math::{
     Difference, MathConfig, UnscoredReason, Verification, VerifyOutcome, parse::ParseError,
 };

@@ -3,6 +3,8 @@
 use std::env::consts::{ARCH, OS};
 
 use tina_model::kernels::{simd_level, thread_pool};
+use tina_reward::code::Code;
+use tina_sandbox::{OpenError, Sandbox};
 
 use super::{Finding, Status};
 
@@ -56,6 +58,29 @@ fn space(name: &str, bytes: Option<u64>, needed: u64, state: &str) -> Finding {
         return Finding::new(name, Status::Warning, advice);
     }
     Finding::new(name, Status::Ok, detail)
+}
+
+/// The errors of the sandbox may name paths, so only their kind is reported.
+pub(super) async fn sandbox() -> Finding {
+    let (status, detail) = match Sandbox::open(&Code::default()).await {
+        Ok(_) => (
+            Status::Ok,
+            "bubblewrap isolates the code of the `code` reward",
+        ),
+        Err(OpenError::Interpreter(_)) => (
+            Status::Warning,
+            "the `code` reward needs python3, version 3.10 or later",
+        ),
+        Err(OpenError::NoBubblewrap) => (
+            Status::Warning,
+            "none, so the `code` reward refuses to start: install bubblewrap",
+        ),
+        Err(OpenError::SelfTest(_)) => (
+            Status::Warning,
+            "none, so the `code` reward refuses to start: bubblewrap isn't allowed to create one here (docs/code.md)",
+        ),
+    };
+    Finding::new("sandbox", status, detail)
 }
 
 fn hub() -> Finding {

@@ -1,6 +1,6 @@
 //! `tina doctor`: checks this machine, and prints a report to paste into a bug report.
 //!
-//! - `host`: the CPU, memory, disk and the Hub
+//! - `host`: the CPU, memory, disk, the Hub and the sandbox for generated code
 //! - `gpus`: the driver, each GPU's self-test, and a transfer between two GPUs
 //!
 //! The report must contain no token, host name, URL or path.
@@ -14,7 +14,7 @@ use tina_model::Dtype;
 
 use crate::Failure;
 
-/// Check this machine: the CPU, memory, disk, the Hugging Face Hub, and whether each GPU computes correctly
+/// Check this machine: the CPU, memory, disk, the Hugging Face Hub, the sandbox for code, and whether each GPU computes correctly
 ///
 /// The report contains no tokens, host names or paths, so it can be pasted into a bug report. The exit status is 1 if a check fails.
 #[derive(Debug, clap::Args)]
@@ -70,6 +70,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         (Some(device), None) => gpus::check_one(device, args)?,
         (None, None) => {
             let mut findings = host::check();
+            findings.push(host::sandbox().await);
             findings.extend(gpus::check_all(args).await?);
             findings
         }

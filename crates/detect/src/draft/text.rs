@@ -64,6 +64,12 @@ impl Draft {
             [] => format!("answer_field = {}\n", text(&columns.answer)),
             fields => format!("answer_fields = {}\n", Value::from(fields.to_vec())),
         };
+        if columns.needs_signatures {
+            keys += &format!(
+                "# The prompt gets the signature of the function that these tests call.\nsignature_from = {}\n",
+                text(&columns.answer)
+            );
+        }
         if !columns.filters.is_empty() {
             keys += &format!(
                 "# Only the rows that meet these conditions are used.\nfilter = {}\n",

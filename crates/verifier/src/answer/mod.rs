@@ -24,7 +24,7 @@ mod numerals;
 mod question;
 mod rating;
 mod read;
-mod reasoning;
+pub(crate) mod reasoning;
 mod rules;
 mod sentence;
 mod several;

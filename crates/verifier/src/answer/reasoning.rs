@@ -40,7 +40,7 @@ impl<'t> Tag<'t> {
 
 /// Returns the part of a completion that may contain the answer, or `None` if the completion is
 /// nothing but reasoning or is cut off inside it. `prompt` may end with the opening tag.
-pub(super) fn reply<'t>(text: &'t str, prompt: Option<&str>) -> Option<Cow<'t, str>> {
+pub fn reply<'t>(text: &'t str, prompt: Option<&str>) -> Option<Cow<'t, str>> {
     let mut open = prompt.and_then(prefilled_tag);
     if open.is_none() && !REASONING.is_match(text) {
         return Some(text.into());

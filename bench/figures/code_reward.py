@@ -1,0 +1,123 @@
+"""Compares the `code` reward with the harness of HumanEval, and measures its speed, for docs/code.md.
+
+MBPP has no harness of its own. Like other evaluations, this runs its assertions after the code, in HumanEval's harness.
+"""
+
+import json
+import re
+import sqlite3
+import subprocess
+import time
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import mbpp
+from experiments import EXAMPLES, Experiment, table
+
+DATASETS = (mbpp.DATASET, "sanitized-mbpp.json", "HumanEval.jsonl")
+SPEED_COMPLETIONS = 1000
+HARNESS = """
+import json, sys
+from human_eval.execution import check_correctness
+for line in sys.stdin.readlines():
+    print(json.dumps(check_correctness(*json.loads(line), timeout=3.0)["result"]), flush=True)
+"""
+NAMESPACES = ["--unshare-user", "--unshare-pid", "--unshare-net", "--unshare-ipc", "--die-with-parent"]
+
+
+@dataclass
+class Case:
+    row: dict[str, Any]
+    completion: str
+
+
+def read_jsonl(path: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
+
+
+def tina_scores(experiment: Experiment, cases: list[Case]) -> list[dict[str, Any]]:
+    lines = [json.dumps({"completion": case.completion, "row": case.row, "tokens": 1}) + "\n" for case in cases]
+    command = [str(experiment.tina), "reward", str(EXAMPLES / "mbpp/train.toml"), "--set", "reward.0.partial=false"]
+    done = subprocess.run(command, input="".join(lines), check=True, stdout=subprocess.PIPE, text=True)
+    return [json.loads(line) for line in done.stdout.splitlines()]
+
+
+def harness_input(case: Case) -> str:
+    """The harness has no extraction, so it gets the first fenced block, or else the whole completion."""
+    block = re.search(r"```[^\n]*\n(.*?)(```|\Z)", case.completion, re.DOTALL)
+    problem = case.row
+    if "test_list" in problem:
+        lines = [*problem.get("test_imports", []), problem.get("test_setup_code", ""), *problem["test_list"]]
+        problem = {"task_id": 0, "prompt": "", "test": "\n".join([*lines, "check = id"]), "entry_point": "None"}
+    return json.dumps([problem, block[1] if block else case.completion]) + "\n"
+
+
+def harness_results(experiment: Experiment, cases: list[Case]) -> list[str]:
+    """Runs the harness in bubblewrap, with nothing but the system and the interpreter to read."""
+    folders = ["/usr", "/lib", "/lib64", experiment.python.parents[1], experiment.python.resolve().parents[1]]
+    mounts = [str(part) for folder in folders for part in ("--ro-bind-try", folder, folder)]
+    sandbox = ["bwrap", *NAMESPACES, "--clearenv", "--tmpfs", "/tmp", "--dev", "/dev", *mounts]
+    command = [*sandbox, str(experiment.python), "-c", HARNESS]
+    done = subprocess.run(command, input="".join(map(harness_input, cases)), check=True, stdout=subprocess.PIPE, text=True)
+    return [json.loads(line) for line in done.stdout.splitlines()]
+
+
+def journaled_cases(journal: Path, rows: list[dict[str, Any]]) -> list[Case]:
+    """Returns the completions of a journal that belong to these rows."""
+    by_id = {str(row["task_id"]): row for row in rows}
+    with closing(sqlite3.connect(f"file:{journal}?mode=ro", uri=True)) as database:
+        found = database.execute("SELECT problem, completions.text FROM completions JOIN prompts USING (group_id)")
+        named = [(problem.rpartition(":")[2], text) for problem, text in found]
+    return [Case(by_id[name], text) for name, text in named if name in by_id]
+
+
+def sample_human_eval(experiment: Experiment, rows: list[dict[str, Any]]) -> list[Case]:
+    suite, out = experiment.folder / "human_eval.jsonl", experiment.folder / "human_eval"
+    lines = [json.dumps({**row, "id": row["task_id"], "text": row["prompt"], "test_list": [row["test"]]}) for row in rows]
+    suite.write_text("\n".join(lines), "utf-8")
+    experiment.evaluate(mbpp.RUN, ["base"], ["--suite", str(suite), "--temperature", "0.8", "--out", str(out)])
+    return journaled_cases(out / "run.db", rows)
+
+
+def table_row(experiment: Experiment, name: str, cases: list[Case]) -> list[str]:
+    """Also prints each disagreement, so that it can be read."""
+    scores, results = tina_scores(experiment, cases), harness_results(experiment, cases)
+    both = only_tina = only_harness = 0
+    for case, score, result in zip(cases, scores, results, strict=True):
+        tina_passes, harness_passes = score["rewards"]["code"] == 1, result == "passed"
+        both += tina_passes and harness_passes
+        only_tina += tina_passes and not harness_passes
+        only_harness += harness_passes and not tina_passes
+        if tina_passes != harness_passes:
+            print(json.dumps([case.row["task_id"], result, score.get("reasons"), case.completion]), flush=True)
+    return [name, *(f"{count:,}" for count in (len(cases), both, only_tina, only_harness))]
+
+
+def completions_per_second(experiment: Experiment) -> float:
+    row = {"tests": [f"assert twice({number}) == {2 * number}" for number in range(3)]}
+    began = time.monotonic()
+    tina_scores(experiment, [Case(row, "```python\ndef twice(x):\n    return 2 * x\n```")] * SPEED_COMPLETIONS)
+    return SPEED_COMPLETIONS / (time.monotonic() - began)
+
+
+def measure(experiment: Experiment) -> str:
+    sanitized = json.loads((experiment.data / "sanitized-mbpp.json").read_bytes())
+    human_eval = read_jsonl(experiment.data / "HumanEval.jsonl")
+    # The completions come from the run of the table `mbpp`.
+    training = Experiment(**{**vars(experiment), "folder": experiment.folder.with_name("mbpp")})
+    training.folder.mkdir(exist_ok=True)
+    mbpp.train(training)
+    journal = training.folder / "runs" / mbpp.RUN / "run.db"
+    sets = {
+        "HumanEval's reference solutions": [Case(row, row["canonical_solution"]) for row in human_eval],
+        "Sanitized MBPP's reference solutions": [Case(row, f"```python\n{row['code']}\n```") for row in sanitized],
+        "Empty solutions for both": [Case(row, "```python\npass\n```") for row in human_eval + sanitized],
+        "Sampled for HumanEval": sample_human_eval(training, human_eval),
+        "Sampled for MBPP during training": journaled_cases(journal, read_jsonl(training.folder / "train.jsonl")),
+    }
+    rows = [table_row(experiment, name, cases) for name, cases in sets.items()]
+    head = ["Completions", "Count", "Pass in both", "Only in Tina", "Only in the harness"]
+    speed = f"With three assertions each, Tina scores {completions_per_second(experiment):.0f} completions/s."
+    return f"{table(head, rows)}\n\n{speed}"
