@@ -122,6 +122,7 @@ impl Sandbox {
             "prompt": tests.prompt,
             "setup": tests.setup,
             "reads_stdin": matches!(tests.cases, Cases::Stdin(_)),
+            "stops_at_failure": until == Until::FirstFailure,
             "has_contest_imports": matches!(tests.cases, Cases::Calls(_)),
             "timeout_s": self.timeout_s,
             "memory_mb": self.memory_mb,
@@ -139,6 +140,7 @@ impl Sandbox {
         while !results.is_over(until) {
             let report = self.next_report(&mut session).await?;
             if let Some(reason) = report.broken {
+                session.end().await;
                 return Err(reason);
             }
             if report.done {

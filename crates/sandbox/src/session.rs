@@ -1,6 +1,6 @@
 //! One running sandbox, and the messages to and from it.
 
-use std::process::Stdio;
+use std::{process::Stdio, time::Duration};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Deserialize;
@@ -8,7 +8,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    process::{Child, ChildStdin, ChildStdout, Command},
+    process::{Child, ChildStdout, Command},
+    time::timeout,
 };
 
 use crate::{bubblewrap::Bubblewrap, interpreter::Interpreter};
@@ -17,6 +18,7 @@ const BOOTSTRAP: &str = include_str!("runner/bootstrap.py");
 /// A program may print 16 MiB, and JSON needs up to six bytes for each of them.
 const MAX_REPORT_BYTES: u64 = 100 << 20;
 const MAX_ERROR_BYTES: u64 = 1 << 16;
+const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// The whole environment of the code. A fixed hash seed makes the order of sets reproducible, and
 /// the other variables keep libraries from reserving memory for each core.
 const VARIABLES: [(&str, &str); 6] = [
@@ -43,7 +45,6 @@ pub(crate) struct Report {
 /// Dropping a session kills its processes.
 pub(crate) struct Session {
     child: Child,
-    stdin: ChildStdin,
     stdout: BufReader<ChildStdout>,
     /// The bytes that are sent before the next report is read.
     queued: Vec<u8>,
@@ -82,12 +83,12 @@ impl Session {
             .process_group(0)
             .spawn()
             .map_err(failed)?;
-        let (Some(stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
-            return Err("the sandbox has no standard input or output".to_owned());
-        };
+        let stdout = child
+            .stdout
+            .take()
+            .ok_or("the sandbox has no standard output")?;
         Ok(Self {
             child,
-            stdin,
             stdout: BufReader::new(stdout),
             queued: interpreter.runner.clone(),
             _folder: folder,
@@ -104,7 +105,9 @@ impl Session {
     pub(crate) async fn next_report(&mut self) -> Result<Report, String> {
         let queued = std::mem::take(&mut self.queued);
         let mut line = Vec::new();
-        if self.stdin.write_all(&queued).await.is_ok() {
+        if let Some(stdin) = &mut self.child.stdin
+            && stdin.write_all(&queued).await.is_ok()
+        {
             let mut limited = (&mut self.stdout).take(MAX_REPORT_BYTES);
             limited
                 .read_until(b'\n', &mut line)
@@ -132,9 +135,11 @@ impl Session {
             .to_owned()
     }
 
+    /// Lets the runner end by itself, so that each process is reaped by its parent. Killed ones would
+    /// stay as zombies in a container without an init process.
     pub(crate) async fn end(mut self) {
-        self.kill();
-        let _ = self.child.wait().await;
+        // Waiting closes the standard input.
+        let _ = timeout(END_TIMEOUT, self.child.wait()).await;
     }
 
     fn kill(&self) {

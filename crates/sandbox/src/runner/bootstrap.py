@@ -14,6 +14,6 @@ for name, code in marshal.loads(data):
     module = sys.modules[f"runner.{name}"] = type(sys)(f"runner.{name}")
     module.__package__ = "runner"
     setattr(package, name, module)
-    exec(code, vars(module))
+    exec(code, vars(module))  # noqa: S102
 del sys.argv[1:]
 package.main.main()

@@ -44,8 +44,8 @@ def explain(error: BaseException, remote: Solution) -> str:
         result = remote.last_result[0]
         try:
             return "it returned " + (f"a {result._class_name}" if isinstance(result, Handle) else repr(result))
-        except (Exception, SolutionEnded):
-            pass
+        except (Exception, SolutionEnded):  # noqa: BLE001
+            return "it returned a value that can't be printed"
     return solution.describe(error)
 
 
@@ -58,8 +58,7 @@ def is_skip(error: BaseException) -> bool:
     return isinstance(error, Skipped) or pytest is not None and isinstance(error, pytest.skip.Exception)
 
 
-def run_tests(job: dict[str, Any]) -> None:
-    remote = Solution(job)
+def run_tests(job: dict[str, Any], remote: Solution) -> None:
     try:
         suite = Suite(remote, job, channel.receive(0))
     except SyntaxError as error:
@@ -78,7 +77,7 @@ def run_tests(job: dict[str, Any]) -> None:
             signal.setitimer(signal.ITIMER_PROF, TEST_TIME_FACTOR * job["timeout_s"])
             run()
             signal.setitimer(signal.ITIMER_PROF, 0)
-        except BaseException as error:
+        except BaseException as error:  # noqa: BLE001
             signal.setitimer(signal.ITIMER_PROF, 0)
             if is_fault_of_tests(error):
                 return report(broken=f"the tests can't run: {solution.describe(error)}")
@@ -88,6 +87,8 @@ def run_tests(job: dict[str, Any]) -> None:
         problem = problem or remote.ended
         if name or problem:
             report(test=name and shorten(name), error=problem and shorten(problem))
+        if problem and job["stops_at_failure"]:
+            break
     report(done=True)
 
 
@@ -134,6 +135,15 @@ def run_on_input(job: dict[str, Any], text: str) -> None:
     report(stdout=printed.decode(errors="replace"), error=problem, timed_out=timed_out)
 
 
+def run_on_inputs(job: dict[str, Any]) -> None:
+    while True:
+        try:
+            text = channel.receive(0)
+        except EOFError:
+            return
+        run_on_input(job, text)
+
+
 def main() -> None:
     # The bootstrap has turned the garbage collector off, because the runner's own objects are never garbage.
     gc.freeze()
@@ -144,7 +154,12 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     limits.hide_own_memory()
     limits.limit_memory(job["memory_mb"])
-    if not job["reads_stdin"]:
-        return run_tests(job)
-    while True:
-        run_on_input(job, channel.receive(0))
+    if job["reads_stdin"]:
+        run_on_inputs(job)
+    else:
+        remote = Solution(job)
+        run_tests(job, remote)
+        remote.end("the tests are over")
+        os.waitpid(remote.process, 0)
+    # Nothing here needs saving, and an orderly end would take milliseconds.
+    os._exit(0)

@@ -1,7 +1,6 @@
 """Assembles the solution from the code blocks of a completion."""
 
 from __future__ import annotations
-
 import __future__
 
 import _ast as ast
@@ -22,7 +21,7 @@ MAX_CUTS = 50
 
 
 def parse(text: str) -> list[ast.stmt]:
-    """Parses the longest start of a text that is valid, which leaves out prose or a truncated example after the code."""
+    """Parses the longest valid start of a text, which leaves out prose or a truncated example after the code."""
     try:
         return statements_of(text)
     except SyntaxError as error:
@@ -58,6 +57,10 @@ def parse_blocks(blocks: list[str]) -> tuple[list[list[ast.stmt]], SyntaxError |
     return parsed, last_error
 
 
+def joined(blocks: list[list[ast.stmt]]) -> list[ast.stmt]:
+    return [statement for block in blocks for statement in block]
+
+
 def is_reusable(statement: ast.stmt) -> bool:
     return isinstance(statement, (*DEFINITIONS, *IMPORTS, ast.Assign))
 
@@ -67,7 +70,9 @@ def with_other_blocks(parsed: list[list[ast.stmt]], main: int) -> list[ast.stmt]
     missing = names_in(parsed[main]) - defined_names(parsed[main])
     others = [block for place, block in enumerate(parsed) if place != main]
     useful = [block for block in others if defined_names(block) & missing]
-    added = [one for block in others for one in block if isinstance(one, IMPORTS) or block in useful and is_reusable(one)]
+    added = [
+        one for block in others for one in block if isinstance(one, IMPORTS) or block in useful and is_reusable(one)
+    ]
     return [ignoring_errors(statement) for statement in added] + parsed[main]
 
 
@@ -80,14 +85,14 @@ def ignoring_errors(statement: ast.stmt) -> ast.stmt:
 
 
 def module_defining(names: list[str], blocks: list[str], prompt: str) -> list[ast.stmt]:
-    """Returns the last block that defines one of the names. Errors in the examples after its definitions are ignored."""
+    """Returns the last block that defines one of the names. Errors in examples after its definitions are ignored."""
     parsed, error = parse_blocks(blocks)
     defining = [place for place, block in enumerate(parsed) if defined_names(block) & set(names)]
     start = parse_blocks([prompt])[0]
     if defining:
         statements = with_other_blocks(parsed, defining[-1])
         count = 1 + max(place for place, one in enumerate(statements) if defined_names([one]) & set(names))
-        return sum(start, []) + statements[:count] + [ignoring_errors(one) for one in statements[count:]]
+        return joined(start) + statements[:count] + [ignoring_errors(one) for one in statements[count:]]
     if start and start[0]:
         # The prompt begins the function, and the completion is its body.
         body = blocks[0] if blocks else ""
@@ -95,7 +100,7 @@ def module_defining(names: list[str], blocks: list[str], prompt: str) -> list[as
         return parse(prompt + "\n" + (body if is_indented else "    " + body.replace("\n", "\n    ")))
     if error:
         raise error
-    return sum(parsed, [])
+    return joined(parsed)
 
 
 def script(blocks: list[str]) -> list[ast.stmt]:
@@ -108,11 +113,11 @@ def script(blocks: list[str]) -> list[ast.stmt]:
             return with_other_blocks(parsed, matching[-1])
     if error:
         raise error
-    return sum(parsed, [])
+    return joined(parsed)
 
 
 def execute(statements: list[ast.stmt], namespace: dict[str, Any]) -> None:
     """Annotations aren't evaluated, because the starter code of problems has `List[int]` without its import."""
     body = [one for one in statements if not (isinstance(one, ast.ImportFrom) and one.module == "__future__")]
     flags = __future__.annotations.compiler_flag
-    exec(compile(ast.Module(body, []), "solution.py", "exec", flags=flags), namespace)
+    exec(compile(ast.Module(body, []), "solution.py", "exec", flags=flags), namespace)  # noqa: S102

@@ -16,7 +16,21 @@ if TYPE_CHECKING:
 
 MAX_REPLY_BYTES = 64 << 20
 # The operations that mean the same whatever the solution makes of them. Comparisons are not among them.
-FORWARDED = ("iter", "next", "len", "str", "repr", "bool", "int", "float", "reversed", "getitem", "setitem", "delitem", "neg")
+FORWARDED = (
+    "iter",
+    "next",
+    "len",
+    "str",
+    "repr",
+    "bool",
+    "int",
+    "float",
+    "reversed",
+    "getitem",
+    "setitem",
+    "delitem",
+    "neg",
+)
 # These would show the solution an expected value, as in `abs(f(2) - 4) < 0.1`, and let it choose the outcome.
 ARITHMETIC = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", "and_", "or_", "xor")
 ORDERINGS = ("lt", "le", "gt", "ge")
@@ -147,7 +161,7 @@ class Solution(Side):
             raise self.end(f"it took more than {self.seconds:g} s") from None
         except (EOFError, OSError):
             raise self.end("the solution's process ended") from None
-        except Exception as problem:
+        except Exception as problem:  # noqa: BLE001
             raise self.end(f"its result can't be read ({solution.describe(problem)})") from None
         error.is_from_solution = True
         raise error
@@ -161,11 +175,11 @@ class Solution(Side):
         function, (arguments, keywords) = self.callbacks[request["callback"]], exchange.decode(request["value"])
         try:
             return {"value": exchange.encode(function(*arguments, **keywords))}
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001
             return {"error": type(error).__name__, "text": str(error)}
 
     def _exception_class(self, lineage: list[str]) -> Any:
-        """Returns a class with these names of its bases. It is an `Exception`, so it can neither skip a test nor exit."""
+        """Returns a class with bases of these names. It is an `Exception`, so it can't skip a test or exit."""
         if not lineage:
             return Exception
         name, known = lineage[0], getattr(builtins, lineage[0], None)

@@ -45,7 +45,7 @@ def new_module(name: str) -> dict[str, Any]:
 def contest_imports() -> dict[str, Any]:
     namespace: dict[str, Any] = {}
     for module in reversed(CONTEST_MODULES):
-        exec(f"from {module} import *", namespace)
+        exec(f"from {module} import *", namespace)  # noqa: S102
     modules = {module: sys.modules[module] for module in CONTEST_MODULES}
     return {name: value for name, value in (namespace | modules).items() if not hasattr(builtins, name)}
 
@@ -104,7 +104,7 @@ class Server(Side):
         if job["has_contest_imports"]:
             self.namespace.update({name: value for name, value in contest_imports().items() if name not in names})
         # The setup may use the solution's names, so only those parts work that the solution can rely on.
-        setup = sum(program.parse_blocks(job["setup"])[0], [])
+        setup = program.joined(program.parse_blocks(job["setup"])[0])
         program.execute([program.ignoring_errors(statement) for statement in setup], self.namespace)
         program.execute(program.module_defining(names, job["blocks"], job["prompt"]), self.namespace)
         return [name for name in self.namespace if not name.startswith("__")]
@@ -119,15 +119,16 @@ class Server(Side):
         if operation == "contains":
             return operands[1] in operands[0]
         if operation == "eq":
-            return operands[0] == operands[1] and not operands[0] == object()
+            equals_everything = operands[0] == object()
+            return operands[0] == operands[1] and not equals_everything
         return getattr(operator if hasattr(operator, operation) else builtins, operation)(*operands)
 
     def answer(self, request: dict[str, Any]) -> None:
         exchange = Exchange(self)
         try:
             result = self.perform(request["operation"], exchange.decode(request["value"]))
-            reply = {"value": exchange.encode(result)}
-        except BaseException as error:
+            reply: dict[str, Any] = {"value": exchange.encode(result)}
+        except BaseException as error:  # noqa: BLE001
             reply = {"error": lineage(type(error)), "text": str(error)[:MAX_REASON_CHARACTERS]}
         channel.send(self.replies, {**reply, "printed": self.printed.take()})
 
@@ -181,7 +182,7 @@ def run_script(job: dict[str, Any], stdin: int, stdout: int, report: int) -> NoR
                 raise
         finish_as_python_does()
         status = 0
-    except BaseException as error:
+    except BaseException as error:  # noqa: BLE001
         os.write(report, describe(error).encode(errors="replace"))
     finally:
         os._exit(status)

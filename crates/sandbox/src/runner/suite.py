@@ -69,7 +69,7 @@ class Suite:
             self.statements += statements
             inner = [one for block in statements if isinstance(block, ast.If) for one in block.body]
             self.lines.update(dict.fromkeys(statements + inner, text.split("\n")))
-        self.helpers = sum(program.parse_blocks([job["prompt"]])[0], [])
+        self.helpers = program.joined(program.parse_blocks([job["prompt"]])[0])
         self.namespace: dict[str, Any] = {**TRUSTED, "__name__": "tests"}
         # The classes that the tests define, whose instances are copied to the solution and back.
         self.shared: set[str] = set()
@@ -89,7 +89,7 @@ class Suite:
             yield step
         if not has_tests:
             blocks = [one.body for one in self.statements if isinstance(one, ast.If) and is_main_block(one)]
-            yield from self._top_level(sum(blocks, []))
+            yield from self._top_level(program.joined(blocks))
 
     def _names_under_test(self, modules: set[str]) -> set[str]:
         """Returns the names that the tests take from the solution."""
@@ -137,7 +137,9 @@ class Suite:
                 continue
             asserts = any(isinstance(node, (ast.Assert, ast.With)) for node in walk(statement))
             call = called_name(statement) or ""
-            is_test = asserts and not isinstance(statement, program.DEFINITIONS) or call in own_functions or "assert" in call
+            is_test = (
+                asserts and not isinstance(statement, program.DEFINITIONS) or call in own_functions or "assert" in call
+            )
             yield source_of(statement, self.lines[statement]) if is_test else None, self._runner(statement)
 
     def _defined_tests(self, called: set[str | None]) -> Iterator[Step]:
@@ -221,7 +223,8 @@ def parameter_sets(names: Any, rows: Any) -> list[dict[str, Any]]:
     names = [name.strip() for name in names.split(",") if name.strip()] if isinstance(names, str) else names
     is_wrapped = [type(row).__name__ == "ParameterSet" for row in rows]
     values = [
-        row.values if wrapped else [row] if len(names) == 1 else row for row, wrapped in zip(rows, is_wrapped, strict=True)
+        row.values if wrapped else [row] if len(names) == 1 else row
+        for row, wrapped in zip(rows, is_wrapped, strict=True)
     ]
     return [dict(zip(names, row, strict=True)) for row in values]
 

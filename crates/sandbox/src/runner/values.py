@@ -28,7 +28,21 @@ CONTAINERS: dict[str, Any] = {
     "set": set,
     "bytearray": bytearray,
 }
-TYPES = ("int", "float", "complex", "str", "bytes", "bool", "list", "tuple", "set", "frozenset", "dict", "type", "object")
+TYPES = (
+    "int",
+    "float",
+    "complex",
+    "str",
+    "bytes",
+    "bool",
+    "list",
+    "tuple",
+    "set",
+    "frozenset",
+    "dict",
+    "type",
+    "object",
+)
 # Classes whose instances are fully described by their text, each with its module and the method that parses the text.
 PARSED = {
     "Fraction": ("fractions", None),
