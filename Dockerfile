@@ -16,7 +16,7 @@ COPY . .
 RUN cargo build --release --locked --package tina
 
 FROM python:3.12-slim-bookworm AS cublas
-RUN pip install --no-cache-dir --no-deps --target /wheel "nvidia-cublas-cu12>=12.8,<13"
+RUN pip install --no-cache-dir --no-deps --target /wheel "nvidia-cublas-cu12>=12.9,<13" "nvidia-cuda-nvrtc-cu12>=12.9,<13"
 
 FROM python:3.12-slim-bookworm AS kernels
 COPY .ci/machine_code.py /tina/.ci/
@@ -35,6 +35,8 @@ ENTRYPOINT ["tina"]
 FROM cpu AS gpu
 USER 0
 COPY --from=cublas /wheel/nvidia/cublas/lib/libcublasLt.so.12 /usr/local/lib/
+# cuBLASLt compiles some of its kernels at run time.
+COPY --from=cublas /wheel/nvidia/cuda_nvrtc/lib/libnvrtc.so.12 /wheel/nvidia/cuda_nvrtc/lib/libnvrtc-builtins.so.* /usr/local/lib/
 COPY --from=kernels /kernels/share/tina/. /usr/local/share/tina/
 RUN ldconfig
 USER 65532:65532

@@ -307,6 +307,61 @@ fn an_unsuitable_driver_or_cublaslt_is_reported_once() {
 }
 
 #[test]
+fn advice_on_wsl_is_about_the_driver_of_windows() {
+    let bench = repository();
+    let mut shell = typed(
+        &bench,
+        "tina up run.toml --set run.name=gpu --device cuda:0",
+    );
+    shell
+        .env("TINA_GPU_EMULATOR_DRIVER", "11080")
+        .env("WSL_DISTRO_NAME", "Ubuntu");
+    let error = String::from_utf8(shell.output().unwrap().stderr).unwrap();
+    assert!(
+        error.contains("in Windows") && !error.contains("apt install"),
+        "{error}"
+    );
+    assert!(error.contains("--device torch:cuda:0"), "{error}");
+}
+
+#[test]
+fn cublaslt_is_found_in_conda_and_behind_a_shim_of_python() {
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+    let bench = repository();
+    let emulator = tina_gpu_emulator::library_path()
+        .unwrap()
+        .join("libcuda.so");
+    let install = |place: &str| {
+        std::fs::create_dir_all(bench.path(place).parent().unwrap()).unwrap();
+        symlink(&emulator, bench.path(place)).unwrap();
+    };
+    install("driver/libcuda.so");
+    install("conda/lib/libcublasLt.so.12");
+    install("packages/nvidia/cublas/lib/libcublasLt.so.12");
+    let shim = bench.path("shim");
+    std::fs::write(
+        &shim,
+        format!("#!/bin/sh\necho {}", bench.path("packages").display()),
+    )
+    .unwrap();
+    std::fs::set_permissions(&shim, std::fs::Permissions::from_mode(0o755)).unwrap();
+    for (variable, value) in [("CONDA_PREFIX", bench.path("conda")), ("TINA_PYTHON", shim)] {
+        let mut command = crate::support::tina();
+        command
+            .args(["sample", "--device=cuda:0", "--model=no-model"])
+            .env(variable, value);
+        let output = command
+            .env("LD_LIBRARY_PATH", bench.path("driver"))
+            .output()
+            .unwrap();
+        // The device is opened first, so this error shows that its libraries were found.
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert!(error.contains("no such folder"), "{variable}: {error}");
+    }
+}
+
+#[test]
 fn roles_that_are_started_by_hand_check_their_own_gpus() {
     let bench = repository();
     let mut coordinator = bench.coordinator_with("by-hand", &["--device", "cuda:99"]);

@@ -31,7 +31,13 @@ fn least(bench: &Bench) -> usize {
     let config = load_config(&bench.path("run.toml"), &sets).unwrap();
     let model = open_text(&config.model.source.parse().unwrap()).unwrap();
     let longest = PROMPT + config.max_tokens() as usize;
-    let mut plan = GpuPlan::new(&config, &model.config, "cuda:0", longest).unwrap();
+    let mut plan = GpuPlan::new(
+        &config,
+        &model.config,
+        tina_model::DeviceName::Cuda(0),
+        longest,
+    )
+    .unwrap();
     plan.fixed -= CONTEXT;
     plan.min_gpu_bytes()
 }
@@ -95,9 +101,14 @@ fn weights_get_fewer_bits_beside_another_program() {
     let model = open_text(&config.model.source.parse().unwrap()).unwrap();
     let longest = PROMPT + config.max_tokens() as usize;
     config.model.dtype = Dtype::Blocks(BlockFormat::Q4_0);
-    let needed = GpuPlan::new(&config, &model.config, "cuda:0", longest)
-        .unwrap()
-        .min_gpu_bytes();
+    let needed = GpuPlan::new(
+        &config,
+        &model.config,
+        tina_model::DeviceName::Cuda(0),
+        longest,
+    )
+    .unwrap()
+    .min_gpu_bytes();
     let card = bench.path("card");
     let environment = [
         ("TINA_GPU_EMULATOR_MB", "2048"),

@@ -43,6 +43,7 @@ mod tables;
 mod tasks;
 mod teacher;
 mod tinker;
+mod torch;
 mod trl_replay;
 mod unequal_workers;
 mod writer;

@@ -60,7 +60,9 @@ def harness_results(experiment: Experiment, cases: list[Case]) -> list[str]:
     mounts = [str(part) for folder in folders for part in ("--ro-bind-try", folder, folder)]
     sandbox = ["bwrap", *NAMESPACES, "--clearenv", "--tmpfs", "/tmp", "--dev", "/dev", *mounts]
     command = [*sandbox, str(experiment.python), "-c", HARNESS]
-    done = subprocess.run(command, input="".join(map(harness_input, cases)), check=True, stdout=subprocess.PIPE, text=True)
+    done = subprocess.run(
+        command, input="".join(map(harness_input, cases)), check=True, stdout=subprocess.PIPE, text=True
+    )
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
@@ -75,7 +77,9 @@ def journaled_cases(journal: Path, rows: list[dict[str, Any]]) -> list[Case]:
 
 def sample_human_eval(experiment: Experiment, rows: list[dict[str, Any]]) -> list[Case]:
     suite, out = experiment.folder / "human_eval.jsonl", experiment.folder / "human_eval"
-    lines = [json.dumps({**row, "id": row["task_id"], "text": row["prompt"], "test_list": [row["test"]]}) for row in rows]
+    lines = [
+        json.dumps({**row, "id": row["task_id"], "text": row["prompt"], "test_list": [row["test"]]}) for row in rows
+    ]
     suite.write_text("\n".join(lines), "utf-8")
     experiment.evaluate(mbpp.RUN, ["base"], ["--suite", str(suite), "--temperature", "0.8", "--out", str(out)])
     return journaled_cases(out / "run.db", rows)

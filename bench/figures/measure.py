@@ -37,6 +37,7 @@ import scaling
 import sft_runs
 import tasks
 import throughput
+import torch_race
 import trl_race
 import trl_replay
 import verifier
@@ -73,6 +74,7 @@ TABLES = {
     ),
     "trl_replay": Table("docs/paper.md", trl_replay.measure),
     "trl_race": Table("docs/performance.md", trl_race.measure, (gradient_filter.DATASET,)),
+    "torch_race": Table("docs/pytorch.md", torch_race.measure),
     "memory": Table("docs/performance.md", gsm8k.measure_memory, ("gsm8k_train.jsonl",)),
     "gradient_filter": Table("docs/performance.md", gradient_filter.measure, (gradient_filter.DATASET,)),
     "tasks": Table("docs/results.md", tasks.measure, tasks.DATASETS),
@@ -121,7 +123,7 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
     if "throughput" in names and not shutil.which(options.llama):
         found.append(f"{options.llama} is missing; --llama names it")
-    if {"trl_race", "tasks", "linear_classifier", "gym_tasks", "code_reward"} & set(names) and not options.python.is_file():
+    if {"trl_race", "torch_race", "tasks", "linear_classifier", "gym_tasks", "code_reward"} & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
     for name in filter(TABLES.__contains__, names):
         if start_mark(name) not in (ROOT / TABLES[name].page).read_text("utf-8"):
@@ -146,6 +148,7 @@ def main() -> None:
     llama = Path(shutil.which(options.llama) or options.llama).absolute()
     # Resolving the link would leave the virtual environment.
     python = options.python.absolute()
+    os.environ["TINA_PYTHON"] = str(python)
     failed = []
     for name in names:
         folder = (options.out / name).resolve()

@@ -23,9 +23,7 @@ use std::{
 };
 
 use serde_json::json;
-use tina_model::{
-    Adapter, Decoder, Device, Dtype, LoadOptions, MapWeights, ModelConfig, parse_device,
-};
+use tina_model::{Adapter, Decoder, Device, Dtype, LoadOptions, MapWeights, ModelConfig};
 
 use self::{decoding::Decoding, report::GpuReport};
 use crate::Result;
@@ -38,7 +36,7 @@ pub(crate) struct Args {
     quick: bool,
     /// The GPU to test
     #[arg(long, default_value = "cuda:0")]
-    device: String,
+    device: tina_model::DeviceName,
     /// Path of the Markdown report; a JSON copy is written with the extension `.json`
     #[arg(long, default_value = "gpu.md")]
     report: PathBuf,
@@ -106,7 +104,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let Some(name) = &args.part else {
         return run_parts(&args);
     };
-    let device = parse_device(&args.device)?;
+    let device = Device::open(args.device)?;
     let bench = Bench {
         args: &args,
         device,
@@ -118,7 +116,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// Runs each GPU test in its own process. Failed tests are listed in the report.
 fn run_parts(args: &Args) -> Result<()> {
     // Check the device up front, so that a missing GPU is reported only once.
-    parse_device(&args.device)?;
+    Device::open(args.device)?;
     let mut failed = Vec::new();
     GpuReport::begin(&args.report)?;
     for name in PARTS {

@@ -4,6 +4,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use tina_device::DeviceName;
 
 use tina_coordinator::load_run_config;
 use tina_net::{
@@ -129,9 +130,9 @@ pub(crate) struct Join {
     /// there (cluster.advertise)
     #[arg(long, value_name = "DIR", conflicts_with = "coordinator")]
     run: Option<PathBuf>,
-    /// Device to compute on: cpu or cuda:N
+    /// Device to compute on: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps
     #[arg(long, default_value = "cpu")]
-    pub(crate) device: String,
+    pub(crate) device: DeviceName,
     /// Name of this process, unique in the run [default: from host name, process id and a random part]
     #[arg(long, value_name = "NAME")]
     pub(crate) id: Option<String>,

@@ -1,11 +1,12 @@
 //! Loads a model and an optional adapter for `sample`, `serve` and `logprobs`.
 
 use std::path::{Path, PathBuf};
+use tina_device::DeviceName;
 
 use tina_config::RunConfig;
 use tina_coordinator::load_run_config;
 use tina_model::{
-    Adapter, AdapterFolder, Decoder, Dtype, LoadOptions, ModelSource, TextModel, parse_device,
+    Adapter, AdapterFolder, Decoder, Device, Dtype, LoadOptions, ModelSource, TextModel,
 };
 
 use crate::{Failure, commands::report};
@@ -30,9 +31,9 @@ pub(crate) struct PolicyArgs {
 /// Arguments that select the device and the dtype.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Compute {
-    /// Device to compute on: cpu or cuda:N
+    /// Device to compute on: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps
     #[arg(long, default_value = "cpu")]
-    device: String,
+    device: DeviceName,
     /// Data type or quantization of the weights: auto, f32, bf16, q8_0, q4_1 or q4_0. auto uses the
     /// run's dtype, or else bf16 (f32 on a CPU if the model is stored in f32 or f16)
     #[arg(
@@ -70,7 +71,7 @@ impl Compute {
         lora: Option<&AdapterFolder>,
         train: bool,
     ) -> Result<(TextModel, Decoder, Option<Adapter>), Failure> {
-        let device = parse_device(&self.device)?;
+        let device = Device::open(self.device)?;
         let model = tina_model::open(&source.parse::<ModelSource>()?)?;
         let options = LoadOptions {
             dtype: self.dtype,

@@ -4,6 +4,7 @@ mod display;
 mod summary;
 
 use std::path::{Path, PathBuf};
+use tina_device::DeviceName;
 
 use tina_config::RunConfig;
 use tina_coordinator::{
@@ -26,9 +27,9 @@ pub(crate) struct RunArgs {
     /// Override a config key: section.key=value, e.g. learner.lr=1e-5 or reward.0.weight=2
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Train and sample on this device: cpu, or cuda:N. Sets learner.device and rollout.workers
-    #[arg(long, value_parser = device)]
-    device: Option<String>,
+    /// Train and sample on this device: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
+    #[arg(long)]
+    device: Option<DeviceName>,
     /// Resume the existing run of this name
     #[arg(long)]
     resume: bool,
@@ -50,7 +51,7 @@ pub(crate) struct RunArgs {
 impl RunArgs {
     /// Returns the config overrides of `--device`, `--set` and `--join-file`, in that order.
     fn sets(&self) -> Result<Vec<String>, Failure> {
-        let mut sets = overrides(self.device.as_deref(), &self.sets);
+        let mut sets = overrides(self.device, &self.sets);
         if let Some(path) = &self.join_file {
             JoinFile::check_destination(path)?;
             let config = load_config_before_resume(&self.config, &sets)?;
@@ -63,7 +64,7 @@ impl RunArgs {
 }
 
 /// Expands `--device` into config overrides, and appends those of `--set`.
-pub(crate) fn overrides(device: Option<&str>, sets: &[String]) -> Vec<String> {
+pub(crate) fn overrides(device: Option<DeviceName>, sets: &[String]) -> Vec<String> {
     let mut overrides = Vec::new();
     if let Some(device) = device {
         overrides.push(format!("learner.device={device}"));
@@ -71,15 +72,6 @@ pub(crate) fn overrides(device: Option<&str>, sets: &[String]) -> Vec<String> {
     }
     overrides.extend_from_slice(sets);
     overrides
-}
-
-pub(crate) fn device(text: &str) -> Result<String, &'static str> {
-    let is_gpu = text
-        .strip_prefix("cuda:")
-        .is_some_and(|number| number.parse::<u32>().is_ok());
-    (is_gpu || text == "cpu")
-        .then(|| text.to_owned())
-        .ok_or("expected cpu or cuda:N, such as cuda:0")
 }
 
 /// Returns the saved config of the run that is being resumed, with the values that the run started

@@ -28,9 +28,22 @@ pub(crate) fn check(
         }
         let unusable = |error| CoordinatorError::for_key(key, &format!("{path}: {error}"));
         let adapter = AdapterFolder::open(Path::new(path)).map_err(unusable)?;
-        match shape {
-            Some(shape) => adapter.config.check_is(&shape).map_err(unusable),
-            None => Ok(()),
+        let Some(shape) = shape else { return Ok(()) };
+        let Err(mismatch) = adapter.config.check_is(&shape) else {
+            return Ok(());
+        };
+        // Only the model can tell whether two lists of modules mean the same layers.
+        match config
+            .model
+            .source
+            .parse()
+            .and_then(|source| tina_model::open_text(&source))
+        {
+            Ok(text) => adapter
+                .config
+                .check_is_for(&shape, &text.config)
+                .map_err(unusable),
+            Err(_) => Err(unusable(mismatch)),
         }
     };
     if let Some(path) = &config.lora.init_from {

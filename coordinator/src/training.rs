@@ -26,8 +26,8 @@ use crate::{
     Caller,
     derive::{fill_unset, learning_rate_advice},
     driver::{
-        CoordinatorError, PreparedRun, RunEvent, RunSummary, check_training_gpus, claim_store,
-        drive, model_error, run_unless_stopped,
+        CoordinatorError, PreparedRun, RunEvent, RunSummary, check_backends, check_training_gpus,
+        claim_store, drive, model_error, run_unless_stopped,
     },
     evaluation::{
         initial_adapter::InitialAdapter,
@@ -108,6 +108,9 @@ pub fn run(
         let earlier = EarlierStart::read(&folder, options.resume)?;
         let load = move || load(&loading, earlier.dataset_digest, &notes);
         let (text, mut data) = run_unless_stopped(&mut shutdown, load).await?;
+        if options.launch {
+            check_backends(&config, &text.config, &config.learner_devices())?;
+        }
         derive_defaults(&mut config, &text, &data, note);
         let longest = data.longest_prompt() + config.max_tokens() as usize;
         weight_type::select_quantization(&mut config, &text.config, longest, earlier.weight_type)

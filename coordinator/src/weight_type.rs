@@ -2,6 +2,7 @@
 //! `auto`.
 
 use std::collections::BTreeSet;
+use tina_device::DeviceName;
 
 use tina_config::RunConfig;
 use tina_model::{BlockFormat, Dtype, ModelConfig, gpu_memory};
@@ -33,15 +34,22 @@ pub(crate) fn select_quantization(
         config.model.dtype = dtype;
         return None;
     }
-    let workers = config.rollout.workers.iter().map(|worker| &worker.device);
-    let devices: BTreeSet<&String> = workers.chain([&config.learner.device]).collect();
+    let workers = config.rollout.workers.iter().map(|worker| worker.device);
+    let devices: BTreeSet<DeviceName> = workers.chain([config.learner.device]).collect();
+    // PyTorch doesn't compute with quantized weights.
+    if devices
+        .iter()
+        .any(|device| matches!(device, DeviceName::Torch(_)))
+    {
+        return None;
+    }
     let gpus = devices.into_iter().filter_map(|device| {
         let memory = gpu_memory(device)?;
         // Count the CUDA context's memory as available, because the memory estimate already
         // includes one context per process.
-        Some((device.as_str(), memory.total.min(memory.free + CONTEXT)))
+        Some((device, memory.total.min(memory.free + CONTEXT)))
     });
-    let gpus: Vec<(&str, usize)> = gpus.collect();
+    let gpus: Vec<(DeviceName, usize)> = gpus.collect();
     let chosen = widest_that_fits(config, model, longest, &gpus)?;
     if chosen == Dtype::Bf16 {
         return None;
@@ -60,13 +68,13 @@ pub fn widest_that_fits(
     config: &RunConfig,
     model: &ModelConfig,
     longest: usize,
-    gpus: &[(&str, usize)],
+    gpus: &[(DeviceName, usize)],
 ) -> Option<Dtype> {
     let fits = |dtype: Dtype, sequences: usize| {
         let mut config = config.clone();
         config.model.dtype = dtype;
         gpus.iter().all(|(device, bytes)| {
-            GpuPlan::new(&config, model, device, longest).is_ok_and(|plan| {
+            GpuPlan::new(&config, model, *device, longest).is_ok_and(|plan| {
                 plan.min_gpu_bytes() <= *bytes
                     && plan.sequences(*bytes) >= sequences.min(plan.slots)
             })
@@ -107,7 +115,7 @@ mod tests {
         ";
         let mut config = parse_config(text, "small.toml", Path::new("/"), &[]).unwrap();
         let on = |gb: usize| {
-            let gpus = [("cuda:0", gb * 1_000_000_000)];
+            let gpus = [(DeviceName::Cuda(0), gb * 1_000_000_000)];
             widest_that_fits(&config, &model(), 600, &gpus)
         };
         let [q8_0, q4_0] =

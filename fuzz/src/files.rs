@@ -8,8 +8,8 @@ use candle_core::{
 };
 use serde_json::{Value, json};
 use tina_model::{
-    Adapter, Architecture, LoraConfig, LoraModule, MapWeights, ModelConfig, ModelSource, Tokenizer,
-    open, stop_token_ids,
+    Adapter, LoraConfig, LoraModule, MapWeights, ModelConfig, ModelSource, Tokenizer, open,
+    stop_token_ids,
 };
 
 use crate::{file, place, texts};
@@ -322,7 +322,7 @@ pub fn adapter_seeds() -> Vec<Vec<u8>> {
 /// unchanged.
 pub fn adapter_config(bytes: &[u8]) -> Option<()> {
     let config = LoraConfig::from_peft_json(std::str::from_utf8(bytes).ok()?).ok()?;
-    let again = LoraConfig::from_peft_json(&config.peft_json(&base(), Architecture::Llama));
+    let again = LoraConfig::from_peft_json(&config.peft_json(&base(), &shape()));
     assert_eq!(again.ok(), Some(config));
     Some(())
 }
@@ -333,5 +333,5 @@ fn base() -> ModelSource {
 
 /// Returns an adapter config as Tina writes it.
 pub fn adapter_config_seeds() -> Vec<Vec<u8>> {
-    vec![lora().peft_json(&base(), Architecture::Llama).into_bytes()]
+    vec![lora().peft_json(&base(), &shape()).into_bytes()]
 }

@@ -4,6 +4,7 @@ use std::{
     sync::{Arc, Mutex},
     time::Instant,
 };
+use tina_device::DeviceName;
 
 use tina_grammar::GrammarCompiler;
 use tina_model::Decoder;
@@ -35,8 +36,8 @@ pub struct LearnerModel {
 
 impl LearnerModel {
     /// Opens and loads the run's model. This takes seconds.
-    pub(crate) fn load(mut settings: Settings, device: &str) -> Result<Self, LearnerError> {
-        info!(source = %settings.source, device, "loading the model");
+    pub(crate) fn load(mut settings: Settings, device: DeviceName) -> Result<Self, LearnerError> {
+        info!(source = %settings.source, %device, "loading the model");
         let started = Instant::now();
         let model = tina_model::open(&settings.source)?;
         let config = &model.text.config;

@@ -2,6 +2,7 @@
 //! training steps are in [`crate::grpo`].
 
 use std::time::Instant;
+use tina_device::DeviceName;
 
 use tina_model::{Adapter, AdapterFolder, Distribution, PassShape};
 use tina_proto::v1::{LearnerReady, PolicyVersion, StepResult};
@@ -264,7 +265,7 @@ impl LearnerRun {
 
     /// Builds the Ready message, which tells the coordinator that the learner can train. `device`
     /// is the model's device, spelled as the user gave it.
-    pub(crate) fn ready(&self, device: &str) -> Result<LearnerReady, LearnerError> {
+    pub(crate) fn ready(&self, device: DeviceName) -> Result<LearnerReady, LearnerError> {
         Ok(LearnerReady {
             model_digest: self.model.digest.clone(),
             version: Some(self.version.clone()),

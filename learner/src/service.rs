@@ -17,12 +17,13 @@ use std::{
     sync::Arc,
     time::Duration,
 };
+use tina_device::DeviceName;
 
 use futures::{
     StreamExt as _,
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
-use tina_model::parse_device;
+use tina_model::Device;
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
     client::{AuthInterceptor, ClientOptions, learning_client},
@@ -58,8 +59,8 @@ pub struct LearnerOptions {
     pub coordinator: ClientOptions,
     /// The learner's name. It stays the same over reconnects.
     pub learner_id: String,
-    /// The device to train on: "cpu" or "cuda:N".
-    pub device: String,
+    /// The device to train on.
+    pub device: DeviceName,
     /// The folder for checkpoints. `None` means `checkpoints` in the run's folder.
     pub state_dir: Option<PathBuf>,
     /// The learner exits after this long without contact with the coordinator.
@@ -75,7 +76,7 @@ impl LearnerOptions {
         Self {
             coordinator,
             learner_id: learner_id.into(),
-            device: "cpu".to_owned(),
+            device: DeviceName::Cpu,
             state_dir: None,
             give_up_after: Duration::from_secs(120),
             listen: ListenOptions::default(),
@@ -100,9 +101,9 @@ pub async fn run(
 ) -> Result<(), LearnerError> {
     // Report a missing device before connecting. A GPU stays open until the end, because its driver
     // may have to compile all kernels each time it is opened.
-    let _device = parse_device(&options.device)?;
+    let _device = Device::open(options.device)?;
     let mut learner = Learner {
-        links: NcclTransport::on_device(&options.device),
+        links: NcclTransport::on_device(options.device),
         options,
         listener: None,
         run: None,
@@ -244,7 +245,7 @@ impl Learner {
                 Some(run) => run.resume(resume.as_ref()),
                 None => load_run(settings, &options, ranks, resume.as_ref()),
             };
-            with_ready_message(opened, &options.device)
+            with_ready_message(opened, options.device)
         }));
         Ok(())
     }
@@ -356,19 +357,22 @@ fn load_run(
         None => Path::new(&settings.run_dir).join("checkpoints"),
     };
     let checkpoints = CheckpointStore::new(folder, &settings.run_id);
-    let mut model = LearnerModel::load(settings, &options.device)?;
+    let mut model = LearnerModel::load(settings, options.device)?;
     if let Some(ranks) = ranks {
         model.share_with(ranks);
     }
     if let Some(teacher_settings) = &model.settings.train.teacher {
-        let teacher = Teacher::load(teacher_settings, &model, &options.device)?;
+        let teacher = Teacher::load(teacher_settings, &model, options.device)?;
         model.teacher = Some(Arc::new(teacher));
     }
     LearnerRun::open(model, checkpoints, resume)
 }
 
 /// Pairs a run that was just opened with its Ready message.
-fn with_ready_message(opened: Result<LearnerRun, LearnerError>, device: &str) -> ComputeResult {
+fn with_ready_message(
+    opened: Result<LearnerRun, LearnerError>,
+    device: DeviceName,
+) -> ComputeResult {
     let run = match opened {
         Ok(run) => run,
         Err(error) => return (None, Err(error)),
@@ -397,7 +401,7 @@ impl Role for Learner {
     fn hello(&mut self) -> Message {
         Message::Hello(LearnerHello {
             learner_id: self.options.learner_id.clone(),
-            device: Some(host::device_info(&self.options.device, String::new())),
+            device: Some(host::device_info(self.options.device, String::new())),
             version: tina_config::release(),
             address: tina_net::host::address(),
         })

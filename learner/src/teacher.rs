@@ -2,10 +2,11 @@
 //! the difference between their log-probs is added to each token's advantage.
 
 use std::{path::Path, sync::Arc};
+use tina_device::DeviceName;
 
 use tina_config::TeacherSection;
 use tina_hub::OpenAiServer;
-use tina_model::{Adapter, AdapterFolder, Decoder, Distribution, LoadOptions, parse_device};
+use tina_model::{Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions};
 use tina_trainer::{ForwardOutput, TrainError, Trainer, TrainingSequence};
 
 use crate::{error::LearnerError, model::LearnerModel, objective::count_weighted};
@@ -81,7 +82,7 @@ impl Teacher {
     pub(crate) fn load(
         settings: &TeacherSettings,
         model: &LearnerModel,
-        device: &str,
+        device: DeviceName,
     ) -> Result<Self, LearnerError> {
         let section = &settings.section;
         let backend = match &section.url {
@@ -103,7 +104,7 @@ impl Teacher {
     fn load_local(
         settings: &TeacherSettings,
         model: &LearnerModel,
-        device: &str,
+        device: DeviceName,
     ) -> Result<Backend, LearnerError> {
         let section = &settings.section;
         let decoder = match &section.source {
@@ -111,7 +112,7 @@ impl Teacher {
             Some(name) => {
                 let options = LoadOptions {
                     dtype: model.settings.dtype,
-                    ..LoadOptions::for_sampling(parse_device(device)?)
+                    ..LoadOptions::for_sampling(Device::open(device)?)
                 };
                 let source = name.parse().map_err(LearnerError::TeacherSource)?;
                 let files = tina_model::open(&source).map_err(LearnerError::TeacherSource)?;

@@ -7,6 +7,7 @@ import importlib.metadata
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -42,11 +43,16 @@ def find_binary() -> str:
     raise TinaError("the tina binary is missing: install the wheel (pip install .), or set TINA_BINARY to its path")
 
 
+def environment() -> dict[str, str]:
+    """Returns the binary's environment, so that it finds PyTorch and NVIDIA's libraries among our packages."""
+    return {"TINA_PYTHON": sys.executable, **os.environ}
+
+
 def run_command(*arguments: str | Path, lines: Iterable[Any] = ()) -> str:
     """Runs a command to its end with `lines` as JSON on its standard input, and returns its output."""
     text = "".join(json.dumps(line) + "\n" for line in lines)
     command = [find_binary(), *map(str, arguments)]
-    result = subprocess.run(command, input=text, capture_output=True, encoding="utf-8", check=False)
+    result = subprocess.run(command, input=text, capture_output=True, encoding="utf-8", check=False, env=environment())
     if result.returncode != 0:
         raise TinaError(error_text(result.stderr, result.returncode))
     return result.stdout

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from tina_rl._torch_model import TorchModel
 
 ADAPTER_FILES = ("adapter_config.json", "adapter_model.safetensors")
+_TRUST_VARIABLE = "TINA_TRUST_REMOTE_CODE"
 # These arguments of `from_pretrained` are either used, or don't affect what the model computes.
 _KNOWN_INIT_KWARGS = {
     "attn_implementation",
@@ -70,10 +71,15 @@ class Policy:
 
             self._torch = TorchModel(model, peft_config)
             self.name: str = self._torch.base.name_or_path
+            # The script has already run the code that comes with this model.
+            if type(self._torch.base).__module__.startswith("transformers_modules"):
+                os.environ[_TRUST_VARIABLE] = "1"
             return
 
         self.name = str(model)
         self.init_kwargs = {"trust_remote_code": args.trust_remote_code, **(args.model_init_kwargs or {})}
+        if self.init_kwargs["trust_remote_code"]:
+            os.environ[_TRUST_VARIABLE] = "1"
         if quantization_config is not None:
             self.init_kwargs["quantization_config"] = quantization_config
         if self.init_kwargs.get("token") not in (None, True, False, os.environ.get("HF_TOKEN")):

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, Any, cast
 
 from tina_rl import _toml
-from tina_rl._binary import TinaError, error_text, find_binary
+from tina_rl._binary import TinaError, environment, error_text, find_binary
 from tina_rl._output import notify
 
 Event = dict[str, Any]
@@ -48,6 +48,7 @@ class Run:
                 stderr=stderr,
                 encoding="utf-8",
                 start_new_session=True,
+                env=environment(),
             )
         self._stdin = cast(IO[str], self._process.stdin)
         # A thread reads the lines, so that a KeyboardInterrupt can't arrive in the middle of one.

@@ -6,7 +6,7 @@ import json
 import subprocess
 from typing import IO, Any, Protocol, cast
 
-from tina_rl._binary import TinaError, error_text, find_binary
+from tina_rl._binary import TinaError, environment, error_text, find_binary
 
 Messages = list[dict[str, Any]]
 
@@ -58,7 +58,9 @@ class TinaTokenizer:
     def __init__(self, source: str) -> None:
         command = [find_binary(), "tokenize", source]
         pipe = subprocess.PIPE
-        self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, encoding="utf-8")
+        self._process = subprocess.Popen(
+            command, stdin=pipe, stdout=pipe, stderr=pipe, encoding="utf-8", env=environment()
+        )
         description = self._read()
         self.eos_token: str | None = description["eos_token"]
         self.has_chat_template: bool = description["has_chat_template"]

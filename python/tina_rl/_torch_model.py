@@ -151,7 +151,9 @@ class TorchModel:
         if not self.is_peft:
             self._merge(weights, json.loads((adapter / "adapter_config.json").read_text()), base_files)
             return
-        if set(weights) != set(self._adapter()):
+        own = set(self._adapter())
+        weights = {name: weight for name, weight in weights.items() if name in own or weight.any()}
+        if set(weights) != own:
             raise TinaError(f"the adapter in {adapter} has other layers than the script's model, which is not updated")
         peft = required_import("peft", "Updating the model")
         peft.set_peft_model_state_dict(self.model, weights, adapter_name=self.model.active_adapter)

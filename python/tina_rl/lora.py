@@ -11,6 +11,7 @@ from tina_rl._binary import UnsupportedError
 PROJECTIONS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 # Some models, such as Phi-3, store several projections as one layer.
 _FUSED = {"qkv_proj": ("q_proj", "k_proj", "v_proj"), "gate_up_proj": ("gate_proj", "up_proj")}
+_EMBEDDINGS = {"embed_tokens", "lm_head"}
 
 _UNSUPPORTED_FIELDS = (
     "alora_invocation_tokens",
@@ -74,10 +75,14 @@ def plain_targets(config: Any) -> list[str] | None:
 def lora_keys(config: Any, modules: Iterable[str]) -> dict[str, Any]:
     """Returns Tina's config keys for an adapter on the given modules."""
     targets = {part for module in modules for part in _FUSED.get(module, (module,))}
-    if others := targets - set(PROJECTIONS):
+    if embeddings := targets & _EMBEDDINGS:
         raise UnsupportedError(
-            f"Tina doesn't support target_modules {sorted(others)}; it adapts only {', '.join(PROJECTIONS)}"
+            f"Tina doesn't support target_modules {sorted(embeddings)}; it adapts only the linear layers of the "
+            f"decoder, such as {', '.join(PROJECTIONS)}"
         )
+    if not targets <= set(PROJECTIONS):
+        # To Tina, all projections mean all linear layers. Those that the script's adapter lacks stay at 0.
+        targets = set(PROJECTIONS)
     return {
         "lora.rank": config.r,
         "lora.alpha": config.lora_alpha,

@@ -1,12 +1,11 @@
 //! Finds and loads the run's base model, and starts an engine for it.
 
 use std::sync::Arc;
+use tina_device::DeviceName;
 
 use tina_config::{AdapterTransport, MAX_SLOTS, RunConfig, WorkerSection};
 use tina_grammar::GrammarCompiler;
-use tina_model::{
-    Decoder, Device, LoadOptions, ModelError, ModelSource, OpenedModel, parse_device,
-};
+use tina_model::{Decoder, Device, LoadOptions, ModelError, ModelSource, OpenedModel};
 use tina_net::{gpu_link::NcclTransport, host, platform};
 use tina_proto::v1::{DeviceInfo, WorkerReady, WorkerWelcome};
 use tina_sampler::{Engine, EngineOptions, EngineThread};
@@ -85,15 +84,15 @@ fn load(
 ) -> Loaded {
     let [slots, max_slots] = slots(options.slots, offer)?;
     let config = &run.config;
-    info!(device = options.device, "loading the model");
+    info!(device = %options.device, "loading the model");
     let plan = check::run_plan(&run, &model.text.config).map_err(WorkerError::Spec)?;
     let dtype = config.model.dtype;
     let decoder = if options.with_learner {
-        Decoder::load_shared(&model, &options.device, dtype)?
+        Decoder::load_shared(&model, options.device, dtype)?
     } else {
         let load_options = LoadOptions {
             dtype,
-            ..LoadOptions::for_sampling(parse_device(&options.device)?)
+            ..LoadOptions::for_sampling(Device::open(options.device)?)
         };
         let decoder = Decoder::load_verified(&model, &load_options)?;
         Arc::new(decoder)
@@ -108,18 +107,18 @@ fn load(
             0 => kv_bytes(config, &decoder, options, plan.max_sequence_tokens)?,
             mb => usize::try_from(mb << 20).ok(),
         },
-        shares_gpu: config.trains_on(&options.device),
+        shares_gpu: options.device.is_gpu() && config.trains_on(options.device),
         has_environment: config.has_environment(),
         swap: plan.swap,
         grammars: Some(Arc::new(GrammarCompiler::new(&text))),
         ..EngineOptions::new(Arc::new(text.tokenizer))
     };
     let wants_link = config.cluster.adapter_transport == AdapterTransport::Nccl
-        && options.device.starts_with("cuda");
+        && options.device.native_gpu().is_some();
     let ready = WorkerReady {
         model_digest: model.digest,
         slots,
-        device: Some(device_info(&options.device, decoder.numerics())),
+        device: Some(device_info(options.device, decoder.numerics())),
         gpu_link: if wants_link {
             Handle::current().block_on(links.unique_id())
         } else {
@@ -141,7 +140,7 @@ fn load(
     Ok((LoadedModel { run, ready, plan }, engine, loader))
 }
 
-/// The default KV cache limit: half of the free memory on a CPU, and all of it on a GPU. If other
+/// The default KV cache limit: half of the free memory on a CPU or with PyTorch, and else all of it. If other
 /// processes of the run share the GPU, their planned memory is left free.
 fn kv_bytes(
     config: &RunConfig,
@@ -150,29 +149,29 @@ fn kv_bytes(
     longest: usize,
 ) -> Result<Option<usize>, ModelError> {
     let free = decoder.available_bytes();
-    let Device::Cuda(gpu) = decoder.device() else {
+    let (Some(_), Some(total)) = (options.device.native_gpu(), decoder.gpu_bytes()) else {
         return Ok(free.map(|bytes| bytes / 2));
     };
     let mut config = config.clone();
     let workers = &mut config.rollout.workers;
     if !host::is_loopback_url(&options.coordinator.url) {
         // The coordinator is remote, so the devices in the config belong to another machine.
-        config.learner.device.clear();
+        config.learner.device = DeviceName::Cpu;
         config.learner.rank_devices = Some(Vec::new());
         workers.clear();
     }
     if workers.iter().all(|worker| worker.device != options.device) {
         // This worker was started manually and isn't in the config, so add it to the memory plan.
         workers.push(WorkerSection {
-            device: options.device.clone(),
+            device: options.device,
             slots: options.slots,
         });
     }
-    let plan = GpuPlan::new(&config, decoder.config(), &options.device, longest)?;
+    let plan = GpuPlan::new(&config, decoder.config(), options.device, longest)?;
     if plan.processes == 1 {
         return Ok(free);
     }
-    let planned = plan.kv_bytes(gpu.total_bytes()?);
+    let planned = plan.kv_bytes(total);
     Ok(Some(free.map_or(planned, |free| planned.min(free))))
 }
 
@@ -198,9 +197,10 @@ fn slots(own: Option<u32>, offer: &WorkerWelcome) -> Result<[u32; 2], WorkerErro
     Ok([slots, most])
 }
 
-pub(crate) fn device_info(device: &str, numerics: String) -> DeviceInfo {
+pub(crate) fn device_info(device: DeviceName, numerics: String) -> DeviceInfo {
     host::device_info(
         device,
+        tina_model::gpu_name(device),
         numerics,
         tina_model::kernels::thread_pool::threads(),
     )

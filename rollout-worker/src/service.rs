@@ -9,12 +9,13 @@ use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
+use tina_device::DeviceName;
 
 use futures::{
     StreamExt as _,
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
-use tina_model::{ModelError, ModelSource, parse_device};
+use tina_model::{Device, ModelError, ModelSource};
 use tina_net::{
     adapters::MAX_ADAPTER_BYTES,
     client::{AuthInterceptor, ClientOptions, rollouts_client},
@@ -26,7 +27,7 @@ use tina_proto::v1::{
     Goodbye, PolicyVersion, WorkerFailed, WorkerHeartbeat, WorkerHello, WorkerMessage,
     worker_command::Command, worker_message::Message,
 };
-use tina_sampler::EngineThread;
+use tina_sampler::{EngineThread, Event};
 use tokio::{
     sync::Notify,
     task::{JoinHandle, JoinSet},
@@ -48,8 +49,8 @@ pub struct WorkerOptions {
     pub coordinator: ClientOptions,
     /// The worker's name. It is unique in the run, and stays the same over reconnects.
     pub worker_id: String,
-    /// The device to sample on: "cpu" or "cuda:N".
-    pub device: String,
+    /// The device to sample on.
+    pub device: DeviceName,
     /// How many sequences are sampled at a time. `None` leaves that to the coordinator's config.
     pub slots: Option<u32>,
     /// Whether the run's learner is colocated in this process. The two then share one copy of the
@@ -70,7 +71,7 @@ impl WorkerOptions {
         Self {
             coordinator,
             worker_id: worker_id.into(),
-            device: "cpu".to_owned(),
+            device: DeviceName::Cpu,
             slots: None,
             with_learner: false,
             model: None,
@@ -110,16 +111,16 @@ pub async fn run(
 ) -> Result<(), WorkerError> {
     // Open the device before connecting, so that a missing GPU is reported at once. It stays open
     // until the end, because its driver may have to compile all kernels whenever it is opened.
-    let _device = parse_device(&options.device)?;
+    let _device = Device::open(options.device)?;
     let hello = WorkerHello {
         worker_id: options.worker_id.clone(),
-        device: Some(device_info(&options.device, String::new())),
+        device: Some(device_info(options.device, String::new())),
         version: tina_config::release(),
         address: host::address(),
         slots: options.slots.unwrap_or(0),
     };
     let mut worker = Worker {
-        links: NcclTransport::on_device(&options.device),
+        links: NcclTransport::on_device(options.device),
         options,
         state: WorkerState::new(hello),
         engine: None,
@@ -343,6 +344,10 @@ impl Role for Worker {
                 }
                 Some(event) = OptionFuture::from(self.engine.as_mut().map(|engine| engine.0.event())) => {
                     let event = event.ok_or_else(|| engine_gone("its thread ended"))?;
+                    if let Event::Failed { .. } = event {
+                        // If the backend itself has ended, only a new process can go on.
+                        self.engine()?.1.decoder.check_usable().map_err(WorkerError::from)?;
+                    }
                     self.state.engine_event(event)
                 }
             };

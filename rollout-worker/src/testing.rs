@@ -4,9 +4,7 @@ use std::{collections::HashMap, fs, path::Path, sync::Arc};
 
 use candle_core::Tensor;
 use tina_config::AdapterSwap;
-use tina_model::{
-    Adapter, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig, parse_device,
-};
+use tina_model::{Adapter, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig};
 use tina_proto::v1::PolicyVersion;
 
 use crate::check::RunPlan;
@@ -32,7 +30,7 @@ fn weights() -> MapWeights {
 }
 
 pub(crate) fn decoder() -> Arc<Decoder> {
-    let options = LoadOptions::for_sampling(parse_device("cpu").unwrap());
+    let options = LoadOptions::for_sampling(tina_model::Device::Cpu);
     Arc::new(Decoder::load(&config(), &weights(), &options).unwrap())
 }
 

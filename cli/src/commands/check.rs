@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use tina_config::RunConfig;
 use tina_coordinator::{explain_config, load_config};
-use tina_model::{Device, parse_device};
+use tina_model::{Device, DeviceName};
 
 use self::{
     datasheets::GpuKind,
@@ -110,8 +110,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 fn memory(config: RunConfig, args: &Args) -> Result<String, Failure> {
     let run = args.gpu_run(config)?;
     let mut lines = Vec::new();
-    for device in &gpus(&run.config) {
-        let found = match parse_device(device).ok().and_then(|gpu| gpu_bytes(&gpu)) {
+    for device in gpus(&run.config) {
+        let found = match Device::open(device).ok().and_then(|gpu| gpu_bytes(&gpu)) {
             Some(bytes) => format!("{device}  {}", run.verdict(device, bytes)?),
             None => run.table(device)?,
         };
@@ -125,12 +125,12 @@ fn gpu_bytes(device: &Device) -> Option<f64> {
     match device {
         // Add back the memory of this process's CUDA context, which is freed before the run starts.
         Device::Cuda(gpu) => Some((gpu.free_bytes()? + CONTEXT) as f64),
-        Device::Cpu => None,
+        Device::Cpu | Device::Torch(_) => None,
     }
 }
 
 fn this_gpu() -> Result<GpuKind, Failure> {
-    let device = parse_device("cuda:0")?;
+    let device = Device::open(DeviceName::Cuda(0))?;
     let Device::Cuda(gpu) = &device else {
         return Err("no GPU found".into());
     };
@@ -144,11 +144,11 @@ fn this_gpu() -> Result<GpuKind, Failure> {
 fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure> {
     let mut config = load_config(path, &args.sets)?;
     let given = config.clone();
-    // If the config puts the learner or a rollout worker on the CPU, estimate as if it ran on the
-    // first GPU.
-    config.learner.device = config.learner.device.replace("cpu", "cuda:0");
+    // The forecast is for Tina's own kernels. A role that doesn't use them is put on the first GPU.
+    let on_gpu = |device: DeviceName| DeviceName::Cuda(device.native_gpu().unwrap_or(0));
+    config.learner.device = on_gpu(config.learner.device);
     for worker in &mut config.rollout.workers {
-        worker.device = worker.device.replace("cpu", "cuda:0");
+        worker.device = on_gpu(worker.device);
     }
     let opened = args.gpu_run(config)?;
     let bytes = kind.memory as usize;
@@ -162,7 +162,7 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
         run.lengths.prompt, run.lengths.completion
     );
     let devices = gpus(&run.config);
-    for device in &devices {
+    for &device in &devices {
         println!("{device}   {}", run.verdict(device, kind.memory)?);
     }
     let Some(speed) = kind.speed else {

@@ -6,6 +6,7 @@ use std::{
     path::PathBuf,
     sync::{Arc, OnceLock},
 };
+use tina_device::DeviceName;
 
 use tina_coordinator::{
     evaluation::{BASE, EvaluationOptions, EvaluationResult, HELD_OUT, PromptStyle, evaluate},
@@ -91,9 +92,9 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Sample on this device: cpu, or cuda:N. Sets learner.device and rollout.workers
-    #[arg(long, value_parser = run::device)]
-    device: Option<String>,
+    /// Sample on this device: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
+    #[arg(long)]
+    device: Option<DeviceName>,
     /// Print only the report, as one JSON object
     #[arg(long)]
     json: bool,
@@ -104,7 +105,7 @@ pub(crate) struct Args {
 fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     let folder = report::folder(&args.config);
     let is_run = folder.join(CONFIG_FILE).is_file();
-    let sets = run::overrides(args.device.as_deref(), &args.sets);
+    let sets = run::overrides(args.device, &args.sets);
     let config = if is_run {
         load_run_config(&folder, &sets)?
     } else {

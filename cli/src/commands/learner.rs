@@ -52,7 +52,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let join = &args.join;
     let coordinator = join.client_options(Role::Learner).await?;
     let mut options = LearnerOptions::new(coordinator, join.id(Role::Learner)?);
-    options.device.clone_from(&join.device);
+    options.device = join.device;
     options.give_up_after = join.reconnect.timeout();
     options.state_dir.clone_from(&args.state_dir);
     options.listen = ListenOptions {
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     };
     let worker = match &args.rollout_worker {
         Some(id) => Some(WorkerOptions {
-            device: join.device.clone(),
+            device: join.device,
             with_learner: true,
             is_supervised: true,
             give_up_after: join.reconnect.timeout(),

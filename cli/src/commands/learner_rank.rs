@@ -2,6 +2,7 @@
 //! part of each batch.
 
 use std::path::PathBuf;
+use tina_device::DeviceName;
 
 use tina_learner::ranks::{ADDRESS_FILE, Rank0, RankOptions};
 use tina_net::auth::Role;
@@ -21,9 +22,9 @@ pub(crate) struct Args {
     /// Folder of the run, instead of --learner: the address of a learner on this machine is read from there
     #[arg(long, value_name = "DIR", conflicts_with = "learner")]
     run: Option<PathBuf>,
-    /// Device to compute on: cpu or cuda:N, the same kind as the learner's
+    /// Device to compute on: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps, the same kind as the learner's
     #[arg(long, default_value = "cpu")]
-    device: String,
+    device: DeviceName,
     /// Name of this process, unique among the learner's ranks [default: from host name, process id and a random part]
     #[arg(long, value_name = "NAME")]
     id: Option<String>,
@@ -47,7 +48,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let id = super::process_id(args.id.as_deref(), "learner-rank")?;
     let client = args.credentials.client_options("", Role::Learner)?;
     let mut options = RankOptions::new(rank0, client, id);
-    options.device.clone_from(&args.device);
+    options.device = args.device;
     options.give_up_after = args.reconnect.timeout();
     shutdown::watched(args.exit_with_parent, |shutdown| {
         tina_learner::ranks::run(options, shutdown)

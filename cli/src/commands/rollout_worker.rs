@@ -46,7 +46,7 @@ impl Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let join = &args.join;
     let options = WorkerOptions {
-        device: join.device.clone(),
+        device: join.device,
         slots: args.slots,
         model: args.model.clone(),
         is_supervised: join.exit_with_parent.is_some(),

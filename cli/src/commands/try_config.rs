@@ -2,6 +2,7 @@
 //! will work.
 
 use std::path::PathBuf;
+use tina_device::DeviceName;
 
 use serde::Serialize;
 use tina_coordinator::{
@@ -35,9 +36,9 @@ pub(crate) struct Args {
     /// Override a config key: section.key=value, e.g. sampling.max_tokens=64
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Sample on this device: cpu, or cuda:N. Sets learner.device and rollout.workers
-    #[arg(long, value_parser = run::device)]
-    device: Option<String>,
+    /// Sample on this device: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
+    #[arg(long)]
+    device: Option<DeviceName>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
@@ -64,7 +65,7 @@ struct ShownCompletion {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let sets = run::overrides(args.device.as_deref(), &args.sets);
+    let sets = run::overrides(args.device, &args.sets);
     let config = load_config(&args.config, &sets)?;
     if config.has_environment() {
         let name = args.config.display();

@@ -3,6 +3,8 @@
 //! token for its kind.
 
 use std::path::PathBuf;
+use tina_device::DeviceName;
+use tina_model::{Device, ModelConfig};
 
 use tina_config::RunConfig;
 use tina_net::{
@@ -57,7 +59,7 @@ pub(super) fn processes(
         sharing = config.colocated_worker();
         processes.push(launch.learner(url, sharing)?);
         let run = folder.path().to_string_lossy();
-        for (device, rank) in config.rank_devices().iter().zip(1..) {
+        for (device, rank) in config.rank_devices().into_iter().zip(1..) {
             let id = format!("learner-rank-{rank}");
             let args = ["learner-rank", "--run", &run, "--id", &id];
             processes.push(launch.process(Role::Learner, &id, device, &args)?);
@@ -67,7 +69,7 @@ pub(super) fn processes(
     for (index, worker) in workers.filter(|(index, _)| Some(*index) != sharing) {
         let id = worker_id(index);
         let args = ["rollout-worker", "--coordinator", url, "--id", &id];
-        processes.push(launch.process(Role::Worker, &id, &worker.device, &args)?);
+        processes.push(launch.process(Role::Worker, &id, worker.device, &args)?);
     }
     Ok(processes)
 }
@@ -95,7 +97,7 @@ impl Launch<'_> {
         if let Some(worker) = &worker {
             args.extend(["--rollout-worker", worker]);
         }
-        let mut process = self.process(Role::Learner, "learner", &learner.device, &args)?;
+        let mut process = self.process(Role::Learner, "learner", learner.device, &args)?;
         if worker.is_some() {
             // The process acts as both learner and worker, so it gets the shared secret and derives
             // both access tokens from it.
@@ -110,11 +112,11 @@ impl Launch<'_> {
         &self,
         role: Role,
         name: &str,
-        device: &str,
+        device: DeviceName,
         args: &[&str],
     ) -> Result<ProcessSpec, ServiceError> {
         let mut args: Vec<String> = args.iter().map(ToString::to_string).collect();
-        args.extend(["--device".to_owned(), device.to_owned()]);
+        args.extend(["--device".to_owned(), device.to_string()]);
         if let Some(ca) = self.config.ca_file() {
             args.extend(["--ca".to_owned(), ca.to_owned()]);
         }
@@ -146,12 +148,12 @@ pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), CoordinatorE
     let ranks = config.rank_devices();
     let mut cpu_options = "--device cpu".to_owned();
     // `--device` doesn't override `learner.rank_devices`.
-    if learner.rank_devices.is_some() && ranks.iter().any(|device| device != "cpu") {
+    if learner.rank_devices.is_some() && ranks.iter().any(|device| device.is_gpu()) {
         let devices = vec!["cpu"; ranks.len()];
         cpu_options += &format!(" --set 'learner.rank_devices={devices:?}'");
     }
-    check_gpu("learner.device", &learner.device, &cpu_options)?;
-    for (index, device) in ranks.iter().enumerate() {
+    check_gpu("learner.device", learner.device, &cpu_options)?;
+    for (index, device) in ranks.into_iter().enumerate() {
         let key = match learner.rank_devices {
             Some(_) => format!("learner.rank_devices.{index}"),
             None => format!("learner.ranks: rank {}", index + 1),
@@ -172,18 +174,39 @@ pub(crate) fn check_evaluation_gpus(config: &RunConfig) -> Result<(), Coordinato
 fn check_workers(config: &RunConfig, cpu_options: &str) -> Result<(), CoordinatorError> {
     for (index, worker) in config.rollout.workers.iter().enumerate() {
         let key = format!("rollout.workers.{index}.device");
-        check_gpu(&key, &worker.device, cpu_options)?;
+        check_gpu(&key, worker.device, cpu_options)?;
     }
     Ok(())
 }
 
+/// Fails if the config starts a process on one of these devices, and its backend doesn't support the
+/// model.
+pub(crate) fn check_backends(
+    config: &RunConfig,
+    model: &ModelConfig,
+    learner_devices: &[DeviceName],
+) -> Result<(), CoordinatorError> {
+    if !config.cluster.launch {
+        return Ok(());
+    }
+    let workers = config.rollout.workers.iter().map(|worker| &worker.device);
+    let checked = workers
+        .chain(learner_devices)
+        .try_for_each(|device| Device::check_model(*device, model));
+    checked.map_err(|error| CoordinatorError::for_key("model.source", &error.to_string()))
+}
+
 /// Fails if the GPU `device` is unavailable. `cpu_options` are the command-line options that the
 /// error suggests for running without a GPU.
-fn check_gpu(key: &str, device: &str, cpu_options: &str) -> Result<(), CoordinatorError> {
-    tina_model::check_gpu(device).map_err(|reason| {
-        let message = format!(
-            "{device} is not available: {reason}.\nTo run without a GPU, use `{cpu_options}`, and remove any `--set` that names a GPU."
-        );
+fn check_gpu(key: &str, device: DeviceName, cpu_options: &str) -> Result<(), CoordinatorError> {
+    Device::check(device).map_err(|reason| {
+        let mut message = format!("{device} is not available: {reason}.");
+        if device.native_gpu().is_some() {
+            message += &format!("\nTo try PyTorch instead, use `--device {}`.", device.with_torch());
+        }
+        if device.is_gpu() {
+            message += &format!("\nTo run without a GPU, use `{cpu_options}`, and remove any `--set` that names a GPU.");
+        }
         CoordinatorError::for_key(key, &message)
     })
 }

@@ -53,7 +53,7 @@ use tokio_util::sync::CancellationToken;
 use self::event_loop::{EventLoop, TaskResult, first_failure};
 pub use self::{error::CoordinatorError, store_uploader::restore};
 pub(crate) use self::{
-    launch::{check_evaluation_gpus, check_training_gpus},
+    launch::{check_backends, check_evaluation_gpus, check_training_gpus},
     policies::{FixedPolicy, Weights},
     store_uploader::claim as claim_store,
 };
@@ -424,8 +424,7 @@ fn open_adapters(
         every: config.run.keep_every,
         last: config.run.keep_last,
     };
-    let peft_config =
-        LoraConfig::from(&config.lora).peft_json(&source, prepared.text.config.architecture);
+    let peft_config = LoraConfig::from(&config.lora).peft_json(&source, &prepared.text.config);
     let failed = move |error| drop(results.send(TaskResult::Failed(error)));
     let path = folder.adapters();
     let opened = AdapterDir::open(path.clone(), peft_config, keep, best, failed);

@@ -2,6 +2,7 @@
 //! config, the model and the dataset.
 
 use std::{sync::Arc, time::Duration};
+use tina_model::LoraConfig;
 
 use tina_config::{MAX_STOPS, RunConfig};
 use tina_data::Prompt;
@@ -143,7 +144,7 @@ pub(super) fn plan(prepared: &PreparedRun) -> SchedulerPlan {
     let cluster = &config.cluster;
     let fixed = prepared.fixed_policies.iter();
     let mut learner_gpus = config.learner_devices();
-    learner_gpus.retain(|device| device != "cpu");
+    learner_gpus.retain(|device| device.is_gpu());
     SchedulerPlan {
         steps: config.run.steps,
         offline_sft_steps: prepared.sft_schedule.steps.len() as u64,
@@ -214,21 +215,9 @@ pub(super) fn limits(config: &RunConfig, model: &ModelConfig, probe: &[u32]) -> 
 
 /// Returns an upper bound on the adapter's size in bytes: its f32 weights plus headers.
 pub(super) fn adapter_bytes(config: &RunConfig, model: &ModelConfig) -> u64 {
-    let rank = u64::from(config.lora.rank);
-    let mut bytes: u64 = 1 << 20;
-    for (name, shape) in &model.tensors() {
-        let module = name.trim_end_matches(".weight").rsplit('.').next();
-        if config
-            .lora
-            .target_modules
-            .iter()
-            .any(|target| Some(target.name()) == module)
-        {
-            let header = 1024;
-            bytes += header + 4 * rank * shape.iter().map(|&size| size as u64).sum::<u64>();
-        }
-    }
-    bytes
+    let lora = LoraConfig::from(&config.lora);
+    let headers = 1024 * lora.targets(model).map_or(0, |targets| targets.len());
+    ((1 << 20) + headers + size_of::<f32>() * lora.parameter_count(model)) as u64
 }
 
 /// Returns the number of sequences that a worker samples concurrently. A per-worker setting

@@ -59,7 +59,7 @@ pub(super) fn find(
 /// shape.
 fn open(folder: &Path, lora: &LoraConfig, model: &ModelConfig) -> Result<Weights, ModelError> {
     let own = AdapterFolder::open(folder)?;
-    own.config.check_is(lora)?;
+    own.config.check_is_for(lora, model)?;
     if own.is_plain() {
         return Ok(Weights::File(folder.join(ADAPTER_WEIGHTS)));
     }

@@ -30,7 +30,8 @@ use toml::Table;
 
 use super::{adapters, initial_adapter::InitialAdapter};
 use crate::driver::{
-    CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_evaluation_gpus, drive,
+    CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_backends,
+    check_evaluation_gpus, drive,
 };
 use crate::program_files::ProgramDigests;
 
@@ -125,6 +126,7 @@ impl Measurement {
         }
         if workers.launch {
             check_evaluation_gpus(&self.config)?;
+            check_backends(&self.config, &text.config, &[])?;
         }
         let policy = self.policy(text)?;
         let begun = self.journal().exists();

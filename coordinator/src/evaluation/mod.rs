@@ -48,8 +48,8 @@ use tokio::{
 use toml::{Table, Value};
 
 use crate::driver::{
-    CoordinatorError, FixedPolicy, PreparedRun, RunEvent, check_evaluation_gpus, drive,
-    model_error, run_unless_stopped,
+    CoordinatorError, FixedPolicy, PreparedRun, RunEvent, check_backends, check_evaluation_gpus,
+    drive, model_error, run_unless_stopped,
 };
 use crate::program_files::ProgramDigests;
 
@@ -187,6 +187,7 @@ pub async fn evaluate(
     if adapters_done(&folder, &prepared)? < asked.names.len() {
         if prepared.launch {
             check_evaluation_gpus(&prepared.config)?;
+            check_backends(&prepared.config, &prepared.text.config, &[])?;
         }
         let done = drive(prepared, run_folder, started, events, shutdown).await?;
         stopped_early = done.stopped_early;

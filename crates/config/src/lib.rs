@@ -39,6 +39,7 @@ mod tests;
 mod wire;
 
 use std::path::{Path, PathBuf};
+use tina_device::DeviceName;
 
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use migration::migrate_stored;
@@ -373,30 +374,25 @@ impl RunConfig {
 
     /// Returns the devices of the learner's data-parallel ranks from rank 1 on, as far as they are
     /// on the learner's machine.
-    pub fn rank_devices(&self) -> Vec<String> {
+    pub fn rank_devices(&self) -> Vec<DeviceName> {
         let learner = &self.learner;
         let others = learner.ranks.saturating_sub(1);
-        match (&learner.rank_devices, learner.device.strip_prefix("cuda:")) {
-            (Some(devices), _) => devices.clone(),
-            (None, None) => vec![learner.device.clone(); others as usize],
-            (None, Some(first)) => {
-                let first: u32 = first.parse().unwrap_or_default();
-                let device = |rank| format!("cuda:{}", first.saturating_add(rank));
-                (1..=others).map(device).collect()
-            }
-        }
+        let following = || (1..=others).map(|rank| learner.device.plus(rank)).collect();
+        learner.rank_devices.clone().unwrap_or_else(following)
     }
 
     /// Returns the devices of the learner and of the ranks on its machine.
-    pub fn learner_devices(&self) -> Vec<String> {
-        let mut devices = vec![self.learner.device.clone()];
+    pub fn learner_devices(&self) -> Vec<DeviceName> {
+        let mut devices = vec![self.learner.device];
         devices.extend(self.rank_devices());
         devices
     }
 
-    /// Whether the learner or one of its ranks trains on this device.
-    pub fn trains_on(&self, device: &str) -> bool {
-        self.learner_devices().iter().any(|own| own == device)
+    /// Whether the learner or one of its ranks trains on this device's hardware, with any backend.
+    pub fn trains_on(&self, device: DeviceName) -> bool {
+        self.learner_devices()
+            .iter()
+            .any(|own| own.hardware() == device.hardware())
     }
 
     /// The index of the worker that runs in the learner's process, if there is one (`rollout.share_model`).

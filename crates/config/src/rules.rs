@@ -113,15 +113,3 @@ pub(super) fn stop_tokens(tokens: &[u32]) -> Option<String> {
         &format!("must have at most {MAX_STOPS} tokens"),
     )
 }
-
-pub(super) fn device(device: &str) -> Option<String> {
-    let number = device.strip_prefix("cuda:");
-    demand(
-        device == "cpu" || number.is_some_and(|number| number.parse::<u16>().is_ok()),
-        "must be \"cpu\" or \"cuda:N\"",
-    )
-}
-
-pub(super) fn devices(devices: &Option<Vec<String>>) -> Option<String> {
-    devices.iter().flatten().find_map(|name| device(name))
-}

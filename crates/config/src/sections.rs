@@ -3,12 +3,13 @@
 //! A key is declared here and nowhere else; `docs/keys.md` is made from this file.
 
 use tina_config_schema::{Arguments, POSITIVE, choices, positive_to, section};
+use tina_device::DeviceName;
 use tina_model_files::{Dtype, LoraModule};
 use tina_task::TaskName;
 
 use super::rules::{
-    DEFAULT_ADDRESS, MAX_PROMPTS, MAX_SLOTS, MAX_TOKENS, Shares, device, devices, folder_name,
-    model_source, modules, server_url, stop_strings, stop_tokens, store, teacher_source,
+    DEFAULT_ADDRESS, MAX_PROMPTS, MAX_SLOTS, MAX_TOKENS, Shares, folder_name, model_source,
+    modules, server_url, stop_strings, stop_tokens, store, teacher_source,
 };
 
 choices! {
@@ -698,11 +699,10 @@ section! {
     /// The optimiser (with linear warm-up and a decay) and the learner's resources.
     #[reload = Learner]
     LearnerSection {
-        /// Device that the learner trains on: `cpu` or `cuda:N`.
+        /// Device that the learner trains on: `cpu`, `cuda:N`, or with PyTorch `torch:cpu`, `torch:cuda:N` or `torch:mps`.
         #[resume = may_change]
         #[reload = Nobody]
-        #[check = device]
-        device: String = String::from("cpu");
+        device: DeviceName = DeviceName::Cpu;
         /// The optimiser of SFT and RL steps. `muon` orthogonalizes the update of each LoRA factor. It
         /// can diverge at a low rank with the default learning rate.
         optimizer: OptimizerName = OptimizerName::AdamW;
@@ -786,8 +786,7 @@ section! {
         /// learner.device.
         #[resume = may_change]
         #[reload = Nobody]
-        #[check = devices]
-        rank_devices: Option<Vec<String>> = None;
+        rank_devices: Option<Vec<DeviceName>> = None;
         /// Address and port where a learner started on this machine listens for other ranks. Port 0: any free
         /// port. Addresses other than loopback require a token and TLS.
         #[resume = may_change]
@@ -810,9 +809,8 @@ section! {
 section! {
     /// A rollout worker that the coordinator starts on this machine.
     WorkerSection {
-        /// Device that the rollout worker samples on: `cpu` or `cuda:N`.
-        #[check = device]
-        device: String = String::from("cpu");
+        /// Device that the rollout worker samples on: `cpu`, `cuda:N`, or with PyTorch `torch:cpu`, `torch:cuda:N` or `torch:mps`.
+        device: DeviceName = DeviceName::Cpu;
         /// Number of sequences that this worker decodes concurrently. Unset: rollout.slots.
         #[unit = "sequences"]
         #[range = 1..=MAX_SLOTS]
@@ -836,10 +834,10 @@ choices! {
 section! {
     /// The rollout workers, which sample completions.
     RolloutSection {
-        /// Workers to start on this machine, each `{ device = "cpu" or "cuda:N", slots = N }`. Empty: start all
+        /// Workers to start on this machine, each `{ device = "cuda:0", slots = N }`. Empty: start all
         /// workers by hand (`tina rollout-worker`).
         workers: Vec<WorkerSection> =
-            vec![WorkerSection { device: String::from("cpu"), slots: None }];
+            vec![WorkerSection { device: DeviceName::Cpu, slots: None }];
         /// Colocate the learner and the first worker that uses the learner's device in one process,
         /// with one copy of the model. Sampling and training then alternate. This key has no effect
         /// with algorithm.max_staleness above 0, several learner.ranks, client certificates, or

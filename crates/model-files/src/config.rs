@@ -1,5 +1,7 @@
 //! A model's hyperparameters, validated before any memory is allocated for it.
 
+use std::sync::Arc;
+
 use crate::{
     error::{ModelError, Result},
     kernels::{
@@ -16,6 +18,7 @@ mod names;
 mod rope;
 #[cfg(test)]
 mod tests;
+mod transformers;
 
 pub use families::{Architecture, FAMILIES, Multipliers, QueryScaling};
 pub use hf_json::{read_json, stop_token_ids};
@@ -23,6 +26,7 @@ pub use mixers::{LayerKind, Recurrent, SlidingWindow};
 pub use names::{StoredMatrix, StoredTensor, TensorNames, is_unused_tensor};
 pub use rope::{RopeScaling, RopeVariant};
 pub use tina_kernels::rows::Activation;
+pub use transformers::TransformersModel;
 
 /// Everything that is needed to build a decoder, except its weights.
 #[derive(Clone, Debug, PartialEq)]
@@ -70,6 +74,9 @@ pub struct ModelConfig {
     /// The position-dependent scaling of queries, if the model has it.
     pub query_scaling: Option<QueryScaling>,
     pub multipliers: Multipliers,
+    /// This is set if only the PyTorch backend can compute the model. Of the other fields, only the
+    /// sizes mean anything then.
+    pub transformers: Option<Arc<TransformersModel>>,
 }
 
 impl ModelConfig {
@@ -94,6 +101,9 @@ impl ModelConfig {
 
     /// The number of parameters. A tied LM head isn't counted twice.
     pub fn parameter_count(&self) -> u64 {
+        if let Some(model) = &self.transformers {
+            return model.parameters;
+        }
         let size = |shape: &[usize]| shape.iter().map(|n| *n as u64).product::<u64>();
         self.tensors().iter().map(|(_, shape)| size(shape)).sum()
     }
@@ -221,6 +231,12 @@ impl ModelConfig {
     /// fixed-size state instead, and don't count.
     pub fn kv_elements_per_token(&self) -> usize {
         2 * self.kv_heads * self.head_dim * self.attention_layers()
+    }
+
+    /// The number of floats in a sequence's recurrent state, over all layers.
+    pub fn state_floats(&self) -> usize {
+        let in_all_layers = |net: &Recurrent| net.layers.len() * net.state_floats(self.hidden_size);
+        self.recurrent.as_ref().map_or(0, in_all_layers)
     }
 
     /// The factor by which token embeddings are scaled.

@@ -57,10 +57,12 @@ pub enum ModelError {
     Matmul(#[from] CublasError),
     /// A GPU has failed a comparison with the CPU.
     #[error(
-        "{0}. Tina doesn't use this GPU, because its results would be wrong. Use `--device cpu`, and \
-         please report this bug with the output of `tina doctor`"
+        "{0}. Tina doesn't use this GPU, because its results would be wrong. Use PyTorch on it with \
+         `--device torch:cuda:N`, or `--device cpu`, and please report this bug with the output of `tina doctor`"
     )]
     WrongResults(String),
+    #[error(transparent)]
+    Torch(#[from] tina_torch::Error),
     #[error(transparent)]
     Tensor(#[from] candle_core::Error),
     #[error("{0}")]
@@ -77,6 +79,7 @@ impl ModelError {
         matches!(
             self,
             Self::Gpu(DriverError(CUDA_ERROR_OUT_OF_MEMORY | CUDA_ERROR_NOT_READY))
+                | Self::Torch(tina_torch::Error::OutOfMemory(_))
                 | Self::Matmul(CublasError(
                     CUBLAS_STATUS_ALLOC_FAILED | CUBLAS_STATUS_EXECUTION_FAILED
                 ))
@@ -104,7 +107,7 @@ impl ModelError {
         match self {
             _ if self.is_kernel_fault() => {
                 ". A kernel has crashed, which is a bug in Tina or a fault of the GPU. Please report \
-                 it with the output of `tina doctor`"
+                 it with the output of `tina doctor`. `--device torch:cuda:N` uses PyTorch's kernels instead"
             }
             _ if self.is_out_of_memory() => {
                 ". The GPU is probably out of memory. Stop other programs that use it, or use a \

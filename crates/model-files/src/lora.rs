@@ -6,13 +6,16 @@ use itertools::Itertools as _;
 use serde_json::json;
 
 use crate::{
-    config::{Architecture, FAMILIES, ModelConfig, StoredMatrix},
+    config::{FAMILIES, ModelConfig, StoredMatrix},
     error::{ModelError, Result},
+    lora_targets::LoraTarget,
     source::ModelSource,
 };
 
 pub const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
 pub const ADAPTER_CONFIG: &str = "adapter_config.json";
+/// LoRA on these layers is not supported.
+const EMBEDDINGS: [&str; 2] = ["embed_tokens", "lm_head"];
 
 /// A linear layer that LoRA can adapt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -97,6 +100,14 @@ pub struct LoraConfig {
     pub target_modules: Vec<LoraModule>,
 }
 
+/// Returns the modules in the matrix that any known family calls `name`.
+pub(crate) fn modules_named(name: &str) -> Option<Vec<LoraModule>> {
+    let mut matrices = FAMILIES
+        .iter()
+        .flat_map(|family| family.names.all_matrices());
+    Some(matrices.find(|matrix| matrix.name() == name)?.modules)
+}
+
 /// Parses PEFT's `target_modules`, whose entries are module names or full paths such as
 /// `model.layers.0.self_attn.q_proj`.
 fn target_modules(names: &serde_json::Value) -> Result<Vec<LoraModule>> {
@@ -105,14 +116,14 @@ fn target_modules(names: &serde_json::Value) -> Result<Vec<LoraModule>> {
         ModelError::Adapter(problem.to_owned())
     })?;
     let mut modules: Vec<LoraModule> = Vec::new();
-    let stored: Vec<StoredMatrix> = (FAMILIES.iter())
-        .flat_map(|family| family.names.all_matrices())
-        .collect();
     for name in names.iter().filter_map(|name| name.as_str()) {
         let name = name.rsplit('.').next().unwrap_or(name);
-        match stored.iter().find(|matrix| matrix.name() == name) {
-            Some(matrix) => modules.extend(&matrix.modules),
-            None => modules.push(name.parse()?),
+        match modules_named(name) {
+            Some(named) => modules.extend(named),
+            None if EMBEDDINGS.contains(&name) => modules.push(name.parse()?),
+            // This is a layer of a model that only transformers implements. If the base model has no
+            // such layer, the adapter's tensors are rejected when it is loaded.
+            None => modules.extend(LoraModule::ALL),
         }
     }
     Ok(modules.into_iter().unique().collect())
@@ -127,11 +138,15 @@ impl LoraConfig {
 
     /// Builds PEFT's `adapter_config.json` for an adapter of this base model. A Hub model is named
     /// `ORG/NAME`, without the `hf:` prefix.
-    pub fn peft_json(&self, base_model: &ModelSource, architecture: Architecture) -> String {
-        let stored = architecture.family().names.all_matrices();
+    pub fn peft_json(&self, base_model: &ModelSource, model: &ModelConfig) -> String {
+        let stored = model.architecture.family().names.all_matrices();
         let holding = |module| stored.iter().filter(move |m| m.modules.contains(module));
         let matrices = self.target_modules.iter().flat_map(holding);
-        let modules: Vec<&str> = matrices.map(StoredMatrix::name).unique().collect();
+        let targets = self.targets(model).unwrap_or_default();
+        let modules: Vec<&str> = match model.transformers {
+            Some(_) => targets.iter().map(LoraTarget::name).unique().collect(),
+            None => matrices.map(StoredMatrix::name).unique().collect(),
+        };
         let (base_model, revision) = match base_model {
             ModelSource::Hub { repo, revision } => (repo.clone(), revision.as_deref()),
             other => (other.to_string(), None),
@@ -260,6 +275,14 @@ impl LoraConfig {
 
     /// The number of trainable parameters.
     pub fn parameter_count(&self, model: &ModelConfig) -> usize {
+        if model.transformers.is_some() {
+            let targets = self.targets(model).unwrap_or_default();
+            return self.rank
+                * targets
+                    .iter()
+                    .map(|target| target.inner + target.outer)
+                    .sum::<usize>();
+        }
         let layers = (0..model.layers).flat_map(|layer| {
             let modules = self.target_modules.iter();
             modules.map(move |module| model.widths(layer, *module))
@@ -330,8 +353,13 @@ mod tests {
     #[test]
     fn the_base_model_is_called_as_the_hub_calls_it() {
         let lora = config(json!({})).unwrap();
+        let model = json!({
+            "model_type": "llama", "vocab_size": 8, "hidden_size": 8, "intermediate_size": 8,
+            "num_hidden_layers": 1, "num_attention_heads": 1,
+        });
+        let model = ModelConfig::from_hf_json(&model.to_string()).unwrap();
         let base = |source: &str| -> (Value, Value) {
-            let text = lora.peft_json(&source.parse().unwrap(), Architecture::Llama);
+            let text = lora.peft_json(&source.parse().unwrap(), &model);
             assert_eq!(LoraConfig::from_peft_json(&text).unwrap(), lora);
             let json: Value = serde_json::from_str(&text).unwrap();
             (

@@ -40,6 +40,11 @@ pub trait Weights: Send + Sync {
 
     /// Whether a tensor is stored in F32 or F16, which have more significant bits than bf16.
     fn is_wide(&self, name: &str) -> bool;
+
+    /// The folder from which transformers can load the same weights, if there is one.
+    fn folder(&self) -> Option<&Path> {
+        None
+    }
 }
 
 /// Weights held in memory.

@@ -8,8 +8,9 @@ mod random;
 pub use folder::AdapterFolder;
 
 use std::{
+    any::Any,
     collections::{HashMap, HashSet},
-    sync::{Arc, OnceLock},
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use candle_core::{DType, Tensor};
@@ -18,14 +19,14 @@ use rand_chacha::ChaCha8Rng;
 use safetensors::{Dtype, SafeTensors, tensor::TensorView};
 
 use crate::{
-    cuda::{CudaAdapter, Gpu},
+    device::Device,
     kernels::scatter::mix,
     kernels::{matmul::Packed, thread_pool},
-    load::Device,
+    lock,
 };
 use tina_model_files::{
-    ModelError, Result,
-    config::{Architecture, ModelConfig, StoredMatrix},
+    LoraTarget, ModelError, Result,
+    config::ModelConfig,
     lora::{LoraConfig, LoraModule},
     tensors::{cpu_tensor, with_slices},
 };
@@ -100,12 +101,20 @@ pub(crate) type LayerPairs = [Option<LoraPair>; 7];
 #[derive(Clone, Debug)]
 pub struct Adapter {
     pub(crate) config: Arc<LoraConfig>,
+    pub(crate) targets: Arc<Vec<LoraTarget>>,
+    /// A and B of each target.
+    matrices: Arc<Vec<Tensor>>,
+    /// The same weights by layer and module, as Tina's own kernels need them.
     pub(crate) layers: Arc<Vec<LayerPairs>>,
-    architecture: Architecture,
-    /// For each layer, the base model's weight matrices that have LoRA, as the model's files store
-    /// them (some are fused, such as `qkv_proj`).
-    pub(crate) matrices: Arc<Vec<Vec<StoredMatrix>>>,
-    on_gpu: Arc<OnceLock<Arc<CudaAdapter>>>,
+    on_devices: Arc<Mutex<Vec<DeviceCopy>>>,
+}
+
+/// An adapter's weights in the memory of a device.
+#[derive(Debug)]
+struct DeviceCopy {
+    /// This tells apart the devices of one backend.
+    device: u64,
+    weights: Arc<dyn Any + Send + Sync>,
 }
 
 impl Adapter {
@@ -115,19 +124,22 @@ impl Adapter {
     /// # Errors
     /// Fails if `lora` is out of range.
     pub fn init(lora: &LoraConfig, model: &ModelConfig, seed: u64) -> Result<Self> {
-        Self::build(lora, model, |layer, module, matrix| {
-            let (inner, outer) = model.widths(layer, module);
-            // Modules that are fused into one matrix share the same A.
-            let first = matrix.modules[0];
-            let place = mix((layer as u64) << 8 | first as u64);
-            let mut rng = ChaCha8Rng::seed_from_u64(seed ^ place);
+        Self::build(lora, model, |index, target| {
+            let LoraTarget { inner, outer, .. } = *target;
+            let place = match target.parts.first() {
+                Some(first) => (first.layer as u64) << 8 | first.module as u64,
+                None => index as u64,
+            };
+            let mut rng = ChaCha8Rng::seed_from_u64(seed ^ mix(place));
             let bound = 1.0 / (inner as f32).sqrt();
             let a: Vec<f32> = (0..lora.rank * inner)
                 .map(|_| rng.random_range(-bound..bound))
                 .collect();
-            let a = cpu_tensor(a, (lora.rank, inner))?;
-            let b = cpu_tensor(vec![0.0; outer * lora.rank], (outer, lora.rank))?;
-            Ok(LoraPair::new(a, b))
+            let b = vec![0.0; outer * lora.rank];
+            Ok([
+                cpu_tensor(a, (lora.rank, inner))?,
+                cpu_tensor(b, (outer, lora.rank))?,
+            ])
         })
     }
 
@@ -157,41 +169,37 @@ impl Adapter {
         let file = SafeTensors::deserialize(bytes)
             .map_err(|error| ModelError::Adapter(format!("not a safetensors file: {error}")))?;
         let names = model.architecture.family().names;
-        let stored = file.names().into_iter();
-        let stored: HashMap<String, &str> = stored
-            .map(|name| (names.with_usual_peft_prefix(&plain_name(name)), name))
+        let usual = |name: &str| names.with_usual_peft_prefix(&plain_name(name));
+        let stored: HashMap<String, &str> = file
+            .names()
+            .into_iter()
+            .map(|name| (usual(name), name))
             .collect();
-        let adapter = Self::build(lora, model, |layer, module, matrix| {
-            let (inner, own) = model.widths(layer, module);
-            let rows = |module: &LoraModule| model.widths(layer, *module).1;
-            let before = matrix.modules.iter().take_while(|other| **other != module);
-            let first: usize = before.map(rows).sum();
-            let outer: usize = matrix.modules.iter().map(rows).sum();
+        let adapter = Self::build(lora, model, |_, target| {
+            let [a, b] = target.tensor_names().map(|name| usual(&name));
             // If the file has no LoRA weights for this layer, A and B are set to zero. They then
             // have no effect on the output, and training doesn't change them.
-            let has = |side| stored.contains_key(&names.in_peft(layer, &matrix.path, side));
-            let is_there = !quirks.is_partial || has("A") || has("B");
-            let load = |side: &str, shape: [usize; 2]| {
-                let name = names.in_peft(layer, &matrix.path, side);
+            let is_there = !quirks.is_partial || stored.contains_key(&a) || stored.contains_key(&b);
+            let load = |name: &str, shape: [usize; 2]| {
                 if !is_there {
                     return Ok(cpu_tensor(vec![0.0; shape[0] * shape[1]], &shape[..])?);
                 }
-                let found = stored.get(&name).copied().unwrap_or(&name);
+                let found = stored.get(name).copied().unwrap_or(name);
                 let view = file.tensor(found).map_err(|_| ModelError::MissingTensor {
-                    name: name.clone(),
+                    name: name.to_owned(),
                     expected: shape.to_vec(),
                     place: "the adapter".into(),
                 })?;
-                read_view(&name, &view, &shape)
+                read_view(name, &view, &shape)
             };
-            let b = load("B", [outer, lora.rank])?.narrow(0, first, own)?;
-            let pair = LoraPair::new(load("A", [lora.rank, inner])?, b.contiguous()?);
-            if matches!(device, Device::Cpu) {
-                pair.packed()?;
-            }
-            Ok(pair)
+            let b = load(&b, [target.outer, lora.rank])?;
+            Ok([load(&a, [lora.rank, target.inner])?, b])
         })?;
-        let known: HashSet<String> = adapter.parameter_names().into_iter().collect();
+        let known: HashSet<String> = adapter
+            .parameter_names()
+            .iter()
+            .map(|name| usual(name))
+            .collect();
         let is_extra = |name: &&String| {
             !(known.contains(*name) || quirks.has_embeddings && embeddings::is_embedding(name))
         };
@@ -202,65 +210,47 @@ impl Adapter {
                 lora.target_modules.len()
             )));
         }
-        if let Device::Cuda(gpu) = device {
-            adapter.on_gpu(gpu, model)?;
-        }
+        device.prepare_adapter(&adapter, model)?;
         Ok(adapter)
     }
 
-    /// Returns the weights in GPU memory. They are uploaded on first use.
-    pub(crate) fn on_gpu(&self, gpu: &Gpu, model: &ModelConfig) -> Result<Arc<CudaAdapter>> {
-        if let Some(there) = self.on_gpu.get() {
-            return Ok(Arc::clone(there));
+    /// Returns a backend's copy of the weights on one of its devices. `upload` makes it on first use.
+    pub(crate) fn on_device<T: Any + Send + Sync>(
+        &self,
+        device: u64,
+        upload: impl FnOnce() -> Result<T>,
+    ) -> Result<Arc<T>> {
+        let mut copies = lock(&self.on_devices);
+        let mut there = copies.iter().filter(|copy| copy.device == device);
+        if let Some(weights) = there.find_map(|copy| Arc::clone(&copy.weights).downcast().ok()) {
+            return Ok(weights);
         }
-        let made = Arc::new(CudaAdapter::new(gpu, self, model)?);
-        Ok(Arc::clone(self.on_gpu.get_or_init(|| made)))
+        let uploaded = Arc::new(upload()?);
+        let weights = Arc::clone(&uploaded) as Arc<dyn Any + Send + Sync>;
+        copies.push(DeviceCopy { device, weights });
+        Ok(uploaded)
     }
 
-    /// Creates an adapter by calling the closure `pair` in parallel for each target module. The
-    /// closure receives the layer, the module and the base model's matrix that contains the module,
-    /// and returns A and B.
+    /// Creates an adapter by calling `a_and_b` in parallel with each target and its index.
     fn build(
         lora: &LoraConfig,
         model: &ModelConfig,
-        pair: impl Fn(usize, LoraModule, &StoredMatrix) -> Result<LoraPair> + Sync,
+        a_and_b: impl Fn(usize, &LoraTarget) -> Result<[Tensor; 2]> + Sync,
     ) -> Result<Self> {
-        lora.check()?;
-        let names = model.architecture.family().names;
-        let adapted = |module: &LoraModule| lora.target_modules.contains(module);
-        let of_layer = |layer| {
-            let mut matrices = names.matrices(model.kind_of(layer));
-            matrices.retain(|matrix| matrix.modules.iter().any(adapted));
-            matrices
-        };
-        let matrices: Vec<Vec<StoredMatrix>> = (0..model.layers).map(of_layer).collect();
-        let mut all = matrices.iter().flatten();
-        if let Some(matrix) = all.find(|m| !m.modules.iter().all(adapted)) {
-            let names: Vec<_> = matrix.modules.iter().map(|m| m.name()).collect();
-            return Err(ModelError::Adapter(format!(
-                "{} are fused into one matrix in this model ({}): list all of them in lora.target_modules, or none",
-                names.join(" and "),
-                matrix.path
-            )));
-        }
-        let modules = LoraModule::ALL;
-        let mut found: Vec<Result<Option<LoraPair>>> = Vec::new();
-        found.resize_with(model.layers * modules.len(), || Ok(None));
-        thread_pool::for_each_chunk(&mut found, 1, |i, place| {
-            let (layer, module) = (i / modules.len(), modules[i % modules.len()]);
-            let matrix = matrices[layer].iter().find(|m| m.modules.contains(&module));
-            place[0] = matrix.map(|matrix| pair(layer, module, matrix)).transpose();
+        let targets = lora.targets(model)?;
+        let mut found: Vec<Option<Result<[Tensor; 2]>>> = Vec::new();
+        found.resize_with(targets.len(), || None);
+        thread_pool::for_each_chunk(&mut found, 1, |index, place| {
+            place[0] = Some(a_and_b(index, &targets[index]));
         });
-        let mut layers = vec![LayerPairs::default(); model.layers];
-        for (slot, pair) in layers.iter_mut().flatten().zip(found) {
-            *slot = pair?;
-        }
+        let pairs: Vec<[Tensor; 2]> = found.into_iter().flatten().collect::<Result<_>>()?;
+        let matrices = pairs.into_flattened();
         Ok(Self {
             config: Arc::new(lora.clone()),
-            layers: Arc::new(layers),
-            architecture: model.architecture,
+            layers: Arc::new(by_layer(&targets, &matrices, model.layers)?),
+            targets: Arc::new(targets),
             matrices: Arc::new(matrices),
-            on_gpu: Arc::default(),
+            on_devices: Arc::default(),
         })
     }
 
@@ -277,36 +267,15 @@ impl Adapter {
 
     /// Returns all LoRA matrices, ordered by layer, then by module, with A before B.
     pub fn parameters(&self) -> Vec<Tensor> {
-        let mut all = Vec::new();
-        for (pairs, matrices) in self.layers.iter().zip(self.matrices.iter()) {
-            for matrix in matrices {
-                let own = matrix.modules.iter();
-                let own: Vec<&LoraPair> = own.filter_map(|m| pairs[*m as usize].as_ref()).collect();
-                let [first, rest @ ..] = &own[..] else {
-                    continue;
-                };
-                all.push(first.a.clone());
-                let b: Vec<&Tensor> = own.iter().map(|pair| &pair.b).collect();
-                // Concatenating matrices of the same width can't fail.
-                let joined = (!rest.is_empty())
-                    .then(|| Tensor::cat(&b, 0).ok())
-                    .flatten();
-                all.push(joined.unwrap_or_else(|| first.b.clone()));
-            }
-        }
-        all
+        self.matrices.to_vec()
     }
 
     /// PEFT's names for [`Adapter::parameters`].
     pub fn parameter_names(&self) -> Vec<String> {
-        let names = self.architecture.family().names;
-        let mut all = Vec::new();
-        for (layer, matrices) in self.matrices.iter().enumerate() {
-            for matrix in matrices {
-                all.extend(["A", "B"].map(|side| names.in_peft(layer, &matrix.path, side)));
-            }
-        }
-        all
+        self.targets
+            .iter()
+            .flat_map(LoraTarget::tensor_names)
+            .collect()
     }
 
     /// The number of trainable parameters.
@@ -315,7 +284,7 @@ impl Adapter {
         sizes.map(|tensor| tensor.elem_count() as u64).sum()
     }
 
-    /// The number of values in the adapter's flattened gradient. Modules that are fused into one
+    /// The number of values in a flat gradient of Tina's own kernels. Modules that are fused into one
     /// matrix share one A, but each has its own gradient for it, so the result can exceed
     /// [`Adapter::parameter_count`].
     pub fn gradient_count(&self) -> u64 {
@@ -341,25 +310,14 @@ impl Adapter {
         for ((new, old), name) in both {
             tina_model_files::weights::check_shape(&name, new.dims(), old.dims())?;
         }
-        let mut given = tensors.chunks_exact(2);
-        let mut layers = Vec::with_capacity(self.layers.len());
-        for (pairs, matrices) in self.layers.iter().zip(self.matrices.iter()) {
-            let mut renewed = LayerPairs::default();
-            for (matrix, given) in matrices.iter().zip(&mut given) {
-                let mut first = 0;
-                for module in matrix.modules.iter().map(|module| *module as usize) {
-                    let Some(old) = &pairs[module] else { continue };
-                    let rows = old.b.dims()[0];
-                    let b = given[1].narrow(0, first, rows)?.contiguous()?;
-                    renewed[module] = Some(LoraPair::new(given[0].detach(), b.detach()));
-                    first += rows;
-                }
-            }
-            layers.push(renewed);
-        }
+        let matrices: Vec<Tensor> = tensors
+            .iter()
+            .map(|tensor| tensor.detach().contiguous())
+            .collect::<Result<_, _>>()?;
         Ok(Self {
-            layers: Arc::new(layers),
-            on_gpu: Arc::default(),
+            layers: Arc::new(by_layer(&self.targets, &matrices, self.layers.len())?),
+            matrices: Arc::new(matrices),
+            on_devices: Arc::default(),
             ..self.clone()
         })
     }
@@ -374,6 +332,24 @@ impl Adapter {
         safetensors::serialize(tensors, Some(metadata))
             .map_err(|error| ModelError::Adapter(format!("cannot be written: {error}")))
     }
+}
+
+/// Arranges A and B of each target by layer and module. The pairs share the matrices' memory.
+fn by_layer(
+    targets: &[LoraTarget],
+    matrices: &[Tensor],
+    layer_count: usize,
+) -> Result<Vec<LayerPairs>> {
+    let mut layers = vec![LayerPairs::default(); layer_count];
+    for (target, a_and_b) in targets.iter().zip(matrices.chunks_exact(2)) {
+        let mut first = 0;
+        for part in &target.parts {
+            let b = a_and_b[1].narrow(0, first, part.rows)?;
+            layers[part.layer][part.module as usize] = Some(LoraPair::new(a_and_b[0].clone(), b));
+            first += part.rows;
+        }
+    }
+    Ok(layers)
 }
 
 /// The ways in which an adapter file from another program may differ from Tina's own.

@@ -2,48 +2,33 @@
 //! are in [`ModelConfig`].
 //!
 //! The same layers serve sampling ([`Decoder::advance`]) and training ([`Decoder::forward`], in
-//! [`crate::training`]). They differ only in where attention finds its keys and values. The
-//! backends are [`crate::cpu`] and [`crate::cuda`], and both receive sampling work as a
-//! [`SamplingPass`].
+//! [`crate::training`]). They differ only in where attention finds its keys and values. A
+//! [`Backend`] computes them, and receives sampling work as a [`SamplingPass`].
 
 use std::sync::Mutex;
 
 use crate::{
     adapter::Adapter,
-    cpu::CpuModel,
-    cuda::{CudaModel, PassOutput, PassRows, RowRequest},
-    kernels::attention::KvDtype,
-    kernels::distribution::{Distribution, NextToken, SampleSpec, Sampled},
-    kernels::matmul,
-    kv::{Floats, KvCache, PendingPrefill, PromptKv, SlotPlan},
-    load::{Device, LoadOptions, Loader},
-    memory::check_fits_gpu,
+    backend::{Backend, DeviceData, another_decoder},
+    device::Device,
+    kernels::attention::PAGE,
+    kernels::distribution::{NextToken, SampleSpec, Sampled},
+    kv::{KvCache, PendingPrefill, PromptKv, SlotPlan},
+    load::LoadOptions,
 };
 use tina_model_files::{ModelError, Result, config::ModelConfig, weights::Weights};
 
 /// The chunk size of chunked prefill, in tokens. On a CPU it has no effect on results.
 pub const PREFILL_ROWS: usize = 512;
-const SCORED_ROWS: usize = 64;
 
 /// A model's frozen weights, loaded on a device.
 #[derive(Debug)]
 pub struct Decoder {
     config: ModelConfig,
     device: Device,
-    pub(crate) backend: Backend,
+    pub(crate) backend: Box<dyn Backend>,
     /// The digest and weights of the adapter that was last passed to [`Decoder::share_adapter`].
     pub(crate) newest_adapter: Mutex<Option<(Vec<u8>, Adapter)>>,
-}
-
-/// The weights in the layout of the device that runs the model.
-#[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a process has only one per model"
-)]
-pub(crate) enum Backend {
-    Cpu(CpuModel),
-    Cuda(CudaModel),
 }
 
 /// The batch of one sampling pass: prefill chunks of prompts, followed by the new tokens of
@@ -65,14 +50,12 @@ pub(crate) struct SamplingPass<'a> {
     pub(crate) ends: Vec<usize>,
 }
 
-/// The result of a sampling pass. If a GPU samples the tokens, no logits are returned for decoding
-/// sequences.
-#[derive(Default)]
+/// The result of a sampling pass.
 pub(crate) struct PassResult {
     /// The last token's logits for each prompt whose prefill finished in this pass.
-    pub(crate) prompts: Vec<Floats>,
-    /// The next token of each decoding sequence, if it was sampled on a GPU.
-    pub(crate) slots: Vec<Sampled>,
+    pub(crate) prompts: Vec<DeviceData>,
+    /// The next token of each decoding sequence, or `None` if the backend returns logits instead.
+    pub(crate) slots: Option<Vec<Sampled>>,
 }
 
 impl<'a> SamplingPass<'a> {
@@ -129,8 +112,7 @@ impl Decoder {
         weights: &dyn Weights,
         options: &LoadOptions,
     ) -> Result<Self> {
-        check_fits_gpu(config, options)?;
-        let backend = Loader::new(config, weights, options).backend()?;
+        let backend = Device::load(config, weights, options)?;
         Ok(Self {
             config: config.clone(),
             device: options.device.clone(),
@@ -150,29 +132,28 @@ impl Decoder {
 
     /// What the user should know about the model's device. It is empty if all is well.
     pub fn device_warning(&self) -> String {
-        match &self.device {
-            Device::Cpu => String::new(),
-            Device::Cuda(gpu) => gpu.warnings().join("; "),
-        }
+        self.backend.warnings().join("; ")
+    }
+
+    /// Fails if the backend can never compute again, as after the end of its child process.
+    ///
+    /// # Errors
+    /// The error says why.
+    pub fn check_usable(&self) -> Result<()> {
+        self.backend.check_usable()
     }
 
     /// Returns a string that identifies the backend and dtype. Two decoders of the same model that
-    /// return the same string give bit-identical results.
+    /// return the same string give bit-identical results, unless it starts with `torch`.
     pub fn numerics(&self) -> String {
-        match &self.backend {
-            Backend::Cpu(model) => match model.kv_dtype() {
-                KvDtype::F32 => format!("cpu-{}-fused", matmul::numerics(model.format)),
-                KvDtype::F16 => format!("cpu-{}-kv16", matmul::numerics(model.format)),
-            },
-            Backend::Cuda(model) => format!("cuda-{}", model.dtype.as_str()),
-        }
+        self.backend.numerics()
     }
 
     /// Whether sequences in a training pass can share arbitrary prefixes, as in a tree. If not,
     /// only the completions of one prompt share a prefix, because the recurrent and GPU kernels
     /// support only one contiguous prefix for each sequence.
     pub fn supports_branches(&self) -> bool {
-        matches!(self.backend, Backend::Cpu(_)) && self.config.recurrent.is_none()
+        self.backend.supports_branches(&self.config)
     }
 
     /// Creates a paged KV cache for `slots` sequences of at most `max_tokens` tokens.
@@ -180,17 +161,12 @@ impl Decoder {
     /// # Errors
     /// Fails if the device is out of memory.
     pub fn new_cache(&self, slots: usize, max_tokens: usize) -> Result<KvCache> {
-        let heads = self.config.shape_of_heads();
-        let layers = self.config.attention_layers();
-        let states = match &self.config.recurrent {
-            Some(net) => net.layers.len() * net.state_floats(self.config.hidden_size),
-            None => 0,
-        };
-        let (dtype, gpu) = match &self.backend {
-            Backend::Cpu(model) => (model.kv_dtype(), None),
-            Backend::Cuda(model) => (KvDtype::F16, Some(&model.gpu)),
-        };
-        Ok(KvCache::new(heads, dtype, layers, slots, max_tokens, gpu)?.with_states(states))
+        let max_pages = slots.saturating_mul(max_tokens.div_ceil(PAGE)).max(1);
+        KvCache::new(
+            self.backend.kv_storage(&self.config, max_pages),
+            slots,
+            max_tokens,
+        )
     }
 
     /// Checks that token IDs are within the vocabulary, and positions within the context length.
@@ -244,7 +220,7 @@ impl Decoder {
     }
 
     /// Like [`Decoder::advance`], but returns the next token of each decoding sequence, sampled
-    /// with `sampling_params`. A GPU samples on the device and returns no logits. On a CPU,
+    /// with `sampling_params`. Other backends sample on the device and return no logits. On a CPU,
     /// [`NextToken::token`] samples from `logits`.
     pub fn next_tokens<'a>(
         &self,
@@ -263,7 +239,7 @@ impl Decoder {
             adapter,
             logits,
         )?;
-        if let Backend::Cuda(_) = self.backend {
+        if let Some(sampled) = sampled {
             return Ok(sampled.into_iter().map(NextToken::Sampled).collect());
         }
         let vocab = self.config.vocab_size;
@@ -279,23 +255,14 @@ impl Decoder {
         &self,
         prompts: &[(&'a PromptKv, SampleSpec)],
     ) -> Result<Vec<NextToken<'a>>> {
-        let another =
-            || ModelError::OutOfRange("the prompt was prefilled by another decoder".into());
-        let mut on_gpu = Vec::new();
-        let mut found = Vec::with_capacity(prompts.len());
+        let mut rows = Vec::with_capacity(prompts.len());
         for (prompt, params) in prompts {
-            match prompt.last_logits().ok_or_else(another)? {
-                Floats::Cpu(logits) => found.push(NextToken::Logits(logits)),
-                Floats::Gpu(logits) => on_gpu.push((logits, params.clone())),
-            }
+            rows.push((
+                prompt.last_logits().ok_or_else(another_decoder)?,
+                params.clone(),
+            ));
         }
-        if let Backend::Cuda(model) = &self.backend {
-            found.extend(model.sample(&on_gpu)?.into_iter().map(NextToken::Sampled));
-        }
-        if found.len() != prompts.len() {
-            return Err(another());
-        }
-        Ok(found)
+        self.backend.first_tokens(&rows)
     }
 
     /// Runs one sampling pass. If `sampling_params` is given, a GPU returns the next tokens of
@@ -309,7 +276,8 @@ impl Decoder {
         sampling_params: Option<&[SampleSpec]>,
         adapter: Option<&Adapter>,
         logits: &mut Vec<f32>,
-    ) -> Result<Vec<Sampled>> {
+    ) -> Result<Option<Vec<Sampled>>> {
+        self.backend.check_usable()?;
         self.check_pass(cache, prompts, slots)?;
         let counts: Vec<_> = slots.iter().map(|(slot, t)| (*slot, t.len())).collect();
         let plan = cache.plan(slots)?;
@@ -318,10 +286,9 @@ impl Decoder {
         let next: Vec<(&PendingPrefill, usize)> = prompts.iter().map(|(p, n)| (&**p, *n)).collect();
         let pass = SamplingPass::new(&next, &plan, slots, sampling_params, adapter);
         let ended: Vec<usize> = pass.ended().collect();
-        let done = match &self.backend {
-            Backend::Cpu(model) => model.pass(cache, &pass, &mut states, logits),
-            Backend::Cuda(model) => model.advance(cache, &pass, &states, logits),
-        };
+        let done = self
+            .backend
+            .sampling_pass(cache, &pass, &mut states, logits);
         let passed = done.inspect_err(|_| cache.undo(&plan))?;
         cache.keep_states(states, prompts, &counts);
         prompts.iter_mut().for_each(|(p, rows)| p.advance(*rows));
@@ -355,59 +322,6 @@ impl Decoder {
             // The tokens must be checked before they are added to the cache.
             let end = (cache.len(*slot) + tokens.len()) as u32;
             self.check_tokens(tokens, &[end.saturating_sub(1)])?;
-        }
-        Ok(())
-    }
-
-    /// Computes [`Decoder::sequence_log_probs`] on a GPU with the inference kernels: the sequence
-    /// is prefilled, and each position yields the log-prob of the token that follows it.
-    pub(crate) fn sampling_log_probs(
-        &self,
-        model: &CudaModel,
-        tokens: &[u32],
-        adapter: Option<&Adapter>,
-        dist: &Distribution,
-    ) -> Result<Vec<f32>> {
-        let (rows, next) = (&tokens[..tokens.len() - 1], &tokens[1..]);
-        let requests: Vec<RowRequest> = next
-            .iter()
-            .map(|token| RowRequest::Score(*dist, *token))
-            .collect();
-        let mut found = Vec::with_capacity(next.len());
-        self.sampling_rows(model, rows, adapter, &requests, |pass, n| {
-            found.extend(pass.sampled(0, n)?.iter().map(|token| token.logprob));
-            Ok(())
-        })?;
-        Ok(found)
-    }
-
-    /// Prefills one sequence on a GPU in chunks, and calls `take` with each chunk's output and
-    /// length. `requests` has one entry for each token, or is empty.
-    pub(crate) fn sampling_rows(
-        &self,
-        model: &CudaModel,
-        tokens: &[u32],
-        adapter: Option<&Adapter>,
-        requests: &[RowRequest],
-        mut take: impl FnMut(&PassOutput<'_>, usize) -> Result<()>,
-    ) -> Result<()> {
-        let mut cache = self.new_cache(1, tokens.len())?;
-        let mut prompt = self.open_prompt(&mut cache, tokens)?;
-        while prompt.remaining() > 0 {
-            let n = prompt.remaining().min(SCORED_ROWS);
-            let states = cache.take_states(&mut [(&mut prompt, n)], &[])?;
-            let every: Vec<usize> = (0..n).collect();
-            let (tokens, first) = prompt.next(n);
-            let rows = PassRows {
-                tokens,
-                wanted: &every,
-                requests: requests.get(first..first + n).unwrap_or_default(),
-                states: &states.addresses(),
-            };
-            let (pages, spans) = cache.gpu_pages(&[(&prompt, n)], &SlotPlan::default())?;
-            model.run(pages, &spans, &rows, adapter, |f| take(f, n))?;
-            cache.keep_states(states, &mut [(&mut prompt, n)], &[]);
-            prompt.advance(n);
         }
         Ok(())
     }

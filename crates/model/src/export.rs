@@ -10,7 +10,7 @@ use candle_core::DType;
 
 use crate::{
     adapter::{Adapter, AdapterFolder},
-    load::Device,
+    device::Device,
     merged::Merged,
 };
 use tina_model_files::{
@@ -42,6 +42,13 @@ impl Export {
     ) -> Result<Self> {
         let model = source::open(source)?;
         let config = &model.text.config;
+        if config.transformers.is_some() {
+            return Err(ModelError::Unsupported(
+                "only transformers implements this model, so Tina can't merge an adapter into it. Export the adapter \
+                 with `--format peft`, and call PEFT's merge_and_unload"
+                    .to_owned(),
+            ));
+        }
         let adapter = adapter.map(|adapter| adapter.load(config, &Device::Cpu));
         Ok(Self {
             place: source::locate(source, DownloadScope::All)?,

@@ -4,43 +4,53 @@
 //!   `crates/model-files`.
 //! - [`Decoder`]: the transformer. [`Decoder::advance`] runs prefill and decode steps over a paged
 //!   [`KvCache`], and [`Decoder::forward`] returns [`SavedActivations`] for the backward pass.
-//! - `cpu`: the layers on a CPU, with the functions of [`kernels`]. `cuda`: the layers on a GPU.
-//! - `mixers`: attention and recurrent layers. `rotary`: the rotary position embedding (RoPE).
+//! - `backend`: the trait that computes a [`Decoder`]'s passes. Its implementations are `cpu`, with
+//!   the functions of [`kernels`], `cuda` and `torch`. A [`Device`] chooses one.
 //! - [`self_test()`]: compares a GPU with the CPU. [`Decoder::load_verified`] runs it.
 //! - [`Export`]: a model with its adapter merged in, for other programs.
 //! - [`Adapter`]: LoRA weights. [`Distribution`]: how tokens are sampled from logits.
 
 mod adapter;
+mod attention;
+mod backend;
 mod control_groups;
 mod cpu;
 mod cuda;
 mod decoder;
+mod device;
 mod dropout;
 mod export;
+mod gradients;
 mod kv;
 mod load;
 mod memory;
 mod merged;
-mod mixers;
 mod packed_rows;
 mod ranked;
+mod real_model;
 mod rotary;
-mod self_test;
 mod shared;
+mod torch;
 mod training;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use adapter::{Adapter, AdapterFolder};
 pub use control_groups::memory_kills;
-pub use cuda::{Gpu, GpuMemory, GpuSpeed, gpu_sampling_bytes};
+pub use cuda::{
+    CheckResult, Gpu, GpuMemory, GpuSpeed, SelfTestReport, gpu_sampling_bytes, self_test,
+};
 pub use decoder::{Decoder, PREFILL_ROWS};
+pub use device::{Device, gpu_memory, gpu_name};
 pub use dropout::Dropout;
 pub use export::Export;
+pub use gradients::Gradients;
 pub use kv::{KvCache, PendingPrefill, PromptKv, shared_prefix_len};
-pub use load::{Device, LoadOptions, check_gpu, gpu_memory, parse_device};
+pub use load::LoadOptions;
 pub use memory::{PassMemory, PassShape, cpu_available};
 pub use packed_rows::{PackedRows, Target};
 pub use ranked::PositionLogProbs;
-pub use self_test::{CheckResult, SelfTestReport, self_test};
+pub use tina_device::DeviceName;
 pub use tina_kernels as kernels;
 pub use tina_kernels::distribution::{
     AllowedTokens, Distribution, NextToken, SampleSpec, Sampled, SamplingScratch, TokenLogProb,
@@ -63,4 +73,11 @@ pub use tina_model_files::{
         blocks::{Bits, BlockFormat, Blocks},
     },
 };
-pub use training::{ForwardOptions, Gradients, SavePolicy, SavedActivations};
+pub use torch::torch_self_test;
+pub use training::{ForwardOptions, SavePolicy, SavedActivations};
+
+/// Locks a mutex even if it is poisoned. These mutexes guard only buffers, which stay valid after a
+/// panic.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

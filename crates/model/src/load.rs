@@ -1,36 +1,22 @@
-//! Loads a model's weights, and packs them for the kernels of a CPU or a GPU.
-
-use std::sync::{Arc, Mutex};
+//! Reads a model's weights for the CPU and CUDA backends, whose `load.rs` pack them for their kernels.
 
 use candle_core::Tensor;
-use half::bf16;
 
 use crate::{
-    cpu::{CpuLayer, CpuLinear, CpuModel, CpuRmsNorm, LayerNorms, Matrix},
-    cuda::{CudaLayer, CudaModel, Gpu, HostLinear, HostWeight},
-    decoder::Backend,
-    kernels::matmul::{WeightFormat, fastest_format},
-    mixers::CpuMixer,
-    rotary::RotaryEmbedding,
+    device::Device,
+    kernels::delta_net::{Decay, DeltaHeads},
 };
 use tina_model_files::{
-    Dtype, ModelError, Result,
-    config::ModelConfig,
+    Dtype, Result,
+    config::{ModelConfig, Recurrent},
     gguf::quantize_blocks,
     lora::LoraModule,
-    tensors::{cpu_tensor, in_bf16, in_f32, with_slices},
+    tensors::in_f32,
     weights::{
         Weights,
         blocks::{BlockFormat, Blocks},
     },
 };
-
-/// The device that computes a model.
-#[derive(Clone, Debug)]
-pub enum Device {
-    Cpu,
-    Cuda(Arc<Gpu>),
-}
 
 #[derive(Clone, Debug)]
 pub struct LoadOptions {
@@ -61,52 +47,10 @@ impl LoadOptions {
     }
 }
 
-/// Parses "cpu" or "cuda:N", and opens that device.
-///
-/// # Errors
-/// Fails if the text has another format, or the GPU is unavailable. The error says what is missing,
-/// and how to install it.
-pub fn parse_device(text: &str) -> Result<Device> {
-    if text == "cpu" {
-        return Ok(Device::Cpu);
-    }
-    let Some(ordinal) = gpu_number(text) else {
-        return Err(ModelError::OutOfRange(format!(
-            "unknown device `{text}`; expected cpu or cuda:N"
-        )));
-    };
-    Gpu::open(ordinal).map(Device::Cuda)
-}
-
-/// Checks that [`parse_device`] would find a GPU ("cuda:N") and its libraries, without creating a
-/// CUDA context. For any other device string, the check succeeds.
-///
-/// # Errors
-/// The error says what is missing, and how to get it.
-pub fn check_gpu(device: &str) -> Result<(), String> {
-    match gpu_number(device) {
-        Some(ordinal) => Gpu::check(ordinal),
-        None => Ok(()),
-    }
-}
-
-fn gpu_number(device: &str) -> Option<usize> {
-    match device.split_once(':') {
-        None if device == "cuda" => Some(0),
-        Some(("cuda", n)) => n.parse().ok(),
-        _ => None,
-    }
-}
-
-/// The memory of a GPU in this machine ("cuda:N"), or `None` if there is no such GPU.
-pub fn gpu_memory(device: &str) -> Option<crate::GpuMemory> {
-    gpu_number(device).and_then(Gpu::memory_of)
-}
-
 /// Converts weights into the layout that the device's kernels need.
 pub(crate) struct Loader<'a> {
     pub(crate) config: &'a ModelConfig,
-    weights: &'a dyn Weights,
+    pub(crate) weights: &'a dyn Weights,
     pub(crate) options: &'a LoadOptions,
     /// Whether to keep transposed copies of the weights for the backward pass.
     pub(crate) pack_twice: bool,
@@ -118,27 +62,57 @@ pub(crate) struct Loader<'a> {
 /// the machine's memory: the same config must give the same adapter everywhere.
 const MAX_PACKED_TWICE: u64 = 500_000_000;
 
+#[derive(Debug)]
+pub(crate) struct LayerNorms {
+    pub(crate) input: RmsNorm,
+    pub(crate) post_attention: RmsNorm,
+    pub(crate) q: Option<RmsNorm>,
+    pub(crate) k: Option<RmsNorm>,
+    /// The norms on the outputs of attention and the MLP, if the model has them (Gemma).
+    pub(crate) results: [Option<RmsNorm>; 2],
+}
+
+/// The weight of an RMSNorm.
+#[derive(Debug)]
+pub(crate) struct RmsNorm {
+    pub(crate) weight: Vec<f32>,
+    pub(crate) eps: f32,
+}
+
+/// The DeltaNet weights that LoRA doesn't adapt.
+pub(crate) struct DeltaNetWeights {
+    /// The projection for the output gate, `[values * value_width, hidden]`.
+    pub(crate) output_gate: Vec<f32>,
+    /// The concatenated projections for the decay and beta, `[2 * values, hidden]`.
+    pub(crate) gates: Vec<f32>,
+    /// The weight of the convolution, `[channels, taps]`.
+    pub(crate) convolution: Vec<f32>,
+    pub(crate) decay: Decay,
+    /// The weight of the RMSNorm on each head's output.
+    pub(crate) norm: Vec<f32>,
+}
+
 /// The name and size of a linear layer.
-struct LinearSpec {
-    path: String,
-    outer: usize,
-    inner: usize,
-    bias: bool,
+pub(crate) struct LinearSpec {
+    pub(crate) path: String,
+    pub(crate) outer: usize,
+    pub(crate) inner: usize,
+    pub(crate) bias: bool,
     /// Whether to keep a transposed copy for the backward pass.
-    pack_twice: bool,
+    pub(crate) pack_twice: bool,
     is_vocabulary: bool,
 }
 
 impl LinearSpec {
-    fn weight(&self) -> String {
+    pub(crate) fn weight(&self) -> String {
         format!("{}.weight", self.path)
     }
 
-    fn bias_name(&self) -> Option<String> {
+    pub(crate) fn bias_name(&self) -> Option<String> {
         self.bias.then(|| format!("{}.bias", self.path))
     }
 
-    fn shape(&self) -> [usize; 2] {
+    pub(crate) fn shape(&self) -> [usize; 2] {
         [self.outer, self.inner]
     }
 }
@@ -157,116 +131,9 @@ impl<'a> Loader<'a> {
         }
     }
 
-    pub(crate) fn backend(&self) -> Result<Backend> {
-        Ok(match &self.options.device {
-            Device::Cpu => Backend::Cpu(self.cpu_model(self.format())?),
-            Device::Cuda(gpu) => Backend::Cuda(self.cuda_model(gpu)?),
-        })
-    }
-
-    /// The format of weights on a CPU: f32 if the config says so or the model is stored in f32 or
-    /// f16, and else the fastest format of this processor (see docs/performance.md).
-    fn format(&self) -> WeightFormat {
-        let first = "model.layers.0.self_attn.q_proj.weight";
-        match self.options.dtype {
-            Dtype::F32 => WeightFormat::F32,
-            Dtype::Auto if self.weights.is_wide(first) => WeightFormat::F32,
-            Dtype::Auto | Dtype::Bf16 => fastest_format(),
-            Dtype::Blocks(_) => WeightFormat::Blocks,
-            Dtype::W8A8 => WeightFormat::Int8,
-        }
-    }
-
-    fn cpu_model(&self, format: WeightFormat) -> Result<CpuModel> {
-        let config = self.config;
-        let linear = |spec: LinearSpec| self.packed(&spec, format);
-        let embedding = linear(self.embedding())?;
-        let lm_head = self.lm_head().map(linear).transpose()?;
-        let mut layers = Vec::with_capacity(config.layers);
-        for index in 0..config.layers {
-            let (mut norms, linears) = self.layer(index, linear)?;
-            let mixer = self.mixer(index, format)?;
-            if let CpuMixer::DeltaNet(net) = &mixer {
-                let width = net.heads.key_width;
-                // DeltaNet scales its queries by 1/√width, as attention scales its scores.
-                norms.q = Some(CpuRmsNorm::l2_norm(width, 1.0 / (width as f32).sqrt()));
-                norms.k = Some(CpuRmsNorm::l2_norm(width, 1.0));
-            }
-            layers.push(CpuLayer {
-                norms,
-                linears,
-                mixer,
-            });
-        }
-        Ok(CpuModel {
-            heads: config.shape_of_heads(),
-            format,
-            embedding,
-            lm_head,
-            layers,
-            norm: self.final_norm()?,
-            rotary: RotaryEmbedding::new(config),
-            embedding_scale: config.embedding_scale(),
-            activation: config.activation,
-            pool: Arc::default(),
-            sampled: Mutex::default(),
-            work: Mutex::default(),
-        })
-    }
-
-    fn cuda_model(&self, gpu: &Arc<Gpu>) -> Result<CudaModel> {
-        let config = self.config;
-        let dtype = match self.options.dtype {
-            other @ (Dtype::F32 | Dtype::W8A8) => {
-                return Err(ModelError::Unsupported(format!(
-                    "the GPU backend computes in bf16, not in {}: set `model.dtype` to \"auto\"",
-                    other.as_str()
-                )));
-            }
-            Dtype::Auto | Dtype::Bf16 => Dtype::Bf16,
-            blocks @ Dtype::Blocks(_) => blocks,
-        };
-        CudaModel::check(config)?;
-        let values = |name: &str, shape: &[usize]| -> Result<Vec<bf16>> {
-            let stored = self.weights.load(name, shape)?;
-            Ok(in_bf16(&stored)?.flatten_all()?.to_vec1()?)
-        };
-        let linear = |spec: LinearSpec| {
-            let bias = spec.bias_name().map(|name| values(&name, &[spec.outer]));
-            let weight = match self.quantized(&spec)? {
-                Some(blocks) => HostWeight::Blocks(blocks),
-                None => HostWeight::Bf16(values(&spec.weight(), &spec.shape())?),
-            };
-            Ok(HostLinear {
-                weight,
-                inner: spec.inner,
-                bias: bias.transpose()?,
-            })
-        };
-        let mut layers = Vec::with_capacity(config.layers);
-        for index in 0..config.layers {
-            let (norms, linears) = self.layer(index, linear)?;
-            let recurrent = self.recurrent(index)?;
-            let layer = CudaLayer::new(gpu, config, index, &norms, &linears, recurrent.as_ref());
-            layers.push(layer?);
-        }
-        let lm_head = self.lm_head().map(linear).transpose()?;
-        let norm = self.final_norm()?.weight;
-        let embedding = linear(self.embedding())?;
-        CudaModel::new(
-            gpu,
-            config,
-            dtype,
-            &embedding,
-            lm_head.as_ref(),
-            layers,
-            &norm,
-        )
-    }
-
     /// Describes the embedding. With tied weights it is also the LM head, and gradients flow
     /// through it.
-    fn embedding(&self) -> LinearSpec {
+    pub(crate) fn embedding(&self) -> LinearSpec {
         LinearSpec {
             path: "model.embed_tokens".into(),
             outer: self.config.vocab_size,
@@ -277,7 +144,7 @@ impl<'a> Loader<'a> {
         }
     }
 
-    fn lm_head(&self) -> Option<LinearSpec> {
+    pub(crate) fn lm_head(&self) -> Option<LinearSpec> {
         (!self.config.tied_embeddings).then(|| LinearSpec {
             path: "lm_head".into(),
             pack_twice: self.pack_twice,
@@ -285,13 +152,13 @@ impl<'a> Loader<'a> {
         })
     }
 
-    fn norm(&self, name: &str, width: usize, eps: f32) -> Result<CpuRmsNorm> {
+    fn norm(&self, name: &str, width: usize, eps: f32) -> Result<RmsNorm> {
         let weight = self.values(name, &[width])?;
-        Ok(CpuRmsNorm { weight, eps })
+        Ok(RmsNorm { weight, eps })
     }
 
     /// Loads the final RMSNorm, which precedes the LM head.
-    fn final_norm(&self) -> Result<CpuRmsNorm> {
+    pub(crate) fn final_norm(&self) -> Result<RmsNorm> {
         let config = self.config;
         let mut norm = self.norm("model.norm.weight", config.hidden_size, config.stream_eps())?;
         // Scaling the final norm's weight has the same effect as scaling the logits.
@@ -302,7 +169,7 @@ impl<'a> Loader<'a> {
 
     /// Loads the norms and linear layers of layer `index`. `linear` loads one linear layer for the
     /// device.
-    fn layer<L>(
+    pub(crate) fn layer<L>(
         &self,
         index: usize,
         linear: impl Fn(LinearSpec) -> Result<L>,
@@ -344,7 +211,7 @@ impl<'a> Loader<'a> {
 
     /// Quantizes a matrix if the dtype is a quantized one. A matrix that is already stored with the
     /// same number of bits isn't quantized again.
-    fn quantized(&self, spec: &LinearSpec) -> Result<Option<Blocks>> {
+    pub(crate) fn quantized(&self, spec: &LinearSpec) -> Result<Option<Blocks>> {
         let Dtype::Blocks(format) = self.options.dtype else {
             return Ok(None);
         };
@@ -369,36 +236,41 @@ impl<'a> Loader<'a> {
         Ok(self.tensor(name, shape)?.flatten_all()?.to_vec1()?)
     }
 
-    fn tensor(&self, name: &str, shape: &[usize]) -> Result<Tensor> {
+    pub(crate) fn tensor(&self, name: &str, shape: &[usize]) -> Result<Tensor> {
         Ok(in_f32(&self.weights.load(name, shape)?)?)
     }
 
-    fn packed(&self, spec: &LinearSpec, format: WeightFormat) -> Result<CpuLinear> {
-        let bias = spec
-            .bias_name()
-            .map(|name| self.values(&name, &[spec.outer]));
-        let (name, shape) = (spec.weight(), spec.shape());
-        let bias = bias.transpose()?;
-        let blocks = match (self.quantized(spec)?, format) {
-            (None, WeightFormat::Blocks) => self.weights.blocks(&name, &shape)?,
-            (blocks, _) => blocks,
+    /// The weights of LFM2's convolutions, `[channels, taps]`.
+    pub(crate) fn short_convolution(&self, layer: usize, net: &Recurrent) -> Result<Vec<f32>> {
+        let name = format!("model.layers.{layer}.conv.conv.weight");
+        self.values(&name, &[self.config.hidden_size, 1, net.conv_kernel_size])
+    }
+
+    pub(crate) fn delta_net_weights(
+        &self,
+        layer: usize,
+        net: &Recurrent,
+        heads: DeltaHeads,
+    ) -> Result<DeltaNetWeights> {
+        let values = |name: &str, shape: &[usize]| {
+            self.values(&format!("model.layers.{layer}.linear_attn.{name}"), shape)
         };
-        let weight = match &blocks {
-            Some(blocks) => cpu_tensor(blocks.values(), &shape[..])?,
-            None if self.options.dtype == Dtype::Bf16 => {
-                in_f32(&in_bf16(&self.weights.load(&name, &shape)?)?)?
-            }
-            None => self.tensor(&name, &shape)?,
-        };
-        Ok(with_slices(&[&weight], |s| {
-            let weight = Matrix {
-                values: s[0],
-                outer: spec.outer,
-                inner: spec.inner,
-                blocks: blocks.as_ref(),
-                pack_twice: spec.pack_twice,
-            };
-            CpuLinear::new(&weight, bias, format)
-        })?)
+        let hidden = self.config.hidden_size;
+        let mut gates = values("in_proj_a.weight", &[heads.values, hidden])?;
+        gates.extend(values("in_proj_b.weight", &[heads.values, hidden])?);
+        let logs = values("A_log", &[heads.values])?;
+        Ok(DeltaNetWeights {
+            output_gate: values("in_proj_z.weight", &[heads.value_row(), hidden])?,
+            gates,
+            convolution: values(
+                "conv1d.weight",
+                &[net.channels(hidden), 1, net.conv_kernel_size],
+            )?,
+            decay: Decay {
+                factor: logs.iter().map(|log| log.exp()).collect(),
+                bias: values("dt_bias", &[heads.values])?,
+            },
+            norm: values("norm.weight", &[heads.value_width])?,
+        })
     }
 }

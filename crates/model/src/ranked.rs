@@ -3,10 +3,8 @@
 
 use crate::{
     adapter::Adapter,
-    decoder::{Backend, Decoder},
+    decoder::Decoder,
     kernels::distribution::{Distribution, SamplingScratch, each_row},
-    packed_rows::PackedRows,
-    training::{DeviceActivations, ForwardOptions},
 };
 use tina_model_files::{ModelError, Result};
 
@@ -85,26 +83,8 @@ impl Decoder {
             });
             ranked.extend(rows.into_iter().map(|(_, found)| found));
         };
-        match &self.backend {
-            Backend::Cpu(model) => {
-                let mut rows = PackedRows::new();
-                rows.push_sequence(tokens);
-                let saved = self.forward(&rows, adapter, &ForwardOptions::default())?;
-                if let DeviceActivations::Cpu(saved) = &saved.backend {
-                    model.each_logits(saved, first, take);
-                }
-            }
-            Backend::Cuda(model) => {
-                let (mut logits, mut from) = (Vec::new(), 0);
-                self.sampling_rows(model, tokens, adapter, &[], |pass, n| {
-                    pass.logits(n, &mut logits)?;
-                    let skipped = first.saturating_sub(from).min(n);
-                    take(&logits[skipped * vocab..]);
-                    from += n;
-                    Ok(())
-                })?;
-            }
-        }
+        self.backend
+            .each_logits(self, tokens, first, adapter, &mut take)?;
         Ok(ranked)
     }
 }
@@ -112,7 +92,7 @@ impl Decoder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::{LoadOptions, parse_device};
+    use crate::{Device, LoadOptions};
     use tina_model_files::{config::ModelConfig, weights::MapWeights};
 
     #[test]
@@ -123,7 +103,7 @@ mod tests {
             "rope_theta": 10000.0, "hidden_act": "silu", "tie_word_embeddings": false}"#;
         let config = ModelConfig::from_hf_json(config).unwrap();
         let weights = MapWeights::random(&config, 7).unwrap();
-        let options = LoadOptions::for_sampling(parse_device("cpu").unwrap());
+        let options = LoadOptions::for_sampling(Device::Cpu);
         let decoder = Decoder::load(&config, &weights, &options).unwrap();
         let tokens: Vec<u32> = (0..150).map(|at| at * at % 40).collect();
         let expected = decoder.sequence_log_probs(&tokens, None, &Distribution::FULL);

@@ -3,21 +3,22 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
+use tina_device::DeviceName;
 use tina_model_files::{Dtype, OpenedModel, Result};
 
-use crate::{Adapter, Decoder, LoadOptions, PassShape, cpu::lock, decoder::Backend, parse_device};
+use crate::{Adapter, Decoder, Device, LoadOptions, PassShape, lock};
 
 /// The models that this process has loaded, keyed by digest, device and dtype.
 static LOADED: Mutex<Vec<(String, Weak<Decoder>)>> = Mutex::new(Vec::new());
 
 impl Decoder {
-    /// Loads a model for sampling and training on `device` ("cpu" or "cuda:N"). If another
+    /// Loads a model for sampling and training on `device`. If another
     /// component of this process, such as the learner, has already loaded it on that device, the
     /// existing copy is returned.
     ///
     /// # Errors
-    /// See [`Decoder::load_verified`] and [`parse_device`].
-    pub fn load_shared(model: &OpenedModel, device: &str, dtype: Dtype) -> Result<Arc<Self>> {
+    /// See [`Decoder::load_verified`] and [`Device::open`].
+    pub fn load_shared(model: &OpenedModel, device: DeviceName, dtype: Dtype) -> Result<Arc<Self>> {
         let key = format!("{} {device} {dtype:?}", model.digest);
         // The lock is held while loading, so a concurrent caller waits and then gets the same copy.
         let mut loaded = lock(&LOADED);
@@ -28,7 +29,7 @@ impl Decoder {
         }
         let options = LoadOptions {
             dtype,
-            ..LoadOptions::for_training(parse_device(device)?)
+            ..LoadOptions::for_training(Device::open(device)?)
         };
         let decoder = Arc::new(Self::load_verified(model, &options)?);
         loaded.push((key, Arc::downgrade(&decoder)));
@@ -43,14 +44,11 @@ impl Decoder {
     /// their completions are saved.
     pub fn share_adapter(&self, digest: &[u8], adapter: &Adapter, bytes: usize) {
         *lock(&self.newest_adapter) = Some((digest.to_vec(), adapter.clone()));
-        if let Backend::Cpu(model) = &self.backend {
-            let row = PassShape::at_most(1, 1);
-            let row = self.pass_memory(&row, Some(adapter.config()));
-            let rows = bytes / row.activations(row.layers).max(1);
-            // Recurrent layers would also need their states, so their activations aren't reused.
-            let rows = if self.supports_branches() { rows } else { 0 };
-            lock(&model.sampled).restart(adapter, rows);
-        }
+        let row = self.pass_memory(&PassShape::at_most(1, 1), Some(adapter.config()));
+        let rows = bytes / row.activations(row.layers).max(1);
+        // Recurrent layers would also need their states, so their activations aren't reused.
+        let rows = if self.supports_branches() { rows } else { 0 };
+        self.backend.reuse_activations(adapter, rows);
     }
 
     /// Returns the adapter whose file hash is `digest`, if another component of this process has

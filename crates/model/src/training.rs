@@ -1,22 +1,18 @@
 //! Training passes. The forward pass over packed sequences returns [`SavedActivations`], from which
 //! the log-probs of targets are computed. The backward pass then gives the adapter's gradients.
 
-use candle_core::Tensor;
+use std::any::Any;
 
 use crate::{
     adapter::Adapter,
-    cpu::{CpuActivations, LayerGradients},
-    cuda::{CudaActivations, CudaGradients},
-    decoder::{Backend, Decoder},
+    decoder::Decoder,
     dropout::Dropout,
-    kernels::{
-        distribution::{AllowedTokens, Distribution, TokenLogProb},
-        elementwise::add,
-    },
+    gradients::Gradients,
+    kernels::distribution::{AllowedTokens, Distribution, TokenLogProb},
     memory::PassShape,
     packed_rows::{PackedRows, Target},
 };
-use tina_model_files::{ModelError, Result, tensors::cpu_tensor};
+use tina_model_files::{ModelError, Result};
 
 /// What a forward pass saves for the backward pass. This controls activation checkpointing
 /// (gradient checkpointing).
@@ -65,133 +61,10 @@ pub struct ForwardOptions {
 #[derive(Debug)]
 pub struct SavedActivations {
     rows: usize,
-    pub(crate) backend: DeviceActivations,
-}
-
-#[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a learner holds few at a time")]
-pub(crate) enum DeviceActivations {
-    Cpu(CpuActivations),
-    Cuda(CudaActivations),
-}
-
-/// The gradients of an adapter's parameters in f32, for gradient accumulation over micro-batches.
-///
-/// Floating-point sums depend on their order. [`Decoder::backward`] accumulates in the order of its
-/// calls. For another order, give each pass its own [`Gradients`], and combine them with
-/// [`Gradients::add`].
-#[derive(Debug, Default)]
-pub struct Gradients(Option<Sums>);
-
-/// The accumulated gradients, which stay on the device that computes them.
-#[derive(Debug)]
-enum Sums {
-    Cpu(Vec<LayerGradients>),
-    Cuda(CudaGradients),
-}
-
-impl Gradients {
-    /// Adds `other` element by element. `a.add(b)` and `b.add(a)` give the same bits.
-    ///
-    /// # Errors
-    /// Fails if `other` belongs to another adapter or kind of device.
-    pub fn add(&mut self, other: Self) -> Result<()> {
-        match (&mut self.0, other.0) {
-            (None, other) => self.0 = other,
-            (Some(Sums::Cpu(own)), Some(Sums::Cpu(other))) => LayerGradients::add(own, &other)?,
-            (Some(Sums::Cuda(own)), Some(Sums::Cuda(other))) => own.add(&other)?,
-            _ => return Err(another_adapter()),
-        }
-        Ok(())
-    }
-
-    /// Whether no backward pass has been accumulated yet.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_none()
-    }
-
-    /// Returns the gradients as one flat vector, which is empty if no pass has been added yet.
-    ///
-    /// # Errors
-    /// Fails if copying the gradients from a GPU fails.
-    pub fn to_values(&self) -> Result<Vec<f32>> {
-        match &self.0 {
-            None => Ok(Vec::new()),
-            Some(Sums::Cpu(layers)) => Ok(LayerGradients::to_values(layers)),
-            Some(Sums::Cuda(sums)) => sums.to_values(),
-        }
-    }
-
-    /// The gradients in the order of [`Adapter::parameters`], or `None` if no pass was added yet.
-    ///
-    /// # Errors
-    /// Fails if the gradients belong to another adapter, or a GPU fails.
-    pub fn into_tensors(self, adapter: &Adapter) -> Result<Option<Vec<Tensor>>> {
-        let layers = match self.0 {
-            None => return Ok(None),
-            Some(Sums::Cpu(layers)) => layers,
-            Some(Sums::Cuda(sums)) => layers_of(adapter, &sums.to_values()?)?,
-        };
-        let rank = adapter.config.rank;
-        let mut tensors = Vec::new();
-        for (layer, matrices) in layers.into_iter().zip(adapter.matrices.iter()) {
-            let mut pairs = layer.pairs;
-            for matrix in matrices {
-                // Fused modules share one A, which gets the sum of their gradients.
-                let (mut a, mut b) = (Vec::new(), Vec::new());
-                for module in &matrix.modules {
-                    let own = pairs[*module as usize].take().ok_or_else(another_adapter)?;
-                    b.extend(transposed(&own.b, own.b.len() / rank));
-                    if a.is_empty() {
-                        a = own.a;
-                    } else {
-                        add(&mut a, &own.a);
-                    }
-                }
-                let (inner, outer) = (a.len() / rank, b.len() / rank);
-                tensors.push(cpu_tensor(a, (rank, inner))?);
-                tensors.push(cpu_tensor(b, (outer, rank))?);
-            }
-        }
-        Ok(Some(tensors))
-    }
-}
-
-/// Transposes a matrix whose rows have `width` values.
-fn transposed(values: &[f32], width: usize) -> Vec<f32> {
-    let rows = values.len() / width;
-    let mut out = vec![0f32; values.len()];
-    for (r, row) in values.chunks_exact(width).enumerate() {
-        for (column, value) in row.iter().enumerate() {
-            out[column * rows + r] = *value;
-        }
-    }
-    out
-}
-
-pub(crate) fn another_adapter() -> ModelError {
-    ModelError::Adapter("the gradients belong to another adapter".into())
-}
-
-/// Splits a flat gradient into the gradients of each layer's LoRA matrices, with the shapes of
-/// `adapter`.
-fn layers_of(adapter: &Adapter, values: &[f32]) -> Result<Vec<LayerGradients>> {
-    check_count(adapter, values)?;
-    let mut layers = LayerGradients::zeros(adapter);
-    LayerGradients::fill(&mut layers, values);
-    Ok(layers)
-}
-
-/// Rejects a flat gradient whose length doesn't match the adapter.
-fn check_count(adapter: &Adapter, values: &[f32]) -> Result<()> {
-    let parameters = adapter.gradient_count();
-    if values.len() as u64 == parameters {
-        return Ok(());
-    }
-    Err(ModelError::OutOfRange(format!(
-        "the gradient has {} values, but the adapter has {parameters} parameters",
-        values.len()
-    )))
+    requires_grad: bool,
+    /// The number of targets in the last call of [`Decoder::log_probs`].
+    targets: Option<usize>,
+    pub(crate) backend: Box<dyn Any + Send>,
 }
 
 impl Decoder {
@@ -223,18 +96,11 @@ impl Decoder {
                 })
             }
         };
-        let dropout = options.dropout;
-        let backend = match &self.backend {
-            Backend::Cpu(model) => {
-                DeviceActivations::Cpu(model.forward(rows, adapter, dropout, keep)?)
-            }
-            Backend::Cuda(model) => {
-                DeviceActivations::Cuda(model.forward(rows, adapter, dropout, keep)?)
-            }
-        };
         Ok(SavedActivations {
             rows: rows.len(),
-            backend,
+            requires_grad: keep.is_some() && adapter.is_some(),
+            targets: None,
+            backend: self.backend.forward(rows, adapter, options.dropout, keep)?,
         })
     }
 
@@ -269,20 +135,21 @@ impl Decoder {
         }
         let tokens: Vec<u32> = targets.iter().map(|t| t.token).collect();
         self.check_tokens(&tokens, &[])?;
-        match (&self.backend, &mut saved.backend) {
-            (Backend::Cpu(model), DeviceActivations::Cpu(saved)) => {
-                model.log_probs(saved, targets, allowed, dist)
-            }
-            (Backend::Cuda(model), DeviceActivations::Cuda(saved)) => {
-                model.log_probs(saved, targets, allowed, dist)
-            }
-            _ => Err(another_decoder()),
-        }
+        let found = self
+            .backend
+            .log_probs(&mut *saved.backend, targets, allowed, dist)?;
+        saved.targets = Some(targets.len());
+        Ok(found)
     }
 
     /// Creates empty gradients for one step.
     pub fn gradients(&self) -> Gradients {
         Gradients::default()
+    }
+
+    /// The length of the vector that [`Gradients::to_values`] returns for this adapter.
+    pub fn gradient_count(&self, adapter: &Adapter) -> usize {
+        self.backend.gradient_count(adapter)
     }
 
     /// Restores gradients from the flat vector that [`Gradients::to_values`] returned. The vector
@@ -291,14 +158,14 @@ impl Decoder {
     /// # Errors
     /// Fails if the number of values doesn't fit `adapter`.
     pub fn gradients_from_values(&self, adapter: &Adapter, values: &[f32]) -> Result<Gradients> {
-        let sums = match &self.backend {
-            Backend::Cpu(_) => Sums::Cpu(layers_of(adapter, values)?),
-            Backend::Cuda(model) => {
-                check_count(adapter, values)?;
-                Sums::Cuda(CudaGradients::from_values(&model.gpu, values)?)
-            }
-        };
-        Ok(Gradients(Some(sums)))
+        let parameters = self.gradient_count(adapter);
+        if values.len() != parameters {
+            return Err(ModelError::OutOfRange(format!(
+                "the gradient has {} values, but the adapter has {parameters} parameters",
+                values.len()
+            )));
+        }
+        self.backend.gradients_from_values(adapter, values)
     }
 
     /// Runs the backward pass, and accumulates the adapter's gradients in `gradients`.
@@ -320,7 +187,8 @@ impl Decoder {
 
     /// Like [`Decoder::backward`], but with gradient filtering. Each linear layer skips the tokens
     /// with the smallest output gradients, as many as together have at most the fraction
-    /// `gradient_filter` of that gradient's squared norm. A GPU computes the exact gradient.
+    /// `gradient_filter` of that gradient's squared norm. Only the CPU backend filters;
+    /// the others compute the exact gradient.
     pub fn filtered_backward(
         &self,
         saved: SavedActivations,
@@ -329,37 +197,14 @@ impl Decoder {
         gradient_filter: f32,
         gradients: &mut Gradients,
     ) -> Result<()> {
-        match (&self.backend, saved.backend) {
-            (Backend::Cpu(model), DeviceActivations::Cpu(mut saved)) => {
-                let mut scored = check_scored(
-                    saved.requires_grad,
-                    saved.scored.take(),
-                    |s| &s.targets,
-                    logprob_grads,
-                )?;
-                let mut logprob_grads = logprob_grads.to_vec();
-                if gradient_filter > 0.0 {
-                    scored.filter(&mut logprob_grads, gradient_filter);
-                }
-                let d = model.log_probs_backward(&saved.hidden, scored, &logprob_grads);
-                let zeros = || Sums::Cpu(LayerGradients::zeros(adapter));
-                match gradients.0.get_or_insert_with(zeros) {
-                    Sums::Cpu(sums) => model.backward(saved, &d, adapter, gradient_filter, sums),
-                    Sums::Cuda(_) => Err(another_decoder()),
-                }
-            }
-            (Backend::Cuda(model), DeviceActivations::Cuda(mut saved)) => {
-                let scored = check_scored(
-                    saved.requires_grad,
-                    saved.scored.take(),
-                    |s| &s.targets,
-                    logprob_grads,
-                )?;
-                let found = model.backward(saved, &scored, logprob_grads, adapter)?;
-                gradients.add(Gradients(Some(Sums::Cuda(found))))
-            }
-            _ => Err(another_decoder()),
-        }
+        saved.check_scored(logprob_grads)?;
+        self.backend.backward(
+            saved.backend,
+            logprob_grads,
+            adapter,
+            gradient_filter,
+            gradients,
+        )
     }
 
     /// Returns the log-prob of each token in a sequence given the tokens before it, starting with
@@ -376,9 +221,17 @@ impl Decoder {
         if tokens.len() < 2 {
             return Ok(Vec::new());
         }
-        if let Backend::Cuda(model) = &self.backend {
-            return self.sampling_log_probs(model, tokens, adapter, dist);
-        }
+        self.check_tokens(tokens, &[])?;
+        self.backend.sequence_log_probs(self, tokens, adapter, dist)
+    }
+
+    /// Computes [`Decoder::sequence_log_probs`] with a training pass.
+    pub(crate) fn packed_log_probs(
+        &self,
+        tokens: &[u32],
+        adapter: Option<&Adapter>,
+        dist: &Distribution,
+    ) -> Result<Vec<f32>> {
         let mut rows = PackedRows::new();
         rows.push_sequence(&tokens[..tokens.len() - 1]);
         let mut saved = self.forward(&rows, adapter, &ForwardOptions::default())?;
@@ -389,32 +242,23 @@ impl Decoder {
     }
 }
 
-fn check_scored<S>(
-    requires_grad: bool,
-    scored: Option<S>,
-    targets: fn(&S) -> &Vec<Target>,
-    logprob_grads: &[f32],
-) -> Result<S> {
-    if !requires_grad {
-        return Err(ModelError::OutOfRange(
-            "a backward pass needs a forward pass that saved its activations".into(),
-        ));
+impl SavedActivations {
+    fn check_scored(&self, logprob_grads: &[f32]) -> Result<()> {
+        let problem = match self.targets {
+            _ if !self.requires_grad => {
+                "a backward pass needs a forward pass that saved its activations".to_owned()
+            }
+            None => "log-probs must be computed before the backward pass".to_owned(),
+            Some(count) if count != logprob_grads.len() => {
+                format!(
+                    "{} log-prob gradients were given for {count} targets",
+                    logprob_grads.len()
+                )
+            }
+            Some(_) => return Ok(()),
+        };
+        Err(ModelError::OutOfRange(problem))
     }
-    let scored = scored.ok_or_else(|| {
-        ModelError::OutOfRange("log-probs must be computed before the backward pass".into())
-    })?;
-    let count = targets(&scored).len();
-    if count != logprob_grads.len() {
-        return Err(ModelError::OutOfRange(format!(
-            "{} log-prob gradients were given for {count} targets",
-            logprob_grads.len()
-        )));
-    }
-    Ok(scored)
-}
-
-fn another_decoder() -> ModelError {
-    ModelError::OutOfRange("the saved activations or gradients belong to another decoder".into())
 }
 
 #[cfg(test)]

@@ -69,7 +69,7 @@ pub(super) fn write_adapter(folder: &Path, source: &ModelSource) -> AdapterFolde
     std::fs::create_dir_all(folder).unwrap();
     let model = open(source).unwrap().text.config;
     let adapter = Adapter::random(4, &model, 7).unwrap();
-    let config = adapter.config().peft_json(source, model.architecture);
+    let config = adapter.config().peft_json(source, &model);
     std::fs::write(folder.join(ADAPTER_CONFIG), config).unwrap();
     std::fs::write(
         folder.join(ADAPTER_WEIGHTS),

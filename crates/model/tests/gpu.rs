@@ -5,8 +5,7 @@ use candle_core::{DType, Tensor};
 use tina_gpu_emulator::{with_gpu, with_gpu_of, with_gpu_where};
 use tina_model::{
     Activation, Adapter, BlockFormat, Decoder, Device, Distribution, Dtype, KvCache, LoadOptions,
-    LoraConfig, LoraModule, MapWeights, ModelConfig, Recurrent, SlidingWindow, parse_device,
-    quantize_blocks,
+    LoraConfig, LoraModule, MapWeights, ModelConfig, Recurrent, SlidingWindow, quantize_blocks,
 };
 
 const VOCAB: usize = 200;
@@ -67,8 +66,11 @@ fn decoders(config: &ModelConfig) -> [Decoder; 2] {
 }
 
 pub(crate) fn load(config: &ModelConfig, weights: &MapWeights, train: bool) -> [Decoder; 2] {
-    [Device::Cpu, parse_device("cuda:0").unwrap()]
-        .map(|device| load_on(device, config, weights, Dtype::Bf16, train))
+    [
+        Device::Cpu,
+        tina_model::Device::open(tina_model::DeviceName::Cuda(0)).unwrap(),
+    ]
+    .map(|device| load_on(device, config, weights, Dtype::Bf16, train))
 }
 
 fn load_on(
@@ -89,7 +91,7 @@ fn load_on(
 /// Loads a quantized model on the GPU, and also returns its dequantized weights.
 pub(crate) fn in_blocks(config: &ModelConfig, format: BlockFormat) -> (Decoder, MapWeights) {
     let mut weights = MapWeights::random(config, 1).unwrap();
-    let gpu = parse_device("cuda:0").unwrap();
+    let gpu = tina_model::Device::open(tina_model::DeviceName::Cuda(0)).unwrap();
     let decoder = load_on(gpu, config, &weights, Dtype::Blocks(format), true);
     for (name, weight) in &mut weights.0 {
         let format = match &name[..] {
@@ -358,6 +360,44 @@ fn keys_and_values_make_do_with_the_addresses_and_memory_that_wsl2_gives() -> Re
     })
 }
 
+#[test]
+fn a_gpu_without_virtual_memory_has_a_kv_cache_of_fixed_size() -> Result<(), String> {
+    let settings = [
+        ("TINA_GPU_EMULATOR_VIRTUAL_MEMORY", "0"),
+        ("TINA_GPU_EMULATOR_MB", "128"),
+    ];
+    with_gpu_where(&settings, || {
+        let [_, gpu] = decoders(&config("llama", 64, 3));
+        let mut cache = gpu.new_cache(100_000, 512).unwrap();
+        let first = gpu
+            .prefill(&mut cache, &[&[1, 2]], None)
+            .unwrap()
+            .remove(0)
+            .1;
+        assert!(cache.reserve(1_000_000).unwrap_err().is_out_of_memory());
+        assert!((32 << 20..=64 << 20).contains(&cache.bytes()));
+        cache.shrink();
+        assert_eq!(
+            gpu.prefill(&mut cache, &[&[1, 2]], None).unwrap()[0].1,
+            first
+        );
+    })
+}
+
+#[test]
+fn an_integrated_gpu_has_the_available_memory_of_its_host() -> Result<(), String> {
+    // The driver reports nearly all memory as taken, as it does when the page cache is full.
+    let settings = [
+        ("TINA_GPU_EMULATOR_INTEGRATED", "1"),
+        ("TINA_GPU_EMULATOR_MB", "128"),
+        ("TINA_GPU_EMULATOR_CONTEXT_MB", "120"),
+    ];
+    with_gpu_where(&settings, || {
+        let memory = tina_model::gpu_memory(tina_model::DeviceName::Cuda(0)).unwrap();
+        assert_eq!(memory.free, 128 << 20);
+    })
+}
+
 /// Decoding and prefill use different attention kernels, and one pass can run both.
 #[test]
 fn sequences_decode_to_the_same_bits_in_a_batch_with_prefill() -> Result<(), String> {
@@ -530,10 +570,12 @@ fn adapters_come_and_go() -> Result<(), String> {
 #[test]
 fn what_a_gpu_is_not_made_for_is_refused() -> Result<(), String> {
     with_gpu(|| {
-        let error = parse_device("cuda:1").unwrap_err().to_string();
+        let error = tina_model::Device::open("cuda:1".parse().unwrap())
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("only 1 GPU here: cuda:0 ("), "{error}");
         assert!(error.contains("--device cpu"), "{error}");
-        let gpu = parse_device("cuda:0").unwrap();
+        let gpu = tina_model::Device::open(tina_model::DeviceName::Cuda(0)).unwrap();
         let config = config("llama", 96, 3);
         let weights = MapWeights::random(&config, 1).unwrap();
         let error = Decoder::load(&config, &weights, &LoadOptions::for_sampling(gpu));
@@ -543,7 +585,9 @@ fn what_a_gpu_is_not_made_for_is_refused() -> Result<(), String> {
 
 /// Returns the error from opening a GPU that can't be used.
 fn refused() -> String {
-    parse_device("cuda:0").unwrap_err().to_string()
+    tina_model::Device::open(tina_model::DeviceName::Cuda(0))
+        .unwrap_err()
+        .to_string()
 }
 
 #[test]

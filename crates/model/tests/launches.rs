@@ -4,7 +4,7 @@
 use tina_gpu_emulator::{launched, with_gpu};
 use tina_model::{
     Adapter, AllowedTokens, BlockFormat, Decoder, Distribution, Dtype, LoadOptions, MapWeights,
-    ModelConfig, SampleSpec, parse_device,
+    ModelConfig, SampleSpec,
 };
 
 fn model() -> ModelConfig {
@@ -47,7 +47,9 @@ fn bytes_read(dtype: Dtype) -> f64 {
     let weights = MapWeights::random(&model, 1).unwrap();
     let options = LoadOptions {
         dtype,
-        ..LoadOptions::for_sampling(parse_device("cuda:0").unwrap())
+        ..LoadOptions::for_sampling(
+            tina_model::Device::open(tina_model::DeviceName::Cuda(0)).unwrap(),
+        )
     };
     let decoder = Decoder::load(&model, &weights, &options).unwrap();
     let adapter = Adapter::random(4, &model, 1).unwrap();
@@ -89,7 +91,9 @@ fn a_long_sequence_that_decodes_during_a_prefill_is_read_by_many_blocks() -> Res
     with_gpu(|| {
         let model = model();
         let weights = MapWeights::random(&model, 1).unwrap();
-        let options = LoadOptions::for_sampling(parse_device("cuda:0").unwrap());
+        let options = LoadOptions::for_sampling(
+            tina_model::Device::open(tina_model::DeviceName::Cuda(0)).unwrap(),
+        );
         let decoder = Decoder::load(&model, &weights, &options).unwrap();
         let mut cache = decoder.new_cache(1, 512).unwrap();
         let prompts = decoder.prefill(&mut cache, &[&[3; 500]], None);

@@ -7,6 +7,7 @@
 )]
 
 mod adapters;
+mod backends;
 mod export;
 mod gpu;
 mod gpu_learning;

@@ -22,6 +22,7 @@ use std::{
     sync::{Arc, mpsc},
     time::Duration,
 };
+use tina_device::DeviceName;
 
 use tokio::{
     sync::{Mutex, oneshot},
@@ -82,14 +83,12 @@ enum Thread {
 }
 
 impl NcclTransport {
-    /// Creates the transport for a process that computes on `device`. If the device is not a GPU or
+    /// Creates the transport for a process that computes on `device`. If that is not `cuda:N`, or
     /// NCCL is not installed, transfers fail and callers fall back to gRPC.
-    pub fn on_device(device: &str) -> Self {
-        let device = device.to_owned();
-        let thread = if device.starts_with("cuda") {
-            Thread::Unused(Box::new(move || open(&device)))
-        } else {
-            Thread::Off
+    pub fn on_device(device: DeviceName) -> Self {
+        let thread = match device.native_gpu() {
+            Some(gpu) => Thread::Unused(Box::new(move || open(gpu.into()))),
+            None => Thread::Off,
         };
         Self {
             thread: Arc::new(Mutex::new(thread)),
@@ -202,13 +201,7 @@ fn check(link: &[u8], bytes: u64) -> Result<(), String> {
     Ok(())
 }
 
-fn open(device: &str) -> Opened {
-    let gpu = match device.split_once(':') {
-        None if device == "cuda" => Some(0),
-        Some(("cuda", ordinal)) => ordinal.parse().ok(),
-        _ => None,
-    };
-    let gpu = gpu.ok_or_else(|| format!("{device} is not a CUDA device"))?;
+fn open(gpu: usize) -> Opened {
     if std::env::var_os(INTERFACE_VARIABLE).is_none() {
         return Err(format!(
             "{INTERFACE_VARIABLE} is not set; set it to lo, so that NCCL only listens on loopback"

@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use tina_device::DeviceName;
 use tina_proto::v1::DeviceInfo;
 
 pub fn name() -> String {
@@ -33,18 +34,17 @@ pub fn address() -> String {
     format!("{}:{}", name(), crate::platform::process_id())
 }
 
-/// Describes the device "cpu" or "cuda:N": its model name, the caller's description of its
-/// floating-point behaviour (`numerics`, if known), and for a CPU the number of threads.
-pub fn device_info(device: &str, numerics: String, threads: usize) -> DeviceInfo {
-    let name = match device.strip_prefix("cuda") {
-        None => fs::read_to_string("/proc/cpuinfo")
-            .ok()
-            .as_deref()
-            .and_then(processor),
-        Some(ordinal) => gpu(ordinal.trim_start_matches(':').parse().unwrap_or(0)),
-    };
+/// Describes a device: its product name, the caller's description of its floating-point behaviour
+/// (`numerics`, if known), and the number of CPU threads. `gpu_name` is `None` for a CPU.
+pub fn device_info(
+    device: DeviceName,
+    gpu_name: Option<String>,
+    numerics: String,
+    threads: usize,
+) -> DeviceInfo {
+    let name = gpu_name.or_else(|| processor(&fs::read_to_string("/proc/cpuinfo").ok()?));
     DeviceInfo {
-        device: device.to_owned(),
+        device: device.to_string(),
         name: name.unwrap_or_else(|| std::env::consts::ARCH.to_owned()),
         numerics,
         threads: threads as u32,
@@ -60,19 +60,6 @@ fn processor(cpuinfo: &str) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
 }
 
-/// Returns the GPU's model name from the NVIDIA driver. The driver's directories are named by PCI
-/// bus id, so sorting them gives the order of the device ordinals.
-fn gpu(ordinal: usize) -> Option<String> {
-    let mut folders: Vec<_> = fs::read_dir("/proc/driver/nvidia/gpus")
-        .ok()?
-        .filter_map(|entry| Some(entry.ok()?.path()))
-        .collect();
-    folders.sort();
-    let text = fs::read_to_string(folders.get(ordinal)?.join("information")).ok()?;
-    let line = text.lines().find(|line| line.starts_with("Model:"))?;
-    Some(line.split_once(':')?.1.trim().to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -86,7 +73,7 @@ mod tests {
 
     #[test]
     fn the_device_always_has_a_name() {
-        let info = device_info("cpu", "cpu-f32".to_owned(), 3);
+        let info = device_info(DeviceName::Cpu, None, "cpu-f32".to_owned(), 3);
         assert!(!info.name.is_empty());
         assert_eq!(
             (info.device.as_str(), info.numerics.as_str(), info.threads),

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use tina_gpu_emulator::has_gpu;
-use tina_model::{
-    Adapter, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig, parse_device,
-};
+use tina_model::{Adapter, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig};
 
 use crate::{EngineOptions, PolicyAdapter, stop::TokenText};
 
@@ -37,7 +35,8 @@ fn config() -> ModelConfig {
 /// Loads the same model for every test, on the GPU if the test has one and otherwise on the CPU.
 pub(crate) fn decoder() -> Arc<Decoder> {
     let device = if has_gpu() { "cuda:0" } else { "cpu" };
-    let options = LoadOptions::for_sampling(parse_device(device).unwrap());
+    let options =
+        LoadOptions::for_sampling(tina_model::Device::open(device.parse().unwrap()).unwrap());
     let weights = MapWeights::random(&config(), 7).unwrap();
     Arc::new(Decoder::load(&config(), &weights, &options).unwrap())
 }

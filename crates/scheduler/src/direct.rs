@@ -7,6 +7,7 @@
 //! 3. Those workers are then told to expect the adapter. A worker that receives nothing fetches the
 //!    adapter over gRPC.
 
+use tina_device::DeviceName;
 use tina_proto::v1;
 use tina_run_state::Version;
 
@@ -52,19 +53,16 @@ impl Scheduler {
     }
 }
 
-/// Returns `cpu` or `cuda:N`, or an empty string if the device is unknown.
-pub(super) fn device_name(device: Option<&v1::DeviceInfo>) -> &str {
-    match device.map_or("", |device| &device.device) {
-        "cuda" => "cuda:0",
-        name => name,
-    }
+/// Returns `None` if the device is unknown.
+pub(super) fn device_name(device: Option<&v1::DeviceInfo>) -> Option<DeviceName> {
+    device?.device.parse().ok()
 }
 
 /// Whether the worker and the learner use different GPUs of the same machine.
 fn are_on_peer_gpus(worker: &Worker, learner: &Learner) -> bool {
-    let own = device_name(worker.device.as_ref());
-    let other = device_name(learner.device.as_ref());
-    let are_gpus = own.starts_with("cuda") && other.starts_with("cuda");
+    let own = device_name(worker.device.as_ref()).and_then(DeviceName::native_gpu);
+    let other = device_name(learner.device.as_ref()).and_then(DeviceName::native_gpu);
+    let are_gpus = own.is_some() && other.is_some();
     are_gpus && own != other && worker.address.machine() == learner.address.machine()
 }
 

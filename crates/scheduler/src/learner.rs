@@ -8,6 +8,7 @@
 //! The learner only gets the batch for step `n+1` while it holds the weights of step `n`.
 
 use std::time::Duration;
+use tina_device::DeviceName;
 
 use tina_proto::v1;
 use tina_run_state::{RoundId, Version};
@@ -333,11 +334,15 @@ impl Scheduler {
             return false;
         };
         let occupies = |worker: &Worker| {
-            let device = device_name(worker.device.as_ref());
+            let device = device_name(worker.device.as_ref()).map(DeviceName::hardware);
             worker.is_cancelling
                 && !self.is_unresponsive(worker)
                 && worker.address.machine() == learner.address.machine()
-                && self.plan.learner_gpus.iter().any(|gpu| gpu == device)
+                && self
+                    .plan
+                    .learner_gpus
+                    .iter()
+                    .any(|gpu| Some(gpu.hardware()) == device)
         };
         self.plan.max_staleness == 0 && self.workers.usable().any(occupies)
     }

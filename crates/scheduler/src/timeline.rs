@@ -1,6 +1,7 @@
 //! Records where the time goes: the seconds of each phase, and the timeline of each step.
 
 use std::{mem::take, time::Duration};
+use tina_device::DeviceName;
 
 use tina_proto::v1::{self, PhaseTimes, SpanKind};
 use tina_run_state::Purpose;
@@ -166,7 +167,8 @@ fn end_step(
         tokens: usage.tokens,
         shares_learner_device: learner.is_some_and(|learner| {
             worker.address.machine() == learner.address.machine()
-                && device_name(worker.device.as_ref()) == device_name(learner.device.as_ref())
+                && device_name(worker.device.as_ref()).map(DeviceName::hardware)
+                    == device_name(learner.device.as_ref()).map(DeviceName::hardware)
         }),
     })
 }

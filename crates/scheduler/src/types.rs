@@ -1,6 +1,7 @@
 //! The scheduler's interface: its plan, the events that go in, the commands that come out.
 
 use std::{sync::Arc, time::Duration};
+use tina_device::DeviceName;
 
 use tina_proto::v1;
 use tina_run_state::{Comparison, Completion, GroupId, SampleId, Version};
@@ -62,7 +63,7 @@ pub struct SchedulerPlan {
     /// If a busy worker or learner makes no progress for this long, its process is told to exit.
     pub progress_timeout: Duration,
     /// The GPUs of the learner and its ranks, such as `cuda:0`.
-    pub learner_gpus: Vec<String>,
+    pub learner_gpus: Vec<DeviceName>,
     /// How many workers the run starts itself. With 0 the user may start workers at any time.
     pub launched_workers: usize,
     /// The policy versions to evaluate in turn in a standalone evaluation. The `step` of each

@@ -6,8 +6,8 @@ use candle_core::Tensor;
 use serde_json::{Map, Value, json};
 use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::{
-    Adapter, Architecture, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig,
-    ModelSource, TextModel, Tokenizer, parse_device,
+    Adapter, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig, ModelSource,
+    TextModel, Tokenizer,
 };
 use tina_proto::v1::SamplingParams;
 
@@ -79,7 +79,7 @@ pub(crate) fn served() -> ServedModel {
     let weights: HashMap<String, Tensor> = weights.into_iter().collect();
     candle_core::safetensors::save(&weights, file("model.safetensors")).unwrap();
     let model = tina_model::open(&ModelSource::Folder(folder.path().to_owned())).unwrap();
-    let options = LoadOptions::for_sampling(parse_device("cpu").unwrap());
+    let options = LoadOptions::for_sampling(tina_model::Device::Cpu);
     let decoder = Decoder::load(&model.text.config, &*model.weights, &options).unwrap();
     ServedModel {
         format: ChatFormat {
@@ -148,7 +148,7 @@ pub(crate) fn write_adapter(folder: &Path, shift: f64) {
     let source = ModelSource::Folder("tiny".into());
     fs::write(
         folder.join("adapter_config.json"),
-        lora.peft_json(&source, Architecture::Llama),
+        lora.peft_json(&source, &config()),
     )
     .unwrap();
 }

@@ -98,10 +98,10 @@ pub(crate) struct Service {
 impl Service {
     pub(crate) fn new(host: TinkerOptions, scheme: &'static str) -> std::io::Result<Arc<Self>> {
         let served = Arc::new(host.served);
-        let architecture = served.decoder.config().architecture;
+        let model = served.decoder.config().clone();
         Ok(Arc::new(Self {
             engines: Engines::new(Arc::clone(&served), false),
-            store: Checkpoints::open(&host.folder, host.source, architecture)?,
+            store: Checkpoints::open(&host.folder, host.source, model)?,
             served,
             training: Semaphore::new(1),
             signer: Signer::new()?,

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tina_config::RunConfig;
 use tina_http::HttpError;
 use tina_model::{
-    ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, Architecture, LoraConfig, ModelSource,
+    ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, LoraConfig, ModelConfig, ModelSource,
 };
 use tina_run_state::atomic::{recover_folders, remove_folder, replace_folder};
 use tina_trainer::SavedTrainer;
@@ -143,17 +143,13 @@ impl FromStr for TinkerPath {
 pub(crate) struct Checkpoints {
     folder: PathBuf,
     source: ModelSource,
-    architecture: Architecture,
+    model: ModelConfig,
 }
 
 impl Checkpoints {
     /// Opens the folder of checkpoints for the base model `source`, and removes the snapshots of
     /// earlier processes.
-    pub(crate) fn open(
-        folder: &Path,
-        source: ModelSource,
-        architecture: Architecture,
-    ) -> io::Result<Self> {
+    pub(crate) fn open(folder: &Path, source: ModelSource, model: ModelConfig) -> io::Result<Self> {
         // The path must be absolute, because the working directory may change before an engine
         // reads from it.
         let folder = std::path::absolute(folder)?;
@@ -166,7 +162,7 @@ impl Checkpoints {
         Ok(Self {
             folder,
             source,
-            architecture,
+            model,
         })
     }
 
@@ -204,7 +200,7 @@ impl Checkpoints {
                 "there is a checkpoint {name} already; overwrite=True replaces it"
             )));
         }
-        let peft_config = weights.lora.peft_json(&self.source, self.architecture);
+        let peft_config = weights.lora.peft_json(&self.source, &self.model);
         let about = serde_json::to_vec_pretty(about).map_err(HttpError::internal)?;
         let mut files: Vec<(&str, &[u8])> = vec![
             (ADAPTER_WEIGHTS, &weights.adapter),
@@ -336,7 +332,7 @@ mod tests {
         let store = Checkpoints::open(
             Path::new("/state"),
             ModelSource::Folder("m".into()),
-            Architecture::Llama,
+            ModelConfig::from_hf_json(r#"{"model_type": "llama", "vocab_size": 8, "hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}"#).unwrap(),
         )
         .unwrap();
         assert_eq!(

@@ -5,6 +5,7 @@
 //! model leaves free. In asynchronous training they split it.
 
 use tina_config::RunConfig;
+use tina_device::DeviceName;
 use tina_model::{
     Dtype, LoraConfig, ModelConfig, ModelError, PassMemory, PassShape, gpu_sampling_bytes,
 };
@@ -48,7 +49,7 @@ impl GpuPlan {
     pub fn new(
         config: &RunConfig,
         model: &ModelConfig,
-        device: &str,
+        device: DeviceName,
         longest: usize,
     ) -> Result<Self, ModelError> {
         let all_workers = config.rollout.workers.iter();
@@ -190,7 +191,7 @@ mod tests {
             lora.rank = 32
             {sets}"
         ));
-        GpuPlan::new(&config.unwrap(), &model, "cuda:0", LONGEST).unwrap()
+        GpuPlan::new(&config.unwrap(), &model, DeviceName::Cuda(0), LONGEST).unwrap()
     }
 
     const ONE_PROCESS: &str = "rollout.workers = [{ device = 'cuda:0' }]";

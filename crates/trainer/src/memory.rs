@@ -3,8 +3,8 @@
 
 use tina_config::MICRO_BATCH_TOKENS;
 use tina_model::{
-    Adapter, Decoder, Device, Distribution, ForwardOptions, LoraConfig, ModelError, PackedRows,
-    PassMemory, PassShape, SavePolicy,
+    Adapter, Decoder, Distribution, ForwardOptions, LoraConfig, ModelError, PackedRows, PassMemory,
+    PassShape, SavePolicy,
 };
 
 use crate::{loss::Loss, tree};
@@ -56,12 +56,12 @@ impl StepMemory {
     #[must_use]
     pub(crate) fn with_passes(self, decoder: &Decoder, adapter: &Adapter, passes: usize) -> Self {
         let parameters = adapter.parameter_count() as usize;
-        let beside = match decoder.device() {
-            Device::Cpu => {
+        let beside = match decoder.gpu_bytes() {
+            None => {
                 let copies = ADAPTER_COPIES.max(PASS_COPIES + tree::depth(passes));
                 PROCESS + copies * parameters * size_of::<f32>()
             }
-            Device::Cuda(_) => gpu_gradient_bytes(parameters, passes),
+            Some(_) => gpu_gradient_bytes(parameters, passes),
         };
         Self {
             overhead: beside,
@@ -110,9 +110,9 @@ pub(crate) fn gpu_gradient_bytes(parameters: usize, passes: usize) -> usize {
 /// memory, because other processes may need the rest. Returns `None` on a GPU, or if the available
 /// memory is unknown.
 pub fn default_limit(decoder: &Decoder) -> Option<usize> {
-    match decoder.device() {
-        Device::Cpu => Some(weights(decoder) + decoder.available_bytes()? / 2),
-        Device::Cuda(_) => None,
+    match decoder.gpu_bytes() {
+        None => Some(weights(decoder) + decoder.available_bytes()? / 2),
+        Some(_) => None,
     }
 }
 
@@ -120,8 +120,8 @@ pub fn default_limit(decoder: &Decoder) -> Option<usize> {
 /// that is free now, because rollout workers on that GPU have already freed their memory or left
 /// room for training.
 pub fn step_limit(decoder: &Decoder, given: Option<usize>) -> Option<usize> {
-    match decoder.device() {
-        Device::Cuda(_) if given.is_none() => {
+    match decoder.gpu_bytes() {
+        Some(_) if given.is_none() => {
             let available = decoder.available_bytes()?;
             Some(weights(decoder) + available - available / LEFT_FREE)
         }
@@ -133,14 +133,10 @@ pub fn step_limit(decoder: &Decoder, given: Option<usize>) -> Option<usize> {
 /// size depends on total memory and not on free memory, so that runs are reproducible.
 pub fn default_pass_tokens(decoder: &Decoder, lora: &LoraConfig, longest: usize) -> usize {
     let fewest = MICRO_BATCH_TOKENS as usize;
-    let Device::Cuda(gpu) = decoder.device() else {
+    let Some(total) = decoder.gpu_bytes() else {
         return fewest;
     };
-    let room = gpu
-        .total_bytes()
-        .unwrap_or(0)
-        .saturating_sub(weights(decoder))
-        / 2;
+    let room = total.saturating_sub(weights(decoder)) / 2;
     for factor in [16, 8, 4, 2] {
         let rows = factor * fewest;
         let pass = decoder.pass_memory(&PassShape::at_most(rows, longest.min(rows)), Some(lora));
@@ -158,7 +154,7 @@ pub fn default_pass_tokens(decoder: &Decoder, lora: &LoraConfig, longest: usize)
 /// Fails on a GPU error. Out-of-memory errors are left to the first step, which can report how much
 /// is missing.
 pub fn load_kernels(decoder: &Decoder, adapter: &Adapter) -> Result<(), ModelError> {
-    if matches!(decoder.device(), Device::Cpu) {
+    if decoder.gpu_bytes().is_none() {
         return Ok(());
     }
     let _buffers = TrainingBuffers(decoder);

@@ -319,7 +319,7 @@ impl GradientReduction<'_> {
         };
         let passes = sum.node.passes();
         let found = if nodes.remove(&sum.node) {
-            let parameters = self.computer.adapter.gradient_count() as usize;
+            let parameters = self.computer.decoder.gradient_count(self.computer.adapter);
 
             sum.values(&self.passes[passes.clone()], parameters, self.computer.loss)
         } else {

@@ -15,12 +15,13 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
+use tina_device::DeviceName;
 
 use futures::{
     StreamExt as _,
     future::{FutureExt as _, OptionFuture},
 };
-use tina_model::{Adapter, parse_device};
+use tina_model::{Adapter, Device};
 use tina_net::{
     client::{AuthInterceptor, ClientOptions, ranks_client},
     platform::run_blocking,
@@ -66,8 +67,8 @@ pub struct RankOptions {
     pub client: ClientOptions,
     /// The rank's name, which is unique in the run and stays the same across reconnects.
     pub rank_id: String,
-    /// The device to compute on: "cpu" or "cuda:N".
-    pub device: String,
+    /// The device to compute on.
+    pub device: DeviceName,
     /// The rank exits after this long without contact with rank 0.
     pub give_up_after: Duration,
 }
@@ -79,7 +80,7 @@ impl RankOptions {
             rank0,
             client,
             rank_id: rank_id.into(),
-            device: "cpu".to_owned(),
+            device: DeviceName::Cpu,
             give_up_after: Duration::from_secs(120),
         }
     }
@@ -93,7 +94,7 @@ pub async fn run(
 ) -> Result<(), LearnerError> {
     // Report a missing device before connecting. A GPU stays open until the end, because its driver
     // may have to compile all kernels each time it is opened.
-    let _device = parse_device(&options.device)?;
+    let _device = Device::open(options.device)?;
     let id = options.rank_id.clone();
     let give_up_after = options.give_up_after;
     let mut rank = Rank {
@@ -142,7 +143,7 @@ impl Role for Rank {
     fn hello(&mut self) -> Message {
         Message::Hello(RankHello {
             rank_id: self.options.rank_id.clone(),
-            device: Some(host::device_info(&self.options.device, String::new())),
+            device: Some(host::device_info(self.options.device, String::new())),
             version: tina_config::release(),
             address: tina_net::host::address(),
         })
@@ -178,9 +179,9 @@ impl Role for Rank {
                 Command::Welcome(welcome) => {
                     let spec = welcome.spec.unwrap_or_default();
                     let settings = Settings::from_spec(&spec)?;
-                    let device = self.options.device.clone();
+                    let device = self.options.device;
                     task = Some(run_blocking(move || {
-                        load(&model, settings, &device, &outgoing)
+                        load(&model, settings, device, &outgoing)
                     }));
                 }
                 Command::Frame(frame) => {
@@ -209,7 +210,7 @@ impl Role for Rank {
 fn load(
     cached: &Mutex<Option<Arc<LearnerModel>>>,
     settings: Settings,
-    device: &str,
+    device: DeviceName,
     outgoing: &Sender<Message>,
 ) -> Result<(), End> {
     let mut loaded = cached.lock().unwrap_or_else(PoisonError::into_inner);

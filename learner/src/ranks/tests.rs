@@ -63,7 +63,11 @@ impl Stage {
         testing::write_model(&folder.path().join("model"));
         std::fs::create_dir(folder.path().join("run")).unwrap();
         let spec = testing::run_spec(folder.path(), config());
-        let loaded = LearnerModel::load(Settings::from_spec(&spec).unwrap(), "cpu").unwrap();
+        let loaded = LearnerModel::load(
+            Settings::from_spec(&spec).unwrap(),
+            tina_device::DeviceName::Cpu,
+        )
+        .unwrap();
         Self {
             folder,
             spec,

@@ -3,7 +3,7 @@
 use std::fs;
 
 use tina_config::RunConfig;
-use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter, Architecture};
+use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter};
 use tina_net::{adapters::AdapterStore, platform};
 use tina_proto::v1::{
     BeginStep, Completion, EndStep, FinishReason, LearnerCommand, LearnerHello, LearnerMessage,
@@ -485,7 +485,7 @@ fn given(stage: &Stage) -> (Vec<u8>, RunConfig) {
     let folder = stage.folder.path().join("given");
     fs::create_dir(&folder).unwrap();
     fs::write(folder.join(ADAPTER_WEIGHTS), &bytes).unwrap();
-    let shape = lora.peft_json(&"hf:acme/tiny".parse().unwrap(), Architecture::Llama);
+    let shape = lora.peft_json(&"hf:acme/tiny".parse().unwrap(), decoder.config());
     fs::write(folder.join(ADAPTER_CONFIG), shape).unwrap();
     let mut config = testing::config();
     config.lora.init_from = Some(folder.display().to_string());

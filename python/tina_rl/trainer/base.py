@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from tina_rl import _toml
 from tina_rl._binary import TinaError, UnsupportedError, query_command
+from tina_rl._device import training_device
 from tina_rl._optional import is_installed, required_import
 from tina_rl._output import notify, write_line
 from tina_rl._policy import Deferred, ModelFiles, Policy
@@ -291,6 +292,7 @@ class Trainer(abc.ABC):
             **method_keys,
         }
         keys["sampling.stop_token_ids"] = sorted(stop_token_ids.union(keys.get("sampling.stop_token_ids") or []))
+        keys.update(self._device_keys(files.source, keys["model.dtype"]))
         if getattr(self.args, "disable_dropout", False):
             keys["lora.dropout"] = 0.0
         # With the template in the run's config, `tina serve` and `tina export` prompt the model as the script does.
@@ -300,6 +302,14 @@ class Trainer(abc.ABC):
         config = inputs / "config.toml"
         config.write_text(_toml.dumps(keys), encoding="utf-8")
         return Run(config, self._overrides(), resume, self._score), files, schedule
+
+    def _device_keys(self, model_source: str, dtype: str) -> Keys:
+        device = training_device(self.args.device, model_source)
+        keys: Keys = {"learner.device": device, "rollout.workers": [{"device": device}]}
+        if device.startswith("torch:") and dtype not in ("auto", "f32"):
+            notify(f"the PyTorch backend chooses the weights' type itself, in place of {dtype}")
+            keys["model.dtype"] = "auto"
+        return keys
 
     def _overrides(self) -> Keys:
         overrides = _toml.flatten_sections(self.args.tina or {})

@@ -42,7 +42,8 @@ fn files_go_from_gpu_to_gpu() -> Result<(), String> {
     with_gpu_where(&[(INTERFACE_VARIABLE, "lo")], || {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
-            let [sender, receiver] = [(); 2].map(|()| NcclTransport::on_device("cuda:0"));
+            let [sender, receiver] =
+                [(); 2].map(|()| NcclTransport::on_device(tina_device::DeviceName::Cuda(0)));
             let link = receiver.unique_id().await;
             assert_eq!(link.len(), UNIQUE_ID_BYTES);
             for seed in 0..2 {

@@ -24,6 +24,8 @@
 //! | `PRODUCT_MB` | matmuls fail while less memory is free, as when cuBLASLt can't load a kernel (0) |
 //! | `WSL_MB` | allocations that would leave less memory free fail with "not ready", as on WSL2 (0) |
 //! | `ADDRESSES_MB` | the largest address range that can be reserved (unlimited) |
+//! | `VIRTUAL_MEMORY` | 0 disables virtual memory management, as on some virtual GPUs |
+//! | `INTEGRATED` | 1 makes the GPU report that it shares the host's memory, as GB10 does |
 //! | `SPOIL` | makes a kernel wrong on purpose; see `spoil.rs` |
 //! | `ROUNDING` | a seed for rounding errors that exceed those of real hardware; see `rounding.rs` |
 //! | `IDLE` | 1 skips all device work, to measure host overhead |

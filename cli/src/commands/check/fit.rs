@@ -2,6 +2,7 @@
 
 use tina_config::RunConfig;
 use tina_coordinator::widest_that_fits;
+use tina_device::DeviceName;
 use tina_model::{BlockFormat, Dtype, GpuSpeed, ModelConfig, ModelError, ModelSource, open_text};
 use tina_trainer::gpu_plan::GpuPlan;
 
@@ -25,12 +26,12 @@ pub(super) struct GpuRun {
     pub(super) lengths: Lengths,
 }
 
-/// Returns the GPU devices that a run uses, without duplicates.
-pub(super) fn gpus(config: &RunConfig) -> Vec<String> {
+/// Returns the GPUs on which a run uses Tina's own kernels, without duplicates.
+pub(super) fn gpus(config: &RunConfig) -> Vec<DeviceName> {
     let mut devices = config.learner_devices();
     let workers = config.rollout.workers.iter();
-    devices.extend(workers.map(|worker| worker.device.clone()));
-    devices.retain(|device| device != "cpu");
+    devices.extend(workers.map(|worker| worker.device));
+    devices.retain(|device| device.native_gpu().is_some());
     devices.sort_unstable();
     devices.dedup();
     devices
@@ -62,7 +63,7 @@ impl GpuRun {
         let mut run = self.clone();
         if run.config.model.dtype == Dtype::Auto {
             let devices = gpus(&self.config);
-            let gpus: Vec<_> = devices.iter().map(|device| (&**device, total)).collect();
+            let gpus: Vec<_> = devices.iter().map(|device| (*device, total)).collect();
             let widest = widest_that_fits(&self.config, &self.model, self.longest(), &gpus);
             run.config.model.dtype = widest.unwrap_or(Dtype::Blocks(BlockFormat::Q4_0));
         }
@@ -75,7 +76,7 @@ impl GpuRun {
     }
 
     /// Returns the memory plan of the learner and workers on a device.
-    pub(super) fn plan(&self, device: &str) -> Result<GpuPlan, ModelError> {
+    pub(super) fn plan(&self, device: DeviceName) -> Result<GpuPlan, ModelError> {
         let plan = GpuPlan::new(&self.config, &self.model, device, self.longest())?;
         match &self.teacher {
             Some(teacher) if self.config.learner.device == device => {
@@ -92,18 +93,19 @@ impl GpuRun {
         speed: GpuSpeed,
     ) -> Result<Option<Forecast>, ModelError> {
         for device in gpus(&self.config) {
-            if self.plan(&device)?.min_gpu_bytes() > total {
+            if self.plan(device)?.min_gpu_bytes() > total {
                 return Ok(None);
             }
         }
-        let sequences = |device: &str| self.plan(device).map_or(1, |plan| plan.sequences(total));
+        let sequences =
+            |device: DeviceName| self.plan(device).map_or(1, |plan| plan.sequences(total));
         let forecast = Forecast::new(&self.config, &self.model, speed, self.lengths, sequences);
         Ok(Some(forecast))
     }
 
     /// Describes how the learner and rollout workers on `device` fit in `total` bytes of GPU
     /// memory, or which config changes would make them fit.
-    pub(super) fn verdict(&self, device: &str, total: f64) -> Result<String, ModelError> {
+    pub(super) fn verdict(&self, device: DeviceName, total: f64) -> Result<String, ModelError> {
         let bytes = total as usize;
         let run = self.on_gpus_of(bytes);
         let plan = run.plan(device)?;
@@ -122,7 +124,7 @@ impl GpuRun {
 
     /// Finds config changes that make the learner and rollout workers on `device` fit in `total`
     /// bytes. Shortening completions is the last resort.
-    fn remedy(&self, device: &str, total: usize) -> Result<Option<String>, ModelError> {
+    fn remedy(&self, device: DeviceName, total: usize) -> Result<Option<String>, ModelError> {
         // The savings are cumulative: each is applied on top of the previous ones.
         let savings: [fn(&mut Self); 4] = [
             |_| {},
@@ -178,7 +180,7 @@ impl GpuRun {
     /// Describes how the learner and rollout workers on `device` fit in each common GPU memory
     /// size, one line per size. The list ends at the first size where memory neither limits the
     /// decode batch nor requires activation checkpointing.
-    pub(super) fn table(&self, device: &str) -> Result<String, ModelError> {
+    pub(super) fn table(&self, device: DeviceName) -> Result<String, ModelError> {
         let least = self.on_gpus_of(0).plan(device)?.min_gpu_bytes() as f64;
         let mut lines = format!("{device} needs at least {:.1} GB:", least / 1e9);
         for gb in SIZES.into_iter().filter(|gb| gb * 1e9 >= least) {
@@ -260,7 +262,8 @@ pub(super) mod tests {
                 format!("algorithm.max_staleness={staleness}"),
                 format!("sampling.max_tokens={tokens}"),
             ];
-            let verdict = |sets: &[String]| run(sets).verdict("cuda:0", gb * 1e9).unwrap();
+            let verdict =
+                |sets: &[String]| run(sets).verdict(DeviceName::Cuda(0), gb * 1e9).unwrap();
             let refused = verdict(&sets);
             assert!(refused.starts_with("doesn't fit"), "{refused}");
             let (_, keys) = refused.split_once("fits with").unwrap();
@@ -268,7 +271,7 @@ pub(super) mod tests {
             sets.extend(keys.map(|key| key.trim().to_owned()));
             assert!(verdict(&sets).starts_with("fits"), "{refused}");
         }
-        let tiny = run(&[]).verdict("cuda:0", 1.5e9).unwrap();
+        let tiny = run(&[]).verdict(DeviceName::Cuda(0), 1.5e9).unwrap();
         assert!(tiny.ends_with("use a smaller model"), "{tiny}");
     }
 }

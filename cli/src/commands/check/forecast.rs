@@ -1,6 +1,7 @@
 //! Estimates a run's time on GPUs with a roofline model, from memory bandwidth and peak FLOP/s.
 
 use tina_config::RunConfig;
+use tina_device::DeviceName;
 use tina_model::{Dtype, GpuSpeed, LoraConfig, ModelConfig, PassMemory, PassShape};
 
 /// The fraction of peak bandwidth and FLOP/s that a run is assumed to reach. This is a guess that
@@ -39,7 +40,7 @@ impl Forecast {
         model: &ModelConfig,
         speed: GpuSpeed,
         lengths: Lengths,
-        sequences: impl Fn(&str) -> usize,
+        sequences: impl Fn(DeviceName) -> usize,
     ) -> Self {
         let Lengths { prompt, completion } = lengths;
         let prompts = config.algorithm.prompts_per_step as usize;
@@ -70,12 +71,12 @@ impl Forecast {
         let share = (prompts * samples).div_ceil(workers.len().max(1));
         for worker in workers {
             let slots = worker.slots.unwrap_or(config.rollout.slots) as usize;
-            let batch = slots.min(share).min(sequences(&worker.device)).max(1);
+            let batch = slots.min(share).min(sequences(worker.device)).max(1);
             let rounds = share.div_ceil(batch) as f64;
             let round = decode_seconds(model, config.model.dtype, speed, lengths, batch);
             sampling = f64::max(sampling, rounds * round);
         }
-        let has_own_gpus = !workers.iter().any(|one| config.trains_on(&one.device));
+        let has_own_gpus = !workers.iter().any(|one| config.trains_on(one.device));
         let step = if config.algorithm.max_staleness > 0 && has_own_gpus {
             sampling.max(training)
         } else {

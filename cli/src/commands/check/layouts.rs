@@ -1,6 +1,7 @@
 //! Compares the ways to place the learner and the workers on a number of equal GPUs.
 
 use tina_config::{RunConfig, WorkerSection};
+use tina_device::DeviceName;
 use tina_model::{GpuSpeed, ModelError};
 use tina_run_state::notes::percent;
 
@@ -41,11 +42,11 @@ impl Layout {
             Self::Asynchronous => 1..cards,
         };
         let worker = |card| WorkerSection {
-            device: format!("cuda:{card}"),
+            device: DeviceName::Cuda(0).plus(card),
             slots: None,
         };
         config.rollout.workers = sampling.map(worker).collect();
-        config.learner.device = "cuda:0".to_owned();
+        config.learner.device = DeviceName::Cuda(0);
         config.learner.rank_devices = None;
         config.learner.ranks = 1;
         if self == Self::WorkersAndRanks {
@@ -132,7 +133,7 @@ impl Comparison {
             if self.given.learner.rank_devices.is_some() {
                 keys.push(format!(
                     "'learner.rank_devices={:?}'",
-                    config.rank_devices()
+                    Vec::from_iter(config.rank_devices().iter().map(DeviceName::to_string))
                 ));
             }
             keys

@@ -7,18 +7,20 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde_json::json;
-use tina_model::{Device, Gpu, LoadOptions, ModelConfig, ModelSource, parse_device, self_test};
+use tina_model::{Device, DeviceName, Gpu, LoadOptions, ModelConfig, ModelSource, self_test};
 use tina_net::gpu_link::{INTERFACE_VARIABLE, NcclTransport};
 use tina_proto::version::sha256;
 use tokio::process::Command;
 
-use super::{Args, Finding, Status};
+use super::{Args, Finding, Status, without_paths};
 use crate::Failure;
 
 /// The time limit of one GPU's checks. It includes compiling the kernels from PTX.
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// The size of the transfer between two GPUs, which is that of a small adapter.
 const TRANSFER_BYTES: usize = 16 << 20;
+/// The number of lines that the report quotes from the error output of a check that has crashed.
+const QUOTED_LINES: usize = 3;
 
 pub(super) async fn check_all(args: &Args) -> Result<Vec<Finding>, Failure> {
     // A mistyped model is an error of the command, and not something to blame on each GPU.
@@ -33,7 +35,8 @@ pub(super) async fn check_all(args: &Args) -> Result<Vec<Finding>, Failure> {
         }
         Ok(count) => count,
         Err(reason) => {
-            let detail = format!("{reason}. Training on the CPU needs none of this");
+            let detail =
+                format!("{reason}. Training on the CPU or with PyTorch needs none of this");
             return Ok(vec![Finding::new("GPUs", Status::Warning, detail)]);
         }
     };
@@ -54,7 +57,7 @@ pub(super) async fn check_all(args: &Args) -> Result<Vec<Finding>, Failure> {
 
 /// Runs `tina doctor` with `options`, and returns its findings. If it gives none, that is the
 /// finding, under `name`.
-async fn in_own_process(name: &str, options: &[&str]) -> Result<Vec<Finding>, Failure> {
+pub(super) async fn in_own_process(name: &str, options: &[&str]) -> Result<Vec<Finding>, Failure> {
     #[derive(Deserialize)]
     struct Report {
         checks: Vec<Finding>,
@@ -77,7 +80,16 @@ async fn in_own_process(name: &str, options: &[&str]) -> Result<Vec<Finding>, Fa
                 .find_map(|line| serde_json::from_str::<Report>(line).ok());
             match report {
                 Some(report) => return Ok(report.checks),
-                None => format!("the check crashed ({})", output.status),
+                None => {
+                    let errors = String::from_utf8_lossy(&output.stderr);
+                    let lines: Vec<&str> = errors.lines().collect();
+                    let last = lines[lines.len().saturating_sub(QUOTED_LINES)..].join(" ");
+                    format!(
+                        "the check crashed ({}). {}",
+                        output.status,
+                        without_paths(&last)
+                    )
+                }
             }
         }
     };
@@ -85,14 +97,18 @@ async fn in_own_process(name: &str, options: &[&str]) -> Result<Vec<Finding>, Fa
 }
 
 /// Opens one GPU, and runs its self-test for each model.
-pub(super) fn check_one(name: &str, args: &Args) -> Result<Vec<Finding>, Failure> {
-    if !name.starts_with("cuda") {
-        return Err(format!("--device {name}: expected a GPU, such as cuda:0").into());
+pub(super) fn check_one(device: DeviceName, args: &Args) -> Result<Vec<Finding>, Failure> {
+    let name = device.to_string();
+    if device.native_gpu().is_none() {
+        return Err(format!(
+            "--device {name}: expected a GPU, such as cuda:0, or a device of PyTorch"
+        )
+        .into());
     }
     let models = models(args)?;
-    let opened = parse_device(name).and_then(|device| match &device {
-        Device::Cuda(gpu) => Ok((gpu.describe()?, gpu.clone())),
-        Device::Cpu => unreachable!("the name starts with cuda"),
+    let opened = Device::open(device).and_then(|device| match device {
+        Device::Cuda(gpu) => Ok((gpu.describe()?, gpu)),
+        Device::Cpu | Device::Torch(_) => unreachable!("the name is that of a native GPU"),
     });
     let (description, gpu) = match opened {
         Ok(opened) => opened,
@@ -100,7 +116,7 @@ pub(super) fn check_one(name: &str, args: &Args) -> Result<Vec<Finding>, Failure
     };
     let free = gpu.free_bytes().unwrap_or(0) as f64 / 1e9;
     let mut findings = vec![Finding::new(
-        name,
+        &name,
         Status::Ok,
         format!("{description}; {free:.1} GB free"),
     )];
@@ -179,9 +195,9 @@ fn models(args: &Args) -> Result<Vec<ModelConfig>, Failure> {
 }
 
 /// Sends bytes from cuda:0 to another GPU over NCCL, as weight sync does.
-pub(super) async fn transfer(device: &str) -> Finding {
+pub(super) async fn transfer(device: DeviceName) -> Finding {
     let (sender, receiver) = (
-        NcclTransport::on_device("cuda:0"),
+        NcclTransport::on_device(DeviceName::Cuda(0)),
         NcclTransport::on_device(device),
     );
     let link = receiver.unique_id().await;

@@ -28,7 +28,9 @@ pub(super) fn check() -> Vec<Finding> {
 
 fn cpu() -> Finding {
     let threads = thread_pool::threads();
-    let name = tina_net::host::device_info("cpu", String::new(), threads).name;
+    let name =
+        tina_net::host::device_info(tina_device::DeviceName::Cpu, None, String::new(), threads)
+            .name;
     let level = simd_level().name();
     let mut detail = format!("{name}, {threads} threads, {OS} on {ARCH}; kernels: {level}");
     #[cfg(target_arch = "x86_64")]

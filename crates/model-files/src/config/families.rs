@@ -43,6 +43,8 @@ pub enum Architecture {
     /// Text-only Gemma 3. Five of every six layers use sliding-window attention, and attention and
     /// MLP have norms both before and after them.
     Gemma3,
+    /// A model that only transformers implements. See [`TransformersModel`](super::TransformersModel).
+    Other,
 }
 
 /// The properties and config defaults that all models of one architecture have in common.

@@ -275,6 +275,7 @@ impl HfConfig {
                 _ => None,
             },
             multipliers: self.multipliers(architecture),
+            transformers: None,
         }
         .check()
     }

@@ -222,10 +222,9 @@ impl TensorNames {
         found.copied()
     }
 
-    /// PEFT's name for the A or B matrix (`side`) of an adapted matrix.
-    pub fn in_peft(&self, layer: usize, path: &str, side: &str) -> String {
-        let modules = self.modules;
-        format!("{PEFT}{modules}layers.{layer}.{path}.lora_{side}.weight")
+    /// The module name in `transformers` of the matrix at `path` within a layer.
+    pub fn in_transformers(&self, layer: usize, path: &str) -> String {
+        format!("{}layers.{layer}.{path}", self.modules)
     }
 
     /// Converts the Llama tensor name `name` to the name in this architecture's checkpoints.

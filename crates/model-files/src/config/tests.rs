@@ -29,6 +29,7 @@ fn llama_is_read_with_every_field() {
     assert_eq!(
         config,
         ModelConfig {
+            transformers: None,
             architecture: Architecture::Llama,
             vocab_size: 49152,
             hidden_size: 576,

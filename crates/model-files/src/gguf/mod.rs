@@ -143,6 +143,7 @@ impl ShapeMetadata<'_> {
         let layers = self.need("block_count")?.saturating_sub(extra_layers);
         let max_positions = self.need("context_length")?;
         ModelConfig {
+            transformers: None,
             architecture,
             vocab_size,
             hidden_size,

@@ -20,14 +20,17 @@ pub(super) fn open(folder: &Path) -> Result<OpenedModel> {
     let (mut text, config) = open_text(folder)?;
     let names = text.config.architecture.family().names;
     let weights = weights(folder, names)?;
-    // Some checkpoints set `tie_word_embeddings` but store an LM head that differs from the
-    // embedding. `transformers` then uses the stored head, and so does Tina.
-    let [embedding, head] = names.embedding_and_head();
-    text.config.tied_embeddings &= !weights.differ([&embedding, &head]);
-    check_tensors(&text.config, &weights.shapes(), folder)?;
+    // transformers checks the tensors of its own models when it loads them.
+    if text.config.transformers.is_none() {
+        // Some checkpoints set `tie_word_embeddings` but store an LM head that differs from the
+        // embedding. `transformers` then uses the stored head, and so does Tina.
+        let [embedding, head] = names.embedding_and_head();
+        text.config.tied_embeddings &= !weights.differ([&embedding, &head]);
+        check_tensors(&text.config, &weights.shapes(), folder)?;
+    }
     let digest = digest(&config, weights.files());
     Ok(OpenedModel {
-        weights: Box::new(RenamedWeights::new(weights, &text.config)),
+        weights: Box::new(RenamedWeights::new(weights, &text.config).in_folder(folder)),
         text,
         digest,
     })
@@ -128,7 +131,7 @@ pub(super) fn open_text(folder: &Path) -> Result<(TextModel, String)> {
     let tokenizer_config = tokenizer_config(folder)?;
     let special_tokens = special_tokens(&tokenizer_config);
     let text = TextModel {
-        config: ModelConfig::from_hf_json(&config)?,
+        config: ModelConfig::from_folder(folder, &config)?,
         tokenizer: Tokenizer::from_json(&tokenizer)?,
         chat: chat_template(folder, &tokenizer_config, &special_tokens)?,
         special_tokens,

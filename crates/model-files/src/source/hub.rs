@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use tina_hub::Repository;
+use tina_hub::{Repository, is_plain};
 
 use super::{
     DownloadScope,
     files::{CONFIG, INDEX, OPTIONAL_FILES, SINGLE, TOKENIZER},
+    read_text,
 };
-use crate::{error::Result, weights::safetensors::shards};
+use crate::{config::read_json, error::Result, weights::safetensors::shards};
 
 /// Downloads those of a model's files that aren't cached yet, and returns the folder that contains
 /// the model.
@@ -18,6 +19,9 @@ pub(super) fn fetch(repo: &str, revision: Option<&str>, parts: DownloadScope) ->
     repository.require(TOKENIZER)?;
     for name in OPTIONAL_FILES {
         repository.fetch_optional(name)?;
+    }
+    if std::env::var_os(tina_torch::TRUST_VARIABLE).is_some_and(|value| value == "1") {
+        fetch_code(&repository, &config)?;
     }
     if parts == DownloadScope::All && repository.file(SINGLE)?.is_none() {
         let index = repository.file(INDEX)?.ok_or_else(|| {
@@ -30,4 +34,36 @@ pub(super) fn fetch(repo: &str, revision: Option<&str>, parts: DownloadScope) ->
         }
     }
     Ok(config.parent().map(Path::to_path_buf).unwrap_or_default())
+}
+
+/// Downloads the Python modules that the config's `auto_map` names, and those that they import.
+fn fetch_code(repository: &Repository, config: &Path) -> Result<()> {
+    let config = read_json(CONFIG, &read_text(config)?)?;
+    let classes = config["auto_map"]
+        .as_object()
+        .into_iter()
+        .flat_map(|map| map.values());
+    let mut pending: Vec<String> = classes
+        .filter_map(|class| module_of(class.as_str()?))
+        .collect();
+    let mut fetched = Vec::new();
+    while let Some(module) = pending.pop() {
+        if fetched.contains(&module) {
+            continue;
+        }
+        let code = read_text(&repository.require(&format!("{module}.py"))?)?;
+        let imports = code
+            .lines()
+            .filter_map(|line| line.trim_start().strip_prefix("from ."));
+        pending.extend(imports.filter_map(module_of));
+        fetched.push(module);
+    }
+    Ok(())
+}
+
+/// Returns the first name of `modeling.Model` or `modeling import Model`. A class of another
+/// repository (`org/name--modeling.Model`) has none, and transformers downloads it itself.
+fn module_of(text: &str) -> Option<String> {
+    let module = text.split(['.', ' ']).next()?;
+    (!module.is_empty() && is_plain(module, "_")).then(|| module.to_owned())
 }

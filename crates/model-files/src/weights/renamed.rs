@@ -1,6 +1,9 @@
 //! Exposes the tensors of every architecture under Llama's names.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use candle_core::Tensor;
 
@@ -16,6 +19,7 @@ pub struct RenamedWeights {
     files: Box<dyn Weights>,
     places: BTreeMap<String, StoredRows>,
     names: TensorNames,
+    folder: Option<PathBuf>,
 }
 
 /// The row range of a stored tensor that corresponds to one Llama tensor.
@@ -48,11 +52,23 @@ impl RenamedWeights {
             files: Box::new(files),
             places,
             names: config.architecture.family().names,
+            folder: None,
         }
+    }
+
+    /// Records the folder that the files are in.
+    #[must_use]
+    pub fn in_folder(mut self, folder: &Path) -> Self {
+        self.folder = Some(folder.to_owned());
+        self
     }
 }
 
 impl Weights for RenamedWeights {
+    fn folder(&self) -> Option<&Path> {
+        self.folder.as_deref()
+    }
+
     fn load(&self, name: &str, expected: &[usize]) -> Result<Tensor> {
         let place = self.places.get(name);
         let place = place.ok_or_else(|| missing(name, expected, "the model's files"))?;

@@ -6,7 +6,7 @@ use safetensors::SafeTensors;
 use serde_json::Value;
 
 use super::{Adapter, Quirks, embeddings};
-use crate::load::Device;
+use crate::device::Device;
 use tina_model_files::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, ModelError, Result, config::ModelConfig, lora::LoraConfig,
     source::folder_below,
@@ -84,7 +84,7 @@ impl AdapterFolder {
         model: &ModelConfig,
         device: &Device,
     ) -> Result<Adapter> {
-        self.config.check_is(lora)?;
+        self.config.check_is_for(lora, model)?;
         self.load_as(lora, model, device)
     }
 
@@ -95,7 +95,8 @@ impl AdapterFolder {
             embeddings::check(&own, base, model)?;
         }
         let quirks = Quirks {
-            is_partial: self.is_partial(),
+            // Tina's list of modules can't name some of such a model's layers and leave out others.
+            is_partial: self.is_partial() || model.transformers.is_some(),
             has_embeddings: !own.is_empty(),
         };
         Adapter::read(&self.weights, lora, model, device, &quirks)

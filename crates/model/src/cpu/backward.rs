@@ -4,86 +4,14 @@
 //! gradient, and LoRA gradients are accumulated over micro-batches.
 
 use super::{
-    Activations, CpuLayer, CpuMixer, CpuModel, CpuRmsNorm, LayerLora, RopeAngles, Workspace,
+    Activations, CpuLayer, CpuMixer, CpuModel, LayerLora, RmsNorm, RopeAngles, Workspace,
     resize_buffer,
 };
 use crate::{
-    adapter::{Adapter, LayerPairs, LoraPair},
+    gradients::LayerGradients,
     kernels::{attention::Segment, elementwise, matmul::Addend, rows},
-    training::another_adapter,
 };
 use tina_model_files::{Result, lora::LoraModule};
-
-/// The LoRA gradients of one layer, accumulated over micro-batches.
-#[derive(Debug, Default)]
-pub(crate) struct LayerGradients {
-    /// The gradients of A and B for each module, in the order of [`LoraModule::ALL`].
-    pub(crate) pairs: [Option<PairGradient>; 7],
-}
-
-#[derive(Debug)]
-pub(crate) struct PairGradient {
-    /// The gradient of A, `[rank, inner]`.
-    pub(crate) a: Vec<f32>,
-    /// The gradient of Bᵀ, `[rank, outer]`.
-    pub(crate) b: Vec<f32>,
-}
-
-impl LayerGradients {
-    /// Creates zero gradients for every layer of an adapter.
-    pub(crate) fn zeros(adapter: &Adapter) -> Vec<Self> {
-        let zero = |pair: &LoraPair| PairGradient {
-            a: vec![0.0; pair.a.elem_count()],
-            b: vec![0.0; pair.b.elem_count()],
-        };
-        let layer = |pairs: &LayerPairs| Self {
-            pairs: std::array::from_fn(|i| pairs[i].as_ref().map(zero)),
-        };
-        adapter.layers.iter().map(layer).collect()
-    }
-
-    fn matrices(layers: &[Self]) -> impl Iterator<Item = &[f32]> {
-        let pairs = layers.iter().flat_map(|layer| layer.pairs.iter().flatten());
-        pairs.flat_map(|pair| [&pair.a[..], &pair.b[..]])
-    }
-
-    fn matrices_mut(layers: &mut [Self]) -> impl Iterator<Item = &mut [f32]> {
-        let layers = layers.iter_mut();
-        let pairs = layers.flat_map(|layer| layer.pairs.iter_mut().flatten());
-        pairs.flat_map(|pair| [&mut pair.a[..], &mut pair.b[..]])
-    }
-
-    /// Adds `other` to `own`, element by element.
-    pub(crate) fn add(own: &mut [Self], other: &[Self]) -> Result<()> {
-        let shapes = |layers: &[Self]| Self::matrices(layers).map(<[f32]>::len).collect::<Vec<_>>();
-        if shapes(own) != shapes(other) {
-            return Err(another_adapter());
-        }
-        for (own, other) in Self::matrices_mut(own).zip(Self::matrices(other)) {
-            elementwise::add(own, other);
-        }
-        Ok(())
-    }
-
-    /// Flattens the gradients of all layers into one vector.
-    pub(crate) fn to_values(layers: &[Self]) -> Vec<f32> {
-        let count = Self::matrices(layers).map(<[f32]>::len).sum();
-        let mut values = Vec::with_capacity(count);
-        Self::matrices(layers).for_each(|matrix| values.extend_from_slice(matrix));
-        values
-    }
-
-    /// Overwrites the gradients from a flat vector, which must have the length of
-    /// [`Self::to_values`].
-    pub(crate) fn fill(layers: &mut [Self], values: &[f32]) {
-        let mut rest = values;
-        for matrix in Self::matrices_mut(layers) {
-            let (own, after) = rest.split_at(matrix.len());
-            matrix.copy_from_slice(own);
-            rest = after;
-        }
-    }
-}
 
 /// The inputs of one layer's backward pass.
 pub(crate) struct LayerBackward<'a> {
@@ -100,7 +28,7 @@ pub(crate) struct LayerBackward<'a> {
     pub(super) gradient_filter: f32,
 }
 
-impl CpuRmsNorm {
+impl RmsNorm {
     /// Computes the gradient of the RMSNorm's input `x` from `d`, the gradient of its output.
     pub(crate) fn run_backward(&self, x: &[f32], d: &[f32], d_x: &mut Vec<f32>) {
         resize_buffer(d_x, x.len());

@@ -1,6 +1,6 @@
 //! Activation and scratch buffers on a CPU. They are allocated once and reused by later passes.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use half::bf16;
 
@@ -8,6 +8,7 @@ use super::{
     linear_backward::SelectedRows, mlp_backward::SelectedMlpRows, sampled_rows::ReusedRows,
 };
 use crate::kernels::matmul::FrozenMatrix;
+use crate::lock;
 
 /// The activations that a layer's forward pass saves for its backward pass, in row-major f32.
 #[derive(Debug, Default)]
@@ -240,12 +241,4 @@ impl Drop for SavedLayers {
         };
         self.pool.give_back(self.layers.drain(..).filter_map(full));
     }
-}
-
-/// Locks a mutex even if it is poisoned. These mutexes guard only buffers, which stay valid after a
-/// panic.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use super::{
-    Activations, Attention, CpuConvolution, CpuLayer, CpuMixer, CpuModel, CpuRmsNorm, LayerLora,
-    Operand, RopeAngles, Workspace, resize_buffer,
+    Activations, Attention, CpuConvolution, CpuLayer, CpuMixer, CpuModel, LayerLora, Operand,
+    RmsNorm, RopeAngles, Workspace, resize_buffer,
 };
 use crate::kernels::{
     delta_net::DeltaRows,
@@ -38,7 +38,7 @@ pub(crate) struct LayerForward<'a> {
     lora: Option<LayerLora<'a>>,
 }
 
-impl CpuRmsNorm {
+impl RmsNorm {
     /// Writes the RMSNorm of x, `[rows, width]`, to `out`.
     pub(crate) fn run(&self, x: &[f32], out: &mut Vec<f32>) {
         resize_buffer(out, x.len());

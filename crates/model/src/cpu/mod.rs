@@ -9,17 +9,22 @@
 //! - `training`: training passes with activation checkpointing; `vocabulary`: log-probs and their
 //!   gradient
 //! - `buffers`: activation and scratch buffers, which are allocated once
-//!
-//! Attention and the recurrent layers are in `crate::mixers`.
+//! - `mixers`: attention and the recurrent layers; `kv`: the pages of the KV cache
+//! - `backend`: the implementation of the trait; `load`: packs the weights; `memory`: its estimates
 //!
 //! A row is the activation vector of one token. `wide` rows are f32, and `half` rows are the same
 //! values rounded to bf16 for matmuls with bf16 weights. `lora_hidden` is the LoRA down-projection
 //! x Aᵀ.
 
+mod backend;
 pub(crate) mod backward;
 mod buffers;
+pub(crate) mod kv;
 pub(crate) mod layer;
 mod linear_backward;
+mod load;
+mod memory;
+mod mixers;
 mod mlp_backward;
 mod sampled_rows;
 mod sampling;
@@ -32,6 +37,7 @@ use half::bf16;
 
 use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
+    attention::Attention,
     dropout::{DropMask, Dropout},
     kernels::{
         attention::{Heads, KvDtype},
@@ -41,14 +47,16 @@ use crate::{
         row_selection::RowSelection,
         rows,
     },
-    mixers::{CpuMixer, attention::Attention, recurrent::CpuConvolution},
+    load::{LayerNorms, RmsNorm},
+    lock,
     rotary::{CosSin, RopeAngles, RotaryEmbedding},
 };
 use tina_model_files::{Result, config::Activation, lora::LoraModule, weights::blocks::Blocks};
 
-pub(crate) use backward::LayerGradients;
-pub(crate) use buffers::{ActivationPool, Activations, Scratch, Workspace, lock};
+pub(crate) use backend::{load, prepare_adapter};
+pub(crate) use buffers::{ActivationPool, Activations, Scratch, Workspace};
 pub(crate) use layer::Attend;
+use mixers::{CpuConvolution, CpuMixer};
 pub(crate) use sampled_rows::SampledRows;
 pub(crate) use training::CpuActivations;
 
@@ -60,7 +68,7 @@ pub(crate) struct CpuModel {
     pub(crate) embedding: CpuLinear,
     pub(crate) lm_head: Option<CpuLinear>,
     pub(crate) layers: Vec<CpuLayer>,
-    pub(crate) norm: CpuRmsNorm,
+    pub(crate) norm: RmsNorm,
     pub(crate) rotary: RotaryEmbedding,
     /// Token embeddings are multiplied by this factor.
     pub(crate) embedding_scale: f32,
@@ -77,23 +85,6 @@ pub(crate) struct CpuLayer {
     /// The Q, K, V, O, gate, up and down projections, in the order of [`LoraModule::ALL`].
     pub(crate) linears: [CpuLinear; 7],
     pub(crate) mixer: CpuMixer,
-}
-
-#[derive(Debug)]
-pub(crate) struct LayerNorms {
-    pub(crate) input: CpuRmsNorm,
-    pub(crate) post_attention: CpuRmsNorm,
-    pub(crate) q: Option<CpuRmsNorm>,
-    pub(crate) k: Option<CpuRmsNorm>,
-    /// The norms on the outputs of attention and the MLP, if the model has them (Gemma).
-    pub(crate) results: [Option<CpuRmsNorm>; 2],
-}
-
-/// The weight of an RMSNorm.
-#[derive(Debug)]
-pub(crate) struct CpuRmsNorm {
-    pub(crate) weight: Vec<f32>,
-    pub(crate) eps: f32,
 }
 
 /// A frozen linear layer.
@@ -316,7 +307,7 @@ impl CpuModel {
     /// Applies RMSNorm to x, `[rows, hidden]`, and returns the result as a matmul input.
     fn normed<'a>(
         &self,
-        norm: &CpuRmsNorm,
+        norm: &RmsNorm,
         x: &[f32],
         wide: &'a mut Vec<f32>,
         half: &'a mut Vec<bf16>,

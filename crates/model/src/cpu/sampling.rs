@@ -6,12 +6,13 @@ use super::{
     Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, lock, resize_buffer,
 };
 use crate::{
+    backend::DeviceData,
     decoder::{PassResult, SamplingPass},
     kernels::{
         delta_net::{self, DeltaRows, DeltaSequence},
         thread_pool,
     },
-    kv::{Floats, KvCache, PassStates},
+    kv::{KvCache, PassStates},
 };
 use tina_model_files::Result;
 
@@ -99,10 +100,10 @@ impl CpuModel {
             lock(&self.sampled).store(&pass.keys, layers);
         }
         let vocab = self.output().forward.columns();
-        let row = |which| Floats::Cpu(logits[which * vocab..][..vocab].to_vec());
+        let row = |which| Box::new(logits[which * vocab..][..vocab].to_vec()) as DeviceData;
         Ok(PassResult {
             prompts: pass.ended().map(row).collect(),
-            slots: Vec::new(),
+            slots: None,
         })
     }
 

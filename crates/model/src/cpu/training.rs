@@ -7,13 +7,14 @@ use half::bf16;
 
 use super::{
     Activations, Attend, Attention, CpuConvolution, CpuModel, LayerLora, RopeAngles, Workspace,
-    backward::{LayerBackward, LayerGradients},
+    backward::LayerBackward,
     buffers::{SavedLayer, SavedLayers},
     resize_buffer,
 };
 use crate::{
     adapter::Adapter,
     dropout::Dropout,
+    gradients::LayerGradients,
     kernels::distribution::{AllowedTokens, Distribution},
     kernels::{
         attention::{self, AttentionRows, Heads, Segment},

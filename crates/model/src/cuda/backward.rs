@@ -17,7 +17,7 @@ use super::{
     vocabulary::ScoredTargets,
     weights::{DOWN, GATE_UP, OUT, PairLayout, QKV},
 };
-use crate::{adapter::Adapter, cpu::lock, mixers::CudaMixer};
+use crate::{adapter::Adapter, cuda::mixers::CudaMixer, lock};
 use tina_model_files::{Result, config::Activation};
 
 pub(crate) struct Backward<'a, 'p> {
@@ -43,7 +43,7 @@ impl CudaModel {
         let gpu = &*self.gpu;
         let parameters = adapter.gradient_count() as usize;
         let gradients = CudaGradients::new(&self.gpu, parameters)?;
-        let on_gpu = adapter.on_gpu(gpu, &self.config)?;
+        let on_gpu = super::prepare_adapter(gpu, adapter, &self.config)?;
         let state = &mut *lock(&self.state);
         state.load_adapter(gpu, &on_gpu)?;
         // Another pass may have reallocated the RoPE tables since the forward pass.

@@ -17,7 +17,7 @@ use super::{
     machine_code::{self, Kernels},
     switches::GpuSwitches,
 };
-use crate::cpu::lock;
+use crate::lock;
 
 /// The names under which a trace lists cuBLASLt's matmuls and the replay of a CUDA graph.
 pub(crate) const MATMUL: &str = "cuBLASLt";

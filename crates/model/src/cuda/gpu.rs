@@ -4,7 +4,7 @@ use std::{
     ffi::c_void,
     fmt,
     ops::Range,
-    sync::{Arc, LazyLock, Mutex, Weak},
+    sync::{Arc, Mutex, Weak},
 };
 
 use cudarc::driver::{
@@ -16,7 +16,7 @@ use super::{
     dispatch::{Dispatch, GRAPH},
     libraries,
 };
-use crate::cpu::lock;
+use crate::{lock, memory::cpu_available};
 use tina_model_files::{ModelError, Result};
 
 /// The maximum number of freed bytes that the driver's memory pool keeps for reuse; small GPUs use
@@ -116,7 +116,8 @@ impl Gpu {
         }
         Self::check(ordinal).map_err(|reason| {
             ModelError::Unsupported(format!(
-                "device `cuda:{ordinal}`: {reason}. To run without a GPU, use `--device cpu`"
+                "device `cuda:{ordinal}`: {reason}. To try PyTorch instead, use `--device torch:cuda:{ordinal}`. \
+                 To run without a GPU, use `--device cpu`"
             ))
         })?;
         let context = CudaContext::new(ordinal)?;
@@ -167,7 +168,7 @@ impl Gpu {
                 "{name} has compute capability {major}.{minor}, but Tina needs {CAPABILITY}.0 or higher (Ampere or newer)"
             ));
         }
-        libraries::load_cublaslt(driver, major)
+        libraries::load_cublaslt(driver, (major, minor))
     }
 
     /// Queries a GPU's memory without loading kernels. The temporary CUDA context is released
@@ -177,6 +178,21 @@ impl Gpu {
         let context = CudaContext::new(ordinal).ok()?;
         let (free, total) = usable_memory(&context).ok()?;
         Some(GpuMemory { total, free })
+    }
+
+    /// Asks the driver for a GPU's product name, so that `CUDA_VISIBLE_DEVICES` applies.
+    pub(crate) fn name_of(ordinal: usize) -> Option<String> {
+        if ordinal >= Self::count().ok()? {
+            return None;
+        }
+        gpu_name(ordinal).ok()
+    }
+
+    /// Whether memory can be mapped into a reserved range of addresses. Some virtual GPUs can't.
+    pub(super) fn has_virtual_memory(&self) -> Result<bool> {
+        let name =
+            sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_VIRTUAL_ADDRESS_MANAGEMENT_SUPPORTED;
+        Ok(self.stream.context().attribute(name)? != 0)
     }
 
     /// Describes the GPU, the driver's CUDA version and the cuBLASLt version.
@@ -334,13 +350,12 @@ impl Gpu {
 
 /// Returns the bytes that can be allocated, and the GPU's total memory.
 fn usable_memory(context: &CudaContext) -> Result<(usize, usize), DriverError> {
-    static IS_WSL: LazyLock<bool> = LazyLock::new(|| {
-        let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-        release.to_lowercase().contains("microsoft")
-            || std::env::var_os("WSL_DISTRO_NAME").is_some()
-    });
-    let (free, total) = context.mem_get_info()?;
-    let left = if *IS_WSL {
+    let (mut free, total) = context.mem_get_info()?;
+    // A GPU that shares the host's memory, such as GB10, counts the page cache as used.
+    if context.attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_INTEGRATED)? != 0 {
+        free = cpu_available().map_or(free, |available| available.min(total));
+    }
+    let left = if *libraries::IS_WSL {
         FOR_WINDOWS.min(total / 4)
     } else {
         0

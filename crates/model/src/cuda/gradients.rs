@@ -1,9 +1,14 @@
 //! LoRA gradients on a GPU. They stay there during gradient accumulation over micro-batches.
 
-use std::sync::Arc;
+use std::{any::Any, sync::Arc};
+
+use candle_core::Tensor;
 
 use super::gpu::{Argument, Buffer, Gpu};
-use crate::training::another_adapter;
+use crate::{
+    adapter::Adapter,
+    gradients::{GradientSums, LayerGradients, another_adapter},
+};
 use tina_model_files::Result;
 
 /// The number of values that one thread block of the `add` kernel handles.
@@ -32,9 +37,12 @@ impl CudaGradients {
             values: Buffer::from_slice(gpu, values)?,
         })
     }
+}
 
-    /// Adds `other` element by element. The result is bit-identical to that on a CPU.
-    pub(crate) fn add(&mut self, other: &Self) -> Result<()> {
+impl GradientSums for CudaGradients {
+    /// The result is bit-identical to that on a CPU.
+    fn add(&mut self, other: &dyn Any) -> Result<()> {
+        let other: &Self = other.downcast_ref().ok_or_else(another_adapter)?;
         let count = self.values.len();
         if count != other.values.len() {
             return Err(another_adapter());
@@ -46,8 +54,11 @@ impl CudaGradients {
             .launch("add", [count.div_ceil(BLOCK), 1, 1], 256, &arguments)
     }
 
-    /// Copies the values to the host.
-    pub(crate) fn to_values(&self) -> Result<Vec<f32>> {
+    fn into_tensors(self: Box<Self>, adapter: &Adapter) -> Result<Vec<Tensor>> {
+        Box::new(LayerGradients::from_values(adapter, &self.to_values()?)?).into_tensors(adapter)
+    }
+
+    fn to_values(&self) -> Result<Vec<f32>> {
         let mut values = vec![0.0; self.values.len()];
         self.values.read(0, &mut values)?;
         Ok(values)

@@ -3,12 +3,14 @@
 //! The largest address range that may be needed is reserved up front, and physical memory is mapped
 //! into it piece by piece. Data therefore keeps its address, and growing needs no copy. Pieces at
 //! the end can be released.
+//!
+//! On a GPU without that feature, the range is one ordinary allocation, which is kept until the end.
 
 use std::sync::Arc;
 
 use cudarc::driver::{DriverError, result, sys};
 
-use super::gpu::Gpu;
+use super::gpu::{Buffer, Gpu};
 use tina_model_files::Result;
 
 /// A reserved range of virtual addresses, of which only the start is backed by physical memory.
@@ -22,12 +24,17 @@ pub(super) struct GrowingMemory {
     /// The size in bytes of each physical allocation that is mapped into the range, in address
     /// order.
     pieces: Vec<usize>,
+    /// The whole range, if the GPU has no virtual memory management.
+    fixed: Option<Buffer<u8>>,
 }
 
 impl GrowingMemory {
     /// Reserves `bytes` of address space without physical memory. Drivers on WSL2 may refuse a
     /// range as large as the GPU's memory, so the size is halved until the reservation succeeds.
     pub(super) fn new(gpu: &Arc<Gpu>, bytes: usize) -> Result<Self> {
+        if !gpu.has_virtual_memory()? {
+            return Self::fixed(gpu, bytes);
+        }
         // `stream()` is called for its side effect of binding the GPU's context to this thread.
         gpu.stream()?;
         let (mut start, mut granularity) = (0, 0);
@@ -60,16 +67,41 @@ impl GrowingMemory {
             reserved,
             granularity,
             pieces: Vec::new(),
+            fixed: None,
+        })
+    }
+
+    /// Allocates up to `bytes` at once. Half of the free memory is left for passes and for training.
+    fn fixed(gpu: &Arc<Gpu>, bytes: usize) -> Result<Self> {
+        let reserved = gpu.free_bytes().map_or(bytes, |free| bytes.min(free / 2));
+        let buffer = Buffer::new(gpu, reserved)?;
+        Ok(Self {
+            gpu: Arc::clone(gpu),
+            start: buffer.at(0),
+            reserved,
+            granularity: 1,
+            pieces: Vec::new(),
+            fixed: Some(buffer),
         })
     }
 
     /// Adds at least `bytes` of memory, filled with zeros.
     pub(super) fn grow(&mut self, bytes: usize) -> Result<()> {
         let bytes = bytes.next_multiple_of(self.granularity);
-        let (end, kind) = (self.start + self.bytes() as u64, kind(&self.gpu));
+        let end = self.start + self.bytes() as u64;
         if self.bytes() + bytes > self.reserved {
             return Err(DriverError(sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY).into());
         }
+        if self.fixed.is_none() {
+            self.map(end, bytes)?;
+        }
+        self.pieces.push(bytes);
+        self.gpu.zero(end, bytes)
+    }
+
+    /// Backs `bytes` reserved addresses from `end` on with physical memory.
+    fn map(&self, end: u64, bytes: usize) -> Result<()> {
+        let kind = kind(&self.gpu);
         let access = sys::CUmemAccessDesc {
             location: kind.location,
             flags: sys::CUmemAccess_flags::CU_MEM_ACCESS_FLAGS_PROT_READWRITE,
@@ -88,8 +120,7 @@ impl GrowingMemory {
                 return Err(error.into());
             }
         }
-        self.pieces.push(bytes);
-        self.gpu.zero(end, bytes)
+        Ok(())
     }
 
     /// The address of the first byte, which never changes.
@@ -119,8 +150,10 @@ impl GrowingMemory {
             if first < used {
                 break;
             }
-            // SAFETY: the range was mapped by a single call, and no GPU work uses it any more.
-            unsafe { sys::cuMemUnmap(self.start + first as u64, bytes) }.result()?;
+            if self.fixed.is_none() {
+                // SAFETY: the range was mapped by a single call, and no GPU work uses it any more.
+                unsafe { sys::cuMemUnmap(self.start + first as u64, bytes) }.result()?;
+            }
             self.pieces.pop();
         }
         Ok(())
@@ -128,6 +161,9 @@ impl GrowingMemory {
 
     fn free(&mut self) -> Result<(), DriverError> {
         self.shrink(0)?;
+        if self.fixed.is_some() {
+            return Ok(());
+        }
         // SAFETY: this is the range that `new` reserved, and `shrink(0)` has unmapped all of it.
         unsafe { sys::cuMemAddressFree(self.start, self.reserved) }.result()
     }

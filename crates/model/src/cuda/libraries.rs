@@ -3,48 +3,75 @@
 //! The first cuBLASLt that is compatible with the driver and the GPU is used. If there is none, the
 //! error gives the command that installs one.
 
-use std::{ffi::OsStr, path::PathBuf};
+use std::{path::PathBuf, sync::LazyLock};
 
 use cudarc::driver::sys;
 use libloading::Library;
+use tina_device::{SEARCHED_PLACES, nvidia_libraries};
 
 use super::cublaslt::CHOSEN;
 
 /// The oldest supported versions of the driver and of cuBLASLt. The driver encodes CUDA 12.0 as
 /// 12,000, and cuBLASLt encodes it as 120,000.
 const OLDEST: (i32, usize) = (12_000, 120_000);
-/// The lowest compute capability of Blackwell GPUs, and the first cuBLASLt version that supports
-/// them.
-const FOR_BLACKWELL: (i32, usize) = (10, 120_800);
-/// The file names of cuBLASLt on the system's library search path.
-const IN_SYSTEM: [&str; 3] = ["libcublasLt.so", "libcublasLt.so.13", "libcublasLt.so.12"];
-/// The paths of cuBLASLt relative to Python's `site-packages`.
-const IN_PACKAGES: [&str; 2] = [
-    "nvidia/cu13/lib/libcublasLt.so.13",
-    "nvidia/cublas/lib/libcublasLt.so.12",
-];
+/// The file names of cuBLASLt.
+const NAMES: [&str; 3] = ["libcublasLt.so", "libcublasLt.so.13", "libcublasLt.so.12"];
+
+pub(super) static IS_WSL: LazyLock<bool> = LazyLock::new(|| {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    release.to_lowercase().contains("microsoft") || std::env::var_os("WSL_DISTRO_NAME").is_some()
+});
+
+/// A GPU's compute capability, as major and minor version.
+type Capability = (i32, i32);
+
+/// Says how to get a current driver. On WSL2, a Linux driver would break the one of Windows.
+fn driver_remedy() -> &'static str {
+    if *IS_WSL {
+        return "install NVIDIA's current driver in Windows, and none in WSL";
+    }
+    "install a current one with `sudo apt install nvidia-driver-580`"
+}
 
 /// Loads the driver, and returns its version number.
 pub(super) fn load_driver() -> Result<i32, String> {
     // SAFETY: this only tries to load libcuda, whose initializers have no preconditions.
     if !unsafe { sys::is_culib_present() } {
-        return Err(
-            "there is no NVIDIA driver (libcuda.so.1) here: install one with \
-             `sudo apt install nvidia-driver-580`, or start the container with `docker run --gpus all`"
-                .into(),
-        );
+        return Err(format!(
+            "there is no NVIDIA driver (libcuda.so.1) here: {}, or start the container with `docker run --gpus all`",
+            driver_remedy()
+        ));
     }
     let mut driver = 0;
     // SAFETY: the driver is present, and the call writes only to `driver`.
-    let known = unsafe { sys::cuDriverGetVersion(&mut driver) }.result();
-    if known.is_err() || driver < OLDEST.0 {
+    let status = unsafe { sys::cuDriverGetVersion(&mut driver) };
+    check_driver(status, driver).map(|()| driver)
+}
+
+fn check_driver(status: sys::CUresult, driver: i32) -> Result<(), String> {
+    if status == sys::CUresult::CUDA_ERROR_STUB_LIBRARY {
+        return Err("the CUDA toolkit's stub of libcuda.so hides the driver (CUDA_ERROR_STUB_LIBRARY): remove the \
+                    folder `stubs` from LD_LIBRARY_PATH and from /etc/ld.so.conf.d"
+            .to_owned());
+    }
+    if status.result().is_err() || driver < OLDEST.0 {
         return Err(format!(
-            "the NVIDIA driver is made for CUDA {}, but Tina needs 12.0 or newer: upgrade it with \
-             `sudo apt install nvidia-driver-580`",
-            driver_version(driver)
+            "the NVIDIA driver is made for CUDA {}, but Tina needs 12.0 or newer: {}",
+            driver_version(driver),
+            driver_remedy()
         ));
     }
-    Ok(driver)
+    Ok(())
+}
+
+/// The first version of cuBLASLt that has kernels for a GPU.
+fn oldest_cublaslt(capability: Capability) -> usize {
+    match capability {
+        // These are B300 and GB10.
+        (10, 3..) | (12, 1..) => 120_900,
+        (10.., _) => 120_800,
+        _ => OLDEST.1,
+    }
 }
 
 fn driver_version(driver: i32) -> String {
@@ -56,15 +83,13 @@ fn version(library: usize) -> String {
     format!("{major}.{minor}.{}", library % 100)
 }
 
-/// Loads the first cuBLASLt that is compatible with this driver and this compute capability (major
-/// version). A process loads only one, so GPUs that are opened later are checked against it.
-pub(super) fn load_cublaslt(driver: i32, capability: i32) -> Result<(), String> {
+/// Loads the first cuBLASLt that is compatible with this driver and this compute capability.
+/// A process loads only one, so GPUs that are opened later are checked against it.
+pub(super) fn load_cublaslt(driver: i32, capability: Capability) -> Result<(), String> {
     if let Some((_, version)) = CHOSEN.get() {
         return check(*version, driver, capability);
     }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let places = IN_SYSTEM.map(PathBuf::from).into_iter();
-    let libraries = places.chain(in_packages(&path)).filter_map(open_cublaslt);
+    let libraries = nvidia_libraries(&NAMES).filter_map(open_cublaslt);
     let chosen = first_fit(libraries, driver, capability)?;
     CHOSEN.get_or_init(|| chosen);
     Ok(())
@@ -86,7 +111,7 @@ fn open_cublaslt(place: PathBuf) -> Option<(Library, usize)> {
 fn first_fit<L>(
     libraries: impl Iterator<Item = (L, usize)>,
     driver: i32,
-    capability: i32,
+    capability: Capability,
 ) -> Result<(L, usize), String> {
     let mut first_error = None;
     for (library, version) in libraries {
@@ -96,14 +121,15 @@ fn first_fit<L>(
         }
     }
     Err(first_error.unwrap_or_else(|| {
-        "there is no cuBLASLt (libcublasLt.so.12 or newer) here: run `pip install nvidia-cublas-cu12` \
-         in the environment whose `python` is on PATH"
-            .into()
+        format!(
+            "there is no cuBLASLt (libcublasLt.so.12 or newer) here: run `pip install nvidia-cublas-cu12`. \
+             Tina has looked in {SEARCHED_PLACES}"
+        )
     }))
 }
 
 /// Rejects a cuBLASLt version that is incompatible with the driver or the GPU.
-fn check(library: usize, driver: i32, capability: i32) -> Result<(), String> {
+fn check(library: usize, driver: i32, capability: Capability) -> Result<(), String> {
     let found = version(library);
     if library < OLDEST.1 {
         return Err(format!(
@@ -114,15 +140,16 @@ fn check(library: usize, driver: i32, capability: i32) -> Result<(), String> {
     if library / 10_000 > driver as usize / 1000 {
         return Err(format!(
             "cuBLASLt {found} needs a newer driver than the one here, which is made for CUDA {}: \
-             upgrade the driver with `sudo apt install nvidia-driver-580`, \
-             or install an older cuBLASLt with `pip install nvidia-cublas-cu12`",
-            driver_version(driver)
+             {}, or install an older cuBLASLt with `pip install nvidia-cublas-cu12`",
+            driver_version(driver),
+            driver_remedy()
         ));
     }
-    if capability >= FOR_BLACKWELL.0 && library < FOR_BLACKWELL.1 {
+    if library < oldest_cublaslt(capability) {
+        let needed = format!("12.{}", oldest_cublaslt(capability) / 100 % 100);
         return Err(format!(
-            "cuBLASLt {found} is older than this GPU, which needs 12.8 or newer: \
-             upgrade it with `pip install 'nvidia-cublas-cu12>=12.8'`"
+            "cuBLASLt {found} is older than this GPU, which needs {needed} or newer: \
+             upgrade it with `pip install 'nvidia-cublas-cu12>={needed}'`"
         ));
     }
     Ok(())
@@ -138,41 +165,33 @@ pub(super) fn describe() -> Result<String, cudarc::driver::DriverError> {
     Ok(format!("driver for CUDA {driver}; cuBLASLt {library}"))
 }
 
-/// Finds the copies of cuBLASLt that pip has installed, in each Python environment on `path`.
-fn in_packages(path: &OsStr) -> Vec<PathBuf> {
-    let folders = std::env::split_paths(path).filter_map(|programs| {
-        let libraries = programs.parent()?.join("lib");
-        std::fs::read_dir(libraries).ok()
-    });
-    let mut found = Vec::new();
-    for entry in folders.flatten().flatten() {
-        if !entry.file_name().to_string_lossy().starts_with("python") {
-            continue;
-        }
-        for packages in ["site-packages", "dist-packages"] {
-            let folder = entry.path().join(packages);
-            found.extend(IN_PACKAGES.map(|library| folder.join(library)));
-        }
-    }
-    found.retain(|library| library.exists());
-    found
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn cublaslt_is_found_in_the_environment_on_path() {
-        let folder = tempfile::tempdir().unwrap();
-        let packages = folder.path().join("lib/python3.12/site-packages");
-        let libraries = IN_PACKAGES.map(|library| packages.join(library));
-        for library in &libraries {
-            std::fs::create_dir_all(library.parent().unwrap()).unwrap();
-            std::fs::write(library, "").unwrap();
+    fn the_stub_of_the_toolkit_is_no_outdated_driver() {
+        let error = check_driver(sys::CUresult::CUDA_ERROR_STUB_LIBRARY, 0).unwrap_err();
+        assert!(
+            error.contains("`stubs`") && !error.contains("12.0"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn b300_and_gb10_need_a_later_cublaslt_than_other_blackwell_gpus() {
+        for (capability, is_enough) in [
+            ((10, 0), true),
+            ((12, 0), true),
+            ((10, 3), false),
+            ((12, 1), false),
+        ] {
+            assert_eq!(
+                check(120_804, 13_000, capability).is_ok(),
+                is_enough,
+                "{capability:?}"
+            );
         }
-        let path = std::env::join_paths(["/nowhere".into(), folder.path().join("bin")]).unwrap();
-        assert_eq!(in_packages(&path), libraries);
     }
 
     #[test]
@@ -182,10 +201,10 @@ mod tests {
             let chosen = first_fit(here.into_iter(), driver, capability);
             chosen.map(|(library, _)| library)
         };
-        assert_eq!(chosen(13_000, 9), Ok("new"));
-        assert_eq!(chosen(12_080, 9), Ok("old"));
-        assert_eq!(chosen(12_080, 12), Ok("fits"));
-        let none = first_fit(here[..1].iter().copied(), 12_080, 9).unwrap_err();
+        assert_eq!(chosen(13_000, (9, 0)), Ok("new"));
+        assert_eq!(chosen(12_080, (9, 0)), Ok("old"));
+        assert_eq!(chosen(12_080, (12, 0)), Ok("fits"));
+        let none = first_fit(here[..1].iter().copied(), 12_080, (9, 0)).unwrap_err();
         assert!(none.contains("needs a newer driver"), "{none}");
     }
 }

@@ -15,11 +15,15 @@
 //! - `sampling_memory`: estimates the memory of sampling passes
 //! - `speed`: measures memory bandwidth and matmul throughput
 //! - `*.cu`: kernels, which `.ci/kernels` compiles to `kernels.ptx`; `machine_code`: loads them
+//! - `mixers`: attention and the recurrent layers
+//! - `backend`: the implementation of the trait; `load`: uploads the weights; `memory`: its estimates
+//! - `self_test`: compares the kernels with the CPU's
 //!
-//! Attention and the recurrent layers are in `crate::mixers`. A row is the activation vector of one
+//! A row is the activation vector of one
 //! token, `half` rows are bf16, and a pitch is a row stride. The LoRA down-projection x Aᵀ takes
 //! `lora_cols` columns after each row of x.
 
+mod backend;
 pub(crate) mod backward;
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 mod blocks;
@@ -36,14 +40,18 @@ mod graphs;
 mod growing;
 #[allow(unsafe_code, reason = "the driver and cuBLASLt are C")]
 mod libraries;
+mod load;
 mod machine_code;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod matmul;
+mod memory;
+mod mixers;
 mod packed;
 mod pages;
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 pub(crate) mod sampling;
 mod sampling_memory;
+mod self_test;
 mod speed;
 mod switches;
 mod token_sampling;
@@ -54,6 +62,7 @@ mod workspace;
 
 use std::sync::{Arc, Mutex, Weak};
 
+pub(crate) use backend::{load, prepare_adapter};
 pub(crate) use dispatch::{GRAPH, MATMUL};
 pub(crate) use gpu::Buffer;
 pub use gpu::{Gpu, GpuMemory};
@@ -63,6 +72,8 @@ use matmul::Matmuls;
 pub(crate) use pages::CudaPages;
 pub(crate) use sampling::PassRows;
 pub use sampling_memory::gpu_sampling_bytes;
+pub(crate) use self_test::pass_self_test;
+pub use self_test::{CheckResult, SelfTestReport, self_test};
 pub use speed::GpuSpeed;
 pub(crate) use switches::GpuSwitches;
 pub(crate) use token_sampling::{PassOutput, RowRequest};
@@ -71,7 +82,7 @@ use training::Spare;
 pub(crate) use weights::{CudaAdapter, CudaLayer, CudaLinear, HostLinear, HostWeight};
 use workspace::Workspace;
 
-use crate::{mixers::recurrent::gpu::CudaRecurrent, rotary::RotaryEmbedding};
+use crate::{cuda::mixers::recurrent::CudaRecurrent, rotary::RotaryEmbedding};
 use tina_model_files::{Dtype, ModelError, Result, config::ModelConfig};
 
 /// A model's frozen weights on a GPU.
@@ -157,6 +168,7 @@ impl CudaModel {
 
     /// Rejects models whose shapes the kernels don't support.
     pub(crate) fn check(config: &ModelConfig) -> Result<()> {
+        config.check_native()?;
         CudaRecurrent::check(config)?;
         let group = config.heads / config.kv_heads.max(1);
         let fits = [64, 128, 256].contains(&config.head_dim)
@@ -169,7 +181,8 @@ impl CudaModel {
         Err(ModelError::Unsupported(format!(
             "this model has attention heads of {} values, {group} query heads per KV head, hidden size {} and \
              intermediate size {}. The GPU kernels need a head dimension of 64, 128 or 256, at most 16 \
-             query heads per KV head, and sizes that are multiples of 64. Use `--device cpu`",
+             query heads per KV head, and sizes that are multiples of 64. Use PyTorch on this GPU \
+             with `--device torch:cuda:N`, or `--device cpu`",
             config.head_dim, config.hidden_size, config.intermediate_size
         )))
     }

@@ -5,8 +5,8 @@ use super::{
     workspace::{Addresses, Step, prefill_tiles},
 };
 use crate::{
+    cuda::mixers::recurrent::run_words,
     kernels::attention::{Heads, PAGE, Segment},
-    mixers::recurrent::gpu::run_words,
     packed_rows::PackedRows,
 };
 use tina_model_files::{Result, config::ModelConfig};

@@ -5,9 +5,16 @@ use std::{ops::Range, sync::Arc};
 use cudarc::driver::{DriverError, sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY};
 use half::bf16;
 
-use super::{gpu::Gpu, growing::GrowingMemory};
-use crate::kernels::attention::{Heads, PAGE};
-use tina_model_files::Result;
+use super::{
+    gpu::{Buffer, Gpu},
+    growing::GrowingMemory,
+};
+use crate::{
+    backend::{DeviceData, KvLayout, KvStorage, another_decoder},
+    kernels::attention::{Heads, NO_WINDOW, PAGE, Span},
+    kv::{KvCache, PassStates, PendingPrefill, SlotPlan},
+};
+use tina_model_files::{ModelConfig, Result};
 
 /// The KV cache grows in steps of `1/GROWTH` of the GPU's total memory.
 const GROWTH: usize = 64;
@@ -28,14 +35,17 @@ pub(crate) struct CudaPages {
     limit: usize,
     memory: Option<GrowingMemory>,
     count: usize,
+    /// The number of floats in a sequence's recurrent state.
+    state_floats: usize,
 }
 
 impl CudaPages {
-    pub(crate) fn new(gpu: &Arc<Gpu>, heads: Heads, layers: usize, limit: usize) -> Self {
+    pub(crate) fn new(gpu: &Arc<Gpu>, config: &ModelConfig, limit: usize) -> Self {
         Self {
             gpu: Arc::clone(gpu),
-            heads,
-            layers,
+            heads: config.shape_of_heads(),
+            layers: config.attention_layers(),
+            state_floats: config.state_floats(),
             limit,
             memory: None,
             count: 0,
@@ -51,8 +61,24 @@ impl CudaPages {
         self.layers * self.layer_bytes()
     }
 
-    /// Allocates more pages, and returns their ids.
-    pub(crate) fn grow(&mut self) -> Result<Range<u32>> {
+    /// The address of a layer's first page.
+    pub(super) fn layer(&self, layer: usize) -> u64 {
+        let memory = self.memory.as_ref();
+        memory.map_or(0, |all| all.start() + (layer * self.layer_bytes()) as u64)
+    }
+}
+
+impl KvStorage for CudaPages {
+    fn layout(&self) -> KvLayout {
+        KvLayout {
+            page_bytes: self.page_bytes(),
+            state_bytes: self.state_floats * size_of::<f32>(),
+            shares_prompts: true,
+            reserves_pages: true,
+        }
+    }
+
+    fn grow(&mut self) -> Result<Range<u32>> {
         let (size, total) = (self.page_bytes(), self.gpu.total_bytes()?);
         let limit = self.limit.saturating_mul(size);
         let bytes = (total / GROWTH).min(limit).max(size);
@@ -85,7 +111,7 @@ impl CudaPages {
 
     /// Fails with an out-of-memory error unless the GPU has `bytes` free, in addition to the memory
     /// for the KV cache's next growth step.
-    pub(crate) fn check_room(&self, bytes: usize) -> Result<()> {
+    fn check_room(&self, bytes: usize) -> Result<()> {
         let total = self.gpu.total_bytes()?;
         let free = self.gpu.free_bytes().unwrap_or(total);
         if free < bytes + total / GROWTH + total / LEFT_FREE {
@@ -95,7 +121,7 @@ impl CudaPages {
     }
 
     /// Copies a page in all layers. If the copy fails, the next pass reports the error.
-    pub(crate) fn copy(&self, from: u32, to: u32) {
+    fn copy(&mut self, from: u32, to: u32) {
         let size = self.page_bytes();
         if let Some(memory) = &self.memory {
             let [from, to] = [from, to].map(|page| page as usize * size);
@@ -105,7 +131,7 @@ impl CudaPages {
 
     /// Releases the memory after the first `used` pages. If that fails, the next pass reports the
     /// error.
-    pub(crate) fn shrink(&mut self, used: usize) {
+    fn shrink(&mut self, used: usize) {
         let size = self.page_bytes();
         if let Some(memory) = &mut self.memory {
             self.gpu.keep_error(memory.shrink(used * size));
@@ -113,17 +139,43 @@ impl CudaPages {
         }
     }
 
-    pub(crate) fn count(&self) -> usize {
+    fn count(&self) -> usize {
         self.count
     }
 
-    pub(crate) fn bytes(&self) -> usize {
-        self.count * self.page_bytes()
+    fn copy_position(&mut self, _from: (u32, usize), _to: (u32, usize)) -> Result<()> {
+        Err(another_decoder())
     }
 
-    /// The address of a layer's first page.
-    pub(super) fn layer(&self, layer: usize) -> u64 {
-        let memory = self.memory.as_ref();
-        memory.map_or(0, |all| all.start() + (layer * self.layer_bytes()) as u64)
+    fn new_state(&self) -> Result<DeviceData> {
+        Ok(Box::new(Buffer::<f32>::zeros(
+            &self.gpu,
+            self.state_floats,
+        )?))
+    }
+
+    fn copy_state(&self, state: &DeviceData) -> Result<DeviceData> {
+        let values: &Buffer<f32> = state.downcast_ref().ok_or_else(another_decoder)?;
+        Ok(Box::new(values.part(0..values.len())?))
+    }
+}
+
+impl KvCache {
+    /// Returns the cache's GPU memory, and the rows and page table of each sequence in a pass.
+    pub(super) fn gpu_pages<'a>(
+        &'a mut self,
+        prompts: &[(&'a PendingPrefill, usize)],
+        plan: &SlotPlan,
+    ) -> Result<(&'a mut CudaPages, Vec<Span<'a>>)> {
+        self.pages_of_pass(prompts, plan, NO_WINDOW)
+    }
+}
+
+impl PassStates {
+    /// The GPU addresses of the sequences' recurrent states.
+    pub(super) fn addresses(&self) -> Vec<u64> {
+        self.values::<Buffer<f32>>()
+            .map(|values| values.at(0))
+            .collect()
     }
 }

@@ -20,7 +20,7 @@ use super::{
     weights::{CudaWeights, DOWN, GATE_UP, OUT, QKV},
     workspace::Step,
 };
-use crate::{adapter::Adapter, cpu::lock, kernels::attention::Span, mixers::CudaMixer};
+use crate::{adapter::Adapter, cuda::mixers::CudaMixer, kernels::attention::Span, lock};
 use tina_model_files::{
     Result,
     config::{Activation, ModelConfig},
@@ -98,7 +98,7 @@ impl CudaModel {
         take: impl FnOnce(&PassOutput<'_>) -> Result<T>,
     ) -> Result<T> {
         let adapter = adapter
-            .map(|a| a.on_gpu(&self.gpu, &self.config))
+            .map(|a| super::prepare_adapter(&self.gpu, a, &self.config))
             .transpose()?;
         let state = &mut *lock(&self.state);
         let gpu = &*self.gpu;

@@ -5,9 +5,10 @@ use super::{
     gpu::{Buffer, Gpu},
 };
 use crate::{
+    backend::DeviceData,
     decoder::{PassResult, SamplingPass},
     kernels::distribution::{AllowedTokens, Distribution, SampleSpec, Sampled},
-    kv::{Floats, KvCache, PassStates},
+    kv::{KvCache, PassStates},
 };
 use tina_model_files::Result;
 
@@ -106,7 +107,7 @@ impl CudaModel {
     /// Runs one forward pass over prefill chunks and decoding sequences.
     pub(crate) fn advance(
         &self,
-        cache: &KvCache,
+        cache: &mut KvCache,
         pass: &SamplingPass<'_>,
         states: &PassStates,
         logits: &mut Vec<f32>,
@@ -128,10 +129,12 @@ impl CudaModel {
             if pass.sampling_params.is_none() {
                 found.logits(pass.ends.len(), logits)?;
             }
-            let prompts = pass.ended().map(|which| found.row(which).map(Floats::Gpu));
+            let prompts = pass
+                .ended()
+                .map(|which| Ok(Box::new(found.row(which)?) as DeviceData));
             Ok(PassResult {
                 prompts: prompts.collect::<Result<_>>()?,
-                slots: found.sampled(pass.prompts.len(), requests.len())?,
+                slots: Some(found.sampled(pass.prompts.len(), requests.len())?),
             })
         })
     }

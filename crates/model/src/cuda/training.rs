@@ -21,12 +21,13 @@ use super::{
 };
 use crate::{
     adapter::Adapter,
-    cpu::lock,
+    cuda::memory::gpu_weight_bytes,
+    cuda::mixers::recurrent::{RecurrentRows, RecurrentWidths},
+    cuda::mixers::recurrent_backward::RecurrentBack,
     dropout::Dropout,
     kernels::attention::{Heads, PAGE},
-    memory::{PassMemory, PassShape, gpu_weight_bytes},
-    mixers::recurrent::gpu::{RecurrentRows, RecurrentWidths},
-    mixers::recurrent::gpu_backward::RecurrentBack,
+    lock,
+    memory::{PassMemory, PassShape},
     packed_rows::PackedRows,
     training::LayersToSave,
 };
@@ -321,7 +322,9 @@ impl CudaModel {
         keep: Option<LayersToSave>,
     ) -> Result<CudaActivations> {
         let gpu = &*self.gpu;
-        let on_gpu = adapter.map(|a| a.on_gpu(gpu, &self.config)).transpose()?;
+        let on_gpu = adapter
+            .map(|a| super::prepare_adapter(gpu, a, &self.config))
+            .transpose()?;
         let lora = adapter.map(Adapter::config);
         let state = &mut *lock(&self.state);
         let keep = if adapter.is_some() { keep } else { None };

@@ -16,8 +16,8 @@ use super::{
     training::{Arena, CudaActivations},
 };
 use crate::{
-    cpu::lock,
     kernels::distribution::{AllowedTokens, Distribution, TokenLogProb},
+    lock,
     packed_rows::Target,
 };
 use tina_model_files::{Result, config::ModelConfig};

@@ -13,13 +13,14 @@ use super::{
 };
 use crate::{
     adapter::{Adapter, LayerPairs},
-    cpu::{CpuRmsNorm, LayerNorms},
+    attention::Attention,
+    cuda::mixers::CudaMixer,
+    cuda::mixers::recurrent::{CudaRecurrent, HostRecurrent},
     kernels::{
         bf16::{round, to_bf16},
         blocks::Blocks,
     },
-    mixers::recurrent::gpu::{CudaRecurrent, HostRecurrent},
-    mixers::{CudaMixer, attention::Attention},
+    load::{LayerNorms, RmsNorm},
 };
 use tina_model_files::{
     Result,
@@ -92,8 +93,8 @@ impl CudaLayer {
             .flat_map(|linear| linear.bias.iter().flatten().copied())
             .collect();
         let has_bias = !bias.is_empty();
-        let norm = |norm: &CpuRmsNorm| Buffer::from_slice(gpu, &norm.weight);
-        let optional = |own: &Option<CpuRmsNorm>| own.as_ref().map(norm).transpose();
+        let norm = |norm: &RmsNorm| Buffer::from_slice(gpu, &norm.weight);
+        let optional = |own: &Option<RmsNorm>| own.as_ref().map(norm).transpose();
         let [qkv, o, gate_up, down] = FUSED_MODULES.map(|modules| {
             let mut parts: Vec<&HostLinear> =
                 modules.iter().map(|m| &linears[*m as usize]).collect();

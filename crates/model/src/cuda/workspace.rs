@@ -10,8 +10,8 @@ use super::{
     training::Widths,
 };
 use crate::{
+    cuda::mixers::recurrent::{RecurrentRows, run_words},
     kernels::attention::{Heads, PAGE, Span},
-    mixers::recurrent::gpu::{RecurrentRows, run_words},
     rotary::CosSin,
 };
 use tina_model_files::{ModelError, Result};

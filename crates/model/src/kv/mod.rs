@@ -1,8 +1,8 @@
 //! The paged KV cache of a sampling engine. It holds prefilled prompts, and one slot for each
 //! running sequence.
 //!
-//! Keys and values are stored in pages of 16 tokens, which vLLM calls blocks
-//! ([`kernels::attention::Pages`](crate::kernels::attention::Pages), and `CudaPages` on a GPU). All
+//! Keys and values are stored in pages of 16 tokens, which vLLM calls blocks. Their memory is a
+//! backend's [`KvStorage`]. All
 //! completions of a group share the pages of their prompt, whose partly filled last page is copied
 //! on write (PagedAttention, arXiv 2309.06180). Prompts with a common prefix share its pages.
 //! Memory grows with the number of tokens, and free pages are reused.
@@ -23,15 +23,15 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::{any::Any, sync::Arc};
 
-use self::pool::{Lease, PagePool, Pages};
+use self::pool::{Lease, PagePool};
 pub use self::prompts::{PendingPrefill, shared_prefix_len};
 pub(crate) use self::state::PassStates;
-use self::state::{SequenceState, States};
+use self::state::SequenceState;
 use crate::{
-    cuda::{Buffer, CudaPages, Gpu},
-    kernels::attention::{self, Heads, KvDtype, NO_WINDOW, PAGE, PagePositions, Span},
+    backend::{DeviceData, KvLayout, KvStorage, another_decoder},
+    kernels::attention::{PAGE, PagePositions, Span},
     packed_rows::prefix_hashes,
 };
 use tina_model_files::{ModelError, Result};
@@ -45,16 +45,9 @@ pub struct PromptKv {
     /// The recurrent state after the prefilled tokens, if the model has recurrent layers.
     state: Option<Arc<SequenceState>>,
     /// The logits of the last token, `[vocab]`, once prefill has finished.
-    last: Option<Arc<Floats>>,
+    last: Option<Arc<DeviceData>>,
     /// Whether training will reuse the prompt's activations. See [`PendingPrefill::for_training`].
     for_training: bool,
-}
-
-/// Floats in the memory of the device that computed them.
-#[derive(Debug)]
-pub(crate) enum Floats {
-    Cpu(Vec<f32>),
-    Gpu(Buffer<f32>),
 }
 
 impl PromptKv {
@@ -64,7 +57,7 @@ impl PromptKv {
     }
 
     /// The logits from which the first token of each completion is sampled.
-    pub(crate) fn last_logits(&self) -> Option<&Floats> {
+    pub(crate) fn last_logits(&self) -> Option<&DeviceData> {
         self.last.as_deref()
     }
 
@@ -78,12 +71,12 @@ impl PromptKv {
 /// A paged KV cache, with one slot for each running sequence.
 #[derive(Debug)]
 pub struct KvCache {
-    heads: Heads,
+    layout: KvLayout,
     max_tokens: usize,
     slots: Vec<Slot>,
     pool: PagePool,
-    states: States,
-    page_bytes: usize,
+    /// Every sequence's state holds a clone of this, so its reference count gives their number.
+    live_states: Arc<()>,
 }
 
 #[derive(Debug, Default)]
@@ -124,37 +117,26 @@ pub(crate) struct SlotPlan {
     pub(crate) keys: Vec<Option<u64>>,
     /// The KV cache page and offset of each new token. They are set only on a CPU, when every
     /// sequence gets exactly one token.
-    places: Option<PagePositions>,
+    pub(crate) places: Option<PagePositions>,
 }
 
 impl KvCache {
-    /// Creates a cache on `gpu`, or in host memory if that is `None`. `dtype` applies only to host
-    /// memory, because a GPU always stores bf16.
     pub(crate) fn new(
-        heads: Heads,
-        dtype: KvDtype,
-        layers: usize,
+        storage: Box<dyn KvStorage>,
         slots: usize,
         max_tokens: usize,
-        gpu: Option<&Arc<Gpu>>,
     ) -> Result<Self> {
         if slots == 0 || max_tokens == 0 {
             return Err(ModelError::OutOfRange(format!(
                 "a KV cache with {slots} slots of {max_tokens} tokens can't hold a sequence"
             )));
         }
-        let pool = PagePool::new(heads, dtype, layers, slots, max_tokens, gpu);
-        let page_bytes = match &pool.pages {
-            Pages::Cpu(_) => attention::Pages::page_bytes(heads, dtype, layers),
-            Pages::Gpu(pages) => pages.page_bytes(),
-        };
         Ok(Self {
-            heads,
+            layout: storage.layout(),
             max_tokens,
             slots: (0..slots).map(|_| Slot::default()).collect(),
-            pool,
-            states: States::new(gpu),
-            page_bytes: page_bytes.max(1),
+            pool: PagePool::new(storage),
+            live_states: Arc::default(),
         })
     }
 
@@ -167,16 +149,16 @@ impl KvCache {
     /// number of tokens in use at the same time, in steps of about 16 MiB on a CPU and 1/64 of the
     /// device's memory on a GPU.
     pub fn bytes(&self) -> usize {
-        self.pool.pages.bytes() + self.states.bytes()
+        self.pool.bytes() + self.state_bytes()
     }
 
     /// Returns the bytes that prompts and running sequences currently use, and the bytes of one
     /// page ([`PAGE`] tokens in all layers).
     pub fn pages_held(&self) -> (usize, usize) {
-        let pages = &self.pool.pages;
-        let page = pages.bytes().checked_div(pages.count()).unwrap_or_default();
-        let held = (pages.count() - self.pool.free()) * page;
-        (held + self.states.bytes(), page)
+        let count = self.pool.pages.count();
+        let page = self.pool.bytes().checked_div(count).unwrap_or_default();
+        let held = (count - self.pool.free()) * page;
+        (held + self.state_bytes(), page)
     }
 
     /// Lets the cache grow to `bytes` to keep cached prefixes instead of evicting them. The setting
@@ -192,19 +174,19 @@ impl KvCache {
     /// # Errors
     /// Fails if the GPU is out of memory. The cache's content is then unchanged.
     pub fn reserve(&mut self, pages: usize) -> Result<()> {
-        match &self.pool.pages {
-            // With recurrent layers, some of the requested memory is for recurrent states, which
-            // are allocated outside the KV pages. So only check that enough memory is free, without
-            // allocating pages.
-            Pages::Gpu(own) if !self.supports_prefix_caching() => {
-                let missing = pages.saturating_sub(self.pool.free());
-                if missing == 0 {
-                    return Ok(());
-                }
-                own.check_room(missing * self.page_bytes)
-            }
-            _ => self.pool.reserve(pages),
+        if self.supports_prefix_caching() {
+            return self.pool.reserve(pages);
         }
+        // With recurrent layers, some of the requested memory is for recurrent states, which are
+        // allocated outside the KV pages. So only check that enough memory is free, without
+        // allocating pages.
+        let missing = pages.saturating_sub(self.pool.free());
+        if missing == 0 {
+            return Ok(());
+        }
+        self.pool
+            .pages
+            .check_room(missing * self.layout.page_bytes.max(1))
     }
 
     /// Releases GPU memory that no running sequence needs, for example so that training can use it.
@@ -272,12 +254,19 @@ impl KvCache {
                 "the prompt was prefilled into another KV cache".into(),
             ));
         }
+        let mut own = self.pool.lease();
+        if !self.layout.shares_prompts {
+            // These pages only count the memory of the sequence's copy of its prompt.
+            for _ in prompt.pages.pages() {
+                self.pool.take(&mut own)?;
+            }
+        }
         *place = Slot {
             prompt: Some(prompt.clone()),
             state: prompt.state.clone(),
             decoded: 0,
             table: prompt.pages.pages().to_vec(),
-            own: Some(self.pool.lease()),
+            own: Some(own),
             outdated: false,
             prefix_hash: (prompt.for_training)
                 .then(|| prefix_hashes(0, &prompt.tokens).last())
@@ -296,7 +285,7 @@ impl KvCache {
     /// the same sequence without that token.
     ///
     /// # Errors
-    /// Fails if the cache is on a GPU, or a slot is empty.
+    /// Fails unless the cache is on a CPU, or if a slot is empty.
     pub fn copy_last(&mut self, from: usize, to: usize) -> Result<()> {
         let last = self.len(from).checked_sub(1).ok_or_else(|| no_slot(from))?;
         let text_key = self.slots[from].prefix_hash;
@@ -304,10 +293,7 @@ impl KvCache {
         let place = self.slots.get_mut(to).ok_or_else(|| no_slot(to))?;
         debug_assert_eq!(place.len(), last, "the slots hold different sequences");
         let to = place.next_place(&mut self.pool)?;
-        let Pages::Cpu(pages) = &mut self.pool.pages else {
-            return Err(elsewhere());
-        };
-        pages.copy_position(from, to);
+        self.pool.pages.copy_position(from, to)?;
         place.decoded += 1;
         place.prefix_hash = text_key;
         Ok(())
@@ -415,54 +401,23 @@ impl KvCache {
         }
     }
 
-    /// Stores k and v in the cache, and computes paged attention for one layer on a CPU. Prefill
-    /// rows come first, followed by decode rows. `layer` counts only layers with attention, and
-    /// `window` is the sliding window in tokens. q and out are `[rows, queries * width]`, and k and
-    /// v are `[rows, keys * width]`.
-    pub(crate) fn attend_rows(
-        &mut self,
-        prompts: &[(&PendingPrefill, usize)],
-        plan: &SlotPlan,
-        layer: usize,
-        window: usize,
-        [q, k, v]: [&[f32]; 3],
-        out: &mut [f32],
-    ) -> Result<()> {
-        let row = self.heads.key_row();
-        let spans = spans(&self.slots, prompts, plan, window);
-        let Pages::Cpu(pages) = &mut self.pool.pages else {
-            return Err(elsewhere());
-        };
-        let written = match &plan.places {
-            Some(_) => &spans[..prompts.len()],
-            None => &spans[..],
-        };
-        let mut end = 0;
-        for span in written {
-            end = span.start + span.len;
-            let range = span.start * row..end * row;
-            let (k, v) = (&k[range.clone()], &v[range]);
-            pages.write(layer, span.table, span.first, k, v);
-        }
-        if let Some(places) = &plan.places {
-            let decode_rows = end * row..;
-            pages.append(layer, places, &k[decode_rows.clone()], &v[decode_rows]);
-        }
-        attention::attend(pages, layer, &spans, q, out, None);
-        Ok(())
+    /// Returns the backend's own memory.
+    pub(crate) fn storage<T: KvStorage>(&self) -> Result<&T> {
+        let pages: &dyn Any = &*self.pool.pages;
+        pages.downcast_ref().ok_or_else(another_decoder)
     }
 
-    /// Returns the cache's GPU memory, and the rows and page table of each prompt and decoding
-    /// sequence in a pass.
-    pub(crate) fn gpu_pages<'a>(
-        &'a self,
+    /// Returns the backend's own memory, and the rows and page table of each prompt and decoding
+    /// sequence in a pass. `window` is the sliding window in tokens.
+    pub(crate) fn pages_of_pass<'a, T: KvStorage>(
+        &'a mut self,
         prompts: &[(&'a PendingPrefill, usize)],
         plan: &SlotPlan,
-    ) -> Result<(&'a CudaPages, Vec<Span<'a>>)> {
-        match &self.pool.pages {
-            Pages::Gpu(pages) => Ok((pages, spans(&self.slots, prompts, plan, NO_WINDOW))),
-            Pages::Cpu(_) => Err(elsewhere()),
-        }
+        window: usize,
+    ) -> Result<(&'a mut T, Vec<Span<'a>>)> {
+        let pages: &mut dyn Any = &mut *self.pool.pages;
+        let pages = pages.downcast_mut().ok_or_else(another_decoder)?;
+        Ok((pages, spans(&self.slots, prompts, plan, window)))
     }
 }
 
@@ -508,10 +463,6 @@ fn spans<'a>(
         }
     };
     of_prompts.chain(of_slots).map(span).collect()
-}
-
-fn elsewhere() -> ModelError {
-    ModelError::OutOfRange("the KV cache is on another device".into())
 }
 
 fn no_slot(slot: usize) -> ModelError {

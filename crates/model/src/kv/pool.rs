@@ -9,52 +9,8 @@ use std::{
 };
 
 use super::prefix::PrefixCache;
-use crate::{
-    cpu::lock,
-    cuda::{CudaPages, Gpu},
-    kernels::attention::{self, Heads, KvDtype, PAGE},
-};
+use crate::{backend::KvStorage, lock};
 use tina_model_files::Result;
-
-const SLAB_BYTES: usize = 16 << 20;
-
-/// The memory of all pages.
-#[derive(Debug)]
-pub(super) enum Pages {
-    Cpu(attention::Pages),
-    Gpu(CudaPages),
-}
-
-impl Pages {
-    fn grow(&mut self) -> Result<Range<u32>> {
-        match self {
-            Self::Cpu(pages) => Ok(pages.grow()),
-            Self::Gpu(pages) => pages.grow(),
-        }
-    }
-
-    /// Copies the keys and values of page `from` to page `to`, in every layer.
-    pub(super) fn copy(&mut self, from: u32, to: u32) {
-        match self {
-            Self::Cpu(pages) => pages.copy(from, to),
-            Self::Gpu(pages) => pages.copy(from, to),
-        }
-    }
-
-    pub(super) fn count(&self) -> usize {
-        match self {
-            Self::Cpu(pages) => pages.count(),
-            Self::Gpu(pages) => pages.count(),
-        }
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        match self {
-            Self::Cpu(pages) => pages.bytes(),
-            Self::Gpu(pages) => pages.bytes(),
-        }
-    }
-}
 
 /// The reference counts and free lists of all pages.
 #[derive(Debug, Default)]
@@ -103,7 +59,7 @@ impl PageAllocator {
 /// The memory of the KV cache, together with its allocator.
 #[derive(Debug)]
 pub(super) struct PagePool {
-    pub(super) pages: Pages,
+    pub(super) pages: Box<dyn KvStorage>,
     allocator: Arc<Mutex<PageAllocator>>,
     /// The size in bytes up to which the pool grows instead of evicting cached prefixes. See
     /// [`KvCache::grow_for_conversations`](super::KvCache::grow_for_conversations).
@@ -118,29 +74,12 @@ pub(super) struct Lease {
 }
 
 impl PagePool {
-    /// Creates a page pool. The pool grows in steps, each no larger than the memory for `slots`
-    /// sequences of `max_tokens` tokens.
-    pub(super) fn new(
-        heads: Heads,
-        dtype: KvDtype,
-        layers: usize,
-        slots: usize,
-        max_tokens: usize,
-        gpu: Option<&Arc<Gpu>>,
-    ) -> Self {
-        let most = slots.saturating_mul(max_tokens.div_ceil(PAGE));
-        let pages = match gpu {
-            Some(gpu) => Pages::Gpu(CudaPages::new(gpu, heads, layers, most)),
-            None => {
-                let slab = SLAB_BYTES / attention::Pages::page_bytes(heads, dtype, layers).max(1);
-                Pages::Cpu(attention::Pages::new(
-                    heads,
-                    dtype,
-                    layers,
-                    slab.clamp(1, most),
-                ))
-            }
-        };
+    /// The size of all allocated pages.
+    pub(super) fn bytes(&self) -> usize {
+        self.pages.count() * self.pages.layout().page_bytes
+    }
+
+    pub(super) fn new(pages: Box<dyn KvStorage>) -> Self {
         Self {
             pages,
             allocator: Arc::default(),
@@ -165,8 +104,7 @@ impl PagePool {
     pub(super) fn take(&mut self, lease: &mut Lease) -> Result<u32> {
         let mut allocator = lock(&self.allocator);
         let overwrites = allocator.free.is_empty() && !allocator.reusable.is_empty();
-        if overwrites && allocator.has_conversations && self.pages.bytes() < self.conversation_bytes
-        {
+        if overwrites && allocator.has_conversations && self.bytes() < self.conversation_bytes {
             match self.pages.grow() {
                 Ok(new) => allocator.add(new),
                 // The GPU is out of memory, so from now on evict cached prefixes instead of growing
@@ -192,7 +130,7 @@ impl PagePool {
     /// Allocates free pages in advance on a GPU. On a CPU pages are allocated when they are taken.
     pub(super) fn reserve(&mut self, pages: usize) -> Result<()> {
         let mut allocator = lock(&self.allocator);
-        while matches!(self.pages, Pages::Gpu(_)) && allocator.available() < pages {
+        while self.pages.layout().reserves_pages && allocator.available() < pages {
             allocator.add(self.pages.grow()?);
         }
         Ok(())
@@ -201,14 +139,12 @@ impl PagePool {
     /// Releases the GPU memory after the last referenced page.
     pub(super) fn shrink(&mut self) {
         let mut allocator = lock(&self.allocator);
-        if let Pages::Gpu(pages) = &mut self.pages {
-            let last = allocator
-                .ref_counts
-                .iter()
-                .rposition(|ref_counts| *ref_counts > 0);
-            pages.shrink(last.map_or(0, |last| last + 1));
-            allocator.truncate(pages.count());
-        }
+        let last = allocator
+            .ref_counts
+            .iter()
+            .rposition(|ref_counts| *ref_counts > 0);
+        self.pages.shrink(last.map_or(0, |last| last + 1));
+        allocator.truncate(self.pages.count());
     }
 
     /// Adds the already allocated `pages` to `lease`, and increments their reference counts.

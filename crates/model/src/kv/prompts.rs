@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::{Floats, KvCache, PromptKv};
-use crate::{kernels::attention::PAGE, packed_rows::prefix_hashes};
+use super::{KvCache, PromptKv};
+use crate::{backend::DeviceData, kernels::attention::PAGE, packed_rows::prefix_hashes};
 use tina_model_files::{ModelError, Result};
 
 /// A prompt whose prefill is in progress. Dropping it frees its KV cache pages.
@@ -63,6 +63,11 @@ impl PendingPrefill {
         (&self.kv.tokens[self.done..self.done + rows], self.done)
     }
 
+    /// Returns the tokens from the start of the prompt to the end of the next `rows` ones.
+    pub(crate) fn tokens_through(&self, rows: usize) -> &[u32] {
+        &self.kv.tokens[..self.done + rows]
+    }
+
     /// Returns, for each of the next `rows` tokens, the hash of the token prefix that ends with it.
     /// The entries are `None` unless training will reuse the activations.
     pub(crate) fn next_keys(&self, rows: usize) -> Vec<Option<u64>> {
@@ -79,7 +84,7 @@ impl PendingPrefill {
     }
 
     /// Stores the logits of the last token.
-    pub(crate) fn set_last_logits(&mut self, row: Floats) {
+    pub(crate) fn set_last_logits(&mut self, row: DeviceData) {
         self.kv.last = Some(Arc::new(row));
     }
 
@@ -103,7 +108,7 @@ impl KvCache {
     pub fn reuse_prefix(&mut self, prompt: &mut PendingPrefill, from: &PromptKv) {
         let (pool, source, own) = (&mut self.pool, &from.pages, &prompt.kv.pages);
         let rows = shared_prefix_len(&prompt.kv.tokens, &from.tokens);
-        if rows <= prompt.done || !pool.knows(source) || self.states.bytes_each() > 0 {
+        if rows <= prompt.done || !pool.knows(source) || self.layout.state_bytes > 0 {
             return;
         }
         let whole = rows / PAGE;

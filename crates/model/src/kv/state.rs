@@ -6,69 +6,16 @@
 
 use std::{ops::Range, sync::Arc};
 
-use super::{Floats, KvCache, PendingPrefill};
-use crate::cuda::{Buffer, Gpu};
+use super::{KvCache, PendingPrefill};
+use crate::backend::{DeviceData, KvStorage};
 use tina_model_files::{ModelError, Result};
 
 /// The recurrent state of one sequence, with the states of all layers concatenated.
 #[derive(Debug)]
 pub(crate) struct SequenceState {
-    values: Floats,
-    /// A counter of live states: every state holds a clone of the same `Arc`, so its reference
-    /// count gives their number.
+    values: DeviceData,
+    /// A clone of [`KvCache::live_states`].
     count: Arc<()>,
-}
-
-impl SequenceState {
-    fn copy(&self) -> Result<Self> {
-        let values = match &self.values {
-            Floats::Cpu(values) => Floats::Cpu(values.clone()),
-            Floats::Gpu(values) => Floats::Gpu(values.part(0..values.len())?),
-        };
-        Ok(Self {
-            values,
-            count: Arc::clone(&self.count),
-        })
-    }
-}
-
-/// Allocates recurrent states, and counts the live ones.
-#[derive(Debug, Default)]
-pub(super) struct States {
-    /// The number of floats for a sequence, or 0 if the model has no recurrent layers.
-    floats: usize,
-    count: Arc<()>,
-    /// The GPU that holds the states, or `None` if they are in host memory.
-    gpu: Option<Arc<Gpu>>,
-}
-
-impl States {
-    pub(super) fn new(gpu: Option<&Arc<Gpu>>) -> Self {
-        Self {
-            gpu: gpu.cloned(),
-            ..Self::default()
-        }
-    }
-
-    fn new_state(&self) -> Result<SequenceState> {
-        let values = match &self.gpu {
-            Some(gpu) => Floats::Gpu(Buffer::zeros(gpu, self.floats)?),
-            None => Floats::Cpu(vec![0.0; self.floats]),
-        };
-        Ok(SequenceState {
-            values,
-            count: Arc::clone(&self.count),
-        })
-    }
-
-    /// The size of one sequence's state in bytes.
-    pub(super) fn bytes_each(&self) -> usize {
-        self.floats * size_of::<f32>()
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        (Arc::strong_count(&self.count) - 1) * self.bytes_each()
-    }
 }
 
 /// The recurrent state of each sequence in a pass, paired with the range of rows that the sequence
@@ -81,51 +28,48 @@ impl PassStates {
         self.0.iter().map(|(rows, _)| rows.clone())
     }
 
-    /// Returns the slice `part` of each sequence's recurrent state, for states that are in host
-    /// memory.
-    pub(crate) fn parts(&mut self, part: &Range<usize>) -> impl Iterator<Item = &mut [f32]> {
-        let states = self.0.iter_mut().map(|(_, state)| &mut state.values);
-        states.filter_map(|values| match values {
-            Floats::Cpu(values) => Some(&mut values[part.clone()]),
-            Floats::Gpu(_) => None,
-        })
+    /// Returns each sequence's state, in the backend's own type.
+    pub(crate) fn values<T: 'static>(&self) -> impl Iterator<Item = &T> {
+        self.0
+            .iter()
+            .filter_map(|(_, state)| state.values.downcast_ref())
     }
 
-    /// The addresses of the states, if they are on a GPU.
-    pub(crate) fn addresses(&self) -> Vec<u64> {
-        let states = self.0.iter().map(|(_, state)| &state.values);
-        let addresses = states.filter_map(|values| match values {
-            Floats::Cpu(_) => None,
-            Floats::Gpu(values) => Some(values.at(0)),
-        });
-        addresses.collect()
+    pub(crate) fn values_mut<T: 'static>(&mut self) -> impl Iterator<Item = &mut T> {
+        self.0
+            .iter_mut()
+            .filter_map(|(_, state)| state.values.downcast_mut())
     }
 }
 
 /// Copies a state if it is shared (copy-on-write).
-fn make_unique(state: &mut Option<Arc<SequenceState>>) -> Result<()> {
+fn make_unique(state: &mut Option<Arc<SequenceState>>, storage: &dyn KvStorage) -> Result<()> {
     if let Some(shared) = state.as_ref().filter(|state| Arc::strong_count(state) > 1) {
-        let copy = shared.copy()?;
+        let copy = SequenceState {
+            values: storage.copy_state(&shared.values)?,
+            count: Arc::clone(&shared.count),
+        };
         *state = Some(Arc::new(copy));
     }
     Ok(())
 }
 
 impl KvCache {
-    /// Sets the number of floats that recurrent layers need for a sequence.
-    pub(crate) fn with_states(mut self, floats: usize) -> Self {
-        self.states.floats = floats;
-        self
+    /// The size of the states of all sequences.
+    pub(super) fn state_bytes(&self) -> usize {
+        (Arc::strong_count(&self.live_states) - 1) * self.layout.state_bytes
     }
 
     /// Whether prompts can share a prefix, which recurrent layers prevent.
     pub fn supports_prefix_caching(&self) -> bool {
-        self.states.floats == 0
+        self.layout.state_bytes == 0
     }
 
     /// The size of one sequence's recurrent state, measured in KV cache pages.
     pub fn state_pages(&self) -> usize {
-        self.states.bytes_each().div_ceil(self.page_bytes)
+        self.layout
+            .state_bytes
+            .div_ceil(self.layout.page_bytes.max(1))
     }
 
     /// Takes the recurrent states of a pass's sequences. If the pass fails, the states are lost,
@@ -135,18 +79,21 @@ impl KvCache {
         prompts: &mut [(&mut PendingPrefill, usize)],
         slots: &[(usize, usize)],
     ) -> Result<PassStates> {
-        if self.states.floats == 0 {
+        if self.supports_prefix_caching() {
             return Ok(PassStates::default());
         }
         // All copies are made before any state is taken, because a copy can run out of GPU memory.
         for (prompt, _) in prompts.iter_mut() {
             if prompt.computed() == 0 {
-                prompt.kv.state = Some(Arc::new(self.states.new_state()?));
+                prompt.kv.state = Some(Arc::new(SequenceState {
+                    values: self.pool.pages.new_state()?,
+                    count: Arc::clone(&self.live_states),
+                }));
             }
-            make_unique(&mut prompt.kv.state)?;
+            make_unique(&mut prompt.kv.state, &*self.pool.pages)?;
         }
         for (slot, _) in slots {
-            make_unique(&mut self.slots[*slot].state)?;
+            make_unique(&mut self.slots[*slot].state, &*self.pool.pages)?;
         }
         let (mut taken, mut start) = (Vec::new(), 0);
         let mut take = |state: Option<Arc<SequenceState>>, rows: usize| {

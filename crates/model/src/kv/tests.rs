@@ -1,5 +1,6 @@
 use super::*;
-use crate::kernels::attention::{AttentionRows, NO_WINDOW, Segment, forward};
+use crate::cpu::kv::CpuPages;
+use crate::kernels::attention::{AttentionRows, Heads, KvDtype, NO_WINDOW, Segment, forward};
 
 const HEADS: Heads = Heads {
     queries: 4,
@@ -9,7 +10,14 @@ const HEADS: Heads = Heads {
 const LAYERS: usize = 2;
 
 fn cache(slots: usize, max_tokens: usize) -> KvCache {
-    KvCache::new(HEADS, KvDtype::F32, LAYERS, slots, max_tokens, None).unwrap()
+    let pages = CpuPages::new(
+        HEADS,
+        KvDtype::F32,
+        LAYERS,
+        0,
+        slots * max_tokens.div_ceil(PAGE),
+    );
+    KvCache::new(Box::new(pages), slots, max_tokens).unwrap()
 }
 
 /// Returns deterministic q, k and v for one position of a sequence.

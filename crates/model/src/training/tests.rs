@@ -3,7 +3,10 @@ use candle_core::{D, DType, Device};
 mod reference;
 
 use self::reference::Reference;
+use candle_core::Tensor;
+
 use super::*;
+use crate::cpu::{CpuActivations, CpuModel};
 use crate::{Distribution, Dtype, LoadOptions, MapWeights, ModelConfig, Target};
 
 fn config(model_type: &str) -> ModelConfig {
@@ -289,7 +292,7 @@ fn rows_that_sampling_has_computed_give_the_same_gradient_bits() {
                 .decode(&mut cache, &next, Some(&adapter), &mut logits)
                 .unwrap();
         }
-        let Backend::Cpu(model) = &decoder.backend else {
+        let Some(model) = (&*decoder.backend as &dyn Any).downcast_ref::<CpuModel>() else {
             panic!("expected the CPU backend");
         };
         // Only the prompt with token IDs 1, 2, 3 and its completion 4, 5 have activations that
@@ -370,7 +373,7 @@ fn saved_activations_match_the_estimate_and_the_pool_stays_within_the_largest_pa
         };
         let weights = MapWeights::random(&config, 9).unwrap();
         let decoder = load(&config, &weights, Dtype::Auto);
-        let Backend::Cpu(model) = &decoder.backend else {
+        let Some(model) = (&*decoder.backend as &dyn Any).downcast_ref::<CpuModel>() else {
             panic!("expected the CPU backend");
         };
         let adapter = Adapter::random(3, &config, 2).unwrap();
@@ -395,7 +398,7 @@ fn saved_activations_match_the_estimate_and_the_pool_stays_within_the_largest_pa
             let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
             let own = kept * (memory.layer - memory.input);
             largest = own.max(largest);
-            let DeviceActivations::Cpu(cpu_saved) = &saved.backend else {
+            let Some(cpu_saved) = saved.backend.downcast_ref::<CpuActivations>() else {
                 panic!("expected activations on the CPU");
             };
             let held = cpu_saved.layers.bytes();
@@ -436,7 +439,7 @@ fn a_pass_that_ends_early_gives_its_memory_back() {
     let config = config("llama");
     let weights = MapWeights::random(&config, 9).unwrap();
     let decoder = load(&config, &weights, Dtype::Auto);
-    let Backend::Cpu(model) = &decoder.backend else {
+    let Some(model) = (&*decoder.backend as &dyn Any).downcast_ref::<CpuModel>() else {
         panic!("expected the CPU backend");
     };
     let adapter = Adapter::random(3, &config, 2).unwrap();

@@ -235,7 +235,7 @@ async fn an_adapter_that_comes_by_no_link_is_fetched() {
     let (version, bytes) = adapter(1000);
     let published = bytes.clone().into();
     transport.publish(&version, &published).await.unwrap();
-    let links = NcclTransport::on_device("cpu");
+    let links = NcclTransport::on_device(tina_device::DeviceName::Cpu);
     let received = transport.receive(&version, 1000, (&links, &[1; UNIQUE_ID_BYTES]));
     assert_eq!(received.await.unwrap(), bytes);
     assert_eq!(*store.offsets.lock().unwrap(), [0]);

@@ -3,15 +3,14 @@
 //! cudarc looks for `libnccl.so`, which only development packages have. The library's own name is `libnccl.so.2`.
 
 use std::{
-    ffi::{CStr, OsStr, c_char, c_int, c_void},
+    ffi::{CStr, c_char, c_int, c_void},
     path::PathBuf,
 };
 
 use cudarc::nccl::sys::{cudaStream_t, ncclComm_t, ncclDataType_t, ncclResult_t, ncclUniqueId};
+use tina_device::{SEARCHED_PLACES, nvidia_libraries};
 
-/// The library's file name, and its path inside Python's `site-packages`.
 const NAME: &str = "libnccl.so.2";
-const IN_PACKAGES: &str = "nvidia/nccl/lib/libnccl.so.2";
 
 /// Function pointers with the signatures declared in `nccl.h`.
 pub(super) struct NcclLibrary {
@@ -37,16 +36,10 @@ pub(super) struct NcclLibrary {
 }
 
 impl NcclLibrary {
-    /// Loads the library from the system's search path, or else from Python's packages. It is never
-    /// unloaded.
+    /// Loads the library. It is never unloaded.
     pub(super) fn open() -> Result<Self, String> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let places = std::iter::once(PathBuf::from(NAME)).chain(in_packages(&path));
-        let library = places.filter_map(load).next().ok_or_else(|| {
-            format!(
-                "NCCL ({NAME}) was not found: run `pip install nvidia-nccl-cu12` in the \
-                 environment whose `python` is on PATH"
-            )
+        let library = nvidia_libraries(&[NAME]).find_map(load).ok_or_else(|| {
+            format!("NCCL ({NAME}) was not found: run `pip install nvidia-nccl-cu12`. Tina has looked in {SEARCHED_PLACES}")
         })?;
         let library = Box::leak(Box::new(library));
         // SAFETY: each field's type matches the function's declaration in `nccl.h`, and the library
@@ -90,37 +83,4 @@ unsafe fn find<F: Copy>(library: &libloading::Library, name: &str) -> Result<F, 
     function
         .map(|function| *function)
         .map_err(|error| format!("the NCCL library {NAME} has no symbol {name}: {error}"))
-}
-
-/// Returns the NCCL libraries installed in the Python environments whose `bin` directory is on
-/// `path`.
-fn in_packages(path: &OsStr) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for programs in std::env::split_paths(path) {
-        let libraries = programs.parent().map(|folder| folder.join("lib"));
-        let versions = libraries.and_then(|folder| std::fs::read_dir(folder).ok());
-        for version in versions.into_iter().flatten().flatten() {
-            for packages in ["site-packages", "dist-packages"] {
-                found.push(version.path().join(packages).join(IN_PACKAGES));
-            }
-        }
-    }
-    found.retain(|library| library.exists());
-    found
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nccl_is_found_in_the_environment_on_path() {
-        let folder = tempfile::tempdir().unwrap();
-        let packages = folder.path().join("lib/python3.12/site-packages");
-        let library = packages.join(IN_PACKAGES);
-        std::fs::create_dir_all(library.parent().unwrap()).unwrap();
-        std::fs::write(&library, "").unwrap();
-        let path = std::env::join_paths(["/nowhere".into(), folder.path().join("bin")]).unwrap();
-        assert_eq!(in_packages(&path), [library]);
-    }
 }

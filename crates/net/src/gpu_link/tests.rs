@@ -139,7 +139,12 @@ async fn what_is_no_link_or_no_file_is_refused_and_costs_nothing() {
 
 #[tokio::test]
 async fn a_device_that_is_no_gpu_has_no_links() {
-    assert!(NcclTransport::on_device("cpu").unique_id().await.is_empty());
+    assert!(
+        NcclTransport::on_device(tina_device::DeviceName::Cpu)
+            .unique_id()
+            .await
+            .is_empty()
+    );
 }
 
 #[tokio::test]

@@ -70,7 +70,7 @@ fn assign_rows<'a>(
     let mut slots = Vec::new();
     let mut row_of = Vec::new();
     let mut row_by_text = HashMap::new();
-    let can_share = decoder.supports_branches();
+    let can_share = decoder.supports_branches() && cache.supports_prefix_caching();
     for &(slot, rows) in &batch.sequences {
         let sequence = sequences[slot].as_ref();
         let uncached = sequence.map_or(&[][..], |s| s.uncached(cache.len(slot)));

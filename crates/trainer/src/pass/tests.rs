@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use tina_gpu_emulator::{copied_to_host, with_gpu, with_gpu_of, with_gpu_where};
-use tina_model::{Adapter, LoadOptions, MapWeights, ModelConfig, parse_device};
+use tina_model::{Adapter, LoadOptions, MapWeights, ModelConfig};
 
 use super::*;
 use crate::{Progress, ranks};
@@ -15,7 +15,9 @@ fn decoder() -> Decoder {
         "tie_word_embeddings": true,
     });
     let config = ModelConfig::from_hf_json(&json.to_string()).unwrap();
-    let options = LoadOptions::for_training(parse_device("cuda:0").unwrap());
+    let options = LoadOptions::for_training(
+        tina_model::Device::open(tina_model::DeviceName::Cuda(0)).unwrap(),
+    );
     let weights = MapWeights::random(&config, 5).unwrap();
     Decoder::load(&config, &weights, &options).unwrap()
 }

@@ -1,6 +1,6 @@
 //! Tests the trainer on a tiny random model.
 
-use tina_model::{LoadOptions, LoraModule, MapWeights, ModelConfig, parse_device};
+use tina_model::{LoadOptions, LoraModule, MapWeights, ModelConfig};
 
 use super::*;
 use crate::AdamW;
@@ -14,7 +14,7 @@ const MODEL: &str = r#"{"model_type": "llama", "vocab_size": 40, "hidden_size": 
 fn trainer() -> Trainer {
     let config = ModelConfig::from_hf_json(MODEL).unwrap();
     let weights = MapWeights::random(&config, 7).unwrap();
-    let options = LoadOptions::for_training(parse_device("cpu").unwrap());
+    let options = LoadOptions::for_training(tina_model::Device::Cpu);
     let decoder = Arc::new(Decoder::load(&config, &weights, &options).unwrap());
     let lora = LoraConfig {
         rank: 4,

@@ -77,6 +77,10 @@ pub(super) fn context_bytes() -> usize {
     setting("TINA_GPU_EMULATOR_CONTEXT_MB").unwrap_or(0) << 20
 }
 
+pub(super) fn has_virtual_memory() -> bool {
+    setting("TINA_GPU_EMULATOR_VIRTUAL_MEMORY") != Some(0)
+}
+
 fn devices() -> i32 {
     setting("TINA_GPU_EMULATOR_GPUS").map_or(1, |devices| devices as i32)
 }
@@ -104,11 +108,13 @@ fn attribute(number: i32) -> i32 {
         16 => 84,                   // multiprocessors
         38 => 6 << 20,              // bytes of the L2 cache
         39 => 1536,                 // threads per multiprocessor
+        18 => setting("TINA_GPU_EMULATOR_INTEGRATED").unwrap_or(0) as i32,
         75 => capability() / 10,
         76 => capability() % 10,
         81 => SHARED_LIMIT as i32 + 1024, // shared memory per multiprocessor
         97 => SHARED_LIMIT as i32,        // opt-in shared memory per block
-        115 => 1,                         // memory pools are supported
+        102 => i32::from(has_virtual_memory()),
+        115 => 1, // memory pools are supported
         _ => 0,
     }
 }

@@ -103,6 +103,9 @@ exported! {
         write_output(out, GRANULARITY)
     }
     fn cuMemAddressReserve(driver, out: *mut u64, len: usize, _alignment: usize, _wish: u64, _flags: u64) {
+        if !super::context::has_virtual_memory() {
+            return Err(invalid("this GPU has no virtual memory management".to_owned()));
+        }
         if len == 0 || !len.is_multiple_of(GRANULARITY) {
             return Err(invalid(format!("the reservation size of {len} bytes is not a multiple of {GRANULARITY}")));
         }

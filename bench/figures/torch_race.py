@@ -1,0 +1,17 @@
+"""Races the PyTorch backend against TRL on the quickstart, for docs/pytorch.md."""
+
+from experiments import ROOT, Experiment, table
+from trl_race import race, row
+
+ON_TORCH: dict[str, object] = {
+    "run.steps": 6,
+    "learner.device": "torch:cpu",
+    "rollout.workers": '[{device="torch:cpu"}]',
+}
+
+
+def measure(experiment: Experiment) -> str:
+    results = race(experiment, "quickstart", str(ROOT / "deploy/quickstart.toml"), ON_TORCH, {})
+    return table(
+        ["Task", "Tina on `torch:cpu`", "TRL", "Speedup"], [row("GRPO on addition, 6 steps of 8 x 8", *results)]
+    )

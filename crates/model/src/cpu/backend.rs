@@ -1,0 +1,198 @@
+//! The CPU as a [`Backend`].
+
+use std::any::Any;
+
+use tina_model_files::{LoraConfig, ModelConfig, Result, weights::Weights};
+
+use super::{CpuActivations, CpuModel, kv::CpuPages, memory};
+use crate::{
+    Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, KvCache,
+    LoadOptions, NextToken, PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb,
+    backend::{Backend, DeviceData, KvStorage, another_decoder},
+    decoder::{PassResult, SamplingPass},
+    gradients::LayerGradients,
+    kernels::{attention::KvDtype, matmul, thread_pool},
+    kv::PassStates,
+    load::Loader,
+    lock,
+    memory::cpu_available,
+    training::LayersToSave,
+};
+
+pub(crate) fn load(
+    config: &ModelConfig,
+    weights: &dyn Weights,
+    options: &LoadOptions,
+) -> Result<Box<dyn Backend>> {
+    config.check_native()?;
+    Ok(Box::new(Loader::new(config, weights, options).cpu_model()?))
+}
+
+/// Packs the adapter's matrices for the matmuls of the forward pass.
+pub(crate) fn prepare_adapter(adapter: &Adapter) -> Result<()> {
+    let mut pairs: Vec<_> = adapter.pairs().map(|(_, _, pair)| (pair, Ok(()))).collect();
+    thread_pool::for_each_chunk(&mut pairs, 1, |_, pairs| {
+        for (pair, result) in pairs {
+            *result = pair.packed().map(drop);
+        }
+    });
+    Ok(pairs.into_iter().try_for_each(|(_, result)| result)?)
+}
+
+impl Backend for CpuModel {
+    fn numerics(&self) -> String {
+        match self.kv_dtype() {
+            KvDtype::F32 => format!("cpu-{}-fused", matmul::numerics(self.format)),
+            KvDtype::F16 => format!("cpu-{}-kv16", matmul::numerics(self.format)),
+        }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn check_usable(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn kv_storage(&self, config: &ModelConfig, max_pages: usize) -> Box<dyn KvStorage> {
+        Box::new(CpuPages::new(
+            self.heads,
+            self.kv_dtype(),
+            config.attention_layers(),
+            config.state_floats(),
+            max_pages,
+        ))
+    }
+
+    fn sampling_pass(
+        &self,
+        cache: &mut KvCache,
+        pass: &SamplingPass<'_>,
+        states: &mut PassStates,
+        logits: &mut Vec<f32>,
+    ) -> Result<PassResult> {
+        self.pass(cache, pass, states, logits)
+    }
+
+    fn first_tokens<'a>(
+        &self,
+        rows: &[(&'a DeviceData, SampleSpec)],
+    ) -> Result<Vec<NextToken<'a>>> {
+        let mut tokens = Vec::with_capacity(rows.len());
+        for (logits, _) in rows {
+            let logits: &Vec<f32> = logits.downcast_ref().ok_or_else(another_decoder)?;
+            tokens.push(NextToken::Logits(logits));
+        }
+        Ok(tokens)
+    }
+
+    fn sequence_log_probs(
+        &self,
+        decoder: &Decoder,
+        tokens: &[u32],
+        adapter: Option<&Adapter>,
+        dist: &Distribution,
+    ) -> Result<Vec<f32>> {
+        decoder.packed_log_probs(tokens, adapter, dist)
+    }
+
+    fn each_logits(
+        &self,
+        decoder: &Decoder,
+        tokens: &[u32],
+        first: usize,
+        adapter: Option<&Adapter>,
+        take: &mut dyn FnMut(&[f32]),
+    ) -> Result<()> {
+        let mut rows = PackedRows::new();
+        rows.push_sequence(tokens);
+        let saved = decoder.forward(&rows, adapter, &ForwardOptions::default())?;
+        let saved = saved.backend.downcast_ref().ok_or_else(another_decoder)?;
+        CpuModel::each_logits(self, saved, first, take);
+        Ok(())
+    }
+
+    fn supports_branches(&self, config: &ModelConfig) -> bool {
+        config.recurrent.is_none()
+    }
+
+    fn forward(
+        &self,
+        rows: &PackedRows,
+        adapter: Option<&Adapter>,
+        dropout: Option<Dropout>,
+        keep: Option<LayersToSave>,
+    ) -> Result<Box<dyn Any + Send>> {
+        Ok(Box::new(CpuModel::forward(
+            self, rows, adapter, dropout, keep,
+        )?))
+    }
+
+    fn log_probs(
+        &self,
+        saved: &mut dyn Any,
+        targets: &[Target],
+        allowed: &[AllowedTokens],
+        dist: &Distribution,
+    ) -> Result<Vec<TokenLogProb>> {
+        let saved = saved.downcast_mut().ok_or_else(another_decoder)?;
+        CpuModel::log_probs(self, saved, targets, allowed, dist)
+    }
+
+    fn backward(
+        &self,
+        saved: Box<dyn Any>,
+        logprob_grads: &[f32],
+        adapter: &Adapter,
+        gradient_filter: f32,
+        gradients: &mut Gradients,
+    ) -> Result<()> {
+        let mut saved: CpuActivations = *saved.downcast().map_err(|_| another_decoder())?;
+        let mut scored = saved.scored.take().ok_or_else(another_decoder)?;
+        let mut logprob_grads = logprob_grads.to_vec();
+        if gradient_filter > 0.0 {
+            scored.filter(&mut logprob_grads, gradient_filter);
+        }
+        let d = self.log_probs_backward(&saved.hidden, scored, &logprob_grads);
+        let sums = gradients
+            .0
+            .get_or_insert_with(|| Box::new(LayerGradients::zeros(adapter)));
+        let sums: &mut dyn Any = &mut **sums;
+        let sums: &mut Vec<LayerGradients> = sums.downcast_mut().ok_or_else(another_decoder)?;
+        CpuModel::backward(self, saved, &d, adapter, gradient_filter, sums)
+    }
+
+    fn gradient_count(&self, adapter: &Adapter) -> usize {
+        adapter.gradient_count() as usize
+    }
+
+    fn gradients_from_values(&self, adapter: &Adapter, values: &[f32]) -> Result<Gradients> {
+        Ok(Gradients::new(LayerGradients::from_values(
+            adapter, values,
+        )?))
+    }
+
+    fn reuse_activations(&self, adapter: &Adapter, rows: usize) {
+        lock(&self.sampled).restart(adapter, rows);
+    }
+
+    fn pass_memory(
+        &self,
+        config: &ModelConfig,
+        lora: Option<&LoraConfig>,
+        shape: &PassShape,
+    ) -> PassMemory {
+        memory::pass_memory(config, self, lora, shape)
+    }
+
+    fn free_training_memory(&self) {}
+
+    fn available_bytes(&self) -> Option<usize> {
+        cpu_available()
+    }
+
+    fn gpu_bytes(&self) -> Option<usize> {
+        None
+    }
+}

@@ -1,0 +1,118 @@
+//! Opens a device by its name, and chooses its backend.
+
+use std::sync::Arc;
+
+use tina_device::{DeviceName, Hardware};
+use tina_model_files::{ModelConfig, OpenedModel, Result, weights::Weights};
+
+use crate::{
+    Adapter, Decoder, Gpu, GpuMemory, LoadOptions, backend::Backend, cpu, cuda, real_model, torch,
+};
+
+/// The device that computes a model.
+#[derive(Clone, Debug)]
+pub enum Device {
+    Cpu,
+    Cuda(Arc<Gpu>),
+    /// Each model that is loaded starts a process of its own.
+    Torch(Hardware),
+}
+
+impl Device {
+    /// # Errors
+    /// Fails if the device is unavailable. The error says what is missing, and how to install it.
+    pub fn open(name: DeviceName) -> Result<Self> {
+        match name {
+            DeviceName::Cpu => Ok(Self::Cpu),
+            DeviceName::Cuda(index) => Gpu::open(index.into()).map(Self::Cuda),
+            DeviceName::Torch(hardware) => {
+                tina_torch::installed()?;
+                Ok(Self::Torch(hardware))
+            }
+        }
+    }
+
+    /// Checks that a device and its libraries are there, without keeping any of its memory.
+    ///
+    /// # Errors
+    /// The error says what is missing, and how to get it.
+    pub fn check(name: DeviceName) -> Result<(), String> {
+        match name {
+            DeviceName::Cpu => Ok(()),
+            DeviceName::Cuda(index) => Gpu::check(index.into()),
+            DeviceName::Torch(hardware) => {
+                torch::check(hardware).map_err(|error| error.to_string())
+            }
+        }
+    }
+
+    /// Checks what can be known about a model's support on a device without opening the device.
+    ///
+    /// # Errors
+    /// The error names a device that supports the model.
+    pub fn check_model(name: DeviceName, config: &ModelConfig) -> Result<()> {
+        match name {
+            DeviceName::Cpu => config.check_native(),
+            DeviceName::Cuda(_) => cuda::CudaModel::check(config),
+            DeviceName::Torch(_) => Ok(()),
+        }
+    }
+
+    pub(crate) fn load(
+        config: &ModelConfig,
+        weights: &dyn Weights,
+        options: &LoadOptions,
+    ) -> Result<Box<dyn Backend>> {
+        match &options.device {
+            Self::Cpu => cpu::load(config, weights, options),
+            Self::Cuda(gpu) => cuda::load(gpu, config, weights, options),
+            Self::Torch(hardware) => torch::load(*hardware, config, weights, options),
+        }
+    }
+
+    /// Converts an adapter for sampling, so that its first pass doesn't have to.
+    pub(crate) fn prepare_adapter(&self, adapter: &Adapter, config: &ModelConfig) -> Result<()> {
+        match self {
+            Self::Cpu => cpu::prepare_adapter(adapter),
+            Self::Cuda(gpu) => cuda::prepare_adapter(gpu, adapter, config).map(drop),
+            Self::Torch(_) => Ok(()),
+        }
+    }
+}
+
+impl Decoder {
+    /// Loads a model, and checks that a GPU computes what the CPU computes. Tina's own kernels must
+    /// first pass [`self_test`](crate::self_test()).
+    ///
+    /// # Errors
+    /// Fails like [`Decoder::load`], or if the GPU computes wrong results.
+    pub fn load_verified(model: &OpenedModel, options: &LoadOptions) -> Result<Self> {
+        let config = &model.text.config;
+        let is_compared = match &options.device {
+            Device::Cpu => false,
+            Device::Cuda(gpu) => cuda::pass_self_test(gpu, config, options)?,
+            Device::Torch(hardware) => *hardware != Hardware::Cpu && config.transformers.is_none(),
+        };
+        let decoder = Self::load(config, &*model.weights, options)?;
+        if is_compared {
+            real_model::compare_with_cpu(model, &decoder, options.dtype)?;
+        }
+        Ok(decoder)
+    }
+}
+
+/// The memory of a GPU in this machine, or `None` if Tina's own kernels can't use this device.
+pub fn gpu_memory(name: DeviceName) -> Option<GpuMemory> {
+    Gpu::memory_of(name.native_gpu()?.into())
+}
+
+/// The product name of a GPU, or `None` for a CPU.
+pub fn gpu_name(name: DeviceName) -> Option<String> {
+    match name.hardware() {
+        Hardware::Cpu => None,
+        Hardware::Cuda(index) => {
+            Some(Gpu::name_of(index.into()).unwrap_or_else(|| "GPU".to_owned()))
+        }
+        Hardware::Mps => Some("Apple GPU".to_owned()),
+    }
+}

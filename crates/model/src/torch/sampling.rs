@@ -1,0 +1,195 @@
+//! Prefill and decoding in the child process.
+//!
+//! transformers owns the keys and values, so the pages here only count their memory. To the KV cache,
+//! a whole sequence looks like a recurrent state: it can be copied and continued, but not cut.
+
+use std::{ops::Range, sync::Arc};
+
+use serde_json::{Value, json};
+use tina_model_files::{ModelConfig, Result};
+use tina_torch::{Handle, Reply};
+
+use super::{TorchModel, memory};
+use crate::{
+    SampleSpec, Sampled,
+    backend::{DeviceData, KvLayout, KvStorage, another_decoder},
+    decoder::{PassResult, SamplingPass},
+    kernels::attention::PAGE,
+    kv::{KvCache, PassStates},
+};
+
+/// Padding, and the copy that is made when batches are merged, take about as much memory again.
+const KV_OVERHEAD: usize = 2;
+
+#[derive(Debug)]
+pub(super) struct TorchPages {
+    /// The number under which the process keeps the running batch.
+    engine: Handle,
+    layout: KvLayout,
+    count: usize,
+}
+
+/// A prompt or a completion in the process.
+#[derive(Clone, Debug)]
+struct Sequence {
+    own: Arc<Handle>,
+    prompt: Arc<Handle>,
+}
+
+impl TorchPages {
+    pub(super) fn new(model: &TorchModel, config: &ModelConfig) -> Self {
+        Self {
+            engine: model.process.handle(),
+            layout: KvLayout {
+                page_bytes: KV_OVERHEAD
+                    * PAGE
+                    * config.kv_elements_per_token()
+                    * model.value_bytes(),
+                state_bytes: (config.state_floats() * size_of::<f32>()).max(1),
+                shares_prompts: false,
+                reserves_pages: false,
+            },
+            count: 0,
+        }
+    }
+}
+
+impl KvStorage for TorchPages {
+    fn layout(&self) -> KvLayout {
+        self.layout
+    }
+
+    fn count(&self) -> usize {
+        self.count
+    }
+
+    fn grow(&mut self) -> Result<Range<u32>> {
+        self.count += 1;
+        Ok(self.count as u32 - 1..self.count as u32)
+    }
+
+    fn shrink(&mut self, used: usize) {
+        self.count = self.count.min(used);
+        memory(&self.engine.process);
+    }
+
+    /// A pass that runs out of memory fails, and the engine then retries with fewer sequences.
+    fn check_room(&self, _bytes: usize) -> Result<()> {
+        Ok(())
+    }
+
+    fn copy(&mut self, _from: u32, _to: u32) {}
+
+    fn copy_position(&mut self, _from: (u32, usize), _to: (u32, usize)) -> Result<()> {
+        Err(another_decoder())
+    }
+
+    fn new_state(&self) -> Result<DeviceData> {
+        let own = Arc::new(self.engine.process.handle());
+        let prompt = Arc::clone(&own);
+        Ok(Box::new(Sequence { own, prompt }))
+    }
+
+    /// Only the state of a prompt is ever copied.
+    fn copy_state(&self, state: &DeviceData) -> Result<DeviceData> {
+        let prompt: &Sequence = state.downcast_ref().ok_or_else(another_decoder)?;
+        Ok(Box::new(Sequence {
+            own: Arc::new(self.engine.process.handle()),
+            prompt: Arc::clone(&prompt.own),
+        }))
+    }
+}
+
+impl TorchModel {
+    /// A prompt is computed as a whole, in the pass of its last chunk. If the caller wants logits,
+    /// that happens for each chunk.
+    pub(super) fn advance(
+        &self,
+        cache: &mut KvCache,
+        pass: &SamplingPass<'_>,
+        states: &PassStates,
+        logits: &mut Vec<f32>,
+    ) -> Result<PassResult> {
+        let sequences: Vec<&Sequence> = states.values().collect();
+        let (prompts, completions) = sequences
+            .split_at_checked(pass.prompts.len())
+            .ok_or_else(another_decoder)?;
+        let mut texts = Vec::new();
+        for ((prompt, rows), sequence) in pass.prompts.iter().zip(prompts) {
+            if prompt.remaining() == *rows || pass.sampling_params.is_none() {
+                texts.push(json!([sequence.own.id, prompt.tokens_through(*rows)]));
+            }
+        }
+        let continued = completions.iter().zip(states.rows().skip(prompts.len()));
+        let continued = continued.map(|(sequence, rows)| {
+            json!([sequence.own.id, sequence.prompt.id, pass.tokens[rows]])
+        });
+        let arguments = json!({
+            "engine": cache.storage::<TorchPages>()?.engine.id,
+            "adapter": self.adapter_id(pass.adapter)?,
+            "prompts": texts,
+            "sequences": Value::from_iter(continued),
+            "sampling": pass.sampling_params.map(|params| sampling(params.iter())),
+        });
+        let masks = self.masks(
+            pass.sampling_params
+                .unwrap_or_default()
+                .iter()
+                .map(|spec| &spec.allowed),
+        );
+        let reply = self
+            .process
+            .call("advance", &arguments, bytemuck::cast_slice(&masks))?;
+        let slots = match pass.sampling_params {
+            Some(params) => Some(sampled(reply, params.len())?),
+            None => {
+                *logits = reply.tensor(sequences.len() * self.vocab_size)?;
+                None
+            }
+        };
+        let last_logits = |which: usize| Box::new(prompts[which].clone()) as DeviceData;
+        Ok(PassResult {
+            prompts: pass.ended().map(last_logits).collect(),
+            slots,
+        })
+    }
+
+    pub(super) fn sample_first(&self, rows: &[(&DeviceData, SampleSpec)]) -> Result<Vec<Sampled>> {
+        if rows.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut prompts = Vec::with_capacity(rows.len());
+        for (prompt, _) in rows {
+            prompts.push(
+                prompt
+                    .downcast_ref::<Sequence>()
+                    .ok_or_else(another_decoder)?
+                    .own
+                    .id,
+            );
+        }
+        let arguments =
+            json!({"prompts": prompts, "sampling": sampling(rows.iter().map(|(_, spec)| spec))});
+        let masks = self.masks(rows.iter().map(|(_, spec)| &spec.allowed));
+        sampled(
+            self.process
+                .call("first_tokens", &arguments, bytemuck::cast_slice(&masks))?,
+            rows.len(),
+        )
+    }
+}
+
+fn sampling<'a>(specs: impl Iterator<Item = &'a SampleSpec>) -> Value {
+    specs
+        .map(|spec| json!([spec.distribution, spec.uniform]))
+        .collect()
+}
+
+fn sampled(reply: Reply, rows: usize) -> Result<Vec<Sampled>> {
+    let values = reply.tensor(2 * rows)?;
+    let pairs = values.chunks_exact(2).map(|pair| Sampled {
+        token: pair[0] as u32,
+        logprob: pair[1],
+    });
+    Ok(pairs.collect())
+}

@@ -1,0 +1,175 @@
+//! Training passes in the child process. Activations and gradients stay there.
+
+use std::any::Any;
+
+use candle_core::Tensor;
+use serde_json::{Value, json};
+use tina_model_files::{LoraConfig, ModelConfig, Result, tensors::cpu_tensor};
+use tina_torch::Handle;
+
+use super::TorchModel;
+use crate::{
+    Adapter, AllowedTokens, Distribution, Dropout, PackedRows, PassMemory, PassShape, Target,
+    TokenLogProb,
+    gradients::{GradientSums, another_adapter},
+    kernels::scatter::mix,
+    training::LayersToSave,
+};
+
+/// `MAX_LOGITS` in `training.py`.
+const MAX_LOGITS: usize = 1 << 24;
+/// The number of tensors of that size that the gradient of a chunk's log-probs needs.
+const LOGITS_COPIES: usize = 6;
+const F32: usize = size_of::<f32>();
+
+/// The gradients of [`Adapter::parameters`] as one vector.
+#[derive(Debug)]
+pub(super) struct TorchGradients {
+    pub(super) handle: Handle,
+    pub(super) count: usize,
+}
+
+impl GradientSums for TorchGradients {
+    fn add(&mut self, other: &dyn Any) -> Result<()> {
+        let other: &Self = other.downcast_ref().ok_or_else(another_adapter)?;
+        if other.count != self.count {
+            return Err(another_adapter());
+        }
+        let arguments = json!({"own": self.handle.id, "other": other.handle.id});
+        self.handle.process.call("add_gradients", &arguments, &[])?;
+        Ok(())
+    }
+
+    fn to_values(&self) -> Result<Vec<f32>> {
+        let reply =
+            self.handle
+                .process
+                .call("read_gradients", &json!({"id": self.handle.id}), &[])?;
+        Ok(reply.tensor(self.count)?)
+    }
+
+    fn into_tensors(self: Box<Self>, adapter: &Adapter) -> Result<Vec<Tensor>> {
+        let values = self.to_values()?;
+        let mut rest = &values[..];
+        let mut tensors = Vec::new();
+        for parameter in adapter.parameters() {
+            let own = rest
+                .split_off(..parameter.elem_count())
+                .ok_or_else(another_adapter)?;
+            tensors.push(cpu_tensor(own.to_vec(), parameter.dims())?);
+        }
+        Ok(tensors)
+    }
+}
+
+impl TorchModel {
+    pub(super) fn run_forward(
+        &self,
+        rows: &PackedRows,
+        adapter: Option<&Adapter>,
+        dropout: Option<Dropout>,
+        keep: Option<LayersToSave>,
+    ) -> Result<Handle> {
+        let segments = rows
+            .segments
+            .iter()
+            .map(|segment| json!([segment.start, segment.len, segment.prefix]));
+        // The mask of dropout depends on the step and on the micro-batch, so any rank draws the same.
+        let seed = rows
+            .keys
+            .iter()
+            .fold(dropout.map_or(0, |dropout| dropout.seed), |seed, key| {
+                mix(seed ^ key)
+            });
+        let saved = self.process.handle();
+        let arguments = json!({
+            "id": saved.id,
+            "adapter": self.adapter_id(adapter)?,
+            "rows": {"tokens": rows.tokens, "positions": rows.positions, "segments": Value::from_iter(segments)},
+            "dropout": dropout.map_or(0.0, |dropout| dropout.p),
+            "seed": seed,
+            "saved_layers": keep.map(|keep| keep.layers),
+        });
+        self.process.call("forward", &arguments, &[])?;
+        Ok(saved)
+    }
+
+    pub(super) fn score(
+        &self,
+        saved: &Handle,
+        targets: &[Target],
+        allowed: &[AllowedTokens],
+        dist: &Distribution,
+    ) -> Result<Vec<TokenLogProb>> {
+        let arguments = json!({
+            "saved": saved.id,
+            "rows": Value::from_iter(targets.iter().map(|target| target.row)),
+            "tokens": Value::from_iter(targets.iter().map(|target| target.token)),
+            "distribution": dist,
+        });
+        let masks = self.masks(allowed.iter());
+        let reply = self
+            .process
+            .call("log_probs", &arguments, bytemuck::cast_slice(&masks))?;
+        let values = reply.tensor(2 * targets.len())?;
+        let pairs = values.chunks_exact(2).map(|pair| TokenLogProb {
+            logprob: pair[0],
+            entropy: pair[1],
+        });
+        Ok(pairs.collect())
+    }
+
+    /// Calls `take` with the logits of the rows from `first` to `end`, in chunks.
+    pub(super) fn read_logits(
+        &self,
+        saved: &Handle,
+        first: usize,
+        end: usize,
+        take: &mut dyn FnMut(&[f32]),
+    ) -> Result<()> {
+        let chunk = (MAX_LOGITS / self.vocab_size).max(1);
+        for first in (first..end).step_by(chunk) {
+            let count = chunk.min(end - first);
+            let arguments = json!({"saved": saved.id, "first": first, "count": count});
+            take(
+                &self
+                    .process
+                    .call("logits", &arguments, &[])?
+                    .tensor(count * self.vocab_size)?,
+            );
+        }
+        Ok(())
+    }
+
+    /// The activations of the base model were measured when it was loaded. PEFT adds a copy in f32 of
+    /// each adapted layer's input, and another one with dropout.
+    pub(super) fn estimate_memory(
+        &self,
+        config: &ModelConfig,
+        lora: Option<&LoraConfig>,
+        shape: &PassShape,
+    ) -> PassMemory {
+        let lora_floats = lora.map_or(0, |lora| {
+            let copies = if lora.dropout > 0.0 { 2 } else { 1 };
+            let targets = lora.targets(config).unwrap_or_default();
+            targets
+                .iter()
+                .map(|target| copies * target.inner + lora.rank)
+                .sum()
+        });
+        let layers = config.layers.max(1);
+        let input = shape.rows * config.hidden_size * self.value_bytes();
+        let layer =
+            input + shape.rows * (self.loaded.activation_bytes + lora_floats * F32) / layers;
+        // With a mask, some of PyTorch's kernels store the attention scores of all heads.
+        let scores = config.heads * shape.seen * F32;
+        PassMemory {
+            weights: self.loaded.weight_bytes,
+            layers,
+            layer,
+            input,
+            working: layer + scores,
+            vocabulary: LOGITS_COPIES * MAX_LOGITS.min(shape.targets * self.vocab_size) * F32,
+        }
+    }
+}

@@ -1,0 +1,472 @@
+//! One suite for all backends, which compares each with the CPU backend. The tests of PyTorch are
+//! ignored by default; `.ci/torch` runs them.
+
+use std::{path::Path, process::Command};
+
+use candle_core::Tensor;
+use tina_device::{DeviceName, Hardware};
+use tina_gpu_emulator::with_gpu;
+use tina_model::{
+    Adapter, AdapterFolder, AllowedTokens, Decoder, Device, Distribution, Dtype, ForwardOptions,
+    Gradients, LoadOptions, MapWeights, ModelConfig, ModelSource, PackedRows, SampleSpec,
+    SamplingScratch, SavePolicy, Target, Weights,
+};
+
+const TORCH: DeviceName = DeviceName::Torch(Hardware::Cpu);
+/// The largest relative errors that rounding explains.
+const F32_ROUNDING: f32 = 1e-4;
+const BF16_ROUNDING: f32 = 0.05;
+const TRUNCATED: Distribution = Distribution {
+    temperature: 0.8,
+    top_p: 0.9,
+    top_k: 40,
+    min_p: 0.01,
+};
+
+/// A backend under test.
+struct Case<'a> {
+    name: &'a str,
+    decoder: Decoder,
+    adapter: Adapter,
+    tolerance: f32,
+}
+
+fn load(device: DeviceName, config: &ModelConfig, weights: &dyn Weights, dtype: Dtype) -> Decoder {
+    let options = LoadOptions {
+        dtype,
+        ..LoadOptions::for_training(Device::open(device).unwrap())
+    };
+    Decoder::load(config, weights, &options).unwrap()
+}
+
+fn tokens(count: usize, seed: usize) -> Vec<u32> {
+    (0..count)
+        .map(|at| ((at * at * 7 + at + seed * 31) % 197 + 3) as u32)
+        .collect()
+}
+
+fn flat(tensors: &[Tensor]) -> Vec<f32> {
+    let values = |tensor: &Tensor| tensor.flatten_all().unwrap().to_vec1::<f32>().unwrap();
+    tensors.iter().flat_map(values).collect()
+}
+
+impl Case<'_> {
+    fn assert_close(&self, what: &str, found: &[f32], expected: &[f32]) {
+        assert_eq!(found.len(), expected.len(), "{}: {what}", self.name);
+        let error: f32 = found
+            .iter()
+            .zip(expected)
+            .map(|(a, b)| (a - b).powi(2))
+            .sum();
+        let error = (error / expected.iter().map(|a| a * a).sum::<f32>()).sqrt();
+        assert!(
+            error <= self.tolerance,
+            "{}: the {what} differ by {error}",
+            self.name
+        );
+    }
+
+    /// Trains on two groups. Returns the log-probs with their entropies, and the gradients.
+    fn train(
+        &self,
+        decoder: &Decoder,
+        save: SavePolicy,
+        dist: &Distribution,
+    ) -> (Vec<f32>, Gradients) {
+        let mut rows = PackedRows::new();
+        let mut targets = rows
+            .push_group(
+                &tokens(18, 1),
+                &[&tokens(5, 2), &tokens(1, 3), &tokens(4, 4)],
+            )
+            .concat();
+        targets.extend(
+            rows.push_group(&tokens(14, 5), &[&tokens(3, 6), &tokens(2, 7)])
+                .concat(),
+        );
+        // Every other target is constrained to itself and half of the vocabulary.
+        let mask = |(at, target): (usize, &Target)| {
+            let mut words = [0x0f0f_0f0f; 7];
+            words[target.token as usize / 32] |= 1 << (target.token % 32);
+            if at % 2 == 0 {
+                AllowedTokens::from_bits(&words)
+            } else {
+                AllowedTokens::ALL
+            }
+        };
+        let allowed: Vec<AllowedTokens> = targets.iter().enumerate().map(mask).collect();
+        let options = ForwardOptions {
+            save,
+            dropout: None,
+        };
+        let mut saved = decoder
+            .forward(&rows, Some(&self.adapter), &options)
+            .unwrap();
+        let scores = decoder
+            .constrained_log_probs(&mut saved, &targets, &allowed, dist)
+            .unwrap();
+        let logprob_grads: Vec<f32> = (0..targets.len()).map(|at| (at as f32).cos()).collect();
+        let mut gradients = decoder.gradients();
+        decoder
+            .backward(saved, &logprob_grads, &self.adapter, &mut gradients)
+            .unwrap();
+        (
+            scores
+                .iter()
+                .flat_map(|score| [score.logprob, score.entropy])
+                .collect(),
+            gradients,
+        )
+    }
+
+    fn tensors(&self, gradients: Gradients) -> Vec<f32> {
+        flat(&gradients.into_tensors(&self.adapter).unwrap().unwrap())
+    }
+
+    fn training_equals(&self, reference: &Decoder) {
+        // In bf16, rounding may move a token across the cutoff of a truncation.
+        let dist = if self.tolerance < BF16_ROUNDING {
+            TRUNCATED
+        } else {
+            Distribution::FULL
+        };
+        let (expected_scores, expected) = self.train(reference, SavePolicy::ALL, &dist);
+        let expected = self.tensors(expected);
+        let (scores, first) = self.train(&self.decoder, SavePolicy::ALL, &dist);
+        self.assert_close("log-probs and entropies", &scores, &expected_scores);
+
+        // The first gradients travel as those of another rank do. The second come from checkpoints.
+        let mut sum = self
+            .decoder
+            .gradients_from_values(&self.adapter, &first.to_values().unwrap())
+            .unwrap();
+        self.assert_close("gradients", &self.tensors(first), &expected);
+        sum.add(self.train(&self.decoder, SavePolicy::INPUTS, &dist).1)
+            .unwrap();
+        let doubled: Vec<f32> = expected.iter().map(|value| 2.0 * value).collect();
+        self.assert_close("summed gradients", &self.tensors(sum), &doubled);
+    }
+
+    fn scoring_equals(&self, reference: &Decoder) {
+        let text = tokens(20, 8);
+        for adapter in [None, Some(&self.adapter)] {
+            let log_probs = |decoder: &Decoder| {
+                decoder
+                    .sequence_log_probs(&text, adapter, &Distribution::FULL)
+                    .unwrap()
+            };
+            let expected = log_probs(reference);
+            self.assert_close("log-probs of a text", &log_probs(&self.decoder), &expected);
+            let ranked = self.decoder.top_log_probs(&text, 5, 2, adapter).unwrap();
+            let found: Vec<f32> = ranked.iter().filter_map(|place| place.logprob).collect();
+            self.assert_close("ranked log-probs", &found, &expected[5..]);
+        }
+    }
+
+    /// Sequences join and leave a running batch, and one of them gets several tokens at once, as
+    /// after preemption. Each sampled token must be the one that its whole text gives.
+    fn sampling_equals(&self, reference: &Decoder) {
+        let (decoder, adapter) = (&self.decoder, Some(&self.adapter));
+        let texts = [tokens(14, 1), tokens(9, 2)];
+        let mut cache = decoder.new_cache(4, 64).unwrap();
+        let prompts = decoder
+            .prefill(&mut cache, &[&texts[0], &texts[1]], adapter)
+            .unwrap();
+        // These are each sequence's prompt, its first and last step, and its number of given tokens.
+        let plans = [(0, 0, 3, 0), (0, 0, 6, 0), (1, 2, 6, 0), (1, 3, 5, 3)];
+        let mut sequences = plans.map(|(prompt, ..)| texts[prompt].clone());
+        let mut logits = Vec::new();
+        for step in 0..=6 {
+            let spec = |slot: usize| self.spec(step * 4 + slot);
+            for (slot, &(prompt, first, last, given)) in plans.iter().enumerate() {
+                if step == first {
+                    cache.attach(slot, &prompts[prompt].0).unwrap();
+                    let next = decoder
+                        .first_tokens(&[(&prompts[prompt].0, spec(slot))])
+                        .unwrap()[0];
+                    self.append(reference, &mut sequences[slot], next, &spec(slot));
+                    sequences[slot].extend(tokens(given, slot));
+                } else if step > last {
+                    cache.release(slot);
+                }
+            }
+            let running: Vec<usize> = (0..4).filter(|slot| !cache.is_empty(*slot)).collect();
+            let slots: Vec<_> = running
+                .iter()
+                .map(|&slot| (slot, &sequences[slot][cache.len(slot)..]))
+                .collect();
+            let specs: Vec<SampleSpec> = running.iter().map(|slot| spec(slot + 50)).collect();
+            let next = decoder
+                .next_tokens(&mut cache, &mut [], &slots, &specs, adapter, &mut logits)
+                .unwrap();
+            for ((slot, next), spec) in running.into_iter().zip(next).zip(&specs) {
+                self.append(reference, &mut sequences[slot], next, spec);
+            }
+        }
+    }
+
+    fn spec(&self, number: usize) -> SampleSpec {
+        let greedy = Distribution {
+            temperature: 0.0,
+            ..Distribution::FULL
+        };
+        let truncated = if self.tolerance < BF16_ROUNDING {
+            TRUNCATED
+        } else {
+            Distribution::FULL
+        };
+        SampleSpec {
+            distribution: [Distribution::FULL, truncated, greedy][number % 3],
+            allowed: if number.is_multiple_of(2) {
+                AllowedTokens::from_bits(&[0x3333_3333; 7])
+            } else {
+                AllowedTokens::ALL
+            },
+            uniform: (number as f64 * 0.618_034 + 0.1).fract(),
+        }
+    }
+
+    fn append(
+        &self,
+        reference: &Decoder,
+        text: &mut Vec<u32>,
+        next: tina_model::NextToken<'_>,
+        spec: &SampleSpec,
+    ) {
+        let mut scratch = SamplingScratch::default();
+        let sampled = next.token(spec, &mut scratch);
+        let mut cache = reference.new_cache(1, 64).unwrap();
+        let mut logits = reference
+            .prefill(&mut cache, &[text], Some(&self.adapter))
+            .unwrap()
+            .remove(0)
+            .1;
+        spec.allowed.mask_logits(&mut logits);
+        if self.tolerance < BF16_ROUNDING {
+            let expected = spec
+                .distribution
+                .sample(&logits, spec.uniform, &mut scratch);
+            assert_eq!(
+                sampled.token, expected.token,
+                "{}: after {text:?}",
+                self.name
+            );
+        }
+        let expected = spec
+            .distribution
+            .log_prob(&logits, sampled.token, &mut scratch)
+            .logprob;
+        let error = (sampled.logprob - expected).abs();
+        assert!(
+            error <= 10.0 * self.tolerance,
+            "{}: a log-prob differs by {error} after {text:?}",
+            self.name
+        );
+        text.push(sampled.token);
+    }
+
+    fn rejects_misuse(&self) {
+        let mut rows = PackedRows::new();
+        let targets = rows.push_group(&[3, 4], &[&[5]]).concat();
+        let mut saved = self
+            .decoder
+            .forward(&rows, Some(&self.adapter), &ForwardOptions::default())
+            .unwrap();
+        self.decoder
+            .log_probs(&mut saved, &targets, &Distribution::FULL)
+            .unwrap();
+        assert!(
+            self.decoder
+                .backward(saved, &[1.0], &self.adapter, &mut Gradients::default())
+                .is_err()
+        );
+        assert!(
+            self.decoder
+                .gradients_from_values(&self.adapter, &[0.0])
+                .is_err()
+        );
+        assert!(
+            self.decoder
+                .sequence_log_probs(&[3, 1 << 20], None, &Distribution::FULL)
+                .is_err()
+        );
+    }
+
+    fn run_suite(&self, reference: &Decoder) {
+        self.training_equals(reference);
+        self.scoring_equals(reference);
+        self.sampling_equals(reference);
+        self.rejects_misuse();
+    }
+}
+
+fn compare_with_cpu(
+    name: &str,
+    device: DeviceName,
+    config: &ModelConfig,
+    weights: &dyn Weights,
+    dtype: Dtype,
+) {
+    let case = Case {
+        name,
+        decoder: load(device, config, weights, dtype),
+        adapter: Adapter::random(4, config, 3).unwrap(),
+        tolerance: if dtype == Dtype::F32 {
+            F32_ROUNDING
+        } else {
+            BF16_ROUNDING
+        },
+    };
+    case.run_suite(&load(DeviceName::Cpu, config, weights, Dtype::F32));
+}
+
+fn compare_random_model(device: DeviceName, dtype: Dtype) {
+    let config = crate::gpu::config("llama", 64, 3);
+    compare_with_cpu(
+        "llama",
+        device,
+        &config,
+        &MapWeights::random(&config, 1).unwrap(),
+        dtype,
+    );
+}
+
+#[test]
+fn the_cpu_backend_passes_the_suite() {
+    compare_random_model(DeviceName::Cpu, Dtype::F32);
+}
+
+#[test]
+fn the_cuda_backend_passes_the_suite() -> Result<(), String> {
+    with_gpu(|| compare_random_model(DeviceName::Cuda(0), Dtype::Bf16))
+}
+
+/// Calls `test` with the name and the folder of each model of this kind in `make_models.py`.
+fn each_model(kind: &str, test: impl Fn(&str, &Path)) -> usize {
+    let folder = tempfile::tempdir().unwrap();
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../torch/tests/make_models.py");
+    let output = Command::new(tina_device::python())
+        .arg(script)
+        .arg(folder.path())
+        .arg(kind)
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let models = std::fs::read_dir(&folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    models
+        .map(|model| test(&model.file_name().unwrap().to_string_lossy(), &model))
+        .count()
+}
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn the_torch_backend_passes_the_suite_for_each_known_family() {
+    let count = each_model("known", |name, folder| {
+        let model = tina_model::open(&ModelSource::Folder(folder.to_owned())).unwrap();
+        assert_eq!(model.text.config.architecture.model_type(), name);
+        compare_with_cpu(name, TORCH, &model.text.config, &*model.weights, Dtype::F32);
+        if name == "llama" {
+            compare_with_cpu(
+                "llama in bf16",
+                TORCH,
+                &model.text.config,
+                &*model.weights,
+                Dtype::Bf16,
+            );
+        }
+    });
+    assert_eq!(count, tina_model_files::config::FAMILIES.len());
+}
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn the_torch_backend_equals_peft_for_unknown_families() {
+    let count = each_model("unknown", |name, folder| {
+        let model = tina_model::open(&ModelSource::Folder(folder.to_owned())).unwrap();
+        let config = &model.text.config;
+        let refusal = Decoder::load(
+            config,
+            &*model.weights,
+            &LoadOptions::for_training(Device::Cpu),
+        )
+        .unwrap_err();
+        assert!(
+            refusal.to_string().contains("--device torch:cpu"),
+            "{refusal}"
+        );
+        let decoder = load(TORCH, config, &*model.weights, Dtype::F32);
+        let adapter = AdapterFolder::open(&folder.join("adapter"))
+            .unwrap()
+            .load(config, decoder.device())
+            .unwrap();
+        let case = Case {
+            name,
+            decoder,
+            adapter,
+            tolerance: F32_ROUNDING,
+        };
+        equals_peft(&case, folder);
+        // Decoding with a cache must agree with the forward pass, which PEFT has just confirmed.
+        case.run_suite(&case.decoder);
+    });
+    assert_eq!(count, 5);
+}
+
+fn equals_peft(case: &Case<'_>, folder: &Path) {
+    let reference = std::fs::read(folder.join("reference.json")).unwrap();
+    let (text, expected): (Vec<u32>, Vec<f32>) = serde_json::from_slice(&reference).unwrap();
+    // The text is split at a shared prefix, and a second branch gets no weight.
+    let mut rows = PackedRows::new();
+    let branches =
+        rows.push_with_shared_prefix(&[text[..23].to_vec(), [&text[..20], &[9]].concat()], 20);
+    let targets: Vec<Target> = branches[0]
+        .iter()
+        .zip(&text[1..])
+        .map(|(&row, &token)| Target { row, token })
+        .collect();
+    let options = ForwardOptions {
+        save: SavePolicy::INPUTS,
+        dropout: None,
+    };
+    let mut saved = case
+        .decoder
+        .forward(&rows, Some(&case.adapter), &options)
+        .unwrap();
+    let scores = case
+        .decoder
+        .log_probs(&mut saved, &targets, &Distribution::FULL)
+        .unwrap();
+    case.assert_close(
+        "log-probs",
+        &Vec::from_iter(scores.iter().map(|score| score.logprob)),
+        &expected,
+    );
+    let mut gradients = Gradients::default();
+    case.decoder
+        .backward(
+            saved,
+            &vec![1.0; targets.len()],
+            &case.adapter,
+            &mut gradients,
+        )
+        .unwrap();
+    let mut expected = candle_core::safetensors::load(
+        folder.join("gradients.safetensors"),
+        &candle_core::Device::Cpu,
+    )
+    .unwrap();
+    let in_order: Vec<Tensor> = case
+        .adapter
+        .parameter_names()
+        .iter()
+        .map(|name| expected.remove(name).expect(name))
+        .collect();
+    assert!(expected.is_empty(), "{}: {:?}", case.name, expected.keys());
+    case.assert_close("gradients", &case.tensors(gradients), &flat(&in_order));
+}

@@ -1,0 +1,70 @@
+"""Everything that differs between PyTorch's devices."""
+
+from typing import Any
+
+import torch
+
+
+class Refusal(Exception):
+    """An error whose message is complete, and is shown to the user as it is."""
+
+
+def available() -> list[str]:
+    gpus = [f"cuda:{index}" for index in range(torch.cuda.device_count())]
+    return ["cpu", *gpus, *(["mps"] if torch.backends.mps.is_available() else [])]
+
+
+def open_device(name: str) -> torch.device:
+    if name not in available():
+        found = ", ".join(f"torch:{other}" for other in available())
+        raise Refusal(
+            f"PyTorch {torch.__version__} finds no device {name} here, only {found}. "
+            "Check the driver, and that this build of PyTorch is the one for your GPU"
+        )
+    device = torch.device(name)
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    return device
+
+
+def model_name(device: torch.device) -> str:
+    return torch.cuda.get_device_name(device) if device.type == "cuda" else device.type.upper()
+
+
+def supports_bf16(device: torch.device) -> bool:
+    if device.type == "cuda":
+        return bool(torch.cuda.is_bf16_supported(including_emulation=False))
+    return device.type == "cpu" or bool(torch.backends.mps.is_macos_or_newer(14, 0))
+
+
+def choose_dtype(device: torch.device, wanted: str) -> str:
+    """Never chooses f16, in which the attention of models such as Qwen2 overflows. Most CPUs only emulate bf16."""
+    if wanted == "auto":
+        return "bf16" if device.type != "cpu" and supports_bf16(device) else "f32"
+    if wanted == "bf16" and not supports_bf16(device):
+        raise Refusal(f'{model_name(device)} doesn\'t support bf16: set model.dtype to "auto"')
+    return wanted
+
+
+def memory(device: torch.device) -> dict[str, int] | None:
+    """Returns unused memory to the system, and then the free and total bytes. A CPU has no memory of its own."""
+    if device.type == "cuda":
+        torch.cuda.empty_cache()
+        free, total = torch.cuda.mem_get_info(device)
+        return {"free": free, "total": total}
+    if device.type == "mps":
+        torch.mps.empty_cache()
+        total = torch.mps.recommended_max_memory()
+        return {"free": max(0, total - torch.mps.driver_allocated_memory()), "total": total}
+    return None
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Only CUDA has a class for this error."""
+    texts = ("out of memory", "can't allocate memory", "ALLOC_FAILED")
+    return isinstance(error, (torch.OutOfMemoryError, MemoryError)) or any(text in str(error) for text in texts)
+
+
+def to_host(values: torch.Tensor) -> Any:
+    """Returns the values as a buffer of f32. Every result leaves the device here."""
+    return values.detach().float().cpu().contiguous().view(-1).numpy()

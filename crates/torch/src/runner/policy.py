@@ -1,0 +1,91 @@
+"""Runs any causal language model of transformers, with its LM head as a separate step."""
+
+import contextlib
+import functools
+import inspect
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.utils.checkpoint import checkpoint
+
+from .adapters import Adapters
+from .devices import Refusal
+from .loading import decoder_layers
+
+# The name of the cache depends on the model and on the version of transformers.
+CACHE_ARGUMENTS = ("cache", "cache_params", "past_key_values")
+
+
+@dataclass
+class Output:
+    # The input of the LM head, [batch, tokens, hidden].
+    hidden: torch.Tensor
+    # The logits of each row's last token, [batch, vocab].
+    last_logits: torch.Tensor
+    cache: Any
+
+
+class Policy:
+    def __init__(self, model: Any, device: torch.device) -> None:
+        self.model = model.eval().requires_grad_(False)
+        self.device = device
+        self.head = model.get_output_embeddings()
+        self.layers = list(decoder_layers(model).values())
+        self.adapters = Adapters(model)
+        arguments = inspect.signature(model.forward).parameters
+        self.takes_positions = "position_ids" in arguments
+        self.cache_argument = next((name for name in CACHE_ARGUMENTS if name in arguments), CACHE_ARGUMENTS[-1])
+        # Whether the model scales or caps what its head returns. The probe finds out.
+        self.transforms_logits = True
+
+    def tensor(self, values: Any) -> torch.Tensor:
+        return torch.tensor(values, dtype=torch.long, device=self.device)
+
+    def run(
+        self,
+        tokens: torch.Tensor,
+        positions: torch.Tensor | None = None,
+        mask: torch.Tensor | None = None,
+        cache: Any = None,
+        use_cache: bool = False,
+    ) -> Output:
+        """Computes the head only for the last token, because the logits of all tokens may not fit into memory."""
+        inputs = {"input_ids": tokens, "attention_mask": mask, "use_cache": use_cache}
+        if self.takes_positions:
+            inputs["position_ids"] = positions
+        if cache is not None:
+            inputs[self.cache_argument] = cache
+        captured = []
+
+        def keep_last_token(_: Any, arguments: tuple[torch.Tensor]) -> tuple[torch.Tensor]:
+            captured.append(arguments[0])
+            return (arguments[0][:, -1:].detach(),)
+
+        with self.head.register_forward_pre_hook(keep_last_token):
+            output = self.model(**inputs)
+        if len(captured) != 1:
+            raise Refusal("this model doesn't compute its logits with one call of its LM head")
+        return Output(captured[0], output.logits[:, -1], getattr(output, self.cache_argument, None))
+
+    def logits(self, hidden: torch.Tensor) -> torch.Tensor:
+        """Maps [rows, hidden] to [rows, vocab]."""
+        if not self.transforms_logits:
+            return self.head(hidden)
+        # Only the model knows its transformation. So it runs on one token, and its head gets these rows instead.
+        with self.head.register_forward_pre_hook(lambda *_: (hidden[None],)):
+            return self.model(input_ids=self.tensor([[0]]), use_cache=False).logits[0]
+
+    @contextlib.contextmanager
+    def checkpointing(self, saved_layers: int) -> Iterator[None]:
+        """Checkpoints all but the last `saved_layers` layers. That of transformers would also turn on dropout."""
+        layers = self.layers[: max(0, len(self.layers) - saved_layers)]
+        originals = [layer.forward for layer in layers]
+        for layer in layers:
+            layer.forward = functools.partial(checkpoint, layer.forward, use_reentrant=False)
+        try:
+            yield
+        finally:
+            for layer, original in zip(layers, originals, strict=True):
+                layer.forward = original
