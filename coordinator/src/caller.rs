@@ -12,6 +12,11 @@
 //! At any time the run may send `score`, with all completions of a step or evaluation. The caller
 //! answers with the command `rewards`, and may take as long as it likes.
 //!
+//! A caller that writes its own prompts ([`CallerOptions::episode_tokens`]) gets `rollout` instead,
+//! when a step or evaluation begins. It then sends any number of `generate` commands, and ends with
+//! `episodes`. The run answers each `generate` with `generated`, or with `cancelled` if the rollout
+//! is no longer needed.
+//!
 //! The package and the binary ship in one wheel, so this protocol is internal.
 
 use std::{future::pending, sync::Arc};
@@ -22,8 +27,51 @@ use tina_data::Prompt;
 use tina_scheduler::Group;
 use tokio::sync::{Mutex, mpsc};
 
-/// For each `caller` reward in config order, the value for each completion. `None` is unscored.
-pub(crate) type RewardColumns = Vec<Vec<Option<f64>>>;
+/// What the caller decides in place of the config.
+#[derive(Clone, Debug, Default)]
+pub struct CallerOptions {
+    /// The ids of each step's rows. Without them, the run orders the rows itself.
+    pub batches: Option<Vec<Vec<u32>>>,
+    /// If this is set, the caller writes the prompts and runs the episodes, and the dataset's rows
+    /// are placeholders. The value limits the length of a conversation.
+    pub episode_tokens: Option<u32>,
+}
+
+/// The caller's rewards for all completions of a step or evaluation. `None` is unscored.
+#[derive(Debug, Deserialize)]
+pub(crate) struct CallerRewards {
+    /// For each `caller` reward in config order, the value for each completion.
+    pub(crate) rewards: Vec<Vec<Option<f64>>>,
+    /// The caller sums the rewards itself, because a script may change their weights at any time.
+    pub(crate) totals: Vec<Option<f64>>,
+}
+
+/// A request for the next turn of an episode.
+#[derive(Debug, Deserialize)]
+pub(crate) struct TurnRequest {
+    /// The episode's position in the batch, which is ordered by group.
+    pub(crate) episode: usize,
+    /// The tokens since the model's previous turn: the prompt, or the results of tools.
+    pub(crate) context: Vec<u32>,
+    pub(crate) max_tokens: u32,
+}
+
+/// The outcome of all episodes of a step or evaluation.
+#[derive(Debug, Deserialize)]
+pub(crate) struct EpisodeResults {
+    /// Whether each episode was cut off by a limit.
+    pub(crate) truncated: Vec<bool>,
+    pub(crate) scores: CallerRewards,
+}
+
+/// The caller's answer to a request of the run.
+#[derive(Debug, Deserialize)]
+#[serde(tag = "command", rename_all = "snake_case")]
+pub(crate) enum CallerReply {
+    Rewards(CallerRewards),
+    Generate { turns: Vec<TurnRequest> },
+    Episodes(EpisodeResults),
+}
 
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case")]
@@ -37,7 +85,7 @@ pub(crate) enum CallerCommand {
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum CallerMessage {
-    Rewards { rewards: RewardColumns },
+    Reply(CallerReply),
     Command(CallerCommand),
 }
 
@@ -46,21 +94,22 @@ enum CallerMessage {
 pub struct Caller {
     events: mpsc::UnboundedSender<Value>,
     commands: Arc<Mutex<mpsc::UnboundedReceiver<CallerCommand>>>,
-    rewards: Arc<Mutex<mpsc::UnboundedReceiver<RewardColumns>>>,
+    replies: Arc<Mutex<mpsc::UnboundedReceiver<CallerReply>>>,
+    pub(crate) options: Arc<CallerOptions>,
 }
 
 /// Passes the caller's messages on to the run.
 #[derive(Debug)]
 pub struct CallerInput {
     commands: mpsc::UnboundedSender<CallerCommand>,
-    rewards: mpsc::UnboundedSender<RewardColumns>,
+    replies: mpsc::UnboundedSender<CallerReply>,
 }
 
 impl CallerInput {
     /// Delivers one line of JSON. A message that arrives after the run has ended has no effect.
     pub fn deliver(&self, line: &str) -> Result<(), serde_json::Error> {
         match serde_json::from_str(line)? {
-            CallerMessage::Rewards { rewards } => drop(self.rewards.send(rewards)),
+            CallerMessage::Reply(reply) => drop(self.replies.send(reply)),
             CallerMessage::Command(command) => drop(self.commands.send(command)),
         }
         Ok(())
@@ -69,15 +118,19 @@ impl CallerInput {
 
 impl Caller {
     /// Creates both ends of a connection. Events for the caller are sent to `events`.
-    pub fn new(events: mpsc::UnboundedSender<Value>) -> (Self, CallerInput) {
+    pub fn new(
+        events: mpsc::UnboundedSender<Value>,
+        options: CallerOptions,
+    ) -> (Self, CallerInput) {
         let (commands, received_commands) = mpsc::unbounded_channel();
-        let (rewards, received_rewards) = mpsc::unbounded_channel();
+        let (replies, received_replies) = mpsc::unbounded_channel();
         let caller = Self {
             events,
             commands: Arc::new(Mutex::new(received_commands)),
-            rewards: Arc::new(Mutex::new(received_rewards)),
+            replies: Arc::new(Mutex::new(received_replies)),
+            options: Arc::new(options),
         };
-        (caller, CallerInput { commands, rewards })
+        (caller, CallerInput { commands, replies })
     }
 
     pub(crate) fn send(&self, event: Value) {
@@ -89,15 +142,14 @@ impl Caller {
         self.commands.lock().await.recv().await
     }
 
-    /// Has the caller's reward functions score a whole step. If the caller is gone, this never
-    /// returns, so that the run ends as stopped and not as failed.
-    pub(crate) async fn score(&self, mut request: Value) -> RewardColumns {
+    /// Sends an event and waits for the answer. If the caller is gone, this never returns, so that
+    /// the run ends as stopped and not as failed.
+    pub(crate) async fn request(&self, event: Value) -> CallerReply {
         // Holding the lock keeps a second request from being sent before this one is answered.
-        let mut rewards = self.rewards.lock().await;
-        request["event"] = "score".into();
-        self.send(request);
-        match rewards.recv().await {
-            Some(columns) => columns,
+        let mut replies = self.replies.lock().await;
+        self.send(event);
+        match replies.recv().await {
+            Some(reply) => reply,
             None => pending().await,
         }
     }
@@ -109,14 +161,18 @@ pub(crate) fn describe_groups(groups: &[Group], prompts: &[Arc<Prompt>]) -> Vec<
     let mut described = Vec::new();
     for (group, prompt) in groups.iter().zip(prompts) {
         for completion in group {
+            // The episodes of a group may begin with different observations.
+            let episode = completion.wire().episode.as_ref();
+            let first_turn = episode.and_then(|one| one.conversations.first()?.turns.first());
+            let prompt_tokens = first_turn.map_or(&prompt.tokens, |turn| &turn.context_tokens);
             let rewards: Vec<_> = completion.rewards.iter().map(|one| one.value).collect();
             described.push(json!({
-                "example": prompt.id,
-                "prompt_tokens": prompt.tokens.len(),
+                "prompt_tokens": prompt_tokens.len(),
                 "completion": completion.text,
                 "tokens": completion.tokens().len(),
                 "truncated": completion.is_truncated(),
                 "rewards": rewards,
+                "reward": completion.judged.then_some(completion.reward),
             }));
         }
     }

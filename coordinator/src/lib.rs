@@ -34,7 +34,7 @@ mod teacher;
 mod training;
 mod weight_type;
 
-pub use caller::{Caller, CallerInput};
+pub use caller::{Caller, CallerInput, CallerOptions};
 pub use check::{
     explain_config, load_config, load_config_before_resume, load_resumed_config, load_run_config,
     parse_config,

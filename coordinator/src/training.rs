@@ -126,9 +126,13 @@ pub fn run(
         describe_data(&config, &data, note)?;
         let inherited = inherited_overlap(&config, &data).inspect(|caveat| note(caveat.clone()));
         settle_steps(&mut config, &data, note);
+        let fingerprint = journal::fingerprint(&config);
+        if let Some(caller) = &options.caller {
+            follow_caller(caller, &mut data, &folder, &fingerprint, note)?;
+        }
         let examples = sft_schedule(&config, &text, &data, &measured.answers)?;
         let prepared = PreparedRun {
-            fingerprint: journal::fingerprint(&config),
+            fingerprint,
             config: Arc::new(config),
             text,
             data,
@@ -145,6 +149,27 @@ pub fn run(
         summary.caveats.extend(inherited);
         Ok(summary)
     })
+}
+
+/// Lets the caller decide which rows each step trains on, also in a run that began with other rows.
+fn follow_caller(
+    caller: &Caller,
+    data: &mut Dataset,
+    folder: &RunFolder,
+    fingerprint: &str,
+    note: impl Fn(String),
+) -> Result<(), CoordinatorError> {
+    if let Some(batches) = &caller.options.batches {
+        data.set_batches(batches)?;
+    }
+    if journal::switch_dataset(&folder.journal(), fingerprint, &data.digest())? {
+        note(
+            "the dataset's rows or their order have changed since the run began; training continues \
+             at the same position in the new rows"
+                .to_owned(),
+        );
+    }
+    Ok(())
 }
 
 fn derive_defaults(

@@ -23,7 +23,10 @@ use crate::{
     error::LearnerError,
     grammars::without_forced_tokens,
     host,
-    objective::{Rewards, count_weighted, logprob_mismatches, sft_sequences, weighted_sequences},
+    objective::{
+        Rewards, count_weighted, logprob_mismatches, sft_sequences, untrained_sequences,
+        weighted_sequences,
+    },
     reference::ReferenceAdapter,
     run::LearnerRun,
     seed, temperature,
@@ -166,13 +169,43 @@ impl LearnerRun {
             add_cost(&mut metrics, &cost);
         }
 
+        let untrained = self.forward_untrained(&trained, &sequences)?;
         let start_logprobs = self.optimize(sequences, &loss, before, &mut metrics)?;
+        if let Some(untrained) = untrained {
+            add_cost(&mut metrics, &untrained);
+            let iterations = self.model.settings.train.algorithm.iterations;
+            let trained_tokens = metrics.tokens_trained as f64 / f64::from(iterations);
+            let sum = metrics.entropy * trained_tokens + untrained.entropy;
+            metrics.entropy = sum / (trained_tokens + untrained.stats.tokens as f64).max(1.0);
+        }
         metrics.lr *= self.limit_policy_change(before)?;
         let logprob_mismatch = logprob_mismatches(&trained, &start_logprobs);
         Ok(StepOutcome {
             metrics,
             logprob_mismatch,
         })
+    }
+
+    /// Runs the policy on the completions that the update skips, if `learner.full_entropy` needs
+    /// their entropy.
+    fn forward_untrained(
+        &mut self,
+        batch: &Batch,
+        weighted: &[TrainingSequence],
+    ) -> Result<Option<ForwardOutput>, LearnerError> {
+        let train = &self.model.settings.train;
+        if !train.learner.full_entropy {
+            return Ok(None);
+        }
+        let sequences = untrained_sequences(batch, train, weighted);
+        if sequences.is_empty() {
+            return Ok(None);
+        }
+        self.trainer.options.dropout = None;
+        self.trainer.options.progress.begin(sequences.len());
+        Ok(Some(
+            self.trainer.forward(&sequences, &Loss::CROSS_ENTROPY)?,
+        ))
     }
 
     /// Runs `algorithm.iterations` optimizer updates on `sequences`, and records them in `metrics`.

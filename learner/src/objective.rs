@@ -200,9 +200,31 @@ pub(crate) fn weighted_sequences(
     sequences
 }
 
+/// Returns the sequences that [`weighted_sequences`] gave no weight, except the masked ones. They get
+/// weight 1, so that a forward pass computes them.
+pub(crate) fn untrained_sequences(
+    batch: &Batch,
+    settings: &TrainSettings,
+    weighted: &[TrainingSequence],
+) -> Vec<TrainingSequence> {
+    let mut untrained = Vec::new();
+    let mut weighted = weighted.iter();
+    for sample in batch.samples() {
+        for (sequence, weighted) in weigh(sample, 1.0, 1.0).zip(&mut weighted) {
+            if weighted.has_zero_weight() && !is_masked(sample, settings) {
+                untrained.push(sequence);
+            }
+        }
+    }
+    untrained
+}
+
+fn is_masked(sample: &ScoredSample, settings: &TrainSettings) -> bool {
+    settings.algorithm.mask_truncated && sample.truncated
+}
+
 fn is_in_loss(sample: &ScoredSample, settings: &TrainSettings) -> bool {
-    let is_masked = settings.algorithm.mask_truncated && sample.truncated;
-    sample.reward.is_some() && !is_masked
+    sample.reward.is_some() && !is_masked(sample, settings)
 }
 
 /// Finds the samples for which the learner's log-probs differ from the sampler's (the

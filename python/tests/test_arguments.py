@@ -35,7 +35,7 @@ def test_unsupported_parts_of_the_trainer_are_refused(grpo, monkeypatch):
         ({"peft_config": LoraConfig(use_dora=True)}, "use_dora"),
         ({"peft_config": LoraConfig(modules_to_save=["lm_head"])}, "modules_to_save"),
         ({"optimizers": (object(), None)}, "optimizers"),
-        ({"tools": [print]}, "tools"),
+        ({"rollout_func": print}, "rollout_func.*environment_factory"),
     ]:
         with pytest.raises(UnsupportedError, match=name):
             grpo(trainer=options)

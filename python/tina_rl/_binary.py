@@ -6,11 +6,16 @@ import functools
 import importlib.metadata
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
+
+from tina_rl._messages import in_script_terms
+
+_UNKNOWN_VERSION = "0+unknown"
 
 
 class TinaError(RuntimeError):
@@ -25,12 +30,12 @@ def installed_version() -> str:
     try:
         return importlib.metadata.version("tina-rl")
     except importlib.metadata.PackageNotFoundError:
-        return "0+unknown"
+        return _UNKNOWN_VERSION
 
 
 @functools.cache
 def find_binary() -> str:
-    """Returns the binary of the wheel. PATH isn't searched, because it may hold another version of Tina."""
+    """Prefers the binary of the wheel to one on the PATH, which may be another version of Tina."""
     if path := os.environ.get("TINA_BINARY"):
         return path
     try:
@@ -40,7 +45,21 @@ def find_binary() -> str:
     for file in files:
         if file.name == "tina" and Path(file.locate()).is_file():
             return str(Path(file.locate()).resolve())
-    raise TinaError("the tina binary is missing: install the wheel (pip install .), or set TINA_BINARY to its path")
+    if path := shutil.which("tina"):
+        _check_version(path)
+        return path
+    raise TinaError("the tina binary is missing: install the wheel (pip install .), or put tina on the PATH")
+
+
+def _check_version(path: str) -> None:
+    """The protocol between the package and the binary changes from release to release."""
+    found = subprocess.run([path, "--version"], capture_output=True, encoding="utf-8", check=False).stdout.split()
+    version = installed_version()
+    if found[:1] != ["tina"] or (version != _UNKNOWN_VERSION and found[1:2] != [version]):
+        raise TinaError(
+            f"{path} reports the version {' '.join(found)!r}, but tina_rl {version} needs the tina binary of its own "
+            "release; install the wheel (pip install .), or set TINA_BINARY to that binary"
+        )
 
 
 def environment() -> dict[str, str]:
@@ -65,10 +84,7 @@ def query_command(*arguments: str | Path, lines: Iterable[Any] = ()) -> list[Any
 
 
 def error_text(stderr: str, exit_code: int) -> str:
-    # The binary's advice for a changed config names flags of the command line, which a script doesn't have.
-    text, advice, _ = stderr.strip().removeprefix("error: ").partition("Restore the old values")
-    if advice:
-        return f"{text}{advice} (docs/python.md has the arguments behind these keys), or train without resuming"
+    text = in_script_terms(stderr.strip().removeprefix("error: "))
     if not text and exit_code < 0:
         return f"tina was killed by signal {-exit_code}; resume_from_checkpoint=True continues an interrupted run"
     return text or f"tina ended with exit code {exit_code}"

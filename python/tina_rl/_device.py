@@ -71,6 +71,7 @@ def _refusal(device: str, model_source: str) -> str | None:
     return next((failure.split(". ")[0] for failure in failures if "--device torch:" in failure), None)
 
 
+@functools.cache
 def training_device(device: str, model_source: str) -> str:
     """Returns Tina's name of the device, with the backend that can train the model on it."""
     refusal = _refusal(device, model_source) if _has_torch_backend() else None

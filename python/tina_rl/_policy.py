@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from tina_rl import lora
 from tina_rl._binary import TinaError, UnsupportedError, run_command
-from tina_rl._optional import required_import
+from tina_rl._optional import is_installed, required_import
 from tina_rl._output import notify
-from tina_rl.config import TrainingArguments
+from tina_rl.config import AsyncGRPOConfig, TrainingArguments
 
 if TYPE_CHECKING:
     from tina_rl._torch_model import TorchModel
@@ -78,6 +78,8 @@ class Policy:
 
         self.name = str(model)
         self.init_kwargs = {"trust_remote_code": args.trust_remote_code, **(args.model_init_kwargs or {})}
+        if isinstance(args, AsyncGRPOConfig):
+            self.init_kwargs.setdefault("dtype", args.dtype)
         if self.init_kwargs["trust_remote_code"]:
             os.environ[_TRUST_VARIABLE] = "1"
         if quantization_config is not None:
@@ -97,6 +99,10 @@ class Policy:
     @property
     def is_loaded(self) -> bool:
         return self._torch is not None
+
+    @property
+    def loaded(self) -> TorchModel | None:
+        return self._torch
 
     @property
     def model(self) -> Any:
@@ -162,6 +168,12 @@ class Policy:
         else:
             copy_adapter(self._trained_adapter(), folder)
 
+    def load_for_saving(self) -> None:
+        """Loads the object if a whole model has to be saved, so that the files equal `trainer.model`."""
+        can_load = is_installed("torch") and is_installed("transformers") and not self.name.endswith(".gguf")
+        if can_load and self.adapter and not self.has_lora:
+            self._load()
+
     def save(self, folder: Path) -> None:
         """Saves what TRL would: the adapter if the script asked for one, and else the whole model."""
         if self.has_lora:
@@ -169,7 +181,13 @@ class Policy:
         elif self._torch:
             self._torch.model.save_pretrained(str(folder))
         else:
-            run_command("export", self._trained_adapter(), "--to", folder, "--force")
+            self._export(folder)
+
+    def _export(self, folder: Path) -> None:
+        dtype = str(self.init_kwargs.get("dtype") or self.init_kwargs.get("torch_dtype") or "float32")
+        # Rounding to 16 bits would lose much of a small update.
+        options = ["--dtype", "f32"] if dtype.endswith("float32") else []
+        run_command("export", self._trained_adapter(), "--to", folder, "--force", *options)
 
     def moved_off_gpu(self) -> contextlib.AbstractContextManager[None]:
         return self._torch.moved_off_gpu() if self._torch else contextlib.nullcontext()

@@ -23,10 +23,7 @@ def read_rows(dataset: Any, name: str, limit: int | None = None) -> Sequence[Row
 
     A stream is read up to `limit` rows, or to its end if `limit` is `None`.
     """
-    if dataset is None:
-        raise ValueError(f"{name} is required")
-    if isinstance(dataset, Mapping):
-        raise TypeError(f"{name} has the splits or columns {list(dataset)}; pass one dataset, such as dataset['train']")
+    check_dataset(dataset, name)
     rows: Sequence[Row]
     if is_stream(dataset):
         rows = list(itertools.islice(dataset, limit))
@@ -37,9 +34,20 @@ def read_rows(dataset: Any, name: str, limit: int | None = None) -> Sequence[Row
         rows = [dataset[index] for index in range(len(dataset))]
     if len(rows) == 0:
         raise ValueError(f"{name} has no rows")
-    if {"image", "images"} & set(rows[0]):
-        raise UnsupportedError(f"{name} has a column of images, and Tina trains only on text")
+    check_row(rows[0], name)
     return rows
+
+
+def check_dataset(dataset: Any, name: str) -> None:
+    if dataset is None:
+        raise ValueError(f"{name} is required")
+    if isinstance(dataset, Mapping):
+        raise TypeError(f"{name} has the splits or columns {list(dataset)}; pass one dataset, such as dataset['train']")
+
+
+def check_row(row: Row, name: str) -> None:
+    if {"image", "images"} & set(row):
+        raise UnsupportedError(f"{name} has a column of images, and Tina trains only on text")
 
 
 def is_stream(dataset: Any) -> bool:

@@ -10,31 +10,88 @@ import queue
 import signal
 import subprocess
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import IO, Any, cast
 
 from tina_rl import _toml
 from tina_rl._binary import TinaError, environment, error_text, find_binary
+from tina_rl._messages import in_script_terms
 from tina_rl._output import notify
 
 Event = dict[str, Any]
-# A function that computes one list of values per reward for a `score` event.
-Scorer = Callable[[Event], list[list[float | None]]]
 
 _EXIT_STOPPED = 3
 
 
-class Run:
-    """Each method blocks until the binary has answered, and calls the reward functions in the meantime."""
+@dataclass(frozen=True)
+class Scores:
+    # There is one list for each reward function, with a value for each completion. `None` is unscored.
+    rewards: list[list[float | None]]
+    totals: list[float | None]
 
-    def __init__(self, config: Path, overrides: Mapping[str, Any], resume: bool, score: Scorer) -> None:
+
+@dataclass(frozen=True)
+class EpisodeResults:
+    truncated: list[bool]
+    scores: Scores
+
+
+@dataclass(frozen=True)
+class TurnRequest:
+    episode: int
+    # These are the tokens since the model's previous turn: the prompt, or the results of tools.
+    context: list[int]
+    max_tokens: int
+
+
+class _RolloutCancelled(Exception):
+    """The run was rolled back, and will request the step again."""
+
+
+class Rollout:
+    """A step or evaluation whose episodes the script has to play."""
+
+    def __init__(self, run: Run, event: Event) -> None:
+        self._run = run
+        self.step: int = event["step"]
+        self.is_evaluation: bool = event["evaluation"]
+        self.max_tokens: int = event["max_tokens"]
+        self.max_sequence_tokens: int = event["max_sequence_tokens"]
+
+    def generate(self, turns: Sequence[TurnRequest]) -> list[Event]:
+        """Returns a response for each turn, with `token_ids`, `text` and `truncated`."""
+        event = self._run.request({"command": "generate", "turns": list(map(vars, turns))}, "generated", "cancelled")
+        if event["event"] == "cancelled":
+            raise _RolloutCancelled
+        return list(event["responses"])
+
+
+@dataclass(frozen=True)
+class RunOptions:
+    overrides: Mapping[str, Any]
+    resume: bool
+    # This file lists the rows of each step.
+    batches: Path | None
+    # If this is set, the script writes the prompts, and a conversation has at most this many tokens.
+    episode_tokens: int | None
+    score: Callable[[Event], Scores]
+    play: Callable[[Rollout], EpisodeResults]
+
+
+class Run:
+    """Each method blocks until the binary has answered, and calls the script's functions in the meantime."""
+
+    def __init__(self, config: Path, options: RunOptions) -> None:
         command = [find_binary(), "drive", str(config), f"--parent={os.getpid()}"]
-        command += [f"--set={key}={_toml.format_value(value)}" for key, value in overrides.items()]
-        command += ["--resume"] if resume else []
+        command += [f"--set={key}={_toml.format_value(value)}" for key, value in options.overrides.items()]
+        command += ["--resume"] if options.resume else []
+        command += [f"--batches={options.batches}"] if options.batches else []
+        command += [f"--episode-tokens={options.episode_tokens}"] if options.episode_tokens else []
         # This is the number of finished steps.
         self.step = 0
-        self._score = score
+        self._options = options
         self._has_ended = False
         # These events arrived while another kind was awaited, and are handled next.
         self._deferred: collections.deque[Event] = collections.deque()
@@ -56,7 +113,15 @@ class Run:
         threading.Thread(target=self._read_lines, daemon=True).start()
 
     def wait_until_ready(self) -> None:
-        self.step = self._expect("ready")["step"]
+        try:
+            self.step = self._required(self._wait_for("ready"))["step"]
+        except BaseException:
+            self.stop()
+            raise
+
+    def request(self, command: Mapping[str, Any], *answers: str) -> Event:
+        self._send(command)
+        return self._required(self._wait_for(*answers))
 
     def train_step(self) -> Event | None:
         """Trains one step. Returns `None` if the run has ended by one of Tina's own limits, such as its budget."""
@@ -72,7 +137,7 @@ class Run:
 
     def evaluate(self) -> Event:
         self._send({"command": "evaluate"})
-        while (event := self._expect("evaluation"))["step"] != self.step:
+        while (event := self._required(self._next("evaluation")))["step"] != self.step:
             pass
         return event
 
@@ -81,11 +146,7 @@ class Run:
         if self._has_ended:
             return
         self._send({"command": "save_adapter"})
-        # In asynchronous training, other events may come first.
-        others = []
-        while (event := self._receive()) is not None and event["event"] != "adapter":
-            others.append(event)
-        self._deferred.extend(others)
+        self._wait_for("adapter")
 
     def stop(self) -> None:
         """Lets the learner finish its update, if it has one, and waits until everything is saved."""
@@ -133,21 +194,33 @@ class Run:
             if line is None:
                 self._has_ended = True
             elif (event := json.loads(line))["event"] == "note":
-                notify(event["text"])
+                notify(in_script_terms(event["text"]))
             else:
                 return cast(Event, event)
         return None
+
+    def _wait_for(self, *kinds: str) -> Event | None:
+        """Unlike `_next`, this keeps other events for later. They occur in asynchronous training."""
+        others = []
+        try:
+            while (event := self._receive()) is not None and event["event"] not in kinds:
+                others.append(event)
+        finally:
+            self._deferred.extendleft(reversed(others))
+        return event
 
     def _next(self, kind: str) -> Event | None:
         while (event := self._receive()) is not None:
             if event["event"] == kind:
                 return event
             if event["event"] == "score":
-                self._send({"command": "rewards", "rewards": self._score(event)})
+                self._send({"command": "rewards", **vars(self._options.score(event))})
+            elif event["event"] == "rollout":
+                with contextlib.suppress(_RolloutCancelled):
+                    self._send({"command": "episodes", **asdict(self._options.play(Rollout(self, event)))})
         return None
 
-    def _expect(self, kind: str) -> Event:
-        event = self._next(kind)
+    def _required(self, event: Event | None) -> Event:
         if event is None:
             self._raise_failure()
             raise TinaError("the run has ended")

@@ -10,6 +10,8 @@ from tina_rl._binary import TinaError, environment, error_text, find_binary
 
 Messages = list[dict[str, Any]]
 
+_REPLY = "the reply"
+
 
 class Tokenizer(Protocol):
     eos_token: str | None
@@ -50,6 +52,16 @@ class TransformersTokenizer:
 
     def _apply(self, messages: Messages, **options: Any) -> Any:
         return self._tokenizer.apply_chat_template(messages, tokenize=True, return_dict=True, **options)
+
+
+def end_of_turn_id(tokenizer: Any) -> int | None:
+    """Returns the special token with which the chat template ends an assistant's turn. A base model's EOS isn't it."""
+    if not tokenizer.chat_template:
+        return None
+    messages = [{"role": "user", "content": "?"}, {"role": "assistant", "content": _REPLY}]
+    _, found, ending = tokenizer.apply_chat_template(messages, tokenize=False).rpartition(_REPLY)
+    ids = tokenizer(ending.rstrip(), add_special_tokens=False)["input_ids"] if found else []
+    return ids[-1] if ids and ids[-1] in tokenizer.get_added_vocab().values() else None
 
 
 class TinaTokenizer:

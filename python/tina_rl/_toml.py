@@ -13,6 +13,12 @@ def dumps(keys: Mapping[str, Any]) -> str:
     return "".join(f"{key} = {format_value(value)}\n" for key, value in keys.items() if value is not None)
 
 
+def read_plain_value(text: str, key: str) -> Any:
+    """Reads back a number or a list of numbers that `dumps` has written. Returns `None` if the key is unset."""
+    values = (line.removeprefix(f"{key} = ") for line in text.split("\n") if line.startswith(f"{key} = "))
+    return json.loads(next(values, "null"))
+
+
 def format_value(value: Any) -> str:
     if isinstance(value, Mapping):
         entries = (f"{format_value(key)} = {format_value(item)}" for key, item in value.items() if item is not None)

@@ -18,12 +18,14 @@ import safetensors.torch
 import torch
 import transformers
 
-from tina_rl import lora
+from tina_rl import _generation, _model_checks, lora
 from tina_rl._binary import TinaError, UnsupportedError
 from tina_rl._optional import optional_import, required_import
+from tina_rl._output import notify
 
 _ADAPTER_WEIGHTS = "adapter_model.safetensors"
 _PEFT_PREFIX = "base_model.model."
+_HUB_OPTIONS = ("cache_dir", "local_files_only", "revision", "token", "trust_remote_code")
 # Scripts often change these entries of a model's config. They don't affect what the model computes.
 _INERT_CONFIG_KEYS = {
     "_name_or_path",
@@ -40,7 +42,7 @@ _INERT_CONFIG_KEYS = {
 
 def load_model(name: str, init_kwargs: dict[str, Any]) -> Any:
     """Loads a model by name. Quantization and attention kernels are left out, because they need a GPU."""
-    kwargs = {key: value for key, value in init_kwargs.items() if key in ("revision", "token", "trust_remote_code")}
+    kwargs = {key: value for key, value in init_kwargs.items() if key in _HUB_OPTIONS}
     kwargs["dtype"] = init_kwargs.get("dtype") or init_kwargs.get("torch_dtype") or "float32"
     if (Path(name) / "adapter_config.json").is_file():
         peft = required_import("peft", "Loading an adapter")
@@ -65,11 +67,13 @@ class TorchModel:
         self.is_peft = is_peft or peft_config is not None
         self.base = model.get_base_model() if self.is_peft else model
         self.check_supported()
+        self._weight_samples = _model_checks.sample_weights(self.model)
 
     def check_supported(self) -> None:
         for module in (self.model, self.base):
             if "generate" in vars(module) and not hasattr(vars(module)["generate"], "__self__"):
                 raise UnsupportedError("the script replaces model.generate, which Tina's own sampler wouldn't call")
+        _model_checks.check_computation(self.base)
         if self.is_peft:
             if len(self.model.active_adapters) != 1:
                 raise UnsupportedError("the model has several active adapters, and Tina trains only one")
@@ -80,9 +84,74 @@ class TorchModel:
             return
         if getattr(self.base, "is_quantized", False):
             raise ValueError("a quantized model can only be trained with an adapter: pass peft_config")
-        trainable = {weight.requires_grad for name, weight in self.base.named_parameters() if "_proj." in name}
-        if len(trainable) > 1:
-            raise UnsupportedError("some layers of the model are frozen, and Tina's adapter would train all of them")
+
+    def check_trainable(self) -> None:
+        if self.is_peft:
+            _model_checks.check_adapter_is_trainable(self.model)
+        else:
+            _model_checks.check_layers_are_trainable(self.model)
+
+    def begin_training(self) -> None:
+        self.check_trainable()
+        self._weight_samples = _model_checks.sample_weights(self.model)
+        rates = {
+            name: value for name, value in self.base.config.to_dict().items() if name.endswith(("dropout", "pdrop"))
+        }
+        if active := [name for name, value in rates.items() if isinstance(value, float) and value > 0]:
+            notify(f"warning: Tina trains without the model's own dropout ({', '.join(active)}); lora_dropout applies")
+
+    def check_unchanged(self) -> None:
+        """Refuses what a callback has done to the object since it last got Tina's adapter."""
+        self.check_supported()
+        self.check_trainable()
+        samples = _model_checks.sample_weights(self.model)
+        if changed := [name for name, values in self._weight_samples.items() if samples.get(name) != values]:
+            raise UnsupportedError(
+                f"the script changed {changed[0]} during training, but Tina trains its own copy of the model. End "
+                "train(), change the model, and call train() again"
+            )
+
+    def check_generation_config(self, *, warn: bool = False) -> None:
+        """Refuses the script's own settings. Those that come with the model can't be blamed on it, and get a warning."""
+        settings = self.base.generation_config.to_diff_dict()
+        names = _generation.unsupported_in_model(settings)
+        if not names:
+            return
+        files = self.original_files()
+        file = files / "generation_config.json" if files else None
+        stored = json.loads(file.read_text(encoding="utf-8")) if file and file.is_file() else {}
+        if own := [name for name in names if stored.get(name) != settings[name]]:
+            raise UnsupportedError(f"Tina's sampler doesn't support model.generation_config.{own[0]}; set it to None")
+        if warn:
+            notify(f"warning: Tina samples without {', '.join(names)} of the model's generation_config.json")
+
+    def added_token_ids(self, tokenizer: Any) -> set[int]:
+        """Returns the tokens whose embeddings the script has added, and which are therefore still random."""
+        files = self.original_files()
+        if files is None:
+            return set()
+        stored_size = type(self.base.config).from_pretrained(files).get_text_config().vocab_size
+        added = {token_id for token_id in tokenizer.get_added_vocab().values() if token_id >= stored_size}
+        # Many models have spare embeddings, which a new token gets without resizing.
+        if (files / "tokenizer.json").is_file():
+            stored = json.loads((files / "tokenizer.json").read_text(encoding="utf-8"))
+            last = max(len(stored["model"]["vocab"]) - 1, *(token["id"] for token in stored["added_tokens"]), 0)
+            added |= {token_id for token_id in tokenizer.get_added_vocab().values() if token_id > last}
+        return added
+
+    def align_special_tokens(self, tokenizer: Any, end_of_turn: int | None) -> None:
+        """Makes `generate()` stop at the tokens that the model is trained to end with."""
+        config, generation = self.base.config.get_text_config(), self.base.generation_config
+        known = generation.eos_token_id
+        known = [known] if isinstance(known, int) else list(known or [])
+        if tokenizer.eos_token_id is not None and tokenizer.eos_token_id not in known:
+            config.eos_token_id = tokenizer.eos_token_id
+            generation.eos_token_id = known = [tokenizer.eos_token_id, *known]
+        if end_of_turn is not None and end_of_turn not in known:
+            generation.eos_token_id = [*known, end_of_turn]
+        # An embedding's padding index must exist, or the saved model can't be loaded.
+        if tokenizer.pad_token_id is not None and tokenizer.pad_token_id < config.vocab_size:
+            config.pad_token_id = generation.pad_token_id = tokenizer.pad_token_id
 
     def quantization_bits(self) -> int | None:
         if getattr(self.base, "is_loaded_in_8bit", False):
@@ -148,9 +217,13 @@ class TorchModel:
     def load_adapter(self, adapter: Path, base_files: Path | None) -> None:
         """Makes the object the trained model. `base_files` has the weights that the adapter was trained on."""
         weights = safetensors.torch.load_file(adapter / _ADAPTER_WEIGHTS)
-        if not self.is_peft:
+        if self.is_peft:
+            self._set_adapter_weights(weights, adapter)
+        else:
             self._merge(weights, json.loads((adapter / "adapter_config.json").read_text()), base_files)
-            return
+        self._weight_samples = _model_checks.sample_weights(self.model)
+
+    def _set_adapter_weights(self, weights: dict[str, Any], adapter: Path) -> None:
         own = set(self._adapter())
         weights = {name: weight for name, weight in weights.items() if name in own or weight.any()}
         if set(weights) != own:

@@ -10,7 +10,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from tina_rl._binary import UnsupportedError
-from tina_rl.config import GRPOConfig, TrainingArguments, refuse_unsupported
+from tina_rl._generation import sampling_keys
+from tina_rl.config import (
+    AsyncGRPOConfig,
+    GRPOConfig,
+    RLOOConfig,
+    RolloutArguments,
+    TrainingArguments,
+    given,
+    refuse_unsupported,
+)
 
 Keys = dict[str, Any]
 
@@ -23,6 +32,12 @@ class Schedule:
     steps_per_epoch: int
     steps: int
     updates_per_step: int = 1
+    # `transformers` counts an epoch in micro-batches. This is set if the last step of an epoch may have fewer of them.
+    epochs_per_full_step: float | None = None
+
+    def epoch_after(self, step: int) -> float:
+        epochs, steps = divmod(step, self.steps_per_epoch)
+        return epochs + steps * (self.epochs_per_full_step or 1 / self.steps_per_epoch)
 
     @classmethod
     def of(cls, args: TrainingArguments, examples_per_step: int, steps_per_epoch: int, updates: int = 1) -> Schedule:
@@ -40,7 +55,7 @@ def shared_keys(args: TrainingArguments, schedule: Schedule) -> Keys:
     if args.train_sampling_strategy not in ("random", "sequential"):
         raise UnsupportedError(f"Tina doesn't support train_sampling_strategy={args.train_sampling_strategy!r}")
     return {
-        "run.seed": args.seed if args.data_seed is None else args.data_seed,
+        "run.seed": args.seed,
         "run.steps": schedule.steps,
         "run.keep_every": 0,
         "run.max_steps_without_signal": 0,
@@ -65,9 +80,7 @@ def shared_keys(args: TrainingArguments, schedule: Schedule) -> Keys:
 
 def _scheduler_keys(args: TrainingArguments, schedule: Schedule) -> Keys:
     updates = schedule.steps * schedule.updates_per_step
-    warmup = args.warmup_steps or args.warmup_ratio or 0
-    is_ratio = warmup < 1 or not args.warmup_steps
-    warmup_steps = math.ceil((warmup * updates if is_ratio else warmup) / schedule.updates_per_step)
+    warmup_steps = math.ceil(args.get_warmup_steps(updates) / schedule.updates_per_step)
 
     name, options = args.lr_scheduler_type, dict(args.lr_scheduler_kwargs or {})
     decay, floor = "cosine", 0.0
@@ -99,18 +112,18 @@ def _scheduler_keys(args: TrainingArguments, schedule: Schedule) -> Keys:
     }
 
 
-def completions_per_step(args: GRPOConfig) -> int:
+def completions_per_step(args: RolloutArguments) -> int:
     return args.per_device_train_batch_size * args.gradient_accumulation_steps
 
 
-def generation_batch_size(args: GRPOConfig) -> int | None:
+def generation_batch_size(args: RolloutArguments) -> int | None:
     """Returns how many completions the reward functions get at a time, or `None` for a whole step.
 
     Several generation batches per update all come from the same policy, so Tina can sample them together.
     """
-    name, size = "generation_batch_size", args.generation_batch_size
-    if size is None and args.steps_per_generation is not None:
-        name, size = "steps_per_generation", args.steps_per_generation * args.per_device_train_batch_size
+    name, size = "generation_batch_size", given(args.generation_batch_size)
+    if size is None and (steps := given(args.steps_per_generation)) is not None:
+        name, size = "steps_per_generation", steps * args.per_device_train_batch_size
     batch = completions_per_step(args)
     if size is None or size == batch:
         return None
@@ -120,6 +133,52 @@ def generation_batch_size(args: GRPOConfig) -> int | None:
             "among several updates; remove the argument, and set the batch size with gradient_accumulation_steps"
         )
     return size
+
+
+def _rollout_keys(args: RolloutArguments) -> Keys:
+    return {
+        "algorithm.completions_per_prompt": args.num_generations,
+        "algorithm.kl_beta": args.beta,
+        "algorithm.iterations": args.num_iterations,
+        "algorithm.mask_truncated": args.mask_truncated_completions,
+        "learner.full_entropy": True,
+        "data.shuffle": args.shuffle_dataset,
+        "data.chat_template_kwargs": args.chat_template_kwargs,
+        **sampling_keys(args),
+    }
+
+
+def rloo_keys(args: RLOOConfig) -> Keys:
+    if args.num_iterations > 1:
+        raise UnsupportedError(
+            f"Tina doesn't support num_iterations={args.num_iterations} in RLOO, because its loss has no clipping; "
+            "for a clipped ratio per sequence, use GRPOConfig(loss_type='grpo', importance_sampling_level='sequence')"
+        )
+    return {
+        **_rollout_keys(args),
+        "algorithm.loss": "rloo",
+        # Leaving one out multiplies all advantages by the same factor, which normalizing removes.
+        "algorithm.advantage": "whitened" if args.normalize_advantages else "leave_one_out",
+        "algorithm.kl_in": "reward",
+        "algorithm.kl_estimator": "k1",
+    }
+
+
+def async_grpo_keys(args: AsyncGRPOConfig) -> Keys:
+    keys = {
+        **_rollout_keys(args),
+        "algorithm.loss": "dapo",
+        "algorithm.advantage": "group",
+        "algorithm.max_staleness": args.max_staleness,
+        "algorithm.clip_low": args.epsilon,
+        "algorithm.clip_high": args.epsilon if args.epsilon_high is None else args.epsilon_high,
+    }
+    if args.score_centering:
+        # TRL then weights each token by its importance ratio in place of clipping it.
+        keys["algorithm.importance"] = "token"
+        keys["algorithm.importance_mode"] = "mask"
+        keys["algorithm.importance_cap"] = args.vllm_importance_sampling_clip_max
+    return keys
 
 
 def grpo_keys(args: GRPOConfig) -> Keys:
@@ -139,20 +198,14 @@ def grpo_keys(args: GRPOConfig) -> Keys:
     else:
         clip_high = args.epsilon if args.epsilon_high is None else args.epsilon_high
     return {
-        "algorithm.completions_per_prompt": args.num_generations,
+        **_rollout_keys(args),
         "algorithm.loss": _loss_name(args),
         "algorithm.advantage": "whitened" if is_gdpo else advantages[args.scale_rewards],
         "algorithm.multi_objective_aggregation": args.multi_objective_aggregation,
         "algorithm.clip_low": None if args.loss_type == "cispo" else args.epsilon,
         "algorithm.clip_high": clip_high,
-        "algorithm.kl_beta": args.beta,
         # TRL multiplies the k3 estimator by the probability ratio. On-policy, that has the gradient of k2.
         "algorithm.kl_estimator": "k2" if args.use_bias_correction_kl else "k3",
-        "algorithm.iterations": args.num_iterations,
-        "algorithm.mask_truncated": args.mask_truncated_completions,
-        "data.shuffle": args.shuffle_dataset,
-        "data.chat_template_kwargs": args.chat_template_kwargs,
-        **_sampling_keys(args),
     }
 
 
@@ -173,56 +226,3 @@ def _loss_name(args: GRPOConfig) -> str:
         f"Tina doesn't support importance_sampling_level={args.importance_sampling_level!r} with "
         f"loss_type={args.loss_type!r}; for GSPO, set loss_type='grpo'"
     )
-
-
-# This maps the options of `generate()` and of vLLM's `SamplingParams` to Tina's keys.
-_SAMPLING_KEYS = {
-    "temperature": "sampling.temperature",
-    "top_p": "sampling.top_p",
-    "top_k": "sampling.top_k",
-    "min_p": "sampling.min_p",
-    "max_new_tokens": "sampling.max_tokens",
-    "max_tokens": "sampling.max_tokens",
-    "stop": "sampling.stop",
-    "stop_strings": "sampling.stop",
-    "eos_token_id": "sampling.stop_token_ids",
-    "stop_token_ids": "sampling.stop_token_ids",
-}
-_OPTIONS_WITHOUT_EFFECT = {"bos_token_id", "pad_token_id", "use_cache", "seed", "include_stop_str_in_output"}
-# Tina supports these options only with the given values.
-_FIXED_OPTIONS = {
-    "do_sample": True,
-    "num_beams": 1,
-    "repetition_penalty": 1.0,
-    "presence_penalty": 0.0,
-    "frequency_penalty": 0.0,
-    "min_tokens": 0,
-}
-_VLLM_DEFAULTS = {"temperature": 1.0, "top_p": 1.0, "top_k": 0, "min_p": 0.0, "max_tokens": 16}
-
-
-def _sampling_keys(args: GRPOConfig) -> Keys:
-    keys: Keys = {
-        "sampling.temperature": args.temperature,
-        "sampling.top_p": args.top_p,
-        "sampling.top_k": args.top_k,
-        "sampling.min_p": args.min_p,
-        "sampling.max_tokens": args.max_completion_length,
-        "sampling.regex": args.vllm_structured_outputs_regex or args.vllm_guided_decoding_regex,
-    }
-    options = dict(args.generation_kwargs or {})
-    for name in (*_SAMPLING_KEYS, *_FIXED_OPTIONS):
-        value = getattr(args.vllm_sampling_params, name, None)
-        if value not in (None, [], _VLLM_DEFAULTS.get(name)):
-            options[name] = value
-    for name, value in options.items():
-        if name in _SAMPLING_KEYS:
-            keys[_SAMPLING_KEYS[name]] = value
-        elif name not in _OPTIONS_WITHOUT_EFFECT and value not in (None, _FIXED_OPTIONS.get(name)):
-            raise UnsupportedError(f"Tina doesn't support the generation option {name}={value!r}; remove it")
-    for key in ("sampling.stop", "sampling.stop_token_ids"):
-        if isinstance(keys.get(key), str | int):
-            keys[key] = [keys[key]]
-    # vLLM turns top-k off with -1, and older versions of TRL with None.
-    keys["sampling.top_k"] = max(keys["sampling.top_k"] or 0, 0)
-    return keys

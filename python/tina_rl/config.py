@@ -11,6 +11,7 @@ import dataclasses
 import enum
 import json
 import logging
+import math
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from tina_rl._binary import UnsupportedError
 from tina_rl._device import default_device
 from tina_rl._optional import is_installed
+from tina_rl._single_process import SingleProcess
 
 Config = TypeVar("Config", bound="TrainingArguments")
 # `HfArgumentParser` calls a field's type on the flag's text, so a field that takes any object must also name `str`.
@@ -43,6 +45,7 @@ _UNSUPPORTED = {
     "optim_args",
     "optim_target_modules",
     "repetition_penalty",
+    "router_aux_loss_coef",
     "sync_ref_model",
     "top_entropy_quantile",
     "use_adaptive_entropy",
@@ -51,7 +54,7 @@ _UNSUPPORTED = {
 
 @dataclass
 class TrainingArguments:
-    """The arguments that `GRPOConfig` and `SFTConfig` share, as in `transformers.TrainingArguments`."""
+    """The arguments that all trainers share, as in `transformers.TrainingArguments`."""
 
     output_dir: str = "trainer_output"
     # These are Tina's own config keys, such as {"rollout.workers": [{"device": "cuda:0"}, {"device": "cuda:1"}]}.
@@ -94,6 +97,7 @@ class TrainingArguments:
     project: str = "huggingface"
     trackio_space_id: str | None = None
 
+    per_device_eval_batch_size: int = 8
     eval_strategy: str = "no"
     evaluation_strategy: str | None = None
     eval_steps: float | None = None
@@ -164,11 +168,9 @@ class TrainingArguments:
     overwrite_output_dir: bool = False
     pad_to_multiple_of: int | None = None
     parallelism_config: ObjectOrText = None
-    per_device_eval_batch_size: int = 8
     prediction_loss_only: bool = False
     remove_unused_columns: bool | None = False
     restore_callback_states_from_checkpoint: bool = False
-    router_aux_loss_coef: float | None = None
     save_on_each_node: bool = False
     save_only_model: bool = False
     save_safetensors: bool = True
@@ -191,6 +193,7 @@ class TrainingArguments:
     neftune_noise_alpha: float | None = None
     optim_args: str | None = None
     optim_target_modules: ObjectOrText = None
+    router_aux_loss_coef: float | None = None
 
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
@@ -234,6 +237,10 @@ class TrainingArguments:
     def should_save(self) -> bool:
         return True
 
+    @property
+    def distributed_state(self) -> SingleProcess:
+        return SingleProcess(self.device)
+
     @contextlib.contextmanager
     def main_process_first(self, local: bool = True, desc: str = "") -> Iterator[None]:
         yield
@@ -257,6 +264,11 @@ class TrainingArguments:
     def get_process_log_level(self) -> int:
         return logging.WARNING if self.log_level == "passive" else int(getattr(logging, self.log_level.upper()))
 
+    def get_warmup_steps(self, num_training_steps: int) -> int:
+        if self.warmup_steps >= 1:
+            return int(self.warmup_steps)
+        return math.ceil(num_training_steps * (self.warmup_steps or self.warmup_ratio or 0))
+
     def to_dict(self) -> dict[str, Any]:
         """Returns the arguments as JSON values, without the Hub's token."""
         values = {item.name: getattr(self, item.name) for item in dataclasses.fields(self)}
@@ -265,12 +277,23 @@ class TrainingArguments:
             values["model_init_kwargs"] = {**values["model_init_kwargs"], "token": "<TOKEN>"}
         return dict(json.loads(json.dumps(values, default=str)))
 
+    def to_sanitized_dict(self) -> dict[str, Any]:
+        """Returns the arguments as numbers and texts, which TensorBoard's table of hyperparameters needs."""
+        values = {**self.to_dict(), "train_batch_size": self.train_batch_size, "eval_batch_size": self.eval_batch_size}
+        return {name: value if isinstance(value, int | float | str) else str(value) for name, value in values.items()}
+
     def to_json_string(self) -> str:
         return json.dumps(self.to_dict(), indent=2)
 
 
+class Derived(int):
+    """A value that was computed from other arguments. It is computed again if the script changes those."""
+
+
 @dataclass
-class GRPOConfig(TrainingArguments):
+class RolloutArguments(TrainingArguments):
+    """The arguments that the trainers for reinforcement learning share."""
+
     learning_rate: float = 1e-6
     num_generations: int = 8
     num_generations_eval: int | None = None
@@ -281,6 +304,7 @@ class GRPOConfig(TrainingArguments):
     shuffle_dataset: bool = True
     chat_template_kwargs: JsonDict = None
     disable_dropout: bool = False
+    max_tool_calling_iterations: int | None = None
 
     temperature: float = 1.0
     top_p: float = 1.0
@@ -292,16 +316,11 @@ class GRPOConfig(TrainingArguments):
     # This is Unsloth's argument.
     vllm_sampling_params: ObjectOrText = None
 
-    loss_type: str = "dapo"
     beta: float = 0.0
-    use_bias_correction_kl: bool = True
     num_iterations: int = 1
     epsilon: float = 0.2
     epsilon_high: float | None = None
-    importance_sampling_level: str = "token"
     reward_weights: list[float] | None = None
-    multi_objective_aggregation: str = "sum_then_normalize"
-    scale_rewards: str = "group"
     mask_truncated_completions: bool = False
 
     log_completions: bool = False
@@ -313,26 +332,15 @@ class GRPOConfig(TrainingArguments):
     cache_implementation: str | None = None
     cast_lm_head_to_fp32: bool = False
     ds3_gather_for_generation: bool = True
-    entropy_coef_delta: float = 0.005
-    entropy_coef_max: float = 1.0
-    entropy_coef_min: float = 0.0
-    entropy_target: float = 0.2
     log_multimodal: bool = True
-    max_tool_calling_iterations: int | None = None
     ref_model_mixup_alpha: float = 0.6
     ref_model_sync_steps: int = 512
-    sapo_temperature_neg: float = 1.05
-    sapo_temperature_pos: float = 1.0
     transformers_continuous_batching_config: JsonDict = None
     unsloth_num_chunks: int = -1
     use_liger_loss: bool | None = None
     use_transformers_continuous_batching: bool = False
     use_transformers_paged: bool = False
     use_vllm: bool = False
-    vespo_k_neg: float = 3.0
-    vespo_k_pos: float = 2.0
-    vespo_lambda_neg: float = 2.0
-    vespo_lambda_pos: float = 3.0
     vllm_device: str | None = None
     vllm_dtype: str | None = None
     vllm_enable_prefix_caching: bool | None = None
@@ -356,14 +364,75 @@ class GRPOConfig(TrainingArguments):
     wandb_log_unique_prompts: bool | None = None
 
     # These fields are unsupported.
-    delta: float | None = None
-    entropy_coef: float = 0.0
     log_completions_hub_repo: str | None = None
-    off_policy_mask_threshold: float | None = None
     repetition_penalty: float = 1.0
     sync_ref_model: bool = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        size, steps = (given(value) for value in (self.generation_batch_size, self.steps_per_generation))
+        if size is None:
+            micro_batches = steps or self.gradient_accumulation_steps
+            self.generation_batch_size = Derived(self.per_device_train_batch_size * micro_batches)
+        if steps is None:
+            micro_batches = size // self.per_device_train_batch_size if size else self.gradient_accumulation_steps
+            self.steps_per_generation = Derived(micro_batches)
+
+
+@dataclass
+class GRPOConfig(RolloutArguments):
+    loss_type: str = "dapo"
+    use_bias_correction_kl: bool = True
+    importance_sampling_level: str = "token"
+    multi_objective_aggregation: str = "sum_then_normalize"
+    scale_rewards: str = "group"
+
+    # These fields only tune an unsupported feature.
+    entropy_coef_delta: float = 0.005
+    entropy_coef_max: float = 1.0
+    entropy_coef_min: float = 0.0
+    entropy_target: float = 0.2
+    sapo_temperature_neg: float = 1.05
+    sapo_temperature_pos: float = 1.0
+    vespo_k_neg: float = 3.0
+    vespo_k_pos: float = 2.0
+    vespo_lambda_neg: float = 2.0
+    vespo_lambda_pos: float = 3.0
+
+    # These fields are unsupported.
+    delta: float | None = None
+    entropy_coef: float = 0.0
+    off_policy_mask_threshold: float | None = None
     top_entropy_quantile: float = 1.0
     use_adaptive_entropy: bool = False
+
+
+@dataclass
+class RLOOConfig(RolloutArguments):
+    num_generations: int = 2
+    beta: float = 0.05
+    normalize_advantages: bool = False
+    reward_clip_range: list[float] | None = None
+
+
+@dataclass
+class AsyncGRPOConfig(RolloutArguments):
+    logging_steps: float = 1
+    lr_scheduler_type: str = "constant"
+    max_completion_length: int | None = 2048
+    dtype: str = "float32"
+    max_staleness: int = 4
+    score_centering: bool = True
+    vllm_importance_sampling_clip_max: float | None = 5.0
+
+    # The remaining fields have no effect. Tina's workers get every new adapter, and its batches have no token budget.
+    ignore_data_skip: bool = True
+    max_concurrent_rollouts: int = 512
+    num_sampler_logprobs: int = 8
+    rollout_worker_timeout: float = 300.0
+    token_budget: int | None = None
+    vllm_importance_sampling_clip_min: float | None = 0.5
+    weight_sync_steps: int = 1
 
 
 @dataclass
@@ -378,20 +447,25 @@ class SFTConfig(TrainingArguments):
     shuffle_dataset: bool = False
     packing: bool = False
     packing_strategy: str = "bfd"
+    eval_packing: bool | None = None
     completion_only_loss: bool | None = None
     assistant_only_loss: bool = False
     loss_type: str = "nll"
     dataset_kwargs: JsonDict = None
+    remove_unused_columns: bool | None = True
 
     # The remaining fields have no effect.
     activation_offloading: bool = False
-    remove_unused_columns: bool | None = True
     dataset_batch_size: int | None = None
     dataset_num_proc: int | None = None
-    eval_packing: bool | None = None
     pad_token: str | None = None
     padding_free: bool = False
     use_liger: bool | None = None
+
+
+def given(value: int | None) -> int | None:
+    """Returns the value if the script has set it."""
+    return None if isinstance(value, Derived) else value
 
 
 def tracker_names(report_to: list[str] | str | None) -> list[str]:
@@ -405,7 +479,9 @@ def refuse_unsupported(args: TrainingArguments) -> None:
     refused = []
     for item in dataclasses.fields(args):
         value = getattr(args, item.name)
-        if item.name in _UNSUPPORTED and value is not None and value != item.default:
+        # A coefficient of 0 turns its feature off, whether or not that is the default.
+        is_off = value in (None, item.default) or (item.name.endswith("_coef") and value == 0)
+        if item.name in _UNSUPPORTED and not is_off:
             refused.append(f"{item.name}={value!r}")
     if refused:
         raise UnsupportedError(f"Tina doesn't support {', '.join(refused)}; remove it to train without it")

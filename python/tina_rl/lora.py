@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any
 
 from tina_rl._binary import UnsupportedError
@@ -13,21 +13,31 @@ PROJECTIONS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "
 _FUSED = {"qkv_proj": ("q_proj", "k_proj", "v_proj"), "gate_up_proj": ("gate_proj", "up_proj")}
 _EMBEDDINGS = {"embed_tokens", "lm_head"}
 
-_UNSUPPORTED_FIELDS = (
-    "alora_invocation_tokens",
-    "alpha_pattern",
-    "arrow_config",
-    "layer_replication",
+# These fields are supported or have no effect. Any other one that is set turns on a variant of LoRA.
+_KNOWN_FIELDS = {
+    "auto_mapping",
+    "base_model_name_or_path",
+    "bias",
+    "ensure_weight_tying",
+    "exclude_modules",
+    "fan_in_fan_out",
+    "inference_mode",
+    "init_lora_weights",
+    "layers_pattern",
     "layers_to_transform",
-    "lora_bias",
-    "modules_to_save",
-    "rank_pattern",
-    "target_parameters",
-    "trainable_token_indices",
-    "use_bdlora",
-    "use_dora",
-    "use_qalora",
-)
+    "lora_alpha",
+    "lora_dropout",
+    "megatron_core",
+    "peft_type",
+    "peft_version",
+    "qalora_group_size",
+    "r",
+    "revision",
+    "runtime_config",
+    "target_modules",
+    "task_type",
+    "use_rslora",
+}
 
 
 @dataclass
@@ -48,7 +58,7 @@ class LoraConfig:
 def check_supported(config: Any) -> None:
     if type(config).__name__ != "LoraConfig":
         raise UnsupportedError(f"Tina trains only LoRA adapters, so peft_config can't be a {type(config).__name__}")
-    refused = [name for name in _UNSUPPORTED_FIELDS if getattr(config, name, None) not in (None, False, [], {})]
+    refused = [item.name for item in fields(config) if item.name not in _KNOWN_FIELDS and getattr(config, item.name)]
     if config.bias != "none":
         refused.append("bias")
     if getattr(config, "init_lora_weights", True) not in (True, "gaussian", "orthogonal"):
@@ -61,6 +71,8 @@ def check_supported(config: Any) -> None:
 def plain_targets(config: Any) -> list[str] | None:
     """Returns the target modules, or `None` if only PEFT can apply the config, as with a regular expression."""
     if getattr(config, "exclude_modules", None) or getattr(config, "init_lora_weights", True) is not True:
+        return None
+    if getattr(config, "layers_to_transform", None) is not None:
         return None
     targets = config.target_modules
     if targets is None:

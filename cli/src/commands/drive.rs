@@ -2,6 +2,7 @@
 //! Standard input and output carry the protocol of [`Caller`], as JSON lines.
 
 use std::{
+    fs,
     io::{self, BufRead as _, Write as _},
     path::PathBuf,
     thread,
@@ -9,8 +10,8 @@ use std::{
 
 use serde_json::{Value, json};
 use tina_coordinator::{
-    Caller, CallerInput, CoordinatorOptions, RunEvent, load_config, load_config_before_resume,
-    load_resumed_config,
+    Caller, CallerInput, CallerOptions, CoordinatorOptions, RunEvent, load_config,
+    load_config_before_resume, load_resumed_config,
 };
 use tokio::sync::{mpsc, watch};
 
@@ -32,6 +33,26 @@ pub(crate) struct Args {
     /// Stop when this process exits, even if its children keep standard input open
     #[arg(long, value_name = "PID")]
     parent: Option<u32>,
+    /// A JSON file with a list of row ids for each step
+    #[arg(long, value_name = "FILE")]
+    batches: Option<PathBuf>,
+    /// The caller writes the prompts, and its conversations have at most this many tokens
+    #[arg(long, value_name = "N")]
+    episode_tokens: Option<u32>,
+}
+
+impl Args {
+    fn caller_options(&self) -> Result<CallerOptions, Failure> {
+        let mut options = CallerOptions {
+            batches: None,
+            episode_tokens: self.episode_tokens,
+        };
+        if let Some(path) = &self.batches {
+            let text = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+            options.batches = Some(serde_json::from_slice(&text)?);
+        }
+        Ok(options)
+    }
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -55,7 +76,7 @@ async fn drive(args: &Args, to_caller: &mpsc::UnboundedSender<Value>) -> Result<
     };
     crate::run::check_rewards(&config, &args.config).await?;
 
-    let (caller, input) = Caller::new(to_caller.clone());
+    let (caller, input) = Caller::new(to_caller.clone(), args.caller_options()?);
     let (stop, stops) = watch::channel(0);
     let (end_of_input, parent) = (stop.clone(), args.parent);
     thread::spawn(move || {

@@ -1,15 +1,18 @@
-//! Runs multi-turn episodes in the environment and forwards their model calls to rollout workers.
+//! Starts multi-turn episodes, in the environment or in the run's caller, and forwards their model
+//! calls to rollout workers.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde_json::Value;
-use tina_config::ENVIRONMENT_REWARD;
+use tina_config::{ENVIRONMENT_REWARD, RunConfig};
 use tina_data::Prompt;
 use tina_model::Tokenizer;
 use tina_net::platform::run_blocking;
 use tina_proto::v1;
 use tina_reward::RewardScore;
-use tina_run_state::{Completion, GroupId, Purpose, RewardValue, SampleId, folder::RunFolder};
+use tina_run_state::{
+    Completion, GroupId, Purpose, RewardValue, RoundId, SampleId, folder::RunFolder,
+};
 use tina_scheduler::{Assignment, Event, call_ids, episode_of};
 use tina_serve::ChatFormat;
 use tokio::{
@@ -18,13 +21,25 @@ use tokio::{
 };
 
 use super::{
-    CoordinatorError, PreparedRun, RunEvent, event_loop::TaskResult, prompts, reporter::Reporter,
+    CoordinatorError, PreparedRun, RunEvent,
+    caller_episodes::{CallerEpisodes, Rollout},
+    event_loop::TaskResult,
+    prompts,
+    reporter::Reporter,
 };
 use crate::environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall};
 
-/// The environment and the episodes that are currently running in it.
+/// Who writes the prompts of an episode and scores it.
+enum Player {
+    Environment(Arc<Environment>),
+    /// The queue of [`CallerEpisodes`].
+    Caller(UnboundedSender<Rollout>),
+}
+
+/// The episodes that are currently running.
 pub(super) struct Episodes {
-    environment: Arc<Environment>,
+    config: Arc<RunConfig>,
+    player: Player,
     /// Model calls that are waiting for a completion, by call id.
     calls: BTreeMap<SampleId, ModelCall>,
     playing: BTreeMap<SampleId, AbortHandle>,
@@ -38,7 +53,8 @@ pub(super) struct Episodes {
 }
 
 impl Episodes {
-    pub(super) async fn start(
+    /// Starts the config's environment, if it has one.
+    pub(super) async fn in_environment(
         prepared: &PreparedRun,
         folder: &RunFolder,
         results: UnboundedSender<TaskResult>,
@@ -65,14 +81,32 @@ impl Episodes {
         let log = Some(folder.log(ENVIRONMENT_REWARD));
         let started = Environment::start(section, longest, format, log, calls).await;
         let environment = started.map_err(|error| CoordinatorError::Other(error.to_string()))?;
-        Ok(Some(Self {
-            environment: Arc::new(environment),
+        let player = Player::Environment(Arc::new(environment));
+        Ok(Some(Self::new(config.clone(), player, results)))
+    }
+
+    pub(super) fn in_caller(config: Arc<RunConfig>, task: CallerEpisodes) -> Self {
+        let (rollouts, requested) = mpsc::unbounded_channel();
+        let results = task.results.clone();
+        tokio::spawn(task.run(requested));
+        Self::new(config, Player::Caller(rollouts), results)
+    }
+
+    fn new(config: Arc<RunConfig>, player: Player, results: UnboundedSender<TaskResult>) -> Self {
+        Self {
+            config,
+            player,
             calls: BTreeMap::new(),
             playing: BTreeMap::new(),
             generation: 0,
             reported_unscored: false,
             results,
-        }))
+        }
+    }
+
+    /// Whether results of episodes that started under `generation` are still needed.
+    pub(super) fn is_current(&self, generation: u64) -> bool {
+        generation == self.generation
     }
 
     pub(super) fn abort_all(&mut self) {
@@ -89,7 +123,18 @@ impl Episodes {
     }
 
     pub(super) fn play(&mut self, id: SampleId, task: &Prompt, params: v1::SamplingParams) {
-        let key = prompts::key(id.group, task);
+        let environment = match &self.player {
+            Player::Environment(environment) => Arc::clone(environment),
+            Player::Caller(rollouts) => {
+                // The caller's rewards need a whole batch, so the scheduler starts all of its
+                // episodes together. The first one stands for all of them.
+                if id.group.number() == 0 && id.index == 0 {
+                    let _ = rollouts.send(self.rollout(id.group.round(), params));
+                }
+                return;
+            }
+        };
+        let key = prompts::key(id.group, &task.tokens);
         let row = task.row.as_deref().map(serde_json::from_str::<Value>);
         let spec = EpisodeSpec {
             group_id: id.group.to_wire(),
@@ -101,7 +146,6 @@ impl Episodes {
             params,
             generation: self.generation,
         };
-        let environment = Arc::clone(&self.environment);
         let generation = self.generation;
         let results = self.results.clone();
         let playing = tokio::spawn(async move {
@@ -113,8 +157,23 @@ impl Episodes {
         self.playing.insert(id, playing.abort_handle());
     }
 
+    fn rollout(&self, round: RoundId, params: v1::SamplingParams) -> Rollout {
+        let (config, algorithm) = (&self.config, &self.config.algorithm);
+        let (groups, group_size) = match round.purpose() {
+            Purpose::Train => (algorithm.prompts_per_step, algorithm.completions_per_prompt),
+            Purpose::Eval => (config.eval_examples() as u32, config.eval.samples),
+        };
+        Rollout {
+            round,
+            groups,
+            group_size,
+            params,
+            generation: self.generation,
+        }
+    }
+
     pub(super) fn called(&mut self, call: ModelCall) -> Option<Event> {
-        if call.generation != self.generation {
+        if !self.is_current(call.generation) {
             return None;
         }
         let episode = SampleId {
@@ -133,7 +192,7 @@ impl Episodes {
         completion: Completion,
         reporter: &Reporter,
     ) -> Option<Event> {
-        if generation != self.generation {
+        if !self.is_current(generation) {
             return None;
         }
         let id = completion.id();
@@ -197,12 +256,14 @@ fn seed_of(key: &[u8]) -> u64 {
     u64::from(u32::from_le_bytes(first) >> 1)
 }
 
-/// Converts a finished episode to a completion with decoded text. The program's score and metrics
-/// become the completion's rewards.
-fn to_completion(played: FinishedEpisode, tokenizer: &Tokenizer) -> Result<Completion, String> {
+/// Decodes the model's turns of an episode, each on its own line.
+pub(super) fn episode_text(
+    completion: &v1::Completion,
+    tokenizer: &Tokenizer,
+) -> Result<String, String> {
     let mut texts = Vec::new();
-    let mut rest = &played.completion.tokens[..];
-    let episode = played.completion.episode.iter();
+    let mut rest = &completion.tokens[..];
+    let episode = completion.episode.iter();
     let conversations = episode.flat_map(|episode| &episode.conversations);
     for turn in conversations.flat_map(|conversation| &conversation.turns) {
         let (turn_tokens, remaining) = rest.split_at(turn.sampled_tokens as usize);
@@ -210,6 +271,13 @@ fn to_completion(played: FinishedEpisode, tokenizer: &Tokenizer) -> Result<Compl
         texts.push(text.map_err(|error| error.to_string())?);
         rest = remaining;
     }
+    Ok(texts.join("\n"))
+}
+
+/// Converts a finished episode to a completion with decoded text. The program's score and metrics
+/// become the completion's rewards.
+fn to_completion(played: FinishedEpisode, tokenizer: &Tokenizer) -> Result<Completion, String> {
+    let text = episode_text(&played.completion, tokenizer)?;
     let mut completion = Completion::new(played.completion)
         .map_err(|what| format!("an episode produced an invalid completion {what}"))?;
     let (reward, reason) = match played.response.verdict {
@@ -221,7 +289,7 @@ fn to_completion(played: FinishedEpisode, tokenizer: &Tokenizer) -> Result<Compl
         .metrics
         .iter()
         .map(|(name, value)| reward_value(name, Some(*value), None));
-    completion.text = texts.join("\n");
+    completion.text = text;
     completion.worker = played.worker;
     completion.judged = reward.is_some();
     completion.reward = reward.unwrap_or_default();

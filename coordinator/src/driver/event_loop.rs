@@ -24,7 +24,7 @@ use tina_run_state::{
     adapters::AdapterChange,
     folder::RunFolder,
     improvement::current_improvement,
-    journal::{JournalWrite, ResumeState},
+    journal::{JournalWrite, PromptRow, ResumeState},
     summary::best_step,
 };
 use tina_scheduler::{Event, Group, Scheduler, StreamId};
@@ -38,6 +38,7 @@ use tokio::{
 
 use super::{
     CoordinatorError, PreparedRun, RunEvent, RunSummary,
+    caller_episodes::FinishedRollout,
     episodes::Episodes,
     event_files::EventFile,
     open_adapters, plan,
@@ -73,9 +74,11 @@ pub(super) enum TaskResult {
     /// An episode has ended. The number counts how often all episodes had been aborted when the
     /// episode started, so that outdated results can be discarded.
     Played(u64, Completion),
-    /// A training batch that was read back from the run's database, with the stream and the current
-    /// policy version of the learner that will train on it.
-    Replay(StreamId, Version, Vec<Arc<Completion>>),
+    /// The caller has played all episodes of a step or evaluation.
+    RolledOut(FinishedRollout),
+    /// A training batch and its prompts that were read back from the run's database, with the stream
+    /// and the current policy version of the learner that will train on it.
+    Replay(StreamId, Version, Vec<Arc<Completion>>, Vec<PromptRow>),
     /// Groups of completions that LLM judges have ranked, with the stream and the current policy
     /// version of the learner that will train on them.
     Ranked(StreamId, Version, Vec<Group>),
@@ -133,7 +136,7 @@ impl EventLoop {
         results: UnboundedSender<TaskResult>,
         started: Instant,
     ) -> Result<Self, CoordinatorError> {
-        let episodes = Episodes::start(&prepared, folder, results.clone()).await?;
+        let episodes = Episodes::in_environment(&prepared, folder, results.clone()).await?;
         let plan = plan::plan(&prepared);
         let mut adapters = None;
         let mut curves = None;
@@ -191,6 +194,7 @@ impl EventLoop {
         };
         event_loop.record_programs(&prepared.earlier_programs);
         event_loop.listen_to_caller();
+        event_loop.start_caller_episodes();
         Ok(event_loop)
     }
 
@@ -339,7 +343,9 @@ impl EventLoop {
                     self.pending.extend(scored);
                 }
             }
-            TaskResult::Replay(stream, version, batch) => {
+            TaskResult::RolledOut(rollout) => self.finish_rollout(rollout),
+            TaskResult::Replay(stream, version, batch, prompts) => {
+                self.restore_caller_prompts(prompts);
                 self.train(stream, version, self.trained_on(batch));
             }
             TaskResult::Ranked(stream, version, groups) => {

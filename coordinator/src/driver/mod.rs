@@ -10,11 +10,12 @@
 //! - `reporter` records steps, evaluations and costs, and publishes the status. `event_files`
 //!   writes metrics for TensorBoard.
 //! - `prompts` provides the prompts of each step and evaluation. `episodes` runs multi-turn
-//!   episodes in an environment.
+//!   episodes in an environment, and `caller_episodes` in the Python script that drives the run.
 //! - `policies` manages the adapters. `store_uploader` copies the run to `run.store`.
 //!
 //! `plan` derives limits from the config and the model, and `launch` describes the local processes.
 
+mod caller_episodes;
 mod episodes;
 mod error;
 mod event_files;
@@ -176,6 +177,11 @@ impl PreparedRun {
         self.fixed_policies.is_empty()
     }
 
+    /// Returns the maximum length of a conversation, if the caller runs the episodes.
+    fn caller_episode_tokens(&self) -> Option<u32> {
+        self.caller.as_ref()?.options.episode_tokens
+    }
+
     async fn bind(&self) -> Result<Services, CoordinatorError> {
         let cluster = &self.config.cluster;
         // An evaluation with its own workers may run while training occupies the config's port.
@@ -277,7 +283,7 @@ fn shared_state(
         model: ModelFiles::new(&config.model.source),
         inbound,
         streams: 1.into(),
-        limits: plan::limits(config, model, &spec.probe_tokens),
+        limits: plan::limits(prepared, &spec),
         spec,
         heartbeat_ms: config.cluster.heartbeat_ms,
         adapters: Arc::new(AdapterStore::new(plan::adapter_bytes(config, model))),

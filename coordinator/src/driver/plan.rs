@@ -7,6 +7,7 @@ use tina_model::LoraConfig;
 use tina_config::{MAX_STOPS, RunConfig};
 use tina_data::Prompt;
 use tina_model::{ModelConfig, shared_prefix_len};
+use tina_proto::v1;
 use tina_reward::RewardKind;
 use tina_run_state::{Comparison, journal::ResumeState};
 use tina_scheduler::SchedulerPlan;
@@ -57,6 +58,9 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, Coordinato
             return unfit("environment.max_tokens", message);
         }
         return Ok(longest);
+    }
+    if let Some(longest) = prepared.caller_episode_tokens() {
+        return Ok(longest.min(u32::try_from(positions).unwrap_or(u32::MAX)));
     }
     let prompt = prepared.data.longest_prompt();
     let completion = config.max_completion_tokens();
@@ -188,12 +192,13 @@ pub(super) fn plan(prepared: &PreparedRun) -> SchedulerPlan {
             0
         },
         fixed_policies: fixed.map(|policy| policy.version).collect(),
-        episodes: config.has_environment(),
+        episodes: config.has_environment() || prepared.caller_episode_tokens().is_some(),
         probe_tolerance: PROBE_TOLERANCE,
     }
 }
 
-pub(super) fn limits(config: &RunConfig, model: &ModelConfig, probe: &[u32]) -> Limits {
+pub(super) fn limits(prepared: &PreparedRun, spec: &v1::RunSpec) -> Limits {
+    let (config, model) = (&prepared.config, &prepared.text.config);
     Limits {
         vocab_size: model.vocab_size as u32,
         train_tokens: config.max_tokens(),
@@ -204,12 +209,14 @@ pub(super) fn limits(config: &RunConfig, model: &ModelConfig, probe: &[u32]) -> 
         samples: config.algorithm.completions_per_prompt,
         sample_tokens: if config.has_environment() {
             (config.max_tokens()).saturating_mul(config.environment.max_calls)
+        } else if prepared.caller_episode_tokens().is_some() {
+            spec.max_sequence_tokens
         } else {
             config.max_tokens()
         },
         eval_problems: config.eval_examples() as u32,
         eval_samples: config.eval.samples,
-        probe_logprobs: probe.len().saturating_sub(1) as u32,
+        probe_logprobs: spec.probe_tokens.len().saturating_sub(1) as u32,
     }
 }
 

@@ -9,6 +9,7 @@ use tina_proto::{
     v1,
     version::{Digest, Sha256},
 };
+use tina_reward::ReferenceAnswer;
 use tina_run_state::{GroupId, Purpose, RoundId, journal::PromptRow};
 use tina_scheduler::{Assignment, Group};
 
@@ -101,6 +102,15 @@ impl Prompts {
         prompt
     }
 
+    /// Replaces the prompts of a step or evaluation, also in the run's database.
+    pub(super) fn replace(&mut self, round: RoundId, prompts: Vec<Prompt>) {
+        let numbered = || (0..).zip(&prompts);
+        let rows = numbered().map(|(number, prompt)| row(round.group(number), prompt));
+        (self.write)(rows.collect());
+        let shared = (0..).zip(prompts.into_iter().map(Arc::new));
+        self.rounds.insert(round, shared.collect());
+    }
+
     pub(super) fn for_groups(&mut self, groups: &[Group]) -> Vec<Arc<Prompt>> {
         let prompts = groups
             .iter()
@@ -123,11 +133,25 @@ impl Prompts {
             group_id: group.to_wire(),
             prompt_tokens: prompt.tokens.clone(),
             sample_indices: assignment.indices.clone(),
-            prompt_key: key(place, &prompt).to_vec(),
+            prompt_key: key(place, &prompt.tokens).to_vec(),
             params: Some(self.params(group.round(), Some(&prompt))),
             version: Some(assignment.version.to_wire()),
             exact: assignment.exact,
         })
+    }
+}
+
+/// Creates a prompt that doesn't come from the dataset, and so has no reference answer.
+pub(super) fn without_row(id: String, text: String, tokens: Vec<u32>) -> Prompt {
+    Prompt {
+        id,
+        text,
+        tokens,
+        reference: ReferenceAnswer::default(),
+        grammar: String::new(),
+        row: None,
+        input: String::new(),
+        source: None,
     }
 }
 
@@ -143,7 +167,7 @@ fn row(group: GroupId, prompt: &Prompt) -> PromptRow {
 
 /// Hashes a prompt and its position in the run. Sampling seeds are derived from this key, so an
 /// example that repeats in a later epoch gets new samples.
-pub(super) fn key(group: GroupId, prompt: &Prompt) -> Digest {
+pub(super) fn key(group: GroupId, tokens: &[u32]) -> Digest {
     let (purpose, step) = match group.round().purpose() {
         Purpose::Train => (&b"train"[..], group.round().step()),
         // The step isn't needed here, because seeds also depend on the policy version.
@@ -154,7 +178,7 @@ pub(super) fn key(group: GroupId, prompt: &Prompt) -> Digest {
     hash.update(purpose);
     hash.update(step.to_le_bytes());
     hash.update(group.number().to_le_bytes());
-    for token in &prompt.tokens {
+    for token in tokens {
         hash.update(token.to_le_bytes());
     }
     hash.finish()

@@ -160,7 +160,7 @@ impl CallTree {
                     form: call.grammar.clone(),
                 });
                 said.extend(call.context.iter().chain(&call.response.tokens));
-                append(&mut all, &call.response);
+                append_response(&mut all, &call.response);
                 let mut others = self.take_children(&mut children, index).into_iter();
                 next = others.next();
                 open.extend(others.map(|other| (other, said.clone())));
@@ -175,7 +175,8 @@ impl CallTree {
     }
 }
 
-fn append(all: &mut v1::Completion, answer: &v1::Completion) {
+/// Adds a turn of the model to the completion that holds all turns of its episode.
+pub(crate) fn append_response(all: &mut v1::Completion, answer: &v1::Completion) {
     let begin = all.tokens.len() as u32;
     for span in &answer.versions {
         let last = all.versions.last();

@@ -25,6 +25,7 @@ use tina_proto::v1;
 use tina_serve::ChatFormat;
 use tokio::sync::mpsc;
 
+pub(crate) use self::conversation::append_response;
 pub use self::episode::{EpisodeSpec, ModelCall};
 use self::{
     episode::{Episode, EpisodeModel},

@@ -118,6 +118,10 @@ impl ConfiguredReward {
         self.scope.contains(completion.example_id, row)
     }
 
+    fn is_computed_by_caller(&self) -> bool {
+        matches!(self.reward.kind, RewardKind::Caller(_))
+    }
+
     fn inapplicable(&self) -> RewardValue {
         RewardValue {
             name: self.name.clone(),
@@ -538,11 +542,10 @@ impl Scorer {
         try_join_all(requests.map(|(rewards, input)| self.score_externally(rewards, input)))
             .await?;
         self.score_step(&mut step).await?;
-        let mut completions: Vec<Completion> = pending.into_iter().map(|(one, _)| one).collect();
-        for completion in &mut completions {
-            self.set_total(completion);
-            log_unscored(completion);
-        }
+        let (mut completions, inputs): (Vec<_>, Vec<_>) = pending.into_iter().unzip();
+        completions.iter_mut().for_each(|one| self.set_total(one));
+        self.score_by_caller(&mut completions, &inputs).await?;
+        completions.iter().for_each(log_unscored);
         Ok(completions)
     }
 

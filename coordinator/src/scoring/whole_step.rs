@@ -2,11 +2,14 @@
 //! `per = "step"`, and the Python functions of the run's caller.
 
 use serde_json::{Value, json};
-use tina_reward::{RewardKind, RewardScore};
-use tina_run_state::RewardValue;
+use tina_reward::RewardScore;
+use tina_run_state::{Completion, RewardValue};
 
 use super::{ExternalScorer, Scorer, input::ScoringInput};
-use crate::programs::ProgramFailed;
+use crate::{
+    caller::{CallerReply, CallerRewards},
+    programs::ProgramFailed,
+};
 
 /// The rewards of each completion so far, with the data that reward functions receive about it.
 pub(super) type StepRewards<'a> = [(&'a mut Vec<RewardValue>, &'a ScoringInput)];
@@ -20,9 +23,13 @@ pub(crate) fn needs_caller(name: &str) -> String {
 }
 
 impl Scorer {
-    /// Fills in the rewards that score a whole step. The completions must be ordered by group.
+    /// Fills in the rewards of programs that score a whole step. The completions must be ordered by
+    /// group.
     pub(super) async fn score_step(&self, step: &mut StepRewards<'_>) -> Result<(), ProgramFailed> {
         for (at, rule) in self.rules.iter().enumerate() {
+            if rule.is_computed_by_caller() && self.caller.is_none() {
+                return Err(ProgramFailed(needs_caller(&rule.name)));
+            }
             let Some(ExternalScorer::StepProgram(program)) = &rule.external else {
                 continue;
             };
@@ -39,34 +46,59 @@ impl Scorer {
                 *value = rule.value_from_program(response);
             }
         }
-        self.score_by_caller(step).await
+        Ok(())
     }
 
     /// Requests all `caller` rewards at once, so that the caller can run asynchronous reward
     /// functions concurrently.
-    async fn score_by_caller(&self, step: &mut StepRewards<'_>) -> Result<(), ProgramFailed> {
-        let rules = self.rules.iter().enumerate();
-        let rules = rules.filter(|(_, rule)| matches!(rule.reward.kind, RewardKind::Caller(_)));
-        let rules: Vec<_> = rules.collect();
-        let inputs: Vec<&ScoringInput> = step.iter().map(|(_, input)| *input).collect();
-        let (Some((_, first)), Some(request)) = (rules.first(), step_request(&inputs)) else {
+    pub(super) async fn score_by_caller(
+        &self,
+        completions: &mut [Completion],
+        inputs: &[ScoringInput],
+    ) -> Result<(), ProgramFailed> {
+        let inputs: Vec<&ScoringInput> = inputs.iter().collect();
+        let (Some(caller), Some(mut request)) = (&self.caller, step_request(&inputs)) else {
             return Ok(());
         };
-        let Some(caller) = &self.caller else {
-            return Err(ProgramFailed(needs_caller(&first.name)));
-        };
-        let columns = caller.score(request).await;
-        if columns.len() != rules.len() || columns.iter().any(|one| one.len() != step.len()) {
-            let (rules, completions) = (rules.len(), step.len());
+        request["event"] = "score".into();
+        match caller.request(request).await {
+            CallerReply::Rewards(scores) => self.set_caller_rewards(completions, &scores),
+            _ => Err(ProgramFailed(
+                "the caller must answer `score` with `rewards`".to_owned(),
+            )),
+        }
+    }
+
+    /// Stores the values of the `caller` rewards and the totals in the completions.
+    pub(crate) fn set_caller_rewards(
+        &self,
+        completions: &mut [Completion],
+        scores: &CallerRewards,
+    ) -> Result<(), ProgramFailed> {
+        let rules = self.rules.iter().enumerate();
+        let rules: Vec<_> = rules
+            .filter(|(_, rule)| rule.is_computed_by_caller())
+            .collect();
+        let mut columns = scores.rewards.iter().chain([&scores.totals]);
+        if scores.rewards.len() != rules.len() || columns.any(|one| one.len() != completions.len())
+        {
+            let (rules, completions) = (rules.len(), completions.len());
             return Err(ProgramFailed(format!(
                 "the caller must return {rules} lists of {completions} rewards each"
             )));
         }
-        for ((at, rule), column) in rules.into_iter().zip(columns) {
-            for ((rewards, _), value) in step.iter_mut().zip(column) {
-                let unscored = || RewardScore::Unscored("the function returned None".to_owned());
-                rewards[at] = rule.value(value.map_or_else(unscored, RewardScore::Scored).into());
+        let unscored = || RewardScore::Unscored("the function returned None".to_owned());
+        for (number, completion) in completions.iter_mut().enumerate() {
+            completion
+                .rewards
+                .resize_with(self.rules.len(), RewardValue::default);
+            for ((at, rule), column) in rules.iter().zip(&scores.rewards) {
+                let score = column[number].map_or_else(unscored, RewardScore::Scored);
+                completion.rewards[*at] = rule.value(score.into());
             }
+            completion.correct = self.total(&completion.rewards).correct;
+            completion.judged = scores.totals[number].is_some();
+            completion.reward = scores.totals[number].unwrap_or_default();
         }
         Ok(())
     }

@@ -749,6 +749,10 @@ section! {
         #[unit = "nats"]
         #[range = positive_to(100.0)]
         max_policy_change: Option<f64> = None;
+        /// Measure `entropy` on all completions, as TRL does. This costs a forward pass over the
+        /// completions with zero advantage. false: only on those that are trained on.
+        #[resume = may_change]
+        full_entropy: bool = false;
         /// Micro-batch size for gradient accumulation: the maximum number of tokens per forward and
         /// backward pass. A longer sequence gets a pass of its own. On a CPU, a pass whose prompts
         /// share a long prefix may hold four times the prefix's length. It changes the gradient

@@ -61,6 +61,8 @@ pub struct Dataset {
     held_out_sources: HashMap<u32, Arc<str>>,
     /// The prompts of the first steps, if SFT has a dataset of its own.
     sft: SftPrompts,
+    /// The prompts of each step, if they were chosen with [`Dataset::set_batches`].
+    batches: Vec<Vec<u32>>,
     /// For a dataset that is a subset of a larger one, maps each held-out prompt's index to its
     /// index in the larger dataset. The list is empty for other datasets.
     places: Vec<u32>,
@@ -120,6 +122,19 @@ impl Dataset {
                 self.report.counts()
             )));
         }
+        Ok(())
+    }
+
+    /// Fixes the training examples of the first steps. Each batch lists the ids of its examples.
+    pub fn set_batches(&mut self, batches: &[Vec<u32>]) -> Result<(), DataError> {
+        let train = self.train.iter().flatten();
+        let by_id: HashMap<&str, u32> = train.map(|at| (self.prompts.id(*at), *at)).collect();
+        let find = |id: &u32| {
+            let missing = || DataError::Other(format!("a batch has the unknown example {id}"));
+            by_id.get(&*id.to_string()).copied().ok_or_else(missing)
+        };
+        let found = batches.iter().map(|batch| batch.iter().map(find).collect());
+        self.batches = found.collect::<Result<_, _>>()?;
         Ok(())
     }
 
@@ -184,6 +199,9 @@ impl Dataset {
     /// epochs. Weighted sources each have their own epochs.
     pub fn prompts_of_step(&self, step: u64) -> Vec<Arc<Prompt>> {
         let earlier_steps = step.saturating_sub(1);
+        if let Some(batch) = self.batches.get(earlier_steps as usize) {
+            return batch.iter().map(|at| self.prompts.get(*at)).collect();
+        }
         if let Some(batch) = earlier_steps.checked_sub(self.sft.steps) {
             return self.train_batch(batch);
         }

@@ -52,7 +52,9 @@ def logged(trainer, name):
     return [entry[name] for entry in trainer.state.log_history if name in entry]
 
 
-@pytest.mark.parametrize("how", ["name", "name without LoRA", "object", "object without LoRA", "PEFT object", "regex"])
+@pytest.mark.parametrize(
+    "how", ["name", "name without LoRA", "object", "object without LoRA", "PEFT object", "regex", "one layer"]
+)
 def test_the_object_and_the_saved_model_are_the_trained_model(sft, model, tmp_path, how):
     given, config = {
         "name": lambda: (model, lora()),
@@ -61,6 +63,7 @@ def test_the_object_and_the_saved_model_are_the_trained_model(sft, model, tmp_pa
         "object without LoRA": lambda: (load(model), None),
         "PEFT object": lambda: (peft.get_peft_model(load(model), lora()), None),
         "regex": lambda: (model, lora(target_modules=r".*\.(q|up)_proj")),
+        "one layer": lambda: (model, lora(target_modules=["v_proj", "up_proj"], layers_to_transform=[1])),
     }[how]()
     trainer = sft(ROWS, {"model": given, "peft_config": config, "eval_dataset": ROWS}, eval_strategy="steps")
     trainer.train()
@@ -129,7 +132,7 @@ def test_added_tokens_and_a_changed_template_reach_the_run(grpo, model):
 def test_what_would_be_ignored_is_refused(grpo, model):
     for config, name in [
         (lora(target_modules=["lm_head"]), "lm_head"),
-        (lora(layers_to_transform=[0], target_modules=["q_proj"]), "layers_to"),
+        (lora(rank_pattern={"q_proj": 2}), "rank_pattern"),
     ]:
         with pytest.raises(UnsupportedError, match=name):
             grpo(trainer={"peft_config": config})
@@ -198,7 +201,9 @@ def test_the_parser_of_transformers_reads_the_configs(kind):
     assert args == kind(learning_rate=1e-4, bf16=True, lr_scheduler_kwargs={"min_lr": 0})
 
 
-@pytest.mark.parametrize("name", ["GRPOConfig", "SFTConfig", "ModelConfig", "ScriptArguments"])
+@pytest.mark.parametrize(
+    "name", ["GRPOConfig", "RLOOConfig", "AsyncGRPOConfig", "SFTConfig", "ModelConfig", "ScriptArguments"]
+)
 def test_the_parser_of_transformers_takes_every_flag_that_it_takes_for_trl(name):
     ours, theirs = (transformers.HfArgumentParser(getattr(package, name)) for package in (tina_rl, trl))
     for action in theirs._actions[1:]:

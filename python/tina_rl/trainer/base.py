@@ -1,4 +1,4 @@
-"""The methods that `GRPOTrainer` and `SFTTrainer` share with `transformers.Trainer`."""
+"""The methods that all trainers share with `transformers.Trainer`."""
 
 from __future__ import annotations
 
@@ -10,25 +10,24 @@ import random
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tina_rl import _toml
 from tina_rl._binary import TinaError, UnsupportedError, query_command
-from tina_rl._device import training_device
 from tina_rl._optional import is_installed, required_import
 from tina_rl._output import notify, write_line
 from tina_rl._policy import Deferred, ModelFiles, Policy
-from tina_rl._run import Event, Run
-from tina_rl._tokenizer import TinaTokenizer, Tokenizer, TransformersTokenizer
-from tina_rl._translate import Keys, Schedule, shared_keys
+from tina_rl._run import EpisodeResults, Event, Rollout, Run, RunOptions, Scores
+from tina_rl._tokenizer import TinaTokenizer, Tokenizer, TransformersTokenizer, end_of_turn_id
+from tina_rl._translate import Schedule, shared_keys
 from tina_rl.config import TrainingArguments
-from tina_rl.trainer import checkpoints, hub
-from tina_rl.trainer.callbacks import TrainerControl, TrainerState, unsupported_events
-from tina_rl.trainer.compatibility import SingleProcess, refuse_distributed_launch, refuse_overrides
+from tina_rl.trainer import checkpoints, hub, run_inputs
+from tina_rl.trainer.callbacks import CallbackHandler, TrainerControl, TrainerState
+from tina_rl.trainer.compatibility import missing_attribute, refuse_distributed_launch, refuse_overrides
 from tina_rl.trainer.loop import TrainingLoop
 from tina_rl.trainer.metrics import mean
+from tina_rl.trainer.run_inputs import RunPlan
 from tina_rl.trainer.trackers import create_trackers
 
 
@@ -41,6 +40,7 @@ class TrainOutput(NamedTuple):
 class Trainer(abc.ABC):
     _METHOD: str
     args: TrainingArguments
+    _loop: TrainingLoop | None = None
 
     def __init__(
         self,
@@ -66,23 +66,30 @@ class Trainer(abc.ABC):
         self.policy = Policy(model, peft_config, args, quantization_config)
         self.state = TrainerState()
         self.control = TrainerControl()
-        self.accelerator = SingleProcess(args)
+        self.accelerator = args.distributed_state
         # This is Tina's folder for the last `train()`, which commands such as `tina serve` accept.
         self.run_dir: Path | None = None
         self._tokenizer = processing_class
-        self._loop: TrainingLoop | None = None
+        self._open_encoder: Tokenizer | None = None
+        # This says whether the rows of the last run were conversations.
+        self._is_conversational = False
         # These are the values since the last log, by mode and name. Subclasses of TRL's trainers add their own.
         self._metrics: dict[str, dict[str, list[Any]]] = {"train": defaultdict(list), "eval": defaultdict(list)}
-        self._trackers = create_trackers(args)
-        self._callbacks: list[Any] = []
+        self.callback_handler = CallbackHandler(create_trackers(args))
         for callback in callbacks or []:
             self.add_callback(callback)
         os.makedirs(args.output_dir, exist_ok=True)
         self.fire("on_init_end")
 
+    def __getattr__(self, name: str) -> Any:
+        # A property that raised an AttributeError also ends up here. Calling it again shows the original error.
+        if hasattr(type(self), name):
+            return object.__getattribute__(self, name)
+        raise missing_attribute(self, name)
+
     @abc.abstractmethod
-    def _write_data(self, folder: Path, tokenizer: Tokenizer) -> tuple[Schedule, Keys]:
-        """Writes the tokenized datasets into `folder`, and returns the config keys of the training method."""
+    def _write_data(self, folder: Path, tokenizer: Tokenizer) -> RunPlan:
+        """Writes the tokenized datasets into `folder`."""
 
     @abc.abstractmethod
     def _evaluate(self, dataset: Any) -> dict[str, Any]:
@@ -92,8 +99,22 @@ class Trainer(abc.ABC):
     def record_step(self, event: Event) -> None:
         """Adds the metrics of a step to those that the next log reports."""
 
-    def _score(self, event: Event) -> list[list[float | None]]:
-        return []
+    def _score(self, event: Event) -> Scores:
+        raise TinaError(f"{type(self).__name__} has no rewards")
+
+    def _play(self, rollout: Rollout) -> EpisodeResults:
+        raise TinaError(f"{type(self).__name__} has no episodes")
+
+    def check_unchanged(self) -> None:
+        """Refuses what the script has changed since the last step, and what the run can't follow."""
+        refuse_overrides(self)
+        self.callback_handler.check_events()
+        if model := self.policy.loaded:
+            model.check_unchanged()
+
+    @property
+    def is_in_train(self) -> bool:
+        return self._loop is not None
 
     @property
     def model(self) -> Any:
@@ -123,6 +144,8 @@ class Trainer(abc.ABC):
 
     def train(self, resume_from_checkpoint: bool | str | Path | None = None) -> TrainOutput:
         refuse_overrides(self)
+        if model := self.policy.loaded:
+            model.begin_training()
         output_dir = Path(self.args.output_dir).resolve()
         earlier = None
         if resume_from_checkpoint:
@@ -134,13 +157,14 @@ class Trainer(abc.ABC):
         self._metrics["train"].clear()
         if not self.policy.has_lora:
             notify(
-                "the script has no LoRA config, and Tina doesn't train all weights. It trains an adapter and merges it "
-                f"into the model, with its own learning rate instead of {self.args.learning_rate:g}. To choose both, "
-                "pass peft_config"
+                "the script has no LoRA config, and Tina doesn't train all weights. It trains an adapter on the linear "
+                f"layers and merges it into the model, with its own learning rate instead of {self.args.learning_rate:g}. "
+                "Embeddings and norms stay as they are. To choose the adapter and the rate, pass peft_config"
             )
         # Callbacks may use the model on its device, so it stays there if there are any.
-        with contextlib.nullcontext() if self._callbacks else self.policy.moved_off_gpu():
-            run, files, schedule = self._start_run(run_dir, resume=bool(resume_from_checkpoint))
+        has_callbacks = self.callback_handler.has_script_callbacks
+        with contextlib.nullcontext() if has_callbacks else self.policy.moved_off_gpu(), self._open_tokenizer():
+            run, files, schedule = self._start_run(run_dir, self._write_data, resume=bool(resume_from_checkpoint))
             self._loop = TrainingLoop(self, run, run_dir, files, schedule)
             try:
                 # A reward function may call the model object, which must then be up to date.
@@ -206,6 +230,8 @@ class Trainer(abc.ABC):
     def save_model(self, output_dir: str | Path | None = None, _internal_call: bool = False) -> None:
         folder = Path(output_dir or self.args.output_dir)
         self._sync_adapter()
+        self.policy.load_for_saving()
+        self._align_special_tokens()
         self.policy.save(folder)
         self.save_tokenizer(folder)
         if self.args.push_to_hub and not _internal_call:
@@ -237,21 +263,10 @@ class Trainer(abc.ABC):
         return hub.upload(self.args, commit_message, token, revision)
 
     def add_callback(self, callback: Any) -> None:
-        callback = callback() if isinstance(callback, type) else callback
-        if events := unsupported_events(callback):
-            raise UnsupportedError(
-                f"Tina never calls {type(callback).__name__}.{events[0]}, because gradients exist only in its learner "
-                "process; use on_step_end"
-            )
-        self._callbacks.append(callback)
+        self.callback_handler.add_callback(callback)
 
     def pop_callback(self, callback: Any) -> Any:
-        for callbacks in (self._callbacks, self._trackers):
-            for known in callbacks:
-                if known is callback or (isinstance(callback, type) and isinstance(known, callback)):
-                    callbacks.remove(known)
-                    return known
-        return None
+        return self.callback_handler.pop_callback(callback)
 
     def remove_callback(self, callback: Any) -> None:
         self.pop_callback(callback)
@@ -264,79 +279,81 @@ class Trainer(abc.ABC):
 
     def fire(self, event: str, **kwargs: Any) -> None:
         """Calls one method of every tracker and callback that has it."""
-        if self._callbacks and self.policy.is_loaded:
+        if self.callback_handler.has_script_callbacks and self.policy.is_loaded:
             self._sync_adapter()
         model = self.policy.model if self.policy.is_loaded else Deferred(lambda: self.model)
         tokenizer = Deferred(lambda: self.processing_class) if self._tokenizer is None else self._tokenizer
         kwargs.update(model=model, processing_class=tokenizer, optimizer=None, lr_scheduler=None)
         kwargs.update(train_dataloader=None, eval_dataloader=None)
-        for callback in (*self._trackers, *self._callbacks):
+        for callback in list(self.callback_handler.callbacks):
             if method := getattr(callback, event, None):
                 self.control = method(self.args, self.state, self.control, **kwargs) or self.control
 
-    def _start_run(self, run_dir: Path, resume: bool, data: Any = None) -> tuple[Run, ModelFiles, Schedule]:
-        """Writes a run's inputs and starts Tina. `data` replaces `_write_data`."""
-        inputs = run_dir / "inputs"
-        inputs.mkdir(exist_ok=True)
-        with self._open_tokenizer() as tokenizer:
-            schedule, method_keys = (data or self._write_data)(inputs, tokenizer)
-            stop_token_ids = {*tokenizer.stop_token_ids, *self._generation_stop_ids()}
-        files = self.policy.prepare(inputs, resume, lambda: self.processing_class)
-        keys = {
-            "run.name": run_dir.name,
-            "run.dir": run_dir.parent,
-            "model.source": files.source,
-            "lora.init_from": files.initial_adapter,
-            **shared_keys(self.args, schedule),
-            **self.policy.config_keys(self.args),
-            **method_keys,
-        }
-        keys["sampling.stop_token_ids"] = sorted(stop_token_ids.union(keys.get("sampling.stop_token_ids") or []))
-        keys.update(self._device_keys(files.source, keys["model.dtype"]))
-        if getattr(self.args, "disable_dropout", False):
-            keys["lora.dropout"] = 0.0
-        # With the template in the run's config, `tina serve` and `tina export` prompt the model as the script does.
-        if keys["data.chat"] and (template := self._chat_template()):
-            keys["data.chat_template"] = inputs / "chat_template.jinja"
-            keys["data.chat_template"].write_text(template, encoding="utf-8")
-        config = inputs / "config.toml"
-        config.write_text(_toml.dumps(keys), encoding="utf-8")
-        return Run(config, self._overrides(), resume, self._score), files, schedule
+    def _start_run(
+        self, run_dir: Path, write_data: Callable[[Path, Tokenizer], RunPlan], *, resume: bool
+    ) -> tuple[Run, ModelFiles, Schedule]:
+        """Writes a run's inputs, starts Tina, and waits until it has loaded the model."""
+        folder = run_dir / "inputs"
+        folder.mkdir(exist_ok=True)
+        with checkpoints.restored_on_error(folder), self._open_tokenizer() as tokenizer:
+            plan = write_data(folder, tokenizer)
+            self._align_special_tokens()
+            files = self.policy.prepare(folder, resume, lambda: self.processing_class)
+            keys = {**shared_keys(self.args, plan.schedule), **self.policy.config_keys(self.args), **plan.keys}
+            own_ids = keys.get("sampling.stop_token_ids") or []
+            keys["sampling.stop_token_ids"] = sorted({*own_ids, *self._stop_token_ids(tokenizer)})
+            inputs = run_inputs.RunInputs(folder, self.args, is_resumed=resume)
+            config = inputs.write_config(keys, files, self._chat_template())
+            batches = inputs.write_batches(plan.batches)
+            overrides = run_inputs.overrides(self.args)
+            run = Run(config, RunOptions(overrides, resume, batches, plan.episode_tokens, self._score, self._play))
+            run.wait_until_ready()
+        return run, files, plan.schedule
 
-    def _device_keys(self, model_source: str, dtype: str) -> Keys:
-        device = training_device(self.args.device, model_source)
-        keys: Keys = {"learner.device": device, "rollout.workers": [{"device": device}]}
-        if device.startswith("torch:") and dtype not in ("auto", "f32"):
-            notify(f"the PyTorch backend chooses the weights' type itself, in place of {dtype}")
-            keys["model.dtype"] = "auto"
-        return keys
+    def _refuse_added_tokens(self, needed_ids: Iterable[int]) -> None:
+        """With an adapter, TRL doesn't train embeddings either. Without one, a script relies on it."""
+        if self.policy.has_lora or (model := self.policy.loaded) is None:
+            return
+        added = model.added_token_ids(self.processing_class)
+        if added and (needed := sorted(added.intersection(needed_ids))):
+            tokens = self.processing_class.convert_ids_to_tokens(needed[:5])
+            raise UnsupportedError(
+                f"the script added the tokens {tokens}, but Tina trains only LoRA adapters and can't learn their "
+                "embeddings; write them as ordinary text, without add_tokens and resize_token_embeddings"
+            )
 
-    def _overrides(self) -> Keys:
-        overrides = _toml.flatten_sections(self.args.tina or {})
-        for key in overrides:
-            if key in _RESERVED_KEYS or key.startswith(("reward", "environment")):
-                raise UnsupportedError(f"tina={{{key!r}: ...}} can't be set, because the trainer's arguments decide it")
-        return overrides
+    def _align_special_tokens(self) -> None:
+        # A model with an adapter is saved without its config, so it needs no tokenizer for that.
+        if (model := self.policy.loaded) and (self._tokenizer is not None or not self.policy.has_lora):
+            model.align_special_tokens(self.processing_class, self._end_of_turn_id())
+
+    def _end_of_turn_id(self) -> int | None:
+        return end_of_turn_id(self._tokenizer) if self._is_conversational and self._tokenizer is not None else None
 
     def _chat_template(self) -> str | None:
         """Returns the chat template if it may differ from the one in the model's files."""
         has_template = self._tokenizer is not None and self._tokenizer.chat_template
         return str(self._tokenizer.get_chat_template()) if has_template else None
 
-    def _generation_stop_ids(self) -> list[int]:
+    def _stop_token_ids(self, tokenizer: Tokenizer) -> list[int]:
         config = getattr(self.policy.model, "generation_config", None) if self.policy.is_loaded else None
         ids = getattr(config, "eos_token_id", None)
-        return [ids] if isinstance(ids, int) else list(ids or [])
+        ids = [ids] if isinstance(ids, int) else list(ids or [])
+        return [one for one in (*tokenizer.stop_token_ids, *ids, self._end_of_turn_id()) if one is not None]
 
     @contextlib.contextmanager
     def _open_tokenizer(self) -> Iterator[Tokenizer]:
-        tokenizer: Tokenizer
+        """Without a tokenizer object this starts a process, which nested calls share."""
         if self._tokenizer is not None or self.policy.is_loaded:
-            tokenizer = TransformersTokenizer(self.processing_class)
+            yield TransformersTokenizer(self.processing_class)
+        elif self._open_encoder is not None:
+            yield self._open_encoder
         else:
-            tokenizer = TinaTokenizer(self.policy.named_source)
-        with contextlib.closing(tokenizer):
-            yield tokenizer
+            with contextlib.closing(TinaTokenizer(self.policy.named_source)) as self._open_encoder:
+                try:
+                    yield self._open_encoder
+                finally:
+                    self._open_encoder = None
 
     def _sync_adapter(self) -> None:
         if self._loop is not None:
@@ -346,25 +363,6 @@ class Trainer(abc.ABC):
         averages = {name: mean(values) for name, values in self._metrics[mode].items()}
         self._metrics[mode].clear()
         return averages
-
-
-# The trainer relies on these keys to find the run, its rows and its steps.
-_RESERVED_KEYS = {
-    "run.name",
-    "run.dir",
-    "run.steps",
-    "model.source",
-    "lora.init_from",
-    "data.source",
-    "data.sources",
-    "data.held_out",
-    "data.held_out_source",
-    "data.epochs",
-    "data.tokenized",
-    "algorithm.prompts_per_step",
-    "algorithm.completions_per_prompt",
-    "algorithm.iterations",
-}
 
 
 def _earlier_state(run_dir: Path, checkpoint: bool | str | Path) -> TrainerState | None:

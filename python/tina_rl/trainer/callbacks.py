@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from tina_rl._binary import UnsupportedError
+
 
 @dataclass
 class TrainerState:
@@ -67,7 +69,47 @@ class RichProgressCallback(TrainerCallback):
 _UNSUPPORTED_EVENTS = ("on_pre_optimizer_step", "on_optimizer_step", "on_substep_end")
 
 
-def unsupported_events(callback: Any) -> list[str]:
-    """Lists the methods that the callback's own classes define, and that are never called."""
+class CallbackHandler:
+    """This is `trainer.callback_handler`, whose list of callbacks scripts may edit."""
+
+    def __init__(self, trackers: list[Any]) -> None:
+        self.callbacks = list(trackers)
+        self._trackers = trackers
+
+    @property
+    def callback_list(self) -> str:
+        return "\n".join(type(callback).__name__ for callback in self.callbacks)
+
+    @property
+    def has_script_callbacks(self) -> bool:
+        return any(callback not in self._trackers for callback in self.callbacks)
+
+    def add_callback(self, callback: Any) -> None:
+        callback = callback() if isinstance(callback, type) else callback
+        _check_events(callback)
+        self.callbacks.append(callback)
+
+    def pop_callback(self, callback: Any) -> Any:
+        for known in self.callbacks:
+            if known is callback or (isinstance(callback, type) and isinstance(known, callback)):
+                self.callbacks.remove(known)
+                return known
+        return None
+
+    def remove_callback(self, callback: Any) -> None:
+        self.pop_callback(callback)
+
+    def check_events(self) -> None:
+        for callback in self.callbacks:
+            _check_events(callback)
+
+
+def _check_events(callback: Any) -> None:
+    """Refuses methods that the callback's own classes define, and that are never called."""
     own_classes = [kind for kind in type(callback).__mro__ if not kind.__module__.startswith("transformers.")]
-    return [event for event in _UNSUPPORTED_EVENTS if any(event in vars(kind) for kind in own_classes)]
+    for event in _UNSUPPORTED_EVENTS:
+        if any(event in vars(kind) for kind in own_classes):
+            raise UnsupportedError(
+                f"Tina never calls {type(callback).__name__}.{event}, because gradients exist only in its learner "
+                "process; use on_step_end"
+            )

@@ -3,18 +3,23 @@
 - `tina-runs/N/` is Tina's run folder, with the optimizer's state after the last step. Each `train()` that doesn't
   resume gets a new one, so running a notebook's cell again deletes nothing.
 - `checkpoint-STEP/` has the adapter and the trainer's state, as scripts expect, and names the run that it belongs to.
+  Without a LoRA config it has the whole model instead, and the adapter is in a subfolder.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shutil
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from tina_rl._binary import UnsupportedError
 
 RUNS = "tina-runs"
 STATE_FILE = "trainer_state.json"
+MERGED_ADAPTER = "tina-adapter"
 _RUN_NAME_FILE = "tina_run.txt"
 
 
@@ -52,6 +57,25 @@ def run_dir_to_resume(output_dir: Path, checkpoint: bool | str | Path) -> Path:
     copy = new_run_dir(output_dir)
     shutil.copytree(run_dir, copy, symlinks=True, dirs_exist_ok=True)
     return copy
+
+
+@contextlib.contextmanager
+def restored_on_error(inputs: Path) -> Iterator[None]:
+    """Keeps an attempt to resume that fails from replacing the files that the run began with."""
+    with tempfile.TemporaryDirectory(dir=inputs.parent) as backup:
+        for file in filter(Path.is_file, inputs.iterdir()):
+            if file.suffix != ".log":
+                shutil.copy2(file, backup)
+        try:
+            yield
+        except BaseException:
+            shutil.copytree(backup, inputs, dirs_exist_ok=True)
+            raise
+
+
+def adapter_in(checkpoint: Path) -> Path:
+    merged = checkpoint / MERGED_ADAPTER
+    return merged if merged.is_dir() else checkpoint
 
 
 def latest_adapter(run_dir: Path) -> Path | None:

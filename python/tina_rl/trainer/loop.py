@@ -15,6 +15,7 @@ from tina_rl._translate import Schedule
 from tina_rl.trainer import checkpoints
 from tina_rl.trainer.callbacks import TrainerControl, TrainerState
 from tina_rl.trainer.metrics import mean
+from tina_rl.trainer.settings import ArgumentWatch
 
 if TYPE_CHECKING:
     from tina_rl.trainer.base import Trainer
@@ -32,6 +33,7 @@ class TrainingLoop:
         self._args = trainer.args
         self._run_dir = run_dir
         self._schedule = schedule
+        self._arguments = ArgumentWatch(trainer.args)
         self._losses: list[float] = []
         self._has_learned = False
         self._steps_without_signal = 0
@@ -42,7 +44,6 @@ class TrainingLoop:
         """Trains to the end. However it ends, the script's model has the last adapter afterwards."""
         started = time.monotonic()
         try:
-            self.run.wait_until_ready()
             self._has_learned = self.run.step > 0
             self._trainer.state = self._initial_state(earlier or TrainerState())
             self._train_steps()
@@ -86,7 +87,7 @@ class TrainingLoop:
 
     def _record_position(self, state: TrainerState) -> None:
         state.global_step = self.run.step * self._schedule.updates_per_step
-        state.epoch = self.run.step / self._schedule.steps_per_epoch
+        state.epoch = self._schedule.epoch_after(self.run.step)
 
     def _train_steps(self) -> None:
         trainer = self._trainer
@@ -112,6 +113,8 @@ class TrainingLoop:
         while True:
             trainer.control = TrainerControl(should_training_stop=trainer.control.should_training_stop)
             trainer.fire("on_step_begin")
+            self._arguments.check()
+            trainer.check_unchanged()
             event = self.run.train_step()
             if event is None:
                 return False
@@ -145,7 +148,7 @@ class TrainingLoop:
 
     def _set_step_flags(self) -> None:
         args, state, control = self._args, self._trainer.state, self._trainer.control
-        is_last = self.run.step >= self._schedule.steps
+        is_last = self.run.step >= self._schedule.steps or state.global_step >= state.max_steps
         control.should_training_stop |= is_last
         control.should_log |= args.logging_first_step and self.run.step == 1
         control.should_log |= args.logging_strategy == "steps" and self._has_reached(state.logging_steps)
@@ -192,8 +195,9 @@ class TrainingLoop:
         checkpoint = checkpoints.create_checkpoint_dir(self._run_dir, state.global_step)
         if state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(checkpoint)
-        trainer.policy.save_adapter(checkpoint)
-        trainer.save_tokenizer(checkpoint)
+        trainer.save_model(checkpoint, _internal_call=True)
+        if not trainer.policy.has_lora:
+            trainer.policy.save_adapter(checkpoint / checkpoints.MERGED_ADAPTER)
         state.save_to_json(checkpoint / checkpoints.STATE_FILE)
         checkpoints.rotate_checkpoints(self._run_dir, self._args.save_total_limit, state.best_model_checkpoint)
         self._saved_step = self.run.step
@@ -207,7 +211,7 @@ class TrainingLoop:
     def _load_best(self) -> None:
         best = self._trainer.state.best_model_checkpoint
         if self._args.load_best_model_at_end and best is not None:
-            self._trainer.policy.set_adapter(Path(best), self.files)
+            self._trainer.policy.set_adapter(checkpoints.adapter_in(Path(best)), self.files)
 
     def _stop(self) -> None:
         try:

@@ -9,11 +9,8 @@ from typing import Any
 
 
 def learner_metrics(learner: Mapping[str, Any]) -> dict[str, float]:
-    metrics = {"loss": learner["loss"], "grad_norm": learner["grad_norm"], "learning_rate": learner["lr"]}
-    # Completions with zero advantage get no forward pass, so a step may have no entropy.
-    if int(learner["tokens_trained"]) > 0:
-        metrics["entropy"] = learner["entropy"]
-    return metrics
+    names = {"loss": "loss", "grad_norm": "grad_norm", "learning_rate": "lr", "entropy": "entropy"}
+    return {name: learner[own_name] for name, own_name in names.items()}
 
 
 def total_reward(rewards: Sequence[float | None], weights: Sequence[float]) -> float | None:
@@ -22,7 +19,7 @@ def total_reward(rewards: Sequence[float | None], weights: Sequence[float]) -> f
 
 
 def completion_metrics(
-    completions: Sequence[Mapping[str, Any]], names: Sequence[str], weights: Sequence[float], group_size: int
+    completions: Sequence[Mapping[str, Any]], names: Sequence[str], group_size: int
 ) -> dict[str, float | None]:
     """Describes the completions of a step, which are ordered by group."""
     lengths = [completion["tokens"] for completion in completions]
@@ -40,7 +37,7 @@ def completion_metrics(
         values = [completion["rewards"][at] for completion in completions]
         metrics[f"rewards/{name}/mean"] = mean(values)
         metrics[f"rewards/{name}/std"] = _std(values)
-    totals = [total_reward(completion["rewards"], weights) for completion in completions]
+    totals = [completion["reward"] for completion in completions]
     groups = [totals[start : start + group_size] for start in range(0, len(totals), group_size)]
     metrics["reward"] = mean(totals)
     metrics["reward_std"] = _std(totals)

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
-import inspect
 import math
-import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from tina_rl._binary import UnsupportedError
+from tina_rl.trainer.awaiting import await_all
 
 RewardFunction = Callable[..., Any]
 
 
 def check_functions(functions: Sequence[Any]) -> None:
     if not functions:
-        raise ValueError("reward_funcs is required")
+        raise ValueError("reward_funcs is required, unless an environment has a method get_reward")
     for function in functions:
         if isinstance(function, str) or hasattr(function, "named_parameters"):
             raise UnsupportedError("Tina doesn't support a reward model in reward_funcs; call it from a function")
@@ -42,31 +40,11 @@ def function_names(functions: Sequence[RewardFunction]) -> list[str]:
 
 def call_functions(functions: Sequence[RewardFunction], arguments: dict[str, Any]) -> list[list[float | None]]:
     """Calls plain functions on this thread, because libraries such as math-verify rely on signals."""
-    results = [function(**arguments) for function in functions]
-    waiting = {at: result for at, result in enumerate(results) if inspect.isawaitable(result)}
-    if waiting:
-        future = asyncio.run_coroutine_threadsafe(_gather(list(waiting.values())), _event_loop())
-        try:
-            for at, result in zip(waiting, future.result(), strict=True):
-                results[at] = result
-        finally:
-            future.cancel()
+    results = await_all([function(**arguments) for function in functions])
     count = len(arguments["completions"])
     return [
         _check_rewards(name, result, count) for name, result in zip(function_names(functions), results, strict=True)
     ]
-
-
-async def _gather(awaitables: list[Awaitable[Any]]) -> list[Any]:
-    return await asyncio.gather(*awaitables)
-
-
-@functools.cache
-def _event_loop() -> asyncio.AbstractEventLoop:
-    """Runs `async` rewards on another thread, because a notebook's main thread already has a running loop."""
-    loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="tina-async-rewards", daemon=True).start()
-    return loop
 
 
 def _check_rewards(name: str, result: Any, count: int) -> list[float | None]:

@@ -12,6 +12,7 @@ from typing import Any
 from tina_rl._binary import UnsupportedError
 from tina_rl._optional import required_import
 from tina_rl.lora import PROJECTIONS
+from tina_rl.unsloth.chat_templates import get_chat_template, standardize_sharegpt, train_on_responses_only
 from tina_rl.unsloth.model_methods import SamplingParams, add_methods
 
 __all__ = [
@@ -19,8 +20,11 @@ __all__ = [
     "FastModel",
     "PatchFastRL",
     "SamplingParams",
+    "get_chat_template",
     "is_bf16_supported",
     "is_bfloat16_supported",
+    "standardize_sharegpt",
+    "train_on_responses_only",
 ]
 
 # These arguments tune Unsloth's kernels and its vLLM engine.
@@ -52,6 +56,8 @@ class FastLanguageModel:
         token: str | None = None,
         revision: str | None = None,
         trust_remote_code: bool = False,
+        cache_dir: str | None = None,
+        local_files_only: bool = False,
         **options: Any,
     ) -> tuple[Any, Any]:
         transformers = required_import("transformers", "FastLanguageModel")
@@ -63,7 +69,13 @@ class FastLanguageModel:
             raise UnsupportedError(f"Tina doesn't support FastLanguageModel.from_pretrained with {', '.join(unknown)}")
         # Tina quantizes the original weights itself, and can't read those of bitsandbytes.
         name = re.sub(r"(-unsloth)?-bnb-4bit$", "", model_name) if model_name.startswith("unsloth/") else model_name
-        hub_options = {"token": token, "revision": revision, "trust_remote_code": trust_remote_code}
+        hub_options = {
+            "token": token,
+            "revision": revision,
+            "trust_remote_code": trust_remote_code,
+            "cache_dir": cache_dir,
+            "local_files_only": local_files_only,
+        }
         model = load_model(name, {"dtype": dtype or "auto", **hub_options})
         base = model.get_base_model() if hasattr(model, "get_base_model") else model
         if not full_finetuning:

@@ -143,9 +143,10 @@ impl EventLoop {
         let results = self.results.clone();
         tokio::spawn(async move {
             let round = RoundId::train(version.step + 1);
-            let batch = journal.read(move |reader| reader.batch(round)).await;
-            let _ = results.send(match batch {
-                Ok(batch) => TaskResult::Replay(stream, version, batch),
+            let stored =
+                journal.read(move |reader| Ok((reader.batch(round)?, reader.prompts(round)?)));
+            let _ = results.send(match stored.await {
+                Ok((batch, prompts)) => TaskResult::Replay(stream, version, batch, prompts),
                 Err(error) => TaskResult::Failed(error.to_string()),
             });
         });

@@ -5,12 +5,19 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tina_data::Prompt;
-use tina_run_state::{RoundId, Version, adapters::AdapterChange};
+use tina_run_state::{RoundId, Version, adapters::AdapterChange, journal::PromptRow};
 use tina_scheduler::{EvalDone, Event, StepDone};
 use tokio::sync::oneshot;
 
 use super::{EventLoop, TaskResult};
-use crate::caller::{CallerCommand, describe_groups};
+use crate::{
+    caller::{CallerCommand, describe_groups},
+    driver::{
+        caller_episodes::{CallerEpisodes, FinishedRollout},
+        episodes::Episodes,
+        prompts,
+    },
+};
 
 impl EventLoop {
     /// Forwards the caller's commands to the event loop.
@@ -24,6 +31,55 @@ impl EventLoop {
                 let _ = results.send(TaskResult::Command(command));
             }
         });
+    }
+
+    /// Lets the caller play the episodes, if it has asked for that.
+    pub(super) fn start_caller_episodes(&mut self) {
+        let Some(caller) = self.caller.clone() else {
+            return;
+        };
+        if caller.options.episode_tokens.is_none() {
+            return;
+        }
+        let task = CallerEpisodes {
+            caller,
+            scorer: self.scorer.clone(),
+            tokenizer: self.tokenizer.clone(),
+            max_sequence_tokens: self.shared.spec.max_sequence_tokens,
+            results: self.results.clone(),
+        };
+        self.episodes = Some(Episodes::in_caller(self.config.clone(), task));
+    }
+
+    pub(super) fn finish_rollout(&mut self, rollout: FinishedRollout) {
+        let Some(episodes) = &mut self.episodes else {
+            return;
+        };
+        if !episodes.is_current(rollout.generation) {
+            return;
+        }
+        self.prompts.replace(rollout.round, rollout.prompts);
+        for episode in rollout.episodes {
+            let scored = episodes.played(rollout.generation, episode, &self.reporter);
+            self.pending.extend(scored);
+        }
+    }
+
+    /// A caller may resume a run with other rows, so a step that the learner repeats needs the
+    /// prompts that its completions were sampled from.
+    pub(super) fn restore_caller_prompts(&mut self, stored: Vec<PromptRow>) {
+        let (Some(_), Some(first)) = (&self.caller, stored.first()) else {
+            return;
+        };
+        // An SFT step has no stored completions, so it is repeated on the current rows.
+        if self.config.is_sft_only() {
+            return;
+        }
+        let round = first.group.round();
+        let prompts = stored
+            .into_iter()
+            .map(|row| prompts::without_row(row.example_id, row.text, row.tokens));
+        self.prompts.replace(round, prompts.collect());
     }
 
     pub(super) fn obey_caller(&mut self, command: CallerCommand) {
@@ -68,7 +124,8 @@ impl EventLoop {
         self.caller.as_ref()?;
         // An SFT step has no completions, so the examples are listed separately.
         let round = RoundId::train(done.record.step);
-        let numbers = 0..self.config.algorithm.prompts_per_step;
+        let sft_batch = self.sft_schedule.steps.get(round.base_step() as usize);
+        let numbers = 0..sft_batch.map_or(0, Vec::len) as u32;
         let examples = numbers.filter_map(|number| self.prompts.get(round.group(number)));
         let examples: Vec<String> = examples.map(|prompt| prompt.id.clone()).collect();
         Some(json!({

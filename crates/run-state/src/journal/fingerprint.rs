@@ -30,6 +30,15 @@ fn without_free_keys(config: &str) -> String {
     if !has_reward && let Some(Value::Table(sft)) = table.get_mut("warmup") {
         sft.remove("steps");
     }
+    // On tokenized rows such a run samples nothing, so the limit only has to fit the longest target.
+    let is_tokenized =
+        table.get("data").and_then(|data| data.get("tokenized")) == Some(&true.into());
+    if !has_reward
+        && is_tokenized
+        && let Some(Value::Table(sampling)) = table.get_mut("sampling")
+    {
+        sampling.remove("max_tokens");
+    }
     for (section, key) in RunConfig::keys_that_may_change() {
         // Rewards are a list of tables.
         let tables = match table.get_mut(section) {

@@ -177,6 +177,23 @@ pub fn copy(from: &Path, to: &Path) -> Result<u64, JournalError> {
     steps_done(to)
 }
 
+/// Lets the run at `path` continue on the dataset with this digest, and returns whether that is
+/// another one. Completions that haven't been trained on are deleted, because their step may now have
+/// other prompts. Nothing changes if the config differs, which [`Journal::open`] reports.
+pub fn switch_dataset(path: &Path, fingerprint: &str, digest: &str) -> Result<bool, JournalError> {
+    let Some(mut store) = JournalWriter::open(path)? else {
+        return Ok(false);
+    };
+    store.check()?;
+    if !fingerprint::differences(&store.config()?, fingerprint).is_empty() {
+        return Ok(false);
+    }
+    let is_other = store.dataset_digest()? != digest;
+    store.upgrade()?;
+    store.switch_dataset(digest)?;
+    Ok(is_other)
+}
+
 impl Journal {
     /// Opens the journal at `path`, or creates one for a new run with the id `run_id`. `report` is
     /// called after each transaction. `fingerprint` comes from [`fingerprint`], and `problems` is

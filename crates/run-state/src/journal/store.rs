@@ -8,7 +8,7 @@ use rusqlite::{Connection, OpenFlags, Transaction, backup::Backup};
 use super::{
     JournalError, JournalReader, JournalWrite, RestoredState, ResumeState, SCHEMA_VERSION,
     checksums, migrations,
-    write::{apply, set_meta},
+    write::{apply, delete_rounds, set_meta},
 };
 use crate::{RoundId, Version, summary::TAIL};
 
@@ -160,6 +160,24 @@ impl JournalWriter {
         assert!(self.db.query_row(&limited, [], |_| Ok(())).is_ok());
     }
 
+    fn first_unfinished_round(&self) -> Result<RoundId> {
+        let done = self.steps_done()?;
+        if self.evals()?.iter().any(|record| record.step == done) {
+            Ok(RoundId::train(done + 1))
+        } else {
+            Ok(RoundId::eval(done))
+        }
+    }
+
+    /// Stores another dataset's digest, and deletes all unfinished steps and evaluations.
+    pub(super) fn switch_dataset(&mut self, digest: &str) -> Result<()> {
+        let first = self.first_unfinished_round()?;
+        self.transaction(|write| {
+            delete_rounds(write, first)?;
+            set_meta(write, "problems", digest)
+        })
+    }
+
     pub(super) fn resume(&self) -> Result<ResumeState> {
         let select = "SELECT step, digest FROM steps ORDER BY step";
         let steps: Vec<(i64, Vec<u8>)> = self.rows(select, [], |row| row.try_into())?;
@@ -176,12 +194,7 @@ impl JournalWriter {
         }
         let evals = self.evals()?;
         let done = versions.len().saturating_sub(1) as u64;
-        let evaluated = evals.iter().any(|record| record.step == done);
-        let first = if evaluated {
-            RoundId::train(done + 1)
-        } else {
-            RoundId::eval(done)
-        };
+        let first = self.first_unfinished_round()?;
         let completions = if versions.is_empty() {
             Vec::new()
         } else {

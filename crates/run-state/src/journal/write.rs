@@ -78,14 +78,20 @@ fn write_step(db: &Transaction<'_>, record: &v1::StepRecord) -> Result<()> {
     insert(db, "INSERT INTO steps", &[&step, &digest, &bytes])
 }
 
-fn roll_back(db: &Transaction<'_>, version: &Version) -> Result<()> {
-    let step = version.step as i64;
-    let [next, _] = RoundId::eval(version.step).groups();
-    db.execute("DELETE FROM steps WHERE step > ?1", [step])?;
-    db.execute("DELETE FROM evals WHERE step >= ?1", [step])?;
+/// Deletes the prompts and completions of `first` and of all later steps and evaluations.
+pub(super) fn delete_rounds(db: &Transaction<'_>, first: RoundId) -> Result<()> {
+    let [next, _] = first.groups();
     for table in ["completions", "episodes", "apart", "prompts"] {
         db.execute(&format!("DELETE FROM {table} WHERE group_id >= ?1"), [next])?;
     }
+    Ok(())
+}
+
+fn roll_back(db: &Transaction<'_>, version: &Version) -> Result<()> {
+    let step = version.step as i64;
+    db.execute("DELETE FROM steps WHERE step > ?1", [step])?;
+    db.execute("DELETE FROM evals WHERE step >= ?1", [step])?;
+    delete_rounds(db, RoundId::eval(version.step))?;
     // The step was recomputed and produced a different adapter, so update the policy version in the
     // step's record.
     let find = "SELECT record FROM steps WHERE step = ?1";
