@@ -16,12 +16,12 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ROOMS = ["kitchen", "garage", "bedroom", "office", "attic", "cellar", "hall", "bathroom"]
 # Each request says whether the light should be on afterwards.
 REQUESTS = {
-    "It is too dark in the {}.": True,
-    "I can't see anything in the {}.": True,
-    "I want to read in the {}.": True,
-    "Nobody is in the {} any more.": False,
-    "It is too bright in the {}.": False,
-    "I want to sleep in the {}.": False,
+    "Turn on the light in the {}.": True,
+    "I need the {} light on.": True,
+    "The light is off in the {}. Change that.": True,
+    "Turn off the light in the {}.": False,
+    "I need the {} light off.": False,
+    "The light is on in the {}. Change that.": False,
 }
 # This model's own template has no tool calls, so it gets one in the format of Qwen's models.
 CHAT_TEMPLATE = (
@@ -93,7 +93,7 @@ trainer = GRPOTrainer(
         "lights",
         max_steps=24,
         per_device_train_batch_size=48,
-        num_generations=8,
+        num_generations=6,
         max_completion_length=64,
         learning_rate=5e-4,
         logging_steps=1,
@@ -108,5 +108,5 @@ trainer.train()
 trainer.save_model()
 
 rewards = [entry["reward"] for entry in trainer.state.log_history if "reward" in entry]
-first, last = statistics.fmean(rewards[:4]), statistics.fmean(rewards[-4:])
-print(f"mean reward: {first:.2f} in the first four steps, {last:.2f} in the last four")
+first, last = statistics.fmean(rewards[:5]), statistics.fmean(rewards[-5:])
+print(f"mean reward: {first:.2f} in the first five steps, {last:.2f} in the last five")

@@ -1,5 +1,6 @@
 """What a script changes before or during training takes effect, or is refused."""
 
+import importlib
 import json
 import os
 import shutil
@@ -219,7 +220,7 @@ def test_a_missing_trainer_says_how_to_go_on():
     with pytest.raises(UnsupportedError, match="DPOTrainer.*is_trainable=True"):
         from tina_rl import DPOTrainer  # noqa: F401
     with pytest.raises(ImportError, match=r"\[teacher\]"):
-        import tina_rl.experimental.gkd as gkd  # noqa: F401
+        importlib.import_module("tina_rl.experimental.gkd")
     assert not hasattr(tina_rl, "anything_else")
 
 

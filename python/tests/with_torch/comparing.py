@@ -77,7 +77,8 @@ def assert_same_logs(ours, theirs, names):
         expected = [(entry["step"], entry[name]) for entry in theirs.state.log_history if name in entry]
         found = [(entry["step"], entry[name]) for entry in ours.state.log_history if name in entry]
         assert [step for step, _ in found] == [step for step, _ in expected], name
-        assert [value for _, value in found] == pytest.approx([v for _, v in expected], rel=2e-3, abs=2e-5), name
+        close = pytest.approx([value for _, value in expected], rel=2e-3, abs=2e-5)
+        assert [value for _, value in found] == close, f"{name}: {found} in Tina, {expected} in TRL"
 
 
 def assert_same_saved_files(ours, theirs, initial):

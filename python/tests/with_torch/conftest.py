@@ -29,7 +29,9 @@ def chat_model(model, tmp_path_factory):
             names = generator.choices(["add", "halve", "slow", "jump"], k=generator.choice([1, 1, 2]))
             calls = [{"function": {"name": name, "arguments": {"n": generator.randrange(10)}}} for name in names]
             messages.append({"role": "assistant", "content": "", "tool_calls": calls})
-            messages += [{"role": "tool", "content": generator.choice(["7", "12", json.dumps({"e": 1})])} for _ in names]
+            messages += [
+                {"role": "tool", "content": generator.choice(["7", "12", json.dumps({"e": 1})])} for _ in names
+            ]
         return [*messages, {"role": "assistant", "content": generator.choice(["ok", "no", "done"])}]
 
     optimizer = torch.optim.AdamW(network.parameters(), lr=1e-2)

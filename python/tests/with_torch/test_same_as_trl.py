@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import itertools
 import json
 import os
 import random
@@ -24,7 +25,7 @@ from comparing import (
 import tina_rl
 
 SEEDS = range(int(os.environ.get("TINA_TRL_SEEDS", "4")))
-ROLLOUT_METRICS = ["grad_norm", "learning_rate", "num_tokens", "epoch"]
+ROLLOUT_METRICS = ["grad_norm", "learning_rate", "num_tokens", "reward", "reward_std"]
 ROLLOUT_METRICS += [f"completions/{name}" for name in ("mean_length", "max_length", "clipped_ratio")]
 
 
@@ -73,6 +74,8 @@ def draw_sft(generator):
         arguments["assistant_only_loss"] = generator.random() < 0.5
     options = {"train_dataset": draw_sft_rows(generator, kind, 11), "eval_dataset": draw_sft_rows(generator, kind, 5)}
     if generator.random() < 0.3:
+        # There may be fewer packed rows than a batch has, and TRL can't drop them all.
+        arguments["dataloader_drop_last"] = False
         arguments.update(packing=True, packing_strategy=generator.choice(["bfd", "bfd_split", "wrapped"]))
     elif kind == "text" and generator.random() < 0.5:
         options["formatting_func"] = lambda row: row["text"].upper()
@@ -87,7 +90,7 @@ def sequences_of(batch):
             bounds = [0, int(batch["attention_mask"][at].sum())]
         else:
             bounds = [*(batch["position_ids"][at] == 0).nonzero().flatten().tolist(), len(ids)]
-        sequences += [(ids[start:end], labels[start + 1 : end]) for start, end in zip(bounds, bounds[1:], strict=False)]
+        sequences += [(ids[start:end], labels[start + 1 : end]) for start, end in itertools.pairwise(bounds)]
     return [(ids, labels) for ids, labels in sequences if set(labels) - {-100}]
 
 
@@ -134,7 +137,8 @@ def draw_rollout_arguments(generator, method):
     arguments["use_bias_correction_kl"] = generator.random() < 0.5
     arguments["mask_truncated_completions"] = arguments["loss_type"] != "grpo" and generator.random() < 0.3
     if generator.random() < 0.25:
-        arguments["multi_objective_aggregation"] = "normalize_then_sum"
+        # With equal weights, normalized rewards can cancel out. TRL then trains on their rounding errors.
+        arguments.update(multi_objective_aggregation="normalize_then_sum", reward_weights=[0.5, 2.0])
     return arguments
 
 
@@ -168,6 +172,9 @@ def compare_rollouts(method, folder, tmp_path, monkeypatch, arguments, lora, opt
     assert recording.episodes == recording.trl_episodes
     assert calls[0] == calls[1]
     assert_same_logs(ours, theirs, [*ROLLOUT_METRICS, "rewards/checksum/mean"])
+    # RLOO's loss, and the KL penalty with bias correction, have TRL's gradient but another value.
+    if method == "GRPO" and not (arguments["beta"] and arguments["use_bias_correction_kl"]):
+        assert_same_logs(ours, theirs, ["loss", "kl"] if arguments["gradient_accumulation_steps"] == 1 else ["loss"])
     assert_same_saved_files(ours, theirs, initial)
     return ours, theirs
 
@@ -195,11 +202,9 @@ def test_rollouts(chat_model, tmp_path, monkeypatch, method, seed):
     ours, theirs = compare_rollouts(
         method, chat_model, tmp_path, monkeypatch, arguments, draw_lora(generator), options, callback
     )
-    if method == "GRPO":
-        assert_same_logs(ours, theirs, ["loss", "reward", "reward_std"])
-    # In RLOO, TRL subtracts the KL penalty from the reward that it logs.
-    elif arguments["beta"] == 0:
-        assert_same_logs(ours, theirs, ["reward", "frac_reward_zero_std"])
+    # TRL starts an epoch when a stream ends.
+    if hasattr(rows, "__len__"):
+        assert_same_logs(ours, theirs, ["epoch"])
     # TRL averages the entropy for each micro-batch separately.
     if arguments["gradient_accumulation_steps"] == 1:
         assert_same_logs(ours, theirs, ["entropy"])
@@ -266,5 +271,5 @@ def test_episodes_with_tools(chat_model, tmp_path, monkeypatch, seed):
         {"environment_factory": Counter},
     ][seed % 4]
     ours, theirs = compare_rollouts("GRPO", chat_model, tmp_path, monkeypatch, arguments, draw_lora(generator), options)
-    assert_same_logs(ours, theirs, ["loss", "reward", "tools/call_frequency", "tools/failure_frequency"])
+    assert_same_logs(ours, theirs, ["epoch", "tools/call_frequency", "tools/failure_frequency"])
     assert any(entry.get("tools/call_frequency") for entry in ours.state.log_history)

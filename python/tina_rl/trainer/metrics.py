@@ -19,7 +19,7 @@ def total_reward(rewards: Sequence[float | None], weights: Sequence[float]) -> f
 
 
 def completion_metrics(
-    completions: Sequence[Mapping[str, Any]], names: Sequence[str], group_size: int
+    completions: Sequence[Mapping[str, Any]], names: Sequence[str], weights: Sequence[float], group_size: int
 ) -> dict[str, float | None]:
     """Describes the completions of a step, which are ordered by group."""
     lengths = [completion["tokens"] for completion in completions]
@@ -37,10 +37,12 @@ def completion_metrics(
         values = [completion["rewards"][at] for completion in completions]
         metrics[f"rewards/{name}/mean"] = mean(values)
         metrics[f"rewards/{name}/std"] = _std(values)
-    totals = [completion["reward"] for completion in completions]
-    groups = [totals[start : start + group_size] for start in range(0, len(totals), group_size)]
+    totals = [total_reward(completion["rewards"], weights) for completion in completions]
     metrics["reward"] = mean(totals)
     metrics["reward_std"] = _std(totals)
+    # These totals are the ones that are trained on, which RLOO may have clipped.
+    trained = [completion["reward"] for completion in completions]
+    groups = [trained[start : start + group_size] for start in range(0, len(trained), group_size)]
     metrics["frac_reward_zero_std"] = statistics.fmean((_std(group) or 0.0) < 1e-8 for group in groups)
     return metrics
 

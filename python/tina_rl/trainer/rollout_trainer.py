@@ -127,7 +127,9 @@ class RolloutTrainer(Trainer):
     def record_step(self, event: Event) -> None:
         completions, learner = event["completions"], event["learner"]
         self.state.num_input_tokens_seen += sum(one["prompt_tokens"] + one["tokens"] for one in completions)
-        described = metrics.completion_metrics(completions, self.reward_func_names, self.num_generations)
+        described = metrics.completion_metrics(
+            completions, self.reward_func_names, self._weights(), self.num_generations
+        )
         values = {**metrics.learner_metrics(learner), **described}
         if self.beta != 0:
             values["kl"] = learner["kl"]
@@ -313,7 +315,9 @@ class RolloutTrainer(Trainer):
             event = self._loop.run.evaluate()
         else:
             event = self._evaluate_in_new_run(dataset)
-        return metrics.completion_metrics(event["completions"], self.reward_func_names, self.num_generations_eval)
+        return metrics.completion_metrics(
+            event["completions"], self.reward_func_names, self._weights(), self.num_generations_eval
+        )
 
     def _evaluate_in_new_run(self, dataset: Any) -> Event:
         """Evaluates the current model as the initial policy of a run that never trains."""
