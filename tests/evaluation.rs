@@ -92,14 +92,14 @@ fn eval_caveats(bench: &Bench, name: &str, options: &str) -> String {
 #[test]
 fn examples_that_were_trained_on_or_selected_the_adapter_are_named() {
     let bench = Bench::new();
+    // The paper's prompt is longer than the tiny model's context, unless the context is raised.
+    let config = fs::read_to_string(bench.path("model/config.json")).unwrap();
+    let config = config.replace(":256", ":1024");
+    fs::write(bench.path("model/config.json"), config).unwrap();
     let sets = ["--set", "run.steps=2", "--set", "eval.every=1"];
     bench.up("seen", &sets).finish().summary();
     for style in ["config", "paper"] {
         let options = format!("--suite problems.jsonl --adapter latest --prompt {style}");
-        // The paper's prompt is longer than the tiny model's context, unless the context is raised.
-        let config = fs::read_to_string(bench.path("model/config.json")).unwrap();
-        let config = config.replace(":256", ":1024");
-        fs::write(bench.path("model/config.json"), config).unwrap();
         let caveats = eval_caveats(&bench, "seen", &options);
         assert!(
             caveats.contains("trained on 16 of the 24 prompts"),

@@ -191,17 +191,20 @@ fn an_export_carries_the_prompt_and_the_sampling_parameters_of_its_run() {
 }
 
 #[test]
-fn an_export_fails_if_its_prompts_are_not_those_of_training() {
+fn an_export_has_the_template_of_training_or_fails() {
     let bench = Bench::new();
     train_with_prompt(&bench);
     fs::write(bench.path("own.jinja"), TEMPLATE.replace("go{", "stop{")).unwrap();
+    run(&bench, "export first --to as-trained").unwrap();
+    assert!(render(&bench, "as-trained", &["say 7"]).ends_with("go"));
+
+    fs::remove_file(bench.path("runs/first/training_template.jinja")).unwrap();
     let error = run(&bench, "export first --to merged").unwrap_err();
     assert!(
-        error.contains(r#"training has "go" and the export has "stop""#),
+        error.contains("restore its training_template.jinja"),
         "{error}"
     );
     assert!(!bench.path("merged").exists());
-    run(&bench, "export first --to merged --no-prompt-check").unwrap();
 }
 
 #[test]
@@ -225,7 +228,9 @@ fn the_evaluation_of_the_paper_uses_the_template_of_the_base_model() {
     )
     .unwrap();
     let evaluate = |style: &str| {
-        let command = format!("eval first --suite suite.jsonl --max-tokens 2 --prompt {style}");
+        let command = format!(
+            "eval first --suite suite.jsonl --max-tokens 2 --prompt {style} --set data.chat_template=own.jinja"
+        );
         run(&bench, &command).err().unwrap_or_default()
     };
     assert!(evaluate("config").contains("the template of training"));

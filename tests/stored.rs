@@ -17,9 +17,9 @@ use tina_proto::version::sha256;
 
 use crate::support::{Bench, tina};
 
-const RELEASES: [&str; 3] = ["a161531", "b4f79bc", "1bca4a3c"];
+const RELEASES: [&str; 4] = ["a161531", "b4f79bc", "1bca4a3c", "1425f176"];
 /// The releases that had `run.store` and the Tinker API.
-const WITH_STORES: [&str; 2] = ["b4f79bc", "1bca4a3c"];
+const WITH_STORES: [&str; 3] = ["b4f79bc", "1bca4a3c", "1425f176"];
 
 /// A temporary copy of the files that an earlier release wrote.
 struct Stored(tempfile::TempDir);
@@ -125,6 +125,62 @@ fn commands_that_read_a_run_open_those_of_every_release_and_leave_them_as_they_a
 }
 
 #[test]
+fn a_run_of_every_release_gets_the_checks_that_its_journal_allows() {
+    for release in RELEASES {
+        let stored = Stored::of(release);
+        let path = |name: &str| stored.0.path().join(name);
+        // This puts the run's inputs where its config expects them.
+        let config = fs::read_to_string(path("runs/ended/config.toml")).unwrap();
+        let mut config: toml::Table = config.parse().unwrap();
+        config["model"]["source"] = path("model").to_str().unwrap().into();
+        config["data"]["source"] = path("problems.jsonl").to_str().unwrap().into();
+        fs::write(path("runs/ended/config.toml"), config.to_string()).unwrap();
+        let assert_refused = |arguments: &[&str], words: &str| {
+            let said = stored.command(arguments).output().unwrap().stderr;
+            let said = String::from_utf8_lossy(&said);
+            assert!(said.contains(words), "{release}: {said}");
+        };
+        stored.run(&["eval", "ended"]);
+        let seen = stored.json(&[
+            "eval",
+            "ended",
+            "--adapter",
+            "4",
+            "--suite",
+            "problems.jsonl",
+            "--json",
+        ]);
+        assert!(
+            seen["caveats"]
+                .to_string()
+                .contains("trained on 8 of the 12"),
+            "{seen}"
+        );
+
+        let file = path("model/tokenizer_config.json");
+        let template = fs::read_to_string(&file).unwrap();
+        fs::write(&file, template.replace("endfor %}", "endfor %}stop")).unwrap();
+        let export = ["export", "ended", "--to", "unchecked"];
+        assert_refused(&export, r#"and the export has "stop"#);
+        assert!(!path("unchecked").exists());
+        stored.run(&[&export[..], &["--no-prompt-check"]].concat());
+        fs::write(&file, template).unwrap();
+
+        let rows = fs::read_to_string(path("problems.jsonl")).unwrap();
+        fs::write(path("problems.jsonl"), rows.replace("say", "write") + &rows).unwrap();
+        assert_refused(
+            &["eval", "ended"],
+            "held-out examples are no longer the run's",
+        );
+        let mut weights = fs::read(path("model/model.safetensors")).unwrap();
+        let last = weights.len() - 4;
+        weights[last] ^= 1;
+        fs::write(path("model/model.safetensors"), weights).unwrap();
+        assert_refused(&["export", "ended", "--to", "out"], "is not the base model");
+    }
+}
+
+#[test]
 fn an_evaluation_of_every_release_is_told_again_without_sampling() {
     for release in RELEASES {
         let stored = Stored::of(release);
@@ -225,7 +281,11 @@ fn a_checkpoint_of_the_tinker_api_is_opened() {
 
 #[test]
 fn an_improvement_of_a_release_is_used_survives_a_resume_and_can_be_undone() {
-    let stored = Stored::of("1bca4a3c");
+    check_improvement(&Stored::of("1bca4a3c"));
+    check_improvement(&Stored::of("1425f176"));
+}
+
+fn check_improvement(stored: &Stored) {
     let answer = || {
         let of_run = ["sample", "--run", "runs/improved", "--model", "model"];
         let greedy = ["--temperature", "0", "--max-tokens", "8", "say 99"];
@@ -274,7 +334,9 @@ fn a_run_goes_on_with_the_questions_that_it_began_with() {
         let data = Dataset::read_again(&config, &renderer, &|_| {}, begun_with).unwrap();
         // `tina eval --against` sends these held-out examples to another model, so their prompts
         // must match too.
-        let problems = data.held_out_examples(&config, &renderer, 1).unwrap();
+        let problems = data
+            .examples_of(&data.held_out(1), &config, &renderer)
+            .unwrap();
         let has_context = data.held_out(1)[0].text.contains("birds");
         assert_eq!(problems[0].0.prompt.contains("birds"), has_context);
         (data.digest(), has_context)

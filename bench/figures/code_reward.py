@@ -71,7 +71,7 @@ def journaled_cases(journal: Path, rows: list[dict[str, Any]]) -> list[Case]:
     by_id = {str(row["task_id"]): row for row in rows}
     with closing(sqlite3.connect(f"file:{journal}?mode=ro", uri=True)) as database:
         found = database.execute("SELECT problem, completions.text FROM completions JOIN prompts USING (group_id)")
-        named = [(problem.rpartition(":")[2], text) for problem, text in found]
+        named = [(problem.removeprefix("human_eval/").rpartition(":")[2], text) for problem, text in found]
     return [Case(by_id[name], text) for name, text in named if name in by_id]
 
 

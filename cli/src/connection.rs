@@ -6,13 +6,13 @@ use std::{
 };
 use tina_device::DeviceName;
 
-use tina_coordinator::load_run_config;
 use tina_net::{
     auth::{Role, read_token, token_for},
     client::{ClientIdentity, ClientOptions},
     listener::{ListenOptions, ServerTls},
     tls::{CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE, read_pem},
 };
+use tina_run::load_stored_config;
 
 use tina_run_state::folder::ADDRESS_FILE;
 use tokio::time::Instant;
@@ -184,7 +184,7 @@ pub(crate) fn options_for_run(
         )
         .into());
     }
-    let config = load_run_config(run_dir, &[])?;
+    let config = load_stored_config(run_dir, &[])?;
     let (cert, key) = match (&given.cert, &given.key) {
         (None, None) => config.client_files(role).unzip(),
         (cert, key) => (cert.clone(), key.clone()),

@@ -1,13 +1,9 @@
 //! Picks a real prompt from a run, to show users how to prompt its model.
 
 use tina_config::RunConfig;
-use tina_data::{QuestionTemplate, turn};
+use tina_data::{PromptFrame, QuestionTemplate};
 use tina_model::TextModel;
 use tina_run_state::{RoundId, journal::JournalReader};
-
-/// A placeholder user message. Rendering it with the chat template reveals the text that the
-/// template puts around a user message.
-const MESSAGE: &str = "@message@";
 
 /// An example of a user message for a run's model.
 #[derive(Clone, Debug)]
@@ -60,16 +56,9 @@ fn recorded_message(
         prompts.min_by_key(|prompt| prompt.text.len())
     });
     let prompt = prompts.next()?.text;
-    let Some(chat) = &text.chat else {
+    if text.chat.is_none() {
         return Some(prompt);
-    };
-    let system = config.data.system_prompt.as_deref();
-    let system = system.map(|text| turn("system", text));
-    let turns = system.into_iter().chain([turn("user", MESSAGE)]);
-    let frame = chat.render(&turns.collect::<Vec<_>>(), true).ok()?;
-    let (before, after) = frame.split_once(MESSAGE)?;
-    let message = prompt.strip_prefix(before)?.strip_suffix(after)?;
-    // A second end-of-turn marker means that the prompt is a multi-turn conversation, which can't
-    // serve as an example of a single message.
-    (!message.contains(after)).then(|| message.to_owned())
+    }
+    let message = PromptFrame::new(config, text).message(&prompt)?;
+    Some(message.to_owned())
 }

@@ -4,12 +4,15 @@ use std::path::{Path, PathBuf};
 use tina_device::DeviceName;
 
 use tina_config::RunConfig;
-use tina_coordinator::load_run_config;
 use tina_model::{
-    Adapter, AdapterFolder, Decoder, Device, Dtype, LoadOptions, ModelSource, TextModel,
+    Adapter, AdapterFolder, Decoder, Device, Dtype, LoadOptions, OpenedModel, TextModel,
 };
+use tina_run::{ModelChoice, Overrides, Run};
 
-use crate::{Failure, commands::report};
+use crate::{
+    Failure,
+    commands::{data::print_note, report},
+};
 
 /// Arguments that select a model, an adapter and a device.
 #[derive(Clone, Debug, clap::Args)]
@@ -63,16 +66,17 @@ impl Compute {
         }
     }
 
-    /// Loads a model and an optional adapter. With `train`, the model supports backward passes.
-    /// This function blocks.
+    /// Loads a model and an optional adapter. `open` is called after the device has been checked,
+    /// because it may download the model. With `train`, the model supports backward passes. This
+    /// function blocks.
     pub(crate) fn load(
         &self,
-        source: &str,
+        open: impl FnOnce() -> Result<OpenedModel, Failure>,
         lora: Option<&AdapterFolder>,
         train: bool,
     ) -> Result<(TextModel, Decoder, Option<Adapter>), Failure> {
         let device = Device::open(self.device)?;
-        let model = tina_model::open(&source.parse::<ModelSource>()?)?;
+        let model = open()?;
         let options = LoadOptions {
             dtype: self.dtype,
             train,
@@ -85,28 +89,22 @@ impl Compute {
     }
 }
 
-/// Loads a run's config and checks that its base model still exists. `model` overrides the model's
-/// location.
-pub(crate) fn run_config(run: &Path, model: Option<&str>) -> Result<RunConfig, Failure> {
-    let model = model.map(|source| {
-        // A relative `--model` path is resolved against the current directory, not against the
-        // run's folder.
-        let here = std::path::absolute(source)
-            .ok()
-            .filter(|path| path.exists());
-        let source = here.map_or(source.to_owned(), |path| path.display().to_string());
-        format!("model.source={source:?}")
-    });
-    let config = load_run_config(run, model.as_slice())?;
-    let source = Path::new(&config.model.source);
-    if source.is_absolute() && !source.exists() {
-        let (run, source) = (run.display(), source.display());
-        return Err(format!(
-            "{run}: the run's model was at {source}, which no longer exists; give its new location with --model"
-        )
-        .into());
-    }
-    Ok(config)
+/// Opens the run that a command's argument names. `model` is the value of `--model`.
+pub(crate) fn open_run(argument: &Path, model: Option<&str>) -> Result<Run, Failure> {
+    let overrides = Overrides { model, sets: &[] };
+    Ok(Run::open(&report::folder(argument), overrides)?)
+}
+
+/// Opens a run's verified base model, with the prompt format of training.
+pub(crate) fn model_of_run(run: &Run) -> Result<OpenedModel, Failure> {
+    let mut model = run.open_model(&print_note)?.model;
+    run.install_chat_template(&mut model.text)?;
+    Ok(model)
+}
+
+/// Opens a model that belongs to no run.
+pub(crate) fn plain_model(source: &str) -> Result<OpenedModel, Failure> {
+    Ok(tina_model::open(&source.parse()?)?)
 }
 
 /// A loaded model with its adapter.
@@ -121,24 +119,27 @@ pub(crate) struct Policy {
 impl Policy {
     /// Loads the model, the adapter and the config. This function blocks.
     pub(crate) fn load(args: &PolicyArgs) -> Result<Self, Failure> {
-        let run = args.run.as_deref().map(report::folder);
-        let run = run.as_deref();
-        let config = run
-            .map(|run| run_config(run, args.model.as_deref()))
-            .transpose()?;
-        let folder = run
-            .map(|run| run.join("adapters/latest"))
-            .or_else(|| args.adapter.clone());
-        let lora = folder.as_deref().map(AdapterFolder::open).transpose()?;
-        let source = match (&args.model, &config, &lora) {
-            (Some(source), _, _) => source.clone(),
-            (None, Some(config), _) => config.model.source.clone(),
-            (None, None, Some(lora)) => lora.base_model()?,
-            (None, None, None) => return Err("specify a model with --model SOURCE".into()),
+        let (compute, named) = (&args.compute, args.model.as_deref());
+        let mut config = None;
+        let (text, decoder, adapter) = if let Some(run) = &args.run {
+            let run = open_run(run, named)?;
+            let lora = AdapterFolder::open(&run.adapter("latest")?.folder)?;
+            let compute = compute.as_in_run(config.insert(run.config().clone()));
+            compute.load(|| model_of_run(&run), Some(&lora), false)?
+        } else if let Some(folder) = &args.adapter {
+            let lora = AdapterFolder::open(folder)?;
+            let source = named.map_or_else(|| lora.base_model(), |named| Ok(named.to_owned()))?;
+            let choice = ModelChoice {
+                trained: folder,
+                source: &source,
+                is_named: named.is_some(),
+            };
+            let open = || Ok(choice.open_for_adapter(&print_note)?.model);
+            compute.load(open, Some(&lora), false)?
+        } else {
+            let source = named.ok_or("specify a model with --model SOURCE")?;
+            compute.load(|| plain_model(source), None, false)?
         };
-        let compute = config.as_ref().map(|config| args.compute.as_in_run(config));
-        let compute = compute.as_ref().unwrap_or(&args.compute);
-        let (text, decoder, adapter) = compute.load(&source, lora.as_ref(), false)?;
         Ok(Self {
             text,
             decoder,

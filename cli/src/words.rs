@@ -208,6 +208,9 @@ pub(crate) fn log_prob_difference(metrics: &v1::StepMetrics) -> String {
         tokens if metrics.logprob_diff_max == 0.0 => {
             format!("log-prob mismatch between learner and workers: none, over {tokens} tokens")
         }
+        tokens if metrics.logprob_diff_max == 0.0 => {
+            format!("log-prob mismatch between learner and workers: none, over {tokens} tokens")
+        }
         tokens => format!(
             "log-prob mismatch between learner and workers: at most {:.2e}, over {tokens} tokens",
             metrics.logprob_diff_max

@@ -1,11 +1,10 @@
-//! Loads and validates a run's config. `tina_config` checks keys and ranges, and this module adds
-//! the checks that depend on datasets and filters.
+//! Loads and validates the config file of a new or resumed run.
 
 use std::{fs, path::Path};
 
-use tina_config::{ConfigError, ConfigReader, RunConfig, migrate_stored};
+use tina_config::{ConfigError, RunConfig};
+use tina_run::{check_config, follow_moved_run};
 use tina_run_state::{
-    RoundId,
     folder::{CONFIG_FILE, JOURNAL_FILE},
     journal::JournalReader,
 };
@@ -15,32 +14,15 @@ use crate::driver::CoordinatorError;
 
 /// Reads a config file with overrides (`section.key=value`), as [`RunConfig::load`] does.
 pub fn load_config(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
-    RunConfig::load(path, sets, check)
+    let config = RunConfig::load(path, sets, check_config)?;
+    Ok(follow_moved_run(path, config, sets))
 }
 
 /// Reads a config file only in order to locate a run that may be resumed. See
 /// [`RunConfig::load_before_resume`].
 pub fn load_config_before_resume(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
-    RunConfig::load_before_resume(path, sets, check)
-}
-
-/// Loads the config that the run in `run_dir` last started with, and applies overrides. The run
-/// directory may have been moved since.
-pub fn load_run_config(run_dir: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
-    let path = run_dir.join(CONFIG_FILE);
-    let text = fs::read_to_string(&path).map_err(|source| ConfigError::Unreadable {
-        path: path.clone(),
-        source,
-    })?;
-    let name = path.display().to_string();
-    let mut config = parse_config(&migrate_stored(&text), &name, run_dir, sets)?;
-    if let Ok(run_dir) = run_dir.canonicalize()
-        && let (Some(parent), Some(name)) = (run_dir.parent(), run_dir.file_name())
-    {
-        config.run.dir = parent.display().to_string();
-        config.run.name = name.to_string_lossy().into_owned();
-    }
-    Ok(config)
+    let config = RunConfig::load_before_resume(path, sets, check_config)?;
+    Ok(follow_moved_run(path, config, sets))
 }
 
 /// Like [`load_config`], but for a resumed run. Keys that neither the file nor the overrides set
@@ -60,7 +42,8 @@ pub fn load_resumed_config(
         run.as_table_mut()
             .map(|run| run.insert("steps".to_owned(), steps));
     }
-    let config = RunConfig::load_resumed(path, sets, &stored.to_string(), check)?;
+    let config = RunConfig::load_resumed(path, sets, &stored.to_string(), check_config)?;
+    let config = follow_moved_run(path, config, sets);
     for key in journal.additions(&config)? {
         notify(&format!(
             "this key was not in the run's original config and applies from now on: {key}"
@@ -77,37 +60,14 @@ fn planned_steps(run_dir: &Path) -> Option<Value> {
     config.get("run")?.get("steps").cloned()
 }
 
-/// Parses a config, as [`RunConfig::parse`] does. `name` identifies the config in error messages,
-/// and relative paths are resolved against `folder`.
-pub fn parse_config(
-    text: &str,
-    name: &str,
-    folder: &Path,
-    sets: &[String],
-) -> Result<RunConfig, ConfigError> {
-    RunConfig::parse(text, name, folder, sets, check)
-}
-
 /// Renders the config as TOML, annotated with where each key was set. See [`RunConfig::explain`].
 pub fn explain_config(path: &Path, sets: &[String]) -> Result<String, ConfigError> {
-    RunConfig::explain(path, sets, check)
-}
-
-/// Reports invalid settings at their location in the config file.
-fn check(config: &RunConfig, reader: &mut ConfigReader) {
-    tina_data::check(config, reader);
-    let algorithm = &config.algorithm;
-    let most = u64::from(RoundId::GROUPS);
-    if u64::from(algorithm.prompts_per_step) * (u64::from(algorithm.max_resamples) + 1) >= most {
-        reader.error_at(
-            "algorithm.max_resamples",
-            format!("plus 1, times algorithm.prompts_per_step, must be less than {most}"),
-        );
-    }
+    RunConfig::explain(path, sets, check_config)
 }
 
 #[cfg(test)]
 mod tests {
+    use tina_run::parse_config;
     use tina_run_state::journal::{Journal, fingerprint};
 
     use super::*;

@@ -10,6 +10,7 @@
 //! - [`scoring`] computes rewards, and [`environment`] runs multi-turn episodes. `programs` manages
 //!   the user's processes for both, and `program_files` notices when their files change.
 //! - [`Caller`] connects a run to the Python script that drives it.
+//! - `inputs` loads the tokenizer and the dataset, and checks those of a resumed run.
 //! - `teacher` validates the teacher model for on-policy distillation.
 //! - `records` computes the metrics of steps and evaluations.
 //! - [`services`] has the gRPC services, and `supervise` restarts local processes.
@@ -23,6 +24,7 @@ mod derive;
 mod driver;
 pub mod environment;
 pub mod evaluation;
+mod inputs;
 mod overwrite;
 mod program_files;
 mod programs;
@@ -35,11 +37,9 @@ mod training;
 mod weight_type;
 
 pub use caller::{Caller, CallerInput, CallerOptions};
-pub use check::{
-    explain_config, load_config, load_config_before_resume, load_resumed_config, load_run_config,
-    parse_config,
-};
+pub use check::{explain_config, load_config, load_config_before_resume, load_resumed_config};
 pub use derive::fill_unset;
 pub use driver::{CoordinatorError, RunEvent, RunSummary, restore};
+pub use tina_run::parse_config;
 pub use training::{CoordinatorOptions, run};
 pub use weight_type::widest_that_fits;

@@ -9,14 +9,13 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tina_config::RunConfig;
-use tina_data::{Dataset, PromptRenderer, ReferenceReport, sft_schedule};
-use tina_model::{Dtype, ModelSource, TextModel};
-use tina_proto::version::Digest;
-use tina_run_state::{
-    folder::RunFolder,
-    journal::{self, JournalReader},
-    overlap,
+use tina_data::{Dataset, PromptFrame, ReferenceReport, sft_schedule};
+use tina_model::TextModel;
+use tina_run::{
+    RunRecord,
+    overlap::{EvaluatedPrompts, HELD_OUT},
 };
+use tina_run_state::{folder::RunFolder, journal};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -27,16 +26,16 @@ use crate::{
     derive::{fill_unset, learning_rate_advice},
     driver::{
         CoordinatorError, PreparedRun, RunEvent, RunSummary, check_backends, check_training_gpus,
-        claim_store, drive, model_error, run_unless_stopped,
+        claim_store, drive, run_unless_stopped,
     },
     evaluation::{
         initial_adapter::InitialAdapter,
         pass_rates::{self, PassRates},
     },
+    inputs::{EarlierStart, Inputs, check_weights},
     overwrite,
-    program_files::ProgramDigests,
     services::Services,
-    teacher, weight_type,
+    weight_type,
 };
 
 #[derive(Clone, Debug)]
@@ -49,30 +48,6 @@ pub struct CoordinatorOptions {
     pub launch: bool,
     /// The program that requests each step, if the run doesn't proceed by itself.
     pub caller: Option<Caller>,
-}
-
-/// What a resumed run was started with. A new run has the default.
-#[derive(Default)]
-struct EarlierStart {
-    weight_type: Option<Dtype>,
-    dataset_digest: Option<String>,
-    initial_adapter: Option<Digest>,
-    programs: ProgramDigests,
-}
-
-impl EarlierStart {
-    fn read(folder: &RunFolder, resume: bool) -> Result<Self, CoordinatorError> {
-        let journal = resume.then(|| JournalReader::open(&folder.journal()));
-        let Some(journal) = journal.transpose()?.flatten() else {
-            return Ok(Self::default());
-        };
-        Ok(Self {
-            weight_type: Some(journal.weight_type()?),
-            dataset_digest: Some(journal.dataset_digest()?),
-            initial_adapter: journal.initial_digest()?,
-            programs: ProgramDigests::from_json(&journal.program_digests()?),
-        })
-    }
 }
 
 /// Runs the coordinator until training finishes, is stopped or fails. Completed work stays in the
@@ -90,7 +65,7 @@ pub fn run(
         let started = Instant::now();
         let folder = claim_folder(&options)?;
         let saver = claim_store(&options, &folder).await?;
-        let mut config = options.config;
+        let config = options.config;
         // Check that the port is available before the slow loading starts. Release the port again,
         // because clients that connect would otherwise hang until loading finishes.
         drop(Services::bind(&config.cluster).await?);
@@ -104,10 +79,17 @@ pub fn run(
         let source = &config.model.source;
         let opening = format!("opening the model {source} (downloaded first if necessary)");
         note(opening);
-        let (loading, notes) = (config.clone(), events.clone());
-        let earlier = EarlierStart::read(&folder, options.resume)?;
-        let load = move || load(&loading, earlier.dataset_digest, &notes);
-        let (text, mut data) = run_unless_stopped(&mut shutdown, load).await?;
+        let mut earlier = EarlierStart::default();
+        if options.resume {
+            earlier = EarlierStart::read(&folder)?;
+        }
+        let load = loader(config, &earlier, options.launch, &events);
+        let Inputs {
+            mut config,
+            text,
+            mut data,
+            record,
+        } = run_unless_stopped(&mut shutdown, load).await?;
         if options.launch {
             check_backends(&config, &text.config, &config.learner_devices())?;
         }
@@ -124,7 +106,8 @@ pub fn run(
             data.keep_pass_rates(&measured.rates, range)?;
         }
         describe_data(&config, &data, note)?;
-        let inherited = inherited_overlap(&config, &data).inspect(|caveat| note(caveat.clone()));
+        let inherited = inherited_overlap(&config, &text, &data, &record);
+        inherited.clone().map(&note);
         settle_steps(&mut config, &data, note);
         let fingerprint = journal::fingerprint(&config);
         if let Some(caller) = &options.caller {
@@ -144,11 +127,32 @@ pub fn run(
             launch: options.launch,
             caller: options.caller,
             earlier_programs: earlier.programs,
+            record: Some(record),
+            required_model_digest: None,
         };
         let mut summary = drive(prepared, folder, started, events, shutdown).await?;
         summary.caveats.extend(inherited);
         Ok(summary)
     })
+}
+
+/// Returns the blocking work of loading the run's inputs. `has_local_roles` is false if only other
+/// machines need the weights.
+fn loader(
+    config: RunConfig,
+    earlier: &EarlierStart,
+    has_local_roles: bool,
+    events: &mpsc::UnboundedSender<RunEvent>,
+) -> impl FnOnce() -> Result<Inputs, CoordinatorError> + use<> {
+    let (earlier, events) = (earlier.clone(), events.clone());
+    move || {
+        let recorded = earlier.model_digest.clone();
+        let inputs = Inputs::load(config, earlier, &events)?;
+        if has_local_roles && let Some(recorded) = recorded {
+            check_weights(&inputs.config, &recorded)?;
+        }
+        Ok(inputs)
+    }
 }
 
 /// Lets the caller decide which rows each step trains on, also in a run that began with other rows.
@@ -188,10 +192,16 @@ fn derive_defaults(
     }
 }
 
-fn inherited_overlap(config: &RunConfig, data: &Dataset) -> Option<String> {
+fn inherited_overlap(
+    config: &RunConfig,
+    text: &TextModel,
+    data: &Dataset,
+    record: &RunRecord,
+) -> Option<String> {
     let held_out = data.held_out(config.eval_examples());
-    let prompts = held_out.iter().map(|prompt| prompt.text.clone());
-    overlap::with_initial_adapter(config, prompts.collect(), overlap::HELD_OUT)
+    let texts = held_out.iter().map(|prompt| &*prompt.text);
+    let prompts = EvaluatedPrompts::new(HELD_OUT, &PromptFrame::new(config, text), texts);
+    prompts.initial_adapter_caveat(record.origin.initial_adapter.as_ref())
 }
 
 /// Computes `run.steps` from `data.epochs`, if that is set.
@@ -247,20 +257,4 @@ fn claim_folder(options: &CoordinatorOptions) -> Result<RunFolder, CoordinatorEr
         overwrite::check(&options.config, &folder, options.launch)?;
     }
     Ok(folder)
-}
-
-/// Loads the dataset and the model's tokenizer and config, but not its weights. For a resumed run,
-/// `begun_with` is the stored dataset digest.
-pub(crate) fn load(
-    config: &RunConfig,
-    begun_with: Option<String>,
-    events: &mpsc::UnboundedSender<RunEvent>,
-) -> Result<(TextModel, Dataset), CoordinatorError> {
-    let note = |text| drop(events.send(RunEvent::Note(text)));
-    let source: ModelSource = config.model.source.parse().map_err(model_error(config))?;
-    let mut text = tina_model::open_text(&source).map_err(model_error(config))?;
-    teacher::check(config, &text)?;
-    let renderer = PromptRenderer::new(config, &mut text)?;
-    let data = Dataset::read_again(config, &renderer, &note, begun_with.as_deref())?;
-    Ok((text, data))
 }

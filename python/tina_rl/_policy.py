@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from tina_rl._torch_model import TorchModel
 
 ADAPTER_FILES = ("adapter_config.json", "adapter_model.safetensors")
+_PROVENANCE_FILE = "tina_provenance.json"
 _TRUST_VARIABLE = "TINA_TRUST_REMOTE_CODE"
 # These arguments of `from_pretrained` are either used, or don't affect what the model computes.
 _KNOWN_INIT_KWARGS = {
@@ -248,6 +249,8 @@ def copy_adapter(source: Path, target: Path) -> None:
     target.mkdir(parents=True, exist_ok=True)
     for name in ADAPTER_FILES:
         shutil.copyfile(source / name, target / name)
+    if (source / _PROVENANCE_FILE).exists():
+        shutil.copyfile(source / _PROVENANCE_FILE, target / _PROVENANCE_FILE)
 
 
 class Deferred:

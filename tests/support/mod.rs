@@ -1,5 +1,6 @@
 //! Fixtures for cluster tests: a tiny random model on disk, a config, and a running `tina up`.
 
+pub(crate) mod hub;
 pub(crate) mod judge;
 pub(crate) mod s3;
 pub(crate) mod wire;
@@ -85,10 +86,7 @@ impl Bench {
             "eos_token_id": 2, "torch_dtype": "float32",
         });
         fs::write(folder.join("config.json"), config.to_string()).unwrap();
-        let shape = ModelConfig::from_hf_json(&config.to_string()).unwrap();
-        let weights = MapWeights::random(&shape, 7).unwrap();
-        let map = weights.0.into_iter().collect();
-        candle_core::safetensors::save(&map, folder.join("model.safetensors")).unwrap();
+        self.write_weights(7);
         let vocab: BTreeMap<&str, usize> = alphabet
             .iter()
             .enumerate()
@@ -121,6 +119,39 @@ impl Bench {
             tokenizer_config.to_string(),
         )
         .unwrap();
+    }
+
+    /// Replaces the model's weights by random ones of the same shape. `Bench::new` uses the seed 7.
+    pub(crate) fn write_weights(&self, seed: u64) {
+        let config = fs::read_to_string(self.path("model/config.json")).unwrap();
+        let shape = ModelConfig::from_hf_json(&config).unwrap();
+        let map = MapWeights::random(&shape, seed)
+            .unwrap()
+            .0
+            .into_iter()
+            .collect();
+        candle_core::safetensors::save(&map, self.path("model/model.safetensors")).unwrap();
+    }
+
+    /// Runs a command in the test folder, and waits for it.
+    pub(crate) fn run(&self, arguments: &[&str]) -> Ended {
+        let mut command = tina();
+        command.current_dir(self.folder.path()).args(arguments);
+        let output = command.output().unwrap();
+        Ended {
+            status: output.status.code(),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        }
+    }
+
+    /// Copies a file or folder of the test folder, with its symbolic links.
+    pub(crate) fn copy(&self, from: &str, to: &str) {
+        let mut command = Command::new("cp");
+        command
+            .args(["-R", "-P"])
+            .args([self.path(from), self.path(to)]);
+        assert!(command.status().unwrap().success());
     }
 
     /// Starts `tina up run.toml` with this run name.
@@ -570,6 +601,10 @@ impl Up {
         self.child.wait().unwrap();
         let address = self.run.join("coordinator.addr");
         assert!(address.is_file(), "it was killed only after its end");
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id()
     }
 
     /// Sends a signal to `tina up` itself.

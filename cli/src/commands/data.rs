@@ -1,9 +1,6 @@
 //! `tina data`: prints statistics of a config's dataset, and three rendered prompts.
 
-use std::{
-    fmt,
-    path::{Path, PathBuf},
-};
+use std::{fmt, path::PathBuf};
 
 use serde::Serialize;
 use tina_config::RunConfig;
@@ -11,7 +8,6 @@ use tina_coordinator::load_config;
 use tina_data::{DataReport, Dataset, PromptRenderer, ReferenceReport, SourceReport, WINDOWS_NOTE};
 use tina_model::{ModelSource, Tokenizer};
 use tina_reward::calls::display_reference;
-use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
 
 use crate::Failure;
 
@@ -107,25 +103,8 @@ pub(super) fn load(config: &RunConfig, renderer: &PromptRenderer<'_>) -> Result<
     Ok(Dataset::read_again(config, renderer, &print_note, None)?)
 }
 
-/// Like [`load`], but returns the same prompts as the release that started the run did.
-pub(super) fn load_as_trained(
-    run: &Path,
-    config: &RunConfig,
-    renderer: &PromptRenderer<'_>,
-) -> Result<Dataset, Failure> {
-    let journal = JournalReader::open(&run.join(JOURNAL_FILE))?;
-    let digest = journal.map(|journal| journal.dataset_digest());
-    let digest = digest.transpose()?;
-    Ok(Dataset::read_again(
-        config,
-        renderer,
-        &print_note,
-        digest.as_deref(),
-    )?)
-}
-
 #[allow(clippy::needless_pass_by_value, reason = "the signature of a callback")]
-pub(super) fn print_note(text: String) {
+pub(crate) fn print_note(text: String) {
     eprintln!("{text}");
 }
 

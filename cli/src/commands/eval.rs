@@ -8,11 +8,14 @@ use std::{
 };
 use tina_device::DeviceName;
 
+use tina_config::RunConfig;
 use tina_coordinator::{
-    evaluation::{BASE, EvaluationOptions, EvaluationResult, HELD_OUT, PromptStyle, evaluate},
-    load_config, load_run_config,
+    evaluation::{
+        EvaluationOptions, EvaluationResult, HELD_OUT, PromptStyle, RunArgument, evaluate,
+    },
+    load_config,
 };
-use tina_run_state::folder::CONFIG_FILE;
+use tina_run::{BASE, Overrides, Run};
 
 use self::against::{AgainstArgs, Baseline};
 use super::report;
@@ -56,6 +59,9 @@ pub(crate) struct Args {
     /// and the run's best if it has one]
     #[arg(long = "adapter", value_name = "NAME|DIR", value_delimiter = ',')]
     adapters: Vec<String>,
+    /// New location of the run's base model, if it was moved after training
+    #[arg(long, value_name = "SOURCE")]
+    model: Option<String>,
     /// Completions per example [default: eval.samples of a run, 1 for a config]
     #[arg(long, value_name = "K")]
     samples: Option<u32>,
@@ -102,15 +108,37 @@ pub(crate) struct Args {
     against: AgainstArgs,
 }
 
-fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
+/// Returns the config of the argument, and the run if the argument is one.
+fn load(args: &Args) -> Result<(RunConfig, Option<RunArgument>), Failure> {
     let folder = report::folder(&args.config);
-    let is_run = folder.join(CONFIG_FILE).is_file();
     let sets = run::overrides(args.device, &args.sets);
-    let config = if is_run {
-        load_run_config(&folder, &sets)?
-    } else {
-        load_config(&args.config, &sets)?
+    let model = args.model.clone();
+    if !Run::exists(&folder) {
+        if model.is_some() {
+            return Err(
+                "--model needs the folder of a run; with a config, use --set model.source=SOURCE"
+                    .into(),
+            );
+        }
+        return Ok((load_config(&args.config, &sets)?, None));
+    }
+    let overrides = Overrides {
+        model: model.as_deref(),
+        sets: &sets,
     };
+    let config = Run::open(&folder, overrides)?.config().clone();
+    Ok((
+        config,
+        Some(RunArgument {
+            folder,
+            model,
+            sets,
+        }),
+    ))
+}
+
+fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
+    let (config, run) = load(args)?;
     // When given a run folder, `tina eval` defaults to that run's evaluation settings. When given a
     // config file, it defaults to the settings of the Tina paper.
     let mut samples = 1;
@@ -119,7 +147,7 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     let mut max_tokens = 32_768;
     let mut prompt = PromptFormat::Paper;
     // The paper's settings and verifier don't suit a task that has its own metrics.
-    let is_run = is_run
+    let is_run = run.is_some()
         || config
             .data
             .task
@@ -144,6 +172,7 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     }
     let launch = !args.no_launch && config.cluster.launch;
     Ok(EvaluationOptions {
+        run,
         config,
         suites,
         own_rewards: is_run,

@@ -17,20 +17,20 @@ use std::{
 
 use clap::ValueEnum;
 use tina_config::RunConfig;
-use tina_coordinator::{
-    evaluation::{BASE, adapter_folder},
-    load_run_config,
-};
-use tina_data::PromptRenderer;
+use tina_data::{PromptFrame, PromptRenderer};
 use tina_model::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, CHAT_TEMPLATE, Export, ExportDtype,
     ModelSource, SamplingDefaults, TextModel,
 };
-use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
+use tina_run::{
+    BASE, BaseModel, ModelChoice, Run,
+    overlap::{EvaluatedPrompts, HELD_OUT},
+};
+use tina_run_state::provenance::{PROVENANCE_FILE, Provenance};
 
 use self::{card::ModelCard, prompt::ExportPrompt, target::ExportTarget};
-use super::report;
-use crate::{Failure, policy::run_config};
+use super::data::print_note;
+use crate::{Failure, policy};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum ExportFormat {
@@ -78,7 +78,7 @@ pub(crate) struct Args {
     /// token of Hugging Face's own tools (HF_TOKEN, or `hf auth login`)
     #[arg(long, value_name = "ORG/NAME")]
     push: Option<String>,
-    /// If the repository is created, make it private
+    /// Create the repository as private, and refuse to upload to a public one
     #[arg(long, requires = "push")]
     private: bool,
 }
@@ -116,9 +116,11 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         .as_ref()
         .map(|model| &model.stop_token_ids[..]);
     let card = ModelCard {
-        config: &run.config,
-        journal: run.journal.as_ref(),
-        step: run.step(),
+        config: &run.described_config(),
+        journal: run.evaluated_run(&written).and_then(Run::journal),
+        step: run.step,
+        is_on_other_model: written.is_on_other_model,
+        overlap: written.overlap.clone(),
         form,
         stored: written.stored,
         name: target.name(),
@@ -128,12 +130,14 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         has_sampling_defaults: run.has_evaluations(),
     };
     fs::write(target.staging_path("README.md"), card.text()?)?;
-    let files = target.publish()?;
+    let mut files = target.publish()?;
     for (_, path) in &files {
         println!("{}", crate::run::shortest(path).display());
     }
     if let Some(repo) = &args.push {
         let summary = format!("{} by tina export", run.config.run.name);
+        // The prompts' hashes would let anyone test whether a text was in the training set.
+        files.retain(|(name, _)| name != PROVENANCE_FILE);
         let url = tina_hub::upload(repo, &files, args.private, &summary)?;
         println!("{url}");
     }
@@ -143,9 +147,11 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 /// The run and the adapter to export.
 struct ExportSource {
     config: RunConfig,
-    journal: Option<JournalReader>,
+    run: Option<Run>,
     /// The adapter's folder, or `None` to export the base model.
     adapter: Option<PathBuf>,
+    /// The run's step that produced the adapter, or 0 for the base model.
+    step: Option<u64>,
 }
 
 impl ExportSource {
@@ -153,20 +159,24 @@ impl ExportSource {
         if args.run.join(ADAPTER_CONFIG).is_file() {
             return Self::from_adapter(&args.run, args.model.as_deref());
         }
-        let folder = report::folder(&args.run);
-        let adapter = match args.adapter.as_str() {
-            BASE => None,
-            name => Some(adapter_folder(name, &folder)?.canonicalize()?),
-        };
-        let model = args.model.as_deref();
-        let config = match args.format {
-            ExportFormat::Merged => run_config(&folder, model)?,
-            ExportFormat::Peft => load_run_config(&folder, &[])?,
-        };
+        let run = policy::open_run(&args.run, args.model.as_deref())?;
+        let (mut adapter, mut step) = (None, Some(0));
+        if args.adapter != BASE {
+            let found = run.adapter(&args.adapter)?;
+            if !found.is_own {
+                let folder = found.folder.display();
+                return Err(format!(
+                    "--adapter {folder} is not one of this run's; export it with `tina export {folder}`"
+                )
+                .into());
+            }
+            (adapter, step) = (Some(found.folder), found.step);
+        }
         Ok(Self {
-            config,
-            journal: JournalReader::open(&folder.join(JOURNAL_FILE))?,
+            config: run.config().clone(),
+            run: Some(run),
             adapter,
+            step,
         })
     }
 
@@ -184,27 +194,62 @@ impl ExportSource {
         config.data.chat = text.is_none_or(|text| text.chat.is_some());
         Ok(Self {
             config,
-            journal: None,
-            adapter: Some(folder),
+            run: None,
+            step: name.parse().ok(),
+            adapter: Some(folder.clone()),
         })
     }
 
-    /// Returns the adapter's training step, parsed from its folder name, or 0 for the base model.
-    fn step(&self) -> Option<u64> {
-        match &self.adapter {
-            None => Some(0),
-            Some(folder) => folder.file_name()?.to_str()?.parse().ok(),
+    /// Returns the config for the model card, which names the user's chat template, not the run's copy.
+    fn described_config(&self) -> RunConfig {
+        let mut config = self.config.clone();
+        if let Some(run) = &self.run {
+            let template = &run.stored_config().data.chat_template;
+            config.data.chat_template.clone_from(template);
         }
+        config
+    }
+
+    /// Returns the run, unless its results don't apply because the base model is another one.
+    fn evaluated_run(&self, written: &Written) -> Option<&Run> {
+        if written.is_on_other_model {
+            return None;
+        }
+        self.run.as_ref()
+    }
+
+    fn open_model(&self, args: &Args) -> Result<BaseModel, Failure> {
+        if let Some(run) = &self.run {
+            return Ok(run.open_model(&print_note)?);
+        }
+        let choice = ModelChoice {
+            trained: &args.run,
+            source: &self.config.model.source,
+            is_named: args.model.is_some(),
+        };
+        Ok(choice.open_for_adapter(&print_note)?)
+    }
+
+    /// Returns the caveat if the adapter of `lora.init_from` was trained on held-out examples.
+    fn overlap(&self, model: Option<&TextModel>) -> Result<Option<String>, Failure> {
+        let Some(run) = &self.run else {
+            return Ok(None);
+        };
+        let frame = model.map(|model| PromptFrame::new(&self.config, model));
+        let rows = run.evaluated_prompts()?;
+        let texts = rows.iter().map(|row| &*row.text);
+        let prompts = EvaluatedPrompts::new(HELD_OUT, &frame.unwrap_or_default(), texts);
+        Ok(run.initial_adapter_caveat(&prompts))
     }
 
     /// Whether the export's files get the sampling parameters of the run's evaluations. An adapter
     /// without a run has none, and neither has a run that a Python script controlled.
     fn has_evaluations(&self) -> bool {
-        self.journal.is_some() && !self.config.data.tokenized
+        self.run.as_ref().and_then(Run::journal).is_some() && !self.config.data.tokenized
     }
 
     fn prompt(&self, args: &Args, model: Option<&mut TextModel>) -> Result<ExportPrompt, Failure> {
-        let mut prompt = ExportPrompt::read(&self.config, self.journal.as_ref(), model)?;
+        let mut prompt = ExportPrompt::read(&self.config, self.run.as_ref(), model)?;
         if args.keep_history {
             prompt.carried.drops_history = false;
         }
@@ -221,9 +266,15 @@ impl ExportSource {
         for name in [ADAPTER_CONFIG, ADAPTER_WEIGHTS] {
             fs::copy(folder.join(name), target.staging_path(name))?;
         }
-        let source = args.model.as_ref().unwrap_or(&self.config.model.source);
+        if let Some(provenance) = Provenance::find(folder)? {
+            let json = provenance.into_json(&fs::read(folder.join(ADAPTER_WEIGHTS))?)?;
+            fs::write(target.staging_path(PROVENANCE_FILE), json)?;
+        }
         let open = || -> Result<TextModel, Failure> {
-            let model = tina_model::open_text(&source.parse()?)?;
+            let model = match &self.run {
+                Some(run) => run.open_text(&print_note)?,
+                None => tina_model::open_text(&self.config.model.source.parse()?)?,
+            };
             PromptRenderer::new(&self.config, &mut model.clone())?;
             Ok(model)
         };
@@ -235,6 +286,7 @@ impl ExportSource {
             }
         };
         let prompt = self.prompt(args, model.as_mut())?;
+        let overlap = self.overlap(model.as_ref())?;
         if let Some(model) = &mut model {
             prompt.install(model)?;
             if self.config.data.chat
@@ -247,6 +299,8 @@ impl ExportSource {
             prompt,
             model,
             stored: None,
+            is_on_other_model: false,
+            overlap,
         })
     }
 
@@ -255,9 +309,11 @@ impl ExportSource {
         let folder = self.adapter.as_deref();
         let adapter = folder.map(AdapterFolder::open).transpose()?;
         let source: ModelSource = self.config.model.source.parse()?;
-        let mut export = Export::open(&source, adapter.as_ref(), args.dtype)?;
+        let base = self.open_model(args)?;
+        let mut export = Export::new(base.model, &source, adapter.as_ref(), args.dtype)?;
         let text: &mut TextModel = export.text_mut();
         let prompt = self.prompt(args, Some(text))?;
+        let overlap = self.overlap(Some(text))?;
         let sampling = evaluation_sampling(&self.config, &text.stop_token_ids);
         let name = target.name();
         if target.is_gguf() {
@@ -282,6 +338,8 @@ impl ExportSource {
             prompt,
             model: Some(tina_model::open_text(&path)?),
             stored: Some(export.stored()),
+            is_on_other_model: base.is_different,
+            overlap,
         })
     }
 }
@@ -294,6 +352,10 @@ struct Written {
     model: Option<TextModel>,
     /// The dtype of the merged weight matrices.
     stored: Option<ExportDtype>,
+    /// Whether `--model` named another base model than the one that was trained on.
+    is_on_other_model: bool,
+    /// The caveat about held-out examples that an earlier stage was trained on.
+    overlap: Option<String>,
 }
 
 fn evaluation_sampling(config: &RunConfig, model_stop_ids: &[u32]) -> SamplingDefaults {

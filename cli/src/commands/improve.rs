@@ -7,24 +7,22 @@
 mod improver;
 mod report;
 
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 use tina_config::RunConfig;
-use tina_data::{Dataset, PromptRenderer, QuestionTemplate};
-use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder};
+use tina_data::{Dataset, Prompt, PromptFrame, PromptRenderer, QuestionTemplate};
+use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter, AdapterFolder, Decoder};
+use tina_run::Run;
 use tina_run_state::{
     corrections::count_corrections,
     folder::{self, ADAPTERS, CORRECTIONS_FILE, LockHolder},
     improvement::{ImproveProgress, adopt_improvement, undo_improvement},
+    provenance::{PROVENANCE_FILE, PromptHash, Provenance},
 };
 use tina_serve::{ChatFormat, Correction, CorrectionFormat, CorrectionsFile};
 
 use self::{
-    improver::{Improver, TokenizedCorrection},
+    improver::{Examples, Improver, TokenizedCorrection},
     report::{CheckedResponse, HeldOut, ImprovementReport},
 };
 use super::data;
@@ -60,13 +58,14 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let run = super::report::folder(&args.run);
-    let config = policy::run_config(&run, args.model.as_deref())?;
-    let _lock = folder::lock(&run, LockHolder::Improve)?;
+    let open = || policy::open_run(&args.run, args.model.as_deref());
+    let folder = open()?.folder().to_owned();
+    let _lock = folder::lock(&folder, LockHolder::Improve)?;
     let report = if args.undo {
-        ImprovementReport::for_undo(&undo_improvement(&run.join(ADAPTERS))?)
+        ImprovementReport::for_undo(&undo_improvement(&folder.join(ADAPTERS))?)
     } else {
-        improve(args, &run, &config).await?
+        // The run is opened again, because it could be replaced until it was locked.
+        improve(args, load(args, &open()?)?).await?
     };
     if args.json {
         println!("{}", serde_json::to_string(&report)?);
@@ -82,11 +81,22 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn improve(
-    args: &Args,
-    run: &Path,
-    config: &RunConfig,
-) -> Result<ImprovementReport, Failure> {
+/// What `tina improve` needs of a run.
+struct LoadedRun {
+    folder: PathBuf,
+    config: RunConfig,
+    progress: ImproveProgress,
+    /// The folder of the adapter to improve.
+    best: PathBuf,
+    format: ChatFormat,
+    decoder: Decoder,
+    adapter: Adapter,
+    data: Dataset,
+    held_out: Vec<Arc<Prompt>>,
+}
+
+fn load(args: &Args, opened: &Run) -> Result<LoadedRun, Failure> {
+    let (run, config) = (opened.folder(), opened.config());
     let file = run.join(CORRECTIONS_FILE);
     if config.has_environment() {
         return Err(
@@ -99,35 +109,70 @@ async fn improve(
     }
     let progress = ImproveProgress::start(run)?;
     progress.set("loading the model");
-    let best = tina_coordinator::evaluation::adapter_folder("best", run)?;
-    let compute = args.compute.as_in_run(config);
+    let best = opened.adapter("best")?.folder;
     let lora = AdapterFolder::open(&best)?;
-    let (mut text, decoder, adapter) = compute.load(&config.model.source, Some(&lora), true)?;
+    let open = || {
+        let base = opened.open_model(&data::print_note)?;
+        if base.is_different {
+            return Err("the improved adapter stays in the run, so --model must be the run's own base model".into());
+        }
+        Ok(base.model)
+    };
+    let (mut text, decoder, adapter) =
+        args.compute
+            .as_in_run(config)
+            .load(open, Some(&lora), true)?;
     let renderer = PromptRenderer::new(config, &mut text)?;
-    let data = data::load_as_trained(run, config, &renderer)?;
-    let format = ChatFormat::for_run(config, text);
+    Ok(LoadedRun {
+        folder: run.to_owned(),
+        config: config.clone(),
+        progress,
+        best,
+        data: opened.dataset(&renderer, &data::print_note)?,
+        held_out: opened.held_out(&renderer, &data::print_note)?,
+        format: ChatFormat::for_run(config, text),
+        decoder,
+        adapter: adapter
+            .ok_or("the run has no adapter to improve; train one first with `tina up`")?,
+    })
+}
+
+async fn improve(args: &Args, loaded: LoadedRun) -> Result<ImprovementReport, Failure> {
+    let (run, config, format) = (&loaded.folder, &loaded.config, &loaded.format);
     let template = QuestionTemplate::from_config(config).ok();
     let rows = CorrectionFormat {
-        format: &format,
+        format,
         template: template.as_ref(),
     };
     let mut corrections = CorrectionsFile::new(run, rows).read()?;
-    normalize_label_case(&mut corrections, &data);
+    normalize_label_case(&mut corrections, &loaded.data);
     let corrections = corrections
         .into_iter()
         .map(|one| TokenizedCorrection::new(one, &format.text));
     let corrections: Vec<TokenizedCorrection> = corrections.collect::<Result<_, _>>()?;
-    let adapter =
-        adapter.ok_or("the run has no adapter to improve; train one first with `tina up`")?;
-    let mut improver = Improver::new(config, &format, &data, &corrections, decoder, adapter)?;
+    let examples = Examples {
+        data: &loaded.data,
+        held_out: &loaded.held_out,
+    };
+    let (decoder, adapter) = (loaded.decoder, loaded.adapter);
+    let mut improver = Improver::new(config, format, examples, &corrections, decoder, adapter)?;
 
-    progress.set("evaluating the current adapter");
+    loaded.progress.set("evaluating the current adapter");
     let first = improver.answer_corrections()?;
-    let last = train(args, &mut improver, &first, &progress).await?;
+    let last = train(args, &mut improver, &first, &loaded.progress).await?;
     let mut name = None;
     if let Some(weights) = &last.weights {
-        let peft = std::fs::read(best.join(ADAPTER_CONFIG))?;
-        let files = [(ADAPTER_WEIGHTS, &**weights), (ADAPTER_CONFIG, &*peft)];
+        let peft = std::fs::read(loaded.best.join(ADAPTER_CONFIG))?;
+        let mut provenance = Provenance::find(&loaded.best)?.unwrap_or_default();
+        let frame = PromptFrame::new(config, &format.text);
+        let trained = improver.trained_prompts();
+        let hashes = trained.map(|prompt| PromptHash::new(frame.question(prompt)));
+        provenance.prompts.extend(hashes);
+        let files = [
+            (ADAPTER_WEIGHTS, &**weights),
+            (ADAPTER_CONFIG, &*peft),
+            (PROVENANCE_FILE, &provenance.into_json(weights)?),
+        ];
         name = Some(adopt_improvement(&run.join(ADAPTERS), &files)?);
     }
     let answers = [first, last.answers];

@@ -12,6 +12,7 @@ use tina_data::{Prompt, PromptRenderer};
 use tina_model::{Decoder, TextModel, Tokenizer};
 use tina_proto::version::sha256;
 use tina_reward::RewardScore;
+use tina_run::{Overrides, Run};
 use tina_run_state::{Completion, folder::CONFIG_FILE};
 use tina_serve::{
     ChatFormat, ServedModel,
@@ -90,11 +91,15 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 /// Loads the config, its tasks and its model. This function blocks.
 fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
     let folder = report::folder(&args.target);
-    let is_run = folder.join(CONFIG_FILE).exists();
-    let (mut config, config_file) = if is_run {
-        (policy::run_config(&folder, None)?, folder.join(CONFIG_FILE))
-    } else {
-        (load_config(&args.target, &args.sets)?, args.target.clone())
+    let overrides = Overrides {
+        model: None,
+        sets: &args.sets,
+    };
+    let run = Run::exists(&folder).then(|| Run::open(&folder, overrides));
+    let run = run.transpose()?;
+    let (mut config, config_file) = match &run {
+        Some(run) => (run.config().clone(), folder.join(CONFIG_FILE)),
+        None => (load_config(&args.target, &args.sets)?, args.target.clone()),
     };
     if !config.has_environment() {
         let name = args.target.display();
@@ -106,13 +111,18 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
     let episodes = u32::try_from(args.episodes).unwrap_or(u32::MAX);
     config.environment.processes = config.environment.processes.min(episodes.max(1));
     let compute = args.compute.as_in_run(&config);
-    let (mut text, decoder, _) = compute.load(&config.model.source, None, false)?;
+    let open = || match &run {
+        Some(run) => Ok(run.open_model(&super::data::print_note)?.model),
+        None => policy::plain_model(&config.model.source),
+    };
+    let (mut text, decoder, _) = compute.load(open, None, false)?;
     let renderer = PromptRenderer::new(&config, &mut text)?;
     let data = super::data::load(&config, &renderer)?;
     fill_unset(&mut config, &text, &data);
     let steps = (1..).map(|step| data.prompts_of_step(step));
     let tasks = steps.flatten().take(args.episodes).collect();
-    let adapter = is_run.then(|| folder.join("adapters/latest"));
+    let adapter = run.map(|run| run.adapter("latest")).transpose()?;
+    let adapter = adapter.map(|adapter| adapter.folder);
     Ok(LoadedEnvironment {
         config,
         text,

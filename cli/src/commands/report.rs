@@ -40,6 +40,16 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         println!("{}", Runs::open(&folder)?.only()?);
         return Ok(());
     }
+    if !folder.join(JOURNAL_FILE).exists() {
+        // This fails with its own message unless the folder contains runs.
+        Runs::open(&folder)?;
+        let folder = folder.display();
+        return Err(format!(
+            "{folder} contains runs, and a report is of one: give {folder}/NAME, or see all of them with \
+             `tina show {folder}`"
+        )
+        .into());
+    }
     let default = folder.join("report.html");
     let out = args.out.as_ref().unwrap_or(&default);
     fs::write(out, save(&folder)?).map_err(|error| format!("{}: {error}", out.display()))?;

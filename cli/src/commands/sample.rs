@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use tina_data::{PromptRenderer, QuestionTemplate, turn};
+use tina_data::{QuestionTemplate, turn};
 use tina_model::{ChatMessage, Distribution, TextStream};
 use tina_proto::{v1::SamplingParams, version::sha256};
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
@@ -103,13 +103,8 @@ impl ChatSession {
         let (mut text, run) = (policy.text, policy.config);
         if args.raw || run.as_ref().is_some_and(|run| !run.data.chat) {
             text.chat = None;
-        } else {
-            if let Some(run) = &run {
-                PromptRenderer::new(run, &mut text)?;
-            }
-            if text.chat.is_none() {
-                return Err("the model has no chat template; use --raw".into());
-            }
+        } else if text.chat.is_none() {
+            return Err("the model has no chat template; use --raw".into());
         }
         // Use the same prompt format and stop conditions as in training.
         let mut format = match &run {

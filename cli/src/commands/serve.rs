@@ -1,17 +1,14 @@
 //! `tina serve`: an OpenAI-compatible inference server for a model and a run's adapters.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use clap::ValueEnum;
 use serde_json::json;
-use tina_config::RunConfig;
 use tina_dashboard::{ModelApi, Runs};
-use tina_data::{PromptRenderer, QuestionTemplate};
-use tina_run_state::{
-    folder::{CONFIG_FILE, JOURNAL_FILE},
-    journal::JournalReader,
-};
-use tina_serve::{ChatFormat, Feedback, ServedModel, UserPromptTemplate};
+use tina_data::QuestionTemplate;
+use tina_run::Run;
+use tina_run_state::RunIdentity;
+use tina_serve::{ChatFormat, Feedback, FollowedRun, ServedModel, UserPromptTemplate};
 
 use super::report;
 use crate::{Failure, connection::Port, example::UsageExample, policy, shutdown, words};
@@ -101,12 +98,12 @@ struct Usage {
 }
 
 impl Usage {
-    fn new(run: &Path, config: &RunConfig, served: &ServedModel) -> Self {
-        let journal = JournalReader::open(&run.join(JOURNAL_FILE)).ok().flatten();
+    fn new(run: &Run, served: &ServedModel) -> Self {
+        let config = run.config();
         let UsageExample { message, question } =
-            UsageExample::new(journal.as_ref(), config, Some(&served.format.text));
+            UsageExample::new(run.journal(), config, Some(&served.format.text));
         let mut adapters = ["best", "latest"].into_iter();
-        let model = adapters.find(|name| run.join("adapters").join(name).exists());
+        let model = adapters.find(|name| run.folder().join("adapters").join(name).exists());
         let model = model.unwrap_or("base");
         if !config.data.chat {
             return Self {
@@ -164,7 +161,7 @@ impl Usage {
 /// Loads the run or model to serve, with a usage hint if it is a run. This function blocks.
 fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
     let (name, compute) = (args.served.as_str(), &args.compute);
-    if !Path::new(name).join(CONFIG_FILE).exists() {
+    if !Run::exists(Path::new(name)) {
         let needs_run = |flag| format!("{flag} needs the folder of a run, and {name} isn't one");
         if args.keep_conversations {
             return Err(needs_run("--keep-conversations").into());
@@ -172,45 +169,94 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
         if args.model.is_some() {
             return Err(needs_run("--model").into());
         }
-        let (text, decoder, _) = compute.load(name, None, false)?;
+        let (text, decoder, _) = compute.load(|| policy::plain_model(name), None, false)?;
         return Ok((ServedModel::new(ChatFormat::for_model(text), decoder), None));
     }
-    let (mut served, config) = load_run(Path::new(name), args.model.as_deref(), compute)?;
-    match (args.ask_as_trained, &mut served.prompt_template) {
-        (TemplateMode::Never, ask) => *ask = None,
-        (which, Some(ask)) => ask.every_turn = which == TemplateMode::Every,
-        (_, None) => {}
-    }
-    if args.keep_conversations {
-        served.feedback = served.feedback.map(Feedback::keeping_conversations);
-    }
-    let usage = Usage::new(Path::new(name), &config, &served);
+    let loader = RunLoader {
+        model: args.model.clone(),
+        template_mode: args.ask_as_trained,
+        keeps_conversations: args.keep_conversations,
+        compute: compute.clone(),
+    };
+    let run = policy::open_run(Path::new(name), args.model.as_deref())?;
+    let served = loader.load(&run)?;
+    let usage = Usage::new(&run, &served);
     Ok((served, Some(usage)))
 }
 
-/// Loads a run's model with the prompt format and stop conditions of training. `model` overrides
-/// the base model's location. This function blocks.
-pub(super) fn load_run(
-    run: &Path,
-    model: Option<&str>,
-    compute: &policy::Compute,
-) -> Result<(ServedModel, RunConfig), Failure> {
-    let config = policy::run_config(run, model)?;
-    let as_in_run = compute.as_in_run(&config);
-    let (mut text, decoder, _) = as_in_run.load(&config.model.source, None, false)?;
-    PromptRenderer::new(&config, &mut text)?;
-    let template = QuestionTemplate::from_config(&config).ok();
-    let mut improve = vec!["improve".into(), std::path::absolute(run)?.into()];
-    improve.extend(compute.arguments().map(Into::into));
-    improve.extend(model.map(|model| format!("--model={model}").into()));
-    let served = ServedModel {
-        adapters: Some(run.join("adapters")),
-        prompt_template: template.clone().map(|template| UserPromptTemplate {
-            template,
-            every_turn: false,
-        }),
-        feedback: Some(Feedback::new(run.to_owned(), template, improve)),
-        ..ServedModel::new(ChatFormat::for_run(&config, text), decoder)
-    };
-    Ok((served, config))
+/// The settings with which a run is served, also after another run has replaced it.
+#[derive(Clone)]
+pub(super) struct RunLoader {
+    /// The value of `--model`.
+    model: Option<String>,
+    template_mode: TemplateMode,
+    keeps_conversations: bool,
+    compute: policy::Compute,
+}
+
+impl RunLoader {
+    pub(super) fn with_defaults(compute: policy::Compute) -> Self {
+        Self {
+            model: None,
+            template_mode: TemplateMode::Single,
+            keeps_conversations: false,
+            compute,
+        }
+    }
+
+    /// Loads a run's model with the prompt format and stop conditions of training. This function
+    /// blocks.
+    pub(super) fn load(&self, run: &Run) -> Result<ServedModel, Failure> {
+        let (config, folder) = (run.config(), run.folder());
+        let compute = self.compute.as_in_run(config);
+        let (text, decoder, _) = compute.load(|| policy::model_of_run(run), None, false)?;
+        let template = QuestionTemplate::from_config(config).ok();
+        let mut improve = vec!["improve".into(), std::path::absolute(folder)?.into()];
+        improve.extend(self.compute.arguments().map(Into::into));
+        improve.extend(
+            self.model
+                .iter()
+                .map(|model| format!("--model={model}").into()),
+        );
+        let mut feedback = Feedback::new(folder.to_owned(), template.clone(), improve);
+        if self.keeps_conversations {
+            feedback = feedback.keeping_conversations();
+        }
+        let prompt_template = match self.template_mode {
+            TemplateMode::Never => None,
+            mode => template.map(|template| UserPromptTemplate {
+                template,
+                every_turn: mode == TemplateMode::Every,
+            }),
+        };
+        Ok(ServedModel {
+            run: Some(self.follow(run)),
+            adapters: Some(folder.join("adapters")),
+            prompt_template,
+            feedback: Some(feedback),
+            ..ServedModel::new(ChatFormat::for_run(config, text), decoder)
+        })
+    }
+
+    fn follow(&self, run: &Run) -> FollowedRun {
+        let loader = self.clone();
+        let (folder, run_id) = (run.folder().to_owned(), run.identity().run_id.clone());
+        let reload = move || {
+            let mut loader = loader.clone();
+            if RunIdentity::read(&folder)?.run_id != run_id {
+                eprintln!(
+                    "another run has replaced {}; loading its model",
+                    folder.display()
+                );
+                // `--model` said where the model of the replaced run was.
+                loader.model = None;
+            }
+            loader.load(&policy::open_run(&folder, loader.model.as_deref())?)
+        };
+        FollowedRun {
+            folder: run.folder().to_owned(),
+            identity: run.identity().clone(),
+            reload: Arc::new(move || reload().map_err(|error| error.to_string())),
+        }
+    }
 }

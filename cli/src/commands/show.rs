@@ -13,7 +13,7 @@ use tina_net::listener::{ListenOptions, ServerTls};
 use tina_proto::v1::RunStatus;
 use tokio::sync::watch;
 
-use super::report;
+use super::{report, serve::RunLoader};
 use crate::{Failure, connection, policy, shutdown, words};
 
 /// Serve the dashboard: curves, completions, configs and logs of runs; chat with their models and
@@ -36,11 +36,11 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let runs = Runs::open(&report::folder(&args.runs))?.with_api(ModelApi::ByRun);
     let (options, token) = args.port.options(&args.listen)?;
-    let (known, compute) = (runs.clone(), args.compute.clone());
+    let (known, loader) = (runs.clone(), RunLoader::with_defaults(args.compute.clone()));
     let load = move |name: &str| {
         let folder = known.folder_of(name).map_err(|error| error.to_string())?;
-        let loaded = super::serve::load_run(&folder, None, &compute);
-        Ok(loaded.map_err(|error| error.to_string())?.0)
+        let loaded = policy::open_run(&folder, None).and_then(|run| loader.load(&run));
+        loaded.map_err(|error| error.to_string())
     };
     let models = |admission| tina_serve::on_demand(load, admission);
     let (url, _) = serve_with_routes(runs, &options, token.as_deref(), models).await?;

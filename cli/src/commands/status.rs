@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use tina_coordinator::load_run_config;
 use tina_net::{
     auth::Role,
     client::{ClientOptions, STREAM_OPEN_DEADLINE, call, connect, reason, status_client},
 };
 use tina_proto::v1;
+use tina_run::{Overrides, Run};
 use tina_run_state::{folder::ADDRESS_FILE, summary::status_of_ended_run};
 use tokio::time::timeout;
 use tonic::{Request, transport::Channel};
@@ -80,9 +80,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 
 /// Reconstructs the status from the folder of a run that has no live coordinator.
 fn ended_run(run: &Path) -> Result<v1::RunStatus, Failure> {
-    let config = load_run_config(run, &[])
+    let opened = Run::open(run, Overrides::default())
         .map_err(|error| format!("{}: can't be read as a run folder: {error}", run.display()))?;
-    let status = status_of_ended_run(run, &config)?;
+    let status = status_of_ended_run(run, opened.stored_config())?;
     status.ok_or_else(|| format!("{}: the run hasn't started", run.display()).into())
 }
 

@@ -8,7 +8,12 @@ use std::{
 use tina_serve::{ChatFormat, ServedModel};
 use tina_tinker::TinkerOptions;
 
-use crate::{Failure, connection::Port, policy::Compute, shutdown};
+use crate::{
+    Failure,
+    connection::Port,
+    policy::{Compute, plain_model},
+    shutdown,
+};
 
 /// Serve a model via the Tinker API, for your own training loops
 #[derive(Debug, clap::Args)]
@@ -36,7 +41,8 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let (options, token) = args.port.options(&args.listen)?;
     let (name, compute) = (args.model.clone(), args.compute.clone());
-    let loaded = tokio::task::spawn_blocking(move || compute.load(&name, None, true));
+    let loaded =
+        tokio::task::spawn_blocking(move || compute.load(|| plain_model(&name), None, true));
     let (text, decoder, _) = loaded.await??;
     let mut names = args.names.clone();
     names.push(args.model.clone());

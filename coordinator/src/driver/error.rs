@@ -38,6 +38,8 @@ pub enum CoordinatorError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Services(#[from] ServiceError),
+    #[error(transparent)]
+    Run(#[from] tina_run::RunError),
     /// Any other error. The message includes the remedy.
     #[error("{0}")]
     Other(String),

@@ -16,7 +16,7 @@ mod pacing;
 use std::{collections::VecDeque, mem::take, sync::Arc, time::Duration};
 
 use tina_config::{RunConfig, Tracker};
-use tina_data::SftSchedule;
+use tina_data::{PromptFrame, SftSchedule};
 use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
 use tina_run_state::{
@@ -25,7 +25,6 @@ use tina_run_state::{
     folder::RunFolder,
     improvement::current_improvement,
     journal::{JournalWrite, PromptRow, ResumeState},
-    summary::best_step,
 };
 use tina_scheduler::{Event, Group, Scheduler, StreamId};
 use tokio::{
@@ -41,9 +40,10 @@ use super::{
     caller_episodes::FinishedRollout,
     episodes::Episodes,
     event_files::EventFile,
-    open_adapters, plan,
+    plan,
     policies::Policies,
     prompts::Prompts,
+    records,
     reporter::Reporter,
     roles::Roles,
     store_uploader::{StoreUploader, UploadTask},
@@ -103,6 +103,9 @@ pub(super) struct EventLoop {
     roles: Roles,
     reporter: Reporter,
     policies: Policies,
+    /// The digest of the base model that the adapter of `lora.init_from` was trained on.
+    initial_model_digest: Option<String>,
+    frame: PromptFrame,
     /// The adapter of `tina improve` that a resumed run still uses, and the steps that the run had
     /// completed before it was resumed.
     improvement: Option<(String, u64)>,
@@ -142,12 +145,15 @@ impl EventLoop {
         let mut curves = None;
         let done = resumed.tail.last().map_or(0, |record| record.step);
         if prepared.trains() {
-            let best = best_step(&resumed.evals);
-            adapters = Some(open_adapters(&prepared, folder, best, results.clone())?);
+            let (journal, results) = (&shared.journal, results.clone());
+            let opened = records::open_adapters(&prepared, folder, journal, &resumed, results);
+            adapters = Some(opened.await?);
             if prepared.config.run.trackers.contains(&Tracker::TensorBoard) {
                 curves = Some(EventFile::for_run(folder, done)?);
             }
         }
+        let initial_model_digest =
+            records::initial_adapter(&prepared).and_then(|initial| initial.model_digest.clone());
         let uploader = prepared.saver.map(|saver| {
             StoreUploader::start(UploadTask {
                 saver,
@@ -167,6 +173,8 @@ impl EventLoop {
             pending: VecDeque::new(),
             roles: Roles::new(prepared.keep_workers),
             policies: Policies::new(shared.adapters.clone(), adapters, prepared.fixed_policies),
+            initial_model_digest,
+            frame: PromptFrame::new(&config, &prepared.text),
             improvement: current_improvement(&folder.adapters()).map(|name| (name, done)),
             prompts: Prompts::new(&config, prepared.data, &prepared.text.stop_token_ids, write),
             sft_schedule: prepared.sft_schedule,

@@ -14,6 +14,7 @@
 //! - `policies` manages the adapters. `store_uploader` copies the run to `run.store`.
 //!
 //! `plan` derives limits from the config and the model, and `launch` describes the local processes.
+//! `records` stores what the run and its adapters are made from.
 
 mod caller_episodes;
 mod episodes;
@@ -24,6 +25,7 @@ mod launch;
 mod plan;
 mod policies;
 mod prompts;
+mod records;
 mod reporter;
 mod roles;
 mod store_uploader;
@@ -33,13 +35,13 @@ use std::{future::pending, net::SocketAddr, path::PathBuf, sync::Arc, time::Dura
 use futures::future::{BoxFuture, OptionFuture};
 use tina_config::RunConfig;
 use tina_data::{Dataset, SftSchedule};
-use tina_model::{LoraConfig, ModelError, ModelSource, TextModel};
+use tina_model::{ModelError, TextModel};
 use tina_net::{adapters::AdapterStore, platform, refusals::RefusalLog};
 use tina_proto::v1;
 use tina_remote_store::SnapshotWriter;
+use tina_run::RunRecord;
 use tina_run_state::{
-    adapters::{AdapterDir, RetentionPolicy},
-    folder::{ADDRESS_FILE, DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
+    folder::{ADDRESS_FILE, RunFolder},
     journal::{Journal, ResumeState},
     messages,
     statistics::Estimate,
@@ -170,6 +172,10 @@ pub(crate) struct PreparedRun {
     pub(crate) caller: Option<Caller>,
     /// The files of the reward programs when a resumed run was last started.
     pub(crate) earlier_programs: ProgramDigests,
+    /// What a training run stores about its inputs.
+    pub(crate) record: Option<RunRecord>,
+    /// The base model that an evaluation's workers must have, if it evaluates a run.
+    pub(crate) required_model_digest: Option<String>,
 }
 
 impl PreparedRun {
@@ -211,12 +217,15 @@ pub(crate) fn drive(
             folder.clear()?;
         }
         let (results, mut received) = mpsc::unbounded_channel();
-        let (journal, resumed) = open_journal(&prepared, &folder, results.clone())?;
+        let (journal, mut resumed) = open_journal(&prepared, &folder, results.clone())?;
+        if let Some(digest) = prepared.required_model_digest.clone() {
+            resumed.restored.model_digest.get_or_insert(digest);
+        }
         plan::check_time(&prepared.config, &resumed)?;
+        records::write(&prepared, &folder, &journal).await?;
         folder.create_dirs(&prepared.config)?;
         record_restart(&folder, &resumed);
         messages::forget_failure(folder.path());
-        write_dashboard_files(&prepared, &folder)?;
         let (status, reports) = watch::channel(Arc::new(v1::RunStatus::default()));
         let (inbound, mut arrivals) = mpsc::channel(1024);
         let config = &prepared.config;
@@ -358,25 +367,6 @@ async fn drain_until<A, T>(arrivals: &mut mpsc::Receiver<A>, end: impl Future<Ou
     }
 }
 
-/// Writes the tokenizer and a dataset summary to the run directory, so that the dashboard can show
-/// the run on a machine that doesn't have the model.
-fn write_dashboard_files(
-    prepared: &PreparedRun,
-    folder: &RunFolder,
-) -> Result<(), CoordinatorError> {
-    if !prepared.trains() {
-        return Ok(());
-    }
-    let json = prepared
-        .text
-        .tokenizer
-        .to_json()
-        .map_err(model_error(&prepared.config))?;
-    folder.replace(TOKENIZER_FILE, &json)?;
-    folder.replace(DATASET_SUMMARY_FILE, &prepared.data.summary())?;
-    Ok(())
-}
-
 /// Builds the description of the run that is sent to the workers and the learner.
 fn run_spec(
     prepared: &PreparedRun,
@@ -415,24 +405,4 @@ fn open_journal(
         },
     );
     Ok(opened?)
-}
-
-/// Opens the adapter directory. A fatal write error is reported to `results`.
-fn open_adapters(
-    prepared: &PreparedRun,
-    folder: &RunFolder,
-    best: Option<u64>,
-    results: mpsc::UnboundedSender<TaskResult>,
-) -> Result<AdapterDir, CoordinatorError> {
-    let config = &prepared.config;
-    let source: ModelSource = config.model.source.parse().map_err(model_error(config))?;
-    let keep = RetentionPolicy {
-        every: config.run.keep_every,
-        last: config.run.keep_last,
-    };
-    let peft_config = LoraConfig::from(&config.lora).peft_json(&source, &prepared.text.config);
-    let failed = move |error| drop(results.send(TaskResult::Failed(error)));
-    let path = folder.adapters();
-    let opened = AdapterDir::open(path.clone(), peft_config, keep, best, failed);
-    Ok(opened.map_err(|source| FolderError::file(&path, &source))?)
 }

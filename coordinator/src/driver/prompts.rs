@@ -102,6 +102,15 @@ impl Prompts {
         prompt
     }
 
+    /// Iterates over the prompts of a step or evaluation, with the replacements that it has used.
+    pub(super) fn of_round(&mut self, round: RoundId) -> impl Iterator<Item = &Arc<Prompt>> {
+        self.get(round.group(0));
+        self.rounds
+            .get(&round)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+    }
+
     /// Replaces the prompts of a step or evaluation, also in the run's database.
     pub(super) fn replace(&mut self, round: RoundId, prompts: Vec<Prompt>) {
         let numbered = || (0..).zip(&prompts);

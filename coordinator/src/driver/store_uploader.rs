@@ -13,8 +13,8 @@ use tina_remote_store::{Manifest, PreviousSnapshot, SnapshotWriter, Store, Store
 use tina_run_state::{
     atomic::remove_folder,
     folder::{
-        ADAPTERS, CONFIG_FILE, DATASET_SUMMARY_FILE, FolderError, JOURNAL_FILE, LOCK, LockHolder,
-        PASS_RATES, RunFolder, STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
+        ADAPTERS, CHAT_TEMPLATE_FILE, CONFIG_FILE, DATASET_SUMMARY_FILE, FolderError, JOURNAL_FILE,
+        LOCK, LockHolder, PASS_RATES, RunFolder, STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
     },
     improvement::{current_improvement, is_improvement},
     journal::{self, Journal, JournalReader},
@@ -288,6 +288,10 @@ fn link_run_files(folder: &Path, stage: &Path) -> io::Result<()> {
     }
     for file in [CONFIG_FILE, TOKENIZER_FILE, DATASET_SUMMARY_FILE] {
         link(&folder.join(file), &stage.join(file))?;
+    }
+    let template = folder.join(CHAT_TEMPLATE_FILE);
+    if template.exists() {
+        link(&template, &stage.join(CHAT_TEMPLATE_FILE))?;
     }
     Ok(())
 }

@@ -1,43 +1,62 @@
 //! Finds the adapters to evaluate: the base model, a step of the run, `best`, `latest`, or a folder.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{path::Path, sync::Arc};
 
+use tina_config::RunConfig;
 use tina_model::{
     ADAPTER_WEIGHTS, Adapter, AdapterFolder, Device, LoraConfig, ModelConfig, ModelError,
 };
 use tina_proto::version::sha256;
-use tina_run_state::{Version, folder::ADAPTERS};
+use tina_run::{BASE, Run, RunAdapter, find_adapter};
+use tina_run_state::Version;
 
 use crate::driver::{CoordinatorError, FixedPolicy, Weights};
-
-/// The adapter name that selects the unmodified base model.
-pub const BASE: &str = "base";
 
 /// The seed for the LoRA A matrices of the base model's adapter. B is zero, so A doesn't affect the
 /// outputs, but a fixed seed gives the same digest and therefore the same samples in every
 /// evaluation.
 const BASE_SEED: u64 = 0;
 
-/// Resolves the requested adapters in order and returns each with its display name. An adapter
-/// requested under two names is evaluated once and listed under both. Adapters in the run directory
-/// `run` can be named by step, `best` or `latest`.
+/// An adapter with the name that the user gave. The base model has no adapter.
+pub(super) type NamedAdapter = (String, Option<RunAdapter>);
+
+fn adapter_error(name: &str, message: &str) -> CoordinatorError {
+    CoordinatorError::Other(format!("adapter {name}: {message}"))
+}
+
+/// Finds the folders of the requested adapters. Those of the run can be named by step, `best` or
+/// `latest`.
 pub(super) fn find(
     wanted: &[String],
-    run: &Path,
+    config: &RunConfig,
+    run: Option<&Run>,
+) -> Result<Vec<NamedAdapter>, CoordinatorError> {
+    let mut found = Vec::new();
+    for name in wanted {
+        let adapter = (name != BASE).then(|| match run {
+            Some(run) => run.adapter(name),
+            None => find_adapter(name, &config.run_dir()),
+        });
+        let adapter = adapter.transpose();
+        let adapter = adapter.map_err(|error| adapter_error(name, &error.to_string()))?;
+        found.push((name.clone(), adapter));
+    }
+    Ok(found)
+}
+
+/// Returns the adapters in order, each with its display name. An adapter requested under two names
+/// is evaluated once and listed under both.
+pub(super) fn load(
+    adapters: &[NamedAdapter],
     lora: &LoraConfig,
     model: &ModelConfig,
 ) -> Result<Vec<(String, FixedPolicy)>, CoordinatorError> {
     let mut found: Vec<(String, FixedPolicy)> = Vec::new();
-    for name in wanted {
-        let bad = |message: String| CoordinatorError::Other(format!("adapter {name}: {message}"));
-        let weights = if name == BASE {
-            base(lora, model).map(Weights::Bytes)
-        } else {
-            open(&folder(name, run).map_err(bad)?, lora, model)
+    for (name, adapter) in adapters {
+        let bad = |message: String| adapter_error(name, &message);
+        let weights = match adapter {
+            None => base(lora, model).map(Weights::Bytes),
+            Some(adapter) => open(&adapter.folder, lora, model),
         };
         let weights = weights.map_err(|error| bad(error.to_string()))?;
         let digest = sha256(&weights.read().map_err(bad)?);
@@ -71,56 +90,4 @@ fn open(folder: &Path, lora: &LoraConfig, model: &ModelConfig) -> Result<Weights
 pub(super) fn base(lora: &LoraConfig, model: &ModelConfig) -> Result<Arc<[u8]>, ModelError> {
     let adapter = Adapter::init(lora, model, BASE_SEED)?;
     Ok(adapter.to_safetensors()?.into())
-}
-
-/// Resolves an adapter name (a path, a step number, `best` or `latest`) to its directory.
-pub fn folder(name: &str, run: &Path) -> Result<PathBuf, String> {
-    let has_weights = |folder: &PathBuf| folder.join(ADAPTER_WEIGHTS).is_file();
-    let adapters = run.join(ADAPTERS);
-    let of_run = adapters.join(match name.parse::<u64>() {
-        Ok(step) => format!("{step:06}"),
-        Err(_) => name.to_owned(),
-    });
-    let mut places = [PathBuf::from(name), of_run].into_iter();
-    places.find(has_weights).ok_or_else(|| {
-        let run = run.display();
-        if !adapters.is_dir() {
-            return format!("there is no run {run}; runs are folders such as runs/NAME");
-        }
-        let kept = fs::read_dir(&adapters).into_iter().flatten().flatten();
-        let steps = kept.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok());
-        let mut steps: Vec<u64> = steps.collect();
-        steps.sort_unstable();
-        match &steps[..] {
-            [] => format!("{run} has no adapter yet: the first one is saved after step 1"),
-            steps => format!(
-                "{run} has no such adapter; the available ones are steps {steps:?}, \
-                best, latest and {BASE}"
-            ),
-        }
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_not_there_is_named_with_what_is() {
-        let runs = tempfile::tempdir().unwrap();
-        let find = |name: &str, run: &str| folder(name, &runs.path().join(run));
-        let error = find("latest", "none").unwrap_err();
-        assert!(error.starts_with("there is no run "), "{error}");
-        fs::create_dir_all(runs.path().join("fresh/adapters")).unwrap();
-        let error = find("latest", "fresh").unwrap_err();
-        assert!(error.contains("has no adapter yet"), "{error}");
-        for step in ["000010", "000005"] {
-            let adapter = runs.path().join("done/adapters").join(step);
-            fs::create_dir_all(&adapter).unwrap();
-            fs::write(adapter.join(ADAPTER_WEIGHTS), "").unwrap();
-        }
-        assert!(find("5", "done").is_ok());
-        let error = find("7", "done").unwrap_err();
-        assert!(error.contains("steps [5, 10], best"), "{error}");
-    }
 }

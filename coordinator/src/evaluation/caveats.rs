@@ -1,47 +1,61 @@
 //! Finds what the figures of `tina eval` don't show about their examples and their reward.
 
-use std::{collections::HashSet, path::Path};
+use std::path::Path;
 
 use tina_config::RunConfig;
-use tina_data::PromptRenderer;
-use tina_model::TextModel;
+use tina_data::{Prompt, PromptFrame, PromptRenderer};
+use tina_run::{
+    Run,
+    overlap::{self, EvaluatedPrompts},
+};
 use tina_run_state::{
-    caveats, folder::JOURNAL_FILE, journal::JournalReader, overlap, summary::best_step,
+    caveats, folder::JOURNAL_FILE, journal::JournalReader, provenance::Provenance,
+    summary::best_step,
 };
 
 use super::{
-    EvaluationOptions, PromptStyle,
+    EvaluationOptions, PromptStyle, Subject,
     suites::{self, Suite},
 };
 use crate::{driver::CoordinatorError, program_files::ProgramDigests};
 
-/// Returns the caveats of the suites.
-pub(super) fn of_suites(
+/// Returns the caveats of the adapters and the suites. `prompts` are those of all suites.
+pub(super) fn of_evaluation(
     options: &EvaluationOptions,
+    subject: &Subject,
     suites: &[Suite],
-    text: &TextModel,
+    prompts: &[Prompt],
 ) -> Result<Vec<String>, CoordinatorError> {
-    let journal = JournalReader::open(&options.config.run_dir().join(JOURNAL_FILE))?;
-    let mut found = Vec::new();
-    for suite in suites {
-        if let Some(source) = &suite.source {
-            found.extend(cut_short(options, suite, source));
+    let mut adapters = Vec::new();
+    for (name, adapter) in &subject.adapters {
+        if let Some(adapter) = adapter
+            && let Some(found) =
+                Provenance::find(&adapter.folder).map_err(tina_run::RunError::from)?
+        {
+            adapters.push((name, found));
         }
-        match (&journal, &suite.source) {
-            (Some(journal), Some(source)) => {
-                found.extend(training_overlap(options, suite, source, text, journal)?);
-            }
-            (Some(journal), None) => {
-                found.extend(selection(options, journal)?);
-                let prompts = overlap::held_out_prompts(journal)?;
-                let run = &options.config;
-                found.extend(overlap::with_initial_adapter(
-                    run,
-                    prompts,
-                    overlap::HELD_OUT,
-                ));
-            }
-            (None, _) => {}
+    }
+    let mut found = Vec::new();
+    let evaluated = subject.model_digest.as_ref();
+    let evaluated = evaluated.or(subject.required_model_digest.as_ref());
+    for (name, adapter) in &adapters {
+        let trained = adapter.model_digest.as_ref();
+        if trained.zip(evaluated).is_some_and(|(was, is)| was != is) {
+            found.push(format!(
+                "The adapter {name} was trained on other base weights than those that it is evaluated with."
+            ));
+        }
+    }
+    let run = subject.run.as_ref();
+    for suite in suites {
+        match (&suite.source, run.and_then(Run::journal)) {
+            (Some(source), _) => found.extend(cut_short(options, suite, source)),
+            (None, Some(journal)) => found.extend(selection(options, journal)?),
+            (None, None) => {}
+        }
+        if !adapters.is_empty() {
+            let prompts = prompts_as_in_training(options, subject, suite, prompts);
+            found.extend(training_overlap(suite, prompts, run, &adapters));
         }
     }
     Ok(found)
@@ -76,54 +90,64 @@ fn selection(
     Ok(caveats::selection(&evals))
 }
 
-/// Renders a suite's rows as the run would have, whichever prompt style the evaluation uses.
+/// Returns a suite's prompts as the run would have rendered them, whichever prompt style the
+/// evaluation uses.
 fn prompts_as_in_training(
     options: &EvaluationOptions,
+    subject: &Subject,
     suite: &Suite,
-    source: &str,
-    text: &TextModel,
-) -> Result<HashSet<String>, CoordinatorError> {
-    let run = &options.config;
-    let limit = options.limit.unwrap_or(usize::MAX);
-    let examples = suites::read(suite, source, run, PromptStyle::Config, limit)?;
-    let mut text = text.clone();
-    let renderer = PromptRenderer::new(run, &mut text)?;
-    let system = run.data.system_prompt.as_deref();
-    // A row that the run's chat template can't render can't have been trained on.
-    let prompts = examples
-        .iter()
-        .filter_map(|example| renderer.render_as(example, system).ok());
-    Ok(prompts.map(|prompt| prompt.text).collect())
+    all_prompts: &[Prompt],
+) -> Result<EvaluatedPrompts, CoordinatorError> {
+    let config = &options.config;
+    let mut text = subject.text.clone();
+    let renderer = PromptRenderer::new(config, &mut text)?;
+    let (name, texts): (String, Vec<String>) = match &suite.source {
+        None => {
+            let prefix = format!("{}/", suite.name);
+            let own = all_prompts.iter().filter(|one| one.id.starts_with(&prefix));
+            let texts = own.map(|prompt| prompt.text.clone());
+            (overlap::HELD_OUT.to_owned(), texts.collect())
+        }
+        Some(source) => {
+            let limit = options.limit.unwrap_or(usize::MAX);
+            let examples = suites::read(suite, source, config, PromptStyle::Config, limit)?;
+            let system = config.data.system_prompt.as_deref();
+            // A row that the run's chat template can't render can't have been trained on.
+            let rendered = examples
+                .iter()
+                .flat_map(|one| renderer.render_as(one, system));
+            let texts = rendered.map(|prompt| prompt.text);
+            (format!("prompts of {}", suite.name), texts.collect())
+        }
+    };
+    let frame = PromptFrame::new(config, &text);
+    Ok(EvaluatedPrompts::new(
+        &name,
+        &frame,
+        texts.iter().map(String::as_str),
+    ))
 }
 
 fn training_overlap(
-    options: &EvaluationOptions,
     suite: &Suite,
-    source: &str,
-    text: &TextModel,
-    journal: &JournalReader,
-) -> Result<Vec<String>, CoordinatorError> {
-    let name = format!("prompts of {}", suite.name);
-    let mut prompts = match prompts_as_in_training(options, suite, source, text) {
+    prompts: Result<EvaluatedPrompts, CoordinatorError>,
+    run: Option<&Run>,
+    adapters: &[(&String, Provenance)],
+) -> Vec<String> {
+    let prompts = match prompts {
         Ok(prompts) => prompts,
         Err(error) => {
-            return Ok(vec![format!(
-                "Whether the run trained on {name} is unknown, because the suite can't be read \
-                 like the run's dataset: {error}"
-            )]);
+            return vec![format!(
+                "Whether the run trained on prompts of {} is unknown, because the suite can't be read \
+                 like the run's dataset: {error}",
+                suite.name
+            )];
         }
     };
-    let inherited = overlap::with_initial_adapter(&options.config, prompts.clone(), &name);
-    let total = prompts.len();
-    overlap::remove_trained(&mut prompts, journal, u64::MAX)?;
-    let seen = total - prompts.len();
-    let own = (seen > 0).then(|| {
-        format!(
-            "The run trained on {seen} of the {total} {name}, so its adapters' results there are \
-             optimistic."
-        )
-    });
-    Ok(own.into_iter().chain(inherited).collect())
+    let own = adapters.iter();
+    let own = own.filter_map(|(name, adapter)| prompts.caveat(name, adapter));
+    let inherited = run.and_then(|run| run.initial_adapter_caveat(&prompts));
+    own.chain(inherited).collect()
 }
 
 /// Reports reward programs that have changed since they scored the stored evaluation in `folder`.

@@ -28,11 +28,12 @@ use tokio::{
 };
 use toml::Table;
 
-use super::{adapters, initial_adapter::InitialAdapter};
+use super::{adapters, initial_adapter::InitialAdapter, recorded_model_digest};
 use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_backends,
     check_evaluation_gpus, drive,
 };
+use crate::inputs::local_model_digest;
 use crate::program_files::ProgramDigests;
 
 /// The step under which the results are stored. Only the initial policy is evaluated, which
@@ -78,10 +79,24 @@ impl Measurement {
         rewards: Vec<Reward>,
     ) -> Self {
         let (mut config, fingerprint) = config(run, adapter, &data, samples, rewards);
-        let digest = sha256(format!("{fingerprint}{}", data.digest()).as_bytes());
+        let name = |model_digest: &str| {
+            let all = format!("{fingerprint}{}{model_digest}", data.digest());
+            hex(&sha256(all.as_bytes())[..8])
+        };
         config.run.dir = format!("{}/{PASS_RATES}", run.run.dir);
-        config.run.name = hex(&digest[..8]);
+        config.run.name = name("");
         let copies = run.run_dir().join(PASS_RATES);
+        let copy = copies.join(format!("{}.db", config.run.name));
+        // The fingerprint has the model's location, where other weights may have been put since.
+        let stored = [config.run_dir().join(JOURNAL_FILE), copy];
+        let stored = stored
+            .iter()
+            .find_map(|journal| recorded_model_digest(journal));
+        if let Some(stored) = stored
+            && let Some(digest) = local_model_digest(run).filter(|digest| *digest != stored)
+        {
+            config.run.name = name(&digest);
+        }
         Self {
             copy: copies.join(format!("{}.db", config.run.name)),
             config,
@@ -143,6 +158,8 @@ impl Measurement {
             saver: None,
             caller: None,
             earlier_programs: ProgramDigests::default(),
+            record: None,
+            required_model_digest: None,
             launch: workers.launch,
         };
         let (events, mut heard) = mpsc::unbounded_channel();

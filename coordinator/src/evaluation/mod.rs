@@ -1,6 +1,7 @@
 //! Standalone evaluation (`tina eval`): scores adapters on benchmark suites without training.
 //!
-//! 1. [`evaluate`] finds the suites (`suites`) and the adapters (`adapters`), and tokenizes the prompts.
+//! 1. [`evaluate`] finds the suites (`suites`), opens the run and its model (`subject`), finds the
+//!    adapters (`adapters`), and tokenizes the prompts.
 //! 2. It starts a run with one evaluation round per adapter, over the examples of all suites. It
 //!    uses the same workers and journal as training, so repeating the command resumes after a
 //!    crash.
@@ -21,11 +22,13 @@ mod measurement;
 pub(crate) mod pass_rates;
 mod report;
 mod signal;
+mod subject;
 mod suites;
 mod table;
 mod test_check;
 mod trial;
 
+use self::subject::Subject;
 pub use self::test_check::{BrokenTests, TestCheck};
 use std::{
     path::{Path, PathBuf},
@@ -34,9 +37,10 @@ use std::{
 
 use tina_config::RunConfig;
 use tina_data::{Dataset, Example, ProgressCallback, Prompt, PromptRenderer, SftSchedule};
-use tina_model::{LoraConfig, ModelSource, TextModel};
+use tina_model::{LoraConfig, TextModel};
 use tina_proto::version::{hex, sha256};
 use tina_reward::{Accuracy, ReferenceAnswer, Reward, RewardKind};
+use tina_run::Run;
 use tina_run_state::{
     folder::{EVALUATIONS, JOURNAL_FILE, RunFolder},
     journal::JournalReader,
@@ -49,12 +53,11 @@ use toml::{Table, Value};
 
 use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, check_backends, check_evaluation_gpus,
-    drive, model_error, run_unless_stopped,
+    drive, run_unless_stopped,
 };
 use crate::program_files::ProgramDigests;
 
 pub use self::{
-    adapters::{BASE, folder as adapter_folder},
     advice::Advice,
     report::{AccuracyChange, AdapterReport, EvaluationReport, SuiteReport},
     suites::{HELD_OUT, PromptStyle},
@@ -70,8 +73,18 @@ const UNCONSTRAINED: &str = " without form";
 /// The maximum number of characters that suite names contribute to an evaluation's directory name.
 const NAME_LENGTH: usize = 48;
 
+/// A run's folder that the user gave, with the overrides.
+#[derive(Clone, Debug)]
+pub struct RunArgument {
+    pub folder: PathBuf,
+    pub model: Option<String>,
+    pub sets: Vec<String>,
+}
+
 #[derive(Clone, Debug)]
 pub struct EvaluationOptions {
+    /// The run that `config` comes from, or `None` if it comes from a config file.
+    pub run: Option<RunArgument>,
     /// The run's config. Its model, workers and seed are used.
     pub config: RunConfig,
     /// The benchmarks to evaluate on. Each entry is the name of a suite, [`HELD_OUT`], or a file
@@ -83,7 +96,7 @@ pub struct EvaluationOptions {
     pub suite_dir: Option<PathBuf>,
     /// Whether to download missing suites from the Hugging Face Hub.
     pub download: bool,
-    /// The adapters to evaluate. Each entry is [`BASE`], a step of the run, `best`, `latest`, or a
+    /// The adapters to evaluate. Each entry is `base`, a step of the run, `best`, `latest`, or a
     /// directory in PEFT format.
     pub adapters: Vec<String>,
     /// The number of completions per example.
@@ -143,6 +156,7 @@ struct LoadedEvaluation {
     prepared: PreparedRun,
     spec: report::EvaluationSpec,
     examples: Vec<SuiteExamples>,
+    model_digest: Option<String>,
 }
 
 /// Runs an evaluation until it finishes, is stopped or fails, reusing the results of earlier
@@ -172,7 +186,7 @@ pub async fn evaluate(
     )));
     let sender = events.clone();
     let note = move |text| drop(sender.send(RunEvent::Note(text)));
-    let loaded = run_unless_stopped(&mut shutdown, move || load(&options, &note)).await?;
+    let loaded = run_unless_stopped(&mut shutdown, move || load(options, &note)).await?;
     let mut prepared = loaded.prepared;
     let mut asked = loaded.spec;
     plan(&asked.names);
@@ -184,7 +198,7 @@ pub async fn evaluate(
     let changed_programs = caveats::changed_programs(&prepared.config, &folder)?;
     asked.caveats.extend(changed_programs);
     let mut stopped_early = false;
-    if adapters_done(&folder, &prepared)? < asked.names.len() {
+    if adapters_done(&folder, &prepared, loaded.model_digest.as_deref())? < asked.names.len() {
         if prepared.launch {
             check_evaluation_gpus(&prepared.config)?;
             check_backends(&prepared.config, &prepared.text.config, &[])?;
@@ -209,11 +223,22 @@ pub async fn evaluate(
 
 /// Counts the adapters that an earlier attempt has finished. Fails if the directory contains a
 /// different evaluation.
-fn adapters_done(folder: &Path, prepared: &PreparedRun) -> Result<usize, CoordinatorError> {
+fn adapters_done(
+    folder: &Path,
+    prepared: &PreparedRun,
+    model_digest: Option<&str>,
+) -> Result<usize, CoordinatorError> {
     let Some(reader) = JournalReader::open(&folder.join(JOURNAL_FILE))? else {
         return Ok(0);
     };
-    let differences = reader.differences(&prepared.fingerprint, &prepared.data.digest())?;
+    let mut differences = reader.differences(&prepared.fingerprint, &prepared.data.digest())?;
+    if reader
+        .model_digest()?
+        .zip(model_digest)
+        .is_some_and(|(was, is)| was != is)
+    {
+        differences.push("  the base model's weights".to_owned());
+    }
     if !differences.is_empty() {
         return Err(CoordinatorError::Other(format!(
             "{} contains another evaluation, with other settings:\n{}\nRestore them to continue it, or use another \
@@ -223,6 +248,12 @@ fn adapters_done(folder: &Path, prepared: &PreparedRun) -> Result<usize, Coordin
         )));
     }
     Ok(reader.evals()?.len())
+}
+
+/// Returns the digest of the model that a stored evaluation was sampled with. Whoever opens the
+/// evaluation reports a damaged journal.
+fn recorded_model_digest(journal: &Path) -> Option<String> {
+    JournalReader::open(journal).ok()??.model_digest().ok()?
 }
 
 fn check(options: &EvaluationOptions) -> Result<(), CoordinatorError> {
@@ -267,19 +298,19 @@ fn find_suites(options: &EvaluationOptions) -> Result<Vec<suites::Suite>, Coordi
 
 /// Loads and validates everything that doesn't need a worker. This function blocks.
 fn load(
-    options: &EvaluationOptions,
+    mut options: EvaluationOptions,
     note: &ProgressCallback<'_>,
 ) -> Result<LoadedEvaluation, CoordinatorError> {
-    let run = &options.config;
-    let found = find_suites(options)?;
-    let source: ModelSource = run.model.source.parse().map_err(model_error(run))?;
-    let mut text = tina_model::open_text(&source).map_err(model_error(run))?;
-    let lora = LoraConfig::from(&run.lora);
-    let adapters = adapters::find(&options.adapters, &run.run_dir(), &lora, &text.config)?;
+    let found = find_suites(&options)?;
+    let subject = Subject::open(&options, note)?;
+    options.config = subject.config.clone();
+    let (options, run, mut text) = (&options, subject.run.as_ref(), subject.text.clone());
+    let lora = LoraConfig::from(&options.config.lora);
+    let adapters = adapters::load(&subject.adapters, &lora, &text.config)?;
     let (names, fixed_policies): (Vec<String>, Vec<FixedPolicy>) = adapters.into_iter().unzip();
 
     let mut problems = Vec::new();
-    let (prompts, sizes) = prompts(options, &found, &mut text, &mut problems, note)?;
+    let (prompts, sizes) = prompts(options, run, &found, &mut text, &mut problems, note)?;
     let data = Dataset::to_evaluate(&prompts);
     let counts = sizes.iter().map(|(name, count)| format!("{name} {count}"));
     note(format!(
@@ -292,7 +323,9 @@ fn load(
     let max_tokens = fit_into_context(options.max_tokens, &text, &data, note)?;
     let named = names.iter().zip(&fixed_policies);
     let fingerprint = fingerprint(options, max_tokens, named, &sizes);
-    let mut config = config(options, max_tokens, &sizes, &fingerprint, &data);
+    let settings = format!("{fingerprint}{}", data.digest());
+    let folder = folder(options, &sizes, &settings, subject.model_digest.as_deref());
+    let mut config = config(options, max_tokens, &folder, &data);
     config.run.steps = names.len().saturating_sub(1) as u64;
     let config = Arc::new(config);
     let digests = fixed_policies.iter().map(|policy| policy.version.digest);
@@ -301,7 +334,7 @@ fn load(
         prompt: options.prompt,
         names,
         digests: digests.collect(),
-        caveats: caveats::of_suites(options, &found, &text)?,
+        caveats: caveats::of_evaluation(options, &subject, &found, &prompts)?,
         suites: sizes,
         prompts: data.held_out(usize::MAX),
     };
@@ -317,12 +350,15 @@ fn load(
         saver: None,
         caller: None,
         earlier_programs: ProgramDigests::default(),
+        record: None,
+        required_model_digest: subject.required_model_digest,
         launch: options.launch,
     };
     Ok(LoadedEvaluation {
         prepared,
         spec: asked,
         examples: problems,
+        model_digest: subject.model_digest,
     })
 }
 
@@ -356,6 +392,7 @@ fn fit_into_context(
 /// Returns the prompts of a suite, and also its examples if `keeps_examples` is set.
 fn read_suite(
     options: &EvaluationOptions,
+    stored_run: Option<&Run>,
     suite: &suites::Suite,
     renderer: &PromptRenderer<'_>,
     note: &ProgressCallback<'_>,
@@ -380,27 +417,31 @@ fn read_suite(
         });
         return Ok((prompts, kept));
     }
-    // Load the held-out set in the same way as the run's dataset, because the run's prompt template
-    // may need additional fields. The stored dataset digest selects the parsing rules of the
-    // release that started the run.
-    let journal = JournalReader::open(&run.run_dir().join(JOURNAL_FILE))?;
-    let begun_with = journal
-        .map(|journal| journal.dataset_digest())
-        .transpose()?;
-    let data = Dataset::read_again(run, renderer, note, begun_with.as_deref())?;
-    let problems = options
-        .keeps_examples
-        .then(|| data.held_out_examples(run, renderer, limit));
-    let kept = problems.transpose()?.map(|problems| SuiteExamples {
-        name,
-        examples: problems,
-        references: data
-            .train()
-            .map(|prompt| prompt.reference.clone())
-            .collect(),
-    });
-    let prompts = data.held_out(limit).into_iter().map(Arc::unwrap_or_clone);
-    Ok((prompts.collect(), kept))
+    let dataset = || -> Result<Dataset, CoordinatorError> {
+        Ok(match stored_run {
+            Some(stored) => stored.dataset(renderer, note)?,
+            None => Dataset::read_again(run, renderer, note, None)?,
+        })
+    };
+    let mut prompts = match stored_run {
+        Some(stored) => stored.held_out(renderer, note)?,
+        None => dataset()?.held_out(limit),
+    };
+    prompts.truncate(limit);
+    let mut kept = None;
+    if options.keeps_examples {
+        let data = dataset()?;
+        let references = data.train().map(|prompt| prompt.reference.clone());
+        kept = Some(SuiteExamples {
+            name,
+            examples: data.examples_of(&prompts, run, renderer)?,
+            references: references.collect(),
+        });
+    }
+    Ok((
+        prompts.into_iter().map(Arc::unwrap_or_clone).collect(),
+        kept,
+    ))
 }
 
 /// Returns the prompts of all suites, with ids prefixed by the suite name, and the size of each
@@ -408,6 +449,7 @@ fn read_suite(
 #[allow(clippy::type_complexity, reason = "two lists that belong together")]
 fn prompts(
     options: &EvaluationOptions,
+    stored_run: Option<&Run>,
     suites: &[suites::Suite],
     text: &mut TextModel,
     problems: &mut Vec<SuiteExamples>,
@@ -428,7 +470,7 @@ fn prompts(
             Some(_) => &benchmark_renderer,
             None => &run_renderer,
         };
-        let (rendered, kept) = read_suite(options, suite, renderer, note)?;
+        let (rendered, kept) = read_suite(options, stored_run, suite, renderer, note)?;
         problems.extend(kept);
         if rendered.is_empty() {
             let message = "the suite has no examples; for the held-out suite, check data.held_out";
@@ -506,32 +548,50 @@ fn fingerprint<'a>(
     table.to_string()
 }
 
+/// Returns the evaluation's directory. By default it is named after the suites and a hash of
+/// `settings`, so that repeating the command finds it.
+fn folder(
+    options: &EvaluationOptions,
+    suites: &[(String, usize)],
+    settings: &str,
+    model_digest: Option<&str>,
+) -> PathBuf {
+    if let Some(out) = &options.out {
+        return out.clone();
+    }
+    let names: Vec<&str> = suites.iter().map(|(name, _)| name.as_str()).collect();
+    let plain = |c: char| match c {
+        '+' | '-' | '_' | '.' => c,
+        c if c.is_alphanumeric() => c,
+        _ => '-',
+    };
+    let names: String = names
+        .join("+")
+        .chars()
+        .take(NAME_LENGTH)
+        .map(plain)
+        .collect();
+    let folder_for = |settings: &str| {
+        let hash = hex(&sha256(settings.as_bytes())[..4]);
+        let name = format!("{names}-k{}-{hash}", options.samples);
+        options.config.run_dir().join(EVALUATIONS).join(name)
+    };
+    let usual = folder_for(settings);
+    // The settings have the model's location, where other weights may have been put since.
+    match recorded_model_digest(&usual.join(JOURNAL_FILE)).zip(model_digest) {
+        Some((was, is)) if was != is => folder_for(&format!("{settings}{is}")),
+        _ => usual,
+    }
+}
+
 /// Returns the run's config with the evaluation's directory, sampling parameters and verifier.
 fn config(
     options: &EvaluationOptions,
     max_tokens: u32,
-    suites: &[(String, usize)],
-    fingerprint: &str,
+    folder: &Path,
     data: &Dataset,
 ) -> RunConfig {
     let mut config = options.config.clone();
-    let folder = match &options.out {
-        Some(out) => out.clone(),
-        None => {
-            let names: Vec<&str> = suites.iter().map(|(name, _)| name.as_str()).collect();
-            let plain = |c: char| match c {
-                '+' | '-' | '_' | '.' => c,
-                c if c.is_alphanumeric() => c,
-                _ => '-',
-            };
-            let names = names.join("+");
-            let names: String = names.chars().take(NAME_LENGTH).map(plain).collect();
-            let hash = sha256(format!("{fingerprint}{}", data.digest()).as_bytes());
-            let hash = hex(&hash[..4]);
-            let name = format!("{names}-k{}-{hash}", options.samples);
-            config.run_dir().join(EVALUATIONS).join(name)
-        }
-    };
     let text = |part: Option<&Path>| part.map_or_else(String::new, |p| p.display().to_string());
     config.run.dir = text(folder.parent());
     config.run.name = text(folder.file_name().map(Path::new));

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     derive::{fill_unset, learning_rate},
     driver::{CoordinatorError, RunEvent, check_evaluation_gpus, run_unless_stopped},
-    training,
+    inputs::{EarlierStart, Inputs},
 };
 
 /// The number of examples that `tina try` samples, each `COMPLETIONS` times. A sample of this size
@@ -109,15 +109,20 @@ pub async fn try_out(
     events: mpsc::UnboundedSender<RunEvent>,
     mut shutdown: watch::Receiver<u32>,
 ) -> Result<Trial, CoordinatorError> {
-    let mut config = options.config;
+    let config = options.config;
     // Cached results need no workers. If cached results may exist, postpone the GPU check until
     // sampling turns out to be necessary.
     if options.launch && !Measurement::may_be_stored(&config) {
         check_evaluation_gpus(&config)?;
     }
-    let (loading, notes) = (config.clone(), events.clone());
-    let load = move || training::load(&loading, None, &notes);
-    let (text, data) = run_unless_stopped(&mut shutdown, load).await?;
+    let notes = events.clone();
+    let load = move || Inputs::load(config, EarlierStart::default(), &notes);
+    let Inputs {
+        mut config,
+        text,
+        data,
+        ..
+    } = run_unless_stopped(&mut shutdown, load).await?;
     fill_unset(&mut config, &text, &data);
     if let Some(message) = ReferenceReport::new(&config, &data, false).error_message() {
         return Err(CoordinatorError::for_key("reward", &message));

@@ -22,5 +22,5 @@ pub use grammar::{ToolCallGrammar, ToolCallGrammarError};
 pub use markers::{decode_with_tool_markers, strip_non_tool_specials};
 pub use order::sort_arguments;
 pub use rendering::{Renderer, parse_tool_arguments, tool_variables};
-pub use run_prompt::{RunPrompt, without_run_prompt};
+pub use run_prompt::{RunPrompt, reads_content_parts, without_run_prompt};
 pub use template::{ToolDescription, template_with_tools};

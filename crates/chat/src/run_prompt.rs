@@ -14,7 +14,7 @@ const FIRST_LINE: &str =
 const LAST_LINE: &str = "{%- set messages = tina.messages %}\n";
 
 /// Finds the user message to respond to. After a tool result there is none, as in training.
-const FIND_QUESTION: &str = r#"{%- set tina = namespace(messages=[], question=-1) %}
+const FIND_QUESTION: &str = r#"{%- set tina = namespace(messages=[], question=-1, text="") %}
 {%- for message in messages %}
 {%- if message.role == "user" %}
 {%- set tina.question = loop.index0 %}
@@ -22,6 +22,19 @@ const FIND_QUESTION: &str = r#"{%- set tina = namespace(messages=[], question=-1
 {%- set tina.question = -1 %}
 {%- endif %}
 {%- endfor %}
+"#;
+
+/// Sets `tina.text` to a message's content, with a list of text parts joined as vLLM joins them.
+const JOIN_PARTS: &str = r#"{%- if message.content and message.content is not string %}
+{%- set tina.text = "" %}
+{%- for part in message.content %}
+{%- if tina.text is string and part.type == "text" %}
+{%- set tina.text = tina.text + ("" if loop.first else "\n") + part.text %}
+{%- else %}
+{%- set tina.text = none %}
+{%- endif %}
+{%- endfor %}
+{%- endif %}
 "#;
 
 /// Moves the system message into the first user message, for templates without that role.
@@ -73,7 +86,7 @@ impl RunPrompt {
             text += &set("tina.messages", &literal(&message));
             text += "{%- endif %}\n";
         }
-        text += &self.copy_messages();
+        text += &self.copy_messages(template);
         if !has_system_role(template) {
             text += MERGE_SYSTEM;
         }
@@ -81,7 +94,7 @@ impl RunPrompt {
     }
 
     /// Returns the loop that adds the instruction to the question and leaves out the history.
-    fn copy_messages(&self) -> String {
+    fn copy_messages(&self, template: &ChatTemplate) -> String {
         let mut text = "{%- for message in messages %}\n".to_owned();
         let is_kept = if self.drops_history {
             r#"loop.index0 >= tina.question or message.role in ["system", "developer"]"#
@@ -89,15 +102,21 @@ impl RunPrompt {
             "true"
         };
         if let [first, .., last] = &self.instruction[..] {
+            text += &set("tina.text", "message.content");
+            // Servers send parts to a template that loops over them, so a template that can't read
+            // them must not get this loop.
+            if reads_content_parts(template) {
+                text += JOIN_PARTS;
+            }
             let is_complete = if first.trim().is_empty() && last.trim().is_empty() {
-                starts_and_ends("message.content", first, last)
+                starts_and_ends("tina.text", first, last)
             } else {
-                starts_and_ends("message.content.strip()", first.trim(), last.trim())
+                starts_and_ends("tina.text.strip()", first.trim(), last.trim())
             };
             let parts: Vec<String> = self.instruction.iter().map(|part| string(part)).collect();
-            let content = parts.join(" + message.content + ");
+            let content = parts.join(" + tina.text + ");
             text += &format!(
-                "{{%- if loop.index0 == tina.question and message.content is string and not ({is_complete}) %}}\n"
+                "{{%- if loop.index0 == tina.question and tina.text is string and not ({is_complete}) %}}\n"
             );
             let message = format!(r#"tina.messages + [{{"role": "user", "content": {content}}}]"#);
             text += &set("tina.messages", &message);
@@ -126,6 +145,16 @@ fn has_system_role(template: &ChatTemplate) -> bool {
     ];
     let text = template.render_json(&messages, &Map::new(), true);
     text.is_ok_and(|text| text.contains(SYSTEM))
+}
+
+/// Whether a template renders a list with one text part like that text.
+pub fn reads_content_parts(template: &ChatTemplate) -> bool {
+    let render = |content: Value| {
+        let messages = [json!({"role": "user", "content": content})];
+        template.render_json(&messages, &Map::new(), true).ok()
+    };
+    let from_parts = render(json!([{"type": "text", "text": "@part@"}]));
+    from_parts.is_some() && from_parts == render(json!("@part@"))
 }
 
 fn starts_and_ends(text: &str, start: &str, end: &str) -> String {
@@ -184,6 +213,30 @@ mod tests {
         let template = ChatTemplate::new(&text, &[]).unwrap();
         let rendered = template.render_json(&messages, variables.as_object().unwrap(), true);
         rendered.unwrap()
+    }
+
+    #[test]
+    fn a_question_in_content_parts_gets_the_instruction() {
+        let own = "{% for m in messages %}{% if m.content is string %}{{ m.content }}{% else %}\
+                   {% for part in m.content %}{{ part.text or '<image>' }}{% endfor %}{% endif %}{% endfor %}";
+        let prompt = RunPrompt {
+            instruction: vec!["Sort: ".to_owned(), "!".to_owned()],
+            ..RunPrompt::default()
+        };
+        let exported = |own| prompt.add_to(&ChatTemplate::new(own, &[]).unwrap());
+        let template = ChatTemplate::new(&exported(own), &[]).unwrap();
+        let text = |text| json!({"type": "text", "text": text});
+        for (parts, expected) in [
+            (json!([text("a")]), "Sort: a!"),
+            (json!([text("a"), text("b")]), "Sort: a\nb!"),
+            (json!([text("Sort: a!")]), "Sort: a!"),
+            (json!([{"type": "image"}, text("a")]), "<image>a"),
+        ] {
+            let messages = [json!({"role": "user", "content": parts})];
+            let rendered = template.render_json(&messages, &Map::new(), true);
+            assert_eq!(rendered.unwrap(), expected);
+        }
+        assert!(!exported(OWN).contains("for part in"));
     }
 
     fn classifier() -> RunPrompt {

@@ -540,10 +540,8 @@ impl RunConfig {
         self.learner.warmup_steps.get_or_insert(schedule / 10);
     }
 
-    /// Converts the config's relative paths to absolute paths, using [`paths::locate`].
-    fn resolve_paths(&mut self, files: &ConfigFiles, reader: &mut ConfigReader) {
-        self.run.dir = expand_home(&self.run.dir);
-        self.run.store = self.run.store.as_deref().map(expand_home);
+    /// Returns the source of each model and dataset, with its key.
+    pub fn sources_mut(&mut self) -> Vec<(String, &mut String)> {
         let data = &mut self.data;
         let mut sources = vec![
             ("data.source".to_owned(), data.source.as_mut()),
@@ -558,16 +556,24 @@ impl RunConfig {
         for (at, one) in data.sources.iter_mut().enumerate() {
             sources.push((format!("data.sources.{at}.source"), Some(&mut one.source)));
         }
-        for (key, source) in sources {
-            if let Some(path) = source
-                && !path.is_empty()
-                && scheme(path).is_none()
-            {
+        let sources = sources.into_iter();
+        sources
+            .filter_map(|(key, source)| Some((key, source?)))
+            .collect()
+    }
+
+    /// Converts the config's relative paths to absolute paths, using [`paths::locate`].
+    fn resolve_paths(&mut self, files: &ConfigFiles, reader: &mut ConfigReader) {
+        self.run.dir = expand_home(&self.run.dir);
+        self.run.store = self.run.store.as_deref().map(expand_home);
+        for (key, path) in self.sources_mut() {
+            if !path.is_empty() && scheme(path).is_none() {
                 *path = paths::locate(&key, path, files, reader)
                     .display()
                     .to_string();
             }
         }
+        let data = &mut self.data;
         grammar::read_json("sampling.schema", &mut self.sampling.schema, files, reader);
         grammar::read_json("data.tools", &mut data.tools, files, reader);
         let cluster = &mut self.cluster;

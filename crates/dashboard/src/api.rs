@@ -72,7 +72,7 @@ pub struct Runs {
     /// The latest status from the coordinator, if it runs in this process.
     now: Option<watch::Receiver<Arc<v1::RunStatus>>>,
     /// The tokenizer that was loaded last, and the folder of its run.
-    tokenizer: Arc<Mutex<Option<(PathBuf, Tokenizer)>>>,
+    tokenizer: Arc<Mutex<Option<(String, Tokenizer)>>>,
 }
 
 #[derive(Default, Serialize)]
@@ -305,15 +305,17 @@ impl Runs {
     fn tokenizer(&self, run: &OpenRun) -> Result<Tokenizer, DashboardError> {
         let lock = self.tokenizer.lock();
         let mut kept = lock.unwrap_or_else(|lock| lock.into_inner());
-        if let Some((folder, tokenizer)) = &*kept
-            && *folder == run.folder
+        // A run that overwrites another one has the same folder, but may have another tokenizer.
+        let run_id = run.reader.run_id()?;
+        if let Some((kept_for, tokenizer)) = &*kept
+            && *kept_for == run_id
         {
             return Ok(tokenizer.clone());
         }
         let path = run.folder.join(TOKENIZER_FILE);
         let json = fs::read(&path).map_err(|source| DashboardError::File { path, source })?;
         let tokenizer = Tokenizer::from_json(&json)?;
-        *kept = Some((run.folder.clone(), tokenizer.clone()));
+        *kept = Some((run_id, tokenizer.clone()));
         Ok(tokenizer)
     }
 }

@@ -60,6 +60,19 @@ struct ToolRenderer<'a> {
     grammar: String,
 }
 
+/// Reads the file of `data.chat_template`.
+pub fn read_chat_template(path: &str, model: &TextModel) -> Result<ChatTemplate, DataError> {
+    let read = || -> Result<_, Box<dyn Error + Send + Sync>> {
+        let mut text = String::new();
+        File::open(path).and_then(utf8)?.read_to_string(&mut text)?;
+        Ok(ChatTemplate::new(&text, &model.special_tokens)?)
+    };
+    read().map_err(|source| DataError::ChatTemplate {
+        path: path.into(),
+        source,
+    })
+}
+
 /// Returns the chat template from the config, or else the model's own, with
 /// `data.chat_template_kwargs` applied. Returns `None` if `data.chat` is false.
 fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTemplate>, DataError> {
@@ -67,17 +80,7 @@ fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTem
         return Ok(None);
     }
     let mut template = match &config.data.chat_template {
-        Some(path) => {
-            let read = || -> Result<_, Box<dyn Error + Send + Sync>> {
-                let mut text = String::new();
-                File::open(path).and_then(utf8)?.read_to_string(&mut text)?;
-                Ok(ChatTemplate::new(&text, &model.special_tokens)?)
-            };
-            read().map_err(|source| DataError::ChatTemplate {
-                path: path.into(),
-                source,
-            })?
-        }
+        Some(path) => read_chat_template(path, model)?,
         None => model.chat.clone().ok_or_else(|| {
             let message = "the model has no chat template; set data.chat_template to a file, or data.chat = false to \
                            use data.prompt_template as a raw prompt";

@@ -269,46 +269,65 @@ impl Dataset {
         self.held_out.iter().take(count).map(prompt).collect()
     }
 
-    /// Returns the examples and system messages of the first `count` held-out prompts. This reads
-    /// the sources again, because the dataset stores only rendered prompts.
-    pub fn held_out_examples(
+    /// Returns the examples and system messages of these prompts. This reads the sources again,
+    /// because the dataset stores only rendered prompts.
+    pub fn examples_of(
         &self,
+        prompts: &[Arc<Prompt>],
         config: &RunConfig,
         renderer: &PromptRenderer<'_>,
-        count: usize,
     ) -> Result<Vec<(Example, Option<String>)>, DataError> {
-        let prompts = self.held_out(count);
         let ids: HashSet<&str> = prompts.iter().map(|prompt| &*prompt.id).collect();
-        let mut by_text = HashMap::new();
+        let has_id = |id: &str| ids.contains(id);
+        if let Some(found) = self.find_examples(prompts, config, renderer, has_id)? {
+            return Ok(found);
+        }
+        // An id may be a line number, which changes when rows are added. Then every row is rendered.
+        let found = self.find_examples(prompts, config, renderer, |_| true)?;
+        let changed = "some of them are no longer in the dataset; restore its files";
+        found.ok_or_else(|| DataError::source("the held-out examples", changed))
+    }
+
+    /// Looks for `prompts` among the examples whose id is a candidate. Returns `None` if one is missing.
+    #[allow(
+        clippy::type_complexity,
+        reason = "each example with its system message"
+    )]
+    fn find_examples(
+        &self,
+        prompts: &[Arc<Prompt>],
+        config: &RunConfig,
+        renderer: &PromptRenderer<'_>,
+        is_candidate: impl Fn(&str) -> bool,
+    ) -> Result<Option<Vec<(Example, Option<String>)>>, DataError> {
+        let mut by_text: HashMap<&str, Option<(Example, Option<String>)>> =
+            prompts.iter().map(|prompt| (&*prompt.text, None)).collect();
         for spec in Sources::from_config(config, self.options)?.all() {
             let prefix = spec
                 .prefix
                 .as_ref()
                 .map_or(String::new(), |name| format!("{name}/"));
-            let mut keep_held_out = |examples: Vec<Example>, _: &mut SourceReport| {
+            let mut keep = |examples: Vec<Example>, _: &mut SourceReport| {
                 for example in examples {
-                    if ids.contains(&*format!("{prefix}{}", example.id)) {
-                        let text = renderer.render_as(&example, spec.system.as_deref())?.text;
-                        by_text
-                            .entry(text)
-                            .or_insert((example, spec.system.clone()));
+                    if is_candidate(&format!("{prefix}{}", example.id))
+                        && let Ok(prompt) = renderer.render_as(&example, spec.system.as_deref())
+                        && let Some(found) = by_text.get_mut(&*prompt.text)
+                    {
+                        found.get_or_insert((example, spec.system.clone()));
                     }
                 }
                 Ok(())
             };
-            stream_examples(
-                &spec.source,
-                &spec.format,
-                BadRows::Skip,
-                &mut keep_held_out,
-            )?;
+            stream_examples(&spec.source, &spec.format, BadRows::Skip, &mut keep)?;
         }
-        let found: Option<_> = prompts
-            .iter()
-            .map(|prompt| by_text.remove(&prompt.text))
-            .collect();
-        let changed = "the dataset files changed while they were being read; try again";
-        found.ok_or_else(|| DataError::source("the held-out examples", changed))
+        let example_of = |prompt: &Arc<Prompt>| {
+            let (mut example, system) = by_text.get(&*prompt.text)?.clone()?;
+            // The row's answer may have been edited since the prompt was stored.
+            example.answer = prompt.reference.clone();
+            example.row.clone_from(&prompt.row);
+            Some((example, system))
+        };
+        Ok(prompts.iter().map(example_of).collect())
     }
 
     /// Maps the index of a held-out prompt in this subset to its index in the full dataset. If this

@@ -163,6 +163,17 @@ impl Source {
         }
     }
 
+    /// Returns the commit that the source's revision points to, if the source is on the Hub.
+    pub fn hub_commit(&self) -> Result<Option<String>, DataError> {
+        let Self::Files { named, .. } = self else {
+            return Ok(None);
+        };
+        let Some(SourceFile::Hub(file)) = named.first() else {
+            return Ok(None);
+        };
+        Ok(Some(whole_file(file).commit()?))
+    }
+
     /// Lists the source's files, expanding directories and glob patterns (`*`, `?`, `[...]`, `**`)
     /// in name order. Built-in tasks have no files. Fails if a directory contains both training and
     /// test files.
@@ -178,6 +189,14 @@ impl Source {
         });
         let found: Vec<Vec<SourceFile>> = found.collect::<Result<_, _>>()?;
         Ok(found.concat())
+    }
+}
+
+/// Returns the file that a source names, without its selection of a sheet or a list.
+fn whole_file(file: &DatasetFile) -> DatasetFile {
+    DatasetFile {
+        path: without_selection(&file.path).to_owned(),
+        ..file.clone()
     }
 }
 
@@ -214,11 +233,7 @@ impl SourceFile {
                 Some(name) => without_selection(name).into(),
                 None => path.clone(),
             },
-            Self::Hub(file) => {
-                let mut whole = file.clone();
-                whole.path = without_selection(&file.path).to_owned();
-                whole.fetch()?
-            }
+            Self::Hub(file) => whole_file(file).fetch()?,
             Self::Labelled(file) => file.path.clone(),
             Self::Parallel(paths) => paths[0].clone(),
             Self::Paired(example) => example.files[0].1.clone(),

@@ -174,6 +174,8 @@ pub(super) fn distinct_names(specs: &[SourceSpec]) -> Vec<Arc<str>> {
         if is_repeated(&short, at)
             && let Some(folder) = spec.source.to_string().rsplit(['/', ':']).nth(1)
         {
+            // A run adds the commit to the name of a repository on the Hub.
+            let folder = folder.split('@').next().unwrap_or(folder);
             longer[at] = format!("{folder}/{}", short[at]);
         }
     }

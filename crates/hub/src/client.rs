@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde::Deserialize;
+use serde::{Deserialize, de::DeserializeOwned};
 use tracing::{info, warn};
 use ureq::http::{HeaderMap, Method, Response, Uri};
 use ureq::tls::{RootCerts, TlsConfig};
@@ -214,8 +214,22 @@ impl Client {
         struct Info {
             sha: String,
         }
-        let (kind, repo, revision) = (self.kind, &self.repo, revision.replace('/', "%2F"));
-        let mut url = format!("{}/api/{kind}/{repo}/revision/{revision}", self.endpoint);
+        let path = format!("/revision/{}", revision.replace('/', "%2F"));
+        Ok(self.repository_info::<Info>(&path)?.sha)
+    }
+
+    pub(super) fn is_private(&self) -> Result<bool, HubError> {
+        #[derive(Deserialize)]
+        struct Info {
+            private: bool,
+        }
+        Ok(self.repository_info::<Info>("")?.private)
+    }
+
+    /// Gets the JSON at `path` below the repository's URL in the Hub's API.
+    fn repository_info<T: DeserializeOwned>(&self, path: &str) -> Result<T, HubError> {
+        let (kind, repo) = (self.kind, &self.repo);
+        let mut url = format!("{}/api/{kind}/{repo}{path}", self.endpoint);
         let response = self.send_following_redirects(&Method::GET, &mut url)?;
         check(&url, &response)?;
         if response.status().is_redirection() {
@@ -225,9 +239,7 @@ impl Client {
             return Err(HubError::bad_response(&url, message));
         }
         let body = io::BufReader::new(response.into_body().into_reader());
-        let info = serde_json::from_reader::<_, Info>(body);
-        info.map(|info| info.sha)
-            .map_err(|error| HubError::bad_response(&url, error))
+        serde_json::from_reader(body).map_err(|error| HubError::bad_response(&url, error))
     }
 
     /// Fetches the metadata of the file `name` at a revision.
@@ -425,7 +437,7 @@ pub(super) fn check(url: &str, response: &Response<Body>) -> Result<(), HubError
             url: url.to_owned(),
             status: status.as_u16(),
             detail: detail.map_or_else(String::new, |detail| format!(": {detail}")),
-            retry_after: retry_after(response.headers()),
+            retry_after: retry_after(status.as_u16(), response.headers()),
         });
     }
     Ok(())

@@ -17,9 +17,18 @@ pub struct DatasetFile {
 impl DatasetFile {
     /// Returns the file's local path, and downloads it first if it isn't cached.
     pub fn fetch(&self) -> Result<PathBuf> {
-        let (environment, path) = (Environment::from_process(), &self.path);
-        let revision = self.revision.as_deref();
-        Repository::open(&environment, "datasets", &self.repo, revision, Some(path))?.require(path)
+        self.repository()?.require(&self.path)
+    }
+
+    /// Returns the commit that the file's revision points to.
+    pub fn commit(&self) -> Result<String> {
+        Ok(self.repository()?.commit)
+    }
+
+    fn repository(&self) -> Result<Repository> {
+        let environment = Environment::from_process();
+        let (revision, path) = (self.revision.as_deref(), Some(&*self.path));
+        Repository::open(&environment, "datasets", &self.repo, revision, path)
     }
 }
 

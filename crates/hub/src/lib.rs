@@ -10,7 +10,10 @@
 //!
 //! [`OpenAiServer`] is a client for OpenAI-compatible servers, built on the same HTTP client.
 
-use std::path::{Path, PathBuf};
+use std::{
+    cell::Cell,
+    path::{Path, PathBuf},
+};
 
 use tracing::{info, warn};
 
@@ -66,8 +69,10 @@ pub struct Repository {
     client: Client,
     cache: Cache,
     offline: bool,
-    /// Whether the Hub was unreachable, so that the commit came from the cache.
-    is_hub_unreachable: bool,
+    /// Whether a request has found the Hub unreachable, so that optional files come from the cache.
+    is_hub_unreachable: Cell<bool>,
+    /// Whether the revision was a commit of which the cache already had files.
+    is_cached_commit: bool,
     commit: String,
 }
 
@@ -93,11 +98,20 @@ impl Repository {
             client: Client::new(environment, kind, repo),
             cache: Cache::new(environment, kind, repo)?,
             offline: environment.offline,
-            is_hub_unreachable: false,
+            is_hub_unreachable: Cell::new(false),
+            is_cached_commit: false,
             commit: String::new(),
         };
-        repository.commit = repository.resolve(revision, file.unwrap_or("config.json"))?;
+        let file = file.unwrap_or("config.json");
+        repository.commit = repository.resolve(revision, file)?;
+        repository.is_cached_commit =
+            is_commit(revision) && repository.cache.file(revision, file).exists();
         Ok(repository)
+    }
+
+    /// Returns the commit from which all files are taken.
+    pub fn commit(&self) -> &str {
+        &self.commit
     }
 
     fn failed(&self, message: impl ToString) -> Error {
@@ -125,14 +139,8 @@ impl Repository {
             None => client.commit(revision, file),
         };
         let mut response = ask(&self.client);
-        if matches!(response, Err(HubError::Status { status: 401, .. }))
-            && self.client.token.is_some()
-        {
-            // The Hub refuses an expired token even for public repositories.
-            warn!(
-                "the Hub rejected the token (from HF_TOKEN or `hf auth login`), retrying without it"
-            );
-            self.client.token = None;
+        if let Some(anonymous) = without_rejected_token(&self.client, &response) {
+            self.client = anonymous;
             response = ask(&self.client);
         }
         let error = match response {
@@ -153,7 +161,7 @@ impl Repository {
         match cached {
             Some(commit) if !is_mistake => {
                 warn!(source = self.place, %error, "the request to the Hub failed, using the cache");
-                self.is_hub_unreachable = true;
+                self.is_hub_unreachable.set(true);
                 Ok(commit)
             }
             _ => Err(self.explain(&error)),
@@ -163,6 +171,10 @@ impl Repository {
     /// Returns the local path of the repository's file `name`, and downloads it first if it isn't
     /// cached. Returns `None` if the commit has no such file.
     pub fn file(&self, name: &str) -> Result<Option<PathBuf>> {
+        self.file_from(&self.client, name)
+    }
+
+    fn file_from(&self, client: &Client, name: &str) -> Result<Option<PathBuf>> {
         let path = self.cache.file(&self.commit, name);
         if path.exists() {
             return Ok(Some(path));
@@ -172,7 +184,12 @@ impl Repository {
             return Ok(None);
         }
         info!(file = name, source = self.place, "fetching");
-        let found = match self.client.find(&self.commit, name) {
+        let response = client.find(&self.commit, name);
+        // For a revision that is a commit, this is the first request that shows the token.
+        if let Some(anonymous) = without_rejected_token(client, &response) {
+            return self.file_from(&anonymous, name);
+        }
+        let found = match response {
             Ok(found) => found,
             Err(HubError::NoFile { is_definite, .. }) => {
                 if is_definite {
@@ -180,10 +197,13 @@ impl Repository {
                 }
                 return Ok(None);
             }
-            Err(error) => return Err(self.explain(&error)),
+            Err(error) => {
+                self.is_hub_unreachable.set(error.is_transient());
+                return Err(self.explain(&error));
+            }
         };
         self.cache.fill(&found, |file| {
-            let done = self.client.download(&found, name, file);
+            let done = client.download(&found, name, file);
             done.map_err(|error| self.explain(&error))
         })?;
         self.cache.link(&self.commit, name, &found.etag)?;
@@ -195,13 +215,22 @@ impl Repository {
         self.file(name)?.ok_or_else(|| self.missing_file(name))
     }
 
-    /// Downloads a file that the repository may or may not have. If the Hub was unreachable when
-    /// the repository was opened, only the cache is used.
+    /// Downloads a file that the repository may or may not have. If the Hub is unreachable and the
+    /// commit is cached, only the cache is used.
     pub fn fetch_optional(&self, name: &str) -> Result<()> {
-        if !self.is_hub_unreachable {
-            self.file(name)?;
+        if self.is_hub_unreachable.get() {
+            return Ok(());
         }
-        Ok(())
+        if !self.is_cached_commit {
+            return self.file(name).map(drop);
+        }
+        match self.file_from(&self.client.without_retries(), name) {
+            Err(error) if self.is_hub_unreachable.get() => {
+                warn!(%error, "the request to the Hub failed, using the cache");
+                Ok(())
+            }
+            fetched => fetched.map(drop),
+        }
     }
 
     pub fn missing_file(&self, name: &str) -> Error {
@@ -217,7 +246,8 @@ impl Repository {
         let advice = match error {
             HubError::Status { status: 401, .. } => {
                 "authentication is required (401): there is no such repository, or it is private \
-                 or gated. Check the name, or set HF_TOKEN to a token with read access"
+                 or gated. Check the name, log in again with `hf auth login`, or set HF_TOKEN to a \
+                 token with read access"
             }
             HubError::Status { status: 403, .. } => {
                 "the token has no read access (403): accept the terms on the repository's page, \
@@ -247,8 +277,20 @@ impl Repository {
     }
 }
 
+/// Returns a client without the token if the response rejected it, because the Hub refuses an
+/// expired token even for public repositories.
+fn without_rejected_token<T>(client: &Client, response: &Result<T, HubError>) -> Option<Client> {
+    if client.token.is_none() || !matches!(response, Err(HubError::Status { status: 401, .. })) {
+        return None;
+    }
+    warn!("the Hub rejected the token (from HF_TOKEN or `hf auth login`), retrying without it");
+    let mut anonymous = client.clone();
+    anonymous.token = None;
+    Some(anonymous)
+}
+
 /// Whether the text is a full commit hash: SHA-1, or SHA-256 in newer repositories.
-fn is_commit(text: &str) -> bool {
+pub fn is_commit(text: &str) -> bool {
     matches!(text.len(), 40 | 64) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 

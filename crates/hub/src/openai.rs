@@ -234,7 +234,8 @@ impl OpenAiServer {
         }
         let response = request.send(body);
         let response = response.map_err(|error| HubError::new(url, error))?;
-        let (status, retry_after) = (response.status(), retry_after(response.headers()));
+        let status = response.status();
+        let retry_after = retry_after(status.as_u16(), response.headers());
         let text = body_text(url, response)?;
         let value: Result<Value, _> = serde_json::from_str(&text);
         if !status.is_success() {

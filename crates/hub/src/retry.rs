@@ -50,13 +50,19 @@ pub(super) fn pause(error: &HubError, failures: u32, max_retry_wait: Duration) -
 }
 
 /// Parses the requested delay from `Retry-After: 55` or `RateLimit: "api";r=0;t=55`.
-pub(super) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
-    let limit = text(headers, "ratelimit").and_then(|limit| {
-        let mut parts = limit.split(';').map(str::trim);
-        parts.find_map(|part| part.strip_prefix("t="))
-    });
-    let seconds = limit.or_else(|| text(headers, "retry-after"))?;
+pub(super) fn retry_after(status: u16, headers: &HeaderMap) -> Option<Duration> {
+    let seconds = rate_limit_reset(status, headers).or_else(|| text(headers, "retry-after"))?;
     Some(Duration::from_secs(seconds.trim().parse().ok()?))
+}
+
+/// The Hub sends `RateLimit` with every response, so it only asks for a delay if the request was
+/// refused and no request remains (`r=0`).
+fn rate_limit_reset(status: u16, headers: &HeaderMap) -> Option<&str> {
+    let mut parts = text(headers, "ratelimit")?.split(';').map(str::trim);
+    if status != 429 || !parts.clone().any(|part| part == "r=0") {
+        return None;
+    }
+    parts.find_map(|part| part.strip_prefix("t="))
 }
 
 #[cfg(test)]
@@ -78,15 +84,17 @@ mod tests {
 
     #[test]
     fn the_hubs_word_on_waiting_is_understood() {
-        for (name, value, seconds) in [
-            ("retry-after", "7", Some(7)),
-            ("ratelimit", r#""api";r=0;t=55"#, Some(55)),
-            ("retry-after", "Wed, 21 Oct 2026 07:28:00 GMT", None),
-            ("date", "7", None),
+        for (status, name, value, seconds) in [
+            (503, "retry-after", "7", Some(7)),
+            (429, "ratelimit", r#""api";r=0;t=55"#, Some(55)),
+            (429, "ratelimit", r#""api";r=480;t=55"#, None),
+            (502, "ratelimit", r#""api";r=0;t=55"#, None),
+            (429, "retry-after", "Wed, 21 Oct 2026 07:28:00 GMT", None),
+            (429, "date", "7", None),
         ] {
             let headers = HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())]);
             let expected = seconds.map(Duration::from_secs);
-            assert_eq!(retry_after(&headers), expected, "{name}: {value}");
+            assert_eq!(retry_after(status, &headers), expected, "{name}: {value}");
         }
     }
 }

@@ -208,11 +208,11 @@ fn a_slow_hub_is_waited_for_as_long_as_the_user_allows() {
     let error = hub.open().err().unwrap().to_string();
     assert!(error.contains("the Hub is unreachable"), "{error}");
     hub.environment.timeout = long;
-    assert!(!hub.open().unwrap().is_hub_unreachable);
+    assert!(!hub.open().unwrap().is_hub_unreachable.get());
     // Now that the commit is cached, optional files are skipped instead of timing out.
     hub.environment.timeout = short;
     let repository = hub.open().unwrap();
-    assert!(repository.is_hub_unreachable);
+    assert!(repository.is_hub_unreachable.get());
     repository.fetch_optional("chat_template.jinja").unwrap();
 }
 
@@ -264,4 +264,22 @@ fn a_mirror_may_send_on_to_the_hub_and_nowhere_else() {
         error.contains("redirects to https://example.org/"),
         "{error}"
     );
+}
+
+#[test]
+fn a_pinned_commit_opens_with_an_old_token_and_later_without_the_hub() {
+    let mut hub = Hub::start(|line, _| match line {
+        line if line.ends_with(" with a token") => (401, String::new(), String::new()),
+        line if line.ends_with("/config.json") => file("{}"),
+        _ => (503, String::new(), String::new()),
+    });
+    hub.environment.token = Some("old".to_owned());
+    let open = || Repository::open(&hub.environment, "models", "acme/tiny", Some(SHA1), None);
+    let uncached = open().unwrap();
+    uncached.require("config.json").unwrap();
+    assert!(uncached.fetch_optional("chat_template.jinja").is_err());
+    open()
+        .unwrap()
+        .fetch_optional("chat_template.jinja")
+        .unwrap();
 }

@@ -35,9 +35,9 @@ const LINES: &str = "application/x-ndjson";
 /// decide whether the file needs Git LFS.
 const SAMPLE: u64 = 512;
 
-/// Uploads files to the repository `ORG/NAME` in one commit, and returns the repository's URL. If
-/// the repository has to be created, `private` makes it private; otherwise the organisation's
-/// default applies.
+/// Uploads files to the repository `ORG/NAME` in one commit, and returns the repository's URL. With
+/// `private`, a new repository is private, and an existing public one is refused. Without it, a new
+/// repository gets the organisation's default.
 pub fn upload(
     repo: &str,
     files: &[(String, PathBuf)],
@@ -63,7 +63,11 @@ fn upload_by(
     }
     let explain = |error: HubError| {
         let advice = match error.status() {
-            Some(401 | 403) => {
+            Some(401) => {
+                "the Hub rejected the token, which may have expired: log in again with `hf auth \
+                 login`, or set HF_TOKEN to a token with write access"
+            }
+            Some(403) => {
                 "the token has no write access to this repository: set HF_TOKEN to one that does"
             }
             _ if error.is_transient() => "the Hub is unreachable: try again later",
@@ -71,7 +75,13 @@ fn upload_by(
         };
         failed(&format!("{advice}: {error}"))
     };
-    client.create(private).map_err(explain)?;
+    let is_new = client.create(private).map_err(explain)?;
+    if private && !is_new && !client.is_private().map_err(explain)? {
+        return Err(failed(
+            "the repository exists and is public, so nothing was uploaded: make it private in its \
+             settings, choose another name, or omit --private",
+        ));
+    }
     let mut local = Vec::with_capacity(files.len());
     for (name, path) in files {
         local.push(LocalFile::open(name, path).map_err(Error::io(path))?);
@@ -157,8 +167,8 @@ struct Action {
 }
 
 impl Client {
-    /// Creates the repository unless it exists.
-    fn create(&self, private: bool) -> Result<(), HubError> {
+    /// Creates the repository unless it exists, and returns whether it is new.
+    fn create(&self, private: bool) -> Result<bool, HubError> {
         let (organization, name) = self.repo.split_once('/').unwrap_or(("", &self.repo));
         let mut repo = json!({"name": name, "organization": organization, "type": "model"});
         if private {
@@ -166,15 +176,15 @@ impl Client {
         }
         let url = format!("{}/api/repos/create", self.endpoint);
         let Err(error) = self.post::<Value>(&url, JSON, repo.to_string().as_bytes()) else {
-            return Ok(());
+            return Ok(true);
         };
         match error.status() {
             // The repository exists, or somebody is creating it right now.
-            Some(409) => Ok(()),
+            Some(409) => Ok(false),
             // Creating a repository is forbidden for a token that is scoped to one repository, and
             // for an organisation without a subscription plan. Ignore the error if the repository
             // already exists.
-            Some(401..=403) if self.commit_from_api("main").is_ok() => Ok(()),
+            Some(401..=403) if self.commit_from_api("main").is_ok() => Ok(false),
             _ => Err(error),
         }
     }

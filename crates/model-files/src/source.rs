@@ -7,12 +7,9 @@ use std::{
     fmt,
     path::{Path, PathBuf},
     str::FromStr,
-    sync::Arc,
     time::Instant,
 };
 
-use rayon::prelude::*;
-use ring::digest::{Context, SHA256, digest as hash};
 use tina_hub::{is_plain, repository_name};
 use tracing::info;
 
@@ -22,14 +19,17 @@ use crate::{
     error::{ModelError, Result},
     gguf,
     tokenizer::Tokenizer,
-    weights::{Weights, mapped::MappedFile, safetensors::SafetensorsWeights},
+    weights::{Weights, safetensors::SafetensorsWeights},
 };
 
+mod digest;
 mod files;
 mod folder;
 mod hub;
 mod wheel;
 
+pub use digest::digest;
+pub(crate) use digest::to_hex;
 pub use files::{file_digest, model_files};
 pub use folder::below as folder_below;
 pub use wheel::cache_folder;
@@ -255,22 +255,6 @@ impl TextModel {
             self.stop_token_ids.insert(at, id);
         }
     }
-}
-
-/// Computes [`OpenedModel::digest`]; blocks are hashed in parallel.
-pub fn digest(config: &str, files: &[Arc<MappedFile>]) -> String {
-    let mut whole = Context::new(&SHA256);
-    whole.update(&(config.len() as u64).to_le_bytes());
-    whole.update(config.as_bytes());
-    for file in files {
-        whole.update(&(file.len() as u64).to_le_bytes());
-        let blocks = file.par_chunks(1 << 24);
-        let blocks: Vec<_> = blocks.map(|block| hash(&SHA256, block)).collect();
-        blocks.iter().for_each(|block| whole.update(block.as_ref()));
-        file.release(0..file.len());
-    }
-    let hex = |byte: &u8| format!("{byte:02x}");
-    whole.finish().as_ref().iter().map(hex).collect()
 }
 
 #[cfg(test)]

@@ -39,6 +39,24 @@ impl Tokenizer {
         self.inner.to_string(false).map_err(failed)
     }
 
+    /// Returns a hex SHA-256 of the vocabulary and of how a sample text is split. It doesn't depend
+    /// on how the tokenizer's file is written, which changes with the version of `tokenizers`.
+    pub fn digest(&self) -> String {
+        const SAMPLE: &str = "Tina's 1234567 tokens,\n\n\t  naïve  CASE: 你好 {x_1} ";
+        let vocabulary = self.inner.get_vocab(true).into_iter();
+        let mut by_id: Vec<(u32, String)> = vocabulary.map(|(text, id)| (id, text)).collect();
+        by_id.sort_unstable();
+        let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
+        for (id, text) in by_id {
+            hash.update(&id.to_le_bytes());
+            hash.update(text.as_bytes());
+        }
+        for id in self.encode_document(SAMPLE).unwrap_or_default() {
+            hash.update(&id.to_le_bytes());
+        }
+        crate::source::to_hex(hash)
+    }
+
     pub fn new(inner: tokenizers::Tokenizer) -> Self {
         Self {
             inner: Arc::new(inner),

@@ -40,7 +40,16 @@ impl Export {
         adapter: Option<&AdapterFolder>,
         stored: Option<ExportDtype>,
     ) -> Result<Self> {
-        let model = source::open(source)?;
+        Self::new(source::open(source)?, source, adapter, stored)
+    }
+
+    /// Like [`Export::open`], for a model that has been opened from `source`.
+    pub fn new(
+        model: OpenedModel,
+        source: &ModelSource,
+        adapter: Option<&AdapterFolder>,
+        stored: Option<ExportDtype>,
+    ) -> Result<Self> {
         let config = &model.text.config;
         if config.transformers.is_some() {
             return Err(ModelError::Unsupported(

@@ -11,6 +11,7 @@ use crate::{
     atomic::{recover_folders, replace_folder},
     improvement::current_improvement,
     links,
+    provenance::{PROVENANCE_FILE, PromptHash, TrainingHistory},
 };
 
 /// The retention policy for saved adapters. The best adapter is always kept.
@@ -32,7 +33,19 @@ impl RetentionPolicy {
     }
 }
 
+/// The source of the files that accompany each adapter's weights.
+#[derive(Debug, Default)]
+pub struct AdapterMetadata {
+    /// The text of `adapter_config.json`.
+    pub peft_config: String,
+    pub history: TrainingHistory,
+}
+
 pub enum AdapterChange {
+    /// Records the base model's digest in all adapters that are saved from now on.
+    SetModelDigest(String),
+    /// Records the prompts of a step, before its adapter is saved.
+    SetPrompts(u64, Vec<PromptHash>),
     /// Saves the adapter of a step, and makes `latest` point to it.
     Save(u64, Arc<[u8]>),
     /// Makes `best` point to the adapter of a step.
@@ -55,12 +68,11 @@ pub struct AdapterDir {
 }
 
 impl AdapterDir {
-    /// Opens or creates the adapter directory. `peft_config` is written as every adapter's
-    /// `adapter_config.json`, and `best` is the best evaluated step so far. `failed` is called with
-    /// the first write error, after which nothing more is written.
+    /// Opens or creates the adapter directory. `best` is the best evaluated step so far. `failed`
+    /// is called with the first write error, after which nothing more is written.
     pub fn open(
         folder: PathBuf,
-        peft_config: String,
+        metadata: AdapterMetadata,
         keep: RetentionPolicy,
         best: Option<u64>,
         failed: impl Fn(String) + Send + 'static,
@@ -71,7 +83,7 @@ impl AdapterDir {
         let mut writer = AdapterWriter {
             keeps_improvement: current_improvement(&folder).is_some(),
             folder,
-            peft_config,
+            metadata,
             keep,
             best,
         };
@@ -108,7 +120,7 @@ impl AdapterDir {
 
 struct AdapterWriter {
     folder: PathBuf,
-    peft_config: String,
+    metadata: AdapterMetadata,
     keep: RetentionPolicy,
     best: Option<u64>,
     keeps_improvement: bool,
@@ -121,9 +133,21 @@ fn name(step: u64) -> String {
 impl AdapterWriter {
     fn apply(&mut self, change: AdapterChange) -> io::Result<()> {
         match change {
+            AdapterChange::SetModelDigest(digest) => {
+                self.metadata.history.model_digest = Some(digest);
+                return Ok(());
+            }
+            AdapterChange::SetPrompts(step, prompts) => {
+                self.metadata.history.prompts_by_step.insert(step, prompts);
+                return Ok(());
+            }
             AdapterChange::Save(step, bytes) => {
-                let config = self.peft_config.as_bytes();
-                let files = [(ADAPTER_WEIGHTS, &*bytes), (ADAPTER_CONFIG, config)];
+                let provenance = self.metadata.history.provenance_after(step);
+                let files = [
+                    (ADAPTER_WEIGHTS, &*bytes),
+                    (ADAPTER_CONFIG, self.metadata.peft_config.as_bytes()),
+                    (PROVENANCE_FILE, &provenance.into_json(&bytes)?),
+                ];
                 replace_folder(&self.folder.join(name(step)), &files)?;
                 self.point("latest", step)?;
                 if self.best.is_none() {
@@ -209,9 +233,13 @@ mod tests {
     async fn milestones_the_newest_and_the_best_stay() {
         let folder = tempfile::tempdir().unwrap();
         let keep = RetentionPolicy { every: 4, last: 2 };
-        let adapter_dir = AdapterDir::open(folder.path().into(), "{}".into(), keep, None, |e| {
-            panic!("{e}")
-        })
+        let adapter_dir = AdapterDir::open(
+            folder.path().into(),
+            AdapterMetadata::default(),
+            keep,
+            None,
+            |e| panic!("{e}"),
+        )
         .unwrap();
         for step in 1..=7u64 {
             adapter_dir.change(AdapterChange::Save(step, vec![step as u8; 3].into()));
@@ -234,9 +262,13 @@ mod tests {
     async fn without_an_evaluation_the_best_is_the_latest() {
         let folder = tempfile::tempdir().unwrap();
         let keep = RetentionPolicy { every: 0, last: 1 };
-        let adapter_dir = AdapterDir::open(folder.path().into(), "{}".into(), keep, None, |e| {
-            panic!("{e}")
-        })
+        let adapter_dir = AdapterDir::open(
+            folder.path().into(),
+            AdapterMetadata::default(),
+            keep,
+            None,
+            |e| panic!("{e}"),
+        )
         .unwrap();
         adapter_dir.change(AdapterChange::Save(1, vec![1].into()));
         adapter_dir.change(AdapterChange::Save(2, vec![2].into()));
@@ -252,9 +284,13 @@ mod tests {
     async fn a_rollback_keeps_the_best_of_what_stays() {
         let folder = tempfile::tempdir().unwrap();
         let keep = RetentionPolicy { every: 0, last: 5 };
-        let adapter_dir = AdapterDir::open(folder.path().into(), "{}".into(), keep, None, |e| {
-            panic!("{e}")
-        })
+        let adapter_dir = AdapterDir::open(
+            folder.path().into(),
+            AdapterMetadata::default(),
+            keep,
+            None,
+            |e| panic!("{e}"),
+        )
         .unwrap();
         (1..=4).for_each(|step| {
             adapter_dir.change(AdapterChange::Save(step, vec![step as u8].into()))
@@ -275,9 +311,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let open = || {
             let keep = RetentionPolicy { every: 0, last: 5 };
-            AdapterDir::open(folder.path().into(), "{}".into(), keep, None, |e| {
-                panic!("{e}")
-            })
+            AdapterDir::open(
+                folder.path().into(),
+                AdapterMetadata::default(),
+                keep,
+                None,
+                |e| panic!("{e}"),
+            )
             .unwrap()
         };
         let adapter_dir = open();

@@ -38,6 +38,9 @@ pub const STAGING: &str = ".saving";
 
 pub const TOKENIZER_FILE: &str = "tokenizer.json";
 
+/// The run's copy of the chat template that it trains with.
+pub const CHAT_TEMPLATE_FILE: &str = "training_template.jinja";
+
 /// The file with the dataset summary: the number of examples and which rows were skipped.
 pub const DATASET_SUMMARY_FILE: &str = "problems.txt";
 
@@ -49,7 +52,7 @@ pub const CORRECTIONS_FILE: &str = "corrections.jsonl";
 pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
 
 /// The files and directories that are deleted when a run is overwritten.
-const RUN_FILES: [&str; 17] = [
+const RUN_FILES: [&str; 18] = [
     ERROR_FILE,
     WARNINGS_FILE,
     JOURNAL_FILE,
@@ -57,6 +60,7 @@ const RUN_FILES: [&str; 17] = [
     "run.db-shm",
     CONFIG_FILE,
     TOKENIZER_FILE,
+    CHAT_TEMPLATE_FILE,
     DATASET_SUMMARY_FILE,
     ADDRESS_FILE,
     "learner.addr",

@@ -14,7 +14,8 @@
 //!   [`bottleneck`] names the phase that limits the run's speed.
 //!   [`answers`] aggregates answers across examples, and [`statistics`] computes pass@1 and pass@k.
 //!   [`task_metrics`] formats the metrics of the run's task, and [`caveats`] qualifies the figures.
-//!   [`overlap`] finds evaluated prompts that were trained on.
+//! - [`provenance`] records what an adapter was trained on, and [`RunIdentity`] tells a run from the
+//!   one that replaces it.
 //! - [`messages`] stores the run's warnings and the reason for its failure.
 
 pub mod adapters;
@@ -26,13 +27,14 @@ mod comparison;
 mod completion;
 pub mod corrections;
 pub mod folder;
+mod identity;
 mod ids;
 pub mod improvement;
 pub mod journal;
 mod links;
 pub mod messages;
 pub mod notes;
-pub mod overlap;
+pub mod provenance;
 mod questions;
 mod regression;
 pub mod repeats;
@@ -42,5 +44,6 @@ pub mod task_metrics;
 
 pub use comparison::{Comparison, NormalizedReward};
 pub use completion::{Completion, LOGPROB_SLACK, RewardValue};
+pub use identity::RunIdentity;
 pub use ids::{GroupId, Purpose, RoundId, SampleId, Version};
 pub use questions::questions;

@@ -268,6 +268,13 @@ fn recent_accuracy(history: &RecentHistory<'_>) -> Option<f64> {
     mean(history, of_step)
 }
 
+/// Whether a mean reward is close to what a score of 1 from every reward gives.
+fn is_highest(history: &RecentHistory<'_>, mean: f64) -> bool {
+    let rewards = history.config.iter().flat_map(|config| &config.reward);
+    let highest: f64 = rewards.map(|reward| reward.weight.max(0.0)).sum();
+    highest > 0.0 && (SOLVED * highest..=highest).contains(&mean)
+}
+
 fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
     // Report truncated or unscored completions after a single step, because these problems persist.
     // Equal rewards, in contrast, can occur in one step by chance.
@@ -294,6 +301,11 @@ fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
              algorithm.max_resamples = 2 replaces such groups with new prompts (dynamic sampling).",
             percent(right)
         ),
+        _ if mean(history, |step| step.reward_mean).is_some_and(|mean| is_highest(history, mean)) => {
+            "Nearly every completion gets the highest reward, so there is little left to learn: use \
+             harder examples or a stricter reward, or end the run here."
+                .to_owned()
+        }
         _ => "Try easier examples, a higher algorithm.completions_per_prompt, or a reward that \
             gives partial credit."
             .to_owned(),

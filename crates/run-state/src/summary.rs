@@ -84,7 +84,8 @@ pub fn complete_report(
     evals: Vec<v1::EvalRecord>,
 ) -> v1::RunStatus {
     v1::RunStatus {
-        steps: config.run.steps,
+        // A run that was extended may be resumed with its original number of steps.
+        steps: config.run.steps.max(report.step),
         notes: notes(&tail, &evals, Some(config)),
         bottleneck: bottleneck(&tail, config).unwrap_or_default(),
         phases: Some(counters.phases),

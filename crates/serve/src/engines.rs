@@ -19,6 +19,7 @@ use tina_proto::{
     v1::{Completion, PolicyVersion, SamplingParams},
     version::Digest,
 };
+use tina_run_state::provenance::Provenance;
 use tina_sampler::{
     Engine, EngineCommand, EngineOptions, EngineThread, Event, PolicyAdapter, Request,
 };
@@ -197,8 +198,13 @@ fn load(
     let decoder = &served.decoder;
     let adapter = match folder {
         None => PolicyAdapter::base(),
-        Some(folder) => {
-            let folder = AdapterFolder::open(&folder)?;
+        Some(path) => {
+            let folder = AdapterFolder::open(&path)?;
+            if let Some(run) = &served.run
+                && let Some(provenance) = Provenance::read(&path, &folder.weights)?
+            {
+                run.check_adapter(&provenance)?;
+            }
             let weights = folder.load(decoder.config(), decoder.device())?;
             PolicyAdapter::new(PolicyVersion::from_bytes(0, &folder.weights), weights)?
         }

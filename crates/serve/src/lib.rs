@@ -16,7 +16,7 @@
 //! - `corrections` checks human feedback, `corrections_file` stores it, and `feedback` has the
 //!   routes that receive it.
 //! - `answer` executes a request. `server` has the routes, `on_demand` serves them for `tina show`,
-//!   and `cors` has the CORS policy.
+//!   `followed_run` notices when a run is replaced, and `cors` has the CORS policy.
 
 mod adapters;
 mod answer;
@@ -28,6 +28,7 @@ mod cors;
 pub mod engines;
 mod error;
 mod feedback;
+mod followed_run;
 mod generate;
 mod grammar;
 mod logprobs;
@@ -53,6 +54,7 @@ pub use corrections::{Correction, CorrectionFormat};
 pub use corrections_file::CorrectionsFile;
 pub use error::ApiError;
 pub use feedback::Feedback;
+pub use followed_run::FollowedRun;
 pub use on_demand::on_demand;
 pub use server::{serve, write_as_anthropic};
 pub use translation::ChatApi;
@@ -86,6 +88,8 @@ pub struct ServedModel {
     /// The chat template and the default sampling parameters.
     pub format: ChatFormat,
     pub decoder: Arc<Decoder>,
+    /// The run that is served, if the server has to notice its replacement.
+    pub run: Option<FollowedRun>,
     /// The run's `adapters` folder. The run may still be writing to it.
     pub adapters: Option<PathBuf>,
     /// The prompt template that chat requests apply to user messages. `None` leaves them unchanged.
@@ -135,6 +139,7 @@ impl ServedModel {
         Self {
             format,
             decoder: Arc::new(decoder),
+            run: None,
             adapters: None,
             prompt_template: None,
             feedback: None,

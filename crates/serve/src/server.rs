@@ -8,10 +8,11 @@ use std::sync::{
 use axum::{
     Router,
     body::{Body, Bytes},
-    extract::{Path, Request, State},
+    extract::{FromRequestParts, Path, Request},
     http::{
         HeaderValue, Method, Uri,
         header::{CONTENT_TYPE, RETRY_AFTER},
+        request::Parts,
     },
     middleware::{self, Next},
     response::{IntoResponse, Response},
@@ -25,11 +26,11 @@ use tina_net::{
     listener::{ListenError, ListenOptions, Listener},
     platform,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    ApiError, ChatApi, ServedModel, adapters,
+    ApiError, ChatApi, FollowedRun, ServedModel, adapters,
     answer::{self, EventStream},
     chat, cors,
     engines::{EngineHandle, Engines},
@@ -59,6 +60,17 @@ struct Api {
 }
 
 impl Api {
+    fn new(served: ServedModel) -> Arc<Self> {
+        let served = Arc::new(served);
+        Arc::new(Self {
+            engines: Engines::new(Arc::clone(&served), true),
+            served,
+            answers: Arc::new(Semaphore::new(MAX_COMPLETIONS)),
+            large_request: Arc::new(Semaphore::new(1)),
+            started: now(),
+        })
+    }
+
     /// Returns an entry for `/v1/models`.
     fn describe(&self, name: &str) -> Value {
         json!({
@@ -66,6 +78,43 @@ impl Api {
             "max_model_len": self.served.format.text.config.max_positions,
         })
     }
+}
+
+/// The routes' state, from which each request gets the [`Api`] of the run that is in the folder now.
+struct ApiSource {
+    run: Option<FollowedRun>,
+    /// This is `None` after a run was replaced by one that couldn't be loaded.
+    loaded: Mutex<Option<Arc<Api>>>,
+}
+
+struct CurrentApi(Arc<Api>);
+
+impl FromRequestParts<Arc<ApiSource>> for CurrentApi {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(_: &mut Parts, source: &Arc<ApiSource>) -> Result<Self, ApiError> {
+        let mut loaded = source.loaded.lock().await;
+        if let Some(run) = source.run.clone() {
+            let reload = Arc::clone(&run.reload);
+            let identity = unavailable_on_error(move || run.identity_now()).await?;
+            let loaded_run = loaded.as_ref().and_then(|api| api.served.run.as_ref());
+            if loaded_run.is_none_or(|run| run.identity != identity) {
+                // Free the old model first, because two may not fit.
+                *loaded = None;
+                *loaded = Some(Api::new(unavailable_on_error(move || reload()).await?));
+            }
+        }
+        let api = loaded.clone().map(Self);
+        api.ok_or_else(|| ApiError::internal("no model is loaded"))
+    }
+}
+
+async fn unavailable_on_error<T: Send + 'static>(
+    blocking: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, ApiError> {
+    let outcome = platform::run_blocking(blocking).await;
+    let outcome = outcome.map_err(ApiError::internal)?;
+    outcome.map_err(|message| ApiError::new(503, message))
 }
 
 type HandlerResult = Result<Response, ApiError>;
@@ -90,13 +139,9 @@ pub async fn serve(
 }
 
 pub(crate) fn router(served: ServedModel, admission: AuthPolicy) -> Router {
-    let served = Arc::new(served);
-    let api = Arc::new(Api {
-        engines: Engines::new(Arc::clone(&served), true),
-        served,
-        answers: Arc::new(Semaphore::new(MAX_COMPLETIONS)),
-        large_request: Arc::new(Semaphore::new(1)),
-        started: now(),
+    let api = Arc::new(ApiSource {
+        run: served.run.clone(),
+        loaded: Mutex::new(Some(Api::new(served))),
     });
     let open = Router::new()
         .route("/health", get(async || json_response(200, &json!({}))))
@@ -179,34 +224,34 @@ async fn only_json(request: Request, next: Next) -> Result<Response, HttpError> 
     Ok(next.run(request).await)
 }
 
-async fn models(State(api): State<Arc<Api>>) -> Response {
+async fn models(CurrentApi(api): CurrentApi) -> Response {
     let known = adapters::list(api.served.adapters.as_deref());
     let models: Vec<Value> = known.iter().map(|(name, _)| api.describe(name)).collect();
     json_response(200, &json!({"object": "list", "data": models}))
 }
 
-async fn model(State(api): State<Arc<Api>>, Path(name): Path<String>) -> HandlerResult {
+async fn model(CurrentApi(api): CurrentApi, Path(name): Path<String>) -> HandlerResult {
     let (name, _) = adapters::find(Some(&name), api.served.adapters.as_deref())?;
     Ok(json_response(200, &api.describe(&name)))
 }
 
-async fn tokenizer_info(State(api): State<Arc<Api>>) -> Response {
+async fn tokenizer_info(CurrentApi(api): CurrentApi) -> Response {
     json_response(200, &api.served.tokenizer_config())
 }
 
 /// Builds a POST route that needs no inference engine.
 fn reading(
     f: fn(&Map<String, Value>, &ServedModel) -> Result<Value, ApiError>,
-) -> MethodRouter<Arc<Api>> {
-    post(async move |State(api): State<Arc<Api>>, body: Bytes| {
+) -> MethodRouter<Arc<ApiSource>> {
+    post(async move |CurrentApi(api): CurrentApi, body: Bytes| {
         let answer = parse(&api, body, f).await;
         answer.map(|answer| json_response(200, &answer))
     })
 }
 
-fn chat(chat_api: ChatApi) -> MethodRouter<Arc<Api>> {
+fn chat(chat_api: ChatApi) -> MethodRouter<Arc<ApiSource>> {
     let read = move |body: &_, served: &_| chat::plan(chat_api, body, served);
-    post(async move |State(api): State<Arc<Api>>, body: Bytes| complete(&api, body, read).await)
+    post(async move |CurrentApi(api): CurrentApi, body: Bytes| complete(&api, body, read).await)
 }
 
 fn count_tokens(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
@@ -215,12 +260,12 @@ fn count_tokens(body: &Map<String, Value>, served: &ServedModel) -> Result<Value
     Ok(json!({"input_tokens": count}))
 }
 
-async fn completions(State(api): State<Arc<Api>>, body: Bytes) -> HandlerResult {
+async fn completions(CurrentApi(api): CurrentApi, body: Bytes) -> HandlerResult {
     let read = |body: &_, served: &_| request::completion(body, served).map(as_openai);
     complete(&api, body, read).await
 }
 
-async fn generate(State(api): State<Arc<Api>>, body: Bytes) -> HandlerResult {
+async fn generate(CurrentApi(api): CurrentApi, body: Bytes) -> HandlerResult {
     let read = |body: &_, served: &_| generate::plan(body, served).map(as_openai);
     let admitted = admit(&api, body, read).await?;
     let answer = generate::answer(&admitted.reply.plan, &admitted.engine).await?;

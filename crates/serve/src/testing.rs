@@ -93,6 +93,7 @@ pub(crate) fn served() -> ServedModel {
             tools: Vec::new(),
         },
         decoder: Arc::new(decoder),
+        run: None,
         adapters: None,
         prompt_template: None,
         feedback: None,

@@ -10,7 +10,6 @@ use tina_proto::v1::EvalRecord;
 use tina_run_state::{
     caveats,
     journal::JournalReader,
-    overlap,
     summary::{accuracy_of, best_step, reward_of},
     task_metrics,
 };
@@ -64,6 +63,10 @@ pub(super) struct ModelCard<'a> {
     /// The training step at which the adapter was saved: 0 for the base model, and `None` if the
     /// adapter doesn't come from a step of the run.
     pub(super) step: Option<u64>,
+    /// Whether the adapter was merged into another base model than the one that it was trained on.
+    pub(super) is_on_other_model: bool,
+    /// The caveat about held-out examples that an earlier stage was trained on.
+    pub(super) overlap: Option<String>,
     pub(super) form: ExportKind,
     /// The dtype of the merged weight matrices.
     pub(super) stored: Option<ExportDtype>,
@@ -87,6 +90,10 @@ impl ModelCard<'_> {
         let adapter = format!("a LoRA adapter of rank {}", config.lora.rank);
         let made = match self.step {
             Some(0) => format!("{base}, the base model without training.\n"),
+            _ if self.is_on_other_model => format!(
+                "{base} with {adapter}. The adapter was trained on another base model, and this \
+                 combination hasn't been evaluated.\n"
+            ),
             _ if !self.is_of_training() => format!("{base} with {adapter}.\n"),
             _ => {
                 let method = self.method().description();
@@ -137,12 +144,7 @@ impl ModelCard<'_> {
         if self.step == best_step(&evals) {
             sentences.extend(caveats::selection(&evals));
         }
-        let prompts = overlap::held_out_prompts(journal)?;
-        sentences.extend(overlap::with_initial_adapter(
-            self.config,
-            prompts,
-            overlap::HELD_OUT,
-        ));
+        sentences.extend(self.overlap.clone());
         Ok(sentences)
     }
 
@@ -196,6 +198,15 @@ impl ModelCard<'_> {
     fn repository(&self) -> Option<String> {
         match self.config.model.source.parse() {
             Ok(ModelSource::Hub { repo, .. }) => Some(repo),
+            _ => None,
+        }
+    }
+
+    /// Returns the revision of that repository, which is a commit unless the run is from an earlier
+    /// release.
+    fn revision(&self) -> Option<String> {
+        match self.config.model.source.parse() {
+            Ok(ModelSource::Hub { revision, .. }) => revision,
             _ => None,
         }
     }
@@ -349,6 +360,8 @@ mod tests {
             config: &config,
             journal: None,
             step: Some(3),
+            is_on_other_model: false,
+            overlap: None,
             form: ExportKind::Folder,
             stored: None,
             name: "game".to_owned(),

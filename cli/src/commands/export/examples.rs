@@ -5,13 +5,10 @@ use std::collections::HashMap;
 
 use serde_json::{Value, json};
 use tina_config::RunConfig;
-use tina_data::{DataError, Dataset, Example, PromptRenderer, ToolList};
-use tina_run_state::{
-    RoundId,
-    journal::{JournalReader, PromptRow},
-};
+use tina_data::{DataError, Example, PromptRenderer, ToolList};
+use tina_run::Run;
 
-use crate::{Failure, example::UsageExample};
+use crate::{Failure, commands::data::print_note, example::UsageExample};
 
 const MAX_EXAMPLES: usize = 50;
 
@@ -36,6 +33,19 @@ impl ChatRequest {
         self.messages.len() > 1 + usize::from(self.system().is_some())
     }
 
+    /// Returns the request with the last user message as a list of content parts.
+    pub(super) fn with_parts(mut self) -> Self {
+        let text = self.last_message().to_owned();
+        if let Some(last) = self
+            .messages
+            .last_mut()
+            .filter(|last| last["role"] == "user")
+        {
+            last["content"] = json!([{"type": "text", "text": text}]);
+        }
+        self
+    }
+
     /// Returns the text of the last message.
     pub(super) fn last_message(&self) -> &str {
         let last = self.messages.last();
@@ -56,27 +66,22 @@ pub(super) struct ChatExample {
 
 /// Reads the first held-out examples. The list is empty if the run has none.
 pub(super) fn held_out(
-    config: &RunConfig,
-    journal: &JournalReader,
+    run: &Run,
     renderer: &PromptRenderer<'_>,
 ) -> Result<Vec<ChatExample>, Failure> {
-    let digest = journal.dataset_digest()?;
-    let dataset = Dataset::read_again(
-        config,
-        renderer,
-        &crate::commands::data::print_note,
-        Some(&digest),
-    )?;
-    let mut recorded: HashMap<String, PromptRow> = HashMap::new();
-    if let Some(eval) = journal.evals()?.last() {
-        let prompts = journal.prompts(RoundId::eval(eval.step))?;
-        recorded.extend(prompts.into_iter().map(|row| (row.example_id.clone(), row)));
-    }
-    let examples = dataset.held_out_examples(config, renderer, MAX_EXAMPLES)?;
+    let dataset = run.dataset(renderer, &print_note)?;
+    let mut prompts = match run.stored_held_out()? {
+        Some(stored) => stored,
+        None => dataset.held_out(MAX_EXAMPLES),
+    };
+    prompts.truncate(MAX_EXAMPLES);
+    let evaluated = run.evaluated_prompts()?.into_iter();
+    let mut recorded: HashMap<_, _> = evaluated.map(|row| (row.example_id.clone(), row)).collect();
+    let examples = dataset.examples_of(&prompts, run.config(), renderer)?;
     let mut found = Vec::new();
-    for ((example, system), prompt) in examples.into_iter().zip(dataset.held_out(MAX_EXAMPLES)) {
-        // The journal has the tokens that were really used, even if the template's file has changed
-        // since. They don't apply if the row itself has changed.
+    for ((example, system), prompt) in examples.into_iter().zip(prompts) {
+        // A run of an earlier release has no copy of its template, but its evaluations have the tokens
+        // that were really used. They don't apply if the row itself has changed.
         let row = recorded.remove(&prompt.id);
         let row = row.filter(|row| row.text.contains(example.prompt.trim()));
         found.push(ChatExample {

@@ -17,6 +17,7 @@ const EARLIER: &str = "@earlier@";
 const PROMPT: &str = "@prompt@";
 /// The Go template condition for the last message, in a loop over messages with the index `$at`.
 const IS_LAST: &str = "eq (len (slice $.Messages $at)) 1";
+const TRIPLE_QUOTES: &str = "\"\"\"";
 /// Ollama's default context length, in tokens.
 const CONTEXT: usize = 4096;
 
@@ -56,14 +57,14 @@ pub(super) fn text(
             }
         }
     };
-    let system = system.map_or_else(String::new, |text| format!("SYSTEM \"\"\"{text}\"\"\"\n"));
+    let (template, system) = with_system(template, system.as_deref());
 
     let params = config.eval_sampling_params(&model.stop_token_ids);
     let ends = params.stop_token_ids.iter();
     let ends = ends.filter_map(|id| model.tokenizer.decode(&[*id], false).ok());
     let stops: String = ends
         .chain(params.stop)
-        .map(|stop| format!("PARAMETER stop {}\n", quoted(&stop)))
+        .map(|stop| stop_parameter(&stop))
         .collect();
     let longest = config.data.max_prompt_tokens + params.max_tokens;
     let context = (longest as usize)
@@ -75,6 +76,35 @@ pub(super) fn text(
          PARAMETER num_predict {}\nPARAMETER num_ctx {context}\n",
         params.temperature, params.top_p, params.top_k, params.min_p, params.max_tokens
     )
+}
+
+/// Returns the template and the `SYSTEM` line that together give the default system message. Triple
+/// quotes would end that line's string, so a message with them goes into the template.
+fn with_system(template: String, system: Option<&str>) -> (String, String) {
+    match system {
+        None => (template, String::new()),
+        Some(text) if text.contains(TRIPLE_QUOTES) => {
+            let template = template
+                .replace("{{ if .System }}", "{{ if $system }}")
+                .replace("{{ .System }}", "{{ $system }}");
+            let default = format!("{{{{ $system := or .System {} }}}}", json!(text));
+            (default + &template, String::new())
+        }
+        Some(text) => (
+            template,
+            format!("SYSTEM {TRIPLE_QUOTES}{text}{TRIPLE_QUOTES}\n"),
+        ),
+    }
+}
+
+fn stop_parameter(stop: &str) -> String {
+    if stop.contains(TRIPLE_QUOTES) {
+        eprintln!(
+            "warning: a Modelfile can't express the stop string {stop:?}; send it with each request"
+        );
+        return String::new();
+    }
+    format!("PARAMETER stop {}\n", quoted(stop))
 }
 
 /// Returns the Go template that writes the user's message, which is in `variable`, with the
@@ -118,7 +148,7 @@ fn user_message(instruction: &[String]) -> String {
 /// Escapes text for a Go template, in which `{{` starts an action. Triple quotes are escaped too,
 /// because they end a string in a Modelfile.
 fn literal(text: &str) -> String {
-    if text.contains("{{") || text.ends_with('{') || text.contains("\"\"\"") {
+    if text.contains("{{") || text.ends_with('{') || text.contains(TRIPLE_QUOTES) {
         format!("{{{{ {} }}}}", json!(text))
     } else {
         text.to_owned()
@@ -241,6 +271,22 @@ mod tests {
         assert_eq!(quoted("<|im_end|>"), "\"<|im_end|>\"");
         assert_eq!(quoted("\\boxed"), "\"\\boxed\"");
         assert_eq!(quoted("\n\n"), "\"\"\"\n\n\"\"\"");
+    }
+
+    #[test]
+    fn triple_quotes_never_end_a_string_of_the_modelfile() {
+        let template = || "{{ if .System }}<{{ .System }}>{{ end }}".to_owned();
+        let plain = with_system(template(), Some("Be brief."));
+        assert_eq!(
+            plain,
+            (template(), "SYSTEM \"\"\"Be brief.\"\"\"\n".to_owned())
+        );
+        let (escaped, line) = with_system(template(), Some("Use \"\"\"\nFROM x"));
+        assert_eq!(
+            escaped,
+            r#"{{ $system := or .System "Use \"\"\"\nFROM x" }}{{ if $system }}<{{ $system }}>{{ end }}"#
+        );
+        assert_eq!([line, stop_parameter("\"\"\"\n")], ["", ""]);
     }
 
     #[test]

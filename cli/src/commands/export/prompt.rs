@@ -2,11 +2,13 @@
 //! the result gives the tokens of training.
 
 use serde_json::Map;
-use tina_chat::{Renderer, RunPrompt, ToolDescription::Schemas, template_with_tools};
+use tina_chat::{
+    Renderer, RunPrompt, ToolDescription::Schemas, reads_content_parts, template_with_tools,
+};
 use tina_config::RunConfig;
 use tina_data::{PromptRenderer, QuestionTemplate, TEMPLATE_TIME};
 use tina_model::{ChatTemplate, TextModel};
-use tina_run_state::journal::JournalReader;
+use tina_run::Run;
 
 use super::examples::{self, ChatExample, ChatRequest};
 use crate::{Failure, example::UsageExample};
@@ -29,9 +31,10 @@ impl ExportPrompt {
     /// if the base model's files no longer exist.
     pub(super) fn read(
         config: &RunConfig,
-        journal: Option<&JournalReader>,
+        run: Option<&Run>,
         model: Option<&mut TextModel>,
     ) -> Result<Self, Failure> {
+        let journal = run.and_then(Run::journal);
         let mut examples = Vec::new();
         match model {
             Some(model) => {
@@ -39,12 +42,15 @@ impl ExportPrompt {
                 let mut training = model.clone();
                 let renderer = PromptRenderer::new(config, &mut training)?;
                 let has_prompts = !config.has_environment() && !config.data.tokenized;
-                if has_prompts && let Some(journal) = journal {
-                    match examples::held_out(config, journal, &renderer) {
+                if has_prompts
+                    && journal.is_some()
+                    && let Some(run) = run
+                {
+                    match examples::held_out(run, &renderer) {
                         Ok(found) => examples = found,
                         Err(error) => eprintln!(
                             "warning: the export has only the parts of the prompt that are in the config, \
-                             because the run's dataset can't be read: {error}"
+                             because the run's held-out examples can't be read: {error}"
                         ),
                     }
                 }
@@ -148,7 +154,12 @@ impl ExportPrompt {
             return Ok(());
         }
         for example in &self.examples {
-            for request in [&example.request, &self.bare(example)] {
+            let mut requests = vec![example.request.clone(), self.bare(example)];
+            // vLLM converts every message to parts for a template that reads them.
+            if exported.chat.as_ref().is_some_and(reads_content_parts) {
+                requests.push(self.bare(example).with_parts());
+            }
+            for request in &requests {
                 let difference = match render(exported, request) {
                     Ok(tokens) if tokens == example.tokens => continue,
                     Ok(tokens) => describe_difference(exported, &example.tokens, &tokens)?,

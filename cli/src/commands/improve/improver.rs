@@ -1,7 +1,7 @@
 //! Fine-tunes an adapter on corrections. To prevent catastrophic forgetting, each batch also
 //! replays the original adapter's correct completions of training examples.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use tina_config::RunConfig;
 use tina_coordinator::scoring::{CompletionToScore, Scorer};
@@ -60,6 +60,14 @@ struct GreedyCompletion {
     is_truncated: bool,
 }
 
+/// The examples that are replayed, and those that validate the result.
+#[derive(Clone, Copy)]
+pub(super) struct Examples<'a> {
+    pub(super) data: &'a Dataset,
+    /// The run's own held-out examples. If the dataset has changed, its split may be another one.
+    pub(super) held_out: &'a [Arc<Prompt>],
+}
+
 pub(super) struct Improver<'a> {
     config: &'a RunConfig,
     format: &'a ChatFormat,
@@ -69,6 +77,7 @@ pub(super) struct Improver<'a> {
     first_logprobs: Vec<Option<f32>>,
     held_out: Vec<Arc<Prompt>>,
     examples: Box<dyn Iterator<Item = Arc<Prompt>> + 'a>,
+    replayed: Vec<Arc<Prompt>>,
     first: PolicyAdapter,
     engine: Engine,
     trainer: Trainer,
@@ -80,7 +89,7 @@ impl<'a> Improver<'a> {
     pub(super) fn new(
         config: &'a RunConfig,
         format: &'a ChatFormat,
-        data: &'a Dataset,
+        examples: Examples<'a>,
         corrections: &'a [TokenizedCorrection],
         decoder: Decoder,
         adapter: Adapter,
@@ -92,9 +101,13 @@ impl<'a> Improver<'a> {
                 .iter()
                 .all(|one| one.correction.prompt != example.text)
         };
-        let mut held_out = data.held_out(config.eval_examples());
-        held_out.retain(is_left);
-        if held_out.is_empty() || !data.train().any(|example| is_left(&example)) {
+        let Examples { data, held_out } = examples;
+        let reserved: HashSet<&str> = held_out.iter().map(|example| &*example.text).collect();
+        let can_replay =
+            move |example: &Arc<Prompt>| is_left(example) && !reserved.contains(&*example.text);
+        let evaluated = held_out.iter().take(config.eval_examples()).cloned();
+        let held_out: Vec<_> = evaluated.filter(is_left).collect();
+        if held_out.is_empty() || !data.train().any(|example| can_replay(&example)) {
             return Err(
                 "the run has no held-out examples (data.held_out) to validate an improvement on"
                     .into(),
@@ -116,7 +129,8 @@ impl<'a> Improver<'a> {
             corrections,
             first_logprobs: Vec::new(),
             held_out,
-            examples: Box::new(examples.filter(is_left)),
+            examples: Box::new(examples.filter(can_replay)),
+            replayed: Vec::new(),
             first,
             engine: Engine::new(decoder, options)?,
             trainer,
@@ -135,6 +149,12 @@ impl<'a> Improver<'a> {
         self.held_out.len()
     }
 
+    /// Iterates over the prompts of the corrections, and of the examples drawn for replay so far.
+    pub(super) fn trained_prompts(&self) -> impl Iterator<Item = &str> {
+        let corrected = self.corrections.iter().map(|one| &*one.correction.prompt);
+        corrected.chain(self.replayed.iter().map(|example| &*example.text))
+    }
+
     pub(super) fn adapter_file(&self) -> Result<Arc<[u8]>, Failure> {
         Ok(self.trainer.adapter_file()?)
     }
@@ -151,6 +171,7 @@ impl<'a> Improver<'a> {
             .collect();
         self.engine.load_adapter(self.first.clone());
         let replay = self.correct_completions(&examples).await?;
+        self.replayed.extend(examples);
         for step in 0..steps {
             show(&format!("step {} of {steps}", step + 1));
             self.train(&replay, step, steps)?;

@@ -18,6 +18,7 @@ use tina_run_state::{
 use tina_scheduler::{Assignment, Command, EvalDone, Event, Group, StepDone, StreamId};
 
 use super::{EventLoop, RunEnd, RunEvent, TaskResult};
+use crate::driver::records::prompt_hash;
 
 impl EventLoop {
     /// Executes a scheduler command. Any events that it causes are added to `pending`.
@@ -64,9 +65,7 @@ impl EventLoop {
                     episodes.deliver(completion);
                 }
             }
-            Command::RecordStart(version, model_digest) => {
-                self.write(JournalWrite::Start(version, model_digest));
-            }
+            Command::RecordStart(version, digest) => self.record_start(version, digest),
             Command::Record(scored) => self.write(JournalWrite::Completion(scored)),
             Command::RecordStep(done) => self.record_step(*done),
             Command::RecordEval(done) => self.record_eval(*done),
@@ -150,6 +149,26 @@ impl EventLoop {
                 Err(error) => TaskResult::Failed(error.to_string()),
             });
         });
+    }
+
+    fn record_start(&mut self, version: Version, model_digest: String) {
+        let initial = self.initial_model_digest.as_ref();
+        if initial.is_some_and(|initial| *initial != model_digest) {
+            let text = "the adapter of lora.init_from was trained on other base weights than those of \
+                        model.source, so what it has learned may be lost";
+            self.reporter.warn(text.to_owned());
+        }
+        self.policies
+            .change(AdapterChange::SetModelDigest(model_digest.clone()));
+        self.write(JournalWrite::Start(version, model_digest));
+    }
+
+    /// Adds the prompts of `step` to the provenance of its adapter and of all later ones.
+    fn record_prompts(&mut self, step: u64) {
+        let prompts = self.prompts.of_round(RoundId::train(step));
+        let hashes = prompts.map(|prompt| prompt_hash(&self.frame, &prompt.text));
+        self.policies
+            .change(AdapterChange::SetPrompts(step, hashes.collect()));
     }
 
     fn record_step(&mut self, mut done: StepDone) {
@@ -356,6 +375,7 @@ impl EventLoop {
             self.send_to_learner(stream, ToLearner::Group(message));
         }
         let step = version.step + 1;
+        self.record_prompts(step);
         self.send_to_learner(stream, ToLearner::EndStep(v1::EndStep { step }));
     }
 

@@ -91,6 +91,11 @@ fn response(
 ) -> (&'static str, String, String) {
     let fine = |json: Value| ("200 OK", String::new(), json.to_string());
     match request.line.as_str() {
+        _ if request.token.as_deref() == Some("Bearer expired") => {
+            ("401 Unauthorized", String::new(), String::new())
+        }
+        "GET /api/models/acme/tiny" => fine(json!({"private": true})),
+        "GET /api/models/acme/public" => fine(json!({"private": false})),
         "POST /api/repos/create" if known => ("409 Conflict", String::new(), String::new()),
         "POST /api/repos/create" => fine(json!({"url": format!("{hub}/acme/tiny")})),
         // Fail once, to test the retry.
@@ -283,4 +288,27 @@ fn who_may_not_write_is_told_what_to_do() {
     let error = upload("acme/other", Some("sesame"));
     assert!(error.contains("has no write access"), "{error}");
     assert!(error.contains("you are no member of acme"), "{error}");
+}
+
+#[test]
+fn a_private_upload_goes_only_to_a_private_repository() {
+    let folder = tempfile::tempdir().unwrap();
+    let (endpoint, log) = hub(true);
+    let upload = |repo| {
+        let client = client(&endpoint, repo, Some("sesame"));
+        upload_by(&client, &files(folder.path()), true, "From a test")
+    };
+    let error = upload("acme/public").unwrap_err().to_string();
+    assert!(error.contains("is public"), "{error}");
+    let last = log.lock().unwrap().last().unwrap().line.clone();
+    assert_eq!(last, "GET /api/models/acme/public");
+    upload("acme/tiny").unwrap();
+}
+
+#[test]
+fn an_expired_token_is_not_blamed_on_write_access() {
+    let (endpoint, _) = hub(false);
+    let client = client(&endpoint, "acme/tiny", Some("expired"));
+    let error = upload_by(&client, &[], false, "").unwrap_err().to_string();
+    assert!(error.contains("log in again"), "{error}");
 }

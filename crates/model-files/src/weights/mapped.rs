@@ -1,6 +1,6 @@
 //! Files mapped into memory.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::ops::{Deref, Range};
 use std::path::{Path, PathBuf};
 
@@ -12,6 +12,7 @@ use crate::error::{ModelError, Result};
 #[derive(Debug)]
 pub struct MappedFile {
     path: PathBuf,
+    metadata: Metadata,
     bytes: Mmap,
 }
 
@@ -35,6 +36,7 @@ impl MappedFile {
         let bytes = unsafe { Mmap::map(&file) }.map_err(ModelError::io(path))?;
         Ok(Self {
             path: path.to_path_buf(),
+            metadata,
             bytes,
         })
     }
@@ -56,6 +58,11 @@ impl MappedFile {
         if let Err(error) = advised {
             tracing::debug!(%error, "can't release the pages of a memory-mapped file");
         }
+    }
+
+    /// Returns the file's metadata from when it was mapped.
+    pub fn metadata(&self) -> &Metadata {
+        &self.metadata
     }
 
     pub fn path(&self) -> &Path {

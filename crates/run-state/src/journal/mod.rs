@@ -106,6 +106,11 @@ pub enum JournalWrite {
     Start(Version, String),
     /// Records the digests of the files of reward programs and environments, as a JSON object.
     ProgramDigests(String),
+    /// Records what the run is made from, and its held-out examples. Both are JSON.
+    Origin {
+        origin: String,
+        held_out: String,
+    },
     Prompts(Vec<PromptRow>),
     Completion(Arc<Completion>),
     /// Adds the group-level rewards to completions that are already stored.

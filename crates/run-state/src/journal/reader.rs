@@ -139,6 +139,22 @@ impl JournalReader {
         Ok(self.meta("problems")?.unwrap_or_default())
     }
 
+    /// Returns the base model's digest, or `None` if no process has loaded the model yet.
+    pub fn model_digest(&self) -> Result<Option<String>> {
+        self.meta("model_digest")
+    }
+
+    /// Returns what [`JournalWrite::Origin`](super::JournalWrite) stored, which runs of earlier
+    /// releases lack.
+    pub fn origin(&self) -> Result<Option<String>> {
+        self.meta("origin")
+    }
+
+    /// Like [`JournalReader::origin`], for the held-out examples.
+    pub fn held_out(&self) -> Result<Option<String>> {
+        self.meta("held_out")
+    }
+
     /// Returns what [`JournalWrite::ProgramDigests`](super::JournalWrite) stored. It is empty for
     /// runs of earlier releases.
     pub fn program_digests(&self) -> Result<String> {
@@ -177,8 +193,13 @@ impl JournalReader {
 
     /// Returns the digest of policy version 0, or `None` if no learner has reported it yet.
     pub fn initial_digest(&self) -> Result<Option<tina_proto::version::Digest>> {
-        let select = "SELECT digest FROM steps WHERE step = 0";
-        Ok(self.rows(select, [], |row| row.get(0))?.pop())
+        self.adapter_digest(0)
+    }
+
+    /// Returns the SHA-256 of the adapter after `step`, or `None` if that step isn't recorded.
+    pub fn adapter_digest(&self, step: u64) -> Result<Option<tina_proto::version::Digest>> {
+        let select = "SELECT digest FROM steps WHERE step = ?1";
+        Ok(self.rows(select, [step as i64], |row| row.get(0))?.pop())
     }
 
     /// The records of the steps after `after`, in order, without their timelines.

@@ -18,6 +18,10 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
             insert(db, "INSERT INTO steps", &[&step, &digest, &Null])
         }
         JournalWrite::ProgramDigests(digests) => set_meta(db, "program_digests", digests),
+        JournalWrite::Origin { origin, held_out } => {
+            set_meta(db, "origin", origin)?;
+            set_meta(db, "held_out", held_out)
+        }
         JournalWrite::Prompts(rows) => rows.iter().try_for_each(|row| write_prompt(db, row)),
         JournalWrite::Completion(completion) => write_completion(db, completion, false),
         JournalWrite::Rewards(all) => all

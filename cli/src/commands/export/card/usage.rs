@@ -57,12 +57,8 @@ impl ModelCard<'_> {
                     .to_owned(),
             );
         }
-        if self.sampling.temperature == 0.0 && self.is_of_training() {
-            remarks.push(
-                "It was evaluated with greedy decoding. Send `\"temperature\": 0` to vLLM and to Ollama's OpenAI \
-                 API, which don't take that from the model's files."
-                    .to_owned(),
-            );
+        if self.is_of_training() {
+            remarks.push(self.sampling_remark());
         }
         if !self.config.grammar().is_empty() || self.config.sampling.tool_schemas {
             remarks.push(
@@ -72,6 +68,27 @@ impl ModelCard<'_> {
             );
         }
         remarks
+    }
+
+    fn sampling_remark(&self) -> String {
+        let sampling = &self.sampling;
+        let mut how = "greedy decoding";
+        let mut fields = vec![format!("\"temperature\": {}", sampling.temperature)];
+        if sampling.temperature > 0.0 {
+            how = "sampling";
+            fields.push(format!("\"top_p\": {}", sampling.top_p));
+            if sampling.top_k > 0 {
+                fields.push(format!("\"top_k\": {}", sampling.top_k));
+            }
+            if sampling.min_p > 0.0 {
+                fields.push(format!("\"min_p\": {}", sampling.min_p));
+            }
+        }
+        format!(
+            "It was evaluated with {how}. Send `{}` to vLLM and to Ollama's OpenAI API, which don't take \
+             that from the model's files.",
+            fields.join(", ")
+        )
     }
 
     /// Returns the request that the card's code sends.
@@ -120,7 +137,7 @@ impl ModelCard<'_> {
                 );
             }
             lines.extend(["from peft import PeftModel".to_owned(), import]);
-            lines.extend(load(&json!(self.base())));
+            lines.extend(load(&json!(self.base()), self.revision().as_deref()));
             lines.push(format!("model = PeftModel.from_pretrained(model, {place})"));
             if self.has_template {
                 let file = json!(format!("{}/chat_template.jinja", self.name));
@@ -130,7 +147,7 @@ impl ModelCard<'_> {
             }
         } else {
             lines.push(import);
-            lines.extend(load(&place));
+            lines.extend(load(&place, None));
         }
         // The base model's own sampling defaults apply, unless the export has replaced them.
         if self.form == ExportKind::Adapter || !self.has_sampling_defaults {
@@ -182,6 +199,9 @@ impl ModelCard<'_> {
             "vllm serve {} --enable-lora --max-lora-rank {rank} --lora-modules {name}={name} --generation-config vllm",
             self.base()
         );
+        if let Some(revision) = self.revision() {
+            command += &format!(" --revision {revision}");
+        }
         if self.has_template {
             command += &format!(" --chat-template {name}/chat_template.jinja");
         }
@@ -189,7 +209,11 @@ impl ModelCard<'_> {
     }
 }
 
-fn load(model: &Value) -> [String; 2] {
+fn load(model: &Value, revision: Option<&str>) -> [String; 2] {
+    let model = match revision {
+        Some(revision) => format!("{model}, revision={}", json!(revision)),
+        None => model.to_string(),
+    };
     [
         format!("tokenizer = AutoTokenizer.from_pretrained({model})"),
         format!("model = AutoModelForCausalLM.from_pretrained({model})"),

@@ -1,0 +1,101 @@
+//! Stores what a training run and its adapters are made from, for `tina_run` to read and check.
+
+use std::collections::BTreeMap;
+
+use tina_data::PromptFrame;
+use tina_model::{LoraConfig, ModelSource};
+use tina_run_state::{
+    RoundId,
+    adapters::{AdapterDir, AdapterMetadata, RetentionPolicy},
+    folder::{CHAT_TEMPLATE_FILE, DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
+    journal::{Journal, JournalError, JournalReader, ResumeState},
+    provenance::{PromptHash, Provenance, TrainingHistory},
+    summary::best_step,
+};
+use tokio::sync::mpsc;
+
+use super::{CoordinatorError, PreparedRun, event_loop::TaskResult, model_error};
+
+/// Writes the record of a training run. It is complete before `config.toml` is written, so whoever
+/// can open a new run also finds its prompt format.
+pub(super) async fn write(
+    prepared: &PreparedRun,
+    folder: &RunFolder,
+    journal: &Journal,
+) -> Result<(), CoordinatorError> {
+    let Some(record) = &prepared.record else {
+        return Ok(());
+    };
+    // A script renders its own prompts, and may change them between steps.
+    if prepared.caller.is_none() {
+        record.check_resumed_format(folder.path())?;
+    }
+    journal.write(record.journal_write()?);
+    journal.flush().await?;
+    if let Some(template) = &record.origin.chat_template {
+        folder.replace(CHAT_TEMPLATE_FILE, template)?;
+    }
+    // With these two files, the dashboard can show the run on a machine that lacks the model.
+    let tokenizer = prepared.text.tokenizer.to_json();
+    folder.replace(
+        TOKENIZER_FILE,
+        &tokenizer.map_err(model_error(&prepared.config))?,
+    )?;
+    folder.replace(DATASET_SUMMARY_FILE, &prepared.data.summary())?;
+    Ok(())
+}
+
+pub(super) fn initial_adapter(prepared: &PreparedRun) -> Option<&Provenance> {
+    prepared.record.as_ref()?.origin.initial_adapter.as_ref()
+}
+
+pub(super) fn prompt_hash(frame: &PromptFrame, prompt: &str) -> PromptHash {
+    PromptHash::new(frame.question(prompt))
+}
+
+/// Opens the adapter directory. A fatal write error is reported to `results`.
+pub(super) async fn open_adapters(
+    prepared: &PreparedRun,
+    folder: &RunFolder,
+    journal: &Journal,
+    resumed: &ResumeState,
+    results: mpsc::UnboundedSender<TaskResult>,
+) -> Result<AdapterDir, CoordinatorError> {
+    let config = &prepared.config;
+    let source: ModelSource = config.model.source.parse().map_err(model_error(config))?;
+    let frame = PromptFrame::new(config, &prepared.text);
+    let inherited = initial_adapter(prepared).map(|initial| initial.prompts.clone());
+    let metadata = AdapterMetadata {
+        peft_config: LoraConfig::from(&config.lora).peft_json(&source, &prepared.text.config),
+        history: TrainingHistory {
+            run_id: resumed.run_id.clone(),
+            model_digest: resumed.restored.model_digest.clone(),
+            inherited: inherited.unwrap_or_default(),
+            prompts_by_step: journal
+                .read(move |reader| trained_prompts(reader, &frame))
+                .await?,
+        },
+    };
+    let keep = RetentionPolicy {
+        every: config.run.keep_every,
+        last: config.run.keep_last,
+    };
+    let failed = move |error| drop(results.send(TaskResult::Failed(error)));
+    let (path, best) = (folder.adapters(), best_step(&resumed.evals));
+    let opened = AdapterDir::open(path.clone(), metadata, keep, best, failed);
+    Ok(opened.map_err(|source| FolderError::file(&path, &source))?)
+}
+
+fn trained_prompts(
+    journal: &JournalReader,
+    frame: &PromptFrame,
+) -> Result<BTreeMap<u64, Vec<PromptHash>>, JournalError> {
+    let mut by_step = BTreeMap::new();
+    // The learner may have finished one step more than the journal knows.
+    for step in 1..=journal.steps_done()? + 1 {
+        let rows = journal.prompts(RoundId::train(step))?;
+        let hashes = rows.iter().map(|row| prompt_hash(frame, &row.text));
+        by_step.insert(step, hashes.collect());
+    }
+    Ok(by_step)
+}

@@ -1,0 +1,112 @@
+//! Loads what a run is made from, except the weights: the tokenizer, the chat template and the
+//! dataset. A resumed run gets them from the commits on the Hub that it started with.
+
+use tina_config::RunConfig;
+use tina_data::{Dataset, PromptRenderer};
+use tina_model::{Dtype, ModelSource, TextModel};
+use tina_proto::version::Digest;
+use tina_run::{HubCommits, Origin, RunRecord};
+use tina_run_state::{folder::RunFolder, journal::JournalReader};
+use tokio::sync::mpsc;
+
+use crate::{
+    driver::{CoordinatorError, RunEvent, model_error},
+    program_files::ProgramDigests,
+    teacher,
+};
+
+/// What a resumed run was started with. A new run has the default.
+#[derive(Clone, Default)]
+pub(crate) struct EarlierStart {
+    pub(crate) weight_type: Option<Dtype>,
+    pub(crate) initial_adapter: Option<Digest>,
+    pub(crate) programs: ProgramDigests,
+    pub(crate) model_digest: Option<String>,
+    dataset_digest: Option<String>,
+    origin: Option<Origin>,
+}
+
+impl EarlierStart {
+    pub(crate) fn read(folder: &RunFolder) -> Result<Self, CoordinatorError> {
+        let Some(journal) = JournalReader::open(&folder.journal())? else {
+            return Ok(Self::default());
+        };
+        Ok(Self {
+            weight_type: Some(journal.weight_type()?),
+            initial_adapter: journal.initial_digest()?,
+            programs: ProgramDigests::from_json(&journal.program_digests()?),
+            model_digest: journal.model_digest()?,
+            dataset_digest: Some(journal.dataset_digest()?),
+            origin: Origin::read(&journal)?,
+        })
+    }
+
+    fn hub_commits(&self, config: &RunConfig) -> Result<HubCommits, CoordinatorError> {
+        match (&self.origin, &self.dataset_digest) {
+            (Some(origin), _) => Ok(origin.hub_commits.clone()),
+            // An earlier release recorded no commits. Its digests still reveal an update.
+            (None, Some(_)) => Ok(HubCommits::default()),
+            (None, None) => Ok(HubCommits::resolve(config)?),
+        }
+    }
+}
+
+pub(crate) struct Inputs {
+    /// The config, with its sources on the Hub pinned to commits.
+    pub(crate) config: RunConfig,
+    pub(crate) text: TextModel,
+    pub(crate) data: Dataset,
+    pub(crate) record: RunRecord,
+}
+
+impl Inputs {
+    /// This function blocks.
+    pub(crate) fn load(
+        mut config: RunConfig,
+        earlier: EarlierStart,
+        events: &mpsc::UnboundedSender<RunEvent>,
+    ) -> Result<Self, CoordinatorError> {
+        let note = |text| drop(events.send(RunEvent::Note(text)));
+        let commits = earlier.hub_commits(&config)?;
+        commits.apply(&mut config);
+        let source: ModelSource = config.model.source.parse().map_err(model_error(&config))?;
+        let mut text = tina_model::open_text(&source).map_err(model_error(&config))?;
+        teacher::check(&config, &text)?;
+        let own_template = text.chat.clone();
+        let renderer = PromptRenderer::new(&config, &mut text)?;
+        let begun_with = earlier.dataset_digest.as_deref();
+        let data = Dataset::read_again(&config, &renderer, &note, begun_with)?;
+        let own_template = own_template.as_ref();
+        let record = RunRecord::new(&config, commits, own_template, &text, &data, earlier.origin)?;
+        Ok(Self {
+            config,
+            text,
+            data,
+            record,
+        })
+    }
+}
+
+/// Returns the digest of the config's model if this machine has weights that could have changed.
+/// Workers report the errors of a model that can't be opened. This function blocks.
+pub(crate) fn local_model_digest(config: &RunConfig) -> Option<String> {
+    let source: ModelSource = config.model.source.parse().ok()?;
+    if tina_run::is_pinned(&source) {
+        return None;
+    }
+    Some(tina_model::open(&source).ok()?.digest)
+}
+
+/// Fails if a resumed run has other weights. The learner would refuse them too, but by then the
+/// run's `config.toml` would name them.
+pub(crate) fn check_weights(config: &RunConfig, recorded: &str) -> Result<(), CoordinatorError> {
+    let Some(found) = local_model_digest(config).filter(|found| found != recorded) else {
+        return Ok(());
+    };
+    let message = format!(
+        "{} is not the base model that the run began with: its weights or its config.json differ (digest \
+         {found:.12} instead of {recorded:.12}). Restore the model's files, or start a new run",
+        config.model.source
+    );
+    Err(CoordinatorError::for_key("model.source", &message))
+}

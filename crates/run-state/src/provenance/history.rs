@@ -1,0 +1,27 @@
+//! Collects what a run's steps train on, for the provenance of its adapters.
+
+use std::collections::BTreeMap;
+
+use super::{PromptHash, PromptSet, Provenance};
+
+#[derive(Debug, Default)]
+pub struct TrainingHistory {
+    pub run_id: String,
+    pub model_digest: Option<String>,
+    /// The prompts that the adapter of `lora.init_from` was trained on.
+    pub inherited: PromptSet,
+    /// A step that is repeated after a rollback replaces its entry.
+    pub prompts_by_step: BTreeMap<u64, Vec<PromptHash>>,
+}
+
+impl TrainingHistory {
+    pub fn provenance_after(&self, step: u64) -> Provenance {
+        let steps = self.prompts_by_step.range(..=step);
+        let own = steps.flat_map(|(_, prompts)| prompts).copied();
+        Provenance {
+            run_id: self.run_id.clone(),
+            model_digest: self.model_digest.clone(),
+            prompts: self.inherited.iter().chain(own).collect(),
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! What a run records about its inputs when it starts. The base model's digest is recorded later, when
+//! the learner has loaded the model.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use tina_config::RunConfig;
+use tina_data::{Dataset, prompts_to_json, read_chat_template};
+use tina_model_files::{ChatTemplate, TextModel};
+use tina_run_state::{
+    folder::CHAT_TEMPLATE_FILE,
+    journal::{JournalReader, JournalWrite},
+    provenance::{Provenance, ProvenanceError},
+};
+
+use crate::{HubCommits, RunError};
+
+/// The journal stores this as JSON with these field names.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Origin {
+    pub hub_commits: HubCommits,
+    /// The text of the config's or the model's chat template, without Tina's adaptations.
+    pub chat_template: Option<String>,
+    pub(crate) tokenizer_digest: String,
+    pub(crate) special_tokens: Vec<(String, String)>,
+    pub(crate) stop_token_ids: Vec<u32>,
+    /// What the adapter of `lora.init_from` was trained on. That adapter may be deleted later.
+    pub initial_adapter: Option<Provenance>,
+}
+
+impl Origin {
+    /// Returns `None` for a run that only earlier releases have trained.
+    pub fn read(journal: &JournalReader) -> Result<Option<Self>, RunError> {
+        let origin = journal.origin()?.map(|json| serde_json::from_str(&json));
+        origin.transpose().map_err(damaged)
+    }
+}
+
+pub(crate) fn damaged(error: impl std::fmt::Display) -> RunError {
+    RunError::Other(format!(
+        "the journal's record of the run's inputs is damaged ({error}); restore run.db from a copy"
+    ))
+}
+
+pub(crate) fn find_initial_adapter(
+    config: &RunConfig,
+) -> Result<Option<Provenance>, ProvenanceError> {
+    match &config.lora.init_from {
+        Some(folder) => Provenance::find(Path::new(folder)),
+        None => Ok(None),
+    }
+}
+
+/// Returns the text of the chat template that the config selects. `own` is the base model's.
+pub(crate) fn chat_template(
+    config: &RunConfig,
+    own: Option<&ChatTemplate>,
+    text: &TextModel,
+) -> Result<Option<String>, RunError> {
+    Ok(match &config.data.chat_template {
+        _ if !config.data.chat => None,
+        Some(path) => Some(read_chat_template(path, text)?.text().to_owned()),
+        None => own.map(|template| template.text().to_owned()),
+    })
+}
+
+/// Everything that a starting run stores for [`crate::Run`].
+#[derive(Debug)]
+pub struct RunRecord {
+    pub origin: Origin,
+    earlier: Option<Origin>,
+    held_out: String,
+}
+
+impl RunRecord {
+    /// Collects the record of a run. `own_template` is the base model's chat template, `text` has the
+    /// run's, and `earlier` is the origin of a run that is resumed.
+    pub fn new(
+        config: &RunConfig,
+        hub_commits: HubCommits,
+        own_template: Option<&ChatTemplate>,
+        text: &TextModel,
+        data: &Dataset,
+        earlier: Option<Origin>,
+    ) -> Result<Self, RunError> {
+        let initial_adapter = match &earlier {
+            Some(earlier) => earlier.initial_adapter.clone(),
+            None => match find_initial_adapter(config) {
+                // A damaged run's error recommends starting a new one from its adapter.
+                Err(ProvenanceError::Journal(_)) => None,
+                found => found?,
+            },
+        };
+        let origin = Origin {
+            hub_commits,
+            chat_template: chat_template(config, own_template, text)?,
+            tokenizer_digest: text.tokenizer.digest(),
+            special_tokens: text.special_tokens.clone(),
+            stop_token_ids: text.stop_token_ids.clone(),
+            initial_adapter,
+        };
+        Ok(Self {
+            origin,
+            earlier,
+            held_out: prompts_to_json(&data.held_out(usize::MAX)).map_err(damaged)?,
+        })
+    }
+
+    /// Fails if the resumed run in `run_dir` would get another prompt format. The dataset's digest
+    /// doesn't cover stop tokens, nor the prompts of an environment.
+    pub fn check_resumed_format(&self, run_dir: &Path) -> Result<(), RunError> {
+        let Some(earlier) = &self.earlier else {
+            return Ok(());
+        };
+        let copy = run_dir.join(CHAT_TEMPLATE_FILE);
+        let changed = if earlier.chat_template != self.origin.chat_template {
+            format!("the chat template (the run's copy is {})", copy.display())
+        } else if earlier.tokenizer_digest != self.origin.tokenizer_digest {
+            "the model's tokenizer".to_owned()
+        } else if earlier.stop_token_ids != self.origin.stop_token_ids {
+            format!(
+                "the model's stop tokens (they were {:?})",
+                earlier.stop_token_ids
+            )
+        } else {
+            return Ok(());
+        };
+        Err(RunError::Other(format!(
+            "{}: this has changed since the run began: {changed}. Restore it, or start a new run",
+            run_dir.display()
+        )))
+    }
+
+    pub fn journal_write(&self) -> Result<JournalWrite, RunError> {
+        Ok(JournalWrite::Origin {
+            origin: serde_json::to_string(&self.origin).map_err(damaged)?,
+            held_out: self.held_out.clone(),
+        })
+    }
+}

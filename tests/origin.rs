@@ -1,0 +1,244 @@
+//! Tests that commands notice when what a run was made from has changed. `sequences` tests the plain
+//! cases in all orders; these are the overrides, the Hub, and adapters outside their run.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::support::{Bench, Ended, hub, tina};
+
+fn run(bench: &Bench, line: &str) -> Ended {
+    bench.run(&line.split(' ').collect::<Vec<_>>())
+}
+
+fn succeed(bench: &Bench, line: &str) -> Ended {
+    let ended = run(bench, line);
+    assert_eq!(ended.status, Some(0), "{line}: {}", ended.stderr);
+    ended
+}
+
+fn assert_refused(bench: &Bench, line: &str, words: &str) {
+    let ended = run(bench, line);
+    assert!(
+        ended.status == Some(1) && ended.stderr.contains(words),
+        "{line}: {}",
+        ended.stderr
+    );
+}
+
+fn caveats(bench: &Bench, line: &str) -> String {
+    succeed(bench, &format!("{line} --json")).summary()["caveats"].to_string()
+}
+
+/// Three steps train on all 20 training examples.
+fn trained() -> Bench {
+    let bench = Bench::new();
+    succeed(&bench, "up run.toml --set run.name=r --set run.steps=3");
+    bench
+}
+
+fn read(bench: &Bench, name: &str) -> String {
+    fs::read_to_string(bench.path(name)).unwrap()
+}
+
+#[test]
+fn other_weights_are_used_only_if_they_are_named_and_then_get_no_results() {
+    let bench = trained();
+    bench.copy("model", "original");
+    bench.copy("runs/r/adapters/000003", "alone");
+    bench.write_weights(8);
+    for line in [
+        "export r --to out",
+        "export alone --to out",
+        "sample --run r hi",
+        "sample --adapter alone hi",
+        "eval r --adapter base",
+        "eval run.toml --set run.name=r",
+        "up run.toml --resume --set run.name=r",
+    ] {
+        assert_refused(&bench, line, "is not the base model");
+    }
+    let moved = succeed(&bench, "export r --to moved --model original");
+    assert!(!moved.stderr.contains("warning"), "{}", moved.stderr);
+    assert!(read(&bench, "moved/README.md").contains("accuracy after"));
+
+    let other = succeed(&bench, "export r --to other --model model");
+    assert!(other.stderr.contains("warning: "), "{}", other.stderr);
+    let card = read(&bench, "other/README.md");
+    assert!(
+        card.contains("another base model") && !card.contains("accuracy"),
+        "{card}"
+    );
+    assert!(caveats(&bench, "eval r --model model").contains("other base weights"));
+    fs::write(
+        bench.path("runs/r/corrections.jsonl"),
+        r#"{"question": "x", "answer": "b"}"#,
+    )
+    .unwrap();
+    assert_refused(
+        &bench,
+        "improve r --model model",
+        "the run's own base model",
+    );
+
+    let line = "up run.toml --set run.name=next --set run.steps=1 --set lora.init_from=alone";
+    succeed(&bench, line);
+    assert!(read(&bench, "runs/next/warnings.txt").contains("other base weights"));
+}
+
+#[test]
+fn another_tokenizer_or_a_replaced_adapter_is_refused() {
+    let bench = trained();
+    let weights = |step| format!("runs/r/adapters/{step}/adapter_model.safetensors");
+    bench.copy(&weights("000002"), &weights("000003"));
+    assert_refused(
+        &bench,
+        "export r --adapter latest --to out",
+        "not the adapter that step 3 saved",
+    );
+
+    let mut tokenizer: Value = serde_json::from_str(&read(&bench, "model/tokenizer.json")).unwrap();
+    let vocabulary = &mut tokenizer["model"]["vocab"];
+    (vocabulary["x"], vocabulary["z"]) = (vocabulary["z"].clone(), vocabulary["x"].clone());
+    fs::write(bench.path("model/tokenizer.json"), tokenizer.to_string()).unwrap();
+    assert_refused(
+        &bench,
+        "export r --adapter 2 --to out",
+        "its tokenizer differs",
+    );
+    assert_refused(
+        &bench,
+        "up run.toml --resume --set run.name=r",
+        "the model's tokenizer",
+    );
+}
+
+#[test]
+fn cached_results_are_not_reused_for_other_weights() {
+    let bench = Bench::new();
+    let report = || succeed(&bench, "eval run.toml --set run.name=r --max-tokens 2").stdout;
+    let measurements = || {
+        succeed(&bench, "try run.toml --set run.name=r");
+        fs::read_dir(bench.path("runs/pass-rates")).unwrap().count()
+    };
+    let folder = |printed: String| printed.split_once("Report: ").unwrap().1.to_owned();
+    let first = folder(report());
+    assert_eq!(
+        (folder(report()), measurements(), measurements()),
+        (first.clone(), 1, 1)
+    );
+    bench.write_weights(8);
+    assert_ne!(folder(report()), first);
+    assert_eq!(measurements(), 2);
+}
+
+#[test]
+fn held_out_examples_outlive_the_dataset_unless_others_are_asked_for() {
+    let bench = trained();
+    let other_split = caveats(&bench, "eval r --adapter latest --set data.held_out=10");
+    assert!(
+        other_split.contains("latest was trained on 6 of the 10 held-out"),
+        "{other_split}"
+    );
+    fs::remove_file(bench.path("problems.jsonl")).unwrap();
+    for line in ["eval r", "eval run.toml --set run.name=r --max-tokens 2"] {
+        assert!(!caveats(&bench, line).contains("was trained on"));
+    }
+}
+
+#[test]
+fn an_exported_adapter_knows_its_examples_under_another_instruction() {
+    let bench = trained();
+    succeed(&bench, "export r --adapter latest --format peft --to kept");
+    fs::remove_dir_all(bench.path("runs/r")).unwrap();
+    let other = "--set data.held_out=10 --set data.prompt_template=Q:{question} --set data.system_prompt=Go";
+    let evaluated = caveats(
+        &bench,
+        &format!("eval run.toml --set run.name=new --adapter kept --max-tokens 2 {other}"),
+    );
+    assert!(
+        evaluated.contains("kept was trained on 6 of the 10 held-out"),
+        "{evaluated}"
+    );
+
+    let stage =
+        "--set run.name=next --set run.steps=1 --set eval.problems=10 --set lora.init_from=kept";
+    let expected = "lora.init_from was trained on 6 of the 10 held-out";
+    assert!(caveats(&bench, &format!("up run.toml {stage} {other}")).contains(expected));
+    fs::remove_dir_all(bench.path("kept")).unwrap();
+    assert!(caveats(&bench, "eval next").contains(expected));
+}
+
+#[test]
+fn the_config_in_a_copied_run_names_the_copy() {
+    let bench = trained();
+    let original = bench.final_adapter("r");
+    bench.copy("runs/r", "runs/copy");
+    succeed(
+        &bench,
+        "up runs/copy/config.toml --overwrite --set run.steps=1",
+    );
+    assert!(bench.final_adapter("r") == original);
+    assert_eq!(bench.steps("copy").len(), 1);
+}
+
+#[test]
+fn a_run_stays_on_the_commits_that_it_started_with() {
+    let bench = Bench::new();
+    fs::create_dir(bench.path("hub")).unwrap();
+    let publish = |commit: &str| {
+        bench.copy("model", &format!("hub/{commit}"));
+        bench.copy("problems.jsonl", &format!("hub/{commit}/train.jsonl"));
+        fs::write(bench.path("hub/main"), commit).unwrap();
+    };
+    let endpoint = hub::start(bench.path("hub"));
+    // Each command has an empty cache, as on another machine.
+    let succeed = |line: &str| {
+        let cache = tempfile::tempdir().unwrap();
+        let mut command = tina();
+        command.current_dir(bench.path(".")).args(line.split(' '));
+        command
+            .env("HF_ENDPOINT", &endpoint)
+            .env("HF_HUB_CACHE", cache.path());
+        command
+            .env("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1")
+            .env_remove("HF_HUB_OFFLINE");
+        let output = command.output().unwrap();
+        assert!(
+            output.status.success(),
+            "{line}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+    };
+    let up = "up run.toml --set run.name=r --set model.source=hf:acme/tiny \
+              --set data.source=hf:acme/sums:train.jsonl";
+    let first = "1".repeat(40);
+    publish(&first);
+    succeed(&format!("{up} --set run.steps=1"));
+
+    bench.write_weights(8);
+    fs::write(bench.path("problems.jsonl"), "").unwrap();
+    publish(&"2".repeat(40));
+    succeed(&format!("{up} --set run.steps=2 --resume"));
+    succeed("up runs/r/config.toml --set run.steps=3 --resume");
+    succeed("eval r");
+    succeed("export r --format peft --to out");
+    for file in ["out/adapter_config.json", "out/README.md"] {
+        assert!(read(&bench, file).contains(&first), "{file}");
+    }
+}
+
+#[test]
+fn a_status_and_a_report_of_several_runs_make_sense() {
+    let bench = trained();
+    succeed(
+        &bench,
+        "up run.toml --resume --set run.name=r --set run.steps=2",
+    );
+    let status = succeed(&bench, "status r").stdout;
+    assert!(
+        status.contains("step 3/3") && !status.contains("0.00e0"),
+        "{status}"
+    );
+    assert_refused(&bench, "run report runs", "give runs/NAME");
+}
