@@ -114,6 +114,40 @@ fn another_tokenizer_or_a_replaced_adapter_is_refused() {
 }
 
 #[test]
+fn an_adapter_without_its_run_warns_about_another_chat_template() {
+    let bench = trained();
+    let lines = [
+        "sample --adapter runs/r/adapters/latest hi --max-tokens 1",
+        "export runs/r/adapters/latest --to merged --force",
+        "export runs/r/adapters/latest --to adapter --format peft --force",
+    ];
+    let warns = |line| {
+        succeed(&bench, line)
+            .stderr
+            .contains("another chat template")
+    };
+    assert_eq!(lines.map(warns), [false; 3]);
+    fs::write(
+        bench.path("model/chat_template.jinja"),
+        "{{ messages[-1].content }}",
+    )
+    .unwrap();
+    assert_eq!(lines.map(warns), [true; 3]);
+}
+
+#[test]
+fn an_export_never_replaces_what_it_is_made_from() {
+    let bench = trained();
+    assert_refused(
+        &bench,
+        "export r --to model --force",
+        "this is the base model",
+    );
+    let onto_adapter = "export r --adapter 2 --format peft --to runs/r/adapters/latest --force";
+    assert_refused(&bench, onto_adapter, "adapter's own folder");
+}
+
+#[test]
 fn cached_results_are_not_reused_for_other_weights() {
     let bench = Bench::new();
     let report = || succeed(&bench, "eval run.toml --set run.name=r --max-tokens 2").stdout;

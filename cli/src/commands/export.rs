@@ -26,7 +26,10 @@ use tina_run::{
     BASE, BaseModel, ModelChoice, Run,
     overlap::{EvaluatedPrompts, HELD_OUT},
 };
-use tina_run_state::provenance::{PROVENANCE_FILE, Provenance};
+use tina_run_state::{
+    folder::ADAPTERS,
+    provenance::{PROVENANCE_FILE, Provenance},
+};
 
 use self::{card::ModelCard, prompt::ExportPrompt, target::ExportTarget};
 use super::data::print_note;
@@ -90,6 +93,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         return Err(format!("--push {repo}: the Hugging Face repository must be ORG/NAME").into());
     }
     let run = ExportSource::open(args)?;
+    run.check_destination(&args.to)?;
     let target = ExportTarget::new(&args.to, args.force)?;
     let gguf = target.is_gguf();
     if args.format == ExportFormat::Peft && (gguf || run.adapter.is_none()) {
@@ -200,6 +204,37 @@ impl ExportSource {
         })
     }
 
+    /// Fails if the export would replace something that it is made from, which `--force` doesn't allow.
+    fn check_destination(&self, to: &Path) -> Result<(), Failure> {
+        let Ok(destination) = to.canonicalize() else {
+            return Ok(());
+        };
+        let is_destination =
+            |path: &Path| path.canonicalize().is_ok_and(|path| path == destination);
+        let stored = self.run.iter().map(Run::stored_config);
+        let mut models = stored
+            .chain([&self.config])
+            .map(|config| &config.model.source);
+        let own_adapters = self
+            .run
+            .as_ref()
+            .map(|run| run.folder().join(ADAPTERS).canonicalize());
+        let what = if models.any(|source| is_destination(Path::new(source))) {
+            "the base model, which the adapter needs"
+        } else if self.adapter.as_deref().is_some_and(is_destination)
+            || own_adapters.is_some_and(|own| own.is_ok_and(|own| destination.starts_with(own)))
+        {
+            "a trained adapter's own folder"
+        } else {
+            return Ok(());
+        };
+        Err(format!(
+            "--to {}: this is {what}; export to another place",
+            to.display()
+        )
+        .into())
+    }
+
     /// Returns the config for the model card, which names the user's chat template, not the run's copy.
     fn described_config(&self) -> RunConfig {
         let mut config = self.config.clone();
@@ -222,12 +257,16 @@ impl ExportSource {
         if let Some(run) = &self.run {
             return Ok(run.open_model(&print_note)?);
         }
-        let choice = ModelChoice {
+        Ok(self.model_choice(args).open_for_adapter(&print_note)?)
+    }
+
+    /// Describes the base model of an adapter without a run.
+    fn model_choice<'a>(&'a self, args: &'a Args) -> ModelChoice<'a> {
+        ModelChoice {
             trained: &args.run,
             source: &self.config.model.source,
             is_named: args.model.is_some(),
-        };
-        Ok(choice.open_for_adapter(&print_note)?)
+        }
     }
 
     /// Returns the caveat if the adapter of `lora.init_from` was trained on held-out examples.
@@ -273,7 +312,13 @@ impl ExportSource {
         let open = || -> Result<TextModel, Failure> {
             let model = match &self.run {
                 Some(run) => run.open_text(&print_note)?,
-                None => tina_model::open_text(&self.config.model.source.parse()?)?,
+                None => {
+                    let text = tina_model::open_text(&self.config.model.source.parse()?)?;
+                    let provenance = Provenance::find(folder)?.unwrap_or_default();
+                    self.model_choice(args)
+                        .check_chat_template(&provenance, &text, &print_note);
+                    text
+                }
             };
             PromptRenderer::new(&self.config, &mut model.clone())?;
             Ok(model)

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use tina_data::PromptFrame;
 use tina_model::{LoraConfig, ModelSource};
+use tina_proto::version::{hex, sha256};
 use tina_run_state::{
     RoundId,
     adapters::{AdapterDir, AdapterMetadata, RetentionPolicy},
@@ -65,11 +66,14 @@ pub(super) async fn open_adapters(
     let source: ModelSource = config.model.source.parse().map_err(model_error(config))?;
     let frame = PromptFrame::new(config, &prepared.text);
     let inherited = initial_adapter(prepared).map(|initial| initial.prompts.clone());
+    let record = prepared.record.as_ref();
+    let template = record.and_then(|record| record.origin.chat_template.as_ref());
     let metadata = AdapterMetadata {
         peft_config: LoraConfig::from(&config.lora).peft_json(&source, &prepared.text.config),
         history: TrainingHistory {
             run_id: resumed.run_id.clone(),
             model_digest: resumed.restored.model_digest.clone(),
+            chat_template_sha256: template.map(|text| hex(&sha256(text.as_bytes()))),
             inherited: inherited.unwrap_or_default(),
             prompts_by_step: journal
                 .read(move |reader| trained_prompts(reader, &frame))

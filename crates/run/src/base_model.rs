@@ -7,6 +7,7 @@ use std::path::Path;
 
 use tina_data::{ProgressCallback, PromptRenderer};
 use tina_model_files::{ModelSource, OpenedModel, TextModel};
+use tina_proto::version::{hex, sha256};
 use tina_run_state::{
     folder::{ADAPTERS, CHAT_TEMPLATE_FILE},
     provenance::Provenance,
@@ -137,11 +138,32 @@ impl ModelChoice<'_> {
     /// Opens the model for an adapter that is given by its own folder.
     pub fn open_for_adapter(&self, note: &ProgressCallback<'_>) -> Result<BaseModel, RunError> {
         let model = tina_model_files::open(&self.source.parse()?)?;
-        let digest = Provenance::find(self.trained)?.and_then(|found| found.model_digest);
+        let provenance = Provenance::find(self.trained)?.unwrap_or_default();
+        self.check_chat_template(&provenance, &model.text, note);
+        let digest = provenance.model_digest;
         Ok(BaseModel {
             is_different: self.check(weights_difference(&model, digest.as_deref()), note)?,
             model,
         })
+    }
+
+    /// Warns if the model's chat template isn't that of training, which only the run has a copy of.
+    pub fn check_chat_template(
+        &self,
+        adapter: &Provenance,
+        text: &TextModel,
+        note: &ProgressCallback<'_>,
+    ) {
+        let own = text.chat.as_ref();
+        let own = own.map(|template| hex(&sha256(template.text().as_bytes())));
+        if adapter.chat_template_sha256.is_some() && adapter.chat_template_sha256 != own {
+            note(format!(
+                "warning: {} was trained with another chat template than that of {}, which is used now; \
+                 give the run's folder to get the prompts of training",
+                self.trained.display(),
+                self.source
+            ));
+        }
     }
 
     /// Returns whether there is a difference that the user has accepted.

@@ -109,7 +109,7 @@ impl<'a> Improver<'a> {
         let held_out: Vec<_> = evaluated.filter(is_left).collect();
         if held_out.is_empty() || !data.train().any(|example| can_replay(&example)) {
             return Err(
-                "the run has no held-out examples (data.held_out) to validate an improvement on"
+                "the run has no held-out examples (data.held_out, eval.problems) to validate an improvement on"
                     .into(),
             );
         }

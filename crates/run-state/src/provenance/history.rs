@@ -8,6 +8,7 @@ use super::{PromptHash, PromptSet, Provenance};
 pub struct TrainingHistory {
     pub run_id: String,
     pub model_digest: Option<String>,
+    pub chat_template_sha256: Option<String>,
     /// The prompts that the adapter of `lora.init_from` was trained on.
     pub inherited: PromptSet,
     /// A step that is repeated after a rollback replaces its entry.
@@ -21,6 +22,7 @@ impl TrainingHistory {
         Provenance {
             run_id: self.run_id.clone(),
             model_digest: self.model_digest.clone(),
+            chat_template_sha256: self.chat_template_sha256.clone(),
             prompts: self.inherited.iter().chain(own).collect(),
         }
     }

@@ -36,6 +36,8 @@ pub enum ProvenanceError {
 pub struct Provenance {
     pub run_id: String,
     pub model_digest: Option<String>,
+    /// The hex SHA-256 of the chat template of training, if there was one and it is known.
+    pub chat_template_sha256: Option<String>,
     /// These include the prompts of the adapter that the run started from.
     pub prompts: PromptSet,
 }
@@ -100,6 +102,7 @@ mod tests {
         let provenance = Provenance {
             run_id: "r-1".to_owned(),
             model_digest: Some("abc".to_owned()),
+            chat_template_sha256: None,
             prompts: ["1 + 1", "2 + 2"]
                 .into_iter()
                 .map(PromptHash::new)
