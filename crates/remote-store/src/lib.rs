@@ -159,7 +159,10 @@ impl Store {
         };
         let objects = opened.map_err(|error| StoreError::Store {
             place: place.clone(),
-            message: error.to_string(),
+            message: match scheme {
+                "" => format!("the folder {root} can't be opened; create or mount it: {error}"),
+                _ => error.to_string(),
+            },
         })?;
         let folder = Name::from(format!("{prefix}/{run}"));
         Ok(Self::over(objects, folder, place))
