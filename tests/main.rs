@@ -41,6 +41,7 @@ mod store;
 mod stored;
 mod style;
 mod support;
+mod sweep;
 mod tables;
 mod tasks;
 mod teacher;

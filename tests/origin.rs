@@ -94,7 +94,7 @@ fn another_tokenizer_or_a_replaced_adapter_is_refused() {
     assert_refused(
         &bench,
         "export r --adapter latest --to out",
-        "not the adapter that step 3 saved",
+        "with the adapter that step 3 saved",
     );
 
     let mut tokenizer: Value = serde_json::from_str(&read(&bench, "model/tokenizer.json")).unwrap();

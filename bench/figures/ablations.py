@@ -2,10 +2,12 @@
 
 import random
 import statistics
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from curve import Series, write_chart
-from experiments import ROOT, Experiment, percent, table
+from experiments import ROOT, Experiment, difference_text, percent, table
 
 SEEDS = [1, 2, 3]
 TEST_PROBLEMS = 200
@@ -14,14 +16,18 @@ STEPS = 50
 KEPT_STEPS = range(10, STEPS, 10)
 BARE_NUMBER = r"sampling.regex=[0-9]+(\.[0-9]+)?"
 
-# Each condition has a name for its runs, a description, a config and settings.
-CONDITIONS: list[tuple[str, str, str, dict[str, object]]] = [
-    ("rank-4", "correctness reward, rank 4", "word_problems.toml", {"lora.rank": 4}),
-    ("rank-16", "correctness reward, rank 16", "word_problems.toml", {}),
-    ("rank-64", "correctness reward, rank 64", "word_problems.toml", {"lora.rank": 64}),
-    ("format", "format reward alone, rank 16", "ablations/format_reward.toml", {}),
-    ("random", "random rewards, rank 16", "ablations/random_reward.toml", {}),
-]
+CONFIG = "word_problems.toml"
+RANKS = [4, 16, 64]
+CONDITIONS = {
+    CONFIG: "correctness reward, rank 16",
+    "ablations/format_reward.toml": "format reward alone, rank 16",
+    "ablations/random_reward.toml": "random rewards, rank 16",
+}
+
+
+def run_name(seed: int) -> str:
+    """Names the run that has the correctness reward."""
+    return f"rewards/word_problems+run.seed={seed}"
 
 
 def row(description: str, accuracies: list[float], lengths: list[float]) -> list[str]:
@@ -30,8 +36,8 @@ def row(description: str, accuracies: list[float], lengths: list[float]) -> list
 
 
 def results(experiment: Experiment, seed: int, adapters: list[str], options: list[str]) -> list[dict[str, Any]]:
-    """Evaluates adapters of the run that has the correctness reward and rank 16."""
-    report = experiment.evaluate(f"rank-16-{seed}", adapters, options)
+    """Evaluates adapters of the run that has the correctness reward."""
+    report = experiment.evaluate(run_name(seed), adapters, options)
     return [adapter["suites"][0] for adapter in report["adapters"]]
 
 
@@ -39,23 +45,37 @@ def curve(experiment: Experiment, seed: int) -> Series:
     measured = results(experiment, SEEDS[0], ["base"], [])
     measured += results(experiment, seed, [str(step) for step in KEPT_STEPS], [])
     accuracies = [one["pass_at_1"]["value"] for one in measured]
-    accuracies.append(experiment.report(f"rank-16-{seed}")["evals"][-1]["accuracy"])
+    accuracies.append(experiment.report(run_name(seed))["evals"][-1]["accuracy"])
     return Series(f"seed {seed}", list(zip([0, *KEPT_STEPS, STEPS], accuracies, strict=True)))
 
 
-def measure(experiment: Experiment) -> str:
-    # All seeds are tested on the same problems, which Tina removes from the training data.
+def common_settings(experiment: Experiment) -> dict[str, object]:
     asdiv = experiment.data / "asdiv.jsonl"
     problems = asdiv.read_text(encoding="utf-8").splitlines(keepends=True)
     random.Random(0).shuffle(problems)
     test = experiment.folder / "test.jsonl"
     test.write_text("".join(problems[:TEST_PROBLEMS]), encoding="utf-8")
     common: dict[str, object] = {"run.steps": STEPS, "model.dtype": "w8a8", "eval.before": "false"}
-    common |= {"data.source": asdiv, "data.held_out_source": test}
+    return common | {"data.source": asdiv, "data.held_out_source": test}
 
+
+def measure_ranks(experiment: Experiment) -> str:
+    vary: dict[str, Sequence[object]] = {"lora.rank": RANKS, "run.seed": SEEDS}
+    swept = experiment.sweep([CONFIG], "ranks", vary, common_settings(experiment))
     rows = []
-    for name, description, config, settings in CONDITIONS:
-        reports = [experiment.train(config, f"{name}-{seed}", common | settings | {"run.seed": seed}) for seed in SEEDS]
+    for rank in RANKS:
+        setting = swept[f"lora.rank={rank}"]
+        by_seed = ", ".join(percent(run["score"]) for run in setting["runs"])
+        minutes = f"{setting['minutes'] / len(SEEDS):.1f}"
+        rows.append([str(rank), by_seed, percent(setting["mean"]), difference_text(setting), minutes])
+    return table(["Rank", "Accuracy by seed", "Mean", "Difference to the best", "Minutes per run"], rows)
+
+
+def measure(experiment: Experiment) -> str:
+    swept = experiment.sweep(list(CONDITIONS), "rewards", {"run.seed": SEEDS}, common_settings(experiment))
+    rows = []
+    for config, description in CONDITIONS.items():
+        reports = experiment.member_reports("rewards", swept[Path(config).stem])
         last = [report["evals"][-1] for report in reports]
         lengths = [one["completion_tokens_mean"] for one in last]
         rows.append(row(description, [one["accuracy"] for one in last], lengths))

@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,14 @@ def set_options(settings: dict[str, object]) -> list[str]:
 
 def percent(share: float) -> str:
     return f"{100 * share:.1f}"
+
+
+def difference_text(setting: dict[str, Any]) -> str:
+    """Formats the difference of a sweep's setting to the best one, in points."""
+    if setting["difference"] is None:
+        return "best"
+    value, low, high = (f"{100 * setting['difference'][key]:+.1f}" for key in ("value", "low", "high"))
+    return f"{value} ({low} to {high})"
 
 
 def metric_of(evaluation: dict[str, Any], name: str) -> float:
@@ -98,6 +107,25 @@ class Experiment:
             options = set_options({"run.name": name, **settings})
             self.json_of("up", str(EXAMPLES / config), "--resume-or-start", *options)
         return self.report(name)
+
+    def variant(self, config: str, name: str, settings: dict[str, object]) -> str:
+        """Writes a config that extends an example's, for settings that a sweep has to change together."""
+        lines = [f"{key} = {json.dumps(value)}" for key, value in {"extends": str(EXAMPLES / config), **settings}.items()]
+        path = self.folder / f"{name}.toml"
+        path.write_text("\n".join(lines) + "\n", "utf-8")
+        return str(path)
+
+    def sweep(
+        self, configs: list[str], name: str, vary: dict[str, Sequence[object]], settings: dict[str, object], *flags: str
+    ) -> dict[str, dict[str, Any]]:
+        """Runs `tina sweep` on examples' configs, and returns each setting's result by its label, the best first."""
+        axes = [f"--vary={key}={','.join(map(str, values))}" for key, values in vary.items()]
+        paths = [str(EXAMPLES / config) for config in configs]
+        result = self.json_of("sweep", *paths, "--name", name, *axes, *set_options(settings), *flags)
+        return {setting["label"]: setting for setting in result["settings"]}
+
+    def member_reports(self, sweep: str, setting: dict[str, Any]) -> list[dict[str, Any]]:
+        return [self.report(f"{sweep}/{run['name']}") for run in setting["runs"]]
 
     def evaluate(self, name: str, adapters: list[str], options: list[str]) -> dict[str, Any]:
         return self.json_of("eval", f"runs/{name}", "--adapter", ",".join(adapters), *options)

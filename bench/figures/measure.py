@@ -24,6 +24,7 @@ import dips
 import gradient_filter
 import gsm8k
 import gym_tasks
+import halving
 import large_input
 import letters
 import long_sums
@@ -60,6 +61,7 @@ TABLES = {
     "throughput": Table("docs/performance.md", throughput.measure),
     "models": Table("docs/models.md", models.measure),
     "quickstart": Table("docs/results.md", quickstart.measure),
+    "halving": Table("docs/sweeps.md", halving.measure),
     "dispatch": Table("docs/scaling.md", scaling.measure_dispatch),
     "workers": Table("docs/scaling.md", scaling.measure_workers),
     "advice": Table("docs/scaling.md", scaling.measure_advice),
@@ -93,6 +95,7 @@ TABLES = {
     "mbpp": Table("docs/results.md", mbpp.measure, (mbpp.DATASET,)),
     "code_reward": Table("docs/code.md", code_reward.measure, code_reward.DATASETS),
     "letters": Table("docs/paper.md", letters.measure),
+    "ranks": Table("docs/paper.md", ablations.measure_ranks, ("asdiv.jsonl",)),
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
 }

@@ -31,7 +31,7 @@ use commands::{
     certs, check, completions, control, data, doctor, drive, eval, export, improve, init, learner,
     learner_rank, logprobs, play,
     report::{self, RunCommand},
-    reward, rollout_worker, sample, serve, show, status, tinker, token, tokenize, trace,
+    reward, rollout_worker, sample, serve, show, status, sweep, tinker, token, tokenize, trace,
     try_config, verify,
 };
 use run::RunArgs;
@@ -65,6 +65,7 @@ enum Command {
     Up(RunArgs),
     Init(init::Args),
     Try(try_config::Args),
+    Sweep(sweep::Args),
     Eval(eval::Args),
     Export(export::Args),
     Check(check::Args),
@@ -133,6 +134,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Up(args) => block_on(run::run(&args, true)),
         Command::Coordinator(args) => block_on(run::run(&args, false)),
         Command::Drive(args) => block_on(drive::run(&args)),
+        Command::Sweep(args) => block_on(sweep::run(&args)),
         Command::Try(args) => block_on(try_config::run(&args)),
         Command::Eval(args) => block_on(eval::run(&args)),
         Command::RolloutWorker(args) => block_on(rollout_worker::run(&args)),

@@ -43,9 +43,16 @@ pub(crate) struct RunArgs {
     /// --join FILE`). Listens beyond loopback, and creates a token and certificates if the config has none
     #[arg(long, value_name = "FILE")]
     join_file: Option<PathBuf>,
+    /// Evaluate and end after this step. The learning rate follows the whole run's schedule, so --resume gives
+    /// the same adapter as one uninterrupted run
+    #[arg(long, value_name = "STEP", value_parser = clap::value_parser!(u64).range(1..))]
+    stop_after: Option<u64>,
     /// Print only one JSON object, at the end
     #[arg(long)]
     json: bool,
+    /// Exit when the parent process with this id exits
+    #[arg(long, value_name = "PID", hide = true)]
+    exit_with_parent: Option<u32>,
 }
 
 impl RunArgs {
@@ -116,17 +123,24 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
         None => config,
     };
     progress.print_line(&describe_run(&config));
+    if !config.sweep.vary.is_empty() {
+        eprintln!(
+            "note: this is one run with the config's own values; `tina sweep` trains those of sweep.vary"
+        );
+    }
     let options = CoordinatorOptions {
         config: config.clone(),
         resume,
         overwrite: args.overwrite,
         launch,
         caller: None,
+        stop_after: args.stop_after,
     };
     let view = RunDisplay::for_training(progress, log, &options, args.join_file.clone())?;
+    let view = view.with_parent(args.exit_with_parent);
     let run = view.during(|events, stops| tina_coordinator::run(options, events, stops));
     match run.await {
-        Ok(summary) => summary::finish(&summary, &config, args.json),
+        Ok(summary) => summary::finish(&summary, &config, args),
         Err(error) => {
             match error {
                 CoordinatorError::Failed { steps: 1.., .. } => {
@@ -165,7 +179,7 @@ fn describe_run(config: &RunConfig) -> String {
 }
 
 /// Returns the name by which this program was invoked.
-fn program() -> String {
+pub(crate) fn program() -> String {
     std::env::args().next().unwrap_or_else(|| "tina".to_owned())
 }
 

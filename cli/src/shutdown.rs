@@ -4,7 +4,7 @@ use std::{fs::File, panic, pin::Pin, time::Duration};
 
 use tokio::{
     signal::unix::{SignalKind, signal},
-    sync::oneshot,
+    sync::{oneshot, watch},
 };
 
 use crate::Failure;
@@ -80,6 +80,18 @@ pub(crate) async fn requested(parent: Option<u32>) {
                 () = terminated => {}
                 () = parent_gone(parent) => tracing::warn!("the parent process has exited"),
             }
+        }
+    }
+}
+
+/// Counts the shutdown requests in `count`, for ever. A parent that has exited is a new request at
+/// each interval, so the run doesn't wait for the end of a long step.
+pub(crate) async fn count_requests(parent: Option<u32>, count: watch::Sender<u32>) {
+    loop {
+        requested(parent).await;
+        count.send_modify(|count| *count += 1);
+        if parent.is_some_and(|parent| parent != std::os::unix::process::parent_id()) {
+            tokio::time::sleep(PARENT_INTERVAL).await;
         }
     }
 }

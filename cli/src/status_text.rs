@@ -120,19 +120,7 @@ fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
     }
     let mut rows = vec![WORKER_COLUMNS.map(str::to_owned)];
     rows.extend(workers.iter().map(worker_row));
-    let mut widths = [0; WORKER_COLUMNS.len()];
-    for row in &rows {
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = cell.chars().count().max(*width);
-        }
-    }
-    for row in &rows {
-        let mut line = String::new();
-        for (cell, width) in row.iter().zip(widths) {
-            line += &format!("{cell:width$}  ");
-        }
-        lines.push(line.trim_end().to_owned());
-    }
+    lines.extend(words::columns(&rows));
     for worker in workers {
         if worker.state != worker.state_name() {
             lines.push(format!("worker {}: {}", worker.worker_id, worker.state));

@@ -1,12 +1,14 @@
 //! Loads what a run is made from, except the weights: the tokenizer, the chat template and the
 //! dataset. A resumed run gets them from the commits on the Hub that it started with.
 
+use std::path::Path;
+
 use tina_config::RunConfig;
 use tina_data::{Dataset, PromptRenderer};
 use tina_model::{Dtype, ModelSource, TextModel};
 use tina_proto::version::Digest;
 use tina_run::{HubCommits, Origin, RunRecord};
-use tina_run_state::{folder::RunFolder, journal::JournalReader};
+use tina_run_state::journal::JournalReader;
 use tokio::sync::mpsc;
 
 use crate::{
@@ -27,8 +29,8 @@ pub(crate) struct EarlierStart {
 }
 
 impl EarlierStart {
-    pub(crate) fn read(folder: &RunFolder) -> Result<Self, CoordinatorError> {
-        let Some(journal) = JournalReader::open(&folder.journal())? else {
+    pub(crate) fn read(journal: &Path) -> Result<Self, CoordinatorError> {
+        let Some(journal) = JournalReader::open(journal)? else {
             return Ok(Self::default());
         };
         Ok(Self {

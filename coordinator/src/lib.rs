@@ -11,6 +11,7 @@
 //!   the user's processes for both, and `program_files` notices when their files change.
 //! - [`Caller`] connects a run to the Python script that drives it.
 //! - `inputs` loads the tokenizer and the dataset, and checks those of a resumed run.
+//!   [`preflight()`] makes the checks of a start without starting.
 //! - `teacher` validates the teacher model for on-policy distillation.
 //! - `records` computes the metrics of steps and evaluations.
 //! - [`services`] has the gRPC services, and `supervise` restarts local processes.
@@ -26,6 +27,7 @@ pub mod environment;
 pub mod evaluation;
 mod inputs;
 mod overwrite;
+mod preflight;
 mod program_files;
 mod programs;
 mod records;
@@ -40,6 +42,7 @@ pub use caller::{Caller, CallerInput, CallerOptions};
 pub use check::{explain_config, load_config, load_config_before_resume, load_resumed_config};
 pub use derive::fill_unset;
 pub use driver::{CoordinatorError, RunEvent, RunSummary, restore};
+pub use preflight::{Preflight, preflight};
 pub use tina_run::parse_config;
 pub use training::{CoordinatorOptions, run};
 pub use weight_type::widest_that_fits;

@@ -48,6 +48,8 @@ pub struct CoordinatorOptions {
     pub launch: bool,
     /// The program that requests each step, if the run doesn't proceed by itself.
     pub caller: Option<Caller>,
+    /// A step after which to evaluate and end, with the schedule of the whole run.
+    pub stop_after: Option<u64>,
 }
 
 /// Runs the coordinator until training finishes, is stopped or fails. Completed work stays in the
@@ -81,7 +83,7 @@ pub fn run(
         note(opening);
         let mut earlier = EarlierStart::default();
         if options.resume {
-            earlier = EarlierStart::read(&folder)?;
+            earlier = EarlierStart::read(&folder.journal())?;
         }
         let load = loader(config, &earlier, options.launch, &events);
         let Inputs {
@@ -128,6 +130,7 @@ pub fn run(
             caller: options.caller,
             earlier_programs: earlier.programs,
             record: Some(record),
+            stop_after: options.stop_after,
             required_model_digest: None,
         };
         let mut summary = drive(prepared, folder, started, events, shutdown).await?;
@@ -176,7 +179,7 @@ fn follow_caller(
     Ok(())
 }
 
-fn derive_defaults(
+pub(crate) fn derive_defaults(
     config: &mut RunConfig,
     text: &TextModel,
     data: &Dataset,
@@ -205,7 +208,7 @@ fn inherited_overlap(
 }
 
 /// Computes `run.steps` from `data.epochs`, if that is set.
-fn settle_steps(config: &mut RunConfig, data: &Dataset, note: impl Fn(String)) {
+pub(crate) fn settle_steps(config: &mut RunConfig, data: &Dataset, note: impl Fn(String)) {
     if let Some(epochs) = config.data.epochs {
         config.settle_steps(data.train_len());
         let steps = config.run.steps;
@@ -215,7 +218,7 @@ fn settle_steps(config: &mut RunConfig, data: &Dataset, note: impl Fn(String)) {
 
 /// Tells the user what the run trains on and how it is evaluated. Fails if the rewards can't score
 /// the dataset's reference answers.
-fn describe_data(
+pub(crate) fn describe_data(
     config: &RunConfig,
     data: &Dataset,
     note: impl Fn(String),

@@ -111,6 +111,8 @@ fn answers_about_a_run_stay() {
 /// Checks the commands that work without an existing training run.
 fn check_without_run(mut commands: Commands<'_>) {
     let bench = commands.bench;
+    let swept = "run.toml --set run.name=t --set run.steps=1 --vary learner.lr=0.01,0.02";
+    commands.add("sweep --json", &swept.split(' ').collect::<Vec<_>>(), "");
     commands.add("data --json", &["run.toml", "--set", "run.name=live"], "");
     commands.add("logprobs", &["--model", "model"], TEXTS);
     commands.add("verify", &[], ANSWERS);

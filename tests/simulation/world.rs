@@ -283,6 +283,7 @@ fn start_roles(
         let journal: PathBuf = config.run_dir().join(JOURNAL_FILE);
         let options = CoordinatorOptions {
             caller: None,
+            stop_after: None,
             config: config.clone(),
             resume: journal.exists(),
             overwrite: false,

@@ -76,6 +76,14 @@ async fn drive(args: &Args, to_caller: &mpsc::UnboundedSender<Value>) -> Result<
     };
     crate::run::check_rewards(&config, &args.config).await?;
 
+    if config.rollout.workers.is_empty() {
+        let text = format!(
+            "rollout.workers is empty, so sampling waits until you start a worker: tina rollout-worker --run {}",
+            config.run_dir().display()
+        );
+        note(to_caller, &text);
+    }
+
     let (caller, input) = Caller::new(to_caller.clone(), args.caller_options()?);
     let (stop, stops) = watch::channel(0);
     let (end_of_input, parent) = (stop.clone(), args.parent);
@@ -97,6 +105,7 @@ async fn drive(args: &Args, to_caller: &mpsc::UnboundedSender<Value>) -> Result<
         overwrite: false,
         launch: true,
         caller: Some(caller),
+        stop_after: None,
     };
     let outcome = tina_coordinator::run(options, events, stops).await;
     let _ = shown.await;

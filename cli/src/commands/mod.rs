@@ -22,6 +22,7 @@ pub(crate) mod sample;
 pub(crate) mod serve;
 pub(crate) mod show;
 pub(crate) mod status;
+pub(crate) mod sweep;
 pub(crate) mod tinker;
 pub(crate) mod token;
 pub(crate) mod tokenize;

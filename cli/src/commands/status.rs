@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use tina_dashboard::{RunListEntry, Runs};
 use tina_net::{
     auth::Role,
     client::{ClientOptions, STREAM_OPEN_DEADLINE, call, connect, reason, status_client},
@@ -13,7 +14,11 @@ use tokio::time::timeout;
 use tonic::{Request, transport::Channel};
 
 use super::report;
-use crate::{Failure, connection, progress::Progress, status_text};
+use crate::{Failure, connection, progress::Progress, status_text, words};
+
+/// Unrelated runs differ in more settings than fit into a line. `--json` has all of them.
+const MAX_LISTED_SETTINGS: usize = 4;
+const MAX_VALUE_CHARACTERS: usize = 30;
 
 /// Selects a coordinator by its run's folder or by its address.
 #[derive(Debug, clap::Args)]
@@ -42,7 +47,7 @@ impl Target {
     }
 }
 
-/// Show the state of a run, or how it ended
+/// Show the state of a run, or how it ended; or list the runs in a folder
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
@@ -57,6 +62,12 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let folder = args.target.folder();
+    if let Some(folder) = &folder
+        && !Run::exists(folder)
+        && let Ok(runs) = Runs::open(folder)
+    {
+        return list_runs(&runs, args);
+    }
     // A running coordinator keeps a file with its address in the run's folder, so if the file is
     // missing, the run isn't running.
     let ended = folder.filter(|run| run.is_dir() && !run.join(ADDRESS_FILE).exists());
@@ -76,6 +87,56 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let status = client.get_status(call(v1::StatusRequest {})).await;
     let status = status.map_err(|status| reason(&status))?;
     show(status.get_ref(), args.json)
+}
+
+/// Prints a line for each run in a folder, with the settings in which the runs differ.
+fn list_runs(runs: &Runs, args: &Args) -> Result<(), Failure> {
+    if args.watch {
+        return Err("--watch follows one run; `tina show` follows all runs of a folder".into());
+    }
+    let runs = runs.list()?;
+    if args.json {
+        for run in &runs {
+            println!("{}", serde_json::to_string(run)?);
+        }
+        return Ok(());
+    }
+    let mut rows = vec![["RUN", "STATE", "STEP", "ACCURACY", "SETTINGS"].map(str::to_owned)];
+    rows.extend(runs.iter().map(run_row));
+    println!("{}", words::columns(&rows).join("\n"));
+    Ok(())
+}
+
+fn run_row(run: &RunListEntry) -> [String; 5] {
+    let settings = run.settings.iter().take(MAX_LISTED_SETTINGS);
+    let mut settings: Vec<String> = settings
+        .map(|(key, value)| setting_text(key, value))
+        .collect();
+    if run.settings.len() > MAX_LISTED_SETTINGS {
+        settings.push(format!(
+            "and {} more",
+            run.settings.len() - MAX_LISTED_SETTINGS
+        ));
+    }
+    let planned = run.planned.map(|steps| format!("/{steps}"));
+    let state = run.state.map(|state| format!("{state:?}").to_lowercase());
+    [
+        run.name.clone(),
+        state.unwrap_or_else(|| "unreadable".to_owned()),
+        format!("{}{}", run.done, planned.unwrap_or_default()),
+        run.accuracy
+            .map_or("-".to_owned(), |share| format!("{:.1} %", 100.0 * share)),
+        run.error.clone().unwrap_or_else(|| settings.join(" ")),
+    ]
+}
+
+/// A value may be a prompt of many lines, so it is shortened to a part of one.
+fn setting_text(key: &str, value: &str) -> String {
+    let value = value.replace(char::is_control, " ");
+    match value.char_indices().nth(MAX_VALUE_CHARACTERS) {
+        Some((end, _)) => format!("{key}={}...", &value[..end]),
+        None => format!("{key}={value}"),
+    }
 }
 
 /// Reconstructs the status from the folder of a run that has no live coordinator.

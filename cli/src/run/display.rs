@@ -32,6 +32,8 @@ pub(crate) struct RunDisplay {
     dashboard: Option<RunDashboard>,
     /// Where to write the join file, and the config that has its credentials.
     join_file: Option<(PathBuf, RunConfig)>,
+    /// The process whose exit ends the run, and which passes on Ctrl-C as SIGTERM.
+    parent: Option<u32>,
 }
 
 impl RunDisplay {
@@ -54,6 +56,7 @@ impl RunDisplay {
             resumed: options.resume,
             dashboard: RunDashboard::from_config(config)?,
             join_file: join_file.map(|path| (path, config.clone())),
+            parent: None,
         })
     }
 
@@ -71,7 +74,12 @@ impl RunDisplay {
             resumed: false,
             dashboard: None,
             join_file: None,
+            parent: None,
         }
+    }
+
+    pub(super) fn with_parent(self, parent: Option<u32>) -> Self {
+        Self { parent, ..self }
     }
 
     /// Runs `work` and displays its events. `work` also receives the number of stop signals so far.
@@ -81,7 +89,7 @@ impl RunDisplay {
     ) -> F::Output {
         let (events, receiver) = mpsc::unbounded_channel();
         let (stop, stops) = watch::channel(0);
-        let signals = tokio::spawn(count_signals(stop));
+        let signals = tokio::spawn(shutdown::count_requests(self.parent, stop));
         let shown = tokio::spawn(self.show(receiver, stops.clone()));
         let outcome = work(events, stops).await;
         signals.abort();
@@ -170,11 +178,4 @@ fn write_join_file(path: &Path, config: &RunConfig, port: u16) -> Result<String,
         words::argument(&name),
         file.addresses()
     ))
-}
-
-async fn count_signals(stop: watch::Sender<u32>) {
-    loop {
-        shutdown::requested(None).await;
-        stop.send_modify(|count| *count += 1);
-    }
 }

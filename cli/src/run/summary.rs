@@ -13,11 +13,16 @@ use tina_run_state::{
     task_metrics,
 };
 
-use super::{program, resume_command, shortest};
+use super::{RunArgs, program, resume_command, shortest};
 use crate::{Failure, shutdown::Stopped, words};
 
 /// Prints the summary of a run that finished or was stopped.
-pub(super) fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Result<(), Failure> {
+pub(super) fn finish(
+    summary: &RunSummary,
+    config: &RunConfig,
+    args: &RunArgs,
+) -> Result<(), Failure> {
+    let json = args.json;
     if let Some(why) = &summary.unsaved {
         eprintln!(
             "The run's latest state is only on this machine, not in run.store: {why}\n\
@@ -26,7 +31,7 @@ pub(super) fn finish(summary: &RunSummary, config: &RunConfig, json: bool) -> Re
         );
     }
     if !json {
-        print_summary(summary, config);
+        print_summary(summary, config, args.stop_after);
     } else if summary.stopped_early {
         eprintln!("Stopped early. Resume with: {}", resume_command());
     }
@@ -93,7 +98,7 @@ fn report(summary: &RunSummary, config: &RunConfig) -> Value {
 }
 
 /// Prints the human-readable summary of a run, and commands to try next.
-fn print_summary(summary: &RunSummary, config: &RunConfig) {
+fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u64>) {
     println!();
     if summary.stopped_early {
         println!(
@@ -110,6 +115,10 @@ fn print_summary(summary: &RunSummary, config: &RunConfig) {
             summary.tokens,
             words::cost(", ", summary.cost_usd)
         );
+        if let Some(step) = stop_after.filter(|step| *step < summary.planned_steps) {
+            let planned = summary.planned_steps;
+            println!("--stop-after {step}: --resume without it trains all {planned} steps.");
+        }
         if summary.eval_examples > 0 {
             print_results(summary, config);
             print_caveats(summary);

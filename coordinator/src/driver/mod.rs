@@ -172,6 +172,8 @@ pub(crate) struct PreparedRun {
     pub(crate) caller: Option<Caller>,
     /// The files of the reward programs when a resumed run was last started.
     pub(crate) earlier_programs: ProgramDigests,
+    /// A step after which a training run ends, before its last one.
+    pub(crate) stop_after: Option<u64>,
     /// What a training run stores about its inputs.
     pub(crate) record: Option<RunRecord>,
     /// The base model that an evaluation's workers must have, if it evaluates a run.

@@ -150,7 +150,10 @@ pub(super) fn plan(prepared: &PreparedRun) -> SchedulerPlan {
     let mut learner_gpus = config.learner_devices();
     learner_gpus.retain(|device| device.is_gpu());
     SchedulerPlan {
-        steps: config.run.steps,
+        steps: config
+            .run
+            .steps
+            .min(prepared.stop_after.unwrap_or(u64::MAX)),
         offline_sft_steps: prepared.sft_schedule.steps.len() as u64,
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,

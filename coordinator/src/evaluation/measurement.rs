@@ -159,6 +159,7 @@ impl Measurement {
             caller: None,
             earlier_programs: ProgramDigests::default(),
             record: None,
+            stop_after: None,
             required_model_digest: None,
             launch: workers.launch,
         };

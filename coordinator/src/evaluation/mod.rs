@@ -351,6 +351,7 @@ fn load(
         caller: None,
         earlier_programs: ProgramDigests::default(),
         record: None,
+        stop_after: None,
         required_model_digest: subject.required_model_digest,
         launch: options.launch,
     };

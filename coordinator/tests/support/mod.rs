@@ -101,6 +101,7 @@ impl Coordinator {
 pub(crate) fn new_run(config: RunConfig) -> CoordinatorOptions {
     CoordinatorOptions {
         caller: None,
+        stop_after: None,
         config,
         resume: false,
         overwrite: false,

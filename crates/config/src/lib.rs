@@ -12,6 +12,7 @@
 //! - `derived`: keys whose defaults depend on the model. `escapes`: unintended TOML escapes.
 //!   `foreign`: other trainers' names for our keys. `migration`: reads the stored configs of older
 //!   releases. `reference`: the documentation of all keys.
+//! - `differences`: the settings that tell several runs apart.
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
 //! - `paths`: where input files are looked for.
 //! - `programs`: the files of reward programs and environments. `release`: whether two roles run
@@ -21,6 +22,7 @@
 
 mod check;
 mod derived;
+mod differences;
 mod escapes;
 mod files;
 mod foreign;
@@ -42,6 +44,7 @@ use std::path::{Path, PathBuf};
 use tina_device::DeviceName;
 
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
+pub use differences::differing_settings;
 pub use migration::migrate_stored;
 pub use reference::SetKey;
 pub use release::{check_release, release};
@@ -52,7 +55,7 @@ pub use sections::{
     CostSection, DataSection, Decay, EnvironmentSection, EvalSection, ExampleSource, FrozenPolicy,
     Importance, ImportanceMode, KlEstimator, KlIn, LearnerSection, LoraSection, LossName,
     ModelSection, OptimizerName, RewardAggregation, RolloutSection, RunSection, SamplingSection,
-    SftSection, SourceSection, TeacherSection, Tracker, WorkerSection,
+    SftSection, SourceSection, SweepSection, TeacherSection, Tracker, WorkerSection,
 };
 pub use sft_alias::with_documented_section;
 
@@ -127,6 +130,7 @@ run_config! {
     eval: EvalSection,
     cluster: ClusterSection,
     cost: CostSection,
+    sweep: SweepSection,
 }
 
 /// A validation callback for checks that need other crates, such as parsing data filters. It
@@ -330,6 +334,7 @@ impl RunConfig {
             let is_off = match name {
                 "environment" => !self.has_environment(),
                 "teacher" => !self.has_teacher(),
+                "sweep" => self.sweep.vary.is_empty() && !self.sweep.halving,
                 _ => false,
             };
             if is_off {
@@ -443,6 +448,10 @@ impl RunConfig {
         let teacher = &self.teacher;
         let names_a_model = teacher.source.is_some() || teacher.url.is_some();
         names_a_model || teacher.adapter.is_some() || teacher.system_prompt.is_some()
+    }
+
+    pub fn held_out_seed(&self) -> u64 {
+        self.data.held_out_seed.unwrap_or(self.run.seed)
     }
 
     pub fn run_dir(&self) -> PathBuf {

@@ -261,9 +261,12 @@ section! {
         #[unit = "problems"]
         limit: usize = 0;
         /// Number of examples held out for evaluation and never trained on, sampled with
-        /// `run.seed`.
+        /// `held_out_seed`.
         #[unit = "problems"]
         held_out: usize = 100;
+        /// Random seed that selects the held-out examples. Runs with the same value are evaluated on
+        /// the same examples. Unset: run.seed.
+        held_out_seed: Option<u64> = None;
         /// A separate evaluation dataset to take the held-out examples from. Its questions are
         /// removed from the training data. `filter` and `limit` don't apply to it.
         held_out_source: Option<String> = None;
@@ -1015,5 +1018,19 @@ section! {
         #[unit = "USD"]
         #[range = POSITIVE]
         budget_usd: Option<f64> = None;
+    }
+}
+
+section! {
+    /// The settings and seeds that `tina sweep` compares (`docs/sweeps.md`). `tina up` trains one run with the
+    /// values of the other sections.
+    SweepSection {
+        /// Keys with their values, such as `["learner.lr=3e-5,1e-4", "run.seed=1,2,3"]`. Every
+        /// combination is a run.
+        #[resume = may_change]
+        vary: Vec<String> = Vec::new();
+        /// Stop the weaker half of the settings early, repeatedly (successive halving).
+        #[resume = may_change]
+        halving: bool = false;
     }
 }

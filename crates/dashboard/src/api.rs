@@ -1,6 +1,7 @@
 //! The dashboard's JSON API.
 
 use std::{
+    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
@@ -10,7 +11,7 @@ use std::{
 use itertools::Itertools as _;
 use serde::Serialize;
 use serde_json::{Value, json};
-use tina_config::RunConfig;
+use tina_config::{RunConfig, differing_settings};
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
 use tina_run_state::{
@@ -42,7 +43,7 @@ const LOG_TAIL_BYTES: u64 = 200_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum RunLifecycle {
+pub enum RunLifecycle {
     Running,
     Finished,
     /// The run was stopped before its last step.
@@ -71,21 +72,24 @@ pub struct Runs {
     api: Option<ModelApi>,
     /// The latest status from the coordinator, if it runs in this process.
     now: Option<watch::Receiver<Arc<v1::RunStatus>>>,
-    /// The tokenizer that was loaded last, and the folder of its run.
+    /// The tokenizer that was loaded last, and the id of its run.
     tokenizer: Arc<Mutex<Option<(String, Tokenizer)>>>,
 }
 
-#[derive(Default, Serialize)]
-struct RunListEntry {
-    name: String,
-    state: Option<RunLifecycle>,
-    done: u64,
-    planned: Option<u64>,
+/// A run in the list of a folder's runs.
+#[derive(Debug, Default, Serialize)]
+pub struct RunListEntry {
+    pub name: String,
+    pub state: Option<RunLifecycle>,
+    pub done: u64,
+    pub planned: Option<u64>,
     /// The accuracy of the newest evaluation.
-    accuracy: Option<f64>,
+    pub accuracy: Option<f64>,
     /// The seconds since the run last wrote to its database (the journal).
-    age: f64,
-    error: Option<String>,
+    pub age: f64,
+    pub error: Option<String>,
+    /// The run's values of the config keys in which the folder's runs differ.
+    pub settings: BTreeMap<String, String>,
 }
 
 /// An open run folder, with its config and its journal (the database of steps and completions).
@@ -220,27 +224,35 @@ impl Runs {
         OpenRun::open(name.to_owned(), self.folder_of(name)?)
     }
 
-    fn list(&self) -> Result<Vec<RunListEntry>, DashboardError> {
+    pub fn list(&self) -> Result<Vec<RunListEntry>, DashboardError> {
         let read = |name: &str, folder: PathBuf| -> Result<_, DashboardError> {
             let run = OpenRun::open(name.to_owned(), folder)?;
             let done = run.reader.steps_done()?;
-            Ok(RunListEntry {
+            let entry = RunListEntry {
                 state: Some(run.state(done)),
                 done,
                 planned: run.planned(),
                 accuracy: run.reader.evals()?.last().map(|eval| eval.accuracy),
                 ..RunListEntry::default()
-            })
+            };
+            Ok((entry, run.config))
         };
-        let listed = |(name, folder): (String, PathBuf)| {
+        let (mut entries, mut configs) = (Vec::new(), Vec::new());
+        for (name, folder) in self.folders()? {
             let age = age(&folder).as_secs_f64();
-            let found = read(&name, folder).unwrap_or_else(|error| RunListEntry {
-                error: Some(error.to_string()),
-                ..RunListEntry::default()
-            });
-            RunListEntry { name, age, ..found }
-        };
-        Ok(self.folders()?.into_iter().map(listed).collect())
+            let (mut entry, mut config) = (RunListEntry::default(), None);
+            match read(&name, folder) {
+                Ok(found) => (entry, config) = found,
+                Err(error) => entry.error = Some(error.to_string()),
+            }
+            configs.extend(config.map(|config| (entries.len(), config)));
+            entries.push(RunListEntry { name, age, ..entry });
+        }
+        let settings = differing_settings(&configs.iter().map(|(_, config)| config).collect_vec());
+        for ((at, _), settings) in configs.iter().zip(settings) {
+            entries[*at].settings = settings;
+        }
+        Ok(entries)
     }
 
     /// Returns a run's data without completions. Only the steps after step number `after` are

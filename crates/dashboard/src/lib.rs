@@ -24,7 +24,7 @@ use std::{io, path::PathBuf};
 use tina_model_files::ModelError;
 use tina_run_state::journal::JournalError;
 
-pub use api::{ModelApi, Runs};
+pub use api::{ModelApi, RunLifecycle, RunListEntry, Runs};
 pub use saved::save;
 pub use server::{router, serve, serve_with_routes};
 pub use timeline::trace;
@@ -72,6 +72,7 @@ const SCRIPTS: &str = concat!(
     include_str!("../web/episodes.js"),
     include_str!("../web/problems.js"),
     include_str!("../web/timeline.js"),
+    include_str!("../web/compare.js"),
     include_str!("../web/config.js"),
     include_str!("../web/feedback.js"),
     include_str!("../web/ask.js"),

@@ -6,6 +6,7 @@ use std::{
     time::Instant,
 };
 
+use tina_config::RunConfig;
 use tina_dashboard::{ModelApi, Runs, save, serve};
 use tina_net::listener::ListenOptions;
 use tina_proto::v1::{self, SpanKind};
@@ -367,5 +368,56 @@ async fn the_timeline_has_a_lane_for_each_worker() {
     );
     browser.eval("document.querySelector('button[aria-label=earlier]').click()");
     browser.wait(&format!("{training} === '50%'"));
+    assert_eq!(browser.thrown, Vec::<String>::new());
+}
+
+#[ignore = "needs Chromium"]
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_are_compared_by_their_mean_and_range_over_seeds() {
+    let folder = tempfile::tempdir().unwrap();
+    for (rank, seed) in [4_u32, 8, 16]
+        .into_iter()
+        .flat_map(|rank| [(rank, 1_u32), (rank, 2)])
+    {
+        let run = FakeRun::begin((3, 4));
+        for step in 1..=10 {
+            run.record(step, |record| {
+                record.rewards = vec![v1::RewardRecord::default()];
+                record.reward_mean = f64::from(rank + seed);
+            });
+        }
+        run.evaluation(10, &[true, seed == 2]);
+        let run = run.end().await;
+        let file = run.path().join("config.toml");
+        let mut config = RunConfig::from_toml(&fs::read_to_string(&file).unwrap()).unwrap();
+        (config.lora.rank, config.run.seed) = (rank, seed.into());
+        config.data.system_prompt = Some(format!("<b>{rank}</b>"));
+        fs::write(file, config.to_toml()).unwrap();
+        fs::rename(run.path(), folder.path().join(format!("{rank}-{seed}"))).unwrap();
+    }
+    let url = served(folder.path()).await;
+    let mut browser = Browser::start();
+    browser.look(1280, 900, false);
+    browser.open(&format!("{url}/#view=compare"));
+    browser.wait("document.querySelectorAll('#settings tr').length === 4");
+    let table = browser.eval("document.getElementById('settings').innerText");
+    for words in ["lora.rank", "<b>16</b>", "2 runs", "75 % (50 % to 100 %)"] {
+        assert!(table.as_str().unwrap().contains(words), "{words}: {table}");
+    }
+    let list = browser.eval("document.querySelector('#runs table').textContent");
+    assert!(
+        list.as_str().unwrap().contains("lora.rank=8 run.seed=2"),
+        "{list}"
+    );
+
+    // Each setting has its mean, its lowest and its highest reward.
+    let rewards = "document.querySelector('.charts').plots[0].data.slice(1).map((values) => values[0]).join()";
+    assert_eq!(browser.eval(rewards), "17.5,17,18,5.5,5,6,9.5,9,10");
+    browser.eval("document.querySelector('#settings input').click()");
+    browser.wait(&format!("{rewards} === '5.5,5,6,9.5,9,10'"));
+    browser.eval("document.querySelector('#settings button').click()");
+    browser.wait(
+        "document.querySelectorAll('#state b').length === 2 && document.getElementById('workers')",
+    );
     assert_eq!(browser.thrown, Vec::<String>::new());
 }

@@ -113,8 +113,7 @@ function span(runs) {
 }
 
 /** Draws all metrics of `runs` into `root`, and brings them up to date when called again. */
-function curves(root, runs, open) {
-  const wanted = metrics(runs);
+function curves(root, runs, open, wanted = metrics(runs)) {
   const shape = JSON.stringify([wanted.map((metric) => metric.title), runs.map((run) => run.name)]);
   if (root.shape !== shape) {
     root.plots?.forEach((plot) => plot.destroy());
@@ -147,7 +146,7 @@ function chart(root, metric, runs, open, wide) {
   const [ink, line] = [colour('soft'), colour('line')];
   const series = runs.flatMap((_, at) => {
     const rgb = colour(`run-${at}`);
-    const points = { show: true, filter: metric.evals ? null : alone };
+    const points = { show: true, filter: metric.evals && !metric.dense ? null : alone };
     const strong = { stroke: rgb, width: 2, spanGaps: metric.evals, points };
     const edge = { stroke: faint(rgb, 0.25), width: 1, spanGaps: metric.evals, points: { show: false } };
     return metric.evals ? [strong, edge, edge] : [strong, edge];

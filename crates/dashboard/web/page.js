@@ -1,6 +1,6 @@
 // The page: which runs, which view, and that it stays up to date.
 
-const VIEWS = { curves: 'Curves', timeline: 'Timeline', completions: 'Completions', problems: 'Examples', config: 'Config', logs: 'Logs', ask: 'Chat' };
+const VIEWS = { curves: 'Curves', compare: 'Compare', timeline: 'Timeline', completions: 'Completions', problems: 'Examples', config: 'Config', logs: 'Logs', ask: 'Chat' };
 const MOST = 4; // runs over each other
 const EVERY = 2000; // ms between looks at a run
 const byId = (id) => document.getElementById(id);
@@ -39,10 +39,10 @@ async function pick() {
     const box = el('input', { type: 'checkbox', checked: at >= 0, onchange: () => choose(run.name, box.checked) });
     const name = el('span', { class: 'dot', style: at >= 0 ? `--run: var(--run-${at})` : null }, run.name);
     const steps = run.error ?? `${progress(run)} steps`;
-    const cells = [steps, run.state ?? '', percent(run.accuracy), `${duration(run.age)} ago`];
+    const cells = [steps, run.state ?? '', percent(run.accuracy), `${duration(run.age)} ago`, el('span', { class: 'soft' }, settingsText(run.settings ?? {}))];
     return el('tr', {}, el('td', {}, el('label', {}, box, ' ', name)), cells.map((cell) => el('td', {}, cell)));
   };
-  const head = ['Run', 'Progress', 'State', 'Accuracy', 'Updated'].map((name) => el('th', {}, name));
+  const head = ['Run', 'Progress', 'State', 'Accuracy', 'Updated', 'Settings'].map((name) => el('th', {}, name));
   byId('runs').hidden = all.length < 2;
   byId('runs').querySelector('summary').textContent = `${all.length} runs: choose up to ${MOST}`;
   byId('runs').querySelector('table').replaceChildren(el('tr', {}, head), ...all.map(row));
@@ -163,19 +163,22 @@ async function show(fresh) {
   const told = (run) => run.notes.concat(run.about.turn ?? []).map((note) => (runs.length > 1 ? `${run.name}: ${note}` : note));
   byId('notes').replaceChildren(...runs.flatMap(told).map((note) => el('li', {}, note)));
   showImprove(runs[0]);
-  const links = Object.entries(VIEWS).filter(([name]) => !saved || !['logs', 'ask'].includes(name));
+  const offered = (name) => (name === 'compare' ? !byId('runs').hidden : !saved || !['logs', 'ask'].includes(name));
+  const links = Object.entries(VIEWS).filter(([name]) => offered(name));
   const link = ([name, title]) => {
     const all = new URLSearchParams(location.hash.slice(1));
     all.set('view', name);
     return el('a', { href: `#${all}`, 'aria-current': name === view ? 'page' : null }, title);
   };
   if (moved) document.querySelector('nav').replaceChildren(...links.map(link));
-  if (moved && view !== 'curves') root.replaceChildren();
-  byId('whose').hidden = runs.length < 2 || ['curves', 'config'].includes(view);
+  if (moved && (view !== 'curves' || root.querySelector('#settings'))) root.replaceChildren();
+  byId('state').hidden = byId('notes').hidden = view === 'compare';
+  byId('whose').hidden = runs.length < 2 || ['curves', 'compare', 'config'].includes(view);
   byId('whose').textContent = `Showing ${runs[0].name}`;
   const reading = !moved && (!fresh || place().round);
   shown = location.hash;
   if (view === 'curves') showCurves(root, runs);
+  else if (view === 'compare') await showComparison(root);
   else if (view === 'logs') await logs(root, runs[0]);
   else if (reading || (view === 'ask' && !moved)) return;
   else if (view === 'ask') await asking(root, runs[0]);

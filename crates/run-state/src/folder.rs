@@ -106,6 +106,8 @@ impl From<JournalError> for FolderError {
 pub enum LockHolder {
     Coordinator,
     Improve,
+    /// `tina sweep`, which locks the folder that contains its runs.
+    Sweep,
 }
 
 /// What `tina improve` writes to the lock file. A coordinator leaves the file empty.
@@ -125,6 +127,8 @@ pub fn lock(run_dir: &Path, holder: LockHolder) -> Result<File, FolderError> {
                 "`tina improve`; wait until that has ended"
             } else if matches!(holder, LockHolder::Improve) {
                 "a coordinator; wait until its run has ended, or stop it"
+            } else if matches!(holder, LockHolder::Sweep) {
+                "another sweep; wait until it has ended, or choose another --name"
             } else {
                 "another coordinator"
             };

@@ -37,8 +37,8 @@ impl Run {
         let recorded = journal.adapter_digest(step)?;
         if recorded.is_some_and(|recorded| recorded != sha256(&weights)) {
             return Err(failed(format!(
-                "this is not the adapter that step {step} saved; it is truncated or has been replaced. \
-                 Restore it, or use another step"
+                "not a safetensors file with the adapter that step {step} saved; it is truncated or has been \
+                 replaced. Restore it, or use another step"
             )));
         }
         Ok(adapter)

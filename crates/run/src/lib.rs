@@ -131,7 +131,7 @@ impl Run {
             folder: folder.to_owned(),
             is_model_named: config.model.source != stored_config.model.source,
             has_own_split: config.data == stored_config.data
-                && config.run.seed == stored_config.run.seed,
+                && config.held_out_seed() == stored_config.held_out_seed(),
             has_own_template: false,
             identity: RunIdentity::from_journal(journal.as_ref())?,
             stored_config,

@@ -48,7 +48,12 @@ impl Dataset {
             if pools.iter().map(Vec::len).sum::<usize>() <= wanted {
                 return Err(nothing_left(config, &report));
             }
-            let drawn = hold_out(&mut pools, wanted, config.run.seed, &mut report.sources);
+            let drawn = hold_out(
+                &mut pools,
+                wanted,
+                config.held_out_seed(),
+                &mut report.sources,
+            );
             held_out_sources = name_sources(&drawn, specs);
             drawn.iter().map(|(_, prompt)| *prompt).collect()
         };
@@ -139,7 +144,7 @@ fn held_out_of(
         )));
     }
     let wanted = config.data.held_out.min(prompts.len());
-    let order = order_by("held out", config.run.seed, 0, prompts.len());
+    let order = order_by("held out", config.held_out_seed(), 0, prompts.len());
     let chosen = order[..wanted].iter().map(|&at| prompts[at]);
     report.held_out = wanted;
     Ok((chosen.collect(), report))

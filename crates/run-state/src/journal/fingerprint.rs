@@ -7,7 +7,7 @@ use tina_config::{RunConfig, migrate_stored, with_documented_section};
 
 /// The config sections that may change on resume, because they affect where and how fast a run
 /// computes, but not its results.
-const FREE_SECTIONS: [&str; 3] = ["rollout", "cluster", "cost"];
+const FREE_SECTIONS: [&str; 4] = ["rollout", "cluster", "cost", "sweep"];
 
 /// Returns the config's fingerprint as TOML.
 pub fn from_config(config: &RunConfig) -> String {

@@ -217,13 +217,7 @@ impl Journal {
         let mut store = match JournalWriter::open(path)? {
             Some(mut store) => {
                 store.check()?;
-                let differences = fingerprint::differences(&store.config()?, fingerprint);
-                if !differences.is_empty() {
-                    return Err(JournalError::config_mismatch(path, &differences));
-                }
-                if store.dataset_digest()? != problems {
-                    return Err(JournalError::dataset_mismatch(path));
-                }
+                store.check_resumable(fingerprint, Some(problems))?;
                 store.upgrade()?;
                 store
             }

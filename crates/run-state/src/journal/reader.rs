@@ -161,6 +161,20 @@ impl JournalReader {
         Ok(self.meta("program_digests")?.unwrap_or_default())
     }
 
+    /// Fails as [`Journal::open`](super::Journal::open) would if the run can't be resumed with this
+    /// fingerprint and dataset. The dataset isn't compared if its digest is unknown.
+    pub fn check_resumable(&self, fingerprint: &str, dataset_digest: Option<&str>) -> Result<()> {
+        let differences = fingerprint::differences(&self.config()?, fingerprint);
+        if !differences.is_empty() {
+            return Err(JournalError::config_mismatch(&self.path, &differences));
+        }
+        let stored = self.dataset_digest()?;
+        if dataset_digest.is_some_and(|digest| digest != stored) {
+            return Err(JournalError::dataset_mismatch(&self.path));
+        }
+        Ok(())
+    }
+
     /// Lists how this fingerprint and dataset digest differ from the stored ones, as `key: was A,
     /// is B`. The arguments are those of [`Journal::open`](super::Journal::open).
     pub fn differences(&self, fingerprint: &str, problems: &str) -> Result<Vec<String>> {

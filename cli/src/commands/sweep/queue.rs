@@ -1,0 +1,166 @@
+//! Runs members as `tina up` processes, one at a time on each device.
+
+use std::{
+    collections::VecDeque,
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::{ExitStatus, Stdio},
+    time::Duration,
+};
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use rustix::process::{Pid, Signal, kill_process};
+use tina_device::DeviceName;
+use tina_run_state::{
+    folder::{self, JOURNAL_FILE, LockHolder, end_of_log},
+    journal::JournalReader,
+};
+use tina_sweep::halving::Job;
+use tokio::{process::Command, sync::watch, time::Instant};
+
+use super::{
+    plan::{Member, Plan},
+    results::Results,
+};
+use crate::{Failure, run, shutdown};
+
+/// How long a member of a killed sweep may take to notice that, and to release its folder.
+const LOCK_PATIENCE: Duration = Duration::from_secs(30);
+const LOCK_INTERVAL: Duration = Duration::from_millis(100);
+/// An error's message is within this many bytes of the end of a member's output.
+const ERROR_BYTES: u64 = 8192;
+
+pub(super) struct Queue<'a> {
+    plan: &'a Plan,
+    /// The number of times that the user has asked to stop.
+    stops: watch::Receiver<u32>,
+}
+
+impl<'a> Queue<'a> {
+    pub(super) fn new(plan: &'a Plan) -> Self {
+        let (count, stops) = watch::channel(0);
+        tokio::spawn(shutdown::count_requests(None, count));
+        Self { plan, stops }
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.stops.borrow() > 0
+    }
+
+    /// Runs the jobs until all have ended, or the user stops the sweep.
+    pub(super) async fn run(
+        &self,
+        jobs: Vec<Job>,
+        results: &mut Results<'_>,
+    ) -> Result<(), Failure> {
+        let mut waiting = VecDeque::from(jobs);
+        let mut free: VecDeque<_> = self.plan.devices.iter().copied().collect();
+        let mut running = FuturesUnordered::new();
+        loop {
+            while !self.is_stopping()
+                && !waiting.is_empty()
+                && let Some(device) = free.pop_front()
+                && let Some(job) = waiting.pop_front()
+            {
+                running.push(async move { (job, device, self.train(job, device).await) });
+            }
+            let Some((job, device, outcome)) = running.next().await else {
+                return Ok(());
+            };
+            free.push_back(device);
+            match outcome {
+                Ok(()) => results.record_success(job)?,
+                Err(_) if self.is_stopping() => results.refresh(job)?,
+                Err(error) => results.record_failure(job, error.to_string()),
+            }
+            eprintln!("{}", results.describe(job));
+        }
+    }
+
+    async fn train(&self, job: Job, device: Option<DeviceName>) -> Result<(), Failure> {
+        let member = &self.plan.settings[job.setting].members[job.member];
+        let on_device = device.map_or_else(String::new, |device| format!(" on {device}"));
+        eprintln!(
+            "{}: training to step {}{on_device}",
+            member.name(),
+            job.step
+        );
+        wait_until_unlocked(&member.config.run_dir()).await;
+        let log = self.log_path(member)?;
+        let mut child = command(member, job.step, device, &log)?.spawn()?;
+        let pid = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+        // This copy hasn't seen any stop, so one from before the start is passed on too.
+        let mut stops = self.stops.clone();
+        let status = loop {
+            tokio::select! {
+                status = child.wait() => break status?,
+                Ok(()) = stops.changed() => {
+                    if let Some(pid) = pid {
+                        // The process may just have exited.
+                        let _ = kill_process(pid, Signal::TERM);
+                    }
+                }
+            }
+        };
+        if status.success() {
+            return Ok(());
+        }
+        Err(failure_reason(status, &log).into())
+    }
+
+    fn log_path(&self, member: &Member) -> Result<PathBuf, Failure> {
+        let logs = self.plan.folder.join("logs");
+        fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
+        Ok(logs.join(format!("{}.log", member.name())))
+    }
+}
+
+fn command(
+    member: &Member,
+    step: u64,
+    device: Option<DeviceName>,
+    log: &Path,
+) -> Result<Command, Failure> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg("up").arg(&member.config_file);
+    command.arg(format!("--stop-after={step}"));
+    command.arg(format!("--exit-with-parent={}", std::process::id()));
+    // A run that failed before its first step starts again, because its config may have been corrected.
+    let journal = JournalReader::open(&member.config.run_dir().join(JOURNAL_FILE))?;
+    if journal.map(|journal| journal.steps_done()).transpose()? != Some(0) {
+        command.arg("--resume-or-start");
+    }
+    for set in member.sets.iter().chain(&run::overrides(device, &[])) {
+        command.args(["--set", set]);
+    }
+    let output = File::options().create(true).append(true).open(log);
+    let output = output.map_err(|error| format!("{}: {error}", log.display()))?;
+    command
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?)
+        .stderr(output);
+    Ok(command)
+}
+
+/// If the folder stays locked, the member's own start reports who holds it.
+async fn wait_until_unlocked(run_dir: &Path) {
+    let deadline = Instant::now() + LOCK_PATIENCE;
+    while run_dir.is_dir()
+        && folder::lock(run_dir, LockHolder::Coordinator).is_err()
+        && Instant::now() < deadline
+    {
+        tokio::time::sleep(LOCK_INTERVAL).await;
+    }
+}
+
+fn failure_reason(status: ExitStatus, log: &Path) -> String {
+    let output = format!("\n{}", end_of_log(log, ERROR_BYTES).unwrap_or_default());
+    let reason = match (status.code(), output.rsplit_once("\nerror: ")) {
+        (Some(1), Some((_, message))) => message.lines().next().unwrap_or_default().to_owned(),
+        _ => format!("it ended with {status}"),
+    };
+    format!(
+        "{reason} (its output is in {})",
+        run::shortest(log).display()
+    )
+}

@@ -1,0 +1,338 @@
+//! The result of a sweep, as a table and as JSON.
+
+use std::{collections::BTreeMap, fs, path::PathBuf};
+
+use serde::Serialize;
+use tina_run_state::caveats;
+use tina_sweep::{
+    comparison::{Difference, mean, paired_difference},
+    halving::{Progress, Rung, mean_score},
+};
+
+use super::{
+    plan::{Member, Plan, Setting},
+    results::{MemberResult, Results, example_scores},
+};
+use crate::{Failure, run, words};
+
+const WINNER_FILE: &str = "winner.toml";
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Metric {
+    Accuracy,
+    Reward,
+}
+
+#[derive(Serialize)]
+pub(super) struct Report {
+    folder: PathBuf,
+    metric: Metric,
+    examples: usize,
+    /// The best comes first. Settings that were stopped earlier follow those that trained longer.
+    settings: Vec<SettingReport>,
+    /// The config that repeats the best setting's first run, once that setting is finished.
+    winner_config: Option<PathBuf>,
+    caveats: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct SettingReport {
+    label: String,
+    values: BTreeMap<String, String>,
+    /// Whether the scores are those after all steps.
+    finished: bool,
+    mean: Option<f64>,
+    min: Option<f64>,
+    max: Option<f64>,
+    /// This setting minus the best one, after the same share of their steps.
+    difference: Option<Difference>,
+    minutes: f64,
+    cost_usd: f64,
+    runs: Vec<RunReport>,
+}
+
+#[derive(Serialize)]
+struct RunReport {
+    name: String,
+    seed: u64,
+    /// The step that `score` was measured after.
+    step: Option<u64>,
+    score: Option<f64>,
+    error: Option<String>,
+}
+
+/// A setting with its members' results, and the last rung in which they have one.
+struct Standing<'a> {
+    setting: &'a Setting,
+    results: &'a [MemberResult],
+    rung: Rung,
+    mean: Option<f64>,
+}
+
+impl<'a> Standing<'a> {
+    fn new(setting: &'a Setting, results: &'a [MemberResult], first: Rung) -> Self {
+        let progress: Vec<Progress> = results.iter().map(|one| one.progress.clone()).collect();
+        let mut rungs = (0..=first.0).map(Rung);
+        let rung = rungs.find(|rung| mean_score(&progress, *rung).is_some());
+        let rung = rung.unwrap_or(first);
+        Self {
+            setting,
+            results,
+            rung,
+            mean: mean_score(&progress, rung),
+        }
+    }
+
+    fn members(&self) -> impl Iterator<Item = (&'a Member, &'a MemberResult)> {
+        self.setting.members.iter().zip(self.results)
+    }
+
+    /// Returns the examples' scores for each member that has a result in the rung.
+    fn example_scores(&self, rung: Rung) -> Result<Vec<Vec<f64>>, Failure> {
+        let evaluated = self.members().filter_map(|(member, result)| {
+            Some(example_scores(
+                member,
+                result.progress.evaluated_step(rung)?,
+            ))
+        });
+        evaluated.collect()
+    }
+
+    fn report(&self, difference: Option<Difference>) -> SettingReport {
+        let run = |(member, result): (&Member, &MemberResult)| {
+            let step = result.progress.evaluated_step(self.rung);
+            RunReport {
+                name: member.name().to_owned(),
+                seed: member.config.run.seed,
+                step,
+                score: step.map(|step| result.progress.scores[&step]),
+                error: result.error.clone(),
+            }
+        };
+        let runs: Vec<RunReport> = self.members().map(run).collect();
+        let scores = || runs.iter().filter_map(|run| run.score);
+        SettingReport {
+            label: self.setting.label.clone(),
+            values: self.setting.values.iter().cloned().collect(),
+            finished: self.mean.is_some() && self.rung == Rung(0),
+            mean: self.mean,
+            min: scores().reduce(f64::min),
+            max: scores().reduce(f64::max),
+            difference,
+            minutes: self.results.iter().map(|one| one.seconds / 60.0).sum(),
+            cost_usd: self.results.iter().map(|one| one.cost_usd).sum(),
+            runs,
+        }
+    }
+
+    /// Returns what undermines the setting's score, such as truncated completions. Its seeds tend to be
+    /// alike in that, so only the first one with caveats is quoted.
+    fn caveat(&self) -> Option<String> {
+        for (member, result) in self.members() {
+            let steps = Vec::from_iter(result.progress.evaluated_step(self.rung));
+            let own = caveats::of_steps(&result.evals, &steps);
+            if !own.is_empty() {
+                return Some(format!("{}: {}", member.name(), own.join(" ")));
+            }
+        }
+        None
+    }
+}
+
+impl Report {
+    /// Also writes the winner's config.
+    pub(super) fn new(plan: &Plan, results: &Results<'_>) -> Result<Self, Failure> {
+        let settings = plan.settings.iter().zip(&results.members);
+        let mut standings: Vec<Standing<'_>> = settings
+            .map(|(setting, results)| Standing::new(setting, results, plan.first_rung))
+            .collect();
+        let score = |standing: &Standing<'_>| standing.mean.unwrap_or(f64::NEG_INFINITY);
+        standings.sort_by(|a, b| a.rung.cmp(&b.rung).then(score(b).total_cmp(&score(a))));
+        let best = &standings[0];
+        let mut settings = vec![best.report(None)];
+        for other in &standings[1..] {
+            let scores = other.example_scores(other.rung)?;
+            settings.push(other.report(paired_difference(
+                &scores,
+                &best.example_scores(other.rung)?,
+            )));
+        }
+        let mut evals = results.members.iter().flatten().flat_map(|one| &one.evals);
+        let is_graded = evals.any(|eval| eval.reward.is_some());
+        let winner = best
+            .members()
+            .find(|(_, one)| one.progress.evaluated_step(Rung(0)).is_some());
+        let mut report = Self {
+            folder: plan.folder.clone(),
+            metric: if is_graded {
+                Metric::Reward
+            } else {
+                Metric::Accuracy
+            },
+            examples: best.setting.members[0].config.eval_examples(),
+            settings,
+            winner_config: winner
+                .map(|(member, _)| write_winner(plan, member))
+                .transpose()?,
+            caveats: Vec::new(),
+        };
+        report.caveats = report.own_caveats();
+        report
+            .caveats
+            .extend(standings.iter().filter_map(Standing::caveat));
+        Ok(report)
+    }
+
+    fn own_caveats(&self) -> Vec<String> {
+        let mut caveats = Vec::new();
+        let scored = self
+            .settings
+            .iter()
+            .filter(|setting| setting.mean.is_some());
+        let count = scored.clone().count();
+        if count < 2 {
+            return caveats;
+        }
+        caveats.push(format!(
+            "The best setting was selected among {count} by its result on these examples, so that result is \
+             optimistic. Confirm it on a test set."
+        ));
+        if scored.clone().any(|setting| setting.scores().len() == 1) {
+            caveats.push(
+                "With one seed, an interval leaves out the variation between seeds. Add --vary run.seed=1,2,3."
+                    .to_owned(),
+            );
+        }
+        if scored.clone().any(|setting| !setting.finished) {
+            caveats.push(
+                "A setting that was stopped early is compared with the best one at that step, and might have \
+                 caught up. The same sweep without halving continues it."
+                    .to_owned(),
+            );
+        }
+        caveats
+    }
+
+    pub(super) fn text(&self) -> String {
+        let (name, unit) = match self.metric {
+            Metric::Accuracy => ("Accuracy", " in %"),
+            Metric::Reward => ("Mean reward", ""),
+        };
+        let mut lines = vec![format!(
+            "{name} on {} held-out examples{unit}:",
+            self.examples
+        )];
+        let head = [
+            "SETTING",
+            "SEEDS",
+            "STEPS",
+            "MEAN",
+            "RANGE",
+            "TO THE BEST (95 %)",
+            "MINUTES",
+            "COST",
+        ];
+        let mut rows = vec![head.map(str::to_owned)];
+        rows.extend(self.settings.iter().map(|setting| setting.row(self.metric)));
+        if self.settings[0].mean.is_some() {
+            rows[1][5] = "best".to_owned();
+        }
+        lines.extend(words::columns(&rows));
+        lines.push(String::new());
+        let runs = self.settings.iter().flat_map(|setting| &setting.runs);
+        lines.extend(
+            runs.filter_map(|run| Some(format!("{} failed: {}", run.name, run.error.as_ref()?))),
+        );
+        lines.extend(self.caveats.iter().cloned());
+        if let Some(config) = &self.winner_config {
+            let path = run::shortest(config).display().to_string();
+            let (label, tina) = (&self.settings[0].label, run::program());
+            lines.push(format!(
+                "To repeat the best setting, {label}:\n  {tina} up {}",
+                words::argument(&path)
+            ));
+        }
+        lines.join("\n") + "\n"
+    }
+}
+
+impl SettingReport {
+    fn scores(&self) -> Vec<f64> {
+        self.runs.iter().filter_map(|run| run.score).collect()
+    }
+
+    fn row(&self, metric: Metric) -> [String; 8] {
+        let (factor, digits) = match metric {
+            Metric::Accuracy => (100.0, 1),
+            Metric::Reward => (1.0, 3),
+        };
+        let plain = |value: f64| format!("{:.digits$}", factor * value);
+        let signed = |value: f64| format!("{:+.digits$}", factor * value);
+        let (scored, all) = (self.scores().len(), self.runs.len());
+        let steps: Vec<f64> = self
+            .runs
+            .iter()
+            .filter_map(|run| Some(run.step? as f64))
+            .collect();
+        let difference = self.difference.map(|one| {
+            let noise = if one.within_noise {
+                ", within noise"
+            } else {
+                ""
+            };
+            format!(
+                "{} ({} to {}){noise}",
+                signed(one.value),
+                signed(one.low),
+                signed(one.high)
+            )
+        });
+        let range = match (self.min, self.max) {
+            (Some(min), Some(max)) if scored > 1 => {
+                Some(format!("{} to {}", plain(min), plain(max)))
+            }
+            _ => None,
+        };
+        let cells = [
+            Some(self.label.clone()),
+            Some(if scored == all {
+                all.to_string()
+            } else {
+                format!("{scored} of {all}")
+            }),
+            (scored > 0).then(|| format!("{:.0}", mean(&steps))),
+            self.mean.map(plain),
+            range,
+            difference,
+            Some(format!("{:.1}", self.minutes)),
+            (self.cost_usd > 0.0).then(|| words::cost("", self.cost_usd)),
+        ];
+        cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+    }
+}
+
+/// Writes the member's config, as that of a run of its own beside the sweep.
+fn write_winner(plan: &Plan, member: &Member) -> Result<PathBuf, Failure> {
+    let mut config = member.config.clone();
+    let name = plan
+        .folder
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy();
+    config.run.name = format!("{name}-winner");
+    config.run.dir = plan
+        .folder
+        .parent()
+        .unwrap_or(&plan.folder)
+        .display()
+        .to_string();
+    let path = plan.folder.join(WINNER_FILE);
+    let text = format!(
+        "# This repeats the run {}.\n\n{}",
+        member.name(),
+        config.to_toml()
+    );
+    fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
+    Ok(path)
+}

@@ -1,0 +1,186 @@
+//! Reads the members' results from their journals.
+
+use std::fs;
+
+use tina_proto::{
+    v1::EvalRecord,
+    version::{hex, sha256},
+};
+use tina_run_state::{
+    Completion, RewardValue, RoundId,
+    folder::JOURNAL_FILE,
+    journal::{self, JournalReader},
+    summary::reward_of,
+};
+use tina_sweep::{
+    comparison::mean,
+    halving::{Job, Progress},
+};
+
+use super::plan::{Member, Plan};
+use crate::Failure;
+
+/// This file in a member's folder says that the run has ended by itself before its planned steps.
+const ENDED_FILE: &str = "ended-early.txt";
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct MemberResult {
+    pub(super) progress: Progress,
+    pub(super) evals: Vec<EvalRecord>,
+    pub(super) seconds: f64,
+    pub(super) cost_usd: f64,
+    pub(super) error: Option<String>,
+}
+
+pub(super) struct Results<'a> {
+    plan: &'a Plan,
+    /// There is a list for each setting.
+    pub(super) members: Vec<Vec<MemberResult>>,
+}
+
+/// The mean reward if rewards are graded, and otherwise the accuracy.
+fn score(record: &EvalRecord) -> f64 {
+    reward_of(record).map_or(record.accuracy, |reward| reward.mean)
+}
+
+fn open_journal(member: &Member) -> Result<Option<JournalReader>, Failure> {
+    Ok(JournalReader::open(
+        &member.config.run_dir().join(JOURNAL_FILE),
+    )?)
+}
+
+/// Identifies a run that has ended, and the limits that may have ended it. With others it can go on.
+fn ended_text(member: &Member, journal: &JournalReader) -> Result<String, Failure> {
+    let config = &member.config;
+    let limits = (
+        config.run.max_hours,
+        config.cost.budget_usd,
+        config.eval.patience,
+    );
+    let settings = format!(
+        "{limits:?} {} {}",
+        config.run.steps,
+        journal::fingerprint(config)
+    );
+    let (run_id, steps) = (journal.run_id()?, journal.steps_done()?);
+    let digest = hex(&sha256(settings.as_bytes())[..8]);
+    Ok(format!(
+        "{run_id} ended after step {steps}, with the settings {digest}\n"
+    ))
+}
+
+fn read_member(member: &Member) -> Result<MemberResult, Failure> {
+    let mut result = MemberResult::default();
+    result.progress.planned_steps = member.config.run.steps;
+    let Some(journal) = open_journal(member)? else {
+        return Ok(result);
+    };
+    let ended = fs::read_to_string(member.config.run_dir().join(ENDED_FILE));
+    let counters = journal.counters()?;
+    result.evals = journal.evals()?;
+    result.progress.steps_done = journal.steps_done()?;
+    result.progress.scores = result
+        .evals
+        .iter()
+        .map(|one| (one.step, score(one)))
+        .collect();
+    result.progress.has_ended = ended.unwrap_or_default() == ended_text(member, &journal)?;
+    result.seconds = counters.elapsed_seconds;
+    result.cost_usd = counters.cost_usd(&member.config);
+    Ok(result)
+}
+
+/// Returns the score of each held-out example in the evaluation after `step`.
+pub(super) fn example_scores(member: &Member, step: u64) -> Result<Vec<f64>, Failure> {
+    let journal =
+        open_journal(member)?.ok_or_else(|| format!("{} has been deleted", member.name()))?;
+    let completions = journal.batch(RoundId::eval(step))?;
+    let name = member.config.eval.reward.as_deref().unwrap_or_default();
+    let is_graded = journal
+        .evals()?
+        .iter()
+        .any(|one| one.step == step && one.reward.is_some());
+    let score = |completion: &Completion| {
+        if !is_graded {
+            return f64::from(completion.correct);
+        }
+        let rewards = &completion.rewards;
+        let named = rewards.iter().position(|reward| &*reward.name == name);
+        let deciding = named.and_then(|named| RewardValue::deciding(rewards, named));
+        // As in the run's own evaluations, an unscored completion counts as 0.
+        deciding.and_then(|reward| reward.value).unwrap_or(0.0)
+    };
+    let groups = completions.chunk_by(|one, next| one.id().group == next.id().group);
+    let scores = groups.map(|group| mean(&group.iter().map(|one| score(one)).collect::<Vec<_>>()));
+    Ok(scores.collect())
+}
+
+impl<'a> Results<'a> {
+    pub(super) fn read(plan: &'a Plan) -> Result<Self, Failure> {
+        let settings = plan.settings.iter();
+        let members = settings.map(|setting| setting.members.iter().map(read_member).collect());
+        Ok(Self {
+            plan,
+            members: members.collect::<Result<_, _>>()?,
+        })
+    }
+
+    pub(super) fn progress(&self) -> Vec<Vec<Progress>> {
+        let of_setting =
+            |members: &Vec<MemberResult>| members.iter().map(|one| one.progress.clone()).collect();
+        self.members.iter().map(of_setting).collect()
+    }
+
+    pub(super) fn failures(&self) -> usize {
+        let members = self.members.iter().flatten();
+        members.filter(|member| member.error.is_some()).count()
+    }
+
+    fn member(&self, job: Job) -> &'a Member {
+        &self.plan.settings[job.setting].members[job.member]
+    }
+
+    pub(super) fn refresh(&mut self, job: Job) -> Result<(), Failure> {
+        self.members[job.setting][job.member] = read_member(self.member(job))?;
+        Ok(())
+    }
+
+    pub(super) fn record_success(&mut self, job: Job) -> Result<(), Failure> {
+        let member = self.member(job);
+        if let Some(journal) = open_journal(member)?
+            && journal.steps_done()? < job.step
+        {
+            let path = member.config.run_dir().join(ENDED_FILE);
+            fs::write(&path, ended_text(member, &journal)?)
+                .map_err(|error| format!("{}: {error}", path.display()))?;
+        }
+        self.refresh(job)?;
+        let progress = &self.members[job.setting][job.member].progress;
+        if progress.steps_done <= job.step && !progress.scores.contains_key(&progress.steps_done) {
+            self.record_failure(job, "it ended without an evaluation".to_owned());
+        }
+        Ok(())
+    }
+
+    pub(super) fn record_failure(&mut self, job: Job, error: String) {
+        // The failure may be a damaged journal, and then the earlier results stay.
+        let _ = self.refresh(job);
+        let result = &mut self.members[job.setting][job.member];
+        result.progress.has_failed = true;
+        result.error = Some(error);
+    }
+
+    /// Says in one line how a job has ended.
+    pub(super) fn describe(&self, job: Job) -> String {
+        let (name, result) = (
+            self.member(job).name(),
+            &self.members[job.setting][job.member],
+        );
+        let step = result.progress.steps_done;
+        match (&result.error, result.progress.scores.get(&step)) {
+            (Some(error), _) => format!("{name}: failed: {error}"),
+            (None, Some(score)) => format!("{name}: held-out score {score:.3} after step {step}"),
+            (None, None) => format!("{name}: stopped after step {step}"),
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Decides which members train next, by successive halving (Jamieson and Talwalkar, arXiv 1502.07943).
+//!
+//! Training proceeds in rungs. Each has twice the steps of the one before, and the last has all of a
+//! run's steps. After a rung, the better half of the settings goes on. A sweep without halving has only
+//! the last rung. The decision depends on nothing but the stored results, so a sweep can be resumed.
+
+use std::collections::BTreeMap;
+
+/// What is known about a member.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Progress {
+    pub planned_steps: u64,
+    pub steps_done: u64,
+    /// The held-out score after each evaluated step.
+    pub scores: BTreeMap<u64, f64>,
+    /// Whether the run has ended by itself before its planned steps, such as at its time limit.
+    pub has_ended: bool,
+    pub has_failed: bool,
+}
+
+/// A rung, as the number of times that a run's steps are halved for it. The last rung is 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rung(pub u32);
+
+impl Progress {
+    fn target(&self, rung: Rung) -> u64 {
+        let target = self.planned_steps.div_ceil(1 << rung.0);
+        if self.has_ended {
+            return target.min(self.steps_done);
+        }
+        target
+    }
+
+    /// Returns the step whose evaluation is the member's result in a rung, if there is one.
+    pub fn evaluated_step(&self, rung: Rung) -> Option<u64> {
+        let target = self.target(rung);
+        self.scores.contains_key(&target).then_some(target)
+    }
+
+    fn needs_training(&self, rung: Rung) -> bool {
+        let can_continue = !self.has_failed && !self.has_ended;
+        can_continue && self.evaluated_step(rung).is_none() && self.steps_done <= self.target(rung)
+    }
+}
+
+/// Returns the mean score in a rung of those members that have one.
+pub fn mean_score(members: &[Progress], rung: Rung) -> Option<f64> {
+    let score = |member: &Progress| Some(member.scores[&member.evaluated_step(rung)?]);
+    let scores: Vec<f64> = members.iter().filter_map(score).collect();
+    (!scores.is_empty()).then(|| scores.iter().sum::<f64>() / scores.len() as f64)
+}
+
+/// A member that has to train up to a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Job {
+    pub setting: usize,
+    pub member: usize,
+    pub step: u64,
+}
+
+/// Returns the rung that leaves one of this many settings for the last one.
+pub fn first_rung(settings: usize) -> Rung {
+    Rung(settings.next_power_of_two().ilog2())
+}
+
+/// Returns the jobs of the first unfinished rung, or none if the sweep is finished. The first seed of
+/// every setting comes first, so that an interrupted sweep has a result for as many as possible.
+pub fn next_jobs(settings: &[Vec<Progress>], first: Rung) -> Vec<Job> {
+    let mut remaining: Vec<usize> = (0..settings.len()).collect();
+    for rung in (0..=first.0).rev().map(Rung) {
+        let mut jobs = Vec::new();
+        for &setting in &remaining {
+            for (member, progress) in settings[setting].iter().enumerate() {
+                if progress.needs_training(rung) {
+                    let step = progress.target(rung);
+                    jobs.push(Job {
+                        setting,
+                        member,
+                        step,
+                    });
+                }
+            }
+        }
+        if !jobs.is_empty() {
+            jobs.sort_by_key(|job| (job.member, job.setting));
+            return jobs;
+        }
+        remaining = promoted(settings, &remaining, rung);
+    }
+    Vec::new()
+}
+
+fn promoted(settings: &[Vec<Progress>], remaining: &[usize], rung: Rung) -> Vec<usize> {
+    let (mut ranked, mut promoted) = (Vec::new(), Vec::new());
+    for &setting in remaining {
+        let members = &settings[setting];
+        match mean_score(members, rung) {
+            Some(score) => ranked.push((setting, score)),
+            // An earlier sweep has trained it beyond this rung, so it is ranked in a later one.
+            None if members.iter().any(|member| !member.has_failed) => promoted.push(setting),
+            None => {}
+        }
+    }
+    // The sort is stable, so a tie goes to the setting that was listed first.
+    ranked.sort_by(|(_, one), (_, other)| other.total_cmp(one));
+    ranked.truncate(ranked.len().div_ceil(2));
+    promoted.extend(ranked.into_iter().map(|(setting, _)| setting));
+    promoted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn untrained(settings: usize) -> Vec<Vec<Progress>> {
+        let member = Progress {
+            planned_steps: 16,
+            ..Progress::default()
+        };
+        vec![vec![member; 2]; settings]
+    }
+
+    /// Finishes only one job before it asks again, as if the sweep were killed each time. A setting's
+    /// score is its index. Returns the steps of each setting's first member.
+    fn finish(settings: &mut [Vec<Progress>], first: Rung) -> Vec<u64> {
+        while let Some(job) = next_jobs(settings, first).pop() {
+            let member = &mut settings[job.setting][job.member];
+            member.steps_done = job.step;
+            member.scores.insert(job.step, job.setting as f64);
+        }
+        settings
+            .iter()
+            .map(|members| members[0].steps_done)
+            .collect()
+    }
+
+    #[test]
+    fn the_better_half_goes_on_and_the_rest_can_follow_later() {
+        let mut settings = untrained(8);
+        assert_eq!(
+            finish(&mut settings, first_rung(8)),
+            [2, 2, 2, 2, 4, 4, 8, 16]
+        );
+        assert_eq!(finish(&mut settings, Rung(0)), [16; 8]);
+        assert_eq!(finish(&mut untrained(3), first_rung(3)), [4, 8, 16]);
+        assert_eq!(finish(&mut untrained(1), first_rung(1)), [16]);
+    }
+
+    #[test]
+    fn a_failed_setting_gives_its_place_to_the_next() {
+        let mut settings = untrained(4);
+        settings[3]
+            .iter_mut()
+            .for_each(|member| member.has_failed = true);
+        settings[2][1].has_failed = true;
+        assert_eq!(finish(&mut settings, first_rung(4)), [4, 8, 16, 0]);
+    }
+
+    #[test]
+    fn a_run_that_ended_early_competes_with_its_last_score() {
+        let mut settings = untrained(2);
+        for member in &mut settings[0] {
+            (member.steps_done, member.has_ended) = (3, true);
+            member.scores.insert(3, 9.0);
+        }
+        assert_eq!(finish(&mut settings, first_rung(2)), [3, 8]);
+    }
+
+    #[test]
+    fn settings_that_were_trained_without_halving_wait_for_the_new_ones() {
+        let mut settings = untrained(2);
+        finish(&mut settings, Rung(0));
+        settings.extend(untrained(2));
+        assert_eq!(finish(&mut settings, first_rung(4)), [16, 16, 4, 16]);
+    }
+}
