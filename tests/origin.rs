@@ -145,6 +145,34 @@ fn an_export_never_replaces_what_it_is_made_from() {
     );
     let onto_adapter = "export r --adapter 2 --format peft --to runs/r/adapters/latest --force";
     assert_refused(&bench, onto_adapter, "adapter's own folder");
+    succeed(&bench, "export r --format peft --to out");
+    assert_refused(
+        &bench,
+        "export r --to out --force",
+        "has an adapter, which would stay",
+    );
+}
+
+#[test]
+fn a_resumed_run_notices_another_teacher_and_other_fields_for_its_rewards() {
+    let bench = trained();
+    let student = "up run.toml --set run.name=s --set teacher.adapter=runs/r/adapters/latest";
+    succeed(&bench, &format!("{student} --stop-after 1"));
+    succeed(
+        &bench,
+        "up run.toml --set run.name=r --set run.steps=4 --resume",
+    );
+    assert_refused(&bench, &format!("{student} --resume"), "teacher.adapter");
+
+    let rows = read(&bench, "problems.jsonl");
+    let with_kind = |kind: &str| {
+        let rows = rows.replace('{', &format!(r#"{{"kind": "{kind}", "#));
+        fs::write(bench.path("problems.jsonl"), rows).unwrap();
+        let line = "up run.toml --set run.name=k --set reward.0.filter=['kind!=0'] --stop-after 1";
+        let ended = succeed(&bench, &format!("{line} --resume-or-start"));
+        (ended.stdout + &ended.stderr).contains("that rewards read")
+    };
+    assert_eq!(["a", "a", "b"].map(with_kind), [false, false, true]);
 }
 
 #[test]

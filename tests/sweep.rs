@@ -55,11 +55,11 @@ fn assert_same_as_alone(bench: &Bench, member: &str, more: &str) {
 fn members_share_their_held_out_examples_and_added_values_train_only_what_is_new() {
     let bench = Bench::new();
     let config = fs::read_to_string(bench.path("run.toml")).unwrap();
-    let section = "[sweep]\nvary = ['learner.lr=1e-9,2e-2', 'run.seed=1,2']\n";
+    let section = "[sweep]\nvary = ['learner.lr=1e-9,0.02', 'run.seed=1,2']\n";
     fs::write(bench.path("run.toml"), config + section).unwrap();
     let found = report(&bench, "--set cost.usd_per_hour=36");
     let [best, other] = [&found["settings"][0], &found["settings"][1]];
-    assert_eq!(best["label"], "learner.lr=2e-2", "{found}");
+    assert_eq!(best["label"], "learner.lr=0.02", "{found}");
     let number = |value: &Value| value.as_f64().unwrap();
     let difference = number(&other["mean"]) - number(&best["mean"]);
     assert!(
@@ -80,14 +80,14 @@ fn members_share_their_held_out_examples_and_added_values_train_only_what_is_new
     };
     assert_eq!(
         held_out("learner.lr=1e-9+run.seed=1"),
-        held_out("learner.lr=2e-2+run.seed=2")
+        held_out("learner.lr=0.02+run.seed=2")
     );
-    assert_same_as_alone(&bench, "learner.lr=2e-2+run.seed=2", "");
+    assert_same_as_alone(&bench, "learner.lr=0.02+run.seed=2", "");
 
     bench
         .run(&["up", found["winner_config"].as_str().unwrap()])
         .summary();
-    let winner = bench.final_adapter("t-sweep/learner.lr=2e-2+run.seed=1");
+    let winner = bench.final_adapter("t-sweep/learner.lr=0.02+run.seed=1");
     assert!(bench.final_adapter("t-sweep-winner") == winner);
 
     let extended = sweep(&bench, "--vary learner.lr=1e-8,1e-9,2e-2");
@@ -118,7 +118,7 @@ fn members_share_their_held_out_examples_and_added_values_train_only_what_is_new
 #[test]
 fn halving_stops_weak_settings_and_they_continue_to_the_same_adapter() {
     let bench = Bench::new();
-    let vary = "--vary learner.lr=1e-9,2e-9,1e-2,2e-2";
+    let vary = "--vary learner.lr=1e-9,2e-9,0.01,0.02";
     let halved = report(&bench, &format!("{vary} --halving"));
     let settings = halved["settings"].as_array().unwrap();
     let steps: Vec<&Value> = settings.iter().map(|one| &one["runs"][0]["step"]).collect();
@@ -163,6 +163,8 @@ fn a_sweep_that_was_stopped_or_killed_resumes_to_the_same_adapters() {
 #[test]
 fn nothing_starts_unless_every_combination_is_valid() {
     let bench = Bench::new();
+    let rows = fs::read_to_string(bench.path("problems.jsonl")).unwrap();
+    fs::write(bench.path("reworded.jsonl"), rows.replace("say", "tell")).unwrap();
     for (options, words) in [
         ("--vary learner.lr=1e-4,fast", "learner.lr=fast"),
         ("--vary learner.rl=1,2", "learner.rl"),
@@ -174,6 +176,11 @@ fn nothing_starts_unless_every_combination_is_valid() {
             "--vary data.max_prompt_tokens=200,13",
             "held-out examples differ",
         ),
+        (
+            "--vary data.source=problems.jsonl,reworded.jsonl",
+            "held-out examples differ",
+        ),
+        ("--vary reward.0.pattern=a,b", "another reward"),
         ("--vary run.steps=1,2", "both set and varied"),
         ("--vary run.seed=1,2 --set eval.after=false", "eval.after"),
         (
@@ -193,23 +200,64 @@ fn nothing_starts_unless_every_combination_is_valid() {
 }
 
 #[test]
-fn a_failed_member_doesnt_end_the_sweep_and_one_that_ends_early_is_finished() {
+fn a_failed_member_doesnt_end_the_sweep_and_is_tried_again() {
     let bench = Bench::new();
-    // No completion matches the first pattern, and all match the second.
-    let options = "--vary reward.0.pattern=NEVER,^,[a-d] --set run.max_steps_without_signal=2";
+    // No completion matches the first pattern, so that run has no learning signal.
+    let options = "--vary reward.0.pattern=NEVER,[a-d] --set run.max_steps_without_signal=2 \
+                   --set reward.1={kind='regex',name='fixed',pattern='NEVER',weight=0} --set eval.reward=fixed";
     let ended = sweep(&bench, options);
-    assert_eq!(ended.status, Some(1));
     let table = &ended.stdout;
+    assert_eq!(ended.status, Some(1), "{table}");
     assert!(
         table.contains("0 of 1") && table.contains("NEVER failed: "),
         "{table}"
     );
     assert!(
-        table.contains("To repeat the best setting, reward.0.pattern=^:"),
+        table.contains("To repeat the best setting, reward.0.pattern=[a-d]:"),
         "{table}"
     );
     let again = sweep(&bench, options).stderr;
     assert_eq!(again.matches("training to step").count(), 1, "{again}");
+}
+
+#[test]
+fn a_member_that_ends_early_is_finished() {
+    let bench = Bench::new();
+    let options = "--vary eval.patience=1 --set eval.every=1 --set learner.lr=1e-9";
+    let setting = &report(&bench, options)["settings"][0];
+    assert!(
+        setting["finished"] == true && setting["runs"][0]["step"] == 1,
+        "{setting}"
+    );
+    assert!(!sweep(&bench, options).stderr.contains("training to step"));
+}
+
+#[test]
+fn what_makes_a_comparison_meaningless_is_named() {
+    let bench = Bench::new();
+    let write_reward = |score: u32| {
+        let code = format!("def compute_score(**_):\n    return {score}\n");
+        fs::write(bench.path("reward.py"), code).unwrap();
+    };
+    let options =
+        "--vary sft.lr=0.1,0.2 --set reward.1={kind='python',path='reward.py'} --set run.steps=2";
+    write_reward(0);
+    let caveats = report(&bench, options)["caveats"].to_string();
+    assert!(
+        caveats.contains("the same adapter") && !caveats.contains("reward.py"),
+        "{caveats}"
+    );
+    write_reward(1);
+    let caveats = report(&bench, options)["caveats"].to_string();
+    assert!(
+        caveats.contains("(reward.1.path) has changed since it scored 2 runs"),
+        "{caveats}"
+    );
+    let shorter = sweep(&bench, &format!("{options} --set run.steps=1")).stderr;
+    assert!(
+        shorter.contains("already trained 2 steps") && shorter.contains("--name"),
+        "{shorter}"
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ use tina_config::RunConfig;
 use tina_data::{Dataset, PromptRenderer};
 use tina_model::{Dtype, ModelSource, TextModel};
 use tina_proto::version::Digest;
-use tina_run::{HubCommits, Origin, RunRecord};
+use tina_run::{HubCommits, Origin, RunRecord, local_model_digest};
 use tina_run_state::journal::JournalReader;
 use tokio::sync::mpsc;
 
@@ -89,20 +89,11 @@ impl Inputs {
     }
 }
 
-/// Returns the digest of the config's model if this machine has weights that could have changed.
-/// Workers report the errors of a model that can't be opened. This function blocks.
-pub(crate) fn local_model_digest(config: &RunConfig) -> Option<String> {
-    let source: ModelSource = config.model.source.parse().ok()?;
-    if tina_run::is_pinned(&source) {
-        return None;
-    }
-    Some(tina_model::open(&source).ok()?.digest)
-}
-
 /// Fails if a resumed run has other weights. The learner would refuse them too, but by then the
 /// run's `config.toml` would name them.
 pub(crate) fn check_weights(config: &RunConfig, recorded: &str) -> Result<(), CoordinatorError> {
-    let Some(found) = local_model_digest(config).filter(|found| found != recorded) else {
+    let Some(found) = local_model_digest(&config.model.source).filter(|found| found != recorded)
+    else {
         return Ok(());
     };
     let message = format!(

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use tina_config::RunConfig;
+use tina_data::PromptFrame;
 use tina_proto::version::{Digest, Sha256};
 use tina_run_state::{
     folder::JOURNAL_FILE,
@@ -16,6 +17,7 @@ use crate::{
     driver::{check_backends, check_training_gpus},
     inputs::{EarlierStart, Inputs, check_weights},
     load_config, load_resumed_config,
+    program_files::ProgramDigests,
     training::{derive_defaults, describe_data, settle_steps},
     weight_type,
 };
@@ -27,6 +29,11 @@ pub struct Preflight {
     /// A hash of the evaluated examples' ids and reference answers. It doesn't depend on the prompt
     /// format or the model.
     pub held_out: Digest,
+    /// A hash of their questions, which includes the prompt format where that can't be removed.
+    pub questions: Digest,
+    pub steps_done: u64,
+    /// The files of reward programs that have changed since the run was last started.
+    pub changed_programs: Vec<String>,
 }
 
 /// Checks the run of a config file with overrides. This function blocks.
@@ -37,7 +44,8 @@ pub fn preflight(path: &Path, sets: &[String]) -> Result<Preflight, CoordinatorE
     let journal_path = run_dir.join(JOURNAL_FILE);
     let mut earlier = EarlierStart::default();
     let mut journal = None;
-    if journal::steps_done(&journal_path)? > 0 {
+    let steps_done = journal::steps_done(&journal_path)?;
+    if steps_done > 0 {
         config = load_resumed_config(path, sets, &run_dir, |_| ())?;
         earlier = EarlierStart::read(&journal_path)?;
         journal = JournalReader::open(&journal_path)?;
@@ -61,17 +69,27 @@ pub fn preflight(path: &Path, sets: &[String]) -> Result<Preflight, CoordinatorE
         // With `data.pass_rate`, the digest is that of the examples that a measurement keeps.
         let digest = config.data.pass_rate.is_none().then(|| data.digest());
         journal.check_resumable(&journal::fingerprint(&config), digest.as_deref())?;
-        record.check_resumed_format(&run_dir)?;
+        record.check_resumed_inputs(&run_dir)?;
     }
     if let Some(recorded) = &earlier.model_digest {
         check_weights(&config, recorded)?;
     }
-    let mut held_out = Sha256::default();
+    let frame = PromptFrame::new(&config, &text);
+    let (mut held_out, mut questions) = (Sha256::default(), Sha256::default());
     for prompt in data.held_out(config.eval_examples()) {
         held_out.update(format!("{:?} {:?}", prompt.id, prompt.reference.text()));
+        questions.update(format!("{:?}", frame.question(&prompt.text)));
     }
+    let programs = ProgramDigests::compute(&config);
+    let changed_programs = programs
+        .changed_since(&earlier.programs)
+        .map(ToString::to_string)
+        .collect();
     Ok(Preflight {
         config,
         held_out: held_out.finish(),
+        questions: questions.finish(),
+        steps_done,
+        changed_programs,
     })
 }

@@ -94,6 +94,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     }
     let run = ExportSource::open(args)?;
     run.check_destination(&args.to)?;
+    check_same_format(args)?;
     let target = ExportTarget::new(&args.to, args.force)?;
     let gguf = target.is_gguf();
     if args.format == ExportFormat::Peft && (gguf || run.adapter.is_none()) {
@@ -146,6 +147,22 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         println!("{url}");
     }
     Ok(())
+}
+
+/// Fails if the folder would end up with both a model and an adapter, which programs would combine.
+fn check_same_format(args: &Args) -> Result<(), Failure> {
+    let (file, what) = match args.format {
+        ExportFormat::Merged => (ADAPTER_CONFIG, "an adapter"),
+        ExportFormat::Peft => ("config.json", "a model"),
+    };
+    if !args.to.join(file).exists() {
+        return Ok(());
+    }
+    let to = args.to.display();
+    Err(
+        format!("--to {to}: this folder has {what}, which would stay; export to another folder")
+            .into(),
+    )
 }
 
 /// The run and the adapter to export.

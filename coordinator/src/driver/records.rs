@@ -29,7 +29,7 @@ pub(super) async fn write(
     };
     // A script renders its own prompts, and may change them between steps.
     if prepared.caller.is_none() {
-        record.check_resumed_format(folder.path())?;
+        record.check_resumed_inputs(folder.path())?;
     }
     journal.write(record.journal_write()?);
     journal.flush().await?;
@@ -48,6 +48,14 @@ pub(super) async fn write(
 
 pub(super) fn initial_adapter(prepared: &PreparedRun) -> Option<&Provenance> {
     prepared.record.as_ref()?.origin.initial_adapter.as_ref()
+}
+
+/// A script's run has its own note about changed rows.
+pub(super) fn changed_rows_warning(prepared: &PreparedRun) -> Option<&'static str> {
+    if prepared.caller.is_some() {
+        return None;
+    }
+    prepared.record.as_ref()?.changed_rows_warning()
 }
 
 pub(super) fn prompt_hash(frame: &PromptFrame, prompt: &str) -> PromptHash {

@@ -33,7 +33,6 @@ use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_backends,
     check_evaluation_gpus, drive,
 };
-use crate::inputs::local_model_digest;
 use crate::program_files::ProgramDigests;
 
 /// The step under which the results are stored. Only the initial policy is evaluated, which
@@ -93,7 +92,8 @@ impl Measurement {
             .iter()
             .find_map(|journal| recorded_model_digest(journal));
         if let Some(stored) = stored
-            && let Some(digest) = local_model_digest(run).filter(|digest| *digest != stored)
+            && let Some(digest) =
+                tina_run::local_model_digest(&run.model.source).filter(|digest| *digest != stored)
         {
             config.run.name = name(&digest);
         }

@@ -420,6 +420,15 @@ impl Dataset {
         hex(&hash.finish())
     }
 
+    /// Returns a hex SHA-256 digest of the rows that are kept for rewards, which [`Self::digest`] omits.
+    pub fn rows_digest(&self) -> String {
+        let mut hash = Sha256::default();
+        for example in self.references(true) {
+            hash.update(example.row);
+        }
+        hex(&hash.finish())
+    }
+
     /// Formats the example counts and the dropped rows for display.
     pub fn summary(&self) -> String {
         self.report.summary()

@@ -59,7 +59,7 @@ fn with_revision(source: &str, revision: &str) -> String {
 }
 
 /// Whether the source names a commit on the Hub, whose files can't change.
-pub fn is_pinned(source: &ModelSource) -> bool {
+pub(crate) fn is_pinned(source: &ModelSource) -> bool {
     matches!(source, ModelSource::Hub { revision: Some(revision), .. } if tina_hub::is_commit(revision))
 }
 

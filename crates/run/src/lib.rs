@@ -32,8 +32,8 @@ pub use self::{
     adapters::{BASE, RunAdapter, find_adapter},
     base_model::{BaseModel, ModelChoice},
     config::{check_config, follow_moved_run, load_stored_config, parse_config},
-    hub_commits::{HubCommits, is_pinned},
-    origin::{Origin, RunRecord},
+    hub_commits::HubCommits,
+    origin::{Origin, RunRecord, local_model_digest},
 };
 
 #[derive(Debug, thiserror::Error)]

@@ -1,19 +1,20 @@
 //! What a run records about its inputs when it starts. The base model's digest is recorded later, when
 //! the learner has loaded the model.
 
-use std::path::Path;
+use std::{fs, path::Path};
 
 use serde::{Deserialize, Serialize};
 use tina_config::RunConfig;
 use tina_data::{Dataset, prompts_to_json, read_chat_template};
-use tina_model_files::{ChatTemplate, TextModel};
+use tina_model_files::{ADAPTER_WEIGHTS, ChatTemplate, ModelSource, TextModel};
+use tina_proto::version::{hex, sha256};
 use tina_run_state::{
     folder::CHAT_TEMPLATE_FILE,
     journal::{JournalReader, JournalWrite},
     provenance::{Provenance, ProvenanceError},
 };
 
-use crate::{HubCommits, RunError};
+use crate::{HubCommits, RunError, hub_commits::is_pinned};
 
 /// The journal stores this as JSON with these field names.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -24,6 +25,10 @@ pub struct Origin {
     pub(crate) tokenizer_digest: String,
     pub(crate) special_tokens: Vec<(String, String)>,
     pub(crate) stop_token_ids: Vec<u32>,
+    /// The digests of the teacher's model and adapter, as far as this machine has their files.
+    teacher_digests: [Option<String>; 2],
+    /// The digest of the rows' other fields that rewards read, such as tests.
+    rows_digest: String,
     /// What the adapter of `lora.init_from` was trained on. That adapter may be deleted later.
     pub initial_adapter: Option<Provenance>,
 }
@@ -64,6 +69,26 @@ pub(crate) fn chat_template(
     })
 }
 
+/// Returns the digest of a model if this machine has weights that could have changed. Whoever loads the
+/// model reports why it can't be opened.
+pub fn local_model_digest(source: &str) -> Option<String> {
+    let source: ModelSource = source.parse().ok()?;
+    if is_pinned(&source) {
+        return None;
+    }
+    Some(tina_model_files::open(&source).ok()?.digest)
+}
+
+fn teacher_digests(config: &RunConfig) -> [Option<String>; 2] {
+    let teacher = &config.teacher;
+    let adapter = teacher.adapter.as_ref();
+    let weights = adapter.and_then(|folder| fs::read(Path::new(folder).join(ADAPTER_WEIGHTS)).ok());
+    [
+        teacher.source.as_deref().and_then(local_model_digest),
+        weights.map(|weights| hex(&sha256(&weights))),
+    ]
+}
+
 /// Everything that a starting run stores for [`crate::Run`].
 #[derive(Debug)]
 pub struct RunRecord {
@@ -97,6 +122,8 @@ impl RunRecord {
             tokenizer_digest: text.tokenizer.digest(),
             special_tokens: text.special_tokens.clone(),
             stop_token_ids: text.stop_token_ids.clone(),
+            teacher_digests: teacher_digests(config),
+            rows_digest: data.rows_digest(),
             initial_adapter,
         };
         Ok(Self {
@@ -106,13 +133,17 @@ impl RunRecord {
         })
     }
 
-    /// Fails if the resumed run in `run_dir` would get another prompt format. The dataset's digest
-    /// doesn't cover stop tokens, nor the prompts of an environment.
-    pub fn check_resumed_format(&self, run_dir: &Path) -> Result<(), RunError> {
+    /// Fails if the resumed run in `run_dir` would get another prompt format or teacher. The
+    /// dataset's digest doesn't cover stop tokens, nor the prompts of an environment.
+    pub fn check_resumed_inputs(&self, run_dir: &Path) -> Result<(), RunError> {
         let Some(earlier) = &self.earlier else {
             return Ok(());
         };
         let copy = run_dir.join(CHAT_TEMPLATE_FILE);
+        let mut teachers = earlier
+            .teacher_digests
+            .iter()
+            .zip(&self.origin.teacher_digests);
         let changed = if earlier.chat_template != self.origin.chat_template {
             format!("the chat template (the run's copy is {})", copy.display())
         } else if earlier.tokenizer_digest != self.origin.tokenizer_digest {
@@ -122,6 +153,8 @@ impl RunRecord {
                 "the model's stop tokens (they were {:?})",
                 earlier.stop_token_ids
             )
+        } else if teachers.any(|(was, is)| was.is_some() && is.is_some() && was != is) {
+            "the weights of teacher.source or teacher.adapter".to_owned()
         } else {
             return Ok(());
         };
@@ -129,6 +162,15 @@ impl RunRecord {
             "{}: this has changed since the run began: {changed}. Restore it, or start a new run",
             run_dir.display()
         )))
+    }
+
+    /// Returns a warning if a resumed run's rewards get other rows, such as corrected tests.
+    pub fn changed_rows_warning(&self) -> Option<&'static str> {
+        let has_changed = self.earlier.as_ref()?.rows_digest != self.origin.rows_digest;
+        has_changed.then_some(
+            "fields of the dataset that rewards read have changed since the run was last started, so \
+             rewards from now on may not be comparable with earlier ones",
+        )
     }
 
     pub fn journal_write(&self) -> Result<JournalWrite, RunError> {

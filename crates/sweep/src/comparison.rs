@@ -44,11 +44,16 @@ pub fn paired_difference(one: &[Vec<f64>], other: &[Vec<f64>]) -> Option<Differe
         .collect();
     let by_seed = |seeds: &[Vec<f64>]| seeds.iter().map(|scores| mean(scores)).collect::<Vec<_>>();
 
-    // Even if all examples differ alike, the next one might not. So the variance is at least that of
-    // one example without a difference.
-    let largest = by_example
-        .iter()
-        .fold(0.0, |largest: f64, one| largest.max(one.abs()));
+    // Even if all examples agree, the next one might not. So the variance is at least that of one
+    // example that differs by the scores' whole range.
+    let mut scores = one.iter().chain(other).flatten();
+    let is_share = scores.all(|score| (0.0..=1.0).contains(score));
+    let sizes = by_example.iter().map(|difference| difference.abs());
+    let largest = if is_share {
+        1.0
+    } else {
+        sizes.fold(0.0, f64::max)
+    };
     let least = (largest / examples as f64).powi(2);
     let mut terms = vec![(variance_of_mean(&by_example).max(least), examples)];
     for seeds in [one, other].into_iter().filter(|seeds| seeds.len() > 1) {
@@ -64,10 +69,11 @@ pub fn paired_difference(one: &[Vec<f64>], other: &[Vec<f64>]) -> Option<Differe
         reach = t_quantile(variance * variance / squares_per_freedom) * variance.sqrt();
     }
     let value = mean(&by_example);
+    let limit = if is_share { 1.0 } else { f64::INFINITY };
     Some(Difference {
         value,
-        low: value - reach,
-        high: value + reach,
+        low: (value - reach).max(-limit),
+        high: (value + reach).min(limit),
         within_noise: value.abs() <= reach,
     })
 }
@@ -96,7 +102,7 @@ mod tests {
         let found = paired_difference(&[vec![1.0, 1.0, 0.0, 1.0]], &[vec![0.0, 1.0, 0.0, 0.0]]);
         let found = found.unwrap();
         assert_eq!((found.value, found.within_noise), (0.5, true));
-        assert!((found.high - 0.5 - 3.182 * (1.0_f64 / 12.0).sqrt()).abs() < 1e-12);
+        assert!((0.5 - found.low - 3.182 * (1.0_f64 / 12.0).sqrt()).abs() < 1e-12);
         assert!((t_quantile(30.0) - 2.042).abs() < 0.001);
     }
 
@@ -107,13 +113,16 @@ mod tests {
         let steady = paired_difference(&seeds([0.49, 0.5, 0.51]), &other).unwrap();
         let lucky = paired_difference(&seeds([0.3, 0.3, 0.9]), &other).unwrap();
         assert!(!steady.within_noise && lucky.within_noise);
-        assert!((lucky.value - 0.2).abs() < 1e-12 && (lucky.high - 0.2 - 4.303 * 0.2).abs() < 1e-4);
+        assert!(
+            (lucky.value - 0.2).abs() < 1e-12
+                && (0.2 - lucky.low - 4.303 * 0.0401_f64.sqrt()).abs() < 1e-9
+        );
     }
 
     #[test]
     fn three_examples_prove_nothing_even_if_they_agree() {
         let found = paired_difference(&[vec![1.0; 3]], &[vec![0.0; 3]]);
-        assert!(found.unwrap().within_noise);
+        assert!(found.unwrap().within_noise && found.unwrap().high == 1.0);
     }
 
     #[test]

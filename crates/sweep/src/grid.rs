@@ -140,7 +140,7 @@ pub fn expand(configs: &[PathBuf], axes: &[Axis]) -> Result<Vec<Setting>, String
         .next()
     {
         return Err(format!(
-            "two runs would be named {name}; give the configs different file names"
+            "two runs would be named {name}; list each value once, and give configs different file names"
         ));
     }
     Ok(settings)
@@ -162,10 +162,20 @@ fn as_sets(values: &[(String, String)]) -> impl Iterator<Item = String> {
 
 fn member(stem: Option<&str>, values: &[(String, String)], seed: &[(String, String)]) -> Member {
     let pairs = values.iter().sorted().chain(seed);
-    let parts = pairs.map(|(key, value)| format!("{key}={}", name_part(value)));
+    let parts = pairs.map(|(key, value)| format!("{key}={}", name_part(&usual_spelling(value))));
     Member {
         name: stem.map(name_part).into_iter().chain(parts).join("+"),
         sets: as_sets(values).chain(as_sets(seed)).collect(),
+    }
+}
+
+/// Writes a number in one way, so that `1e-2` finds the run of `0.01`.
+fn usual_spelling(value: &str) -> String {
+    match value.parse::<f64>() {
+        Ok(_) if !value.contains(['.', 'e', 'E']) => value.to_owned(),
+        Ok(number) if number != 0.0 && number.abs() < 0.01 => format!("{number:e}"),
+        Ok(number) => number.to_string(),
+        Err(_) => value.to_owned(),
     }
 }
 
@@ -238,6 +248,7 @@ mod tests {
             (&["learner.lr"][..], "KEY=VALUE"),
             (&["a=1,,2"], "empty value"),
             (&["a=1,1"], "twice"),
+            (&["a=1e-3,0.001"], "two runs would be named a=1e-3"),
             (&["a=1", "a=2"], "varied twice"),
             (&["run.name=a,b"], "the sweep sets it"),
         ] {

@@ -10,6 +10,7 @@ use tina_config::RunConfig;
 use tina_coordinator::{Preflight, load_config, preflight};
 use tina_device::DeviceName;
 use tina_model::Gpu;
+use tina_reward::RewardKind;
 use tina_run_state::folder::JOURNAL_FILE;
 use tina_sweep::{
     grid::{self, Axis},
@@ -47,6 +48,8 @@ pub(super) struct Member {
     pub(super) sets: Vec<String>,
     /// The config with those overrides and its derived keys.
     pub(super) config: RunConfig,
+    /// The files of reward programs that have changed since the member was last started.
+    pub(super) changed_programs: Vec<String>,
 }
 
 impl Member {
@@ -90,21 +93,21 @@ impl Plan {
                 ]
                 .concat();
                 let checked = check_member(&setting.config, &sets, devices[0]).await;
-                let in_member = |error: Failure| format!("{}: {error}", member.name);
+                let in_member = |error| member_error(&folder, &member.name, &error);
                 let checked = checked.map_err(in_member)?;
-                let config = checked.config.clone();
                 check_comparable(&checked, first.as_ref()).map_err(in_member)?;
-                if is_halving && config.eval.patience > 0 {
+                if is_halving && checked.config.eval.patience > 0 {
                     return Err("halving adds evaluations, which would change where eval.patience ends a run; \
                                 add --set eval.patience=0"
                         .into());
                 }
-                first.get_or_insert(checked);
                 members.push(Member {
                     config_file: setting.config.clone(),
                     sets,
-                    config,
+                    config: checked.config.clone(),
+                    changed_programs: checked.changed_programs.clone(),
                 });
+                first.get_or_insert(checked);
             }
             settings.push(Setting {
                 label: setting.label,
@@ -123,6 +126,15 @@ impl Plan {
     pub(super) fn members(&self) -> impl Iterator<Item = &Member> {
         self.settings.iter().flat_map(|setting| &setting.members)
     }
+}
+
+fn member_error(folder: &Path, name: &str, error: &Failure) -> String {
+    if !folder.join(name).join(JOURNAL_FILE).exists() {
+        return format!("{name}: {error}");
+    }
+    format!(
+        "{name}: {error}\nTo start the sweep anew and keep its earlier runs, give it another --name"
+    )
 }
 
 fn text_set(key: &str, value: &str) -> String {
@@ -254,20 +266,51 @@ fn check_comparable(member: &Preflight, first: Option<&Preflight>) -> Result<(),
                 .into(),
         );
     }
+    if member.steps_done > config.run.steps {
+        let (done, steps) = (member.steps_done, config.run.steps);
+        return Err(format!(
+            "it has already trained {done} steps, and run.steps is {steps}; restore that"
+        )
+        .into());
+    }
     let Some(first) = first else { return Ok(()) };
     let other = &first.config.run.name;
-    if member.held_out != first.held_out {
+    let has_same_files = held_out_files(config) == held_out_files(&first.config);
+    if member.held_out != first.held_out || !has_same_files && member.questions != first.questions {
         return Err(format!(
             "its held-out examples differ from those of {other}; give all runs one data.held_out_source, and the \
              same data.held_out"
         )
         .into());
     }
-    if config.eval.reward != first.config.eval.reward {
+    if eval_reward(config) != eval_reward(&first.config) {
         return Err(format!(
-            "it is evaluated by another reward than {other}; give all runs the same eval.reward"
+            "it is evaluated by another reward than {other}; give all runs one more [[reward]] with weight = 0, \
+             and name that in eval.reward"
         )
         .into());
     }
     Ok(())
+}
+
+fn held_out_files(config: &RunConfig) -> Vec<&String> {
+    let data = &config.data;
+    if let Some(source) = &data.held_out_source {
+        return vec![source];
+    }
+    let mixed = data.sources.iter().map(|one| &one.source);
+    data.source.iter().chain(mixed).collect()
+}
+
+/// Returns what scores the evaluations: a reward's rule without its weight, or the environment.
+fn eval_reward(config: &RunConfig) -> (Option<&RewardKind>, &[String]) {
+    let name = config.eval.reward.as_ref();
+    let reward = config
+        .reward
+        .iter()
+        .find(|reward| Some(&reward.name) == name);
+    (
+        reward.map(|reward| &reward.kind),
+        &config.environment.command,
+    )
 }

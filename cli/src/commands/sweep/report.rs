@@ -178,6 +178,8 @@ impl Report {
             caveats: Vec::new(),
         };
         report.caveats = report.own_caveats();
+        report.caveats.extend(changed_programs(plan));
+        report.caveats.extend(settings_without_effect(&standings));
         report
             .caveats
             .extend(standings.iter().filter_map(Standing::caveat));
@@ -310,6 +312,38 @@ impl SettingReport {
         ];
         cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
     }
+}
+
+fn changed_programs(plan: &Plan) -> Vec<String> {
+    let mut members_by_file: BTreeMap<&str, u64> = BTreeMap::new();
+    for file in plan.members().flat_map(|member| &member.changed_programs) {
+        *members_by_file.entry(file).or_default() += 1;
+    }
+    let caveat = |(file, count)| {
+        format!(
+            "The program file {file} has changed since it scored {}, so the results may not be comparable. \
+             To train all runs anew, give the sweep another --name.",
+            words::count(count, "run")
+        )
+    };
+    members_by_file.into_iter().map(caveat).collect()
+}
+
+/// Names the settings whose first seed has trained the same adapter as that of a better one.
+fn settings_without_effect(standings: &[Standing<'_>]) -> Vec<String> {
+    let mut label_by_adapter = BTreeMap::new();
+    let mut caveats = Vec::new();
+    for standing in standings {
+        let Some(adapter) = standing.results[0].adapter else {
+            continue;
+        };
+        let label = &standing.setting.label;
+        let first = *label_by_adapter.entry(adapter).or_insert(label);
+        if first != label {
+            caveats.push(format!("{label} has trained the same adapter as {first}."));
+        }
+    }
+    caveats
 }
 
 /// Writes the member's config, as that of a run of its own beside the sweep.

@@ -4,7 +4,7 @@ use std::fs;
 
 use tina_proto::{
     v1::EvalRecord,
-    version::{hex, sha256},
+    version::{Digest, hex, sha256},
 };
 use tina_run_state::{
     Completion, RewardValue, RoundId,
@@ -27,6 +27,8 @@ const ENDED_FILE: &str = "ended-early.txt";
 pub(super) struct MemberResult {
     pub(super) progress: Progress,
     pub(super) evals: Vec<EvalRecord>,
+    /// The digest of the adapter after the latest step.
+    pub(super) adapter: Option<Digest>,
     pub(super) seconds: f64,
     pub(super) cost_usd: f64,
     pub(super) error: Option<String>,
@@ -85,6 +87,9 @@ fn read_member(member: &Member) -> Result<MemberResult, Failure> {
         .map(|one| (one.step, score(one)))
         .collect();
     result.progress.has_ended = ended.unwrap_or_default() == ended_text(member, &journal)?;
+    if result.progress.steps_done > 0 {
+        result.adapter = journal.adapter_digest(result.progress.steps_done)?;
+    }
     result.seconds = counters.elapsed_seconds;
     result.cost_usd = counters.cost_usd(&member.config);
     Ok(result)

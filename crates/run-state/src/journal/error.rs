@@ -77,8 +77,8 @@ impl JournalError {
 
     pub(super) fn dataset_mismatch(path: &Path) -> Self {
         Self::Other(format!(
-            "journal {} was created with a different dataset: data.source, the tokenizer or the \
-             chat template has changed, so the stored completions no longer match the prompts. \
+            "journal {} was created with a different dataset: data.source, data.held_out_source, \
+             sft.source, the tokenizer or the chat template has changed, so the stored completions no longer match the prompts. \
              Restore the old files, or start a new run (another run.name, or --overwrite)",
             path.display()
         ))
