@@ -122,7 +122,7 @@ fn halving_stops_weak_settings_and_they_continue_to_the_same_adapter() {
     let halved = report(&bench, &format!("{vary} --halving"));
     let settings = halved["settings"].as_array().unwrap();
     let steps: Vec<&Value> = settings.iter().map(|one| &one["runs"][0]["step"]).collect();
-    assert_eq!(steps, [8, 4, 2, 2], "{halved}");
+    assert_eq!(steps, [8, 3, 1, 1], "{halved}");
     assert!(
         settings[1..]
             .iter()

@@ -66,9 +66,8 @@ def measure_ranks(experiment: Experiment) -> str:
     for rank in RANKS:
         setting = swept[f"lora.rank={rank}"]
         by_seed = ", ".join(percent(run["score"]) for run in setting["runs"])
-        minutes = f"{setting['minutes'] / len(SEEDS):.1f}"
-        rows.append([str(rank), by_seed, percent(setting["mean"]), difference_text(setting), minutes])
-    return table(["Rank", "Accuracy by seed", "Mean", "Difference to the best", "Minutes per run"], rows)
+        rows.append([str(rank), by_seed, percent(setting["mean"]), difference_text(setting)])
+    return table(["Rank", "Accuracy by seed", "Mean", "Difference to the best"], rows)
 
 
 def measure(experiment: Experiment) -> str:

@@ -35,7 +35,7 @@ pub(crate) struct Args {
     /// Override a config key in every run: section.key=value
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
-    /// Stop the weaker half of the settings early, repeatedly. Repeat the command without this to continue them
+    /// Stop the weaker settings early, by successive halving. Repeat the command without this to continue them
     #[arg(long)]
     halving: bool,
     /// Devices, separated by commas; each trains one run at a time [default: every GPU if the config trains on a

@@ -1029,7 +1029,7 @@ section! {
         /// combination is a run.
         #[resume = may_change]
         vary: Vec<String> = Vec::new();
-        /// Stop the weaker half of the settings early, repeatedly (successive halving).
+        /// Stop the weaker settings early, by successive halving.
         #[resume = may_change]
         halving: bool = false;
     }

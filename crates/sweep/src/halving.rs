@@ -1,10 +1,14 @@
 //! Decides which members train next, by successive halving (Jamieson and Talwalkar, arXiv 1502.07943).
 //!
-//! Training proceeds in rungs. Each has twice the steps of the one before, and the last has all of a
-//! run's steps. After a rung, the better half of the settings goes on. A sweep without halving has only
+//! Training proceeds in rungs. Each has three times the steps of the one before, and the last has all
+//! of a run's steps. After a rung, the best third of the settings goes on. A sweep without halving has only
 //! the last rung. The decision depends on nothing but the stored results, so a sweep can be resumed.
 
 use std::collections::BTreeMap;
+
+/// The factor by which each rung divides the settings and multiplies the steps. With 2, a sweep stops
+/// more often, and each stop costs an evaluation and a restart.
+const FACTOR: usize = 3;
 
 /// What is known about a member.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -18,13 +22,13 @@ pub struct Progress {
     pub has_failed: bool,
 }
 
-/// A rung, as the number of times that a run's steps are halved for it. The last rung is 0.
+/// A rung, as the number of times that a run's steps are divided by [`FACTOR`] for it. The last rung is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rung(pub u32);
 
 impl Progress {
     fn target(&self, rung: Rung) -> u64 {
-        let target = self.planned_steps.div_ceil(1 << rung.0);
+        let target = self.planned_steps.div_ceil(FACTOR.pow(rung.0) as u64);
         if self.has_ended {
             return target.min(self.steps_done);
         }
@@ -60,7 +64,8 @@ pub struct Job {
 
 /// Returns the rung that leaves one of this many settings for the last one.
 pub fn first_rung(settings: usize) -> Rung {
-    Rung(settings.next_power_of_two().ilog2())
+    let others = settings.saturating_sub(1);
+    Rung(others.checked_ilog(FACTOR).map_or(0, |power| power + 1))
 }
 
 /// Returns the jobs of the first unfinished rung, or none if the sweep is finished. The first seed of
@@ -103,7 +108,7 @@ fn promoted(settings: &[Vec<Progress>], remaining: &[usize], rung: Rung) -> Vec<
     }
     // The sort is stable, so a tie goes to the setting that was listed first.
     ranked.sort_by(|(_, one), (_, other)| other.total_cmp(one));
-    ranked.truncate(ranked.len().div_ceil(2));
+    ranked.truncate(ranked.len().div_ceil(FACTOR));
     promoted.extend(ranked.into_iter().map(|(setting, _)| setting));
     promoted
 }
@@ -114,7 +119,7 @@ mod tests {
 
     fn untrained(settings: usize) -> Vec<Vec<Progress>> {
         let member = Progress {
-            planned_steps: 16,
+            planned_steps: 18,
             ..Progress::default()
         };
         vec![vec![member; 2]; settings]
@@ -135,25 +140,25 @@ mod tests {
     }
 
     #[test]
-    fn the_better_half_goes_on_and_the_rest_can_follow_later() {
+    fn the_best_third_goes_on_and_the_rest_can_follow_later() {
         let mut settings = untrained(8);
         assert_eq!(
             finish(&mut settings, first_rung(8)),
-            [2, 2, 2, 2, 4, 4, 8, 16]
+            [2, 2, 2, 2, 2, 6, 6, 18]
         );
-        assert_eq!(finish(&mut settings, Rung(0)), [16; 8]);
-        assert_eq!(finish(&mut untrained(3), first_rung(3)), [4, 8, 16]);
-        assert_eq!(finish(&mut untrained(1), first_rung(1)), [16]);
+        assert_eq!(finish(&mut settings, Rung(0)), [18; 8]);
+        assert_eq!(finish(&mut untrained(3), first_rung(3)), [6, 6, 18]);
+        assert_eq!(finish(&mut untrained(1), first_rung(1)), [18]);
     }
 
     #[test]
     fn a_failed_setting_gives_its_place_to_the_next() {
-        let mut settings = untrained(4);
-        settings[3]
+        let mut settings = untrained(5);
+        settings[4]
             .iter_mut()
             .for_each(|member| member.has_failed = true);
-        settings[2][1].has_failed = true;
-        assert_eq!(finish(&mut settings, first_rung(4)), [4, 8, 16, 0]);
+        settings[3][1].has_failed = true;
+        assert_eq!(finish(&mut settings, first_rung(5)), [2, 2, 6, 18, 0]);
     }
 
     #[test]
@@ -163,7 +168,7 @@ mod tests {
             (member.steps_done, member.has_ended) = (3, true);
             member.scores.insert(3, 9.0);
         }
-        assert_eq!(finish(&mut settings, first_rung(2)), [3, 8]);
+        assert_eq!(finish(&mut settings, first_rung(2)), [3, 6]);
     }
 
     #[test]
@@ -171,6 +176,6 @@ mod tests {
         let mut settings = untrained(2);
         finish(&mut settings, Rung(0));
         settings.extend(untrained(2));
-        assert_eq!(finish(&mut settings, first_rung(4)), [16, 16, 4, 16]);
+        assert_eq!(finish(&mut settings, first_rung(4)), [18, 18, 2, 18]);
     }
 }
