@@ -5,6 +5,8 @@ use std::{fs, process::Command};
 
 use serde_json::{Value, json};
 
+use tina_proto::v1::Phase;
+
 use crate::support::{Bench, signal, tina};
 
 const ON_TORCH: [&str; 2] = ["--device", "torch:cpu"];
@@ -168,6 +170,14 @@ fn a_worker_whose_pytorch_process_dies_says_why_and_is_restarted() {
     kill_child_of(run.pids("rollout-worker")[0]);
     let step = run.status().unwrap().step;
     run.wait_for_step(step + 3);
+
+    // While the learner is held up, the worker is idle. Its next call loads the new adapter.
+    let learner = run.pids("learner")[0];
+    signal(learner, "STOP");
+    let waiting = run.wait_for("a batch", |status| status.phase() == Phase::Learning);
+    kill_child_of(run.pids("rollout-worker")[0]);
+    signal(learner, "CONT");
+    run.wait_for_step(waiting.step + 3);
     run.signal("INT");
     run.finish().summary_of_stopped();
     let warnings = tina_run_state::messages::warnings(&bench.path("runs/worker")).join("\n");

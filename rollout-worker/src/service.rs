@@ -324,6 +324,10 @@ impl Role for Worker {
                 Some(fetched) = self.fetches.join_next() => {
                     let fetched = fetched.map_err(|e| engine_gone(&format!("fetching an adapter: {e}")));
                     let (version, adapter) = fetched?;
+                    if adapter.is_err() {
+                        // Loading an adapter may be the first call that finds the backend ended.
+                        self.engine()?.1.decoder.check_usable().map_err(WorkerError::from)?;
+                    }
                     // The coordinator divides the next step by the speeds that it knows by then.
                     self.heartbeat();
                     self.state.fetched(version, adapter)
