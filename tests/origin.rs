@@ -101,6 +101,17 @@ fn another_tokenizer_or_a_replaced_adapter_is_refused() {
     let vocabulary = &mut tokenizer["model"]["vocab"];
     (vocabulary["x"], vocabulary["z"]) = (vocabulary["z"].clone(), vocabulary["x"].clone());
     fs::write(bench.path("model/tokenizer.json"), tokenizer.to_string()).unwrap();
+    let adapter = "runs/r/adapters/000002";
+    assert_refused(
+        &bench,
+        &format!("sample --adapter {adapter} hi"),
+        "its tokenizer differs",
+    );
+    succeed(
+        &bench,
+        &format!("up run.toml --set run.name=s --set run.steps=1 --set lora.init_from={adapter}"),
+    );
+    assert!(read(&bench, "runs/s/warnings.txt").contains("another tokenizer"));
     assert_refused(
         &bench,
         "export r --adapter 2 --to out",
@@ -173,6 +184,23 @@ fn a_resumed_run_notices_another_teacher_and_other_fields_for_its_rewards() {
         (ended.stdout + &ended.stderr).contains("that rewards read")
     };
     assert_eq!(["a", "a", "b"].map(with_kind), [false, false, true]);
+}
+
+#[test]
+fn a_run_that_is_moved_while_it_trains_ends_and_its_adapters_stay_its_own() {
+    let bench = trained();
+    let mut live = bench.up("live", &["--set", "run.steps=100000"]);
+    live.wait_for_step(3);
+    fs::rename(bench.path("runs/live"), bench.path("runs/moved")).unwrap();
+    let ended = live.finish();
+    assert_eq!(ended.status, Some(1), "{}", ended.stderr);
+
+    bench.copy("runs/moved/adapters/latest/.", "runs/r/adapters/000099");
+    assert_refused(
+        &bench,
+        "export r --adapter 99 --to out",
+        "is from another run",
+    );
 }
 
 #[test]

@@ -18,6 +18,7 @@ BARE_NUMBER = r"sampling.regex=[0-9]+(\.[0-9]+)?"
 
 CONFIG = "word_problems.toml"
 RANKS = [4, 16, 64]
+RANK_SEEDS = [1, 2]
 CONDITIONS = {
     CONFIG: "correctness reward, rank 16",
     "ablations/format_reward.toml": "format reward alone, rank 16",
@@ -60,7 +61,7 @@ def common_settings(experiment: Experiment) -> dict[str, object]:
 
 
 def measure_ranks(experiment: Experiment) -> str:
-    vary: dict[str, Sequence[object]] = {"lora.rank": RANKS, "run.seed": SEEDS}
+    vary: dict[str, Sequence[object]] = {"lora.rank": RANKS, "run.seed": RANK_SEEDS}
     swept = experiment.sweep([CONFIG], "ranks", vary, common_settings(experiment))
     rows = []
     for rank in RANKS:

@@ -108,13 +108,6 @@ class Experiment:
             self.json_of("up", str(EXAMPLES / config), "--resume-or-start", *options)
         return self.report(name)
 
-    def variant(self, config: str, name: str, settings: dict[str, object]) -> str:
-        """Writes a config that extends an example's, for settings that a sweep has to change together."""
-        lines = [f"{key} = {json.dumps(value)}" for key, value in {"extends": str(EXAMPLES / config), **settings}.items()]
-        path = self.folder / f"{name}.toml"
-        path.write_text("\n".join(lines) + "\n", "utf-8")
-        return str(path)
-
     def sweep(
         self, configs: list[str], name: str, vary: dict[str, Sequence[object]], settings: dict[str, object], *flags: str
     ) -> dict[str, dict[str, Any]]:

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from experiments import Experiment, difference_text, percent, table
-from quickstart import CONFIG
 
+CONFIG = "../deploy/quickstart.toml"
 VARY: dict[str, Sequence[object]] = {"learner.lr": ["1e-5", "1e-4", "1e-3", "1e-2"], "lora.rank": [4, 16]}
 SETTINGS: dict[str, object] = {"run.steps": 16, "eval.before": "false"}
 

@@ -5,7 +5,7 @@ import statistics
 from pathlib import Path
 
 from experiments import Experiment, percent, table
-from quickstart import CONFIG, SEEDS
+from quickstart import SEEDS
 
 DATASET = "gsm8k_test.jsonl"
 PROBLEMS = 50
@@ -26,17 +26,22 @@ def logprobs(experiment: Experiment, texts: Path, size: str, dtype: str) -> list
     return [value for line in output.splitlines() for value in json.loads(line)["logprobs"]]
 
 
+def quickstart_accuracy(experiment: Experiment, dtype: str, seed: int) -> float:
+    settings: dict[str, object] = {"model.dtype": dtype, "run.seed": seed, "eval.before": "false"}
+    report = experiment.train("../deploy/quickstart.toml", f"{dtype}-{seed}", settings)
+    return float(report["evals"][-1]["accuracy"])
+
+
 def measure(experiment: Experiment) -> str:
     texts = write_texts(experiment)
     exact = {size: logprobs(experiment, texts, size, "f32") for size in SIZES}
-    results = experiment.sweep([CONFIG], "dtypes", {"model.dtype": DTYPES, "run.seed": SEEDS}, {"eval.before": "false"})
     rows = []
     for dtype in DTYPES:
         row = [f"`{dtype}`"]
         for size in SIZES:
             pairs = zip(logprobs(experiment, texts, size, dtype), exact[size], strict=True)
             row.append(f"{statistics.fmean(abs(quantized - reference) for quantized, reference in pairs):.2f}")
-        row.append(", ".join(percent(run["score"]) for run in results[f"model.dtype={dtype}"]["runs"]))
+        row.append(", ".join(percent(quickstart_accuracy(experiment, dtype, seed)) for seed in SEEDS))
         rows.append(row)
     errors = [f"Log-prob error, {size}" for size in SIZES]
     return table(["`model.dtype`", *errors, "Quickstart's accuracy by seed (%)"], rows)

@@ -4,7 +4,6 @@ import statistics
 
 from experiments import Experiment, percent, table
 
-CONFIG = "../deploy/quickstart.toml"
 SEEDS = [1, 2, 3]
 OPTIMIZERS: dict[str, dict[str, object]] = {
     "AdamW, betas 0.9 and 0.999 (default)": {},
@@ -14,12 +13,12 @@ OPTIMIZERS: dict[str, dict[str, object]] = {
 
 
 def measure(experiment: Experiment) -> str:
-    variants = enumerate(OPTIMIZERS.values())
-    configs = [experiment.variant(CONFIG, str(number), settings) for number, settings in variants]
-    results = experiment.sweep(configs, "optimizers", {"run.seed": SEEDS}, {})
     rows = []
-    for number, description in enumerate(OPTIMIZERS):
-        reports = experiment.member_reports("optimizers", results[str(number)])
+    for number, (description, settings) in enumerate(OPTIMIZERS.items()):
+        reports = [
+            experiment.train("../deploy/quickstart.toml", f"{number}-{seed}", settings | {"run.seed": seed})
+            for seed in SEEDS
+        ]
         seconds = statistics.fmean(sum(step["seconds_total"] for step in report["steps"]) for report in reports)
         before = statistics.fmean(report["evals"][0]["accuracy"] for report in reports)
         after = [report["evals"][-1]["accuracy"] for report in reports]

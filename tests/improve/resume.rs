@@ -112,7 +112,9 @@ fn a_folder_without_the_improvement_of_the_store_does_not_replace_it() {
 
     fs::remove_dir_all(bench.path("runs/run")).unwrap();
     fs::rename(bench.path("other-machine"), bench.path("runs/run")).unwrap();
+    write_corrections(&bench, &[json!({"question": OTHER, "answer": "c"})]);
     up(&bench, &["--resume", "--set", &store]).summary();
+    assert!(bench.path("runs/run/corrections.jsonl").exists());
     assert_eq!(links(&bench), ["improved-1", "improved-1"]);
 }
 

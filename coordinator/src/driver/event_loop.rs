@@ -154,7 +154,7 @@ impl EventLoop {
         }
         let initial_model_digest =
             records::initial_adapter(&prepared).and_then(|initial| initial.model_digest.clone());
-        let changed_rows = records::changed_rows_warning(&prepared);
+        let warnings = records::warnings(&prepared);
         let uploader = prepared.saver.map(|saver| {
             StoreUploader::start(UploadTask {
                 saver,
@@ -202,7 +202,7 @@ impl EventLoop {
             outcome: None,
         };
         event_loop.record_programs(&prepared.earlier_programs);
-        if let Some(warning) = changed_rows {
+        for warning in warnings {
             event_loop.reporter.warn(warning.to_owned());
         }
         event_loop.listen_to_caller();

@@ -50,12 +50,17 @@ pub(super) fn initial_adapter(prepared: &PreparedRun) -> Option<&Provenance> {
     prepared.record.as_ref()?.origin.initial_adapter.as_ref()
 }
 
-/// A script's run has its own note about changed rows.
-pub(super) fn changed_rows_warning(prepared: &PreparedRun) -> Option<&'static str> {
-    if prepared.caller.is_some() {
-        return None;
+/// Returns the warnings about inputs that differ from those of earlier training.
+pub(super) fn warnings(prepared: &PreparedRun) -> Vec<&'static str> {
+    let Some(record) = &prepared.record else {
+        return Vec::new();
+    };
+    let mut warnings = Vec::from_iter(record.initial_tokenizer_warning());
+    // A script's run has its own note about changed rows.
+    if prepared.caller.is_none() {
+        warnings.extend(record.changed_rows_warning());
     }
-    prepared.record.as_ref()?.changed_rows_warning()
+    warnings
 }
 
 pub(super) fn prompt_hash(frame: &PromptFrame, prompt: &str) -> PromptHash {
@@ -81,6 +86,7 @@ pub(super) async fn open_adapters(
         history: TrainingHistory {
             run_id: resumed.run_id.clone(),
             model_digest: resumed.restored.model_digest.clone(),
+            tokenizer_digest: record.map(|record| record.origin.tokenizer_digest.clone()),
             chat_template_sha256: template.map(|text| hex(&sha256(text.as_bytes()))),
             inherited: inherited.unwrap_or_default(),
             prompts_by_step: journal

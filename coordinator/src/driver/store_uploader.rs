@@ -13,8 +13,9 @@ use tina_remote_store::{Manifest, PreviousSnapshot, SnapshotWriter, Store, Store
 use tina_run_state::{
     atomic::remove_folder,
     folder::{
-        ADAPTERS, CHAT_TEMPLATE_FILE, CONFIG_FILE, DATASET_SUMMARY_FILE, FolderError, JOURNAL_FILE,
-        LOCK, LockHolder, PASS_RATES, RunFolder, STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
+        ADAPTERS, CHAT_TEMPLATE_FILE, CONFIG_FILE, CORRECTIONS_FILE, DATASET_SUMMARY_FILE,
+        FolderError, JOURNAL_FILE, LOCK, LockHolder, PASS_RATES, RunFolder, STAGING, TENSORBOARD,
+        TOKENIZER_FILE, lock,
     },
     improvement::{current_improvement, is_improvement},
     journal::{self, Journal, JournalReader},
@@ -125,6 +126,13 @@ fn install_restored(
     if folder.exists() && fs::remove_dir(folder).is_err() {
         let mut names = (1..).map(|n| folder.with_file_name(format!("{name}.older-{n}")));
         let older = names.find(|older| !older.exists()).unwrap_or_default();
+        // The store has no corrections, and they are the user's data.
+        if folder.join(CORRECTIONS_FILE).exists() {
+            fs::copy(
+                folder.join(CORRECTIONS_FILE),
+                restored.join(CORRECTIONS_FILE),
+            )?;
+        }
         fs::rename(folder, &older)?;
         notify(&format!(
             "the previous folder was moved to {}",

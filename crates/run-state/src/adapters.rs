@@ -1,7 +1,10 @@
 //! A run's adapters on disk, in PEFT's format: `adapters/000010/` for each kept step, and the links
 //! `latest` and `best`.
 
-use std::{collections::BTreeSet, fs, io, ops::ControlFlow, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeSet, fs, io, ops::ControlFlow, os::unix::fs::MetadataExt as _, path::PathBuf,
+    sync::Arc,
+};
 
 use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
 use tina_net::platform::BlockingWorker;
@@ -82,6 +85,7 @@ impl AdapterDir {
         links::restore(&folder)?;
         let mut writer = AdapterWriter {
             keeps_improvement: current_improvement(&folder).is_some(),
+            opened: fs::File::open(&folder)?,
             folder,
             metadata,
             keep,
@@ -120,6 +124,8 @@ impl AdapterDir {
 
 struct AdapterWriter {
     folder: PathBuf,
+    /// The directory that was at `folder` when the run started.
+    opened: fs::File,
     metadata: AdapterMetadata,
     keep: RetentionPolicy,
     best: Option<u64>,
@@ -131,7 +137,19 @@ fn name(step: u64) -> String {
 }
 
 impl AdapterWriter {
+    /// Fails if the run's folder has been moved, because another run may take its place.
+    fn check_in_place(&self) -> io::Result<()> {
+        let place = |about: fs::Metadata| (about.dev(), about.ino());
+        if self.folder.metadata().ok().map(place) == Some(place(self.opened.metadata()?)) {
+            return Ok(());
+        }
+        Err(io::Error::other(
+            "the run's folder was moved or deleted during training; resume it with the config.toml in its new place",
+        ))
+    }
+
     fn apply(&mut self, change: AdapterChange) -> io::Result<()> {
+        self.check_in_place()?;
         match change {
             AdapterChange::SetModelDigest(digest) => {
                 self.metadata.history.model_digest = Some(digest);

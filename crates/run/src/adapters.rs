@@ -7,7 +7,7 @@ use std::{
 
 use tina_model_files::ADAPTER_WEIGHTS;
 use tina_proto::version::sha256;
-use tina_run_state::folder::ADAPTERS;
+use tina_run_state::{folder::ADAPTERS, provenance::Provenance};
 
 use crate::{Run, RunError};
 
@@ -28,12 +28,23 @@ impl Run {
     /// Finds an adapter by a step number, `best`, `latest`, `improved-N` or a path.
     pub fn adapter(&self, name: &str) -> Result<RunAdapter, RunError> {
         let adapter = find_adapter(name, &self.folder)?;
-        let (Some(journal), Some(step)) = (&self.journal, adapter.step) else {
+        let (Some(journal), true) = (&self.journal, adapter.is_own) else {
             return Ok(adapter);
         };
         let file = adapter.folder.join(ADAPTER_WEIGHTS);
         let failed = |reason: String| RunError::Other(format!("{}: {reason}", file.display()));
         let weights = fs::read(&file).map_err(|error| failed(error.to_string()))?;
+        if let Some(provenance) = Provenance::read(&adapter.folder, &weights)?
+            && provenance.run_id != journal.run_id()?
+        {
+            return Err(failed(format!(
+                "this adapter is from another run, {}; `tina up --resume` restores the run's own latest one",
+                provenance.run_id
+            )));
+        }
+        let Some(step) = adapter.step else {
+            return Ok(adapter);
+        };
         let recorded = journal.adapter_digest(step)?;
         if recorded.is_some_and(|recorded| recorded != sha256(&weights)) {
             return Err(failed(format!(

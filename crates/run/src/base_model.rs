@@ -15,6 +15,8 @@ use tina_run_state::{
 
 use crate::{Run, RunError, origin::chat_template};
 
+const OTHER_TOKENIZER: &str = "its tokenizer differs";
+
 #[derive(Debug)]
 pub struct BaseModel {
     pub model: OpenedModel,
@@ -80,7 +82,7 @@ impl Run {
     fn restore_tokens(&self, text: &mut TextModel) -> Option<String> {
         let origin = self.origin.as_ref()?;
         if origin.tokenizer_digest != text.tokenizer.digest() {
-            return Some("its tokenizer differs".to_owned());
+            return Some(OTHER_TOKENIZER.to_owned());
         }
         text.special_tokens.clone_from(&origin.special_tokens);
         text.stop_token_ids.clone_from(&origin.stop_token_ids);
@@ -140,9 +142,13 @@ impl ModelChoice<'_> {
         let model = tina_model_files::open(&self.source.parse()?)?;
         let provenance = Provenance::find(self.trained)?.unwrap_or_default();
         self.check_chat_template(&provenance, &model.text, note);
-        let digest = provenance.model_digest;
+        let has_other_tokenizer = provenance
+            .tokenizer_digest
+            .is_some_and(|trained| trained != model.text.tokenizer.digest());
+        let difference = weights_difference(&model, provenance.model_digest.as_deref())
+            .or_else(|| has_other_tokenizer.then(|| OTHER_TOKENIZER.to_owned()));
         Ok(BaseModel {
-            is_different: self.check(weights_difference(&model, digest.as_deref()), note)?,
+            is_different: self.check(difference, note)?,
             model,
         })
     }

@@ -22,7 +22,7 @@ pub struct Origin {
     pub hub_commits: HubCommits,
     /// The text of the config's or the model's chat template, without Tina's adaptations.
     pub chat_template: Option<String>,
-    pub(crate) tokenizer_digest: String,
+    pub tokenizer_digest: String,
     pub(crate) special_tokens: Vec<(String, String)>,
     pub(crate) stop_token_ids: Vec<u32>,
     /// The digests of the teacher's model and adapter, as far as this machine has their files.
@@ -170,6 +170,20 @@ impl RunRecord {
         has_changed.then_some(
             "fields of the dataset that rewards read have changed since the run was last started, so \
              rewards from now on may not be comparable with earlier ones",
+        )
+    }
+
+    /// Returns a warning if a new run starts from an adapter that was trained with another tokenizer.
+    pub fn initial_tokenizer_warning(&self) -> Option<&'static str> {
+        let trained = self
+            .origin
+            .initial_adapter
+            .as_ref()?
+            .tokenizer_digest
+            .as_ref()?;
+        (self.earlier.is_none() && *trained != self.origin.tokenizer_digest).then_some(
+            "the adapter of lora.init_from was trained with another tokenizer than that of model.source, \
+             so what it has learned may be lost",
         )
     }
 

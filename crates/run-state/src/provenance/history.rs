@@ -8,6 +8,7 @@ use super::{PromptHash, PromptSet, Provenance};
 pub struct TrainingHistory {
     pub run_id: String,
     pub model_digest: Option<String>,
+    pub tokenizer_digest: Option<String>,
     pub chat_template_sha256: Option<String>,
     /// The prompts that the adapter of `lora.init_from` was trained on.
     pub inherited: PromptSet,
@@ -22,6 +23,7 @@ impl TrainingHistory {
         Provenance {
             run_id: self.run_id.clone(),
             model_digest: self.model_digest.clone(),
+            tokenizer_digest: self.tokenizer_digest.clone(),
             chat_template_sha256: self.chat_template_sha256.clone(),
             prompts: self.inherited.iter().chain(own).collect(),
         }

@@ -36,6 +36,7 @@ pub enum ProvenanceError {
 pub struct Provenance {
     pub run_id: String,
     pub model_digest: Option<String>,
+    pub tokenizer_digest: Option<String>,
     /// The hex SHA-256 of the chat template of training, if there was one and it is known.
     pub chat_template_sha256: Option<String>,
     /// These include the prompts of the adapter that the run started from.
@@ -102,6 +103,7 @@ mod tests {
         let provenance = Provenance {
             run_id: "r-1".to_owned(),
             model_digest: Some("abc".to_owned()),
+            tokenizer_digest: None,
             chat_template_sha256: None,
             prompts: ["1 + 1", "2 + 2"]
                 .into_iter()
