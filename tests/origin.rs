@@ -223,6 +223,52 @@ fn cached_results_are_not_reused_for_other_weights() {
 }
 
 #[test]
+fn an_edited_reward_gets_new_pass_rates_except_in_a_resumed_run() {
+    let bench = Bench::new();
+    let write_reward = |letter: char| {
+        let program = format!(
+            "def compute_score(data_source, solution_str, ground_truth, extra_info=None):\n    \
+             return float('{letter}' in solution_str)\n"
+        );
+        fs::write(bench.path("reward.py"), program).unwrap();
+    };
+    let config = read(&bench, "run.toml");
+    let (config, _) = config.split_once("[[reward]]").unwrap();
+    let config = format!("{config}[[reward]]\nkind = 'python'\npath = 'reward.py'\n");
+    fs::write(bench.path("run.toml"), config).unwrap();
+    let up = |name: &str, more: &str| {
+        let sets = "--set run.steps=2 --set data.pass_rate=[0.2,1.0] --set eval.problems=0";
+        succeed(
+            &bench,
+            &format!("up run.toml {sets} --set run.name={name} {more}"),
+        );
+        read(&bench, &format!("runs/{name}/problems.txt"))
+    };
+    let measurements = || fs::read_dir(bench.path("runs/pass-rates")).unwrap().count();
+
+    write_reward('a');
+    let kept = up("first", "--stop-after 1");
+    write_reward('e');
+    assert_eq!((up("first", "--resume"), measurements()), (kept, 1));
+    up("second", "--stop-after 1");
+    assert_eq!(measurements(), 2);
+}
+
+#[test]
+fn an_adapter_whose_alpha_was_edited_is_refused() {
+    let bench = trained();
+    let file = "runs/r/adapters/latest/adapter_config.json";
+    let mut config: Value = serde_json::from_str(&read(&bench, file)).unwrap();
+    config["lora_alpha"] = 0.5.into();
+    fs::write(bench.path(file), config.to_string()).unwrap();
+    assert_refused(
+        &bench,
+        "export r --adapter latest --to out",
+        "lora_alpha = ",
+    );
+}
+
+#[test]
 fn held_out_examples_outlive_the_dataset_unless_others_are_asked_for() {
     let bench = trained();
     let other_split = caveats(&bench, "eval r --adapter latest --set data.held_out=10");

@@ -30,6 +30,7 @@ use crate::{
     },
     evaluation::{
         initial_adapter::InitialAdapter,
+        measurement::InitialPolicy,
         pass_rates::{self, PassRates},
     },
     inputs::{EarlierStart, Inputs, check_weights},
@@ -101,10 +102,15 @@ pub fn run(
             .map(&note);
         let mut measured = PassRates::default();
         if let Some(range) = config.data.pass_rate {
-            let run = (&config, &text, &data);
             let adapter = InitialAdapter::find(&config, &text.config, earlier.initial_adapter)?;
-            let (adapter, launch) = (adapter.as_ref(), options.launch);
-            measured = pass_rates::measure(run, adapter, launch, &events, &mut shutdown).await?;
+            let policy = InitialPolicy {
+                run: &config,
+                text: &text,
+                adapter: adapter.as_ref(),
+                is_resumed: options.resume && folder.journal().exists(),
+            };
+            measured =
+                pass_rates::measure(policy, &data, options.launch, &events, &mut shutdown).await?;
             data.keep_pass_rates(&measured.rates, range)?;
         }
         describe_data(&config, &data, note)?;

@@ -113,7 +113,7 @@ fn load(args: &Args) -> Result<(RunConfig, Option<RunArgument>), Failure> {
     let folder = report::folder(&args.config);
     let sets = run::overrides(args.device, &args.sets);
     let model = args.model.clone();
-    if !Run::exists(&folder) {
+    if !Run::exists(&folder) && !args.config.is_dir() {
         if model.is_some() {
             return Err(
                 "--model needs the folder of a run; with a config, use --set model.source=SOURCE"

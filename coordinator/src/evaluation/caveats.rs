@@ -50,7 +50,7 @@ pub(super) fn of_evaluation(
     for suite in suites {
         match (&suite.source, run.and_then(Run::journal)) {
             (Some(source), _) => found.extend(cut_short(options, suite, source)),
-            (None, Some(journal)) => found.extend(selection(options, journal)?),
+            (None, Some(journal)) => found.extend(selection(subject, journal)?),
             (None, None) => {}
         }
         if !adapters.is_empty() {
@@ -77,14 +77,14 @@ fn cut_short(options: &EvaluationOptions, suite: &Suite, source: &str) -> Option
 }
 
 fn selection(
-    options: &EvaluationOptions,
+    subject: &Subject,
     journal: &JournalReader,
 ) -> Result<Option<String>, CoordinatorError> {
     let evals = journal.evals()?;
     let best = best_step(&evals);
-    let is_best =
-        |name: &String| name == "best" || best.is_some_and(|step| name.parse() == Ok(step));
-    if !options.adapters.iter().any(is_best) {
+    let mut adapters = subject.adapters.iter().flat_map(|(_, adapter)| adapter);
+    // An improved adapter has no step, and starts from the best one.
+    if !adapters.any(|adapter| adapter.is_own && (adapter.step.is_none() || adapter.step == best)) {
         return Ok(None);
     }
     Ok(caveats::selection(&evals))

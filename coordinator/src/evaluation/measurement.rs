@@ -1,9 +1,10 @@
 //! Evaluates the initial policy on a run's training examples, with the run's sampling parameters and
 //! workers. That policy is the base model, with the adapter of `lora.init_from` if there is one.
 //!
-//! The results are cached in a directory named by a hash of everything that affects them. Later
-//! runs and `tina try` with the same settings reuse the journal, and an interrupted measurement
-//! resumes.
+//! The results are cached in a directory named by a hash of the settings and of the content of every
+//! input. Later runs and `tina try` with the same hash reuse the journal, and an interrupted
+//! measurement resumes. A run keeps its own copy, so that it resumes with the same examples even
+//! after a reward program was corrected.
 
 use std::{
     fs,
@@ -28,7 +29,7 @@ use tokio::{
 };
 use toml::Table;
 
-use super::{adapters, initial_adapter::InitialAdapter, recorded_model_digest};
+use super::{adapters, initial_adapter::InitialAdapter};
 use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_backends,
     check_evaluation_gpus, drive,
@@ -49,59 +50,60 @@ pub(super) struct WorkerSettings {
     pub(super) run_follows: bool,
 }
 
+/// The policy that a run starts from.
+#[derive(Clone, Copy)]
+pub(crate) struct InitialPolicy<'a> {
+    pub(crate) run: &'a RunConfig,
+    pub(crate) text: &'a TextModel,
+    pub(crate) adapter: Option<&'a InitialAdapter>,
+    /// Whether the run has trained before, and so must keep the results that it was started with.
+    pub(crate) is_resumed: bool,
+}
+
 /// Samples several completions per example from the initial policy and stores them.
 pub(super) struct Measurement {
     config: RunConfig,
     fingerprint: String,
     adapter: Option<InitialAdapter>,
     pub(super) data: Dataset,
-    /// The path in the run directory to which the results database is copied. The copy is uploaded
-    /// to `run.store` and restored with the run.
+    /// The run's own copy of the results database, which is uploaded to `run.store` with the run.
     copy: PathBuf,
+    is_resumed: bool,
 }
 
 impl Measurement {
     /// Whether cached results may exist for `run`. A definite answer would require loading the
     /// model and the dataset.
     pub(super) fn may_be_stored(run: &RunConfig) -> bool {
-        let shared = PathBuf::from(&run.run.dir).join(PASS_RATES);
-        shared.exists() || run.run_dir().join(PASS_RATES).exists()
+        Path::new(&run.run.dir).join(PASS_RATES).exists()
     }
 
     /// Prepares to sample `samples` completions per example of `data`, with the training sampling
-    /// parameters of `run`, and to score them with `rewards`.
+    /// parameters of the run, and to score them with `rewards`.
     pub(super) fn new(
-        run: &RunConfig,
-        adapter: Option<&InitialAdapter>,
+        policy: InitialPolicy<'_>,
         data: Dataset,
         samples: u32,
         rewards: Vec<Reward>,
     ) -> Self {
-        let (mut config, fingerprint) = config(run, adapter, &data, samples, rewards);
-        let name = |model_digest: &str| {
-            let all = format!("{fingerprint}{}{model_digest}", data.digest());
-            hex(&sha256(all.as_bytes())[..8])
-        };
+        let run = policy.run;
+        let (mut config, fingerprint) = config(run, policy.adapter, &data, samples, rewards);
+        let settings = short_hash(&format!("{fingerprint}{}", data.digest()));
         config.run.dir = format!("{}/{PASS_RATES}", run.run.dir);
-        config.run.name = name("");
-        let copies = run.run_dir().join(PASS_RATES);
-        let copy = copies.join(format!("{}.db", config.run.name));
-        // The fingerprint has the model's location, where other weights may have been put since.
-        let stored = [config.run_dir().join(JOURNAL_FILE), copy];
-        let stored = stored
-            .iter()
-            .find_map(|journal| recorded_model_digest(journal));
-        if let Some(stored) = stored
-            && let Some(digest) =
-                tina_run::local_model_digest(&run.model.source).filter(|digest| *digest != stored)
-        {
-            config.run.name = name(&digest);
+        config.run.name.clone_from(&settings);
+        // Earlier releases named the results after the settings alone, and their runs have no copy.
+        let is_of_earlier_release = policy.is_resumed && config.run_dir().exists();
+        if !is_of_earlier_release {
+            let content = content_digests(&config, policy.text, &data);
+            config.run.name = short_hash(&format!("{settings}{content}"));
         }
+        let copies = run.run_dir().join(PASS_RATES);
         Self {
-            copy: copies.join(format!("{}.db", config.run.name)),
+            copy: copies.join(format!("{settings}.db")),
+            is_resumed: policy.is_resumed,
             config,
             fingerprint,
-            adapter: adapter.cloned(),
+            adapter: policy.adapter.cloned(),
             data,
         }
     }
@@ -110,15 +112,23 @@ impl Measurement {
         self.config.run_dir().join(JOURNAL_FILE)
     }
 
+    pub(super) fn has_own_copy(&self) -> bool {
+        self.is_resumed && self.copy.exists()
+    }
+
     /// Whether any results exist, in the shared cache or in the run directory.
     pub(super) fn is_begun(&self) -> bool {
-        self.journal().exists() || self.copy.exists()
+        self.has_own_copy() || self.journal().exists()
     }
 
     /// Returns the results database if all completions have been sampled.
     pub(super) fn done(&self) -> Result<Option<JournalReader>, CoordinatorError> {
-        copy_if_missing(&self.copy, &self.journal())?;
-        let Some(reader) = JournalReader::open(&self.journal())? else {
+        let path = if self.has_own_copy() {
+            self.copy.clone()
+        } else {
+            self.journal()
+        };
+        let Some(reader) = JournalReader::open(&path)? else {
             return Ok(None);
         };
         Ok((!reader.evals()?.is_empty()).then_some(reader))
@@ -222,7 +232,7 @@ impl Measurement {
         let completions = done.eval_completions(ROUND)?;
         let unscored = completions.iter().filter(|one| !one.judged).count();
         let mut places = self.config.run_dir().display().to_string();
-        if self.copy.exists() {
+        if self.has_own_copy() {
             places += &format!(" and {}", self.copy.display());
         }
         Ok((unscored > 0).then(|| {
@@ -234,26 +244,34 @@ impl Measurement {
         }))
     }
 
-    /// Copies the journal to the run directory, so that it is uploaded to `run.store`.
+    /// Copies the journal to the run directory, unless the results come from there.
     pub(super) fn keep_with_run(&self) -> Result<(), CoordinatorError> {
-        if self.config.run.store.is_some() {
-            copy_if_missing(&self.journal(), &self.copy)?;
+        if self.has_own_copy() {
+            return Ok(());
         }
+        let failed = |source| FolderError::file(&self.copy, &source);
+        let fresh = self.copy.with_extension("new");
+        fs::create_dir_all(self.copy.parent().unwrap_or(&self.copy)).map_err(failed)?;
+        journal::copy(&self.journal(), &fresh)?;
+        fs::rename(&fresh, &self.copy).map_err(failed)?;
         Ok(())
     }
 }
 
-/// Copies a journal, unless the target exists.
-fn copy_if_missing(from: &Path, to: &Path) -> Result<(), CoordinatorError> {
-    if !from.exists() || to.exists() {
-        return Ok(());
-    }
-    let failed = |source| FolderError::file(to, &source);
-    let fresh = to.with_extension("new");
-    fs::create_dir_all(to.parent().unwrap_or(to)).map_err(failed)?;
-    journal::copy(from, &fresh)?;
-    fs::rename(&fresh, to).map_err(failed)?;
-    Ok(())
+fn short_hash(text: &str) -> String {
+    hex(&sha256(text.as_bytes())[..8])
+}
+
+/// Describes the content of the inputs that the config only names by their location.
+fn content_digests(config: &RunConfig, text: &TextModel, data: &Dataset) -> String {
+    serde_json::json!([
+        tina_run::local_model_digest(&config.model.source),
+        text.tokenizer.digest(),
+        text.stop_token_ids,
+        data.rows_digest(),
+        ProgramDigests::compute(config).to_json(),
+    ])
+    .to_string()
 }
 
 /// Returns the config of the evaluation, and the fingerprint under which the results are cached. The

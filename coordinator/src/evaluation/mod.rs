@@ -18,7 +18,7 @@ mod advice;
 mod caveats;
 pub(crate) mod initial_adapter;
 mod majority;
-mod measurement;
+pub(crate) mod measurement;
 pub(crate) mod pass_rates;
 mod report;
 mod signal;

@@ -1,20 +1,22 @@
 //! Measures the initial policy's pass rate on each training example for difficulty filtering
 //! (`data.pass_rate`), and keeps its completions for SFT.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, fs};
 
 use tina_config::{ExampleSource, RunConfig};
 use tina_data::{Dataset, SftExample};
-use tina_model::TextModel;
-use tina_run_state::{journal::JournalReader, statistics::Tally};
+use tina_run_state::{
+    folder::{FolderError, PASS_RATES},
+    journal::JournalReader,
+    statistics::Tally,
+};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
 };
 
 use super::{
-    initial_adapter::InitialAdapter,
-    measurement::{Measurement, ROUND, WorkerSettings},
+    measurement::{InitialPolicy, Measurement, ROUND, WorkerSettings},
     trial,
 };
 use crate::driver::{CoordinatorError, RunEvent};
@@ -36,12 +38,16 @@ pub(crate) struct PassRates {
 /// Loads cached pass rates and measures the missing ones. Partial results are kept if the user
 /// interrupts the measurement. `launch` selects whether to start local workers.
 pub(crate) async fn measure(
-    (run, text, data): (&RunConfig, &TextModel, &Dataset),
-    adapter: Option<&InitialAdapter>,
+    policy: InitialPolicy<'_>,
+    data: &Dataset,
     launch: bool,
     events: &mpsc::UnboundedSender<RunEvent>,
     shutdown: &mut watch::Receiver<u32>,
 ) -> Result<PassRates, CoordinatorError> {
+    let run = policy.run;
+    if !policy.is_resumed {
+        remove_copies(run)?;
+    }
     let note = |text: String| drop(events.send(RunEvent::Note(text)));
     // Other events are dropped, because the training run reports them itself when it starts.
     let notify = |event| match event {
@@ -58,13 +64,13 @@ pub(crate) async fn measure(
     };
     let mut tallies = vec![Tally::default(); data.train_len()];
     let mut answers = HashMap::new();
-    for part in parts(run, adapter, data)? {
+    for part in parts(policy, data)? {
         let started = Instant::now();
         let is_new = part.done()?.is_none();
         if is_new {
             note(format!(
                 "data.pass_rate: sampling {} on {} examples, {SAMPLES} completions each",
-                if adapter.is_some() {
+                if policy.adapter.is_some() {
                     "the adapter of lora.init_from"
                 } else {
                     "the base model"
@@ -72,7 +78,9 @@ pub(crate) async fn measure(
                 part.data.held_out_len()
             ));
         }
-        let journal = part.complete(text, &workers, notify, shutdown).await?;
+        let journal = part
+            .complete(policy.text, &workers, notify, shutdown)
+            .await?;
         part.keep_with_run()?;
         if is_new {
             let seconds = started.elapsed().as_secs_f64();
@@ -99,6 +107,15 @@ pub(crate) async fn measure(
     })
 }
 
+/// Removes the results that a replaced run has kept in the same folder.
+fn remove_copies(run: &RunConfig) -> Result<(), FolderError> {
+    let copies = run.run_dir().join(PASS_RATES);
+    if copies.exists() {
+        fs::remove_dir_all(&copies).map_err(|source| FolderError::file(&copies, &source))?;
+    }
+    Ok(())
+}
+
 /// Returns the best completion of each prompt as an SFT target, keyed by the prompt's tokens.
 fn best_completions(
     journal: &JournalReader,
@@ -117,17 +134,12 @@ fn best_completions(
 /// Splits the work of measuring pass rates so that cached results are reused. If `tina try` has
 /// already measured some examples, returns one measurement for those and one for the rest.
 /// Otherwise returns a single measurement of all examples.
-fn parts(
-    run: &RunConfig,
-    adapter: Option<&InitialAdapter>,
-    data: &Dataset,
-) -> Result<Vec<Measurement>, CoordinatorError> {
-    let judge = || run.reward.get(run.eval_reward()).cloned();
-    let measure =
-        |data| Measurement::new(run, adapter, data, SAMPLES, judge().into_iter().collect());
+fn parts(policy: InitialPolicy<'_>, data: &Dataset) -> Result<Vec<Measurement>, CoordinatorError> {
+    let judge = || policy.run.reward.get(policy.run.eval_reward()).cloned();
+    let measure = |data| Measurement::new(policy, data, SAMPLES, judge().into_iter().collect());
     let whole = measure(data.train_to_evaluate());
-    let (trial, others) = trial::measurement(run, adapter, data);
-    if whole.is_begun() || trial.done()?.is_none() {
+    let (trial, others) = trial::measurement(policy, data);
+    if !trial.has_own_copy() && (whole.is_begun() || trial.done()?.is_none()) {
         return Ok(vec![whole]);
     }
     let rest = (others.held_out_len() > 0).then(|| measure(others));

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, watch};
 use super::{
     advice::{Advice, ReferenceProfile, TrialMetrics, advise},
     initial_adapter::InitialAdapter,
-    measurement::{Measurement, ROUND, WorkerSettings},
+    measurement::{InitialPolicy, Measurement, ROUND, WorkerSettings},
     pass_rates,
     signal::{RL_STEP_GAIN, SFT_STEP_GAIN, ScoredCompletions, SignalForecast},
     test_check::{TestCheck, check_tests},
@@ -89,15 +89,11 @@ pub struct TrialCompletion {
 
 /// Splits the training set for `tina try`. Returns an evaluation of the first few
 /// examples, and a dataset of the remaining examples.
-pub(super) fn measurement(
-    run: &RunConfig,
-    adapter: Option<&InitialAdapter>,
-    data: &Dataset,
-) -> (Measurement, Dataset) {
+pub(super) fn measurement(policy: InitialPolicy<'_>, data: &Dataset) -> (Measurement, Dataset) {
     let (first, others) = data.split_to_evaluate(EXAMPLES);
-    let rewards = run.reward.clone();
+    let rewards = policy.run.reward.clone();
     (
-        Measurement::new(run, adapter, first, COMPLETIONS, rewards),
+        Measurement::new(policy, first, COMPLETIONS, rewards),
         others,
     )
 }
@@ -133,7 +129,13 @@ pub async fn try_out(
         Ok(_) = shutdown.wait_for(|stops| *stops > 0) => None,
     };
     let adapter = InitialAdapter::find(&config, &text.config, None)?;
-    let (measurement, _) = measurement(&config, adapter.as_ref(), &data);
+    let policy = InitialPolicy {
+        run: &config,
+        text: &text,
+        adapter: adapter.as_ref(),
+        is_resumed: false,
+    };
+    let (measurement, _) = measurement(policy, &data);
     if measurement.done()?.is_none() {
         let problems = measurement.data.held_out_len();
         let with = if adapter.is_some() {

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tina_model_files::ADAPTER_WEIGHTS;
+use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraConfig};
 use tina_proto::version::sha256;
 use tina_run_state::{folder::ADAPTERS, provenance::Provenance};
 
@@ -42,6 +42,7 @@ impl Run {
                 provenance.run_id
             )));
         }
+        self.check_lora_config(&adapter.folder)?;
         let Some(step) = adapter.step else {
             return Ok(adapter);
         };
@@ -53,6 +54,24 @@ impl Run {
             )));
         }
         Ok(adapter)
+    }
+
+    /// The weights' digest doesn't cover `lora_alpha`, which scales what they do.
+    fn check_lora_config(&self, folder: &Path) -> Result<(), RunError> {
+        let file = folder.join(ADAPTER_CONFIG);
+        let failed = |reason: String| RunError::Other(format!("{}: {reason}", file.display()));
+        let json = fs::read_to_string(&file).map_err(|error| failed(error.to_string()))?;
+        let found = LoraConfig::from_peft_json(&json).map_err(|error| failed(error.to_string()))?;
+        let trained = LoraConfig::from(&self.stored_config.lora);
+        let scale = |lora: &LoraConfig| (lora.rank, lora.alpha.to_bits(), lora.rslora);
+        if scale(&found) == scale(&trained) {
+            return Ok(());
+        }
+        Err(failed(format!(
+            "the run's config.toml has r = {}, lora_alpha = {} and use_rslora = {}, and this file doesn't. \
+             Restore them, and scale a copy of the adapter outside the run instead",
+            trained.rank, trained.alpha, trained.rslora
+        )))
     }
 }
 

@@ -19,7 +19,6 @@ use tina_proto::{
     v1::{Completion, PolicyVersion, SamplingParams},
     version::Digest,
 };
-use tina_run_state::provenance::Provenance;
 use tina_sampler::{
     Engine, EngineCommand, EngineOptions, EngineThread, Event, PolicyAdapter, Request,
 };
@@ -200,10 +199,8 @@ fn load(
         None => PolicyAdapter::base(),
         Some(path) => {
             let folder = AdapterFolder::open(&path)?;
-            if let Some(run) = &served.run
-                && let Some(provenance) = Provenance::read(&path, &folder.weights)?
-            {
-                run.check_adapter(&provenance)?;
+            if let Some(run) = &served.run {
+                run.check_adapter(&path, &folder.weights)?;
             }
             let weights = folder.load(decoder.config(), decoder.device())?;
             PolicyAdapter::new(PolicyVersion::from_bytes(0, &folder.weights), weights)?

@@ -1,8 +1,14 @@
 //! Keeps a server in step with its run's folder. If `--overwrite` replaces the run, the new adapters
 //! need the new run's base model and prompt format, so both are loaded again.
 
-use std::{fmt, path::PathBuf, sync::Arc};
+use std::{
+    error::Error,
+    fmt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
+use tina_run::{Overrides, Run};
 use tina_run_state::{RunIdentity, folder::CONFIG_FILE, provenance::Provenance};
 
 use crate::ServedModel;
@@ -39,17 +45,26 @@ impl FollowedRun {
         RunIdentity::read(&self.folder).map_err(|error| error.to_string())
     }
 
-    /// Fails for an adapter of another run, which a request can meet if the run is replaced while
-    /// the request waits for an engine.
-    pub(crate) fn check_adapter(&self, adapter: &Provenance) -> Result<(), String> {
-        let run_id = self.identity.run_id.as_ref();
-        if run_id.is_none_or(|id| *id == adapter.run_id) {
-            return Ok(());
+    /// Verifies the adapter in `folder` as every other command does. It must also belong to the loaded
+    /// run, which may be replaced while a request waits for an engine. This function blocks.
+    pub(crate) fn check_adapter(
+        &self,
+        folder: &Path,
+        weights: &[u8],
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        if let Some(loaded) = &self.identity.run_id
+            && let Some(adapter) = Provenance::read(folder, weights)?
+            && adapter.run_id != *loaded
+        {
+            return Err(format!(
+                "the adapter belongs to the run {}, which isn't the one that was loaded; try again, or serve \
+                 that run's own folder",
+                adapter.run_id
+            )
+            .into());
         }
-        Err(format!(
-            "the adapter belongs to the run {}, which isn't the one that was loaded; try again, or serve \
-             that run's own folder",
-            adapter.run_id
-        ))
+        let run = Run::open(&self.folder, Overrides::default())?;
+        run.adapter(&std::path::absolute(folder)?.to_string_lossy())?;
+        Ok(())
     }
 }
