@@ -114,7 +114,12 @@ class Experiment:
         """Runs `tina sweep` on examples' configs, and returns each setting's result by its label, the best first."""
         axes = [f"--vary={key}={','.join(map(str, values))}" for key, values in vary.items()]
         paths = [str(EXAMPLES / config) for config in configs]
-        result = self.json_of("sweep", *paths, "--name", name, *axes, *set_options(settings), *flags)
+        command = [str(self.tina), "sweep", *paths, "--name", name, *axes, *set_options(settings), *flags, "--json"]
+        done = subprocess.run(command, cwd=self.folder, check=False, stdout=subprocess.PIPE)
+        # A run that diverges and fails is a result, too. Its setting has no mean.
+        if not done.stdout:
+            done.check_returncode()
+        result = json.loads(done.stdout)
         return {setting["label"]: setting for setting in result["settings"]}
 
     def member_reports(self, sweep: str, setting: dict[str, Any]) -> list[dict[str, Any]]:

@@ -33,6 +33,7 @@ import mbpp
 import models
 import quantization
 import quickstart
+import readme
 import recipe
 import scaling
 import sft_runs
@@ -164,6 +165,7 @@ def main() -> None:
             failed.append(name)
             continue
         write(name, text)
+        readme.update()
         print(f"{TABLES[name].page}:\n{text}\n", flush=True)
     if failed:
         sys.exit(f"these tables were left unchanged: {', '.join(failed)}")
