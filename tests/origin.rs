@@ -147,6 +147,37 @@ fn an_adapter_without_its_run_warns_about_another_chat_template() {
 }
 
 #[test]
+fn an_adapter_without_its_run_names_the_prompt_settings_that_it_lacks() {
+    let bench = trained();
+    succeed(
+        &bench,
+        "up run.toml --set run.name=s --set run.steps=1 --set data.system_prompt=hello",
+    );
+    let (adapter, words) = ("runs/s/adapters/latest", "data.system_prompt = \"hello\"");
+    for line in [
+        format!("sample --adapter {adapter} hi --max-tokens 1"),
+        format!("export {adapter} --to merged"),
+    ] {
+        assert!(succeed(&bench, &line).stderr.contains(words), "{line}");
+    }
+    assert!(caveats(&bench, &format!("eval r --adapter {adapter}")).contains("other prompts"));
+    let onto_another_run = format!("export r --format peft --to {adapter} --force");
+    assert_refused(&bench, &onto_another_run, "adapter's own folder");
+}
+
+#[test]
+fn a_copy_without_links_is_refused_until_a_resume_restores_them() {
+    let bench = trained();
+    for link in ["best", "latest"] {
+        fs::remove_file(bench.path(&format!("runs/r/adapters/{link}"))).unwrap();
+    }
+    assert_refused(&bench, "eval r", "lacks the symbolic link");
+    let resumed = succeed(&bench, "up runs/r/config.toml --resume");
+    assert!((resumed.stdout + &resumed.stderr).contains("were missing"));
+    succeed(&bench, "export r --to out");
+}
+
+#[test]
 fn an_export_never_replaces_what_it_is_made_from() {
     let bench = trained();
     assert_refused(

@@ -159,6 +159,13 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
         max_tokens = config.eval_max_tokens();
         prompt = PromptFormat::Config;
     }
+    let is_unused = |set: &&String| set.starts_with("eval.") || set.starts_with("reward");
+    if !is_run && let Some(set) = args.sets.iter().find(is_unused) {
+        eprintln!(
+            "warning: --set {set} has no effect, because a config is evaluated with the paper's settings and \
+             verifier; give the run's folder to use its own"
+        );
+    }
     let mut suites = args.suites.clone();
     if suites.is_empty() {
         suites.push(HELD_OUT.to_owned());
@@ -166,7 +173,13 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     let mut adapters = args.adapters.clone();
     if adapters.is_empty() {
         adapters.push(BASE.to_owned());
-        if config.run_dir().join("adapters/best").exists() {
+        // If a copy of the run has lost the link `best`, the evaluation says so.
+        let saved = std::fs::read_dir(config.run_dir().join("adapters"));
+        if saved.is_ok_and(|saved| {
+            saved
+                .flatten()
+                .any(|entry| entry.path().join(tina_model::ADAPTER_WEIGHTS).exists())
+        }) {
             adapters.push("best".to_owned());
         }
     }

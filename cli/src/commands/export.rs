@@ -232,6 +232,9 @@ impl ExportSource {
         let mut models = stored
             .chain([&self.config])
             .map(|config| &config.model.source);
+        let is_in_a_run = destination
+            .ancestors()
+            .any(|folder| folder.ends_with(ADAPTERS) && folder.parent().is_some_and(Run::exists));
         let own_adapters = self
             .run
             .as_ref()
@@ -239,6 +242,7 @@ impl ExportSource {
         let what = if models.any(|source| is_destination(Path::new(source))) {
             "the base model, which the adapter needs"
         } else if self.adapter.as_deref().is_some_and(is_destination)
+            || is_in_a_run
             || own_adapters.is_some_and(|own| own.is_ok_and(|own| destination.starts_with(own)))
         {
             "a trained adapter's own folder"
@@ -333,7 +337,7 @@ impl ExportSource {
                     let text = tina_model::open_text(&self.config.model.source.parse()?)?;
                     let provenance = Provenance::find(folder)?.unwrap_or_default();
                     self.model_choice(args)
-                        .check_chat_template(&provenance, &text, &print_note);
+                        .check_prompt_format(&provenance, &text, &print_note);
                     text
                 }
             };

@@ -10,7 +10,7 @@ use tina_run_state::{
     adapters::{AdapterDir, AdapterMetadata, RetentionPolicy},
     folder::{CHAT_TEMPLATE_FILE, DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
     journal::{Journal, JournalError, JournalReader, ResumeState},
-    provenance::{PromptHash, Provenance, TrainingHistory},
+    provenance::{PromptHash, Provenance, TrainingHistory, prompt_settings},
     summary::best_step,
 };
 use tokio::sync::mpsc;
@@ -88,6 +88,7 @@ pub(super) async fn open_adapters(
             model_digest: resumed.restored.model_digest.clone(),
             tokenizer_digest: record.map(|record| record.origin.tokenizer_digest.clone()),
             chat_template_sha256: template.map(|text| hex(&sha256(text.as_bytes()))),
+            prompt_settings: prompt_settings(config),
             inherited: inherited.unwrap_or_default(),
             prompts_by_step: journal
                 .read(move |reader| trained_prompts(reader, &frame))

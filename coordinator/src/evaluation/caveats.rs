@@ -9,7 +9,10 @@ use tina_run::{
     overlap::{self, EvaluatedPrompts},
 };
 use tina_run_state::{
-    caveats, folder::JOURNAL_FILE, journal::JournalReader, provenance::Provenance,
+    caveats,
+    folder::JOURNAL_FILE,
+    journal::JournalReader,
+    provenance::{Provenance, prompt_settings},
     summary::best_step,
 };
 
@@ -43,6 +46,11 @@ pub(super) fn of_evaluation(
         if trained.zip(evaluated).is_some_and(|(was, is)| was != is) {
             found.push(format!(
                 "The adapter {name} was trained on other base weights than those that it is evaluated with."
+            ));
+        }
+        if let Some(settings) = adapter.missing_prompt_settings(&prompt_settings(&subject.config)) {
+            found.push(format!(
+                "The adapter {name} was trained with {settings}, and is evaluated with other prompts."
             ));
         }
     }

@@ -91,6 +91,7 @@ impl AdapterDir {
             keep,
             best,
         };
+        writer.restore_missing_links()?;
         let write = move |changes: Vec<AdapterChange>| {
             let Err(error) = changes.into_iter().try_for_each(|one| writer.apply(one)) else {
                 return ControlFlow::Continue(());
@@ -196,6 +197,20 @@ impl AdapterWriter {
             fs::remove_dir_all(self.folder.join(name(stale)))?;
         }
         Ok(())
+    }
+
+    /// Tools such as `rsync -r` leave out symbolic links.
+    fn restore_missing_links(&mut self) -> io::Result<()> {
+        let is_missing = |link: &&str| self.folder.join(link).symlink_metadata().is_err();
+        if self.saved_steps()?.is_empty() || !links::LINKS.iter().all(is_missing) {
+            return Ok(());
+        }
+        tracing::warn!(
+            "{}: the links `best` and `latest` were missing, and now point to the run's own steps; an \
+             adapter of `tina improve` is used only if you name it, such as improved-1",
+            self.folder.display()
+        );
+        self.point_to_saved(self.best)
     }
 
     /// Points `latest` to the newest saved step, and `best` to the step `best` if that is saved.

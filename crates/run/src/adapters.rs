@@ -113,6 +113,10 @@ fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
         steps.sort_unstable();
         match &steps[..] {
             [] => format!("{run} has no adapter yet: the first one is saved after step 1"),
+            steps if ["best", "latest"].contains(&name) => format!(
+                "{run} lacks the symbolic link {ADAPTERS}/{name}, as after `rsync -r`; copy the run again \
+                 with its links, or name one of the steps {steps:?} or an improved-N"
+            ),
             steps => format!(
                 "{run} has no such adapter; the available ones are steps {steps:?}, \
                 best, latest and {BASE}"
@@ -142,5 +146,7 @@ mod tests {
         assert!(find("5", "done").is_ok());
         let error = find("7", "done").unwrap_err();
         assert!(error.contains("steps [5, 10], best"), "{error}");
+        let error = find("best", "done").unwrap_err();
+        assert!(error.contains("lacks the symbolic link"), "{error}");
     }
 }

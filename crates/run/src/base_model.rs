@@ -3,7 +3,7 @@
 //! Other weights at the recorded place are an error. If the user names the model, they only cause a
 //! warning, because an adapter may be wanted on a conversion of its base model.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 use tina_data::{ProgressCallback, PromptRenderer};
 use tina_model_files::{ModelSource, OpenedModel, TextModel};
@@ -141,7 +141,7 @@ impl ModelChoice<'_> {
     pub fn open_for_adapter(&self, note: &ProgressCallback<'_>) -> Result<BaseModel, RunError> {
         let model = tina_model_files::open(&self.source.parse()?)?;
         let provenance = Provenance::find(self.trained)?.unwrap_or_default();
-        self.check_chat_template(&provenance, &model.text, note);
+        self.check_prompt_format(&provenance, &model.text, note);
         let has_other_tokenizer = provenance
             .tokenizer_digest
             .is_some_and(|trained| trained != model.text.tokenizer.digest());
@@ -153,13 +153,20 @@ impl ModelChoice<'_> {
         })
     }
 
-    /// Warns if the model's chat template isn't that of training, which only the run has a copy of.
-    pub fn check_chat_template(
+    /// Warns if prompts will differ from those of training, whose format only the run can give.
+    pub fn check_prompt_format(
         &self,
         adapter: &Provenance,
         text: &TextModel,
         note: &ProgressCallback<'_>,
     ) {
+        if let Some(settings) = adapter.missing_prompt_settings(&BTreeMap::new()) {
+            note(format!(
+                "warning: {} was trained with {settings}, which isn't applied now; give the run's folder \
+                 to get the prompts of training",
+                self.trained.display()
+            ));
+        }
         let own = text.chat.as_ref();
         let own = own.map(|template| hex(&sha256(template.text().as_bytes())));
         if adapter.chat_template_sha256.is_some() && adapter.chat_template_sha256 != own {

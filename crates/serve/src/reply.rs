@@ -1,5 +1,10 @@
 //! Writes responses in OpenAI's format, either complete or as streaming chunks.
 
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    sync::LazyLock,
+};
+
 use serde_json::{Value, json};
 use tina_reward::calls::ParsedToolCall;
 
@@ -75,7 +80,9 @@ pub(crate) struct Reply {
 impl Reply {
     /// Returns the response id without the API's prefix.
     pub(crate) fn name(&self) -> String {
-        format!("{}-{}", self.created, self.id)
+        // Two servers of one run must not issue the same id, because feedback refers to it.
+        static SERVER: LazyLock<u32> = LazyLock::new(|| RandomState::new().hash_one(0) as u32);
+        format!("{}-{:08x}-{}", self.created, *SERVER, self.id)
     }
 
     fn envelope(&self, chunk: bool, choices: Vec<Value>) -> Value {

@@ -215,6 +215,13 @@ pub fn quantize_blocks(matrix: &Tensor, format: BlockFormat) -> Result<Blocks> {
         BlockFormat::Q8_0 => GgmlDType::Q8_0,
     };
     let (rows, inner) = matrix.dims2()?;
+    if !inner.is_multiple_of(dtype.block_size()) {
+        return Err(ModelError::OutOfRange(format!(
+            "a weight matrix has rows of {inner} values, which can't be quantized in blocks of {}; \
+             set model.dtype = \"bf16\"",
+            dtype.block_size()
+        )));
+    }
     // Each parallel task quantizes about a million weights, so that the scheduling overhead is
     // negligible.
     let task_rows = (1 << 20) / inner + 1;

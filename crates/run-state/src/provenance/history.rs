@@ -10,6 +10,7 @@ pub struct TrainingHistory {
     pub model_digest: Option<String>,
     pub tokenizer_digest: Option<String>,
     pub chat_template_sha256: Option<String>,
+    pub prompt_settings: BTreeMap<String, String>,
     /// The prompts that the adapter of `lora.init_from` was trained on.
     pub inherited: PromptSet,
     /// A step that is repeated after a rollback replaces its entry.
@@ -25,6 +26,7 @@ impl TrainingHistory {
             model_digest: self.model_digest.clone(),
             tokenizer_digest: self.tokenizer_digest.clone(),
             chat_template_sha256: self.chat_template_sha256.clone(),
+            prompt_settings: self.prompt_settings.clone(),
             prompts: self.inherited.iter().chain(own).collect(),
         }
     }

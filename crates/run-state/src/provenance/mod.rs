@@ -8,9 +8,10 @@ mod from_journal;
 mod history;
 mod prompt_set;
 
-use std::{fs, io, path::Path};
+use std::{collections::BTreeMap, fs, io, path::Path};
 
 use serde::{Deserialize, Serialize};
+use tina_config::RunConfig;
 use tina_model_files::ADAPTER_WEIGHTS;
 use tina_proto::version::{hex, sha256};
 
@@ -39,6 +40,9 @@ pub struct Provenance {
     pub tokenizer_digest: Option<String>,
     /// The hex SHA-256 of the chat template of training, if there was one and it is known.
     pub chat_template_sha256: Option<String>,
+    /// The config keys that put text around each question, with their values. See [`prompt_settings`].
+    #[serde(default)]
+    pub prompt_settings: BTreeMap<String, String>,
     /// These include the prompts of the adapter that the run started from.
     pub prompts: PromptSet,
 }
@@ -51,7 +55,31 @@ struct ProvenanceFile {
     provenance: Provenance,
 }
 
+/// Returns the keys of `config` that put text around each question, unless they have their defaults.
+pub fn prompt_settings(config: &RunConfig) -> BTreeMap<String, String> {
+    let data = &config.data;
+    let template = Some(&data.prompt_template).filter(|template| *template != "{question}");
+    let settings = [
+        ("data.prompt_template", template),
+        ("data.system_prompt", data.system_prompt.as_ref()),
+        ("data.tools", data.tools.as_ref()),
+    ];
+    let set = settings
+        .into_iter()
+        .filter_map(|(key, value)| Some((key.to_owned(), value?.clone())));
+    set.collect()
+}
+
 impl Provenance {
+    /// Describes the settings of training that `used` lacks or has otherwise, if there are any.
+    pub fn missing_prompt_settings(&self, used: &BTreeMap<String, String>) -> Option<String> {
+        let missing: Vec<String> = (self.prompt_settings.iter())
+            .filter(|(key, value)| used.get(*key) != Some(value))
+            .map(|(key, value)| format!("{key} = {value:.200?}"))
+            .collect();
+        (!missing.is_empty()).then(|| missing.join(" and "))
+    }
+
     /// Returns what is known about the adapter in `folder`, or `None` if Tina didn't train it.
     pub fn find(folder: &Path) -> Result<Option<Self>, ProvenanceError> {
         match Self::read_folder(folder)? {
@@ -105,6 +133,7 @@ mod tests {
             model_digest: Some("abc".to_owned()),
             tokenizer_digest: None,
             chat_template_sha256: None,
+            prompt_settings: BTreeMap::new(),
             prompts: ["1 + 1", "2 + 2"]
                 .into_iter()
                 .map(PromptHash::new)
