@@ -58,6 +58,8 @@ pub(crate) fn engine(model: &BenchModel, sampling: &Sampling) -> Result<Engine> 
         seed: model.config.run.seed,
         max_sequence_tokens: (sampling.prompt + sampling.new) as usize,
         slots: sampling.sequences as usize,
+        // Completions of random prompts repeat themselves, so drafts would flatter the engine.
+        draft_tokens: 0,
         grammars: Some(Arc::clone(&model.grammars)),
         ..EngineOptions::new(tokenizer)
     };

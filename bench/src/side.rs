@@ -16,6 +16,8 @@ use crate::{
     Result,
     decode::{self, Sampling},
     peak::TokenWork,
+    replay::{self, Replay},
+    text::{self, Prompts},
     train::{self, Training},
     turns::{self, Conversations},
 };
@@ -32,6 +34,15 @@ pub(crate) enum Side {
         #[command(flatten)]
         model: ModelArgs,
     },
+    /// Measure decoding of real prompts, with and without speculative decoding
+    Text {
+        #[command(flatten)]
+        prompts: Prompts,
+        #[command(flatten)]
+        model: ModelArgs,
+    },
+    /// Count the forward passes that speculative decoding saves on a run's completions
+    Replay(Replay),
     /// Measure multi-turn conversations, with and without prefix caching across turns
     Turns {
         #[command(flatten)]
@@ -63,6 +74,7 @@ pub(crate) struct ModelArgs {
 pub(crate) struct BenchModel {
     pub(crate) decoder: Arc<Decoder>,
     pub(crate) tokenizer: Tokenizer,
+    pub(crate) stop_token_ids: Vec<u32>,
     pub(crate) grammars: Arc<GrammarCompiler>,
     pub(crate) config: RunConfig,
 }
@@ -73,6 +85,8 @@ pub(crate) fn run(side: &Side) -> Result<()> {
         Side::Decode { sampling, model } => {
             decode::measure(&BenchModel::load(model, false)?, sampling)
         }
+        Side::Text { prompts, model } => text::measure(&BenchModel::load(model, false)?, prompts),
+        Side::Replay(replay) => replay::measure(replay),
         Side::Turns {
             conversations,
             model,
@@ -100,6 +114,7 @@ impl BenchModel {
         Ok(Self {
             decoder: Arc::new(decoder),
             grammars: Arc::new(GrammarCompiler::new(&model.text)),
+            stop_token_ids: model.text.stop_token_ids,
             tokenizer: model.text.tokenizer,
             config,
         })

@@ -82,9 +82,9 @@ fn phase_times(phases: &v1::PhaseTimes) -> Option<String> {
 }
 
 /// The titles of the columns that [`worker_row`] fills.
-const WORKER_COLUMNS: [&str; 12] = [
+const WORKER_COLUMNS: [&str; 13] = [
     "WORKER", "DEVICE", "STATE", "TOKENS/S", "BUSY", "IDLE", "TOKENS", "SLOTS", "KV CACHE",
-    "POLICY", "SEEN", "HOST:PID",
+    "ACCEPTED", "POLICY", "SEEN", "HOST:PID",
 ];
 
 fn worker_row(worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
@@ -102,6 +102,7 @@ fn worker_row(worker: &v1::WorkerStatus) -> [String; WORKER_COLUMNS.len()] {
         worker.tokens_total.to_string(),
         format!("{}/{}", worker.slots_used, worker.slots),
         kv_usage(worker),
+        draft_acceptance(worker),
         worker
             .version
             .as_ref()
@@ -238,6 +239,14 @@ fn kv_usage(worker: &v1::WorkerStatus) -> String {
     match worker.kv_limit_bytes {
         0 => "-".to_owned(),
         limit => format!("{:.0} %", 100.0 * worker.kv_bytes as f64 / limit as f64),
+    }
+}
+
+/// Formats the share of the worker's draft tokens that were accepted, or a dash if it has drafted none.
+fn draft_acceptance(worker: &v1::WorkerStatus) -> String {
+    match worker.draft_tokens_total {
+        0 => "-".to_owned(),
+        drafted => percent(worker.accepted_tokens_total as f64 / drafted as f64),
     }
 }
 

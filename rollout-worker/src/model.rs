@@ -110,6 +110,7 @@ fn load(
         shares_gpu: options.device.is_gpu() && config.trains_on(options.device),
         has_environment: config.has_environment(),
         swap: plan.swap,
+        draft_tokens: config.rollout.draft_tokens as usize,
         grammars: Some(Arc::new(GrammarCompiler::new(&text))),
         ..EngineOptions::new(Arc::new(text.tokenizer))
     };

@@ -237,6 +237,9 @@ impl Worker {
             slots: gauges.slots.load(Ordering::Relaxed),
             kv_bytes: gauges.kv_bytes.load(Ordering::Relaxed),
             kv_limit_bytes: gauges.kv_limit.load(Ordering::Relaxed),
+            draft_tokens_total: gauges.draft_tokens.load(Ordering::Relaxed),
+            accepted_tokens_total: gauges.accepted_tokens.load(Ordering::Relaxed),
+            passes_total: gauges.passes.load(Ordering::Relaxed),
             pass_cost: engine.pass_cost(),
             tokens_total,
             tokens_per_second: if seconds > 0.0 {

@@ -89,7 +89,7 @@ impl<'a> Decoding<'a> {
             &mut self.cache,
             &mut [],
             &slots,
-            &vec![SAMPLE_SPEC; count],
+            &vec![&[SAMPLE_SPEC][..]; count],
             self.adapter,
             &mut logits,
         )?;

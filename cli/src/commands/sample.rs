@@ -122,12 +122,15 @@ impl ChatSession {
         };
         let text = &format.text;
         let tokenizer = Arc::new(text.tokenizer.clone());
-        let options = EngineOptions {
+        let mut options = EngineOptions {
             seed: args.seed,
             max_sequence_tokens: text.config.max_positions,
             slots: 1,
             ..EngineOptions::new(tokenizer)
         };
+        if let Some(run) = &run {
+            options.draft_tokens = run.rollout.draft_tokens as usize;
+        }
         let mut engine = Engine::new(Arc::new(policy.decoder), options)?.with_token_events();
         if let Some(adapter) = policy.adapter {
             engine.load_adapter(PolicyAdapter::from_weights(0, adapter)?);

@@ -234,6 +234,7 @@ impl RunLoader {
             adapters: Some(folder.join("adapters")),
             prompt_template,
             feedback: Some(feedback),
+            draft_tokens: config.rollout.draft_tokens as usize,
             ..ServedModel::new(ChatFormat::for_run(config, text), decoder)
         })
     }

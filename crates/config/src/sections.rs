@@ -868,6 +868,13 @@ section! {
         #[unit = "MiB"]
         #[range = 1..=0xffff_ffff]
         kv_memory_mb: Option<u64> = None;
+        /// Speculative decoding: the most tokens that a sequence drafts from a table of n-grams in one
+        /// forward pass. The engine drafts fewer when further rows would cost more than they save. Drafts
+        /// change no token and no log-prob. 0: off.
+        #[reload = Workers]
+        #[unit = "tokens"]
+        #[range = 0..=64]
+        draft_tokens: u32 = 8;
         /// When a worker switches to a new adapter. `drain`: after all running samples have finished. `keep`:
         /// between two decoding steps; running samples keep their KV cache, and each completion records which
         /// policy version sampled which tokens. `recompute`: as `keep`, but the KV cache is first recomputed with

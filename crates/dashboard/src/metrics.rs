@@ -184,6 +184,21 @@ fn add_worker_load(out: &mut Exposition, workers: &[WorkerStatus]) {
     );
     out.per_worker(workers, |worker| worker.tokens_total as f64);
     out.family(
+        "worker_passes_total",
+        "Forward passes that the worker has run.",
+    );
+    out.per_worker(workers, |worker| worker.passes_total as f64);
+    out.family(
+        "worker_draft_tokens_total",
+        "Tokens that the worker has drafted for speculative decoding.",
+    );
+    out.per_worker(workers, |worker| worker.draft_tokens_total as f64);
+    out.family(
+        "worker_accepted_tokens_total",
+        "Draft tokens that were accepted.",
+    );
+    out.per_worker(workers, |worker| worker.accepted_tokens_total as f64);
+    out.family(
         "worker_slots",
         "Sequences that the worker can decode at a time.",
     );

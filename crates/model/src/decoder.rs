@@ -38,15 +38,18 @@ pub(crate) struct SamplingPass<'a> {
     pub(crate) prompts: &'a [(&'a PendingPrefill, usize)],
     pub(crate) slots: &'a SlotPlan,
     pub(crate) adapter: Option<&'a Adapter>,
-    /// How to sample the next token of each decoding sequence, or `None` if the caller wants
+    /// How to sample after each of the sequences' rows in `ends`, or `None` if the caller wants
     /// logits.
-    pub(crate) sampling_params: Option<&'a [SampleSpec]>,
+    pub(crate) sampling_params: Option<Vec<SampleSpec>>,
+    /// The number of sequences from the first one with draft tokens to the end of the batch.
+    pub(crate) drafting: usize,
     pub(crate) tokens: Vec<u32>,
     pub(crate) positions: Vec<u32>,
     /// For each row, the hash of the token prefix that ends there, or `None` if training can't
     /// reuse the row's activations.
     pub(crate) keys: Vec<Option<u64>>,
-    /// The index of the last row of each prompt chunk and of each decoding sequence.
+    /// The rows that need logits: the last row of each prompt chunk, and each sequence's last
+    /// uncached token and draft tokens.
     pub(crate) ends: Vec<usize>,
 }
 
@@ -54,7 +57,7 @@ pub(crate) struct SamplingPass<'a> {
 pub(crate) struct PassResult {
     /// The last token's logits for each prompt whose prefill finished in this pass.
     pub(crate) prompts: Vec<DeviceData>,
-    /// The next token of each decoding sequence, or `None` if the backend returns logits instead.
+    /// A token for each of the sampling parameters, or `None` if the backend returns logits instead.
     pub(crate) slots: Option<Vec<Sampled>>,
 }
 
@@ -63,7 +66,7 @@ impl<'a> SamplingPass<'a> {
         prompts: &'a [(&'a PendingPrefill, usize)],
         plan: &'a SlotPlan,
         slots: &[(usize, &[u32])],
-        sampling_params: Option<&'a [SampleSpec]>,
+        sampling_params: Option<&[&[SampleSpec]]>,
         adapter: Option<&'a Adapter>,
     ) -> Self {
         let (mut tokens, mut positions, mut keys) = (Vec::new(), Vec::new(), Vec::new());
@@ -75,9 +78,14 @@ impl<'a> SamplingPass<'a> {
             keys.extend(prompt.next_keys(*rows));
             ends.push(tokens.len() - 1);
         }
-        for (_, next) in slots {
+        let mut drafting = 0;
+        for (index, (_, next)) in slots.iter().enumerate() {
+            let predictions = sampling_params.map_or(1, |params| params[index].len());
             tokens.extend_from_slice(next);
-            ends.push(tokens.len() - 1);
+            ends.extend(tokens.len() - predictions..tokens.len());
+            if predictions > 1 || drafting > 0 {
+                drafting += 1;
+            }
         }
         positions.extend_from_slice(&plan.positions);
         keys.extend_from_slice(&plan.keys);
@@ -85,7 +93,8 @@ impl<'a> SamplingPass<'a> {
             prompts,
             slots: plan,
             adapter,
-            sampling_params,
+            sampling_params: sampling_params.map(<[_]>::concat),
+            drafting,
             tokens,
             positions,
             keys,
@@ -222,15 +231,19 @@ impl Decoder {
     /// Like [`Decoder::advance`], but returns the next token of each decoding sequence, sampled
     /// with `sampling_params`. Other backends sample on the device and return no logits. On a CPU,
     /// [`NextToken::token`] samples from `logits`.
+    ///
+    /// A sequence with n sampling parameters gets a token after each of its last n tokens. All but the
+    /// first of those are draft tokens, which [`KvCache::discard_last`] can remove again.
     pub fn next_tokens<'a>(
         &self,
         cache: &mut KvCache,
         prompts: &mut [(&mut PendingPrefill, usize)],
         slots: &[(usize, &[u32])],
-        sampling_params: &[SampleSpec],
+        sampling_params: &[&[SampleSpec]],
         adapter: Option<&Adapter>,
         logits: &'a mut Vec<f32>,
     ) -> Result<Vec<NextToken<'a>>> {
+        check_drafts(cache, slots, sampling_params)?;
         let sampled = self.pass(
             cache,
             prompts,
@@ -273,7 +286,7 @@ impl Decoder {
         cache: &mut KvCache,
         prompts: &mut [(&mut PendingPrefill, usize)],
         slots: &[(usize, &[u32])],
-        sampling_params: Option<&[SampleSpec]>,
+        sampling_params: Option<&[&[SampleSpec]]>,
         adapter: Option<&Adapter>,
         logits: &mut Vec<f32>,
     ) -> Result<Option<Vec<Sampled>>> {
@@ -382,4 +395,21 @@ impl Decoder {
             .collect();
         self.advance(cache, &mut [], &slots, adapter, logits)
     }
+}
+
+/// Rejects sampling parameters that don't fit the sequences, and drafts that couldn't be removed.
+fn check_drafts(
+    cache: &KvCache,
+    slots: &[(usize, &[u32])],
+    sampling_params: &[&[SampleSpec]],
+) -> Result<()> {
+    let fits = |((_, tokens), params): (&(usize, &[u32]), &&[SampleSpec])| {
+        params.len() == 1 || (params.len() == tokens.len() && cache.supports_prefix_caching())
+    };
+    if slots.len() == sampling_params.len() && slots.iter().zip(sampling_params).all(fits) {
+        return Ok(());
+    }
+    Err(ModelError::OutOfRange(
+        "each sequence needs one sampling parameter, or one per token if its KV cache allows drafts".into(),
+    ))
 }

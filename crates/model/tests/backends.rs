@@ -197,7 +197,14 @@ impl Case<'_> {
                 .collect();
             let specs: Vec<SampleSpec> = running.iter().map(|slot| spec(slot + 50)).collect();
             let next = decoder
-                .next_tokens(&mut cache, &mut [], &slots, &specs, adapter, &mut logits)
+                .next_tokens(
+                    &mut cache,
+                    &mut [],
+                    &slots,
+                    &Vec::from_iter(specs.chunks(1)),
+                    adapter,
+                    &mut logits,
+                )
                 .unwrap();
             for ((slot, next), spec) in running.into_iter().zip(next).zip(&specs) {
                 self.append(reference, &mut sequences[slot], next, spec);

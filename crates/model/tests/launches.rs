@@ -70,7 +70,7 @@ fn bytes_read(dtype: Dtype) -> f64 {
             &mut cache,
             &mut [],
             &slots,
-            &[params],
+            &[&[params]],
             Some(&adapter),
             logits,
         )

@@ -1,13 +1,16 @@
 //! The inference engine, which executes the scheduler's decisions on a decoder and its paged KV
 //! cache.
 //!
-//! - `pass` runs one forward pass, which mixes prefill and decoding.
+//! - `pass` runs one forward pass, which mixes prefill and decoding. `rows` has its inputs, and
+//!   `drafts` adds draft tokens to them.
 //! - `prompts` prefills each prompt once for all its completions, with prefix caching.
 //! - `memory` keeps the KV cache within its limit, by preemption if necessary.
 
+mod drafts;
 mod memory;
 mod pass;
 mod prompts;
+mod rows;
 
 use std::{
     mem,
@@ -29,6 +32,7 @@ use crate::{
     scheduler::{BatchScheduler, SchedulingMode, SlotLimit},
     seed::Uniforms,
     sequence::Sequence,
+    speculation::{DEFAULT_DRAFT_TOKENS, Drafter, Roofline},
     stop::TokenText,
 };
 
@@ -65,6 +69,10 @@ pub struct EngineOptions {
     /// Whether to optimise for latency, with short forward passes that prefill short prompts
     /// alongside long ones. Otherwise the engine optimises for throughput.
     pub low_latency: bool,
+    /// The most tokens that a sequence drafts in one pass. 0 turns speculative decoding off.
+    pub draft_tokens: usize,
+    /// What further rows are taken to cost. With `None` the engine measures it.
+    pub roofline: Option<Roofline>,
 }
 
 impl EngineOptions {
@@ -83,6 +91,8 @@ impl EngineOptions {
             has_environment: false,
             swap: AdapterSwap::Drain,
             low_latency: false,
+            draft_tokens: DEFAULT_DRAFT_TOKENS,
+            roofline: None,
         }
     }
 }
@@ -107,6 +117,12 @@ pub struct Gauges {
     /// The number of rows that forward passes have computed since the start, for prefill and
     /// decoding. Sequences that share a row count once.
     pub rows: AtomicU64,
+    /// The number of forward passes since the start.
+    pub passes: AtomicU64,
+    /// The number of tokens that were drafted since the start.
+    pub draft_tokens: AtomicU64,
+    /// The number of those that were accepted. Each has saved its sequence a pass.
+    pub accepted_tokens: AtomicU64,
 }
 
 /// The inference engine, which samples completions with continuous batching. Each running
@@ -122,6 +138,7 @@ pub struct Engine {
     /// The running completion in each slot, from its first token on.
     sequences: Vec<Option<Sequence>>,
     prompts: PromptCache,
+    drafter: Option<Drafter>,
     adapter: PolicyAdapter,
     /// The adapter that replaces `adapter` as soon as `options.swap` allows it.
     next_adapter: Option<PolicyAdapter>,
@@ -166,6 +183,7 @@ impl Engine {
         let mut cache = decoder.new_cache(limit.max_slots, options.max_sequence_tokens)?;
         cache.grow_for_conversations(options.kv_bytes.unwrap_or_default() / CONVERSATION_SHARE);
         Ok(Self {
+            drafter: drafts::new_drafter(&decoder, &options, cache.supports_prefix_caching()),
             cache,
             sequences: (0..limit.max_slots).map(|_| None).collect(),
             decoder,
@@ -256,7 +274,7 @@ impl Engine {
         self.adapter.rename(version);
     }
 
-    /// Runs one forward pass, which decodes a token for every running sequence and prefills a chunk
+    /// Runs one forward pass, which decodes at least one token for every running sequence and prefills a chunk
     /// of prompts.
     pub fn step(&mut self) -> Vec<Event> {
         self.swap_adapter();

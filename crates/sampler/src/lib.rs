@@ -2,15 +2,16 @@
 //! batching, chunked prefill, prefix caching and a paged KV cache.
 //!
 //! [`Engine::submit`] takes a [`Request`], which is a prompt with its sampling parameters. Each
-//! [`Engine::step`] runs one forward pass, gives every running sequence its next token, and returns
+//! [`Engine::step`] runs one forward pass, gives every running sequence its next tokens, and returns
 //! [`Event`]s. Rollout workers, `tina serve`, the Tinker API and `tina sample` all use the engine.
 //! [`EngineThread`] makes it usable from async code.
 //!
-//! The first four modules contain only logic, with no I/O and no model calls:
+//! The first five modules contain only logic, with no I/O and no model calls:
 //! - `scheduler`: decides which sequences run, which are preempted, and what each forward pass
 //!   computes.
 //! - [`seed`]: the random numbers of a completion.
 //! - [`stop`]: finds stop strings in the text as tokens come.
+//! - [`speculation`]: drafts tokens from a table of n-grams.
 //! - `sequence`: tracks one completion's tokens, log-probs and finish reason.
 //! - `request`: the inputs and outputs of an engine.
 //! - `engine`: carries out the scheduler's decisions on a `Decoder` and its KV cache.
@@ -22,6 +23,7 @@ mod request;
 mod scheduler;
 pub mod seed;
 mod sequence;
+pub mod speculation;
 pub mod stop;
 #[cfg(test)]
 mod testing;

@@ -9,6 +9,7 @@ use tina_proto::v1::{Completion, FinishReason, PolicyVersion, VersionSpan};
 use crate::{
     request::{Request, sampling_distribution},
     seed::Uniforms,
+    speculation::DraftContext,
     stop::{StopScan, TokenText},
 };
 
@@ -26,6 +27,7 @@ pub(crate) struct Sequence {
     /// The distribution, token mask and random number for sampling the next token.
     sampling_input: SampleSpec,
     uniforms: Uniforms,
+    draft_context: DraftContext,
     stop_scan: StopScan,
     /// The grammar state, if the completion uses constrained decoding.
     grammar: Option<GrammarState>,
@@ -58,6 +60,7 @@ impl Sequence {
                 uniform: uniforms.next_uniform(),
             },
             uniforms,
+            draft_context: DraftContext::new(&request.prompt),
             stop_scan: StopScan::new(&params.stop),
             grammar: None,
             max_tokens: room.min(params.max_tokens as usize),
@@ -128,6 +131,45 @@ impl Sequence {
         self.sampling_input.clone()
     }
 
+    pub(crate) fn draft_context(&self) -> &DraftContext {
+        &self.draft_context
+    }
+
+    /// The most tokens that can be drafted. A pass samples one token more than that.
+    pub(crate) fn draft_limit(&self) -> usize {
+        self.max_tokens.saturating_sub(self.tokens.len() + 1)
+    }
+
+    /// Returns the tokens of `draft` after which the completion could go on, each with the inputs for
+    /// sampling the token after it. A GPU needs those before the pass.
+    pub(crate) fn check_draft(&self, draft: &[u32]) -> Vec<(u32, SampleSpec)> {
+        let mut checked = Vec::with_capacity(draft.len());
+        if draft.is_empty() {
+            return checked;
+        }
+        let (mut uniforms, mut grammar) = (self.uniforms.clone(), self.grammar.clone());
+        let mut input = self.sampling_input.clone();
+        for &token in draft {
+            if self.request.params.stop_token_ids.contains(&token) || !input.allowed.contains(token)
+            {
+                break;
+            }
+            if let Some(grammar) = &mut grammar {
+                if grammar.push(token).is_err() || grammar.is_complete() {
+                    break;
+                }
+                // If the model really samples this token, `extend` reports the error.
+                let Ok(allowed) = grammar.allowed() else {
+                    break;
+                };
+                input.allowed = allowed;
+            }
+            input.uniform = uniforms.next_uniform();
+            checked.push((token, input.clone()));
+        }
+        checked
+    }
+
     /// Appends the next token, and records that policy version `version` sampled it.
     pub(crate) fn extend(
         &mut self,
@@ -162,6 +204,7 @@ impl Sequence {
             });
         }
         self.tokens.push(sampled.token);
+        self.draft_context.push(sampled.token);
         self.logprobs.push(sampled.logprob);
         self.end = self.end_after(sampled.token, decode).transpose();
     }

@@ -46,6 +46,8 @@ pub(crate) fn options(slots: usize) -> EngineOptions {
         seed: 42,
         max_sequence_tokens: LONGEST,
         slots,
+        // Most tests count passes, so only those of speculative decoding draft.
+        draft_tokens: 0,
         ..EngineOptions::new(Arc::new(Letters))
     }
 }

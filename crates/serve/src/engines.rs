@@ -213,6 +213,7 @@ fn load(
         max_slots: MAX_SLOTS,
         kv_bytes: decoder.available_bytes().map(|bytes| bytes / 2),
         low_latency,
+        draft_tokens: served.draft_tokens,
         grammars: Some(grammars),
         ..EngineOptions::new(tokenizer)
     };

@@ -97,6 +97,8 @@ pub struct ServedModel {
     /// The collector of user feedback. `None` if a plain model is served rather than a training
     /// run.
     pub feedback: Option<Feedback>,
+    /// The most tokens that a sequence drafts in one pass (`rollout.draft_tokens`).
+    pub draft_tokens: usize,
 }
 
 impl ChatFormat {
@@ -143,6 +145,7 @@ impl ServedModel {
             adapters: None,
             prompt_template: None,
             feedback: None,
+            draft_tokens: tina_sampler::speculation::DEFAULT_DRAFT_TOKENS,
         }
     }
 

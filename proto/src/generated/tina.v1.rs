@@ -286,6 +286,13 @@ pub struct WorkerHeartbeat {
     /// Unset until the worker has run a forward pass.
     #[prost(message, optional, tag = "9")]
     pub pass_cost: ::core::option::Option<PassCost>,
+    /// As in WorkerStatus.
+    #[prost(uint64, tag = "10")]
+    pub draft_tokens_total: u64,
+    #[prost(uint64, tag = "11")]
+    pub accepted_tokens_total: u64,
+    #[prost(uint64, tag = "12")]
+    pub passes_total: u64,
 }
 /// The measured speed of a worker. A forward pass over n rows takes fixed_seconds + n * row_seconds,
 /// where a row is a decoding sequence or a prompt token.
@@ -2809,6 +2816,15 @@ pub struct WorkerStatus {
     /// since the start of the last step in which it was busy.
     #[prost(double, tag = "18")]
     pub tokens_per_busy_second: f64,
+    /// Speculative decoding: the tokens that the worker has drafted, and how many of them were accepted.
+    /// Each accepted token has saved its sequence a forward pass.
+    #[prost(uint64, tag = "19")]
+    pub draft_tokens_total: u64,
+    #[prost(uint64, tag = "20")]
+    pub accepted_tokens_total: u64,
+    /// The number of forward passes that the worker has run.
+    #[prost(uint64, tag = "21")]
+    pub passes_total: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -118,6 +118,7 @@ impl<'a> Improver<'a> {
             max_sequence_tokens: format.text.config.max_positions,
             kv_bytes: decoder.available_bytes().map(|bytes| bytes / 4),
             shares_gpu: true,
+            draft_tokens: config.rollout.draft_tokens as usize,
             ..EngineOptions::new(Arc::new(format.text.tokenizer.clone()))
         };
         let first = PolicyAdapter::from_weights(0, adapter.clone())?;

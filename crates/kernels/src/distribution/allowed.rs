@@ -19,6 +19,12 @@ impl AllowedTokens {
         Self(Some(words.into()))
     }
 
+    pub fn contains(&self, token: u32) -> bool {
+        let Some(words) = &self.0 else { return true };
+        let word = words.get((token / u32::BITS) as usize);
+        word.is_some_and(|word| word >> (token % u32::BITS) & 1 == 1)
+    }
+
     /// Whether exactly one token is allowed.
     pub fn is_single_token(&self) -> bool {
         let count = |words: &Arc<[u32]>| words.iter().map(|word| word.count_ones()).sum::<u32>();

@@ -7,6 +7,7 @@
 // A block takes a row and a key head; the queries of this head are rows of `mma`, of which there are 16. Of a split each
 // of the block's four warps takes a run of 64 keys, all scores at once. Each block rotates its queries itself, and the one
 // with the row's own position stores its key and value, which saves each layer a kernel that this one would wait for.
+// With draft tokens, rows need each other's keys, so `rotate` has stored them and `stores_keys` is 0.
 //
 // Bytes: 4 width a key and key head, 4 width a head and split written. Operations: 64 width a key and key head.
 // Grid: (rows, kv_heads, any), 128 threads; the splits are dealt out over z.
@@ -42,7 +43,7 @@ __device__ inline void write_part(const Mixed<WIDTH>& mixed, int heads, int grou
 }
 
 template <int WIDTH>
-__device__ inline void attend(const float* qkv, const Heads& model, const Cache& cache, const Parts& parts) {
+__device__ inline void attend(const float* qkv, const Heads& model, const Cache& cache, const Parts& parts, bool stores_keys) {
     __shared__ __align__(16) bf16 queries[16][WIDTH];
     __shared__ __align__(16) Mixed<WIDTH> mixed;
     const int lane = threadIdx.x % 32, warp = threadIdx.x / 32, g = lane / 4, p = lane % 4;
@@ -53,7 +54,7 @@ __device__ inline void attend(const float* qkv, const Heads& model, const Cache&
 
     const int first_split = cache.first_seen(row.x) / SPLIT + blockIdx.z, last_split = row.x / SPLIT;
     if (first_split > last_split) return;
-    const bool stores = (last_split - first_split) % gridDim.z == 0;
+    const bool stores = stores_keys && (last_split - first_split) % gridDim.z == 0;
     for (int i = warp; i < group + (stores ? 2 : 0); i += RUNS) {
         const int head = i < group ? blockIdx.y * group + i : cache.heads + (i - group) * cache.kv_heads + blockIdx.y;
         rotate_head<WIDTH>(qkv, model, cache, blockIdx.x, row, head, queries[i % 16]);
@@ -114,12 +115,12 @@ __device__ inline void attend(const float* qkv, const Heads& model, const Cache&
     }
 }
 
-KERNEL(128, 3) attend_64(const float* qkv, Heads model, Cache cache, Parts parts) {
-    attend<64>(qkv, model, cache, parts);
+KERNEL(128, 3) attend_64(const float* qkv, Heads model, Cache cache, Parts parts, int stores_keys) {
+    attend<64>(qkv, model, cache, parts, stores_keys);
 }
-KERNEL(128, 2) attend_128(const float* qkv, Heads model, Cache cache, Parts parts) {
-    attend<128>(qkv, model, cache, parts);
+KERNEL(128, 2) attend_128(const float* qkv, Heads model, Cache cache, Parts parts, int stores_keys) {
+    attend<128>(qkv, model, cache, parts, stores_keys);
 }
-KERNEL(128, 2) attend_256(const float* qkv, Heads model, Cache cache, Parts parts) {
-    attend<256>(qkv, model, cache, parts);
+KERNEL(128, 2) attend_256(const float* qkv, Heads model, Cache cache, Parts parts, int stores_keys) {
+    attend<256>(qkv, model, cache, parts, stores_keys);
 }

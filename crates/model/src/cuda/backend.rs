@@ -239,6 +239,7 @@ impl Decoder {
                 wanted: &every,
                 requests: requests.get(first..first + n).unwrap_or_default(),
                 states: &states.addresses(),
+                drafting: 0,
             };
             let (pages, spans) = cache.gpu_pages(&[(&prompt, n)], &SlotPlan::default())?;
             model.run(pages, &spans, &rows, adapter, |f| take(f, n))?;

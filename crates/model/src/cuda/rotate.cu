@@ -1,6 +1,6 @@
 #include "rotate.cuh"
 
-// Rotates the rows of prompts. `attend` rotates those that decode itself.
+// Rotates the rows of prompts, and all rows of a pass with draft tokens. Otherwise `attend` rotates those that decode.
 //
 // Bytes: 6 rows (heads + 2 kv_heads) width. Grid: (rows (heads + 2 kv_heads) / 4), 128 threads, a warp a head.
 template <int WIDTH>

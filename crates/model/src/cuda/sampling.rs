@@ -70,6 +70,9 @@ pub(crate) struct PassRows<'a> {
     pub(crate) requests: &'a [RowRequest],
     /// The address of each sequence's state, if the model has recurrent layers.
     pub(crate) states: &'a [u64],
+    /// The number of sequences at the end of the pass that decode although they may have several
+    /// rows, which are draft tokens.
+    pub(crate) drafting: usize,
 }
 
 /// The context for the kernel launches of a pass.

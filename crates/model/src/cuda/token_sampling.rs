@@ -113,7 +113,7 @@ impl CudaModel {
         logits: &mut Vec<f32>,
     ) -> Result<PassResult> {
         let (pages, spans) = cache.gpu_pages(pass.prompts, pass.slots)?;
-        let sampling_params = pass.sampling_params.unwrap_or_default();
+        let sampling_params = pass.sampling_params.as_deref().unwrap_or_default();
         let requests: Vec<RowRequest> = sampling_params
             .iter()
             .cloned()
@@ -124,6 +124,7 @@ impl CudaModel {
             wanted: &pass.ends,
             requests: &requests,
             states: &states.addresses(),
+            drafting: pass.drafting,
         };
         self.run(pages, &spans, &rows, pass.adapter, |found| {
             if pass.sampling_params.is_none() {

@@ -65,6 +65,8 @@ pub(crate) struct Step {
     /// The number of decode rows, which come last in the pass. It includes the padding rows after
     /// them.
     pub(crate) decoding: usize,
+    /// Whether a sequence has several decode rows.
+    pub(crate) has_drafts: bool,
     /// The number of attention tiles for the prefill rows.
     pub(crate) tiles: usize,
     /// The number of KV splits of the longest decoding sequence.
@@ -240,7 +242,9 @@ impl Workspace {
         let (gpu, config) = (&*model.gpu, &model.config);
         let PassRows { tokens, wanted, .. } = pass_rows;
         let (rows, count) = (padded(tokens.len()), padded(wanted.len()));
-        let single = spans.iter().rev().take_while(|span| span.len == 1).count();
+        // Draft tokens use the kernels of decoding, so that they get the same bits as without drafts.
+        let without_drafts = spans[..spans.len() - pass_rows.drafting].iter().rev();
+        let single = pass_rows.drafting + without_drafts.take_while(|span| span.len == 1).count();
         let (several, single) = spans.split_at(spans.len() - single);
         let table = table_pages(spans);
         let [mut places, tables] = lay_out(spans, table, pages.layers);
@@ -278,6 +282,7 @@ impl Workspace {
         Ok(Step {
             rows,
             decoding,
+            has_drafts: pass_rows.drafting > 0,
             tiles: tile_count,
             splits,
             table,

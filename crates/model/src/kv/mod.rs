@@ -96,6 +96,8 @@ struct Slot {
     /// The hash of the sequence's tokens so far. It is `None` unless training can reuse the
     /// sequence's activations, which requires that the adapter hasn't changed.
     prefix_hash: Option<u64>,
+    /// The value of `prefix_hash` after each token of the last pass.
+    pass_hashes: Vec<Option<u64>>,
 }
 
 impl Slot {
@@ -271,6 +273,7 @@ impl KvCache {
             prefix_hash: (prompt.for_training)
                 .then(|| prefix_hashes(0, &prompt.tokens).last())
                 .flatten(),
+            pass_hashes: Vec::new(),
         };
         Ok(())
     }
@@ -281,22 +284,38 @@ impl KvCache {
         self.slots.get(slot).is_some_and(|place| !place.outdated)
     }
 
-    /// Copies the keys and values of the last token in slot `from` to slot `to`, which must hold
-    /// the same sequence without that token.
+    /// Copies the keys and values that the last pass has added to slot `from` to slot `to`, which must
+    /// hold the same sequence without those tokens.
     ///
     /// # Errors
-    /// Fails unless the cache is on a CPU, or if a slot is empty.
-    pub fn copy_last(&mut self, from: usize, to: usize) -> Result<()> {
-        let last = self.len(from).checked_sub(1).ok_or_else(|| no_slot(from))?;
-        let text_key = self.slots[from].prefix_hash;
-        let from = (self.slots[from].table[last / PAGE], last % PAGE);
-        let place = self.slots.get_mut(to).ok_or_else(|| no_slot(to))?;
-        debug_assert_eq!(place.len(), last, "the slots hold different sequences");
-        let to = place.next_place(&mut self.pool)?;
-        self.pool.pages.copy_position(from, to)?;
-        place.decoded += 1;
-        place.prefix_hash = text_key;
+    /// Fails unless the cache is on a CPU, or if there is no such slot.
+    pub fn copy_new_tokens(&mut self, from: usize, to: usize) -> Result<()> {
+        let slots = self.slots.get_disjoint_mut([from, to]);
+        let [source, target] = slots.map_err(|_| no_slot(from.max(to)))?;
+        let first = source.len() - source.pass_hashes.len();
+        debug_assert_eq!(target.len(), first, "the slots hold different sequences");
+        for position in first..source.len() {
+            let from = (source.table[position / PAGE], position % PAGE);
+            let to = target.next_place(&mut self.pool)?;
+            self.pool.pages.copy_position(from, to)?;
+            target.decoded += 1;
+        }
+        target.prefix_hash = source.prefix_hash;
+        target.pass_hashes.clone_from(&source.pass_hashes);
         Ok(())
+    }
+
+    /// Removes rejected draft tokens, which the last pass has added to `slot`. Their pages stay with
+    /// the sequence. Recurrent states can't be rolled back, so the cache must support prefix caching.
+    pub fn discard_last(&mut self, slot: usize, tokens: usize) {
+        debug_assert!(self.supports_prefix_caching());
+        let Some(place) = self.slots.get_mut(slot) else {
+            return;
+        };
+        let kept = place.pass_hashes.len().saturating_sub(tokens);
+        place.decoded -= place.pass_hashes.len() - kept;
+        place.pass_hashes.truncate(kept);
+        place.prefix_hash = place.pass_hashes.last().copied().flatten();
     }
 
     /// Removes the sequence in `slot`, and frees the pages that no other sequence shares.
@@ -376,12 +395,13 @@ impl KvCache {
         }
         let mut keys = Vec::with_capacity(rows.len());
         for (slot, new) in slots {
-            let text_key = &mut self.slots[*slot].prefix_hash;
-            match *text_key {
-                None => keys.resize(keys.len() + new.len(), None),
-                Some(before) => keys.extend(prefix_hashes(before, new).map(Some)),
-            }
-            *text_key = keys.last().copied().flatten();
+            let place = &mut self.slots[*slot];
+            place.pass_hashes = match place.prefix_hash {
+                None => vec![None; new.len()],
+                Some(before) => prefix_hashes(before, new).map(Some).collect(),
+            };
+            place.prefix_hash = place.pass_hashes.last().copied().flatten();
+            keys.extend(&place.pass_hashes);
         }
         // No sequence appears twice in a step, and each sequence writes only to its own pages.
         let single = runs.iter().all(|(_, _, n)| *n == 1);
@@ -398,6 +418,7 @@ impl KvCache {
         for (slot, _, n) in &plan.runs {
             self.slots[*slot].decoded -= n;
             self.slots[*slot].prefix_hash = None;
+            self.slots[*slot].pass_hashes.clear();
         }
     }
 

@@ -129,10 +129,11 @@ impl TorchModel {
             "adapter": self.adapter_id(pass.adapter)?,
             "prompts": texts,
             "sequences": Value::from_iter(continued),
-            "sampling": pass.sampling_params.map(|params| sampling(params.iter())),
+            "sampling": pass.sampling_params.as_ref().map(|params| sampling(params.iter())),
         });
         let masks = self.masks(
             pass.sampling_params
+                .as_deref()
                 .unwrap_or_default()
                 .iter()
                 .map(|spec| &spec.allowed),
@@ -140,7 +141,7 @@ impl TorchModel {
         let reply = self
             .process
             .call("advance", &arguments, bytemuck::cast_slice(&masks))?;
-        let slots = match pass.sampling_params {
+        let slots = match &pass.sampling_params {
             Some(params) => Some(sampled(reply, params.len())?),
             None => {
                 *logits = reply.tensor(sequences.len() * self.vocab_size)?;

@@ -157,6 +157,13 @@ impl Engine {
         self.scheduler.may_start(kv, pages) && self.reserve(next + pages)
     }
 
+    /// Whether the next pass can take `pages` more pages without pushing a sequence out.
+    pub(super) fn has_spare_pages(&mut self, pages: usize) -> bool {
+        let kv = self.kv_usage();
+        let next: usize = kv.sequences.iter().map(|sequence| sequence.pages).sum();
+        self.scheduler.may_start(&kv, pages) && self.cache.reserve(next + pages).is_ok()
+    }
+
     /// Preempts sequences until the next pass fits into memory.
     pub(super) fn preempt(&mut self) {
         let mut kv = self.kv_usage();

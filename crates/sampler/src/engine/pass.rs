@@ -1,12 +1,12 @@
-//! One forward pass, which decodes a token for every running sequence and prefills a chunk of
+//! One forward pass, which decodes at least one token for every running sequence and prefills a chunk of
 //! prompts (chunked prefill).
 
-use std::{collections::HashMap, sync::atomic::Ordering};
+use std::{sync::atomic::Ordering, time::Instant};
 
-use tina_model::{Decoder, KvCache, ModelError, NextToken, PromptKv, SampleSpec, each_row};
+use tina_model::{KvCache, ModelError, NextToken, PromptKv, each_row};
 use tina_proto::v1::PolicyVersion;
 
-use super::{Engine, prompt_error, prompts::same_prompt};
+use super::{Engine, prompt_error, prompts::same_prompt, rows::BatchRows};
 use crate::{scheduler::PassPlan, sequence::Sequence, stop::TokenText};
 
 /// A sequence that was just attached to its prefilled prompt, and needs its first token.
@@ -15,13 +15,16 @@ pub(super) struct StartedSequence {
     pub(super) prompt: PromptKv,
 }
 
-/// The model's prediction for the sequence in one slot.
+/// The model's predictions for the sequence in one slot.
+#[derive(Clone, Copy)]
 struct SlotPrediction<'a> {
     slot: usize,
-    next: NextToken<'a>,
+    draft: &'a [u32],
+    /// The prediction after the sequence's last token, and after each draft token.
+    next: &'a [NextToken<'a>],
 }
 
-/// Samples the next token, in parallel, for each sequence whose earlier tokens are all in the KV
+/// Samples the next tokens, in parallel, for each sequence whose earlier tokens are all in the KV
 /// cache. Returns the number of sampled tokens.
 fn extend<'a>(
     sequences: &mut [Option<Sequence>],
@@ -32,59 +35,28 @@ fn extend<'a>(
 ) -> u64 {
     let mut by_slot = vec![None; sequences.len()];
     for prediction in predictions {
-        by_slot[prediction.slot] = Some(prediction.next);
+        by_slot[prediction.slot] = Some(prediction);
     }
     let mut complete = Vec::new();
-    for (slot, (sequence, next)) in sequences.iter_mut().zip(by_slot).enumerate() {
+    for (sequence, prediction) in sequences.iter_mut().zip(by_slot) {
         if let Some(sequence) = sequence
-            && let Some(next) = next
-            && sequence.uncached(cache.len(slot)).is_empty()
+            && let Some(prediction) = prediction
+            && sequence.uncached(cache.len(prediction.slot)).is_empty()
         {
-            complete.push((sequence, next));
+            complete.push((sequence, prediction, 0));
         }
     }
-    each_row(&mut complete, |(sequence, next), scratch| {
-        sequence.extend(*next, version, tokenizer, scratch);
+    each_row(&mut complete, |(sequence, prediction, sampled), scratch| {
+        for (position, next) in prediction.next.iter().enumerate() {
+            sequence.extend(*next, version, tokenizer, scratch);
+            *sampled += 1;
+            // The next prediction is valid only if it follows the token that was really sampled.
+            if sequence.has_ended() || sequence.text().1.last() != prediction.draft.get(position) {
+                break;
+            }
+        }
     });
-    complete.len() as u64
-}
-
-/// The inputs that the running sequences contribute to a forward pass.
-struct BatchRows<'a> {
-    /// The slots to compute, each with its input tokens.
-    slots: Vec<(usize, &'a [u32])>,
-    /// Maps each sequence of the batch to its index in `slots`.
-    row_of: Vec<usize>,
-}
-
-/// Assigns a batch row to each sequence. If the decoder can branch several sequences from one KV
-/// cache, decoding sequences with identical tokens share a row. This saves work, because
-/// completions of one prompt often start the same way and then have the same next-token
-/// distribution.
-fn assign_rows<'a>(
-    batch: &PassPlan,
-    sequences: &'a [Option<Sequence>],
-    cache: &KvCache,
-    decoder: &Decoder,
-) -> BatchRows<'a> {
-    let mut slots = Vec::new();
-    let mut row_of = Vec::new();
-    let mut row_by_text = HashMap::new();
-    let can_share = decoder.supports_branches() && cache.supports_prefix_caching();
-    for &(slot, rows) in &batch.sequences {
-        let sequence = sequences[slot].as_ref();
-        let uncached = sequence.map_or(&[][..], |s| s.uncached(cache.len(slot)));
-        let shares = can_share && uncached.len() == 1 && cache.is_current(slot);
-        let row = match sequence {
-            Some(sequence) if shares => *row_by_text.entry(sequence.text()).or_insert(slots.len()),
-            _ => slots.len(),
-        };
-        if row == slots.len() {
-            slots.push((slot, &uncached[..rows.min(uncached.len())]));
-        }
-        row_of.push(row);
-    }
-    BatchRows { slots, row_of }
+    complete.iter().map(|(_, _, sampled)| sampled).sum()
 }
 
 impl Engine {
@@ -116,51 +88,79 @@ impl Engine {
     /// Runs the forward pass for a batch, and returns the number of sampled tokens. Fully prefilled
     /// prompts become available to their completions, and fully cached sequences get their next
     /// token. An error changes nothing.
-    fn run(&mut self, batch: &PassPlan) -> Result<u64, ModelError> {
-        let BatchRows { slots, row_of } =
-            assign_rows(batch, &self.sequences, &self.cache, &self.decoder);
-        let mut wanted = batch.prompts.iter().peekable();
-        let mut prompts = Vec::with_capacity(batch.prompts.len());
+    fn run(&mut self, plan: &PassPlan) -> Result<u64, ModelError> {
+        let started = Instant::now();
+        let prompt_rows: usize = plan.prompts.iter().map(|(_, rows)| rows).sum();
+        let mut batch = BatchRows::new(plan, &self.sequences, &self.cache, &self.decoder);
+        self.add_drafts(&mut batch, prompt_rows);
+        let before = self.sequences_before(batch.sequences.iter().map(|(slot, _)| *slot));
+        let tokens = self.forward_and_sample(plan, &batch)?;
+        self.discard_rejected(&batch);
+        self.learn_new_tokens(&before);
+
+        let (gauges, rows) = (&self.gauges, prompt_rows + batch.tokens());
+        gauges
+            .prompt_tokens
+            .fetch_add(prompt_rows as u64, Ordering::Relaxed);
+        gauges.rows.fetch_add(rows as u64, Ordering::Relaxed);
+        gauges.passes.fetch_add(1, Ordering::Relaxed);
+        // Prefill rows need no logits, so their time says little about that of draft tokens.
+        if let Some(drafter) = &mut self.drafter
+            && prompt_rows == 0
+        {
+            drafter
+                .roofline
+                .record(rows, started.elapsed().as_secs_f64());
+        }
+        Ok(tokens)
+    }
+
+    fn forward_and_sample(
+        &mut self,
+        plan: &PassPlan,
+        batch: &BatchRows,
+    ) -> Result<u64, ModelError> {
+        let mut wanted = plan.prompts.iter().peekable();
+        let mut prompts = Vec::with_capacity(plan.prompts.len());
         for (which, prompt) in self.prompts.pending.iter_mut().enumerate() {
             if let Some((_, rows)) = wanted.next_if(|(wanted, _)| *wanted == which) {
                 prompts.push((&mut prompt.rows, *rows));
             }
         }
-        let draws: Vec<SampleSpec> = slots
-            .iter()
-            .filter_map(|(slot, _)| self.sequences[*slot].as_ref())
-            .map(Sequence::sampling_input)
-            .collect();
+        let rows = &batch.rows;
+        let slots: Vec<_> = rows.iter().map(|row| (row.slot, &row.tokens[..])).collect();
+        let inputs: Vec<_> = rows.iter().map(|row| &row.sampling_inputs[..]).collect();
         let next = self.decoder.next_tokens(
             &mut self.cache,
             &mut prompts,
             &slots,
-            &draws,
+            &inputs,
             self.adapter.weights(),
             &mut self.logits,
         )?;
-        let computed: usize = batch.prompts.iter().map(|(_, rows)| rows).sum();
-        let counter = &self.gauges.prompt_tokens;
-        counter.fetch_add(computed as u64, Ordering::Relaxed);
-        let decoded: usize = slots.iter().map(|(_, tokens)| tokens.len()).sum();
-        let rows = (computed + decoded) as u64;
-        self.gauges.rows.fetch_add(rows, Ordering::Relaxed);
+        let mut next_by_row = Vec::with_capacity(rows.len());
+        let mut rest = &next[..];
+        for inputs in inputs {
+            let (own, others) = rest.split_at(inputs.len());
+            next_by_row.push(own);
+            rest = others;
+        }
 
         // The last prompt is removed first, so that the others keep their indices.
-        for (which, _) in batch.prompts.iter().rev() {
+        for (which, _) in plan.prompts.iter().rev() {
             if self.prompts.pending[*which].rows.remaining() == 0 {
                 self.prompts.finish(*which)?;
             }
         }
-        let all = || batch.sequences.iter().map(|(slot, _)| *slot);
-        for (slot, row) in all().zip(&row_of) {
-            if slots[*row].0 != slot {
-                self.cache.copy_last(slots[*row].0, slot)?;
+        for &(slot, row) in &batch.sequences {
+            if rows[row].slot != slot {
+                self.cache.copy_new_tokens(rows[row].slot, slot)?;
             }
         }
-        let predictions = all().zip(&row_of).map(|(slot, row)| SlotPrediction {
+        let predictions = batch.sequences.iter().map(|&(slot, row)| SlotPrediction {
             slot,
-            next: next[*row],
+            draft: rows[row].draft(),
+            next: next_by_row[row],
         });
         let version = self.adapter.version();
         let tokenizer = &*self.options.tokenizer;
@@ -187,11 +187,16 @@ impl Engine {
                 inputs.push((prompt, sequence.sampling_input()));
             }
         }
+        let before = self.sequences_before(slots());
         let tokens = match self.decoder.first_tokens(&inputs) {
             Ok(first) => {
                 let predictions = slots()
-                    .zip(first)
-                    .map(|(slot, next)| SlotPrediction { slot, next });
+                    .zip(first.chunks(1))
+                    .map(|(slot, next)| SlotPrediction {
+                        slot,
+                        draft: &[],
+                        next,
+                    });
                 let version = self.adapter.version();
                 let tokenizer = &*self.options.tokenizer;
                 extend(
@@ -208,6 +213,7 @@ impl Engine {
                 0
             }
         };
+        self.learn_new_tokens(&before);
         for slot in slots() {
             self.report(slot);
         }

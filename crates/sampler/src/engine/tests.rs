@@ -1,5 +1,6 @@
 //! Tests the inference engine on a tiny random model.
 
+mod drafts;
 mod gpu;
 mod grammar;
 mod memory;

@@ -114,11 +114,15 @@ impl CudaPass<'_> {
         };
         let (gate, prompts) = (self.gate(layer, attention), rows - self.step.decoding);
         let mut heads = self.heads_of(layer, attention);
-        if prompts > 0 {
-            heads.rows = prompts as i32;
-            let grid = [(prompts * (queries + 2 * keys)).div_ceil(4), 1, 1];
+        // A draft token attends to other rows of its pass, so their keys must be stored beforehand.
+        let stored = if self.step.has_drafts { rows } else { prompts };
+        if stored > 0 {
+            heads.rows = stored as i32;
+            let grid = [(stored * (queries + 2 * keys)).div_ceil(4), 1, 1];
             let arguments: [&dyn Argument; 4] = [&at.qkv, &heads, &at.q, &cache];
             gpu.launch(&format!("rotate_{width}"), grid, 128, &arguments)?;
+        }
+        if prompts > 0 {
             if self.step.forks > 0 {
                 let arguments: [&dyn Argument; 3] = [&cache, &at.forks, &(width as i32)];
                 gpu.launch("fork", [self.step.forks, keys, 1], 128, &arguments)?;
@@ -168,7 +172,13 @@ impl CudaPass<'_> {
         };
         let grid = [rows, self.config.kv_heads, self.step.splits];
         let (gpu, kernel) = (self.gpu, format!("attend_{width}"));
-        gpu.launch(&kernel, grid, 128, &[&qkv, heads, &cache, &parts])?;
+        let stores_keys = i32::from(!self.step.has_drafts);
+        gpu.launch(
+            &kernel,
+            grid,
+            128,
+            &[&qkv, heads, &cache, &parts, &stores_keys],
+        )?;
         self.write("join", out, &[&parts, &cache.rows, gate])
     }
 

@@ -71,12 +71,13 @@ type Check = fn(&mut Pair) -> Result<f32>;
 const SAMPLING: &str = "sampling";
 const CONSTRAINED_SAMPLING: &str = "constrained sampling";
 
-const INFERENCE: [(&str, f32, Check); 5] = [
+const INFERENCE: [(&str, f32, Check); 6] = [
     ("prefill", LOGITS, Pair::prefill),
     (SAMPLING, F32, Pair::sampling),
     (CONSTRAINED_SAMPLING, F32, Pair::constrained_sampling),
     ("decoding", LOGITS, Pair::decoding),
     ("replayed decoding", LOGITS, Pair::replayed_decoding),
+    ("speculative decoding", LOGITS, Pair::speculative_decoding),
 ];
 
 const TRAINING: [(&str, f32, Check); 5] = [
@@ -173,7 +174,21 @@ impl Pair {
 
     /// The first decoding step has captured a CUDA graph, which these steps replay.
     fn replayed_decoding(&mut self) -> Result<f32> {
-        self.compare(|side| Ok([side.decode(2)?, side.decode_greedily()?].concat()))
+        self.compare(|side| Ok([side.decode(2)?, side.decode_greedily(1)?].concat()))
+    }
+
+    /// Verifies two draft tokens of each sequence, rejects the second, and decodes on from there.
+    fn speculative_decoding(&mut self) -> Result<f32> {
+        if !self.cpu.cache.supports_prefix_caching() {
+            return Ok(0.0);
+        }
+        self.compare(|side| {
+            let verified = side.decode_greedily(3)?;
+            for slot in 0..PROMPT_OF_SLOT.len() {
+                side.cache.discard_last(slot, 1);
+            }
+            Ok([verified, side.decode(3)?].concat())
+        })
     }
 
     fn sampling(&mut self) -> Result<f32> {
@@ -335,21 +350,21 @@ impl Side {
 
     /// Returns the log-probs of the likeliest tokens. The tokens themselves aren't compared,
     /// because rounding decides between two that are almost equally likely.
-    fn decode_greedily(&mut self) -> Result<Vec<Vec<f32>>> {
-        let tokens = self.tokens(PROMPT_OF_SLOT.len(), 20);
-        let step: Vec<(usize, &[u32])> = tokens.chunks(1).enumerate().collect();
+    fn decode_greedily(&mut self, per_sequence: usize) -> Result<Vec<Vec<f32>>> {
+        let tokens = self.tokens(PROMPT_OF_SLOT.len() * per_sequence, 20);
+        let step: Vec<(usize, &[u32])> = tokens.chunks(per_sequence).enumerate().collect();
         let greedy = SampleSpec {
             distribution: at_temperature(0.0),
             allowed: AllowedTokens::ALL,
             uniform: 0.0,
         };
-        let (specs, mut logits) = (vec![greedy.clone(); step.len()], Vec::new());
+        let (specs, mut logits) = (vec![greedy.clone(); per_sequence], Vec::new());
         let adapter = Some(&self.adapter);
         let next = self.decoder.next_tokens(
             &mut self.cache,
             &mut [],
             &step,
-            &specs,
+            &vec![&specs[..]; step.len()],
             adapter,
             &mut logits,
         )?;

@@ -2,7 +2,7 @@
 
 use tina_gpu_emulator::{fail_allocation, with_gpu, with_gpu_of};
 
-use super::{super::tests as all, grammar, memory, swap, turns, *};
+use super::{super::tests as all, drafts, grammar, memory, swap, turns, *};
 
 macro_rules! on_gpu {
     ($($file:ident::$test:ident)*) => {$(
@@ -27,6 +27,7 @@ on_gpu! {
     all::never_more_than_the_slots_are_decoded_and_the_rest_waits
     all::cancelled_samples_leave_their_slots_and_disturb_nobody
     all::stop_tokens_stop_strings_and_limits_end_completions
+    drafts::drafts_change_no_token_and_no_log_prob
     grammar::a_completion_is_one_of_the_choices_and_their_probabilities_add_up_to_1
     memory::sequences_that_make_room_end_with_the_same_tokens_and_bits
     memory::one_sequence_goes_on_whatever_it_takes

@@ -5,7 +5,7 @@ use tina_model::{TextModel, Tokenizer};
 use super::*;
 
 /// Gives the tiny test model a tokenizer whose tokens are the letters "a" to "z", then "A" to "N".
-fn letters(decoder: &Decoder) -> TextModel {
+pub(super) fn letters(decoder: &Decoder) -> TextModel {
     let letters = ('a'..='z').chain('A'..='N').enumerate();
     let vocab = letters.map(|(id, letter)| format!("\"{letter}\": {id}"));
     let tokenizer = format!(
