@@ -2,6 +2,16 @@
 
 use regex::Regex;
 
+/// Declares regular expressions that are compiled once, on first use.
+macro_rules! patterns {
+    ($($(#[$docs:meta])* $name:ident = $text:expr;)*) => {$(
+        $(#[$docs])*
+        pub(super) static $name: std::sync::LazyLock<regex::Regex> =
+            std::sync::LazyLock::new(|| $crate::pattern::pattern($text));
+    )*};
+}
+pub(crate) use patterns;
+
 #[expect(clippy::expect_used, reason = "patterns are constants, and tested")]
 pub(crate) fn pattern(text: &str) -> Regex {
     Regex::new(text).expect("a pattern compiles")

@@ -3,10 +3,24 @@
 
 use std::borrow::Cow;
 
-use regex::{Captures, regex};
+use regex::Captures;
 use unicode_normalization_alignments::char::decompose_canonical;
 
 use super::{MAX_WORDS, text};
+use crate::pattern::patterns;
+
+patterns! {
+    /// Matches a word in Latin script, with its accents.
+    /// Example: `São`.
+    LATIN_WORD = r"[\p{Latin}\pM]+";
+
+    /// Matches a text of capitalised Latin-script words, with short particles between them.
+    /// Example: `Rio de Janeiro`.
+    CAPITALISED_NAME = concat!(
+        r"^(?:(?:[\p{Latin}&&\p{Lu}][\p{Latin}\pM]*|[a-z]{1,3})[ .,'&-]+)*",
+        r"[\p{Latin}&&\p{Lu}][\p{Latin}\pM]*(?:-\p{Latin}+)?\.?$",
+    );
+}
 
 /// Rewrites the words of a completion that differ from the name `reference` only by missing accents
 /// in the name's own spelling. Nothing is rewritten if `reference` is not a name, or if the question
@@ -19,12 +33,16 @@ pub(super) fn in_name_spelling<'t>(
     if completion.is_ascii() && reference.is_ascii() || !is_name(reference) {
         return Cow::Borrowed(completion);
     }
-    let word = regex!(r"[\p{Latin}\pM]+");
-    let names: Vec<&str> = word.find_iter(reference).map(|m| m.as_str()).collect();
-    let queried = word.find_iter(question).map(|m| m.as_str().to_lowercase());
+    let names: Vec<&str> = LATIN_WORD
+        .find_iter(reference)
+        .map(|m| m.as_str())
+        .collect();
+    let queried = LATIN_WORD
+        .find_iter(question)
+        .map(|m| m.as_str().to_lowercase());
     let queried: std::collections::HashSet<String> = queried.collect();
     let is_queried = |word: &str| queried.contains(&word.to_lowercase());
-    word.replace_all(completion, |found: &Captures<'_>| {
+    LATIN_WORD.replace_all(completion, |found: &Captures<'_>| {
         let written = &found[0];
         // A dataset may omit the accents too, but only a spelling without any shows that it does.
         let name = names.iter().find(|name| {
@@ -40,12 +58,9 @@ pub(super) fn in_name_spelling<'t>(
 /// Returns whether a text consists of capitalised Latin-script words, with particles such as "de"
 /// allowed before the last one.
 fn is_name(text: &str) -> bool {
-    let name = regex!(
-        r"^(?:(?:[\p{Latin}&&\p{Lu}][\p{Latin}\pM]*|[a-z]{1,3})[ .,'&-]+)*[\p{Latin}&&\p{Lu}][\p{Latin}\pM]*(?:-\p{Latin}+)?\.?$"
-    );
     text.split_whitespace().count() <= MAX_WORDS
         && text.contains(char::is_lowercase)
-        && name.is_match(text)
+        && CAPITALISED_NAME.is_match(text)
 }
 
 /// Returns whether `written` is `word` with one or more accents left out, ignoring case.

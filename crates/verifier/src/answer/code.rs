@@ -1,18 +1,66 @@
 //! Compares answers that are code. SQL statements and shell commands have many equivalent
 //! spellings.
 
-use regex::{Regex, regex};
+use regex::Regex;
 
 use super::{
     find::{AnswerExtractor, LONGEST},
     read::ParsedAnswer,
     text,
 };
-use crate::pattern::captured;
+use crate::pattern::{captured, patterns};
 
 /// For each shell command, the short options that take a value.
 const VALUED: &str = "head cn, tail cn, cut cdf, sort kt, grep ABCefm, tar Cf, git bm, curl HXdo, awk Fv, gcc o, \
     docker pv";
+
+patterns! {
+    /// Captures an SQL statement, up to a semicolon or an empty line.
+    /// Example: `SELECT name FROM users;`.
+    SQL_STATEMENT = concat!(
+        r"(?is)\b((?:select\s.+?\sfrom\s|insert\s+into\s|update\s+\S+\s+set\s|delete\s+from\s",
+        r"|(?:create|drop|alter)\s+(?:table|view|index)\s|with\s+\w+\s+as\s*\().*?)",
+        r"(?:;|\n\s*\n|$)",
+    );
+
+    /// Captures a common shell command that has an option, a path or a quoted argument.
+    /// Example: `ls -la /tmp`.
+    SHELL_COMMAND = concat!(
+        r"(?m)(?:^|: |\bis )",
+        r"((?:[$#] )?(?:sudo )?(?:ls|cat|cp|mv|rm|cd|grep|find|sed|awk|cut|echo|git|tar",
+        r"|curl|wget|chmod|chown|mkdir|rmdir|touch|sort|uniq|head|tail|wc|du|df|ps|kill|ln",
+        r"|xargs|ssh|scp|rsync|zip|unzip|gzip|docker|kubectl|systemctl|apt|pip|npm|cargo",
+        r#"|python3?|gcc) (?:[^\n]*\s)?(?:-[\w-]|[|/>*'"~]|\.\.?(?:/|$)|\S+\.[a-z])[^\n]*)$"#,
+    );
+
+    /// Captures `tar` or `ps`, and the first letter of options that have no hyphen.
+    /// Example: `tar xzf`.
+    OPTIONS_WITHOUT_HYPHEN = r"^(tar|ps) (\w)";
+
+    /// Captures the first digit of an option that is a number.
+    /// Example: `head -5`.
+    NUMERIC_OPTION = r" -(\d)";
+
+    /// Captures the name of a shell variable in braces, and the character after it.
+    /// Example: `${HOME}/bin`.
+    BRACED_SHELL_VARIABLE = r"\$\{(\w+)\}(\W|$)";
+
+    /// Matches the start of a shell variable or a command substitution.
+    /// Example: `$HOME`.
+    LEADING_SHELL_EXPANSION = r"^\$[\w({]";
+
+    /// Matches a path's leading `./` or trailing slash, and captures the character next to it.
+    /// Example: `./src/`.
+    REDUNDANT_PATH_AFFIX = r"^\./(.)|(\w)/$";
+
+    /// Captures the content of a Markdown code block, which may be unclosed.
+    /// Example: ```` ```sh\nls -l\n``` ````.
+    FENCED_CODE_BLOCK = r"(?s)```[^\S\n]*\w*\n(.*?)(?:```|$)";
+
+    /// Captures the content of a Markdown code span.
+    /// Example: `` `ls -l` ``.
+    INLINE_CODE = r"`([^`\n]+)`";
+}
 
 /// A programming language whose answers are compared token by token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,12 +82,8 @@ impl Language {
     /// Returns the first statement or command in a text.
     fn first(self, text: &str) -> Option<&str> {
         let pattern = match self {
-            Self::Sql => regex!(
-                r"(?is)\b((?:select\s.+?\sfrom\s|insert\s+into\s|update\s+\S+\s+set\s|delete\s+from\s|(?:create|drop|alter)\s+(?:table|view|index)\s|with\s+\w+\s+as\s*\().*?)(?:;|\n\s*\n|$)"
-            ),
-            Self::Shell => regex!(
-                r#"(?m)(?:^|: |\bis )((?:[$#] )?(?:sudo )?(?:ls|cat|cp|mv|rm|cd|grep|find|sed|awk|cut|echo|git|tar|curl|wget|chmod|chown|mkdir|rmdir|touch|sort|uniq|head|tail|wc|du|df|ps|kill|ln|xargs|ssh|scp|rsync|zip|unzip|gzip|docker|kubectl|systemctl|apt|pip|npm|cargo|python3?|gcc) (?:[^\n]*\s)?(?:-[\w-]|[|/>*'"~]|\.\.?(?:/|$)|\S+\.[a-z])[^\n]*)$"#
-            ),
+            Self::Sql => &SQL_STATEMENT,
+            Self::Shell => &SHELL_COMMAND,
         };
         captured(pattern, text)
     }
@@ -56,14 +100,14 @@ impl Language {
             Self::Shell => {
                 let code = code.trim_start_matches(['$', '#', ' ']);
                 // `tar` and `ps` accept options without a hyphen, and `head -5` means `head -n5`.
-                let code = regex!(r"^(tar|ps) (\w)").replace(code, "$1 -$2");
-                let code = regex!(r" -(\d)").replace_all(&code, " -n$1");
-                let code = regex!(r"\$\{(\w+)\}(\W|$)").replace_all(&code, "$$$1$2");
+                let code = OPTIONS_WITHOUT_HYPHEN.replace(code, "$1 -$2");
+                let code = NUMERIC_OPTION.replace_all(&code, " -n$1");
+                let code = BRACED_SHELL_VARIABLE.replace_all(&code, "$$$1$2");
                 code.trim_end_matches([';', ' ']).to_owned()
             }
         };
         for (at, c) in code.char_indices() {
-            let is_variable = || regex!(r"^\$[\w({]").is_match(&code[at..]);
+            let is_variable = || LEADING_SHELL_EXPANSION.is_match(&code[at..]);
             let is_sign = match self {
                 Self::Sql => !c.is_alphanumeric() && !"_.".contains(c),
                 Self::Shell => "|;&<>".contains(c),
@@ -105,7 +149,7 @@ fn in_order(command: &[String]) -> Vec<String> {
     while let Some(word) = rest.next() {
         let Some(letters) = word.strip_prefix('-').filter(|word| !word.starts_with('-')) else {
             // A leading `./` and a trailing slash don't change a path.
-            others.push(regex!(r"^\./(.)|(\w)/$").replace_all(word, "$1$2").into());
+            others.push(REDUNDANT_PATH_AFFIX.replace_all(word, "$1$2").into());
             continue;
         };
         let end = letters.find(|letter| valued.contains(letter));
@@ -124,9 +168,9 @@ impl AnswerExtractor<'_> {
     /// statement or command.
     pub(super) fn code(&mut self, text: &str, language: Language) -> Option<ParsedAnswer> {
         let is_code = |code: &&str| Language::detect(code) == Some(language);
-        let blocks = inside(regex!(r"(?s)```[^\S\n]*\w*\n(.*?)(?:```|$)"), text);
+        let blocks = inside(&FENCED_CODE_BLOCK, text);
         let block = blocks.filter(is_code).last();
-        let marked = || inside(regex!(r"`([^`\n]+)`"), text).find(is_code);
+        let marked = || inside(&INLINE_CODE, text).find(is_code);
         let code = block.or_else(marked).or_else(|| language.first(text));
         let code = code.unwrap_or(text::head(text, LONGEST));
         Some(ParsedAnswer::read(code, false, self.fuel))

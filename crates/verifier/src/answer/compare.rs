@@ -1,7 +1,6 @@
 //! Compares an extracted answer with the reference answer.
 
 use num_traits::{One, Signed};
-use regex::regex;
 
 use super::{datetime::Clock, layout::same_parts, read::ParsedAnswer, rules, text};
 use crate::{
@@ -12,12 +11,19 @@ use crate::{
         measure::Unit,
     },
     number::{self, BigRational},
+    pattern::patterns,
 };
 
 const COMPARISON: Comparison = Comparison {
     float_rounding: 6,
     set_relation: true,
 };
+
+patterns! {
+    /// Captures the letter that starts a choice in a multiple-choice question.
+    /// Example: `(B) 12`.
+    CHOICE_MARKER = r"(?:^|[\s({~])\(?([A-J])[).:](?:\s|\}|\\|~)*";
+}
 
 /// Returns whether an answer matches the reference answer. An error means that the comparison was
 /// inconclusive.
@@ -34,7 +40,8 @@ pub(super) fn same(
         return Ok(true);
     }
     let listed = reference.written.contains(',') || reference.written.contains(" and ");
-    let ordered = listed && question.is_some_and(|queried| rules::ORDER.is_match(queried));
+    let ordered =
+        listed && question.is_some_and(|queried| rules::ORDERING_REQUEST.is_match(queried));
     let sequence = ordered.then(|| ParsedAnswer {
         tree: reference.tree.as_ref().map(point),
         others: reference.others.iter().map(point).collect(),
@@ -175,7 +182,7 @@ fn same_value(
 /// 14`.
 fn choice_text(letter: char, question: Option<&str>) -> Option<&str> {
     let question = question?;
-    let choices = regex!(r"(?:^|[\s({~])\(?([A-J])[).:](?:\s|\}|\\|~)*").captures_iter(question);
+    let choices = CHOICE_MARKER.captures_iter(question);
     let mut choices = choices.skip_while(|found| !found[1].starts_with(letter));
     let (_, remainder) = question.split_at(choices.next()?.get(0)?.end());
     let next = choices.next();

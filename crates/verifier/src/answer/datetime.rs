@@ -1,11 +1,64 @@
 //! Dates and times of day.
 
-use std::{borrow::Cow, sync::LazyLock};
+use std::borrow::Cow;
 
-use regex::{Captures, Regex, regex};
+use regex::Captures;
 
 use super::numerals;
-use crate::pattern::{captured, pattern};
+use crate::pattern::{captured, patterns};
+
+// These are parts of the `DATE` pattern.
+const MONTH: &str = concat!(
+    "(jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?",
+    "|aug(?:ust)?|sept?(?:ember)?|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?)",
+);
+const DAY: &str = r"(\d{1,2})(?:st|nd|rd|th)?";
+const YEAR: &str = r"(?:,? (\d{4}))?";
+
+patterns! {
+    /// Captures the parts of a date, as in `2024-12-25`, `25.12.2024`, `5th of March` or `March 5,
+    /// 2024`.
+    DATE = &format!(
+        concat!(
+            r"(?i)\b(?:(\d{{4}})[-/.](\d\d?)[-/.](\d\d?)",
+            r"|(\d\d?)[-/.](\d\d?)[-/.](\d{{4}})",
+            r"|{day}(?: of)? {month}\b\.?{year}",
+            r"|{month}\.? {day}{year})",
+            r"(?:\b|T)",
+        ),
+        day = DAY,
+        month = MONTH,
+        year = YEAR,
+    );
+
+    /// Captures a time of day that is all of the text after a date.
+    /// Example: `, at 8:30 pm`.
+    TIME_AFTER_DATE = concat!(
+        r"(?i)^(?:,?\s+(?:at\s+)?)?",
+        r"(\d\d?(?:(?::\d\d)+(?:\.\d+)?(?:\s?[ap]\.?m\b)?|\s?[ap]\.?m\b))\s*",
+        r"(?:z|utc|\+00:?00)?\.?$",
+    );
+
+    /// Captures a time of day at the end of the text before a date.
+    /// Example: "8:30 pm on Monday, ", before `March 5`.
+    TIME_BEFORE_DATE = r"(?i)\b(\d\d?(?::\d\d)*(?:\s?[ap]\.?m\.?)?),? on (?:\w+,? )?$";
+
+    /// Captures the hour, minute, second, half of the day and "o'clock" of a time that no other
+    /// number follows.
+    /// Example: `3:30 p.m.`.
+    LEADING_TIME_OF_DAY = concat!(
+        r"^(\d{1,2})(?:\s*:\s*(\d\d))?(?::(\d\d)(?:\.\d+)?)?\s*",
+        r"(?:([ap])\.?\s?m\b\.?|(o'clock))?(?:$|[\s,.;])\D*$",
+    );
+
+    /// Matches noon, midnight or a time that is relative to an hour.
+    /// Example: `half past nine`.
+    TIME_IN_WORDS = concat!(
+        r"(?i)\b(?:(?:12(?::00)? |twelve )?(?:(noon|midday)|midnight)",
+        r"|(from )?(?:a )?(half|quarter|five|ten|twenty(?:[- ]five)?|\d?[05])(?: minutes)?",
+        r"[- ](?:(past|after)|to|before) (\w+))\b",
+    );
+}
 
 /// A date: `March 5`, `2024-12-25`, `25.12.2024`, `2024-12-25T08:30:00Z`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,28 +85,15 @@ impl Date {
     /// Returns the last date in a text, and whether the text contains nothing else. Returns `None`
     /// if the text contains "or".
     pub(super) fn find(text: &str) -> Option<(Self, bool)> {
-        const MONTH: &str = "(jan(?:uary)?|feb(?:ruary)?|mar(?:ch)?|apr(?:il)?|may|june?|july?|\
-                aug(?:ust)?|sept?(?:ember)?|oct(?:ober)?|nov(?:ember)?|dec(?:ember)?)";
-        const DAY: &str = r"(\d{1,2})(?:st|nd|rd|th)?";
-        const YEAR: &str = r"(?:,? (\d{4}))?";
-        static DATE: LazyLock<Regex> = LazyLock::new(|| {
-            pattern(&format!(
-                r"(?i)\b(?:(\d{{4}})[-/.](\d\d?)[-/.](\d\d?)|(\d\d?)[-/.](\d\d?)[-/.](\d{{4}})|{DAY}(?: of)? {MONTH}\b\.?{YEAR}|{MONTH}\.? {DAY}{YEAR})(?:\b|T)"
-            ))
-        });
-        let time = regex!(
-            r"(?i)^(?:,?\s+(?:at\s+)?)?(\d\d?(?:(?::\d\d)+(?:\.\d+)?(?:\s?[ap]\.?m\b)?|\s?[ap]\.?m\b))\s*(?:z|utc|\+00:?00)?\.?$"
-        );
         let found = DATE.captures_iter(text).last()?;
         if text.contains(" or ") {
             return None;
         }
         let (start, end) = (found.get_match().start(), found.get_match().end());
         let remainder = text[end..].trim_end();
-        let time = captured(time, remainder);
+        let time = captured(&TIME_AFTER_DATE, remainder);
         let whole = start == 0 && (time.is_some() || remainder.trim_matches('.').is_empty());
-        let before = regex!(r"(?i)\b(\d\d?(?::\d\d)*(?:\s?[ap]\.?m\.?)?),? on (?:\w+,? )?$");
-        let time = time.or_else(|| captured(before, &text[..start]));
+        let time = time.or_else(|| captured(&TIME_BEFORE_DATE, &text[..start]));
         let time = time.and_then(Clock::read).filter(|time| time.seconds > 0);
         let number = |at: usize| found.get(at)?.as_str().parse::<u32>().ok();
         let month = |at: usize| {
@@ -101,15 +141,12 @@ impl Clock {
     /// Parses the time at the start of a text, such as `3:30`, `3 p.m.` or `noon`, if no other
     /// number follows. Note that a ratio can look like a time.
     pub(super) fn read(text: &str) -> Option<Self> {
-        let clock = regex!(
-            r"^(\d{1,2})(?:\s*:\s*(\d\d))?(?::(\d\d)(?:\.\d+)?)?\s*(?:([ap])\.?\s?m\b\.?|(o'clock))?(?:$|[\s,.;])\D*$"
-        );
         let text = in_digits(text)
             .to_lowercase()
             .replace("in the morning", "a.m.")
             .replace("in the afternoon", "p.m.")
             .replace("in the evening", "p.m.");
-        let found = clock.captures(&text)?;
+        let found = LEADING_TIME_OF_DAY.captures(&text)?;
         let number = |at: usize| found.get(at)?.as_str().parse::<u32>().ok();
         let (hours, minutes) = (number(1)?, number(2));
         let half = found.get(4).map(|half| half.as_str());
@@ -138,10 +175,7 @@ impl Clock {
 
 /// Rewrites times of day as digits: `half past nine` becomes `9:30`, and `noon` becomes `12:00 pm`.
 pub(super) fn in_digits(text: &str) -> Cow<'_, str> {
-    let clock = regex!(
-        r"(?i)\b(?:(?:12(?::00)? |twelve )?(?:(noon|midday)|midnight)|(from )?(?:a )?(half|quarter|five|ten|twenty(?:[- ]five)?|\d?[05])(?: minutes)?[- ](?:(past|after)|to|before) (\w+))\b"
-    );
-    clock.replace_all(text, |found: &Captures<'_>| {
+    TIME_IN_WORDS.replace_all(text, |found: &Captures<'_>| {
         let number = |at: usize| match found.get(at)?.as_str().to_lowercase().as_str() {
             "half" => Some(30),
             "quarter" => Some(15),

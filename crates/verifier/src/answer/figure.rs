@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use regex::{Captures, regex};
+use regex::Captures;
 
 use super::{
     find::{AnswerExtractor, LONGEST, is_denied, until_end},
@@ -10,12 +10,32 @@ use super::{
     question::answering,
     read::{ParsedAnswer, compound},
     rules::{
-        ASIDE, CONCLUDES, EXPLAINED, FOLLOWS, ITEM, LATER, LEADS, QUANTITY, REASON, STOP, VALUE,
-        VARIABLE,
+        ANSWER_BEFORE_EXPLANATION, CONCLUSION_IN_CAUSAL_CLAUSE, CONCLUSION_WORD,
+        JUSTIFICATION_AFTER_NUMBER, LATER_RESULT, LEADING_QUANTITY_PARTS, MAIN_CLAUSE_AFTER_CAUSE,
+        NUMBER_AFTER_EQUALS, NUMBERED_LIST_ITEM, PARENTHETICAL_REMARK, SENTENCE_END,
+        SINGLE_LETTER_VARIABLE,
     },
     text,
 };
-use crate::{math::parse::is_function, number, pattern::captured};
+use crate::{
+    math::parse::is_function,
+    number,
+    pattern::{captured, patterns},
+};
+
+patterns! {
+    /// Matches a number, a time or a fraction in digits.
+    /// Example: `1,250.50`.
+    NUMBER_WITH_SEPARATORS = r"\d[\d.,:/]*";
+
+    /// Matches a slash that starts the unit of a rate.
+    /// Example: `/year`.
+    LEADING_PER_UNIT = r"^/\pL";
+
+    /// Matches the LaTeX commands that are a value without digits.
+    /// Example: `\infty`.
+    INFINITY_OR_EMPTY_SET = r"\\(?:infty|emptyset)";
+}
 
 /// Removes parenthetical remarks from a text if the reference answer is a number, as in `5 apples
 /// (7 - 2 = 5)` or `10 (red) + 5 (blue)`. Parentheses count as a remark if they follow a word, or
@@ -26,7 +46,7 @@ pub(super) fn without_asides<'t>(text: &'t str, reference: &ParsedAnswer) -> Cow
     }
     let is_word =
         |word: &str| word.len() > 1 && !is_function(word) && word.chars().all(char::is_alphabetic);
-    ASIDE.replace_all(text, |found: &Captures<'_>| {
+    PARENTHETICAL_REMARK.replace_all(text, |found: &Captures<'_>| {
         let explains = is_word(&found[1])
             || found[2].contains('=')
             || found[2].split(|c: char| !c.is_alphabetic()).any(is_word);
@@ -41,25 +61,27 @@ impl AnswerExtractor<'_> {
             text.contains(|c: char| c.is_ascii_digit() || c == '$' || c == '\\')
                 && text.contains(char::is_alphanumeric)
         };
-        let text = captured(&EXPLAINED, text).unwrap_or(text);
+        let text = captured(&ANSWER_BEFORE_EXPLANATION, text).unwrap_or(text);
         let line = text.lines().rev().map(without_number).find(written)?;
         let line = text::plain(text::tail(line, LONGEST));
         let queried = self.question.map(text::key).unwrap_or_default();
         let copied =
             |part: &str| text::words(part, false).len() > 3 && queried.contains(&text::key(part));
-        let parts = STOP.split(&line).filter(written);
+        let parts = SENTENCE_END.split(&line).filter(written);
         let line = parts.filter(|part| !copied(part)).last()?;
         let line = &numerals::in_digits(&without_asides(line, self.reference));
-        let reason = REASON.captures(line).and_then(|found| found.get(1));
-        let reason = reason.filter(|reason| !FOLLOWS.is_match(reason.as_str()));
+        let reason = JUSTIFICATION_AFTER_NUMBER
+            .captures(line)
+            .and_then(|found| found.get(1));
+        let reason = reason.filter(|reason| !CONCLUSION_IN_CAUSAL_CLAUSE.is_match(reason.as_str()));
         let line = line.get(..reason.map_or(line.len(), |reason| reason.start()))?;
         // A list bullet is not a minus sign.
         let line = line.trim_start().trim_start_matches("- ");
         if let Some(result) = calculated(line, self.reference) {
             return Some(ParsedAnswer::read(result, true, self.fuel));
         }
-        let count = |clause: &str| regex!(r"\d[\d.,:/]*").find_iter(clause).count();
-        let line = captured(&LEADS, line).unwrap_or(line);
+        let count = |clause: &str| NUMBER_WITH_SEPARATORS.find_iter(clause).count();
+        let line = captured(&MAIN_CLAUSE_AFTER_CAUSE, line).unwrap_or(line);
         let single = self.reference.clock.is_some() || self.reference.is_plain_number();
         let line = match self.question {
             Some(question) if single => answering(line, question, count),
@@ -67,7 +89,9 @@ impl AnswerExtractor<'_> {
         };
         let start = last_formula(line, self.question)?;
         // `1 hour and 30 minutes` is a single answer.
-        let parts = QUANTITY.find(line.get(..start)?).map(|parts| parts.start());
+        let parts = LEADING_QUANTITY_PARTS
+            .find(line.get(..start)?)
+            .map(|parts| parts.start());
         let is_one = |start: &usize| line.get(*start..).and_then(compound).is_some();
         let start = parts.filter(is_one).unwrap_or(start);
         let rest = line.get(start..)?;
@@ -85,15 +109,17 @@ pub(super) fn calculated<'a>(line: &'a str, reference: &ParsedAnswer) -> Option<
     }
     let (work, result) = line.rsplit_once('=')?;
     let work = numerals::times(&work.rsplit('=').next()?.replace(" x ", " * "));
-    let value = VALUE.captures(result)?.get(1)?;
+    let value = NUMBER_AFTER_EQUALS.captures(result)?.get(1)?;
     let after = result.get(value.end()..)?;
     let between = after.split_once(|c: char| c.is_ascii_digit());
-    let concludes = between.is_some_and(|(between, _)| CONCLUDES.is_match(between));
+    let concludes = between.is_some_and(|(between, _)| CONCLUSION_WORD.is_match(between));
     // `$18,000/year` means 18,000.
-    let per = regex!(r"^/\pL").is_match(after);
+    let per = LEADING_PER_UNIT.is_match(after);
     let end = if per { 0 } else { until_end(after, 0).len() };
-    let is_final_result =
-        text::has_digit(&work) && !VARIABLE.is_match(&work) && !concludes && !LATER.is_match(after);
+    let is_final_result = text::has_digit(&work)
+        && !SINGLE_LETTER_VARIABLE.is_match(&work)
+        && !concludes
+        && !LATER_RESULT.is_match(after);
     if !is_final_result {
         return None;
     }
@@ -102,7 +128,7 @@ pub(super) fn calculated<'a>(line: &'a str, reference: &ParsedAnswer) -> Option<
 
 /// Strips the list numbering from a line such as `2. Add them` or `Step 2: add them`.
 pub(super) fn without_number(line: &str) -> &str {
-    captured(&ITEM, line).unwrap_or(line)
+    captured(&NUMBERED_LIST_ITEM, line).unwrap_or(line)
 }
 
 /// Returns the offset of the line's last formula that contains a digit or is between dollar signs.
@@ -130,11 +156,11 @@ fn last_formula(line: &str, question: Option<&str>) -> Option<usize> {
             formula::length(rest, true)
         };
         let taken = rest.get(..length)?;
-        let says = text::has_digit(taken) || regex!(r"\\(?:infty|emptyset)").is_match(taken);
+        let says = text::has_digit(taken) || INFINITY_OR_EMPTY_SET.is_match(taken);
         if (says || formula::environment(taken).is_some()) && !is_denied(line, at) {
             let is_known = !taken.contains('=') && number::are_among(taken, &known);
             let remainder = new.and_then(|new| line.get(new..at));
-            if !is_known || remainder.is_none_or(|remainder| CONCLUDES.is_match(remainder)) {
+            if !is_known || remainder.is_none_or(|remainder| CONCLUSION_WORD.is_match(remainder)) {
                 last = Some(at);
                 new = (!is_known).then_some(at + length);
             }

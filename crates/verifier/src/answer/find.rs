@@ -3,7 +3,6 @@
 
 use std::borrow::Cow;
 
-use regex::regex;
 use serde_json::Value;
 
 use super::{
@@ -13,8 +12,9 @@ use super::{
     question::{Labels, answering, in_reference_notation},
     read::ParsedAnswer,
     rules::{
-        ANNOUNCES, CORRECTS, DENIED, ENDS, FENCE, IS, JOINS, MARK, MARK_END, RESULT, STOP, TURN,
-        WORK,
+        ANSWER_CLOSING_TAG, ANSWER_END, ANSWER_OPENING_TAG, ANSWER_PHRASE, ARITHMETIC_EXPRESSION,
+        BOX_SEPARATOR, CALCULATION_RESULT, CODE_FENCE, RETRACTION_WORD, SENTENCE_END,
+        TRAILING_COPULA, TRAILING_END_OF_TURN_TOKENS, TRAILING_NEGATION_OR_COMPARISON,
     },
     sentence::last_letter,
     text,
@@ -22,7 +22,7 @@ use super::{
 use crate::{
     math::extract::boxed::{ClosedBox, boxes},
     math::fuel::Fuel,
-    pattern::captured,
+    pattern::{captured, patterns},
 };
 
 /// The maximum number of characters of a line or sentence that are searched for an answer.
@@ -31,6 +31,12 @@ pub(super) const LONGEST: usize = 500;
 /// The maximum number of phrases such as "the answer is" that are examined, counting from the end
 /// of the completion.
 const ANNOUNCED: usize = 4;
+
+patterns! {
+    /// Matches the comma before a year, and captures the rest.
+    /// Example: `March 5, 2024`.
+    COMMA_BEFORE_YEAR = r",( \d{4})\b";
+}
 
 /// Returns the content and the end offset of the last closed `\boxed{…}`. Earlier boxes that are
 /// joined to it by `and`, `or` or a comma are included. Returns `None` if there is no non-empty
@@ -43,7 +49,7 @@ pub(super) fn last_box(text: &str) -> Option<(String, usize)> {
     let end = all.last()?.inside.end + 1;
     let joined = |pair: &&[ClosedBox]| {
         let between = text.get(pair[0].inside.end + 1..pair[1].start);
-        between.is_some_and(|between| JOINS.is_match(between))
+        between.is_some_and(|between| BOX_SEPARATOR.is_match(between))
     };
     let others = all.windows(2).rev().take(8).take_while(joined).count();
     let parts = all.iter().skip(all.len() - 1 - others);
@@ -55,12 +61,12 @@ pub(super) fn last_box(text: &str) -> Option<(String, usize)> {
 /// Returns whether a negation such as "not" or "more than" precedes the offset `at`.
 pub(super) fn is_denied(text: &str, at: usize) -> bool {
     let before = text.get(..at).unwrap_or_default();
-    DENIED.is_match(text::tail(before, 20).trim_end_matches(['$', ' ']))
+    TRAILING_NEGATION_OR_COMPARISON.is_match(text::tail(before, 20).trim_end_matches(['$', ' ']))
 }
 
-/// Truncates a text at the first answer terminator ([`ENDS`]) at or after the offset `from`.
+/// Truncates a text at the first answer terminator ([`ANSWER_END`]) at or after the offset `from`.
 pub(super) fn until_end(text: &str, from: usize) -> &str {
-    let end = ENDS.find_at(text, from.min(text.len()));
+    let end = ANSWER_END.find_at(text, from.min(text.len()));
     end.map_or(text, |end| text.get(..end.start()).unwrap_or(text))
 }
 
@@ -71,7 +77,7 @@ fn announced_clauses(text: &str) -> Vec<&str> {
         let rest = rest.trim_start_matches(|c: char| c.is_whitespace() || "*:=_>".contains(c));
         (!rest.is_empty()).then_some(rest)
     };
-    let mut all: Vec<&str> = ANNOUNCES.find_iter(text).filter_map(follows).collect();
+    let mut all: Vec<&str> = ANSWER_PHRASE.find_iter(text).filter_map(follows).collect();
     all.reverse();
     all.truncate(ANNOUNCED);
     all
@@ -79,17 +85,21 @@ fn announced_clauses(text: &str) -> Vec<&str> {
 
 /// Removes end-of-turn tokens that were decoded along with the text.
 fn without_turn_end(text: &str) -> &str {
-    let end = TURN.find(text).map_or(text.len(), |turn| turn.start());
+    let end = TRAILING_END_OF_TURN_TOKENS
+        .find(text)
+        .map_or(text.len(), |turn| turn.start());
     text.get(..end).unwrap_or(text)
 }
 
 /// Returns the content of the last answer markup: `<answer>…</answer>`, `[ANSWER]…[/ANSWER]` or
 /// `{"answer": …}`. Returns `None` if another answer is announced after it.
 fn marked(text: &str) -> Option<Cow<'_, str>> {
-    let mark = MARK.find_iter(text).last()?;
+    let mark = ANSWER_OPENING_TAG.find_iter(text).last()?;
     let rest = text.get(mark.end()..)?;
     let end = if mark.as_str().ends_with(['>', ']']) {
-        MARK_END.find(rest).map_or(rest.len(), |end| end.start())
+        ANSWER_CLOSING_TAG
+            .find(rest)
+            .map_or(rest.len(), |end| end.start())
     } else {
         let mut values = serde_json::Deserializer::from_str(rest).into_iter();
         match values.next()?.ok()? {
@@ -123,7 +133,7 @@ impl AnswerExtractor<'_> {
         let mut rest = text;
         if let Some((content, end)) = last_box(text) {
             let after = text.get(end..).unwrap_or_default();
-            if !CORRECTS.is_match(after) || announced_clauses(after).is_empty() {
+            if !RETRACTION_WORD.is_match(after) || announced_clauses(after).is_empty() {
                 return Some(ParsedAnswer::read(&content, false, self.fuel));
             }
             rest = after;
@@ -145,7 +155,9 @@ impl AnswerExtractor<'_> {
         let is_label =
             reference.is_text() && reference.truth.is_none() && reference.letter.is_none();
         if is_label && let Some(labels) = Labels::from_question(question, &reference.text) {
-            let stated = clauses.iter().filter_map(|one| STOP.split(one).next());
+            let stated = clauses
+                .iter()
+                .filter_map(|one| SENTENCE_END.split(one).next());
             let chosen = stated
                 .chain([rest])
                 .find_map(|stated| labels.chosen(stated));
@@ -164,7 +176,7 @@ impl AnswerExtractor<'_> {
                 None => self.last_answer(rest),
             };
         };
-        let corrected = CORRECTS.find(newest);
+        let corrected = RETRACTION_WORD.find(newest);
         corrected
             .and_then(|found| self.last_answer(newest.get(found.end()..)?))
             .or_else(|| clauses.iter().find_map(|one| self.answer_in_clause(one)))
@@ -181,7 +193,8 @@ impl AnswerExtractor<'_> {
         let text = text.trim_start().trim_end_matches(ends);
         let before = text.strip_suffix(&*reference);
         let may_follow = reference.len() > 1 && !self.reference.is_plain_number();
-        let is_delimited = |before: &str| before.is_empty() || may_follow && IS.is_match(before);
+        let is_delimited =
+            |before: &str| before.is_empty() || may_follow && TRAILING_COPULA.is_match(before);
         !reference.is_empty() && before.is_some_and(is_delimited)
     }
 
@@ -217,14 +230,16 @@ impl AnswerExtractor<'_> {
             return Some(ParsedAnswer::read(letter, true, self.fuel));
         }
         if reference.is_text() || !text::has_digit(&reference.written) {
-            let text = FENCE.replace_all(text, "");
-            let mut sentences = STOP.split(&text).filter(|part| !part.trim().is_empty());
+            let text = CODE_FENCE.replace_all(text, "");
+            let mut sentences = SENTENCE_END
+                .split(&text)
+                .filter(|part| !part.trim().is_empty());
             let first = sentences.next()?;
             let last = sentences.last().unwrap_or(first);
             let stated = self.last_statement(first, last, &text);
             let dates = |clause: &str| usize::from(Date::find(clause).is_some());
 
-            let last = &regex!(r",( \d{4})\b").replace_all(last, "$1");
+            let last = &COMMA_BEFORE_YEAR.replace_all(last, "$1");
             let last = match self.question {
                 Some(question) if reference.date.is_some() => answering(last, question, dates),
                 _ => &**last,
@@ -240,14 +255,14 @@ impl AnswerExtractor<'_> {
 /// Finds the result of a calculation that the question asks for. For example, if the question is
 /// `17 + 25` and the text contains `17 + 25 = 42`, the answer is 42, regardless of what follows.
 fn worked_out<'a>(text: &'a str, question: &str) -> Option<&'a str> {
-    let queried = WORK.find(question)?;
+    let queried = ARITHMETIC_EXPRESSION.find(question)?;
     let others = question.replacen(queried.as_str(), "", 1);
     let queried = text::key(queried.as_str());
     let is_queried = |work: &regex::Match<'_>| text::key(work.as_str()) == queried;
-    let works = WORK.find_iter(text).filter(is_queried);
+    let works = ARITHMETIC_EXPRESSION.find_iter(text).filter(is_queried);
     let after = text.get(works.last()?.end()..)?;
-    if text::has_digit(&others) || CORRECTS.is_match(after) {
+    if text::has_digit(&others) || RETRACTION_WORD.is_match(after) {
         return None;
     }
-    captured(&RESULT, after)
+    captured(&CALCULATION_RESULT, after)
 }

@@ -1,21 +1,47 @@
 //! Finds the boundary between a mathematical expression and the words that follow it.
 
-use regex::regex;
-
 use super::{
-    rules::BASED,
+    rules::BASE_PREFIXED_INTEGER,
     text::{command_name, head, tail},
 };
-use crate::math::{measure::Unit, parse::is_function};
+use crate::{
+    math::{measure::Unit, parse::is_function},
+    pattern::patterns,
+};
 
 /// The maximum number of characters of a formula between math delimiters.
 const LONGEST: usize = 400;
+
+patterns! {
+    /// Matches the end of a number: a digit, a closing brace or an exponent in parentheses.
+    /// Example: `10^(-3)`.
+    TRAILING_NUMBER = r"(?:[0-9}]|\^\(-?\d+\))$";
+
+    /// Matches a formula between math delimiters at the start of a text.
+    /// Example: `$x + 1$`.
+    LEADING_DELIMITED_FORMULA = concat!(
+        r"(?s)^(?:\$\$.+?\$\$|\$[^$\n]*[^$\s][^$\n]*\$",
+        r"|\\\(.+?\\\)|\\\[.+?\\\])",
+    );
+
+    /// Matches the text from one dollar amount to the sign of the next, which looks like a formula.
+    /// Example: `$5 and $`.
+    TEXT_BETWEEN_DOLLAR_AMOUNTS = r"^\$[0-9].* \$$";
+
+    /// Matches a minus with a space before it and none after it.
+    /// Example: " -50", after `is`.
+    LEADING_MINUS_SIGN = r"^ -(?:[^ ]|$)";
+
+    /// Matches a single letter that is alone, or precedes a relation or a comma.
+    /// Example: `x = 2`.
+    LEADING_VARIABLE = r"^[A-Za-z]\s*(?:[=<>,]|$)";
+}
 
 /// Returns the length of the mathematical expression at the start of a text. LaTeX font commands
 /// must already have been removed with [`super::text::plain`]. The expression ends at the first
 /// ordinary word or, if `prose` is true, also at a full stop or a newline.
 pub(super) fn length(text: &str, prose: bool) -> usize {
-    if let Some(found) = BASED.find(text) {
+    if let Some(found) = BASE_PREFIXED_INTEGER.find(text) {
         return found.end();
     }
     let mut depth = 0_usize;
@@ -73,7 +99,7 @@ pub(super) fn begins_unit(before: &str, rest: &str) -> bool {
     let is_unit = |words: &str| Unit::read(words).is_some_and(|unit| Some(unit) != Unit::read("°"));
     is_delimited
         && rest.starts_with(|c: char| c.is_alphabetic() || "\\°^€£¥₹".contains(c))
-        && regex!(r"(?:[0-9}]|\^\(-?\d+\))$").is_match(tail(number, 8))
+        && TRAILING_NUMBER.is_match(tail(number, 8))
         && rest.len() < 40
         && is_unit(rest)
 }
@@ -81,9 +107,8 @@ pub(super) fn begins_unit(before: &str, rest: &str) -> bool {
 /// Returns the length of the formula delimited by `$`, `\(` or `\[` at the start of a text. `$5 and
 /// $6` is money, not a formula.
 pub(super) fn environment(text: &str) -> Option<usize> {
-    let formula = regex!(r"(?s)^(?:\$\$.+?\$\$|\$[^$\n]*[^$\s][^$\n]*\$|\\\(.+?\\\)|\\\[.+?\\\])");
-    let found = formula.find(head(text, LONGEST))?;
-    let money = regex!(r"^\$[0-9].* \$$").is_match(found.as_str());
+    let found = LEADING_DELIMITED_FORMULA.find(head(text, LONGEST))?;
+    let money = TEXT_BETWEEN_DOLLAR_AMOUNTS.is_match(found.as_str());
     (!money).then_some(found.len())
 }
 
@@ -98,12 +123,12 @@ fn belongs(word: &str, before: &str, after: &str, prose: bool) -> bool {
     let next = digit.or(remainder.chars().next());
     let operator = |c: Option<char>| c.is_some_and(|c| "+-*/=^_<>≤≥≈·×÷|([,&".contains(c));
     // In `is -50`, the minus is the number's sign and not a subtraction.
-    let signed = regex!(r"^ -(?:[^ ]|$)").is_match(after);
+    let signed = LEADING_MINUS_SIGN.is_match(after);
     let closes = next.is_none_or(|c| "+-*/=^_<>≤≥≈·×÷|)],&.;$\\'".contains(c));
     let starts = |c: char| c.is_ascii_digit() || "-$\\([√±".contains(c);
     match word.to_lowercase().as_str() {
         "and" | "or" => {
-            let names_variable = regex!(r"^[A-Za-z]\s*(?:[=<>,]|$)").is_match(remainder);
+            let names_variable = LEADING_VARIABLE.is_match(remainder);
             !before.trim().is_empty() && (remainder.starts_with(starts) || names_variable)
         }
         "percent" | "percentage" | "degrees" | "degree" => last.is_some(),

@@ -1,14 +1,19 @@
 //! Structured reference answers: grids, multi-line steps, lists and JSON objects. Separators are
 //! ignored. The order of the items matters, except for an object's fields.
 
-use regex::regex;
 use serde_json::Value;
 
 use super::{figure::without_number, find::AnswerExtractor, read::ParsedAnswer, text};
-use crate::literal;
+use crate::{literal, pattern::patterns};
 
 /// The maximum number of opening brackets that are tried as the start of a list or an object.
 const OPENINGS: usize = 20;
+
+patterns! {
+    /// Matches an integer that is written as a decimal, and captures the text around its decimals.
+    /// Example: `[5.0]`.
+    INTEGER_WITH_ZERO_DECIMALS = r"([^\d.]\d+)\.0+([^\d.])";
+}
 
 impl ParsedAnswer {
     /// Returns whether the answer is multi-line, a list or an object, and is not a mathematical
@@ -31,7 +36,7 @@ impl ParsedAnswer {
 pub(super) fn data(text: &str) -> Option<Value> {
     let text = text.to_lowercase().replace("none", "null");
     // 5.0 is normalized to 5.
-    let text = regex!(r"([^\d.]\d+)\.0+([^\d.])").replace_all(&text, "$1$2");
+    let text = INTEGER_WITH_ZERO_DECIMALS.replace_all(&text, "$1$2");
     let value = literal::read(&text, &literal::PYTHON)?;
     (value.is_array() || value.is_object()).then_some(value)
 }

@@ -36,8 +36,6 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use regex::regex;
-
 use crate::math::{
     Difference, UnscoredReason, Verification, VerifyOutcome,
     equal::evaluate::rational,
@@ -45,12 +43,19 @@ use crate::math::{
     fuel::{self, Fuel},
 };
 use crate::number::{self, BigRational};
+use crate::pattern::patterns;
 pub use numerals::CommaStyle;
 use read::ParsedAnswer;
 
 /// The maximum number of words in a reference answer. A longer text is treated as a worked
 /// solution, not as an answer.
 const MAX_WORDS: usize = 12;
+
+patterns! {
+    /// Matches a conjunction, a comma, `^` or `_` at the end of a text.
+    /// Example: `3 or`.
+    TRAILING_CONNECTIVE = r"(?: or| and|[,^_])$";
+}
 
 /// The reference answer (ground truth) of an example. It is parsed lazily, and is cheap to clone.
 #[derive(Clone, Debug)]
@@ -240,7 +245,7 @@ impl ReferenceAnswer {
     /// Returns the completion without its reasoning, or `None` if that leaves no answer.
     fn reply<'t>(&self, completion: &'t str, prompt: Option<&str>) -> Option<Cow<'t, str>> {
         // If the reference answer has reasoning tags itself, a copy of it must still be correct.
-        if rules::REASONING.is_match(&self.meaning().answer.written) {
+        if rules::REASONING_TAG.is_match(&self.meaning().answer.written) {
             return Some(completion.into());
         }
         // Callers verify an empty completion to learn whether the reference answer is usable.
@@ -364,9 +369,7 @@ fn kind(answer: &ParsedAnswer, number: bool) -> ReferenceAnswerKind {
 /// unbalanced brackets or a dangling operator.
 fn is_cut_off(text: &str) -> bool {
     let count = |brackets: &str| text.chars().filter(|c| brackets.contains(*c)).count();
-    text.contains('\\')
-        || count("([{") != count(")]}")
-        || regex!(r"(?: or| and|[,^_])$").is_match(text)
+    text.contains('\\') || count("([{") != count(")]}") || TRAILING_CONNECTIVE.is_match(text)
 }
 
 #[cfg(test)]

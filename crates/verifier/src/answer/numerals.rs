@@ -1,12 +1,12 @@
 //! Parses numbers written as words, and non-English number formats.
 
-use std::{borrow::Cow, sync::LazyLock};
+use std::borrow::Cow;
 
-use regex::{Captures, Regex, regex};
+use regex::Captures;
 use serde::{Deserialize, Serialize};
 
 use super::text;
-use crate::{math::measure::Unit, pattern::pattern};
+use crate::{math::measure::Unit, pattern::patterns};
 
 const ONES: &str = "zero one two three four five six seven eight nine ten eleven twelve thirteen \
     fourteen fifteen sixteen seventeen eighteen nineteen";
@@ -18,6 +18,64 @@ const ORDINALS: &str = "zeroth first second third fourth fifth sixth seventh eig
 const CURRENCIES: &str = "[₠-₿]|RM|DH|Dhs?|Rs|Rp|[Kk]r|zł|Kč|Ft|[Ll]ei|Tk|KSh|TL|Fr|AED|ARS|AUD|BDT|BGN|BRL|CAD|CHF|CLP|\
     CNY|COP|CZK|DKK|EGP|EUR|GBP|HKD|HUF|IDR|ILS|INR|JPY|KES|KRW|LKR|MAD|MXN|MYR|NGN|NOK|NZD|PHP|PKR|PLN|RMB|RON|RUB|\
     SAR|SEK|SGD|THB|TRY|TWD|UAH|USD|VND|ZAR";
+
+patterns! {
+    /// Matches "negative" or "minus" as the sign of a number, but not as a subtraction.
+    /// Example: `minus 5`.
+    MINUS_WORD_BEFORE_NUMBER = r"(?i)(^|[^\d\s]\s*)\b(?:negative|minus)\s+(\$?\.?\d)";
+
+    /// Captures the integer and the fraction of a mixed number.
+    /// Example: `2 and 1/2`.
+    MIXED_NUMBER_WITH_AND = r"\b(\d+) and (\d+/\d+)\b";
+
+    /// Matches an `x` that is a multiplication sign, and captures the digits around it.
+    /// Example: `2 x 3`.
+    X_BETWEEN_NUMBERS = r"([\d.]\d|[1-9])\s*[xX]\s*(\$?\d)";
+
+    /// Matches a word after which "one" is a number.
+    /// Example: "exactly ", before `one`.
+    TRAILING_NUMBER_QUALIFIER = r"(?i)\b(?:minus|negative|only|just|exactly) $";
+
+    /// Captures an optional "a" or "half a" at the start of a text, and the next word.
+    /// Example: `half a dozen`.
+    LEADING_WORD_WITH_A_OR_HALF = r"^((?:[Aa] )?[Hh]alf (?:an? )?|[Aa] )?(\pL+)";
+
+    /// Captures the prefix, the integer part and the decimals of a leading number with a decimal
+    /// comma or non-English digit groups.
+    /// Example: `1.234,5`.
+    NON_ENGLISH_NUMBER = concat!(
+        r"^([^\d,.()\[\]]{0,3})",
+        r"(?:(\d{1,3}(?:[.' ]\d{3})+|\d+),(\d{1,2}|\d{4,})(?:$|[^\d,]|,\D)",
+        r"|(\d{1,3}(?:\.\d{3}){2,}|\d{1,3}(?:'\d{3})+|\d\d?(?:,\d\d)+,\d{3})(?:$|[^\d,]))",
+    );
+
+    /// Captures an amount of money at the end of a text and the currency before or after it, as in
+    /// `RM 30.00` or `30 zł`.
+    TRAILING_MONEY_AMOUNT = &format!(
+        concat!(
+            r"^(.*[\s:=])?(?:({currencies})\.?|[A-Z]{{1,3}}\$|([A-Z]{{2,4}}))",
+            r"\s?(-?\d[\d.,' ]*?)(?:/-)?\.?$",
+            r"|^(.*\d)\s?(?:({currencies})\.?|/-)$",
+        ),
+        currencies = CURRENCIES,
+    );
+
+    /// Matches two decimal places at the end of an amount.
+    /// Example: `30.00`.
+    TRAILING_CENTS = r"[.,]\d\d$";
+
+    /// Matches a text that is one number with a comma, and optionally a unit.
+    /// Example: `1.234,5 kg`.
+    DECIMAL_COMMA_NUMBER = r"^[^\d(\[{]{0,3}\d+(?:[.\s]\d{3})*,\d+\s*[^\d\s,.]*$";
+
+    /// Matches evidence against decimal commas: a decimal point, or commas that separate numbers.
+    /// Example: `1, 2`.
+    DECIMAL_POINT_OR_LIST_COMMA = r"\d\.\d{1,2}\b|\d,\s*\d+,|\d, \d";
+
+    /// Matches a number in a format that groups digits with points and has a decimal comma.
+    /// Example: `1.234,5`.
+    NUMBER_WITH_OPTIONAL_DECIMAL_COMMA = r"\d+(?:\.\d{3})*(?:,\d+)?";
+}
 
 /// Returns the multiplier of a scale word, such as the `million` in `5 million`.
 pub(super) fn scale(word: &str) -> Option<u64> {
@@ -99,7 +157,6 @@ fn part(text: &str) -> Option<(u64, usize)> {
 /// such as "and a half" are rewritten. The word `one` is often not a number (as in "no one"), so it
 /// is usually converted only at the start of the text.
 pub(super) fn in_digits(text: &str) -> String {
-    let sign = regex!(r"(?i)(^|[^\d\s]\s*)\b(?:negative|minus)\s+(\$?\.?\d)");
     let mut plain = if text::has_digit(text) {
         times(text)
     } else {
@@ -108,16 +165,17 @@ pub(super) fn in_digits(text: &str) -> String {
     for (name, part) in [("half", "1/2"), ("third", "1/3"), ("quarter", "1/4")] {
         plain = plain.replace(&format!(" and a {name}"), &format!(" and {part}"));
     }
-    let plain = regex!(r"\b(\d+) and (\d+/\d+)\b").replace_all(&plain, "$1 $2");
-    sign.replace_all(&plain, "${1}-${2}").into_owned()
+    let plain = MIXED_NUMBER_WITH_AND.replace_all(&plain, "$1 $2");
+    MINUS_WORD_BEFORE_NUMBER
+        .replace_all(&plain, "${1}-${2}")
+        .into_owned()
 }
 
 /// Replaces an `x` between two numbers with `*`.
 pub(super) fn times(text: &str) -> String {
-    let cross = regex!(r"([\d.]\d|[1-9])\s*[xX]\s*(\$?\d)");
     // Two passes are needed, because adjacent matches overlap, as in `2 x 3 x 4`.
-    let once = cross.replace_all(text, "$1*$2");
-    cross.replace_all(&once, "$1*$2").into_owned()
+    let once = X_BETWEEN_NUMBERS.replace_all(text, "$1*$2");
+    X_BETWEEN_NUMBERS.replace_all(&once, "$1*$2").into_owned()
 }
 
 /// Rewrites spelled-out numbers as digits, even if the text already contains digits.
@@ -144,8 +202,9 @@ fn counted(text: &str, before: &str) -> Option<(String, usize)> {
         let length = text.len() - remainder.len() + part;
         return Some((format!("{number}/{count}"), length));
     }
-    let counted = regex!(r"(?i)\b(?:minus|negative|only|just|exactly) $");
-    let alone = number == 1 && !counted.is_match(text::tail(before, 10)) && !before.is_empty();
+    let alone = number == 1
+        && !TRAILING_NUMBER_QUALIFIER.is_match(text::tail(before, 10))
+        && !before.is_empty();
     let counts = !alone || after.starts_with(" and a ");
     (counts && !remainder.starts_with(char::is_uppercase)).then(|| (number.to_string(), length))
 }
@@ -153,7 +212,7 @@ fn counted(text: &str, before: &str) -> Option<(String, usize)> {
 /// Converts a phrase with an implicit "one" (`half`, `half a dozen`, `a quarter`) at the start of a
 /// text to digits, and also returns its length.
 fn one(text: &str) -> Option<(String, usize)> {
-    let found = regex!(r"^((?:[Aa] )?[Hh]alf (?:an? )?|[Aa] )?(\pL+)").captures(text)?;
+    let found = LEADING_WORD_WITH_A_OR_HALF.captures(text)?;
     let (length, name) = (found[0].len(), found[2].to_lowercase());
     let remainder = text.get(length..)?.trim_start();
     let digits = match (name.as_str(), found.get(1)) {
@@ -172,10 +231,7 @@ fn one(text: &str) -> Option<(String, usize)> {
 /// Converts a leading number in a non-English format: `1.234,5`, `1 234,5` and `1'234.5` become
 /// `1234.5`, `2,5` becomes `2.5`, and `1,00,000` becomes `100000`.
 pub(super) fn in_english(text: &str) -> Option<String> {
-    let number = regex!(
-        r"^([^\d,.()\[\]]{0,3})(?:(\d{1,3}(?:[.' ]\d{3})+|\d+),(\d{1,2}|\d{4,})(?:$|[^\d,]|,\D)|(\d{1,3}(?:\.\d{3}){2,}|\d{1,3}(?:'\d{3})+|\d\d?(?:,\d\d)+,\d{3})(?:$|[^\d,]))"
-    );
-    let found = number.captures(text)?;
+    let found = NON_ENGLISH_NUMBER.captures(text)?;
     let (whole, fraction) = (found.get(2).or(found.get(4))?, found.get(3));
     let digits = whole.as_str().replace(|c: char| !c.is_ascii_digit(), "");
     let remainder = &text[fraction.unwrap_or(whole).end()..];
@@ -187,14 +243,9 @@ pub(super) fn in_english(text: &str) -> Option<String> {
 /// A currency that the verifier knows as a unit of measure is kept. If the amount has two decimal
 /// places, any uppercase letters count as a currency code.
 pub(super) fn money(text: &str) -> Option<String> {
-    static AMOUNT: LazyLock<Regex> = LazyLock::new(|| {
-        pattern(&format!(
-            r"^(.*[\s:=])?(?:({CURRENCIES})\.?|[A-Z]{{1,3}}\$|([A-Z]{{2,4}}))\s?(-?\d[\d.,' ]*?)(?:/-)?\.?$|^(.*\d)\s?(?:({CURRENCIES})\.?|/-)$"
-        ))
-    });
-    let found = AMOUNT.captures(text)?;
+    let found = TRAILING_MONEY_AMOUNT.captures(text)?;
     let part = |at| found.get(at).map_or("", |part| part.as_str());
-    let has_cents = regex!(r"[.,]\d\d$").is_match(part(4));
+    let has_cents = TRAILING_CENTS.is_match(part(4));
     let name = [part(2), part(6)].concat();
     let unit = Unit::read(&name).map_or("", |_| &name);
     let amount = format!("{}{}{} {unit}", part(1), part(4), part(5));
@@ -215,12 +266,12 @@ impl CommaStyle {
     /// Detects whether a dataset uses decimal commas, by examining the reference answers that have
     /// a comma or a point between digits.
     pub fn detect<'a>(references: impl IntoIterator<Item = &'a str>) -> Self {
-        let comma = regex!(r"^[^\d(\[{]{0,3}\d+(?:[.\s]\d{3})*,\d+\s*[^\d\s,.]*$");
-        let other = regex!(r"\d\.\d{1,2}\b|\d,\s*\d+,|\d, \d");
         let (mut commas, mut others) = (0, 0);
         for reference in references {
-            others += usize::from(other.is_match(reference));
-            commas += usize::from(comma.is_match(reference) && Self::is_decimal(reference));
+            others += usize::from(DECIMAL_POINT_OR_LIST_COMMA.is_match(reference));
+            commas += usize::from(
+                DECIMAL_COMMA_NUMBER.is_match(reference) && Self::is_decimal(reference),
+            );
         }
         if commas > 10 * others {
             Self::Decimal
@@ -237,12 +288,12 @@ impl CommaStyle {
 
     /// Converts the numbers in a reference answer to the English format.
     pub(super) fn in_english(self, reference: &str) -> Cow<'_, str> {
-        let number = regex!(r"\d+(?:\.\d{3})*(?:,\d+)?");
         match self {
             Self::Unknown => Cow::Borrowed(reference),
-            Self::Decimal => number.replace_all(reference, |found: &Captures<'_>| {
-                found[0].replace('.', "").replace(',', ".")
-            }),
+            Self::Decimal => NUMBER_WITH_OPTIONAL_DECIMAL_COMMA
+                .replace_all(reference, |found: &Captures<'_>| {
+                    found[0].replace('.', "").replace(',', ".")
+                }),
         }
     }
 }

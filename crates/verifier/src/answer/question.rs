@@ -3,14 +3,57 @@
 
 use std::borrow::Cow;
 
-use regex::{Captures, regex};
+use regex::Captures;
 
-use crate::number;
+use crate::{number, pattern::patterns};
 
 use super::{
     compare::is_plain, datetime, find::LONGEST, numerals, rating::RatingScale, read::ParsedAnswer,
     rules, text,
 };
+
+patterns! {
+    /// Matches the punctuation before or after a list of class labels.
+    /// Example: `one of: billing`.
+    LABEL_LIST_BOUNDARY = r"[:?!()\n]|\.(?:\s|$)";
+
+    /// Matches an adverb, or another word that doesn't affect which label is meant.
+    /// Example: `probably`.
+    ADVERB_OR_FILLER_WORD = r"ly$|^(?:very|and|or|would|should)$";
+
+    /// Matches a separator in a list that has commas.
+    /// Example: `red, green, or blue`.
+    COMMA_LIST_SEPARATOR = r",\s*(?:(?:and|or)\s+)?|\s+or\s+";
+
+    /// Matches a separator in a list that has no commas.
+    /// Example: `spam / ham`.
+    COMMALESS_LIST_SEPARATOR = r"\s+(?:or|and)\s+|\s*[|/]\s*";
+
+    /// Matches a capital letter or a leading determiner, which show that a clause has its own
+    /// subject.
+    /// Example: `her brother has 5`.
+    NAME_OR_DETERMINER = r"[A-Z]|^(?:his|her|their|the)\s";
+
+    /// Matches the label of a time on the line after a date.
+    /// Example: `March 5\nTime: 8:30`.
+    TIME_FIELD_LABEL = r"(?i)\s*\n\W*time\W*:\W*";
+
+    /// Matches a question that counts in dozens.
+    /// Example: `How many dozen eggs?`.
+    HOW_MANY_DOZENS = r"(?i)\bhow many dozens?\b";
+
+    /// Matches "dozen" after a number, and captures the end of the number.
+    /// Example: `3 dozen`.
+    DOZENS_AFTER_NUMBER = r"(?i)(\d|\w\w) dozens?\b";
+
+    /// Matches an `x` that means "times" after a number, and captures the text around it.
+    /// Example: `3x faster`.
+    TIMES_SUFFIX = r"(\d) ?[x×]( [a-z]{2}|\W*$)";
+
+    /// Matches a question that asks for an amount.
+    /// Example: `How much is left?`.
+    HOW_MANY_OR_MUCH = r"(?i)\bhow (?:many|much)\b";
+}
 
 /// The class labels that a classification prompt lists, as in `Answer with one of: Billing,
 /// Kitchen.` The reference answer is one of the labels.
@@ -43,12 +86,12 @@ enum MentionKind {
 
 impl<'a> Labels<'a> {
     pub(super) fn from_question(question: &'a str, reference: &str) -> Option<Self> {
-        let plain = rules::TAGS.replace_all(question, "\n");
-        let remainder = plain.get(rules::OFFERS.find(&plain)?.start()..)?;
+        let plain = rules::CHAT_TEMPLATE_TOKEN.replace_all(question, "\n");
+        let remainder = plain.get(rules::LABEL_LIST_INTRODUCTION.find(&plain)?.start()..)?;
         let wanted = text::words(reference, false).concat();
-        let bullets = rules::BULLET.captures_iter(remainder);
+        let bullets = rules::LIST_ITEM_NAME.captures_iter(remainder);
         let listed = bullets.filter_map(|found| Some(found.get(1)?.as_str()));
-        let sentences = regex!(r"[:?!()\n]|\.(?:\s|$)").split(remainder).map(items);
+        let sentences = LABEL_LIST_BOUNDARY.split(remainder).map(items);
         let lists: Vec<Vec<&str>> = std::iter::once(listed.collect()).chain(sentences).collect();
         let mut lists = lists.into_iter().rev().map(|items| {
             let named = |item: &&str| (item.trim().to_owned(), text::words(item, false).concat());
@@ -61,7 +104,7 @@ impl<'a> Labels<'a> {
         });
         let all =
             lists.find(|all| all.len() > 1 && all.iter().any(|(_, words)| *words == wanted))?;
-        let queried = rules::ASKED.captures_iter(&plain).last();
+        let queried = rules::QUESTION_SUBJECT.captures_iter(&plain).last();
         let queried = queried.map_or(Vec::new(), |found| text::words(&found[1], false));
         Some(Self {
             all,
@@ -81,12 +124,12 @@ impl<'a> Labels<'a> {
     /// billing` is used. Returns `None` if the text names several labels or doesn't commit to one.
     pub(super) fn chosen(&self, text: &str) -> Option<&str> {
         let mut named: Vec<LabelMention> = Vec::new();
-        for sentence in rules::STOP.split(text) {
+        for sentence in rules::SENTENCE_END.split(text) {
             let sentence = answering(sentence, self.question, |clause| self.stated(clause).len());
             let mut corrections = sentence.rsplit(" but ");
             let last = corrections.find(|part| !self.stated(part).is_empty());
-            let sentence = rules::NO_LABELS.replace_all(last.unwrap_or(sentence), " ");
-            let parts = rules::PARTS.split(&sentence);
+            let sentence = rules::LABEL_LOOKALIKE.replace_all(last.unwrap_or(sentence), " ");
+            let parts = rules::SENTENCE_PART_SEPARATOR.split(&sentence);
             let mut stated: Vec<LabelMention> = parts.flat_map(|part| self.stated(part)).collect();
             let strongest = |all: &[LabelMention]| all.iter().map(|stated| stated.1).max();
             let (known, new) = (strongest(&named), strongest(&stated));
@@ -125,8 +168,7 @@ impl<'a> Labels<'a> {
             }
         }
         // Adverbs only express confidence, so they are ignored.
-        let says_nothing = regex!(r"ly$|^(?:very|and|or|would|should)$");
-        words.retain(|word| !says_nothing.is_match(word));
+        words.retain(|word| !ADVERB_OR_FILLER_WORD.is_match(word));
         let is_list = words.iter().all(|word| word.starts_with('\0'));
         let mut stated = Vec::new();
         // A label that directly follows another label, as in `it is billing or shipping`, counts as
@@ -134,7 +176,7 @@ impl<'a> Labels<'a> {
         let mut last = is_list.then_some(MentionKind::Alone);
         for (at, word) in words.iter().enumerate() {
             let (before, after) = words.split_at(at);
-            let is_open = |word: &String| denies(word) || rules::OPEN.is_match(word);
+            let is_open = |word: &String| denies(word) || rules::UNCERTAINTY_WORD.is_match(word);
             let how = match self.how(before, &after[1..]).max(last) {
                 Some(how) if !before.iter().any(is_open) => Some(how),
                 _ => None,
@@ -149,11 +191,12 @@ impl<'a> Labels<'a> {
     /// Determines how a class label is mentioned from the words before and after it, as in `the
     /// intent is LABEL`, `this is about LABEL` or `LABEL is the right team`.
     fn how(&self, before: &[String], after: &[String]) -> Option<MentionKind> {
-        let is = |word: &String| rules::IS_LABEL.is_match(word);
+        let is = |word: &String| rules::LABEL_ASSIGNMENT_WORD.is_match(word);
         let is_queried = |word: &String| self.queried.contains(word);
-        let chooses = |word: &String| is_queried(word) || rules::CHOOSES.is_match(word);
+        let chooses = |word: &String| is_queried(word) || rules::SELECTION_WORD.is_match(word);
         let starts = |fits: &dyn Fn(&String) -> bool| after.first().is_some_and(fits);
-        let is_topic = |word: &String| is_queried(word) || rules::TEXT.is_match(word);
+        let is_topic =
+            |word: &String| is_queried(word) || rules::INPUT_OR_AUTHOR_WORD.is_match(word);
         match before {
             [.., last] if last == "your" || before.len() == 1 && last == "as" => None,
             _ if starts(&chooses) => Some(MentionKind::Assigned),
@@ -173,7 +216,7 @@ impl<'a> Labels<'a> {
 
 /// Returns whether a word is a negation.
 pub(super) fn denies(word: &str) -> bool {
-    rules::DENIES.is_match(word)
+    rules::NEGATION_WORD.is_match(word)
 }
 
 /// Returns whether the words contain a negation. The "than" of a comparison doesn't count.
@@ -187,9 +230,9 @@ pub(super) fn is_negative(words: &[String]) -> bool {
 fn items(sentence: &str) -> Vec<&str> {
     let has_comma = sentence.contains(',');
     let between = if has_comma {
-        regex!(r",\s*(?:(?:and|or)\s+)?|\s+or\s+")
+        &COMMA_LIST_SEPARATOR
     } else {
-        regex!(r"\s+(?:or|and)\s+|\s*[|/]\s*")
+        &COMMALESS_LIST_SEPARATOR
     };
     let mut items: Vec<&str> = between.split(sentence).collect();
     if has_comma && let Some((first, last)) = items.last().and_then(|item| item.split_once(" and "))
@@ -212,16 +255,16 @@ pub(super) fn answering<'t>(
     question: &str,
     values: impl Fn(&str) -> usize,
 ) -> &'t str {
-    let clauses = rules::CLAUSES.split(sentence);
+    let clauses = rules::CLAUSE_BOUNDARY.split(sentence);
     let clauses: Vec<&str> = clauses.filter(|clause| values(clause) > 0).collect();
-    let queried = rules::ASKS.captures_iter(question).last();
+    let queried = rules::REQUESTED_QUANTITY.captures_iter(question).last();
     let queried = queried.and_then(|queried| Some(queried.get(1).or(queried.get(2))?.as_str()));
     let (Some(queried), [_, .., last]) = (queried, &*clauses) else {
         return sentence;
     };
     // `Nora had 16 marbles and kept 11` has only one subject, so names can't distinguish its
     // clauses.
-    let has_name = regex!(r"[A-Z]|^(?:his|her|their|the)\s").is_match(last);
+    let has_name = NAME_OR_DETERMINER.is_match(last);
     let queried = queried.split_whitespace();
     let queried = queried.filter(|word| has_name || !word.starts_with(char::is_uppercase));
     let queried = text::words(&queried.collect::<Vec<_>>().join(" "), false);
@@ -232,20 +275,23 @@ pub(super) fn answering<'t>(
         if is_negative(&words) != is_negative(&queried) {
             return 0;
         }
-        let topics = queried.iter().filter(|word| !rules::FILLS.is_match(word));
+        let topics = queried
+            .iter()
+            .filter(|word| !rules::STOP_WORD.is_match(word));
         topics.filter(is_stated).count()
     };
     let known = number::all(question);
     let best = clauses.iter().max_by_key(|clause| repeated(clause));
-    let is_topic = |word: &String| !rules::FILLS.is_match(word) && values(word) == 0;
+    let is_topic = |word: &String| !rules::STOP_WORD.is_match(word) && values(word) == 0;
     let has_topic = text::words(last, false).iter().any(is_topic);
     let counts = |best: &&&str| {
         let are_single = values(best) == 1 && values(last) == 1;
         // A conclusion may reuse a number from the question: `14 of the 20 are right, so 6 are
         // wrong`.
         let is_known = |clause: &str| number::are_among(clause, &known);
-        let concludes =
-            *best != last && rules::TOTAL.is_match(last) && (is_known(best) || !is_known(last));
+        let concludes = *best != last
+            && rules::TOTAL_OR_CONCLUSION_WORD.is_match(last)
+            && (is_known(best) || !is_known(last));
         are_single && has_topic && !concludes && repeated(best) > 0
     };
     best.filter(counts).unwrap_or(&sentence)
@@ -261,15 +307,13 @@ pub(super) fn in_reference_notation<'t>(
 ) -> Cow<'t, str> {
     let Some(tree) = &reference.tree else {
         return match reference.date {
-            Some(_) => regex!(r"(?i)\s*\n\W*time\W*:\W*").replace(text, " at "),
+            Some(_) => TIME_FIELD_LABEL.replace(text, " at "),
             None => text.into(),
         };
     };
     let text = match reference.clock {
         Some(_) => datetime::in_digits(text),
-        None if regex!(r"(?i)\bhow many dozens?\b").is_match(question) => {
-            regex!(r"(?i)(\d|\w\w) dozens?\b").replace_all(text, "$1")
-        }
+        None if HOW_MANY_DOZENS.is_match(question) => DOZENS_AFTER_NUMBER.replace_all(text, "$1"),
         None => text.into(),
     };
     let share = |found: &Captures<'_>| numerals::in_digits(&found[1]) + &found[2];
@@ -281,14 +325,16 @@ pub(super) fn in_reference_notation<'t>(
     } else if is_plain(tree) && is_known(text::tail(&text, LONGEST)) {
         numerals::spelled(&text)
     } else {
-        rules::SHARE.replace_all(&text, share).into_owned()
+        rules::COUNT_WORD_BEFORE_TOTAL
+            .replace_all(&text, share)
+            .into_owned()
     };
     let mut replace = |pattern: &regex::Regex, by: &str| {
         if pattern.is_match(&text) {
             text = pattern.replace_all(&text, by).into_owned();
         }
     };
-    for (signs, words, by) in rules::SIGN_WORDS.iter() {
+    for (signs, words, by) in rules::SYMBOL_REWRITES.iter() {
         if signs
             .split(' ')
             .any(|sign| reference.written.contains(sign))
@@ -297,10 +343,10 @@ pub(super) fn in_reference_notation<'t>(
         }
     }
     if is_plain(tree) {
-        replace(&rules::OUT_OF, "$1");
-        replace(regex!(r"(\d) ?[x×]( [a-z]{2}|\W*$)"), "$1 times$2");
-        if reference.written == "0" && regex!(r"(?i)\bhow (?:many|much)\b").is_match(question) {
-            replace(&rules::NONE, "0");
+        replace(&rules::NUMBER_OUT_OF_TOTAL, "$1");
+        replace(&TIMES_SUFFIX, "$1 times$2");
+        if reference.written == "0" && HOW_MANY_OR_MUCH.is_match(question) {
+            replace(&rules::ZERO_PHRASE, "0");
         }
     }
     if let Some(scale) = RatingScale::from_question(question, reference) {

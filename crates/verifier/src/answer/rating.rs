@@ -1,14 +1,20 @@
 //! Tells a rating such as `4/5`, which means 4, from a fraction.
 
 use num_traits::{One, Signed, Zero};
-use regex::{Captures, regex};
+use regex::Captures;
 
-use crate::math::expr::Expr;
+use crate::{math::expr::Expr, pattern::patterns};
 
 use super::{question::Labels, read::ParsedAnswer, rules};
 
 /// Models rate out of these even if the question states another scale, or none.
 const CUSTOMARY_MAXIMA: [u64; 3] = [5, 10, 100];
+
+patterns! {
+    /// Captures the numerator and the denominator of a fraction or a rating.
+    /// Example: `4.5/5`.
+    SLASH_FRACTION = r"\b(\d+(?:\.\d+)?)\s*/\s*(\d+)(?:\.0+)?\b";
+}
 
 /// The scale of a question that may request a rating.
 pub(super) struct RatingScale {
@@ -25,12 +31,12 @@ impl RatingScale {
         let (Expr::Number(value) | Expr::Decimal(value)) = reference.tree.as_ref()? else {
             return None;
         };
-        if value.is_negative() || rules::ASKS_FOR_QUOTIENT.is_match(question) {
+        if value.is_negative() || rules::QUOTIENT_REQUEST.is_match(question) {
             return None;
         }
         let labels = Labels::from_question(question, &reference.text);
-        let requests_rating = rules::REQUESTS_RATING.is_match(question);
-        if labels.is_none() && !requests_rating && !rules::MENTIONS_RATING.is_match(question) {
+        let requests_rating = rules::RATING_REQUEST.is_match(question);
+        if labels.is_none() && !requests_rating && !rules::RATING_MENTION.is_match(question) {
             return None;
         }
         let mut maxima = stated_maxima(question);
@@ -53,8 +59,7 @@ impl RatingScale {
                 found[0].to_owned()
             }
         };
-        let fraction = regex!(r"\b(\d+(?:\.\d+)?)\s*/\s*(\d+)(?:\.0+)?\b");
-        fraction.replace_all(text, replacement).into_owned()
+        SLASH_FRACTION.replace_all(text, replacement).into_owned()
     }
 
     fn contains(&self, numerator: &str, denominator: &str) -> bool {

@@ -1,7 +1,7 @@
 //! Parses an answer's text into all of its plausible interpretations.
 
 use num_bigint::BigInt;
-use regex::{Regex, regex};
+use regex::Regex;
 
 use super::{
     MAX_WORDS,
@@ -11,7 +11,11 @@ use super::{
     formula,
     layout::data,
     numerals,
-    rules::{CHOICE, HEDGE, INITIAL, INITIALS, LABEL, LITERAL, PREDICATE, SIGNS, UNIT_FILLS},
+    rules::{
+        AUXILIARY_OR_PRONOUN, CHOICE_LETTER_AND_TEXT, CODE_PUNCTUATION, INITIAL_BEFORE_NAME,
+        LEADING_INITIALS, LEADING_QUALIFIERS, NUMBER_LIKE_TEXT, PREFIXED_ANSWER,
+        UNIT_CONNECTOR_WORD,
+    },
     sentence::truth,
     text,
 };
@@ -23,8 +27,22 @@ use crate::{
         parse::{ParseError, Repairs, Syntax, parse},
     },
     number::BigRational,
-    pattern::captured,
+    pattern::{captured, patterns},
 };
+
+patterns! {
+    /// Matches the text after the digits of an ordinal.
+    /// Example: `rd place`.
+    LEADING_ORDINAL_SUFFIX = r"^(?:st|nd|rd|th) ";
+
+    /// Matches a pair of parentheses without nested ones.
+    /// Example: `(in total)`.
+    PARENTHESISED_TEXT = r"\([^()]*\)";
+
+    /// Captures the number and the unit of the first part of a compound quantity.
+    /// Example: `7 minutes and 5 seconds`.
+    LEADING_NUMBER_AND_UNIT = r"^(\d{1,9})\s*([A-Za-z]+)\.?(?:\s*,?\s*(?:and\s+)?)";
+}
 
 /// An answer with all of its plausible interpretations: text, choice letter, date, expression and
 /// so on.
@@ -84,8 +102,8 @@ impl ParsedAnswer {
         }
         let plain = plain.trim();
         let mut rest = without_label(plain);
-        if let Some(found) = CHOICE.captures(rest)
-            && !INITIALS.is_match(rest)
+        if let Some(found) = CHOICE_LETTER_AND_TEXT.captures(rest)
+            && !LEADING_INITIALS.is_match(rest)
         {
             let letter = found.iter().skip(1).flatten().next();
             answer.letter = letter.and_then(|letter| letter.as_str().to_uppercase().chars().next());
@@ -104,7 +122,7 @@ impl ParsedAnswer {
             answer.date = date.map(|(date, _)| date);
         }
         answer.clock = Clock::read(rest);
-        answer.signs = SIGNS.is_match(&answer.text);
+        answer.signs = CODE_PUNCTUATION.is_match(&answer.text);
         if rest.is_empty() || answer.truth.is_some() || is_date {
             return answer;
         }
@@ -138,7 +156,7 @@ impl ParsedAnswer {
             return;
         }
         let (head, tail) = text.split_at(formula::length(text, prose));
-        let is_ordinal = regex!(r"^(?:st|nd|rd|th) ").is_match(tail);
+        let is_ordinal = LEADING_ORDINAL_SUFFIX.is_match(tail);
         let tail = tail.trim();
         let scale = tail.split_whitespace().next().and_then(numerals::scale);
         let total = compound(text);
@@ -216,7 +234,7 @@ impl ParsedAnswer {
             let first = name.split(' ').next().unwrap_or_default().to_lowercase();
             Unit::read(name).is_none() && numerals::scale(&first).is_none()
         };
-        let literal = LITERAL.captures(&self.text);
+        let literal = NUMBER_LIKE_TEXT.captures(&self.text);
         let is_literal = self.clock.is_none()
             && literal.is_some_and(|found| found.get(1).is_none_or(|name| is_name(name.as_str())));
         if is_literal || data(&self.written).is_some_and(|data| data.to_string().contains('"')) {
@@ -225,12 +243,12 @@ impl ParsedAnswer {
         if self.is_sentence() {
             self.tree = None;
             self.unit = None;
-            self.signs = SIGNS.is_match(&self.text);
+            self.signs = CODE_PUNCTUATION.is_match(&self.text);
         }
         let words: Vec<String> = self.text.split_whitespace().map(regex::escape).collect();
         let phrase = format!("(?i){}", words.join(r"\s+").trim_end_matches(r"\."));
         self.phrase = match words.len() {
-            _ if self.has_initial() => Some(INITIAL.clone()),
+            _ if self.has_initial() => Some(INITIAL_BEFORE_NAME.clone()),
             2..=MAX_WORDS if self.is_text() && !self.is_laid_out() => Regex::new(&phrase).ok(),
             _ => None,
         };
@@ -253,18 +271,19 @@ impl ParsedAnswer {
             .get(formula::length(&digits, false)..)
             .unwrap_or_default();
         // A remark in parentheses explains the number, however long it is.
-        let tail = regex!(r"\([^()]*\)").replace_all(tail, "");
+        let tail = PARENTHESISED_TEXT.replace_all(tail, "");
         let mut words: Vec<&str> = tail.split([' ', '.', ',', '!', '?']).collect();
         words.retain(|word| !word.is_empty());
         let is_punctuated = self.written.ends_with(['.', '!', '?']);
         // Without a full stop, a final participle only describes the count: `3 goals scored`.
         let inner = words.len().saturating_sub(usize::from(!is_punctuated));
-        if PREDICATE.is_match(&tail) || has_subject_and_verb(&words[..inner]) {
+        if AUXILIARY_OR_PRONOUN.is_match(&tail) || has_subject_and_verb(&words[..inner]) {
             return true;
         }
         // Other verbs and other languages are recognised by length. Scripts without spaces have
         // about two characters per word.
-        let is_content = |word: &&&str| !UNIT_FILLS.is_match(word) && Unit::read(word).is_none();
+        let is_content =
+            |word: &&&str| !UNIT_CONNECTOR_WORD.is_match(word) && Unit::read(word).is_none();
         let length = words.iter().filter(is_content).count();
         let length = length.max(tail.matches(text::is_unspaced).count() / 2);
         let is_measure = words.get(1) == Some(&"of");
@@ -318,11 +337,11 @@ fn has_subject_and_verb(words: &[&str]) -> bool {
 
 /// Strips prefixes such as `Answer:`, `the total is` and `about`.
 fn without_label(text: &str) -> &str {
-    let label = captured(&LABEL, text).unwrap_or_default();
+    let label = captured(&PREFIXED_ANSWER, text).unwrap_or_default();
     let counts = label.contains(|c: char| c.is_ascii_digit() || c == '\\')
         || text.contains(':') && !label.is_empty();
     let rest = if counts { label } else { text };
-    let hedge = HEDGE.find(rest).map_or(0, |hedge| hedge.end());
+    let hedge = LEADING_QUALIFIERS.find(rest).map_or(0, |hedge| hedge.end());
     let rest = rest.get(hedge..).unwrap_or_default();
     if rest.is_empty() { text } else { rest }
 }
@@ -375,11 +394,10 @@ fn in_base(text: &str) -> Option<BigRational> {
 /// Parses a compound quantity such as `7 minutes and 5 seconds`, and returns its total in the last
 /// unit.
 pub(super) fn compound(text: &str) -> Option<(BigRational, Unit)> {
-    let part = regex!(r"^(\d{1,9})\s*([A-Za-z]+)\.?(?:\s*,?\s*(?:and\s+)?)");
     let mut rest = text;
     let mut parts: Vec<(BigRational, Unit)> = Vec::new();
     while parts.len() < 4
-        && let Some(found) = part.captures(rest)
+        && let Some(found) = LEADING_NUMBER_AND_UNIT.captures(rest)
     {
         parts.push((found[1].parse().ok()?, Unit::read(&found[2])?));
         rest = rest.get(found[0].len()..)?;

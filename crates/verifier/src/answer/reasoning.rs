@@ -4,7 +4,9 @@ use std::borrow::Cow;
 
 use regex::Match;
 
-use super::rules::{MARK, MARK_END, REASONING, TURN};
+use super::rules::{
+    ANSWER_CLOSING_TAG, ANSWER_OPENING_TAG, REASONING_TAG, TRAILING_END_OF_TURN_TOKENS,
+};
 
 /// A tag that opens or closes reasoning, such as `<think>` or `[/THINK]`.
 struct Tag<'t> {
@@ -42,14 +44,15 @@ impl<'t> Tag<'t> {
 /// nothing but reasoning or is cut off inside it. `prompt` may end with the opening tag.
 pub fn reply<'t>(text: &'t str, prompt: Option<&str>) -> Option<Cow<'t, str>> {
     let mut open = prompt.and_then(prefilled_tag);
-    if open.is_none() && !REASONING.is_match(text) {
+    if open.is_none() && !REASONING_TAG.is_match(text) {
         return Some(text.into());
     }
-    let text = &text[..TURN.find(text).map_or(text.len(), |turn| turn.start())];
+    let turn_end = TRAILING_END_OF_TURN_TOKENS.find(text);
+    let text = &text[..turn_end.map_or(text.len(), |turn| turn.start())];
     let mut parts = Vec::new();
     let mut start = 0;
     let mut last_reasoning = "";
-    for tag in REASONING.find_iter(text).map(Tag::new) {
+    for tag in REASONING_TAG.find_iter(text).map(Tag::new) {
         let before = &text[start..tag.found.start()];
         if tag.closes {
             // A closing tag of another name belongs to a nested block. If no block is open, the
@@ -75,7 +78,10 @@ pub fn reply<'t>(text: &'t str, prompt: Option<&str>) -> Option<Cow<'t, str>> {
     parts.push(rest);
     parts.retain(|part| !part.trim().is_empty());
     // Later reasoning supersedes a draft, but it doesn't withdraw an answer in answer tags.
-    if let Some(tagged) = parts.iter().rposition(|part| MARK_END.is_match(part)) {
+    if let Some(tagged) = parts
+        .iter()
+        .rposition(|part| ANSWER_CLOSING_TAG.is_match(part))
+    {
         return Some(parts[tagged..].join("\n").into());
     }
     let stated = parts.pop().or_else(|| closing_answer(last_reasoning));
@@ -85,7 +91,7 @@ pub fn reply<'t>(text: &'t str, prompt: Option<&str>) -> Option<Cow<'t, str>> {
 /// Returns the name of the opening tag that ends a prompt, as in DeepSeek-R1's chat template.
 fn prefilled_tag(prompt: &str) -> Option<String> {
     let prompt = prompt.trim_end();
-    let tag = Tag::new(REASONING.find_iter(prompt).last()?);
+    let tag = Tag::new(REASONING_TAG.find_iter(prompt).last()?);
     if tag.closes || tag.found.end() < prompt.len() {
         return None;
     }
@@ -96,10 +102,10 @@ fn prefilled_tag(prompt: &str) -> Option<String> {
 /// committed to that answer and has only misplaced a tag, which is for format rewards to penalize.
 fn closing_answer(reasoning: &str) -> Option<&str> {
     let reasoning = reasoning.trim_end();
-    let end = MARK_END.find_iter(reasoning).last()?;
+    let end = ANSWER_CLOSING_TAG.find_iter(reasoning).last()?;
     if end.end() < reasoning.len() {
         return None;
     }
-    let start = MARK.find_iter(reasoning).last()?.start();
+    let start = ANSWER_OPENING_TAG.find_iter(reasoning).last()?.start();
     reasoning.get(start..)
 }

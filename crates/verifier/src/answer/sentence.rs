@@ -1,26 +1,64 @@
 //! Extracts text answers, multiple-choice letters and yes/no answers from sentences.
 
-use regex::regex;
-
 use super::{
     find::{AnswerExtractor, is_denied},
     question::{denies, is_negative},
     read::ParsedAnswer,
-    rules::{CHOICES, CORRECTS, LETTER, PARTS},
+    rules::{
+        ALTERNATIVES_SEPARATOR, CHOICE_LETTER_IN_PROSE, RETRACTION_WORD, SENTENCE_PART_SEPARATOR,
+    },
     text,
 };
-use crate::pattern::captured;
+use crate::pattern::{captured, patterns};
+
+patterns! {
+    /// Matches a causal clause that ends a text.
+    /// Example: `B, because A is too small`.
+    TRAILING_JUSTIFICATION = r"[,\s](?:because|since)\s[^\n]*$";
+
+    /// Captures a question that starts with an auxiliary verb.
+    /// Example: `Is 51 a prime number?`.
+    YES_NO_QUESTION = concat!(
+        r"(?i)(?:^|[\n.!:]\s*)",
+        r"((?:is|are|was|were|do|does|did|can|has|have)\s[^?\n]+)\?",
+    );
+
+    /// Matches an auxiliary verb or the word "number", which a restated question may move or omit.
+    /// Example: `does`.
+    AUXILIARY_VERB_OR_NUMBER_WORD = r"^(?:is|are|was|were|do|does|did|can|has|have|number)$";
+
+    /// Matches a text whose first word may be the answer: "yes", "no" before a pronoun, or the only
+    /// word.
+    /// Example: `no it is not`.
+    LEADING_YES_NO_OR_SINGLE_WORD = concat!(
+        r"^(?:yes\b",
+        r"|no (?:it|they|he|she|that|this|there|you|we|i)\b",
+        r"|\S+$)",
+    );
+
+    /// Captures a word for true or false after a verb, or at the end of a text.
+    /// Example: `the claim is false`.
+    STATED_TRUTH_VALUE = concat!(
+        r"\b(?:is|are|was|its|thats|not|say|means) ",
+        r"(yeah|yep|true|correct|right|nope|false|incorrect|wrong|untrue|(?:yes|no)$)\b",
+        r"| (true|false)$",
+    );
+
+    /// Matches "not", or a negated form of "be" without its apostrophe.
+    /// Example: `isnt`.
+    NOT_OR_NEGATED_COPULA = r"\b(?:not|isnt|arent|wasnt)\b";
+}
 
 /// Returns the last multiple-choice letter of a text, or an empty string if the text lists several.
 /// A trailing justification is skipped if possible, since it may discuss the other choices.
 pub(super) fn last_letter(text: &str) -> Option<&str> {
-    let reason = regex!(r"[,\s](?:because|since)\s[^\n]*$").find(text);
+    let reason = TRAILING_JUSTIFICATION.find(text);
     let before = reason.and_then(|reason| text.get(..reason.start()));
     before.and_then(letter_in).or_else(|| letter_in(text))
 }
 
 fn letter_in(text: &str) -> Option<&str> {
-    let all = LETTER.captures_iter(text);
+    let all = CHOICE_LETTER_IN_PROSE.captures_iter(text);
     let all = all.filter_map(|found| found.iter().skip(1).flatten().next());
     let letter = all
         .filter(|letter| !is_denied(text, letter.start()) && !text::is_initial(text, letter.end()))
@@ -30,7 +68,8 @@ fn letter_in(text: &str) -> Option<&str> {
     let mut parts = before.rsplit(|c: char| c.is_ascii_uppercase());
     let between = parts.next();
     let follows_capital = parts.next().is_some();
-    let several = follows_capital && between.is_some_and(|between| CHOICES.is_match(between));
+    let several =
+        follows_capital && between.is_some_and(|between| ALTERNATIVES_SEPARATOR.is_match(between));
     Some(if several { "" } else { letter.as_str() })
 }
 
@@ -48,8 +87,15 @@ impl AnswerExtractor<'_> {
         // An enumeration such as `Monday, Tuesday, Wednesday` is not split, so that no single item
         // counts as the answer.
         let single = |part: &&str| part.split_whitespace().count() == 1;
-        if reference.truth.is_some() || PARTS.split(last).skip(1).filter(single).count() < 2 {
-            parts.extend(PARTS.split(last));
+        if reference.truth.is_some()
+            || SENTENCE_PART_SEPARATOR
+                .split(last)
+                .skip(1)
+                .filter(single)
+                .count()
+                < 2
+        {
+            parts.extend(SENTENCE_PART_SEPARATOR.split(last));
         }
         let is = |before: &[String]| {
             let last = before.last().map_or("is", String::as_str);
@@ -57,7 +103,7 @@ impl AnswerExtractor<'_> {
         };
         let opening = [first.split(',').next().unwrap_or_default()];
         let mut opens = self.stated_in(&opening, |before, after| after.is_empty() && is(before));
-        if opens.is_some() && first != last && CORRECTS.is_match(text) {
+        if opens.is_some() && first != last && RETRACTION_WORD.is_match(text) {
             opens = None;
         }
         if reference.truth.is_some() && opens.is_some() {
@@ -120,13 +166,10 @@ impl AnswerExtractor<'_> {
 
 /// Interprets a restatement of the question, such as `51 is not a prime number`, as yes or no.
 fn repeats(words: &[String], question: &str) -> Option<bool> {
-    let queried =
-        regex!(r"(?i)(?:^|[\n.!:]\s*)((?:is|are|was|were|do|does|did|can|has|have)\s[^?\n]+)\?");
-    let asks = regex!(r"^(?:is|are|was|were|do|does|did|can|has|have|number)$");
-    let mut queried = text::words(&queried.captures_iter(question).last()?[1], false);
+    let mut queried = text::words(&YES_NO_QUESTION.captures_iter(question).last()?[1], false);
     let mut stated = words.to_vec();
     for words in [&mut queried, &mut stated] {
-        words.retain(|word| !denies(word) && !asks.is_match(word));
+        words.retain(|word| !denies(word) && !AUXILIARY_VERB_OR_NUMBER_WORD.is_match(word));
     }
     let repeats =
         stated.len() <= queried.len() + 1 && queried.len() > 1 && stated.len() < words.len();
@@ -137,17 +180,13 @@ fn repeats(words: &[String], question: &str) -> Option<bool> {
 /// `there is no …` is not an answer.
 fn yes_or_no(words: &[String]) -> Option<bool> {
     let text = words.join(" ");
-    let opens = regex!(r"^(?:yes\b|no (?:it|they|he|she|that|this|there|you|we|i)\b|\S+$)");
-    let says = regex!(
-        r"\b(?:is|are|was|its|thats|not|say|means) (yeah|yep|true|correct|right|nope|false|incorrect|wrong|untrue|(?:yes|no)$)\b| (true|false)$"
-    );
-    let denied = regex!(r"\b(?:not|isnt|arent|wasnt)\b").is_match(&text);
+    let denied = NOT_OR_NEGATED_COPULA.is_match(&text);
     let has = |name: &str| words.iter().any(|word| word == name);
     match words.first()?.as_str() {
         _ if has("yes") && has("no") => None,
-        first if opens.is_match(&text) => truth(first),
+        first if LEADING_YES_NO_OR_SINGLE_WORD.is_match(&text) => truth(first),
         "no" => None,
-        _ => Some(truth(captured(says, &text)?)? != denied),
+        _ => Some(truth(captured(&STATED_TRUTH_VALUE, &text)?)? != denied),
     }
 }
 

@@ -3,11 +3,11 @@
 
 use std::borrow::Cow;
 
-use regex::{Captures, Regex, regex};
+use regex::{Captures, Regex};
 use unicode_normalization_alignments::{UnicodeNormalization as _, char::is_combining_mark};
 
 use super::numerals;
-use crate::math::parse::raised_digit;
+use crate::{math::parse::raised_digit, pattern::patterns};
 
 /// LaTeX commands that only affect typesetting. They are dropped, and their argument is kept.
 const FONTS: &str = "text textbf textit textrm textnormal textsf texttt mbox hbox mathrm mathbf mathit \
@@ -27,6 +27,16 @@ const VERBS: &str = "win won, get got, sell sold, eat ate, come came, go went, b
 /// A placeholder for the spaces inside a phrase such as `St. Louis`, so that the phrase's
 /// punctuation isn't mistaken for the end of a sentence or an answer.
 const JOINER: char = '\u{200d}';
+
+patterns! {
+    /// Matches the display and text variants of `\frac`.
+    /// Example: `\dfrac`.
+    STYLED_FRAC_COMMAND = r"\\[dt]frac";
+
+    /// Matches a LaTeX arrow or dot, or captures the content of a superscript or subscript.
+    /// Example: `H_{2}O`.
+    LATEX_CONNECTIVE_OR_SCRIPT = r"\\(?:to|rightarrow|cdot)\b|[\^_]\{([^{}]*)\}";
+}
 
 /// Protects each match of `phrase` from being split, by replacing its whitespace with [`JOINER`].
 pub(super) fn joined<'t>(text: &'t str, phrase: &Regex) -> Cow<'t, str> {
@@ -210,7 +220,7 @@ pub(super) fn key(text: &str) -> String {
     let mut key = String::with_capacity(text.len());
     let mut spaced = false;
     let plain = plain(text);
-    for c in regex!(r"\\[dt]frac").replace_all(&plain, r"\frac").chars() {
+    for c in STYLED_FRAC_COMMAND.replace_all(&plain, r"\frac").chars() {
         if c.is_whitespace() || c == '$' {
             spaced = true;
             continue;
@@ -231,10 +241,9 @@ pub(super) fn key(text: &str) -> String {
 /// which answers such as `{'a': 1}` or `C++` need.
 pub(super) fn words(text: &str, signs: bool) -> Vec<String> {
     // Remove LaTeX connectives, and the braces of superscripts and subscripts.
-    let between = regex!(r"\\(?:to|rightarrow|cdot)\b|[\^_]\{([^{}]*)\}");
     let mut words: Vec<String> = Vec::new();
     let mut last = ' ';
-    for c in between.replace_all(text, " $1").chars() {
+    for c in LATEX_CONNECTIVE_OR_SCRIPT.replace_all(text, " $1").chars() {
         if "'\"`$\\^_’".contains(c) {
             continue;
         }
