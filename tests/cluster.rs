@@ -461,7 +461,7 @@ fn what_was_tried_is_not_sampled_again_and_changes_no_run() {
 }
 
 /// Returns settings for a run whose only reward is this regex.
-fn alike(pattern: &str) -> [String; 4] {
+fn regex_reward_settings(pattern: &str) -> [String; 4] {
     let pattern = format!("reward.0.pattern='{pattern}'");
     let set = "--set".to_owned();
     let limit = "run.max_steps_without_signal=3".to_owned();
@@ -472,7 +472,7 @@ fn alike(pattern: &str) -> [String; 4] {
 fn a_run_that_learns_nothing_ends_and_says_why() {
     let bench = Bench::new();
     let run = |name: &str, pattern: &str| {
-        let settings = alike(pattern);
+        let settings = regex_reward_settings(pattern);
         let ended = bench.up(name, &settings.each_ref().map(|s| &**s)).finish();
         let why = bench.steps(name).into_iter().map(|step| step.no_signal());
         (ended, why.collect::<Vec<_>>())
@@ -500,7 +500,7 @@ fn a_run_that_learns_nothing_ends_and_says_why() {
 fn a_run_ends_when_its_evaluations_get_no_better_and_resumed_it_stays_so() {
     let bench = Bench::new();
     let up = |more: &[&str]| {
-        let settings = alike("never");
+        let settings = regex_reward_settings("never");
         let settings = settings.each_ref().map(|s| &**s);
         let every = ["--set", "eval.every=1", "--set", "run.steps=4", "--set"];
         bench

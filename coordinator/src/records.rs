@@ -162,7 +162,7 @@ pub(crate) fn eval_record(
             .rewards
             .iter()
             .position(|value| &*value.name == reward)?;
-        RewardValue::deciding(&scored.rewards, named).map(|found| found.value)
+        RewardValue::correctness_reward(&scored.rewards, named).map(|found| found.value)
     };
     let all = || done.groups.iter().flatten();
     let tally = |group: &Group| Tally::from_outcomes(group.iter().map(|one| one.correct));

@@ -201,11 +201,11 @@ struct Bench {
 
 impl Bench {
     async fn new() -> Self {
-        Self::answering(1).await
+        Self::with_concurrent_calls(1).await
     }
 
     /// Creates a mock model that waits for `at_once` calls and then responds in reverse order.
-    async fn answering(at_once: usize) -> Self {
+    async fn with_concurrent_calls(at_once: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let text = text_model(folder.path());
         let format = ChatFormat {
@@ -342,7 +342,7 @@ async fn a_request_whose_client_hung_up_is_answered_once_when_it_comes_again() {
         return;
     }
     // The model waits for two calls, so the first is still pending when its client disconnects.
-    let bench = Bench::answering(2).await;
+    let bench = Bench::with_concurrent_calls(2).await;
     let played = bench.play(json!({"play": "hangs_up"})).await;
     assert_eq!(played.response.verdict, RewardScore::Scored(1.0));
     assert_eq!(bench.read(&played.completion).len(), 2);
@@ -382,7 +382,7 @@ async fn repeated_and_parallel_calls_are_one_turn_each_in_an_order_that_always_i
     );
     let first = bench.play(json!({"play": "eight"})).await;
     assert_eq!(bench.read(&first.completion).len(), 8);
-    let other = Bench::answering(8).await;
+    let other = Bench::with_concurrent_calls(8).await;
     for bench in [&bench, &other, &bench, &other] {
         let next = bench.play(json!({"play": "eight"})).await;
         assert_eq!(

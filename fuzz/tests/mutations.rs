@@ -37,7 +37,7 @@ struct Counting;
 static HELD: AtomicUsize = AtomicUsize::new(0);
 static PEAK: AtomicUsize = AtomicUsize::new(0);
 
-fn took(bytes: usize) {
+fn record_allocation(bytes: usize) {
     let held = HELD.fetch_add(bytes, Ordering::Relaxed) + bytes;
     PEAK.fetch_max(held, Ordering::Relaxed);
 }
@@ -46,13 +46,13 @@ fn took(bytes: usize) {
 // SAFETY: every call is forwarded unchanged to `System`, which upholds the `GlobalAlloc` contract.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        took(layout.size());
+        record_allocation(layout.size());
         // SAFETY: `GlobalAlloc::alloc` guarantees that `layout` has a non-zero size.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        took(layout.size());
+        record_allocation(layout.size());
         // SAFETY: `GlobalAlloc::alloc_zeroed` guarantees that `layout` has a non-zero size.
         unsafe { System.alloc_zeroed(layout) }
     }
@@ -65,7 +65,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        took(size);
+        record_allocation(size);
         HELD.fetch_sub(layout.size(), Ordering::Relaxed);
         // SAFETY: `at` was allocated by `System` with this layout, and `GlobalAlloc::realloc`
         // guarantees a valid non-zero size.

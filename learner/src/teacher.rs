@@ -261,7 +261,10 @@ mod tests {
 
     /// Builds a run whose teacher is the base model with `adapter`. All rewards in the batch are
     /// equal, so the only learning signal comes from the teacher.
-    fn taught(adapter: Option<Adapter>, weight: f64) -> (crate::LearnerRun, crate::batch::Batch) {
+    fn run_with_teacher(
+        adapter: Option<Adapter>,
+        weight: f64,
+    ) -> (crate::LearnerRun, crate::batch::Batch) {
         let teacher = TeacherSettings {
             section: TeacherSection {
                 weight,
@@ -290,7 +293,7 @@ mod tests {
 
     #[test]
     fn a_policy_that_is_its_own_teacher_learns_nothing() {
-        let (mut run, batch) = taught(None, 1.0);
+        let (mut run, batch) = run_with_teacher(None, 1.0);
         let before = run.trainer.adapter_file().unwrap();
         let result = run.step(&batch, &Progress::default()).unwrap();
         let metrics = result.metrics.unwrap();
@@ -302,7 +305,7 @@ mod tests {
     #[test]
     fn the_policy_comes_closer_to_its_teacher() {
         let teacher = nonzero_adapter(trainer(settings()).trainer.adapter());
-        let (mut run, batch) = taught(Some(teacher), 1.0);
+        let (mut run, batch) = run_with_teacher(Some(teacher), 1.0);
         let mut step = || {
             let result = run.step(&batch, &Progress::default()).unwrap();
             result.metrics.unwrap().loss
@@ -314,7 +317,7 @@ mod tests {
     #[test]
     fn an_advantage_grows_by_the_weighted_difference_of_the_log_probs() {
         let teacher = nonzero_adapter(trainer(settings()).trainer.adapter());
-        let (run, batch) = taught(Some(teacher.clone()), 0.5);
+        let (run, batch) = run_with_teacher(Some(teacher.clone()), 0.5);
         let mut sequences: Vec<TrainingSequence> = batch
             .samples()
             .flat_map(|sample| sample.sequences.clone())
@@ -342,7 +345,7 @@ mod tests {
 
     #[test]
     fn the_teacher_reads_its_own_system_message_in_place_of_the_policy_s() {
-        let (run, _) = taught(None, 1.0);
+        let (run, _) = run_with_teacher(None, 1.0);
         let mut settings = run.model.settings.train.teacher.unwrap();
         settings.policy_prefix = vec![1, 2];
         settings.teacher_prefix = vec![1, 7, 8, 9];

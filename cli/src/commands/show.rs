@@ -42,7 +42,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         let loaded = policy::open_run(&folder, None).and_then(|run| loader.load(&run));
         loaded.map_err(|error| error.to_string())
     };
-    let models = |admission| tina_serve::on_demand(load, admission);
+    let models = |admission| tina_serve::lazy_model_router(load, admission);
     let (url, _) = serve_with_routes(runs, &options, token.as_deref(), models).await?;
     println!("{url}  (Ctrl-C stops it)");
     shutdown::requested(None).await;

@@ -157,18 +157,18 @@ async fn missing(method: Method, uri: Uri) -> Refusal {
 }
 
 async fn models() -> Response {
-    json_response(&json!({"object": "list", "data": [about(MODEL)]}))
+    json_response(&json!({"object": "list", "data": [model_object(MODEL)]}))
 }
 
 async fn model(Path((_, model)): Path<(String, String)>) -> Response {
-    json_response(&about(&model))
+    json_response(&model_object(&model))
 }
 
 fn json_response(body: &Value) -> Response {
     typed_response(200, "application/json", body.to_string())
 }
 
-fn about(model: &str) -> Value {
+fn model_object(model: &str) -> Value {
     json!({"id": model, "object": "model", "created": now(), "owned_by": "tina"})
 }
 

@@ -66,7 +66,10 @@ impl SignalForecast {
     pub(super) fn in_steps(&self, size: u32, learned: &[f64]) -> Estimate {
         let mut shares = vec![0.0; self.solved.len()];
         for rise in learned {
-            for (share, chance) in shares.iter_mut().zip(self.chances(size, *rise)) {
+            for (share, chance) in shares
+                .iter_mut()
+                .zip(self.signal_probabilities(size, *rise))
+            {
                 *share += chance / learned.len() as f64;
             }
         }
@@ -75,7 +78,7 @@ impl SignalForecast {
 
     /// Returns, per example, the probability that a group of `size` completions has a nonzero
     /// advantage after the log-odds of a correct answer have increased by `learned`.
-    pub(super) fn chances(&self, size: u32, learned: f64) -> Vec<f64> {
+    pub(super) fn signal_probabilities(&self, size: u32, learned: f64) -> Vec<f64> {
         let flat = |log_odds: f64| {
             let log_odds = log_odds.max(HIGHEST.min(log_odds + learned));
             let right = sigmoid(log_odds).powf(size.into());
@@ -126,7 +129,7 @@ mod tests {
     }
 
     fn mean(forecast: &SignalForecast, size: u32, learned: f64) -> f64 {
-        let chances = forecast.chances(size, learned);
+        let chances = forecast.signal_probabilities(size, learned);
         chances.iter().sum::<f64>() / chances.len() as f64
     }
 

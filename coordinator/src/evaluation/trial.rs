@@ -211,7 +211,9 @@ impl Trial {
         let size = config.algorithm.completions_per_prompt;
         let forecast = forecast(config, &problems);
         let signal = |size| {
-            let chances = forecast.as_ref().map(|one| one.chances(size, 0.0));
+            let chances = forecast
+                .as_ref()
+                .map(|one| one.signal_probabilities(size, 0.0));
             chances.map_or(0.0, |chances| mean_share(&chances).mean)
         };
         let findings = TrialMetrics {

@@ -362,7 +362,7 @@ impl Scorer {
                 }
             }
         }
-        let deciding = RewardValue::deciding(rewards, self.eval);
+        let deciding = RewardValue::correctness_reward(rewards, self.eval);
         RewardTotal {
             reward: sum,
             judged: !is_skipped && (has_value || !has_omitted),

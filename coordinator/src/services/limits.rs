@@ -77,7 +77,7 @@ impl Limits {
     pub(super) fn check_failed(&self, failed: &v1::SampleFailed) -> Result<(), String> {
         let count = failed.sample_indices.len();
         let most = self.samples.max(self.eval_samples).max(1);
-        demand(count <= most as usize, || {
+        ensure(count <= most as usize, || {
             format!(
                 "the worker reported {count} failed samples for one group, which exceeds the group size"
             )
@@ -87,7 +87,7 @@ impl Limits {
     pub(super) fn check_ready(ready: &v1::WorkerReady) -> Result<(), String> {
         check_slots(ready.slots)?;
         let link = ready.gpu_link.len();
-        demand(matches!(link, 0 | gpu_link::UNIQUE_ID_BYTES), || {
+        ensure(matches!(link, 0 | gpu_link::UNIQUE_ID_BYTES), || {
             format!("the NCCL id has an invalid length of {link} bytes")
         })?;
         check_text("model digest", &ready.model_digest)?;
@@ -134,7 +134,7 @@ impl Limits {
             GroupId::from_wire(one.group_id).round() == RoundId::train(step)
                 && one.thousandths.len() / 2 <= self.sample_tokens as usize
         };
-        demand(result.apart.iter().all(fine), || {
+        ensure(result.apart.iter().all(fine), || {
             "the step result has log-probs for completions that are not in the step".to_owned()
         })?;
         result.metrics.as_ref().map_or(Ok(()), check_metrics)
@@ -151,7 +151,7 @@ impl Limits {
 
     fn check_probe_length(&self, logprobs: &[f32]) -> Result<(), String> {
         let (count, most) = (logprobs.len(), self.probe_logprobs);
-        demand(count <= most as usize, || {
+        ensure(count <= most as usize, || {
             format!(
                 "received {count} log-probs for the probe sequence that verifies weight sync, but expected at most {most}"
             )
@@ -159,12 +159,12 @@ impl Limits {
     }
 }
 
-fn demand(is_fine: bool, error: impl FnOnce() -> String) -> Result<(), String> {
+fn ensure(is_fine: bool, error: impl FnOnce() -> String) -> Result<(), String> {
     if is_fine { Ok(()) } else { Err(error()) }
 }
 
 fn check_slots(slots: u32) -> Result<(), String> {
-    demand(slots <= MAX_SLOTS, || {
+    ensure(slots <= MAX_SLOTS, || {
         format!(
             "the worker offers {slots} slots (concurrent sequences), but the maximum is {MAX_SLOTS}"
         )
@@ -178,7 +178,7 @@ pub(super) fn check_hello(
     device: Option<&v1::DeviceInfo>,
 ) -> Result<(), String> {
     let is_printable = !name.is_empty() && !name.chars().any(char::is_control);
-    demand(is_printable && name.len() <= MAX_NAME, || {
+    ensure(is_printable && name.len() <= MAX_NAME, || {
         format!("the worker or learner needs a name of 1 to {MAX_NAME} printable bytes")
     })?;
     check_release(version)?;
@@ -186,7 +186,7 @@ pub(super) fn check_hello(
 }
 
 fn check_text(what: &str, text: &str) -> Result<(), String> {
-    demand(text.len() <= MAX_NAME, || {
+    ensure(text.len() <= MAX_NAME, || {
         format!("a {what} of {} bytes is too long", text.len())
     })
 }

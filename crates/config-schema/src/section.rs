@@ -47,7 +47,7 @@ pub struct SectionInfo {
 pub trait Section: Sized {
     const KEYS: &'static [&'static str];
 
-    fn info() -> SectionInfo;
+    fn section_info() -> SectionInfo;
 
     /// Reads this section's keys from a table. Returns `None`, after reporting an error, if a
     /// required key is missing.
@@ -112,7 +112,7 @@ macro_rules! section {
         impl $crate::Section for $section {
             const KEYS: &'static [&'static str] = &[$(stringify!($field)),*];
 
-            fn info() -> $crate::SectionInfo {
+            fn section_info() -> $crate::SectionInfo {
                 let _usual = $crate::section!(@reload $crate::Reload::Nobody $(, $section_reload)?);
                 $crate::SectionInfo {
                     doc: $crate::join_doc(&[$($section_doc),*]),

@@ -81,7 +81,7 @@ const NAMES: [(&str, &str); 73] = [
 ];
 
 /// Translates another trainer's name for a setting into the equivalent Tina config key.
-pub(super) fn ours(name: &str) -> Option<&'static str> {
+pub(super) fn equivalent_key(name: &str) -> Option<&'static str> {
     let name = name.to_lowercase().replace('-', "_");
     NAMES
         .iter()

@@ -85,9 +85,9 @@ macro_rules! run_config {
             /// Returns the metadata of every section, in the order of [`RunConfig::to_toml`]. For
             /// `[[reward]]` it has only the keys that all kinds share.
             fn sections() -> Vec<(&'static str, SectionInfo)> {
-                let mut sections = vec![$((stringify!($field), <$section>::info())),*];
+                let mut sections = vec![$((stringify!($field), <$section>::section_info())),*];
                 let at = sections.iter().position(|(name, _)| *name == "algorithm");
-                sections.insert(at.unwrap_or(sections.len()), ("reward", Reward::info()));
+                sections.insert(at.unwrap_or(sections.len()), ("reward", Reward::section_info()));
                 sections
             }
 
@@ -271,7 +271,7 @@ impl RunConfig {
         let known = Self::sections().into_iter().chain(rewards);
         let names = |info: SectionInfo| info.keys.iter().map(|key| key.name).collect();
         let known = known.map(|(section, info)| (section, names(info)));
-        ConfigReader::new(known.collect(), foreign::ours)
+        ConfigReader::new(known.collect(), foreign::equivalent_key)
     }
 
     /// Reads a complete config that another process of the run, or an earlier release, serialized
@@ -640,7 +640,7 @@ fn why_no_section(entry: &tree::Entry) -> String {
         return "must be written in the config file; --set can't change it".to_owned();
     }
     if !matches!(entry.node.tree, Tree::Table(_) | Tree::Array(_)) {
-        return match foreign::ours(&entry.key) {
+        return match foreign::equivalent_key(&entry.key) {
             Some(ours) => format!("unknown key; Tina calls it `{ours}`"),
             None => "this key must be inside a section, such as [run], [model], ...".to_owned(),
         };

@@ -128,7 +128,11 @@ impl RunConfig {
         let rewards = self.reward.iter().enumerate().map(|(at, reward)| {
             let kinds = Reward::kinds().filter(|(kind, _)| *kind == reward.kind.as_str());
             let keys = kinds.flat_map(|(_, info)| info.keys);
-            let keys = Reward::info().keys.into_iter().chain(keys).collect();
+            let keys = Reward::section_info()
+                .keys
+                .into_iter()
+                .chain(keys)
+                .collect();
             (format!("reward.{at}"), reward.entries(), keys)
         });
         let sections = Self::sections();
@@ -167,7 +171,7 @@ impl RunConfig {
 /// Returns the documentation entry for `[warmup]`, the older name of the `[sft]` section. The entry
 /// only refers the reader to `[sft]`.
 fn older_sft_section() -> SectionInfo {
-    let mut info = SftSection::info();
+    let mut info = SftSection::section_info();
     info.doc = "The older name of `[sft]`. Both names work in config files and in `--set`; stored configs and JSON use this one.".to_owned();
     for key in &mut info.keys {
         key.doc = format!("Same as `{}.{}`.", sft_alias::NAME, key.name);

@@ -46,13 +46,13 @@ impl FromNode for Shares {
     }
 }
 
-fn demand(fine: bool, message: &str) -> Option<String> {
+fn error_unless(fine: bool, message: &str) -> Option<String> {
     (!fine).then(|| message.to_owned())
 }
 
 pub(super) fn folder_name(name: &str) -> Option<String> {
     let plain = |c: char| c.is_alphanumeric() || "-_.+=".contains(c);
-    demand(
+    error_unless(
         !name.is_empty() && !name.starts_with('.') && name.chars().all(plain),
         "must be a folder name of letters, digits, '-', '_' and '.', and must not start with '.'",
     )
@@ -66,7 +66,7 @@ pub(super) fn store(root: &Option<String>) -> Option<String> {
             !rest.is_empty() && !rest.starts_with('/')
         })
     };
-    demand(
+    error_unless(
         root.as_ref().is_none_or(is_known),
         "must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or a folder's absolute path",
     )
@@ -83,7 +83,7 @@ pub(super) fn teacher_source(source: &Option<String>) -> Option<String> {
 
 pub(super) fn server_url(url: &Option<String>) -> Option<String> {
     let is_url = |url: &String| url.starts_with("http://") || url.starts_with("https://");
-    demand(
+    error_unless(
         url.as_ref().is_none_or(is_url),
         "must begin with http:// or https://, e.g. http://127.0.0.1:8000/v1",
     )
@@ -93,7 +93,7 @@ pub(super) fn modules(modules: &[LoraModule]) -> Option<String> {
     let mut seen = modules.iter().enumerate();
     match seen.find(|(at, module)| modules[..*at].contains(module)) {
         Some((_, twice)) => Some(format!("\"{twice}\" is listed twice")),
-        None => demand(!modules.is_empty(), "must not be empty"),
+        None => error_unless(!modules.is_empty(), "must not be empty"),
     }
 }
 
@@ -101,14 +101,14 @@ pub(super) fn stop_strings(stops: &[String]) -> Option<String> {
     if stops.iter().any(String::is_empty) {
         return Some("an empty stop string would end every completion at once".to_owned());
     }
-    demand(
+    error_unless(
         stops.len() <= MAX_STOPS && stops.iter().all(|stop| stop.len() <= MAX_STOP_BYTES),
         &format!("must have at most {MAX_STOPS} strings of at most {MAX_STOP_BYTES} bytes each"),
     )
 }
 
 pub(super) fn stop_tokens(tokens: &[u32]) -> Option<String> {
-    demand(
+    error_unless(
         tokens.len() <= MAX_STOPS,
         &format!("must have at most {MAX_STOPS} tokens"),
     )

@@ -109,9 +109,9 @@ fn document(text: Vec<u8>, name: &str, options: &'static ReaderOptions) -> Resul
     let outer = values(&text, 0..text.len());
     let is_list = |value: &Range<usize>| text[value.start] == b'[';
     let rows: Vec<Range<usize>> = match &outer[..] {
-        [one] if !is_list(one) => match wrapped(&text, inside(&text, one), name, options)? {
+        [one] if !is_list(one) => match wrapped(&text, child_ranges(&text, one), name, options)? {
             Some(list) => {
-                let rows = inside(&text, &list).into_iter();
+                let rows = child_ranges(&text, &list).into_iter();
                 rows.map(|row| unwrap_viewer_row(&text, &row).unwrap_or(row))
                     .collect()
             }
@@ -124,7 +124,7 @@ fn document(text: Vec<u8>, name: &str, options: &'static ReaderOptions) -> Resul
             }
         },
         _ => {
-            let first = |value: &Range<usize>| inside(&text, value).into_iter().next();
+            let first = |value: &Range<usize>| child_ranges(&text, value).into_iter().next();
             // If there are several top-level lists, each list may itself be a row.
             let holds_rows = |value: &Range<usize>| {
                 outer.len() == 1
@@ -132,7 +132,7 @@ fn document(text: Vec<u8>, name: &str, options: &'static ReaderOptions) -> Resul
             };
             let rows = |value| {
                 if is_list(value) && holds_rows(value) {
-                    inside(&text, value)
+                    child_ranges(&text, value)
                 } else {
                     vec![value.clone()]
                 }
@@ -148,7 +148,7 @@ fn document(text: Vec<u8>, name: &str, options: &'static ReaderOptions) -> Resul
 
 /// Returns the ranges of a list's items or of an object's keys and values. The closing bracket may
 /// be missing.
-fn inside(text: &[u8], value: &Range<usize>) -> Vec<Range<usize>> {
+fn child_ranges(text: &[u8], value: &Range<usize>) -> Vec<Range<usize>> {
     let ends = (text[value.start], text[value.end - 1]);
     let is_closed = value.len() > 1 && matches!(ends, (b'[', b']') | (b'{', b'}'));
     values(text, value.start + 1..value.end - usize::from(is_closed))
@@ -168,7 +168,7 @@ fn wrapped(
     let has_names = keys.any(|key| &text[key.clone()] == b"\"columns\"");
     for member in members.chunks_exact(2) {
         let key: String = serde_json::from_slice(&text[member[0].clone()]).unwrap_or_default();
-        let first = inside(text, &member[1]).into_iter().next();
+        let first = child_ranges(text, &member[1]).into_iter().next();
         let first =
             first.and_then(|first| serde_json::from_str(&exact(checked(&text[first]).ok()?)).ok());
         if is_question(&key) {
@@ -205,7 +205,7 @@ fn wrapped(
 
 /// Unwraps a row in the format of the Hugging Face dataset viewer: `{"row_idx": …, "row": …}`.
 fn unwrap_viewer_row(text: &[u8], row: &Range<usize>) -> Option<Range<usize>> {
-    let members = inside(text, row);
+    let members = child_ranges(text, row);
     let named = |name: &[u8]| {
         let mut pairs = members.chunks_exact(2);
         pairs

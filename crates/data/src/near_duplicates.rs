@@ -15,17 +15,17 @@ pub(super) fn key(example: &Example) -> u64 {
     let mut hasher = DefaultHasher::new();
     example.tool_chat.hash(&mut hasher);
     for turn in &example.earlier {
-        essence(&turn.content).hash(&mut hasher);
+        normalized_text(&turn.content).hash(&mut hasher);
     }
-    essence(&example.question).hash(&mut hasher);
+    normalized_text(&example.question).hash(&mut hasher);
     // A template may add other fields of the row, which then tell the examples apart.
-    essence(&example.prompt).hash(&mut hasher);
+    normalized_text(&example.prompt).hash(&mut hasher);
     hasher.finish()
 }
 
 /// Lowercases a text, and removes its spaces and the punctuation of sentences. Operators stay, and
 /// so does whatever separates two digits, because `1.5 + 2` and `15 - 2` are different questions.
-fn essence(text: &str) -> String {
+fn normalized_text(text: &str) -> String {
     let mut kept = String::with_capacity(text.len());
     let mut separator = None;
     for letter in text.chars() {
@@ -83,14 +83,17 @@ mod tests {
 
     #[test]
     fn case_spacing_and_punctuation_make_no_difference_but_numbers_and_operators_do() {
-        assert_eq!(essence("Où est-il ? "), essence("OÙ  EST-IL"));
+        assert_eq!(
+            normalized_text("Où est-il ? "),
+            normalized_text("OÙ  EST-IL")
+        );
         for [one, other] in [
             ["1.5 + 2", "15 + 2"],
             ["1 + 2", "1 - 2"],
             ["1 23", "12 3"],
             ["año", "ano"],
         ] {
-            assert_ne!(essence(one), essence(other));
+            assert_ne!(normalized_text(one), normalized_text(other));
         }
     }
 }

@@ -47,7 +47,7 @@ pub(super) fn exact(text: &str) -> Cow<'_, str> {
             b'-' | b'0'..=b'9' | b'N' | b'I' => {
                 let is_part = |b: &&u8| b.is_ascii_alphanumeric() || b"+-.".contains(b);
                 let end = at + bytes[at..].iter().take_while(is_part).count();
-                if let Some(word) = instead(&text[at..end]) {
+                if let Some(word) = inexact_number_replacement(&text[at..end]) {
                     out += &text[copied..at];
                     out += &word;
                     copied = end;
@@ -64,7 +64,7 @@ pub(super) fn exact(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns the replacement for a number that JSON or a float can't represent exactly.
-fn instead(word: &str) -> Option<String> {
+fn inexact_number_replacement(word: &str) -> Option<String> {
     if ["NaN", "Infinity", "-Infinity"].contains(&word) {
         return Some("null".to_owned());
     }

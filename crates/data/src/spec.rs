@@ -39,7 +39,10 @@ impl Sources {
         options: &'static ReaderOptions,
     ) -> Result<Self, DataError> {
         let data = &config.data;
-        let one = data.source.iter().map(|source| bare(source));
+        let one = data
+            .source
+            .iter()
+            .map(|source| default_source_section(source));
         let named = one.chain(data.sources.iter().cloned());
         let train = named.map(|own| {
             let spec = SourceSpec::new(config, options, &own)?;
@@ -48,7 +51,7 @@ impl Sources {
         });
         let held_out = match &data.held_out_source {
             Some(source) => {
-                let mut spec = SourceSpec::new(config, options, &bare(source))?;
+                let mut spec = SourceSpec::new(config, options, &default_source_section(source))?;
                 spec.format.filter.clear();
                 spec.limit = 0;
                 Some(spec)
@@ -85,7 +88,7 @@ impl SourceSpec {
             filter: Some(Vec::new()),
             answer: Some(Answers::Any),
             limit: Some(0),
-            ..bare(source)
+            ..default_source_section(source)
         };
         let mut spec = Self::new(config, options, &own)?;
         // No reward scores these examples, so they need an answer only as their target.
@@ -191,7 +194,11 @@ pub(super) fn distinct_names(specs: &[SourceSpec]) -> Vec<Arc<str>> {
 
 /// Reads a dataset for evaluation in the same way as the config's own, but without its filters.
 pub fn read_for_evaluation(config: &RunConfig, source: &str) -> Result<Vec<Example>, DataError> {
-    let mut spec = SourceSpec::new(config, &ReaderOptions::DEFAULT, &bare(source))?;
+    let mut spec = SourceSpec::new(
+        config,
+        &ReaderOptions::DEFAULT,
+        &default_source_section(source),
+    )?;
     spec.format.filter.clear();
     Ok(read_examples(&spec.source, &spec.format, BadRows::Fail)?.examples)
 }
@@ -225,7 +232,7 @@ fn has_answers_as_targets(config: &RunConfig) -> bool {
 }
 
 /// Creates a source section that inherits every setting from `[data]`.
-fn bare(source: &str) -> SourceSection {
+fn default_source_section(source: &str) -> SourceSection {
     SourceSection {
         source: source.to_owned(),
         weight: None,

@@ -95,7 +95,7 @@ impl LabelCounts {
     }
 
     /// Returns the answers that occur only once, if all other answers are repeated labels.
-    fn lone(&self) -> Vec<&Occurrences> {
+    fn singleton_answers(&self) -> Vec<&Occurrences> {
         let is_lone = |one: &&Occurrences| one.count == 1 && !one.answer.trim().is_empty();
         let lone: Vec<&Occurrences> = self.counts.values().filter(is_lone).collect();
         let are_labels = self.counts.len() <= MAX_LABELS
@@ -169,7 +169,7 @@ fn answer_warnings(labels: &LabelCounts, field: &str, filters: &[Filter]) -> Vec
             exclusion_flag(field, &answers, filters)
         ));
     }
-    for lone in labels.lone() {
+    for lone in labels.singleton_answers() {
         if non_numeric.iter().any(|one| one.answer == lone.answer) {
             continue;
         }

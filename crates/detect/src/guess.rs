@@ -189,7 +189,7 @@ fn from_roles(request: &Request, roles: &Roles<'_>, table: &Table) -> Result<Col
     found.list = input.enclosing_list().or(own_list).map(str::to_owned);
     // The rows of such a list are examined again, with the list's items as their columns.
     if found.list.is_none()
-        && let Some(error) = doubt(request, roles, table, &found)
+        && let Some(error) = ambiguity_error(request, roles, table, &found)
     {
         return Err(error);
     }
@@ -224,7 +224,7 @@ fn states_no_task(input: &Column, target: &Column) -> bool {
 }
 
 /// Returns the readings of a table in which another one is about as plausible as `found`.
-fn doubt(
+fn ambiguity_error(
     request: &Request,
     roles: &Roles<'_>,
     table: &Table,

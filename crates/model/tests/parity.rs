@@ -45,7 +45,7 @@ fn merged(weights: &MapWeights, adapter: &Adapter) -> HashMap<String, Tensor> {
 }
 
 /// Computes the logits at every position with Tina's decoder, by prefilling each prefix.
-fn ours(decoder: &Decoder, adapter: Option<&Adapter>) -> Vec<Vec<f32>> {
+fn tina_logits(decoder: &Decoder, adapter: Option<&Adapter>) -> Vec<Vec<f32>> {
     let mut cache = decoder.new_cache(1, 64).unwrap();
     (1..=TOKENS.len())
         .map(|n| {
@@ -68,15 +68,15 @@ fn check(config: &ModelConfig, theirs: &dyn Fn(HashMap<String, Tensor>) -> Vec<V
             None => weights.0.clone().into_iter().collect(),
             Some(adapter) => merged(&weights, adapter),
         };
-        for (a, b) in ours(&decoder, lora).iter().zip(theirs(map)) {
+        for (a, b) in tina_logits(&decoder, lora).iter().zip(theirs(map)) {
             for (a, b) in a.iter().zip(b) {
                 assert!((a - b).abs() <= 1e-4, "{a} against {b}");
             }
         }
     }
     assert_ne!(
-        ours(&decoder, None),
-        ours(&decoder, Some(&adapter)),
+        tina_logits(&decoder, None),
+        tina_logits(&decoder, Some(&adapter)),
         "LoRA changes something"
     );
 }

@@ -27,8 +27,8 @@ macro_rules! kinds {
                 match self { $(Self::$rule => crate::$module::$rule::KEYS,)* }
             }
 
-            fn info(self) -> SectionInfo {
-                match self { $(Self::$rule => crate::$module::$rule::info(),)* }
+            fn section_info(self) -> SectionInfo {
+                match self { $(Self::$rule => crate::$module::$rule::section_info(),)* }
             }
 
             /// Reads the kind-specific keys.
@@ -156,13 +156,13 @@ impl From<RewardKind> for Reward {
 
 impl Reward {
     /// Returns the schema of the keys that every reward has.
-    pub fn info() -> SectionInfo {
-        Common::info()
+    pub fn section_info() -> SectionInfo {
+        Common::section_info()
     }
 
     /// Returns each kind's name and the schema of its own keys.
     pub fn kinds() -> impl Iterator<Item = (&'static str, SectionInfo)> {
-        let described = |kind: Kind| (kind.as_str(), kind.info());
+        let described = |kind: Kind| (kind.as_str(), kind.section_info());
         Kind::ALL.into_iter().map(described)
     }
 
@@ -204,7 +204,7 @@ impl FromNode for Reward {
             let message = format!("kind {name:?} takes no `{key}`; it takes {takes}");
             reader.error_at(&format!("{path}.{key}"), message);
         }
-        for key in kind.info().keys {
+        for key in kind.section_info().keys {
             if key.required && !entries.iter().any(|entry| entry.key == key.name) {
                 let message = format!("missing; kind {name:?} needs it");
                 reader.error_at(&format!("{path}.{}", key.name), message);

@@ -97,7 +97,7 @@ fn mean(history: &RecentHistory<'_>, of: impl Fn(&StepRecord) -> f64) -> Option<
     (count >= MIN_STEPS).then(|| history.steps.iter().map(of).sum::<f64>() / count as f64)
 }
 
-fn lately(history: &RecentHistory<'_>) -> String {
+fn recent_steps_phrase(history: &RecentHistory<'_>) -> String {
     format!("in the last {} steps", history.steps.len())
 }
 
@@ -310,7 +310,7 @@ fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
             gives partial credit."
             .to_owned(),
     };
-    let (share, lately) = (percent(share), lately(history));
+    let (share, lately) = (percent(share), recent_steps_phrase(history));
     Some(format!(
         "{share} of groups had no learning signal {lately}: all {what} got the same reward (zero \
          advantage). {help}"
@@ -346,7 +346,7 @@ fn policy_change_note(history: &RecentHistory<'_>) -> Option<String> {
         }
         None => (String::new(), ".".to_owned()),
     };
-    let lately = lately(history);
+    let lately = recent_steps_phrase(history);
     Some(format!(
         "The policy {how}: by {change:.4} nats per token and step {lately}. The learner.lr{lr} is {what}. Start again \
          with a {other} one{help}"
@@ -362,7 +362,7 @@ fn truncation(history: &RecentHistory<'_>) -> Option<String> {
     if learns || is_over || share < 0.2 {
         return None;
     }
-    let (share, lately) = (percent(share), lately(history));
+    let (share, lately) = (percent(share), recent_steps_phrase(history));
     if let Some(config) = history.config.filter(|config| config.has_environment()) {
         let (calls, tokens) = (config.environment.max_calls, config.environment.max_tokens);
         return Some(format!(
@@ -387,7 +387,7 @@ fn unscored(history: &RecentHistory<'_>) -> Option<String> {
         f64::from(most.unwrap_or(0)) / f64::from(completions.max(1))
     };
     let share = mean(history, share).filter(|share| *share >= 0.05)?;
-    let (share, lately) = (percent(share.min(1.0)), lately(history));
+    let (share, lately) = (percent(share.min(1.0)), recent_steps_phrase(history));
     Some(if has_environment(history) {
         format!(
             "{share} of episodes could not be scored {lately}. Each episode records the reason, \
@@ -424,7 +424,7 @@ fn logprob_mismatch(history: &RecentHistory<'_>) -> Option<String> {
     };
     Some(format!(
         "The log-probs of workers and learner differ by {logprob_mismatch:.2} nats per token {}: {cause}",
-        lately(history)
+        recent_steps_phrase(history)
     ))
 }
 

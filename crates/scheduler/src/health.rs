@@ -65,7 +65,7 @@ impl Health {
     }
 
     /// The worker's state for status reports, if it keeps failing.
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(super) fn failure_status(&self) -> Option<String> {
         self.on_probation().then(|| {
             format!(
                 "failing: {} samples in a row failed; the last error was: {}",
@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        tests::{Bench, brings, completion, plan, samples_for, version},
+        tests::{Bench, completion, completion_event, plan, samples_for, version},
         types::Event,
     };
 
@@ -186,7 +186,7 @@ mod tests {
 
     fn bring(bench: &mut Bench, stream: StreamId, group: u32, index: u32) -> Vec<Command> {
         let completion = completion(group, index, version(0));
-        bench.send(brings(stream, completion)).to_vec()
+        bench.send(completion_event(stream, completion)).to_vec()
     }
 
     fn is_taken(commands: &[Command]) -> bool {
@@ -286,7 +286,7 @@ mod tests {
         // All of the worker's samples fail at once, which causes only one backoff.
         (0..50).for_each(|_| health.record_failure("out of memory", now));
         assert!(health.in_backoff(now) && health.in_backoff(now + BACKOFF / 2));
-        assert!(health.trouble().unwrap().contains("out of memory"));
+        assert!(health.failure_status().unwrap().contains("out of memory"));
         now += BACKOFF;
         assert!(!health.in_backoff(now) && health.on_probation());
         health.record_failure("no", now);
@@ -298,6 +298,6 @@ mod tests {
         assert_eq!(health.backoff_until, now + LONGEST_BACKOFF);
         health.record_success();
         assert!(!health.in_backoff(now) && !health.on_probation());
-        assert_eq!(health.trouble(), None);
+        assert_eq!(health.failure_status(), None);
     }
 }

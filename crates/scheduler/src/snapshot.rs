@@ -121,7 +121,7 @@ impl Scheduler {
             "loading".into()
         } else if let Some(error) = &worker.load_error {
             format!("syncing: {error}")
-        } else if let Some(trouble) = worker.health.trouble() {
+        } else if let Some(trouble) = worker.health.failure_status() {
             trouble
         } else if self.is_unresponsive(worker) {
             "unresponsive: other workers get its samples".into()
@@ -181,7 +181,7 @@ impl Scheduler {
         }
         let troubled = self.workers.open.values().find_map(|worker| {
             let known = worker.refused.clone().or(worker.load_error.clone());
-            let reason = known.or_else(|| worker.health.trouble())?;
+            let reason = known.or_else(|| worker.health.failure_status())?;
             Some(format!("no worker can sample; {}: {reason}", worker.id))
         });
         let mut workers = self.workers.open.values();

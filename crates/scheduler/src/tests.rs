@@ -212,7 +212,7 @@ impl Bench {
         for group in 0..2 {
             for index in 0..4 {
                 let completion = completion(group, index, version(0));
-                self.send(brings(0, completion.clone()));
+                self.send(completion_event(0, completion.clone()));
                 let scored = scored(completion);
                 self.send(Event::Scored(scored.clone()));
                 self.send(Event::Recorded(vec![scored]));
@@ -274,7 +274,7 @@ pub(super) fn completion(group: u32, index: u32, of: Version) -> v1::Completion 
     }
 }
 
-pub(super) fn brings(stream: StreamId, completion: v1::Completion) -> Event {
+pub(super) fn completion_event(stream: StreamId, completion: v1::Completion) -> Event {
     Event::Completion(stream, Completion::new(completion).unwrap())
 }
 
@@ -338,7 +338,7 @@ fn slots_that_a_heartbeat_says_are_new_are_filled_and_those_gone_run_empty() {
     bench.send(beat(2));
     assert_eq!(bench.handed(), []);
     let completion = completion(0, 0, version(0));
-    bench.send(brings(0, completion));
+    bench.send(completion_event(0, completion));
     assert_eq!(bench.handed(), []);
     // A heartbeat that reports 0 slots leaves the worker's capacity unchanged.
     bench.send(beat(0));
@@ -368,7 +368,7 @@ fn what_was_in_flight_at_a_silent_worker_goes_to_another() {
 fn a_completion_of_another_version_is_refused_and_sampled_again() {
     let mut bench = Bench::with_workers(&[8]);
     let completion = completion(0, 0, version(7));
-    bench.send(brings(0, completion));
+    bench.send(completion_event(0, completion));
     assert!(
         bench
             .commands
@@ -473,7 +473,7 @@ fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
         for (group, index) in (0..6).map(|n| (n / 3, n % 3)) {
             let mut completion = completion(group, index, of);
             completion.group_id = RoundId::eval(place as u64).group(group).to_wire();
-            bench.send(brings(1, completion.clone()));
+            bench.send(completion_event(1, completion.clone()));
             let scored = scored(completion);
             bench.send(Event::Scored(scored.clone()));
             commands = bench.send(Event::Recorded(vec![scored])).to_vec();
@@ -512,7 +512,7 @@ fn nothing_begins_after_an_evaluation_that_may_be_the_last() {
         bench.loads(0, version(0), &[-1.0, -2.0]);
         let mut answer = completion(0, 0, version(0));
         answer.group_id = RoundId::eval(0).group(0).to_wire();
-        bench.send(brings(0, answer.clone()));
+        bench.send(completion_event(0, answer.clone()));
         let scored = scored(answer);
         bench.send(Event::Scored(scored.clone()));
         let commands = bench.send(Event::Recorded(vec![scored]));
@@ -665,7 +665,7 @@ fn a_worker_that_lives_and_makes_no_tokens_is_told_to_end_and_others_get_its_sam
     let mut again = 0;
     for index in 0..4 {
         let completion = completion(1, index, version(0));
-        let commands = bench.send(brings(1, completion));
+        let commands = bench.send(completion_event(1, completion));
         again += samples_for(commands, 1);
     }
     let commands = bench.beats(3, &[0, 1], |_| 0);

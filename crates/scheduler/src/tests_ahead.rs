@@ -44,7 +44,7 @@ impl Bench {
     /// Delivers a completion to the scheduler, then reports it as scored and stored. The resulting
     /// commands are kept for the test to inspect.
     fn completes(&mut self, stream: StreamId, completion: v1::Completion, reward: f64) {
-        self.send(brings(stream, completion.clone()));
+        self.send(completion_event(stream, completion.clone()));
         let mut scored = Completion::clone(&scored(completion));
         scored.reward = reward;
         scored.rewards = vec![RewardValue {
@@ -131,10 +131,10 @@ fn a_completion_over_several_versions_counts_when_all_are_recent_enough() {
     };
     let mut late = completion(0, 0, version(1));
     late.group_id = RoundId::train(4).group(0).to_wire();
-    bench.send(brings(0, late.clone()));
+    bench.send(completion_event(0, late.clone()));
     assert!(refused(&bench), "{:?}", bench.commands);
     late.versions[0].version = Some(version(9).to_wire());
-    bench.send(brings(0, late));
+    bench.send(completion_event(0, late));
     assert!(refused(&bench), "a version that nobody made");
 }
 
@@ -241,12 +241,12 @@ fn samples_of_a_stalled_worker_are_given_to_a_busy_one_and_the_first_result_coun
     assert_eq!(samples_for(&commands, 1), 4, "{commands:?}");
     let commands = bench.beats(3, &[0, 1], |_| 0);
     assert_eq!(samples_for(&commands, 1), 0, "once is enough");
-    bench.send(brings(1, completion(0, 0, version(0))));
+    bench.send(completion_event(1, completion(0, 0, version(0))));
     let cancelled = |c: &Command| matches!(c, Command::Cancel(0, ..));
     assert!(bench.commands.iter().any(cancelled), "{:?}", bench.commands);
     let scores = |c: &&Command| matches!(c, Command::Score(..));
     assert_eq!(bench.commands.iter().filter(scores).count(), 1);
-    bench.send(brings(0, completion(0, 0, version(0))));
+    bench.send(completion_event(0, completion(0, 0, version(0))));
     assert_eq!(
         bench.commands.iter().filter(scores).count(),
         0,
@@ -269,9 +269,9 @@ fn a_replacement_that_a_step_did_not_need_is_not_acknowledged() {
     });
     bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
     assert!(bench.batch_sent().is_some());
-    let recorded = bench.send(brings(0, completion(0, 0, version(0))));
+    let recorded = bench.send(completion_event(0, completion(0, 0, version(0))));
     assert!(matches!(recorded, [Command::Ack(..)]), "{recorded:?}");
-    let unknown = bench.send(brings(0, completion(1, 0, version(0))));
+    let unknown = bench.send(completion_event(0, completion(1, 0, version(0))));
     assert!(matches!(unknown, [Command::Cancel(..)]), "{unknown:?}");
 }
 
@@ -285,7 +285,7 @@ fn a_group_without_spread_gives_way_so_often_and_no_more() {
     assert_eq!(bench.batch_sent(), None);
     assert_eq!(samples_for(&bench.commands, 0), 2);
     // The completion is sent again after a reconnect, and is already in the journal.
-    bench.send(brings(0, completion(0, 0, version(0))));
+    bench.send(completion_event(0, completion(0, 0, version(0))));
     assert!(
         matches!(bench.commands[..], [Command::Ack(..)]),
         "{:?}",

@@ -47,7 +47,7 @@ fn finishes(bench: &mut Bench, stream: StreamId, group: u32) -> Vec<Command> {
     let mut commands = Vec::new();
     for index in 0..4 {
         let completion = completion(group, index, version(0));
-        commands.extend_from_slice(bench.send(brings(stream, completion.clone())));
+        commands.extend_from_slice(bench.send(completion_event(stream, completion.clone())));
         let scored = scored(completion);
         bench.send(Event::Scored(scored.clone()));
         commands.extend_from_slice(bench.send(Event::Recorded(vec![scored])));

@@ -4,7 +4,7 @@ use tina_run_state::{Purpose, RoundId, journal::RestoredState};
 
 use super::{
     Command, Event, Scheduler, SchedulerPlan,
-    tests::{Bench, brings, completion, plan, scored, version},
+    tests::{Bench, completion, completion_event, plan, scored, version},
 };
 
 fn start(mut bench: Bench) -> Bench {
@@ -53,7 +53,7 @@ fn a_paced_run_waits_before_each_step_and_after_the_last() {
     assert!(bench.send(Event::Evaluate).iter().any(evaluates));
     let mut answer = completion(0, 0, version(1));
     answer.group_id = RoundId::eval(1).group(0).to_wire();
-    bench.send(brings(0, answer.clone()));
+    bench.send(completion_event(0, answer.clone()));
     let answer = scored(answer);
     bench.send(Event::Scored(answer.clone()));
     bench.send(Event::Recorded(vec![answer]));
@@ -110,7 +110,7 @@ fn a_whole_step_is_scored_in_order_even_if_a_part_of_it_was_stored() {
     let in_order: Vec<(u32, u32)> = (0..8).map(|at| (at / 4, at % 4)).collect();
     let mut batches = Vec::new();
     for &(group, index) in in_order.iter().rev() {
-        for command in bench.send(brings(0, completion(group, index, version(0)))) {
+        for command in bench.send(completion_event(0, completion(group, index, version(0)))) {
             assert!(!matches!(command, Command::Score(_)));
             if let Command::ScoreRound(batch) = command {
                 let ids = batch

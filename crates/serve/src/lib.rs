@@ -55,7 +55,7 @@ pub use corrections_file::CorrectionsFile;
 pub use error::ApiError;
 pub use feedback::Feedback;
 pub use followed_run::FollowedRun;
-pub use on_demand::on_demand;
+pub use on_demand::lazy_model_router;
 pub use server::{serve, write_as_anthropic};
 pub use translation::ChatApi;
 

@@ -17,7 +17,7 @@ use tower_service::Service as _;
 use crate::{ApiError, ServedModel, server};
 
 /// Returns the routes for all runs. `load` opens a run by name and may block.
-pub fn on_demand(
+pub fn lazy_model_router(
     load: impl Fn(&str) -> Result<ServedModel, String> + Send + Sync + 'static,
     admission: AuthPolicy,
 ) -> Router {

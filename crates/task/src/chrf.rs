@@ -15,7 +15,7 @@ impl Chrf {
     pub(crate) fn new(text: &str, references: &[&str]) -> Self {
         let all = references
             .iter()
-            .map(|reference| Self::against(text, reference));
+            .map(|reference| Self::from_texts(text, reference));
         let best = all.reduce(|best, next| {
             if next.score() > best.score() {
                 next
@@ -26,7 +26,7 @@ impl Chrf {
         best.unwrap_or_default()
     }
 
-    fn against(text: &str, reference: &str) -> Self {
+    fn from_texts(text: &str, reference: &str) -> Self {
         let characters = |text: &str| {
             text.chars()
                 .filter(|c| !c.is_whitespace())

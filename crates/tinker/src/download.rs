@@ -33,7 +33,7 @@ impl Service {
     /// Returns signed URLs for a checkpoint's files. `server` is this server's base URL as the
     /// client sees it.
     pub(crate) fn addresses(&self, place: &TinkerPath, server: &str) -> Result<Value, HttpError> {
-        self.store.about(place)?;
+        self.store.checkpoint_info(place)?;
         let expires = now() + URL_TTL_SECONDS;
         let address = |file: &'static str| {
             let kind = place.kind.folder();

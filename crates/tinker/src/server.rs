@@ -72,7 +72,7 @@ fn router(service: Arc<Service>, admission: AuthPolicy) -> Router {
     let at =
         |routes: Routes| Router::new().nest("/api/v1", routes.with_state(Arc::clone(&service)));
     let closed = read_bodies(at(closed), MAX_BODY);
-    let routes = guard(admission, at(open).fallback(elsewhere), closed);
+    let routes = guard(admission, at(open).fallback(not_found), closed);
     write_errors(routes, |error| {
         // The SDK retries after a 5xx status, so internal errors are reported as 404.
         let is_final = error.status < 500;
@@ -102,7 +102,7 @@ fn models() -> Routes {
     Router::new()
         .route("/create_model", call(|api, body| api.create_model(&read_whole(body)?)))
         .route("/load_weights", call(|api, body| api.load_weights(body)))
-        .route("/get_info", call(|api, body| api.info(&field(body, "model_id")?)))
+        .route("/get_info", call(|api, body| api.model_info(&field(body, "model_id")?)))
         .route("/forward_backward", call(|api, body| api.forward_backward(body)))
         .route("/optim_step", call(|api, body| api.optim_step(body)))
         .route("/save_weights", call(|api, body| api.save(body, SaveKind::Training)))
@@ -209,7 +209,7 @@ async fn unknown(method: Method, uri: Uri) -> HttpError {
     unsupported(&format!("{method} {}", uri.path().trim_start_matches('/')))
 }
 
-async fn elsewhere(uri: Uri) -> HttpError {
+async fn not_found(uri: Uri) -> HttpError {
     let path = uri.path();
     let problem = format!("there is no {path} on this server; the Tinker API is at /api/v1");
     HttpError::new(404, problem)

@@ -265,7 +265,7 @@ impl Service {
         self.state().models.remove(id);
     }
 
-    pub(crate) fn info(&self, id: &str) -> Result<Value, HttpError> {
+    pub(crate) fn model_info(&self, id: &str) -> Result<Value, HttpError> {
         let state = self.state();
         let model = state.models.get(id).ok_or_else(|| no_model(id))?;
         let name = self.names.first();
@@ -385,7 +385,7 @@ impl Service {
         let folder = match (&request.model_path, &request.base_model) {
             (Some(path), _) => {
                 let place: TinkerPath = path.parse()?;
-                self.store.about(&place)?;
+                self.store.checkpoint_info(&place)?;
                 Some(self.store.folder(&place))
             }
             (None, Some(name)) => {

@@ -223,7 +223,7 @@ impl Checkpoints {
         optimiser: bool,
     ) -> Result<(SavedTrainer, CheckpointInfo), HttpError> {
         let folder = self.folder(place);
-        let about = self.about(place)?;
+        let about = self.checkpoint_info(place)?;
         let missing = |error: &dyn fmt::Display| {
             HttpError::bad_request(format!("{place} can't be read: {error}"))
         };
@@ -240,7 +240,7 @@ impl Checkpoints {
         Ok((weights, about))
     }
 
-    pub(crate) fn about(&self, place: &TinkerPath) -> Result<CheckpointInfo, HttpError> {
+    pub(crate) fn checkpoint_info(&self, place: &TinkerPath) -> Result<CheckpointInfo, HttpError> {
         let text = fs::read(self.folder(place).join(ABOUT));
         let text =
             text.map_err(|_| HttpError::bad_request(format!("there is no checkpoint {place}")))?;
@@ -252,14 +252,14 @@ impl Checkpoints {
     pub(crate) fn expire(&self, place: &TinkerPath, expires: Option<u64>) -> Result<(), HttpError> {
         let about = CheckpointInfo {
             expires,
-            ..self.about(place)?
+            ..self.checkpoint_info(place)?
         };
         let text = serde_json::to_vec_pretty(&about).map_err(HttpError::internal)?;
         fs::write(self.folder(place).join(ABOUT), text).map_err(HttpError::internal)
     }
 
     pub(crate) fn remove(&self, place: &TinkerPath) -> Result<(), HttpError> {
-        self.about(place)?;
+        self.checkpoint_info(place)?;
         fs::remove_dir_all(self.folder(place)).map_err(HttpError::internal)
     }
 
@@ -283,7 +283,7 @@ impl Checkpoints {
             };
             let folder = self.folder(&place(String::new()));
             for place in names(&folder).into_iter().map(place) {
-                let Ok(about) = self.about(&place) else {
+                let Ok(about) = self.checkpoint_info(&place) else {
                     continue;
                 };
                 if about.expires.is_some_and(|expires| expires <= now) {

@@ -139,7 +139,7 @@ impl Stage {
         rank
     }
 
-    fn alike(&self) -> RankReady {
+    fn matching_ready_message(&self) -> RankReady {
         RankReady {
             model_digest: self.loaded.digest.clone(),
             device: Some(DeviceInfo {
@@ -387,7 +387,7 @@ async fn a_rank_that_never_answers_or_answers_nonsense_costs_time_only() {
     let alone = train(stage.trainer());
 
     let mut ranks = stage.open(Duration::from_millis(100)).await;
-    let mut mute = stage.by_hand("mute", stage.alike()).await;
+    let mut mute = stage.by_hand("mute", stage.matching_ready_message()).await;
     ready(&mut ranks, 1).await;
     let watch = Watch::default();
     assert_eq!(train_with(&stage, ranks, &watch).await, alone);
@@ -405,7 +405,7 @@ async fn a_rank_that_never_answers_or_answers_nonsense_costs_time_only() {
     assert!(end.message().contains("late"), "{end}");
 
     let mut ranks = stage.open(rank_timeout()).await;
-    let mut liar = stage.by_hand("liar", stage.alike()).await;
+    let mut liar = stage.by_hand("liar", stage.matching_ready_message()).await;
     ready(&mut ranks, 1).await;
     let lies = tokio::spawn(async move {
         assert!(matches!(liar.receive().await, Ok(Command::Frame(_))));
@@ -425,7 +425,7 @@ async fn a_rank_that_never_answers_or_answers_nonsense_costs_time_only() {
 async fn a_step_that_is_cancelled_while_it_waits_ends_and_changes_nothing() {
     let mut stage = Stage::new(1);
     let mut ranks = stage.open(rank_timeout()).await;
-    let _mute = stage.by_hand("mute", stage.alike()).await;
+    let _mute = stage.by_hand("mute", stage.matching_ready_message()).await;
     ready(&mut ranks, 1).await;
     let mut trainer = stage.trainer();
     trainer.trainer.options.ranks = Some(Arc::new(Mutex::new(ranks)));
@@ -462,14 +462,14 @@ async fn a_rank_of_another_model_arithmetic_or_without_the_token_is_refused() {
     let mut ranks = stage.open(rank_timeout()).await;
     let model = RankReady {
         model_digest: "another".to_owned(),
-        ..stage.alike()
+        ..stage.matching_ready_message()
     };
     let numerics = RankReady {
         device: Some(DeviceInfo {
             numerics: "cuda-bf16-composed".to_owned(),
             ..DeviceInfo::default()
         }),
-        ..stage.alike()
+        ..stage.matching_ready_message()
     };
     for (ready, reported) in [(model, "another"), (numerics, "last bits")] {
         let mut rank = stage.by_hand("other", ready).await;

@@ -111,7 +111,7 @@ fn fetched(version: PolicyVersion) -> ReadyAdapter {
 }
 
 /// The worker's messages in short form.
-fn said(state: &mut WorkerState) -> Vec<String> {
+fn sent_messages(state: &mut WorkerState) -> Vec<String> {
     std::iter::from_fn(|| state.next_message())
         .map(|message| match message {
             Message::Hello(hello) => format!("hello {}", hello.worker_id),
@@ -170,7 +170,7 @@ fn ready() -> WorkerState {
         ["load 0"]
     );
     assert!(done(state.engine_event(loaded(0, "adapter"))).is_empty());
-    assert_eq!(said(&mut state), ["ready model", "loaded 0"]);
+    assert_eq!(sent_messages(&mut state), ["ready model", "loaded 0"]);
     state
 }
 
@@ -179,7 +179,7 @@ fn a_welcomed_worker_loads_the_model_then_adapters_then_samples() {
     let mut state = ready();
     assert_eq!(done(state.command(sample(1, &[0, 1]))), ["sample 1[0, 1]"]);
     state.engine_event(completed(1, 1));
-    assert_eq!(said(&mut state), ["completion 1.1"]);
+    assert_eq!(sent_messages(&mut state), ["completion 1.1"]);
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn samples_wait_for_the_adapter_that_was_announced_before_them() {
         sample_indices: vec![],
     }));
     state.heartbeat(WorkerHeartbeat::default());
-    assert_eq!(said(&mut state), ["heartbeat 2"]);
+    assert_eq!(sent_messages(&mut state), ["heartbeat 2"]);
     assert_eq!(
         done(state.fetched(version(1, "next"), Ok(fetched(version(1, "next"))))),
         ["load 1"]
@@ -218,7 +218,7 @@ fn samples_wait_for_the_adapter_that_was_announced_before_them() {
         done(state.engine_event(loaded(1, "next"))),
         ["sample 1[0, 2]"]
     );
-    assert_eq!(said(&mut state), ["loaded 1"]);
+    assert_eq!(sent_messages(&mut state), ["loaded 1"]);
 }
 
 #[test]
@@ -271,9 +271,9 @@ fn a_completion_of_a_newer_adapter_answers_the_sample_that_was_asked_for() {
         request,
         completion,
     });
-    said(&mut state);
+    sent_messages(&mut state);
     assert_eq!(done(state.command(sample(1, &[0, 1]))), ["sample 1[1]"]);
-    assert_eq!(said(&mut state), ["completion 1.0"]);
+    assert_eq!(sent_messages(&mut state), ["completion 1.0"]);
 }
 
 #[test]
@@ -283,20 +283,23 @@ fn an_adapter_that_cannot_be_fetched_is_told_and_work_goes_on() {
     state.command(sample(1, &[0]));
     let failed = state.fetched(version(1, "next"), Err("gone".to_owned()));
     assert_eq!(done(failed), ["sample 1[0]"]);
-    assert_eq!(said(&mut state), ["loaded 1 failed"]);
+    assert_eq!(sent_messages(&mut state), ["loaded 1 failed"]);
     // The same adapter may be asked for again.
     assert_eq!(done(state.command(load(1, "next"))), ["fetch 1"]);
     let nameless = Command::LoadAdapter(LoadAdapter::default());
     state.fetched(version(1, "next"), Err("gone".to_owned()));
     assert!(state.command(nameless).is_empty());
-    assert_eq!(said(&mut state), ["loaded 1 failed", "loaded 0 failed"]);
+    assert_eq!(
+        sent_messages(&mut state),
+        ["loaded 1 failed", "loaded 0 failed"]
+    );
 }
 
 #[test]
 fn an_adapter_that_is_held_is_acknowledged_at_once_under_any_step() {
     let mut state = ready();
     assert_eq!(done(state.command(load(5, "adapter"))), ["rename 5"]);
-    assert_eq!(said(&mut state), ["loaded 5"]);
+    assert_eq!(sent_messages(&mut state), ["loaded 5"]);
 }
 
 #[test]
@@ -338,7 +341,7 @@ fn after_a_reconnect_unacknowledged_completions_are_sent_again() {
         "the model is kept"
     );
     assert_eq!(
-        said(&mut state),
+        sent_messages(&mut state),
         [
             "ready model",
             "completion 1.0",
@@ -350,16 +353,16 @@ fn after_a_reconnect_unacknowledged_completions_are_sent_again() {
         state.command(load(0, "adapter")).is_empty(),
         "the adapter is kept"
     );
-    assert_eq!(said(&mut state), ["loaded 0"]);
+    assert_eq!(sent_messages(&mut state), ["loaded 0"]);
 }
 
 #[test]
 fn what_is_sampled_already_is_sent_again_and_not_sampled_again() {
     let mut state = ready();
     state.engine_event(completed(1, 0));
-    said(&mut state);
+    sent_messages(&mut state);
     assert_eq!(done(state.command(sample(1, &[0, 1]))), ["sample 1[1]"]);
-    assert_eq!(said(&mut state), ["completion 1.0"]);
+    assert_eq!(sent_messages(&mut state), ["completion 1.0"]);
     // The same id with another prompt is a different sample.
     let other = Sample {
         group_id: 1,
@@ -397,14 +400,14 @@ fn cancelled_completions_are_forgotten() {
     );
     state.connected();
     state.command(welcome("run"));
-    assert_eq!(said(&mut state), ["ready model"]);
+    assert_eq!(sent_messages(&mut state), ["ready model"]);
 }
 
 #[test]
 fn a_bad_sample_is_refused_with_the_reason() {
     let mut state = ready();
     assert!(state.command(sample(3, &[])).is_empty());
-    assert_eq!(said(&mut state), ["failed 3"]);
+    assert_eq!(sent_messages(&mut state), ["failed 3"]);
 }
 
 #[test]
@@ -419,7 +422,7 @@ fn another_run_starts_from_its_own_model() {
     assert!(state.command(welcome("third")).is_empty());
     assert_eq!(done(state.model_loaded(model("other"))), ["model third"]);
     assert!(done(state.model_loaded(model("third"))).is_empty());
-    assert_eq!(said(&mut state), ["ready model"]);
+    assert_eq!(sent_messages(&mut state), ["ready model"]);
     assert_eq!(done(state.command(load(0, "adapter"))), ["fetch 0"]);
 }
 
@@ -429,7 +432,7 @@ fn heartbeats_do_not_pile_up() {
     for _ in 0..3 {
         state.heartbeat(WorkerHeartbeat::default());
     }
-    assert_eq!(said(&mut state), ["heartbeat 0"]);
+    assert_eq!(sent_messages(&mut state), ["heartbeat 0"]);
 }
 
 #[test]

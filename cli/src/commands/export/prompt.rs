@@ -127,7 +127,7 @@ impl ExportPrompt {
     }
 
     /// Returns an example's request without the parts that the export adds.
-    pub(super) fn bare(&self, example: &ChatExample) -> ChatRequest {
+    pub(super) fn request_without_defaults(&self, example: &ChatExample) -> ChatRequest {
         let mut request = example.request.clone();
         let filled = self
             .template
@@ -154,10 +154,13 @@ impl ExportPrompt {
             return Ok(());
         }
         for example in &self.examples {
-            let mut requests = vec![example.request.clone(), self.bare(example)];
+            let mut requests = vec![
+                example.request.clone(),
+                self.request_without_defaults(example),
+            ];
             // vLLM converts every message to parts for a template that reads them.
             if exported.chat.as_ref().is_some_and(reads_content_parts) {
-                requests.push(self.bare(example).with_parts());
+                requests.push(self.request_without_defaults(example).with_parts());
             }
             for request in &requests {
                 let difference = match render(exported, request) {

@@ -111,7 +111,7 @@ pub(super) fn example_scores(member: &Member, step: u64) -> Result<Vec<f64>, Fai
         }
         let rewards = &completion.rewards;
         let named = rewards.iter().position(|reward| &*reward.name == name);
-        let deciding = named.and_then(|named| RewardValue::deciding(rewards, named));
+        let deciding = named.and_then(|named| RewardValue::correctness_reward(rewards, named));
         // As in the run's own evaluations, an unscored completion counts as 0.
         deciding.and_then(|reward| reward.value).unwrap_or(0.0)
     };

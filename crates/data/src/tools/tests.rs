@@ -13,7 +13,7 @@ fn tools() -> Value {
 }
 
 /// Returns the function definitions without OpenAI's wrapper, as most other formats store them.
-fn bare() -> Value {
+fn unwrapped_tools() -> Value {
     let functions = tools();
     let functions = functions.as_array().unwrap().iter();
     functions.map(|tool| tool["function"].clone()).collect()
@@ -38,7 +38,7 @@ fn every_format_is_the_same_conversation() {
     let as_text = json!({"name": "play", "arguments": r#"{"artist": "Air", "year": 1998}"#});
     let hermes = format!(
         "You may call functions: <tools>{}</tools> Answer in <tool_call>.",
-        bare()
+        unwrapped_tools()
     );
     let question = "Play Air, of 1998";
     for row in [
@@ -48,16 +48,16 @@ fn every_format_is_the_same_conversation() {
         json!({"tools": tools().to_string(), "messages": [
             {"role": "user", "content": [{"type": "text", "text": question}]},
             {"role": "assistant", "content": null, "tool_calls": [{"function": call}]}]}),
-        json!({"query": question, "tools": bare().to_string(), "answers": json!([call]).to_string()}),
-        json!({"tools": bare().to_string(), "conversations": [
+        json!({"query": question, "tools": unwrapped_tools().to_string(), "answers": json!([call]).to_string()}),
+        json!({"tools": unwrapped_tools().to_string(), "conversations": [
             {"from": "human", "value": question}, {"from": "function_call", "value": call.to_string()}]}),
         json!({"conversations": [{"from": "system", "value": hermes}, {"from": "human", "value": question},
             {"from": "gpt", "value": format!("<tool_call>\n{call}\n</tool_call>")}]}),
-        json!({"conversations": [{"from": "system", "value": format!("Call these: {}", bare())},
+        json!({"conversations": [{"from": "system", "value": format!("Call these: {}", unwrapped_tools())},
             {"from": "user", "value": question}, {"from": "assistant", "value": "[play(artist='Air', year=1998)]"}]}),
         json!({"tools": tools(), "question": json!([{"role": "user", "content": question}]).to_string(),
             "answer": {"name": "play", "parameters": {"artist": "Air", "year": 1998}}}),
-        json!({"function": bare(), "question": [[{"role": "user", "content": question}]], "answer": [call]}),
+        json!({"function": unwrapped_tools(), "question": [[{"role": "user", "content": question}]], "answer": [call]}),
     ] {
         let found = read(&row).unwrap();
         assert_eq!(found.answer.as_deref(), Some(REFERENCE), "{row}");
@@ -114,7 +114,7 @@ fn turns_in_parts_are_read() {
         {"role": "user", "content": [
             {"type": "tool_result", "tool_use_id": "t1", "content": [{"type": "text", "text": "ok"}]}, {"type": "text", "text": "Play Air"}]},
         {"role": "assistant", "content": [{"type": "tool_use", "id": "t2", "name": "play", "input": air}]}]});
-    let of_gemini = json!({"tools": [{"functionDeclarations": bare()}], "systemInstruction": {"parts": [{"text": "Be brief."}]}, "contents": [
+    let of_gemini = json!({"tools": [{"functionDeclarations": unwrapped_tools()}], "systemInstruction": {"parts": [{"text": "Be brief."}]}, "contents": [
         {"role": "user", "parts": [{"text": "Stop"}]}, {"role": "model", "parts": [{"functionCall": {"name": "stop", "args": {}}}]},
         {"parts": [{"functionResponse": {"name": "stop", "response": "ok"}}]}, {"role": "user", "parts": [{"text": "Play Air"}]},
         {"role": "model", "parts": [{"functionCall": {"name": "play", "args": air}}]}]});
@@ -266,7 +266,7 @@ fn lists_of_other_formats_become_openai_s() {
 #[test]
 fn ground_truth_of_bfcl_keeps_all_values_and_what_is_required() {
     let truth = json!([{"play": {"artist": ["Air", ""], "year": ["", 1998]}}]);
-    let row = json!({"function": bare(), "question": [[{"role": "user", "content": "?"}]], "ground_truth": truth});
+    let row = json!({"function": unwrapped_tools(), "question": [[{"role": "user", "content": "?"}]], "ground_truth": truth});
     let reference = r#"[{"play":{"artist":["Air"],"year":["",1998]}}]"#;
     assert_eq!(read(&row).unwrap().answer.as_deref(), Some(reference));
 }
@@ -274,7 +274,7 @@ fn ground_truth_of_bfcl_keeps_all_values_and_what_is_required() {
 #[test]
 fn the_fields_of_nested_conversations_are_found() {
     let call = json!({"play": {"artist": ["Air"]}});
-    let row = json!({"id": "1", "question": [[{"role": "user", "content": "?"}]], "function": bare(), "ground_truth": [call]});
+    let row = json!({"id": "1", "question": [[{"role": "user", "content": "?"}]], "function": unwrapped_tools(), "ground_truth": [call]});
     let found = fields(&[row.as_object().unwrap().clone()]).unwrap();
     assert_eq!(found, ["question", "ground_truth"]);
 }

@@ -106,7 +106,7 @@ impl GgufFile {
         ModelError::bad_file(self.file.path(), message)
     }
 
-    pub(super) fn lacks(&self, key: &str) -> ModelError {
+    pub(super) fn missing_key_error(&self, key: &str) -> ModelError {
         self.bad(format!("metadata `{key}` is missing"))
     }
 
@@ -128,7 +128,7 @@ impl GgufFile {
     }
 
     pub(super) fn need_string(&self, key: &str) -> Result<&str> {
-        self.string(key)?.ok_or_else(|| self.lacks(key))
+        self.string(key)?.ok_or_else(|| self.missing_key_error(key))
     }
 
     /// Reads an integer. Some files store it as an array with the same value for each layer.
@@ -157,7 +157,7 @@ impl GgufFile {
 
     pub(super) fn strings(&self, key: &str) -> Result<Vec<&str>> {
         let list = self.value(key, "a list of strings", |value| list(value, text))?;
-        list.ok_or_else(|| self.lacks(key))
+        list.ok_or_else(|| self.missing_key_error(key))
     }
 
     pub(super) fn bools(&self, key: &str) -> Result<Option<Vec<bool>>> {

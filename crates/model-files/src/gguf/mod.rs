@@ -124,7 +124,7 @@ impl ShapeMetadata<'_> {
 
     fn need(&self, key: &str) -> Result<usize> {
         self.size(key)?
-            .ok_or_else(|| self.gguf.lacks(&self.key(key)))
+            .ok_or_else(|| self.gguf.missing_key_error(&self.key(key)))
     }
 
     fn config(&self) -> Result<ModelConfig> {
@@ -159,7 +159,9 @@ impl ShapeMetadata<'_> {
             max_positions,
             rms_eps: self
                 .float("attention.layer_norm_rms_epsilon")?
-                .ok_or_else(|| gguf.lacks(&self.key("attention.layer_norm_rms_epsilon")))?,
+                .ok_or_else(|| {
+                    gguf.missing_key_error(&self.key("attention.layer_norm_rms_epsilon"))
+                })?,
             rope_theta: self.float("rope.freq_base")?.unwrap_or(1e4),
             rope_scaling: self.rope_scaling(head_dim, max_positions)?,
             tied_embeddings: !gguf.tensors.contains_key("output.weight"),

@@ -50,7 +50,7 @@ impl Simulation {
             episode.asked = calls.iter().map(|call| (*call, None)).collect();
             let before = episode.tokens.clone();
             for call in calls {
-                self.happen(Event::Called(call, key_of(call, &before)));
+                self.handle_event(Event::Called(call, key_of(call, &before)));
             }
             return;
         }
@@ -76,7 +76,7 @@ impl Simulation {
         let mut completion = Completion::new(completion).expect("its parts fit");
         completion.reward = reward_of(completion.tokens());
         (completion.judged, completion.correct) = (true, true);
-        self.happen(Event::Scored(Arc::new(completion)));
+        self.handle_event(Event::Scored(Arc::new(completion)));
     }
 
     pub(super) fn answer_episode(&mut self, answer: Completion) {

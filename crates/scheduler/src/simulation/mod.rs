@@ -197,17 +197,17 @@ impl Simulation {
             self.later(again, Happening::WorkerDials(index));
             // Sometimes the coordinator doesn't notice the loss until the timeout.
             if self.rng.random_bool(0.7) {
-                self.happen(Event::Lost(stream, reason));
+                self.handle_event(Event::Lost(stream, reason));
             }
         } else if self.learner.stream == Some(stream) {
             self.learner.stream = None;
             self.later(again, Happening::LearnerDials);
-            self.happen(Event::Lost(stream, reason));
+            self.handle_event(Event::Lost(stream, reason));
         }
     }
 
     /// Passes an event to the scheduler, and carries out its commands.
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         let mut commands = Vec::new();
         let now = Duration::from_millis(self.now - self.started);
         self.scheduler.handle(now, event, &mut commands);
@@ -331,7 +331,7 @@ impl Simulation {
 
     fn tick(&mut self) {
         self.later(100, Happening::Tick);
-        self.happen(Event::Tick);
+        self.handle_event(Event::Tick);
         for index in 0..self.workers.len() {
             if let Some(stream) = self.workers[index].stream {
                 // Heartbeats are exempt from random faults, because they are so frequent that they
@@ -351,12 +351,12 @@ impl Simulation {
                     }),
                     ..Default::default()
                 };
-                self.happen(Event::WorkerHeartbeat(stream, heartbeat));
+                self.handle_event(Event::WorkerHeartbeat(stream, heartbeat));
             }
         }
         if let Some(stream) = self.learner.stream {
             let heartbeat = v1::LearnerHeartbeat::default();
-            self.happen(Event::LearnerHeartbeat(stream, heartbeat));
+            self.handle_event(Event::LearnerHeartbeat(stream, heartbeat));
         }
         if self.finished {
             return;
@@ -378,7 +378,7 @@ impl Simulation {
         match happening {
             Happening::Arrives(stream, event) => {
                 if self.streams.contains_key(&stream) {
-                    self.happen(event);
+                    self.handle_event(event);
                 }
             }
             Happening::ToWorker(stream, command, keys) => {
@@ -393,7 +393,7 @@ impl Simulation {
             }
             Happening::Scored(process, scored) => {
                 if process == self.process {
-                    self.happen(Event::Scored(scored));
+                    self.handle_event(Event::Scored(scored));
                 }
             }
             Happening::Plays(generation, id) => {
@@ -405,7 +405,7 @@ impl Simulation {
                 if process == self.process {
                     let writes = std::mem::take(&mut self.writes);
                     let recorded = self.journal.commit(writes, &self.world.plan);
-                    self.happen(Event::Recorded(recorded));
+                    self.handle_event(Event::Recorded(recorded));
                 }
             }
             Happening::WorkerDials(index) => self.worker_dials(index),

@@ -14,7 +14,7 @@ use tina_run_state::{GroupId, SampleId, Version};
 use super::{Device, GROUP_SIZE, PROMPT_TOKENS};
 use crate::{
     Command, Event, SchedulerPlan, StreamId,
-    tests::{Bench, LEARNER, brings, completion, plan, scored},
+    tests::{Bench, LEARNER, completion, completion_event, plan, scored},
 };
 
 const TICK: Duration = Duration::from_millis(100);
@@ -246,7 +246,7 @@ impl Cluster<'_> {
                 logprobs: vec![0.0; length],
                 ..completion(0, id.index, version)
             };
-            self.send(brings(at as StreamId, finished));
+            self.send(completion_event(at as StreamId, finished));
         }
         self.workers[at].is_computing = false;
         self.start_pass(at);

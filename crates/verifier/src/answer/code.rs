@@ -168,9 +168,9 @@ impl AnswerExtractor<'_> {
     /// statement or command.
     pub(super) fn code(&mut self, text: &str, language: Language) -> Option<ParsedAnswer> {
         let is_code = |code: &&str| Language::detect(code) == Some(language);
-        let blocks = inside(&FENCED_CODE_BLOCK, text);
+        let blocks = first_groups(&FENCED_CODE_BLOCK, text);
         let block = blocks.filter(is_code).last();
-        let marked = || inside(&INLINE_CODE, text).find(is_code);
+        let marked = || first_groups(&INLINE_CODE, text).find(is_code);
         let code = block.or_else(marked).or_else(|| language.first(text));
         let code = code.unwrap_or(text::head(text, LONGEST));
         Some(ParsedAnswer::read(code, false, self.fuel))
@@ -178,7 +178,7 @@ impl AnswerExtractor<'_> {
 }
 
 /// Returns the trimmed first capture group of each match.
-fn inside<'t>(pattern: &'static Regex, text: &'t str) -> impl Iterator<Item = &'t str> {
+fn first_groups<'t>(pattern: &'static Regex, text: &'t str) -> impl Iterator<Item = &'t str> {
     let found = pattern.captures_iter(text);
     found.filter_map(|found| Some(found.get(1)?.as_str().trim()))
 }

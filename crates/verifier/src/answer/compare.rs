@@ -80,7 +80,7 @@ pub(super) fn same(
     let (Some(ours), Some(theirs)) = (&reference.tree, &answer.tree) else {
         return Ok(reference.tree.is_none() && same_words(reference, answer, ordered));
     };
-    let mut settled = settled(theirs, matches!(ours, Expr::Decimal(_)));
+    let mut settled = calculation_result(theirs, matches!(ours, Expr::Decimal(_)));
     // The answer `4x + 2x = 6x` means `6x`.
     if let Expr::Relation { sides, operators } = settled
         && !matches!(ours, Expr::Relation { .. })
@@ -212,7 +212,7 @@ fn modulus(answer: &Expr) -> Option<&Expr> {
 
 /// Returns the result of a calculation: 42 for `17 + 25 = 42`, and 3.14 for `\pi \approx 3.14` if
 /// the reference answer is a decimal.
-fn settled(answer: &Expr, decimal: bool) -> &Expr {
+fn calculation_result(answer: &Expr, decimal: bool) -> &Expr {
     let Expr::Relation { sides, operators } = answer else {
         return answer;
     };

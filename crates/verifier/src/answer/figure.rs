@@ -7,7 +7,7 @@ use regex::Captures;
 use super::{
     find::{AnswerExtractor, LONGEST, is_denied, until_end},
     formula, numerals,
-    question::answering,
+    question::answering_clause,
     read::{ParsedAnswer, compound},
     rules::{
         ANSWER_BEFORE_EXPLANATION, CONCLUSION_IN_CAUSAL_CLAUSE, CONCLUSION_WORD,
@@ -84,7 +84,7 @@ impl AnswerExtractor<'_> {
         let line = captured(&MAIN_CLAUSE_AFTER_CAUSE, line).unwrap_or(line);
         let single = self.reference.clock.is_some() || self.reference.is_plain_number();
         let line = match self.question {
-            Some(question) if single => answering(line, question, count),
+            Some(question) if single => answering_clause(line, question, count),
             _ => line,
         };
         let start = last_formula(line, self.question)?;

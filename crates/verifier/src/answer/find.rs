@@ -9,7 +9,7 @@ use super::{
     datetime::Date,
     figure::{calculated, without_asides},
     formula,
-    question::{Labels, answering, in_reference_notation},
+    question::{Labels, answering_clause, in_reference_notation},
     read::ParsedAnswer,
     rules::{
         ANSWER_CLOSING_TAG, ANSWER_END, ANSWER_OPENING_TAG, ANSWER_PHRASE, ARITHMETIC_EXPRESSION,
@@ -189,7 +189,7 @@ impl AnswerExtractor<'_> {
     fn states_reference(&self, text: &str) -> bool {
         let ends = |c: char| c.is_whitespace() || ".!*`$".contains(c);
         let reference = self.reference.written.trim_end_matches(ends).to_lowercase();
-        let text = text::parted(text::tail(text, reference.len() + 40)).to_lowercase();
+        let text = text::restore_spaces(text::tail(text, reference.len() + 40)).to_lowercase();
         let text = text.trim_start().trim_end_matches(ends);
         let before = text.strip_suffix(&*reference);
         let may_follow = reference.len() > 1 && !self.reference.is_plain_number();
@@ -241,7 +241,9 @@ impl AnswerExtractor<'_> {
 
             let last = &COMMA_BEFORE_YEAR.replace_all(last, "$1");
             let last = match self.question {
-                Some(question) if reference.date.is_some() => answering(last, question, dates),
+                Some(question) if reference.date.is_some() => {
+                    answering_clause(last, question, dates)
+                }
                 _ => &**last,
             };
             if stated.is_some() || reference.is_text() {

@@ -66,7 +66,7 @@ pub(super) fn length(text: &str, prose: bool) -> usize {
             'a'..='z' | 'A'..='Z' => {
                 let letters = rest.bytes().take_while(u8::is_ascii_alphabetic).count();
                 let (word, after) = rest.split_at(letters);
-                if !belongs(word, before, after, prose) {
+                if !is_part_of_formula(word, before, after, prose) {
                     break;
                 }
                 letters
@@ -113,7 +113,7 @@ pub(super) fn environment(text: &str) -> Option<usize> {
 }
 
 /// Decides from the context whether letters outside braces are part of a mathematical expression.
-fn belongs(word: &str, before: &str, after: &str, prose: bool) -> bool {
+fn is_part_of_formula(word: &str, before: &str, after: &str, prose: bool) -> bool {
     let spaced = before.ends_with(char::is_whitespace);
     let last = before.trim_end().chars().next_back();
     // The point in `.5` is not a full stop.

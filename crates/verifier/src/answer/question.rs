@@ -125,7 +125,8 @@ impl<'a> Labels<'a> {
     pub(super) fn chosen(&self, text: &str) -> Option<&str> {
         let mut named: Vec<LabelMention> = Vec::new();
         for sentence in rules::SENTENCE_END.split(text) {
-            let sentence = answering(sentence, self.question, |clause| self.stated(clause).len());
+            let sentence =
+                answering_clause(sentence, self.question, |clause| self.stated(clause).len());
             let mut corrections = sentence.rsplit(" but ");
             let last = corrections.find(|part| !self.stated(part).is_empty());
             let sentence = rules::LABEL_LOOKALIKE.replace_all(last.unwrap_or(sentence), " ");
@@ -136,18 +137,19 @@ impl<'a> Labels<'a> {
             stated.retain(|stated| {
                 stated.1 != MentionKind::Mentioned || new == Some(MentionKind::Mentioned)
             });
-            let is_explained = known == Some(MentionKind::Alone) && self.agreed(&named).is_some();
+            let is_explained =
+                known == Some(MentionKind::Alone) && self.unanimous_label(&named).is_some();
             if new == known && new != Some(MentionKind::Assigned) {
                 named.extend(stated);
             } else if new >= known && !is_explained {
                 named = stated;
             }
         }
-        self.agreed(&named)
+        self.unanimous_label(&named)
     }
 
     /// Returns the class label that all the mentions refer to, or `None` if they disagree.
-    fn agreed(&self, named: &[LabelMention]) -> Option<&str> {
+    fn unanimous_label(&self, named: &[LabelMention]) -> Option<&str> {
         let (first, _) = named.first()?;
         if named.iter().any(|(label, _)| label != first) {
             return None;
@@ -177,7 +179,7 @@ impl<'a> Labels<'a> {
         for (at, word) in words.iter().enumerate() {
             let (before, after) = words.split_at(at);
             let is_open = |word: &String| denies(word) || rules::UNCERTAINTY_WORD.is_match(word);
-            let how = match self.how(before, &after[1..]).max(last) {
+            let how = match self.mention_kind(before, &after[1..]).max(last) {
                 Some(how) if !before.iter().any(is_open) => Some(how),
                 _ => None,
             };
@@ -190,7 +192,7 @@ impl<'a> Labels<'a> {
 
     /// Determines how a class label is mentioned from the words before and after it, as in `the
     /// intent is LABEL`, `this is about LABEL` or `LABEL is the right team`.
-    fn how(&self, before: &[String], after: &[String]) -> Option<MentionKind> {
+    fn mention_kind(&self, before: &[String], after: &[String]) -> Option<MentionKind> {
         let is = |word: &String| rules::LABEL_ASSIGNMENT_WORD.is_match(word);
         let is_queried = |word: &String| self.queried.contains(word);
         let chooses = |word: &String| is_queried(word) || rules::SELECTION_WORD.is_match(word);
@@ -250,7 +252,7 @@ fn items(sentence: &str) -> Vec<&str> {
 /// Selects the clause of a sentence that is about the question's subject. For a question about
 /// Ravi, `Ravi is 13 and Tia is 22` gives `Ravi is 13`. The clause must contain exactly one value.
 /// If there is no such clause, the whole sentence is returned.
-pub(super) fn answering<'t>(
+pub(super) fn answering_clause<'t>(
     sentence: &'t str,
     question: &str,
     values: impl Fn(&str) -> usize,

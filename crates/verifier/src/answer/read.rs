@@ -86,7 +86,7 @@ impl ParsedAnswer {
     /// explicit delimiters, like the content of `\boxed{…}`.
     pub(super) fn read(written: &str, prose: bool, fuel: &mut Fuel) -> Self {
         let mut answer = Self {
-            written: text::parted(written.trim()),
+            written: text::restore_spaces(written.trim()),
             key: text::key(written),
             ..Self::default()
         };

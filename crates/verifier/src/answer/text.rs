@@ -52,7 +52,7 @@ pub(super) fn is_initial(text: &str, end: usize) -> bool {
 }
 
 /// Restores the spaces that [`joined`] replaced with [`JOINER`].
-pub(super) fn parted(text: &str) -> String {
+pub(super) fn restore_spaces(text: &str) -> String {
     text.replace(JOINER, " ")
 }
 

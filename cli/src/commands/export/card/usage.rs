@@ -94,7 +94,7 @@ impl ModelCard<'_> {
     /// Returns the request that the card's code sends.
     fn request(&self) -> ChatRequest {
         match self.prompt.example() {
-            Some(example) if self.has_template => self.prompt.bare(example),
+            Some(example) if self.has_template => self.prompt.request_without_defaults(example),
             Some(example) => example.request.clone(),
             None => ChatRequest::default(),
         }

@@ -24,14 +24,19 @@ const POINTS: [SamplePoint; 6] = [
 /// Returns whether two expressions agree at all sample points where both are defined. There must be
 /// at least one such point.
 pub(super) fn same(one: &Expr, other: &Expr, fuel: &mut Fuel) -> Result<bool> {
-    let (same, has_odd_root) = everywhere(one, other, false, fuel)?;
+    let (same, has_odd_root) = agree_at_sample_points(one, other, false, fuel)?;
     // Retry with real odd roots, where ∛−8 is −2.
-    Ok(same || has_odd_root && everywhere(one, other, true, fuel)?.0)
+    Ok(same || has_odd_root && agree_at_sample_points(one, other, true, fuel)?.0)
 }
 
 /// Evaluates both expressions at the sample points. Returns whether their values agree, and whether
 /// an odd root of a negative number occurred.
-fn everywhere(one: &Expr, other: &Expr, real_roots: bool, fuel: &mut Fuel) -> Result<(bool, bool)> {
+fn agree_at_sample_points(
+    one: &Expr,
+    other: &Expr,
+    real_roots: bool,
+    fuel: &mut Fuel,
+) -> Result<(bool, bool)> {
     let constant = shape::is_constant(one) && shape::is_constant(other);
     let is_pieced = has_pieces(one) || has_pieces(other);
     let enough = if is_pieced { 2 * ENOUGH } else { ENOUGH };

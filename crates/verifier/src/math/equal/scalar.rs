@@ -14,7 +14,10 @@ impl Comparer<'_> {
         if reference == answer {
             return Ok(true);
         }
-        match (hundredfold(reference), hundredfold(answer)) {
+        match (
+            without_percent_sign(reference),
+            without_percent_sign(answer),
+        ) {
             (Some(a), Some(b)) => return self.scalars(&a, &b),
             // 9% also matches 9.
             (Some(a), None) if self.same_value(&a, answer)? => return Ok(true),
@@ -55,13 +58,13 @@ impl Comparer<'_> {
             return Ok(infinity(reference) == infinity(answer));
         }
         match numeric::same(reference, answer, self.fuel) {
-            Err(CompareError::TooLarge) => self.towers(reference, answer),
+            Err(CompareError::TooLarge) => self.compare_huge_values(reference, answer),
             same => same,
         }
     }
 
     /// Compares values of which one is too large to compute, such as `9^(9^(9^9))` and 7.
-    fn towers(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
+    fn compare_huge_values(&mut self, reference: &Expr, answer: &Expr) -> Result<bool> {
         if let (Expr::Power(base, exponent), Expr::Power(other, another)) = (reference, answer)
             && base == other
         {
@@ -117,10 +120,12 @@ pub(super) fn last_decimal(decimals: u32) -> BigRational {
 
 /// Removes the percent sign from a percentage, so `-9%` gives -9. Returns `None` for any other
 /// expression.
-fn hundredfold(expression: &Expr) -> Option<Expr> {
+fn without_percent_sign(expression: &Expr) -> Option<Expr> {
     match expression {
         Expr::Percent(inner) => Some((**inner).clone()),
-        Expr::Negated(inner) => hundredfold(inner).map(|inner| Expr::Negated(Box::new(inner))),
+        Expr::Negated(inner) => {
+            without_percent_sign(inner).map(|inner| Expr::Negated(Box::new(inner)))
+        }
         _ => None,
     }
 }

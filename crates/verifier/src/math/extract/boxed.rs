@@ -80,7 +80,7 @@ pub(super) fn contents(text: &str, which: Boxes) -> Cow<'_, str> {
     for ClosedBox { start, inside } in closed.into_iter().rev() {
         let (between, end) = (part(inside.end + 1, limit), inside.end);
         let content = text[inside].trim();
-        let is_apart = |next: &&str| !belongs(content, next, between);
+        let is_apart = |next: &&str| !is_same_answer(content, next, between);
         if which == Boxes::Last && found.last().is_some_and(is_apart) || end >= limit {
             break;
         }
@@ -98,7 +98,7 @@ pub(super) fn contents(text: &str, which: Boxes) -> Cow<'_, str> {
 }
 
 /// Returns whether a box is part of the same answer as the box after it.
-fn belongs(content: &str, next: &str, between: &str) -> bool {
+fn is_same_answer(content: &str, next: &str, between: &str) -> bool {
     let shorter = |characters: usize| between.chars().nth(characters - 1).is_none();
     let joins = regex!(r"[,;]|\b(?:and|or)\b");
     shorter(10) || (shorter(70) && content != next && joins.is_match(between))

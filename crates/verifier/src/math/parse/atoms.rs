@@ -1,8 +1,8 @@
 //! Parses atoms: numbers, names and bracketed expressions.
 
 use super::{
-    BigRational, Delimiter, Expr, Function, Inside, List, ParseError, Parser, Token, bare, numbers,
-    power, quotient, words::is_letter,
+    BigRational, Delimiter, Expr, Function, Inside, List, ParseError, Parser, Token, numbers,
+    power, quotient, unbracketed_list, words::is_letter,
 };
 use num_bigint::BigInt;
 
@@ -180,7 +180,10 @@ impl Parser<'_> {
         let chooses = self.take(&Token::Choose);
         if chooses || self.take(&Token::Over) {
             let lower = self.list()?;
-            let (Some(upper), Some(lower)) = (bare(list, false), bare(lower, false)) else {
+            let (Some(upper), Some(lower)) = (
+                unbracketed_list(list, false),
+                unbracketed_list(lower, false),
+            ) else {
                 return Err(self.error("an operand of \\over or \\choose is missing"));
             };
             self.close_brace()?;
@@ -194,7 +197,7 @@ impl Parser<'_> {
             _ => None,
         };
         self.close_brace()?;
-        let group = built.or_else(|| bare(list, true));
+        let group = built.or_else(|| unbracketed_list(list, true));
         group.ok_or_else(|| self.error("empty braces"))
     }
 
@@ -249,7 +252,7 @@ impl Parser<'_> {
             let items = list.items;
             return Ok(Expr::Delimited { open, close, items });
         }
-        bare(list, true).ok_or_else(|| self.error("empty brackets"))
+        unbracketed_list(list, true).ok_or_else(|| self.error("empty brackets"))
     }
 
     /// Parses the content of `\{ … \}`.
@@ -261,7 +264,8 @@ impl Parser<'_> {
             // `\left\{ … \right.` is a system of equations.
             Some(Token::NoDelimiter) => {
                 self.skip();
-                return bare(list, true).ok_or_else(|| self.error("empty system of equations"));
+                return unbracketed_list(list, true)
+                    .ok_or_else(|| self.error("empty system of equations"));
             }
             None => {}
             _ => return Err(self.error("a set is not closed here")),
@@ -278,7 +282,9 @@ impl Parser<'_> {
         }
         self.skip();
         let condition = self.within(Inside::Bracket, Parser::list)?;
-        let (Some(element), Some(condition)) = (list.items.pop(), bare(condition, true)) else {
+        let (Some(element), Some(condition)) =
+            (list.items.pop(), unbracketed_list(condition, true))
+        else {
             return Err(self.error("a set's condition is missing"));
         };
         let (element, condition) = (Box::new(element), Box::new(condition));

@@ -1,6 +1,6 @@
 //! Parses `\begin{…} … \end{…}` environments: matrices, determinants and cases.
 
-use super::{Expr, List, ParseError, Parser, Token, bare, negated};
+use super::{Expr, List, ParseError, Parser, Token, negated, unbracketed_list};
 
 /// The maximum number of cells in a matrix.
 const MAX_CELLS: usize = 400;
@@ -18,7 +18,7 @@ impl Parser<'_> {
                     self.skip();
                 }
             }
-            let cell = bare(self.list()?, true);
+            let cell = unbracketed_list(self.list()?, true);
             if cells > MAX_CELLS {
                 return Err(ParseError::TooLarge);
             }
@@ -61,7 +61,7 @@ impl Parser<'_> {
         if rows.iter().all(|row| row.len() == 1) {
             let items: Vec<Expr> = rows.into_iter().flatten().collect();
             let separators = vec![Token::Comma; items.len().saturating_sub(1)];
-            return bare(List { items, separators }, false)
+            return unbracketed_list(List { items, separators }, false)
                 .ok_or_else(|| self.error("empty LaTeX environment"));
         }
         Ok(Expr::named("cases", rows.into_iter().flatten()))

@@ -19,7 +19,7 @@ impl Parser<'_> {
         if self.peek(0).is_some() {
             return Err(self.error("unexpected token after the expression"));
         }
-        bare(list, true).ok_or(ParseError::Empty)
+        unbracketed_list(list, true).ok_or(ParseError::Empty)
     }
 
     /// Parses a list of items joined by commas, semicolons, `and` or `or`. Stops at the first token
@@ -95,7 +95,7 @@ impl Parser<'_> {
     /// Parses the condition after `if`, `where` or `for all`. It is attached to the last item, or
     /// dropped if `all` is true.
     fn condition(&mut self, list: &mut List, all: bool) -> Result<(), ParseError> {
-        let condition = bare(self.list()?, true);
+        let condition = unbracketed_list(self.list()?, true);
         if all {
             return Ok(());
         }
@@ -192,7 +192,7 @@ fn equated(expr: &Expr) -> Option<&Expr> {
 /// Converts an unbracketed list into a set of answers, or a conjunction or disjunction of
 /// relations. With `attach`, `x = 1, 2` assigns both values to `x`. Returns `None` for an empty
 /// list.
-pub(super) fn bare(list: List, attach: bool) -> Option<Expr> {
+pub(super) fn unbracketed_list(list: List, attach: bool) -> Option<Expr> {
     let List { items, separators } = list;
     if !separators.contains(&Token::Semicolon) || !separators.contains(&Token::Comma) {
         return join(items, &separators, attach);
@@ -266,7 +266,7 @@ fn join(items: Vec<Expr>, separators: &[Token], attach: bool) -> Option<Expr> {
         return kept.pop();
     }
     if kept.iter().all(is_relational) {
-        return Some(relations(kept, &between));
+        return Some(combine_relations(kept, &between));
     }
     share_modulus(&mut kept);
     Some(Expr::Set(kept))
@@ -289,7 +289,7 @@ fn share_modulus(items: &mut [Expr]) {
 
 /// Combines relations into a conjunction or a disjunction. `x = 1, x = 2` and `x = 1 and x = 2`
 /// both list alternative values.
-fn relations(items: Vec<Expr>, separators: &[Token]) -> Expr {
+fn combine_relations(items: Vec<Expr>, separators: &[Token]) -> Expr {
     let first = items.first().and_then(equated);
     if first.is_some() && items.iter().all(|item| equated(item) == first) {
         return Expr::Or(items);
@@ -307,7 +307,7 @@ fn relations(items: Vec<Expr>, separators: &[Token]) -> Expr {
     let groups = split(items, separators, &Token::Or).into_iter();
     let groups = groups.filter_map(|mut group| match group.len() {
         0 | 1 => group.pop(),
-        _ => Some(relations(group, &[])),
+        _ => Some(combine_relations(group, &[])),
     });
     let flat = groups.flat_map(|group| match group {
         Expr::Or(items) => items,

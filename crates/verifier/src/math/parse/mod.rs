@@ -33,7 +33,7 @@ use super::{
     fuel::{Fuel, OutOfFuel},
 };
 use crate::number::BigRational;
-use list::{List, bare};
+use list::{List, unbracketed_list};
 use pratt::{Inside, Parser, negated, power, quotient};
 use token::{Location, Token};
 
@@ -119,7 +119,7 @@ pub(crate) fn parse(
     fuel: &mut Fuel,
 ) -> Result<Expr, ParseError> {
     fuel.spend(text.len() as u64)?;
-    let inside = normalise::inside(text);
+    let inside = normalise::strip_delimiters(text);
     if inside.is_empty() {
         return Err(ParseError::Empty);
     }

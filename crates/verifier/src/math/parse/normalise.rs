@@ -7,7 +7,7 @@ use super::{Expr, numbers};
 
 /// Strips surrounding whitespace, `**` and trailing punctuation, and a pair of `$` or `\[ \]`
 /// around the whole text.
-pub(super) fn inside(text: &str) -> &str {
+pub(super) fn strip_delimiters(text: &str) -> &str {
     // The final period is kept in `a.m.`, in an ellipsis and in `\right.`
     let kept = regex!(r"(?:\.\.|\.\p{Alphabetic}\.|right\.)$");
     let mut rest = text;
