@@ -12,7 +12,7 @@ fn reward(steps: &[StepRecord]) -> f64 {
 }
 
 #[test]
-fn a_cluster_learns_and_answers_meanwhile() {
+fn a_cluster_trains_and_serves_status_requests_meanwhile() {
     let bench = Bench::new();
     // A worker whose batch is full may raise its number of concurrent sequences, up to
     // `rollout.max_slots`.
@@ -223,7 +223,7 @@ fn on_gpus_a_model_with_four_bits_a_weight_learns() {
 }
 
 #[test]
-fn whatever_dies_the_adapter_is_the_same_to_the_byte() {
+fn killing_any_role_leaves_the_adapter_byte_identical() {
     let bench = Bench::new();
     bench.up("whole", &[]).finish().summary();
     let whole = bench.final_adapter("whole");
@@ -247,7 +247,7 @@ fn whatever_dies_the_adapter_is_the_same_to_the_byte() {
 }
 
 #[test]
-fn two_workers_of_three_threads_sample_what_one_of_one_does() {
+fn worker_and_thread_counts_do_not_change_the_adapter() {
     let bench = Bench::new();
     bench.up("one", &[]).finish().summary();
     let mut up = bench.coordinator("two");
@@ -421,7 +421,7 @@ fn cached_pass_rates_with_unscored_completions_say_how_to_measure_again() {
 }
 
 #[test]
-fn what_was_tried_is_not_sampled_again_and_changes_no_run() {
+fn trial_samples_are_reused_and_do_not_change_the_run() {
     let bench = Bench::new();
     let problem = |i| format!("{{\"question\": \"say {i}\", \"answer\": \"{i}\"}}\n");
     let problems: String = (0..80).map(problem).collect();
@@ -526,7 +526,7 @@ fn a_run_ends_when_its_evaluations_get_no_better_and_resumed_it_stays_so() {
 }
 
 #[test]
-fn a_run_ends_in_time_and_goes_on_with_more() {
+fn a_run_stops_at_max_hours_and_resumes_with_a_higher_limit() {
     let bench = Bench::new();
     let steps = ["--set", "run.steps=1000000", "--set"];
     let up = |more: &[&str]| bench.up("short", &[&steps, more].concat()).finish();

@@ -102,7 +102,7 @@ fn episodes_are_played_ahead_of_the_learner() {
 }
 
 #[test]
-fn no_program_outlives_a_game_that_fails() {
+fn environment_processes_are_killed_when_an_episode_fails() {
     let Some(bench) = bench() else { return };
     // Episodes with even ids return no reward. The others write to stderr until they are killed.
     let program = "import json, sys, time\nepisode = json.loads(input())\n\

@@ -26,7 +26,7 @@ fn log_probs(folder: &Path, policy: &[&str]) -> Vec<f64> {
 }
 
 #[test]
-fn a_run_is_taken_away_and_gone_on_from() {
+fn a_run_is_exported_and_a_new_run_starts_from_the_export() {
     let bench = Bench::new();
     let first = bench.up("first", &["--set", "run.steps=4"]).finish();
     let first = first.summary();

@@ -90,7 +90,7 @@ fn write_corrections(bench: &Bench, rows: &[Value]) {
 const OTHER: &str = "WHAT IS XYZ? ZZZ ZZZ";
 
 #[test]
-fn a_served_model_learns_a_correction_and_goes_back() {
+fn a_served_model_is_trained_on_a_correction_and_can_undo_it() {
     let bench = trained();
     let before = links(&bench);
     for (command, api) in [

@@ -307,7 +307,7 @@ fn equal_features_with_different_classes_are_no_multi_label_task() {
 }
 
 #[test]
-fn what_a_question_needs_is_asked_and_the_rest_is_named() {
+fn init_puts_needed_fields_in_the_prompt_and_lists_the_others() {
     let bench = Bench::new();
     write(
         &bench,
@@ -344,7 +344,7 @@ fn what_a_question_needs_is_asked_and_the_rest_is_named() {
 }
 
 #[test]
-fn problems_that_a_pattern_judges_need_no_answers() {
+fn a_regex_reward_needs_no_reference_answers() {
     let bench = Bench::new();
     write(
         &bench,

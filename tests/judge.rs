@@ -133,7 +133,7 @@ timeout_s = 1.5
 ";
 
 #[test]
-fn a_judge_that_is_slow_fails_or_only_talks_has_not_judged() {
+fn a_slow_failing_or_unparsable_judge_leaves_completions_unscored() {
     let judge = Judge::start(|question| match *quoted(question).last().unwrap() {
         "slow" => {
             thread::sleep(Duration::from_secs(3));

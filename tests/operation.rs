@@ -88,7 +88,7 @@ fn slow_clients_keep_nobody_waiting() {
 }
 
 #[test]
-fn a_text_that_can_t_fit_is_refused_by_its_beginning() {
+fn an_overlong_prompt_is_rejected_without_tokenizing_all_of_it() {
     let bench = Bench::new();
     let server = Server::start(&bench, &["serve", "model"]);
     // Tokenizing the whole text would take minutes.

@@ -24,7 +24,7 @@ fn shares(bench: &Bench, name: &str) -> usize {
 }
 
 #[test]
-fn two_ranks_make_the_bytes_of_one_with_muon() {
+fn two_ranks_give_the_same_adapter_as_one_with_muon() {
     let bench = Bench::new();
     let muon = ["--set", "learner.optimizer=muon"];
     bench.up("one", &[ONE, &muon].concat()).finish().summary();
@@ -34,7 +34,7 @@ fn two_ranks_make_the_bytes_of_one_with_muon() {
 }
 
 #[test]
-fn two_ranks_make_the_bytes_of_one_whichever_is_killed() {
+fn two_ranks_give_the_same_adapter_as_one_whichever_is_killed() {
     let bench = Bench::new();
     bench.up("one", ONE).finish().summary();
     let one = bench.final_adapter("one");

@@ -88,7 +88,7 @@ fn a_file_is_scored_group_by_group() {
 }
 
 #[test]
-fn tokens_that_are_not_told_are_asked_for() {
+fn a_length_reward_without_token_counts_says_how_to_supply_them() {
     let line = "{\"completion\": \"so 7\", \"gold\": 7}\n";
     let output = reward(CONFIG, &[], line);
     let error = String::from_utf8_lossy(&output.stderr);
@@ -140,7 +140,7 @@ fn the_config_that_init_writes_judges_a_small_model_as_a_person_would() {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_is_no_fault() {
+fn a_closed_stdout_pipe_exits_silently() {
     // This simulates `tina check --keys | true`.
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);

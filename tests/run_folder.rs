@@ -20,7 +20,7 @@ fn json(bench: &Bench, arguments: &[&str]) -> Value {
 }
 
 #[test]
-fn a_run_that_has_ended_tells_how_and_gives_its_own_numbers() {
+fn a_finished_run_reports_its_status_and_evaluation_results() {
     let bench = Bench::new();
     let ended = bench
         .up("mine", &["--set", "run.steps=4"])

@@ -82,7 +82,7 @@ fn writer(question: &str, numbers: &AtomicUsize) -> (u16, String) {
 }
 
 #[test]
-fn a_list_of_tools_becomes_checked_problems_and_nothing_is_paid_twice() {
+fn a_tool_list_becomes_validated_examples_and_no_request_is_paid_twice() {
     let (bench, numbers) = (Bench::new(), AtomicUsize::new(0));
     let credit = Arc::new(AtomicUsize::new(12));
     let left = credit.clone();
@@ -188,7 +188,7 @@ fn a_few_rows_become_many_with_a_share_for_each_label() {
 }
 
 #[test]
-fn a_writer_that_is_of_no_use_is_given_up_with_the_reason() {
+fn a_useless_data_generator_is_abandoned_with_the_reason() {
     let bench = Bench::new();
     let nonsense = Judge::start(|_| (200, "Once upon a time {".to_owned()));
     let ended = init(&bench, "tools.json", &nonsense.url, &[]);

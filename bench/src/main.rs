@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_that_of_a_process_that_lives() {
+    fn peak_memory_is_zero_for_a_missing_process() {
         assert!(peak_mib("self") > 1.0);
         assert_eq!(peak_mib("none"), 0.0);
     }

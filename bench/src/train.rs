@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn every_completion_has_an_advantage_also_one_alone() {
+    fn every_completion_has_a_nonzero_advantage_for_any_group_size() {
         let completion = || (vec![5, 6], vec![-1.0, -2.0]);
         for count in 1..=16 {
             let group = group(0, vec![1], (0..count).map(|_| completion()).collect());

@@ -33,7 +33,7 @@ fn run(arguments: &[&str], report: &Path) -> io::Result<()> {
 }
 
 #[test]
-fn all_parts_find_what_they_are_for() {
+fn every_documented_gpu_benchmark_part_reports_results() {
     let folder = tempfile::tempdir().unwrap();
     let report = folder.path().join("gpu.md");
     let [all, parts @ ..] = &documented()[..] else {

@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_has_a_line_and_one_for_its_rewards() {
+    fn a_step_prints_a_summary_line_and_a_reward_line() {
         let reward = |name: &str, mean, not_judged| v1::RewardRecord {
             name: name.into(),
             mean,
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_curve_has_a_bar_a_value() {
+    fn a_sparkline_has_one_bar_per_value() {
         assert_eq!(curve(&[0.0, 0.5, 1.0]), "▁▅█");
         assert_eq!(curve(&[0.3, 0.3]), "▁▁");
         assert_eq!(curve(&[]), "");

@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kill_for_want_of_memory_is_named_with_what_helps() {
+    fn an_out_of_memory_kill_suggests_the_memory_setting() {
         let killed = ExitStatus::from_raw(9);
         assert!(describe(killed, true).contains("learner.memory_mb"));
         for (status, out_of_memory) in [(killed, false), (ExitStatus::from_raw(0), true)] {
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn three_quick_deaths_in_a_row_are_the_end_and_a_long_life_starts_over() {
+    fn three_early_crashes_in_a_row_stop_restarts_and_a_long_uptime_resets_the_count() {
         let mut policy = RestartPolicy::default();
         let quick = Duration::from_secs(1);
         assert_eq!(policy.died(quick, 0), Some(BACK_OFF));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_deaths_are_the_end_when_no_step_is_done_between_them() {
+    fn repeated_crashes_without_a_completed_step_stop_restarts() {
         let mut policy = RestartPolicy::default();
         for step in 0..10 {
             for _ in 1..MAX_CRASHES_WITHOUT_PROGRESS {

@@ -437,7 +437,7 @@ async fn programs_that_misbehave_cost_one_episode() {
 }
 
 #[tokio::test]
-async fn three_processes_without_an_answer_end_it_with_the_end_of_the_log() {
+async fn three_unresponsive_processes_fail_the_environment_with_the_log_tail() {
     let folder = tempfile::tempdir().unwrap();
     let text = text_model(folder.path());
     let format = ChatFormat {

@@ -48,7 +48,7 @@ const PAPER: [(&str, Numbers); 19] = [
 ];
 
 #[test]
-fn every_recipe_is_here_and_there() {
+fn recipe_files_match_the_tested_recipes_and_the_readme() {
     let files: BTreeSet<String> = std::fs::read_dir(folder())
         .expect("deploy/recipes")
         .map(|entry| entry.expect("an entry").path())

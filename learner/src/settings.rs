@@ -301,7 +301,7 @@ memory_mb = 5
     }
 
     #[test]
-    fn rewards_that_are_compared_one_by_one_are_whitened_at_last() {
+    fn normalize_then_sum_defaults_to_whitened_advantages() {
         let advantage = |more: &str| {
             let mut spec = spec();
             let gdpo = format!("multi_objective_aggregation = \"normalize_then_sum\"\n{more}");
@@ -313,7 +313,7 @@ memory_mb = 5
     }
 
     #[test]
-    fn a_value_that_cannot_be_is_named() {
+    fn an_invalid_setting_is_named() {
         type Spoil = fn(&mut RunSpec);
         let cases: [(&str, Spoil); 7] = [
             ("learner.lr", |s| {

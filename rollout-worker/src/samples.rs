@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_asked_for_again_is_dropped() {
+    fn samples_that_are_not_requested_again_are_dropped() {
         let mut samples = Samples::default();
         let request = request(1, 5);
         ask(&mut samples, &request, &[0, 1, 2, 3, 4], 1);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_give_way_when_it_is_full() {
+    fn the_oldest_completions_are_evicted_when_the_buffer_is_full() {
         let mut samples = Samples::default();
         for index in 0..MAX_COMPLETIONS as u32 {
             assert_eq!(complete(&mut samples, 1, index, 0), 0);

@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_a_name_belong_together_and_so_do_neighbours_alike() {
+    fn lines_are_grouped_by_group_name_or_by_adjacent_equal_references() {
         let mut groups = Groups::default();
         let input = |reference: &str| InputCompletion {
             text: String::new(),

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_judged() {
+    fn an_input_line_is_verified_against_its_reference_answer() {
         let judged = replied(r#"{"id": 1, "gold": "\\frac{1}{2}", "completion": "\\boxed{0.5}"}"#);
         assert_eq!(judged["verdict"], true);
         assert_eq!(judged["gold"], "number");
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_have_come_are_read_at_once() {
+    fn buffered_lines_are_read_as_one_batch() {
         let mut input = utf8("a\nb\nc".as_bytes()).unwrap();
         assert_eq!(batch(&mut input).unwrap(), [b"a\n", b"b\n"]);
         assert_eq!(batch(&mut input).unwrap(), [b"c"]);

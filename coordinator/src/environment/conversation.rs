@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_or_forks_begins_a_conversation_and_no_answer_is_trained_twice() {
+    fn edited_or_forked_history_starts_a_new_conversation_and_no_reply_is_trained_twice() {
         let mut calls = CallTree::default();
         ask(&mut calls, "q a:", "think x.");
         // The template drops the reasoning.
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_follow_the_answers() {
+    fn policy_version_spans_are_recorded_across_turns() {
         let mut calls = CallTree::default();
         ask(&mut calls, "a:", "12");
         ask(&mut calls, "a:12 a:", "34");

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn the_advice_is_the_first_that_helps() {
+    fn the_first_applicable_advice_is_given() {
         let config = |more: &str| {
             let text = format!(
                 "[run]\nname = \"t\"\n[model]\nsource = \"m\"\n[[reward]]\nkind = \"accuracy\"\n[sampling]\n\

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn where_every_likelihood_is_as_frequent_a_group_of_n_is_flat_twice_in_n_plus_1() {
+    fn uniform_pass_rates_give_zero_advantage_in_2_of_n_plus_1_groups() {
         let examples: Vec<ScoredCompletions> = (0..=8).map(example).collect();
         let forecast = SignalForecast::fit(&examples);
         for size in [2, 8, 16, 32] {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn learning_brings_signal_where_little_is_solved_and_takes_it_where_much_is() {
+    fn training_raises_the_signal_on_hard_examples_and_lowers_it_on_easy_ones() {
         let of = |right| SignalForecast::fit(&vec![example(right); 50]);
         let [hard, easy] = [of(0), of(7)];
         assert!(mean(&hard, 8, 0.0) < 0.05);

@@ -85,7 +85,7 @@ async fn the_example_scores() {
 }
 
 #[tokio::test]
-async fn one_that_hangs_is_killed_with_what_it_started_and_started_anew() {
+async fn a_hung_program_is_killed_with_its_children_and_restarted() {
     if !python() {
         return;
     }
@@ -112,7 +112,7 @@ async fn one_that_hangs_is_killed_with_what_it_started_and_started_anew() {
 }
 
 #[tokio::test]
-async fn one_that_dies_or_answers_nonsense_is_started_anew() {
+async fn a_program_that_crashes_or_replies_invalidly_is_restarted() {
     if !python() {
         return;
     }
@@ -155,7 +155,7 @@ async fn true_is_1_and_false_0() {
 }
 
 #[tokio::test]
-async fn one_that_never_starts_is_given_up_with_a_reason() {
+async fn a_program_that_cannot_start_fails_with_the_reason() {
     let program = start(&["/nowhere/to/be/found"], 2, 1000);
     let error = ask_for(&program, ask("abc")).await.expect_err("given up");
     assert!(
@@ -183,7 +183,7 @@ async fn one_that_never_starts_is_given_up_with_a_reason() {
 }
 
 #[tokio::test]
-async fn one_that_always_dies_is_an_error_for_every_completion() {
+async fn a_program_that_always_crashes_fails_every_completion() {
     for _ in 0..5 {
         let program = start(&["sh", "-c", "read line; exit 1"], 2, 1000);
         let asked = ["a", "b", "c"].map(|text| ask_for(&program, ask(text)));
@@ -195,7 +195,7 @@ async fn one_that_always_dies_is_an_error_for_every_completion() {
 }
 
 #[tokio::test]
-async fn one_may_start_slowly_but_not_for_ever() {
+async fn a_program_may_start_slowly_up_to_the_start_timeout() {
     let command = |before: &str| {
         let answer = r#"id=${line##*'"id":'}; echo '{"reward":1,"id":'${id%\}}'}'"#;
         let text = format!("{before}; while read -r line; do {answer}; done");
@@ -224,7 +224,7 @@ async fn one_may_start_slowly_but_not_for_ever() {
 }
 
 #[tokio::test]
-async fn one_may_end_after_each_answer_and_say_more_than_a_reward() {
+async fn a_program_may_exit_after_each_reply_and_report_a_reason_and_metrics() {
     let answer = r#"read -r line; id=${line##*'"id":'}; id=${id%%[,\}]*}
         echo '{"reason":"'$WHICH'","metrics":{"guesses":2,"won":true,"x":"y"},"reward":1,"id":'$id'}'"#;
     let program = ProgramPool::start(ProgramSpec {

@@ -141,7 +141,7 @@ fn a_completion_whose_rewards_are_all_omitted_is_unscored() {
 }
 
 #[tokio::test]
-async fn a_program_and_the_rest_judge_the_same_completion() {
+async fn external_and_built_in_rewards_score_the_same_completion() {
     let scorer = scorer(
         "[[reward]]\nkind = \"numeric\"\n[[reward]]\nkind = \"external\"\ncommand = [\"sh\", \"-c\", \
          \"while read -r line; do id=${line##*'\\\"id\\\":'}; echo '{\\\"reward\\\":0.25,\\\"id\\\":'${id%\\\\}}'}'; done\"]",

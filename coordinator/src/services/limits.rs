@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_completion_of_ever_newer_versions_is_taken() {
+    fn a_completion_with_increasing_policy_versions_is_accepted() {
         let mut newer = completion();
         newer.versions = vec![span(0, 1), span(1, 3)];
         let newer = limits().check_completion(newer).unwrap();
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_has_a_name_of_its_length_or_none() {
+    fn a_gpu_link_id_must_be_empty_or_have_the_exact_length() {
         let ready = |bytes| v1::WorkerReady {
             gpu_link: vec![0; bytes],
             ..Default::default()
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_role_says_of_itself_is_of_a_size_that_people_read() {
+    fn oversized_or_invalid_self_reports_of_a_role_are_rejected() {
         let device = |name: String| {
             Some(v1::DeviceInfo {
                 name,

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_key_is_told_with_its_default_and_whether_it_is_that() {
+    fn set_keys_are_listed_with_their_defaults() {
         let text = "[run]\nname = \"r\"\nsteps = 7\n[model]\nsource = \"hf:a/b\"\n[data]\n\
                     source = \"hf:a/c\"\n[[reward]]\nkind = \"numeric\"\nweight = 2.0\n";
         let config = RunConfig::parse(text, "c", std::path::Path::new("/"), &[], |_, _| {});
@@ -230,7 +230,7 @@ mod tests {
     /// Checks the list of config keys that may be changed when resuming a run. Removing a key from
     /// the list would prevent runs that changed it from resuming.
     #[test]
-    fn these_keys_may_change() {
+    fn the_keys_that_may_change_on_resume_are_fixed() {
         let expected = "algorithm.max_staleness eval.patience learner.checkpoint_every learner.device \
             learner.full_entropy learner.memory_mb learner.micro_batch_tokens learner.rank_devices learner.rank_timeout_s learner.rank_transport learner.ranks \
             learner.ranks_listen learner.schedule_steps learner.warmup_steps reward.input_price \

@@ -201,7 +201,7 @@ fn all_problems_are_told_at_once_and_in_order() {
 }
 
 #[test]
-fn what_is_missing_is_told() {
+fn missing_required_keys_are_reported() {
     let errors = parse("[run]\nsteps = 1\n", &[]).expect_err("missing");
     let missing = |key: &str| {
         errors
@@ -216,7 +216,7 @@ fn what_is_missing_is_told() {
 }
 
 #[test]
-fn toml_that_is_no_toml_names_line_and_column() {
+fn a_toml_syntax_error_names_its_line_and_column() {
     let errors = parse("[run]\nname = \n", &[]).expect_err("syntax");
     assert!(errors[0].starts_with("c.toml:2:"), "{errors:?}");
 }
@@ -456,7 +456,7 @@ fn a_bad_value_in_a_list_is_told_by_its_place() {
 }
 
 #[test]
-fn what_is_unset_of_a_reward_follows_from_the_rest() {
+fn unset_reward_keys_are_derived_from_the_config() {
     let sets = [
         "reward.0.kind=cosine",
         "reward.1.kind=cosine",
@@ -512,7 +512,7 @@ fn what_follows_from_the_model_is_filled_in_where_it_is_unset() {
 }
 
 #[test]
-fn several_sources_stand_beside_each_other_and_not_beside_one() {
+fn data_sources_and_data_source_are_mutually_exclusive() {
     let several = SMALL.replace(
         "source = \"problems.jsonl\"",
         "held_out_source = \"test/x.parquet\"\n[[data.sources]]\nsource = \"a.jsonl\"\n\
@@ -578,7 +578,7 @@ fn other_trainers_names_lead_to_ours() {
 }
 
 #[test]
-fn a_chat_template_is_told_anything() {
+fn chat_template_kwargs_accept_any_table() {
     let sets = ["data.chat_template_kwargs={enable_thinking=false, n=[1, {a='b'}]}"];
     let config = parse(SMALL, &sets).expect("valid");
     let told = serde_json::Value::Object(config.data.chat_template_kwargs.0.clone());
@@ -592,7 +592,7 @@ fn a_chat_template_is_told_anything() {
 }
 
 #[test]
-fn completions_have_one_form_which_is_read_and_checked_at_once() {
+fn only_one_sampling_constraint_is_allowed_and_it_is_validated_on_load() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("answer.json");
     std::fs::write(&file, "{\"type\": \"object\"}\n").expect("written");

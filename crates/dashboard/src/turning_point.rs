@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn noise_alone_is_no_turn() {
+    fn noise_alone_has_no_turning_point() {
         for seed in 0..200 {
             for count in [20, 60, 150, 600] {
                 let flat = curve(count, 0.3, seed, |_| 0.5);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_are_none_are_left_out() {
+    fn non_finite_values_are_ignored() {
         let mut curve = curve(300, 0.0, 0, |t| 1.0 - (2.0 * t - 1.0).abs());
         for at in (0..300).step_by(7) {
             curve[at].1 = if at % 2 == 0 { f64::NAN } else { f64::INFINITY };

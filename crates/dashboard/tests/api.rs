@@ -78,7 +78,7 @@ async fn a_run_is_reported_with_its_metrics() {
 }
 
 #[tokio::test]
-async fn completions_come_with_what_was_understood_and_their_tokens() {
+async fn completions_are_returned_with_their_parsed_answers_and_tokens() {
     let run = FakeRun::begin((2, 3));
     run.step(1);
     run.write(JournalWrite::LogprobMismatch(vec![v1::LogprobsApart {
@@ -235,7 +235,7 @@ async fn a_killed_run_is_known_by_its_silence_however_often_it_is_looked_at() {
 }
 
 #[tokio::test]
-async fn numbers_that_are_none_and_a_config_that_is_gone_are_no_zeros() {
+async fn non_finite_metrics_and_a_missing_config_are_reported_as_null() {
     let run = FakeRun::begin((1, 2));
     run.record(1, |record| {
         record.reward_mean = f64::NAN;
@@ -260,7 +260,7 @@ async fn numbers_that_are_none_and_a_config_that_is_gone_are_no_zeros() {
 }
 
 #[tokio::test]
-async fn what_is_wrong_is_said_in_sentences() {
+async fn run_warnings_and_the_bottleneck_are_reported_as_sentences() {
     let run = FakeRun::begin((1, 4));
     for step in 1..=25 {
         run.record(step, |record| {

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_conversation_or_a_broken_one_is_told_apart() {
+    fn non_conversations_are_distinguished_from_malformed_conversations() {
         for none in [json!("hi"), json!([]), json!(["a"]), json!([{"a": 1}])] {
             assert_eq!(
                 Conversation::read(&none, &ReaderOptions::DEFAULT),

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_filter_says_what_would_be() {
+    fn an_invalid_filter_error_shows_the_expected_syntax() {
         for (filter, word) in [
             ("level", "there is no =="),
             ("level = 2", "there is no =="),

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_broken_is_the_row_and_not_the_file() {
+    fn malformed_json_invalidates_only_its_row() {
         let bad_first = "{\"n\": 1\n{\"n\": 2}\n";
         assert_eq!(read(bad_first), Ok(vec![(1, None), (2, Some(2))]));
         assert_eq!(read("\n[1]\n"), Ok(vec![(1, None)]));

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rendered_prompt_is_its_turns_again() {
+    fn a_rendered_prompt_is_parsed_back_into_messages() {
         let expected = json!([
             {"role": "system", "content": "Be brief."},
             {"role": "user", "content": "1 + 1?"},
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_stay_as_it_is_says_how() {
+    fn unconvertible_template_markup_suggests_disabling_chat() {
         for text in [
             "<|im_start|>user\n1 + 1?<|im_end|>\n<|im_start|>assistant\nLet me think. <think>",
             "<s>[INST] 1 + 1? [/INST]",

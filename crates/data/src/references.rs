@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn golds_are_told_by_kind_and_a_reward_that_cannot_judge_them_is_refused() {
+    fn reference_answers_are_counted_by_kind_and_an_unsuitable_reward_is_rejected() {
         let answers = ["7", "3\\sqrt{13}", "#### 1,250", "Evelyn", "C", "(1, 2)"];
         let all = references("kind = \"accuracy\"", &answers);
         assert_eq!(all.kinds["number"].count, 2);

@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_source_says_what_would_be() {
+    fn an_invalid_source_error_shows_the_expected_syntax() {
         for (text, word) in [
             ("", "must not be empty"),
             ("s3:bucket/x.jsonl", "neither arithmetic nor hf"),

@@ -325,7 +325,7 @@ fn a_step_has_equal_shares_of_labels_where_that_is_asked_for() {
 }
 
 #[test]
-fn sources_without_weights_are_one() {
+fn unweighted_sources_are_concatenated() {
     let folder = folder(&[("a", 7), ("b", 3)]);
     let data = "sources = [{source = \"a.jsonl\"}, {source = \"b.jsonl\", filter = [\"level != 1\"]}]\n\
                 held_out = 0";
@@ -467,7 +467,7 @@ fn what_the_base_model_always_or_never_solves_is_left_out() {
 }
 
 #[test]
-fn a_part_to_evaluate_has_what_training_asks_first_and_knows_its_places() {
+fn an_evaluation_split_has_the_first_training_prompts_and_their_indices() {
     let data = build(&["algorithm.prompts_per_step=8"]).expect("data");
     let whole = data.train_to_evaluate().held_out(usize::MAX);
     let (first, others) = data.split_to_evaluate(16);

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_as_long_as_its_answers_are_many_and_evaluations_take_a_fifth_of_it() {
+    fn steps_scale_with_the_dataset_and_evaluations_take_a_fifth_of_the_run() {
         let labels = || TargetKind::Label(Vec::new());
         assert_eq!(schedule(labels(), [7_500, 150, 12]), [235, 32, 200, 30]);
         assert_eq!(schedule(labels(), [5_000, 2, 25]), [79, 32, 138, 10]);

@@ -84,7 +84,7 @@ fn text(model: &TextModel, tokens: &[u32]) -> String {
 }
 
 #[test]
-fn random_answers_have_their_form() {
+fn random_completions_satisfy_their_grammar() {
     let model = model();
     let grammars = GrammarCompiler::new(&model);
     let is_person = |text: &str| {
@@ -148,7 +148,7 @@ fn random_answers_have_their_form() {
 }
 
 #[test]
-fn a_model_that_thinks_does_so_before_the_form() {
+fn reasoning_precedes_the_constrained_output() {
     let model = model();
     let grammars = GrammarCompiler::new(&model);
     let grammar = Grammar::choices(&["yes", "no"]).unwrap();
@@ -178,7 +178,7 @@ fn a_model_that_thinks_does_so_before_the_form() {
 }
 
 #[test]
-fn a_form_that_cannot_be_followed_is_refused_with_its_part() {
+fn an_unsupported_constraint_is_rejected_with_the_offending_part() {
     let schema = |schema: Value| Grammar::schema(&schema).unwrap_err().to_string();
     for (error, words) in [
         (schema(json!([])), "must be a JSON object"),
@@ -208,7 +208,7 @@ fn a_form_that_cannot_be_followed_is_refused_with_its_part() {
 }
 
 #[test]
-fn an_answer_of_another_form_is_noticed() {
+fn tokens_that_violate_the_grammar_are_an_error() {
     let model = model();
     let grammars = GrammarCompiler::new(&model);
     let grammar = Grammar::choices(&["yes", "no"]).unwrap();

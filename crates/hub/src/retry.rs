@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hubs_word_on_waiting_is_understood() {
+    fn retry_after_and_ratelimit_headers_set_the_delay() {
         for (status, name, value, seconds) in [
             (503, "retry-after", "7", Some(7)),
             (429, "ratelimit", r#""api";r=0;t=55"#, Some(55)),

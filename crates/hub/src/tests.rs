@@ -150,7 +150,7 @@ fn commits_may_be_named_by_sha_256() {
 /// A HEAD request must not follow a redirect that already has the file's metadata. The mock mirror
 /// redirects to a URL on the same host that is presigned for GET only.
 #[test]
-fn a_file_is_not_looked_up_beyond_what_names_it() {
+fn a_head_request_stops_at_a_redirect_that_has_the_metadata() {
     let hub = Hub::start(|line, _| match line {
         "GET /api/models/acme/tiny/revision/main" => commit(SHA1),
         "GET /signed" => (200, String::new(), "weights".to_owned()),
@@ -169,7 +169,7 @@ fn a_file_is_not_looked_up_beyond_what_names_it() {
 /// Downloads must work from a Hub mirror that has no API, supports only GET, and sends ETags that
 /// look like hashes but aren't.
 #[test]
-fn a_mirror_may_know_less_than_the_hub() {
+fn downloads_work_from_a_mirror_without_api_or_head_support() {
     let headers = format!("X-Repo-Commit: {SHA1}\r\nETag: \"{SHA256}\"\r\n");
     for refusal in [404, 405, 501] {
         let headers = headers.clone();

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_and_what_lies_above_a_bound() {
+    fn the_maximum_and_the_sum_above_a_threshold_match_the_reference() {
         for n in [1, 15, 33, 1100] {
             let x: Vec<f32> = (0..n).map(|i| (i * 37 % 101) as f32 - 50.0).collect();
             let exps: Vec<f32> = x.iter().map(|x| x * 0.01 + 1.0).collect();

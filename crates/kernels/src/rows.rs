@@ -565,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn rounded_rows_are_the_rows_rounded() {
+    fn bf16_outputs_equal_the_rounded_f32_outputs() {
         let (rows, width) = (37, 1000);
         let (x, up, weight) = (
             wave(rows * width, 0.7),

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tightest_group_counts_whichever_is_above_whichever() {
+    fn the_tightest_limit_in_the_cgroup_hierarchy_applies() {
         let own = "0::/job/step\n";
         let files = [
             ("job/memory.max", "1000\n"),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn version_1_is_read_and_its_groups_without_a_limit_are_not() {
+    fn cgroup_v1_is_read_and_unlimited_groups_are_ignored() {
         let own = "5:devices:/\n4:cpu,memory:/docker/abc\n0::/\n";
         let files = [
             ("memory/memory.limit_in_bytes", "9223372036854771712\n"),

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_is_dropped_alike_in_any_batch_and_apart_from_other_places() {
+    fn a_dropout_mask_depends_on_row_key_and_layer_but_not_on_the_batch() {
         let row = |keys: Vec<u64>, at: usize, layer: usize| {
             let rows = keys.len();
             let mask = DropMask::new(Dropout { p: 0.5, seed: 1 }, &keys, layer, 0);

@@ -112,7 +112,7 @@ fn bound(stored: ExportDtype) -> f32 {
 }
 
 #[test]
-fn an_exported_model_says_what_the_adapter_made_of_it() {
+fn an_exported_model_matches_the_base_model_with_its_adapter() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
     for family in [
@@ -249,7 +249,7 @@ fn a_model_stays_in_its_own_type() {
 }
 
 #[test]
-fn what_a_type_or_a_format_cannot_say_is_refused() {
+fn an_export_that_the_dtype_or_format_cannot_represent_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
     write_model(&at("model"), "qwen2", DType::F32);

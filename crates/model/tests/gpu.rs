@@ -451,7 +451,7 @@ fn matmuls_may_need_a_workspace() -> Result<(), String> {
 
 /// The KV cache grows in place to most of the GPU's memory, without affecting running sequences.
 #[test]
-fn keys_and_values_grow_where_they_are() -> Result<(), String> {
+fn the_kv_cache_grows_in_place() -> Result<(), String> {
     with_gpu_of(64, || {
         let config = config("llama", 64, 3);
         let [_, gpu] = decoders(&config);
@@ -505,7 +505,7 @@ fn a_gpu_full_of_keys_and_values_has_room_for_a_few_tokens() -> Result<(), Strin
 }
 
 #[test]
-fn adapters_come_and_go() -> Result<(), String> {
+fn adapters_can_be_swapped_and_dropped_on_any_thread() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
             tied_embeddings: true,

@@ -317,7 +317,7 @@ fn activation_checkpointing_gives_the_same_bits() -> Result<(), String> {
 
 /// Sampling and training run the same kernels, so their log-probs are bit-identical.
 #[test]
-fn what_is_learned_from_has_the_log_probs_of_sampling() -> Result<(), String> {
+fn training_and_sampling_log_probs_are_bit_identical() -> Result<(), String> {
     with_gpu(|| {
         learned_as_sampled(&config("llama", 64, 3));
         learned_as_sampled(&gemma());

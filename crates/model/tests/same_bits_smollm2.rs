@@ -309,7 +309,7 @@ fn with_one_thread(recorded: &Completions) -> usize {
     let child = Command::new(env::current_exe().unwrap())
         .args([
             "--exact",
-            "same_bits_smollm2::the_process_with_one_thread",
+            "same_bits_smollm2::child_process_with_one_thread",
             "--ignored",
             "--nocapture",
         ])
@@ -336,7 +336,7 @@ fn with_one_thread(recorded: &Completions) -> usize {
 /// itself.
 #[test]
 #[ignore = "run by `with_one_thread`, in a process of its own"]
-fn the_process_with_one_thread() {
+fn child_process_with_one_thread() {
     let folder = PathBuf::from(env::var_os(ONE_THREAD).expect("the parent test names a folder"));
     assert_eq!(thread_pool::threads(), 1);
     let policy = Policy::load().unwrap();

@@ -500,7 +500,7 @@ fn open_elsewhere(
     let output = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
-            "sources::opens_what_it_is_told",
+            "sources::child_process_opens_the_source_from_the_environment",
             "--ignored",
             "--nocapture",
         ])
@@ -529,7 +529,7 @@ fn open_elsewhere(
 
 #[test]
 #[ignore = "run by the tests of the Hub, in a process of its own"]
-fn opens_what_it_is_told() {
+fn child_process_opens_the_source_from_the_environment() {
     let source = std::env::var("TINA_TEST_SOURCE").expect("the parent test names a source");
     if let Some(file) = source.strip_prefix("file ") {
         let path = file.parse().and_then(|file: DatasetFile| file.fetch());

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn the_device_always_has_a_name() {
+    fn device_info_has_a_name_and_the_given_settings() {
         let info = device_info(DeviceName::Cpu, None, "cpu-f32".to_owned(), 3);
         assert!(!info.name.is_empty());
         assert_eq!(

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_language_is_text_and_no_pattern() {
+    fn the_language_name_is_escaped_in_the_regex() {
         let format = format(FormatRule::Code, "c++");
         let text = "<think>\na\n</think>\n<answer>\n```c++\nb\n```\n</answer>";
         assert_eq!(score(&format, text), RewardScore::Scored(1.0));

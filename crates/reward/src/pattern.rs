@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_makes_others_explode_is_answered() {
+    fn a_pathological_pattern_does_not_backtrack() {
         let regex = compile(r"(a+)+$").expect("compiles");
         let text = format!("{}b", "a".repeat(200_000));
         assert_eq!(score(&regex, &text), RewardScore::Scored(0.0));

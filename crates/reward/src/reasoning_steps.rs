@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signs_are_counted_up_to_the_steps_asked_for() {
+    fn step_markers_are_counted_up_to_the_required_number() {
         let rule = |compat| ReasoningSteps { steps: 3, compat };
         let (meant, published) = (rule(None), rule(Some(Compat::Tina)));
         for (text, by_meaning, as_published) in [

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cost_rises_in_the_cache_and_stays_beyond_it() {
+    fn the_penalty_rises_in_the_buffer_zone_and_saturates_at_the_limit() {
         let of = |length| value(100, 20, length);
         assert_eq!(
             [of(0), of(80), of(90), of(100), of(101)],

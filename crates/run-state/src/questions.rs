@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_is_what_sets_its_prompt_apart() {
+    fn a_question_is_its_prompt_without_the_shared_template_text() {
         let one = questions(&[
             "<|im_start|>user\nWhat is 17 + 5?<|im_end|>\n<|im_start|>assistant\n",
             "<|im_start|>user\nWhat is 12 + 3?<|im_end|>\n<|im_start|>assistant\n",

@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn where_all_problems_went_alike_the_interval_is_wilsons() {
+    fn identical_pass_rates_give_the_wilson_interval() {
         // If all n are correct, the interval has the closed form n / (n + z²) to 1.
         let z2 = Z * Z;
         for n in [1usize, 30, 500] {

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_there_is_named_with_what_is() {
+    fn a_missing_adapter_error_lists_the_available_ones() {
         let runs = tempfile::tempdir().unwrap();
         let find = |name: &str, run: &str| find_folder(name, &runs.path().join(run));
         let error = find("latest", "none").unwrap_err();

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_at_the_limit_is_a_stop() {
+    fn a_stop_token_at_the_length_limit_has_finish_reason_stop() {
         let params = SamplingParams {
             stop_token_ids: vec![3],
             ..greedy(3)

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_worker_was_asked_for_before_it_dialled_anew_is_taken() {
+    fn a_completion_requested_before_a_reconnect_is_accepted() {
         let mut bench = Bench::with_workers(&[4, 8]);
         let reason = "broken".to_owned();
         bench.send(Event::Lost(0, reason));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_of_one_that_only_says_that_it_gets_on_go_to_idle_workers_too() {
+    fn samples_of_a_worker_that_reports_progress_without_results_are_duplicated() {
         let mut bench = Bench::with_workers(&[4, 8]);
         bench.beats(1, &[0, 1], |second| second);
         let mut duplicated = 0;

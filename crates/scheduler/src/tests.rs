@@ -318,7 +318,7 @@ fn a_group_is_split_rather_than_leaving_slots_free() {
 }
 
 #[test]
-fn slots_that_a_heartbeat_says_are_new_are_filled_and_those_gone_run_empty() {
+fn assignments_follow_the_slot_count_in_heartbeats() {
     let mut bench = Bench::with_workers(&[3]);
     assert_eq!(bench.handed(), [(0, 0, 3)]);
     let beat = |slots| {

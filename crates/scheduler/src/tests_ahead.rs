@@ -276,7 +276,7 @@ fn a_replacement_that_a_step_did_not_need_is_not_acknowledged() {
 }
 
 #[test]
-fn a_group_without_spread_gives_way_so_often_and_no_more() {
+fn a_group_with_equal_rewards_is_resampled_at_most_max_resamples_times() {
     let mut bench = Bench::one_worker(SchedulerPlan {
         max_resamples: 2,
         ..ahead(0)
@@ -306,7 +306,7 @@ fn a_group_without_spread_gives_way_so_often_and_no_more() {
 }
 
 #[test]
-fn groups_give_way_by_what_the_learner_compares() {
+fn resampling_uses_the_same_reward_comparison_as_the_learner() {
     let mut bench = Bench::one_worker(SchedulerPlan {
         max_resamples: 1,
         comparison: Comparison::EachReward(

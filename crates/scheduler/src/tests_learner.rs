@@ -6,7 +6,7 @@ use tina_proto::v1;
 use super::{tests::*, types::*, *};
 
 #[test]
-fn a_result_that_was_missed_is_adopted_with_the_probe_of_now() {
+fn a_missed_step_result_is_adopted_with_the_learners_current_probe() {
     let mut plan = plan();
     (plan.groups_per_step, plan.samples_per_group) = (1, 1);
     let restored = RestoredState {

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_isn_t_there_is_answered_with_what_is() {
+    fn an_unsupported_loss_suggests_an_alternative() {
         for name in NAMES {
             assert!(
                 loss(name, &[("beta", 1.0)]).is_ok() == (name == "dro"),

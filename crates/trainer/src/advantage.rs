@@ -143,14 +143,14 @@ mod tests {
     }
 
     #[test]
-    fn each_is_compared_with_the_mean_of_the_others() {
+    fn leave_one_out_subtracts_the_mean_of_the_other_rewards() {
         let rewards = [Some(1.0), Some(0.0), None, Some(0.5)];
         let found = group_advantages(&rewards, Advantage::LeaveOneOut);
         close(&found, &[1.0 - 0.25, 0.0 - 0.75, 0.0, 0.5 - 0.5]);
     }
 
     #[test]
-    fn the_batchs_spread_divides_by_rewards_or_by_differences() {
+    fn batch_scaling_divides_by_the_std_of_rewards_or_of_centred_rewards() {
         let rewards = [
             vec![Some(1.0), Some(0.0)],
             vec![Some(3.0), Some(1.0)],

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_kept_to_where_it_can_be() {
+    fn the_layers_that_keep_activations_fit_the_memory_limit() {
         for base in [false, true] {
             let memory = memory(base);
             assert_eq!(memory.layers_kept(None), 4);

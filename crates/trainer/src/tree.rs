@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn brackets_are_as_written() {
+    fn the_reduction_order_is_fixed_by_the_tree() {
         let text = |count: usize| {
             let leaf = &mut |pass: usize| Ok::<_, Infallible>(pass.to_string());
             let join = &mut |a: String, b: String| Ok(format!("({a}{b})"));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_adds_up_what_the_sum_is_the_same_bits_and_about_the_naive_one() {
+    fn the_tree_sum_is_bit_identical_for_any_ranks_and_close_to_the_naive_sum() {
         let mut differs_from_the_running_sum = 0;
         for count in 1..70 {
             let values = values(count);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_lost_rank_had_is_dealt_out_again() {
+    fn the_nodes_of_a_lost_rank_are_redistributed() {
         let costs = vec![1; 16];
         let missing = [Node { start: 4, end: 8 }, Node { start: 12, end: 14 }];
         let shares = share(&missing, &costs, 2);
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_halving_leads_to_is_a_node() {
+    fn only_ranges_made_by_halving_are_tree_nodes() {
         let root = Node::root(8).unwrap();
         assert!(Node { start: 4, end: 6 }.is_below(root));
         for (start, end) in [(3, 5), (0, 3), (7, 9), (8, 9)] {

@@ -157,7 +157,7 @@ fn long_texts_cost_linear_time() {
 }
 
 #[test]
-fn towers_are_cheap() {
+fn huge_powers_and_factorials_are_verified_in_bounded_time() {
     for tower in [
         "9^{9^{9^9}}",
         "2003^{2002^{2001}}",

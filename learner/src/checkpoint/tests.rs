@@ -65,7 +65,7 @@ fn the_newest_two_are_kept() {
 }
 
 #[test]
-fn the_step_made_from_the_recorded_version_is_the_one_to_go_on_from() {
+fn resuming_uses_the_checkpoint_that_follows_the_recorded_version() {
     let (_folder, store) = store_with(1..=5);
     assert_eq!(newest(&store, 4), Some(checkpoint(5)));
     assert_eq!(newest(&store, 5), Some(checkpoint(5)));
@@ -131,7 +131,7 @@ fn with_every_checkpoint_damaged_there_is_none() {
 }
 
 #[test]
-fn a_write_that_was_cut_short_is_swept_and_the_one_before_stands() {
+fn an_interrupted_write_is_cleaned_up_and_the_previous_checkpoint_is_used() {
     let (_folder, store) = store_with(1..=1);
     let torn = store
         .folder()

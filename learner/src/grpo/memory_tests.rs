@@ -103,7 +103,7 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
 /// in a separate process, so that other tests don't affect the peak memory.
 #[test]
 #[ignore = "run by `check`, in a process of its own"]
-fn case_of_its_own_process() {
+fn child_process_measures_one_case() {
     let case = std::env::var(CASE).expect("the parent test names a case");
     let words: Vec<&str> = case.split(' ').collect();
     let dtype = words[1].parse().unwrap();
@@ -117,7 +117,7 @@ fn check(cases: &[&str]) {
         let child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "grpo::memory_tests::case_of_its_own_process",
+                "grpo::memory_tests::child_process_measures_one_case",
                 "--ignored",
                 "--nocapture",
             ])

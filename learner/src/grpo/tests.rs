@@ -413,7 +413,7 @@ fn sft_minimises_the_cross_entropy_of_its_examples() {
 }
 
 #[test]
-fn the_seed_alone_names_the_first_adapter() {
+fn the_initial_adapter_depends_only_on_the_seed() {
     let first = trainer(settings()).version;
     assert_eq!(first, trainer(settings()).version);
     assert_ne!(
@@ -561,7 +561,7 @@ fn a_step_that_is_cancelled_changes_nothing() {
 }
 
 #[test]
-fn dropout_changes_the_gradient_but_not_with_the_cut() {
+fn dropout_changes_the_gradient_independently_of_micro_batching() {
     let decoder = decoder();
     let settings = settings();
     let fresh = trainer(settings.clone());

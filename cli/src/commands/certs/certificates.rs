@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_is_not_overwritten() {
+    fn existing_certificate_files_are_not_overwritten() {
         let folder = tempfile::tempdir().unwrap();
         let key = folder.path().join("worker.key");
         fs::write(&key, "mine").unwrap();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_and_days_that_cannot_be_are_refused_by_name() {
+    fn invalid_hosts_and_validity_periods_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
         for host in ["", "https://a", "a:7461", "a b", "a..b", "bücher.example"] {
             let options = Args {

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn few_sequences_wait_for_memory_and_many_for_arithmetic() {
+    fn decoding_is_memory_bound_for_small_batches_and_compute_bound_for_large_ones() {
         // The two GPUs differ only in memory bandwidth, by a factor of two.
         let [slow, fast] = [1e12, 2e12].map(|bandwidth| GpuSpeed {
             bandwidth,

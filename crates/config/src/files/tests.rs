@@ -53,14 +53,14 @@ weight = 2
 ";
 
 #[test]
-fn a_file_of_problems_leads_to_the_command_for_it() {
+fn a_dataset_given_as_a_config_suggests_tina_init() {
     let folder = folder(&[("sums.jsonl", "{\"question\": \"1 + 1?\", \"answer\": 2}\n")]);
     let errors = errors(&folder, "sums.jsonl", &[]);
     assert!(errors[0].contains("tina init sums.jsonl"), "{errors:?}");
 }
 
 #[test]
-fn the_quickstart_comes_along() {
+fn the_quickstart_config_is_built_in() {
     let config = load(Path::new("quickstart"), &["run.steps=3"]).unwrap();
     assert_eq!(
         (config.run.name.as_str(), config.run.steps),
@@ -185,7 +185,7 @@ fn what_cannot_be_extended_is_refused_at_the_key() {
 }
 
 #[test]
-fn a_tower_of_files_is_refused() {
+fn an_overlong_extends_chain_is_rejected() {
     let files: Vec<_> = (0..20)
         .map(|n| (format!("{n}.toml"), format!("extends = \"{}.toml\"", n + 1)))
         .collect();
@@ -201,7 +201,7 @@ fn a_tower_of_files_is_refused() {
 }
 
 #[test]
-fn what_is_explained_says_where_it_was_written_and_can_be_read_again() {
+fn an_explained_config_names_the_origin_of_values_and_parses_again() {
     let folder = folder(&[
         ("base.toml", BASE),
         (

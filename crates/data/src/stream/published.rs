@@ -116,7 +116,7 @@ fn a_config_may_name_what_earlier_releases_called_the_columns() {
 }
 
 #[test]
-fn later_releases_ask_with_more_and_leave_out_what_was_rejected() {
+fn only_newer_readers_add_context_to_prompts_and_filter_rejected_rows() {
     let science = r#"{"question": "What?", "support": "Soup is hot.", "correct_answer": "hot"}"#;
     let prompt = |options| {
         let read = read("p.jsonl", science, ["question", "answer"], options);

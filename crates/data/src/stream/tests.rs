@@ -187,7 +187,7 @@ fn a_file_that_is_not_there_is_named() {
 }
 
 #[test]
-fn golds_may_be_wanted_by_their_kind() {
+fn reference_answers_can_be_filtered_by_kind() {
     let fits = |answer: &str, answers| super::fits(&ReferenceAnswer::read(answer), answers);
     assert!(fits("x^2", Answers::Parseable) && fits("7", Answers::Parseable));
     assert!(!fits("none", Answers::Parseable) && !fits("x^2", Answers::Number));
@@ -210,7 +210,7 @@ fn a_gold_answer_may_be_made_of_the_row() {
 }
 
 #[test]
-fn gold_answers_keep_their_digits_and_nan_is_for_nobody() {
+fn large_reference_answers_keep_their_digits_and_nan_is_rejected() {
     let text = r#"{"problem": "a", "answer": 1267650600228229401496703205376, "pass_rate": NaN}"#;
     let examples = read(text, "{question}").expect("rows");
     assert_eq!(examples[0].answer.text(), "1267650600228229401496703205376");
@@ -531,7 +531,7 @@ fn a_rows_system_message_and_earlier_turns_come_before_its_question() {
 }
 
 #[test]
-fn a_prompt_in_a_templates_marks_is_asked_through_the_models_own() {
+fn template_markup_is_stripped_from_prompts_in_chat_mode() {
     let row = r#"{"input": "<|im_start|>user\nWhat is 5+1?<|im_end|>\n<|im_start|>assistant\n", "answer": "6"}"#;
     assert_eq!(one(row).0.prompt, "What is 5+1?");
     let plain = RowFormat {
@@ -543,7 +543,7 @@ fn a_prompt_in_a_templates_marks_is_asked_through_the_models_own() {
 }
 
 #[test]
-fn what_has_a_picture_is_refused_and_what_has_none_is_asked() {
+fn rows_with_images_are_rejected_and_text_only_rows_are_kept() {
     for row in [
         r#"{"images": ["5.png"], "problem": "Find x.", "answer": "5"}"#,
         r#"{"problem": "<image>Find x.", "answer": "5"}"#,
@@ -643,7 +643,7 @@ fn choices_are_asked_however_the_file_has_them() {
 /// Checks that the parsing rules of older releases still omit the fields that those releases left
 /// out of prompts, because a resumed run must get the prompts that it started with.
 #[test]
-fn earlier_releases_asked_less() {
+fn legacy_readers_omit_the_fields_that_their_releases_left_out_of_prompts() {
     let row = r#"{"context": "Ice is cold.", "system": "Be brief.", "question": "Which is 5?", "choices": "6|5",
         "options": ["A)6", "B)5"], "answer": "B"}"#
         .replace('\n', " ");

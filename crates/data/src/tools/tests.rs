@@ -150,7 +150,7 @@ fn turns_in_parts_are_read() {
 }
 
 #[test]
-fn a_text_about_a_result_gives_way_to_the_call_where_calls_are_rewarded() {
+fn the_target_is_the_tool_call_and_not_the_later_reply_if_calls_are_rewarded() {
     let call = json!({"function": {"name": "stop", "arguments": "{}"}});
     let row = |turns: Value| {
         json!({"tools": tools(), "messages": turns})
@@ -194,7 +194,7 @@ fn a_text_about_a_result_gives_way_to_the_call_where_calls_are_rewarded() {
 }
 
 #[test]
-fn calls_are_found_by_what_they_are() {
+fn tool_call_fields_are_detected_by_their_content() {
     let call = json!({"name": "stop", "arguments": {}});
     let described = json!({"name": "stop", "description": "?", "parameters": {}});
     for (row, expected) in [

@@ -71,7 +71,7 @@ fn a_download_goes_on_where_another_broke_off() {
 }
 
 #[test]
-fn a_damaged_beginning_is_not_gone_on_from_twice() {
+fn a_corrupt_partial_download_is_discarded_after_it_fails_verification() {
     let folder = tempfile::tempdir().unwrap();
     let (cache, found) = (cache(folder.path()), found(b"first second"));
     let blobs = cache.at("blobs");
@@ -92,7 +92,7 @@ fn a_damaged_beginning_is_not_gone_on_from_twice() {
 /// A download must pass verification if its ETag is the file's Git object id in a SHA-256
 /// repository. The id was computed with `printf 'blob 4\0tiny' | sha256sum`.
 #[test]
-fn a_small_file_may_have_gits_name() {
+fn a_git_object_id_is_accepted_as_an_etag() {
     let folder = tempfile::tempdir().unwrap();
     let cache = cache(folder.path());
     let name = "9c79e2278c6532ea58c1bc4f620a86d824a495da0658f2e45f2a041ec22c4b48";

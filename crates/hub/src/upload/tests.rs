@@ -267,7 +267,7 @@ fn what_the_hub_has_is_not_sent_again() {
 }
 
 #[test]
-fn who_may_not_write_is_told_what_to_do() {
+fn an_upload_without_write_access_explains_the_fix() {
     let folder = tempfile::tempdir().unwrap();
     let (endpoint, log) = hub(false);
     let upload = |repo: &str, token| {

@@ -16,7 +16,7 @@ fn probabilities(logits: &[f32], t: f32) -> Vec<f64> {
 }
 
 #[test]
-fn a_parameter_that_cannot_be_is_named() {
+fn an_invalid_sampling_parameter_is_named() {
     type Spoil = fn(&mut Distribution);
     let cases: [(&str, Spoil); 7] = [
         ("temperature", |d| d.temperature = f32::NAN),

@@ -267,7 +267,7 @@ fn a_processor_without_bf16_dot_products_rejects_bf16_matmuls() {
 }
 
 #[test]
-fn rows_in_bf16_and_rows_rounded_to_it_are_one() {
+fn bf16_inputs_and_f32_inputs_rounded_to_bf16_give_the_same_bits() {
     let (m, k, n) = (13, 35, 70);
     let x = values(m * k, 9);
     let rounded: Vec<bf16> = x.iter().map(|v| bf16::from_f32(*v)).collect();
@@ -524,7 +524,7 @@ fn non_finite_inputs_propagate_through_quantized_matmuls() {
 }
 
 #[test]
-fn what_out_holds_can_be_added() {
+fn the_epilogue_can_accumulate_into_the_output() {
     let (m, k, n) = (6, 24, 20);
     let (x, w) = (values(m * k, 11), values(k * n, 12));
     let before = values(m * n, 13);
@@ -556,7 +556,7 @@ fn what_out_holds_can_be_added() {
 }
 
 #[test]
-fn stores_scale() {
+fn a_scaled_matmul_overwrites_the_output_with_the_scaled_result() {
     let (m, k, n) = (5, 24, 20);
     let (x, w) = (values(m * k, 14), Packed::direct(&values(k * n, 15), k, n));
     for level in levels() {
@@ -591,7 +591,7 @@ fn columns_come_back_as_they_went_in() {
 }
 
 #[test]
-fn a_matrix_in_mapped_memory_is_like_any() {
+fn a_memory_mapped_matrix_gives_correct_results() {
     // The matrix is larger than a huge page, so its memory is mapped.
     let (m, k, n) = (3, 701, 1601);
     let (x, w) = (coarse(&values(m * k, 25)), coarse(&values(k * n, 26)));

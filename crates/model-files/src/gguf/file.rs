@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_named() {
+    fn a_malformed_file_is_rejected_with_the_reason() {
         let (whole, alignment) = (file(), b"general.alignment\x04\0\0\0");
         let cases = [
             (

@@ -420,7 +420,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_of_a_model_is_refused_with_what_joins_them() {
+    fn a_split_gguf_file_is_rejected_with_advice_to_join_it() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("model-00001-of-00002.gguf");
         let parts = [("split.count", &Value::U16(2))];

@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_decoder_has_is_refused_by_name() {
+    fn unknown_and_missing_tensors_are_rejected_by_name() {
         let stored = QTensor::quantize(
             &Tensor::zeros(4, DType::F32, &Device::Cpu).unwrap(),
             GgmlDType::F32,

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_named() {
+    fn missing_or_mismatched_tensors_are_named() {
         let weights = open(&file()).unwrap();
         let errors = [
             (

@@ -168,7 +168,7 @@ fn prompts_share_their_common_prefix() {
 }
 
 #[test]
-fn pages_come_back_and_serve_again() {
+fn released_pages_are_reused() {
     let mut cache = cache(2, 64);
     let kv = prompt(&mut cache, 20);
     let free = |cache: &KvCache| cache.pool.free();

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_has_what_it_was_made_of() {
+    fn role_sets_support_membership_and_intersection() {
         let set = Roles::new(&[Role::Worker, Role::Operator]);
         assert!(set.has(Role::Worker) && set.has(Role::Operator));
         assert!(!set.has(Role::Learner) && !set.has(Role::Reader));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn every_method_of_the_wire_is_for_somebody_and_others_for_nobody() {
+    fn every_grpc_method_allows_some_role_and_unknown_paths_allow_none() {
         let files =
             prost_types::FileDescriptorSet::decode(tina_proto::FILE_DESCRIPTOR_SET).unwrap();
         let mut methods = 0;
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_may_what_it_is_for_and_no_more() {
+    fn each_role_may_call_only_its_own_methods() {
         let may = |role: Role| -> Vec<&str> {
             let calls = [
                 "/tina.v1.Rollouts/Work",

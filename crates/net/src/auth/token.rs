@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn each_token_is_of_its_role_and_the_secret_of_all() {
+    fn a_role_token_grants_its_role_and_the_secret_grants_all_roles() {
         let check = TokenCheck::new(Some("s3cret"));
         let roles = |token: &str| check.roles(Some(format!("Bearer {token}").as_bytes())).ok();
         for role in Role::ALL {

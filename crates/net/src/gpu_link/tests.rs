@@ -87,7 +87,7 @@ async fn each_link_has_a_name_of_its_own_and_brings_what_is_sent_by_it() {
 }
 
 #[tokio::test]
-async fn who_waits_in_vain_tries_no_more() {
+async fn a_receive_timeout_disables_gpu_links() {
     let wire = Arc::default();
     let worker = end(&wire, false);
     let link = vec![7; UNIQUE_ID_BYTES];
@@ -126,7 +126,7 @@ async fn other_bytes_than_were_announced_are_not_believed() {
 }
 
 #[tokio::test]
-async fn what_is_no_link_or_no_file_is_refused_and_costs_nothing() {
+async fn an_invalid_link_id_or_size_is_rejected_without_disabling_links() {
     let links = end(&Arc::default(), false);
     assert!(receive(&links, &[1; 5]).await.is_err());
     let link = vec![1; UNIQUE_ID_BYTES];

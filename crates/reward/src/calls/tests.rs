@@ -179,7 +179,7 @@ fn what_can_t_be_read_stays_text() {
 }
 
 #[test]
-fn nothing_that_a_model_writes_is_too_much_and_streams_never_tell_a_call() {
+fn arbitrary_output_is_parsed_safely_and_streamed_text_never_contains_a_call() {
     const PIECES: [&str; 40] = [
         "add",
         "(",

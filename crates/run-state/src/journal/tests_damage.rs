@@ -100,7 +100,7 @@ async fn a_torn_journal_is_refused_and_named_with_what_to_do() {
 }
 
 #[tokio::test]
-async fn a_page_of_another_place_is_noticed() {
+async fn a_zeroed_or_misplaced_database_page_never_gives_a_wrong_state() {
     let folder = tempfile::tempdir().unwrap();
     let (path, expected) = journal(folder.path()).await;
     let whole = fs::read(&path).unwrap();

@@ -180,7 +180,7 @@ fn slots_shrink_to_what_runs_when_memory_is_tight_and_come_back() {
 }
 
 #[test]
-fn what_starts_leaves_a_tenth_for_what_runs() {
+fn admission_reserves_a_tenth_of_the_kv_cache_for_running_sequences() {
     let scheduler = running(3);
     let mut kv = KvUsage {
         held: 800,

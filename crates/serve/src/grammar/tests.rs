@@ -25,7 +25,7 @@ fn plan(served: &crate::ServedModel, asked: &Value) -> Result<GenerationRequest,
 }
 
 #[tokio::test]
-async fn answers_at_temperature_2_have_their_form() {
+async fn structured_output_is_valid_at_temperature_2() {
     let schema = json!({"type": "object", "required": ["label", "score"], "additionalProperties": false, "properties": {
         "label": {"enum": ["good", "bad"]}, "score": {"type": "integer", "minimum": 1, "maximum": 10},
         "why": {"type": "string", "maxLength": 20},
@@ -91,7 +91,7 @@ async fn answers_at_temperature_2_have_their_form() {
 }
 
 #[test]
-fn thoughts_come_apart_from_an_answer_of_a_form() {
+fn reasoning_is_separated_from_structured_output() {
     let mut served = served();
     let text = &mut served.format.text;
     text.tokenizer = tokenizer_with(&["<think>", "</think>"]);

@@ -116,7 +116,7 @@ fn an_answer_ends_before_the_stop_text_and_streams_never_tell_it() {
 }
 
 #[test]
-fn calls_are_told_as_such_and_their_text_is_not() {
+fn tool_calls_are_returned_as_calls_and_removed_from_the_content() {
     let plan = GenerationRequest {
         tools: vec![json!({"type": "function", "function": {"name": "add"}})],
         ..GenerationRequest::default()

@@ -172,7 +172,7 @@ fn texts_and_tokens_are_continued() {
 }
 
 #[test]
-fn what_can_t_be_done_is_refused_by_its_name() {
+fn unsupported_parameters_are_rejected_by_name() {
     let served = served();
     let user = json!([{"role": "user", "content": "hi"}]);
     let cases = [

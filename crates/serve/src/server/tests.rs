@@ -361,7 +361,7 @@ async fn web_pages_of_this_machine_may_ask_and_others_may_not() {
 }
 
 #[tokio::test]
-async fn the_port_is_closed_to_sites_strangers_and_nonsense() {
+async fn cross_site_unauthorized_and_malformed_requests_are_rejected() {
     let url = start(served(), None).await;
     let body = json!({"messages": [{"role": "user", "content": "hi"}], "max_tokens": 1});
     let status = async |path, headers: &str, body| call(&url, path, headers, body).await.0;

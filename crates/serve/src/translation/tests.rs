@@ -137,7 +137,7 @@ fn joined(events: &[Value]) -> Value {
 }
 
 #[test]
-fn a_stream_comes_to_the_whole_answer() {
+fn streamed_events_add_up_to_the_non_streaming_response() {
     let call = json!({"id": "000007000", "type": "function",
         "function": {"name": "add", "arguments": "{\"a\":2}"}});
     let answers = [
@@ -187,7 +187,7 @@ fn log_probs_are_those_of_the_text_without_its_thoughts() {
 }
 
 #[test]
-fn thoughts_before_an_answer_of_a_given_form_are_a_part_too() {
+fn reasoning_before_structured_output_becomes_a_thinking_block() {
     let mut chat = chat("{\"sum\":5}", &json!([]), "stop");
     chat.insert(1, Delta::Reasoning("2 + 3".to_owned()));
     let message = translation(ChatApi::Messages, "Q").whole_of(chat);
@@ -450,7 +450,7 @@ fn fields_have_their_counterparts() {
 }
 
 #[test]
-fn what_can_t_be_done_is_refused_by_its_name() {
+fn unsupported_parameters_are_rejected_by_name() {
     use ChatApi::{Messages, Responses};
     let image = json!([{"role": "user", "content": [{"type": "input_image", "image_url": "x"}]}]);
     let prefilled = json!([{"role": "assistant", "content": "The"}]);

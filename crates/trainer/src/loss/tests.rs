@@ -309,7 +309,7 @@ fn the_term_of_a_completion_takes_the_mean_weight_of_its_tokens() {
 
 /// The token is outside the top-k at the start of the step, and inside it again after an update.
 #[test]
-fn a_token_that_came_back_within_the_step_has_no_infinite_ratio() {
+fn a_token_that_reenters_the_top_k_has_a_finite_ratio() {
     for name in LossName::ALL {
         for advantage in [1.0, -1.0] {
             for mode in [ImportanceMode::Truncate, ImportanceMode::Mask] {

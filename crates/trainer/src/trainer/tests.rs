@@ -136,7 +136,7 @@ fn only_gradients_change_weights_and_a_failed_call_leaves_none() {
 }
 
 #[test]
-fn a_sequence_of_weight_0_is_not_computed_and_an_update_without_a_gradient_is_one() {
+fn a_zero_weight_sequence_is_skipped_and_the_empty_update_still_counts() {
     let mut trainer = trainer();
     let mut left_out = TrainingSequence::new([1], [2, 3]);
     left_out.weight = PerToken::Same(0.0);
@@ -147,7 +147,7 @@ fn a_sequence_of_weight_0_is_not_computed_and_an_update_without_a_gradient_is_on
 }
 
 #[test]
-fn what_is_loaded_goes_on_to_the_same_bytes() {
+fn a_loaded_trainer_resumes_bit_for_bit() {
     let mut whole = trainer();
     learn(&mut whole, &[text(12, 1)]);
     let (saved, snapshot) = (whole.save().unwrap(), whole.snapshot());
@@ -162,7 +162,7 @@ fn what_is_loaded_goes_on_to_the_same_bytes() {
 }
 
 #[test]
-fn what_is_only_read_has_no_log_prob_and_no_gradient() {
+fn masked_tokens_have_no_log_prob_and_no_gradient() {
     let tokens = [4, 5, 6, 7, 8];
     let trained = [true, true, false, false, true];
     let conversation = TrainingSequence {

@@ -20,7 +20,7 @@ use super::{
 use serde_json::Value;
 
 #[test]
-fn own_cases() {
+fn checked_in_cases_get_the_expected_results() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cases");
     let default = MathConfig::math_verify();
     let tina = MathConfig::tina();

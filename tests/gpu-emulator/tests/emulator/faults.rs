@@ -26,7 +26,7 @@ fn passes(threads: u32, body: &str) {
 }
 
 #[test]
-fn one_element_too_many() {
+fn out_of_bounds_access_is_detected() {
     passes(64, "ld.global.u32 %r4, [%address];");
     assert_eq!(
         fault(65, "ld.global.u32 %r4, [%address];"),
@@ -43,7 +43,7 @@ fn one_element_too_many() {
 }
 
 #[test]
-fn an_address_that_is_no_multiple() {
+fn misaligned_access_is_detected() {
     assert_eq!(
         fault(1, "ld.global.v2.u32 {%r4, %r5}, [%address+4];"),
         FaultKind::Misaligned
@@ -70,7 +70,7 @@ fn memory_that_was_freed() {
 }
 
 #[test]
-fn what_nobody_wrote() {
+fn reading_uninitialized_memory_is_detected() {
     let mut gpu = Gpu::new();
     let words = gpu.memory.allocate(256);
     let fault = gpu
@@ -239,7 +239,7 @@ fn a_constant_that_is_written() {
 /// Global memory races within a block are not detected, but every second launch reverses the order
 /// of the warps.
 #[test]
-fn an_order_of_warps_that_nothing_promises() {
+fn warp_order_alternates_between_launches() {
     let body = "st.global.u32 [%b], %r0;";
     let mut gpu = Gpu::new();
     let word = gpu.put(&[0]);
@@ -276,7 +276,7 @@ fn a_copy_that_nobody_waited_for() {
 }
 
 #[test]
-fn lanes_that_never_come() {
+fn divergence_at_a_barrier_or_shuffle_is_detected() {
     let half = "setp.lt.u32 %p0, %r0, 16; @%p0 bra end; WHAT end:";
     for what in [
         "bar.sync 0;",

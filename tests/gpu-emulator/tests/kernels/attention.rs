@@ -371,7 +371,7 @@ fn check(model: &AttentionShape, prompt: usize, dealt: usize) {
 }
 
 #[test]
-fn attention_in_pages_is_attention() {
+fn paged_attention_matches_the_reference() {
     check(&SMOLLM2, 530, 1);
     check(&QWEN2, 270, 3);
     check(&QWEN3, 20, 1);

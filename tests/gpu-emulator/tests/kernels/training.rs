@@ -41,7 +41,7 @@ fn norm(x: &[f64], weight: &[f64]) -> Vec<f64> {
 }
 
 #[test]
-fn a_norm_goes_back_onto_the_residual_stream() {
+fn norm_backward_accumulates_into_the_residual_gradient() {
     let (rows, inner, lora_columns) = (5, 192, 16);
     let (h, weight) = (numbers(1, rows * inner, 3.0), numbers(2, inner, 2.0));
     let dx = numbers(3, rows * (inner + lora_columns), 1.0);
@@ -83,7 +83,7 @@ fn a_norm_goes_back_onto_the_residual_stream() {
 }
 
 #[test]
-fn a_result_goes_through_a_norm_onto_the_residual_stream() {
+fn output_norm_forward_and_backward_match_the_reference() {
     let (rows, inner) = (5, 192);
     // The offset gives the weights more precision than bf16 can represent.
     let weight = numbers(2, inner, 2.0)
@@ -133,7 +133,7 @@ fn a_result_goes_through_a_norm_onto_the_residual_stream() {
 }
 
 #[test]
-fn the_mlps_gate_goes_back_in_its_place() {
+fn gated_activation_backward_is_correct_in_place() {
     gate_back("silu_back", |x| x / (1.0 + (-x).exp()));
     gate_back("gelu_back", |x| {
         let inner = (2.0 / std::f64::consts::PI).sqrt() * (x + 0.044_715 * x.powi(3));
@@ -379,14 +379,14 @@ fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
 }
 
 #[test]
-fn attention_goes_back_through_groups_that_share_their_prompt() {
+fn attention_backward_handles_shared_prompts() {
     attend(3, 1, 64, 0);
     attend(2, 2, 128, 0);
     attend(2, 1, 256, 0);
 }
 
 #[test]
-fn attention_goes_back_through_sliding_windows() {
+fn attention_backward_handles_sliding_windows() {
     attend(2, 2, 64, 30);
     attend(2, 1, 256, 141);
 }
@@ -482,7 +482,7 @@ fn score(vocabulary: usize, temperature: f32, top_k: usize, tokens: &[i32]) {
 }
 
 #[test]
-fn a_log_prob_has_its_gradient_beside_it() {
+fn the_log_prob_kernel_also_writes_the_gradient() {
     score(5003, 0.7, 0, &[3, 4999]);
     score(1000, 1.0, 20, &[3, 700]);
 }

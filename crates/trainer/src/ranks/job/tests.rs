@@ -50,7 +50,7 @@ fn job() -> RankJob {
 }
 
 #[test]
-fn a_job_that_can_t_be_is_refused() {
+fn an_invalid_job_is_rejected() {
     job().check(&LIMITS).unwrap();
     let refused = |spoil: fn(&mut RankJob)| {
         let mut job = job();
@@ -64,7 +64,7 @@ fn a_job_that_can_t_be_is_refused() {
 }
 
 #[test]
-fn a_pass_that_can_t_be_is_refused() {
+fn an_invalid_micro_batch_is_rejected() {
     let refused = |spoil: fn(&mut TrainingSequence)| {
         let mut pass = pass();
         spoil(&mut pass.groups[0].sequences[1]);
@@ -118,7 +118,7 @@ fn the_values_of_a_sum_arrive_to_the_bit() {
 }
 
 #[test]
-fn a_sum_of_something_else_is_refused() {
+fn a_gradient_sum_that_does_not_match_its_job_is_rejected() {
     let refused = |spoil: fn(&mut NodeSum)| {
         let mut sum = sum();
         spoil(&mut sum);

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_numbers_are_known() {
+    fn integer_values_are_recognised() {
         let root = power(0.5);
         let two = root.times(&root).unwrap();
         assert_eq!(two.to_integer(), Some(BigInt::from(2)));

@@ -53,7 +53,7 @@ fn the_most_explicit_words_come_first() {
 }
 
 #[test]
-fn boxes_come_at_their_priority() {
+fn boxed_answers_follow_their_configured_priority() {
     let text = "final answer is $1$, \\boxed{2}";
     let at = |priority| first(text, latex(priority, true)).unwrap();
     assert_eq!(at(Some(0)), "2");

@@ -207,7 +207,7 @@ fn texts_are_read_as_what_they_mean() {
 }
 
 #[test]
-fn of_a_chain_the_last_side_is_kept_where_asked() {
+fn the_equations_repair_keeps_the_last_side_of_a_chain() {
     let repairs = Repairs {
         equations: true,
         ..ALL
