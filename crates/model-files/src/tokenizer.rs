@@ -212,14 +212,26 @@ impl TextStream {
         }
     }
 
-    /// Appends token ids to the stream and returns the newly decoded text. An incomplete UTF-8
-    /// character is held back for up to four tokens, unless `last` marks the end of the stream.
+    /// Appends token ids to the stream and returns the newly decoded text. Text that ends in an
+    /// incomplete UTF-8 character is held back, unless `last` marks the end of the stream.
     pub fn push(&mut self, tokenizer: &Tokenizer, ids: &[u32], last: bool) -> Result<String> {
-        self.new.extend(ids);
+        let mut text = String::new();
+        // Tokens are taken one by one, so that the text doesn't depend on how many arrive together.
+        for &id in ids {
+            self.new.push(id);
+            text += &self.take_new_text(tokenizer, false)?;
+        }
+        if last {
+            text += &self.take_new_text(tokenizer, true)?;
+        }
+        Ok(text)
+    }
+
+    fn take_new_text(&mut self, tokenizer: &Tokenizer, last: bool) -> Result<String> {
         let before = tokenizer.decode(&self.before, self.skip_special)?;
         self.before.extend(&self.new);
         let now = tokenizer.decode(&self.before, self.skip_special)?;
-        if now.ends_with('\u{fffd}') && !last && self.new.len() < 4 {
+        if now.ends_with('\u{fffd}') && !last {
             self.before.truncate(self.before.len() - self.new.len());
             return Ok(String::new());
         }
@@ -256,6 +268,28 @@ mod tests {
         assert_eq!(read.encode("<s>ab<e>").unwrap(), ids);
         assert_eq!(read.split(&ids).unwrap(), ["<s>", "a", "b", "<e>"]);
         assert!(read.split(&[]).unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_stream_keeps_split_characters_however_many_tokens_arrive_together() {
+        let tokenizer = vocabulary("smollm").unwrap();
+        // These tokens are the two bytes of U+0301.
+        let (first, second) = (45, 46);
+        let valid = [3, 3, 3, first, second, 4];
+        let after_invalid_bytes = [first, first, first, first, second, first];
+        for ids in [valid, after_invalid_bytes] {
+            let expected = tokenizer.decode(&ids, false).unwrap();
+            assert!(expected.contains('\u{301}'), "{expected}");
+            for size in 1..=ids.len() {
+                let mut stream = TextStream::new(false);
+                let mut text = String::new();
+                for chunk in ids.chunks(size) {
+                    text += &stream.push(&tokenizer, chunk, false).unwrap();
+                }
+                text += &stream.push(&tokenizer, &[], true).unwrap();
+                assert_eq!(text, expected, "{size} tokens at a time");
+            }
+        }
     }
 
     #[test]
