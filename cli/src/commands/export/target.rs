@@ -8,8 +8,20 @@ use std::{
 };
 
 use tempfile::TempDir;
+use tina_model::CHAT_TEMPLATE;
+use tina_run_state::provenance::PROVENANCE_FILE;
 
 use crate::Failure;
+
+/// The files that only some exports have, and that programs read whenever they exist.
+const OPTIONAL_FILES: [&str; 6] = [
+    "generation_config.json",
+    "tokenizer_config.json",
+    CHAT_TEMPLATE,
+    "model.safetensors",
+    "model.safetensors.index.json",
+    PROVENANCE_FILE,
+];
 
 /// The destination of an export: either a folder, or a GGUF file such as `model.gguf` with
 /// `model.README.md` and `model.Modelfile` next to it.
@@ -88,8 +100,25 @@ impl ExportTarget {
         }
     }
 
+    /// Fails if a file of an earlier export would stay, since it would be read as part of this one.
+    fn check_no_leftovers(&self) -> Result<(), Failure> {
+        let would_stay =
+            |name: &&str| self.to.join(name).exists() && !self.staging_path(name).exists();
+        let leftovers: Vec<&str> = OPTIONAL_FILES.into_iter().filter(would_stay).collect();
+        if leftovers.is_empty() {
+            return Ok(());
+        }
+        let (to, names) = (self.to.display(), leftovers.join(", "));
+        Err(format!(
+            "--to {to}: {names} would stay from an earlier export and be read with this one; \
+             delete that first, or export to another folder"
+        )
+        .into())
+    }
+
     /// Moves all files to their final paths, and returns their names and paths.
     pub(super) fn publish(self) -> Result<Vec<(String, PathBuf)>, Failure> {
+        self.check_no_leftovers()?;
         let mut files = Vec::new();
         for entry in fs::read_dir(self.work.path())? {
             let name = entry?.file_name().to_string_lossy().into_owned();
@@ -145,6 +174,23 @@ mod tests {
         assert!(error.contains("--force"), "{error}");
         let mode = fs::metadata(&to).unwrap().permissions().mode();
         assert_eq!(mode & 0o500, 0o500, "{mode:o}");
+    }
+
+    #[test]
+    fn a_folder_is_not_replaced_if_the_earlier_stop_tokens_would_stay() {
+        let place = tempfile::tempdir().unwrap();
+        for name in ["config.json", "generation_config.json"] {
+            fs::write(place.path().join(name), "earlier").unwrap();
+        }
+        let target = ExportTarget::new(place.path(), true).unwrap();
+        fs::write(target.staging_path("config.json"), "new").unwrap();
+        let error = target.publish().unwrap_err().to_string();
+        assert!(
+            error.contains("generation_config.json would stay"),
+            "{error}"
+        );
+        let config = fs::read_to_string(place.path().join("config.json")).unwrap();
+        assert_eq!(config, "earlier");
     }
 
     #[test]
