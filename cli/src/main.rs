@@ -1,7 +1,7 @@
 //! The `tina` binary. It parses the command line and dispatches to a subcommand.
 //!
 //! - `commands` has one module per subcommand.
-//! - `progress`, `words` and `status_text` format terminal output.
+//! - `help`, `progress`, `words` and `status_text` format terminal output.
 //! - `run` implements the subcommands `up` and `coordinator`.
 //! - `remote_workers` opens a run to other machines, and `join_file` carries their credentials.
 //! - `policy` loads a model for `sample`, `serve` and `logprobs`.
@@ -11,6 +11,7 @@ mod allocator;
 mod commands;
 mod connection;
 mod example;
+mod help;
 mod join_file;
 mod lines;
 mod logging;
@@ -24,7 +25,7 @@ mod words;
 
 use std::{pin::Pin, process::ExitCode};
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use tracing::Level;
 
 use commands::{
@@ -47,6 +48,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 #[command(
     version = env!("TINA_VERSION"),
     after_help = "Start with: tina up quickstart\n\
+    Help for a command: tina COMMAND --help\n\
     Reference of all config keys: tina check --keys\n\
     Log level: TINA_LOG=debug tina ... (or warn, info, tina_learner=trace)\n\
     CPU instruction set: TINA_CPU=avx2 tina ... (or portable, avx512, avx512-bf16) [default: the fastest]\n\
@@ -101,7 +103,8 @@ enum Command {
 
 fn main() -> ExitCode {
     shutdown::exit_on_broken_pipe();
-    let command = Cli::parse().command;
+    let arguments = help::with_grouped_commands(Cli::command()).get_matches();
+    let Cli { command } = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
     let checked = tina_model::kernels::check_simd_level().map_err(Failure::from);
     match checked.and_then(|_| execute(command)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -198,8 +201,6 @@ fn chain(error: &(dyn std::error::Error + 'static)) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]

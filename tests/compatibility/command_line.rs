@@ -16,6 +16,11 @@ pub(crate) fn output(arguments: &[&str]) -> Option<String> {
     output.status.success().then_some(text)
 }
 
+/// Whether a heading of the help, such as "Cluster commands:", stands above a list of commands.
+fn lists_commands(heading: &str) -> bool {
+    heading.starts_with("Commands") || heading.ends_with(" commands:")
+}
+
 #[test]
 fn commands_and_flags_stay() {
     let mut command_line = Interface::default();
@@ -44,7 +49,7 @@ fn add_command(interface: &mut Interface, words: &[&str]) {
             add_usage(interface, &command, usage);
         } else if indent == 0 && !text.is_empty() {
             section = text;
-        } else if section == "Commands:" && indent == 2 && !text.starts_with("help ") {
+        } else if lists_commands(section) && indent == 2 && !text.starts_with("help ") {
             let name = text.split(' ').next().unwrap_or_default();
             add_command(interface, &[words, &[name]].concat());
         } else if section != "Arguments:" && (1..10).contains(&indent) && text.starts_with('-') {

@@ -30,6 +30,7 @@ const MODEL: &str = "hf:HuggingFaceTB/SmolLM2-135M-Instruct";
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
     /// The dataset, in any format that data.source accepts
+    #[arg(value_name = "DATASET")]
     problems: String,
     /// Model to train: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a .gguf file
     #[arg(long, value_name = "SOURCE", default_value = MODEL)]

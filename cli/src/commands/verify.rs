@@ -17,9 +17,9 @@ use crate::{Failure, lines};
 /// The maximum number of input lines that are verified in one parallel batch.
 const BATCH: usize = 1024;
 
-/// Verify math answers: read JSON lines {"gold": ..., "completion": ...} and print whether each
-/// completion matches the reference answer
+/// Check whether completions match their reference answers
 ///
+/// Reads JSON lines {"gold": ..., "completion": ...}.
 /// Prints one line per input line, in the same order: {"verdict": true, false or null (unscored),
 /// "gold" (how the reference answer was parsed), "answer" (extracted from the completion),
 /// "reason"}. If the line has a "question", text that was merely copied from it doesn't count as an

@@ -4,7 +4,7 @@
 /// Pairs of another trainer's setting name and the equivalent Tina key. The names come from TRL
 /// (`GRPOConfig`, `ScriptArguments` and `ModelConfig`), Open-R1, verl and LLaMA-Factory. Names that
 /// Tina also uses are omitted.
-const NAMES: [(&str, &str); 73] = [
+const NAMES: [(&str, &str); 71] = [
     ("adam_beta1", "learner.beta1"),
     ("adam_beta2", "learner.beta2"),
     ("adam_epsilon", "learner.eps"),
@@ -18,7 +18,6 @@ const NAMES: [(&str, &str); 73] = [
     ("dataset_name", "data.source"),
     ("dataset_prompt_column", "data.question_field"),
     ("default_local_dir", "run.dir"),
-    ("delta", "algorithm.clip_high"),
     ("epsilon", "algorithm.clip_low"),
     ("epsilon_high", "algorithm.clip_high"),
     ("eval_steps", "eval.every"),
@@ -57,7 +56,6 @@ const NAMES: [(&str, &str); 73] = [
     ("output_dir", "run.dir"),
     ("per_device_train_batch_size", "algorithm.prompts_per_step"),
     ("ppo_epochs", "algorithm.iterations"),
-    ("ppo_mini_batch_size", "algorithm.prompts_per_step"),
     ("prompt_key", "data.question_field"),
     ("r", "lora.rank"),
     ("reward_funcs", "reward.kind"),

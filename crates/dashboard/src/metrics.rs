@@ -122,7 +122,7 @@ fn add_last_step(out: &mut Exposition, status: &RunStatus) {
     out.metric("entropy_nats", "Mean entropy per token.", learner.entropy);
     out.metric(
         "kl_nats",
-        "KL divergence from the base model, per token.",
+        "KL divergence from the reference model, per token.",
         learner.kl,
     );
     out.metric(

@@ -89,7 +89,7 @@ impl FolderError {
     pub fn has_run(place: &Path, steps: u64) -> Self {
         Self(format!(
             "{} contains a run (steps completed: {steps}): --resume continues it, --overwrite deletes it, \
-             another run.name keeps it",
+             another run.name keeps it (--set run.name=NAME)",
             place.display()
         ))
     }

@@ -856,7 +856,7 @@ pub struct LogprobsApart {
 pub struct StepMetrics {
     #[prost(double, tag = "1")]
     pub loss: f64,
-    /// The mean per-token KL divergence from the base model, over the tokens in the loss, or over all
+    /// The mean per-token KL divergence from the reference model, over the tokens in the loss, or over all
     /// scored tokens if the penalty is applied to the reward; 0 if kl_beta is 0.
     #[prost(double, tag = "2")]
     pub kl: f64,

@@ -20,7 +20,7 @@ use crate::{Failure, run::same_command, words};
 #[command(next_help_heading = "Synthetic data generation")]
 pub(super) struct WriterArgs {
     /// URL of an OpenAI-compatible API whose model generates the examples, e.g.
-    /// http://127.0.0.1:11434/v1. PROBLEMS is then a tool list, or a few seed examples
+    /// http://127.0.0.1:11434/v1. DATASET is then a tool list, or a few seed examples
     #[arg(long, value_name = "URL")]
     pub(super) writer: Option<String>,
     /// Model name, if the API serves several
