@@ -246,7 +246,10 @@ fn kv_usage(worker: &v1::WorkerStatus) -> String {
 fn draft_acceptance(worker: &v1::WorkerStatus) -> String {
     match worker.draft_tokens_total {
         0 => "-".to_owned(),
-        drafted => percent(worker.accepted_tokens_total as f64 / drafted as f64),
+        drafted => format!(
+            "{:.0} %",
+            100.0 * worker.accepted_tokens_total as f64 / drafted as f64
+        ),
     }
 }
 
@@ -274,6 +277,8 @@ mod tests {
                     tokens_per_busy_second: 2100.0,
                     busy_seconds: 20.0,
                     idle_seconds: 70.0,
+                    draft_tokens_total: 40,
+                    accepted_tokens_total: 30,
                     address: "node:77 (10.0.0.2:50000)".into(),
                     device: Some(v1::DeviceInfo {
                         device: "cuda:1".into(),
@@ -298,9 +303,9 @@ mod tests {
         );
         assert!(
             page.contains(
-                "WORKER  DEVICE  STATE  TOKENS/S  BUSY  IDLE  TOKENS  SLOTS  KV CACHE  POLICY  SEEN     HOST:PID\n\
-                 w0      cuda:1  ready  2100      0:20  1:10  0       12/64  -         -       0 s ago  node:77\n\
-                 w1              lost   0         0:00  0:00  0       0/0    -         -       0 s ago\n\
+                "WORKER  DEVICE  STATE  TOKENS/S  BUSY  IDLE  TOKENS  SLOTS  KV CACHE  ACCEPTED  POLICY  SEEN     HOST:PID\n\
+                 w0      cuda:1  ready  2100      0:20  1:10  0       12/64  -         75 %      -       0 s ago  node:77\n\
+                 w1              lost   0         0:00  0:00  0       0/0    -         -         -       0 s ago\n\
                  worker w1: lost: the connection broke\n"
             ),
             "{page}"

@@ -27,7 +27,7 @@ use tina_proto::v1::{
     Goodbye, PolicyVersion, WorkerFailed, WorkerHeartbeat, WorkerHello, WorkerMessage,
     worker_command::Command, worker_message::Message,
 };
-use tina_sampler::{EngineThread, Event};
+use tina_sampler::{EngineThread, Event, Gauges};
 use tokio::{
     sync::Notify,
     task::{JoinHandle, JoinSet},
@@ -130,8 +130,25 @@ pub async fn run(
         last_heartbeat: (Instant::now(), 0),
     };
     let exit = worker.work(shutdown.boxed()).await?;
+    if let Some((engine, _)) = &worker.engine {
+        log_acceptance(engine.gauges());
+    }
     info!(reason = exit.reason(), "the worker exits");
     Ok(())
+}
+
+/// The status of a finished run lists no workers, so the log keeps what speculative decoding gained.
+fn log_acceptance(gauges: &Gauges) {
+    let draft_tokens = gauges.draft_tokens.load(Ordering::Relaxed);
+    if draft_tokens > 0 {
+        info!(
+            tokens = gauges.tokens.load(Ordering::Relaxed),
+            passes = gauges.passes.load(Ordering::Relaxed),
+            draft_tokens,
+            accepted_tokens = gauges.accepted_tokens.load(Ordering::Relaxed),
+            "speculative decoding"
+        );
+    }
 }
 
 struct Worker {

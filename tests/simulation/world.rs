@@ -98,6 +98,8 @@ impl Scenario {
             "algorithm.prompts_per_step=3".to_owned(),
             "algorithm.completions_per_prompt=4".to_owned(),
             "rollout.slots=4".to_owned(),
+            // The number of drafts depends on real time, and would change when completions arrive.
+            "rollout.draft_tokens=0".to_owned(),
             format!("cluster.listen=\"0.0.0.0:{PORT}\""),
             format!("cluster.token_file={token:?}"),
             "cluster.insecure=true".to_owned(),

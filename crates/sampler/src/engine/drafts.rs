@@ -115,7 +115,10 @@ impl Engine {
         let (mut drafted, mut accepted) = (0, 0);
         for &(slot, row) in &batch.sequences {
             let draft = batch.rows[row].draft().len();
-            let Some(sequence) = self.sequences[slot].as_ref().filter(|_| draft > 0) else {
+            if draft == 0 {
+                continue;
+            }
+            let Some(sequence) = &self.sequences[slot] else {
                 continue;
             };
             // The newest token has no keys and values yet.

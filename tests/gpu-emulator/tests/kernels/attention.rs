@@ -309,7 +309,8 @@ impl<'a> Engine<'a> {
             .and(gpu.room::<f32>(rows * heads * splits * 2))
             .and(splits as i32)
             .and(self.model.window());
-        let parameters = rows_of_heads.with(cache).with(&parts);
+        let stores_keys = 1i32;
+        let parameters = rows_of_heads.with(cache).with(&parts).and(stores_keys);
         let grid = [rows, kv_heads, self.dealt];
         gpu.launch(&format!("attend_{width}"), grid, 128, parameters);
         let gate = parts.and(places).and(0u64).and(0i32).and(width as i32);
