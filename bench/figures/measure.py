@@ -37,6 +37,7 @@ import readme
 import recipe
 import scaling
 import sft_runs
+import speculation
 import tasks
 import throughput
 import torch_race
@@ -60,6 +61,8 @@ TABLES = {
     "large_input": Table("docs/limits.md", large_input.measure),
     "coordinator": Table("docs/performance.md", throughput.measure_coordinator),
     "throughput": Table("docs/performance.md", throughput.measure),
+    "speculation": Table("docs/performance.md", speculation.measure, (speculation.DATASET,)),
+    "speculation_llama": Table("docs/performance.md", speculation.measure_against_llama, (speculation.DATASET,)),
     "models": Table("docs/models.md", models.measure),
     "quickstart": Table("docs/results.md", quickstart.measure),
     "halving": Table("docs/sweeps.md", halving.measure),
@@ -76,7 +79,9 @@ TABLES = {
         ("intents150.csv", "intents150_test.csv", "receipts.jsonl"),
     ),
     "trl_replay": Table("docs/paper.md", trl_replay.measure),
-    "trl_race": Table("docs/performance.md", trl_race.measure, (gradient_filter.DATASET,)),
+    "speculation_passes": Table("docs/performance.md", speculation.measure_passes),
+    "trl_race": Table("docs/performance.md", trl_race.measure),
+    "trl_race_sft": Table("docs/performance.md", trl_race.measure_sft, (gradient_filter.DATASET,)),
     "torch_race": Table("docs/pytorch.md", torch_race.measure),
     "memory": Table("docs/performance.md", gsm8k.measure_memory, ("gsm8k_train.jsonl",)),
     "gradient_filter": Table("docs/performance.md", gradient_filter.measure, (gradient_filter.DATASET,)),
@@ -125,9 +130,10 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
     found = [f"there is no table {name}; the tables are {', '.join(TABLES)}" for name in names if name not in TABLES]
     if not options.tina.is_file():
         found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
-    if "throughput" in names and not shutil.which(options.llama):
+    if {"throughput", "speculation_llama"} & set(names) and not shutil.which(options.llama):
         found.append(f"{options.llama} is missing; --llama names it")
-    if {"trl_race", "torch_race", "tasks", "linear_classifier", "gym_tasks", "code_reward"} & set(names) and not options.python.is_file():
+    need_python = {"trl_race", "trl_race_sft", "torch_race", "tasks", "linear_classifier", "gym_tasks", "code_reward"}
+    if need_python & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
     for name in filter(TABLES.__contains__, names):
         if start_mark(name) not in (ROOT / TABLES[name].page).read_text("utf-8"):

@@ -204,9 +204,9 @@ def sft_block(docs: Path) -> str:
 
 
 def trl_block(docs: Path) -> str:
-    table = read_table(docs / "performance.md", "trl_race")
     rows = []
-    for method in ("GRPO", "SFT"):
+    for method, name in (("GRPO", "trl_race"), ("SFT", "trl_race_sft")):
+        table = read_table(docs / "performance.md", name)
         row = table.row(method)
         rows.append([row["Task"], row["Tina"], row["TRL"], row["Speedup"], table.machine])
     return markdown_table(["Task", "Tina", "TRL", "Speedup", "Hardware"], rows)

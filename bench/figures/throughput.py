@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import dataclass
+from pathlib import Path
 
 from experiments import Experiment, table
 
@@ -40,17 +41,25 @@ def results(output: str) -> dict[tuple[str, str], Result]:
     return found
 
 
-def measure(experiment: Experiment) -> str:
+def export_q8_0(experiment: Experiment) -> Path:
+    """Exports the quickstart's base model for llama.cpp."""
     experiment.train("../deploy/quickstart.toml", "export", {"run.steps": 1, "eval.problems": 0})
     gguf = experiment.folder / "Q8_0.gguf"
     gguf.unlink(missing_ok=True)
     experiment.timed("export", "runs/export", "--adapter", "base", "--to", str(gguf), "--dtype", "q8_0")
+    return gguf
+
+
+def measure(experiment: Experiment) -> str:
+    gguf = export_q8_0(experiment)
     output = experiment.bench("cpu", "--runs", RUNS, "--llama", str(experiment.llama), "--gguf", str(gguf))
     default = results(output)
     w8a8 = results(experiment.bench("cpu", "--runs", RUNS, "--set", "model.dtype=w8a8"))
     rows = []
     for title, description, unit in WORKLOADS:
-        ours, llama = default[title, "tina"], default.get((title, gguf.stem))
+        ours = default[title, "tina"]
+        peers = [result for (workload, name), result in default.items() if workload == title and gguf.stem in name]
+        llama = max(peers, key=lambda result: result.value, default=None)
         compared = ["", "", ours.mebibytes]
         if llama:
             ratio = f"**{ours.value / llama.value:.2f}**"

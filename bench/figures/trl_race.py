@@ -2,6 +2,7 @@
 
 import json
 import re
+import statistics
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -9,7 +10,7 @@ from dataclasses import dataclass
 from experiments import ROOT, Experiment, set_options, table
 from gradient_filter import DATASET, SHORT_RUN
 
-SEED = 1
+GRPO_SEEDS = (1, 2, 3)
 # At its own learning rate, the quickstart is solved within a few steps, and Tina then skips most groups.
 ADDITION: dict[str, object] = {"run.steps": 20, "algorithm.prompts_per_step": 4, "learner.lr": 5e-5}
 INTENTS = SHORT_RUN | {
@@ -22,6 +23,7 @@ INTENTS = SHORT_RUN | {
 FILTERED_INTENTS = INTENTS | {"sft.gradient_filter": 0.002}
 # Batches of similar length need less padding. docs/performance.md names the other options that were tried.
 GROUP_BY_LENGTH = {"train_sampling_strategy": "group_by_length"}
+HEAD = ["Task", "Tina", "TRL", "Speedup"]
 
 
 @dataclass
@@ -34,18 +36,28 @@ class Result:
 
 
 def race(
-    experiment: Experiment, name: str, config: str, settings: dict[str, object], trl_options: dict[str, str]
+    experiment: Experiment,
+    name: str,
+    config: str,
+    settings: dict[str, object],
+    trl_options: dict[str, str],
+    seed: int = 1,
 ) -> list[Result]:
     """Returns the results of Tina and of TRL. Both follow `settings`, and TRL also gets `trl_options`."""
     record = experiment.folder / f"{name}.txt"
     if not record.exists():
         command = [sys.executable, str(ROOT / "bench/race/race.py"), config, *set_options(settings)]
         command += ["--tina", str(experiment.tina), "--python", str(experiment.python), "--out", str(experiment.folder)]
-        command += ["--preload", "libtcmalloc_minimal.so.4", "--seeds", str(SEED)]
+        command += ["--preload", "libtcmalloc_minimal.so.4", "--seeds", str(seed)]
         command += ["--every", str(settings["run.steps"]), "--trl", json.dumps(trl_options)]
         record.write_bytes(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
     ends = re.findall(r"([\d.]+) min (\d+)%$", record.read_text(), re.MULTILINE)
     return [Result(float(minutes), int(accuracy) / 100) for minutes, accuracy in ends]
+
+
+def mean_of(results: tuple[Result, ...]) -> Result:
+    minutes = statistics.fmean(result.minutes for result in results)
+    return Result(minutes, statistics.fmean(result.accuracy for result in results))
 
 
 def row(description: str, tina: Result, trl: Result) -> list[str]:
@@ -53,14 +65,20 @@ def row(description: str, tina: Result, trl: Result) -> list[str]:
 
 
 def measure(experiment: Experiment) -> str:
-    addition = race(experiment, "addition", str(ROOT / "deploy/quickstart.toml"), ADDITION, {})
+    config = str(ROOT / "deploy/quickstart.toml")
+    results = {seed: race(experiment, f"addition-{seed}", config, ADDITION, {}, seed) for seed in GRPO_SEEDS}
+    rows = [row(f"seed {seed}", *pair) for seed, pair in results.items()]
+    means = [mean_of(program) for program in zip(*results.values(), strict=True)]
+    return table(HEAD, [row("GRPO on addition, 20 steps of 4 x 8, mean of three seeds", *means), *rows])
+
+
+def measure_sft(experiment: Experiment) -> str:
     config = str(experiment.folder / "clinc.toml")
     experiment.init(experiment.data / DATASET, config)
     same = race(experiment, "intents", config, INTENTS, {})
     faster = race(experiment, "intents-faster", config, FILTERED_INTENTS, GROUP_BY_LENGTH)
     rows = [
-        row("GRPO on addition, 20 steps of 4 x 8", *addition),
         row("SFT on CLINC150, 30 steps of 16", *same),
         row("the same, with a faster option in each program", *faster),
     ]
-    return table(["Task", "Tina", "TRL", "Speedup"], rows)
+    return table(HEAD, rows)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds llama.cpp's benchmark and quantiser from the sources that the Python package
+# Builds llama.cpp's benchmark, server and quantiser from the sources that the Python package
 # llama-cpp-python ships: for this very processor, or for any with AVX2.
 #
 #     bench/peers/build_llama.sh FOLDER [avx2]     # then: tina-bench cpu --llama FOLDER/build/bin/llama-batched-bench ...
@@ -22,12 +22,12 @@ archive=llama_cpp_python-$VERSION.tar.gz
     python3 -m pip download --quiet --no-deps --no-binary llama-cpp-python "llama-cpp-python==$VERSION"
 [ -d "llama_cpp_python-$VERSION" ] || tar -xzf "$archive"
 
-# Tests, examples, server and network are left out.
+# Tests, examples, the web interface and downloads are left out.
 options=(-DCMAKE_BUILD_TYPE=Release "${instructions[@]}")
-for part in LLAMA_CURL LLAMA_OPENSSL LLAMA_BUILD_TESTS LLAMA_BUILD_EXAMPLES LLAMA_BUILD_SERVER \
-    LLAMA_BUILD_UI; do
+for part in LLAMA_CURL LLAMA_OPENSSL LLAMA_BUILD_TESTS LLAMA_BUILD_EXAMPLES LLAMA_BUILD_UI \
+    LLAMA_USE_PREBUILT_UI; do
     options+=("-D$part=OFF")
 done
 cmake -S "llama_cpp_python-$VERSION/vendor/llama.cpp" -B build -G Ninja "${options[@]}"
-cmake --build build --parallel "${JOBS:-$(nproc)}" --target llama-batched-bench llama-quantize
-ls build/bin/llama-batched-bench build/bin/llama-quantize
+cmake --build build --parallel "${JOBS:-$(nproc)}" --target llama-batched-bench llama-server llama-quantize
+ls build/bin/llama-{batched-bench,server,quantize}

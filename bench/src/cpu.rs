@@ -139,13 +139,13 @@ impl Args {
         Ok(sides)
     }
 
-    /// Returns one llama.cpp command per GGUF file.
+    /// Returns two llama.cpp commands per GGUF file, since flash attention is slower on some workloads.
     fn llama(&self, sequences: usize, prompt: usize, new: usize) -> Result<Vec<Contender>> {
         let Some(program) = &self.llama else {
             return Ok(Vec::new());
         };
         let threads = available_parallelism()?.get();
-        let side = |file: &PathBuf| {
+        let side = |file: &PathBuf, flash_attention: &str| {
             let mut command = Command::new(program);
             command.arg("-m").arg(file);
             for (flag, value) in [
@@ -158,11 +158,12 @@ impl Args {
             ] {
                 command.args([flag, &value.to_string()]);
             }
-            command.args(["--output-format", "jsonl"]);
+            command.args(["-fa", flash_attention, "--output-format", "jsonl"]);
             let name = file.file_stem().unwrap_or(OsStr::new("llama.cpp"));
-            (name.to_string_lossy().into_owned(), command)
+            (format!("{}/fa-{flash_attention}", name.display()), command)
         };
-        Ok(self.gguf.iter().map(side).collect())
+        let both = |file| [side(file, "on"), side(file, "off")];
+        Ok(self.gguf.iter().flat_map(both).collect())
     }
 
     /// Runs each framework's benchmark `--runs` times, rotating which framework goes first, and
