@@ -33,8 +33,10 @@ enum Point {
     Checkpoint,
 }
 
-/// The number of times that each kind of process is killed.
-const KILLS: usize = 50;
+/// The number of times that each kind of process is killed. The nightly run raises it with `TINA_KILLS`.
+fn kill_count() -> usize {
+    std::env::var("TINA_KILLS").map_or(16, |count| count.parse().unwrap())
+}
 
 /// A run whose worker and learner connect to the coordinator through fault-injecting proxies.
 struct Cluster<'a> {
@@ -192,7 +194,7 @@ fn undisturbed(bench: &Bench, name: &str, more: &[&str]) -> Traffic {
 fn chaos(bench: &Bench, name: &str, more: &[&str], victim: Victim, traffic: &Traffic) {
     let mut rng = ChaCha8Rng::seed_from_u64(victim as u64 + 100 * name.len() as u64);
     let mut cluster = Cluster::start(bench, name, more);
-    for kill in 0..KILLS {
+    for kill in 0..kill_count() {
         let (of, bytes) = match (victim, rng.random_bool(0.5)) {
             (Victim::Worker, _) | (Victim::Coordinator, true) => (Victim::Worker, traffic.worker),
             _ => (Victim::Learner, traffic.learner),
@@ -212,7 +214,7 @@ fn chaos(bench: &Bench, name: &str, more: &[&str], victim: Victim, traffic: &Tra
     // A restarted worker gets a new name.
     let samplers = bench.samplers(name) as usize;
     assert!(
-        victim != Victim::Worker || samplers > KILLS / 4,
+        victim != Victim::Worker || samplers > kill_count() / 4,
         "{samplers} workers"
     );
 }
@@ -237,7 +239,8 @@ fn in_lock_step_the_adapter_is_the_same_to_the_byte_wherever_a_process_is_killed
 }
 
 #[test]
-fn ahead_of_the_learner_every_prompt_is_trained_on_as_often_wherever_a_process_is_killed() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_ahead_of_the_learner_every_prompt_is_trained_on_as_often_wherever_a_process_is_killed() {
     const AHEAD: &[&str] = &["--set", "algorithm.max_staleness=2"];
     let bench = Bench::new();
     let traffic = undisturbed(&bench, "whole", AHEAD);

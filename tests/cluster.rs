@@ -106,7 +106,8 @@ fn a_cluster_trains_and_serves_status_requests_meanwhile() {
 }
 
 #[test]
-fn a_worker_with_a_gpu_samples_for_a_learner_without() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_worker_with_a_gpu_samples_for_a_learner_without() {
     let bench = Bench::new();
     let mut up = bench.up_on_gpu("gpu", &["--set", "run.steps=2"]);
     let status = up.wait_for_step(1);
@@ -264,7 +265,8 @@ fn worker_and_thread_counts_do_not_change_the_adapter() {
 }
 
 #[test]
-fn a_run_that_was_cut_and_resumed_ends_in_the_same_bytes() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_run_that_was_cut_and_resumed_ends_in_the_same_bytes() {
     let bench = Bench::new();
     bench.up("whole", &["--resume-or-start"]).finish().summary();
     let whole = bench.final_adapter("whole");
@@ -625,7 +627,8 @@ fn numbers(mut report: Value) -> Value {
 }
 
 #[test]
-fn an_evaluation_that_was_killed_goes_on_to_the_same_numbers() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_an_evaluation_that_was_killed_goes_on_to_the_same_numbers() {
     const PROBLEMS: usize = 400;
     let bench = Bench::new();
     bench

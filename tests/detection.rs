@@ -137,7 +137,8 @@ fn check_offered_commands(bench: &Bench, printed: &str) -> Result<(), String> {
 }
 
 #[test]
-fn every_dataset_of_the_corpus_is_read_as_expected() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_every_dataset_of_the_corpus_is_read_as_expected() {
     let bench = Bench::new();
     let (mut count, mut misses) = (0, Vec::new());
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/corpus");

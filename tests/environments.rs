@@ -56,7 +56,8 @@ fn bench() -> Option<Bench> {
 }
 
 #[test]
-fn episodes_teach_and_neither_workers_nor_deaths_change_a_byte() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_episodes_teach_and_neither_workers_nor_deaths_change_a_byte() {
     let Some(bench) = bench() else { return };
     let summary = bench.up("one", &[]).finish().summary();
     assert_eq!(summary["steps"], STEPS);

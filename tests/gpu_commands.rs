@@ -73,7 +73,8 @@ fn start(bench: &Bench, line: &str, name: &str, steps: u64) -> Up {
 }
 
 #[test]
-fn runs_on_gpus_start_as_documented() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_runs_on_gpus_start_as_documented() {
     let bench = repository();
     let commands = commands(GPU_PAGE, "up deploy/");
     assert_eq!(commands.len(), 3);
@@ -89,7 +90,8 @@ fn runs_on_gpus_start_as_documented() {
 }
 
 #[test]
-fn workers_sample_on_two_gpus_as_documented() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_workers_sample_on_two_gpus_as_documented() {
     let local_cluster = commands(LOCAL_CLUSTER_PAGE, "cuda:1");
     assert_eq!(commands(README, "rollout.workers="), local_cluster);
     let two_gpus = commands(SCALING_PAGE, "up deploy/two-gpus.toml");

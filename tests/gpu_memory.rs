@@ -89,7 +89,8 @@ fn a_gpu_that_is_too_small_is_named_with_what_helps() {
 
 /// Another program, such as a desktop, leaves only enough GPU memory for quantized weights.
 #[test]
-fn weights_get_fewer_bits_beside_another_program() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_weights_get_fewer_bits_beside_another_program() {
     let bench = Bench::new();
     bench.write_model([128, 128, 2, 2]);
     let sets = [

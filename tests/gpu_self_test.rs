@@ -77,7 +77,8 @@ fn miss(bench: &Bench, dtype: &str, kernel: &str, defect: &str) -> Option<String
 }
 
 #[test]
-fn a_defect_in_any_kernel_of_a_run_is_noticed_and_named() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_defect_in_any_kernel_of_a_run_is_noticed_and_named() {
     let bench = bench();
     let log = bench.path("kernels.log");
     let environment = [
@@ -184,7 +185,8 @@ fn every_defect_in_every_kernel_is_noticed_and_named() {
 }
 
 #[test]
-fn a_healthy_gpu_passes_with_room_to_spare_however_it_rounds() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_healthy_gpu_passes_with_room_to_spare_however_it_rounds() {
     for (seed, (changes, dtype)) in families().into_iter().enumerate() {
         let bench = bench_of_family(&changes);
         let rounding = [("TINA_GPU_EMULATOR_ROUNDING", &*seed.to_string())];

@@ -61,7 +61,8 @@ fn a_huge_cell_is_named_and_skipped_without_changing_how_the_rest_is_trained() {
 }
 
 #[test]
-fn init_data_and_up_share_one_cache() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_init_data_and_up_share_one_cache() {
     let bench = Bench::new();
     init(&bench, &labelled(50_000));
     let cached = || {

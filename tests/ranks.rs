@@ -24,7 +24,8 @@ fn shares(bench: &Bench, name: &str) -> usize {
 }
 
 #[test]
-fn two_ranks_give_the_same_adapter_as_one_with_muon() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_two_ranks_give_the_same_adapter_as_one_with_muon() {
     let bench = Bench::new();
     let muon = ["--set", "learner.optimizer=muon"];
     bench.up("one", &[ONE, &muon].concat()).finish().summary();
@@ -34,7 +35,8 @@ fn two_ranks_give_the_same_adapter_as_one_with_muon() {
 }
 
 #[test]
-fn two_ranks_give_the_same_adapter_as_one_whichever_is_killed() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_two_ranks_give_the_same_adapter_as_one_whichever_is_killed() {
     let bench = Bench::new();
     bench.up("one", ONE).finish().summary();
     let one = bench.final_adapter("one");

@@ -50,11 +50,27 @@ fn a_finished_run_reports_its_status_and_evaluation_results() {
     assert_eq!(accuracy(1), ended["accuracy_after"]);
 }
 
+/// Under `nohup`, a child process would inherit that SIGHUP is ignored.
+#[allow(unsafe_code, reason = "std has no safe way to reset a child's signal")]
+fn restore_hangup_signal(command: &mut std::process::Command) {
+    use std::os::unix::process::CommandExt as _;
+    // SAFETY: between fork and exec the closure calls only `signal`, which is async-signal-safe.
+    unsafe {
+        command.pre_exec(|| {
+            libc::signal(libc::SIGHUP, libc::SIG_DFL);
+            Ok(())
+        });
+    }
+}
+
 #[test]
 fn a_closed_terminal_ends_a_run_in_order() {
     let bench = Bench::new();
     // The run has so many steps that it can't finish before the signal arrives.
-    let mut up = bench.up("shell", &["--set", "run.steps=100000"]);
+    let mut command = bench.command("up", "shell");
+    command.args(["--set", "run.steps=100000"]);
+    restore_hangup_signal(&mut command);
+    let mut up = Bench::launch(command, bench.path("runs/shell"));
     up.wait_for_step(2);
     up.signal("HUP");
     // After SIGHUP, the process's output is discarded.

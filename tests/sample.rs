@@ -23,7 +23,8 @@ fn sample(device: &str) -> Result<String, String> {
 }
 
 #[test]
-fn a_gpu_answers_as_a_cpu_does() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_gpu_answers_as_a_cpu_does() {
     match sample("cpu") {
         Ok(answer) => {
             assert!(answer.contains('5'), "{answer}");

@@ -61,7 +61,7 @@ fn play(seed: u64) -> Result<(), Vec<(Operation, &'static str)>> {
 fn every_command_refuses_clearly_or_answers_as_the_adapter_that_it_names() {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first: u64 = setting("TINA_FIRST_SEQUENCE", 0);
-    let end = first + setting("TINA_SEQUENCES", 20);
+    let end = first + setting("TINA_SEQUENCES", 10);
     let next = AtomicU64::new(first);
     let work = || {
         loop {

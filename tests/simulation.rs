@@ -15,7 +15,7 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Runs `check` once per seed. `TINA_SIMULATION_CLUSTERS` sets the number of seeds (default 8), and
+/// Runs `check` once per seed. `TINA_SIMULATION_CLUSTERS` sets the number of seeds (default 3), and
 /// `TINA_SIMULATION_SEED` selects a single seed. With a single seed, `TINA_LOG=info` shows the logs
 /// of the simulated processes.
 fn for_each_seed(check: impl Fn(u64)) {
@@ -28,7 +28,7 @@ fn for_each_seed(check: impl Fn(u64)) {
         let _ = tracing_subscriber::registry().with(layer).try_init();
         return check(seed);
     }
-    for seed in 0..number("TINA_SIMULATION_CLUSTERS").unwrap_or(8) {
+    for seed in 0..number("TINA_SIMULATION_CLUSTERS").unwrap_or(3) {
         check(seed);
     }
 }

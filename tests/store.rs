@@ -16,7 +16,8 @@ const STORE: [&str; 2] = ["--set", "run.store=\"s3://runs/all\""];
 
 /// The run is killed during uploads, and each restart uses a new, empty run directory.
 #[test]
-fn a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
     let bench = Bench::new();
     bench.up("whole", &[]).finish().summary();
     let server = S3::start(&bench.path("s3"));
@@ -82,7 +83,8 @@ fn a_run_whose_disk_is_lost_goes_on_from_the_store_to_the_same_bytes() {
 /// store. If the store goes down, the worker falls back to the coordinator, and the run reports at
 /// the end what wasn't uploaded.
 #[test]
-fn workers_elsewhere_fetch_adapters_from_the_store_while_it_is_there() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_workers_elsewhere_fetch_adapters_from_the_store_while_it_is_there() {
     let bench = Bench::new();
     bench.up("whole", &[]).finish().summary();
     let server = S3::start(&bench.path("s3"));

@@ -33,7 +33,8 @@ fn run(arguments: &[&str], report: &Path) -> io::Result<()> {
 }
 
 #[test]
-fn every_documented_gpu_benchmark_part_reports_results() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_every_documented_gpu_benchmark_part_reports_results() {
     let folder = tempfile::tempdir().unwrap();
     let report = folder.path().join("gpu.md");
     let [all, parts @ ..] = &documented()[..] else {

@@ -10,7 +10,7 @@
 //! - `generate`: builds valid protobuf messages.
 //! - [`mutate`]: corrupts valid inputs.
 //!
-//! `tests/mutations.rs` runs thousands of mutations per target on any toolchain. To use cargo-fuzz,
+//! `tests/mutations.rs` runs the mutations on any toolchain. To use cargo-fuzz,
 //! first write the seeds with `TINA_FUZZ_CORPUS=fuzz/corpus cargo test -p tina-fuzz corpus`. Then
 //! run one target in this folder:
 //! `TINA_FUZZ_TARGET=gguf cargo +nightly fuzz run target fuzz/corpus/gguf`.
@@ -43,7 +43,7 @@ pub struct Target {
     pub run: fn(&[u8]) -> Option<()>,
     /// Returns the seed inputs. Most are valid, and some are only partly valid.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// The number of mutations that the test suite runs for this target.
+    /// The number of mutations that the nightly run tries for this target.
     pub mutations: u64,
 }
 

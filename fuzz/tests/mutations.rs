@@ -1,4 +1,4 @@
-//! Runs thousands of mutations of every target's seeds, and checks for panics, excessive memory and
+//! Runs mutations of every target's seeds, and checks for panics, excessive memory and
 //! timeouts. Each failing input is saved to a file that cargo-fuzz can replay.
 
 #![allow(
@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tina_fuzz::{TARGETS, mutate::mutation};
+use tina_fuzz::{TARGETS, Target, mutate::mutation};
 
 /// The fixed part of the memory limit for processing one input. The limit also grows with the
 /// input's size. JSON needs the most memory per byte: each 3-byte `[],` in `[[],[],...` takes 72
@@ -90,12 +90,20 @@ fn alone() -> MutexGuard<'static, ()> {
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// `TINA_FUZZ_MUTATIONS` is a number, or `all` as in the nightly run. Without it, each target runs
+/// the first fiftieth of its mutations, to keep the test suite quick.
+fn mutation_count(target: &Target) -> u64 {
+    match std::env::var("TINA_FUZZ_MUTATIONS").as_deref() {
+        Ok("all") => target.mutations,
+        Ok(count) => count.parse().unwrap(),
+        Err(_) => target.mutations / 50,
+    }
+}
+
 #[test]
 fn mutated_inputs_cause_no_panic_timeout_or_excess_memory() {
     let _alone = alone();
     let only = std::env::var("TINA_FUZZ_TARGET").ok();
-    let wanted = std::env::var("TINA_FUZZ_MUTATIONS").ok();
-    let wanted: Option<u64> = wanted.map(|count| count.parse().unwrap());
     // Some dependencies panic and Tina catches it. Silence the hook, so that only uncaught panics
     // are reported.
     panic::set_hook(Box::new(|_| {}));
@@ -112,7 +120,7 @@ fn mutated_inputs_cause_no_panic_timeout_or_excess_memory() {
             let _ = (target.run)(seed);
         }
         let (mut longest, mut largest) = (Duration::ZERO, 0);
-        for number in 0..wanted.unwrap_or(target.mutations) {
+        for number in 0..mutation_count(target) {
             let bytes = mutation(&seeds, number);
             let before = HELD.load(Ordering::Relaxed);
             PEAK.store(before, Ordering::Relaxed);

@@ -196,7 +196,7 @@ impl Bench {
         Self::launch(command, self.path("runs").join(name))
     }
 
-    fn command(&self, command: &str, name: &str) -> Command {
+    pub(crate) fn command(&self, command: &str, name: &str) -> Command {
         let mut tina = tina();
         tina.current_dir(self.folder.path())
             .args([command, "run.toml", "--json", "--set"])

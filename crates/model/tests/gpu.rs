@@ -244,7 +244,8 @@ fn qwen3_5_with_delta_nets_and_gated_attention() -> Result<(), String> {
 }
 
 #[test]
-fn quantized_weights() -> Result<(), String> {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_quantized_weights() -> Result<(), String> {
     let models = [
         (config("qwen2", 64, 6), BlockFormat::Q8_0),
         (gemma(), BlockFormat::Q4_0),
@@ -400,7 +401,8 @@ fn an_integrated_gpu_has_the_available_memory_of_its_host() -> Result<(), String
 
 /// Decoding and prefill use different attention kernels, and one pass can run both.
 #[test]
-fn sequences_decode_to_the_same_bits_in_a_batch_with_prefill() -> Result<(), String> {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_sequences_decode_to_the_same_bits_in_a_batch_with_prefill() -> Result<(), String> {
     with_gpu(|| {
         for config in [config("llama", 64, 6), gemma(), qwen3_5()] {
             let [_, gpu] = decoders(&config);

@@ -243,7 +243,8 @@ fn qwen3_5_learns_with_delta_nets_and_gated_attention() -> Result<(), String> {
 }
 
 #[test]
-fn models_in_blocks_learn() -> Result<(), String> {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_models_in_blocks_learn() -> Result<(), String> {
     let models = [
         (config("llama", 64, 3), BlockFormat::Q8_0),
         (qwen3_5(), BlockFormat::Q4_1),

@@ -235,7 +235,8 @@ fn of_one_thread(job: &Job) -> bool {
 }
 
 #[test]
-fn recorded_log_probs_are_those_of_every_other_way_to_the_last_bit() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_recorded_log_probs_are_those_of_every_other_way_to_the_last_bit() {
     let Some(policy) = Policy::load() else {
         return;
     };

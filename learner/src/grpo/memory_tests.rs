@@ -139,7 +139,8 @@ fn check(cases: &[&str]) {
 }
 
 #[test]
-fn the_formula_gives_the_peak_resident_memory_of_a_step() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_the_formula_gives_the_peak_resident_memory_of_a_step() {
     check(&[
         "small bf16 12 0",
         "small bf16 4 0",

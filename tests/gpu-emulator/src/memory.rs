@@ -55,6 +55,9 @@ pub struct Memory {
     /// access.
     recent: usize,
     pub(crate) now: ActiveWork,
+    /// The timestamp of earlier work that was last found to be ordered before the running operation.
+    /// Neighbouring reads mostly meet the same one, so this saves most searches.
+    last_ordered: u32,
     pub(crate) counts: Counts,
     pub(crate) blocks: Blocks,
     /// The number of launches so far.
@@ -196,6 +199,7 @@ impl Memory {
     /// Starts an operation with the given number of thread blocks on a stream.
     pub fn begin(&mut self, stream: usize, blocks: u32, name: &Arc<str>) {
         self.now = self.streams.begin(stream, blocks, name);
+        self.last_ordered = 0;
         self.counts = Counts::default();
         self.blocks = Blocks::default();
     }
@@ -320,7 +324,12 @@ impl Memory {
                     let what = format!("reads {address:#x}, which is uninitialized");
                     return Err(Fault::new(FaultKind::Unwritten, what));
                 }
-                self.conflict(address, written, "reads", len)?;
+                if written != self.last_ordered {
+                    self.conflict(address, written, "reads", len)?;
+                }
+                if written < now.first {
+                    self.last_ordered = written;
+                }
             }
             let read = &mut self.allocations[self.recent].read[granule];
             if *read < now.first {

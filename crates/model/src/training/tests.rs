@@ -109,7 +109,8 @@ fn filtered_gradients(
 }
 
 #[test]
-fn lora_gradients_equal_finite_differences_in_f64() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_lora_gradients_equal_finite_differences_in_f64() {
     for (model_type, dropout) in [
         ("llama", None),
         ("qwen2", Some(Dropout { p: 0.3, seed: 4 })),

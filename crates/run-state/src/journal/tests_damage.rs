@@ -58,7 +58,8 @@ fn put(path: &Path, bytes: &[u8]) {
 }
 
 #[tokio::test]
-async fn a_damaged_journal_is_refused_or_as_it_was() {
+#[ignore = "slow; .ci/run runs it"]
+async fn slow_a_damaged_journal_is_refused_or_as_it_was() {
     let folder = tempfile::tempdir().unwrap();
     let (path, expected) = journal(folder.path()).await;
     let whole = fs::read(&path).unwrap();

@@ -482,7 +482,7 @@ fn check(seed: u64) {
     }
 }
 
-/// `TINA_SIMULATION_SEEDS` sets the number of random simulations, which is 500 by default.
+/// `TINA_SIMULATION_SEEDS` sets the number of random simulations, which is 100 by default.
 #[test]
 fn any_order_of_faults_ends_as_a_run_without_faults_would() {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
@@ -494,7 +494,7 @@ fn any_order_of_faults_ends_as_a_run_without_faults_would() {
     const LOST_EVALUATION: u64 = 9042;
     // With this seed, it dies after storing a part of a batch that is scored as a whole.
     const PARTLY_STORED_BATCH: u64 = 3670;
-    let seeds = 0..number("TINA_SIMULATION_SEEDS").unwrap_or(500);
+    let seeds = 0..number("TINA_SIMULATION_SEEDS").unwrap_or(100);
     for seed in seeds.chain([LOST_EVALUATION, PARTLY_STORED_BATCH]) {
         if let Err(panic) = std::panic::catch_unwind(|| check(seed)) {
             eprintln!("seed {seed}");

@@ -13,9 +13,29 @@ macro_rules! on_gpu {
     )*};
 }
 
+macro_rules! slow_on_gpu {
+    ($($name:ident = $file:ident::$test:ident)*) => {$(
+        #[test]
+        #[ignore = "slow; .ci/run runs it"]
+        fn $name() -> Result<(), String> {
+            with_gpu(|| $file::$test())
+        }
+    )*};
+}
+
+slow_on_gpu! {
+    slow_completions_are_the_same_whenever_prompts_come_long_or_short =
+        all::completions_are_the_same_whenever_prompts_come_long_or_short
+    slow_drafts_change_no_token_and_no_log_prob =
+        drafts::drafts_change_no_token_and_no_log_prob
+    slow_sequences_that_make_room_end_with_the_same_tokens_and_bits =
+        memory::sequences_that_make_room_end_with_the_same_tokens_and_bits
+    slow_an_adapter_is_taken_between_two_steps_and_each_token_says_which_sampled_it =
+        swap::an_adapter_is_taken_between_two_steps_and_each_token_says_which_sampled_it
+}
+
 on_gpu! {
     all::a_sample_is_the_same_alone_and_in_any_company_slot_and_order
-    all::completions_are_the_same_whenever_prompts_come_long_or_short
     all::what_decodes_gets_a_token_a_step_however_long_the_prompts_that_come
     all::prompts_that_begin_alike_compute_that_beginning_once
     all::a_prompt_can_be_cancelled_half_way_and_asked_for_again
@@ -27,12 +47,9 @@ on_gpu! {
     all::never_more_than_the_slots_are_decoded_and_the_rest_waits
     all::cancelled_samples_leave_their_slots_and_disturb_nobody
     all::stop_tokens_stop_strings_and_limits_end_completions
-    drafts::drafts_change_no_token_and_no_log_prob
     grammar::a_completion_is_one_of_the_choices_and_their_probabilities_add_up_to_1
-    memory::sequences_that_make_room_end_with_the_same_tokens_and_bits
     memory::one_sequence_goes_on_whatever_it_takes
     memory::slots_grow_while_all_are_in_use_and_shrink_when_memory_is_tight
-    swap::an_adapter_is_taken_between_two_steps_and_each_token_says_which_sampled_it
     swap::caches_are_computed_anew_in_chunks_beside_what_begins_meanwhile
     swap::what_begins_after_a_swap_begins_with_a_prompt_of_the_new_adapter
     swap::exact_samples_end_under_their_version_and_a_new_adapter_waits_for_them
@@ -69,7 +86,8 @@ fn an_idle_engine_leaves_a_shared_gpu_to_the_learner() -> Result<(), String> {
 /// The KV cache limit is 100 MB, but another program has taken all except about 2 MB. It frees that
 /// memory later.
 #[test]
-fn sequences_make_do_with_the_memory_that_is_left_until_there_is_more() -> Result<(), String> {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_sequences_make_do_with_the_memory_that_is_left_until_there_is_more() -> Result<(), String> {
     with_gpu_of(128, || {
         let decoder = decoder();
         let mut other = decoder.new_cache(1000, 800).unwrap();
@@ -109,7 +127,8 @@ fn sequences_make_do_with_the_memory_that_is_left_until_there_is_more() -> Resul
 /// Each allocation that sampling makes fails in turn: for pages, activations, the adapter, a
 /// prompt's logits and the first tokens.
 #[test]
-fn sampling_recovers_from_any_failed_allocation() -> Result<(), String> {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_sampling_recovers_from_any_failed_allocation() -> Result<(), String> {
     with_gpu_of(128, || {
         let sample = |successes: usize| {
             // A new decoder has none of its buffers yet.
