@@ -222,7 +222,8 @@ fn chaos(bench: &Bench, name: &str, more: &[&str], victim: Victim, traffic: &Tra
 const VICTIMS: [Victim; 3] = [Victim::Worker, Victim::Learner, Victim::Coordinator];
 
 #[test]
-fn in_lock_step_the_adapter_is_the_same_to_the_byte_wherever_a_process_is_killed() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_in_lock_step_the_adapter_is_the_same_to_the_byte_wherever_a_process_is_killed() {
     // Settings for a run that begins with four SFT steps.
     const WARMUP: &[&str] = &["--set", "warmup.steps=4", "--set", "sampling.max_tokens=16"];
     let bench = Bench::new();
@@ -290,7 +291,8 @@ fn an_adapter_that_is_cut_off_on_its_way_arrives_all_the_same() {
 
 /// Simulates a network partition that drops a worker's traffic without closing the connection.
 #[test]
-fn a_worker_that_is_cut_off_costs_its_slots_only_and_rejoins_by_itself() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_worker_that_is_cut_off_costs_its_slots_only_and_rejoins_by_itself() {
     const TASK: [&str; 3] = [
         "learner.schedule_steps=100",
         "eval.before=false",

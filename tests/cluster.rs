@@ -126,7 +126,8 @@ fn slow_a_worker_with_a_gpu_samples_for_a_learner_without() {
 /// may change the adapter. `TINA_GPU_STEPS` sets the number of steps: the default is 4, and
 /// `.ci/nightly` uses more.
 #[test]
-fn on_gpus_neither_workers_nor_deaths_change_a_byte() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
     let steps: u64 = std::env::var("TINA_GPU_STEPS").map_or(4, |steps| steps.parse().unwrap());
     let stops = (1..steps).step_by(steps.div_ceil(40) as usize);
     let bench = Bench::new();
@@ -178,7 +179,8 @@ fn on_gpus_neither_workers_nor_deaths_change_a_byte() {
 }
 
 #[test]
-fn on_gpus_muon_trains_and_resumes_to_the_same_bytes() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_on_gpus_muon_trains_and_resumes_to_the_same_bytes() {
     let bench = Bench::new();
     let sets = [
         "eval.problems=0",
@@ -248,7 +250,8 @@ fn killing_any_role_leaves_the_adapter_byte_identical() {
 }
 
 #[test]
-fn worker_and_thread_counts_do_not_change_the_adapter() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_worker_and_thread_counts_do_not_change_the_adapter() {
     let bench = Bench::new();
     bench.up("one", &[]).finish().summary();
     let mut up = bench.coordinator("two");

@@ -121,7 +121,8 @@ fn slow_workers_sample_on_two_gpus_as_documented() {
 }
 
 #[test]
-fn the_walkthrough_of_the_cluster_passes_on_two_gpus() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_the_walkthrough_of_the_cluster_passes_on_two_gpus() {
     let bench = repository();
     let up = commands(LOCAL_CLUSTER_PAGE, "cuda:1")[0];
     let up = format!(

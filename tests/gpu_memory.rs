@@ -60,7 +60,8 @@ fn up(bench: &Bench, megabytes: usize) -> (Ended, String) {
 /// The KV cache needs 2 MB and a training pass needs 3 MB. The GPU can hold either, but not both at
 /// once.
 #[test]
-fn sampling_and_learning_have_the_same_memory_in_turns() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_sampling_and_learning_have_the_same_memory_in_turns() {
     const MEGABYTES: usize = 4;
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);

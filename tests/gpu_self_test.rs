@@ -108,7 +108,8 @@ fn slow_a_defect_in_any_kernel_of_a_run_is_noticed_and_named() {
 
 /// Only GGUF files have 4-bit embeddings, and `tina doctor` doesn't read a model's weights.
 #[test]
-fn a_defect_in_the_4_bit_embedding_is_noticed_and_named() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_defect_in_the_4_bit_embedding_is_noticed_and_named() {
     let bench = bench();
     for defect in DEFECTS {
         assert_eq!(miss(&bench, "q8_0", "embed_4", defect), None);
@@ -337,7 +338,8 @@ fn a_defect_that_only_large_matrices_have_is_found_in_the_loaded_model() {
 }
 
 #[test]
-fn the_doctor_checks_everything_and_tells_no_secrets() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_the_doctor_checks_everything_and_tells_no_secrets() {
     let bench = bench();
     // The port belongs to this test, and is closed again, so the Hub can't be reached.
     let port = TcpListener::bind("127.0.0.1:0")

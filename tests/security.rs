@@ -325,7 +325,8 @@ async fn each_caller(cluster: &Cluster, strangers: &Path) {
 
 /// The learner's port requires a client certificate, and ranks exchange gradients over TLS.
 #[test]
-fn ranks_share_gradients_behind_mutual_tls() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_ranks_share_gradients_behind_mutual_tls() {
     let bench = Bench::new();
     let certs = bench.path("certs");
     print(&mut make_certs(&certs));

@@ -67,7 +67,8 @@ fn ahead_of_the_learner_each_prompt_is_trained_on_once_and_nothing_is_too_old() 
 
 /// The same seed must produce the same events and network writes in the same order.
 #[test]
-fn a_seed_replays_exactly() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_seed_replays_exactly() {
     for seed in number("TINA_SIMULATION_SEED").map_or(0..3, |seed| seed..seed + 1) {
         let [first, second] = [0, 1].map(|_| {
             let bench = Bench::new();

@@ -116,7 +116,8 @@ fn members_share_their_held_out_examples_and_added_values_train_only_what_is_new
 }
 
 #[test]
-fn halving_stops_weak_settings_and_they_continue_to_the_same_adapter() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_halving_stops_weak_settings_and_they_continue_to_the_same_adapter() {
     let bench = Bench::new();
     let vary = "--vary learner.lr=1e-9,2e-9,0.01,0.02";
     let halved = report(&bench, &format!("{vary} --halving"));
@@ -136,7 +137,8 @@ fn halving_stops_weak_settings_and_they_continue_to_the_same_adapter() {
 }
 
 #[test]
-fn a_sweep_that_was_stopped_or_killed_resumes_to_the_same_adapters() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_sweep_that_was_stopped_or_killed_resumes_to_the_same_adapters() {
     let bench = Bench::new();
     let (options, second) = ("--set run.steps=60 --vary run.seed=1,2", "run.seed=2");
     let mut stopped = start(&bench, options);
@@ -261,7 +263,8 @@ fn what_makes_a_comparison_meaningless_is_named() {
 }
 
 #[test]
-fn each_gpu_trains_a_member_whenever_one_is_waiting() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_each_gpu_trains_a_member_whenever_one_is_waiting() {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);
     let options = "--set learner.device=cuda:0 --set run.steps=1 --set sampling.max_tokens=2 \

@@ -21,7 +21,8 @@ fn both_have_sampled(status: &RunStatus) -> bool {
 }
 
 #[test]
-fn a_frozen_worker_holds_up_no_step_and_changes_no_bit() {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_frozen_worker_holds_up_no_step_and_changes_no_bit() {
     let bench = Bench::new();
     bench.up("alone", &[]).finish().summary();
     // No timeout can end the run's wait for the worker within the test's patience.

@@ -616,7 +616,8 @@ fn cublaslt_that_is_older_than_the_gpu_is_named() -> Result<(), String> {
 }
 
 #[test]
-fn memory_does_not_grow_with_adapters() -> Result<(), String> {
+#[ignore = "slow; .ci/run runs it"]
+fn slow_memory_does_not_grow_with_adapters() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
             hidden_size: 64,
