@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import socket
+import statistics
 import subprocess
 import time
 import urllib.error
@@ -33,6 +34,7 @@ LLAMA_DRAFTS = [
     "--spec-type ngram-mod --spec-ngram-mod-n-match 4 --spec-ngram-mod-n-min 1 --spec-ngram-mod-n-max 3",
     "--spec-type ngram-simple --spec-ngram-simple-size-n 3 --spec-ngram-simple-size-m 3",
 ]
+ROUNDS = 3
 DEADLINE_SECONDS = 120
 
 
@@ -107,21 +109,29 @@ def decode_with_llama(experiment: Experiment, gguf: Path, options: str) -> float
     return tokens / seconds
 
 
+def best_llama_options(experiment: Experiment, gguf: Path) -> str:
+    def fastest(candidates: list[str]) -> str:
+        return max(candidates, key=lambda options: decode_with_llama(experiment, gguf, options))
+
+    attention = fastest(["-fa on", "-fa off"])
+    return fastest([f"{attention} {drafts}" for drafts in LLAMA_DRAFTS])
+
+
 def measure_against_llama(experiment: Experiment) -> str:
     gguf = export_q8_0(experiment)
-    plain, *drafts = LLAMA_DRAFTS
-    rates = {f"-fa {mode}": decode_with_llama(experiment, gguf, f"-fa {mode} {plain}") for mode in ("on", "off")}
-    attention = max(rates, key=rates.__getitem__)
-    for options in (f"{attention} {draft}" for draft in drafts):
-        rates[options] = decode_with_llama(experiment, gguf, options)
-    best = max(rates.values())
-    rows = [(f"llama.cpp `{options}`", rate) for options, rate in rates.items()]
-    for dtype in ("q8_0", "w8a8"):
-        result = decode_with_tina(experiment, 1, dtype)
-        rows.append((f"Tina, `{dtype}`, without drafts", result["without_drafts"]))
-        rows.append((f"Tina, `{dtype}`", result["with_drafts"]))
-    cells = [[name, f"{rate:.0f}", f"{rate / best:.2f}"] for name, rate in rows]
-    return table(["Program", "Tokens/s", "Ratio to llama.cpp's best"], cells)
+    options = best_llama_options(experiment, gguf)
+    # The programs take turns, because the speed of a shared machine drifts.
+    llama, plain, drafting = [], [], []
+    for _ in range(ROUNDS):
+        llama.append(decode_with_llama(experiment, gguf, options))
+        result = decode_with_tina(experiment, 1, "q8_0")
+        plain.append(result["without_drafts"])
+        drafting.append(result["with_drafts"])
+    rows = []
+    for name, rates in ((f"llama.cpp `{options}`", llama), ("Tina without drafts", plain), ("Tina", drafting)):
+        ratio = statistics.median(rate / peer for rate, peer in zip(rates, llama, strict=True))
+        rows.append([name, ", ".join(f"{rate:.0f}" for rate in rates), f"{ratio:.2f}"])
+    return table(["Program", "Tokens/s by round", "Median ratio to llama.cpp"], rows)
 
 
 def measure_passes(experiment: Experiment) -> str:

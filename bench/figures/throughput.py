@@ -45,8 +45,7 @@ def export_q8_0(experiment: Experiment) -> Path:
     """Exports the quickstart's base model for llama.cpp."""
     experiment.train("../deploy/quickstart.toml", "export", {"run.steps": 1, "eval.problems": 0})
     gguf = experiment.folder / "Q8_0.gguf"
-    gguf.unlink(missing_ok=True)
-    experiment.timed("export", "runs/export", "--adapter", "base", "--to", str(gguf), "--dtype", "q8_0")
+    experiment.timed("export", "runs/export", "--adapter", "base", "--to", str(gguf), "--dtype", "q8_0", "--force")
     return gguf
 
 
