@@ -126,7 +126,7 @@ class Evaluation(TrainerCallback):
 
 def seconds_of_a_pass(dtype: torch.dtype) -> float:
     """Times a forward and a backward pass of the base model in this type, after one that isn't timed."""
-    base = AutoModelForCausalLM.from_pretrained(source, dtype=dtype).requires_grad_(False)
+    base = AutoModelForCausalLM.from_pretrained(source, revision=revision, dtype=dtype).requires_grad_(False)
     tokens = torch.arange(8 * 32).reshape(8, 32)
     seconds = 0.0
     for _ in range(2):
@@ -137,11 +137,12 @@ def seconds_of_a_pass(dtype: torch.dtype) -> float:
     return seconds
 
 
-source = config["model"]["source"].removeprefix("hf:")
-tokenizer = AutoTokenizer.from_pretrained(source, padding_side="left")
+source, _, revision = config["model"]["source"].removeprefix("hf:").partition("@")
+revision = revision or "main"
+tokenizer = AutoTokenizer.from_pretrained(source, revision=revision, padding_side="left")
 fastest = min((torch.float32, torch.bfloat16), key=seconds_of_a_pass)
 print(f"TRL computes in {fastest}", file=sys.stderr)
-model = AutoModelForCausalLM.from_pretrained(source, dtype=fastest)
+model = AutoModelForCausalLM.from_pretrained(source, revision=revision, dtype=fastest)
 model = PeftModel.from_pretrained(model, args.adapter, is_trainable=True)
 evaluation = Evaluation()
 shared = {
