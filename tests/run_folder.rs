@@ -108,6 +108,35 @@ fn a_run_whose_journal_is_damaged_can_be_overwritten() {
     assert_eq!(bench.up("lost", &more).finish().summary()["steps"], 2);
 }
 
+#[test]
+fn an_overwritten_run_is_kept_until_its_successor_has_completed_a_step() {
+    let bench = Bench::new();
+    let steps = ["--set", "run.steps=2"];
+    bench.up("mine", &steps).finish().summary();
+    let kept = "runs/mine/overwritten-run";
+
+    // The second failure must not replace the old run with the remains of the first one.
+    let broken = r#"reward=[{kind="external", command=["false"]}]"#;
+    for _ in 0..2 {
+        let ended = bench.up("mine", &["--overwrite", "--set", broken]).finish();
+        assert_eq!(ended.status, Some(1));
+        assert!(ended.stderr.contains(kept), "{}", ended.stderr);
+        assert_eq!(json(&bench, &["status", kept, "--json"])["step"], 2);
+    }
+    let report = json(&bench, &["eval", kept, "--adapter", "latest", "--json"]);
+    assert_eq!(report["adapters"].as_array().unwrap().len(), 1);
+
+    let from_kept = format!(
+        "lora.init_from={}",
+        bench.path(kept).join("adapters/latest").display()
+    );
+    let ended = bench.up("mine", &["--set", &from_kept]).finish();
+    assert!(ended.stderr.contains("would delete"), "{}", ended.stderr);
+
+    bench.up("mine", &steps).finish().summary();
+    assert!(!bench.path(kept).exists());
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn a_folder_without_symbolic_links_is_refused_before_the_run_begins() {

@@ -36,7 +36,7 @@ pub(crate) struct RunArgs {
     /// Resume the run of this name, or start it if there is none; for jobs that are restarted automatically
     #[arg(long, conflicts_with = "resume")]
     resume_or_start: bool,
-    /// Delete the existing run of this name, if there is one, and start a new one
+    /// Replace the existing run of this name, if there is one. It is deleted once the new run has completed a step
     #[arg(long, conflicts_with_all = ["resume", "resume_or_start"])]
     overwrite: bool,
     /// Let workers on other machines join, and write the file that they need (`tina rollout-worker

@@ -1,12 +1,54 @@
-//! Checks that a run with `--overwrite` can start, before the run that it replaces is deleted.
+//! Protects the run that `--overwrite` replaces until its successor is known to work. What can be
+//! checked beforehand leaves the old run in place. For failures that show only later, such as a
+//! broken reward program, it is kept in a subfolder until the first step is complete.
 
-use std::path::Path;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use tina_config::RunConfig;
 use tina_model::{AdapterFolder, LoraConfig};
+use tina_proto::v1;
 use tina_run_state::folder::RunFolder;
+use tokio::sync::watch;
 
 use crate::driver::CoordinatorError;
+
+/// Deletes the overwritten run in `kept` once its successor has completed a step.
+pub(crate) async fn delete_after_first_step(
+    kept: PathBuf,
+    mut statuses: watch::Receiver<Arc<v1::RunStatus>>,
+) {
+    if statuses.wait_for(|status| status.step > 0).await.is_err() {
+        return;
+    }
+    let delete = move || {
+        if let Err(error) = fs::remove_dir_all(&kept) {
+            tracing::warn!("{} can't be deleted: {error}", kept.display());
+        }
+    };
+    let _ = tokio::task::spawn_blocking(delete).await;
+}
+
+/// Adds to the error of a run that failed before its first step where the overwritten run is.
+pub(crate) fn mention_overwritten_run(
+    mut error: CoordinatorError,
+    folder: &RunFolder,
+) -> CoordinatorError {
+    if let CoordinatorError::Failed { reason, .. } = &mut error
+        && let Some(kept) = folder.overwritten_run()
+    {
+        *reason = format!(
+            "{}\nThe overwritten run is kept in {} until a new run of this name completes a step. To \
+             keep it for good, move it elsewhere.",
+            reason.trim_end(),
+            kept.display()
+        );
+    }
+    error
+}
 
 /// Fails if the new run needs an adapter that overwriting would delete, or that the learner would
 /// refuse later. `has_local_learner` is false if the learner may read its files on another machine.

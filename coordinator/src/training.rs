@@ -68,38 +68,17 @@ pub fn run(
         let started = Instant::now();
         let folder = claim_folder(&options)?;
         let saver = claim_store(&options, &folder).await?;
-        let config = options.config;
         // Check that the port is available before the slow loading starts. Release the port again,
         // because clients that connect would otherwise hang until loading finishes.
-        drop(Services::bind(&config.cluster).await?);
+        drop(Services::bind(&options.config.cluster).await?);
         let note = |text: String| drop(events.send(RunEvent::Note(text)));
-        if !options.resume && !options.overwrite && folder.journal().exists() {
-            note(
-                "an earlier attempt at this run completed no steps, so it starts from scratch"
-                    .to_owned(),
-            );
-        }
-        let source = &config.model.source;
-        let opening = format!("opening the model {source} (downloaded first if necessary)");
-        note(opening);
-        let mut earlier = EarlierStart::default();
-        if options.resume {
-            earlier = EarlierStart::read(&folder.journal())?;
-        }
-        let load = loader(config, &earlier, options.launch, &events);
+        let earlier = earlier_start(&options, &folder, note)?;
         let Inputs {
             mut config,
             text,
             mut data,
             record,
-        } = run_unless_stopped(&mut shutdown, load).await?;
-        if options.launch {
-            check_backends(&config, &text.config, &config.learner_devices())?;
-        }
-        derive_defaults(&mut config, &text, &data, note);
-        let longest = data.longest_prompt() + config.max_tokens() as usize;
-        weight_type::select_quantization(&mut config, &text.config, longest, earlier.weight_type)
-            .map(&note);
+        } = load_inputs(&options, &earlier, &events, &mut shutdown).await?;
         let mut measured = PassRates::default();
         if let Some(range) = config.data.pass_rate {
             let adapter = InitialAdapter::find(&config, &text.config, earlier.initial_adapter)?;
@@ -143,6 +122,49 @@ pub fn run(
         summary.caveats.extend(inherited);
         Ok(summary)
     })
+}
+
+fn earlier_start(
+    options: &CoordinatorOptions,
+    folder: &RunFolder,
+    note: impl Fn(String),
+) -> Result<EarlierStart, CoordinatorError> {
+    if options.resume {
+        return EarlierStart::read(&folder.journal());
+    }
+    if !options.overwrite && folder.journal().exists() {
+        note(
+            "an earlier attempt at this run completed no steps, so it starts from scratch"
+                .to_owned(),
+        );
+    }
+    Ok(EarlierStart::default())
+}
+
+/// Loads the run's inputs, and fills in the config keys that are derived from them.
+async fn load_inputs(
+    options: &CoordinatorOptions,
+    earlier: &EarlierStart,
+    events: &mpsc::UnboundedSender<RunEvent>,
+    shutdown: &mut watch::Receiver<u32>,
+) -> Result<Inputs, CoordinatorError> {
+    let note = |text: String| drop(events.send(RunEvent::Note(text)));
+    let source = &options.config.model.source;
+    note(format!(
+        "opening the model {source} (downloaded first if necessary)"
+    ));
+    let load = loader(options.config.clone(), earlier, options.launch, events);
+    let mut inputs = run_unless_stopped(shutdown, load).await?;
+    let Inputs {
+        config, text, data, ..
+    } = &mut inputs;
+    if options.launch {
+        check_backends(config, &text.config, &config.learner_devices())?;
+    }
+    derive_defaults(config, text, data, note);
+    let longest = data.longest_prompt() + config.max_tokens() as usize;
+    weight_type::select_quantization(config, &text.config, longest, earlier.weight_type).map(&note);
+    Ok(inputs)
 }
 
 /// Returns the blocking work of loading the run's inputs. `has_local_roles` is false if only other
@@ -262,7 +284,7 @@ fn claim_folder(options: &CoordinatorOptions) -> Result<RunFolder, CoordinatorEr
     }
     let folder = RunFolder::claim(&options.config, options.resume, options.overwrite)?;
     folder.check_links()?;
-    if options.overwrite {
+    if options.overwrite || folder.overwritten_run().is_some() {
         overwrite::check(&options.config, &folder, options.launch)?;
     }
     Ok(folder)

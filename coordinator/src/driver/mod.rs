@@ -62,6 +62,7 @@ pub(crate) use self::{
 };
 use crate::{
     Caller,
+    overwrite::{delete_after_first_step, mention_overwritten_run},
     program_files::ProgramDigests,
     services::{Inbound, ModelFiles, Services, Shared},
     supervise::Supervisor,
@@ -190,6 +191,17 @@ impl PreparedRun {
         self.caller.as_ref()?.options.episode_tokens
     }
 
+    /// Removes what a previous run left in the folder, unless this run resumes it.
+    fn make_room(&self, folder: &RunFolder) -> Result<(), CoordinatorError> {
+        if !self.discard_previous {
+            return Ok(());
+        }
+        if self.trains() {
+            return Ok(folder.set_run_aside()?);
+        }
+        Ok(folder.clear()?)
+    }
+
     async fn bind(&self) -> Result<Services, CoordinatorError> {
         let cluster = &self.config.cluster;
         // An evaluation with its own workers may run while training occupies the config's port.
@@ -215,9 +227,7 @@ pub(crate) fn drive(
         let longest = plan::longest_sequence(&prepared)?;
         let keep_workers = prepared.keep_workers;
         let services = prepared.bind().await?;
-        if prepared.discard_previous {
-            folder.clear()?;
-        }
+        prepared.make_room(&folder)?;
         let (results, mut received) = mpsc::unbounded_channel();
         let (journal, mut resumed) = open_journal(&prepared, &folder, results.clone())?;
         if let Some(digest) = prepared.required_model_digest.clone() {
@@ -243,6 +253,9 @@ pub(crate) fn drive(
         let _ = events.send(RunEvent::Bound { address, run_dir });
         let (exited, exits) = mpsc::unbounded_channel();
         let statuses = status.subscribe();
+        let deletion = folder
+            .overwritten_run()
+            .map(|kept| tokio::spawn(delete_after_first_step(kept, statuses.clone())));
         let event_loop = EventLoop::new(
             prepared, &folder, resumed, shared, status, events, results, started,
         );
@@ -258,6 +271,8 @@ pub(crate) fn drive(
         // If the channel were dropped earlier, a process that is still sending would get an error
         // instead of the stop command.
         drop(arrivals);
+        OptionFuture::from(deletion).await;
+        let summary = summary.map_err(|error| mention_overwritten_run(error, &folder));
         let is_interrupted = matches!(summary, Err(CoordinatorError::Interrupted(_)));
         supervisor.end(keep_workers || is_interrupted).await;
         let unsaved =

@@ -51,7 +51,10 @@ pub const CORRECTIONS_FILE: &str = "corrections.jsonl";
 /// The conversation log of `tina serve --keep-conversations`.
 pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
 
-/// The files and directories that are deleted when a run is overwritten.
+/// The subfolder in which an overwritten run is kept until its successor has completed a step.
+const OVERWRITTEN_RUN: &str = "overwritten-run";
+
+/// The files and directories that are removed when a run is overwritten.
 const RUN_FILES: [&str; 18] = [
     ERROR_FILE,
     WARNINGS_FILE,
@@ -211,30 +214,44 @@ impl RunFolder {
         })
     }
 
-    /// Returns whether [`RunFolder::clear`] would delete this existing file or directory.
+    /// Returns whether starting a new run here would delete this existing file or directory.
     pub fn clear_would_delete(&self, path: &Path) -> bool {
-        path.canonicalize().is_ok_and(|path| {
-            RUN_FILES
-                .iter()
-                .any(|part| path.starts_with(self.path.join(part)))
-        })
+        let mut parts = RUN_FILES.iter().chain([&OVERWRITTEN_RUN]);
+        path.canonicalize()
+            .is_ok_and(|path| parts.any(|part| path.starts_with(self.path.join(part))))
     }
 
     pub fn clear(&self) -> Result<(), FolderError> {
         for part in RUN_FILES {
+            remove(&self.path.join(part))?;
+        }
+        Ok(())
+    }
+
+    /// Makes room for a new training run. A run that has completed steps is moved to
+    /// [`RunFolder::overwritten_run`], because its successor may yet fail to start.
+    pub fn set_run_aside(&self) -> Result<(), FolderError> {
+        // A damaged journal doesn't say how many steps it has, but its adapters may be intact.
+        if journal::steps_done(&self.journal()).is_ok_and(|steps| steps == 0) {
+            return self.clear();
+        }
+        let kept = self.path.join(OVERWRITTEN_RUN);
+        remove(&kept)?;
+        fs::create_dir(&kept).map_err(|source| FolderError::file(&kept, &source))?;
+        for part in RUN_FILES {
             let path = self.path.join(part);
-            let removed = if path.is_dir() {
-                fs::remove_dir_all(&path)
-            } else {
-                fs::remove_file(&path)
-            };
-            if let Err(source) = removed
+            if let Err(source) = fs::rename(&path, kept.join(part))
                 && source.kind() != io::ErrorKind::NotFound
             {
                 return Err(FolderError::file(&path, &source));
             }
         }
         Ok(())
+    }
+
+    /// Returns the folder of the run that was set aside, if there is one.
+    pub fn overwritten_run(&self) -> Option<PathBuf> {
+        Some(self.path.join(OVERWRITTEN_RUN)).filter(|path| path.exists())
     }
 
     /// Creates the folders that the run writes to, and writes the resolved config.
@@ -307,6 +324,21 @@ impl RunFolder {
     /// Removes the address file once the coordinator has stopped listening.
     pub fn forget_address(&self) {
         let _ = fs::remove_file(self.path.join(ADDRESS_FILE));
+    }
+}
+
+/// Removes a file or a directory, if it exists.
+fn remove(path: &Path) -> Result<(), FolderError> {
+    let removed = if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
+    };
+    match removed {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => {
+            Err(FolderError::file(path, &source))
+        }
+        _ => Ok(()),
     }
 }
 
