@@ -37,10 +37,11 @@ pub fn load_resumed_config(
         return Ok(load_config(path, sets)?);
     };
     let mut stored: Table = journal.config()?.parse().unwrap_or_default();
-    if let Some(steps) = planned_steps(run_dir) {
+    let planned = planned_steps(run_dir);
+    if let Some(steps) = planned {
         let run = stored.entry("run").or_insert(Value::Table(Table::new()));
         run.as_table_mut()
-            .map(|run| run.insert("steps".to_owned(), steps));
+            .map(|run| run.insert("steps".to_owned(), Value::Integer(steps)));
     }
     let config = RunConfig::load_resumed(path, sets, &stored.to_string(), check_config)?;
     let config = follow_moved_run(path, config, sets);
@@ -49,15 +50,42 @@ pub fn load_resumed_config(
             "this key was not in the run's original config and applies from now on: {key}"
         ));
     }
+    if let Some(note) = changed_steps_note(&config, planned, journal.steps_done()?) {
+        notify(&note);
+    }
     Ok(config)
+}
+
+/// Explains what another `run.steps` means for a run that has completed `done` steps.
+fn changed_steps_note(config: &RunConfig, planned: Option<i64>, done: u64) -> Option<String> {
+    let steps = config.run.steps;
+    // Zero means that the steps will be computed from `data.epochs`.
+    if steps == 0 {
+        return None;
+    }
+    if steps < done {
+        return Some(format!(
+            "run.steps is {steps}, but the run has already completed {done} steps. None is undone; to \
+             use an earlier step, name it with --adapter"
+        ));
+    }
+    let planned = u64::try_from(planned?).ok()?;
+    let has_own_schedule = config.learner.schedule_steps.is_some() || config.is_sft_only();
+    if steps == planned || steps == done || has_own_schedule {
+        return None;
+    }
+    Some(format!(
+        "run.steps was {planned} and is now {steps}, so the remaining steps follow the learning-rate \
+         schedule of that length; learner.schedule_steps fixes the schedule's length"
+    ))
 }
 
 /// Returns the value that `run.steps` had when the run was last started. The run's database doesn't
 /// store this key, because it may change on resume.
-fn planned_steps(run_dir: &Path) -> Option<Value> {
+fn planned_steps(run_dir: &Path) -> Option<i64> {
     let text = fs::read_to_string(run_dir.join(CONFIG_FILE)).ok()?;
     let config: Table = text.parse().ok()?;
-    config.get("run")?.get("steps").cloned()
+    config.get("run")?.get("steps")?.as_integer()
 }
 
 /// Renders the config as TOML, annotated with where each key was set. See [`RunConfig::explain`].
@@ -143,6 +171,19 @@ kind = "numeric"
             }
         }
         assert!(files >= 3, "{files}");
+    }
+
+    #[test]
+    fn a_resumed_run_says_what_another_number_of_steps_changes() {
+        let note = |sets: &[&str]| {
+            let sets: Vec<String> = sets.iter().map(ToString::to_string).collect();
+            let config = parse_config(SMALL, "c.toml", Path::new("/"), &sets).unwrap();
+            changed_steps_note(&config, Some(10), 6).unwrap_or_default()
+        };
+        assert_eq!(note(&["run.steps=10"]), "");
+        assert!(note(&["run.steps=4"]).contains("already completed 6 steps"));
+        assert!(note(&["run.steps=20"]).contains("was 10 and is now 20"));
+        assert_eq!(note(&["run.steps=20", "learner.schedule_steps=10"]), "");
     }
 
     #[tokio::test]
