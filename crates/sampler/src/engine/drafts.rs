@@ -78,6 +78,9 @@ impl Engine {
         &self,
         slots: impl Iterator<Item = usize>,
     ) -> Vec<SequenceBefore> {
+        if self.drafter.is_none() {
+            return Vec::new();
+        }
         let before = |slot: usize| {
             let sequence = self.sequences[slot].as_ref()?;
             Some(SequenceBefore {
