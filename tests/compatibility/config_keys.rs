@@ -54,7 +54,10 @@ fn add_key(config: &mut Interface, key: &str, takes: &str, unit: &str, range: &s
         ("a list of \"", "a list of its values"),
     ];
     let list = lists.iter().find(|(words, _)| takes.starts_with(words));
-    let mut kind = takes.to_owned();
+    // The recorded releases call the same type a whole number.
+    let mut kind = takes
+        .replace("an integer", "a whole number")
+        .replace("list of integer", "list of whole number");
     if let Some((words, short)) = list {
         for choice in takes.trim_start_matches(words).split(", ") {
             config.add(format!("value `{key}: {}`", choice.trim_matches('"')), "");

@@ -86,7 +86,7 @@ macro_rules! integers {
     ($($type:ty),*) => {$(
         impl FromNode for $type {
             fn kind() -> String {
-                "a whole number, 0 or more".to_owned()
+                "an integer, 0 or more".to_owned()
             }
             fn expected() -> String {
                 "a non-negative integer".to_owned()
@@ -125,7 +125,11 @@ impl<T: FromNode> FromNode for Option<T> {
 impl<T: FromNode> FromNode for Vec<T> {
     fn kind() -> String {
         let kind = T::kind();
-        let items = kind.trim_start_matches("a ").trim_start_matches("one of ");
+        let articles = ["a ", "an ", "one of "];
+        let items = articles
+            .iter()
+            .find_map(|article| kind.strip_prefix(article));
+        let items = items.unwrap_or(&kind);
         format!("a list of {items}")
     }
     fn read(node: &Node, path: &str, reader: &mut ConfigReader) -> Option<Self> {

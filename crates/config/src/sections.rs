@@ -33,8 +33,8 @@ section! {
         /// Random seed of the whole run: adapter initialisation, prompts, sampling, dropout.
         #[reload = Both]
         seed: u64 = 42;
-        /// Number of optimiser steps. If data.epochs is set and this key is 0 or unset, the number
-        /// of steps is computed from data.epochs.
+        /// Number of training steps, each on one batch of prompts. If data.epochs is set and this
+        /// key is 0 or unset, the number of steps is computed from data.epochs.
         #[resume = may_change]
         #[unit = "steps"]
         steps: u64 = 100;
@@ -870,7 +870,7 @@ section! {
         kv_memory_mb: Option<u64> = None;
         /// Speculative decoding: the most tokens that a sequence drafts from a table of n-grams in one
         /// forward pass. The engine drafts fewer when further rows would cost more than they save. Drafts
-        /// change no token and no log-prob. 0: off.
+        /// change no token and no log-prob. 0: off, as always with PyTorch and with recurrent layers.
         #[reload = Workers]
         #[unit = "tokens"]
         #[range = 0..=64]

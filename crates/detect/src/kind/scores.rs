@@ -24,7 +24,7 @@ const SCALES: [&str; 17] = [
     "valence",
     "arousal",
 ];
-/// A scale with more whole numbers than this isn't learned as class labels.
+/// A scale with more integers than this isn't learned as class labels.
 const MAX_CLASSES: usize = 11;
 
 pub(super) fn score(name: &str, sample: &[RawTarget]) -> Option<Target> {
@@ -59,7 +59,7 @@ pub(super) fn score(name: &str, sample: &[RawTarget]) -> Option<Target> {
     values.sort_by(f64::total_cmp);
     values.dedup();
     let has_fractions = values.iter().any(|value| value.fract() != 0.0);
-    // Many whole numbers under the name `label` are class ids.
+    // Many integers under the name `label` are class ids.
     let is_scale =
         has_fractions || (values.len() > MAX_CLASSES && !is_named(name, &["label", "column"]));
     is_scale.then(|| Target::new(TargetKind::Score, "the answers are numbers on a scale"))
