@@ -70,8 +70,10 @@ fn changed_steps_note(config: &RunConfig, planned: Option<i64>, done: u64) -> Op
         ));
     }
     let planned = u64::try_from(planned?).ok()?;
-    let has_own_schedule = config.learner.schedule_steps.is_some() || config.is_sft_only();
-    if steps == planned || steps == done || has_own_schedule {
+    // A loaded config always has `schedule_steps`, which by default covers the rest of the run.
+    let default_schedule = steps.checked_sub(config.schedule_start());
+    let follows_steps = config.learner.schedule_steps == default_schedule && !config.is_sft_only();
+    if steps == planned || steps == done || !follows_steps {
         return None;
     }
     Some(format!(
