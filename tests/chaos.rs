@@ -207,7 +207,15 @@ fn chaos(bench: &Bench, name: &str, more: &[&str], victim: Victim, traffic: &Tra
             _ => Point::Byte(of, direction, rng.random_range(0..bytes[way] * 3 / 2) + 1),
         };
         println!("{name}: kill {kill} at {point:?}");
-        assert!(cluster.reach(point), "the run ended before the kill");
+        if !cluster.reach(point) {
+            let ended = cluster.up.take().unwrap().finish();
+            panic!(
+                "the run ended before the kill, with exit code {:?}:\n{}\n{}",
+                ended.status,
+                last_lines(&ended.stdout),
+                last_lines(&ended.stderr)
+            );
+        }
         cluster.kill(victim);
     }
     cluster.finish();
