@@ -12,15 +12,42 @@ use tina_config::RunConfig;
 use tina_model::{AdapterFolder, LoraConfig};
 use tina_proto::v1;
 use tina_run_state::folder::RunFolder;
-use tokio::sync::watch;
+use tokio::{sync::watch, task::JoinHandle};
 
-use crate::driver::CoordinatorError;
+use crate::driver::{CoordinatorError, RunSummary};
 
-/// Deletes the overwritten run in `kept` once its successor has completed a step.
-pub(crate) async fn delete_after_first_step(
-    kept: PathBuf,
-    mut statuses: watch::Receiver<Arc<v1::RunStatus>>,
-) {
+/// The run that `--overwrite` has set aside, if there is one.
+pub(crate) struct OverwrittenRun {
+    deletion: Option<JoinHandle<()>>,
+}
+
+impl OverwrittenRun {
+    /// Starts a task that deletes the overwritten run once its successor has completed a step.
+    pub(crate) fn delete_after_first_step(
+        folder: &RunFolder,
+        statuses: watch::Receiver<Arc<v1::RunStatus>>,
+    ) -> Self {
+        let deletion = folder
+            .overwritten_run()
+            .map(|kept| tokio::spawn(wait_and_delete(kept, statuses)));
+        Self { deletion }
+    }
+
+    /// Waits for the deletion after the new run has ended. If that run failed before its first
+    /// step, its error says where the overwritten run is.
+    pub(crate) async fn finish(
+        self,
+        outcome: Result<RunSummary, CoordinatorError>,
+        folder: &RunFolder,
+    ) -> Result<RunSummary, CoordinatorError> {
+        if let Some(deletion) = self.deletion {
+            let _ = deletion.await;
+        }
+        outcome.map_err(|error| mention_overwritten_run(error, folder))
+    }
+}
+
+async fn wait_and_delete(kept: PathBuf, mut statuses: watch::Receiver<Arc<v1::RunStatus>>) {
     if statuses.wait_for(|status| status.step > 0).await.is_err() {
         return;
     }
@@ -32,11 +59,7 @@ pub(crate) async fn delete_after_first_step(
     let _ = tokio::task::spawn_blocking(delete).await;
 }
 
-/// Adds to the error of a run that failed before its first step where the overwritten run is.
-pub(crate) fn mention_overwritten_run(
-    mut error: CoordinatorError,
-    folder: &RunFolder,
-) -> CoordinatorError {
+fn mention_overwritten_run(mut error: CoordinatorError, folder: &RunFolder) -> CoordinatorError {
     if let CoordinatorError::Failed { reason, .. } = &mut error
         && let Some(kept) = folder.overwritten_run()
     {

@@ -62,7 +62,7 @@ pub(crate) use self::{
 };
 use crate::{
     Caller,
-    overwrite::{delete_after_first_step, mention_overwritten_run},
+    overwrite::OverwrittenRun,
     program_files::ProgramDigests,
     services::{Inbound, ModelFiles, Services, Shared},
     supervise::Supervisor,
@@ -253,9 +253,7 @@ pub(crate) fn drive(
         let _ = events.send(RunEvent::Bound { address, run_dir });
         let (exited, exits) = mpsc::unbounded_channel();
         let statuses = status.subscribe();
-        let deletion = folder
-            .overwritten_run()
-            .map(|kept| tokio::spawn(delete_after_first_step(kept, statuses.clone())));
+        let overwritten = OverwrittenRun::delete_after_first_step(&folder, statuses.clone());
         let event_loop = EventLoop::new(
             prepared, &folder, resumed, shared, status, events, results, started,
         );
@@ -271,8 +269,7 @@ pub(crate) fn drive(
         // If the channel were dropped earlier, a process that is still sending would get an error
         // instead of the stop command.
         drop(arrivals);
-        OptionFuture::from(deletion).await;
-        let summary = summary.map_err(|error| mention_overwritten_run(error, &folder));
+        let summary = overwritten.finish(summary, &folder).await;
         let is_interrupted = matches!(summary, Err(CoordinatorError::Interrupted(_)));
         supervisor.end(keep_workers || is_interrupted).await;
         let unsaved =
