@@ -157,8 +157,7 @@ def rloo_keys(args: RLOOConfig) -> Keys:
     return {
         **_rollout_keys(args),
         "algorithm.loss": "rloo",
-        # Leaving one out multiplies all advantages by the same factor, which normalizing removes.
-        "algorithm.advantage": "whitened" if args.normalize_advantages else "leave_one_out",
+        "algorithm.advantage": "whitened_leave_one_out" if args.normalize_advantages else "leave_one_out",
         "algorithm.kl_in": "reward",
         "algorithm.kl_estimator": "k1",
     }

@@ -428,6 +428,9 @@ choices! {
         LeaveOneOut = "leave_one_out",
         /// The reward minus the group's mean, normalised over the batch.
         Whitened = "whitened",
+        /// The reward minus the mean of the other completions in the group, normalised over the
+        /// batch.
+        WhitenedLeaveOneOut = "whitened_leave_one_out",
     }
 }
 
@@ -514,7 +517,8 @@ section! {
         /// How rewards become advantages. `group`: (reward - mean) / (std + 1e-4) over the completions of a
         /// prompt; `unscaled`: reward - mean; `batch`: (reward - mean) / standard deviation of all rewards of the
         /// step; `leave_one_out`: reward - mean of the prompt's other completions; `whitened`: reward - mean,
-        /// normalised over the step. Unset: the loss's default.
+        /// normalised over the step; `whitened_leave_one_out`: `leave_one_out`, normalised over the step. Unset:
+        /// the loss's default.
         advantage: Option<Advantage> = None;
         /// How several rewards are combined. `sum_then_normalize`: advantages come from the
         /// weighted sum of the rewards, so a reward with high variance dominates.

@@ -15,6 +15,9 @@
 //! - [`Advantage::Whitened`]: `r - mean` of the group, divided by the standard deviation of these
 //!   differences over the batch (their mean is 0): REINFORCE++ with baseline (arXiv 2501.03262,
 //!   section 3.2).
+//! - [`Advantage::WhitenedLeaveOneOut`]: the leave-one-out advantages, divided by their standard
+//!   deviation over the batch: TRL's RLOO with `normalize_advantages`. It differs from `Whitened`
+//!   if rewards are nearly equal, or if groups have different numbers of scored completions.
 
 use tina_config::Advantage;
 
@@ -48,15 +51,31 @@ fn batch_divisor(rewards: &[Vec<Option<f64>>], scale: Advantage) -> f64 {
                 .collect();
             std(&all) + STD_EPSILON
         }
-        Advantage::Whitened => {
+        Advantage::Whitened | Advantage::WhitenedLeaveOneOut => {
             let mut centred = Vec::new();
             for group in rewards {
                 let scored = scored_rewards(group);
+                // TRL's RLOO leaves out a group with one scored completion, which has no baseline.
+                if scale == Advantage::WhitenedLeaveOneOut && scored.len() < 2 {
+                    continue;
+                }
                 let baseline = mean(&scored);
-                centred.extend(scored.iter().map(|reward| reward - baseline));
+                let divisor = group_divisor(&scored, scale);
+                centred.extend(scored.iter().map(|reward| (reward - baseline) / divisor));
             }
             std(&centred) + STD_EPSILON
         }
+    }
+}
+
+/// Returns the value by which the distances of a group's rewards from their mean are divided.
+fn group_divisor(scored: &[f64], scale: Advantage) -> f64 {
+    match scale {
+        Advantage::Group => std(scored) + STD_EPSILON,
+        Advantage::LeaveOneOut | Advantage::WhitenedLeaveOneOut => {
+            (scored.len() - 1) as f64 / scored.len() as f64
+        }
+        Advantage::Unscaled | Advantage::Batch | Advantage::Whitened => 1.0,
     }
 }
 
@@ -68,11 +87,7 @@ fn advantages_in_group(group: &[Option<f64>], scale: Advantage, batch_divisor: f
         return vec![0.0; group.len()];
     }
     let baseline = mean(&scored);
-    let divisor = match scale {
-        Advantage::Group => std(&scored) + STD_EPSILON,
-        Advantage::LeaveOneOut => (scored.len() - 1) as f64 / scored.len() as f64,
-        Advantage::Unscaled | Advantage::Batch | Advantage::Whitened => batch_divisor,
-    };
+    let divisor = group_divisor(&scored, scale) * batch_divisor;
     group
         .iter()
         .map(|reward| reward.map_or(0.0, |reward| (reward - baseline) / divisor))
@@ -168,6 +183,30 @@ mod tests {
             close(&found[1], &[1.0 / divisor, -1.0 / divisor]);
             assert_eq!(found[2], [0.0, 0.0], "{scale:?}");
         }
+    }
+
+    #[test]
+    fn whitened_leave_one_out_adds_epsilon_to_the_std_of_the_leave_one_out_advantages() {
+        // The leave-one-out advantages are 1e-4 and -1e-4, so their std is sqrt(2) * 1e-4.
+        let found = group_advantages(&[Some(1e-4), Some(0.0)], Advantage::WhitenedLeaveOneOut);
+        let expected = 1.0 / (2f64.sqrt() + 1.0);
+        close(&found, &[expected, -expected]);
+    }
+
+    #[test]
+    fn whitened_leave_one_out_uses_the_number_of_scored_completions_of_each_group() {
+        let rewards = [
+            vec![Some(1.0), Some(0.0), Some(0.0)],
+            vec![Some(1.0), None, Some(0.0)],
+            vec![Some(5.0), None, None],
+            vec![None; 3],
+        ];
+        // The five leave-one-out advantages are 1, -0.5, -0.5, 1 and -1. Their squares sum to 3.5.
+        let divisor = (3.5f64 / 4.0).sqrt() + STD_EPSILON;
+        let found = advantages(&rewards, Advantage::WhitenedLeaveOneOut);
+        close(&found[0], &[1.0 / divisor, -0.5 / divisor, -0.5 / divisor]);
+        close(&found[1], &[1.0 / divisor, 0.0, -1.0 / divisor]);
+        assert_eq!(found[2..], [[0.0; 3]; 2]);
     }
 
     #[test]
