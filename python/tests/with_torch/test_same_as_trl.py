@@ -153,14 +153,29 @@ def recording_rewards(calls):
     return [checksum, shortness]
 
 
-def compare_rollouts(method, folder, tmp_path, monkeypatch, arguments, lora, options, callback=None):
+def rewards_with_gaps(calls):
+    """Both rewards return None for some completions, and one of them for some more."""
+    full_checksum, full_shortness = recording_rewards(calls)
+
+    def checksum(**arguments):
+        return [None if at % 3 == 2 else value for at, value in enumerate(full_checksum(**arguments))]
+
+    def shortness(**arguments):
+        return [None if at % 3 == 2 or at == 1 else value for at, value in enumerate(full_shortness(**arguments))]
+
+    return [checksum, shortness]
+
+
+def compare_rollouts(
+    method, folder, tmp_path, monkeypatch, arguments, lora, options, callback=None, rewards=recording_rewards
+):
     trainers, calls = [], ([], [])
     for library, own_calls in zip((tina_rl, trl), calls, strict=True):
         tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
         if library is trl and ("tools" in options or "environment_factory" in options):
             # TRL knows this format only for the templates that it ships. Tina has to recognize it.
             tokenizer.response_template = trl.chat_template_utils.qwen3_template
-        own = {"reward_funcs": recording_rewards(own_calls), "processing_class": tokenizer}
+        own = {"reward_funcs": rewards(own_calls), "processing_class": tokenizer}
         trainers.append(build(library, method, folder, tmp_path, arguments, lora, **own, **options))
         if callback:
             trainers[-1].add_callback(callback(trainers[-1]))
@@ -208,6 +223,17 @@ def test_rollouts(chat_model, tmp_path, monkeypatch, method, seed):
     # TRL averages the entropy for each micro-batch separately.
     if arguments["gradient_accumulation_steps"] == 1:
         assert_same_logs(ours, theirs, ["entropy"])
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_rewards_that_return_none(chat_model, tmp_path, monkeypatch, seed):
+    generator = random.Random(seed)
+    arguments = {**draw_rollout_arguments(generator, "GRPO"), "max_completion_length": 12}
+    # TRL counts unscored completions in the denominators of the other losses and in the KL penalty, and Tina doesn't.
+    arguments.update(loss_type="dr_grpo", beta=0.0, num_generations=4, per_device_train_batch_size=8)
+    options = {"train_dataset": dataset([{"prompt": turns(generator, 1)} for _ in range(9)])}
+    lora = draw_lora(generator)
+    compare_rollouts("GRPO", chat_model, tmp_path, monkeypatch, arguments, lora, options, rewards=rewards_with_gaps)
 
 
 def halve(n: int) -> float:
