@@ -1,6 +1,6 @@
 //! Property tests that must hold for any input.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proptest::{collection::vec, prelude::*, sample::select};
 use tina_verifier::{MathConfig, ReferenceAnswer, VerifyOutcome};
@@ -64,21 +64,38 @@ fn value() -> impl Strategy<Value = String> {
     ]
 }
 
+/// Returns the CPU time that this thread has used. Unlike wall time, it doesn't grow while other
+/// programs have the CPU.
+#[allow(unsafe_code, reason = "std has no clock for CPU time")]
+fn thread_cpu_time() -> Duration {
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: the pointer refers to a valid `timespec`, and the call writes to nothing else.
+    let status = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+    assert_eq!(status, 0, "the thread's CPU clock is unavailable");
+    Duration::new(
+        time.tv_sec.try_into().unwrap(),
+        time.tv_nsec.try_into().unwrap(),
+    )
+}
+
+/// Asserts that each verifier decides within a limit of CPU time.
 fn bounded(reference: &str, completion: &str) {
-    let start = Instant::now();
+    // The limit is generous, because tests are barely optimised.
+    const LIMIT: Duration = Duration::from_secs(2);
+
+    let start = thread_cpu_time();
     ReferenceAnswer::read(reference).verify(completion, Some(completion));
-    assert!(
-        start.elapsed() < Duration::from_secs(2),
-        "{reference} {completion}"
-    );
+    let used = thread_cpu_time() - start;
+    assert!(used < LIMIT, "{used:?} for {reference} {completion}");
+
     for config in [MathConfig::math_verify(), MathConfig::tina()] {
-        let start = Instant::now();
+        let start = thread_cpu_time();
         config.verify(reference, completion);
-        // The time limit is generous, because tests run unoptimized and in parallel.
-        assert!(
-            start.elapsed() < Duration::from_secs(2),
-            "{reference} {completion}"
-        );
+        let used = thread_cpu_time() - start;
+        assert!(used < LIMIT, "{used:?} for {reference} {completion}");
     }
 }
 
