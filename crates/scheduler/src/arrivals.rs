@@ -16,7 +16,7 @@
 
 use std::sync::Arc;
 
-use tina_run_state::{Completion, GroupId, Purpose};
+use tina_run_state::{Completion, Purpose, SampleId};
 
 use super::{Scheduler, address::StreamId, sample::SampleState, types::Command};
 
@@ -70,7 +70,7 @@ impl Scheduler {
     /// coordinator knows the current policy version.
     fn completion_of_no_round(&mut self, stream: StreamId, completion: Completion) {
         let id = completion.id();
-        if self.is_recorded(id.group) {
+        if self.is_recorded(id) {
             self.out.push(Command::Ack(stream, id));
         } else if self.policy.is_none() && self.rounds.early.len() < self.early_limit() {
             self.rounds.early.push((stream, completion));
@@ -91,19 +91,24 @@ impl Scheduler {
         }
     }
 
-    /// Whether every completion of this group is known to be stored in the run's database. Returns
-    /// false for a replacement group from dynamic sampling, because such a group may date from
-    /// before a rollback.
-    fn is_recorded(&self, group: GroupId) -> bool {
-        let id = group.round();
-        match id.purpose() {
-            Purpose::Train if group.number() >= self.plan.groups_per_step => false,
+    /// Whether this sample is known to be stored in the run's database. Returns false for a sample
+    /// that its step or evaluation never had, and for a replacement group from dynamic sampling,
+    /// because such a group may date from before a rollback.
+    fn is_recorded(&self, id: SampleId) -> bool {
+        let (plan, round) = (&self.plan, id.group.round());
+        let step = round.step();
+        let (groups, per_group, is_finished) = match round.purpose() {
             Purpose::Train => {
                 let training = self.batch.as_ref().map(|batch| batch.step());
-                id.step() <= self.done.steps() || training == Some(id.step())
+                let is_finished = step <= self.done.steps() || training == Some(step);
+                (plan.groups_of(step), plan.samples_per_group, is_finished)
             }
-            Purpose::Eval => self.done.evals.contains(&id.step()),
-        }
+            Purpose::Eval => {
+                let is_finished = self.done.evals.contains(&step);
+                (plan.eval_examples, plan.eval_samples, is_finished)
+            }
+        };
+        is_finished && id.group.number() < groups && id.index < per_group
     }
 
     /// Accepts a completion, and cancels the same sample on any other worker.

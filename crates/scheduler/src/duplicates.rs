@@ -30,7 +30,7 @@ impl Scheduler {
                 owners.push((f64::INFINITY, worker.stream));
                 continue;
             }
-            if worker.own_samples() > 0 {
+            if worker.own_samples() > 0 || self.has_inherited_sample(worker) {
                 owners.push((finish, worker.stream));
             }
             let mut rounds = self.rounds.open.values();
@@ -51,6 +51,15 @@ impl Scheduler {
             self.take_over(owner, &helpers);
         }
         self.occupy_idle_workers(busy, &helpers);
+    }
+
+    /// Whether a worker has the duplicate of a sample whose original worker has failed or left. The
+    /// step then waits for this worker, so others must be able to help it in turn.
+    fn has_inherited_sample(&self, worker: &Worker) -> bool {
+        worker.in_flight.iter().any(|&id| {
+            let round = self.rounds.open.get(&id.group.round());
+            round.is_some_and(|round| round.workers_of_sample(id).first() == Some(&worker.stream))
+        })
     }
 
     /// Spreads the samples of an unresponsive worker over the helpers, starting with the one that

@@ -171,8 +171,8 @@ impl Round {
     /// Whether a sample belongs to a group that dynamic sampling replaced. Such samples are in the
     /// journal.
     pub(super) fn was_replaced(&self, id: SampleId) -> bool {
-        self.place_of(id.group)
-            .is_some_and(|(place, resamples)| resamples < self.resamples(place))
+        let is_replaced = |(place, resamples)| resamples < self.resamples(place);
+        id.index < self.shape.per_group && self.place_of(id.group).is_some_and(is_replaced)
     }
 
     /// The index of a sample in `samples`.

@@ -272,7 +272,7 @@ impl Simulation {
                 let is_durable = self.journal.completions.contains_key(&sample);
                 assert!(
                     is_durable || self.world.plan.episodes,
-                    "acknowledged too early"
+                    "{sample:?} was acknowledged too early"
                 );
                 self.send(stream, Happening::ToWorker(stream, command, Vec::new()));
             }
@@ -494,8 +494,18 @@ fn any_order_of_faults_ends_as_a_run_without_faults_would() {
     const LOST_EVALUATION: u64 = 9042;
     // With this seed, it dies after storing a part of a batch that is scored as a whole.
     const PARTLY_STORED_BATCH: u64 = 3670;
+    // With this seed, a malicious worker withholds a duplicate whose original has failed.
+    const WITHHELD_DUPLICATE: u64 = 1483;
+    // With this seed, it sends a sample that a finished evaluation never had.
+    const INVENTED_SAMPLE: u64 = 3355;
     let seeds = 0..number("TINA_SIMULATION_SEEDS").unwrap_or(100);
-    for seed in seeds.chain([LOST_EVALUATION, PARTLY_STORED_BATCH]) {
+    let regressions = [
+        LOST_EVALUATION,
+        PARTLY_STORED_BATCH,
+        WITHHELD_DUPLICATE,
+        INVENTED_SAMPLE,
+    ];
+    for seed in seeds.chain(regressions) {
         if let Err(panic) = std::panic::catch_unwind(|| check(seed)) {
             eprintln!("seed {seed}");
             std::panic::resume_unwind(panic);
