@@ -154,16 +154,19 @@ def recording_rewards(calls):
 
 
 def rewards_with_gaps(calls):
-    """Both rewards return None for some completions, and one of them for some more."""
-    full_checksum, full_shortness = recording_rewards(calls)
+    """Both rewards return None for some completions, and one of them for some more.
+
+    They are integers, because TRL's mean of three equal fractions has a rounding error, and it trains on that.
+    """
+    full_checksum, _ = recording_rewards(calls)
 
     def checksum(**arguments):
         return [None if at % 3 == 2 else value for at, value in enumerate(full_checksum(**arguments))]
 
-    def shortness(**arguments):
-        return [None if at % 3 == 2 or at == 1 else value for at, value in enumerate(full_shortness(**arguments))]
+    def length(completion_ids, **others):
+        return [None if at % 3 == 2 or at == 1 else len(ids) for at, ids in enumerate(completion_ids)]
 
-    return [checksum, shortness]
+    return [checksum, length]
 
 
 def compare_rollouts(
