@@ -1,7 +1,6 @@
 //! Tests dispatch by speed, duplicates, and the timeline in individual scenarios.
 
 use tina_proto::v1::{self, SpanKind};
-use tina_run_state::RoundId;
 
 use super::{tests::*, *};
 
@@ -119,18 +118,14 @@ fn a_slow_workers_duplicate_doesnt_keep_a_fast_worker_from_helping() {
 }
 
 #[test]
-fn a_slow_worker_gets_help_with_duplicates_whose_original_has_failed() {
+fn a_slow_worker_gets_help_with_duplicates_whose_original_is_lost() {
     let mut bench = connected(&[0.01, 0.01, 1.0]);
     assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
     assert_eq!(loads(&mut bench, 2), 4);
-    let failed = v1::SampleFailed {
-        group_id: RoundId::train(1).group(0).to_wire(),
-        sample_indices: vec![0, 1, 2, 3],
-        error: "out of memory".into(),
-    };
-    let mut commands = bench.send(Event::SampleFailed(0, failed)).to_vec();
-    commands.extend(finishes(&mut bench, 1, 1));
-    assert!(samples_for(&commands, 0) + samples_for(&commands, 1) >= 4);
+    // Worker 2 has duplicated the samples of worker 0, so they don't become pending again.
+    let commands = bench.send(Event::Lost(0, "gone".into()));
+    assert_eq!(samples_for(commands, 1), 0);
+    assert_eq!(samples_for(&finishes(&mut bench, 1, 1), 1), 4);
 }
 
 #[test]
