@@ -14,7 +14,18 @@ use tina_proto::v1;
 use tina_run_state::folder::RunFolder;
 use tokio::{sync::watch, task::JoinHandle};
 
-use crate::driver::{CoordinatorError, RunSummary};
+use crate::driver::{CoordinatorError, PreparedRun, RunSummary};
+
+/// Removes what a previous run left in the folder, unless the new run resumes it.
+pub(crate) fn make_room(new_run: &PreparedRun, folder: &RunFolder) -> Result<(), CoordinatorError> {
+    if !new_run.discard_previous {
+        return Ok(());
+    }
+    if new_run.trains() {
+        return Ok(folder.set_run_aside()?);
+    }
+    Ok(folder.clear()?)
+}
 
 /// The run that `--overwrite` has set aside, if there is one.
 pub(crate) struct OverwrittenRun {

@@ -62,7 +62,7 @@ pub(crate) use self::{
 };
 use crate::{
     Caller,
-    overwrite::OverwrittenRun,
+    overwrite::{self, OverwrittenRun},
     program_files::ProgramDigests,
     services::{Inbound, ModelFiles, Services, Shared},
     supervise::Supervisor,
@@ -182,24 +182,13 @@ pub(crate) struct PreparedRun {
 }
 
 impl PreparedRun {
-    fn trains(&self) -> bool {
+    pub(crate) fn trains(&self) -> bool {
         self.fixed_policies.is_empty()
     }
 
     /// Returns the maximum length of a conversation, if the caller runs the episodes.
     fn caller_episode_tokens(&self) -> Option<u32> {
         self.caller.as_ref()?.options.episode_tokens
-    }
-
-    /// Removes what a previous run left in the folder, unless this run resumes it.
-    fn make_room(&self, folder: &RunFolder) -> Result<(), CoordinatorError> {
-        if !self.discard_previous {
-            return Ok(());
-        }
-        if self.trains() {
-            return Ok(folder.set_run_aside()?);
-        }
-        Ok(folder.clear()?)
     }
 
     async fn bind(&self) -> Result<Services, CoordinatorError> {
@@ -227,7 +216,7 @@ pub(crate) fn drive(
         let longest = plan::longest_sequence(&prepared)?;
         let keep_workers = prepared.keep_workers;
         let services = prepared.bind().await?;
-        prepared.make_room(&folder)?;
+        overwrite::make_room(&prepared, &folder)?;
         let (results, mut received) = mpsc::unbounded_channel();
         let (journal, mut resumed) = open_journal(&prepared, &folder, results.clone())?;
         if let Some(digest) = prepared.required_model_digest.clone() {

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use tina_run_state::{Completion, Purpose, SampleId};
 
-use super::{Scheduler, address::StreamId, sample::SampleState, types::Command};
+use super::{Scheduler, address::StreamId, round::RoundShape, sample::SampleState, types::Command};
 
 impl Scheduler {
     /// Accepts a completion if it is still needed and was sampled by an allowed policy version. The
@@ -95,20 +95,17 @@ impl Scheduler {
     /// that its step or evaluation never had, and for a replacement group from dynamic sampling,
     /// because such a group may date from before a rollback.
     fn is_recorded(&self, id: SampleId) -> bool {
-        let (plan, round) = (&self.plan, id.group.round());
+        let round = id.group.round();
         let step = round.step();
-        let (groups, per_group, is_finished) = match round.purpose() {
+        let is_finished = match round.purpose() {
             Purpose::Train => {
                 let training = self.batch.as_ref().map(|batch| batch.step());
-                let is_finished = step <= self.done.steps() || training == Some(step);
-                (plan.groups_of(step), plan.samples_per_group, is_finished)
+                step <= self.done.steps() || training == Some(step)
             }
-            Purpose::Eval => {
-                let is_finished = self.done.evals.contains(&step);
-                (plan.eval_examples, plan.eval_samples, is_finished)
-            }
+            Purpose::Eval => self.done.evals.contains(&step),
         };
-        is_finished && id.group.number() < groups && id.index < per_group
+        let shape = RoundShape::new(&self.plan, round);
+        is_finished && id.group.number() < shape.groups && id.index < shape.per_group
     }
 
     /// Accepts a completion, and cancels the same sample on any other worker.

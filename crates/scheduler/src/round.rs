@@ -9,10 +9,10 @@ use std::{
     time::Duration,
 };
 
-use tina_run_state::{Comparison, Completion, GroupId, RoundId, SampleId, Version};
+use tina_run_state::{Comparison, Completion, GroupId, Purpose, RoundId, SampleId, Version};
 
 use crate::{
-    Group, PromptKey, StreamId,
+    Group, PromptKey, SchedulerPlan, StreamId,
     episodes::{episode_of, is_call},
     forecast::Lengths,
     sample::{SampleRecord, SampleState},
@@ -64,6 +64,23 @@ pub(super) struct RoundShape {
 }
 
 impl RoundShape {
+    pub(super) fn new(plan: &SchedulerPlan, id: RoundId) -> Self {
+        match id.purpose() {
+            Purpose::Eval => Self {
+                groups: plan.eval_examples,
+                per_group: plan.eval_samples,
+                max_resamples: 0,
+                comparison: Comparison::Sum,
+            },
+            Purpose::Train => Self {
+                groups: plan.groups_of(id.step()),
+                per_group: plan.samples_per_group,
+                max_resamples: plan.max_resamples,
+                comparison: plan.comparison.clone(),
+            },
+        }
+    }
+
     fn samples(&self, group: GroupId) -> impl Iterator<Item = SampleId> + use<> {
         (0..self.per_group).map(move |index| SampleId { group, index })
     }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use tina_proto::v1;
-use tina_run_state::{Comparison, Completion, GroupId, Purpose, RoundId, Version};
+use tina_run_state::{Completion, GroupId, Purpose, RoundId, Version};
 
 use crate::{
     Command, EvalDone, Scheduler, SchedulerPlan, StreamId,
@@ -165,31 +165,13 @@ impl Scheduler {
     /// Creates the sampling state for a training step or evaluation, and restores any of its
     /// completions that are already stored.
     pub(super) fn begin_round(&mut self, id: RoundId) -> Option<Round> {
-        let (plan, version) = (&self.plan, self.policy.as_ref()?.version);
-        let (admits, shape) = match id.purpose() {
-            Purpose::Eval => {
-                let shape = RoundShape {
-                    groups: plan.eval_examples,
-                    per_group: plan.eval_samples,
-                    max_resamples: 0,
-                    comparison: Comparison::Sum,
-                };
-                (AllowedVersions::Exactly(version), shape)
-            }
-            Purpose::Train => {
-                let shape = RoundShape {
-                    groups: plan.groups_of(id.step()),
-                    per_group: plan.samples_per_group,
-                    max_resamples: plan.max_resamples,
-                    comparison: plan.comparison.clone(),
-                };
-                let admits = match plan.max_staleness {
-                    0 => AllowedVersions::Exactly(self.done.base_version(id)?),
-                    n => AllowedVersions::Since(id.base_step().saturating_sub(n)),
-                };
-                (admits, shape)
-            }
+        let version = self.policy()?;
+        let admits = match (id.purpose(), self.plan.max_staleness) {
+            (Purpose::Eval, _) => AllowedVersions::Exactly(version),
+            (Purpose::Train, 0) => AllowedVersions::Exactly(self.done.base_version(id)?),
+            (Purpose::Train, n) => AllowedVersions::Since(id.base_step().saturating_sub(n)),
         };
+        let shape = RoundShape::new(&self.plan, id);
         let mut round = Round::new(id, admits, shape.clone(), self.now);
         let (versions, now) = (&self.done.versions, self.now);
         let restored = &mut self.rounds.restored;

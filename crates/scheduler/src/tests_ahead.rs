@@ -291,6 +291,9 @@ fn a_group_with_equal_rewards_is_resampled_at_most_max_resamples_times() {
         "{:?}",
         bench.commands
     );
+    // The replaced group had two samples, so a third can't be in the journal.
+    let unknown = bench.send(completion_event(0, completion(0, 2, version(0))));
+    assert!(matches!(unknown, [Command::Cancel(..)]), "{unknown:?}");
     bench.step_is_sampled(1, 1, &[version(0)], [0.0, 0.0]);
     assert_eq!(samples_for(&bench.commands, 0), 2);
     bench.step_is_sampled(1, 2, &[version(0)], [1.0, 1.0]);
