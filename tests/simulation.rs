@@ -65,6 +65,19 @@ fn ahead_of_the_learner_each_prompt_is_trained_on_once_and_nothing_is_too_old() 
     });
 }
 
+/// A coordinator may crash after it has told the workers and the learner that the run is done. They
+/// have exited by the time it is restarted.
+#[test]
+fn a_complete_run_resumes_and_ends_without_workers_or_a_learner() {
+    let bench = Bench::new();
+    let scenario = Scenario::new("run", 0, Faults::None);
+    run_scenario(&bench, &scenario);
+    let (adapter, steps) = (bench.final_adapter("run"), bench.steps("run"));
+    run_scenario(&bench, &scenario.coordinator_alone());
+    assert!(bench.final_adapter("run") == adapter);
+    assert_eq!(bench.steps("run"), steps);
+}
+
 /// The same seed must produce the same events and network writes in the same order.
 #[test]
 #[ignore = "slow; .ci/run runs it"]

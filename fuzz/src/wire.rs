@@ -106,6 +106,7 @@ impl SchedulerHarness {
             progress_timeout: seconds(30),
             launched_workers: 0,
             fixed_policies: Vec::new(),
+            saved_adapter: None,
             episodes: false,
             probe_tolerance: 0.1,
         };

@@ -66,6 +66,7 @@ pub(crate) struct Scenario {
     seed: u64,
     faults: Faults,
     max_staleness: u64,
+    is_coordinator_alone: bool,
 }
 
 impl Scenario {
@@ -75,6 +76,7 @@ impl Scenario {
             seed,
             faults,
             max_staleness: 0,
+            is_coordinator_alone: false,
         }
     }
 
@@ -82,6 +84,14 @@ impl Scenario {
     pub(crate) fn ahead(self, max_staleness: u64) -> Self {
         Self {
             max_staleness,
+            ..self
+        }
+    }
+
+    /// Starts neither workers nor a learner.
+    pub(crate) fn coordinator_alone(self) -> Self {
+        Self {
+            is_coordinator_alone: true,
             ..self
         }
     }
@@ -272,9 +282,9 @@ fn options(role: Role) -> ClientOptions {
     }
 }
 
-/// Starts the coordinator, the workers and the learner on their simulated hosts. The returned cell
-/// receives the summary when the run finishes.
-fn start_roles(
+/// Starts the coordinator on its simulated host. The returned cell receives the summary when the
+/// run finishes.
+fn start_coordinator(
     sim: &mut Sim<'_>,
     config: &RunConfig,
     trace: &Trace,
@@ -315,6 +325,10 @@ fn start_roles(
             Ok(())
         }
     });
+    done
+}
+
+fn start_learner_and_workers(sim: &mut Sim<'_>, trace: &Trace) {
     let say = trace.clone();
     sim.host(LEARNER, move || {
         let say = say.clone();
@@ -347,7 +361,6 @@ fn start_roles(
             }
         });
     }
-    done
 }
 
 /// An active fault.
@@ -494,7 +507,10 @@ pub(crate) fn run_scenario(bench: &Bench, scenario: &Scenario) -> Trace {
         .enable_random_order()
         .build();
     let config = scenario.config(bench);
-    let done = start_roles(&mut sim, &config, &trace);
+    let done = start_coordinator(&mut sim, &config, &trace);
+    if !scenario.is_coordinator_alone {
+        start_learner_and_workers(&mut sim, &trace);
+    }
     let mut injector = FaultInjector::new(scenario.seed);
     while done.lock().unwrap().is_none() {
         if scenario.faults == Faults::Many

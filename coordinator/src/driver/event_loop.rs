@@ -140,7 +140,7 @@ impl EventLoop {
         started: Instant,
     ) -> Result<Self, CoordinatorError> {
         let episodes = Episodes::in_environment(&prepared, folder, results.clone()).await?;
-        let plan = plan::plan(&prepared);
+        let plan = plan::plan(&prepared, folder);
         let mut adapters = None;
         let mut curves = None;
         let done = resumed.tail.last().map_or(0, |record| record.step);

@@ -2,14 +2,13 @@
 //! config, the model and the dataset.
 
 use std::{sync::Arc, time::Duration};
-use tina_model::LoraConfig;
 
 use tina_config::{MAX_STOPS, RunConfig};
 use tina_data::Prompt;
-use tina_model::{ModelConfig, shared_prefix_len};
-use tina_proto::v1;
+use tina_model::{ADAPTER_WEIGHTS, LoraConfig, ModelConfig, shared_prefix_len};
+use tina_proto::{v1, version::sha256};
 use tina_reward::RewardKind;
-use tina_run_state::{Comparison, journal::ResumeState};
+use tina_run_state::{Comparison, folder::RunFolder, journal::ResumeState};
 use tina_scheduler::SchedulerPlan;
 
 use super::{CoordinatorError, PreparedRun, launch::worker_id};
@@ -142,7 +141,13 @@ pub(super) fn probe(prepared: &PreparedRun) -> Vec<u32> {
     probe
 }
 
-pub(super) fn plan(prepared: &PreparedRun) -> SchedulerPlan {
+/// Returns the digest of the adapter in `adapters/latest`, if there is one that can be read.
+fn saved_adapter(folder: &RunFolder) -> Option<[u8; 32]> {
+    let weights = folder.adapters().join("latest").join(ADAPTER_WEIGHTS);
+    std::fs::read(weights).ok().map(|bytes| sha256(&bytes))
+}
+
+pub(super) fn plan(prepared: &PreparedRun, folder: &RunFolder) -> SchedulerPlan {
     let config = &prepared.config;
     let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
     let cluster = &config.cluster;
@@ -195,6 +200,7 @@ pub(super) fn plan(prepared: &PreparedRun) -> SchedulerPlan {
             0
         },
         fixed_policies: fixed.map(|policy| policy.version).collect(),
+        saved_adapter: saved_adapter(folder),
         episodes: config.has_environment() || prepared.caller_episode_tokens().is_some(),
         probe_tolerance: PROBE_TOLERANCE,
     }

@@ -6,6 +6,9 @@ use super::{Scheduler, address::StreamId, types::Command, workers::Worker};
 
 impl Scheduler {
     pub(super) fn check_deadlines(&mut self) {
+        if self.is_complete_and_learner_is_gone() {
+            return self.finish();
+        }
         self.check_missing();
         if self.over.is_some() {
             return;
@@ -31,6 +34,20 @@ impl Scheduler {
             self.lost(stream, &reason);
             self.out.push(Command::Stop(stream, reason));
         }
+    }
+
+    /// Whether a resumed run has all its results on disk, and has waited long enough for a learner.
+    ///
+    /// If the coordinator crashed after telling the other processes to exit, none of them will
+    /// return. If it crashed just before, they are trying to reconnect, and the wait lets them hear
+    /// that the run is done.
+    fn is_complete_and_learner_is_gone(&self) -> bool {
+        let latest = self.done.versions.last();
+        let is_saved =
+            latest.is_some_and(|version| Some(version.digest) == self.plan.saved_adapter);
+        let is_complete = is_saved && self.next_round().is_none() && self.may_finish();
+        let has_waited = self.now > self.plan.learner_timeout.min(self.plan.start_timeout);
+        is_complete && has_waited && self.learner.is_none() && self.policy.is_none()
     }
 
     /// Ends a run that can't go on because no worker or learner connects.

@@ -46,6 +46,7 @@ pub(super) fn plan() -> SchedulerPlan {
         learner_gpus: Vec::new(),
         launched_workers: 0,
         fixed_policies: Vec::new(),
+        saved_adapter: None,
         episodes: false,
         probe_tolerance: 0.1,
     }

@@ -153,3 +153,61 @@ fn steps_that_learn_from_given_answers_need_no_worker() {
     assert_eq!(bench.scheduler.steps_done(), 1);
     assert!(!sent(&bench.commands), "the second step needs samples");
 }
+
+/// Resumes a run with two completed steps, and returns the commands of 100 seconds without a
+/// learner.
+fn resume_without_learner(plan: SchedulerPlan) -> Vec<Command> {
+    let restored = RestoredState {
+        versions: (0..=2).map(version).collect(),
+        model_digest: Some(MODEL.into()),
+        ..RestoredState::default()
+    };
+    let mut bench = Bench::new(plan.clone());
+    bench.scheduler = Scheduler::new(plan, restored);
+    // Processes that are still running need this time to reconnect and be told to exit.
+    assert!(bench.wait(4).is_empty());
+    bench.wait(96).to_vec()
+}
+
+#[test]
+fn a_resumed_run_ends_without_a_learner_only_if_all_its_results_are_on_disk() {
+    let complete = || SchedulerPlan {
+        saved_adapter: Some(version(2).digest),
+        ..plan()
+    };
+    let commands = resume_without_learner(complete());
+    assert!(
+        matches!(
+            commands[..],
+            [Command::Finish {
+                stopped_early: false
+            }]
+        ),
+        "{commands:?}"
+    );
+
+    let without_adapter = plan();
+    let with_older_adapter = SchedulerPlan {
+        saved_adapter: Some(version(1).digest),
+        ..plan()
+    };
+    let with_step_left = SchedulerPlan {
+        steps: 3,
+        ..complete()
+    };
+    let with_evaluation_left = SchedulerPlan {
+        eval_examples: 1,
+        eval_after: true,
+        ..complete()
+    };
+    for plan in [
+        without_adapter,
+        with_older_adapter,
+        with_step_left,
+        with_evaluation_left,
+    ] {
+        let commands = resume_without_learner(plan);
+        let reason = Bench::failure(&commands).unwrap();
+        assert!(reason.contains("waiting for a learner"), "{reason}");
+    }
+}

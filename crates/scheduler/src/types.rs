@@ -70,6 +70,8 @@ pub struct SchedulerPlan {
     /// version is its index in this list, and `steps` is the last index. The list is empty in
     /// training, where the learner produces the policies.
     pub fixed_policies: Vec<Version>,
+    /// The digest of the adapter that `adapters/latest` held when the coordinator started.
+    pub saved_adapter: Option<[u8; 32]>,
     /// Whether each sample is a multi-turn episode. An environment program runs it, and workers
     /// serve its model calls.
     pub episodes: bool,

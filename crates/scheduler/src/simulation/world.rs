@@ -64,6 +64,7 @@ fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
         learner_gpus: Vec::new(),
         launched_workers: 0,
         fixed_policies: Vec::new(),
+        saved_adapter: None,
         episodes: false,
         probe_tolerance: 0.1,
         offline_sft_steps: rng.random_range(0..3),
