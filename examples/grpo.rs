@@ -102,10 +102,7 @@ impl Example {
     fn new(text: &TextModel, number: u64) -> Result<Self, Box<dyn Error>> {
         let a = 1 + number * 7 % 20;
         let b = 1 + number * 11 % 19;
-        let question = ChatMessage {
-            role: "user".to_owned(),
-            content: format!("What is {a} + {b}?"),
-        };
+        let question = ChatMessage::user(format!("What is {a} + {b}?"));
         let template = text.chat.as_ref().ok_or("the model has no chat template")?;
         let prompt = template.render(&[question], true)?;
         Ok(Self {

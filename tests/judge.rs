@@ -31,10 +31,9 @@ fn has_number(question: &str) -> bool {
     };
     let reference = ReferenceAnswer::read(reference);
     let view = CompletionView {
-        text: answer,
+        reply: tina_reply::ParsedReply::new(answer, "", Default::default()),
         tokens: CompletionTokens::Unknown,
         reference: &reference,
-        prompt: "",
         truncated: false,
         outcomes: OutcomeCache::default(),
     };

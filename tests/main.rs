@@ -29,6 +29,7 @@ mod membership;
 mod operation;
 mod origin;
 mod ranks;
+mod reasoning;
 mod reward;
 mod reward_programs;
 mod run_folder;

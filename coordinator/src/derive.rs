@@ -4,6 +4,7 @@
 use tina_config::{Derived, RunConfig};
 use tina_data::Dataset;
 use tina_model::{LoraConfig, TextModel};
+use tina_reply::{ReplyStart, ThinkTags};
 
 /// The best learning rate measured for a model with hidden size [`MEASURED_WIDTH`] and LoRA alpha
 /// [`MEASURED_ALPHA`].
@@ -27,7 +28,7 @@ const REASONING_TOKENS: usize = 4096;
 pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> Vec<String> {
     let lora = LoraConfig::from(&config.lora);
     let first = data.train().next();
-    let thinks = first.is_some_and(|prompt| is_reasoning_model(model, &prompt.text));
+    let thinks = first.is_some_and(|prompt| starts_with_reasoning(config, model, &prompt.text));
     config.eval.problems = Some(config.eval_examples().min(data.held_out_len()));
     config.fill_unset(Derived {
         lr: learning_rate(model.config.hidden_size, &lora),
@@ -79,13 +80,16 @@ fn max_tokens(thinks: bool, prompt: usize, context: usize) -> u32 {
     usual.min(context.saturating_sub(prompt)).max(1) as u32
 }
 
-/// Detects a reasoning model with thinking enabled: the chat template contains `</think>` and the
-/// prompt doesn't end with it. Templates disable thinking by ending the prompt with that tag.
-fn is_reasoning_model(model: &TextModel, prompt: &str) -> bool {
-    const END: &str = "</think>";
-    let chat = model.chat.as_ref();
-    let knows = chat.is_some_and(|chat| chat.text().contains(END));
-    knows && !prompt.trim_end().ends_with(END)
+/// Detects a reasoning model with thinking enabled.
+fn starts_with_reasoning(config: &RunConfig, model: &TextModel, prompt: &str) -> bool {
+    match ReplyStart::after(prompt, config.reasoning_mode()) {
+        ReplyStart::Opened(_) | ReplyStart::Required => true,
+        ReplyStart::Closed => false,
+        ReplyStart::Undecided => {
+            let template = model.chat.as_ref().map_or("", |chat| chat.text());
+            ThinkTags::from_template(template).is_some()
+        }
+    }
 }
 
 #[cfg(test)]

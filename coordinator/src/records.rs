@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1::{self, NoSignal};
+use tina_reply::ParsedReply;
 use tina_reward::ReferenceAnswer;
 use tina_run_state::{
     Comparison, Completion, RewardValue,
@@ -193,7 +194,10 @@ pub(crate) fn eval_record(
             group.iter().map(|scored| Output {
                 input: &prompt.input,
                 is_correct: scored.correct,
-                ..Output::new(&scored.text, &prompt.text, &prompt.reference)
+                ..Output::new(
+                    &ParsedReply::new(&scored.text, &prompt.text, config.reasoning_mode()),
+                    &prompt.reference,
+                )
             })
         });
     v1::EvalRecord {

@@ -4,8 +4,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tina_config::{RunConfig, TeacherSection};
-use tina_data::turn;
 use tina_hub::OpenAiServer;
+use tina_model::ChatMessage;
 use tina_model::{ModelError, ModelSource, TextModel};
 
 use crate::driver::CoordinatorError;
@@ -98,8 +98,8 @@ impl PromptPrefixes {
             ));
         };
         let render = |system: Option<&str>| {
-            let system = system.map(|system| turn("system", system));
-            let turns: Vec<_> = system.into_iter().chain([turn("user", "?")]).collect();
+            let system = system.map(ChatMessage::system);
+            let turns: Vec<_> = system.into_iter().chain([ChatMessage::user("?")]).collect();
             let tokens = template
                 .render(&turns, true)
                 .and_then(|text_of| text.tokenizer.encode(&text_of));

@@ -101,6 +101,9 @@ pub fn run(
             follow_caller(caller, &mut data, &folder, &fingerprint, note)?;
         }
         let examples = sft_schedule(&config, &text, &data, &measured.answers)?;
+        if let Some(warning) = &examples.warning {
+            note(warning.clone());
+        }
         let prepared = PreparedRun {
             fingerprint,
             config: Arc::new(config),

@@ -217,6 +217,7 @@ impl Bench {
             text: text.clone(),
             system: None,
             tools: Vec::new(),
+            reasoning: Default::default(),
         };
         let config = EnvironmentSection {
             command: ["python3", "-c", PROGRAM].map(str::to_owned).to_vec(),
@@ -445,6 +446,7 @@ async fn three_unresponsive_processes_fail_the_environment_with_the_log_tail() {
         sampling: SamplingParams::default(),
         system: None,
         tools: Vec::new(),
+        reasoning: Default::default(),
     };
     let config = EnvironmentSection {
         command: ["sh", "-c", "echo no such game >&2; exit 1"]

@@ -75,16 +75,12 @@ fn a_system_message_that_the_template_has_no_place_for_is_refused() {
 
 #[test]
 fn a_conversations_own_system_message_always_finds_a_place() {
-    let turn = |role: &str, content: &str| ChatMessage {
-        role: role.into(),
-        content: content.into(),
-    };
     let example = Example {
         prompt: "and 3+3".into(),
         earlier: vec![
-            turn("system", "be brief"),
-            turn("user", "2+2"),
-            turn("assistant", "4"),
+            ChatMessage::system("be brief"),
+            ChatMessage::user("2+2"),
+            ChatMessage::assistant("4"),
         ],
         ..Example::default()
     };

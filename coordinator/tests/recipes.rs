@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::PathBuf};
 
 use tina_config::{Advantage, LossName, RunConfig};
 use tina_coordinator::load_config;
-use tina_model::{ChatMessage, ChatTemplate};
+use tina_model::{ChatMessage, ChatRole, ChatTemplate};
 
 fn folder() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/recipes"))
@@ -143,10 +143,7 @@ fn every_recipe_has_the_papers_rewards() {
 }
 
 fn message(role: &str, content: &str) -> ChatMessage {
-    ChatMessage {
-        role: role.to_owned(),
-        content: content.to_owned(),
-    }
+    ChatMessage::new(ChatRole::from_name(role), content)
 }
 
 /// A chat template that uses the model's own names for its special tokens.

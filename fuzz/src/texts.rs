@@ -11,7 +11,7 @@ use ::parquet::{
 use tina_config::{BadRows, RunConfig};
 use tina_coordinator::parse_config;
 use tina_data::{Filter, PromptTemplate, RowFormat, Source, SourceFile, first_rows, read_examples};
-use tina_model::{ChatMessage, ChatTemplate};
+use tina_model::{ChatMessage, ChatRole, ChatTemplate};
 use tina_remote_store::Manifest;
 use tina_reward::{MathConfig, ReferenceAnswer};
 
@@ -206,10 +206,7 @@ pub fn chat_template(bytes: &[u8]) -> Option<()> {
     let special = [("bos_token".to_owned(), "<s>".to_owned())];
     let template = ChatTemplate::new(text, &special).ok()?;
     let template = template.at(1_700_000_000);
-    let message = |role: &str, content: &str| ChatMessage {
-        role: role.to_owned(),
-        content: content.to_owned(),
-    };
+    let message = |role: &str, content: &str| ChatMessage::new(ChatRole::from_name(role), content);
     let _ = template.render(&[message("assistant", "{{ 2 }}\n")], false);
     let conversation = [message("system", "Think."), message("user", "1 + 1?")];
     let rendered = template.render(&conversation, true).ok()?;

@@ -148,7 +148,7 @@ async fn improve(args: &Args, loaded: LoadedRun) -> Result<ImprovementReport, Fa
     normalize_label_case(&mut corrections, &loaded.data);
     let corrections = corrections
         .into_iter()
-        .map(|one| TokenizedCorrection::new(one, &format.text));
+        .map(|one| TokenizedCorrection::new(one, format));
     let corrections: Vec<TokenizedCorrection> = corrections.collect::<Result<_, _>>()?;
     let examples = Examples {
         data: &loaded.data,

@@ -3,6 +3,7 @@
 use std::{io::IsTerminal as _, path::PathBuf, sync::Arc};
 
 use futures::{StreamExt as _, stream};
+use tina_chat::KeptMarkers;
 use tina_config::RunConfig;
 use tina_coordinator::{
     environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall},
@@ -165,7 +166,7 @@ fn describe(played: &FinishedEpisode, tokenizer: &Tokenizer) -> Result<String, F
             let (own, remaining) = rest.split_at(turn.sampled_tokens as usize);
             rest = remaining;
             let read = tokenizer.decode(&turn.context_tokens, true)?;
-            let response = tokenizer.decode(own, true)?;
+            let response = KeptMarkers::REASONING.decode(own, tokenizer)?;
             text += &format!("{}\n{mark}> {}{end}\n", read.trim(), response.trim());
         }
     }

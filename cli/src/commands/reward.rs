@@ -13,6 +13,7 @@ use tina_coordinator::{
     scoring::{CompletionToScore, Scorer},
 };
 use tina_model::{ModelSource, Tokenizer};
+use tina_reply::{ParsedReply, ReasoningMode};
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer, Reward, llm_judge::JudgeTask,
 };
@@ -75,9 +76,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         group_of.push(groups.find(group, &input));
         completions.push(input);
     }
+    let reasoning = config.reasoning_mode();
     let with_groups = completions.iter().zip(&group_of);
     let views: Vec<_> = with_groups
-        .map(|(input, &group)| input.to_score(group))
+        .map(|(input, &group)| input.to_score(group, reasoning))
         .collect();
     let mut judged = scorer.score_all(&views).await?;
     let mut members = BTreeMap::<usize, Vec<_>>::new();
@@ -86,12 +88,15 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     }
     for group in members.into_values() {
         let (input, mut rewards): (Vec<&InputCompletion>, Vec<_>) = group.into_iter().unzip();
-        let texts: Vec<&str> = input.iter().map(|input| &*input.text).collect();
+        let replies: Vec<ParsedReply<'_>> = input
+            .iter()
+            .map(|input| ParsedReply::new(&input.text, &input.prompt, reasoning))
+            .collect();
         let task = JudgeTask {
             prompt: &input[0].prompt,
             reference: input[0].reference.text(),
         };
-        scorer.rank(task, &texts, &mut rewards).await?;
+        scorer.rank(task, &replies, &mut rewards).await?;
         scorer.finish(&mut rewards);
     }
     let mut out = std::io::stdout().lock();
@@ -150,17 +155,17 @@ impl InputCompletion {
     }
 
     /// Returns the completion in the form that reward functions take.
-    fn to_score(&self, group: usize) -> CompletionToScore<'_> {
+    fn to_score(&self, group: usize, reasoning: ReasoningMode) -> CompletionToScore<'_> {
         let view = CompletionView {
-            text: &self.text,
+            reply: ParsedReply::new(&self.text, &self.prompt, reasoning),
             tokens: self.tokens(),
             reference: &self.reference,
-            prompt: &self.prompt,
             truncated: self.truncated,
             outcomes: OutcomeCache::default(),
         };
         CompletionToScore {
             view,
+            program_text: &self.text,
             example_id: "",
             row: Some(&self.row),
             group: RoundId::eval(0).group(group as u32),

@@ -5,7 +5,8 @@ use std::{
     sync::Arc,
 };
 
-use tina_data::{QuestionTemplate, turn};
+use tina_chat::KeptMarkers;
+use tina_data::QuestionTemplate;
 use tina_model::{ChatMessage, Distribution, TextStream};
 use tina_proto::{v1::SamplingParams, version::sha256};
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
@@ -154,7 +155,7 @@ impl ChatSession {
 
     fn restart(&mut self) {
         let system = self.format.system.as_deref();
-        let system = system.map(|text| turn("system", text));
+        let system = system.map(ChatMessage::system);
         self.messages = system.into_iter().collect();
     }
 
@@ -165,14 +166,14 @@ impl ChatSession {
         let question = template.map_or_else(|| question.to_owned(), |own| own.apply(question));
         let prompt = match &text.chat {
             Some(template) => {
-                self.messages.push(turn("user", &question));
+                self.messages.push(ChatMessage::user(&question));
                 text.tokenizer
                     .encode(&template.render(&self.messages, true)?)?
             }
             None => text.tokenizer.encode_document(&question)?,
         };
         let answer = self.generate(prompt)?;
-        self.messages.push(turn("assistant", &answer));
+        self.messages.push(ChatMessage::assistant(&answer));
         Ok(())
     }
 
@@ -195,11 +196,12 @@ impl ChatSession {
         };
         self.questions += 1;
         self.engine.submit(&Arc::new(request), &[0]);
-        let mut stream = TextStream::new(true);
+        let mut stream = TextStream::new(false);
         let mut answer = String::new();
         // A token can end inside a UTF-8 character, so only complete characters are printed.
         let mut print = |tokens: &[u32], last: bool| -> Result<(), Failure> {
-            let new = stream.push(&text.tokenizer, tokens, last)?;
+            let visible = KeptMarkers::REASONING.filter(tokens, &text.tokenizer);
+            let new = stream.push(&text.tokenizer, &visible, last)?;
             print!("{new}");
             std::io::stdout().flush()?;
             answer += &new;

@@ -8,6 +8,7 @@ use std::{
 use rayon::prelude::*;
 use serde_json::{Value, json};
 use tina_data::Text;
+use tina_reply::{ParsedReply, ReasoningMode};
 use tina_reward::Verifier;
 use tina_task::TaskName;
 
@@ -105,7 +106,10 @@ fn reply(judge: Verifier, number: usize, line: &[u8]) -> Option<Value> {
         };
         let (reference, completion) = (line.reference()?, line.completion()?);
         let question = line.text("question")?.unwrap_or_default();
-        let verification = judge.verify(&reference, &completion, &question);
+        let verification = judge.verify(
+            &reference,
+            &ParsedReply::new(&completion, &question, ReasoningMode::Optional),
+        );
         Ok(Some(json!({
             "verdict": verification.outcome.is_correct(),
             "gold": reference.kind().to_string(),

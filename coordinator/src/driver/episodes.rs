@@ -68,6 +68,7 @@ impl Episodes {
             sampling: config.sampling_params(&prepared.text.stop_token_ids),
             system: config.data.system_prompt.clone(),
             tools: Vec::new(),
+            reasoning: config.reasoning_mode(),
         };
         let (calls, mut incoming) = mpsc::unbounded_channel();
         let called = results.clone();
@@ -267,7 +268,7 @@ pub(super) fn episode_text(
     let conversations = episode.flat_map(|episode| &episode.conversations);
     for turn in conversations.flat_map(|conversation| &conversation.turns) {
         let (turn_tokens, remaining) = rest.split_at(turn.sampled_tokens as usize);
-        let text = tokenizer.decode(turn_tokens, true);
+        let text = tina_chat::KeptMarkers::REASONING.decode(turn_tokens, tokenizer);
         texts.push(text.map_err(|error| error.to_string())?);
         rest = remaining;
     }

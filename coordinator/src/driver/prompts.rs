@@ -153,6 +153,7 @@ impl Prompts {
 /// Creates a prompt that doesn't come from the dataset, and so has no reference answer.
 pub(super) fn without_row(id: String, text: String, tokens: Vec<u32>) -> Prompt {
     Prompt {
+        traces: tina_data::Traces::default(),
         id,
         text,
         tokens,

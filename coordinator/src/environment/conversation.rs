@@ -138,7 +138,7 @@ impl CallTree {
 
     /// Merges all responses into one completion with its conversations. Each response is trained on
     /// in exactly one conversation. If a conversation forks, the second branch gets a copy of the
-    /// shared prefix as context.
+    /// shared prefix as context. The completion is truncated if any of its responses is.
     pub(super) fn into_completion(self) -> v1::Completion {
         let mut all = v1::Completion {
             finish_reason: v1::FinishReason::Stop.into(),
@@ -161,6 +161,9 @@ impl CallTree {
                 });
                 said.extend(call.context.iter().chain(&call.response.tokens));
                 append_response(&mut all, &call.response);
+                if call.response.finish_reason() == v1::FinishReason::Length {
+                    all.set_finish_reason(v1::FinishReason::Length);
+                }
                 let mut others = self.take_children(&mut children, index).into_iter();
                 next = others.next();
                 open.extend(others.map(|other| (other, said.clone())));

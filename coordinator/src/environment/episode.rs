@@ -369,7 +369,7 @@ impl Episode {
         let request = &mut question.request;
         let response = request.response(question.response_id, answer, tokenizer)?;
         for id in &response.call_ids {
-            let written = tina_chat::decode_with_tool_markers(&answer.tokens, tokenizer)?;
+            let written = tina_chat::KeptMarkers::ALL.decode(&answer.tokens, tokenizer)?;
             state.tool_calls.insert(id.clone(), written);
         }
         state.last_worker = completion.worker.clone();

@@ -262,6 +262,7 @@ mod tests {
 
     fn prompt(text: &str, reference: &str) -> Arc<Prompt> {
         Arc::new(Prompt {
+            traces: tina_data::Traces::default(),
             source: None,
             id: text.to_owned(),
             text: text.to_owned(),

@@ -541,9 +541,12 @@ fn fingerprint<'a>(
         Value::Table(keys.map(|(key, value)| (key.to_owned(), value)).collect())
     });
     let rewards = ("rewards", Value::Array(rewards.collect()));
+    // The key is left out by default, so that stored evaluations keep their fingerprints.
+    let reasoning = ("require_reasoning", Value::from(true));
     let table: Table = all
         .into_iter()
         .chain(options.own_rewards.then_some(rewards))
+        .chain(run.data.require_reasoning.then_some(reasoning))
         .map(|(key, value)| (key.to_owned(), value))
         .collect();
     table.to_string()

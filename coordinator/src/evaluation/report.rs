@@ -9,6 +9,7 @@ use tina_proto::{
     v1,
     version::{Digest, hex},
 };
+use tina_reply::{ParsedReply, ReasoningMode};
 use tina_reward::Verifier;
 use tina_run_state::{
     atomic::replace_file,
@@ -266,14 +267,15 @@ impl SuiteResults {
     }
 
     /// Returns the votes of the completions in these rows, which all have the same prompt.
-    fn votes(&self, rows: &[usize], verifier: Verifier) -> Vec<Vote> {
+    fn votes(&self, rows: &[usize], verifier: Verifier, reasoning: ReasoningMode) -> Vec<Vote> {
         let prompt = &self.examples[rows[0]].prompt;
         let mut ballot = Ballot::default();
         let vote = |completion: &EvalCompletion| {
             if completion.correct {
                 return Vote::Correct;
             }
-            let verified = verifier.verify(&prompt.reference, &completion.text, &prompt.text);
+            let reply = ParsedReply::new(&completion.text, &prompt.text, reasoning);
+            let verified = verifier.verify(&prompt.reference, &reply);
             verified
                 .answer
                 .map_or(Vote::Abstains, |answer| ballot.incorrect(&answer))
@@ -293,19 +295,18 @@ impl SuiteResults {
         };
         let votes: Vec<_> = repeats
             .examples()
-            .map(|rows| self.votes(rows, verifier))
+            .map(|rows| self.votes(rows, verifier, config.reasoning_mode()))
             .collect();
         majority::at_powers(&votes)
     }
 
-    fn outputs(&self) -> Vec<Output<'_>> {
+    fn outputs(&self, reasoning: ReasoningMode) -> Vec<Output<'_>> {
         let outputs = self.examples.iter().flat_map(|example| {
-            example.answers.iter().map(|answer| Output {
+            example.answers.iter().map(move |answer| Output {
                 input: &example.prompt.input,
                 is_correct: answer.correct,
                 ..Output::new(
-                    &answer.text,
-                    &example.prompt.text,
+                    &ParsedReply::new(&answer.text, &example.prompt.text, reasoning),
                     &example.prompt.reference,
                 )
             })
@@ -342,7 +343,7 @@ impl SuiteResults {
             truncated_share: truncated.count() as f64 / count,
             not_judged: self.answers().filter(|answer| !answer.judged).count(),
             labels: labels_of(task, references.zip(tallies)),
-            metrics: task_metrics(task, self.outputs()),
+            metrics: task_metrics(task, self.outputs(config.reasoning_mode())),
             tokens,
             seconds,
             cost_usd: seconds * usd_per_second,

@@ -5,6 +5,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
 use tina_config::RunConfig;
 use tina_data::{Dataset, Prompt, RewardScope, rows::Row};
+use tina_reply::ParsedReply;
 use tina_reward::code::{code_blocks, reference_solution};
 use tina_sandbox::Until;
 
@@ -79,7 +80,7 @@ async fn check_example(
     };
     if let (None, Some(solution)) = (&problem, &solution) {
         let blocks = if solution.contains("```") {
-            code_blocks(solution, "")
+            code_blocks(&ParsedReply::without_prompt(solution))
         } else {
             vec![solution.clone()]
         };

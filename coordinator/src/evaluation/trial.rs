@@ -7,7 +7,8 @@ use tina_config::{RunConfig, Shares};
 use tina_data::{Dataset, Prompt, ReferenceReport};
 use tina_detect::TargetKind;
 use tina_model::{LoraConfig, TextModel};
-use tina_reward::{ReferenceAnswer, Verifier};
+use tina_reply::ParsedReply;
+use tina_reward::ReferenceAnswer;
 use tina_run_state::{
     Completion, RoundId,
     statistics::{Estimate, Tally, mean_share, pass_at_1},
@@ -188,9 +189,8 @@ impl Trial {
                 .collect(),
             _ => Vec::new(),
         };
-        let judge = config.eval_verifier();
         let answer = |prompt: &Prompt, completion: &Arc<Completion>| TrialCompletion {
-            readable: is_readable(completion, prompt, judge, &labels),
+            readable: is_readable(completion, prompt, config, &labels),
             completion: completion.clone(),
         };
         let problem = |(prompt, number): (&Arc<Prompt>, u32)| {
@@ -224,7 +224,7 @@ impl Trial {
             signal_if_doubled: signal(2 * size),
             longest_reference: longest_reference(text, &all),
             references: given,
-            verifier: judge,
+            verifier: config.eval_verifier(),
             is_small: text.config.is_small(),
         };
         Self {
@@ -290,16 +290,17 @@ fn learned(config: &RunConfig, text: &TextModel) -> Vec<f64> {
 fn is_readable(
     completion: &Completion,
     prompt: &Prompt,
-    judge: Option<Verifier>,
+    config: &RunConfig,
     labels: &[ReferenceAnswer],
 ) -> bool {
     if completion.correct {
         return completion.judged;
     }
-    let Some(judge) = judge else {
+    let Some(judge) = config.eval_verifier() else {
         return completion.judged;
     };
-    let explain = |reference| judge.verify(reference, &completion.text, &prompt.text);
+    let reply = ParsedReply::new(&completion.text, &prompt.text, config.reasoning_mode());
+    let explain = |reference| judge.verify(reference, &reply);
     if labels.is_empty() {
         return explain(&prompt.reference).answer.is_some();
     }

@@ -5,10 +5,21 @@ use tina_data::object;
 use tina_reward::{CompletionTokens, CompletionView, llm_judge::JudgeTask};
 use tina_run_state::{GroupId, Purpose};
 
+/// The text of a completion. Its two forms differ only if tags such as `<think>` are special tokens.
+#[derive(Debug)]
+pub struct DecodedCompletion {
+    /// The text with those tags, which built-in rewards score and the journal stores.
+    pub text: String,
+    /// The text without them, which reward programs receive, as they do from TRL.
+    pub program_text: String,
+}
+
 /// A completion to score, with the example that it responds to.
 #[derive(Debug)]
 pub struct CompletionToScore<'a> {
     pub view: CompletionView<'a>,
+    /// See [`DecodedCompletion::program_text`].
+    pub program_text: &'a str,
     /// The example's id. It is empty if the completion doesn't come from a dataset.
     pub example_id: &'a str,
     /// The example's dataset row as JSON.
@@ -23,7 +34,8 @@ pub(super) struct ScoringInput {
     /// The prompt without special tokens.
     prompt: String,
     reference: String,
-    pub(super) completion: String,
+    /// The completion without its reasoning, for judges and for the tests of code.
+    pub(super) answer: String,
 }
 
 impl ScoringInput {
@@ -32,9 +44,9 @@ impl ScoringInput {
         let (view, round) = (&completion.view, completion.group.round());
         let reference = view.reference.text();
         let mut request = json!({
-            "completion": view.text,
+            "completion": completion.program_text,
             "gold": reference,
-            "prompt": view.prompt,
+            "prompt": view.reply.prompt(),
             "tokens": view.tokens.count(),
             "truncated": view.truncated,
             "row": completion.row.and_then(|row| object(row).ok()),
@@ -51,7 +63,7 @@ impl ScoringInput {
             request,
             prompt,
             reference: reference.to_owned(),
-            completion: view.text.to_owned(),
+            answer: view.reply.answer().unwrap_or_default().to_owned(),
         }
     }
 

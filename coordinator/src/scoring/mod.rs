@@ -22,10 +22,12 @@ use futures::{
     future::{join_all, try_join_all},
     stream::{self, StreamExt as _, TryStreamExt as _},
 };
+use tina_chat::KeptMarkers;
 use tina_config::RunConfig;
 use tina_data::{Prompt, RewardScope, rows::Row};
-use tina_model::Tokenizer;
+use tina_model::{ModelError, Tokenizer};
 use tina_net::platform;
+use tina_reply::{ParsedReply, ReasoningMode};
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, PendingScore, ReferenceAnswer, Reward,
     RewardKind, RewardScore, RuleOutput, TokenNeeds, UnscoredPolicy, Verifier, code::code_blocks,
@@ -36,7 +38,10 @@ use tina_scheduler::Group;
 
 pub(crate) use self::code::CodeScorer;
 pub(crate) use self::whole_step::needs_caller;
-pub use self::{code::check_sandboxes, input::CompletionToScore};
+pub use self::{
+    code::check_sandboxes,
+    input::{CompletionToScore, DecodedCompletion},
+};
 use self::{
     input::ScoringInput,
     judge::{JudgeClient, JudgeScore},
@@ -157,14 +162,13 @@ impl ConfiguredReward {
                 *value = self.value_from_program(response);
             }
             Some(ExternalScorer::Code(code)) => {
-                let prompt = input.request["prompt"].as_str().unwrap_or_default();
-                let blocks = code_blocks(&input.completion, prompt);
+                let blocks = code_blocks(&ParsedReply::answer_only(&input.answer, ""));
                 let no_row = Row::new();
                 let row = input.request["row"].as_object().unwrap_or(&no_row);
                 *value = self.value_from_program(code.score(&blocks, row).await?);
             }
             Some(ExternalScorer::Judge(judge)) if value.share.is_none() => {
-                let score = judge.score(input.task(), &input.completion).await?;
+                let score = judge.score(input.task(), &input.answer).await?;
                 *value = self.value_from_judge(score);
             }
             _ => {}
@@ -230,6 +234,7 @@ pub struct Scorer {
     rules: Arc<[ConfiguredReward]>,
     eval: usize,
     scores_whole_steps: bool,
+    reasoning: ReasoningMode,
     caller: Option<Caller>,
 }
 
@@ -246,6 +251,7 @@ impl Scorer {
             rules,
             eval: config.eval_reward(),
             scores_whole_steps: config.scores_whole_steps(),
+            reasoning: config.reasoning_mode(),
             caller,
         }
     }
@@ -320,7 +326,7 @@ impl Scorer {
         let judged = completions.iter().map(|completion| {
             let input = self
                 .has_external_scorers()
-                .then(|| ScoringInput::new(completion, completion.view.prompt.to_owned()));
+                .then(|| ScoringInput::new(completion, completion.view.reply.prompt().to_owned()));
             (self.score_builtin(completion), input)
         });
         let requests = stream::iter(judged).map(async |(mut rewards, input)| {
@@ -395,15 +401,15 @@ impl Scorer {
         }
     }
 
-    /// Asks the LLM judges that rank whole groups to score one group of completions. `texts` has
-    /// the text of each completion.
+    /// Asks the LLM judges that rank whole groups to score one group of completions. `replies` has
+    /// one entry for each of them.
     ///
     /// # Errors
     /// Fails if a judge is misconfigured or out of credit.
     pub async fn rank(
         &self,
         task: JudgeTask<'_>,
-        texts: &[&str],
+        replies: &[ParsedReply<'_>],
         group: &mut [&mut Vec<RewardValue>],
     ) -> Result<(), ProgramFailed> {
         for (at, rule) in self.rules.iter().enumerate() {
@@ -411,10 +417,10 @@ impl Scorer {
                 continue;
             };
             let rewards = group.iter_mut().map(|rewards| rewards.get_mut(at));
-            let (pending_texts, waiting): (Vec<&str>, Vec<&mut RewardValue>) = texts
+            let (pending_texts, waiting): (Vec<&str>, Vec<&mut RewardValue>) = replies
                 .iter()
                 .zip(rewards)
-                .filter_map(|(text, reward)| Some((*text, reward?)))
+                .filter_map(|(reply, reward)| Some((reply.answer().unwrap_or_default(), reward?)))
                 .filter(|(_, reward)| reward.share.is_some())
                 .unzip();
             if !pending_texts.is_empty() {
@@ -449,14 +455,18 @@ impl Scorer {
         prompt: Option<Arc<Prompt>>,
         group: Group,
     ) -> Result<Group, ProgramFailed> {
-        let texts: Vec<&str> = group.iter().map(|one| &*one.text).collect();
+        let prompt_text = prompt.as_ref().map_or("", |prompt| &prompt.text);
+        let replies: Vec<ParsedReply<'_>> = group
+            .iter()
+            .map(|one| ParsedReply::new(&one.text, prompt_text, self.reasoning))
+            .collect();
         let mut own: Vec<Completion> = group.iter().map(|one| Completion::clone(one)).collect();
         let mut rewards: Vec<_> = own.iter_mut().map(|one| &mut one.rewards).collect();
         let task = JudgeTask {
             prompt: &plain_prompt(tokenizer, prompt.as_deref()),
             reference: prompt.as_ref().map_or("", |prompt| prompt.reference.text()),
         };
-        self.rank(task, &texts, &mut rewards).await?;
+        self.rank(task, &replies, &mut rewards).await?;
         own.iter_mut().for_each(|one| self.set_total(one));
         Ok(own.into_iter().map(Arc::new).collect())
     }
@@ -571,6 +581,28 @@ impl Scorer {
         }
     }
 
+    /// Decodes a completion with the special tokens that its rewards need.
+    pub fn decode(
+        &self,
+        tokens: &[u32],
+        tokenizer: &Tokenizer,
+    ) -> Result<DecodedCompletion, ModelError> {
+        let mut rules = self.rules.iter().map(|rule| rule.reward.kind.rule());
+        let tool_calls = rules.any(|rule| rule.verifier() == Some(Verifier::ToolCalls));
+        let with_tags = KeptMarkers {
+            reasoning: true,
+            tool_calls,
+        };
+        let without_tags = KeptMarkers {
+            reasoning: false,
+            tool_calls,
+        };
+        Ok(DecodedCompletion {
+            text: with_tags.decode(tokens, tokenizer)?,
+            program_text: without_tags.decode(tokens, tokenizer)?,
+        })
+    }
+
     /// Decodes a completion and applies the built-in rewards. Returns the input for external
     /// scorers, unless there are none or decoding failed.
     fn score_text(
@@ -579,36 +611,34 @@ impl Scorer {
         completion: &mut Completion,
         prompt: Option<&Prompt>,
     ) -> Option<ScoringInput> {
-        let mut rules = self.rules.iter().map(|rule| rule.reward.kind.rule());
-        // Some models delimit tool calls with special tokens, which the tool call verifier needs.
-        let decoded = if rules.any(|rule| rule.verifier() == Some(Verifier::ToolCalls)) {
-            tina_chat::decode_with_tool_markers(completion.tokens(), tokenizer)
-        } else {
-            tokenizer.decode(completion.tokens(), true)
-        };
-        let text = match decoded {
-            Ok(text) => text,
-            Err(error) => {
-                let verdict = RewardScore::Unscored(error.to_string());
-                completion.rewards = self
-                    .rules
-                    .iter()
-                    .map(|rule| rule.value(verdict.clone().into()))
-                    .collect();
-                return None;
-            }
-        };
+        let DecodedCompletion { text, program_text } =
+            match self.decode(completion.tokens(), tokenizer) {
+                Ok(decoded) => decoded,
+                Err(error) => {
+                    let verdict = RewardScore::Unscored(error.to_string());
+                    completion.rewards = self
+                        .rules
+                        .iter()
+                        .map(|rule| rule.value(verdict.clone().into()))
+                        .collect();
+                    return None;
+                }
+            };
         let no_reference = ReferenceAnswer::default();
         let view = CompletionView {
-            text: &text,
+            reply: ParsedReply::new(
+                &text,
+                prompt.map_or("", |prompt| &prompt.text),
+                self.reasoning,
+            ),
             tokens: CompletionTokens::Ids(completion.tokens()),
             reference: prompt.map_or(&no_reference, |prompt| &prompt.reference),
-            prompt: prompt.map_or("", |prompt| &prompt.text),
             truncated: completion.is_truncated(),
             outcomes: OutcomeCache::default(),
         };
         let to_score = CompletionToScore {
             view,
+            program_text: &program_text,
             example_id: prompt.map_or("", |prompt| &prompt.id),
             row: prompt.and_then(|prompt| prompt.row.as_deref()),
             group: completion.id().group,

@@ -14,14 +14,14 @@ fn scorer(rewards: &str) -> Scorer {
 /// Creates a view of a completion that is `tokens` long.
 fn view<'a>(text: &'a str, reference: &'a ReferenceAnswer, tokens: usize) -> CompletionToScore<'a> {
     let view = CompletionView {
-        text,
+        reply: ParsedReply::new(text, "", Default::default()),
         tokens: CompletionTokens::Count(tokens),
         reference,
-        prompt: "",
         truncated: false,
         outcomes: OutcomeCache::default(),
     };
     CompletionToScore {
+        program_text: view.reply.text(),
         view,
         example_id: "",
         row: None,

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 use tina_grammar::{Grammar, GrammarError};
 use tina_model_files::{ModelError, TextModel, Tokenizer};
-use tina_reward::calls;
+use tina_reply::calls;
 
 use crate::{Renderer, order::sort_properties};
 

@@ -7,8 +7,7 @@
 //! - [`RunPrompt`] adds a run's instruction, system message and tools to an exported chat template.
 //! - [`ToolCallGrammar`] constrains tool calls to the JSON schemas of their tools.
 //! - [`sort_arguments`] puts arguments in the order in which a model has to generate them.
-//! - [`decode_with_tool_markers`] decodes a completion for the tool call parser,
-//!   [`tina_reward::calls`].
+//! - [`KeptMarkers`] decodes a completion for [`tina_reply::ParsedReply`].
 
 mod grammar;
 mod markers;
@@ -19,8 +18,8 @@ mod template;
 mod tool_text;
 
 pub use grammar::{ToolCallGrammar, ToolCallGrammarError};
-pub use markers::{decode_with_tool_markers, strip_non_tool_specials};
+pub use markers::KeptMarkers;
 pub use order::sort_arguments;
-pub use rendering::{Renderer, parse_tool_arguments, tool_variables};
+pub use rendering::{Renderer, tool_variables};
 pub use run_prompt::{RunPrompt, reads_content_parts, without_run_prompt};
 pub use template::{ToolDescription, template_with_tools};

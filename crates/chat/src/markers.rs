@@ -1,31 +1,43 @@
-//! Keeps the special tokens that delimit tool calls when a completion is decoded.
+//! Keeps the special tokens that delimit reasoning and tool calls when a completion is decoded.
 
 use tina_model_files::{ModelError, Tokenizer};
-use tina_reward::calls;
+use tina_reply::{calls, tags};
 
-/// Decodes a completion for the tool call parser. Some models delimit tool calls with special
-/// tokens. Those are kept, and all other special tokens are skipped.
-pub fn decode_with_tool_markers(
-    tokens: &[u32],
-    tokenizer: &Tokenizer,
-) -> Result<String, ModelError> {
-    tokenizer.decode(&strip_non_tool_specials(tokens, tokenizer)?, false)
+/// The special tokens that decoding keeps. All others are skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeptMarkers {
+    /// Tags such as `<think>` and `<answer>`.
+    pub reasoning: bool,
+    pub tool_calls: bool,
 }
 
-/// Removes all special tokens except those that delimit tool calls.
-pub fn strip_non_tool_specials(
-    tokens: &[u32],
-    tokenizer: &Tokenizer,
-) -> Result<Vec<u32>, ModelError> {
-    let mut left = Vec::with_capacity(tokens.len());
-    for &token in tokens {
-        let text = tokenizer.decode(&[token], false)?;
-        let is_special = !text.is_empty() && tokenizer.decode(&[token], true)?.is_empty();
-        // A tool call delimiter may consist of several tokens, so a special token is kept if it is
-        // the start of a delimiter.
-        if !is_special || calls::is_marker_prefix(&text) {
-            left.push(token);
-        }
+impl KeptMarkers {
+    pub const ALL: Self = Self {
+        reasoning: true,
+        tool_calls: true,
+    };
+    pub const REASONING: Self = Self {
+        reasoning: true,
+        tool_calls: false,
+    };
+
+    pub fn decode(self, tokens: &[u32], tokenizer: &Tokenizer) -> Result<String, ModelError> {
+        tokenizer.decode(&self.filter(tokens, tokenizer), false)
     }
-    Ok(left)
+
+    /// Removes the special tokens that aren't kept.
+    pub fn filter(self, tokens: &[u32], tokenizer: &Tokenizer) -> Vec<u32> {
+        let is_kept = |id: &u32| {
+            tokenizer
+                .special_text(*id)
+                .is_none_or(|text| self.keeps(text))
+        };
+        tokens.iter().copied().filter(is_kept).collect()
+    }
+
+    fn keeps(self, special_token: &str) -> bool {
+        // A tool call delimiter may consist of several tokens, so its start is enough.
+        self.tool_calls && calls::is_marker_prefix(special_token)
+            || self.reasoning && tags::is_tag(special_token)
+    }
 }

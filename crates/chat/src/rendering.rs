@@ -4,8 +4,8 @@
 use std::sync::OnceLock;
 
 use serde_json::{Map, Value, json};
-use tina_model_files::{ChatTemplate, ModelError, Tokenizer};
-use tina_reward::calls;
+use tina_model_files::{ChatMessage, ChatRole, ChatTemplate, ChatToolCall, ModelError, Tokenizer};
+use tina_reply::calls;
 
 use crate::tool_text;
 
@@ -43,12 +43,15 @@ const QUESTION: &str = "How is the weather in Bern?";
 const NAME: &str = "look_up_the_weather";
 const CALL_ID: &str = "123456789";
 
-fn question_and_call() -> Vec<Value> {
-    let function = json!({"name": NAME, "arguments": {"city": "Bern"}});
-    let call = json!({"id": CALL_ID, "type": "function", "function": function});
+fn question_and_call() -> Vec<ChatMessage> {
+    let call = ChatToolCall {
+        id: Some(CALL_ID.to_owned()),
+        name: NAME.to_owned(),
+        arguments: json!({"city": "Bern"}),
+    };
     vec![
-        json!({"role": "user", "content": QUESTION}),
-        json!({"role": "assistant", "content": "", "tool_calls": [call]}),
+        ChatMessage::user(QUESTION),
+        ChatMessage::from_tool_calls(vec![call]),
     ]
 }
 
@@ -98,10 +101,10 @@ impl<'a> Renderer<'a> {
     /// none. If the template doesn't list the tools, they are described in the system message.
     pub fn conversation(
         &self,
-        mut messages: Vec<Value>,
+        mut messages: Vec<ChatMessage>,
         system: Option<String>,
     ) -> Result<String, ModelError> {
-        let is_system = |message: &Value| message["role"] == "system";
+        let is_system = |message: &ChatMessage| message.role == ChatRole::System;
         let begins_with_system = messages.first().is_some_and(is_system);
         let mut system = if begins_with_system { None } else { system };
         let own_system = messages.first().filter(|message| is_system(message));
@@ -114,7 +117,7 @@ impl<'a> Renderer<'a> {
                 "the chat template has no tool support, so the system message describes the tools"
             );
             if begins_with_system {
-                system = messages.remove(0)["content"].as_str().map(str::to_owned);
+                system = messages.remove(0).content;
             }
             let description = || tool_text::description(tools, self.tokenizer);
             let described = self.description.get_or_init(description);
@@ -122,16 +125,16 @@ impl<'a> Renderer<'a> {
                 Some(system.map_or(described.clone(), |text| format!("{text}\n\n{described}")));
         }
         if let Some(system) = system {
-            messages.insert(0, json!({"role": "system", "content": system}));
+            messages.insert(0, ChatMessage::system(system));
         }
         self.render(messages)
     }
 
     /// Whether the chat template itself writes the request's tool definitions into the prompt, when
     /// the conversation begins with the `system` message.
-    pub(crate) fn renders_tools(&self, system: Option<&Value>) -> bool {
-        let user = json!({"role": "user", "content": "?"});
-        let messages: Vec<Value> = system.cloned().into_iter().chain([user]).collect();
+    pub(crate) fn renders_tools(&self, system: Option<&ChatMessage>) -> bool {
+        let user = ChatMessage::user("?");
+        let messages: Vec<ChatMessage> = system.cloned().into_iter().chain([user]).collect();
         let mut without = self.arguments.clone();
         without.retain(|name, _| name != "tools" && name != XML_TOOLS);
         // An exported template has default tools, so the same prompt without any proves nothing.
@@ -139,19 +142,17 @@ impl<'a> Renderer<'a> {
         with_other.extend(tool_variables(&[
             json!({"type": "function", "function": {"name": NAME}}),
         ]));
-        let render = |arguments| self.template.render_json(&messages, arguments, true).ok();
+        let render = |arguments| self.template.render_with(&messages, arguments, true).ok();
         let with = render(&self.arguments);
         with.is_some() && (with != render(&without) || with != render(&with_other))
     }
 
-    fn render(&self, mut messages: Vec<Value>) -> Result<String, ModelError> {
-        let has_calls = |message: &Value| !message["tool_calls"].is_null();
-        let is_tool_message = |message: &Value| has_calls(message) || message["role"] == "tool";
+    fn render(&self, mut messages: Vec<ChatMessage>) -> Result<String, ModelError> {
         if messages.iter().any(is_tool_message) {
             self.rewrite_tool_messages(&mut messages, self.tool_support());
         }
         let mut text = self.render_with_fallbacks(messages.clone());
-        if text.is_err() && messages.iter().any(has_calls) {
+        if text.is_err() && messages.iter().any(ChatMessage::has_tool_calls) {
             // Mistral's templates reject a user message after a tool result, so retry with tool
             // calls and results as plain text.
             self.rewrite_tool_messages(&mut messages, ToolSupport::default());
@@ -165,7 +166,7 @@ impl<'a> Renderer<'a> {
     pub(crate) fn tool_support(&self) -> ToolSupport {
         const RESULT: &str = "It rains.";
         let mut probe = question_and_call();
-        probe.push(json!({"role": "tool", "content": RESULT, "tool_call_id": CALL_ID}));
+        probe.push(ChatMessage::tool_result(CALL_ID, RESULT));
         let mut text = self
             .render_with_fallbacks(probe.clone())
             .unwrap_or_default();
@@ -193,22 +194,26 @@ impl<'a> Renderer<'a> {
         is_json.then(|| [call, between, after].map(str::to_owned))
     }
 
-    /// Returns the completion text that the model would generate to call `functions`, each given as
-    /// `{"name": …, "arguments": {…}}`. The text stops before the end-of-turn marker or any of
-    /// `stops`. Returns `None` if the chat template can't render a sample conversation with these
-    /// calls.
-    pub fn render_tool_calls(&self, functions: Vec<Value>, stops: &[String]) -> Option<String> {
+    /// Returns the completion text that the model would generate for these tool calls. The text
+    /// stops before the end-of-turn marker or any of `stops`. Returns `None` if the chat template
+    /// can't render a sample conversation with the calls.
+    pub fn render_tool_calls(
+        &self,
+        mut calls: Vec<ChatToolCall>,
+        stops: &[String],
+    ) -> Option<String> {
         const WORDS: &str = "Forty-two";
         let renderer = self.clone().with_generation_prompt(false);
-        let answered = |answer: Value| {
-            let question = json!({"role": "user", "content": QUESTION});
+        let answered = |answer: ChatMessage| {
+            let question = ChatMessage::user(QUESTION);
             renderer.render(vec![question, answer]).ok()
         };
-        let plain = answered(json!({"role": "assistant", "content": WORDS}))?;
+        let plain = answered(ChatMessage::assistant(WORDS))?;
         let (before, after) = plain.rsplit_once(WORDS)?;
-        let call = |function| json!({"id": CALL_ID, "type": "function", "function": function});
-        let calls: Value = functions.into_iter().map(call).collect();
-        let text = answered(json!({"role": "assistant", "content": "", "tool_calls": calls}))?;
+        for call in &mut calls {
+            call.id = Some(CALL_ID.to_owned());
+        }
+        let text = answered(ChatMessage::from_tool_calls(calls))?;
         let same = before.char_indices().zip(text.chars());
         let other = same.into_iter().find(|((_, a), b)| a != b);
         let turn = &text[other.map_or(before.len(), |((at, _), _)| at)..];
@@ -219,27 +224,25 @@ impl<'a> Renderer<'a> {
 
     /// Rewrites tool messages that the template doesn't support: tool calls become assistant text,
     /// and tool results become user messages.
-    fn rewrite_tool_messages(&self, messages: &mut [Value], known: ToolSupport) {
+    fn rewrite_tool_messages(&self, messages: &mut [ChatMessage], known: ToolSupport) {
         for message in messages {
-            let content = message["content"].as_str().unwrap_or_default();
-            if !known.results && message["role"] == "tool" {
-                *message = json!({"role": "user", "content": tool_text::result(content)});
-            } else if !known.calls
-                && let Some(calls) = message["tool_calls"].as_array()
-            {
-                let calls = tool_text::calls(calls, self.tokenizer);
+            let content = message.text();
+            if !known.results && message.role == ChatRole::Tool {
+                *message = ChatMessage::user(tool_text::result(content));
+            } else if !known.calls && message.has_tool_calls() {
+                let calls = tool_text::calls(&message.tool_calls, self.tokenizer);
                 let between = if content.is_empty() { "" } else { "\n" };
-                *message =
-                    json!({"role": "assistant", "content": format!("{content}{between}{calls}")});
+                message.content = Some(format!("{content}{between}{calls}"));
+                message.tool_calls.clear();
             }
         }
     }
 
     /// Renders the messages, and tries a series of workarounds if the template rejects them.
-    fn render_with_fallbacks(&self, mut messages: Vec<Value>) -> Result<String, ModelError> {
-        let render = |messages: &[Value]| {
+    fn render_with_fallbacks(&self, mut messages: Vec<ChatMessage>) -> Result<String, ModelError> {
+        let render = |messages: &[ChatMessage]| {
             let begins = self.add_generation_prompt;
-            self.template.render_json(messages, &self.arguments, begins)
+            self.template.render_with(messages, &self.arguments, begins)
         };
         if let Ok(text) = render(&messages) {
             return Ok(text);
@@ -247,12 +250,8 @@ impl<'a> Renderer<'a> {
         // Some templates can only concatenate strings. Pass them the arguments as a JSON string,
         // and an empty string for missing content.
         for message in &mut messages {
-            if message["content"].is_null() {
-                message["content"] = "".into();
-            }
-            let calls = message.get_mut("tool_calls").and_then(Value::as_array_mut);
-            for call in calls.into_iter().flatten() {
-                let arguments = &mut call["function"]["arguments"];
+            message.content.get_or_insert_default();
+            for ChatToolCall { arguments, .. } in &mut message.tool_calls {
                 if !arguments.is_string() {
                     *arguments = tool_text::json(arguments).into();
                 }
@@ -264,8 +263,11 @@ impl<'a> Renderer<'a> {
             if let Ok(text) = render(&alternating(&messages)) {
                 return Ok(text);
             }
-            for message in messages.iter_mut().filter(|one| one["role"] == "system") {
-                message["role"] = "user".into();
+            for message in messages
+                .iter_mut()
+                .filter(|one| one.role == ChatRole::System)
+            {
+                message.role = ChatRole::User;
             }
             render(&alternating(&messages)).or(Err(error))
         })
@@ -278,33 +280,20 @@ fn until_stop<'t>(text: &'t str, stops: &[String]) -> &'t str {
     &text[..ends.min().unwrap_or(text.len())]
 }
 
-/// Parses tool call arguments that are JSON strings, as OpenAI clients send them, because chat
-/// templates expect objects. Returns false if a call has no arguments.
-pub fn parse_tool_arguments(calls: &mut [Value]) -> bool {
-    calls.iter_mut().all(|call| {
-        let Some(arguments) = call.pointer_mut("/function/arguments") else {
-            return false;
-        };
-        let text = arguments.as_str();
-        if let Some(object) = text.and_then(|text| serde_json::from_str(text).ok()) {
-            *arguments = object;
-        }
-        true
-    })
+fn is_tool_message(message: &ChatMessage) -> bool {
+    message.has_tool_calls() || message.role == ChatRole::Tool
 }
 
 /// Merges consecutive messages of the same role. Tool calls and tool results are never merged.
-fn alternating(messages: &[Value]) -> Vec<Value> {
-    let mut joined: Vec<Value> = Vec::new();
+fn alternating(messages: &[ChatMessage]) -> Vec<ChatMessage> {
+    let mut joined: Vec<ChatMessage> = Vec::new();
     for message in messages {
-        let is_text = |one: &Value| one["role"] != "tool" && one["tool_calls"].is_null();
-        let before = joined.last_mut().filter(|before| {
-            before["role"] == message["role"] && is_text(before) && is_text(message)
-        });
-        if let Some(before) = before {
-            let [first, second] = [&before["content"], &message["content"]]
-                .map(|text| text.as_str().unwrap_or_default());
-            before["content"] = format!("{first}\n\n{second}").into();
+        if let Some(before) = joined.last_mut()
+            && before.role == message.role
+            && !is_tool_message(before)
+            && !is_tool_message(message)
+        {
+            before.content = Some(format!("{}\n\n{}", before.text(), message.text()));
         } else {
             joined.push(message.clone());
         }

@@ -3,7 +3,7 @@
 //! Hermes format of Qwen.
 
 use serde_json::Value;
-use tina_model_files::Tokenizer;
+use tina_model_files::{ChatToolCall, Tokenizer};
 
 pub(super) fn description(tools: &[Value], tokenizer: &Tokenizer) -> String {
     if is_token("<|/tool|>", tokenizer) {
@@ -21,21 +21,18 @@ pub(super) fn description(tools: &[Value], tokenizer: &Tokenizer) -> String {
 }
 
 /// Writes the `tool_calls` of a message as text.
-pub(super) fn calls(calls: &[Value], tokenizer: &Tokenizer) -> String {
-    let functions = calls.iter().map(|call| &call["function"]);
+pub(super) fn calls(calls: &[ChatToolCall], tokenizer: &Tokenizer) -> String {
     if is_token("<|tool_call_start|>", tokenizer) {
-        let calls: Vec<String> = functions.map(python_call).collect();
+        let calls: Vec<String> = calls.iter().map(python_call).collect();
         return format!("<|tool_call_start|>[{}]<|tool_call_end|>", calls.join(", "));
     }
     if is_token("[ARGS]", tokenizer) {
-        let calls = functions.map(|function| {
-            let name = function["name"].as_str().unwrap_or_default();
-            format!("[TOOL_CALLS]{name}[ARGS]{}", json(&function["arguments"]))
-        });
+        let calls = calls
+            .iter()
+            .map(|call| format!("[TOOL_CALLS]{}[ARGS]{}", call.name, json(&call.arguments)));
         return calls.collect();
     }
-    let calls = functions
-        .map(|function| serde_json::json!({"name": function["name"], "arguments": function["arguments"]}));
+    let calls = calls.iter().map(ChatToolCall::function);
     if is_token("<|tool_call|>", tokenizer) {
         let close = "<|/tool_call|>";
         let close = if is_token(close, tokenizer) {
@@ -61,11 +58,11 @@ fn is_token(mark: &str, tokenizer: &Tokenizer) -> bool {
     tokenizer.encode(mark).is_ok_and(|tokens| tokens.len() == 1)
 }
 
-fn python_call(function: &Value) -> String {
-    let arguments = function["arguments"].as_object().into_iter().flatten();
+fn python_call(call: &ChatToolCall) -> String {
+    let arguments = call.arguments.as_object().into_iter().flatten();
     let arguments =
         arguments.map(|(name, value)| format!("{name}={}", serialize(value, Style::Python)));
-    let name = function["name"].as_str().unwrap_or_default();
+    let name = &call.name;
     format!("{name}({})", arguments.collect::<Vec<_>>().join(", "))
 }
 

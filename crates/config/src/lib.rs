@@ -42,6 +42,7 @@ mod wire;
 
 use std::path::{Path, PathBuf};
 use tina_device::DeviceName;
+use tina_reply::ReasoningMode;
 
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use differences::differing_settings;
@@ -501,6 +502,14 @@ impl RunConfig {
     pub fn has_tool_call_reward(&self) -> bool {
         let mut kinds = self.reward.iter().map(|reward| &reward.kind);
         kinds.any(|kind| matches!(kind, tina_reward::RewardKind::ToolCall(_)))
+    }
+
+    pub fn reasoning_mode(&self) -> ReasoningMode {
+        if self.data.require_reasoning {
+            ReasoningMode::Required
+        } else {
+            ReasoningMode::Optional
+        }
     }
 
     /// Returns the recommended number of SFT steps for a classification or extraction task: two

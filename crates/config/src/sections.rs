@@ -238,6 +238,9 @@ section! {
         /// Additional variables for the chat template, as in `transformers`: `{ enable_thinking = false }` turns
         /// off Qwen3's thinking.
         chat_template_kwargs: Arguments = Arguments::default();
+        /// Everything before `</think>` is reasoning, even if the model leaves out `<think>`, and a completion
+        /// without `</think>` has no answer. Set it for a reasoning model whose chat template doesn't open the tag.
+        require_reasoning: bool = false;
         /// Tools for function calling, for rows that have no tools of their own: a JSON file with a
         /// list in OpenAI's `tools` format, or an MCP server's response to `tools/list`. They are
         /// included in every prompt, so that the model can make tool calls.

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1::VersionSpan;
+use tina_reply::ParsedReply;
 use tina_reward::{ReferenceAnswer, Verifier, calls::display_reference};
 use tina_run_state::{Completion, GroupId, RoundId};
 
@@ -36,6 +37,8 @@ struct ShownSample {
     text: String,
     tokens: usize,
     truncated: bool,
+    /// Whether the completion ends inside its reasoning.
+    unfinished_reasoning: bool,
     reward: f64,
     judged: bool,
     correct: bool,
@@ -77,6 +80,11 @@ pub(crate) fn batch(
         .config
         .as_ref()
         .and_then(|config| config.eval_verifier());
+    let reasoning = run
+        .config
+        .as_ref()
+        .map(|config| config.reasoning_mode())
+        .unwrap_or_default();
     let scored = run.reader.batch(round)?;
     let has_episodes = scored.iter().any(|one| one.wire().episode.is_some());
     let tokenizer = has_episodes.then(tokenizer).transpose()?;
@@ -90,7 +98,12 @@ pub(crate) fn batch(
             let episode = episode.map(|(episode, reader)| reader.read(episode, one.tokens()));
             Ok(ShownSample {
                 episode: episode.transpose()?,
-                ..sample(one, judge, &reference, &prompt.text)
+                ..sample(
+                    one,
+                    judge,
+                    &reference,
+                    &ParsedReply::new(&one.text, &prompt.text, reasoning),
+                )
             })
         });
         groups.push(ShownGroup {
@@ -112,9 +125,9 @@ fn sample(
     scored: &Completion,
     judge: Option<Verifier>,
     reference: &ReferenceAnswer,
-    prompt: &str,
+    reply: &ParsedReply<'_>,
 ) -> ShownSample {
-    let judged = judge.map(|judge| judge.verify(reference, &scored.text, prompt));
+    let judged = judge.map(|judge| judge.verify(reference, reply));
     let rewards = scored.rewards.iter();
     let rewards = rewards.map(|reward| (reward.name.to_string(), reward.value.into()));
     let reasons = scored.rewards.iter();
@@ -126,6 +139,7 @@ fn sample(
         text: scored.text.clone(),
         tokens: scored.tokens().len(),
         truncated: scored.is_truncated(),
+        unfinished_reasoning: scored.wire().episode.is_none() && reply.is_unfinished(),
         reward: scored.reward,
         judged: scored.judged,
         correct: scored.correct,

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use serde::Serialize;
 use serde_json::Value;
+use tina_chat::KeptMarkers;
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1;
 
@@ -57,7 +58,8 @@ impl EpisodeReader {
                 let answer = sampled.split_off(..turn.sampled_tokens as usize);
                 turns.push(TranscriptTurn {
                     read: self.messages(&turn.context_tokens)?,
-                    said: self.tokenizer.decode(answer.unwrap_or_default(), true)?,
+                    said: KeptMarkers::REASONING
+                        .decode(answer.unwrap_or_default(), &self.tokenizer)?,
                     tokens: turn.sampled_tokens,
                 });
             }

@@ -144,6 +144,7 @@ function card(one) {
       el('b', {}, episode && !one.judged ? 'unscored' : figure(one.reward)),
       parts.length > (episode ? 0 : 1) ? ` (${each})` : '',
       el('span', { class: 'soft' }, ` · ${one.tokens} tokens${episode ? ` in ${answers} turn${answers === 1 ? '' : 's'}` : ''}${one.truncated ? ', truncated' : ''}`),
+      one.unfinished_reasoning ? el('span', { class: 'soft' }, ', ends inside its reasoning') : '',
     ),
     el(
       'p',

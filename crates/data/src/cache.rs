@@ -16,7 +16,7 @@ use tina_config::RunConfig;
 
 /// The cache format version, which is part of the cache key. Bump it when the conversion from rows
 /// to prompts or the file format changes.
-const VERSION: &str = "tina prompts 13\n";
+const VERSION: &str = "tina prompts 14\n";
 /// Maximum number of cache files. The oldest are deleted first.
 const MAX_CACHE_FILES: usize = 4;
 /// The minimum size of a dataset's files, in bytes, for its tokenized prompts to be cached.
@@ -73,6 +73,7 @@ impl CacheFile {
             data.task,
             data.bad_rows,
             data.deduplicate,
+            config.sft.all_turns,
             &data.chat_template_kwargs,
             &files,
         );

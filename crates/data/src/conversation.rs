@@ -2,11 +2,12 @@
 //! `content`), ShareGPT (`from`, `value`) and Gemini (`role`, `parts`).
 
 use serde_json::Value;
-use tina_model_files::ChatMessage;
+use tina_model_files::{ChatMessage, ChatRole};
 
 use super::{
     ReaderOptions,
     rows::{Row, text},
+    traces::{read_reasoning, reasoning_part},
 };
 
 /// Standard key pairs for a message's role and content. Any role name is accepted with these.
@@ -26,11 +27,23 @@ pub(super) struct Conversation {
     pub(super) question: String,
 }
 
-/// Creates a chat message.
-pub fn turn(role: &str, content: impl Into<String>) -> ChatMessage {
-    ChatMessage {
-        role: role.to_owned(),
-        content: content.into(),
+/// A message as a dataset has it.
+struct RawMessage<'a> {
+    role: &'a str,
+    content: &'a Value,
+    /// The object that holds the content, and possibly the reasoning.
+    fields: &'a Value,
+}
+
+impl RawMessage<'_> {
+    /// Returns `None` if the content isn't text.
+    fn parse(&self, options: &ReaderOptions) -> Option<ChatMessage> {
+        let role = ChatRole::from_name(self.role);
+        let mut message = ChatMessage::new(role, message_text(self.content, options)?);
+        if options.reasoning && message.role == ChatRole::Assistant {
+            message.reasoning = read_reasoning(self.fields);
+        }
+        Some(message)
     }
 }
 
@@ -93,19 +106,23 @@ fn exchange(row: &Row) -> Option<Vec<(&str, &Value)>> {
     Some(turns)
 }
 
-/// Returns the role and content of each message, or `None` if the value isn't a conversation.
-fn turns<'a>(value: &'a Value, options: &ReaderOptions) -> Option<Vec<(&'a str, &'a Value)>> {
-    let items = value.as_array().filter(|items| !items.is_empty())?;
-    let turns = items.iter().map(|item| {
-        let item = item.as_object()?;
-        match speaker(item, options) {
-            Some(turn) => Some(vec![turn]),
-            None if options.more_message_formats => pair(item).or_else(|| exchange(item)),
-            None => None,
-        }
-    });
-    let turns: Option<Vec<_>> = turns.collect();
-    Some(turns?.concat())
+/// Returns the messages, or `None` if the value isn't a conversation.
+fn turns<'a>(value: &'a Value, options: &ReaderOptions) -> Option<Vec<RawMessage<'a>>> {
+    let mut turns = Vec::new();
+    for fields in value.as_array().filter(|items| !items.is_empty())? {
+        let item = fields.as_object()?;
+        let found = match speaker(item, options) {
+            Some(turn) => vec![turn],
+            None if options.more_message_formats => pair(item).or_else(|| exchange(item))?,
+            None => return None,
+        };
+        turns.extend(found.into_iter().map(|(role, content)| RawMessage {
+            role,
+            content,
+            fields,
+        }));
+    }
+    Some(turns)
 }
 
 /// Returns a message's text. In OpenAI's format, the content may be a list of parts.
@@ -113,7 +130,10 @@ fn message_text(content: &Value, options: &ReaderOptions) -> Option<String> {
     let Value::Array(parts) = content else {
         return text(content);
     };
-    let parts = parts.iter().map(|part| match part.get("text") {
+    let parts = parts
+        .iter()
+        .filter(|part| !options.reasoning || reasoning_part(part).is_none());
+    let parts = parts.map(|part| match part.get("text") {
         Some(content) => text(content),
         None if options.more_message_formats => text(part.get("value")?),
         None => None,
@@ -122,29 +142,38 @@ fn message_text(content: &Value, options: &ReaderOptions) -> Option<String> {
     Some(parts?.join("\n"))
 }
 
-/// Returns the final assistant message of a conversation, or the text of a single assistant
-/// message.
-pub(super) fn last_answer(value: &Value, options: &ReaderOptions) -> Option<String> {
-    let (role, content) = match value {
-        Value::Object(turn) if options.more_message_formats => speaker(turn, options)?,
+/// Returns the final assistant message of a conversation, or a single assistant message.
+pub(super) fn last_reply(value: &Value, options: &ReaderOptions) -> Option<ChatMessage> {
+    let last = match value {
+        Value::Object(turn) if options.more_message_formats => {
+            let (role, content) = speaker(turn, options)?;
+            RawMessage {
+                role,
+                content,
+                fields: value,
+            }
+        }
         value => turns(value, options)?.pop()?,
     };
-    (role == "assistant").then(|| message_text(content, options))?
+    last.parse(options)
+        .filter(|last| last.role == ChatRole::Assistant)
+}
+
+/// Returns the text of [`last_reply`].
+pub(super) fn last_answer(value: &Value, options: &ReaderOptions) -> Option<String> {
+    last_reply(value, options)?.content
 }
 
 /// Parses a chat history, given as messages or as Alpaca-style `[user, assistant]` pairs.
 pub(super) fn history(value: &Value, options: &ReaderOptions) -> Option<Vec<ChatMessage>> {
     if let Some(turns) = turns(value, options) {
-        let turns = turns.into_iter();
-        return turns
-            .map(|(role, content)| Some(turn(role, message_text(content, options)?)))
-            .collect();
+        return turns.iter().map(|turn| turn.parse(options)).collect();
     }
     let pairs = value.as_array().filter(|pairs| !pairs.is_empty())?.iter();
     let pairs = pairs.map(|pair| match &pair.as_array()?[..] {
         [user_text, answer] => Some([
-            turn("user", text(user_text)?),
-            turn("assistant", text(answer)?),
+            ChatMessage::user(text(user_text)?),
+            ChatMessage::assistant(text(answer)?),
         ]),
         _ => None,
     });
@@ -164,25 +193,27 @@ impl Conversation {
     /// text or the conversation doesn't end with a user message.
     pub(super) fn read(value: &Value, options: &ReaderOptions) -> Option<Result<Self, String>> {
         let mut turns = turns(value, options)?;
-        while turns.last().is_some_and(|(role, _)| *role == "assistant") {
+        while turns.last().is_some_and(|turn| turn.role == "assistant") {
             turns.pop();
         }
         let mut earlier = Vec::with_capacity(turns.len());
-        for (index, (role, content)) in turns.iter().enumerate() {
-            let Some(content) = message_text(content, options) else {
+        for (index, turn) in turns.iter().enumerate() {
+            let Some(message) = turn.parse(options) else {
                 return Some(Err(format!(
                     "turn {} of the conversation has non-text content, such as an image, but the model \
                      accepts only text",
                     index + 1
                 )));
             };
-            earlier.push(turn(role, content));
+            earlier.push(message);
         }
         Some(match earlier.pop() {
-            Some(last) if last.role == "user" && !last.content.trim().is_empty() => Ok(Self {
-                earlier,
-                question: last.content,
-            }),
+            Some(last) if last.role == ChatRole::User && !last.text().trim().is_empty() => {
+                Ok(Self {
+                    earlier,
+                    question: last.content.unwrap_or_default(),
+                })
+            }
             _ => Err("the conversation has no final user message to respond to".to_owned()),
         })
     }
@@ -221,7 +252,7 @@ mod tests {
             assert_eq!(read.question, "And 3 more?");
             let roles: Vec<&str> = read.earlier.iter().map(|turn| turn.role.as_str()).collect();
             assert_eq!(roles, ["system", "user", "assistant"]);
-            assert_eq!(read.earlier[1].content, "1 + 1?");
+            assert_eq!(read.earlier[1].text(), "1 + 1?");
             assert_eq!(
                 last_answer(&value, &ReaderOptions::DEFAULT).as_deref(),
                 Some("5")

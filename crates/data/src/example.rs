@@ -4,7 +4,7 @@ use std::{borrow::Cow, sync::Arc};
 
 use serde_json::Value;
 use tina_grammar::Grammar;
-use tina_model_files::ChatMessage;
+use tina_model_files::{ChatMessage, ChatRole};
 use tina_reward::ReferenceAnswer;
 use tina_task::{RawTarget, TaskName};
 
@@ -21,6 +21,7 @@ use super::{
     target,
     tokenized::TokenizedRow,
     tools::{ToolChat, ToolReader, ToolRow},
+    traces::{joined, reasoning_of},
     transcript::split_prompt,
 };
 
@@ -40,6 +41,10 @@ pub struct Example {
     /// The system message and the messages before the question, for multi-turn examples.
     pub earlier: Vec<ChatMessage>,
     pub answer: ReferenceAnswer,
+    /// The reasoning that leads to the answer, unless that has it in its own text.
+    pub reasoning: Option<String>,
+    /// Whether an earlier assistant message has reasoning.
+    pub has_earlier_reasoning: bool,
     /// The grammar for constrained decoding, or an empty string if the row has none.
     pub grammar: String,
     /// The user message, which is the filled-in prompt template.
@@ -50,6 +55,34 @@ pub struct Example {
     pub tokens: Option<Vec<u32>>,
     /// The whole row as JSON, if [`RowFormat::keep_row`] is set.
     pub row: Option<Arc<str>>,
+}
+
+impl Example {
+    /// Returns the messages that may include earlier replies of the assistant.
+    pub fn history(&self) -> &[ChatMessage] {
+        self.tool_chat
+            .as_ref()
+            .map_or(&self.earlier, |chat| &chat.messages)
+    }
+
+    /// Returns the first reference answer together with its reasoning.
+    pub fn whole_reply(&self) -> Cow<'_, str> {
+        joined(self.reasoning.as_deref(), self.answer.each()[0].text())
+    }
+
+    /// Returns the earlier replies together with their reasoning, if any of them has some.
+    pub fn earlier_whole_replies(&self) -> Vec<Cow<'_, str>> {
+        if !self.has_earlier_reasoning {
+            return Vec::new();
+        }
+        let replies = self
+            .history()
+            .iter()
+            .filter(|one| one.role == ChatRole::Assistant);
+        replies
+            .map(|reply| joined(reply.reasoning.as_deref(), reply.text()))
+            .collect()
+    }
 }
 
 /// Converts a row to an example. `prefix` is prepended to the example's id.
@@ -71,7 +104,10 @@ pub fn read_example(
         None => without_tools(&*with_messages(row, format)?, format)?,
     };
     let keeps_row = format.keep_row || format.is_task || format.is_tokenized;
+    let has_reasoning = |message| reasoning_of(message).is_some();
     Ok(Example {
+        has_earlier_reasoning: format.options.reasoning
+            && example.history().iter().any(has_reasoning),
         id: name(row, prefix, line),
         row: keeps_row.then(|| json(row).into()),
         ..example
@@ -186,7 +222,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
     if let Some(name) = &format.signature_from {
         let texts: Vec<&str> = earlier
             .iter()
-            .map(|turn| &*turn.content)
+            .map(|turn| turn.text())
             .chain([&*question])
             .collect();
         question += &signature_line(row, name, &texts.join("\n")).unwrap_or_default();
@@ -210,6 +246,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
     Ok(Example {
         earlier,
         question,
+        reasoning: target::reasoning(row, format),
         grammar,
         answer: ReferenceAnswer::any_of(&references, format.comma),
         prompt,
@@ -221,8 +258,17 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
 fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Example, String> {
     let fields = [&*format.question_field, &*format.answer_field];
     let ToolRow {
-        mut chat, answer, ..
+        mut chat,
+        answer,
+        mut reasoning,
+        ..
     } = tools.read(row, fields)?;
+    if !format.options.reasoning {
+        reasoning = None;
+        for message in &mut chat.messages {
+            message.reasoning = None;
+        }
+    }
     if answer.is_none() && format.needs_answer_in(row) {
         return Err(
             "no reference answer: add a final assistant message, or set data.answer_field"
@@ -233,20 +279,21 @@ fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Examp
         .messages
         .last_mut()
         .ok_or("the conversation is empty")?;
-    let question = last["content"].as_str().unwrap_or_default().to_owned();
+    let question = last.text().to_owned();
     let mut prompt = question.clone();
-    if last["role"] == "user" {
+    if last.role == ChatRole::User {
         let filled = format.template.fill(|name| match name {
             "question" => Some(question.clone()),
             _ => text(&*field(row, name)?),
         });
         prompt = filled.map_err(|name| missing(row, &name, "data.prompt_template"))?;
-        last["content"] = prompt.as_str().into();
+        last.content = Some(prompt.clone());
     }
     Ok(Example {
         question,
         answer: ReferenceAnswer::any_of(answer.as_slice(), format.comma),
         prompt,
+        reasoning,
         tool_chat: Some(chat),
         ..Example::default()
     })

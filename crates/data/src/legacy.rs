@@ -17,12 +17,18 @@ use super::{
     rows::Row,
 };
 
+pub const RELEASE_1C886022: ReaderOptions = ReaderOptions {
+    name: "1c886022",
+    reasoning: false,
+    ..ReaderOptions::DEFAULT
+};
+
 pub const RELEASE_1425F176: ReaderOptions = ReaderOptions {
     name: "1425f176",
     csv_group_headings: false,
     merged_cells: false,
     xml_encodings_and_breaks: false,
-    ..ReaderOptions::DEFAULT
+    ..RELEASE_1C886022
 };
 
 pub const RELEASE_1BCA4A3C: ReaderOptions = ReaderOptions {
@@ -63,7 +69,8 @@ pub const RELEASE_B4F79BC: ReaderOptions = ReaderOptions {
 };
 
 /// The newest comes first.
-const RELEASES: [&ReaderOptions; 5] = [
+const RELEASES: [&ReaderOptions; 6] = [
+    &RELEASE_1C886022,
     &RELEASE_1425F176,
     &RELEASE_1BCA4A3C,
     &RELEASE_BEA0253,
@@ -118,7 +125,7 @@ pub(super) fn sample_with_named_fields(
     let is_own = |release: &&ReaderOptions| release.name == format.options.name;
     let first_earlier = RELEASES.iter().position(is_own).map_or(0, |at| at + 1);
     // Releases before bea0253 find the same columns as it does.
-    for options in RELEASES.into_iter().take(3).skip(first_earlier) {
+    for options in RELEASES.into_iter().take(4).skip(first_earlier) {
         if let Ok((true, earlier)) = read(options) {
             return Ok(earlier);
         }

@@ -96,6 +96,7 @@ mod text;
 mod token_rows;
 mod tokenized;
 mod tools;
+mod traces;
 mod transcript;
 mod warnings;
 mod workbook;
@@ -104,7 +105,6 @@ mod xml;
 pub use check::check;
 pub use choices::{Choices, shows_choices};
 pub use code::{read_tests, signature_line};
-pub use conversation::turn;
 pub use error::{BadRow, DataError};
 pub use example::{Example, read_example, read_raw_target};
 pub use explode::can_explode;
@@ -125,7 +125,10 @@ pub use render::{PromptRenderer, TEMPLATE_TIME};
 pub use report::{DataReport, SourceReport, first_names};
 pub use reward_scope::{RewardScope, RowReward};
 pub use set::{Dataset, Prompt};
-pub use sft::{HELD_OUT_LOSS_EXAMPLES, SftExample, SftSchedule, answer_tokens, sft_schedule};
+pub use sft::{
+    HELD_OUT_LOSS_EXAMPLES, ReplyFormat, SftExample, SftSchedule, SftSequence, reference_message,
+    sft_schedule,
+};
 pub use source::{Source, SourceFile};
 pub use speakers::dialogue_messages;
 pub use spec::{read_for_evaluation, rewards_need_rows};
@@ -134,8 +137,9 @@ pub use stream::{SourceExamples, read_examples, stream_examples};
 pub use target::{input_text, parsed, tokens};
 pub use template::PromptTemplate;
 pub use text::{Text, WINDOWS_NOTE, is_blank, utf8, utf8_noting};
-pub use tina_reward::literal;
+pub use tina_reply::literal;
 pub use tools::{ToolChat, ToolList, ToolReader};
+pub use traces::Traces;
 pub use workbook::visible_sheets;
 
 #[cfg(test)]

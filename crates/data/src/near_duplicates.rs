@@ -15,7 +15,7 @@ pub(super) fn key(example: &Example) -> u64 {
     let mut hasher = DefaultHasher::new();
     example.tool_chat.hash(&mut hasher);
     for turn in &example.earlier {
-        normalized_text(&turn.content).hash(&mut hasher);
+        normalized_text(turn.text()).hash(&mut hasher);
     }
     normalized_text(&example.question).hash(&mut hasher);
     // A template may add other fields of the row, which then tell the examples apart.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use serde_json::{Number, Value};
-use tina_reward::literal;
+use tina_reply::literal;
 
 use super::{rows::Row, text::checked};
 

@@ -47,6 +47,8 @@ pub struct ReaderOptions {
     pub(super) merged_cells: bool,
     /// XML is decoded as it declares, and `<br/>` is a line break.
     pub(super) xml_encodings_and_breaks: bool,
+    /// Reasoning is read from its own fields and content parts, and earlier replies keep theirs.
+    pub(super) reasoning: bool,
 }
 
 impl ReaderOptions {
@@ -69,6 +71,7 @@ impl ReaderOptions {
         csv_group_headings: true,
         merged_cells: true,
         xml_encodings_and_breaks: true,
+        reasoning: true,
     };
 }
 

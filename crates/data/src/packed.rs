@@ -1,11 +1,11 @@
 //! Compact prompt storage. A million short prompts take less than half a gigabyte.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use tina_reward::{CommaStyle, ReferenceAnswer};
 
-use super::Prompt;
+use super::{Prompt, Traces};
 
 /// Prompts stored column by column and accessed by index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +22,8 @@ pub(super) struct PackedPrompts {
     /// The JSON row of each prompt, or an empty string if rows aren't kept.
     rows: Texts,
     inputs: Texts,
+    /// The traces of those prompts that have any, by index.
+    traces: BTreeMap<usize, Traces>,
     tokens: Vec<u32>,
     /// The end offset of each prompt in `tokens`.
     ends: Vec<usize>,
@@ -114,6 +116,9 @@ impl PackedPrompts {
         self.grammars.push(&prompt.grammar);
         self.rows.push(prompt.row.as_deref().unwrap_or_default());
         self.inputs.push(&prompt.input);
+        if prompt.traces != Traces::default() {
+            self.traces.insert(self.ends.len(), prompt.traces.clone());
+        }
         let (begin, end) = self.heads.whole;
         let same = common_prefix_len(&self.tokens[begin..end], &prompt.tokens);
         let shared = (self.heads).push(self.tokens.len(), prompt.tokens.len(), same);
@@ -133,7 +138,12 @@ impl PackedPrompts {
             grammar: self.grammars.get(at as usize).to_owned(),
             row: row.map(Into::into),
             input: self.inputs.get(at as usize).to_owned(),
+            traces: self.traces(at).cloned().unwrap_or_default(),
         })
+    }
+
+    pub(super) fn traces(&self, at: u32) -> Option<&Traces> {
+        self.traces.get(&(at as usize))
     }
 
     pub(super) fn id(&self, at: u32) -> &str {
@@ -175,6 +185,7 @@ mod tests {
     fn prompts_that_begin_alike_are_kept_once_and_come_back_whole() {
         let tools = "ä".repeat(1000);
         let prompt = |text: String| Prompt {
+            traces: Traces::default(),
             source: None,
             id: String::new(),
             tokens: text.chars().map(u32::from).collect(),

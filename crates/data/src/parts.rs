@@ -2,10 +2,11 @@
 //! images, video or audio are rejected, because the model accepts only text.
 
 use serde_json::Value;
+use tina_model_files::{ChatMessage, ChatRole};
 
 use super::{
     RowFormat,
-    conversation::{Conversation, history, turn},
+    conversation::{Conversation, history},
     fields::{is_text, normalize_name},
     rows::{Row, field, text},
     target::{input_text, tokens},
@@ -164,13 +165,13 @@ impl Parts {
         let history = |name| history(row.get::<String>(name)?, format.options);
         let turns = self.history.as_ref().and_then(history);
         let first = conversation.earlier.first();
-        let has_system = first.is_some_and(|turn| turn.role == "system");
+        let has_system = first.is_some_and(|turn| turn.role == ChatRole::System);
         let at = usize::from(has_system);
         conversation
             .earlier
             .splice(at..at, turns.unwrap_or_default());
         if !has_system && let Some(system) = self.system.as_ref().and_then(text_of) {
-            conversation.earlier.insert(0, turn("system", system));
+            conversation.earlier.insert(0, ChatMessage::system(system));
         }
         Ok(conversation)
     }

@@ -202,8 +202,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         let mut distinct = self.distinct(spec, number, examples, report);
         if self.max_target_tokens > 0 {
             let (renderer, limit) = (self.renderer, self.max_target_tokens);
-            let fits =
-                |(example, _): &(&Example, u64)| renderer.target_fits(&example.answer, limit);
+            let fits = |(example, _): &(&Example, u64)| renderer.target_fits(example, limit);
             let too_long: Vec<(&Example, u64)>;
             (distinct, too_long) = distinct.into_par_iter().partition(fits);
             for (example, _) in too_long {
@@ -214,7 +213,7 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
                          data.max_target_tokens",
                         example.id,
                         spec.source,
-                        example.answer.text().len()
+                        example.whole_reply().len()
                     ));
                 }
             }
@@ -326,7 +325,7 @@ impl DedupKeys {
                 salt.hash(&mut hasher);
                 example.tool_chat.hash(&mut hasher);
                 for turn in &example.earlier {
-                    turn.content.hash(&mut hasher);
+                    turn.text().hash(&mut hasher);
                 }
                 text.hash(&mut hasher);
                 hasher.finish()

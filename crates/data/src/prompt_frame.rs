@@ -1,9 +1,10 @@
 //! Recovers the user's message and the dataset's question from a rendered prompt.
 
 use tina_config::RunConfig;
+use tina_model_files::ChatMessage;
 use tina_model_files::TextModel;
 
-use super::{QuestionTemplate, turn};
+use super::QuestionTemplate;
 
 /// Rendering this as the user's message reveals the text that the chat template puts around one.
 const MESSAGE: &str = "@message@";
@@ -20,8 +21,11 @@ impl PromptFrame {
     /// `model` must have the run's chat template, which [`crate::PromptRenderer::new`] installs.
     pub fn new(config: &RunConfig, model: &TextModel) -> Self {
         let system = config.data.system_prompt.as_deref();
-        let system = system.map(|text| turn("system", text));
-        let turns: Vec<_> = system.into_iter().chain([turn("user", MESSAGE)]).collect();
+        let system = system.map(ChatMessage::system);
+        let turns: Vec<_> = system
+            .into_iter()
+            .chain([ChatMessage::user(MESSAGE)])
+            .collect();
         let rendered = match &model.chat {
             Some(chat) => chat.render(&turns, true).unwrap_or_default(),
             None => MESSAGE.to_owned(),

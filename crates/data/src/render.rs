@@ -13,16 +13,16 @@ use tina_chat::{
     template_with_tools, without_run_prompt,
 };
 use tina_grammar::Grammar;
-use tina_model_files::{ChatMessage, ChatTemplate, ModelError, TextModel, WordEncoder};
+use tina_model_files::{ChatMessage, ChatRole, ChatTemplate, ModelError, TextModel, WordEncoder};
+use tina_reply::{ReasoningMode, ReplyStart};
 
 use super::{
     DataError, Example, Prompt,
-    conversation::turn,
     tools::{ToolChat, ToolList},
+    traces::{EarlierReply, Traces, reasoning_of},
     utf8,
 };
 use tina_config::RunConfig;
-use tina_reward::ReferenceAnswer;
 use tina_task::TaskName;
 
 /// The fixed "current time" for chat templates that print the date, so that a run resumed on
@@ -49,6 +49,8 @@ pub struct PromptRenderer<'a> {
     are_tasks: bool,
     /// Whether prompts keep their input, to which the metrics of a rewritten text refer.
     keeps_inputs: bool,
+    /// Whether SFT trains on the earlier replies of a conversation too.
+    all_turns: bool,
 }
 
 /// Renders the prompts of examples that have the same tools.
@@ -117,6 +119,7 @@ impl<'a> PromptRenderer<'a> {
             model,
             last_tools: Mutex::default(),
             tool_schemas: config.sampling.tool_schemas,
+            all_turns: config.sft.all_turns,
             are_tasks: config.has_environment(),
             keeps_inputs: config.data.task == Some(TaskName::Rewrite),
         })
@@ -125,26 +128,39 @@ impl<'a> PromptRenderer<'a> {
     /// Renders and tokenizes an example with an optional default system message.
     pub fn render_as(&self, example: &Example, system: Option<&str>) -> Result<Prompt, DataError> {
         let mut grammar = example.grammar.clone();
+        let mut traces = Traces {
+            reasoning: example.reasoning.clone(),
+            earlier_replies: Vec::new(),
+        };
         let (text, tokens) = match (&example.tokens, &self.model.chat) {
             (Some(tokens), _) => (self.decode(example, tokens)?, Ok(tokens.clone())),
             (None, Some(template)) if !self.are_tasks => {
-                let text = match &example.tool_chat {
-                    Some(chat) => {
-                        let tools = self.tools(template, chat);
-                        let tools = tools.map_err(|error| failed(example, error))?;
-                        grammar.clone_from(&tools.grammar);
-                        let system = system.map(str::to_owned);
-                        let text = tools.renderer.conversation(chat.messages.clone(), system);
-                        text.map_err(|error| failed(example, error))
-                    }
-                    None => render_chat(template, example, system),
+                let tools = example
+                    .tool_chat
+                    .as_ref()
+                    .map(|chat| self.tools(template, chat));
+                let tools = tools.transpose().map_err(|error| failed(example, error))?;
+                let mut messages = example.history().to_vec();
+                match &tools {
+                    Some(tools) => grammar.clone_from(&tools.grammar),
+                    None => messages.push(ChatMessage::user(&example.prompt)),
+                }
+
+                let chat = ExampleChat {
+                    example,
+                    template,
+                    system,
+                    tools: tools.as_deref(),
                 };
-                let text = text?;
+                let text = chat.render(messages)?;
+                if self.all_turns && example.has_earlier_reasoning {
+                    traces.earlier_replies = chat.earlier_replies(&text)?;
+                }
                 let tokens = self.words.encode(&text);
                 (text, tokens)
             }
             _ => {
-                let earlier = example.earlier.iter().map(|turn| turn.content.as_str());
+                let earlier = example.earlier.iter().map(|turn| turn.text());
                 let turns: Vec<&str> = earlier.chain([example.prompt.as_str()]).collect();
                 let text = turns.join("\n\n");
                 let tokens = self.model.tokenizer.encode_document(&text);
@@ -153,6 +169,7 @@ impl<'a> PromptRenderer<'a> {
         };
         Ok(Prompt {
             source: None,
+            traces,
             id: example.id.clone(),
             text,
             tokens: tokens.map_err(|error| failed(example, error))?,
@@ -219,9 +236,21 @@ impl<'a> PromptRenderer<'a> {
             && self.model.tokenizer.tokens_beyond(text, tokens).is_some()
     }
 
-    /// Returns whether none of the reference answers is longer than `tokens` tokens.
-    pub(super) fn target_fits(&self, answer: &ReferenceAnswer, tokens: usize) -> bool {
-        answer.each().iter().map(ReferenceAnswer::text).all(|text| {
+    /// Returns whether none of an example's targets is longer than `tokens` tokens.
+    pub(super) fn target_fits(&self, example: &Example, tokens: usize) -> bool {
+        let mut targets = vec![example.whole_reply()];
+        targets.extend(
+            example
+                .answer
+                .each()
+                .iter()
+                .skip(1)
+                .map(|one| one.text().into()),
+        );
+        if self.all_turns {
+            targets.extend(example.earlier_whole_replies());
+        }
+        targets.iter().all(|text| {
             // A token has at least one byte, so a short text needs no tokenizing.
             text.len() <= tokens
                 || !self.exceeds_tokens(text, tokens)
@@ -255,29 +284,75 @@ fn failed(example: &Example, error: impl Error + Send + Sync + 'static) -> DataE
     }
 }
 
+/// Renders the conversation of one example, or a part of it.
+struct ExampleChat<'a> {
+    example: &'a Example,
+    template: &'a ChatTemplate,
+    system: Option<&'a str>,
+    tools: Option<&'a ToolRenderer<'a>>,
+}
+
+impl ExampleChat<'_> {
+    fn render(&self, messages: Vec<ChatMessage>) -> Result<String, DataError> {
+        let Some(tools) = self.tools else {
+            return render_chat(self.template, self.example, messages, self.system);
+        };
+        let text = tools
+            .renderer
+            .conversation(messages, self.system.map(str::to_owned));
+        text.map_err(|error| failed(self.example, error))
+    }
+
+    /// Pairs each earlier reply with its own prompt, unless `prompt` has kept all their reasoning.
+    /// Training on replies from which the template has removed it would teach the model to skip it.
+    fn earlier_replies(&self, prompt: &str) -> Result<Vec<EarlierReply>, DataError> {
+        let history = self.example.history();
+        let mut replies = Vec::new();
+        let is_kept = history
+            .iter()
+            .filter_map(reasoning_of)
+            .all(|reasoning| prompt.contains(reasoning));
+        // With thinking turned off, the reasoning that the prompt has kept must not be trained on.
+        if is_kept && ReplyStart::after(prompt, ReasoningMode::Optional) != ReplyStart::Closed {
+            return Ok(replies);
+        }
+
+        // A greeting before the user's first message has no prompt to respond to.
+        let messages = history.iter().enumerate();
+        for (at, message) in messages.skip_while(|(_, one)| one.role != ChatRole::User) {
+            if message.role == ChatRole::Assistant {
+                replies.push(EarlierReply {
+                    prompt: self.render(history[..at].to_vec())?,
+                    message: message.clone(),
+                });
+            }
+        }
+        Ok(replies)
+    }
+}
+
 /// Applies the chat template to an example. The example's own system message takes precedence over
 /// `system`.
 fn render_chat(
     template: &ChatTemplate,
     example: &Example,
+    mut turns: Vec<ChatMessage>,
     system: Option<&str>,
 ) -> Result<String, DataError> {
     let render = |turns: &[ChatMessage]| {
         let text = template.render(turns, true);
         text.map_err(|error| failed(example, error))
     };
-    let mut turns = example.earlier.clone();
-    turns.push(turn("user", &example.prompt));
-    let has_own = turns[0].role == "system";
+    let has_own = turns[0].role == ChatRole::System;
     if !has_own && let Some(system) = system {
-        turns.insert(0, turn("system", system));
+        turns.insert(0, ChatMessage::system(system));
     }
     let text = render(&turns);
-    if turns[0].role != "system" {
+    if turns[0].role != ChatRole::System {
         return text;
     }
     // Some templates reject a system message, and others silently drop it.
-    let has_it = |text: &String| text.contains(turns[0].content.trim());
+    let has_it = |text: &String| text.contains(turns[0].text().trim());
     let is_left_out = !text.as_ref().is_ok_and(has_it)
         && render(&turns[1..]).is_ok_and(|alone| text.as_ref().map_or(true, |t| *t == alone));
     if !is_left_out {
@@ -288,8 +363,7 @@ fn render_chat(
     }
     // The chat template doesn't support system messages, so merge the example's system message into
     // its first user message.
-
-    let system = turns.remove(0).content;
-    turns[0].content = format!("{system}\n\n{}", turns[0].content);
+    let system = turns.remove(0);
+    turns[0].content = Some(format!("{}\n\n{}", system.text(), turns[0].text()));
     render(&turns)
 }

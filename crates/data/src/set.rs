@@ -19,9 +19,9 @@ use tina_reward::ReferenceAnswer;
 
 use super::{
     DataError, DataReport, Example, ProgressCallback, PromptRenderer, ReaderOptions, SourceReport,
-    epochs::Epochs, mixture::Mixture, packed::PackedPrompts, prompt_filter::PreparedPrompts,
-    references::StoredReference, reward_scope, sft_source::SftPrompts, spec::Sources,
-    stream_examples,
+    Traces, epochs::Epochs, mixture::Mixture, packed::PackedPrompts,
+    prompt_filter::PreparedPrompts, references::StoredReference, reward_scope,
+    sft_source::SftPrompts, spec::Sources, stream_examples,
 };
 use tina_config::{BadRows, RunConfig, Shares};
 
@@ -43,6 +43,7 @@ pub struct Prompt {
     pub input: String,
     /// The name of the example's dataset. It is only set for the held-out prompts of a mixture.
     pub source: Option<Arc<str>>,
+    pub traces: Traces,
 }
 
 /// The training and held-out prompts of a run.
@@ -406,6 +407,9 @@ impl Dataset {
                 bytes.extend(tokens.iter().flat_map(|token| token.to_le_bytes()));
                 bytes.extend((reference.len() as u64).to_le_bytes());
                 bytes.extend(reference.as_bytes());
+                if let Some(traces) = self.prompts.traces(*number) {
+                    traces.write_for_digest(&mut bytes);
+                }
                 if self.is_tokenized {
                     bytes.extend(self.prompts.row(*number).as_bytes());
                 }

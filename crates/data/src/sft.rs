@@ -1,17 +1,19 @@
 //! Builds the target tokens for supervised fine-tuning (SFT), which the `[sft]` section configures.
 
+mod block_layout;
+mod reply_format;
 mod turns;
 
 use std::{collections::HashMap, sync::Arc};
 
-use serde_json::{Map, Value, json};
-use tina_chat::Renderer;
 use tina_config::{ExampleSource, RunConfig};
-use tina_model_files::{ChatTemplate, TextModel};
-use tina_reward::calls::{ExpectedCall, ParsedToolCall};
+use tina_model_files::{ChatMessage, TextModel};
+use tina_reply::ReplyStart;
+use tina_reward::ReferenceAnswer;
 
+pub use self::reply_format::{ReplyFormat, reference_message};
 use super::{
-    DataError, Dataset, Prompt, conversation::turn, object, rows, tokenized::TokenizedRow,
+    DataError, Dataset, Prompt, object, rows, tokenized::TokenizedRow, traces::reasoning_of,
 };
 
 /// A placeholder for finding the assistant's response in a rendered chat template.
@@ -34,6 +36,14 @@ pub struct SftExample {
     /// The number of tokens at the end of the prompt that `tokens` and `masked` repeat, because
     /// earlier assistant messages are targets too.
     pub overlap: usize,
+    /// Earlier replies that need sequences of their own, because the prompt lacks their reasoning.
+    pub separate: Vec<SftSequence>,
+}
+
+#[derive(Clone, Debug)]
+pub struct SftSequence {
+    pub prompt: Vec<u32>,
+    pub target: Vec<u32>,
 }
 
 impl SftExample {
@@ -44,6 +54,7 @@ impl SftExample {
             is_correct: true,
             masked: Vec::new(),
             overlap: 0,
+            separate: Vec::new(),
         }
     }
 
@@ -62,6 +73,8 @@ pub struct SftSchedule {
     pub steps: Vec<Vec<SftExample>>,
     /// The held-out examples on which the loss is measured, each with its prompt's tokens.
     pub held_out: Vec<(Vec<u32>, SftExample)>,
+    /// Says that the targets lack something that the dataset has.
+    pub warning: Option<String>,
 }
 
 /// Builds the targets for a run's SFT steps. `own` maps prompt tokens to completions that the model
@@ -104,14 +117,24 @@ pub fn sft_schedule(
     let with_target =
         |prompt: &Arc<Prompt>| Some((prompt.tokens.clone(), writer.example(prompt, 0).ok()?));
     let held_out = held_out.iter().filter_map(with_target).collect();
-    Ok(SftSchedule { steps, held_out })
+
+    let mut prompts = (1..=steps.len() as u64).flat_map(|step| data.prompts_of_step(step));
+    let dropped = prompts.find(|one| !own.contains_key(&one.tokens) && writer.drops_reasoning(one));
+    let warning = dropped.map(|prompt| format!(
+        "sft: the chat template turns thinking off, so targets such as that of example {} are trained \
+         without their reasoning; to train on it, turn thinking on in data.chat_template_kwargs", prompt.id));
+    Ok(SftSchedule {
+        steps,
+        held_out,
+        warning,
+    })
 }
 
 /// Tokenizes the targets of a run's prompts.
 struct TargetWriter<'a> {
     config: &'a RunConfig,
     model: &'a TextModel,
-    delimiters: ResponseDelimiters,
+    format: ReplyFormat<'a>,
     /// The text before each assistant message, if earlier messages are trained on too.
     reply_header: Option<String>,
 }
@@ -122,9 +145,7 @@ impl<'a> TargetWriter<'a> {
         Self {
             config,
             model,
-            delimiters: chat
-                .and_then(ResponseDelimiters::from_template)
-                .unwrap_or_default(),
+            format: ReplyFormat::new(model, config.reasoning_mode()),
             reply_header: if config.sft.all_turns {
                 chat.and_then(turns::reply_header)
             } else {
@@ -135,20 +156,23 @@ impl<'a> TargetWriter<'a> {
 
     /// Returns the target of a prompt in a step.
     fn example(&self, prompt: &Prompt, step: u64) -> Result<SftExample, String> {
-        let config = self.config;
-        let example = if config.data.tokenized {
-            labelled_tokens(prompt)?
-        } else {
-            SftExample::new(self.answer_tokens(prompt, step)?)
-        };
-        let (length, max_tokens) = (example.length(), config.max_tokens() as usize);
-        if length > max_tokens {
-            return Err(format!(
-                "the SFT target has {length} tokens, but completions are limited to {max_tokens}: raise sampling.max_tokens to {length}"
-            ));
+        if self.config.data.tokenized {
+            let example = labelled_tokens(prompt)?;
+            self.check_length(example.length())?;
+            return Ok(example);
         }
+
+        let mut example = SftExample::new(self.target(&prompt.text, &self.reply(prompt, step)?)?);
+        for earlier in &prompt.traces.earlier_replies {
+            let tokens = self.model.tokenizer.encode(&earlier.prompt);
+            example.separate.push(SftSequence {
+                prompt: tokens.map_err(|error| error.to_string())?,
+                target: self.target(&earlier.prompt, &earlier.message)?,
+            });
+        }
+
         match &self.reply_header {
-            Some(header) if !config.data.tokenized => {
+            Some(header) if example.separate.is_empty() => {
                 turns::with_earlier_replies(example, prompt, header, self.model)
                     .map_err(|error| error.to_string())
             }
@@ -156,26 +180,52 @@ impl<'a> TargetWriter<'a> {
         }
     }
 
-    fn answer_tokens(&self, prompt: &Prompt, step: u64) -> Result<Vec<u32>, String> {
-        let solution_field = self.config.sft.solution_field.as_deref();
-        let tokens = if self.config.data.task.is_some() {
+    /// Returns the message with which the model should respond to a prompt in a step.
+    fn reply(&self, prompt: &Prompt, step: u64) -> Result<ChatMessage, String> {
+        if let Some(field) = &self.config.sft.solution_field {
+            return Ok(reference_message(&solution(prompt, field)?, self.model));
+        }
+
+        let references = prompt.reference.each();
+        let reference = if prompt.traces.reasoning.is_some() {
+            &references[0]
+        } else if self.config.data.task.is_some() {
             // Each of several references is trained on in its turn.
-            let references = prompt.reference.each();
-            let reference = references[step as usize % references.len()].clone();
-            let answer = answer(
-                &Prompt {
-                    reference,
-                    ..prompt.clone()
-                },
-                solution_field,
-            )?;
-            self.delimiters
-                .tokens_with_reasoning(self.model, &answer, &prompt.text)
+            &references[step as usize % references.len()]
         } else {
-            self.delimiters
-                .tokens(self.model, &answer(prompt, solution_field)?, &prompt.text)
+            &prompt.reference
         };
-        tokens.map_err(|error| error.to_string())
+        Ok(ChatMessage {
+            reasoning: prompt.traces.reasoning.clone(),
+            ..reference_message(answer(reference)?, self.model)
+        })
+    }
+
+    fn target(&self, prompt: &str, reply: &ChatMessage) -> Result<Vec<u32>, String> {
+        let tokens = self
+            .format
+            .target_tokens(prompt, reply)
+            .map_err(|error| error.to_string())?;
+        self.check_length(tokens.len())?;
+        Ok(tokens)
+    }
+
+    fn check_length(&self, length: usize) -> Result<(), String> {
+        let max_tokens = self.config.max_tokens() as usize;
+        if length > max_tokens {
+            return Err(format!(
+                "the SFT target has {length} tokens, but completions are limited to {max_tokens}: raise sampling.max_tokens to {length}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether a target has reasoning although its prompt turns thinking off.
+    fn drops_reasoning(&self, prompt: &Prompt) -> bool {
+        ReplyStart::after(&prompt.text, self.config.reasoning_mode()) == ReplyStart::Closed
+            && self
+                .reply(prompt, 0)
+                .is_ok_and(|reply| reasoning_of(&reply).is_some())
     }
 }
 
@@ -187,57 +237,21 @@ fn labelled_tokens(prompt: &Prompt) -> Result<SftExample, String> {
     example.ok_or_else(|| "its row has no \"labels\" to train on".to_owned())
 }
 
-/// Tokenizes an answer as the model's response to `prompt`, including the end-of-turn token. Tool
-/// calls are passed as JSON.
-pub fn answer_tokens(
-    model: &TextModel,
-    answer: &str,
-    prompt: &str,
-) -> tina_model_files::Result<Vec<u32>> {
-    let turn = model
-        .chat
-        .as_ref()
-        .and_then(ResponseDelimiters::from_template);
-    turn.unwrap_or_default().tokens(model, answer, prompt)
+fn answer(reference: &ReferenceAnswer) -> Result<&str, String> {
+    match reference.text().trim() {
+        "" => Err("the example has no reference answer to train on".to_owned()),
+        text => Ok(text),
+    }
 }
 
-/// Returns the target text, which is the solution field if one is configured and otherwise the
-/// reference answer.
-fn answer(prompt: &Prompt, solution_field: Option<&str>) -> Result<String, String> {
-    let Some(field) = solution_field else {
-        let reference = prompt.reference.text().trim();
-        return match reference {
-            "" => Err("the example has no reference answer to train on".to_owned()),
-            reference => Ok(reference.to_owned()),
-        };
-    };
+/// Returns the worked solution in a field of the example's row.
+fn solution(prompt: &Prompt, field: &str) -> Result<String, String> {
     let row = prompt.row.as_deref().and_then(|row| object(row).ok());
     let solution = row.and_then(|row| rows::text(&*rows::field(&row, field)?));
     let solution = solution.map(|text| strip_gsm8k_markup(&text));
     solution.filter(|text| !text.is_empty()).ok_or_else(|| {
         format!("the example's row has no text in the field {field:?} (sft.solution_field)")
     })
-}
-
-/// Formats the tool calls in a reference answer in the syntax of the model's chat template. Returns
-/// `None` if the answer has no tool calls.
-fn calls_as_written(model: &TextModel, answer: &str) -> Option<String> {
-    let calls = ExpectedCall::from_reference(answer).into_iter();
-    let calls: Vec<Value> = calls
-        .map(|call| {
-            let ParsedToolCall { name, arguments } = call.example();
-            let arguments: Value = serde_json::from_str(&arguments).unwrap_or_default();
-            json!({"name": name, "arguments": arguments})
-        })
-        .collect();
-    if calls.is_empty() {
-        return None;
-    }
-    let template = model.chat.as_ref()?;
-    let stops = model.stop_token_ids.iter();
-    let stops = stops.filter_map(|stop| model.tokenizer.decode(&[*stop], false).ok());
-    let stops: Vec<String> = stops.filter(|stop| !stop.is_empty()).collect();
-    Renderer::new(template, &model.tokenizer, &[], Map::new()).render_tool_calls(calls, &stops)
 }
 
 /// Removes GSM8K markup that the model shouldn't learn. Calculator annotations (`<<48/2=24>>`) are
@@ -248,7 +262,7 @@ fn strip_gsm8k_markup(solution: &str) -> String {
     while let Some((before, remainder)) = rest.split_once("<<") {
         text += before;
         rest = match remainder.split_once(">>") {
-            Some((calculation, after)) if calculation.contains('=') => after,
+            Some((calculation, after)) if is_calculation(calculation) => after,
             _ => {
                 text += "<<";
                 remainder
@@ -264,93 +278,26 @@ fn strip_gsm8k_markup(solution: &str) -> String {
     }
 }
 
-/// The text that the chat template puts around an assistant response. It is empty without a chat
-/// template.
-#[derive(Debug, Default, PartialEq)]
-struct ResponseDelimiters {
-    /// The text between the generation prompt and the response, such as a reasoning model's empty
-    /// think block.
-    before: String,
-    after: String,
-}
-
-impl ResponseDelimiters {
-    /// Finds the surrounding text by rendering a placeholder response.
-    fn from_template(template: &ChatTemplate) -> Option<Self> {
-        let unanswered = [turn("user", "?")];
-        let answered = [turn("user", "?"), turn("assistant", ANSWER)];
-        let prompt = template.render(&unanswered, true).ok()?;
-        let whole = template.render(&answered, false).ok()?;
-        let (before, after) = whole.rsplit_once(ANSWER)?;
-        Some(Self {
-            before: before.strip_prefix(&*prompt).unwrap_or_default().to_owned(),
-            after: after.to_owned(),
-        })
-    }
-
-    /// Like [`Self::tokens`], but an answer that has its own reasoning doesn't get a second
-    /// `<think>` from the template.
-    fn tokens_with_reasoning(
-        &self,
-        model: &TextModel,
-        answer: &str,
-        prompt: &str,
-    ) -> tina_model_files::Result<Vec<u32>> {
-        let Some(reasoning) = answer.strip_prefix("<think>") else {
-            return self.tokens(model, answer, prompt);
-        };
-        let is_open = prompt.trim_end().ends_with("<think>");
-        let plain = Self {
-            before: String::new(),
-            after: self.after.clone(),
-        };
-        plain.tokens(
-            model,
-            if is_open {
-                reasoning.trim_start()
-            } else {
-                answer
-            },
-            prompt,
-        )
-    }
-
-    /// Tokenizes a response to `prompt`, including the end-of-turn token.
-    fn tokens(
-        &self,
-        model: &TextModel,
-        answer: &str,
-        prompt: &str,
-    ) -> tina_model_files::Result<Vec<u32>> {
-        let answer = calls_as_written(model, answer).unwrap_or_else(|| answer.to_owned());
-        let is_apart = model.chat.is_some() || prompt.ends_with(char::is_whitespace);
-        let space = if is_apart { "" } else { " " };
-        // An answer inside reasoning that the prompt opened would count as unfinished.
-        let is_open = prompt.trim_end().ends_with("<think>") && !self.before.contains("</think>");
-        let closing = if is_open && !answer.contains("</think>") {
-            "</think>\n\n"
-        } else {
-            ""
-        };
-        let text = format!("{space}{}{closing}{answer}", self.before);
-        let mut tokens = model.tokenizer.encode(&text)?;
-        let stops = &model.stop_token_ids;
-        let after = model.tokenizer.encode(&self.after)?;
-        let end = after.iter().find(|token| stops.contains(token));
-        tokens.extend(end.or(stops.first()));
-        Ok(tokens)
-    }
+/// Tells a calculator annotation from the text between two shift operators.
+fn is_calculation(text: &str) -> bool {
+    let Some((_, result)) = text.rsplit_once('=') else {
+        return false;
+    };
+    let is_number = result
+        .trim()
+        .chars()
+        .all(|c| c.is_ascii_digit() || ".,/-+e%$".contains(c));
+    is_number && !text.contains('\n')
 }
 
 #[cfg(test)]
 mod tests {
-    use tina_reward::ReferenceAnswer;
-
     use super::*;
 
     fn prompt(reference: &str, row: Option<&str>) -> Prompt {
         Prompt {
             source: None,
+            traces: Default::default(),
             id: "7".to_owned(),
             text: "?".to_owned(),
             tokens: vec![1],
@@ -365,44 +312,25 @@ mod tests {
     fn an_answer_is_the_right_one_or_a_field_with_a_worked_solution() {
         let row = r#"{"worked": "He has 48/2 = <<48/2=24>>24 left.\n#### 24"}"#;
         let example = prompt("24", Some(row));
-        assert_eq!(answer(&example, None).unwrap(), "24");
+        assert_eq!(answer(&example.reference).unwrap(), "24");
         assert_eq!(
-            answer(&example, Some("worked")).unwrap(),
+            solution(&example, "worked").unwrap(),
             "He has 48/2 = 24 left.\nThe answer is 24."
         );
-        assert!(
-            answer(&example, Some("work"))
-                .unwrap_err()
-                .contains("\"work\"")
-        );
-        assert!(answer(&prompt("", None), None).is_err());
+        assert!(solution(&example, "work").unwrap_err().contains("\"work\""));
+        assert!(answer(&prompt("", None).reference).is_err());
     }
 
     #[test]
     fn only_marks_of_a_calculator_are_left_out() {
-        for text in ["1 << 4 is 16", "a <<b>> c", "#### 5\nand more", "plain"] {
+        for text in [
+            "1 << 4 is 16",
+            "1<<3 = 8 and 8>>1 = 4",
+            "a <<b>> c",
+            "#### 5\nand more",
+            "plain",
+        ] {
             assert_eq!(strip_gsm8k_markup(text), text);
         }
-    }
-
-    #[test]
-    fn a_turn_is_what_the_template_puts_around_an_answer() {
-        let of = |template: &str| {
-            let template = ChatTemplate::new(template, &[]).unwrap();
-            ResponseDelimiters::from_template(&template).unwrap()
-        };
-        let turns = "{% for m in messages %}<{{ m.role }}>{{ m.content }}<end>\n{% endfor %}";
-        let plain = of(&format!(
-            "{turns}{{% if add_generation_prompt %}}<assistant>{{% endif %}}"
-        ));
-        assert_eq!((&*plain.before, &*plain.after), ("", "<end>\n"));
-        let thinks = of(
-            "{% for m in messages %}<{{ m.role }}>{% if m.role == 'assistant' %}<think></think>\
-             {% endif %}{{ m.content }}<end>{% endfor %}{% if add_generation_prompt %}<assistant>{% endif %}",
-        );
-        assert_eq!(
-            (&*thinks.before, &*thinks.after),
-            ("<think></think>", "<end>")
-        );
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tina_reward::{CommaStyle, ReferenceAnswer};
 
-use super::Prompt;
+use super::{Prompt, Traces};
 
 #[derive(Serialize, Deserialize)]
 struct StoredPrompt {
@@ -47,6 +47,8 @@ impl From<StoredPrompt> for Prompt {
             row: stored.row.map(Into::into),
             input: stored.input,
             source: stored.source.map(Into::into),
+            // Stored prompts are only evaluated, and never trained on.
+            traces: Traces::default(),
         }
     }
 }

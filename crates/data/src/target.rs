@@ -9,7 +9,7 @@ use tina_task::{RawTarget, TaskName, join_tokens};
 
 use super::{
     Example, ReaderOptions, RowFormat,
-    conversation::last_answer,
+    conversation::{last_answer, last_reply},
     fields::normalize_name,
     looks::mostly,
     object::cell,
@@ -111,6 +111,11 @@ pub(super) fn value<'a>(row: &Row, format: &'a RowFormat) -> Result<Value, &'a s
     })
 }
 
+/// Returns the reasoning of a target that is a message, unless it is written in the message's text.
+pub(super) fn reasoning(row: &Row, format: &RowFormat) -> Option<String> {
+    last_reply(&*field(row, &format.answer_field)?, format.options)?.reasoning
+}
+
 /// Whether a row without the answer's field has no entities or labels, as annotation tools mean it.
 pub(super) fn may_lack_target(format: &RowFormat) -> bool {
     format.answer_fields.is_empty()
@@ -142,6 +147,7 @@ pub(super) fn raw(
         .chain(&format.parts.contexts);
     let lists = inputs.map(|name| tokens(row, name).unwrap_or_default());
     RawTarget {
+        reasoning: reasoning(row, format),
         tokens: lists
             .min_by_key(|list| Some(list.len()) != count)
             .unwrap_or_default(),
@@ -156,7 +162,7 @@ pub(super) fn merge(examples: Vec<Example>, task: TaskName, comma: CommaStyle) -
     let mut places: HashMap<Vec<String>, usize> = HashMap::new();
     let mut merged: Vec<(Example, Vec<ReferenceAnswer>)> = Vec::new();
     for example in examples {
-        let turns = example.earlier.iter().map(|turn| turn.content.clone());
+        let turns = example.earlier.iter().map(|turn| turn.text().to_owned());
         let key = turns.chain([example.prompt.clone()]).collect();
         let place = *places.entry(key).or_insert(merged.len());
         match merged.get_mut(place) {

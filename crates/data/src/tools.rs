@@ -20,11 +20,13 @@ use std::{
 
 use serde_json::Value;
 use tina_config::RunConfig;
+use tina_model_files::ChatMessage;
 
 use super::{
     DataError, RowFormat,
     object::cell,
     rows::{Row, field, text},
+    traces::reasoning_of,
 };
 pub use list::ToolList;
 use messages::{Dialogue, TargetResponse, are_calls, message_text, up_to_call};
@@ -62,16 +64,13 @@ const MAX_LISTS: usize = 256;
 pub struct ToolChat {
     /// The tool definitions, shared between rows that have the same tools.
     pub tools: Arc<ToolList>,
-    /// The messages, in the format that chat templates expect.
-    pub messages: Vec<Value>,
+    pub messages: Vec<ChatMessage>,
 }
 
 impl Hash for ToolChat {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.tools.text().hash(state);
-        for message in &self.messages {
-            message.to_string().hash(state);
-        }
+        self.messages.hash(state);
     }
 }
 
@@ -81,6 +80,8 @@ pub(super) struct ToolRow {
     pub(super) chat: ToolChat,
     /// The reference answer, which is either tool calls as JSON or plain text.
     pub(super) answer: Option<String>,
+    /// The reasoning that leads to the answer, unless that has it in its own text.
+    pub(super) reasoning: Option<String>,
     pub(super) has_calls: bool,
 }
 
@@ -235,22 +236,37 @@ impl ToolReader {
         };
         let needs_call = self.rewards_calls == Some(true) && explicit_answer.is_none();
         if needs_call
-            && !matches!(last, Some(TargetResponse::Calls(_)))
+            && !last.as_ref().is_some_and(ChatMessage::has_tool_calls)
             && let Some((before, call)) = up_to_call(&messages)
         {
             (messages, last) = (before, Some(call));
         }
-        let answer = explicit_answer.or(last);
+        let (answer, reasoning) = match last {
+            Some(last) if explicit_answer.is_none() => (
+                Some(TargetResponse::from_message(&last)),
+                separate_reasoning(last),
+            ),
+            _ => (explicit_answer, None),
+        };
         if let Some(answer) = &answer {
             answer.check(&tools)?;
         }
         Ok(ToolRow {
             has_calls: matches!(answer, Some(TargetResponse::Calls(_)))
-                || messages.iter().any(has_calls),
+                || messages.iter().any(ChatMessage::has_tool_calls),
+            reasoning,
             answer: answer.map(|answer| answer.into_reference(&tools)),
             chat: ToolChat { tools, messages },
         })
     }
+}
+
+/// Returns the reasoning that a reply's reference answer lacks. That of tool calls has no text.
+fn separate_reasoning(reply: ChatMessage) -> Option<String> {
+    if reply.has_tool_calls() {
+        return reasoning_of(&reply).map(str::to_owned);
+    }
+    reply.reasoning
 }
 
 /// Detects the conversation field and the field with the reference tool calls. They are the same

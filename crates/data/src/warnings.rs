@@ -8,9 +8,10 @@ use tina_task::TaskName;
 
 use super::{
     Example, Filter, RowFormat,
+    conversation::last_answer,
     decisions::{self, DECISION},
     looks::{MAX_LABELS, are_classes, is_address, is_date, label_key, mostly},
-    rows::{Row, field, text},
+    rows::{Row, field, shown, text},
 };
 
 /// A warning about repetitive questions is shown if the average number of rows per distinct
@@ -109,6 +110,26 @@ impl LabelCounts {
     }
 }
 
+/// Reports a final assistant message, such as a prefill, that is neither prompt nor target.
+fn dropped_reply_warning(format: &RowFormat, sample: &[Row]) -> Option<String> {
+    let name = &format.question_field;
+    if *name == format.answer_field {
+        return None;
+    }
+    let mut rows = sample
+        .iter()
+        .filter(|row| format.tools.is_none() || field(row, &format.answer_field).is_some());
+    let dropped = rows.find_map(|row| {
+        let conversation = crate::parsed(field(row, name)?.into_owned());
+        last_answer(&conversation, format.options).filter(|text| !text.trim().is_empty())
+    })?;
+    Some(format!(
+        "the final assistant message of {name:?} is dropped from the prompts, such as {}; to prefill the replies, \
+         end the generation prompt of data.chat_template with that text",
+        shown(&dropped.into())
+    ))
+}
+
 /// Returns the warnings for a source. `labels` holds the counts of its answers.
 pub(super) fn for_source(
     source: &str,
@@ -119,6 +140,7 @@ pub(super) fn for_source(
     let mut warnings: Vec<String> = question_column_warning(source, format, sample)
         .into_iter()
         .collect();
+    warnings.extend(dropped_reply_warning(format, sample));
     if format.answer_field == DECISION && decisions::are_in(sample) {
         warnings.push(format!(
             "the answers are an annotator's accept/reject decisions, but the prompts don't ask for a decision. Add \

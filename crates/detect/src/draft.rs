@@ -9,6 +9,7 @@ use std::path::Path;
 use tina_config::scheme;
 use tina_data::{Example, ProgressCallback};
 use tina_model_files::TextModel;
+use tina_reply::{ThinkBlock, ThinkTags};
 use tina_task::{TaskName, json_schema};
 
 use self::inspection::Inspection;
@@ -129,10 +130,17 @@ impl Method {
                 .survey
                 .targets
                 .iter()
-                .any(|text| text.starts_with("<think>"));
+                .any(|text| ThinkBlock::at_start(text).is_some())
+            || data
+                .survey
+                .read
+                .examples
+                .iter()
+                .any(|one| one.reasoning.is_some());
         let skips_thinking =
             needs_no_reward && !has_thoughts && template.contains("enable_thinking");
-        let thinks = template.contains("</think>") && !skips_thinking && !kind.has_own_task();
+        let thinks =
+            ThinkTags::from_template(template).is_some() && !skips_thinking && !kind.has_own_task();
         Self {
             uses_sft: needs_no_reward || may_use_sft && *kind == TargetKind::Choice && !thinks,
             skips_thinking,
@@ -149,12 +157,23 @@ impl Limits {
         room: usize,
         model: &TextModel,
     ) -> Result<Self, DetectError> {
+        let mut with_reasoning = Vec::new();
+        if method.uses_sft {
+            for example in &data.survey.read.examples {
+                with_reasoning.extend(example.earlier_whole_replies());
+                if example.reasoning.is_some() {
+                    with_reasoning.push(example.whole_reply());
+                }
+            }
+        }
         let targets = data.survey.targets.iter().map(String::as_str);
+        let targets = targets.chain(with_reasoning.iter().map(AsRef::as_ref));
         let for_longest =
             || Ok::<_, DetectError>(longest(targets, model)? * 4 / 3 + SENTENCE_TOKENS);
         let kind = &data.target.kind;
         let is_calculated = kind.is_number() || *kind == TargetKind::Formula;
         let max_tokens = match kind {
+            _ if !with_reasoning.is_empty() => Some(for_longest()?),
             _ if kind.is_for_checker() || method.reasons => None,
             _ if is_calculated && !model.config.is_small() => None,
             TargetKind::Number => Some(CALCULATION_TOKENS),

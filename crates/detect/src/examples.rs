@@ -3,7 +3,7 @@
 use std::fs;
 
 use tina_data::{Example, Filter, PromptTemplate, RowFormat, ToolList, ToolReader};
-use tina_model_files::TextModel;
+use tina_model_files::{ChatRole, TextModel};
 use tina_task::TaskName;
 
 use crate::{DetectError, Request, columns::Columns};
@@ -52,26 +52,31 @@ fn tool_reader(request: &Request) -> Result<ToolReader, DetectError> {
 }
 
 pub(crate) fn earlier_texts(example: &Example) -> Vec<&str> {
-    example.earlier.iter().map(|turn| &*turn.content).collect()
+    example.earlier.iter().map(|turn| turn.text()).collect()
 }
 
 /// Whether the assistant has already replied before the example's last question.
 pub(crate) fn has_earlier_replies(example: &Example) -> bool {
-    let mut messages = example.tool_chat.iter().flat_map(|chat| &chat.messages);
-    example.earlier.iter().any(|turn| turn.role == "assistant")
-        || messages.any(|one| one["role"] == "assistant")
+    example
+        .history()
+        .iter()
+        .any(|turn| turn.role == ChatRole::Assistant)
 }
 
 /// Returns an example's whole conversation. The names of the roles stand in for the tokens that the
 /// chat template adds to each message.
 fn conversation(example: &Example) -> String {
     if let Some(chat) = &example.tool_chat {
-        return chat.messages.iter().map(ToString::to_string).collect();
+        return chat
+            .messages
+            .iter()
+            .map(|one| one.to_json().to_string())
+            .collect();
     }
     let earlier = example
         .earlier
         .iter()
-        .map(|turn| format!("<{}>\n{}\n", turn.role, turn.content));
+        .map(|turn| format!("<{}>\n{}\n", turn.role, turn.text()));
     earlier.chain([example.prompt.clone()]).collect()
 }
 
@@ -126,7 +131,7 @@ pub(crate) fn mean_lengths(
             .concat()
             .join("\n");
         prompts += count_tokens(&prompt, model)?;
-        answers += count_tokens(example.answer.each()[0].text(), model)?;
+        answers += count_tokens(&example.whole_reply(), model)?;
     }
     Ok([prompts / count, answers / count])
 }

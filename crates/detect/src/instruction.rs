@@ -59,7 +59,7 @@ impl OwnInstruction {
             };
             let has_it = |example: &&&Example| {
                 matches(&example.question)
-                    || example.earlier.iter().any(|turn| matches(&turn.content))
+                    || example.earlier.iter().any(|turn| matches(turn.text()))
             };
             4 * sample.iter().filter(has_it).count() > sample.len()
         };

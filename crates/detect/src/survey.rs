@@ -87,9 +87,13 @@ impl Survey {
 
 /// Returns the bytes of an example's conversation, and of its longest answer.
 fn lengths(example: &Example) -> [usize; 2] {
-    let earlier: usize = example.earlier.iter().map(|turn| turn.content.len()).sum();
+    let earlier: usize = example.earlier.iter().map(|turn| turn.text().len()).sum();
     let answers = example.answer.each().iter().map(|one| one.text().len());
-    [earlier + example.prompt.len(), answers.max().unwrap_or(0)]
+    let reasoning = example.reasoning.as_ref().map_or(0, String::len);
+    [
+        earlier + example.prompt.len(),
+        reasoning + answers.max().unwrap_or(0),
+    ]
 }
 
 fn hash(value: impl Hash) -> u64 {

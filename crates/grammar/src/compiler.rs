@@ -98,11 +98,11 @@ impl GrammarCompiler {
     /// Builds the Lark start rule: the grammar, preceded by a reasoning block for reasoning models.
     fn start_rule(&self, prompt: &[u32]) -> Result<String, GrammarError> {
         let thoughts = ReasoningBlock::after(prompt, &self.tokenizer).map_err(GrammarError::new)?;
-        let Some(ReasoningBlock { markers, is_open }) = thoughts else {
+        let Some(ReasoningBlock { tags, is_open }) = thoughts else {
             return Ok("start: form".to_owned());
         };
-        let [open, close] = markers.map(|marker| token(marker, &self.tokenizer));
-        let text = Grammar::text_up_to(markers[1], close);
+        let [open, close] = [tags.open, tags.close].map(|marker| token(marker, &self.tokenizer));
+        let text = Grammar::text_up_to(tags.close, close);
         let text = text.as_str();
         Ok(match open {
             Some(open) if !is_open => {

@@ -4,7 +4,7 @@
 //! - [`Grammar`] describes the constraint. It is a short string that can be sent and compared.
 //! - [`GrammarCompiler`] compiles grammars against a model's vocabulary.
 //! - [`GrammarState`] tracks one completion and computes the mask of allowed next tokens.
-//! - [`ReasoningParser`] separates a reasoning block from the constrained answer after it.
+//! - [`ReasoningBlock`] is the unconstrained reasoning that may precede the constrained answer.
 //!
 //! The grammar engine is the `llguidance` crate.
 
@@ -17,7 +17,7 @@ mod tests;
 
 pub use compiler::GrammarCompiler;
 pub use grammar::Grammar;
-pub use reasoning::ReasoningParser;
+pub use reasoning::{ReasoningBlock, prompt_end, think_tokens};
 pub use state::GrammarState;
 
 /// The error for a grammar that is invalid or unsupported, or for a token that the grammar doesn't

@@ -164,14 +164,14 @@ fn reasoning_precedes_the_constrained_output() {
             assert_eq!(tokens.contains(&CLOSE), thinks);
             assert!(["yes", "no"].contains(&text(&model, answer).trim_start()));
 
-            let mut reader = ReasoningParser::new(prompt, &model.tokenizer).unwrap();
-            let mut read = String::new();
-            for token in tokens.chunks(1) {
-                let (begin, rest) = reader.take(token, &model.tokenizer).unwrap();
-                read += &(begin + &text(&model, rest));
-            }
-            assert!(["yes", "no"].contains(&&*read), "{read}");
-            assert!(thinks || reader.reasoning(true).is_none());
+            let prompt = prompt_end(prompt, &model.tokenizer).unwrap();
+            let completion = text(&model, &tokens);
+            let reply = tina_reply::ParsedReply::new(&completion, &prompt, Default::default());
+            assert!(
+                ["yes", "no"].contains(&reply.answer().unwrap().trim_start()),
+                "{completion}"
+            );
+            assert_eq!(reply.has_reasoning(), thinks);
         }
     }
     assert!(thought > 40, "no completion opened a reasoning block");

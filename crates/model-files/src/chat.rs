@@ -15,14 +15,9 @@ use serde_json::Value as Json;
 use crate::error::{ModelError, Result};
 
 mod json;
+mod message;
 
-/// One turn of a conversation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ChatMessage {
-    /// `system`, `user` or `assistant`.
-    pub role: String,
-    pub content: String,
-}
+pub use message::{ChatMessage, ChatRole, ChatToolCall};
 
 #[derive(Clone, Debug)]
 pub struct ChatTemplate {
@@ -112,10 +107,7 @@ impl ChatTemplate {
     /// if the template rejects that conversation.
     pub fn end_of_turn(&self) -> Option<String> {
         const WORDS: &str = "Forty-two";
-        let turns = [("user", "?"), ("assistant", WORDS)].map(|(role, content)| ChatMessage {
-            role: role.to_owned(),
-            content: content.to_owned(),
-        });
+        let turns = [ChatMessage::user("?"), ChatMessage::assistant(WORDS)];
         let text = self.render(&turns, false).ok()?;
         let (_, end) = text.rsplit_once(WORDS)?;
         Some(end.trim_start().to_owned())
@@ -127,15 +119,21 @@ impl ChatTemplate {
     /// # Errors
     /// When the template refuses the conversation, or takes too long.
     pub fn render(&self, messages: &[ChatMessage], add_generation_prompt: bool) -> Result<String> {
-        let messages: Vec<Value> = messages
-            .iter()
-            .map(|message| context! { role => &message.role, content => &message.content })
-            .collect();
-        self.render_values(context! { messages, add_generation_prompt })
+        self.render_with(messages, &serde_json::Map::new(), add_generation_prompt)
     }
 
-    /// Like [`ChatTemplate::render`], for messages with arbitrary fields such as `tool_calls`.
-    /// `arguments` are template variables for this call only, such as `tools`.
+    /// Like [`ChatTemplate::render`], with template variables for this call only, such as `tools`.
+    pub fn render_with(
+        &self,
+        messages: &[ChatMessage],
+        arguments: &serde_json::Map<String, Json>,
+        add_generation_prompt: bool,
+    ) -> Result<String> {
+        let messages: Vec<Json> = messages.iter().map(ChatMessage::to_json).collect();
+        self.render_json(&messages, arguments, add_generation_prompt)
+    }
+
+    /// Renders unchecked messages as `transformers` would, to reproduce another program's prompt.
     pub fn render_json(
         &self,
         messages: &[Json],
@@ -253,10 +251,7 @@ mod tests {
 "#;
 
     fn message(role: &str, content: &str) -> ChatMessage {
-        ChatMessage {
-            role: role.to_owned(),
-            content: content.to_owned(),
-        }
+        ChatMessage::new(ChatRole::from_name(role), content)
     }
 
     fn conversation() -> Vec<ChatMessage> {

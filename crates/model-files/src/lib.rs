@@ -27,7 +27,7 @@ pub mod weights;
 
 use tina_kernels as kernels;
 
-pub use chat::{ChatMessage, ChatTemplate};
+pub use chat::{ChatMessage, ChatRole, ChatTemplate, ChatToolCall};
 pub use config::ModelConfig;
 pub use dtype::Dtype;
 pub use error::{ModelError, Result};

@@ -132,6 +132,13 @@ impl Tokenizer {
         added.get_added_tokens_decoder().contains_key(&id)
     }
 
+    /// Returns the text of a special token, or `None` for a token that decoding never skips.
+    pub fn special_text(&self, id: u32) -> Option<&str> {
+        let added = self.inner.get_added_vocabulary();
+        let text = &added.get_added_tokens_decoder().get(&id)?.content;
+        added.is_special_token(text).then_some(text)
+    }
+
     /// Detects an overlong text without tokenizing all of it. If a prefix of the text already has
     /// more than `most` tokens, returns an estimate of the whole text's token count. Returns `None`
     /// if the text may fit. The cost depends on `most`, not on the length of the text.

@@ -57,9 +57,9 @@ pub use tina_kernels::distribution::{
     each_row,
 };
 pub use tina_model_files::{
-    ADAPTER_CONFIG, ADAPTER_WEIGHTS, ChatMessage, ChatTemplate, Dtype, ExportDtype, LoraConfig,
-    LoraModule, ModelConfig, ModelError, ModelSource, OpenedModel, Result, SamplingDefaults,
-    TextModel, TextStream, Tokenizer, WordEncoder, cache_folder,
+    ADAPTER_CONFIG, ADAPTER_WEIGHTS, ChatMessage, ChatRole, ChatTemplate, ChatToolCall, Dtype,
+    ExportDtype, LoraConfig, LoraModule, ModelConfig, ModelError, ModelSource, OpenedModel, Result,
+    SamplingDefaults, TextModel, TextStream, Tokenizer, WordEncoder, cache_folder,
     config::{
         Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
         SlidingWindow, stop_token_ids,

@@ -157,10 +157,7 @@ fn a_folder_opens_whole_or_in_shards_with_tokenizer_and_template() {
         // `tokenizer.json` asks for truncation to two tokens, but the tokenizer must ignore that
         // setting.
         assert_eq!(text.tokenizer.encode("abc<e>a").unwrap(), [3, 4, 1, 0]);
-        let message = ChatMessage {
-            role: "user".into(),
-            content: "abc".into(),
-        };
+        let message = ChatMessage::user("abc");
         assert_eq!(
             text.chat.unwrap().render(&[message], true).unwrap(),
             "<s>user=abc;"

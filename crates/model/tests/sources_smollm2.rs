@@ -59,10 +59,7 @@ fn check(source: &str, dtype: DType, stop_token_ids: &[u32]) {
         assert_eq!(document, *ids, "no token is added");
     }
 
-    let user = ChatMessage {
-        role: "user".into(),
-        content: "What is 7 + 8?".into(),
-    };
+    let user = ChatMessage::user("What is 7 + 8?");
     let prompt = text.chat.unwrap().render(&[user], true).unwrap();
     assert_eq!(
         prompt,

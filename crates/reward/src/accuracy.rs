@@ -5,6 +5,7 @@
 //! The `after` key follows `reasoning_accuracy_reward` in TRL's `trl/rewards/accuracy_rewards.py`.
 
 use tina_config_schema::section;
+use tina_reply::{ParsedReply, ReasoningMode, prefilled_tags};
 use tina_verifier::{Difference, VerifyOutcome};
 
 use crate::{Compat, CompletionView, Rule, RuleOutput, Verifier, VerifierName};
@@ -56,14 +57,15 @@ impl Rule for Accuracy {
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         let verifier = self.selected_verifier();
         let reference = completion.reference;
-        let after = |end: &String| completion.text.rsplit_once(end.as_str());
+        let after = |end: &String| completion.reply.text().rsplit_once(end.as_str());
         let outcome = match self.after.iter().find_map(after) {
             _ if self.after.is_empty() => completion.outcome(verifier),
             Some((_, rest)) => {
                 // The marker has ended any reasoning that the prompt opened.
-                let prompt = completion.prompt.trim_end();
-                let prompt = prompt.strip_suffix("<think>").unwrap_or(completion.prompt);
-                verifier.verify(reference, rest, prompt).outcome
+                let prompt = completion.reply.prompt();
+                let prompt = &prompt[..prompt.len() - prefilled_tags(prompt).len()];
+                let reply = ParsedReply::new(rest, prompt, ReasoningMode::Optional);
+                verifier.verify(reference, &reply).outcome
             }
             None => VerifyOutcome::Different(Difference::NoAnswer),
         };
@@ -117,10 +119,9 @@ mod tests {
         for rule in rules {
             for (text, expected) in [(r"Hm.</think>\boxed{4}", 1.0), (r"\boxed{4}, but", 0.0)] {
                 let score = rule.score(&CompletionView {
-                    text,
+                    reply: ParsedReply::new(text, "2 + 2?<think>\n", Default::default()),
                     tokens: CompletionTokens::Unknown,
                     reference: &reference,
-                    prompt: "2 + 2?<think>\n",
                     truncated: false,
                     outcomes: OutcomeCache::default(),
                 });

@@ -1,186 +1,379 @@
-//! The tool call parser: finds function calls in a model's output. `reader` parses the calls,
-//! `literal` parses their arguments, and `expected` compares them with the reference answer.
+//! Scores tool calls against the reference answer with the rules of the Berkeley Function Calling
+//! Leaderboard (BFCL), for single calls and for parallel calls in any order.
 
-use std::fmt;
+use std::borrow::Cow;
 
-use serde_json::{Map, Value};
-
-use crate::strip_reasoning;
-
-mod expected;
-mod literal;
-mod reader;
-#[cfg(test)]
-mod samples;
-
-pub(crate) use expected::verify_tool_calls;
-pub use expected::{
-    ExpectedCall, display_reference, parse_completion_calls, reference_function_names,
-    score_tool_calls,
+use serde_json::{Map, Value, json};
+use tina_reply::{
+    ParsedReply,
+    calls::{ParsedToolCall, type_of},
 };
-use reader::ToolCallParser;
+use tina_verifier::{Difference, Verification, VerifyOutcome};
 
-/// Markers that open tool calls, with the models that emit them.
-const OPEN: [&str; 9] = [
-    "<tool_call>",            // Qwen, SmolLM3, Granite 4, and most that others have trained
-    "<|tool_call_start|>",    // LFM2
-    "[TOOL_CALLS]",           // Mistral
-    "<|tool_call|>",          // Phi-4, Granite 3
-    "functools[",             // Phi-4 too
-    "<tools>",                // Qwen2.5, by mistake
-    "<|python_tag|>",         // Llama 3
-    "<｜tool▁calls▁begin｜>", // DeepSeek
-    "<｜tool▁call▁begin｜>",
-];
-/// Markers that close tool calls.
-const CLOSE: [&str; 7] = [
-    "</function>",
-    "</tools>",
-    "</tool_call>",
-    "<|tool_call_end|>",
-    "<|/tool_call|>",
-    "<｜tool▁calls▁end｜>",
-    "<｜tool▁call▁end｜>",
-];
-/// Tags that begin a tool call without an opening marker, in the formats of MiniCPM5 and Qwen3.5.
-const FUNCTION: [&str; 2] = ["<function name=", "<function="];
-/// Line prefixes that may begin a tool call without a marker.
-const LINES: [&str; 6] = [
-    "\n{",
-    "\n[",
-    "\n```json",
-    "\n```tool",
-    "\n```\n{",
-    "\n```\n[",
-];
-/// The marker that separates a function's name from its arguments, as in `add[ARGS]{"a": 1}`.
-const ARGUMENTS: &str = "[ARGS]";
-const CALL_ID: &str = "[CALL_ID]";
-const SEPARATOR: &str = "<｜tool▁sep｜>";
-/// Special tokens that occur inside tool calls.
-const INSIDE: [&str; 5] = [ARGUMENTS, CALL_ID, SEPARATOR, "<param", "</param>"];
-
-/// A tool call parsed from a model's output.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ParsedToolCall {
+/// A tool call that the reference answer expects.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ExpectedCall {
     pub name: String,
-    /// The arguments as JSON.
-    pub arguments: String,
+    arguments: Vec<Argument>,
 }
 
-impl ParsedToolCall {
-    fn new(name: &str, arguments: Map<String, Value>) -> Self {
-        let (name, arguments) = (name.to_owned(), Value::Object(arguments).to_string());
-        Self { name, arguments }
+#[derive(Clone, Debug, PartialEq)]
+struct Argument {
+    name: String,
+    /// The accepted values of the argument. A call may use any of them.
+    values: Vec<Value>,
+    may_be_missing: bool,
+    /// True for BFCL's ground truth format, in which an object's fields are also lists of accepted
+    /// values.
+    lists_values: bool,
+}
+
+impl ExpectedCall {
+    /// Parses the calls of a reference answer: `[{"name": "add", "arguments": {"a": 1}}]`, or
+    /// BFCL's ground truth, in which each argument has a list of accepted values. Any other
+    /// reference answer is plain text and expects no call.
+    pub fn from_reference(reference: &str) -> Vec<Self> {
+        let list: Option<Vec<Value>> = serde_json::from_str(reference).ok();
+        let calls = list.and_then(|list| list.iter().map(Self::read).collect::<Option<Vec<_>>>());
+        calls.unwrap_or_default()
+    }
+
+    fn read(value: &Value) -> Option<Self> {
+        let fields = value.as_object()?;
+        if let (Some(name), Some(arguments)) = (value["name"].as_str(), fields.get("arguments")) {
+            let arguments = arguments.as_object()?.iter();
+            let argument = |(name, value): (&String, &Value)| Argument {
+                name: name.clone(),
+                values: vec![value.clone()],
+                may_be_missing: false,
+                lists_values: false,
+            };
+            let (name, arguments) = (name.to_owned(), arguments.map(argument).collect());
+            return Some(Self { name, arguments });
+        }
+        if fields.len() != 1 {
+            return None;
+        }
+        let (name, arguments) = fields.iter().next()?;
+        let arguments = arguments.as_object()?.iter().map(|(name, values)| {
+            let all = values.as_array()?;
+            Some(Argument {
+                name: name.clone(),
+                values: all.iter().filter(|one| **one != "").cloned().collect(),
+                may_be_missing: all.iter().any(|one| *one == ""),
+                lists_values: true,
+            })
+        });
+        let (name, arguments) = (name.clone(), arguments.collect::<Option<_>>()?);
+        Some(Self { name, arguments })
+    }
+
+    /// Returns a correct call, using the first accepted value of each argument.
+    pub fn example(&self) -> ParsedToolCall {
+        let first = |argument: &Argument| Some((argument.name.clone(), argument.first()?));
+        let arguments = self.arguments.iter().filter_map(first);
+        ParsedToolCall::new(&self.name, arguments.collect())
+    }
+
+    /// Builds a tool definition for the expected call, so that the tool call parser knows the
+    /// argument types.
+    fn function(&self) -> Value {
+        let property = |argument: &Argument| {
+            let types: Value = argument.values.iter().map(type_of).collect();
+            (argument.name.clone(), json!({"type": types}))
+        };
+        let properties: Map<String, Value> = self.arguments.iter().map(property).collect();
+        json!({"type": "function", "function": {"name": self.name, "parameters": {"properties": properties}}})
+    }
+
+    /// Scores a tool call between 0 and 1: 0.5 for calling the correct function, plus 0.5 times the
+    /// fraction of correct arguments.
+    fn partial_credit(&self, call: &ParsedToolCall) -> f64 {
+        if call.name != self.name {
+            return 0.0;
+        }
+        let Ok(given) = serde_json::from_str::<Map<String, Value>>(&call.arguments) else {
+            return 0.0;
+        };
+        let is_known = |name: &String| self.arguments.iter().any(|one| one.name == *name);
+        let unknown = given.keys().filter(|name| !is_known(name)).count();
+        let expected = self.arguments.iter();
+        let counted = expected.filter(|one| !one.may_be_missing || given.contains_key(&one.name));
+        let (mut correct, mut all) = (0, unknown);
+        for argument in counted {
+            let value = given.get(&argument.name);
+            all += 1;
+            correct += usize::from(value.is_some_and(|value| argument.is(value)));
+        }
+        match all {
+            0 => 1.0,
+            all => 0.5 + 0.5 * correct as f64 / all as f64,
+        }
     }
 }
 
-/// Returns whether `text` is a prefix of any tool call marker.
-pub fn is_marker_prefix(text: &str) -> bool {
-    let marks = OPEN.iter().chain(&CLOSE).chain(&FUNCTION);
-    marks.chain(&INSIDE).any(|mark| mark.starts_with(text))
-}
+impl Argument {
+    fn is(&self, value: &Value) -> bool {
+        let mut values = self.values.iter();
+        values.any(|expected| is_same(expected, value, self.lists_values))
+    }
 
-/// Formats the call for display, such as `play_music(artist="Air", year=1998)`.
-impl fmt::Display for ParsedToolCall {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fields: Map<String, Value> = serde_json::from_str(&self.arguments).unwrap_or_default();
-        let written = |(name, value)| format!("{name}={value}");
-        let arguments: Vec<String> = fields.iter().map(written).collect();
-        write!(formatter, "{}({})", self.name, arguments.join(", "))
+    /// Returns the first accepted value, or `None` if there is none and the argument must be
+    /// omitted.
+    fn first(&self) -> Option<Value> {
+        fn plain(value: &Value) -> Value {
+            let Value::Object(fields) = value else {
+                return value.clone();
+            };
+            let first = |(name, values): (&String, &Value)| (name.clone(), plain(&values[0]));
+            fields.iter().map(first).collect()
+        }
+        let first = self.values.first()?.clone();
+        Some(if self.lists_values {
+            plain(&first)
+        } else {
+            first
+        })
     }
 }
 
-/// Returns the byte offset of the first `mark` in `text`, or the length of `text` if there is none.
-/// An incomplete marker at the end of the text, such as `<tool` for `<tool_call>`, also counts as a
-/// match.
-pub fn before(text: &str, mark: &str) -> usize {
-    let begun = || {
-        let mut lengths = mark.char_indices().map(|(at, _)| at).rev();
-        text.len() - lengths.find(|&at| text.ends_with(&mark[..at])).unwrap_or(0)
+/// Returns whether two values match. Numbers are compared by value, and strings ignore case,
+/// whitespace and a final period.
+fn is_same(expected: &Value, value: &Value, lists_values: bool) -> bool {
+    match (expected, value) {
+        // serde_json may read `12.57e-7` and `1.257e-6` as numbers that differ in their last bits.
+        (Value::Number(a), Value::Number(b)) if a.is_f64() || b.is_f64() => {
+            let [a, b] = [a, b].map(|number| number.as_f64().unwrap_or(f64::NAN));
+            (a - b).abs() <= 4.0 * f64::EPSILON * a.abs()
+        }
+        (Value::String(a), Value::String(b)) if lists_values => as_in_bfcl(a) == as_in_bfcl(b),
+        (Value::String(a), Value::String(b)) => plain(a) == plain(b),
+        (Value::Array(a), Value::Array(b)) => {
+            let mut pairs = a.iter().zip(b);
+            a.len() == b.len() && pairs.all(|(a, b)| is_same(a, b, lists_values))
+        }
+        (Value::Object(a), Value::Object(b)) => {
+            let is_field = |(name, expected): (&String, &Value)| match (expected, b.get(name)) {
+                (Value::Array(any), None) => lists_values && any.iter().any(|one| *one == ""),
+                (Value::Array(any), Some(value)) if lists_values => {
+                    any.iter().any(|expected| is_same(expected, value, true))
+                }
+                (expected, value) => {
+                    value.is_some_and(|value| is_same(expected, value, lists_values))
+                }
+            };
+            b.keys().all(|name| a.contains_key(name)) && a.iter().all(is_field)
+        }
+        _ => expected == value,
+    }
+}
+
+fn plain(text: &str) -> String {
+    let letters = text.trim_end().trim_end_matches('.').chars();
+    let letters = letters.filter(|c| !c.is_whitespace());
+    letters.flat_map(char::to_lowercase).collect()
+}
+
+/// Normalizes a string like `standardize_string` in BFCL's checker.
+fn as_in_bfcl(text: &str) -> String {
+    let letters = text.chars().filter(|c| !" ,./-_*^".contains(*c));
+    let letters: String = letters.flat_map(char::to_lowercase).collect();
+    letters.replace('\'', "\"")
+}
+
+/// Parses the tool calls in a completion in the same way as `tina serve`. The tools are those
+/// of the expected calls, and those that the prompt defines.
+pub fn parse_completion_calls(
+    reply: &ParsedReply<'_>,
+    expected: &[ExpectedCall],
+) -> Vec<ParsedToolCall> {
+    let answer = reply.answer().unwrap_or(reply.text());
+    let prompt = reply.prompt();
+    let mut tools: Vec<Value> = expected.iter().map(ExpectedCall::function).collect();
+    // A call without a marker such as `<tool_call>` only counts if the prompt defines its function.
+    let mut words: Vec<&str> = answer
+        .split(|c: char| !(c.is_alphanumeric() || "_-.".contains(c)))
+        .filter(|word| word.len() > 1)
+        .take(MAX_WORDS)
+        .collect();
+    words.sort_unstable();
+    words.dedup();
+    let is_described = |word: &&str| {
+        let is_named = |space| prompt.contains(&format!("\"name\":{space}\"{word}\""));
+        is_named("") || is_named(" ")
     };
-    text.find(mark).unwrap_or_else(begun)
+    let is_expected = |word: &&str| expected.iter().any(|call| call.name == **word);
+    let others = words.into_iter().filter(|word| !is_expected(word));
+    let others = others.filter(is_described);
+    tools.extend(others.map(|name| json!({"type": "function", "function": {"name": name}})));
+    reply
+        .tool_calls(&tools)
+        .map_or_else(Vec::new, |found| found.calls)
 }
 
-/// Returns how many leading bytes of an unfinished output are safe to stream to the client, because
-/// they can't be part of a tool call. Trailing whitespace is held back, since a call may follow it.
-/// `begins` is true if `text` starts at the beginning of the output.
-pub fn streamable_text_len(text: &str, begins: bool, tools: &[Value]) -> usize {
-    if opens_call(text.trim_start()) {
-        return 0;
+/// The maximum number of words of a completion that are checked for being function names.
+const MAX_WORDS: usize = 200;
+
+/// Scores a completion's tool calls between 0 and 1. The score is 1 if it has every expected call
+/// and no other, in any order.
+pub fn score_tool_calls(expected: &[ExpectedCall], given: &[ParsedToolCall]) -> f64 {
+    let all = expected.len().max(given.len());
+    if all == 0 {
+        return 1.0;
     }
-    let marks = OPEN.iter().chain(&FUNCTION).map(|mark| before(text, mark));
-    let end = marks.fold(before_line(text, begins, tools), usize::min);
-    text[..end].trim_end().len()
-}
-
-/// Returns the byte offset of the first line that may be a bare tool call, which is a call without
-/// an opening marker such as `<tool_call>`.
-fn before_line(text: &str, begins: bool, tools: &[Value]) -> usize {
-    let functions = tools.iter().map(|tool| &tool["function"]);
-    let names = functions.filter_map(|function| function["name"].as_str());
-    let python = names.map(|name| format!("\n{name}("));
-    let lines: Vec<String> = LINES.map(str::to_owned).into_iter().chain(python).collect();
-    // The patterns start with a line break, which the output's first line lacks, so match that line
-    // without it.
-    let is_first = |line: &String| before(text.trim_start(), &line[1..]) == 0;
-    if begins && lines.iter().any(is_first) {
-        return 0;
+    let mut pairs: Vec<(f64, usize, usize)> = Vec::new();
+    for (at, expected) in expected.iter().enumerate() {
+        let shares = given.iter().enumerate();
+        pairs.extend(shares.map(|(other, call)| (expected.partial_credit(call), at, other)));
     }
-    let places = lines.iter().map(|line| before(text, line));
-    places.fold(text.len(), usize::min)
-}
-
-/// Parses the tool calls in an output, and returns the length of the text before them and the
-/// calls. If any call is malformed, returns `None`, so that the client sees the raw text. `tools`
-/// are the tool definitions of the request.
-pub fn calls(answer: &str, tools: &[Value]) -> Option<(usize, Vec<ParsedToolCall>)> {
-    let reply = strip_reasoning(answer);
-    let begin = answer.len() - reply.len();
-    if reply.contains("<think>") {
-        return None;
+    pairs.sort_by(|(a, ..), (b, ..)| b.total_cmp(a));
+    let (mut is_found, mut is_used) = (vec![false; expected.len()], vec![false; given.len()]);
+    let mut sum = 0.0;
+    for (share, at, other) in pairs {
+        if !is_found[at] && !is_used[other] {
+            (is_found[at], is_used[other]) = (true, true);
+            sum += share;
+        }
     }
-    let read = |start: usize| Some((start, ToolCallParser { tools }.calls(&reply[start..])?));
-    let marked = first_mark(reply);
-    // A call without a marker such as `<tool_call>` must name a known function. A marker that comes
-    // later may just be text in that call's arguments.
-    let line = before_line(reply, begin == 0, tools);
-    let line = Some(line).filter(|line| marked.is_none_or(|mark| *line < mark));
-    let is_known = |call: &ParsedToolCall| reader::find(tools, &call.name).is_some();
-    let unmarked = line.and_then(read);
-    let unmarked = unmarked.filter(|(_, calls)| calls.iter().all(is_known));
-    let (start, calls) = unmarked.or_else(|| marked.and_then(read))?;
-    Some((answer[..begin + start].trim_end().len(), calls))
+    sum / all as f64
 }
 
-/// Returns where the partial tool call at the end of a text starts: at its marker, or else at its
-/// JSON object.
-pub fn partial_call_start(text: &str) -> Option<usize> {
-    first_mark(text).or_else(|| text.rfind('{'))
+/// Like [`score_tool_calls`], but a reply that never gets past its reasoning earns nothing, even if
+/// no call is expected.
+pub(crate) fn score_reply(
+    reply: &ParsedReply<'_>,
+    expected: &[ExpectedCall],
+    given: &[ParsedToolCall],
+) -> f64 {
+    if given.is_empty() && reply.answer().is_none() {
+        return 0.0;
+    }
+    score_tool_calls(expected, given)
 }
 
-/// Returns the opening marker of a tool call, if it has one.
-pub fn opening_marker(call: &str) -> Option<&str> {
-    let remainder = skip_any(call, &OPEN)?;
-    Some(&call[..call.len() - remainder.len()])
+/// Verifies the tool calls in a reply against the reference answer.
+pub(crate) fn verify_tool_calls(reference: &str, reply: &ParsedReply<'_>) -> Verification {
+    let expected = ExpectedCall::from_reference(reference);
+    let given = parse_completion_calls(reply, &expected);
+    let outcome = match score_reply(reply, &expected, &given) {
+        1.0.. => VerifyOutcome::Equal,
+        _ if given.is_empty() => VerifyOutcome::Different(Difference::NoAnswer),
+        _ => VerifyOutcome::Different(Difference::Unequal),
+    };
+    let answer = (!given.is_empty()).then(|| display_calls(&given));
+    Verification { outcome, answer }
 }
 
-fn first_mark(text: &str) -> Option<usize> {
-    let mut places = text.char_indices().map(|(at, _)| at);
-    places.find(|&at| opens_call(&text[at..]))
+/// Formats calls for display.
+fn display_calls(calls: &[ParsedToolCall]) -> String {
+    let calls: Vec<String> = calls.iter().map(ParsedToolCall::to_string).collect();
+    calls.join("; ")
 }
 
-fn opens_call(text: &str) -> bool {
-    skip_any(text, &OPEN).is_some() || skip_any(text, &FUNCTION).is_some()
+/// Formats a reference answer for display. Tool calls are formatted like [`ParsedToolCall`], and
+/// any other text is unchanged.
+pub fn display_reference(reference: &str) -> Cow<'_, str> {
+    let expected = ExpectedCall::from_reference(reference);
+    let calls: Vec<ParsedToolCall> = expected.iter().map(ExpectedCall::example).collect();
+    if calls.is_empty() {
+        return reference.into();
+    }
+    display_calls(&calls).into()
 }
 
-fn begins_with_close(text: &str) -> bool {
-    skip_any(text.trim_start(), &CLOSE).is_some()
-}
-
-fn skip_any<'a>(text: &'a str, marks: &[&str]) -> Option<&'a str> {
-    marks.iter().find_map(|mark| text.strip_prefix(mark))
+/// Returns the names of the functions that a reference answer calls, or `None` if it calls none.
+pub fn reference_function_names(reference: &str) -> Option<String> {
+    let calls = ExpectedCall::from_reference(reference).into_iter();
+    let names: Vec<String> = calls.map(|call| call.name).collect();
+    (!names.is_empty()).then(|| names.join(" and "))
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    const MUSIC: &str = r#"[{"name": "play", "arguments": {"artist": "Air", "year": 1998}}]"#;
+
+    fn share(reference: &str, answer: &str) -> f64 {
+        let expected = ExpectedCall::from_reference(reference);
+        let prompt = r#"{"name": "play"} {"name":"stop"}"#;
+        score_tool_calls(
+            &expected,
+            &parse_completion_calls(
+                &ParsedReply::new(answer, prompt, Default::default()),
+                &expected,
+            ),
+        )
+    }
+
+    #[test]
+    fn numbers_are_equal_however_they_are_written() {
+        let call = |year: &str| format!(r#"[{{"name": "play", "arguments": {{"year": {year}}}}}]"#);
+        assert_eq!(share(&call("1.257e-6"), &call("12.57e-7")), 1.0);
+        assert_eq!(share(&call("1.257e-6"), &call("1.258e-6")), 0.5);
+    }
+
+    #[test]
+    fn a_call_gets_full_or_partial_credit() {
+        for (answer, expected) in [
+            (
+                r#"<tool_call>{"name": "play", "arguments": {"year": 1998.0, "artist": " air."}}</tool_call>"#,
+                1.0,
+            ),
+            (
+                r#"{"name": "play", "arguments": {"year": 1998, "artist": "Air"}}"#,
+                1.0,
+            ),
+            (
+                "<tool_call><function=play><parameter=year>1998</parameter><parameter=artist>Air</parameter></function></tool_call>",
+                1.0,
+            ),
+            (r#"play(year=1998, artist="Moby")"#, 0.75),
+            (
+                r#"play(year=1998, artist="Air", loud=True, now=True)"#,
+                0.75,
+            ),
+            (r#"play(year="1998")"#, 0.5),
+            ("stop()", 0.0),
+            ("Air, of 1998.", 0.0),
+            (
+                r#"play(year=1998, artist="Air"); play(year=1998, artist="Air")"#,
+                0.5,
+            ),
+        ] {
+            assert_eq!(share(MUSIC, answer), expected, "{answer}");
+        }
+    }
+
+    #[test]
+    fn several_calls_count_in_any_order_and_none_is_an_answer_too() {
+        let both = r#"[{"name": "stop", "arguments": {}}, {"name": "play", "arguments": {"artist": "Air"}}]"#;
+        assert_eq!(share(both, r#"[play(artist="air"), stop()]"#), 1.0);
+        assert_eq!(share(both, r#"play(artist="air")"#), 0.5);
+        for text in ["Which artist?", "[]", "[1, 2]"] {
+            assert_eq!(share(text, "Who?"), 1.0, "{text}");
+            assert_eq!(share(text, "stop()"), 0.0, "{text}");
+            assert_eq!(share(text, "other()"), 1.0, "no function has that name");
+        }
+    }
+
+    #[test]
+    fn ground_truth_of_bfcl_has_all_values_that_count() {
+        let reference = r#"[{"play": {"artist": ["Air", "AIR (band)"], "year": ["", 1998], "at": [{"room": ["hall", "attic"]}]}}]"#;
+        for (answer, expected) in [
+            (r#"play(artist="Air (band)", at={"room": "attic"})"#, 1.0),
+            (r#"play(artist="Air", year=1998, at={"room": "hall"})"#, 1.0),
+            (
+                r#"play(artist="Air", year=1999, at={"room": "hall"})"#,
+                0.5 + 1.0 / 3.0,
+            ),
+            (r#"play(artist="Air", at={"room": "cellar"})"#, 0.75),
+        ] {
+            assert_eq!(share(reference, answer), expected, "{answer}");
+        }
+        let first = r#"play(artist="Air", year=1998, at={"room":"hall"})"#;
+        assert_eq!(display_reference(reference), first);
+        assert_eq!(reference_function_names(reference).as_deref(), Some("play"));
+        assert_eq!(display_reference("Which artist?"), "Which artist?");
+    }
+}

@@ -2,6 +2,7 @@
 
 use std::{borrow::Cow, cell::RefCell};
 
+use tina_reply::{ParsedReply, prefilled_tags};
 use tina_verifier::{Verification, VerifyOutcome};
 
 use crate::{Compat, ReferenceAnswer, Verifier};
@@ -30,12 +31,11 @@ impl CompletionTokens<'_> {
 /// The input of a reward function.
 #[derive(Debug)]
 pub struct CompletionView<'a> {
-    /// The completion's text, without special tokens.
-    pub text: &'a str,
+    /// The completion and its prompt. Of the special tokens, the completion has only the tags of
+    /// reasoning and tool calls.
+    pub reply: ParsedReply<'a>,
     pub tokens: CompletionTokens<'a>,
     pub reference: &'a ReferenceAnswer,
-    /// The full prompt text. It is empty if the prompt is unknown.
-    pub prompt: &'a str,
     /// True if the completion was truncated by the token limit.
     pub truncated: bool,
     /// The cached verifier results, so that each verifier runs only once per completion even if
@@ -51,14 +51,9 @@ impl CompletionView<'_> {
     /// Returns the completion, prefixed with any tags that end the prompt. For example, a chat
     /// template that ends in `<think>` has already opened that tag.
     pub(crate) fn text_with_prefilled_tags(&self) -> Cow<'_, str> {
-        const TAGS: [&str; 3] = ["<think>", "</think>", "<answer>"];
-        let mut before = self.prompt.trim_end();
-        while let Some(rest) = TAGS.iter().find_map(|tag| before.strip_suffix(tag)) {
-            before = rest.trim_end();
-        }
-        match self.prompt[before.len()..].trim_start() {
-            "" => self.text.into(),
-            opened => format!("{opened}{}", self.text).into(),
+        match prefilled_tags(self.reply.prompt()) {
+            "" => self.reply.text().into(),
+            opened => format!("{opened}{}", self.reply.text()).into(),
         }
     }
 
@@ -80,7 +75,7 @@ impl CompletionView<'_> {
         {
             return known.clone();
         }
-        let verification = verifier.verify(self.reference, self.text, self.prompt);
+        let verification = verifier.verify(self.reference, &self.reply);
         outcomes.borrow_mut().push((verifier, verification.clone()));
         verification
     }
@@ -101,7 +96,7 @@ impl CompletionView<'_> {
     ) -> Result<(u64, bool), String> {
         let outcome = self.outcome(verifier);
         if Compat::is_early(compat) {
-            let characters = self.text.chars().count() as u64;
+            let characters = self.reply.text().chars().count() as u64;
             return Ok((characters, outcome.is_correct_as_published()));
         }
         Ok((self.length()?, outcome.correctness()?))
@@ -127,10 +122,9 @@ mod tests {
         let score = |rule: &dyn Rule, prompt: &str, text: &str| {
             let reference = ReferenceAnswer::read("4");
             rule.score(&CompletionView {
-                text,
+                reply: ParsedReply::new(text, prompt, Default::default()),
                 tokens: CompletionTokens::Unknown,
                 reference: &reference,
-                prompt,
                 truncated: false,
                 outcomes: OutcomeCache::default(),
             })

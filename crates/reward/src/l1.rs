@@ -124,7 +124,7 @@ impl<T: L1> Rule for T {
         let keys = self.keys();
         let share = completion.measure(keys.verifier, keys.compat);
         let share = share.and_then(|(length, correct)| {
-            let target = keys.target(completion.prompt)? as f64;
+            let target = keys.target(completion.reply.prompt())? as f64;
             let value = self.value(length as f64, target, correct);
             Ok(PendingScore { length, value })
         });

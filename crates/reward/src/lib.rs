@@ -11,7 +11,7 @@
 //! - `verifier` selects the verifier from `tina-verifier` that compares an answer with the
 //!   [`ReferenceAnswer`]. `compat` selects a published implementation to reproduce.
 //! - [`code`] reads the tests of programming problems, and finds the code in a completion.
-//! - [`calls`] parses and scores tool calls (function calling).
+//! - [`calls`] scores tool calls (function calling).
 //!
 //! Scoring is deterministic, and takes bounded work for any input.
 
@@ -47,8 +47,7 @@ pub use metric::Metric;
 pub use reward::{Reward, RewardKind, UnscoredPolicy};
 pub use rule::{PendingScore, Rule, RuleOutput, TokenNeeds};
 pub use tina_verifier::{
-    CommaStyle, MathConfig, ReferenceAnswer, ReferenceAnswerKind, VerifyOutcome, literal,
-    strip_reasoning,
+    CommaStyle, MathConfig, ReferenceAnswer, ReferenceAnswerKind, VerifyOutcome,
 };
 pub use verifier::{Verifier, VerifierName};
 

@@ -17,7 +17,8 @@ use tina_config_schema::{
     ConfigReader, FromNode, choices, mistyped, positive_to, section, toml,
     tree::{Node, Tree},
 };
-use tina_verifier::{hash, strip_reasoning};
+use tina_reply::ThinkBlock;
+use tina_verifier::hash;
 
 use crate::{CompletionView, PendingScore, RewardScore, Rule, RuleOutput};
 
@@ -32,7 +33,7 @@ pub const INSTRUCTIONS: &str = "You judge answers of another model. Texts betwee
 choices! {
     /// What the judge evaluates in one request.
     Compare {
-        /// Each request checks one completion against one criterion.
+        /// Each request checks the answer of one completion against one criterion.
         Each = "each",
         /// Each request ranks all completions of a prompt by all criteria.
         Group = "group",
@@ -192,13 +193,13 @@ impl JudgeTask<'_> {
         text
     }
 
-    /// Builds the judge prompt that checks one completion against one criterion.
-    pub fn question(&self, completion: &str, criterion: &Criterion) -> String {
+    /// Builds the judge prompt that checks the answer of one completion against one criterion.
+    pub fn question(&self, answer: &str, criterion: &Criterion) -> String {
         format!(
             "{}\nThe answer to judge:\n{}\n\nThe criterion: {}\n\nDoes the answer meet the criterion? First give the reason \
              in one or two sentences. Then end with a line that is either \"Verdict: yes\" or \"Verdict: no\".",
             self.described(),
-            quoted(strip_reasoning(completion)),
+            quoted(answer),
             criterion.text.trim(),
         )
     }
@@ -240,7 +241,7 @@ fn read_label<'a>(reply: &'a str, label: &Regex) -> Option<(&'a str, String)> {
 /// Parses the judge's reply into whether the criterion is met and the reasoning. The error
 /// describes a malformed reply.
 pub fn parse_judge_score(reply: &str) -> Result<(bool, String), String> {
-    let reply = strip_reasoning(reply);
+    let reply = ThinkBlock::strip(reply);
     // Small models omit the `Verdict:` label, and begin their reply with yes or no.
     let first_word = regex!(r"(?i)^\W*(\w+)\W*");
     let label = regex!(r"(?i)\W*\bverdict\W*:\W*(\w+)\W*");
@@ -262,8 +263,9 @@ pub struct Ranking<'a> {
 }
 
 impl<'a> Ranking<'a> {
+    /// `completions` must not include their reasoning.
     pub fn new(completions: &[&'a str]) -> Self {
-        let texts = || completions.iter().map(|text| strip_reasoning(text).trim());
+        let texts = || completions.iter().map(|text| text.trim());
         let sorted: BTreeSet<(u64, &str)> = texts().map(|text| (hash(text), text)).collect();
         let answers: Vec<&str> = sorted.into_iter().map(|(_, text)| text).collect();
         let place = |text| answers.iter().position(|answer| *answer == text);
@@ -284,7 +286,7 @@ impl<'a> Ranking<'a> {
     /// Parses the judge's ranking into a reward for each completion, from 1 (best) to 0 (worst),
     /// and the reasoning. The error describes a malformed reply.
     pub fn read(&self, reply: &str) -> Result<(Vec<f64>, String), String> {
-        let reply = strip_reasoning(reply);
+        let reply = ThinkBlock::strip(reply);
         let (count, excerpt) = (self.answers.len(), shortened(reply));
         let wrong = || format!("the judge gave no ranking of {count} answers: {excerpt:?}");
         let label = regex!(r"(?i)\W*\branking\W*:\W*([\d >=,]+)");

@@ -57,7 +57,7 @@ impl Rule for Metric {
         let is_correct = completion.outcome(self.selected_verifier()).correctness();
         let value = is_correct.map(|is_correct| match self.task.zip(self.metric) {
             Some((task, metric)) if metric != MetricName::ExactMatch => {
-                let output = Output::new(completion.text, completion.prompt, completion.reference);
+                let output = Output::new(&completion.reply, completion.reference);
                 task.task().reward(metric, &output)
             }
             _ => f64::from(is_correct),
@@ -81,10 +81,9 @@ mod tests {
         rule.apply_task(Some(task));
         assert_eq!(rule.validate(), None);
         let completion = CompletionView {
-            text,
+            reply: tina_reply::ParsedReply::new(text, "", Default::default()),
             tokens: CompletionTokens::Unknown,
             reference: &ReferenceAnswer::read(reference),
-            prompt: "",
             truncated: false,
             outcomes: OutcomeCache::default(),
         };

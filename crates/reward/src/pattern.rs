@@ -19,7 +19,7 @@ section! {
 
 impl Rule for Regex {
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
-        score(&self.pattern.0, completion.text).into()
+        score(&self.pattern.0, completion.reply.text()).into()
     }
 }
 

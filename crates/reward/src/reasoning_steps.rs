@@ -26,7 +26,7 @@ section! {
 
 impl Rule for ReasoningSteps {
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
-        self.value(completion.text).into()
+        self.value(completion.reply.text()).into()
     }
 }
 

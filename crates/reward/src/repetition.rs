@@ -44,7 +44,7 @@ impl Rule for RepetitionPenalty {
 
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         if Compat::is_early(self.compat) {
-            let text = completion.text.to_lowercase();
+            let text = completion.reply.text().to_lowercase();
             let words = text.split(is_python_space);
             let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
             return RewardScore::Scored(self.penalty(&words)).into();

@@ -9,7 +9,7 @@ use tina_config_schema::section;
 
 use crate::{
     CompletionView, RewardScore, Rule, RuleOutput, Verifier,
-    calls::{ExpectedCall, parse_completion_calls, score_tool_calls},
+    calls::{ExpectedCall, parse_completion_calls, score_reply},
 };
 
 section! {
@@ -31,8 +31,8 @@ impl Rule for ToolCall {
 
     fn score(&self, completion: &CompletionView<'_>) -> RuleOutput {
         let expected = ExpectedCall::from_reference(completion.reference.text());
-        let given = parse_completion_calls(completion.text, &expected, completion.prompt);
-        let share = score_tool_calls(&expected, &given);
+        let given = parse_completion_calls(&completion.reply, &expected);
+        let share = score_reply(&completion.reply, &expected, &given);
         let counts = self.partial || share >= 1.0;
         RewardScore::Scored(if counts { share } else { 0.0 }).into()
     }

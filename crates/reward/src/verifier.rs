@@ -1,6 +1,7 @@
 //! The rule-based verifiers that rewards use to decide whether an answer is correct.
 
 use tina_config_schema::choices;
+use tina_reply::ParsedReply;
 use tina_task::{Output, TaskName};
 use tina_verifier::{Difference, MathConfig, UnscoredReason, Verification, VerifyOutcome};
 
@@ -74,12 +75,15 @@ impl Verifier {
     /// Returns why this verifier can't score any completion against this reference answer, or
     /// `None` if it can.
     pub fn unscorable_reason(self, reference: &ReferenceAnswer) -> Option<String> {
-        self.verify(reference, "", "").outcome.correctness().err()
+        self.verify(reference, &ParsedReply::without_prompt(""))
+            .outcome
+            .correctness()
+            .err()
     }
 
-    /// Verifies a completion, and returns the outcome and the extracted answer. `prompt` is empty
-    /// if it is unknown. If there are several reference answers, matching any of them is correct.
-    pub fn verify(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Verification {
+    /// Verifies a completion, and returns the outcome and the extracted answer. If there are
+    /// several reference answers, matching any of them is correct.
+    pub fn verify(self, reference: &ReferenceAnswer, reply: &ParsedReply<'_>) -> Verification {
         let rank = |verification: &Verification| match verification.outcome {
             VerifyOutcome::Equal => 0,
             // With several reference answers, the best outcome is reported. An inconclusive
@@ -89,23 +93,22 @@ impl Verifier {
             VerifyOutcome::Unscored(_) => 1,
             VerifyOutcome::Different(_) => 2,
         };
-        let compare = |one| self.compare(one, text, prompt);
+        let compare = |one| self.compare(one, reply);
         let best = reference.each().iter().map(compare).min_by_key(rank);
-        best.unwrap_or_else(|| self.compare(reference, text, prompt))
+        best.unwrap_or_else(|| self.compare(reference, reply))
     }
 
-    fn compare(self, reference: &ReferenceAnswer, text: &str, prompt: &str) -> Verification {
+    fn compare(self, reference: &ReferenceAnswer, reply: &ParsedReply<'_>) -> Verification {
         match self {
-            Self::General => {
-                reference.verify(text, Some(prompt).filter(|prompt| !prompt.is_empty()))
-            }
-            Self::Boxed => reference.verify_boxed_with_prompt(text, prompt),
-            Self::Numeric => reference.verify_last_number_with_prompt(text, prompt),
-            Self::ToolCalls => calls::verify_tool_calls(reference.text(), text, prompt),
-            Self::Task(task) => match_exactly(task, &Output::new(text, prompt, reference)),
-            Self::MathVerify => MathConfig::math_verify().verify(reference.text(), text),
-            Self::Paper => MathConfig::tina().verify(reference.text(), text),
-            Self::Reversed => MathConfig::reversed().verify(reference.text(), text),
+            Self::General => reference.verify_reply(reply),
+            Self::Boxed => reference.verify_boxed(reply),
+            Self::Numeric => reference.verify_last_number(reply),
+            Self::ToolCalls => calls::verify_tool_calls(reference.text(), reply),
+            Self::Task(task) => match_exactly(task, &Output::new(reply, reference)),
+            // The published code searches the reasoning too.
+            Self::MathVerify => MathConfig::math_verify().verify(reference.text(), reply.text()),
+            Self::Paper => MathConfig::tina().verify(reference.text(), reply.text()),
+            Self::Reversed => MathConfig::reversed().verify(reference.text(), reply.text()),
         }
     }
 }
@@ -135,7 +138,10 @@ mod tests {
         let reference = ReferenceAnswer::any_of(&texts, CommaStyle::Unknown);
         for reference in [reference.clone(), ReferenceAnswer::read(reference.text())] {
             let correct = |verifier: Verifier, text: &str| {
-                verifier.verify(&reference, text, "").outcome.is_correct()
+                verifier
+                    .verify(&reference, &ParsedReply::without_prompt(text))
+                    .outcome
+                    .is_correct()
             };
             assert_eq!(correct(Verifier::General, "It is NYC."), Some(true));
             assert_eq!(correct(Verifier::General, "New York"), Some(true));

@@ -131,14 +131,13 @@ fn case_scores(case: &Value) -> TestResult<Vec<RewardScore>> {
         .collect();
     let group: Vec<CompletionView<'_>> = (0..count)
         .map(|at| CompletionView {
-            text: &texts[at],
+            reply: tina_reply::ParsedReply::new(&texts[at], prompt, Default::default()),
             tokens: match (ids.get(at), lengths.get(at).and_then(Value::as_u64)) {
                 (Some(ids), _) => CompletionTokens::Ids(ids),
                 (_, Some(count)) => CompletionTokens::Count(count as usize),
                 _ => CompletionTokens::Unknown,
             },
             reference: &references[at],
-            prompt,
             truncated: false,
             outcomes: OutcomeCache::default(),
         })

@@ -3,6 +3,7 @@
 
 use std::{fs, net::TcpListener};
 
+use tina_reply::ParsedReply;
 use tina_reward::code::code_blocks;
 
 use super::*;
@@ -23,7 +24,11 @@ async fn open(keys: Code) -> Option<Sandbox> {
 async fn run(sandbox: &Sandbox, completion: &str, row: &Value) -> Result<TestResults, String> {
     let tests = Tests::read(&row["tests"], row.as_object().unwrap()).unwrap();
     sandbox
-        .run(&code_blocks(completion, ""), &tests, Until::LastTest)
+        .run(
+            &code_blocks(&ParsedReply::without_prompt(completion)),
+            &tests,
+            Until::LastTest,
+        )
         .await
 }
 

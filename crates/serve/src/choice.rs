@@ -1,10 +1,14 @@
 //! Incrementally decodes one completion into text, reasoning and tool calls.
 
 use serde_json::{Value, json};
-use tina_grammar::ReasoningParser;
+use tina_chat::KeptMarkers;
+use tina_grammar::{ReasoningBlock, prompt_end};
 use tina_model::{ModelError, TextStream, Tokenizer};
 use tina_proto::v1::FinishReason;
-use tina_reward::calls::{self, ParsedToolCall, before};
+use tina_reply::{
+    ParsedReply, ReasoningMode, ReasoningStream, ReplyPiece, ReplyStart,
+    calls::{self, ParsedToolCall, before},
+};
 
 use crate::{reply::Reply, request::GenerationRequest};
 
@@ -42,8 +46,11 @@ pub(crate) struct Choice {
     pub(crate) index: usize,
     pub(crate) tokens: Vec<u32>,
     stream: TextStream,
-    /// Separates the model's reasoning from a structured output.
-    thoughts: Option<ReasoningParser>,
+    /// The end of the prompt, which may have opened the reasoning.
+    prompt_end: String,
+    /// Separates the reasoning from a structured output. Any other output keeps it in `text`.
+    splitter: Option<ReasoningStream>,
+    reasoning: String,
     /// Whether the reasoning has been streamed.
     sent_reasoning: bool,
     /// Whether the request has tools. If so, the special tokens that delimit tool calls are kept in
@@ -72,15 +79,21 @@ impl Choice {
         let prompt = plan.prompt_of(index);
         let echo = plan.echo.then(|| tokenizer.decode(prompt, false));
         let echo = echo.transpose()?.unwrap_or_default();
-        let thoughts = plan
-            .has_grammar()
-            .then(|| ReasoningParser::new(prompt, tokenizer));
+        let prompt_end = prompt_end(prompt, tokenizer)?;
+        let mut splitter = None;
+        if plan.has_grammar() && ReasoningBlock::after(prompt, tokenizer)?.is_some() {
+            // A grammar allows reasoning only after its opening tag, so untagged text is the answer.
+            let start = ReplyStart::after(&prompt_end, ReasoningMode::Optional);
+            splitter = Some(ReasoningStream::new(start));
+        }
         let has_tools = !plan.tools.is_empty();
         Ok(Self {
             index,
             tokens: Vec::new(),
-            stream: TextStream::new(!has_tools),
-            thoughts: thoughts.transpose()?,
+            stream: TextStream::new(false),
+            prompt_end,
+            splitter,
+            reasoning: String::new(),
             sent_reasoning: false,
             has_tools,
             begin: echo.len(),
@@ -95,28 +108,40 @@ impl Choice {
 
     /// Returns the reasoning that precedes a structured output, once the reasoning is complete.
     pub(crate) fn thoughts(&self) -> Option<&str> {
-        let is_last = self.end.is_some();
-        self.thoughts.as_ref()?.reasoning(is_last)
+        let is_complete = self.end.is_some() || self.splitter.as_ref()?.is_past_reasoning();
+        let reasoning = self.reasoning.trim();
+        (is_complete && !reasoning.is_empty()).then_some(reasoning)
     }
 
-    pub(crate) fn push(
-        &mut self,
-        mut tokens: &[u32],
-        tokenizer: &Tokenizer,
-    ) -> Result<(), ModelError> {
+    pub(crate) fn push(&mut self, tokens: &[u32], tokenizer: &Tokenizer) -> Result<(), ModelError> {
         self.tokens.extend(tokens);
-        if let Some(thoughts) = &mut self.thoughts {
-            let (text, rest) = thoughts.take(tokens, tokenizer)?;
-            self.text += &text;
-            tokens = rest;
-        }
-        let visible = if self.has_tools {
-            tina_chat::strip_non_tool_specials(tokens, tokenizer)?
-        } else {
-            tokens.to_vec()
+        let kept = KeptMarkers {
+            reasoning: true,
+            tool_calls: self.has_tools,
         };
-        self.text += &self.stream.push(tokenizer, &visible, false)?;
+        let text = self
+            .stream
+            .push(tokenizer, &kept.filter(tokens, tokenizer), false)?;
+        self.push_text(&text);
         Ok(())
+    }
+
+    fn push_text(&mut self, text: &str) {
+        let Some(splitter) = &mut self.splitter else {
+            self.text += text;
+            return;
+        };
+        for piece in splitter.push(text) {
+            self.push_piece(piece);
+        }
+    }
+
+    fn push_piece(&mut self, piece: ReplyPiece) {
+        match piece {
+            ReplyPiece::Reasoning(text) => self.reasoning += &text,
+            ReplyPiece::Closing(_) => {}
+            ReplyPiece::Answer(text) => self.text += &text,
+        }
     }
 
     /// Finishes the choice after its last token: truncates the text at the first stop string and
@@ -127,7 +152,12 @@ impl Choice {
         reply: &Reply,
         tokenizer: &Tokenizer,
     ) -> Result<(), ModelError> {
-        self.text += &self.stream.push(tokenizer, &[], true)?;
+        let last = self.stream.push(tokenizer, &[], true)?;
+        self.push_text(&last);
+        if let Some(held) = self.splitter.as_mut().and_then(ReasoningStream::finish) {
+            self.push_piece(held);
+        }
+
         let answer = &self.text[self.begin..];
         let stops = reply.plan.stop.iter();
         let found = stops.filter_map(|stop| Some((answer.find(stop)?, stop)));
@@ -140,10 +170,10 @@ impl Choice {
         let stop = stop.map(|(_, stop)| stop.clone());
         self.text.truncate(cut.unwrap_or(self.text.len()));
         if self.has_tools
-            && let Some((before, found)) = calls::calls(&self.text, &reply.plan.tools)
+            && let Some(found) = self.parse_calls(&reply.plan)
         {
-            self.text.truncate(before);
-            self.calls = found;
+            self.text.truncate(found.text_len);
+            self.calls = found.calls;
             finish = "tool_calls";
         }
         self.end = Some(Ending {
@@ -151,6 +181,15 @@ impl Choice {
             stop,
         });
         Ok(())
+    }
+
+    fn parse_calls(&self, plan: &GenerationRequest) -> Option<calls::ToolCalls> {
+        let reply = if plan.has_grammar() {
+            ParsedReply::without_prompt(&self.text)
+        } else {
+            ParsedReply::new(&self.text, &self.prompt_end, plan.reasoning)
+        };
+        reply.tool_calls(&plan.tools)
     }
 
     /// Returns the model's output in the form used in the user feedback file: the tool calls if

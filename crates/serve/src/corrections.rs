@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tina_data::{QuestionTemplate, ToolList, answer_tokens};
-use tina_model::TextModel;
+use tina_data::{QuestionTemplate, ReplyFormat, ToolList, reference_message};
+use tina_reply::ReasoningMode;
 use tina_reward::calls::ExpectedCall;
 
 use crate::{ChatFormat, UserPromptTemplate, messages, request::Fields};
@@ -66,7 +66,8 @@ impl Correction {
     ///
     /// # Errors
     /// Fails if they can't be trained on, for example because they exceed the model's context.
-    pub fn tokens(&self, model: &TextModel) -> Result<[Vec<u32>; 2], String> {
+    pub fn tokens(&self, format: &ChatFormat) -> Result<[Vec<u32>; 2], String> {
+        let model = &format.text;
         let (tokenizer, context) = (&model.tokenizer, model.config.max_positions);
         let too_long = |length: String| {
             format!(
@@ -86,7 +87,14 @@ impl Correction {
         if prompt.is_empty() {
             return Err("the prompt is empty".to_owned());
         }
-        let answer = answer_tokens(model, &self.answer, &self.prompt);
+        // A rated response is trained on as it was sampled, even if it skipped required reasoning.
+        let reasoning = if self.is_correct() {
+            format.reasoning
+        } else {
+            ReasoningMode::Optional
+        };
+        let reply = reference_message(&self.answer, model);
+        let answer = ReplyFormat::new(model, reasoning).target_tokens(&self.prompt, &reply);
         let answer = answer.map_err(|error| error.to_string())?;
         let length = prompt.len() + answer.len();
         if length > context {
@@ -125,7 +133,7 @@ impl CorrectionFormat<'_> {
             answer,
             reward,
         };
-        correction.tokens(&self.format.text)?;
+        correction.tokens(self.format)?;
         Ok(correction)
     }
 

@@ -48,6 +48,7 @@ use tina_config::RunConfig;
 use tina_data::{QuestionTemplate, ToolList};
 use tina_model::{Decoder, Distribution, TextModel};
 use tina_proto::v1::SamplingParams;
+use tina_reply::ReasoningMode;
 
 pub use chat::{ChatRequest, ChatResponse};
 pub use corrections::{Correction, CorrectionFormat};
@@ -70,6 +71,7 @@ pub struct ChatFormat {
     pub system: Option<String>,
     /// The run's tool definitions, used for a request that has `tool_choice` but no `tools`.
     pub tools: Vec<Value>,
+    pub reasoning: ReasoningMode,
 }
 
 /// The run's prompt template, and the user messages that it is applied to.
@@ -116,6 +118,7 @@ impl ChatFormat {
             text,
             system: None,
             tools: Vec::new(),
+            reasoning: ReasoningMode::Optional,
         }
     }
 
@@ -123,6 +126,7 @@ impl ChatFormat {
     pub fn for_run(config: &RunConfig, text: TextModel) -> Self {
         let tools = ToolList::from_config(config).ok().flatten();
         Self {
+            reasoning: config.reasoning_mode(),
             sampling: SamplingParams {
                 // Decoding is constrained only if the request specifies a grammar.
                 form: String::new(),

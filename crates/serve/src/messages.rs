@@ -1,15 +1,14 @@
 //! Turns a conversation into a prompt, with the model's chat template.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
-use tina_chat::{Renderer, parse_tool_arguments};
+use tina_chat::Renderer;
+use tina_model::{ChatMessage, ChatRole, ChatToolCall};
 
 use crate::{ApiError, ChatFormat, UserPromptTemplate, request::Fields};
 
 /// The roles of messages. `developer` is OpenAI's new name for `system`.
 const ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
-/// Additional message fields that are passed on, because chat templates read them.
-const OTHERS: [&str; 4] = ["tool_call_id", "name", "reasoning_content", "reasoning"];
 
 pub(crate) fn prompt(
     fields: Fields<'_>,
@@ -64,11 +63,9 @@ pub(crate) fn text(
     {
         let asked = messages
             .iter_mut()
-            .filter(|message| message["role"] == "user");
-        for content in asked.map(|message| &mut message["content"]) {
-            if let Value::String(question) = content {
-                *question = ask.template.apply(question);
-            }
+            .filter(|message| message.role == ChatRole::User);
+        for content in asked.filter_map(|message| message.content.as_mut()) {
+            *content = ask.template.apply(content);
         }
     }
     let text = renderer.conversation(messages, format.system.clone());
@@ -82,8 +79,8 @@ fn within(at: usize, error: &ApiError) -> ApiError {
     ApiError::field(name, problem.trim_start_matches(": "))
 }
 
-/// Validates a message and converts it to the format that chat templates expect.
-fn message(given: Fields<'_>) -> Result<Value, ApiError> {
+/// Validates a message of a request.
+fn message(given: Fields<'_>) -> Result<ChatMessage, ApiError> {
     let role = given.get::<String>("role")?.unwrap_or_default();
     if !ROLES.contains(&&*role) {
         let problem = format!("{role:?} is not one of {}", ROLES.join(", "));
@@ -92,23 +89,33 @@ fn message(given: Fields<'_>) -> Result<Value, ApiError> {
     let role = if role == "developer" { "system" } else { &role };
     let content = given.value("content");
     let content = content.map(|content| content_text(content, "content"));
-    let mut message = json!({"role": role, "content": content.transpose()?});
-    for name in OTHERS {
-        if let Some(value) = given.get::<String>(name)? {
-            message[name] = value.into();
-        }
-    }
-    let mut calls: Vec<Value> = given.get("tool_calls")?.unwrap_or_default();
-    if !parse_tool_arguments(&mut calls) {
+    let calls: Vec<Value> = given.get("tool_calls")?.unwrap_or_default();
+    Ok(ChatMessage {
+        role: ChatRole::from_name(role),
+        content: content.transpose()?,
+        reasoning: given.get("reasoning_content")?.or(given.get("reasoning")?),
+        tool_calls: calls.iter().map(tool_call).collect::<Result<_, _>>()?,
+        tool_call_id: given.get("tool_call_id")?,
+        name: given.get("name")?,
+    })
+}
+
+fn tool_call(given: &Value) -> Result<ChatToolCall, ApiError> {
+    let function = &given["function"];
+    let Some((name, arguments)) = function["name"].as_str().zip(function.get("arguments")) else {
         let problem = "each tool call needs function.name and function.arguments";
         return Err(ApiError::field("tool_calls", problem));
-    }
-    // Omit `tool_calls` if the list is empty, because some chat templates check only whether the
-    // key exists.
-    if !calls.is_empty() {
-        message["tool_calls"] = calls.into();
-    }
-    Ok(message)
+    };
+
+    // OpenAI's clients send the arguments as a JSON string, but chat templates expect an object.
+    let parsed = arguments
+        .as_str()
+        .and_then(|text| serde_json::from_str(text).ok());
+    Ok(ChatToolCall {
+        id: given["id"].as_str().map(str::to_owned),
+        name: name.to_owned(),
+        arguments: parsed.unwrap_or_else(|| arguments.clone()),
+    })
 }
 
 /// Returns the text of a message's content. Parts are joined by newlines, as in vLLM and llama.cpp.

@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tina_reward::calls::ParsedToolCall;
+use tina_reply::calls::ParsedToolCall;
 
 use crate::{
     ApiError,

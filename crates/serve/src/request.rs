@@ -6,6 +6,7 @@ use tina_config::{MAX_STOP_BYTES, MAX_STOPS};
 use tina_grammar::Grammar;
 use tina_model::Distribution;
 use tina_proto::v1::SamplingParams;
+use tina_reply::ReasoningMode;
 
 use crate::{ApiError, ChatFormat, ServedModel, UserPromptTemplate, grammar, messages};
 
@@ -22,6 +23,7 @@ const PENALTIES: [&str; 2] = ["repetition_penalty", "repeat_penalty"];
 /// A validated and tokenized request.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct GenerationRequest {
+    pub(crate) reasoning: ReasoningMode,
     /// Whether this is a chat completion rather than a text completion.
     pub(crate) chat: bool,
     pub(crate) prompts: Vec<Vec<u32>>,
@@ -177,6 +179,7 @@ pub(crate) fn chat_with(
     check_tools(&offered)?;
     let plan = GenerationRequest {
         chat: true,
+        reasoning: format.reasoning,
         top_logprobs: ranked,
         ..GenerationRequest::default()
     };

@@ -92,6 +92,7 @@ pub(crate) fn served() -> ServedModel {
             text: model.text,
             system: None,
             tools: Vec::new(),
+            reasoning: Default::default(),
         },
         decoder: Arc::new(decoder),
         run: None,

@@ -4,7 +4,7 @@
 //! different writing style, country and set of tool arguments.
 
 use serde_json::{Map, Value, json};
-use tina_reward::strip_reasoning;
+use tina_reply::ThinkBlock;
 
 use crate::task::{
     ExampleKind, GeneratedExample, GenerationTask, MAX_FEW_SHOT_EXAMPLES, NO_FUNCTION,
@@ -213,7 +213,7 @@ impl GenerationBatch<'_> {
 
     /// Extracts the examples from a reply. This tolerates surrounding text and truncated output.
     pub(crate) fn read(&self, reply: &str) -> Vec<Result<GeneratedExample, RejectionReason>> {
-        let reply = strip_reasoning(reply);
+        let reply = ThinkBlock::strip(reply);
         let objects = reply.match_indices('{').filter_map(|(at, _)| {
             let mut values = serde_json::Deserializer::from_str(&reply[at..]).into_iter::<Value>();
             values.next()?.ok()

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tina_data::Example;
 use tina_hub::{OpenAiServer, ServerError};
+use tina_model_files::{ChatMessage, ChatRole};
 use tina_proto::version::{hex, sha256};
 
 use crate::lines::LineFile;
@@ -56,24 +57,27 @@ impl RemotePrompt {
     /// Builds the same conversation that training uses for this example. `system` is added if the
     /// example has no system message.
     pub fn from_example(example: &Example, system: Option<&str>) -> Self {
-        let turn = |role: &str, content: &str| json!({"role": role, "content": content});
-        let (mut messages, mut tools) = (Vec::new(), Vec::new());
-        if let Some(chat) = &example.tool_chat {
-            messages.extend_from_slice(&chat.messages);
-            tools.extend_from_slice(chat.tools.functions());
-        } else {
-            messages.extend(
-                example
-                    .earlier
-                    .iter()
-                    .map(|one| turn(&one.role, &one.content)),
-            );
-            messages.push(turn("user", &example.prompt));
+        let mut messages = example.history().to_vec();
+        let mut tools = Vec::new();
+        match &example.tool_chat {
+            Some(chat) => tools.extend_from_slice(chat.tools.functions()),
+            None => messages.push(ChatMessage::user(&example.prompt)),
         }
-        if messages.first().is_some_and(|one| one["role"] != "system") {
-            messages.splice(..0, system.map(|text| turn("system", text)));
+        if messages
+            .first()
+            .is_some_and(|one| one.role != ChatRole::System)
+        {
+            messages.splice(..0, system.map(ChatMessage::system));
         }
-        Self { messages, tools }
+
+        // Some providers reject a request that has the reasoning of earlier turns.
+        for message in &mut messages {
+            message.reasoning = None;
+        }
+        Self {
+            messages: messages.iter().map(ChatMessage::to_json).collect(),
+            tools,
+        }
     }
 
     /// Builds the request body, with greedy decoding.

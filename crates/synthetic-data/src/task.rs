@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use tina_data::{Example, ToolList};
+use tina_reply::{ParsedReply, ReasoningMode};
 use tina_reward::{ReferenceAnswer, Verifier};
 
 use crate::RemotePrompt;
@@ -204,7 +205,10 @@ impl GenerationTask {
             Verifier::General
         };
         let prompt = format!("Answer with one of: {}.", self.labels().join(", "));
-        let verdict = verifier.verify(&ReferenceAnswer::read(&example.answer), reply, &prompt);
+        let verdict = verifier.verify(
+            &ReferenceAnswer::read(&example.answer),
+            &ParsedReply::new(reply, &prompt, ReasoningMode::Optional),
+        );
         // The verifier doesn't score long free-text answers, so also accept a reply that equals the
         // answer exactly.
         verdict.outcome.is_correct() == Some(true) || reply.trim() == example.answer.trim()

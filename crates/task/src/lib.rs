@@ -29,7 +29,7 @@ pub use self::{
     entities::{has_no_entities, is_annotation},
     error_rate::Errors,
     labels::{NO_LABEL, read_flag, read_labels, split_labels},
-    output::{Output, final_answer},
+    output::Output,
     record::{is_record, json_schema},
     score::parse_score,
     text::SUMMARIES,
@@ -95,6 +95,8 @@ pub struct RawTarget {
     /// The value as plain texts, each of which is a correct answer. This is empty if the value is
     /// empty or is a structure.
     pub texts: Vec<String>,
+    /// The reasoning that the target's message has in a field of its own.
+    pub reasoning: Option<String>,
     /// The row's input.
     pub input: String,
     /// The tokens of the input, if the dataset has it as a list.
@@ -253,6 +255,7 @@ mod testing {
 
     pub(crate) fn raw(input: &str, value: Value) -> RawTarget {
         RawTarget {
+            reasoning: None,
             texts: output::scalar(&value)
                 .filter(|text| !text.is_empty())
                 .into_iter()

@@ -1,13 +1,14 @@
 //! The answer in a completion, and the text normalization that all tasks share.
 
 use serde_json::Value;
+use tina_reply::ParsedReply;
 use tina_verifier::ReferenceAnswer;
 use unicode_normalization_alignments::UnicodeNormalization as _;
 
 /// A model's answer, with what it is measured against.
 #[derive(Clone, Debug, Default)]
 pub struct Output<'a> {
-    /// The answer without the reasoning before it. See [`final_answer`].
+    /// The answer without the reasoning. It is empty if the reasoning never ends.
     pub text: &'a str,
     /// The correct answers, as [`crate::Task::write_target`] wrote them.
     pub references: Vec<&'a str>,
@@ -19,25 +20,20 @@ pub struct Output<'a> {
 
 impl<'a> Output<'a> {
     /// Pairs a completion with its reference answers, and leaves out the reasoning of both.
-    /// `prompt` is empty if it is unknown.
-    pub fn new(completion: &'a str, prompt: &str, reference: &'a ReferenceAnswer) -> Self {
+    pub fn new(reply: &ParsedReply<'a>, reference: &'a ReferenceAnswer) -> Self {
         let references = reference.each().iter();
         Self {
-            text: final_answer(completion, prompt),
-            references: references.map(|one| final_answer(one.text(), "")).collect(),
+            text: final_answer(reply),
+            references: references
+                .map(|one| final_answer(&ParsedReply::without_prompt(one.text())))
+                .collect(),
             ..Self::default()
         }
     }
 }
 
-/// Returns the part of a completion after its reasoning. That is empty if the reasoning was opened,
-/// by the completion or at the end of the prompt, and never closed.
-pub fn final_answer<'a>(completion: &'a str, prompt: &str) -> &'a str {
-    match completion.rsplit_once("</think>") {
-        Some((_, answer)) => answer.trim(),
-        None if completion.contains("<think>") || prompt.trim_end().ends_with("<think>") => "",
-        None => completion.trim(),
-    }
+fn final_answer<'a>(reply: &ParsedReply<'a>) -> &'a str {
+    reply.answer().unwrap_or_default().trim()
 }
 
 /// Composes accents and collapses whitespace. Case, accents and punctuation are kept.
@@ -88,9 +84,11 @@ mod tests {
 
     #[test]
     fn reasoning_that_never_ends_has_no_answer() {
-        assert_eq!(final_answer("<think>a</think> b ", ""), "b");
-        assert_eq!(final_answer("<think>so b", ""), "");
-        assert_eq!(final_answer("so b", "Why?<think>\n"), "");
-        assert_eq!(final_answer("b", "<think>\n\n</think>\n"), "b");
+        let answer =
+            |text, prompt| final_answer(&ParsedReply::new(text, prompt, Default::default()));
+        assert_eq!(answer("<think>a</think> b ", ""), "b");
+        assert_eq!(answer("<think>so b", ""), "");
+        assert_eq!(answer("so b", "Why?<think>\n"), "");
+        assert_eq!(answer("b", "<think>\n\n</think>\n"), "b");
     }
 }

@@ -4,19 +4,18 @@
 //! - `answer` is the general verifier, which extracts and compares answers of all kinds. Its
 //!   `rules` define what an answer is.
 //! - `math` parses and compares mathematical expressions. [`MathConfig`] reproduces math-verify.
-//! - `number` extracts exact numbers from text. [`literal`] parses JSON and Python literals.
+//! - `number` extracts exact numbers from text.
 //!
 //! Verification is deterministic, and takes bounded work for any input.
 
 mod answer;
-pub mod literal;
 mod math;
 mod number;
 mod pattern;
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-pub use answer::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind, reasoning::reply};
+pub use answer::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
 pub use math::{
     Difference, MathConfig, UnscoredReason, Verification, VerifyOutcome, parse::ParseError,
 };
@@ -26,9 +25,4 @@ pub fn hash(what: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     what.hash(&mut hasher);
     hasher.finish()
-}
-
-/// Returns the text after the last `</think>`, or the whole text if there is no such tag.
-pub fn strip_reasoning(text: &str) -> &str {
-    text.rsplit_once("</think>").map_or(text, |(_, said)| said)
 }

@@ -7,6 +7,7 @@ use tina_config::RunConfig;
 use tina_coordinator::evaluation::{EvaluationReport, EvaluationResult, SuiteExamples};
 use tina_detect::TargetKind;
 use tina_hub::OpenAiServer;
+use tina_reply::{ParsedReply, ReasoningMode};
 use tina_reward::Verifier;
 use tina_run_state::statistics::{Estimate, mean_share};
 use tina_synthetic_data::{Price, RemoteFinish, RemoteModel, RemotePrompt, RemoteReply};
@@ -170,7 +171,9 @@ impl Baseline {
             let mut correct = Vec::new();
             for ((example, _), reply) in examples.into_iter().zip(&replies) {
                 let (reference, prompt) = (&example.answer, &example.prompt);
-                let judged = self.judge.verify(reference, &reply.text, prompt);
+                // Hosted models return their reasoning separately, if they reason at all.
+                let reply = ParsedReply::new(&reply.text, prompt, ReasoningMode::Optional);
+                let judged = self.judge.verify(reference, &reply);
                 correct.push(f64::from(judged.outcome.is_correct() == Some(true)));
             }
             let mean = |of: &dyn Fn(&RemoteReply) -> f64| {

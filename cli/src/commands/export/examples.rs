@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use serde_json::{Value, json};
 use tina_config::RunConfig;
 use tina_data::{DataError, Example, PromptRenderer, ToolList};
+use tina_model::{ChatMessage, ChatRole};
 use tina_run::Run;
 
 use crate::{Failure, commands::data::print_note, example::UsageExample};
@@ -15,17 +16,19 @@ const MAX_EXAMPLES: usize = 50;
 /// A chat request, as a client sends it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ChatRequest {
-    pub(super) messages: Vec<Value>,
+    pub(super) messages: Vec<ChatMessage>,
     pub(super) tools: Vec<Value>,
+    /// Whether the last user message is sent as a list of content parts.
+    has_parts: bool,
 }
 
 impl ChatRequest {
     pub(super) fn system(&self) -> Option<&str> {
         let first = self.messages.first()?;
-        if first["role"] != "system" {
+        if first.role != ChatRole::System {
             return None;
         }
-        first["content"].as_str()
+        first.content.as_deref()
     }
 
     /// Whether the request has turns before its last message, other than a system message.
@@ -33,23 +36,33 @@ impl ChatRequest {
         self.messages.len() > 1 + usize::from(self.system().is_some())
     }
 
-    /// Returns the request with the last user message as a list of content parts.
-    pub(super) fn with_parts(mut self) -> Self {
-        let text = self.last_message().to_owned();
-        if let Some(last) = self
+    /// Returns the messages as the client sends them.
+    pub(super) fn json_messages(&self) -> Vec<Value> {
+        let mut all: Vec<Value> = self.messages.iter().map(ChatMessage::to_json).collect();
+        let ends_with_user = self
             .messages
-            .last_mut()
-            .filter(|last| last["role"] == "user")
+            .last()
+            .is_some_and(|last| last.role == ChatRole::User);
+        if self.has_parts
+            && ends_with_user
+            && let Some(last) = all.last_mut()
         {
-            last["content"] = json!([{"type": "text", "text": text}]);
+            last["content"] = json!([{"type": "text", "text": self.last_message()}]);
         }
-        self
+        all
+    }
+
+    pub(super) fn with_parts(self) -> Self {
+        Self {
+            has_parts: true,
+            ..self
+        }
     }
 
     /// Returns the text of the last message.
     pub(super) fn last_message(&self) -> &str {
         let last = self.messages.last();
-        last.and_then(|last| last["content"].as_str()).unwrap_or("")
+        last.map_or("", ChatMessage::text)
     }
 }
 
@@ -105,7 +118,7 @@ pub(super) fn stand_in(
         id: "for the model card".to_owned(),
         tool_chat: tools.map(|tools| tina_data::ToolChat {
             tools: tools.into(),
-            messages: vec![json!({"role": "user", "content": usage.message})],
+            messages: vec![ChatMessage::user(&usage.message)],
         }),
         prompt: usage.message,
         question: usage.question,
@@ -126,23 +139,16 @@ pub(super) fn stand_in(
 
 /// Converts an example to a request. `system` is used if the example has no system message.
 fn request(example: &Example, system: Option<&str>) -> ChatRequest {
-    let mut request = match &example.tool_chat {
-        Some(chat) => ChatRequest {
-            messages: chat.messages.clone(),
-            tools: chat.tools.functions().to_vec(),
-        },
-        None => {
-            let earlier = example.earlier.iter();
-            let earlier = earlier.map(|turn| json!({"role": turn.role, "content": turn.content}));
-            let last = json!({"role": "user", "content": example.prompt});
-            ChatRequest {
-                messages: earlier.chain([last]).collect(),
-                tools: Vec::new(),
-            }
-        }
+    let mut request = ChatRequest {
+        messages: example.history().to_vec(),
+        ..ChatRequest::default()
     };
+    match &example.tool_chat {
+        Some(chat) => request.tools = chat.tools.functions().to_vec(),
+        None => request.messages.push(ChatMessage::user(&example.prompt)),
+    }
     if let (None, Some(system)) = (request.system(), system) {
-        let message = json!({"role": "system", "content": system});
+        let message = ChatMessage::system(system);
         request.messages.insert(0, message);
     }
     request

@@ -6,8 +6,7 @@ mod tools;
 use serde_json::json;
 use tina_chat::RunPrompt;
 use tina_config::RunConfig;
-use tina_data::turn;
-use tina_model::{ChatTemplate, TextModel};
+use tina_model::{ChatMessage, ChatRole, ChatTemplate, TextModel};
 
 // Placeholder messages. Rendering them with the chat template reveals the text that the template
 // puts around each message.
@@ -200,7 +199,9 @@ impl TurnDelimiters {
     /// put fixed text around the messages.
     fn from_template(chat: &ChatTemplate, first_token: &str) -> Option<Self> {
         let render = |turns: &[(&str, &str)], answer: bool| {
-            let turns = turns.iter().map(|(role, content)| turn(role, *content));
+            let turns = turns
+                .iter()
+                .map(|(role, content)| ChatMessage::new(ChatRole::from_name(role), *content));
             let turns: Vec<_> = turns.collect();
             let text = chat.render(&turns, answer).ok()?;
             Some(text.strip_prefix(first_token).unwrap_or(&text).to_owned())

@@ -136,7 +136,7 @@ impl ExportPrompt {
         if filled.as_deref() == Some(request.last_message())
             && let Some(last) = request.messages.last_mut()
         {
-            last["content"] = example.question.as_str().into();
+            last.content = Some(example.question.clone());
         }
         if request.system().is_some() && request.system() == self.carried.system.as_deref() {
             request.messages.remove(0);
@@ -193,14 +193,14 @@ fn render(model: &TextModel, request: &ChatRequest) -> Result<Vec<u32>, Failure>
     let has_calls = request
         .messages
         .iter()
-        .any(|message| !message["tool_calls"].is_null());
+        .any(|message| message.has_tool_calls());
     let text = if has_calls {
         // Servers adapt earlier tool calls to what a template accepts, as this renderer does.
         let renderer = Renderer::new(template, &model.tokenizer, &request.tools, Map::new());
         renderer.conversation(request.messages.clone(), None)?
     } else {
         template.render_json(
-            &request.messages,
+            &request.json_messages(),
             &tina_chat::tool_variables(&request.tools),
             true,
         )?

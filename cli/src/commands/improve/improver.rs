@@ -4,10 +4,11 @@
 use std::{collections::HashSet, sync::Arc};
 
 use tina_config::RunConfig;
-use tina_coordinator::scoring::{CompletionToScore, Scorer};
+use tina_coordinator::scoring::{CompletionToScore, DecodedCompletion, Scorer};
 use tina_data::{Dataset, Prompt};
-use tina_model::{Adapter, Decoder, TextModel};
+use tina_model::{Adapter, Decoder};
 use tina_proto::v1::{FinishReason, SamplingParams};
+use tina_reply::ParsedReply;
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer,
     calls::{ExpectedCall, parse_completion_calls, score_tool_calls},
@@ -39,8 +40,8 @@ pub(super) struct TokenizedCorrection {
 }
 
 impl TokenizedCorrection {
-    pub(super) fn new(correction: Correction, model: &TextModel) -> Result<Self, Failure> {
-        let [prompt, tokens] = correction.tokens(model)?;
+    pub(super) fn new(correction: Correction, format: &ChatFormat) -> Result<Self, Failure> {
+        let [prompt, tokens] = correction.tokens(format)?;
         let sequence = TrainingSequence {
             // Rewards from 0 to 1 map to advantages from -1 to 1, so 0.5 gives no gradient.
             advantage: (2.0 * correction.reward - 1.0).into(),
@@ -56,7 +57,7 @@ impl TokenizedCorrection {
 /// A completion from greedy decoding.
 struct GreedyCompletion {
     tokens: Vec<u32>,
-    text: String,
+    decoded: DecodedCompletion,
     is_truncated: bool,
 }
 
@@ -260,15 +261,19 @@ impl<'a> Improver<'a> {
                 .zip(0..)
                 .map(|((example, completion), number)| {
                     let view = CompletionView {
-                        text: &completion.text,
+                        reply: ParsedReply::new(
+                            &completion.decoded.text,
+                            &example.text,
+                            self.config.reasoning_mode(),
+                        ),
                         tokens: CompletionTokens::Ids(&completion.tokens),
                         reference: &example.reference,
-                        prompt: &example.text,
                         truncated: completion.is_truncated,
                         outcomes: OutcomeCache::default(),
                     };
                     CompletionToScore {
                         view,
+                        program_text: &completion.decoded.program_text,
                         example_id: &example.id,
                         row: example.row.as_deref(),
                         group: RoundId::eval(0).group(number),
@@ -298,9 +303,10 @@ impl<'a> Improver<'a> {
     }
 
     fn compare(&self, correction: &Correction, completion: &GreedyCompletion) -> CheckedResponse {
-        let text = completion.text.trim();
+        let text = completion.decoded.text.trim();
         let wanted = ExpectedCall::from_reference(&correction.answer);
-        let calls = parse_completion_calls(text, &wanted, &correction.prompt);
+        let reply = ParsedReply::new(text, &correction.prompt, self.config.reasoning_mode());
+        let calls = parse_completion_calls(&reply, &wanted);
         let judge = if correction.is_correct() {
             self.config.eval_verifier()
         } else {
@@ -308,11 +314,7 @@ impl<'a> Improver<'a> {
         };
         let is_same = if wanted.is_empty() {
             let judged = |judge: tina_reward::Verifier| {
-                judge.verify(
-                    &ReferenceAnswer::read(&correction.answer),
-                    text,
-                    &correction.prompt,
-                )
+                judge.verify(&ReferenceAnswer::read(&correction.answer), &reply)
             };
             // The user may have rated a response that was truncated at a lower token limit.
             let continues_rated = !correction.is_correct()
@@ -373,11 +375,7 @@ impl<'a> Improver<'a> {
         done.sort_by_key(|(id, _)| *id);
         let read = done.into_iter().map(|(_, completion)| {
             Ok(GreedyCompletion {
-                text: if self.config.has_tool_call_reward() {
-                    tina_chat::decode_with_tool_markers(&completion.tokens, &text.tokenizer)?
-                } else {
-                    text.tokenizer.decode(&completion.tokens, true)?
-                },
+                decoded: self.scorer.decode(&completion.tokens, &text.tokenizer)?,
                 is_truncated: completion.finish_reason() == FinishReason::Length,
                 tokens: completion.tokens,
             })

@@ -436,17 +436,25 @@ fn sft_completion(
     prompt: &[u32],
     example: &SftExample,
 ) -> v1::TrainingCompletion {
+    let mut tokens = example.tokens.clone();
+    tokens.extend(
+        example
+            .separate
+            .iter()
+            .flat_map(|sequence| &sequence.target),
+    );
+    let is_episode = !example.masked.is_empty() || !example.separate.is_empty();
     let completion = v1::Completion {
         group_id: group.to_wire(),
-        tokens: example.tokens.clone(),
         // The learner expects log-probs, but doesn't use them for SFT.
-        logprobs: vec![0.0; example.tokens.len()],
+        logprobs: vec![0.0; tokens.len()],
+        tokens,
         finish_reason: v1::FinishReason::Stop.into(),
         versions: vec![v1::VersionSpan {
             start: 0,
             version: Some(version.to_wire()),
         }],
-        episode: (!example.masked.is_empty()).then(|| sft_episode(prompt, example)),
+        episode: is_episode.then(|| sft_episode(prompt, example)),
         ..v1::Completion::default()
     };
     v1::TrainingCompletion {
@@ -456,7 +464,7 @@ fn sft_completion(
     }
 }
 
-/// Describes an SFT example with masked tokens as a multi-turn episode, because the learner trains
+/// Describes an SFT example with several replies as a multi-turn episode, because the learner trains
 /// only on the model's turns of an episode.
 fn sft_episode(prompt: &[u32], example: &SftExample) -> v1::Episode {
     let masked = example.masked.iter().map(|(at, tokens)| (*at, &tokens[..]));
@@ -469,10 +477,20 @@ fn sft_episode(prompt: &[u32], example: &SftExample) -> v1::Episode {
         sampled_tokens: (end - start) as u32,
         form: String::new(),
     });
+
+    let mut conversations = vec![v1::Conversation {
+        turns: turns.collect(),
+    }];
+    for sequence in &example.separate {
+        let turn = v1::Turn {
+            context_tokens: sequence.prompt.clone(),
+            sampled_tokens: sequence.target.len() as u32,
+            form: String::new(),
+        };
+        conversations.push(v1::Conversation { turns: vec![turn] });
+    }
     v1::Episode {
-        conversations: vec![v1::Conversation {
-            turns: turns.collect(),
-        }],
+        conversations,
         reason: String::new(),
     }
 }

@@ -2,10 +2,11 @@
 
 use std::ops::Range;
 
+use tina_model_files::ChatMessage;
 use tina_model_files::{ChatTemplate, Result, TextModel};
 
 use super::{ANSWER, SftExample};
-use crate::{Prompt, conversation::turn};
+use crate::Prompt;
 
 /// A placeholder for finding a user's message in a rendered chat template.
 const QUESTION: &str = "@question@";
@@ -13,9 +14,9 @@ const QUESTION: &str = "@question@";
 /// Returns the text that the chat template puts between a user's message and an earlier reply.
 pub(super) fn reply_header(template: &ChatTemplate) -> Option<String> {
     let turns = [
-        turn("user", QUESTION),
-        turn("assistant", ANSWER),
-        turn("user", "?"),
+        ChatMessage::user(QUESTION),
+        ChatMessage::assistant(ANSWER),
+        ChatMessage::user("?"),
     ];
     let text = template.render(&turns, true).ok()?;
     let (_, after_question) = text.split_once(QUESTION)?;

@@ -64,7 +64,7 @@ fn question_and_answer_are_found_in_each_form() {
         let read = read(name, &text, default, &ReaderOptions::DEFAULT);
         let first = &read.examples[0];
         assert_eq!((&*first.prompt, first.answer.text()), ("Soup 0", "good"), "{name}");
-        let has_system = first.earlier.first().is_some_and(|turn| turn.content == "Be brief.");
+        let has_system = first.earlier.first().is_some_and(|turn| turn.text() == "Be brief.");
         assert_eq!(has_system, name == "gemini.jsonl");
     }
     let unnamed = ["column_2", "column_1"];
@@ -147,7 +147,7 @@ fn runs_of_earlier_releases_read_conversations_as_they_did() {
         let text = turns.replace('\n', "");
         let read = read("p.jsonl", &text, ["question", "answer"], options);
         let turns = read.examples[0].earlier.iter();
-        turns.map(|turn| turn.role.clone()).collect::<Vec<_>>()
+        turns.map(|turn| turn.role.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(
         roles(&ReaderOptions::DEFAULT),

@@ -331,7 +331,7 @@ fn conversations_are_prompts_with_what_was_said_before() {
             ("And 3 more?", "5"),
             "{row}"
         );
-        let earlier: Vec<&str> = example.earlier.iter().map(|turn| &*turn.content).collect();
+        let earlier: Vec<&str> = example.earlier.iter().map(|turn| turn.text()).collect();
         assert_eq!(earlier, ["Be brief.", "1 + 1?", "2"], "{row}");
     }
 }
@@ -358,7 +358,10 @@ fn a_choice_by_its_index_is_right_by_letter_and_text_and_shown() {
     assert_eq!(example.prompt, "Capital of France?\n\nA) Rome\nB) Paris");
     let judged = |text: &str| {
         let prompt = format!("user\n{}\nassistant\n", example.prompt);
-        let verification = tina_reward::Verifier::General.verify(&example.answer, text, &prompt);
+        let verification = tina_reward::Verifier::General.verify(
+            &example.answer,
+            &tina_reply::ParsedReply::new(text, &prompt, Default::default()),
+        );
         verification.outcome.is_correct()
     };
     for (text, correct) in [
@@ -517,7 +520,9 @@ fn a_rows_system_message_and_earlier_turns_come_before_its_question() {
     ] {
         let (example, _) = one(&row.replace('\n', " "));
         let turns = example.earlier.iter();
-        let turns: Vec<_> = turns.map(|turn| (&*turn.role, &*turn.content)).collect();
+        let turns: Vec<_> = turns
+            .map(|turn| (turn.role.as_str(), turn.text()))
+            .collect();
         assert_eq!(
             turns,
             [

@@ -2,9 +2,11 @@
 //! chat templates expect.
 
 use serde_json::{Map, Value, json};
-use tina_reward::calls::{ParsedToolCall, calls};
+use tina_model_files::{ChatMessage, ChatRole, ChatToolCall};
+use tina_reply::{ParsedReply, calls::ParsedToolCall};
 
 use super::{ToolList, parse_if_string, parts, schema};
+use crate::traces::read_reasoning;
 
 /// The JSON keys that may hold a chat message's role. The next constant lists the keys for its
 /// content.
@@ -137,11 +139,10 @@ impl Dialogue {
     pub(super) fn finish(
         self,
         tools: &ToolList,
-    ) -> Result<(Vec<Value>, Option<TargetResponse>), String> {
+    ) -> Result<(Vec<ChatMessage>, Option<ChatMessage>), String> {
         let mut messages = Vec::with_capacity(self.turns.len());
-        let mut last = None;
-        let (mut ids, mut results) = (1.., 1..);
-        let count = self.turns.len();
+        let mut call_count = 0;
+        let mut result_count = 0;
         for (at, (role, turn)) in self.turns.into_iter().enumerate() {
             let content = message_text(&turn).ok_or_else(|| {
                 format!(
@@ -149,41 +150,26 @@ impl Dialogue {
                     at + 1
                 )
             })?;
-            if !matches!(role, "assistant" | "call") {
-                let mut message = json!({"role": role, "content": content});
-                if role == "tool" {
+            let mut message = match role {
+                "assistant" | "call" => reply(role, &turn, &content, tools)?,
+                "tool" => {
                     // Tool results are assumed to be in the same order as their calls.
-                    message["content"] = without_tags(&content).into();
-                    message["tool_call_id"] = id(results.next().unwrap_or(0)).into();
+                    result_count += 1;
+                    ChatMessage::tool_result(id(result_count), without_tags(&content))
                 }
-                messages.push(message);
-                continue;
-            }
-            let (text, calls) = answer(role, &turn, &content, tools)?;
-            if at + 1 == count {
-                last = Some(if calls.is_empty() {
-                    TargetResponse::Text(text)
-                } else {
-                    TargetResponse::Calls(calls)
-                });
-                continue;
-            }
-            let mut message = json!({"role": "assistant", "content": text});
-            if !calls.is_empty() {
-                // Use `null` content for a message that has only tool calls, because API clients do
-                // the same.
-                if text.is_empty() {
-                    message["content"] = Value::Null;
-                }
-                // Replace the original call ids, which are random and carry no training signal.
-                let calls = calls.into_iter().zip(ids.by_ref());
-                let calls = calls.map(|(call, number)| json!({"id": id(number), "type": "function", "function": call}));
-                message["tool_calls"] = calls.collect();
+                _ => ChatMessage::new(ChatRole::from_name(role), content),
+            };
+            // The original call ids are random and carry no training signal.
+            for call in &mut message.tool_calls {
+                call_count += 1;
+                call.id = Some(id(call_count));
             }
             messages.push(message);
         }
+
+        let last = messages.pop_if(|last| last.role == ChatRole::Assistant);
         match messages.last() {
-            Some(message) if message["role"] != "system" => Ok((messages, last)),
+            Some(message) if message.role != ChatRole::System => Ok((messages, last)),
             _ => Err("the conversation has no message for the model to respond to".to_owned()),
         }
     }
@@ -215,13 +201,8 @@ fn without_tags(text: &str) -> &str {
     inner.map_or(text, str::trim)
 }
 
-/// Returns the text and the tool calls of an assistant message.
-fn answer(
-    role: &str,
-    turn: &Value,
-    content: &str,
-    tools: &ToolList,
-) -> Result<(String, Vec<Value>), String> {
+/// Parses an assistant message.
+fn reply(role: &str, turn: &Value, content: &str, tools: &ToolList) -> Result<ChatMessage, String> {
     let list = match role {
         "call" => parse_if_string(&content.into()),
         _ => parse_if_string(&turn["tool_calls"]),
@@ -236,27 +217,38 @@ fn answer(
         }
         _ => Vec::new(),
     };
-    if !list.is_empty() {
-        let text = if role == "call" { "" } else { content };
-        let calls: Result<_, String> = list.iter().map(call).collect();
-        return Ok((text.to_owned(), calls?));
+
+    let mut message = if list.is_empty() {
+        in_text(content, tools)
+    } else {
+        ChatMessage {
+            tool_calls: list.iter().map(call).collect::<Result<_, _>>()?,
+            ..ChatMessage::assistant(if role == "call" { "" } else { content })
+        }
+    };
+    // API clients send `null` as the content of a message that has only tool calls.
+    if message.has_tool_calls() && message.text().is_empty() {
+        message.content = None;
     }
-    Ok(in_text(content, tools))
+    message.reasoning = read_reasoning(turn);
+    Ok(message)
 }
 
-/// Parses tool calls that are embedded in text. Returns the text before them, and the calls.
-fn in_text(text: &str, tools: &ToolList) -> (String, Vec<Value>) {
-    let Some((before, calls)) = calls(text, tools.functions()) else {
-        return (text.to_owned(), Vec::new());
+/// Parses an assistant's text, which may end with tool calls.
+fn in_text(text: &str, tools: &ToolList) -> ChatMessage {
+    let Some(found) = ParsedReply::without_prompt(text).tool_calls(tools.functions()) else {
+        return ChatMessage::assistant(text);
     };
-    let call = |ParsedToolCall { name, arguments }: ParsedToolCall| {
-        let arguments: Value = serde_json::from_str(&arguments).unwrap_or_default();
-        json!({"name": name, "arguments": arguments})
-    };
-    (
-        text[..before].to_owned(),
-        calls.into_iter().map(call).collect(),
-    )
+    let mut message = ChatMessage::assistant(&text[..found.text_len]);
+    for ParsedToolCall { name, arguments } in found.calls {
+        let arguments = serde_json::from_str(&arguments).unwrap_or_default();
+        message.tool_calls.push(ChatToolCall {
+            id: None,
+            name,
+            arguments,
+        });
+    }
+    message
 }
 
 /// Returns whether an object is a tool call. A `name` key alone isn't enough, because ordinary
@@ -283,24 +275,23 @@ pub(super) fn are_calls(value: &Value) -> bool {
 
 /// If a conversation ends with tool results, splits it at the tool call that produced those
 /// results. Returns the earlier messages as the prompt, and the call as the target.
-pub(super) fn up_to_call(messages: &[Value]) -> Option<(Vec<Value>, TargetResponse)> {
+pub(super) fn up_to_call(messages: &[ChatMessage]) -> Option<(Vec<ChatMessage>, ChatMessage)> {
     let results = messages
         .iter()
         .rev()
-        .take_while(|one| one["role"] == "tool");
+        .take_while(|one| one.role == ChatRole::Tool);
     let (call, before) = messages[..messages.len() - results.count()].split_last()?;
-    let has_prompt = before.last().is_some_and(|one| one["role"] != "system");
-    let is_answered = messages.last()?["role"] == "tool";
-    if !has_prompt || !is_answered {
+    let has_prompt = before
+        .last()
+        .is_some_and(|one| one.role != ChatRole::System);
+    let is_answered = messages.last()?.role == ChatRole::Tool;
+    if !has_prompt || !is_answered || !call.has_tool_calls() {
         return None;
     }
-    let calls = call["tool_calls"].as_array()?;
-    let calls = calls.iter().map(|call| call["function"].clone());
-    Some((before.to_vec(), TargetResponse::Calls(calls.collect())))
+    Some((before.to_vec(), call.clone()))
 }
 
-/// Normalizes a tool call to `{"name": …, "arguments": {…}}`.
-fn call(given: &Value) -> Result<Value, String> {
+fn call(given: &Value) -> Result<ChatToolCall, String> {
     let own = Some(&given["function"])
         .filter(|own| own.is_object())
         .unwrap_or(given);
@@ -315,7 +306,11 @@ fn call(given: &Value) -> Result<Value, String> {
         })?,
         Some(_) => return Err(format!("the arguments of the call to {name} are not a JSON object")),
     };
-    Ok(json!({"name": name, "arguments": arguments}))
+    Ok(ChatToolCall {
+        id: None,
+        name: name.to_owned(),
+        arguments: arguments.into(),
+    })
 }
 
 /// Removes `""` from the accepted values of required arguments. The ground truth of BFCL (the
@@ -347,9 +342,10 @@ impl TargetResponse {
             _ => Vec::new(),
         };
         if !items.is_empty() && items.iter().all(is_call) {
-            return Ok(Some(Self::Calls(
-                items.iter().map(call).collect::<Result<_, _>>()?,
-            )));
+            let calls = items.iter().map(call).collect::<Result<_, _>>()?;
+            return Ok(Some(Self::from_message(&ChatMessage::from_tool_calls(
+                calls,
+            ))));
         }
         let is_truth = |item: &Value| {
             let mut fields = item.as_object().into_iter().flatten();
@@ -371,10 +367,22 @@ impl TargetResponse {
         if begins_json && !opened.is_array() && !opened.is_object() {
             return Err("the answer is not valid JSON; was it cut off?".to_owned());
         }
-        Ok(match in_text(text, tools) {
-            (_, calls) if !calls.is_empty() => Some(Self::Calls(calls)),
-            (text, _) => (!text.trim().is_empty()).then_some(Self::Text(text)),
-        })
+        let message = in_text(text, tools);
+        Ok((!text.trim().is_empty()).then(|| Self::from_message(&message)))
+    }
+
+    pub(super) fn from_message(reply: &ChatMessage) -> Self {
+        if reply.has_tool_calls() {
+            Self::Calls(
+                reply
+                    .tool_calls
+                    .iter()
+                    .map(ChatToolCall::function)
+                    .collect(),
+            )
+        } else {
+            Self::Text(reply.text().to_owned())
+        }
     }
 
     /// Checks that each call names a defined function and has valid arguments.

@@ -4,11 +4,10 @@
 use serde_json::{Value, json};
 
 use super::{messages::message_text, parse_if_string};
+use crate::traces::{read_reasoning, reasoning_part};
 
 enum ContentPart {
     Text(String),
-    /// A content part with the model's reasoning. It is dropped, because chat templates omit
-    /// reasoning from earlier turns and rewards don't score it.
     Thought,
     Call(Value),
     Result(String),
@@ -38,6 +37,9 @@ pub(super) fn plain(turn: &Value) -> Vec<Value> {
     }
     if turns.is_empty() || !texts.is_empty() {
         let mut turn = turn.clone();
+        if let Some(reasoning) = read_reasoning(&turn) {
+            turn["reasoning_content"] = reasoning.into();
+        }
         turn["content"] = texts.join("\n").into();
         if !calls.is_empty() {
             turn["tool_calls"] = calls.into();
@@ -57,8 +59,7 @@ impl ContentPart {
             return message_text(&json!({"content": result["response"]})).map(Self::Result);
         }
         match part["type"].as_str() {
-            Some("reasoning" | "thinking" | "redacted_thinking") => Some(Self::Thought),
-            _ if part["thought"] == true => Some(Self::Thought),
+            _ if reasoning_part(part).is_some() => Some(Self::Thought),
             Some("tool_call") => Some(Self::Call(parse_if_string(part.get("value")?))),
             Some("tool_use") => {
                 let call = json!({"name": part["name"], "arguments": part["input"]});

@@ -62,7 +62,7 @@ fn every_format_is_the_same_conversation() {
         let found = read(&row).unwrap();
         assert_eq!(found.answer.as_deref(), Some(REFERENCE), "{row}");
         assert_eq!(
-            found.chat.messages,
+            as_json(&found),
             [json!({"role": "user", "content": question})],
             "{row}"
         );
@@ -95,7 +95,7 @@ fn earlier_calls_and_their_results_stay_with_ids_that_are_alike() {
         {"role": "assistant", "content": "It is quiet."}]});
     let found = read(&row).unwrap();
     assert_eq!(found.answer.as_deref(), Some("It is quiet."));
-    let messages = &found.chat.messages;
+    let messages = as_json(&found);
     assert_eq!(messages[0]["role"], "system");
     let call = &messages[2]["tool_calls"][0];
     assert_eq!(
@@ -130,7 +130,8 @@ fn turns_in_parts_are_read() {
         let reference = r#"[{"name":"play","arguments":{"artist":"Air"}}]"#;
         assert_eq!(found.answer.as_deref(), Some(reference), "{row}");
         assert_eq!(Value::from(found.chat.tools.functions()), tools(), "{row}");
-        let turns = found.chat.messages.iter();
+        let messages = as_json(&found);
+        let turns = messages.iter();
         let turns: Vec<_> = turns
             .map(|turn| (&turn["role"], &turn["content"]))
             .collect();
@@ -143,7 +144,7 @@ fn turns_in_parts_are_read() {
         ]);
         assert_eq!(json!(turns), expected, "{row}");
         assert_eq!(
-            found.chat.messages[2]["tool_calls"][0]["function"]["name"],
+            as_json(&found)[2]["tool_calls"][0]["function"]["name"],
             "stop"
         );
     }
@@ -373,4 +374,8 @@ fn a_correction_may_be_a_call_in_any_form() {
     for refused in ["dim()", "brighten(room='hall')", "dim(room=)"] {
         assert!(reference(refused.into()).is_err(), "{refused}");
     }
+}
+
+fn as_json(row: &ToolRow) -> Vec<Value> {
+    row.chat.messages.iter().map(ChatMessage::to_json).collect()
 }

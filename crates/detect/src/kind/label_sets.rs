@@ -99,6 +99,7 @@ mod tests {
             let rows = cells.iter().cycle().take(30).enumerate();
             let sample: Vec<RawTarget> = rows
                 .map(|(at, cell)| RawTarget {
+                    reasoning: None,
                     value: (*cell).into(),
                     texts: vec![(*cell).to_owned()],
                     input: at.to_string(),

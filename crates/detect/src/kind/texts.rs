@@ -18,10 +18,17 @@ const SENTENCE_WORDS: usize = 3;
 /// The number of words above which an answer is too long to be compared exactly.
 const MAX_ANSWER_WORDS: usize = 12;
 
+/// Whether a target works its way to a boxed result.
+fn is_worked(raw: &RawTarget) -> bool {
+    let Some(text) = raw.texts.first() else {
+        return false;
+    };
+    let has_steps = raw.reasoning.is_some() || text.split_whitespace().count() >= WORKED_WORDS;
+    has_steps && text.contains("\\boxed")
+}
+
 pub(super) fn reasoning(_: &str, sample: &[RawTarget]) -> Option<Target> {
-    let is_worked =
-        |text: &String| text.contains("\\boxed") && text.split_whitespace().count() >= WORKED_WORDS;
-    most_of(sample, |raw| raw.texts.first().is_some_and(is_worked)).then(|| {
+    most_of(sample, is_worked).then(|| {
         Target::new(
             TargetKind::Reasoning,
             "the answers show their reasoning, and end in a boxed result",

@@ -1,7 +1,7 @@
 //! Finds the Python code in a completion. The sandbox chooses among the blocks, because that takes
 //! a Python parser.
 
-use tina_verifier::reply;
+use tina_reply::ParsedReply;
 
 /// The labels of fences that may hold the solution.
 const LANGUAGES: [&str; 6] = ["", "python", "python3", "py", "py3", "python2"];
@@ -9,9 +9,8 @@ const LANGUAGES: [&str; 6] = ["", "python", "python3", "py", "py3", "python2"];
 const CODE_STARTS: [&str; 5] = ["def ", "class ", "import ", "from ", "@"];
 
 /// Returns the fenced blocks outside the reasoning, or else the reply from where its code begins.
-/// `prompt` may open the reasoning.
-pub fn code_blocks(completion: &str, prompt: &str) -> Vec<String> {
-    let Some(reply) = reply(completion, Some(prompt)) else {
+pub fn code_blocks(reply: &ParsedReply<'_>) -> Vec<String> {
+    let Some(reply) = reply.answer() else {
         return Vec::new();
     };
     let reply = reply.replace("\r\n", "\n");
@@ -105,6 +104,10 @@ fn unfenced(reply: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn code_blocks(completion: &str, prompt: &str) -> Vec<String> {
+        super::code_blocks(&ParsedReply::new(completion, prompt, Default::default()))
+    }
 
     #[test]
     fn code_is_found_in_any_fence_or_without_one() {

@@ -10,7 +10,7 @@ use tina_data::{Dataset, PromptRenderer};
 use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::ChatTemplate;
 use tina_proto::v1::FinishReason;
-use tina_reward::calls::calls;
+use tina_reply::ParsedReply;
 
 use crate::{
     ChatFormat, ServedModel,
@@ -21,7 +21,7 @@ use crate::{
     testing::{END, random_answer, served, tokenizer_with},
 };
 
-#[path = "../../../reward/src/calls/samples.rs"]
+#[path = "../../../reply/src/calls/samples.rs"]
 mod samples;
 use samples::{Dice, add};
 
@@ -281,7 +281,11 @@ fn a_run_asks_as_the_same_conversation_is_served() {
 #[test]
 fn an_example_to_learn_from_is_the_call_as_each_family_writes_it() {
     let mut served = served();
-    let call = json!({"name": "add", "arguments": {"a": 1, "text": "x"}});
+    let call = tina_model::ChatToolCall {
+        id: None,
+        name: "add".to_owned(),
+        arguments: json!({"a": 1, "text": "x"}),
+    };
     for family in &FAMILIES {
         served = family.served(served);
         let text = &served.format.text;
@@ -318,7 +322,10 @@ fn an_exported_template_asks_as_a_run_does() {
     for tools in [vec![add(), add()], vec![]] {
         let template = text.chat.as_ref().unwrap();
         let renderer = Renderer::new(template, &text.tokenizer, &tools, Map::new());
-        let own = renderer.conversation(messages.clone(), None).unwrap();
+        let typed = messages
+            .iter()
+            .map(|one| super::message(Fields(one.as_object().unwrap())).unwrap());
+        let own = renderer.conversation(typed.collect(), None).unwrap();
         let arguments = Map::from_iter([("tools".to_owned(), tools.into())]);
         let other = exported.render_json(&messages, &arguments, true).unwrap();
         assert_eq!(own, other);
@@ -344,7 +351,7 @@ fn signatures_name_arguments_with_their_types_and_values() {
     });
     let tools = [light, json!({"name": "stop"})].map(|function| json!({"function": function}));
     let renderer = Renderer::new(&short, &tokenizer, &tools, Map::new());
-    let text = renderer.conversation(vec![json!({"role": "user", "content": "Hi"})], None);
+    let text = renderer.conversation(vec![tina_model::ChatMessage::user("Hi")], None);
     let expected = "system: Functions:\n\
         set_light(room, level: integer, mode: \"warm\"|2, items, any) Turns a light on\nstop()\n\
         To call one, answer:\n<tool_call>\n{\"name\": ..., \"arguments\": {...}}\n</tool_call>\nuser: Hi\n";
@@ -458,9 +465,9 @@ fn a_call_that_is_forced_is_written_as_each_family_writes_it() {
             let plan = request::chat(body.as_object().unwrap(), &served).unwrap();
             for seed in seeds {
                 let tokens = random_answer(&served.format.text, &plan, seed);
-                let text =
-                    tina_chat::decode_with_tool_markers(&tokens, &served.format.text.tokenizer)
-                        .unwrap();
+                let text = tina_chat::KeptMarkers::ALL
+                    .decode(&tokens, &served.format.text.tokenizer)
+                    .unwrap();
                 let (before, calls) =
                     calls(&text, &tools).unwrap_or_else(|| panic!("{}: {text}", family.name));
                 assert_eq!((before, calls.len()), (0, 1), "{}: {text}", family.name);
@@ -511,4 +518,9 @@ fn a_strict_function_is_called_with_what_its_schema_allows_or_not_at_all() {
             "{name}"
         );
     }
+}
+
+fn calls(text: &str, tools: &[Value]) -> Option<(usize, Vec<tina_reply::calls::ParsedToolCall>)> {
+    let found = ParsedReply::without_prompt(text).tool_calls(tools)?;
+    Some((found.text_len, found.calls))
 }

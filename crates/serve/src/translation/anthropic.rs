@@ -1,6 +1,7 @@
 //! Anthropic's Messages API.
 
 use serde_json::{Map, Value, json};
+use tina_model::{ChatMessage, ChatRole};
 
 use super::{
     Change, ContentBlock, ResponseFormat, ResponseState,
@@ -45,7 +46,7 @@ pub(super) fn to_chat(request: &Map<String, Value>) -> Result<Map<String, Value>
     Ok(chat)
 }
 
-fn messages(fields: Fields<'_>) -> Result<Vec<Value>, ApiError> {
+fn messages(fields: Fields<'_>) -> Result<Vec<ChatMessage>, ApiError> {
     let mut conversation = Conversation::default();
     if let Some(system) = fields.value("system") {
         let text = content_text(system, "system")?;
@@ -53,7 +54,7 @@ fn messages(fields: Fields<'_>) -> Result<Vec<Value>, ApiError> {
         // conversations. Remove the header, because it would defeat prefix caching.
         let suffix = text.strip_prefix("x-anthropic-billing-header:");
         let suffix = suffix.map(|text| text.split_once('\n').map_or("", |(_, rest)| rest));
-        conversation.add("system", suffix.unwrap_or(&text));
+        conversation.add(ChatRole::System, suffix.unwrap_or(&text));
     }
     let given: Vec<Value> = fields.get("messages")?.unwrap_or_default();
     for (at, message) in given.iter().enumerate() {
@@ -96,9 +97,9 @@ fn add(conversation: &mut Conversation, content: &Value, name: &str) -> Result<(
         );
     }
     if results.is_empty() {
-        conversation.add("user", &content_text(content, &name)?);
+        conversation.add(ChatRole::User, &content_text(content, &name)?);
     } else if !others.is_empty() {
-        conversation.add("user", &content_text(&json!(others), &name)?);
+        conversation.add(ChatRole::User, &content_text(&json!(others), &name)?);
     }
     Ok(())
 }

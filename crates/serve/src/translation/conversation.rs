@@ -4,8 +4,10 @@
 use std::sync::Once;
 
 use serde_json::{Map, Value, json};
+use tina_model::{ChatMessage, ChatRole, ChatToolCall};
+use tina_reply::ThinkTags;
 
-use super::parts::{CLOSE, OPEN, USUAL_CLOSE};
+use super::parts::USUAL_CLOSE;
 use crate::{ApiError, request::Fields};
 
 /// Builds a chat completions request from `messages` and the fields of `request`, except for the
@@ -14,13 +16,16 @@ use crate::{ApiError, request::Fields};
 pub(super) fn to_chat(
     request: &Map<String, Value>,
     own: &[&str],
-    messages: Vec<Value>,
+    messages: Vec<ChatMessage>,
     functions: fn(&Value) -> Vec<Value>,
     choice: fn(&Value) -> Value,
 ) -> Result<Map<String, Value>, ApiError> {
     let mut chat = request.clone();
     chat.retain(|name, _| !own.contains(&&**name));
-    chat.insert("messages".to_owned(), messages.into());
+    chat.insert(
+        "messages".to_owned(),
+        messages.iter().map(ChatMessage::to_json).collect(),
+    );
     let tools: Vec<Value> = Fields(request).get("tools")?.unwrap_or_default();
     chat.insert(
         "tools".to_owned(),
@@ -67,16 +72,16 @@ pub(super) fn set_thinking(chat: &mut Map<String, Value>, is_on: bool) {
 /// merged into one message.
 #[derive(Debug, Default)]
 pub(super) struct Conversation {
-    messages: Vec<Value>,
+    messages: Vec<ChatMessage>,
     /// Reasoning that will be prepended to the next assistant message.
     thought: String,
 }
 
 impl Conversation {
     /// Adds a message that isn't from the assistant.
-    pub(super) fn add(&mut self, role: &str, text: &str) {
+    pub(super) fn add(&mut self, role: ChatRole, text: &str) {
         self.end_thought();
-        self.messages.push(json!({"role": role, "content": text}));
+        self.messages.push(ChatMessage::new(role, text));
     }
 
     /// Adds a system message that occurs in the middle of the conversation. If it follows a user
@@ -86,15 +91,14 @@ impl Conversation {
     pub(super) fn add_reminder(&mut self, text: &str) {
         let count = self.messages.len();
         match self.messages.last_mut() {
-            Some(last) if last["role"] == "tool" => {
-                let result = last["content"].as_str().unwrap_or_default();
-                last["content"] = format!("{result}\n\n{text}").into();
+            Some(last) if last.role == ChatRole::Tool => {
+                last.content = Some(format!("{}\n\n{text}", last.text()));
             }
-            Some(last) if last["role"] == "user" => {
-                self.add("system", text);
+            Some(last) if last.role == ChatRole::User => {
+                self.add(ChatRole::System, text);
                 self.messages.swap(count - 1, count);
             }
-            _ => self.add("system", text),
+            _ => self.add(ChatRole::System, text),
         }
     }
 
@@ -102,41 +106,44 @@ impl Conversation {
     /// whitespace that followed the reasoning, if the client sent them back.
     pub(super) fn think(&mut self, thought: &str, close: Option<&str>) {
         self.end_thought();
-        let close = close.filter(|close| close.starts_with(CLOSE));
-        let close = close.unwrap_or(USUAL_CLOSE);
-        self.thought = format!("{OPEN}{thought}{close}");
+        let close = close.unwrap_or_default();
+        let tags = ThinkTags::ALL
+            .into_iter()
+            .find(|tags| close.starts_with(tags.close));
+        self.thought = match tags {
+            Some(tags) => [tags.open, thought, close].concat(),
+            None => [ThinkTags::DEFAULT.open, thought, USUAL_CLOSE].concat(),
+        };
     }
 
     pub(super) fn say(&mut self, text: &str) {
         let thought = std::mem::take(&mut self.thought);
-        self.messages
-            .push(json!({"role": "assistant", "content": thought + text}));
+        self.messages.push(ChatMessage::assistant(thought + text));
     }
 
     /// Adds a tool call by the assistant. `arguments` is JSON.
     pub(super) fn call(&mut self, id: &Value, name: &Value, arguments: &str) {
         let last = self.messages.last();
-        if !self.thought.is_empty() || last.is_none_or(|last| last["role"] != "assistant") {
+        if !self.thought.is_empty() || last.is_none_or(|last| last.role != ChatRole::Assistant) {
             self.say("");
         }
         let Some(last) = self.messages.last_mut() else {
             return;
         };
-        if last["content"] == "" {
-            last["content"] = Value::Null;
-        }
-        let function = json!({"name": name, "arguments": arguments});
-        let call = json!({"id": id, "type": "function", "function": function});
-        match last.get_mut("tool_calls").and_then(Value::as_array_mut) {
-            Some(calls) => calls.push(call),
-            None => last["tool_calls"] = json!([call]),
-        }
+        last.content.take_if(|content| content.is_empty());
+        last.tool_calls.push(ChatToolCall {
+            id: id.as_str().map(str::to_owned),
+            name: name.as_str().unwrap_or_default().to_owned(),
+            arguments: arguments.into(),
+        });
     }
 
     pub(super) fn result(&mut self, id: &Value, text: &str) {
         self.end_thought();
-        self.messages
-            .push(json!({"role": "tool", "tool_call_id": id, "content": text}));
+        self.messages.push(ChatMessage {
+            tool_call_id: id.as_str().map(str::to_owned),
+            ..ChatMessage::new(ChatRole::Tool, text)
+        });
     }
 
     fn end_thought(&mut self) {
@@ -145,7 +152,7 @@ impl Conversation {
         }
     }
 
-    pub(super) fn into_messages(mut self) -> Vec<Value> {
+    pub(super) fn into_messages(mut self) -> Vec<ChatMessage> {
         self.end_thought();
         self.messages
     }

@@ -13,10 +13,11 @@ use std::borrow::Cow;
 
 use serde_json::{Map, Value};
 use tina_model::Tokenizer;
+use tina_reply::{ReasoningStream, ReplyStart};
 
 use self::{
     anthropic::Messages,
-    parts::{Change, ContentBlock, ContentBlocks, ParserState},
+    parts::{Change, ContentBlock, ContentBlocks},
     responses::Responses,
 };
 use crate::{
@@ -149,19 +150,17 @@ impl BlockWriter {
         tokenizer: &Tokenizer,
     ) -> Result<Self, ApiError> {
         let prompt = plan.prompts.first().map_or(&[][..], Vec::as_slice);
-        let last = &prompt[prompt.len().saturating_sub(parts::OPEN.len() + 2)..];
-        let last = tokenizer.decode(last, false)?;
-        let place = if plan.has_grammar() {
-            ParserState::Text
-        } else if last.trim_end().ends_with(parts::OPEN) {
-            ParserState::Thought
+        let splitter = if plan.has_grammar() {
+            // The reasoning before a structured output arrives as a delta of its own.
+            ReasoningStream::answer_only()
         } else {
-            ParserState::Begin
+            let prompt_end = tina_grammar::prompt_end(prompt, tokenizer)?;
+            ReasoningStream::new(ReplyStart::after(&prompt_end, plan.reasoning))
         };
         Ok(Self {
             format,
             answer: ResponseState {
-                parts: ContentBlocks::new(place),
+                parts: ContentBlocks::new(splitter),
                 context_tokens: plan.context_tokens,
                 prompt_tokens: prompt.len(),
                 ..ResponseState::default()

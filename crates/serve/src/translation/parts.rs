@@ -1,13 +1,10 @@
 //! Splits a completion into content blocks: reasoning, text and tool calls.
 
 use serde_json::Value;
-
-use tina_reward::calls::before;
+use tina_reply::{ReasoningStream, ReplyPiece};
 
 use crate::choice::Delta;
 
-pub(super) const OPEN: &str = "<think>";
-pub(super) const CLOSE: &str = "</think>";
 /// The text that most models generate after their reasoning.
 pub(super) const USUAL_CLOSE: &str = "</think>\n\n";
 
@@ -38,35 +35,20 @@ pub(super) enum Change {
     Ends,
 }
 
-/// The parser's state, which determines the block that receives the next text.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) enum ParserState {
-    /// The parser is at the start of the completion, where a `<think>` tag may still follow.
-    #[default]
-    Begin,
-    Thought,
-    /// The parser is in the whitespace after the reasoning.
-    Between,
-    Text,
-}
-
 #[derive(Clone, Debug, Default)]
 pub(super) struct ContentBlocks {
     pub(super) all: Vec<ContentBlock>,
     /// Whether more text may still be appended to the last content block.
     is_open: bool,
-    place: ParserState,
-    /// Buffered text that may be the start of `<think>` or `</think>`.
-    held: String,
+    splitter: ReasoningStream,
     /// The changes caused by the current delta, each with the index of its block.
     changes: Vec<(usize, Change)>,
 }
 
 impl ContentBlocks {
-    /// Creates an empty list of blocks with the parser in state `place`.
-    pub(super) fn new(place: ParserState) -> Self {
+    pub(super) fn new(splitter: ReasoningStream) -> Self {
         Self {
-            place,
+            splitter,
             ..Self::default()
         }
     }
@@ -74,14 +56,15 @@ impl ContentBlocks {
     /// Adds a delta and returns the resulting changes, each with the index of its block.
     pub(super) fn add(&mut self, delta: Delta) -> Vec<(usize, Change)> {
         match delta {
-            Delta::Begin => self.read(),
+            Delta::Begin => {}
             Delta::Reasoning(thought) => {
                 self.think(&thought);
                 self.close_thought(USUAL_CLOSE);
             }
             Delta::Text { text, logprobs } => {
-                self.held += &text;
-                self.read();
+                for piece in self.splitter.push(&text) {
+                    self.add_piece(piece);
+                }
                 self.add_logprobs(&text, &logprobs);
             }
             Delta::ToolCalls(calls) => {
@@ -126,40 +109,16 @@ impl ContentBlocks {
         }
     }
 
-    /// Moves buffered text to its block, except for text that may be the start of a tag.
-    fn read(&mut self) {
-        if self.place == ParserState::Begin {
-            let said = self.held.trim_start();
-            if let Some(rest) = said.strip_prefix(OPEN) {
-                self.held = rest.to_owned();
-                self.place = ParserState::Thought;
-            } else if !OPEN.starts_with(said) {
-                self.place = ParserState::Text;
+    fn add_piece(&mut self, piece: ReplyPiece) {
+        match piece {
+            ReplyPiece::Reasoning(text) => self.think(&text),
+            ReplyPiece::Closing(text) => self.close_thought(&text),
+            ReplyPiece::Answer(text) => {
+                if !matches!(self.all.last(), Some(ContentBlock::Text { .. })) {
+                    self.begin(text_part());
+                }
+                self.grow(&text);
             }
-        }
-        if self.place == ParserState::Thought {
-            let thought: String = self.held.drain(..before(&self.held, CLOSE)).collect();
-            self.think(&thought);
-            if let Some(rest) = self.held.strip_prefix(CLOSE) {
-                self.held = rest.to_owned();
-                self.close_thought(CLOSE);
-                self.place = ParserState::Between;
-            }
-        }
-        if self.place == ParserState::Between {
-            let space = self.held.len() - self.held.trim_start().len();
-            let space: String = self.held.drain(..space).collect();
-            self.close_thought(&space);
-            if !self.held.is_empty() {
-                self.place = ParserState::Text;
-            }
-        }
-        if self.place == ParserState::Text && !self.held.is_empty() {
-            if !matches!(self.all.last(), Some(ContentBlock::Text { .. })) {
-                self.begin(text_part());
-            }
-            let text = std::mem::take(&mut self.held);
-            self.grow(&text);
         }
     }
 
@@ -182,15 +141,8 @@ impl ContentBlocks {
 
     /// Emits the buffered text as it is, because no more text can arrive to complete a tag.
     fn flush(&mut self) {
-        let held = std::mem::take(&mut self.held);
-        match self.place {
-            ParserState::Thought if !held.is_empty() => self.think(&held),
-            ParserState::Begin if !held.is_empty() => {
-                self.place = ParserState::Text;
-                self.held = held;
-                self.read();
-            }
-            _ => {}
+        if let Some(piece) = self.splitter.finish() {
+            self.add_piece(piece);
         }
     }
 

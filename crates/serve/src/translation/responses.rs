@@ -4,6 +4,7 @@
 mod writer;
 
 use serde_json::{Map, Value, json};
+use tina_model::{ChatMessage, ChatRole};
 
 use super::conversation::{self, Conversation, set_thinking};
 use crate::{ApiError, messages::content_text, request::Fields};
@@ -75,13 +76,13 @@ pub(super) fn to_chat(request: &Map<String, Value>) -> Result<Map<String, Value>
     Ok(chat)
 }
 
-fn messages(fields: Fields<'_>) -> Result<Vec<Value>, ApiError> {
+fn messages(fields: Fields<'_>) -> Result<Vec<ChatMessage>, ApiError> {
     let mut conversation = Conversation::default();
     if let Some(instructions) = fields.get::<String>("instructions")? {
-        conversation.add("system", &instructions);
+        conversation.add(ChatRole::System, &instructions);
     }
     match fields.value("input") {
-        Some(Value::String(text)) => conversation.add("user", text),
+        Some(Value::String(text)) => conversation.add(ChatRole::User, text),
         Some(Value::Array(items)) => {
             for (at, item) in items.iter().enumerate() {
                 add(&mut conversation, item, &format!("input[{at}]"))?;
@@ -103,7 +104,9 @@ fn add(conversation: &mut Conversation, item: &Value, name: &str) -> Result<(), 
             let text = content_text(&item["content"], &within("content"))?;
             match item["role"].as_str() {
                 Some("assistant") => conversation.say(&text),
-                Some(role @ ("user" | "system" | "developer")) => conversation.add(role, &text),
+                Some(role @ ("user" | "system" | "developer")) => {
+                    conversation.add(ChatRole::from_name(role), &text)
+                }
                 _ => {
                     let message = "must be user, assistant, system or developer";
                     return Err(ApiError::field(within("role"), message));

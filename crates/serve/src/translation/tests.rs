@@ -1,6 +1,6 @@
 use serde_json::json;
 
-use tina_reward::calls::ParsedToolCall;
+use tina_reply::calls::ParsedToolCall;
 
 use super::*;
 use crate::testing::{served, tokenizer};

@@ -5,6 +5,8 @@ use std::borrow::Cow;
 
 use serde_json::Value;
 
+use tina_reply::tags::{answer_closing_tag, answer_opening_tag, without_end_of_turn};
+
 use super::{
     datetime::Date,
     figure::{calculated, without_asides},
@@ -12,9 +14,9 @@ use super::{
     question::{Labels, answering_clause, in_reference_notation},
     read::ParsedAnswer,
     rules::{
-        ANSWER_CLOSING_TAG, ANSWER_END, ANSWER_OPENING_TAG, ANSWER_PHRASE, ARITHMETIC_EXPRESSION,
-        BOX_SEPARATOR, CALCULATION_RESULT, CODE_FENCE, RETRACTION_WORD, SENTENCE_END,
-        TRAILING_COPULA, TRAILING_END_OF_TURN_TOKENS, TRAILING_NEGATION_OR_COMPARISON,
+        ANSWER_END, ANSWER_PHRASE, ARITHMETIC_EXPRESSION, BOX_SEPARATOR, CALCULATION_RESULT,
+        CODE_FENCE, RETRACTION_WORD, SENTENCE_END, TRAILING_COPULA,
+        TRAILING_NEGATION_OR_COMPARISON,
     },
     sentence::last_letter,
     text,
@@ -83,21 +85,13 @@ fn announced_clauses(text: &str) -> Vec<&str> {
     all
 }
 
-/// Removes end-of-turn tokens that were decoded along with the text.
-fn without_turn_end(text: &str) -> &str {
-    let end = TRAILING_END_OF_TURN_TOKENS
-        .find(text)
-        .map_or(text.len(), |turn| turn.start());
-    text.get(..end).unwrap_or(text)
-}
-
 /// Returns the content of the last answer markup: `<answer>…</answer>`, `[ANSWER]…[/ANSWER]` or
 /// `{"answer": …}`. Returns `None` if another answer is announced after it.
 fn marked(text: &str) -> Option<Cow<'_, str>> {
-    let mark = ANSWER_OPENING_TAG.find_iter(text).last()?;
+    let mark = answer_opening_tag().find_iter(text).last()?;
     let rest = text.get(mark.end()..)?;
     let end = if mark.as_str().ends_with(['>', ']']) {
-        ANSWER_CLOSING_TAG
+        answer_closing_tag()
             .find(rest)
             .map_or(rest.len(), |end| end.start())
     } else {
@@ -126,7 +120,7 @@ impl AnswerExtractor<'_> {
     /// searched for an answer.
     pub(super) fn answer(&mut self, text: &str) -> Option<ParsedAnswer> {
         let (reference, question) = (self.reference, self.question.unwrap_or_default());
-        let text = &in_reference_notation(without_turn_end(text), reference, question);
+        let text = &in_reference_notation(without_end_of_turn(text), reference, question);
         let phrase = reference.phrase.as_ref();
         let pieces = phrase.map(|phrase| text::joined(text, phrase));
         let text = pieces.as_deref().unwrap_or(text);

@@ -2,9 +2,10 @@
 //! ignored. The order of the items matters, except for an object's fields.
 
 use serde_json::Value;
+use tina_reply::literal;
 
 use super::{figure::without_number, find::AnswerExtractor, read::ParsedAnswer, text};
-use crate::{literal, pattern::patterns};
+use crate::pattern::patterns;
 
 /// The maximum number of opening brackets that are tried as the start of a list or an object.
 const OPENINGS: usize = 20;

@@ -4,7 +4,7 @@
 //!   completion against it.
 //! - `rules` defines what an answer is, where it is found and what ends it. **Start reading
 //!   there.**
-//! - `reasoning` removes the reasoning, and `accents` allows names without their accents.
+//! - `accents` allows names without their accents.
 //! - `find` extracts the answer, with `sentence` for words, `figure` for numbers and `layout` for
 //!   structured answers. `read` parses it, and `compare` compares it.
 //! - `question` uses the labels and context in the question, and `code` compares SQL and shell
@@ -24,17 +24,17 @@ mod numerals;
 mod question;
 mod rating;
 mod read;
-pub(crate) mod reasoning;
 mod rules;
 mod sentence;
 mod several;
 mod text;
 
 use std::{
-    borrow::Cow,
     fmt,
     sync::{Arc, OnceLock},
 };
+
+use tina_reply::{ParsedReply, ReasoningMode, tags::reasoning_tag};
 
 use crate::math::{
     Difference, UnscoredReason, Verification, VerifyOutcome,
@@ -171,18 +171,28 @@ impl ReferenceAnswer {
         &self.meaning().kind
     }
 
-    /// Verifies a completion. If `question` is given, text that is merely copied from it doesn't
-    /// count as an answer. Nor does reasoning, which `question` may open by ending in `<think>`.
+    /// Like [`Self::verify_reply`], for a completion whose reasoning is optional.
+    pub fn verify(&self, completion: &str, question: Option<&str>) -> Verification {
+        let prompt = question.unwrap_or_default();
+        self.verify_reply(&ParsedReply::new(
+            completion,
+            prompt,
+            ReasoningMode::Optional,
+        ))
+    }
+
+    /// Verifies a reply. Neither its reasoning nor text that is merely copied from its prompt counts
+    /// as an answer.
     ///
     /// Extraction takes time linear in the completion's length, and the comparison takes bounded
     /// time. This never panics.
-    pub fn verify(&self, completion: &str, question: Option<&str>) -> Verification {
-        let Some(reply) = self.reply(completion, question) else {
+    pub fn verify_reply(&self, reply: &ParsedReply<'_>) -> Verification {
+        let Some(answer) = self.text_to_verify(reply) else {
             return self.unanswered();
         };
-        let question = question.map(text::in_ascii);
+        let question = (!reply.prompt().is_empty()).then(|| text::in_ascii(reply.prompt()));
         let question = question.as_deref();
-        let text = text::in_ascii(&reply);
+        let text = text::in_ascii(answer);
         let name = &self.meaning().answer.text;
         let text = accents::in_name_spelling(&text, name, question.unwrap_or_default());
         let verification = self.verify_extracted(question, |reference, fuel| {
@@ -197,7 +207,7 @@ impl ReferenceAnswer {
         // comparing it as text with one line per row.
         let is_open = verification.outcome != VerifyOutcome::Equal && !text.contains('[');
         if is_open && let Some(lines) = layout::grid_in_lines(self.text()) {
-            let in_lines = Self::verify(&Self::read(&lines), completion, question);
+            let in_lines = Self::read(&lines).verify_reply(reply);
             if in_lines.outcome == VerifyOutcome::Equal {
                 return in_lines;
             }
@@ -206,17 +216,12 @@ impl ReferenceAnswer {
     }
 
     /// Verifies only the content of the last `\boxed{…}` outside the completion's reasoning.
-    pub fn verify_boxed(&self, completion: &str) -> Verification {
-        self.verify_boxed_with_prompt(completion, "")
-    }
-
-    /// Like [`Self::verify_boxed`], for a prompt that may open the reasoning.
-    pub fn verify_boxed_with_prompt(&self, completion: &str, prompt: &str) -> Verification {
-        let Some(reply) = self.reply(completion, Some(prompt)) else {
+    pub fn verify_boxed(&self, reply: &ParsedReply<'_>) -> Verification {
+        let Some(answer) = self.text_to_verify(reply) else {
             return self.unanswered();
         };
-        let text = text::in_ascii(&reply);
-        let text = accents::in_name_spelling(&text, &self.meaning().answer.text, prompt);
+        let text = text::in_ascii(answer);
+        let text = accents::in_name_spelling(&text, &self.meaning().answer.text, reply.prompt());
         self.verify_extracted(None, |_, fuel| {
             Some(ParsedAnswer::read(&find::last_box(&text)?.0, false, fuel))
         })
@@ -224,14 +229,8 @@ impl ReferenceAnswer {
 
     /// Verifies the last number outside the completion's reasoning, which must equal this answer
     /// exactly.
-    pub fn verify_last_number(&self, completion: &str) -> Verification {
-        self.verify_last_number_with_prompt(completion, "")
-    }
-
-    /// Like [`Self::verify_last_number`], for a prompt that may open the reasoning.
-    pub fn verify_last_number_with_prompt(&self, completion: &str, prompt: &str) -> Verification {
-        let reply = self.reply(completion, Some(prompt));
-        let answer = reply.and_then(|reply| number::last(&reply));
+    pub fn verify_last_number(&self, reply: &ParsedReply<'_>) -> Verification {
+        let answer = self.text_to_verify(reply).and_then(number::last);
         let outcome = match &self.meaning().number {
             None => VerifyOutcome::Unscored(UnscoredReason::NotANumber(self.text().to_owned())),
             Some(reference) if answer.as_ref() == Some(reference) => VerifyOutcome::Equal,
@@ -243,16 +242,12 @@ impl ReferenceAnswer {
     }
 
     /// Returns the completion without its reasoning, or `None` if that leaves no answer.
-    fn reply<'t>(&self, completion: &'t str, prompt: Option<&str>) -> Option<Cow<'t, str>> {
+    fn text_to_verify<'t>(&self, reply: &ParsedReply<'t>) -> Option<&'t str> {
         // If the reference answer has reasoning tags itself, a copy of it must still be correct.
-        if rules::REASONING_TAG.is_match(&self.meaning().answer.written) {
-            return Some(completion.into());
+        if reasoning_tag().is_match(&self.meaning().answer.written) {
+            return Some(reply.text());
         }
-        // Callers verify an empty completion to learn whether the reference answer is usable.
-        if completion.is_empty() {
-            return Some(completion.into());
-        }
-        reasoning::reply(completion, prompt)
+        reply.answer()
     }
 
     /// Scores a completion without a reply. It is incorrect even if the reference answer can't be
@@ -307,7 +302,8 @@ impl ReferenceAnswer {
 impl ReferenceMeaning {
     fn parse(text: &str, comma: CommaStyle) -> Self {
         let mut fuel = Fuel::new(fuel::WORK_BUDGET);
-        let plain = text::in_ascii(text);
+        // A reference answer may be a whole reply, whose reasoning has drafts of the result.
+        let plain = text::in_ascii(ParsedReply::without_prompt(text).answer().unwrap_or(text));
         // GSM8K's answer marker `####` only counts with a space after it, because an ASCII grid may
         // also contain `####`.
         let marked = plain.rsplit_once("#### ").map(|(_, answer)| answer.into());

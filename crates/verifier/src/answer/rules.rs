@@ -5,7 +5,7 @@
 //! mathematics, with or without a unit of measure.
 //!
 //! **The answer is searched for** ([`super::find`]) in this order:
-//! 1. Only outside reasoning ([`super::reasoning`]). A truncated answer doesn't count.
+//! 1. Only outside reasoning ([`tina_reply::ParsedReply`]). A truncated answer doesn't count.
 //! 2. In the last closed box, including boxes that are joined to it by "and", "or" or a comma.
 //! 3. After `17 + 25 =`, if the question is `17 + 25`.
 //! 4. After a phrase such as "the answer is" ([`ANSWER_PHRASE`]).
@@ -73,27 +73,6 @@ patterns! {
         r"(?i)####",
         r"|\banswers?\b(?:[^.\n:=]{0,80}?\b(?:is|are|was|(?:must|should|would|will|to) be)\b",
         r"|[^.\n:=]{0,30}?[:=])(?:\s*\*\*)?(?:\s*(?:is|are)?\s*[:=])?",
-    );
-
-    /// Matches an opening answer tag or a JSON answer key.
-    /// Example: `<answer>`.
-    ANSWER_OPENING_TAG = concat!(
-        r"(?i)[<\[](?:final[_ ]?)?(?:answer|solution)[>\]]",
-        r#"|["'](?:final_?)?answer["']\s*:\s*"#,
-    );
-
-    /// Matches a closing answer tag.
-    /// Example: `</answer>`.
-    ANSWER_CLOSING_TAG = r"(?i)[<\[]/(?:final[_ ]?)?(?:answer|solution)[>\]]";
-
-    /// Matches a tag that opens or closes reasoning.
-    /// Example: `</think>`.
-    REASONING_TAG = concat!(
-        r"(?i)</?(?:seed:)?(?:think(?:ing)?|thoughts?|reasoning",
-        r#"|reflection|scratch_?pad)(?:\s+\w+=["'][^<>\n]{0,40}["'])*\s*>"#,
-        r"|\[/?think\]",
-        r"|◁/?think▷",
-        r"|<\|(?:begin|end)_of_thought\|>",
     );
 
     /// Matches a word that shows that the words after a number are a clause and not a unit: an
@@ -354,10 +333,6 @@ patterns! {
     /// Matches the special tokens of a chat template.
     /// Example: `<|im_start|>`.
     CHAT_TEMPLATE_TOKEN = r"<[^<>\n]{1,30}>|\[/?INST\]";
-
-    /// Matches end-of-turn tokens that were decoded along with the text.
-    /// Example: `<|im_end|>`.
-    TRAILING_END_OF_TURN_TOKENS = r"(?:\s*(?:</s>|<\|\w+\|>))+\s*$";
 
     /// Matches the fence of a Markdown code block.
     /// Example: ```` ```python ````.

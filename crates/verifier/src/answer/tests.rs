@@ -108,9 +108,10 @@ fn no_verifier_takes_an_answer_from_reasoning() {
             expected.is_correct(),
             "{completion}"
         );
-        let boxed = reference.verify_boxed_with_prompt(completion, prompt);
+        let reply = ParsedReply::new(completion, prompt, ReasoningMode::Optional);
+        let boxed = reference.verify_boxed(&reply);
         assert_eq!(&boxed.outcome, expected, "{completion}");
-        let numeric = reference.verify_last_number_with_prompt(completion, prompt);
+        let numeric = reference.verify_last_number(&reply);
         assert_eq!(&numeric.outcome, expected, "{completion}");
     }
 }

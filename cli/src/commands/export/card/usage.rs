@@ -174,7 +174,7 @@ impl ModelCard<'_> {
         }
         let mut variables = Map::new();
         if !request.tools.is_empty() {
-            variables.insert("tools".to_owned(), request.tools.into());
+            variables.insert("tools".to_owned(), request.tools.clone().into());
         }
         if !self.has_template {
             variables.extend(self.prompt.carried.variables.clone());
@@ -182,7 +182,7 @@ impl ModelCard<'_> {
         format!(
             "messages = {}\ninputs = tokenizer.apply_chat_template(\n    messages{}, \
              add_generation_prompt=True, return_dict=True, return_tensors=\"pt\"\n)",
-            python_literal(&request.messages.into()),
+            python_literal(&request.json_messages().into()),
             keywords(&variables)
         )
     }

@@ -4,9 +4,9 @@
 //! The tool list is embedded as literal text, exactly as in training. The rest of the template is
 //! found by rendering a conversation of placeholders and taking the text between them.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 use tina_chat::{Renderer, RunPrompt};
-use tina_model::TextModel;
+use tina_model::{ChatMessage, ChatToolCall, TextModel};
 
 use super::{first_token, literal, user_message};
 
@@ -16,17 +16,22 @@ const MARKS: [&str; 9] = [
 ];
 const ARGUMENTS: &str = r#"{"@a@": 1}"#;
 
-fn conversation() -> Vec<Value> {
-    let call = |id: &str, name: &str| json!({"id": id, "type": "function", "function": {"name": name, "arguments": {"@a@": 1}}});
-    let result =
-        |id: &str, text: &str| json!({"role": "tool", "tool_call_id": id, "content": text});
+fn call(id: &str, name: &str) -> ChatToolCall {
+    ChatToolCall {
+        id: Some(id.to_owned()),
+        name: name.to_owned(),
+        arguments: json!({"@a@": 1}),
+    }
+}
+
+fn conversation() -> Vec<ChatMessage> {
     vec![
-        json!({"role": "user", "content": "@q1@"}),
-        json!({"role": "assistant", "content": "", "tool_calls": [call("000000001", "@f1@"), call("000000002", "@f2@")]}),
-        result("000000001", "@r1@"),
-        result("000000002", "@r2@"),
-        json!({"role": "assistant", "content": "@answer@"}),
-        json!({"role": "user", "content": "@q2@"}),
+        ChatMessage::user("@q1@"),
+        ChatMessage::from_tool_calls(vec![call("000000001", "@f1@"), call("000000002", "@f2@")]),
+        ChatMessage::tool_result("000000001", "@r1@"),
+        ChatMessage::tool_result("000000002", "@r2@"),
+        ChatMessage::assistant("@answer@"),
+        ChatMessage::user("@q2@"),
     ]
 }
 

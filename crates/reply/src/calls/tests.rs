@@ -8,10 +8,11 @@ use super::{
 /// Parses an output, and returns the text before the tool calls and the calls.
 fn found(answer: &str) -> Option<(&str, Vec<(String, Value)>)> {
     let now = json!({"type": "function", "function": {"name": "now"}});
-    let (before, calls) = calls(answer, &[add(), now])?;
+    let ToolCalls { text_len, calls } =
+        crate::ParsedReply::without_prompt(answer).tool_calls(&[add(), now])?;
     let calls = calls.into_iter();
     let calls = calls.map(|call| (call.name, serde_json::from_str(&call.arguments).unwrap()));
-    Some((&answer[..before], calls.collect()))
+    Some((&answer[..text_len], calls.collect()))
 }
 
 fn call(name: &str, arguments: Value) -> (String, Value) {

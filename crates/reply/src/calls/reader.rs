@@ -186,7 +186,7 @@ fn typed(text: &str, schema: Option<&Value>) -> Value {
 }
 
 /// Returns the JSON Schema type name of a value.
-pub(super) fn type_of(value: &Value) -> &'static str {
+pub fn type_of(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",

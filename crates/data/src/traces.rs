@@ -1,0 +1,106 @@
+//! Reads the reasoning of a dataset's messages, and keeps what SFT needs of it.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tina_model_files::{ChatMessage, ChatRole};
+use tina_reply::ThinkBlock;
+
+/// The keys under which APIs and datasets store the reasoning of a message.
+const REASONING_KEYS: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
+
+/// The reasoning of an example that is in neither its prompt nor its reference answer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traces {
+    /// The reasoning that leads to the first reference answer.
+    pub(crate) reasoning: Option<String>,
+    /// With `sft.all_turns`, all earlier replies if the chat template drops the reasoning of any.
+    pub(crate) earlier_replies: Vec<EarlierReply>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EarlierReply {
+    /// The conversation before the reply, rendered as the model would have seen it.
+    pub(crate) prompt: String,
+    pub(crate) message: ChatMessage,
+}
+
+impl Traces {
+    /// Appends the traces to the input of a dataset's digest, which runs store.
+    pub(crate) fn write_for_digest(&self, bytes: &mut Vec<u8>) {
+        let earlier = self
+            .earlier_replies
+            .iter()
+            .map(|reply| reasoning_of(&reply.message));
+        for text in earlier.chain([self.reasoning.as_deref()]).flatten() {
+            bytes.extend((text.len() as u64).to_le_bytes());
+            bytes.extend(text.as_bytes());
+        }
+    }
+}
+
+/// Returns an assistant's reasoning, whether it is in a field of its own or in the text.
+pub(crate) fn reasoning_of(message: &ChatMessage) -> Option<&str> {
+    if message.role != ChatRole::Assistant {
+        return None;
+    }
+    let written = ThinkBlock::at_start(message.text()).map(|block| block.reasoning);
+    let all = written.into_iter().chain(message.reasoning.as_deref());
+    all.map(str::trim).find(|text| !text.is_empty())
+}
+
+/// Joins reasoning and an answer, for measuring the length of the reply that has both.
+pub(crate) fn joined<'a>(reasoning: Option<&str>, answer: &'a str) -> Cow<'a, str> {
+    let tags = tina_reply::ThinkTags::DEFAULT;
+    match reasoning {
+        Some(reasoning) => format!("{}\n{reasoning}\n{}\n\n{answer}", tags.open, tags.close).into(),
+        None => answer.into(),
+    }
+}
+
+/// Reads the reasoning that a dataset's message has in a field or in parts of its content.
+pub(crate) fn read_reasoning(message: &Value) -> Option<String> {
+    let mut fields = REASONING_KEYS
+        .iter()
+        .filter_map(|key| message[*key].as_str());
+    if let Some(field) = fields.find(|text| !text.trim().is_empty()) {
+        // Some datasets keep the tags in the field.
+        let reasoning = ThinkBlock::at_start(field).map_or(field, |block| block.reasoning);
+        return Some(reasoning.to_owned());
+    }
+
+    let parts = message
+        .get("parts")
+        .or(message.get("content"))?
+        .as_array()?;
+    let texts: Vec<String> = parts.iter().filter_map(reasoning_part).collect();
+    Some(texts.join("\n")).filter(|text| !text.trim().is_empty())
+}
+
+/// Returns the text of a content part that holds reasoning, in the format of Anthropic, Gemini,
+/// Mistral or LLaMA-Factory. The text of redacted reasoning is empty.
+pub(crate) fn reasoning_part(part: &Value) -> Option<String> {
+    let has_type = matches!(
+        part["type"].as_str(),
+        Some("reasoning" | "thinking" | "redacted_thinking")
+    );
+    if !has_type && part["thought"] != true {
+        return None;
+    }
+    Some(part_text(part))
+}
+
+/// Collects the text of a content part, which may itself consist of parts.
+fn part_text(part: &Value) -> String {
+    match part {
+        Value::String(text) => text.clone(),
+        Value::Array(parts) => parts.iter().map(part_text).collect::<Vec<_>>().join("\n"),
+        Value::Object(fields) => {
+            let keys = REASONING_KEYS.iter().chain(&["text", "value", "content"]);
+            let mut texts = keys.filter_map(|key| fields.get(*key)).map(part_text);
+            texts.find(|text| !text.is_empty()).unwrap_or_default()
+        }
+        _ => String::new(),
+    }
+}

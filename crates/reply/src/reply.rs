@@ -1,0 +1,276 @@
+//! Splits a finished completion. Reasoning never counts as an answer or as a tool call.
+
+use std::ops::Range;
+
+use serde_json::Value;
+
+use crate::{
+    ReasoningMode, ReplyStart,
+    calls::{self, ToolCalls},
+    tags::{THINK, Tag, answer_closing_tag, answer_opening_tag, without_end_of_turn},
+};
+
+/// A completion, with the places of its reasoning and its answer.
+#[derive(Clone, Debug)]
+pub struct ParsedReply<'a> {
+    text: &'a str,
+    prompt: &'a str,
+    mode: ReasoningMode,
+    /// The blocks of reasoning, each up to its closing tag.
+    reasoning: Vec<Range<usize>>,
+    /// The parts of the text before, between and after the blocks.
+    outside: Vec<Range<usize>>,
+    is_unfinished: bool,
+    /// The first tag that follows other text than reasoning. A tool call may be quoting it.
+    interruption: Option<Interruption>,
+}
+
+#[derive(Clone, Debug)]
+struct Interruption {
+    text_start: usize,
+    tag: Range<usize>,
+}
+
+impl<'a> ParsedReply<'a> {
+    /// Splits a completion of `prompt`, which is empty if it is unknown. Both texts must include
+    /// the tags that are special tokens.
+    pub fn new(text: &'a str, prompt: &'a str, mode: ReasoningMode) -> Self {
+        let mut reply = Self {
+            mode,
+            ..Self::answer_only(text, prompt)
+        };
+        reply.outside.clear();
+
+        let mut open = open_block(prompt, mode);
+        let mut start = 0;
+        let mut json_end = 0;
+        for tag in Tag::find_all(text) {
+            let before = start..tag.span.start;
+            let is_text = match &open {
+                // A tag of another name belongs to a nested block.
+                Some(name) => !tag.closes || *name != tag.name,
+                None => tag.span.start < json_end || tag.is_mention(text),
+            };
+            if is_text {
+                continue;
+            }
+            if open.is_none()
+                && let Some(end) = tag.end_of_enclosing_json(text, start)
+            {
+                json_end = end;
+                continue;
+            }
+            if open.is_none() && !text[before.clone()].trim().is_empty() {
+                reply.interruption.get_or_insert(Interruption {
+                    text_start: start,
+                    tag: tag.span.clone(),
+                });
+            }
+
+            // A closing tag ends reasoning even if the opening tag is missing.
+            if tag.closes {
+                reply.reasoning.push(before);
+                open = None;
+            } else {
+                reply.outside.push(before);
+                open = Some(tag.name);
+            }
+            start = tag.span.end;
+        }
+
+        reply.is_unfinished = open.is_some();
+        if reply.is_unfinished {
+            reply.reasoning.push(start..text.len());
+        } else {
+            reply.outside.push(start..text.len());
+        }
+        reply
+    }
+
+    /// Splits a text that has no prompt, such as a reference answer.
+    pub fn without_prompt(text: &'a str) -> Self {
+        Self::new(text, "", ReasoningMode::Optional)
+    }
+
+    /// Takes the whole text as the answer, whatever tags it or the prompt has.
+    pub fn answer_only(text: &'a str, prompt: &'a str) -> Self {
+        let whole = 0..text.len();
+        Self {
+            text,
+            prompt,
+            mode: ReasoningMode::Optional,
+            reasoning: Vec::new(),
+            outside: vec![whole],
+            is_unfinished: false,
+            interruption: None,
+        }
+    }
+
+    /// Returns the whole completion, including its reasoning.
+    pub fn text(&self) -> &'a str {
+        self.text
+    }
+
+    pub fn prompt(&self) -> &'a str {
+        self.prompt
+    }
+
+    pub fn has_reasoning(&self) -> bool {
+        !self.reasoning.is_empty()
+    }
+
+    /// Returns whether the completion ends inside its reasoning, as a truncated thought does.
+    pub fn is_unfinished(&self) -> bool {
+        self.is_unfinished
+    }
+
+    /// Returns the part that may contain the answer, or `None` if the completion is nothing but
+    /// reasoning or ends inside it.
+    pub fn answer(&self) -> Option<&'a str> {
+        if let Some(span) = self.answer_span() {
+            return Some(&self.text[span]);
+        }
+        if self.is_unfinished && self.mode == ReasoningMode::Required {
+            return None;
+        }
+        closing_answer(&self.text[self.reasoning.last()?.clone()])
+    }
+
+    /// Parses the tool calls outside the reasoning. Returns `None` if there is no call or any is
+    /// malformed, so that a client sees the raw text. `tools` are the definitions of the request.
+    pub fn tool_calls(&self, tools: &[Value]) -> Option<ToolCalls> {
+        self.calls_that_quote_a_tag(tools)
+            .or_else(|| calls::parse(self.text, self.answer_span()?, tools))
+    }
+
+    fn answer_span(&self) -> Option<Range<usize>> {
+        if self.is_unfinished {
+            return None;
+        }
+        if !self.has_reasoning() {
+            return Some(0..self.text.len());
+        }
+
+        // Later reasoning supersedes a draft, but it doesn't withdraw an answer in answer tags.
+        let mut last_filled = None;
+        for span in self.outside.iter().rev() {
+            let part = &self.text[span.clone()];
+            if answer_closing_tag().is_match(part) {
+                return Some(span.clone());
+            }
+            if !without_end_of_turn(part).trim().is_empty() {
+                last_filled.get_or_insert(span.clone());
+            }
+        }
+        last_filled
+    }
+
+    /// A tag in the arguments of a call is data, as when an agent writes a prompt to a file.
+    fn calls_that_quote_a_tag(&self, tools: &[Value]) -> Option<ToolCalls> {
+        let Interruption { text_start, tag } = self.interruption.as_ref()?;
+        let found = calls::parse(self.text, *text_start..self.text.len(), tools)?;
+        let written = &self.text[tag.clone()];
+        let is_quoted = found
+            .calls
+            .iter()
+            .any(|call| call.arguments.contains(written));
+        (is_quoted && found.text_len < tag.start).then_some(found)
+    }
+}
+
+/// Returns the name of the block that is open at the start of a completion.
+fn open_block(prompt: &str, mode: ReasoningMode) -> Option<String> {
+    match Tag::at_end(prompt) {
+        Some(tag) if !tag.closes => Some(tag.name),
+        _ if ReplyStart::after(prompt, mode) == ReplyStart::Required => Some(THINK.to_owned()),
+        _ => None,
+    }
+}
+
+/// Returns the `<answer>…</answer>` that ends a block of reasoning. A model that stops there has
+/// committed to that answer and has only misplaced a tag, which is for format rewards to penalize.
+fn closing_answer(reasoning: &str) -> Option<&str> {
+    let reasoning = without_end_of_turn(reasoning).trim_end();
+    let end = answer_closing_tag().find_iter(reasoning).last()?;
+    if end.end() < reasoning.len() {
+        return None;
+    }
+    let start = answer_opening_tag().find_iter(reasoning).last()?.start();
+    reasoning.get(start..)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ReasoningMode::{Optional, Required};
+
+    #[test]
+    fn the_answer_depends_on_the_prompt_and_the_mode() {
+        for (prompt, text, optional, required) in [
+            ("?", "4", Some("4"), None),
+            ("?", "<think>4", None, None),
+            ("?", "<think>3</think>4", Some("4"), Some("4")),
+            ("?", "3</think>4", Some("4"), Some("4")),
+            ("?", "<think>4</think>\n", None, None),
+            (
+                "?",
+                "<think><answer>4</answer>",
+                Some("<answer>4</answer>"),
+                None,
+            ),
+            ("?", "<reflection>3</reflection>4", Some("4"), None),
+            (
+                "?",
+                "<think></think>Write `</think>`",
+                Some("Write `</think>`"),
+                Some("Write `</think>`"),
+            ),
+            ("?<think>\n", "4", None, None),
+            ("?<reasoning>", "3</reasoning>4", Some("4"), Some("4")),
+            ("?<think>\n\n</think>\n\n", "4", Some("4"), Some("4")),
+        ] {
+            assert_eq!(
+                ParsedReply::new(text, prompt, Optional).answer(),
+                optional,
+                "{prompt}{text}"
+            );
+            assert_eq!(
+                ParsedReply::new(text, prompt, Required).answer(),
+                required,
+                "{prompt}{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_tag_in_a_json_answer_is_data() {
+        let record = r#"{"tip": "end with </think> always", "more": ["a <think> b"]}"#;
+        assert_eq!(ParsedReply::without_prompt(record).answer(), Some(record));
+        assert_eq!(crate::ThinkBlock::at_start(record), None);
+        let reasoned = format!("<think>Maybe {{}}.</think>{record}");
+        assert_eq!(
+            ParsedReply::without_prompt(&reasoned).answer(),
+            Some(record)
+        );
+    }
+
+    #[test]
+    fn a_tag_in_the_arguments_of_a_call_is_data() {
+        for quoted in ["a <think> b", "a </think> b", "<reasoning>a</reasoning>"] {
+            let call = format!(r#"<|tool_call_start|>[say(text="{quoted}")]<|tool_call_end|>"#);
+            for before in ["", "<think>Hm.</think>"] {
+                let text = format!("{before}{call}");
+                let found = ParsedReply::without_prompt(&text).tool_calls(&[]).unwrap();
+                assert_eq!(found.text_len, before.len());
+                assert_eq!(
+                    found.calls[0].arguments,
+                    format!(r#"{{"text":"{quoted}"}}"#)
+                );
+            }
+            assert_eq!(
+                ParsedReply::new(&call, "?<think>", Optional).tool_calls(&[]),
+                None
+            );
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Decides from the end of a prompt whether its completion starts inside the reasoning.
+
+use crate::{ThinkTags, tags::Tag};
+
+/// Whether a model may answer without reasoning first (`data.require_reasoning`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReasoningMode {
+    #[default]
+    Optional,
+    /// Everything before the closing think tag is reasoning, even without the opening tag. Otherwise
+    /// a model could have a guess in an unfinished thought scored by leaving that tag out.
+    Required,
+}
+
+/// The state of the think block at the first token of a completion.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReplyStart {
+    /// The model decides whether to open a block.
+    #[default]
+    Undecided,
+    /// The completion starts with reasoning, whether or not the model writes the opening tag.
+    Required,
+    /// The prompt has opened the block, as DeepSeek-R1's chat template does.
+    Opened(ThinkTags),
+    /// The prompt has closed the block, which is how chat templates turn thinking off.
+    Closed,
+}
+
+impl ReplyStart {
+    /// Decoding this many tokens at the end of a prompt is enough for [`Self::after`].
+    pub const PROMPT_TOKENS: usize = 32;
+
+    /// `prompt` must include its special tokens.
+    pub fn after(prompt: &str, mode: ReasoningMode) -> Self {
+        let prompt = prompt.trim_end();
+        let before_answer = prompt.trim_end_matches(ANSWER_TAG).trim_end();
+        for tags in ThinkTags::ALL {
+            if prompt.ends_with(tags.open) {
+                return Self::Opened(tags);
+            }
+            if before_answer.ends_with(tags.close) {
+                return Self::Closed;
+            }
+        }
+
+        match mode {
+            ReasoningMode::Optional => Self::Undecided,
+            ReasoningMode::Required => Self::Required,
+        }
+    }
+}
+
+const ANSWER_TAG: &str = "<answer>";
+
+/// Returns the tags at the end of a prompt, with which the chat template has begun the reply.
+pub fn prefilled_tags(prompt: &str) -> &str {
+    let mut before = prompt.trim_end().trim_end_matches(ANSWER_TAG);
+    let tags: Vec<Tag> = Tag::find_all(before).collect();
+    for tag in tags.iter().rev() {
+        if tag.span.end < before.trim_end().len() {
+            break;
+        }
+        before = &before[..tag.span.start];
+    }
+    prompt[before.len()..].trim_start()
+}

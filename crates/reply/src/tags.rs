@@ -1,0 +1,128 @@
+//! The tags that delimit reasoning and answers.
+
+use std::ops::Range;
+
+use regex::{Match, Regex, regex};
+use serde_json::Value;
+
+/// The tags between which a family of reasoning models was trained to think.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ThinkTags {
+    pub open: &'static str,
+    pub close: &'static str,
+}
+
+impl ThinkTags {
+    /// The tags of DeepSeek-R1, Qwen3 and most other models.
+    pub const DEFAULT: Self = Self::new("<think>", "</think>");
+    pub const ALL: [Self; 4] = [
+        Self::DEFAULT,
+        Self::new("[THINK]", "[/THINK]"),
+        Self::new("<seed:think>", "</seed:think>"),
+        Self::new("<|START_THINKING|>", "<|END_THINKING|>"),
+    ];
+
+    const fn new(open: &'static str, close: &'static str) -> Self {
+        Self { open, close }
+    }
+
+    /// Returns the tags that a chat template handles. Only the templates of reasoning models do.
+    pub fn from_template(template: &str) -> Option<Self> {
+        Self::ALL
+            .into_iter()
+            .find(|tags| template.contains(tags.close))
+    }
+}
+
+/// Matches all [`ThinkTags`], and the tags in which prompts ask other models to reason.
+pub fn reasoning_tag() -> &'static Regex {
+    regex!(
+        r#"(?xi)
+        </?(?:seed:)?(?:think(?:ing)?|thoughts?|reasoning|reflection|scratch_?pad)
+            (?:\s+\w+=["'][^<>\n]{0,40}["'])*\s*>
+        | \[/?think\]
+        | ◁/?think▷
+        | <\|(?:begin|end)_of_thought\|>
+        | <\|(?:start|end)_thinking\|>"#
+    )
+}
+
+/// Matches an opening tag such as `<answer>`, or the key of an answer in JSON.
+pub fn answer_opening_tag() -> &'static Regex {
+    regex!(r#"(?i)[<\[](?:final[_ ]?)?(?:answer|solution)[>\]]|["'](?:final_?)?answer["']\s*:\s*"#)
+}
+
+/// Matches a closing tag such as `</answer>`.
+pub fn answer_closing_tag() -> &'static Regex {
+    regex!(r"(?i)[<\[]/(?:final[_ ]?)?(?:answer|solution)[>\]]")
+}
+
+/// Returns whether a token is a tag of reasoning or of an answer. Decoding must keep such a token
+/// even if it is special.
+pub fn is_tag(token: &str) -> bool {
+    let patterns = [reasoning_tag(), answer_opening_tag(), answer_closing_tag()];
+    patterns.iter().any(|pattern| pattern.is_match(token))
+}
+
+/// Removes tokens such as `<|im_end|>` from the end of a text.
+pub fn without_end_of_turn(text: &str) -> &str {
+    match regex!(r"(?:\s*(?:</s>|<\|\w+\|>))+\s*$").find(text) {
+        Some(end) => &text[..end.start()],
+        None => text,
+    }
+}
+
+/// The [`Tag::name`] of all [`ThinkTags`].
+pub(crate) const THINK: &str = "think";
+
+/// An occurrence of a tag that opens or closes reasoning.
+pub(crate) struct Tag {
+    pub(crate) span: Range<usize>,
+    /// The lowercase name. `thinking` is stored as `think`, because models mix the two.
+    pub(crate) name: String,
+    pub(crate) closes: bool,
+}
+
+impl Tag {
+    pub(crate) fn find_all(text: &str) -> impl Iterator<Item = Self> {
+        reasoning_tag().find_iter(text).map(Self::new)
+    }
+
+    /// Returns the tag with which a text ends, apart from whitespace.
+    pub(crate) fn at_end(text: &str) -> Option<Self> {
+        let text = text.trim_end();
+        let last = Self::new(reasoning_tag().find_iter(text).last()?);
+        (last.span.end == text.len()).then_some(last)
+    }
+
+    fn new(found: Match<'_>) -> Self {
+        let written = found.as_str().to_lowercase();
+        let written = written.split_whitespace().next().unwrap_or_default();
+        let name = written.trim_matches(|c: char| !c.is_alphabetic());
+        let name = name.rsplit(['_', ':']).next().unwrap_or(name);
+        Self {
+            span: found.range(),
+            name: name.trim_end_matches("ing").to_owned(),
+            closes: written.contains('/') || written.contains("end_"),
+        }
+    }
+
+    /// If this tag is in a string of the first JSON value after `start`, returns where that ends.
+    pub(crate) fn end_of_enclosing_json(&self, text: &str, start: usize) -> Option<usize> {
+        let begin = start + text[start..self.span.start].find(['{', '['])?;
+        let mut values = serde_json::Deserializer::from_str(&text[begin..]).into_iter::<Value>();
+        values.next()?.ok()?;
+        let end = begin + values.byte_offset();
+        (end > self.span.start).then_some(end)
+    }
+
+    /// Returns whether `text` only talks about this tag, as in "use the `<think>` tag".
+    pub(crate) fn is_mention(&self, text: &str) -> bool {
+        let before = &text[..self.span.start];
+        let after = &text[self.span.end..];
+        let is_quoted = |quote: char| before.ends_with(quote) && after.starts_with(quote);
+        let next_word = after.split([' ', '.', ',', '\n']).nth(1);
+        let is_named = after.starts_with(' ') && matches!(next_word, Some("tag" | "tags"));
+        is_named || ['`', '"', '\''].into_iter().any(is_quoted)
+    }
+}
