@@ -1,7 +1,8 @@
 """Compares exported models in transformers, PEFT and llama.cpp with Tina's own log-probs and answers.
 
 How far rounded weights move a log-prob depends on the trained model, and says nothing about the export. So a rounded
-file must have exactly the weights of the export in f32, rounded as torch and llama.cpp round them.
+file must have exactly the weights of the export in f32, rounded as torch and llama.cpp round them. Merged matrices
+in f16 are rounded stochastically, so each of their weights must be one of its two neighbours, without a bias.
 """
 
 import json
@@ -44,12 +45,24 @@ def metadata(reader: gguf.GGUFReader) -> dict[str, object]:
     return {key: field.contents() for key, field in reader.fields.items()}
 
 
+def check_f16(name: str, rounded: torch.Tensor, exact: torch.Tensor) -> None:
+    nearest = exact.half()
+    assert rounded.dtype == torch.float16, name
+    if exact.ndim == 1 or not name.startswith(("model.layers.", "blk.")):
+        assert torch.equal(rounded, nearest), name
+        return
+    other = torch.nextafter(nearest, torch.where(exact > nearest, torch.inf, -torch.inf).half())
+    chance = (exact - nearest) / (other.float() - nearest)
+    assert ((rounded == nearest) | ((rounded == other) & (chance > 0))).all(), name
+    assert abs((rounded == other).sum() - chance.sum()) <= 6 * chance.sum().sqrt(), name
+
+
 def check_rounding() -> None:
-    """Fails unless the rounded exports have the very weights that torch and llama.cpp's `gguf` make of those in f32."""
+    """Fails unless the rounded exports have the weights of those in f32, correctly rounded."""
     exact, rounded = (load_file(f"{OUT}/{name}/model.safetensors") for name in ("exact", "folder"))
     assert exact.keys() == rounded.keys()
     for name, weights in rounded.items():
-        assert weights.dtype == torch.float16 and torch.equal(weights, exact[name].half()), name
+        check_f16(name, weights, exact[name])
     exact_gguf = gguf.GGUFReader(f"{OUT}/exact.gguf")
     for file, kind in (("model.gguf", "F16"), ("small.gguf", "Q8_0")):
         reader = gguf.GGUFReader(f"{OUT}/{file}")
@@ -57,7 +70,10 @@ def check_rounding() -> None:
         assert metadata(reader) == metadata(exact_gguf) | {"general.file_type": file_type}, file
         for source, tensor in zip(exact_gguf.tensors, reader.tensors, strict=True):
             assert tensor.tensor_type.name == (kind if source.data.ndim == 2 else "F32"), (file, tensor.name)
-            assert (tensor.data == gguf.quantize(source.data, tensor.tensor_type)).all(), (file, tensor.name)
+            if tensor.tensor_type.name == "F16":
+                check_f16(tensor.name, torch.tensor(tensor.data), torch.tensor(source.data))
+            else:
+                assert (tensor.data == gguf.quantize(source.data, tensor.tensor_type)).all(), (file, tensor.name)
     print("f16 and Q8_0: the weights are those in f32, rounded")
 
 

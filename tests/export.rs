@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path};
 
+use candle_core::{DType, Device};
 use serde_json::{Map, Value, json};
 use tina_model::ChatTemplate;
 
@@ -236,4 +237,76 @@ fn the_evaluation_of_the_paper_uses_the_template_of_the_base_model() {
     assert!(evaluate("config").contains("the template of training"));
     let error = evaluate("paper");
     assert!(error.is_empty(), "{error}");
+}
+
+/// Trains the run `low` at the paper's learning rate, on a base model in bf16.
+fn train_at_a_low_rate(bench: &Bench) {
+    bench.write_model([128, 256, 4, 2]);
+    let file = bench.path("model/model.safetensors");
+    let mut weights = candle_core::safetensors::load(&file, &Device::Cpu).unwrap();
+    for weight in weights.values_mut() {
+        *weight = weight.to_dtype(DType::BF16).unwrap();
+    }
+    candle_core::safetensors::save(&weights, &file).unwrap();
+
+    let settings = ["--set", "run.steps=4", "--set", "learner.lr=1e-6"];
+    bench.up("low", &settings).finish().summary();
+}
+
+/// Exports the run `low` with a number of threads, and returns the report.
+fn export_report(bench: &Bench, options: &str, threads: &str) -> Value {
+    let done = tina()
+        .current_dir(bench.path("."))
+        .env("RAYON_NUM_THREADS", threads)
+        .args(["export", "low", "--json"])
+        .args(options.split(' '))
+        .output()
+        .unwrap();
+    serde_json::from_slice(&done.stdout).expect(&String::from_utf8_lossy(&done.stderr))
+}
+
+#[test]
+fn the_default_export_keeps_a_small_update_with_any_number_of_threads() {
+    let bench = Bench::new();
+    train_at_a_low_rate(&bench);
+    let report = export_report(&bench, "--to one", "1");
+    assert_eq!(report["step"], 4);
+    assert_eq!(report["dtype"], "bf16");
+    assert_eq!(report["lossy"], false, "{report}");
+    assert!(report["update_kept"].as_f64().unwrap() > 0.9, "{report}");
+    assert!(report["rounding_noise"].as_f64().unwrap() > 3.0, "{report}");
+    let card = fs::read_to_string(bench.path("one/README.md")).unwrap();
+    assert!(card.contains("of the adapter's update is kept"), "{card}");
+    assert!(!card.contains("not measured"), "{card}");
+
+    export_report(&bench, "--to three", "3");
+    let weights = |name: &str| fs::read(bench.path(name).join("model.safetensors")).unwrap();
+    assert!(weights("one") == weights("three"));
+}
+
+#[test]
+fn an_export_that_drowns_the_update_warns_and_claims_no_result() {
+    let bench = Bench::new();
+    // This base model is in f32, so 16 bits add noise to all of its weights.
+    let settings = ["--set", "run.steps=4", "--set", "learner.lr=1e-8"];
+    bench.up("low", &settings).finish().summary();
+
+    let said = run(&bench, "export low --to coarse --dtype bf16").unwrap();
+    assert!(
+        said.contains("exported step 4 of 4 (--adapter best) in bf16"),
+        "{said}"
+    );
+    let card = fs::read_to_string(bench.path("coarse/README.md")).unwrap();
+    for text in [&said, &card] {
+        assert!(text.contains("bf16 is too coarse"), "{text}");
+        assert!(text.contains("`--dtype f32`"), "{text}");
+    }
+    assert!(
+        card.contains("| accuracy after | not measured for these weights |"),
+        "{card}"
+    );
+    assert_eq!(
+        export_report(&bench, "--to fine --dtype f32", "1")["lossy"],
+        false
+    );
 }

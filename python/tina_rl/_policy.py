@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from tina_rl import lora
-from tina_rl._binary import TinaError, UnsupportedError, run_command
+from tina_rl._binary import TinaError, UnsupportedError
+from tina_rl._export import export_merged
 from tina_rl._optional import is_installed, required_import
 from tina_rl._output import notify
 from tina_rl.config import AsyncGRPOConfig, TrainingArguments
@@ -181,14 +182,14 @@ class Policy:
             self.save_adapter(folder)
         elif self._torch:
             self._torch.model.save_pretrained(str(folder))
+            self._torch.last_merge.warn_if_lossy()
         else:
             self._export(folder)
 
     def _export(self, folder: Path) -> None:
         dtype = str(self.init_kwargs.get("dtype") or self.init_kwargs.get("torch_dtype") or "float32")
-        # Rounding to 16 bits would lose much of a small update.
         options = ["--dtype", "f32"] if dtype.endswith("float32") else []
-        run_command("export", self._trained_adapter(), "--to", folder, "--force", *options)
+        export_merged(self._trained_adapter(), folder, *options)
 
     def moved_off_gpu(self) -> contextlib.AbstractContextManager[None]:
         return self._torch.moved_off_gpu() if self._torch else contextlib.nullcontext()

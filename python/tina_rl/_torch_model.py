@@ -20,6 +20,7 @@ import transformers
 
 from tina_rl import _generation, _model_checks, lora
 from tina_rl._binary import TinaError, UnsupportedError
+from tina_rl._merge import Rounder, patch_merge_and_unload
 from tina_rl._optional import optional_import, required_import
 from tina_rl._output import notify
 
@@ -67,6 +68,9 @@ class TorchModel:
         self.is_peft = is_peft or peft_config is not None
         self.base = model.get_base_model() if self.is_peft else model
         self.check_supported()
+        if self.is_peft:
+            patch_merge_and_unload(model)
+        self.last_merge = Rounder()
         self._weight_samples = _model_checks.sample_weights(self.model)
 
     def check_supported(self) -> None:
@@ -207,11 +211,14 @@ class TorchModel:
     def save_merged(self, folder: Path) -> None:
         """Saves the model with its adapter merged in, and leaves the object as it is."""
         weights = self._base_weights()
+        rounder = Rounder()
         for name, module in self.base.named_modules():
             if hasattr(module, "get_delta_weight"):
                 weight = weights[f"{name}.weight"]
                 update = module.get_delta_weight(self.model.active_adapter)
-                weights[f"{name}.weight"] = (weight.float() + update.float()).to(weight.dtype).cpu()
+                merged = weight.float() + update.detach().float()
+                weights[f"{name}.weight"] = rounder.round(f"{name}.weight", weight, merged, weight.dtype).cpu()
+        rounder.warn_if_lossy()
         self.base.save_pretrained(folder, state_dict=weights)
 
     def load_adapter(self, adapter: Path, base_files: Path | None) -> None:
@@ -261,10 +268,12 @@ class TorchModel:
         modules = {name.removeprefix(_PEFT_PREFIX).rsplit(".", 2)[0] for name in adapter}
         remaining = {f"{module}.weight" for module in modules}
         parameters = dict(self.base.named_parameters())
+        self.last_merge = Rounder()
         for name, stored in _stored_weights(base_files, remaining & set(parameters)):
             prefix = _PEFT_PREFIX + name.removesuffix(".weight")
             a, b = adapter[f"{prefix}.lora_A.weight"], adapter[f"{prefix}.lora_B.weight"]
-            parameters[name].data.copy_(torch.addmm(stored.float(), b.float(), a.float(), alpha=scale))
+            merged = torch.addmm(stored.float(), b.float(), a.float(), alpha=scale)
+            parameters[name].data.copy_(self.last_merge.round(name, stored, merged, parameters[name].dtype))
             remaining.remove(name)
         if remaining:
             raise TinaError(f"the trained {min(remaining)} can't be written into the script's model; pass peft_config")

@@ -3,11 +3,13 @@
 //! - `target` writes to a temporary folder, so that a failed export leaves no partial output.
 //! - `prompt` puts the run's prompt into the chat template, and checks it against `examples`.
 //! - `card` writes the model card, and `modelfile` writes Ollama's Modelfile.
+//! - `report` says which step was exported, and what rounding has kept of its update.
 
 mod card;
 mod examples;
 mod modelfile;
 mod prompt;
+mod report;
 mod target;
 
 use std::{
@@ -28,10 +30,16 @@ use tina_run::{
 };
 use tina_run_state::{
     folder::ADAPTERS,
+    journal::JournalReader,
     provenance::{PROVENANCE_FILE, Provenance},
 };
 
-use self::{card::ModelCard, prompt::ExportPrompt, target::ExportTarget};
+use self::{
+    card::ModelCard,
+    prompt::ExportPrompt,
+    report::{ExportReport, MergedWeights},
+    target::ExportTarget,
+};
 use super::data::print_note;
 use crate::{Failure, policy};
 
@@ -46,7 +54,8 @@ enum ExportFormat {
 /// Export a trained model for transformers, llama.cpp, Ollama or the Hugging Face hub
 ///
 /// Writes the model with the adapter merged into its weights: a folder that transformers loads, or a GGUF file
-/// for llama.cpp, with a Modelfile for Ollama. Both come with a model card that has the run's results.
+/// for llama.cpp, with a Modelfile for Ollama. Both come with a model card that has the run's results. Reports how
+/// much of the adapter's update survives rounding, and warns if the data type is too coarse for it.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Folder of the run, e.g. runs/quickstart, or its name under runs/; or the folder of an adapter in PEFT's
@@ -84,6 +93,9 @@ pub(crate) struct Args {
     /// Create the repository as private, and refuse to upload to a public one
     #[arg(long, requires = "push")]
     private: bool,
+    /// Print one JSON object instead of the list of files
+    #[arg(long)]
+    json: bool,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
@@ -127,7 +139,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         is_on_other_model: written.is_on_other_model,
         overlap: written.overlap.clone(),
         form,
-        stored: written.stored,
+        merged: written.merged,
         name: target.name(),
         prompt: &written.prompt,
         has_template: run.config.data.chat && written.model.is_some(),
@@ -135,15 +147,50 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         has_sampling_defaults: run.has_evaluations(),
     };
     fs::write(target.staging_path("README.md"), card.text()?)?;
+    publish(args, &run, target, written.merged)
+}
+
+/// Moves the export to its destination, reports it, and uploads it if `--push` asks for that.
+fn publish(
+    args: &Args,
+    run: &ExportSource,
+    target: ExportTarget,
+    merged: Option<MergedWeights>,
+) -> Result<(), Failure> {
+    let journal = run.run.as_ref().and_then(Run::journal);
+    let steps_done = journal.map(JournalReader::steps_done).transpose()?;
     let mut files = target.publish()?;
-    for (_, path) in &files {
-        println!("{}", crate::run::shortest(path).display());
+    let mut report = ExportReport {
+        adapter: match run.run {
+            Some(_) => args.adapter.clone(),
+            None => args.run.display().to_string(),
+        },
+        step: run.step,
+        steps_done,
+        merged,
+        files: files
+            .iter()
+            .map(|(_, path)| crate::run::shortest(path))
+            .collect(),
+        url: None,
+    };
+    if !args.json {
+        for file in &report.files {
+            println!("{}", file.display());
+        }
     }
+    report.print_summary();
+
     if let Some(repo) = &args.push {
         let summary = format!("{} by tina export", run.config.run.name);
         // The prompts' hashes would let anyone test whether a text was in the training set.
         files.retain(|(name, _)| name != PROVENANCE_FILE);
-        let url = tina_hub::upload(repo, &files, args.private, &summary)?;
+        report.url = Some(tina_hub::upload(repo, &files, args.private, &summary)?);
+    }
+
+    if args.json {
+        println!("{}", report.to_json());
+    } else if let Some(url) = &report.url {
         println!("{url}");
     }
     Ok(())
@@ -364,7 +411,7 @@ impl ExportSource {
         Ok(Written {
             prompt,
             model,
-            stored: None,
+            merged: None,
             is_on_other_model: false,
             overlap,
         })
@@ -400,10 +447,12 @@ impl ExportSource {
             export.write_folder(&target.staging_path(""))?;
             ModelSource::Folder(target.staging_path(""))
         };
+
+        let written = tina_model::open(&path)?;
         Ok(Written {
             prompt,
-            model: Some(tina_model::open_text(&path)?),
-            stored: Some(export.stored()),
+            merged: Some(MergedWeights::measure(&export, written.weights.as_ref())?),
+            model: Some(written.text),
             is_on_other_model: base.is_different,
             overlap,
         })
@@ -416,8 +465,7 @@ struct Written {
     /// The tokenizer and the chat template as other programs will find them, or `None` if the base
     /// model of an adapter isn't available.
     model: Option<TextModel>,
-    /// The dtype of the merged weight matrices.
-    stored: Option<ExportDtype>,
+    merged: Option<MergedWeights>,
     /// Whether `--model` named another base model than the one that was trained on.
     is_on_other_model: bool,
     /// The caveat about held-out examples that an earlier stage was trained on.

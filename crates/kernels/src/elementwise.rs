@@ -30,12 +30,11 @@ pub fn multiply(x: &[f32], y: &[f32], out: &mut [f32]) {
     });
 }
 
-/// Computes `out += factor * x` on the calling thread. The product and the sum are rounded
-/// separately (no FMA). The slices must have the same length.
-pub fn add_scaled(out: &mut [f32], x: &[f32], factor: f32) {
-    for (out, x) in out.iter_mut().zip(x) {
-        *out += factor * x;
-    }
+/// Whether no value is infinite or NaN. It doesn't return early, so that the loop is vectorized.
+pub fn all_finite(values: &[half::f16]) -> bool {
+    values
+        .iter()
+        .fold(true, |all, value| all & value.is_finite())
 }
 
 /// Adds the squares of `x` to `sum` one after the other, so that the result doesn't depend on the processor.

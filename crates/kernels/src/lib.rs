@@ -10,6 +10,7 @@
 //!   head)
 //! - [`bf16`]: rounding to bf16 and back
 //! - [`blocks`]: block-quantized weights
+//! - [`lora_update`], [`rounding`]: merging an adapter into weights, and stochastic rounding
 //! - [`memory`]: allocation of large buffers
 //! - [`attention`]: causal attention over a paged KV cache, and its backward pass
 //! - [`delta_net`]: Gated DeltaNet and its backward pass
@@ -36,9 +37,11 @@ pub mod delta_net;
 pub mod distribution;
 pub mod elementwise;
 mod level;
+pub mod lora_update;
 pub mod math;
 pub mod matmul;
 pub mod memory;
+pub mod rounding;
 pub mod row_selection;
 pub mod rows;
 pub mod scatter;

@@ -38,6 +38,8 @@ pub unsafe trait ZeroBytes: Copy {}
 unsafe impl ZeroBytes for f32 {}
 // SAFETY: all-zero bytes are the bf16 value 0.0.
 unsafe impl ZeroBytes for half::bf16 {}
+// SAFETY: all-zero bytes are the f16 value 0.0.
+unsafe impl ZeroBytes for half::f16 {}
 
 /// Returns a vector of `len` zeros, with no spare capacity. The operating system zeroes large
 /// allocations lazily, on the first write to each page. The threads that compute the values

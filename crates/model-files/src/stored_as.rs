@@ -2,11 +2,13 @@
 
 use std::{fmt, str::FromStr};
 
-use candle_core::{DType, Tensor, quantized::GgmlDType};
+use candle_core::{DType, Device, Tensor, quantized::GgmlDType};
+use half::{f16, slice::HalfFloatSliceExt as _};
 
 use crate::{
     error::{ModelError, Result, unsupported},
-    tensors::{in_bf16, in_f32, with_slices},
+    kernels::{elementwise::all_finite, memory::zeros, thread_pool},
+    tensors::{TASK, in_bf16, in_f32, with_slices},
 };
 
 /// The dtype of an exported model's weight matrices.
@@ -75,20 +77,27 @@ impl FromStr for ExportDtype {
 
 /// Converts a tensor to another type. Fails if a weight is too large for f16.
 pub fn rounded(name: &str, tensor: &Tensor, dtype: DType) -> Result<Tensor> {
-    let rounded = match dtype {
-        DType::BF16 => in_bf16(tensor)?,
-        DType::F32 => in_f32(tensor)?,
-        _ => tensor.to_dtype(dtype)?,
-    };
-    if dtype == DType::F16 && tensor.dtype() != dtype {
-        let wide = in_f32(&rounded)?;
-        if !with_slices(&[&wide], |s| s[0].iter().all(|value| value.is_finite()))? {
-            return unsupported(format!(
-                "tensor `{name}` in f16: a weight is too large; use bf16"
-            ));
-        }
+    match dtype {
+        DType::BF16 => Ok(in_bf16(tensor)?),
+        DType::F32 => Ok(in_f32(tensor)?),
+        DType::F16 if tensor.dtype() != dtype => in_f16(name, tensor),
+        _ => Ok(tensor.to_dtype(dtype)?),
     }
-    Ok(rounded)
+}
+
+fn in_f16(name: &str, tensor: &Tensor) -> Result<Tensor> {
+    let mut values = zeros::<f16>(tensor.elem_count());
+    with_slices(&[&in_f32(tensor)?], |s| {
+        thread_pool::for_each_chunk(&mut values, TASK, |task, values| {
+            values.convert_from_f32_slice(&s[0][task * TASK..][..values.len()]);
+        });
+    })?;
+    if !all_finite(&values) {
+        return unsupported(format!(
+            "tensor `{name}` in f16: a weight is too large; use bf16"
+        ));
+    }
+    Ok(Tensor::from_vec(values, tensor.dims(), &Device::Cpu)?)
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@ use itertools::Itertools as _;
 
 use crate::kernels::{
     bf16::{to_bf16, to_f32},
-    memory::filled,
+    memory::zeros,
     thread_pool,
 };
 
-/// The number of f16 values that each parallel task converts to f32.
-const TASK: usize = 32 * 1024;
+/// The number of f16 values that each parallel task converts.
+pub(crate) const TASK: usize = 32 * 1024;
 
 /// Runs `f` on the f32 values of CPU tensors, without copying contiguous ones.
 pub fn with_slices<R>(tensors: &[&Tensor], f: impl FnOnce(&[&[f32]]) -> R) -> Result<R> {
@@ -37,7 +37,7 @@ pub fn cpu_tensor(values: Vec<f32>, shape: impl Into<Shape>) -> Result<Tensor> {
 /// Converts a CPU tensor to f32, on all threads because models are large.
 pub fn in_f32(tensor: &Tensor) -> Result<Tensor> {
     let mut wide = match tensor.dtype() {
-        DType::BF16 | DType::F16 => filled(0f32, tensor.elem_count()),
+        DType::BF16 | DType::F16 => zeros::<f32>(tensor.elem_count()),
         _ => return tensor.to_dtype(DType::F32),
     };
     let flat = tensor.flatten_all()?;
@@ -56,9 +56,8 @@ pub fn in_bf16(tensor: &Tensor) -> Result<Tensor> {
     if tensor.dtype() == DType::BF16 {
         return Ok(tensor.clone());
     }
-    let values = in_f32(tensor)?.flatten_all()?.to_vec1::<f32>()?;
-    let mut rounded = filled(bf16::ZERO, values.len());
-    to_bf16(&values, &mut rounded);
+    let mut rounded = zeros::<bf16>(tensor.elem_count());
+    with_slices(&[&in_f32(tensor)?], |s| to_bf16(s[0], &mut rounded))?;
     Tensor::from_vec(rounded, tensor.dims(), &Device::Cpu)
 }
 

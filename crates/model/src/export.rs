@@ -2,7 +2,8 @@
 //! `transformers`, or as a GGUF file for llama.cpp.
 //!
 //! A merged matrix is `W + scale · B A`, summed in f32 and rounded once to the type in which it is
-//! stored. The whole model is in memory while it is written.
+//! stored. Rounding is stochastic, because rounding to nearest would turn a weight with a small update
+//! back into W. The whole model is in memory while it is written.
 
 use std::path::Path;
 
@@ -12,11 +13,14 @@ use crate::{
     adapter::{Adapter, AdapterFolder},
     device::Device,
     merged::Merged,
+    retention::Retention,
 };
 use tina_model_files::{
     ExportDtype, ModelError, Result, SamplingDefaults, gguf, hf_folder,
     lora::LoraModule,
+    rounded,
     source::{self, DownloadScope, ModelLocation, ModelSource, OpenedModel, TextModel},
+    weights::Weights,
 };
 
 /// A model to be written, with the adapter to merge into it.
@@ -54,7 +58,7 @@ impl Export {
         if config.transformers.is_some() {
             return Err(ModelError::Unsupported(
                 "only transformers implements this model, so Tina can't merge an adapter into it. Export the adapter \
-                 with `--format peft`, and call PEFT's merge_and_unload"
+                 with `--format peft`, and call PEFT's merge_and_unload on the model in float32"
                     .to_owned(),
             ));
         }
@@ -89,18 +93,9 @@ impl Export {
     /// Fails if a file can't be written, or the folder format doesn't support the dtype or a
     /// feature of the model.
     pub fn write_folder(&self, folder: &Path) -> Result<()> {
-        let dtype = match self.stored {
-            ExportDtype::F32 => DType::F32,
-            ExportDtype::F16 => DType::F16,
-            ExportDtype::Bf16 => DType::BF16,
-            ExportDtype::Q8_0 => {
-                return Err(ModelError::Unsupported(
-                    "q8_0 is a GGUF-only quantization; use f16, bf16 or f32 to export a folder"
-                        .into(),
-                ));
-            }
-        };
-        hf_folder::write(folder, &self.place, &self.model.text, &self.merged(), dtype)?;
+        let dtype = float_dtype(self.stored)?;
+        let merged = self.merged(self.stored);
+        hf_folder::write(folder, &self.place, &self.model.text, &merged, dtype)?;
         match &self.sampling {
             Some(sampling) => hf_folder::set_sampling_defaults(folder, sampling),
             None => Ok(()),
@@ -113,7 +108,7 @@ impl Export {
     /// # Errors
     /// Fails if the file can't be written, or GGUF doesn't support a feature of the model.
     pub fn write_gguf(&self, file: &Path, name: &str) -> Result<()> {
-        let (text, merged) = (&self.model.text, self.merged());
+        let (text, merged) = (&self.model.text, self.merged(self.stored));
         let sampling = self.sampling.as_ref();
         match &self.place {
             ModelLocation::Gguf(source) => {
@@ -126,8 +121,52 @@ impl Export {
         }
     }
 
-    fn merged(&self) -> Merged<'_> {
-        Merged::new(self.model.weights.as_ref(), self.adapter.as_ref())
+    /// Measures how much of the adapter's update is in the weights that were read back from an export.
+    /// Returns `None` if there is no update.
+    pub fn retention(&self, written: &dyn Weights) -> Result<Option<Retention>> {
+        if self.adapter.is_none() {
+            return Ok(None);
+        }
+        let load = |name: &str, shape: &[usize]| written.load(name, shape);
+        Retention::measure(&self.model.text.config, &self.merged(self.stored), load)
+    }
+
+    /// Tries the types that are more precise than the export's, and returns the smallest that keeps
+    /// the update.
+    pub fn faithful_dtype(&self) -> Result<Option<ExportDtype>> {
+        let candidates: &[ExportDtype] = match self.stored {
+            ExportDtype::Q8_0 | ExportDtype::Bf16 => &[ExportDtype::F16, ExportDtype::F32],
+            ExportDtype::F16 => &[ExportDtype::F32],
+            ExportDtype::F32 => &[],
+        };
+        for &candidate in candidates {
+            let dtype = float_dtype(candidate)?;
+            let merged = self.merged(candidate);
+            let load =
+                |name: &str, shape: &[usize]| rounded(name, &merged.load(name, shape)?, dtype);
+            match Retention::measure(&self.model.text.config, &merged, load) {
+                Ok(Some(retention)) if retention.is_faithful() => return Ok(Some(candidate)),
+                // A type is unsupported if a weight exceeds its range.
+                Ok(_) | Err(ModelError::Unsupported(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    fn merged(&self, stored: ExportDtype) -> Merged<'_> {
+        Merged::new(self.model.weights.as_ref(), self.adapter.as_ref(), stored)
+    }
+}
+
+fn float_dtype(stored: ExportDtype) -> Result<DType> {
+    match stored {
+        ExportDtype::F32 => Ok(DType::F32),
+        ExportDtype::F16 => Ok(DType::F16),
+        ExportDtype::Bf16 => Ok(DType::BF16),
+        ExportDtype::Q8_0 => Err(ModelError::Unsupported(
+            "q8_0 is a GGUF-only quantization; use f16, bf16 or f32 to export a folder".into(),
+        )),
     }
 }
 

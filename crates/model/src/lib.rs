@@ -7,7 +7,8 @@
 //! - `backend`: the trait that computes a [`Decoder`]'s passes. Its implementations are `cpu`, with
 //!   the functions of [`kernels`], `cuda` and `torch`. A [`Device`] chooses one.
 //! - [`self_test()`]: compares a GPU with the CPU. [`Decoder::load_verified`] runs it.
-//! - [`Export`]: a model with its adapter merged in, for other programs.
+//! - [`Export`]: a model with its adapter merged in, for other programs. [`Retention`]: how much of
+//!   the adapter survives rounding.
 //! - [`Adapter`]: LoRA weights. [`Distribution`]: how tokens are sampled from logits.
 
 mod adapter;
@@ -28,6 +29,7 @@ mod merged;
 mod packed_rows;
 mod ranked;
 mod real_model;
+mod retention;
 mod rotary;
 mod shared;
 mod torch;
@@ -50,6 +52,7 @@ pub use load::LoadOptions;
 pub use memory::{PassMemory, PassShape, cpu_available};
 pub use packed_rows::{PackedRows, Target};
 pub use ranked::PositionLogProbs;
+pub use retention::Retention;
 pub use tina_device::DeviceName;
 pub use tina_kernels as kernels;
 pub use tina_kernels::distribution::{

@@ -3,14 +3,18 @@
 use std::collections::BTreeMap;
 
 use candle_core::Tensor;
-use rayon::prelude::*;
 
 use crate::{
     adapter::{Adapter, LoraPair},
-    kernels::elementwise::add_scaled,
+    kernels::{
+        blocks::BLOCK,
+        lora_update::add_update,
+        rounding::{Grid, round_stochastically},
+        scatter::mix,
+    },
 };
 use tina_model_files::{
-    Result,
+    ExportDtype, Result,
     tensors::{cpu_tensor, in_f32, with_slices},
     weights::Weights,
 };
@@ -21,10 +25,16 @@ pub(crate) struct Merged<'a> {
     /// The LoRA matrices A and B, keyed by the name of the base weight that they modify.
     pairs: BTreeMap<String, &'a LoraPair>,
     scale: f32,
+    /// The type in which the merged matrices will be written.
+    stored: ExportDtype,
 }
 
 impl<'a> Merged<'a> {
-    pub(crate) fn new(weights: &'a dyn Weights, adapter: Option<&'a Adapter>) -> Self {
+    pub(crate) fn new(
+        weights: &'a dyn Weights,
+        adapter: Option<&'a Adapter>,
+        stored: ExportDtype,
+    ) -> Self {
         let pairs = adapter.into_iter().flat_map(Adapter::pairs);
         let named = pairs.map(|(layer, module, pair)| {
             let name = format!("model.layers.{layer}.{}.weight", module.path());
@@ -34,6 +44,7 @@ impl<'a> Merged<'a> {
             weights,
             pairs: named.collect(),
             scale: adapter.map_or(0.0, |adapter| adapter.config().scale()),
+            stored,
         }
     }
 
@@ -41,39 +52,60 @@ impl<'a> Merged<'a> {
     pub(crate) fn changes(&self, name: &str) -> bool {
         self.pairs.contains_key(name)
     }
+
+    pub(crate) fn base(&self) -> &dyn Weights {
+        self.weights
+    }
+
+    /// Adds the adapter's update to the consecutive `rows` of a matrix that start at row `first`.
+    pub(crate) fn add_update(&self, name: &str, first: usize, rows: &mut [f32]) -> Result<()> {
+        let Some(pair) = self.pairs.get(name) else {
+            return Ok(());
+        };
+        let rank = pair.rank();
+        Ok(with_slices(&[&pair.a, &pair.b], |s| {
+            add_update(rows, s[0], &s[1][first * rank..], rank, self.scale);
+        })?)
+    }
+
+    /// Returns the grid to which a merged matrix is rounded stochastically, if it needs that.
+    fn grid(&self, name: &str, shape: &[usize]) -> Option<Grid> {
+        match (self.stored, shape) {
+            (ExportDtype::F32, _) => None,
+            (ExportDtype::F16, _) => Some(Grid::F16),
+            (ExportDtype::Bf16, _) => Some(Grid::Bf16),
+            // The GGUF writer stores rows that aren't whole blocks in f16.
+            (ExportDtype::Q8_0, [_, inner]) if !inner.is_multiple_of(BLOCK) => Some(Grid::F16),
+            (ExportDtype::Q8_0, _) if self.weights.is_quantised(name) => Some(Grid::Q8_0),
+            // Unquantized weights lie anywhere between two levels, so the writer's rounding to nearest
+            // already keeps the update on average, with half the variance.
+            (ExportDtype::Q8_0, _) => None,
+        }
+    }
 }
 
 impl Weights for Merged<'_> {
-    /// Loads a tensor in f32 if the adapter changes it, and else in its stored type.
+    /// Loads a tensor in its stored type, unless the adapter changes it. Then it is in f32, and
+    /// rounded so that converting it to the export's type keeps the update.
     fn load(&self, name: &str, shape: &[usize]) -> Result<Tensor> {
         let weight = self.weights.load(name, shape)?;
-        let Some(pair) = self.pairs.get(name) else {
+        if !self.changes(name) {
             return Ok(weight);
-        };
-        let weight = in_f32(&weight)?;
-        let merged = with_slices(&[&weight, &pair.a, &pair.b], |s| {
-            merge(s[0], s[1], s[2], pair.rank(), self.scale)
-        })?;
-        Ok(cpu_tensor(merged, shape)?)
+        }
+
+        let mut values = in_f32(&weight)?.flatten_all()?.to_vec1()?;
+        self.add_update(name, 0, &mut values)?;
+        if let Some(grid) = self.grid(name, shape) {
+            // The name is the seed, so that every export of an adapter has the same weights.
+            let seed = name
+                .bytes()
+                .fold(0, |hash, byte| mix(hash ^ u64::from(byte)));
+            round_stochastically(&mut values, grid, seed);
+        }
+        Ok(cpu_tensor(values, shape)?)
     }
 
     fn is_wide(&self, name: &str) -> bool {
         self.changes(name) || self.weights.is_wide(name)
     }
-}
-
-/// Computes `weight + scale · b a`. The shapes are weight `[outer, inner]`, a `[rank, inner]` and b
-/// `[outer, rank]`.
-fn merge(weight: &[f32], a: &[f32], b: &[f32], rank: usize, scale: f32) -> Vec<f32> {
-    let inner = a.len() / rank;
-    let mut merged = weight.to_vec();
-    let rows = merged.par_chunks_mut(inner).zip(b.par_chunks(rank));
-    rows.for_each(|(row, b)| {
-        let mut update = vec![0f32; inner];
-        for (b, a) in b.iter().zip(a.chunks_exact(inner)) {
-            add_scaled(&mut update, a, *b);
-        }
-        add_scaled(row, &update, scale);
-    });
-    merged
 }

@@ -9,6 +9,7 @@
 mod adapters;
 mod backends;
 mod export;
+mod export_rounding;
 mod gpu;
 mod gpu_learning;
 mod launches;

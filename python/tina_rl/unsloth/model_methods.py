@@ -10,7 +10,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from tina_rl._binary import UnsupportedError, run_command
+from tina_rl._binary import UnsupportedError
+from tina_rl._export import export_merged
 from tina_rl._optional import required_import
 
 _GGUF_TYPES = {"q8_0": "q8_0", "fast_quantized": "q8_0", "f16": "f16", "bf16": "bf16", "f32": "f32"}
@@ -33,6 +34,10 @@ def add_methods(model: Any, tokenizer: Any) -> Any:
     ):
         # Looking the method up on a PEFT model would otherwise find the one that is bound to its base model.
         vars(model)[method.__name__] = functools.partial(method, model)
+    if hasattr(model, "merge_adapter"):
+        from tina_rl._merge import patch_merge_and_unload
+
+        patch_merge_and_unload(model)
     return model
 
 
@@ -100,7 +105,7 @@ def save_pretrained_gguf(model: Any, folder: str, tokenizer: Any = None, quantiz
         torch_model.save_adapter_for_tina(adapter)
         (tokenizer or model.tina_tokenizer).save_pretrained(base)
         target = Path(folder) / f"model.{dtype.upper()}.gguf"
-        run_command("export", adapter, "--model", base, "--to", target, "--dtype", dtype, "--force")
+        export_merged(adapter, target, "--model", base, "--dtype", dtype)
 
 
 def push_to_hub_merged(

@@ -5,7 +5,7 @@ mod conditions;
 mod usage;
 
 use tina_config::RunConfig;
-use tina_model::{ExportDtype, ModelSource, SamplingDefaults};
+use tina_model::{Dtype, ModelSource, SamplingDefaults};
 use tina_proto::v1::EvalRecord;
 use tina_run_state::{
     caveats,
@@ -15,7 +15,7 @@ use tina_run_state::{
 };
 use tina_task::TaskName;
 
-use super::prompt::ExportPrompt;
+use super::{prompt::ExportPrompt, report::MergedWeights};
 use crate::{Failure, words};
 
 /// The name and the value of a row of the card's table.
@@ -68,8 +68,7 @@ pub(super) struct ModelCard<'a> {
     /// The caveat about held-out examples that an earlier stage was trained on.
     pub(super) overlap: Option<String>,
     pub(super) form: ExportKind,
-    /// The dtype of the merged weight matrices.
-    pub(super) stored: Option<ExportDtype>,
+    pub(super) merged: Option<MergedWeights>,
     /// The name of the exported file or folder.
     pub(super) name: String,
     pub(super) prompt: &'a ExportPrompt,
@@ -88,7 +87,7 @@ impl ModelCard<'_> {
             .repository()
             .unwrap_or_else(|| without_directory(&config.model.source));
         let adapter = format!("a LoRA adapter of rank {}", config.lora.rank);
-        let made = match self.step {
+        let mut made = match self.step {
             Some(0) => format!("{base}, the base model without training.\n"),
             _ if self.is_on_other_model => format!(
                 "{base} with {adapter}. The adapter was trained on another base model, and this \
@@ -100,6 +99,10 @@ impl ModelCard<'_> {
                 format!("{base}, trained with Tina: {method} {adapter}.\n")
             }
         };
+        if let Some(warning) = self.merged.and_then(MergedWeights::warning) {
+            made += &format!("\n**Warning:** {warning}\n");
+        }
+
         let caveats = self.caveats()?;
         let rows: String = self
             .rows(&caveats)?
@@ -145,6 +148,14 @@ impl ModelCard<'_> {
             sentences.extend(caveats::selection(&evals));
         }
         sentences.extend(self.overlap.clone());
+        let trained = journal.weight_type()?;
+        if matches!(trained, Dtype::Blocks(_) | Dtype::W8A8) {
+            sentences.push(format!(
+                "The run loaded the base model as {}, and the export uses its stored weights. If these \
+                 have another type, the results can differ.",
+                trained.as_str()
+            ));
+        }
         Ok(sentences)
     }
 
@@ -267,8 +278,9 @@ impl ModelCard<'_> {
             _ => String::new(),
         };
         rows.push(("this adapter", adapter));
-        if let Some(stored) = self.stored {
-            rows.push(("merged weights", stored.to_string()));
+        if let Some(merged) = self.merged {
+            rows.push(("merged weights", merged.dtype.to_string()));
+            rows.push(("rounding", merged.measurement().unwrap_or_default()));
         }
         Ok(rows)
     }
@@ -280,9 +292,34 @@ impl ModelCard<'_> {
         caveats: &[String],
     ) -> Result<Vec<Row>, Failure> {
         let evals = journal.evals()?;
-        let eval_at = |step: Option<u64>| evals.iter().find(|eval| Some(eval.step) == step);
         let before = ["accuracy before", "reward before", "metrics before"];
-        let mut rows = evaluation_rows(before, eval_at(Some(0)));
+        let mut rows = evaluation_rows(before, evals.iter().find(|eval| eval.step == 0));
+        if self.merged.is_some_and(MergedWeights::is_lossy) {
+            rows.push((
+                "accuracy after",
+                "not measured for these weights".to_owned(),
+            ));
+        } else {
+            rows.extend(self.trained_rows(journal, &evals)?);
+        }
+        rows.push(("caveats", caveats.join(" ")));
+
+        let seconds = journal.counters()?.elapsed_seconds;
+        let cost = words::cost(", ", seconds / 3600.0 * self.config.cost.usd_per_hour);
+        let steps = words::steps(journal.steps_done()?);
+        let time = words::clock(seconds);
+        rows.push(("training", format!("{steps} in {time}{cost}")));
+        Ok(rows)
+    }
+
+    /// Returns the rows with the results that were measured with the adapter.
+    fn trained_rows(
+        &self,
+        journal: &JournalReader,
+        evals: &[EvalRecord],
+    ) -> Result<Vec<Row>, Failure> {
+        let eval_at = |step: Option<u64>| evals.iter().find(|eval| Some(eval.step) == step);
+        let mut rows = Vec::new();
         if let Some(step) = self.end_of_sft() {
             let names = [
                 "accuracy after SFT",
@@ -295,7 +332,6 @@ impl ModelCard<'_> {
             let after = ["accuracy after", "reward after", "metrics after"];
             rows.extend(evaluation_rows(after, eval_at(self.step)));
         }
-        rows.push(("caveats", caveats.join(" ")));
 
         let steps = journal.steps(self.step.unwrap_or(0).saturating_sub(1))?;
         let own = steps
@@ -306,11 +342,6 @@ impl ModelCard<'_> {
             "held-out loss",
             loss.map(|loss| format!("{loss:.3}")).unwrap_or_default(),
         ));
-        let seconds = journal.counters()?.elapsed_seconds;
-        let cost = words::cost(", ", seconds / 3600.0 * self.config.cost.usd_per_hour);
-        let steps = words::steps(journal.steps_done()?);
-        let time = words::clock(seconds);
-        rows.push(("training", format!("{steps} in {time}{cost}")));
         Ok(rows)
     }
 }
@@ -363,7 +394,7 @@ mod tests {
             is_on_other_model: false,
             overlap: None,
             form: ExportKind::Folder,
-            stored: None,
+            merged: None,
             name: "game".to_owned(),
             prompt: &ExportPrompt::read(&config, None, None).unwrap(),
             has_template: true,

@@ -169,7 +169,8 @@ fn matrix(
         _ => stored.ggml(),
     };
     if dtype == GgmlDType::F16 {
-        weight = rounded(name, &weight, DType::F16)?;
+        // This checks the range. candle quantizes from f32, and its own conversion is slow.
+        weight = in_f32(&rounded(name, &weight, DType::F16)?)?;
     }
     Ok(QTensor::quantize(&weight, dtype)?)
 }

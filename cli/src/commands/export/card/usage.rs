@@ -67,6 +67,15 @@ impl ModelCard<'_> {
                     .to_owned(),
             );
         }
+        if let Some(merged) = self.merged
+            && merged.measurement().is_some()
+        {
+            remarks.push(format!(
+                "The weights are in {}. Loading them in a less precise type, or quantizing them further, \
+                 can remove a small update.",
+                merged.dtype
+            ));
+        }
         remarks
     }
 

@@ -1,0 +1,20 @@
+"""Runs `tina export` for a script."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tina_rl._binary import query_command
+from tina_rl._output import notify
+
+
+def export_merged(adapter: Path, target: Path, *options: str | Path) -> None:
+    """Writes the merged model, and warns if rounding has spoiled the adapter's update."""
+    (report,) = query_command("export", adapter, "--to", target, "--force", "--json", *options)
+    if not report["lossy"]:
+        return
+    remedy = f"Save it as {report['suggested_dtype']!r}" if report["suggested_dtype"] else "Save the adapter unmerged"
+    notify(
+        f"warning: {report['dtype']} is too coarse for this adapter's small update, so {target} may not answer like "
+        f"the trained model. {remedy} to keep the update"
+    )
