@@ -113,6 +113,23 @@ fn init_keeps_thinking_on_and_sft_trains_every_reply_with_its_reasoning() {
 }
 
 #[test]
+fn a_constraint_that_excludes_required_reasoning_is_refused() {
+    let bench = Bench::new();
+    write_run(
+        &bench,
+        &[problem()],
+        "sampling.choices = ['4']\ndata.require_reasoning = true",
+    );
+    let ended = bench.up("constrained", &[]).finish();
+    assert_eq!(ended.status, Some(1));
+    assert!(
+        ended.stderr.contains("doesn't let this model reason"),
+        "{}",
+        ended.stderr
+    );
+}
+
+#[test]
 fn a_dropped_prefill_is_reported() {
     let bench = Bench::new();
     let prompt = json!([{"role": "user", "content": "9 - 5?"}, {"role": "assistant", "content": "In steps: <think>"}]);

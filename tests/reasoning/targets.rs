@@ -164,3 +164,26 @@ fn a_run_that_began_without_the_reasoning_resumes_without_it() {
     let found = resumed(model(Template::Plain), &row, "", &RELEASE_1C886022);
     assert_eq!(found.targets, ["4"]);
 }
+
+#[test]
+fn a_run_that_took_a_call_from_a_scratch_pad_resumes_with_it() {
+    let call = "<tool_call>\n{\"name\": \"add\", \"arguments\": {}}\n</tool_call>";
+    let row = conversation(&[json!({"content": format!("<scratch_pad>Add.\n{call}")})]);
+    let found = resumed(
+        model(Template::Plain),
+        &row,
+        "reward = [{kind = 'tool_call'}]",
+        &RELEASE_1C886022,
+    );
+    assert_eq!(found.targets, [call]);
+}
+
+#[test]
+fn a_closing_tag_alone_is_text_for_a_model_that_does_not_think() {
+    let answer = "It writes </think> and then answers.";
+    let plain = Scripted::new(Template::Plain, TagTokens::Characters);
+    assert_eq!(
+        trained(plain, &json!({"problem": "How?", "answer": answer}), "").targets,
+        [answer]
+    );
+}

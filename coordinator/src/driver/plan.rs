@@ -5,8 +5,10 @@ use std::{sync::Arc, time::Duration};
 
 use tina_config::{MAX_STOPS, RunConfig};
 use tina_data::Prompt;
+use tina_grammar::ReasoningBlock;
 use tina_model::{ADAPTER_WEIGHTS, LoraConfig, ModelConfig, shared_prefix_len};
 use tina_proto::{v1, version::sha256};
+use tina_reply::ReplyStart;
 use tina_reward::RewardKind;
 use tina_run_state::{Comparison, folder::RunFolder, journal::ResumeState};
 use tina_scheduler::SchedulerPlan;
@@ -29,6 +31,21 @@ const TYPICAL_PROMPTS: usize = 16;
 /// How late a second missed heartbeat may be before a worker counts as unresponsive.
 const HEARTBEAT_SLACK: Duration = Duration::from_millis(250);
 
+/// Whether a list of choices or a schema excludes the reasoning without which no answer counts. A
+/// regular expression may spell out the tags itself.
+fn constraint_forbids_reasoning(prepared: &PreparedRun) -> bool {
+    let config = &prepared.config;
+    let is_constrained = !config.sampling.choices.is_empty() || config.sampling.schema.is_some();
+    if !is_constrained || config.has_environment() {
+        return false;
+    }
+    prepared.data.train().next().is_some_and(|prompt| {
+        let block = ReasoningBlock::after(&prompt.tokens, &prepared.text.tokenizer);
+        ReplyStart::after(&prompt.text, config.reasoning_mode()) == ReplyStart::Required
+            && matches!(block, Ok(None))
+    })
+}
+
 /// Returns the run's maximum sequence length in tokens. Fails early on settings that the workers
 /// and the learner would only reject after loading the model.
 pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, CoordinatorError> {
@@ -49,6 +66,11 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, Coordinato
             stops.len()
         );
         return unfit("sampling.stop_token_ids", message);
+    }
+    if constraint_forbids_reasoning(prepared) {
+        let message = "constrained decoding doesn't let this model reason, because <think> isn't one of its tokens; \
+                       end the chat template's generation prompt with <think>, or set this key to false";
+        return unfit("data.require_reasoning", message.to_owned());
     }
     if config.has_environment() {
         let longest = config.environment.max_tokens;

@@ -262,7 +262,8 @@ fn short_hash(text: &str) -> String {
     hex(&sha256(text.as_bytes())[..8])
 }
 
-/// Describes the content of the inputs that the config only names by their location.
+/// Describes the content of the inputs that the config only names by their location, and
+/// how completions are split for scoring.
 fn content_digests(config: &RunConfig, text: &TextModel, data: &Dataset) -> String {
     serde_json::json!([
         tina_run::local_model_digest(&config.model.source),
@@ -270,6 +271,7 @@ fn content_digests(config: &RunConfig, text: &TextModel, data: &Dataset) -> Stri
         text.stop_token_ids,
         data.rows_digest(),
         ProgramDigests::compute(config).to_json(),
+        config.data.require_reasoning,
     ])
     .to_string()
 }

@@ -63,7 +63,11 @@ impl ScoringInput {
             request,
             prompt,
             reference: reference.to_owned(),
-            answer: view.reply.answer().unwrap_or_default().to_owned(),
+            answer: view
+                .reply
+                .answer_from_last_tags()
+                .unwrap_or_default()
+                .into_owned(),
         }
     }
 

@@ -7,7 +7,9 @@ mod csv;
 
 use std::io::ErrorKind;
 
+use serde_json::Value;
 use tina_config::RunConfig;
+use tina_reply::calls::{self, ToolCalls};
 
 use super::{
     Choices, DataError, Dataset, Fields, ProgressCallback, PromptRenderer, ReaderOptions,
@@ -19,6 +21,7 @@ use super::{
 
 pub const RELEASE_1C886022: ReaderOptions = ReaderOptions {
     name: "1c886022",
+    find_calls: calls_after_last_think_tag,
     reasoning: false,
     ..ReaderOptions::DEFAULT
 };
@@ -77,6 +80,14 @@ const RELEASES: [&ReaderOptions; 6] = [
     &RELEASE_344026D,
     &RELEASE_B4F79BC,
 ];
+
+fn calls_after_last_think_tag(text: &str, tools: &[Value]) -> Option<ToolCalls> {
+    let rest = text.rsplit("</think>").next()?;
+    if rest.contains("<think>") {
+        return None;
+    }
+    calls::parse(text, text.len() - rest.len()..text.len(), tools)
+}
 
 fn sharegpt_role(name: &str) -> Option<&'static str> {
     match name {

@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+use serde_json::Value;
+use tina_reply::{ParsedReply, calls::ToolCalls};
+
 use super::{
     Choices, DataError, conversation, csv,
     rows::{Row, Rows},
@@ -17,6 +20,8 @@ pub struct ReaderOptions {
     pub(super) name: &'static str,
     pub(super) read_table: fn(Text, &str, &FileReading) -> Result<Rows, DataError>,
     pub(super) find_choices: fn(&Row) -> Option<Choices>,
+    /// Finds the calls of these tools in an assistant's text.
+    pub(super) find_calls: fn(&str, &[Value]) -> Option<ToolCalls>,
     /// Maps a dataset's name for a speaker to the role that chat templates use.
     pub(super) role: fn(&str) -> Option<&'static str>,
     /// Text that isn't UTF-8 may be decoded as Windows-1252.
@@ -56,6 +61,7 @@ impl ReaderOptions {
         name: "default",
         read_table: csv::rows,
         find_choices: Choices::from_row,
+        find_calls: |text, tools| ParsedReply::without_prompt(text).tool_calls(tools),
         role: conversation::role,
         windows_1252: true,
         context_fields: true,

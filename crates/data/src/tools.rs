@@ -23,7 +23,7 @@ use tina_config::RunConfig;
 use tina_model_files::ChatMessage;
 
 use super::{
-    DataError, RowFormat,
+    DataError, ReaderOptions, RowFormat,
     object::cell,
     rows::{Row, field, text},
     traces::reasoning_of,
@@ -95,6 +95,7 @@ pub struct ToolReader {
     /// Such a reward can't score a text response to a tool result. A conversation that ends with
     /// such a response is therefore truncated, so that its last tool call becomes the target.
     rewards_calls: Option<bool>,
+    options: &'static ReaderOptions,
 }
 
 impl ToolList {
@@ -121,7 +122,7 @@ impl ToolList {
         let is_typed =
             text.ends_with(')') && text.split_once('(').is_some_and(|(name, _)| is_name(name));
         let listed = Value::from(format!("[{}]", text.replace(")\n", "), ")));
-        match TargetResponse::read(if is_typed { &listed } else { answer }, self)? {
+        match TargetResponse::read(if is_typed { &listed } else { answer }, self, &ReaderOptions::DEFAULT)? {
             Some(TargetResponse::Text(_)) if is_typed => Err(
                 "the answer isn't a valid call to an available tool; write name(argument=\"value\")"
                     .to_owned(),
@@ -162,10 +163,14 @@ impl ToolReader {
         }
         let Some(reader) = &format.tools else {
             let mut values = rows.iter().flat_map(Row::values);
-            return values.any(is_dialogue).then(Self::default);
+            return values.any(is_dialogue).then(|| Self {
+                options: format.options,
+                ..Self::default()
+            });
         };
         let reader = Self {
             rewards_calls: reader.rewards_calls.or(Some(true)),
+            options: format.options,
             ..reader.clone()
         };
         let fields = [&*format.question_field, &*format.answer_field];
@@ -229,9 +234,11 @@ impl ToolReader {
             dialogue.add_system(&system);
         }
         let tools = self.tools_for_row(row, dialogue.take_tools())?;
-        let (mut messages, mut last) = dialogue.finish(&tools)?;
+        let (mut messages, mut last) = dialogue.finish(&tools, self.options)?;
         let explicit_answer = match find(answer, &ANSWERS) {
-            Some((name, value)) if name != question => TargetResponse::read(&value, &tools)?,
+            Some((name, value)) if name != question => {
+                TargetResponse::read(&value, &tools, self.options)?
+            }
             _ => None,
         };
         let needs_call = self.rewards_calls == Some(true) && explicit_answer.is_none();

@@ -133,7 +133,7 @@ pub struct ToolCalls {
 }
 
 /// Parses the tool calls in a span of a completion.
-pub(crate) fn parse(completion: &str, span: Range<usize>, tools: &[Value]) -> Option<ToolCalls> {
+pub fn parse(completion: &str, span: Range<usize>, tools: &[Value]) -> Option<ToolCalls> {
     let begin = span.start;
     let reply = &completion[span];
     let read = |start: usize| Some((start, ToolCallParser { tools }.calls(&reply[start..])?));

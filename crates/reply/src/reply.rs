@@ -1,11 +1,11 @@
 //! Splits a finished completion. Reasoning never counts as an answer or as a tool call.
 
-use std::ops::Range;
+use std::{borrow::Cow, ops::Range};
 
 use serde_json::Value;
 
 use crate::{
-    ReasoningMode, ReplyStart,
+    ReasoningMode, ReplyStart, ThinkBlock,
     calls::{self, ToolCalls},
     tags::{THINK, Tag, answer_closing_tag, answer_opening_tag, without_end_of_turn},
 };
@@ -136,6 +136,29 @@ impl<'a> ParsedReply<'a> {
         closing_answer(&self.text[self.reasoning.last()?.clone()])
     }
 
+    /// Like [`Self::answer`], but starts at the last answer in answer tags, which further reasoning
+    /// alone doesn't withdraw.
+    pub fn answer_from_last_tags(&self) -> Option<Cow<'a, str>> {
+        if self.outside.len() > 1 && !self.is_unfinished {
+            let parts: Vec<&str> = self.filled_parts().map(|span| &self.text[span]).collect();
+            if let Some(tagged) = parts
+                .iter()
+                .rposition(|part| answer_closing_tag().is_match(part))
+            {
+                return Some(parts[tagged..].join("\n").into());
+            }
+        }
+        self.answer().map(Cow::from)
+    }
+
+    /// Returns everything after the model's own think block, for tasks whose answers contain tags.
+    pub fn after_think_block(&self) -> &'a str {
+        if open_block(self.prompt, self.mode).is_some() && self.outside.is_empty() {
+            return "";
+        }
+        ThinkBlock::strip(self.text)
+    }
+
     /// Parses the tool calls outside the reasoning. Returns `None` if there is no call or any is
     /// malformed, so that a client sees the raw text. `tools` are the definitions of the request.
     pub fn tool_calls(&self, tools: &[Value]) -> Option<ToolCalls> {
@@ -151,18 +174,19 @@ impl<'a> ParsedReply<'a> {
             return Some(0..self.text.len());
         }
 
-        // Later reasoning supersedes a draft, but it doesn't withdraw an answer in answer tags.
-        let mut last_filled = None;
-        for span in self.outside.iter().rev() {
-            let part = &self.text[span.clone()];
-            if answer_closing_tag().is_match(part) {
-                return Some(span.clone());
-            }
-            if !without_end_of_turn(part).trim().is_empty() {
-                last_filled.get_or_insert(span.clone());
-            }
-        }
-        last_filled
+        // Later reasoning supersedes a draft.
+        self.filled_parts().last()
+    }
+
+    fn filled_parts(&self) -> impl Iterator<Item = Range<usize>> {
+        self.outside
+            .iter()
+            .filter(|&span| {
+                !without_end_of_turn(&self.text[span.clone()])
+                    .trim()
+                    .is_empty()
+            })
+            .cloned()
     }
 
     /// A tag in the arguments of a call is data, as when an agent writes a prompt to a file.

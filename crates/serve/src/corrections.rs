@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tina_data::{QuestionTemplate, ReplyFormat, ToolList, reference_message};
-use tina_reply::ReasoningMode;
 use tina_reward::calls::ExpectedCall;
 
 use crate::{ChatFormat, UserPromptTemplate, messages, request::Fields};
@@ -87,14 +86,14 @@ impl Correction {
         if prompt.is_empty() {
             return Err("the prompt is empty".to_owned());
         }
-        // A rated response is trained on as it was sampled, even if it skipped required reasoning.
-        let reasoning = if self.is_correct() {
-            format.reasoning
-        } else {
-            ReasoningMode::Optional
-        };
         let reply = reference_message(&self.answer, model);
-        let answer = ReplyFormat::new(model, reasoning).target_tokens(&self.prompt, &reply);
+        let replies = ReplyFormat::new(model, format.reasoning);
+        // Feedback on tool calls doesn't record the reasoning before them.
+        let answer = if self.is_correct() || reply.text() != self.answer {
+            replies.target_tokens(&self.prompt, &reply)
+        } else {
+            replies.sampled_tokens(&self.prompt, &reply)
+        };
         let answer = answer.map_err(|error| error.to_string())?;
         let length = prompt.len() + answer.len();
         if length > context {

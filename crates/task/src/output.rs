@@ -1,7 +1,7 @@
 //! The answer in a completion, and the text normalization that all tasks share.
 
 use serde_json::Value;
-use tina_reply::ParsedReply;
+use tina_reply::{ParsedReply, ThinkBlock, tags::reasoning_tag};
 use tina_verifier::ReferenceAnswer;
 use unicode_normalization_alignments::UnicodeNormalization as _;
 
@@ -21,12 +21,20 @@ pub struct Output<'a> {
 impl<'a> Output<'a> {
     /// Pairs a completion with its reference answers, and leaves out the reasoning of both.
     pub fn new(reply: &ParsedReply<'a>, reference: &'a ReferenceAnswer) -> Self {
-        let references = reference.each().iter();
+        let references: Vec<&str> = reference
+            .each()
+            .iter()
+            .map(|one| ThinkBlock::strip(one.text()).trim())
+            .collect();
+        // Tags that the reference answer has outside its think block are part of the task.
+        let text = if references.iter().any(|text| reasoning_tag().is_match(text)) {
+            reply.after_think_block().trim()
+        } else {
+            final_answer(reply)
+        };
         Self {
-            text: final_answer(reply),
-            references: references
-                .map(|one| final_answer(&ParsedReply::without_prompt(one.text())))
-                .collect(),
+            text,
+            references,
             ..Self::default()
         }
     }
@@ -81,6 +89,16 @@ pub(crate) fn write_json(value: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tags_that_the_reference_answer_has_are_measured() {
+        for target in ["He wrote [think] here.", "<thought>Hello</thought> Bye"] {
+            let reference = ReferenceAnswer::read(target);
+            let completion = format!("<think>Hm.</think>{target}");
+            let output = Output::new(&ParsedReply::without_prompt(&completion), &reference);
+            assert_eq!((output.text, output.references), (target, vec![target]));
+        }
+    }
 
     #[test]
     fn reasoning_that_never_ends_has_no_answer() {

@@ -8,6 +8,15 @@ use super::ANSWER;
 /// A placeholder for finding the reasoning in a rendered chat template.
 const REASONING: &str = "@reasoning@";
 
+/// Returns the think tags of a model's chat template or vocabulary.
+pub(super) fn own_tags(model: &TextModel) -> Option<ThinkTags> {
+    let in_template = model
+        .chat
+        .as_ref()
+        .and_then(|chat| ThinkTags::from_template(chat.text()));
+    in_template.or_else(|| tina_grammar::think_tokens(&model.tokenizer))
+}
+
 /// A model's think tags, and the text around them.
 #[derive(Debug)]
 pub(super) struct BlockLayout {
@@ -21,12 +30,8 @@ pub(super) struct BlockLayout {
 
 impl BlockLayout {
     /// `before_answer` is what the chat template writes before a reply that has no reasoning.
-    pub(super) fn new(model: &TextModel, before_answer: &str) -> Self {
+    pub(super) fn new(model: &TextModel, tags: ThinkTags, before_answer: &str) -> Self {
         let chat = model.chat.as_ref();
-        let in_template = chat.and_then(|chat| ThinkTags::from_template(chat.text()));
-        let tags = in_template
-            .or_else(|| tina_grammar::think_tokens(&model.tokenizer))
-            .unwrap_or(ThinkTags::DEFAULT);
         // The reasoning takes the place of the template's empty block.
         let header = before_answer.split(tags.open).next().unwrap_or_default();
         if let Some(layout) = chat.and_then(|chat| Self::from_template(chat, tags, header)) {

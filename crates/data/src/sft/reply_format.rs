@@ -4,10 +4,13 @@
 use serde_json::Map;
 use tina_chat::Renderer;
 use tina_model_files::{ChatMessage, ChatTemplate, ChatToolCall, Result, TextModel};
-use tina_reply::{ReasoningMode, ReplyStart, ThinkBlock};
+use tina_reply::{ParsedReply, ReasoningMode, ReplyStart, ThinkBlock, ThinkTags};
 use tina_reward::calls::ExpectedCall;
 
-use super::{ANSWER, block_layout::BlockLayout};
+use super::{
+    ANSWER,
+    block_layout::{BlockLayout, own_tags},
+};
 
 /// Converts a reference answer, which is text or tool calls as JSON, to an assistant's message.
 pub fn reference_message(answer: &str, model: &TextModel) -> ChatMessage {
@@ -32,18 +35,25 @@ pub struct ReplyFormat<'a> {
     mode: ReasoningMode,
     delimiters: ResponseDelimiters,
     layout: BlockLayout,
+    is_reasoning_model: bool,
 }
 
 impl<'a> ReplyFormat<'a> {
     pub fn new(model: &'a TextModel, mode: ReasoningMode) -> Self {
         let chat = model.chat.as_ref();
+        let tags = own_tags(model);
         let delimiters = chat
             .and_then(ResponseDelimiters::from_template)
             .unwrap_or_default();
         Self {
             model,
             mode,
-            layout: BlockLayout::new(model, &delimiters.before),
+            layout: BlockLayout::new(
+                model,
+                tags.unwrap_or(ThinkTags::DEFAULT),
+                &delimiters.before,
+            ),
+            is_reasoning_model: tags.is_some(),
             delimiters,
         }
     }
@@ -64,8 +74,20 @@ impl<'a> ReplyFormat<'a> {
         {
             text.insert(0, ' ');
         }
+        self.encode_turn(&text)
+    }
 
-        let mut tokens = self.model.tokenizer.encode(&text)?;
+    /// Like [`Self::target_tokens`], but reasoning that the model itself wrote isn't repaired, so that
+    /// a rating applies to what was rated.
+    pub fn sampled_tokens(&self, prompt: &str, reply: &ChatMessage) -> Result<Vec<u32>> {
+        if ParsedReply::new(reply.text(), prompt, self.mode).has_reasoning() {
+            return self.encode_turn(reply.text());
+        }
+        self.target_tokens(prompt, reply)
+    }
+
+    fn encode_turn(&self, text: &str) -> Result<Vec<u32>> {
+        let mut tokens = self.model.tokenizer.encode(text)?;
         let stops = &self.model.stop_token_ids;
         let after = self.model.tokenizer.encode(&self.delimiters.after)?;
         let end = after.iter().find(|token| stops.contains(token));
@@ -75,6 +97,11 @@ impl<'a> ReplyFormat<'a> {
 
     fn write(&self, prompt: &str, reply: &ChatMessage) -> String {
         let start = ReplyStart::after(prompt, self.mode);
+        // For a model that knows nothing of reasoning, tags in the text are only text.
+        if !self.is_reasoning_model && start == ReplyStart::Undecided && reply.reasoning.is_none() {
+            return self.without_reasoning(start, reply.text());
+        }
+
         let written = ThinkBlock::at_start(reply.text());
         // A block in the model's own tags keeps its whitespace, on which format rewards depend.
         if let Some(block) = written

@@ -3,10 +3,10 @@
 
 use serde_json::{Map, Value, json};
 use tina_model_files::{ChatMessage, ChatRole, ChatToolCall};
-use tina_reply::{ParsedReply, calls::ParsedToolCall};
+use tina_reply::calls::ParsedToolCall;
 
 use super::{ToolList, parse_if_string, parts, schema};
-use crate::traces::read_reasoning;
+use crate::{ReaderOptions, traces::read_reasoning};
 
 /// The JSON keys that may hold a chat message's role. The next constant lists the keys for its
 /// content.
@@ -139,6 +139,7 @@ impl Dialogue {
     pub(super) fn finish(
         self,
         tools: &ToolList,
+        options: &ReaderOptions,
     ) -> Result<(Vec<ChatMessage>, Option<ChatMessage>), String> {
         let mut messages = Vec::with_capacity(self.turns.len());
         let mut call_count = 0;
@@ -151,7 +152,7 @@ impl Dialogue {
                 )
             })?;
             let mut message = match role {
-                "assistant" | "call" => reply(role, &turn, &content, tools)?,
+                "assistant" | "call" => reply(role, &turn, &content, tools, options)?,
                 "tool" => {
                     // Tool results are assumed to be in the same order as their calls.
                     result_count += 1;
@@ -202,7 +203,13 @@ fn without_tags(text: &str) -> &str {
 }
 
 /// Parses an assistant message.
-fn reply(role: &str, turn: &Value, content: &str, tools: &ToolList) -> Result<ChatMessage, String> {
+fn reply(
+    role: &str,
+    turn: &Value,
+    content: &str,
+    tools: &ToolList,
+    options: &ReaderOptions,
+) -> Result<ChatMessage, String> {
     let list = match role {
         "call" => parse_if_string(&content.into()),
         _ => parse_if_string(&turn["tool_calls"]),
@@ -219,7 +226,7 @@ fn reply(role: &str, turn: &Value, content: &str, tools: &ToolList) -> Result<Ch
     };
 
     let mut message = if list.is_empty() {
-        in_text(content, tools)
+        in_text(content, tools, options)
     } else {
         ChatMessage {
             tool_calls: list.iter().map(call).collect::<Result<_, _>>()?,
@@ -235,8 +242,8 @@ fn reply(role: &str, turn: &Value, content: &str, tools: &ToolList) -> Result<Ch
 }
 
 /// Parses an assistant's text, which may end with tool calls.
-fn in_text(text: &str, tools: &ToolList) -> ChatMessage {
-    let Some(found) = ParsedReply::without_prompt(text).tool_calls(tools.functions()) else {
+fn in_text(text: &str, tools: &ToolList, options: &ReaderOptions) -> ChatMessage {
+    let Some(found) = (options.find_calls)(text, tools.functions()) else {
         return ChatMessage::assistant(text);
     };
     let mut message = ChatMessage::assistant(&text[..found.text_len]);
@@ -334,7 +341,11 @@ fn without_missing(mut truth: Value, tools: &ToolList) -> Value {
 impl TargetResponse {
     /// Parses a separate answer field, which holds JSON tool calls, BFCL ground truth, or text that
     /// may contain tool calls. Returns `None` if the field is empty.
-    pub(super) fn read(value: &Value, tools: &ToolList) -> Result<Option<Self>, String> {
+    pub(super) fn read(
+        value: &Value,
+        tools: &ToolList,
+        options: &ReaderOptions,
+    ) -> Result<Option<Self>, String> {
         let opened = parse_if_string(value);
         let items = match &opened {
             Value::Array(items) => items.clone(),
@@ -367,7 +378,7 @@ impl TargetResponse {
         if begins_json && !opened.is_array() && !opened.is_object() {
             return Err("the answer is not valid JSON; was it cut off?".to_owned());
         }
-        let message = in_text(text, tools);
+        let message = in_text(text, tools, options);
         Ok((!text.trim().is_empty()).then(|| Self::from_message(&message)))
     }
 

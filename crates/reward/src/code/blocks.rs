@@ -10,7 +10,7 @@ const CODE_STARTS: [&str; 5] = ["def ", "class ", "import ", "from ", "@"];
 
 /// Returns the fenced blocks outside the reasoning, or else the reply from where its code begins.
 pub fn code_blocks(reply: &ParsedReply<'_>) -> Vec<String> {
-    let Some(reply) = reply.answer() else {
+    let Some(reply) = reply.answer_from_last_tags() else {
         return Vec::new();
     };
     let reply = reply.replace("\r\n", "\n");

@@ -30,6 +30,7 @@ mod several;
 mod text;
 
 use std::{
+    borrow::Cow,
     fmt,
     sync::{Arc, OnceLock},
 };
@@ -192,7 +193,7 @@ impl ReferenceAnswer {
         };
         let question = (!reply.prompt().is_empty()).then(|| text::in_ascii(reply.prompt()));
         let question = question.as_deref();
-        let text = text::in_ascii(answer);
+        let text = text::in_ascii(&answer);
         let name = &self.meaning().answer.text;
         let text = accents::in_name_spelling(&text, name, question.unwrap_or_default());
         let verification = self.verify_extracted(question, |reference, fuel| {
@@ -220,7 +221,7 @@ impl ReferenceAnswer {
         let Some(answer) = self.text_to_verify(reply) else {
             return self.unanswered();
         };
-        let text = text::in_ascii(answer);
+        let text = text::in_ascii(&answer);
         let text = accents::in_name_spelling(&text, &self.meaning().answer.text, reply.prompt());
         self.verify_extracted(None, |_, fuel| {
             Some(ParsedAnswer::read(&find::last_box(&text)?.0, false, fuel))
@@ -230,7 +231,9 @@ impl ReferenceAnswer {
     /// Verifies the last number outside the completion's reasoning, which must equal this answer
     /// exactly.
     pub fn verify_last_number(&self, reply: &ParsedReply<'_>) -> Verification {
-        let answer = self.text_to_verify(reply).and_then(number::last);
+        let answer = self
+            .text_to_verify(reply)
+            .and_then(|answer| number::last(&answer));
         let outcome = match &self.meaning().number {
             None => VerifyOutcome::Unscored(UnscoredReason::NotANumber(self.text().to_owned())),
             Some(reference) if answer.as_ref() == Some(reference) => VerifyOutcome::Equal,
@@ -242,12 +245,12 @@ impl ReferenceAnswer {
     }
 
     /// Returns the completion without its reasoning, or `None` if that leaves no answer.
-    fn text_to_verify<'t>(&self, reply: &ParsedReply<'t>) -> Option<&'t str> {
+    fn text_to_verify<'t>(&self, reply: &ParsedReply<'t>) -> Option<Cow<'t, str>> {
         // If the reference answer has reasoning tags itself, a copy of it must still be correct.
         if reasoning_tag().is_match(&self.meaning().answer.written) {
-            return Some(reply.text());
+            return Some(reply.text().into());
         }
-        reply.answer()
+        reply.answer_from_last_tags()
     }
 
     /// Scores a completion without a reply. It is incorrect even if the reference answer can't be
