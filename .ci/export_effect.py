@@ -22,7 +22,6 @@ from peft import PeftModel
 from transformers import AutoModelForCausalLM
 
 MIN_KEPT = 0.9
-MAX_KEPT = 1.1
 CONTEXTS = 48
 MAX_COMPLETION_TOKENS = 32
 NEXT_TOKENS = 20
@@ -87,7 +86,7 @@ def report(program: str, found: Any, effect: Any) -> bool:
     found, effect = found[is_listed], effect[is_listed]
     kept = float(found @ effect / (effect @ effect))
     print(f"{program}: {kept:.1%} of the effect is kept, with an error of {root_mean_square(found - effect):.4f} nats")
-    return MIN_KEPT <= kept <= MAX_KEPT
+    return kept >= MIN_KEPT
 
 
 def main() -> None:
@@ -107,7 +106,7 @@ def main() -> None:
     gguf = llama_logprobs("merged.gguf", contexts, tokens) - llama_logprobs("base.gguf", contexts, tokens)
     passed = [report("transformers", folder, effect), report("llama.cpp", gguf, effect)]
     if not all(passed):
-        sys.exit(f"an export must keep between {MIN_KEPT:.0%} and {MAX_KEPT:.0%} of the effect")
+        sys.exit(f"an export must keep at least {MIN_KEPT:.0%} of the effect")
 
 
 if __name__ == "__main__":

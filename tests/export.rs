@@ -288,7 +288,7 @@ fn the_default_export_keeps_a_small_update_with_any_number_of_threads() {
 fn an_export_that_drowns_the_update_warns_and_claims_no_result() {
     let bench = Bench::new();
     // This base model is in f32, so 16 bits add noise to all of its weights.
-    let settings = ["--set", "run.steps=4", "--set", "learner.lr=1e-8"];
+    let settings = ["--set", "run.steps=4", "--set", "learner.lr=1e-6"];
     bench.up("low", &settings).finish().summary();
 
     let said = run(&bench, "export low --to coarse --dtype bf16").unwrap();

@@ -2,8 +2,8 @@
 //! `transformers`, or as a GGUF file for llama.cpp.
 //!
 //! A merged matrix is `W + scale · B A`, summed in f32 and rounded once to the type in which it is
-//! stored. Rounding is stochastic, because rounding to nearest would turn a weight with a small update
-//! back into W. The whole model is in memory while it is written.
+//! stored. Rounding is stochastic, because rounding to nearest would turn a weight with a small
+//! update back into W. The whole model is in memory while it is written.
 
 use std::path::Path;
 

@@ -37,6 +37,12 @@ impl MergedWeights {
 
     pub(super) fn measurement(self) -> Option<String> {
         let Retention { kept, noise } = self.retention?;
+        // Strong noise dominates the projection, which then isn't a meaningful fraction.
+        if self.is_lossy() && !(0.0..=1.0).contains(&kept) {
+            return Some(format!(
+                "the adapter's update is drowned in rounding noise of {noise:.1} times its norm"
+            ));
+        }
         Some(format!(
             "{:.1} % of the adapter's update is kept, with rounding noise of {noise:.1} times its norm",
             100.0 * kept
