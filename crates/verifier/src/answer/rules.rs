@@ -27,6 +27,16 @@ use regex::Regex;
 
 use crate::pattern::patterns;
 
+/// The pattern of one piece of LaTeX or Markdown without content: a space, a delimiter or a font.
+macro_rules! layout_markup {
+    () => {
+        concat!(
+            r"(?:[\s$\\()\[\]{}~&]|\*\*|\\[:!]|\\hspace\{[^{}]*\}",
+            r"|\\(?:q?quad|enspace|displaystyle|mbox|text(?:rm|bf|it|normal)?|math(?:rm|bf|it)))",
+        )
+    };
+}
+
 patterns! {
     /// Matches a multiple-choice letter, alone or as in `(C) 12`, `C. 12` and `option C`.
     CHOICE_LETTER_AND_TEXT = concat!(
@@ -102,9 +112,13 @@ patterns! {
     );
 
     /// Matches the text that joins two `\boxed{…}` into one answer, such as a comma or "and",
-    /// optionally followed by `x = `.
+    /// optionally followed by `x = `. Markup that only affects the layout may surround each part.
     /// Example: `$ and $`.
-    BOX_SEPARATOR = r"^[\s$\\)(\].]*(?:,|;|,?\s*\b(?:and|or)\b)[\s$\\(\[]*(?:\w{1,3}\s*=\s*)?$";
+    BOX_SEPARATOR = concat!(
+        r"^(?:\.|", layout_markup!(), r")*",
+        r"(?:(?:[,;]|\b(?:and|or)\b)", layout_markup!(), r"*)+",
+        r"(?:(?:\w{1,3}|\\[a-z]+)(?:_\{?\w\}?)?\s*&?=", layout_markup!(), r"*)?$",
+    );
 
     /// Matches the end of an answer within a sentence.
     /// Example: `42 because it doubles`.
