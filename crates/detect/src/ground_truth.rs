@@ -1,7 +1,7 @@
 //! Decides whether the answer verifier can use the ground truth of an RL dataset. One file may mix
 //! several sources, such as mathematics and code, so each source is examined separately.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use tina_data::{
@@ -22,8 +22,8 @@ const SOURCE_FIELDS: [&str; 2] = ["data_source", "dataset"];
 const EXAMINED_ROWS: usize = 200;
 /// A field with more values than this doesn't name sources, and the rest is examined together.
 const MAX_SOURCES: usize = 200;
-/// A constant ground truth is only taken as a sign of a puzzle from this many rows on.
-const MIN_CONSTANT_ROWS: usize = 10;
+/// A constant ground truth is only taken as a sign of a puzzle from this many different rows on.
+const MIN_PATTERN_ROWS: usize = 10;
 
 /// The sources of a dataset, by how they can be scored.
 #[derive(Debug, Default)]
@@ -126,11 +126,17 @@ fn unverifiable_kind(cases: &[Case]) -> Option<TargetKind> {
     if share(&has_runnable_tests) > 0.5 {
         return Some(TargetKind::Tests);
     }
+
+    // One-shot RL repeats a few problems to fill a batch. What their answers share may be chance.
+    let prompts: BTreeSet<&str> = cases.iter().map(|case| case.prompt.as_str()).collect();
+    let has_many_rows = cases.len() >= MIN_PATTERN_ROWS;
+    let is_repeated = has_many_rows && prompts.len() < MIN_PATTERN_ROWS;
+
     // In puzzles such as Countdown and 24, the ground truth is the goal, or one of many solutions. The
     // verifier would compare only their values, and accept the bare goal.
-    let is_constant =
-        cases.len() >= MIN_CONSTANT_ROWS && share(&|case| case.truth == cases[0].truth) == 1.0;
-    let is_goal = is_constant || share(&is_number_in_prompt) > 0.9 || share(&is_calculation) > 0.5;
+    let is_constant = has_many_rows && share(&|case| case.truth == cases[0].truth) == 1.0;
+    let is_given = is_constant || share(&is_number_in_prompt) > 0.9;
+    let is_goal = (is_given && !is_repeated) || share(&is_calculation) > 0.5;
     (is_goal || share(&is_verifiable) < 0.9).then_some(TargetKind::CheckerData)
 }
 
