@@ -326,7 +326,12 @@ fn policy_change_note(history: &RecentHistory<'_>) -> Option<String> {
         let learner = step.learner.unwrap_or_default();
         learner.tokens_trained > 0 && !learner.skipped && is_full(learner.lr)
     };
-    let changes = history.steps.iter().filter(was_trained);
+    // With a KL penalty, steps whose advantages are all zero are trained too, but they hardly change
+    // the policy at any learning rate. A teacher gives advantages even if all rewards are equal.
+    let has_teacher = history.config.is_some_and(RunConfig::has_teacher);
+    let has_signal = |step: &&StepRecord| has_teacher || step.no_signal() == NoSignal::Unspecified;
+
+    let changes = history.steps.iter().filter(was_trained).filter(has_signal);
     let changes: Vec<f64> = changes.filter_map(|step| step.policy_change).collect();
     let change = changes.iter().sum::<f64>() / changes.len().max(1) as f64;
     if changes.len() < MIN_STEPS || USUAL_CHANGE.contains(&change) {
@@ -643,6 +648,13 @@ mod tests {
             note_for(&[step(Some(0.001), 9), step(Some(0.0), 0), step(None, 9)]),
             ""
         );
+        for reason in [NoSignal::CutOff, NoSignal::Alike, NoSignal::Solved] {
+            let only_kl_penalty = StepRecord {
+                no_signal: reason.into(),
+                ..step(Some(0.0), 9)
+            };
+            assert!(!note_for(&vec![only_kl_penalty; 3]).contains("learner.lr"));
+        }
         // SFT steps say nothing about the RL learning rate.
         let examples = StepRecord {
             rewards: Vec::new(),
