@@ -12,7 +12,8 @@
 //! - [`Caller`] connects a run to the Python script that drives it.
 //! - `inputs` loads the tokenizer and the dataset, and checks those of a resumed run.
 //!   [`preflight()`] makes the checks of a start without starting.
-//! - `teacher` validates the teacher model for on-policy distillation.
+//! - `teacher` validates the teacher model for on-policy distillation, and `given_adapters` the
+//!   adapters that a config names.
 //! - `records` computes the metrics of steps and evaluations.
 //! - [`services`] has the gRPC services, and `supervise` restarts local processes.
 //! - `weight_type` selects a quantization of the base weights for small GPUs.
@@ -25,6 +26,7 @@ mod derive;
 mod driver;
 pub mod environment;
 pub mod evaluation;
+mod given_adapters;
 mod inputs;
 mod overwrite;
 mod preflight;

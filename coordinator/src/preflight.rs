@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use crate::{
     CoordinatorError,
     driver::{check_backends, check_training_gpus},
+    given_adapters,
     inputs::{EarlierStart, Inputs, check_weights},
     load_config, load_resumed_config,
     program_files::ProgramDigests,
@@ -59,6 +60,7 @@ pub fn preflight(path: &Path, sets: &[String]) -> Result<Preflight, CoordinatorE
         record,
     } = Inputs::load(config, earlier.clone(), &events)?;
     check_backends(&config, &text.config, &config.learner_devices())?;
+    given_adapters::check(&config, &text.config, &earlier)?;
     derive_defaults(&mut config, &text, &data, drop);
     let longest = data.longest_prompt() + config.max_tokens() as usize;
     weight_type::select_quantization(&mut config, &text.config, longest, earlier.weight_type);

@@ -33,6 +33,7 @@ use crate::{
         measurement::InitialPolicy,
         pass_rates::{self, PassRates},
     },
+    given_adapters,
     inputs::{EarlierStart, Inputs, check_weights},
     overwrite,
     services::Services,
@@ -81,6 +82,8 @@ pub fn run(
         } = load_inputs(&options, &earlier, &events, &mut shutdown).await?;
         let mut measured = PassRates::default();
         if let Some(range) = config.data.pass_rate {
+            // The run records this warning only after the measurement, which may take hours.
+            record.initial_template_warning(&config).map(&note);
             let adapter = InitialAdapter::find(&config, &text.config, earlier.initial_adapter)?;
             let policy = InitialPolicy {
                 run: &config,
@@ -180,11 +183,14 @@ fn loader(
 ) -> impl FnOnce() -> Result<Inputs, CoordinatorError> + use<> {
     let (earlier, events) = (earlier.clone(), events.clone());
     move || {
-        let recorded = earlier.model_digest.clone();
-        let inputs = Inputs::load(config, earlier, &events)?;
-        if has_local_roles && let Some(recorded) = recorded {
-            check_weights(&inputs.config, &recorded)?;
+        let inputs = Inputs::load(config, earlier.clone(), &events)?;
+        if !has_local_roles {
+            return Ok(inputs);
         }
+        if let Some(recorded) = &earlier.model_digest {
+            check_weights(&inputs.config, recorded)?;
+        }
+        given_adapters::check(&inputs.config, &inputs.text.config, &earlier)?;
         Ok(inputs)
     }
 }
@@ -288,7 +294,7 @@ fn claim_folder(options: &CoordinatorOptions) -> Result<RunFolder, CoordinatorEr
     let folder = RunFolder::claim(&options.config, options.resume, options.overwrite)?;
     folder.check_links()?;
     if options.overwrite || folder.overwritten_run().is_some() {
-        overwrite::check(&options.config, &folder, options.launch)?;
+        overwrite::check(&options.config, &folder)?;
     }
     Ok(folder)
 }

@@ -203,7 +203,7 @@ impl EventLoop {
         };
         event_loop.record_programs(&prepared.earlier_programs);
         for warning in warnings {
-            event_loop.reporter.warn(warning.to_owned());
+            event_loop.reporter.warn(warning);
         }
         event_loop.listen_to_caller();
         event_loop.start_caller_episodes();

@@ -51,14 +51,15 @@ pub(super) fn initial_adapter(prepared: &PreparedRun) -> Option<&Provenance> {
 }
 
 /// Returns the warnings about inputs that differ from those of earlier training.
-pub(super) fn warnings(prepared: &PreparedRun) -> Vec<&'static str> {
+pub(super) fn warnings(prepared: &PreparedRun) -> Vec<String> {
     let Some(record) = &prepared.record else {
         return Vec::new();
     };
-    let mut warnings = Vec::from_iter(record.initial_tokenizer_warning());
+    let mut warnings = Vec::from_iter(record.initial_tokenizer_warning().map(str::to_owned));
+    warnings.extend(record.initial_template_warning(&prepared.config));
     // A script's run has its own note about changed rows.
     if prepared.caller.is_none() {
-        warnings.extend(record.changed_rows_warning());
+        warnings.extend(record.changed_rows_warning().map(str::to_owned));
     }
     warnings
 }

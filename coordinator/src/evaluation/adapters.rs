@@ -74,12 +74,14 @@ pub(super) fn load(
     Ok(found)
 }
 
-/// Opens an adapter directory. The adapter must match `lora`, because workers can only load that
-/// shape.
+/// Opens and validates an adapter directory. The adapter must match `lora`, because workers can only
+/// load that shape.
 fn open(folder: &Path, lora: &LoraConfig, model: &ModelConfig) -> Result<Weights, ModelError> {
     let own = AdapterFolder::open(folder)?;
     own.config.check_is_for(lora, model)?;
-    if own.is_plain() {
+    // Workers get the file itself only if they can read it. Any other is converted, or fails here.
+    if own.is_plain() && Adapter::from_safetensors(&own.weights, lora, model, &Device::Cpu).is_ok()
+    {
         return Ok(Weights::File(folder.join(ADAPTER_WEIGHTS)));
     }
     let adapter = own.load(model, &Device::Cpu)?;

@@ -69,6 +69,33 @@ pub(super) fn of_evaluation(
     Ok(found)
 }
 
+/// Returns a warning for each adapter from elsewhere that was trained with another chat template.
+pub(super) fn of_templates(
+    options: &EvaluationOptions,
+    subject: &Subject,
+    suites: &[Suite],
+) -> Result<Vec<String>, tina_run::RunError> {
+    let text = &subject.text;
+    let has_benchmark = suites.iter().any(|suite| suite.source.is_some());
+    let mut config = subject.config.clone();
+    let mut remedy = "";
+    if options.prompt == PromptStyle::Paper && has_benchmark && text.chat.is_some() {
+        config.data.chat_template = None;
+        remedy = " Benchmarks use that key only with `--prompt config`.";
+    }
+    let used = tina_run::chat_template(&config, text.chat.as_ref(), text)?;
+
+    let mut warnings = Vec::new();
+    let adapters = subject.adapters.iter().flat_map(|(_, adapter)| adapter);
+    for adapter in adapters.filter(|adapter| !adapter.is_own) {
+        let provenance = Provenance::find(&adapter.folder)?;
+        let warning =
+            tina_run::template_warning(&adapter.folder, provenance.as_ref(), used.as_deref());
+        warnings.extend(warning.map(|warning| warning + remedy));
+    }
+    Ok(warnings)
+}
+
 fn cut_short(options: &EvaluationOptions, suite: &Suite, source: &str) -> Option<String> {
     let limit = options.limit?;
     let one_more = limit.saturating_add(1);

@@ -311,6 +311,12 @@ fn load(
 
     let mut problems = Vec::new();
     let (prompts, sizes) = prompts(options, run, &found, &mut text, &mut problems, note)?;
+    let mut caveats = caveats::of_templates(options, &subject, &found)?;
+    for warning in &caveats {
+        note(format!("warning: {warning}"));
+    }
+    caveats.extend(caveats::of_evaluation(options, &subject, &found, &prompts)?);
+
     let data = Dataset::to_evaluate(&prompts);
     let counts = sizes.iter().map(|(name, count)| format!("{name} {count}"));
     note(format!(
@@ -334,7 +340,7 @@ fn load(
         prompt: options.prompt,
         names,
         digests: digests.collect(),
-        caveats: caveats::of_evaluation(options, &subject, &found, &prompts)?,
+        caveats,
         suites: sizes,
         prompts: data.held_out(usize::MAX),
     };

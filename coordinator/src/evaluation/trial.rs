@@ -118,8 +118,11 @@ pub async fn try_out(
         mut config,
         text,
         data,
-        ..
+        record,
     } = run_unless_stopped(&mut shutdown, load).await?;
+    if let Some(warning) = record.initial_template_warning(&config) {
+        let _ = events.send(RunEvent::Note(warning));
+    }
     fill_unset(&mut config, &text, &data);
     if let Some(message) = ReferenceReport::new(&config, &data, false).error_message() {
         return Err(CoordinatorError::for_key("reward", &message));

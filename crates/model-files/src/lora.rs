@@ -245,8 +245,20 @@ impl LoraConfig {
             rslora: json["use_rslora"].as_bool().unwrap_or(false),
             target_modules: modules,
         };
+        // Some versions of verl saved this value, with which the adapter has no effect.
+        if config.alpha == 0.0 {
+            return Err(config.alpha_error());
+        }
         config.check()?;
         Ok(config)
+    }
+
+    fn alpha_error(&self) -> ModelError {
+        ModelError::Adapter(format!(
+            "lora_alpha is {}; correct it in {ADAPTER_CONFIG} to the positive value that the adapter was \
+             trained with",
+            self.alpha
+        ))
     }
 
     /// Checks that this adapter matches the `[lora]` section of a config. Dropout isn't compared.
@@ -254,6 +266,11 @@ impl LoraConfig {
     /// # Errors
     /// The error names the first key that differs and the value to set it to.
     pub fn check_is(&self, config: &Self) -> Result<()> {
+        // A negated adapter can be sampled and merged, but no config can describe it.
+        if self.alpha < 0.0 {
+            return Err(self.alpha_error());
+        }
+
         let keys = |lora: &Self| {
             let modules = lora.target_modules.iter().sorted();
             let names: Vec<_> = modules.map(|module| module.name()).collect();

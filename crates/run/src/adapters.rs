@@ -101,6 +101,12 @@ fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
         Ok(step) => format!("{step:06}"),
         Err(_) => name.to_owned(),
     });
+    // Whoever opens a path explains what is missing there, or how to convert what it has.
+    let is_path = name.contains('/') || Path::new(name).join(ADAPTER_CONFIG).is_file();
+    if is_path && !has_weights(&of_run) {
+        return Ok(PathBuf::from(name));
+    }
+
     let mut places = [of_run, PathBuf::from(name)].into_iter();
     places.find(has_weights).ok_or_else(|| {
         let run = run.display();

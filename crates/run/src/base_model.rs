@@ -13,7 +13,7 @@ use tina_run_state::{
     provenance::Provenance,
 };
 
-use crate::{Run, RunError, origin::chat_template};
+use crate::{Run, RunError, adapter_template, origin::chat_template};
 
 const OTHER_TOKENIZER: &str = "its tokenizer differs";
 
@@ -139,9 +139,9 @@ pub struct ModelChoice<'a> {
 impl ModelChoice<'_> {
     /// Opens the model for an adapter that is given by its own folder.
     pub fn open_for_adapter(&self, note: &ProgressCallback<'_>) -> Result<BaseModel, RunError> {
-        let model = tina_model_files::open(&self.source.parse()?)?;
+        let mut model = tina_model_files::open(&self.source.parse()?)?;
+        self.apply_prompt_format(&mut model.text, note)?;
         let provenance = Provenance::find(self.trained)?.unwrap_or_default();
-        self.check_prompt_format(&provenance, &model.text, note);
         let has_other_tokenizer = provenance
             .tokenizer_digest
             .is_some_and(|trained| trained != model.text.tokenizer.digest());
@@ -153,8 +153,21 @@ impl ModelChoice<'_> {
         })
     }
 
+    /// Gives `text` as much of the prompt format of training as the adapter's folder can provide.
+    pub fn apply_prompt_format(
+        &self,
+        text: &mut TextModel,
+        note: &ProgressCallback<'_>,
+    ) -> Result<(), RunError> {
+        let Some(provenance) = Provenance::find(self.trained)? else {
+            return adapter_template::install(self.trained, text, note);
+        };
+        self.check_prompt_format(&provenance, text, note);
+        Ok(())
+    }
+
     /// Warns if prompts will differ from those of training, whose format only the run can give.
-    pub fn check_prompt_format(
+    fn check_prompt_format(
         &self,
         adapter: &Provenance,
         text: &TextModel,

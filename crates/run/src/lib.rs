@@ -6,8 +6,10 @@
 //! - `origin` is what a run records when it starts, with the commits of `hub_commits`.
 //! - `base_model` verifies the weights and the tokenizer, `adapters` finds and verifies adapters,
 //!   and `held_out` returns the held-out examples.
+//! - `adapter_template` finds the chat template of an adapter from elsewhere.
 //! - [`overlap`] finds evaluated prompts that an adapter was trained on.
 
+mod adapter_template;
 mod adapters;
 mod base_model;
 mod config;
@@ -29,11 +31,12 @@ use tina_run_state::{
 };
 
 pub use self::{
+    adapter_template::template_warning,
     adapters::{BASE, RunAdapter, find_adapter},
     base_model::{BaseModel, ModelChoice},
     config::{check_config, follow_moved_run, load_stored_config, parse_config},
     hub_commits::HubCommits,
-    origin::{Origin, RunRecord, local_model_digest},
+    origin::{Origin, RunRecord, chat_template, local_model_digest},
 };
 
 #[derive(Debug, thiserror::Error)]

@@ -14,7 +14,7 @@ use tina_run_state::{
     provenance::{Provenance, ProvenanceError},
 };
 
-use crate::{HubCommits, RunError, hub_commits::is_pinned};
+use crate::{HubCommits, RunError, hub_commits::is_pinned, template_warning};
 
 /// The journal stores this as JSON with these field names.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub(crate) fn find_initial_adapter(
 }
 
 /// Returns the text of the chat template that the config selects. `own` is the base model's.
-pub(crate) fn chat_template(
+pub fn chat_template(
     config: &RunConfig,
     own: Option<&ChatTemplate>,
     text: &TextModel,
@@ -184,6 +184,18 @@ impl RunRecord {
         (self.earlier.is_none() && *trained != self.origin.tokenizer_digest).then_some(
             "the adapter of lora.init_from was trained with another tokenizer than that of model.source, \
              so what it has learned may be lost",
+        )
+    }
+
+    /// Returns a warning if a new run starts from an adapter that was trained with another template.
+    pub fn initial_template_warning(&self, config: &RunConfig) -> Option<String> {
+        if self.earlier.is_some() {
+            return None;
+        }
+        template_warning(
+            Path::new(config.lora.init_from.as_ref()?),
+            self.origin.initial_adapter.as_ref(),
+            self.origin.chat_template.as_deref(),
         )
     }
 

@@ -133,7 +133,7 @@ pub(super) fn open_text(folder: &Path) -> Result<(TextModel, String)> {
     let text = TextModel {
         config: ModelConfig::from_folder(folder, &config)?,
         tokenizer: Tokenizer::from_json(&tokenizer)?,
-        chat: chat_template(folder, &tokenizer_config, &special_tokens)?,
+        chat: chat_template(folder, &special_tokens)?,
         special_tokens,
         stop_token_ids: stop_token_ids(&config, generation.as_deref())?,
     };
@@ -151,23 +151,45 @@ fn tokenizer_config(folder: &Path) -> Result<Value> {
     }
 }
 
-/// Loads the template from `chat_template.jinja`, or else from `tokenizer_config.json`. The latter
-/// has either a string or a list of named templates, of which `default` is used.
+/// The source of a chat template that transformers has saved with a model or an adapter.
+#[derive(Clone, Debug)]
+pub struct SavedTemplate {
+    pub file: PathBuf,
+    pub text: String,
+}
+
+impl SavedTemplate {
+    /// Reads `chat_template.jinja`, or else `tokenizer_config.json`. The latter has either a string
+    /// or a list of named templates, of which `default` is used.
+    pub fn find(folder: &Path) -> Result<Option<Self>> {
+        let file = folder.join("chat_template.jinja");
+        if let Some(text) = read_text_if_there(&file)? {
+            return Ok(Some(Self { file, text }));
+        }
+
+        let config = tokenizer_config(folder)?;
+        let text = match &config["chat_template"] {
+            Value::Array(named) => {
+                let default = named.iter().find(|entry| entry["name"] == "default");
+                default.and_then(|entry| entry["template"].as_str())
+            }
+            one => one.as_str(),
+        };
+        Ok(text.map(|text| Self {
+            file: folder.join("tokenizer_config.json"),
+            text: text.to_owned(),
+        }))
+    }
+}
+
 fn chat_template(
     folder: &Path,
-    config: &Value,
     special_tokens: &[(String, String)],
 ) -> Result<Option<ChatTemplate>> {
-    let file = read_text_if_there(&folder.join("chat_template.jinja"))?;
-    let in_config = match &config["chat_template"] {
-        Value::Array(named) => {
-            let default = named.iter().find(|entry| entry["name"] == "default");
-            default.and_then(|entry| entry["template"].as_str())
-        }
-        one => one.as_str(),
-    };
-    let compile = |template| ChatTemplate::new(template, special_tokens);
-    file.as_deref().or(in_config).map(compile).transpose()
+    let saved = SavedTemplate::find(folder)?;
+    saved
+        .map(|saved| ChatTemplate::new(&saved.text, special_tokens))
+        .transpose()
 }
 
 fn special_tokens(config: &Value) -> Vec<(String, String)> {
