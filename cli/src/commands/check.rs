@@ -1,8 +1,9 @@
 //! `tina check`: prints the resolved config with the origin of each key, or all of its errors. It
 //! also estimates whether the run fits in GPU memory (`fit`) and how long it takes (`forecast`),
-//! and compares the `layouts` on several GPUs.
+//! and compares the `layouts` on several GPUs. `disk` estimates the size of the run's folder.
 
 mod datasheets;
+mod disk;
 mod fit;
 mod forecast;
 mod layouts;
@@ -15,6 +16,7 @@ use tina_model::{Device, DeviceName};
 
 use self::{
     datasheets::GpuKind,
+    disk::DiskUse,
     fit::{GpuRun, gpus},
     forecast::{Forecast, Lengths},
     layouts::Comparison,
@@ -49,10 +51,10 @@ pub(crate) struct Args {
     /// many as the config uses]
     #[arg(long, value_name = "N", requires = "gpu", value_parser = clap::value_parser!(u32).range(1..=64))]
     cards: Option<u32>,
-    /// Prompt length that --gpu assumes, in tokens
+    /// Prompt length that the estimates assume, in tokens
     #[arg(long, default_value_t = 200)]
     prompt_tokens: usize,
-    /// Completion length that --gpu assumes, in tokens [default: sampling.max_tokens, the maximum]
+    /// Completion length that the estimates assume, in tokens [default: sampling.max_tokens, the maximum]
     #[arg(long)]
     completion_tokens: Option<usize>,
 }
@@ -86,6 +88,10 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
                      training example, unless an earlier run cached the pass rates."
                 );
             }
+            if let Err(error) = print_disk_use(&config, args) {
+                let reason = error.to_string().replace('\n', " ");
+                println!("\n# Disk use can't be estimated: {reason}");
+            }
             if !gpus(&config).is_empty() {
                 let found = memory(config, args);
                 let unknown = |error| format!("# GPU memory can't be estimated: {error}");
@@ -101,6 +107,26 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
             Some(found) => print!("{found}"),
             None => print!("{}", RunConfig::reference()),
         },
+    }
+    Ok(())
+}
+
+fn print_disk_use(config: &RunConfig, args: &Args) -> Result<(), Failure> {
+    let model = tina_model::open_text(&config.model.source.parse()?)?.config;
+    let longest = if config.has_environment() {
+        config.environment.max_tokens
+    } else {
+        config.max_tokens()
+    };
+    let lengths = Lengths {
+        prompt: args.prompt_tokens,
+        completion: args.completion_tokens.unwrap_or(longest as usize),
+    };
+
+    let disk = DiskUse::new(config, &model, lengths);
+    println!("\n{}", disk.describe(config));
+    if let Some(warning) = disk.warning(config) {
+        eprintln!("warning: {warning}");
     }
     Ok(())
 }
