@@ -101,6 +101,16 @@ impl Progress {
         self.print(lines.iter().map(|line| &**line));
     }
 
+    /// Shows how far the measurement of pass rates is. Its result isn't one of the run's evaluations.
+    pub(crate) fn update_pass_rates(&mut self, status: &v1::RunStatus) {
+        self.update(&v1::RunStatus {
+            step: status.phase_done.into(),
+            steps: status.phase_total.into(),
+            evals: Vec::new(),
+            ..status.clone()
+        });
+    }
+
     /// Returns the lines to print for a status update that arrived at `moment`.
     fn new_lines(&mut self, status: &v1::RunStatus, moment: Instant) -> Vec<String> {
         let mut lines: Vec<(u64, String)> = Vec::new();

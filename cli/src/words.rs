@@ -97,13 +97,19 @@ pub(crate) fn phase(status: &v1::RunStatus) -> String {
     status.phase().name()
 }
 
-/// Formats the run's current phase with its progress, such as `sampling 5/64`. If the phase has no
-/// total count, only its name is returned.
+/// Formats the run's current phase with its progress, such as `learning 5/64` or
+/// `sampling 0/2 (900 tokens, about 12:30 left)`.
 pub(crate) fn phase_progress(status: &v1::RunStatus) -> String {
-    match status.phase_total {
-        0 => phase(status),
-        total => format!("{} {}/{total}", phase(status), status.phase_done),
+    let mut text = phase(status);
+    if status.phase_total > 0 {
+        text += &format!(" {}/{}", status.phase_done, status.phase_total);
     }
+    if status.phase_tokens > 0 {
+        let tokens = count(status.phase_tokens, "token");
+        let left = time_left(", about ", status.phase_remaining_seconds.ceil());
+        text += &format!(" ({tokens}{left})");
+    }
+    text
 }
 
 /// Joins the non-empty fields into a line. A field that would extend beyond [`MAX_COLUMNS`] moves

@@ -12,6 +12,8 @@
 //! request, which is retried on another process. After a few such failures, the run ends with an
 //! error that names the program.
 
+mod clock;
+
 use std::{
     ops::ControlFlow,
     path::PathBuf,
@@ -35,6 +37,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+pub(crate) use self::clock::ProgramClock;
 use crate::supervise::{last_lines, open_log};
 
 /// The number of consecutive processes that may exit without responding before the program is
@@ -98,6 +101,7 @@ pub(crate) type MakeRequest = Box<dyn Fn(usize) -> Value + Send + Sync>;
 
 struct Job {
     request: MakeRequest,
+    clock: ProgramClock,
     /// The number of completions, if the request is for a whole step.
     batch: Option<usize>,
     /// Receives one response for each completion.
@@ -153,7 +157,17 @@ impl ProgramPool {
         &self,
         request: MakeRequest,
     ) -> Result<ProgramResponse, ProgramFailed> {
-        let mut responses = self.submit(request, None).await?;
+        self.request_with_clock(request, ProgramClock::default())
+            .await
+    }
+
+    /// Like [`Self::request`], with a clock through which the caller can pause the timeout.
+    pub(crate) async fn request_with_clock(
+        &self,
+        request: MakeRequest,
+        clock: ProgramClock,
+    ) -> Result<ProgramResponse, ProgramFailed> {
+        let mut responses = self.submit(request, None, clock).await?;
         let missing = || ProgramFailed("the program's response is missing".to_owned());
         responses.pop().ok_or_else(missing)
     }
@@ -165,7 +179,8 @@ impl ProgramPool {
         request: Value,
         count: usize,
     ) -> Result<Vec<ProgramResponse>, ProgramFailed> {
-        self.submit(Box::new(move |_| request.clone()), Some(count))
+        let request = Box::new(move |_| request.clone());
+        self.submit(request, Some(count), ProgramClock::default())
             .await
     }
 
@@ -173,10 +188,12 @@ impl ProgramPool {
         &self,
         request: MakeRequest,
         batch: Option<usize>,
+        clock: ProgramClock,
     ) -> Result<Vec<ProgramResponse>, ProgramFailed> {
         let (reply, answer) = oneshot::channel();
         let _ = self.jobs.send(Job {
             request,
+            clock,
             batch,
             reply,
         });
@@ -239,25 +256,25 @@ async fn work(mut process: Process, pool: &PoolState) -> ControlFlow<()> {
         let limit = allowed + process.start_time_left(&pool.spec);
         let line = (job.request)(process.number);
         let asked = tokio::select! {
-            asked = timeout(limit, process.request(id, line, job.batch)) => asked,
+            asked = job.clock.timeout(limit, process.request(id, line, job.batch)) => asked,
             () = job.reply.closed() => break,
         };
         let failure = match asked {
-            Ok(Ok(answer)) => {
+            Some(Ok(answer)) => {
                 pool.has_answered.store(true, Ordering::Relaxed);
                 pool.failed_starts.store(0, Ordering::Relaxed);
                 let _ = job.reply.send(answer);
                 continue;
             }
             // The process exited cleanly after its previous response and never started this job.
-            Ok(Err(_)) if process.answered && process.exited_cleanly().await => None,
-            Ok(Err(reason)) => {
+            Some(Err(_)) if process.answered && process.exited_cleanly().await => None,
+            Some(Err(reason)) => {
                 if !process.answered {
                     pool.failed_start(&reason);
                 }
                 Some(reason)
             }
-            Err(_) => {
+            None => {
                 pool.timed_out(&process);
                 let seconds = allowed.as_secs_f64();
                 Some(format!("took more than {seconds} s"))

@@ -86,6 +86,8 @@ impl SchedulerHarness {
             groups_per_step: 2,
             samples_per_group: 2,
             eval_examples: 1,
+            max_tokens: 1000,
+            eval_max_tokens: 2000,
             eval_samples: 1,
             eval_before: false,
             eval_after: true,

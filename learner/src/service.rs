@@ -23,7 +23,7 @@ use futures::{
     StreamExt as _,
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
-use tina_model::Device;
+use tina_model::{Device, OperationCounter};
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
     client::{AuthInterceptor, ClientOptions, learning_client},
@@ -38,7 +38,10 @@ use tina_proto::v1::{
     learner_message::Message,
 };
 use tina_trainer::Progress;
-use tokio::{task::JoinHandle, time::Instant};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
 use tonic::{Code, Status, transport::Channel};
 use tracing::{info, warn};
 
@@ -110,6 +113,7 @@ pub async fn run(
         task: None,
         saving: None,
         progress: Progress::default(),
+        operations: OperationCounter::default(),
         activity: LearnerHeartbeat::default(),
         batch: None,
         rejections: 0,
@@ -148,6 +152,7 @@ struct Learner {
     /// The checkpoint that is being written, if there is one.
     saving: Option<JoinHandle<SaveResult>>,
     progress: Progress,
+    operations: OperationCounter,
     /// The status that is reported in heartbeats. The step's progress is added when a heartbeat is
     /// sent.
     activity: LearnerHeartbeat,
@@ -160,6 +165,10 @@ struct Learner {
 /// How often a learner reconnects after the answer that the run has another learner. With the
 /// backoff, these attempts take 1.5 to 3 seconds.
 const REJECTION_RETRIES: u32 = 4;
+
+/// An exiting learner abandons a cancelled step that makes no progress for this long. That loses
+/// only time, because its successor replays the steps since the last checkpoint.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LOADING: &str = "loading";
 const LEARNING: &str = "learning";
@@ -184,7 +193,12 @@ impl Learner {
         if self.activity.phase != LOADING
             && let Some(task) = self.task.take()
         {
-            self.run = task.await?.0;
+            match wait_unless_hung(task, &self.operations).await {
+                Some(computed) => self.run = computed?.0,
+                None => {
+                    warn!("the cancelled step makes no progress; exiting without a new checkpoint")
+                }
+            }
         }
         self.save();
         match self.saving.take() {
@@ -318,9 +332,10 @@ impl Learner {
     fn learn(&mut self, batch: Batch) {
         self.set_activity(LEARNING, batch.version.step + 1);
         let progress = self.progress.clone();
+        let operations = self.operations.clone();
         self.task = self.run.take().map(|mut run| {
             run_blocking(move || {
-                let result = run.step(&batch, &progress);
+                let result = operations.count(|| run.step(&batch, &progress));
                 (Some(run), result.map(Message::StepResult))
             })
         });
@@ -340,8 +355,25 @@ impl Learner {
         Message::Heartbeat(LearnerHeartbeat {
             done,
             total,
+            operations_total: self.operations.total(),
             ..self.activity.clone()
         })
+    }
+}
+
+/// Waits for a computation for as long as it makes progress. Returns `None` if it hangs.
+async fn wait_unless_hung<T>(
+    mut computation: impl Future<Output = T> + Unpin,
+    operations: &OperationCounter,
+) -> Option<T> {
+    loop {
+        let before = operations.total();
+        if let Ok(result) = timeout(CANCEL_TIMEOUT, &mut computation).await {
+            return Some(result);
+        }
+        if operations.total() == before {
+            return None;
+        }
     }
 }
 

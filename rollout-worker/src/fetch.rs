@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tina_model::OperationCounter;
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
     gpu_link::NcclTransport,
@@ -28,6 +29,7 @@ pub(crate) struct AdapterFetch {
     pub(crate) links: NcclTransport,
     pub(crate) stored: Option<Arc<StoredAdapters>>,
     pub(crate) loader: AdapterLoader,
+    pub(crate) operations: OperationCounter,
 }
 
 impl AdapterFetch {
@@ -38,7 +40,8 @@ impl AdapterFetch {
             && let Some(adapter) = self.loader.decoder.shared_adapter(&self.version.digest)
         {
             return prepare_in_background(self.version, move |version| {
-                self.loader.prepare(version, adapter)
+                self.operations
+                    .count(|| self.loader.prepare(version, adapter))
             })
             .await;
         }
@@ -47,7 +50,7 @@ impl AdapterFetch {
         let seconds = started.elapsed().as_secs_f64();
         info!(version = %self.version.short(), bytes = bytes.len(), seconds, "adapter fetched");
         prepare_in_background(self.version, move |version| {
-            self.loader.load(version, &bytes)
+            self.operations.count(|| self.loader.load(version, &bytes))
         })
         .await
     }

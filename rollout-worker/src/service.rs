@@ -205,6 +205,7 @@ impl Worker {
                     links: self.links.clone(),
                     stored: self.stored.clone(),
                     loader: self.engine()?.1.clone(),
+                    operations: self.engine()?.0.gauges().operations.clone(),
                 };
                 self.fetches.spawn(async { (version, fetch.run().await) });
             }
@@ -257,6 +258,8 @@ impl Worker {
             draft_tokens_total: gauges.draft_tokens.load(Ordering::Relaxed),
             accepted_tokens_total: gauges.accepted_tokens.load(Ordering::Relaxed),
             passes_total: gauges.passes.load(Ordering::Relaxed),
+            operations_total: gauges.operations.total(),
+            running: gauges.running(),
             pass_cost: engine.pass_cost(),
             tokens_total,
             tokens_per_second: if seconds > 0.0 {

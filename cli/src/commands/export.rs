@@ -256,10 +256,13 @@ impl ExportSource {
         let name = folder.file_name().unwrap_or_default().to_string_lossy();
         let model = model.map_or_else(|| adapter.base_model(), |model| Ok(model.to_owned()))?;
         let mut config = RunConfig::for_adapter(&name, &model, &adapter.config)?;
-        // If the base model has no chat template, the adapter must have been trained on raw
-        // prompts.
-        let text = tina_model::open_text(&model.parse()?).ok();
-        config.data.chat = text.is_none_or(|text| text.chat.is_some());
+        if let Ok(text) = tina_model::open_text(&model.parse()?) {
+            adapter.load(&text.config, &tina_model::Device::Cpu)?;
+            let has_foreign_template = Provenance::find(&folder)?.is_none()
+                && tina_model::SavedTemplate::find(&folder)?.is_some();
+            // Without any chat template, the adapter must have been trained on raw prompts.
+            config.data.chat = text.chat.is_some() || has_foreign_template;
+        }
         Ok(Self {
             config,
             run: None,
@@ -381,10 +384,9 @@ impl ExportSource {
             let model = match &self.run {
                 Some(run) => run.open_text(&print_note)?,
                 None => {
-                    let text = tina_model::open_text(&self.config.model.source.parse()?)?;
-                    let provenance = Provenance::find(folder)?.unwrap_or_default();
+                    let mut text = tina_model::open_text(&self.config.model.source.parse()?)?;
                     self.model_choice(args)
-                        .check_prompt_format(&provenance, &text, &print_note);
+                        .apply_prompt_format(&mut text, &print_note)?;
                     text
                 }
             };

@@ -132,6 +132,7 @@ impl RunDisplay {
                     }
                     self.progress.update(&status);
                 }
+                Some(RunEvent::PassRateStatus(status)) => self.progress.update_pass_rates(&status),
                 Some(RunEvent::Note(text)) => self.progress.print_line(&text),
                 // Steps and evaluations are printed from the status update that accompanies them.
                 Some(RunEvent::Step(_) | RunEvent::Eval(_)) => {}

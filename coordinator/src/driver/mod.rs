@@ -80,6 +80,8 @@ pub enum RunEvent {
     /// The latest status. It is sent whenever the phase or step changes, and several times per
     /// second.
     Status(Arc<v1::RunStatus>),
+    /// The status of the evaluation that measures `data.pass_rate` before the run starts.
+    PassRateStatus(Arc<v1::RunStatus>),
     Step(Box<v1::StepRecord>),
     Eval(v1::EvalRecord),
     Note(String),

@@ -185,6 +185,8 @@ pub(super) fn plan(prepared: &PreparedRun, folder: &RunFolder) -> SchedulerPlan 
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,
         prompt_tokens: prefill_tokens(&first_prompts(prepared)),
+        max_tokens: config.max_tokens(),
+        eval_max_tokens: config.eval_max_tokens(),
         eval_examples: config.eval_examples() as u32,
         eval_samples: config.eval.samples,
         eval_before: config.eval.before,

@@ -294,7 +294,8 @@ impl Reporter {
             self.counted = Instant::now();
             self.shared.journal.write(JournalWrite::Counters(counters));
         }
-        counters.tokens_sampled += scheduler.unrecorded_tokens();
+        let snapshot = scheduler.snapshot();
+        counters.tokens_sampled += scheduler.unrecorded_tokens() + snapshot.tokens_in_flight;
         let elapsed = counters.elapsed_seconds;
         let remaining = match phase {
             // The run ends after this step, without an evaluation.
@@ -309,7 +310,7 @@ impl Reporter {
             run_dir: self.shared.spec.run_dir.clone(),
             remaining_seconds: remaining.min(left).max(0.0),
             warnings: self.warnings.clone(),
-            ..scheduler.snapshot()
+            ..snapshot
         };
         let report = Arc::new(complete_report(
             partial,

@@ -24,7 +24,7 @@ use super::{
     FinishedEpisode,
     conversation::{CallPrompt, CallTree},
 };
-use crate::programs::ProgramResponse;
+use crate::programs::{ProgramClock, ProgramResponse};
 
 /// The position of an episode in the run, its task and its sampling parameters.
 #[derive(Clone, Debug, Default)]
@@ -98,6 +98,7 @@ type PendingReply = watch::Receiver<Option<Result<Reply, ApiError>>>;
 pub(super) struct Episode {
     spec: EpisodeSpec,
     model: Arc<EpisodeModel>,
+    clock: ProgramClock,
     /// Limits the number of concurrent model calls.
     call_permits: Semaphore,
     state: Mutex<EpisodeState>,
@@ -165,10 +166,11 @@ fn limit(message: String) -> ApiError {
 }
 
 impl Episode {
-    pub(super) fn new(spec: EpisodeSpec, model: Arc<EpisodeModel>) -> Self {
+    pub(super) fn new(spec: EpisodeSpec, model: Arc<EpisodeModel>, clock: ProgramClock) -> Self {
         Self {
             spec,
             model,
+            clock,
             call_permits: Semaphore::new(usize::from(GroupId::MAX_CALLS)),
             state: Mutex::default(),
         }
@@ -249,6 +251,7 @@ impl Episode {
             answer,
         };
         self.model.calls.send(call).map_err(|_| over())?;
+        let _pause = self.clock.pause();
         let completion = answered.await.map_err(|_| over())?;
         let episode = Arc::clone(&self);
         let recorded = run_blocking(move || episode.record(question, &completion));

@@ -31,7 +31,7 @@ use self::{
     episode::{Episode, EpisodeModel},
     server::{Server, Session},
 };
-use crate::programs::{ProgramFailed, ProgramPool, ProgramResponse, ProgramSpec};
+use crate::programs::{ProgramClock, ProgramFailed, ProgramPool, ProgramResponse, ProgramSpec};
 
 const MODEL: &str = "tina";
 const ANTHROPIC_KEY: &str = "ANTHROPIC_API_KEY";
@@ -139,9 +139,15 @@ impl Environment {
         let session: Arc<Mutex<Option<Session>>> = Arc::default();
         let (own, server) = (Arc::clone(&session), Arc::clone(&self.server));
         let model = Arc::clone(&self.model);
+        let clock = ProgramClock::default();
+        let episode_clock = clock.clone();
         // This closure is called again if the episode has to restart in another process.
         let request = move |process: usize| {
-            let episode = Arc::new(Episode::new(spec.clone(), Arc::clone(&model)));
+            let episode = Arc::new(Episode::new(
+                spec.clone(),
+                Arc::clone(&model),
+                episode_clock.clone(),
+            ));
             let begun = server.open(episode, &format!("process-{process}"));
             let request = json!({
                 "task": spec.task, "seed": spec.seed, "sample": spec.sample_index,
@@ -151,7 +157,10 @@ impl Environment {
             *own.lock().unwrap_or_else(PoisonError::into_inner) = Some(begun);
             request
         };
-        let answer = self.programs.request(Box::new(request)).await?;
+        let answer = self
+            .programs
+            .request_with_clock(Box::new(request), clock)
+            .await?;
         let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
         let played = session.take().map(|session| session.episode.end(answer));
         played.ok_or_else(|| {

@@ -56,6 +56,7 @@ pub(crate) async fn measure(
              learner can join once training starts"
         )),
         RunEvent::Note(text) => note(text),
+        RunEvent::Status(status) => drop(events.send(RunEvent::PassRateStatus(status))),
         _ => {}
     };
     let workers = WorkerSettings {

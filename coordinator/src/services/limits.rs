@@ -104,6 +104,7 @@ impl Limits {
 
     pub(super) fn check_heartbeat(beat: &v1::WorkerHeartbeat) -> Result<(), String> {
         check_slots(beat.slots)?;
+        check_slots(u32::try_from(beat.running.len()).unwrap_or(u32::MAX))?;
         let cost = beat.pass_cost.unwrap_or_default();
         check_amounts(&[
             ("throughput", beat.tokens_per_second),

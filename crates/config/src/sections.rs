@@ -372,7 +372,7 @@ section! {
         #[unit = "processes"]
         #[range = 1..=4096]
         processes: u32 = 16;
-        /// Time limit of an episode, including the time spent waiting for the model. A process that
+        /// Time limit of an episode, excluding the time spent waiting for the model. A process that
         /// exceeds it is killed and restarted, and the episode is unscored.
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
@@ -806,9 +806,9 @@ section! {
         #[resume = may_change]
         #[reload = Nobody]
         ranks_listen: String = String::from("127.0.0.1:0");
-        /// Extra time to wait for a slow data-parallel rank. When rank 0 has finished its own part
-        /// of the batch, it waits for as long as that part took, plus this timeout. Then it
-        /// computes the slow rank's part itself.
+        /// Timeout for a hung data-parallel rank. When rank 0 has finished its own part
+        /// of the batch, it waits for as long as that part took, and then until the other ranks
+        /// have made no progress for this long. Then it computes their parts itself.
         #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(1e9)]
@@ -1008,7 +1008,7 @@ section! {
         #[range = POSITIVE]
         stall_timeout_s: f64 = 20.0;
         /// A worker or learner that is alive but makes no progress on any of its work for this long is told to
-        /// exit. Must be longer than the longest single pass over a completion.
+        /// exit. Progress is reported within a forward or backward pass, so a pass may take longer.
         #[unit = "s"]
         #[range = POSITIVE]
         progress_timeout_s: f64 = 600.0;

@@ -71,7 +71,10 @@ fn add_progress(out: &mut Exposition, status: &RunStatus) {
     out.metric(
         "sampled_tokens_total",
         "Tokens sampled.",
-        status.tokens_sampled as f64,
+        // A counter must not fall, and the tokens in flight are lost with their worker.
+        status
+            .tokens_sampled
+            .saturating_sub(status.tokens_in_flight) as f64,
     );
     out.metric(
         "trained_tokens_total",
@@ -275,7 +278,8 @@ mod tests {
     fn metrics_have_a_name_labels_and_a_value() {
         let status = RunStatus {
             step: 3,
-            tokens_sampled: 70,
+            tokens_sampled: 75,
+            tokens_in_flight: 5,
             workers: vec![WorkerStatus {
                 worker_id: "gpu \"1\"'é".into(),
                 slots: 64,

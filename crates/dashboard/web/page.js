@@ -53,13 +53,22 @@ const progress = (run) => (run.planned ? `${run.done} of ${run.planned}` : run.d
 
 const PHASES = ['', 'starting', 'sampling', 'learning', 'syncing', 'evaluating', 'paused', 'stopping', 'done', 'failed', 'stopped'];
 
+/** Formats the phase as `tina status` does. */
+function phaseProgress(now) {
+  if (!now.phase_total) return PHASES[now.phase];
+  const counts = `${PHASES[now.phase]} ${now.phase_done}/${now.phase_total}`;
+  if (!now.phase_tokens) return counts;
+  const left = now.phase_remaining_seconds > 0 ? `, about ${duration(now.phase_remaining_seconds)} left` : '';
+  return `${counts} (${now.phase_tokens} tokens${left})`;
+}
+
 /** A run in a line, and what goes on now. */
 function line(run, at) {
   const now = run.state === 'running' && run.now;
   const last = run.evals.at(-1);
   const reward = last?.reward; // only where it is more than right or wrong
   const interval = ({ mean, low, high }) => `${mean.toFixed(3)} (${low.toFixed(3)} to ${high.toFixed(3)})`;
-  const phase = now ? `${PHASES[now.phase]}${now.phase_total ? ` ${now.phase_done}/${now.phase_total}` : ''}` : run.state;
+  const phase = now ? phaseProgress(now) : run.state;
   const parts = [
     `step ${progress(run)}`,
     phase,

@@ -6,6 +6,7 @@
 //! processes whole sequences. Matmuls always sum over K in order.
 //!
 //! - [`thread_pool`]: the threads that share the work
+//! - [`operations`]: a count of finished work, which shows that a long pass isn't hung
 //! - [`matmul`]: matrix multiplication with prepacked weights (frozen weights, LoRA factors, the LM
 //!   head)
 //! - [`bf16`]: rounding to bf16 and back
@@ -41,6 +42,7 @@ pub mod lora_update;
 pub mod math;
 pub mod matmul;
 pub mod memory;
+pub mod operations;
 pub mod rounding;
 pub mod row_selection;
 pub mod rows;

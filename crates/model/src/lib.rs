@@ -59,6 +59,7 @@ pub use tina_kernels::distribution::{
     AllowedTokens, Distribution, NextToken, SampleSpec, Sampled, SamplingScratch, TokenLogProb,
     each_row,
 };
+pub use tina_kernels::operations::OperationCounter;
 pub use tina_model_files::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, ChatMessage, ChatRole, ChatTemplate, ChatToolCall, Dtype,
     ExportDtype, LoraConfig, LoraModule, ModelConfig, ModelError, ModelSource, OpenedModel, Result,
@@ -70,7 +71,7 @@ pub use tina_model_files::{
     gguf::quantize_blocks,
     hf_folder::TEMPLATE as CHAT_TEMPLATE,
     open, open_text,
-    source::{file_digest, model_files},
+    source::{SavedTemplate, file_digest, model_files},
     weights::{
         MapWeights, Weights,
         blocks::{Bits, BlockFormat, Blocks},

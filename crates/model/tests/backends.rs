@@ -8,8 +8,8 @@ use tina_device::{DeviceName, Hardware};
 use tina_gpu_emulator::with_gpu;
 use tina_model::{
     Adapter, AdapterFolder, AllowedTokens, Decoder, Device, Distribution, Dtype, ForwardOptions,
-    Gradients, LoadOptions, MapWeights, ModelConfig, ModelSource, PackedRows, SampleSpec,
-    SamplingScratch, SavePolicy, Target, Weights,
+    Gradients, LoadOptions, MapWeights, ModelConfig, ModelSource, OperationCounter, PackedRows,
+    SampleSpec, SamplingScratch, SavePolicy, Target, Weights,
 };
 
 const TORCH: DeviceName = DeviceName::Torch(Hardware::Cpu);
@@ -48,6 +48,14 @@ fn tokens(count: usize, seed: usize) -> Vec<u32> {
 fn flat(tensors: &[Tensor]) -> Vec<f32> {
     let values = |tensor: &Tensor| tensor.flatten_all().unwrap().to_vec1::<f32>().unwrap();
     tensors.iter().flat_map(values).collect()
+}
+
+/// Runs a pass, and checks that it reports progress for each layer and for its end.
+fn with_progress<T>(decoder: &Decoder, pass: impl FnOnce() -> T) -> T {
+    let operations = OperationCounter::default();
+    let result = operations.count(pass);
+    assert!(operations.total() > decoder.config().layers as u64);
+    result
 }
 
 impl Case<'_> {
@@ -99,17 +107,19 @@ impl Case<'_> {
             save,
             dropout: None,
         };
-        let mut saved = decoder
-            .forward(&rows, Some(&self.adapter), &options)
-            .unwrap();
+        let mut saved = with_progress(decoder, || {
+            decoder.forward(&rows, Some(&self.adapter), &options)
+        })
+        .unwrap();
         let scores = decoder
             .constrained_log_probs(&mut saved, &targets, &allowed, dist)
             .unwrap();
         let logprob_grads: Vec<f32> = (0..targets.len()).map(|at| (at as f32).cos()).collect();
         let mut gradients = decoder.gradients();
-        decoder
-            .backward(saved, &logprob_grads, &self.adapter, &mut gradients)
-            .unwrap();
+        with_progress(decoder, || {
+            decoder.backward(saved, &logprob_grads, &self.adapter, &mut gradients)
+        })
+        .unwrap();
         (
             scores
                 .iter()

@@ -15,7 +15,7 @@ mod rows;
 use std::{
     mem,
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
     time::Instant,
@@ -23,8 +23,8 @@ use std::{
 
 use tina_config::AdapterSwap;
 use tina_grammar::{Grammar, GrammarCompiler};
-use tina_model::{Decoder, KvCache, ModelError, PromptKv};
-use tina_proto::v1::PolicyVersion;
+use tina_model::{Decoder, KvCache, ModelError, OperationCounter, PromptKv};
+use tina_proto::v1::{PolicyVersion, RunningSample};
 
 use self::{pass::StartedSequence, prompts::PromptCache};
 use crate::{
@@ -123,6 +123,20 @@ pub struct Gauges {
     pub draft_tokens: AtomicU64,
     /// The number of those that were accepted. Each has saved its sequence a pass.
     pub accepted_tokens: AtomicU64,
+    /// Unlike the other counters, this one advances within a forward pass.
+    pub operations: OperationCounter,
+    running: Mutex<Vec<RunningSample>>,
+}
+
+impl Gauges {
+    /// Returns the unfinished completions with their lengths so far.
+    pub fn running(&self) -> Vec<RunningSample> {
+        self.lock_running().clone()
+    }
+
+    fn lock_running(&self) -> MutexGuard<'_, Vec<RunningSample>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// The inference engine, which samples completions with continuous batching. Each running
@@ -282,7 +296,7 @@ impl Engine {
         self.recover_from_shortage();
         self.preempt();
         let mut tokens = self.start_sequences();
-        tokens += self.pass();
+        tokens += self.gauges().operations.count(|| self.pass());
         // The forward pass may have finished the prefill of some prompts.
         tokens += self.start_sequences();
         if tokens > 0 {
@@ -321,6 +335,9 @@ impl Engine {
         let held = self.cache.pages_held().0;
         gauges.kv_bytes.store(held as u64, Ordering::Relaxed);
         gauges.tokens.fetch_add(tokens, Ordering::Relaxed);
+
+        let sequences = self.sequences.iter().flatten();
+        *gauges.lock_running() = sequences.map(Sequence::progress).collect();
     }
 
     /// Switches to the pending adapter, if there is one and the running completions allow the

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Instant};
 
 use tina_grammar::{GrammarError, GrammarState};
 use tina_model::{AllowedTokens, NextToken, SampleSpec, SamplingScratch};
-use tina_proto::v1::{Completion, FinishReason, PolicyVersion, VersionSpan};
+use tina_proto::v1::{Completion, FinishReason, PolicyVersion, RunningSample, VersionSpan};
 
 use crate::{
     request::{Request, sampling_distribution},
@@ -129,6 +129,14 @@ impl Sequence {
     /// Returns the inputs for sampling the next token.
     pub(crate) fn sampling_input(&self) -> SampleSpec {
         self.sampling_input.clone()
+    }
+
+    pub(crate) fn progress(&self) -> RunningSample {
+        RunningSample {
+            group_id: self.request.id,
+            sample_index: self.index,
+            tokens: self.tokens.len() as u32,
+        }
     }
 
     pub(crate) fn draft_context(&self) -> &DraftContext {

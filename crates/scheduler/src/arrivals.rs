@@ -115,6 +115,7 @@ impl Scheduler {
             return;
         };
         round.lengths.add(completion.tokens().len());
+        round.histogram.add(completion.tokens().len() as u32);
         let samplers = if self.plan.episodes {
             round.answer_call(id, stream)
         } else {

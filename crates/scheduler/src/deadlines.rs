@@ -50,6 +50,13 @@ impl Scheduler {
         is_complete && has_waited && self.learner.is_none() && self.policy.is_none()
     }
 
+    pub(super) fn restart_start_timeout(&mut self) {
+        self.missing_since = None;
+        if !self.begun {
+            self.step_since = self.now;
+        }
+    }
+
     /// Ends a run that can't go on because no worker or learner connects.
     fn check_missing(&mut self) {
         if self.is_catching_up() {
@@ -78,7 +85,7 @@ impl Scheduler {
                 "the run made no progress for {seconds:.0} s (cluster.start_timeout_s): {missing}"
             );
             self.fail(reason);
-        } else if let Some(reason) = self.all_refused() {
+        } else if let Some(reason) = self.all_refused().or_else(|| self.unloadable_adapter()) {
             self.fail(reason);
         }
     }
@@ -110,6 +117,23 @@ impl Scheduler {
             }
         }
         stuck
+    }
+
+    /// Returns an error message if all of an evaluation's own workers have given up on an adapter,
+    /// such as one whose weights are finite and whose log-probs aren't.
+    fn unloadable_adapter(&self) -> Option<String> {
+        let launched = self.plan.launched_workers;
+        let workers = &self.workers.open;
+        if !self.has_fixed_policies() || launched == 0 || workers.len() < launched {
+            return None;
+        }
+        if !workers.values().all(Worker::gave_up_loading) {
+            return None;
+        }
+        let error = workers.values().next()?.load_error.as_ref()?;
+        Some(format!(
+            "no worker can load the adapter: {error}. Evaluate another checkpoint"
+        ))
     }
 
     /// Returns an error message if all locally started workers have connected and the scheduler has

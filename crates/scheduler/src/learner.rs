@@ -130,11 +130,18 @@ impl Scheduler {
 
     pub(super) fn learner_heartbeat(&mut self, stream: StreamId, beat: v1::LearnerHeartbeat) {
         let now = self.now;
-        if let Some(learner) = self.learner_lives(stream) {
-            if learner.heartbeat != beat {
-                learner.progress = now;
-            }
-            learner.heartbeat = beat;
+        let Some(learner) = self.learner_lives(stream) else {
+            return;
+        };
+        if learner.heartbeat != beat {
+            learner.progress = now;
+        }
+        let is_training = beat.operations_total != learner.heartbeat.operations_total;
+        learner.heartbeat = beat;
+
+        // A learner that has reconnected becomes ready only after its step, which may take hours.
+        if is_training && learner.held.is_none() {
+            self.restart_start_timeout();
         }
     }
 

@@ -25,6 +25,7 @@
 //! - `pacing` lets a caller, such as a Python script, request each step and evaluation.
 //! - `deadlines` enforces timeouts. `snapshot` builds status reports. `membership` announces joins
 //!   and departures.
+//! - `sampling_progress` estimates the time left for a round from its `length_distribution`.
 //!
 //! `types` defines the scheduler's settings, events and commands. `address` identifies a worker's
 //! or learner's process.
@@ -42,12 +43,14 @@ mod forecast;
 mod health;
 mod lane;
 mod learner;
+mod length_distribution;
 mod membership;
 mod pacing;
 mod policy;
 mod round;
 mod rounds;
 mod sample;
+mod sampling_progress;
 #[cfg(test)]
 mod simulation;
 mod snapshot;
@@ -64,6 +67,8 @@ mod tests_dispatch;
 mod tests_learner;
 #[cfg(test)]
 mod tests_pacing;
+#[cfg(test)]
+mod tests_progress;
 mod timeline;
 mod types;
 mod workers;

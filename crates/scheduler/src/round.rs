@@ -15,6 +15,7 @@ use crate::{
     Group, PromptKey, SchedulerPlan, StreamId,
     episodes::{episode_of, is_call},
     forecast::Lengths,
+    length_distribution::LengthHistogram,
     sample::{SampleRecord, SampleState},
 };
 
@@ -99,6 +100,8 @@ pub(super) struct Round {
     pub(super) last_arrival: Duration,
     /// The lengths of the completions that workers have sent so far.
     pub(super) lengths: Lengths,
+    /// Unlike `lengths`, this includes the completions that were restored from the journal.
+    pub(super) histogram: LengthHistogram,
     /// The seconds in which the workers could finish the pending samples, at the last forecast.
     pub(super) expected_finish: Option<f64>,
     /// When the last completion of this step or evaluation was written to the run's database.
@@ -142,6 +145,7 @@ impl Round {
             opened: now,
             last_arrival: now,
             lengths: Lengths::default(),
+            histogram: LengthHistogram::default(),
             expected_finish: None,
             completed: None,
             tokens: 0,
@@ -158,6 +162,11 @@ impl Round {
             arrived: 0,
             done: 0,
         }
+    }
+
+    /// The number of samples or model calls that wait for a worker.
+    pub(super) fn unassigned(&self) -> usize {
+        self.pending.len()
     }
 
     fn resamples(&self, place: u32) -> u32 {
@@ -382,6 +391,7 @@ impl Round {
             return false;
         };
         if self.allowed_versions.admits(scored, history) {
+            self.histogram.add(scored.tokens().len() as u32);
             self.finish(id, scored.clone(), now);
         } else {
             self.outdated.insert(place);

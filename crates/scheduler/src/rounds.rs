@@ -19,6 +19,7 @@ use crate::{
     Command, EvalDone, Scheduler, SchedulerPlan, StreamId,
     forecast::Lengths,
     learner::Batch,
+    length_distribution::LengthHistogram,
     round::{AllowedVersions, Round, RoundShape},
 };
 
@@ -70,6 +71,9 @@ pub(super) struct Rounds {
     pub(super) early: Vec<(StreamId, Completion)>,
     /// The completion lengths of the most recently finished batch or evaluation.
     pub(super) lengths: Lengths,
+    /// The lengths of the last finished round for each token limit. Completions that were truncated
+    /// at one limit say little about those with another.
+    pub(super) histograms: BTreeMap<u32, LengthHistogram>,
 }
 
 impl Rounds {
@@ -196,6 +200,10 @@ impl Scheduler {
         };
         if !round.lengths.is_empty() {
             self.rounds.lengths = round.lengths;
+            let limit = self.plan.max_tokens_of(id.purpose());
+            self.rounds
+                .histograms
+                .insert(limit, round.histogram.clone());
         }
         if let (Purpose::Eval, AllowedVersions::Exactly(version)) =
             (round.id.purpose(), round.allowed_versions)

@@ -43,6 +43,8 @@ impl Scheduler {
             (None, Some(learner)) => (learner.heartbeat.done, learner.heartbeat.total),
             (None, None) => (0, 0),
         };
+        let sampling = self.sampling_progress(round);
+
         v1::RunStatus {
             phase: self.phase().into(),
             step: self.done.steps(),
@@ -67,6 +69,9 @@ impl Scheduler {
             }),
             phase_done,
             phase_total,
+            phase_tokens: sampling.phase_tokens,
+            phase_remaining_seconds: sampling.phase_remaining_seconds,
+            tokens_in_flight: sampling.tokens_in_flight,
             error: match &self.over {
                 Some(RunOutcome::Failed(reason)) => reason.clone(),
                 _ => String::new(),

@@ -59,7 +59,7 @@ impl Scheduler {
         is_silent || (is_stalled && !worker.in_flight.is_empty())
     }
 
-    fn pass_cost(&self, worker: &Worker) -> PassCost {
+    pub(super) fn pass_cost(&self, worker: &Worker) -> PassCost {
         // A worker that hasn't been measured is assumed to be like the others.
         let measured = worker.heartbeat.pass_cost.or(worker.probe_cost);
         let cost = measured

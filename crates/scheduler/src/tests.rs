@@ -24,6 +24,8 @@ pub(super) fn plan() -> SchedulerPlan {
         samples_per_group: 4,
         prompt_tokens: 0.0,
         eval_examples: 0,
+        max_tokens: 1000,
+        eval_max_tokens: 2000,
         eval_samples: 1,
         eval_before: false,
         eval_after: false,

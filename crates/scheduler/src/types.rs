@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 use tina_device::DeviceName;
 
 use tina_proto::v1;
-use tina_run_state::{Comparison, Completion, GroupId, SampleId, Version};
+use tina_run_state::{Comparison, Completion, GroupId, Purpose, SampleId, Version};
 
 use crate::address::{Address, StreamId};
 
@@ -18,6 +18,9 @@ pub struct SchedulerPlan {
     pub samples_per_group: u32,
     /// The mean number of tokens to prefill for a prompt, without the prefix that all prompts share.
     pub prompt_tokens: f64,
+    /// The token limit of a completion in training.
+    pub max_tokens: u32,
+    pub eval_max_tokens: u32,
     /// The number of held-out examples to evaluate on. 0 disables evaluation.
     pub eval_examples: u32,
     pub eval_samples: u32,
@@ -82,6 +85,13 @@ pub struct SchedulerPlan {
 }
 
 impl SchedulerPlan {
+    pub(crate) fn max_tokens_of(&self, purpose: Purpose) -> u32 {
+        match purpose {
+            Purpose::Train => self.max_tokens,
+            Purpose::Eval => self.eval_max_tokens,
+        }
+    }
+
     pub fn groups_of(&self, step: u64) -> u32 {
         if step <= self.offline_sft_steps {
             0

@@ -101,7 +101,7 @@ impl Worker {
         self.model_digest.is_some() && self.refused.is_none()
     }
 
-    fn gave_up_loading(&self) -> bool {
+    pub(super) fn gave_up_loading(&self) -> bool {
         self.load_failures >= MAX_LOAD_FAILURES
     }
 
@@ -241,7 +241,9 @@ impl Workers {
         let Some(worker) = self.alive(stream, now) else {
             return;
         };
-        if beat.tokens_total != worker.heartbeat.tokens_total {
+        if beat.tokens_total != worker.heartbeat.tokens_total
+            || beat.operations_total != worker.heartbeat.operations_total
+        {
             worker.progress = now;
         }
         if beat.slots_used == 0 && beat.queued == 0 {

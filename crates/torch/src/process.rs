@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::{Error, installed};
 
 /// Each module imports only earlier ones.
-const MODULES: [(&str, &str); 11] = [
+const MODULES: [(&str, &str); 12] = [
     ("devices", include_str!("runner/devices.py")),
     ("loading", crate::DESCRIPTION_SOURCE),
     ("adapters", include_str!("runner/adapters.py")),
@@ -28,6 +28,7 @@ const MODULES: [(&str, &str); 11] = [
     ("sampling", include_str!("runner/sampling.py")),
     ("training", include_str!("runner/training.py")),
     ("probe", include_str!("runner/probe.py")),
+    ("progress", include_str!("runner/progress.py")),
     ("calls", include_str!("runner/calls.py")),
     ("main", include_str!("runner/main.py")),
 ];
@@ -43,6 +44,8 @@ const QUOTED_LINES: usize = 3;
 /// How long a process that has closed its pipe may take to end, before it is killed.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 const SIGKILL: i32 = 9;
+/// A message whose two parts are empty reports progress. Any number of them may precede a reply.
+const PROGRESS_MESSAGE: [[u8; 8]; 2] = [[0; 8]; 2];
 
 /// A Python process that answers one call at a time. Dropping it kills the process.
 #[derive(Debug)]
@@ -59,6 +62,7 @@ struct Pipes {
     requests: ChildStdin,
     replies: BufReader<ChildStdout>,
     last_lines: Arc<Mutex<VecDeque<String>>>,
+    on_progress: fn(),
     /// Why the process has ended. Every later call fails with this.
     ended: Option<Error>,
 }
@@ -110,6 +114,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Process {
     pub fn start() -> Result<Arc<Self>, Error> {
+        Self::start_with_progress(|| ())
+    }
+
+    /// During a call, `on_progress` runs on the calling thread whenever the model has advanced.
+    pub fn start_with_progress(on_progress: fn()) -> Result<Arc<Self>, Error> {
         installed()?;
         let failed = |error: io::Error| Error::Failed(format!("Python can't be started: {error}"));
         let is_unset = |(name, _): &(&str, &str)| std::env::var_os(name).is_none();
@@ -143,6 +152,7 @@ impl Process {
                 requests,
                 replies: BufReader::new(replies),
                 last_lines,
+                on_progress,
                 ended: None,
             }),
             released: Mutex::default(),
@@ -196,8 +206,13 @@ impl Pipes {
         self.requests
             .write_all(&[lengths.as_flattened(), text.as_bytes()].concat())?;
         self.requests.write_all(payload)?;
-        let mut lengths = [[0; 8]; 2];
-        self.replies.read_exact(lengths.as_flattened_mut())?;
+
+        let mut lengths = PROGRESS_MESSAGE;
+        while lengths == PROGRESS_MESSAGE {
+            self.replies.read_exact(lengths.as_flattened_mut())?;
+            (self.on_progress)();
+        }
+
         let [text_bytes, payload_bytes] = lengths.map(|length| u64::from_le_bytes(length) as usize);
         let (mut text, mut payload) = (
             vec![0; text_bytes],

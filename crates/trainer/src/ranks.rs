@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tina_model::Gradients;
+use tina_model::{Gradients, kernels::operations};
 use tracing::{debug, warn};
 
 use crate::{
@@ -49,6 +49,8 @@ pub struct RankId(pub u64);
 #[derive(Debug)]
 pub enum RankEvent {
     Answered(RankId, RankReply),
+    /// The job of some rank has advanced, possibly within a micro-batch.
+    Progressed,
     /// The rank has disconnected, and its unfinished work is lost. The string is the reason.
     Lost(RankId, String),
 }
@@ -68,8 +70,8 @@ pub trait RankPool: fmt::Debug + Send {
     /// Closes a rank's connection. Later events from that rank are ignored.
     fn dismiss(&mut self, rank: RankId, why: &str);
 
-    /// Returns the extra time that slow ranks are given. After computing its own micro-batches, the
-    /// local rank waits for the others for as long as that computation took, plus this timeout.
+    /// After computing its own micro-batches, the local rank waits for the others for as long as that
+    /// computation took, and then until they have made no progress for this time.
     fn rank_timeout(&self) -> Duration;
 }
 
@@ -258,14 +260,18 @@ impl GradientReduction<'_> {
     /// how long the local rank took for its own micro-batches.
     fn wait(&mut self, local_time: Duration) -> Result<(), TrainError> {
         let began = Instant::now();
+        // The timeout starts this long after `began`.
+        let mut timeout_start = local_time;
         while !self.assigned.is_empty() {
+            // This wait has a deadline of its own, so the coordinator must not take it for a hang.
+            operations::record();
             if self.progress.is_cancelled() {
                 return Err(TrainError::Cancelled);
             }
             let Some((ranks, _)) = &mut self.ranks else {
                 return Ok(());
             };
-            let allowed = local_time.saturating_add(ranks.rank_timeout());
+            let allowed = timeout_start.saturating_add(ranks.rank_timeout());
             let left = allowed.saturating_sub(began.elapsed());
             if left.is_zero() {
                 let late = self.assigned.len();
@@ -276,14 +282,18 @@ impl GradientReduction<'_> {
                 );
                 self.alone = true;
                 self.dismiss_all(
-                    "the rank was too late with its gradients for a step; if it is only slow, raise learner.rank_timeout_s",
+                    "the rank was too late with its gradients for a step, and reported no progress; if it is only slow, raise learner.rank_timeout_s",
                 );
                 return Ok(());
             }
-            match ranks.next_event(left.min(CANCEL_CHECK)) {
-                None => {}
-                Some(RankEvent::Answered(rank, answer)) => self.handle_reply(rank, answer)?,
-                Some(RankEvent::Lost(rank, why)) => {
+
+            let Some(event) = ranks.next_event(left.min(CANCEL_CHECK)) else {
+                continue;
+            };
+            match event {
+                RankEvent::Progressed => timeout_start = local_time.max(began.elapsed()),
+                RankEvent::Answered(rank, answer) => self.handle_reply(rank, answer)?,
+                RankEvent::Lost(rank, why) => {
                     let had_work = self.forget(rank);
                     if had_work {
                         warn!(why, "a rank was lost in the middle of a step");

@@ -21,14 +21,15 @@ use futures::{
     StreamExt as _,
     future::{FutureExt as _, OptionFuture},
 };
-use tina_model::{Adapter, Device};
+use tina_model::{Adapter, Device, OperationCounter};
 use tina_net::{
     client::{AuthInterceptor, ClientOptions, ranks_client},
     platform::run_blocking,
     session::{self, Commands, Messages, Role, Session},
 };
 use tina_proto::v1::{
-    RankFailed, RankHello, RankMessage, RankReady, rank_command::Command, rank_message::Message,
+    RankFailed, RankHello, RankMessage, RankProgress, RankReady, rank_command::Command,
+    rank_message::Message,
 };
 use tina_trainer::{TrainError, ranks::RankReply};
 use tokio::{sync::mpsc::Sender, task::JoinHandle};
@@ -42,6 +43,9 @@ use crate::{
     model::LearnerModel,
     settings::Settings,
 };
+
+/// How often a rank tells rank 0 that its job has advanced.
+const PROGRESS_INTERVAL_MS: u32 = 250;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rank0 {
@@ -164,8 +168,20 @@ impl Role for Rank {
         // The adapter of the last job on this connection.
         let adapter = Arc::default();
         let mut task: Option<JoinHandle<Result<(), End>>> = None;
+        let operations = OperationCounter::default();
+        let mut reported = 0;
+        let mut reports = session::heartbeats(PROGRESS_INTERVAL_MS);
+
         loop {
             let command = tokio::select! {
+                _ = reports.tick(), if task.is_some() => {
+                    if operations.total() != reported {
+                        reported = operations.total();
+                        // If the channel is full, its frames already show progress.
+                        let _ = session.sender().try_send(Message::Progress(RankProgress {}));
+                    }
+                    continue;
+                }
                 command = session.next() => command?,
                 Some(done) = OptionFuture::from(task.as_mut()) => {
                     task = None;
@@ -187,10 +203,11 @@ impl Role for Rank {
                 Command::Frame(frame) => {
                     if let Some(job) = frames.push(&frame).map_err(End::Lost)? {
                         let adapter = Arc::clone(&adapter);
+                        let operations = operations.clone();
                         // The previous job's replies have all been sent, so its task can be
                         // dropped.
                         task = Some(run_blocking(move || {
-                            work(&model, &job, &adapter, &outgoing)
+                            operations.count(|| work(&model, &job, &adapter, &outgoing))
                         }));
                     }
                 }

@@ -195,8 +195,9 @@ impl RankServer {
                 Some(Message::Failed(failed)) => Err(failed.error),
                 Some(Message::Frame(frame)) => frames.push(&frame).and_then(|whole| match whole {
                     Some(answer) => self.forward_reply(rank, decode(&answer)?),
-                    None => Ok(()),
+                    None => self.forward_progress(rank),
                 }),
+                Some(Message::Progress(_)) => self.forward_progress(rank),
                 _ => Err("it sent an unexpected message".to_owned()),
             };
             if let Err(reason) = taken {
@@ -238,6 +239,20 @@ impl RankServer {
         }
         member.sums_due -= usize::from(matches!(answer, RankReply::Sum(_)));
         let _ = self.events.send(RankEvent::Answered(rank, answer));
+        Ok(())
+    }
+
+    /// Tells the running step that a rank is still computing or sending its gradients.
+    fn forward_progress(&self, rank: RankId) -> Result<(), String> {
+        let members = self.members();
+        let member = members
+            .by_id
+            .get(&rank)
+            .ok_or("it was already disconnected")?;
+        // A report may arrive just after the job's last reply.
+        if member.sums_due > 0 {
+            let _ = self.events.send(RankEvent::Progressed);
+        }
         Ok(())
     }
 

@@ -539,3 +539,34 @@ async fn a_rank_finds_the_next_rank_0_and_one_too_many_waits_for_room() {
     );
     assert!(stage.folder.path().exists());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_rank_is_awaited_until_it_stops_making_progress() {
+    let limit = Duration::from_secs(1);
+    let mut stage = Stage::new(1);
+    let mut ranks = stage.open(limit).await;
+    let mut slow = stage.by_hand("slow", stage.matching_ready_message()).await;
+    ready(&mut ranks, 1).await;
+
+    let mut trainer = stage.trainer();
+    trainer.trainer.options.ranks = Some(Arc::new(Mutex::new(ranks)));
+    let operations = tina_model::OperationCounter::default();
+    let counter = operations.clone();
+    let training = spawn_blocking(move || counter.count(|| train(trainer)));
+    assert!(matches!(slow.receive().await, Ok(Command::Frame(_))));
+
+    for _ in 0..3 {
+        let before = operations.total();
+        for _ in 0..20 {
+            slow.send(Message::Progress(tina_proto::v1::RankProgress {}))
+                .await;
+            sleep(limit / 20).await;
+        }
+        assert_eq!(stage.listener.as_ref().unwrap().ranks.count(), 1);
+        assert!(operations.total() > before, "rank 0 looks hung");
+    }
+
+    let end = slow.receive().await.unwrap_err();
+    assert!(end.message().contains("no progress"), "{end}");
+    assert_eq!(training.await.unwrap(), train(stage.trainer()));
+}

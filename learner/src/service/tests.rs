@@ -584,3 +584,18 @@ async fn without_a_coordinator_the_learner_gives_up_and_says_where_it_dialled() 
         "{error}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_exiting_learner_waits_for_a_slow_step_but_not_for_a_hung_one() {
+    let operations = OperationCounter::default();
+    let slow = async {
+        for _ in 0..20 {
+            tokio::time::sleep(CANCEL_TIMEOUT / 2).await;
+            operations.count(tina_model::kernels::operations::record);
+        }
+    };
+    assert_eq!(wait_unless_hung(slow.boxed(), &operations).await, Some(()));
+
+    let hung = std::future::pending::<()>();
+    assert_eq!(wait_unless_hung(hung, &operations).await, None);
+}

@@ -293,6 +293,23 @@ pub struct WorkerHeartbeat {
     pub accepted_tokens_total: u64,
     #[prost(uint64, tag = "12")]
     pub passes_total: u64,
+    /// Grows many times within each forward pass, including prefill and the probe. Only a change has
+    /// a meaning: the worker isn't hung.
+    #[prost(uint64, tag = "13")]
+    pub operations_total: u64,
+    #[prost(message, repeated, tag = "14")]
+    pub running: ::prost::alloc::vec::Vec<RunningSample>,
+}
+/// A completion that has started and hasn't ended.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunningSample {
+    #[prost(uint64, tag = "1")]
+    pub group_id: u64,
+    #[prost(uint32, tag = "2")]
+    pub sample_index: u32,
+    /// The number of tokens sampled so far.
+    #[prost(uint32, tag = "3")]
+    pub tokens: u32,
 }
 /// The measured speed of a worker. A forward pass over n rows takes fixed_seconds + n * row_seconds,
 /// where a row is a decoding sequence or a prompt token.
@@ -806,6 +823,10 @@ pub struct LearnerHeartbeat {
     pub done: u32,
     #[prost(uint32, tag = "4")]
     pub total: u32,
+    /// Grows many times within each forward and backward pass of a step. Only a change has a meaning:
+    /// the learner isn't hung.
+    #[prost(uint64, tag = "5")]
+    pub operations_total: u64,
 }
 /// The learner can't go on; the message says why and what to do.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2123,7 +2144,7 @@ pub mod models_server {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RankMessage {
-    #[prost(oneof = "rank_message::Message", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "rank_message::Message", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub message: ::core::option::Option<rank_message::Message>,
 }
 /// Nested message and enum types in `RankMessage`.
@@ -2144,8 +2165,13 @@ pub mod rank_message {
         ByLink(super::GradientByLink),
         #[prost(message, tag = "7")]
         Frame(super::RankFrame),
+        #[prost(message, tag = "8")]
+        Progress(super::RankProgress),
     }
 }
+/// The rank's job has advanced since its last report, possibly within one micro-batch.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RankProgress {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RankHello {
     /// The same over reconnects: a newer stream of this name takes an older one's place.
@@ -2708,6 +2734,7 @@ pub struct RunStatus {
     pub remaining_seconds: f64,
     #[prost(double, tag = "15")]
     pub cost_usd: f64,
+    /// Includes tokens_in_flight.
     #[prost(uint64, tag = "16")]
     pub tokens_sampled: u64,
     #[prost(uint64, tag = "17")]
@@ -2745,6 +2772,16 @@ pub struct RunStatus {
     /// steps have been timed.
     #[prost(string, tag = "44")]
     pub bottleneck: ::prost::alloc::string::String,
+    /// The tokens sampled so far for the step or evaluation that phase_done counts, including those of
+    /// unfinished completions; 0 while nothing is being sampled.
+    #[prost(uint64, tag = "45")]
+    pub phase_tokens: u64,
+    /// The estimated time until all of its completions are sampled; 0 if unknown.
+    #[prost(double, tag = "46")]
+    pub phase_remaining_seconds: f64,
+    /// The tokens of completions that aren't in the journal yet. They are lost with their worker.
+    #[prost(uint64, tag = "47")]
+    pub tokens_in_flight: u64,
 }
 /// Wall time in seconds, by what the run was waiting for. Each moment counts for one phase, so work
 /// that overlaps an earlier phase, such as scoring during sampling, doesn't count.

@@ -17,7 +17,7 @@ use super::{
     machine_code::{self, Kernels},
     switches::GpuSwitches,
 };
-use crate::lock;
+use crate::{kernels::operations, lock};
 
 /// The names under which a trace lists cuBLASLt's matmuls and the replay of a CUDA graph.
 pub(crate) const MATMUL: &str = "cuBLASLt";
@@ -105,6 +105,9 @@ impl Gpu {
     /// Returns the outcome of a launch. During a trace, this waits for the kernel. Its fault would
     /// otherwise be reported by some later call, which doesn't know the kernel's name.
     pub(super) fn finish_launch(&self, name: &str, launched: Result<()>) -> Result<()> {
+        // Launches are asynchronous, but their queue is bounded, so they stop if the GPU hangs.
+        operations::record();
+
         let previous = match &mut *lock(&self.dispatch.trace) {
             Some(trace) => {
                 let previous = trace.last().cloned();

@@ -20,7 +20,11 @@ use tina_model_files::{
 use tina_torch::{Handle, Process};
 
 pub use self::self_test::torch_self_test;
-use crate::{Adapter, AllowedTokens, LoadOptions, backend::Backend, kernels::thread_pool};
+use crate::{
+    Adapter, AllowedTokens, LoadOptions,
+    backend::Backend,
+    kernels::{operations, thread_pool},
+};
 
 /// A model in a child process.
 #[derive(Debug)]
@@ -78,7 +82,7 @@ pub(crate) fn load(
             "the PyTorch backend doesn't read GGUF files: use the model's original repository (hf:ORG/NAME)".to_owned(),
         ));
     };
-    let process = Process::start()?;
+    let process = Process::start_with_progress(operations::record)?;
     let arguments = json!({
         "folder": folder.to_string_lossy(),
         "device": hardware.to_string(),

@@ -42,6 +42,8 @@ fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
         samples_per_group: rng.random_range(1..9),
         prompt_tokens: 20.0,
         eval_examples: rng.random_range(0..20),
+        max_tokens: 1000,
+        eval_max_tokens: 2000,
         eval_samples: rng.random_range(1..4),
         eval_before: true,
         eval_after: true,

@@ -4,11 +4,12 @@ Rust numbers the objects that it creates here, and says when it has dropped them
 name, and binary data in `payload`. It returns either a JSON value or a tensor.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
-from . import devices, loading
+from . import devices, loading, progress
 from .distribution import Distribution, unpack_masks
 from .policy import Policy
 from .probe import Abilities, probe
@@ -22,7 +23,8 @@ class Calls:
     abilities: Abilities
     sampler: Sampler
 
-    def __init__(self) -> None:
+    def __init__(self, report_progress: Callable[[], None] = lambda: None) -> None:
+        self.report_progress = report_progress
         # These are the adapters, training passes and gradients. Sequences are in the sampler.
         self.objects: dict[int | None, Any] = {None: None}
         self.payload = bytearray()
@@ -55,6 +57,7 @@ class Calls:
         dtype = devices.choose_dtype(opened, dtype)
         self.policy = Policy(loading.load_model(folder, opened, dtype), opened)
         self.abilities = probe(self.policy)
+        progress.watch(self.policy, self.report_progress)
         self.sampler = Sampler(self.policy, self.abilities.batching)
         return {
             "dtype": dtype,

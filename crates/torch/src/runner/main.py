@@ -1,6 +1,7 @@
 """Answers one call after another until Rust closes the pipe.
 
-A message has the lengths of its two parts as 64-bit integers, then JSON, and then binary data.
+A message has the lengths of its two parts as 64-bit integers, then JSON, and then binary data. Empty messages
+before a reply report progress.
 """
 
 import json
@@ -31,8 +32,13 @@ def answer(calls: Calls, request: dict[str, Any]) -> tuple[dict[str, Any], Any]:
         return {"error": f"{type(error).__name__}: {error}", "is_out_of_memory": devices.is_out_of_memory(error)}, b""
 
 
+def report_progress(replies: BinaryIO) -> None:
+    replies.write(LENGTHS.pack(0, 0))
+    replies.flush()
+
+
 def serve(requests: BinaryIO, replies: BinaryIO) -> None:
-    calls = Calls()
+    calls = Calls(lambda: report_progress(replies))
     while len(lengths := requests.read(LENGTHS.size)) == LENGTHS.size:
         text_length, payload_length = LENGTHS.unpack(lengths)
         request = json.loads(requests.read(text_length))
