@@ -262,7 +262,12 @@ fn export_report(bench: &Bench, options: &str, threads: &str) -> Value {
         .args(options.split(' '))
         .output()
         .unwrap();
-    serde_json::from_slice(&done.stdout).expect(&String::from_utf8_lossy(&done.stderr))
+    assert!(
+        done.status.success(),
+        "{}",
+        String::from_utf8_lossy(&done.stderr)
+    );
+    serde_json::from_slice(&done.stdout).unwrap()
 }
 
 #[test]

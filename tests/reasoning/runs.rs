@@ -118,7 +118,7 @@ fn a_constraint_that_excludes_required_reasoning_is_refused() {
     write_run(
         &bench,
         &[problem()],
-        "sampling.choices = ['4']\ndata.require_reasoning = true",
+        "sampling.choices = ['4']\ndata.require_reasoning = true\nreward = [{kind = 'accuracy'}]",
     );
     let ended = bench.up("constrained", &[]).finish();
     assert_eq!(ended.status, Some(1));
@@ -133,7 +133,11 @@ fn a_constraint_that_excludes_required_reasoning_is_refused() {
 fn a_dropped_prefill_is_reported() {
     let bench = Bench::new();
     let prompt = json!([{"role": "user", "content": "9 - 5?"}, {"role": "assistant", "content": "In steps: <think>"}]);
-    write_run(&bench, &[json!({"prompt": prompt, "answer": "4"})], "");
+    write_run(
+        &bench,
+        &[json!({"prompt": prompt, "answer": "4"})],
+        "reward = [{kind = 'accuracy'}]",
+    );
     let shown = bench.run(&["data", "run.toml"]).stdout;
     assert!(
         shown.contains("dropped from the prompts, such as \"In steps: <think>\""),

@@ -43,21 +43,21 @@ impl<'a> ParsedReply<'a> {
 
         let mut open = open_block(prompt, mode);
         let mut start = 0;
-        let mut json_end = 0;
+        let mut data_end = 0;
         for tag in Tag::find_all(text) {
             let before = start..tag.span.start;
             let is_text = match &open {
                 // A tag of another name belongs to a nested block.
                 Some(name) => !tag.closes || *name != tag.name,
-                None => tag.span.start < json_end || tag.is_mention(text),
+                None => tag.span.start < data_end || tag.is_mention(text),
             };
             if is_text {
                 continue;
             }
             if open.is_none()
-                && let Some(end) = tag.end_of_enclosing_json(text, start)
+                && let Some(end) = tag.end_of_enclosing_data(text, start)
             {
-                json_end = end;
+                data_end = end;
                 continue;
             }
             if open.is_none() && !text[before.clone()].trim().is_empty() {
@@ -276,6 +276,19 @@ mod tests {
             ParsedReply::without_prompt(&reasoned).answer(),
             Some(record)
         );
+    }
+
+    #[test]
+    fn a_tag_in_fenced_code_is_data() {
+        let code = "```python\nreturn text  # keeps the <think> block\n```";
+        for reasoning in [
+            "",
+            "<think>Hm.</think>",
+            "An unclosed draft: ```python\nx = </think>",
+        ] {
+            let text = [reasoning, code].concat();
+            assert_eq!(ParsedReply::without_prompt(&text).answer(), Some(code));
+        }
     }
 
     #[test]

@@ -107,8 +107,28 @@ impl Tag {
         }
     }
 
-    /// If this tag is in a string of the first JSON value after `start`, returns where that ends.
-    pub(crate) fn end_of_enclosing_json(&self, text: &str, start: usize) -> Option<usize> {
+    /// If this tag is inside JSON or fenced code that begins after `start`, returns where that ends.
+    pub(crate) fn end_of_enclosing_data(&self, text: &str, start: usize) -> Option<usize> {
+        self.end_of_enclosing_json(text, start)
+            .or_else(|| self.end_of_enclosing_code(text, start))
+    }
+
+    fn end_of_enclosing_code(&self, text: &str, start: usize) -> Option<usize> {
+        const FENCE: &str = "```";
+        if text[start..self.span.start]
+            .matches(FENCE)
+            .count()
+            .is_multiple_of(2)
+        {
+            return None;
+        }
+        let end = self.span.end + text[self.span.end..].find(FENCE)?;
+        // A fence that names a language opens another block, so this one was never closed.
+        let is_closed = !text[end + FENCE.len()..].starts_with(char::is_alphabetic);
+        is_closed.then_some(end)
+    }
+
+    fn end_of_enclosing_json(&self, text: &str, start: usize) -> Option<usize> {
         let begin = start + text[start..self.span.start].find(['{', '['])?;
         let mut values = serde_json::Deserializer::from_str(&text[begin..]).into_iter::<Value>();
         values.next()?.ok()?;

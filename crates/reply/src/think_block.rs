@@ -26,7 +26,7 @@ impl<'a> ThinkBlock<'a> {
         }
 
         let first = Tag::find_all(message).find(|tag| !tag.is_mention(message))?;
-        if first.end_of_enclosing_json(message, 0).is_some() {
+        if first.end_of_enclosing_data(message, 0).is_some() {
             return None;
         }
         let written = &message[first.span.clone()];
