@@ -27,6 +27,7 @@ mod comparison;
 mod completion;
 pub mod corrections;
 pub mod folder;
+pub mod fork;
 mod identity;
 mod ids;
 pub mod improvement;

@@ -22,7 +22,7 @@ use super::{
     Counters, JournalError, PromptRow, SCHEMA_VERSION, checksums, fingerprint, migrations,
     rewards_json, spans,
 };
-use crate::{Completion, GroupId, RoundId, SampleId};
+use crate::{Completion, GroupId, RoundId, SampleId, fork::ForkPoint};
 
 type Result<T> = std::result::Result<T, JournalError>;
 
@@ -159,6 +159,13 @@ impl JournalReader {
     /// runs of earlier releases.
     pub fn program_digests(&self) -> Result<String> {
         Ok(self.meta("program_digests")?.unwrap_or_default())
+    }
+
+    /// Returns where the run and its ancestors were forked, oldest first.
+    pub fn forks(&self) -> Result<Vec<ForkPoint>> {
+        let text = self.meta("forks")?.unwrap_or_else(|| "[]".into());
+        let read = serde_json::from_str(&text);
+        read.map_err(|error| self.damaged(format!("its forks can't be parsed: {error}")))
     }
 
     /// Fails as [`Journal::open`](super::Journal::open) would if the run can't be resumed with this
