@@ -5,7 +5,7 @@ export default [
   // Files that are older than this check. Take one out when you rewrite it; don't add any.
   {
     ignores: [
-      'crates/dashboard/web/{charts,completions,config,data,page,problems}.js',
+      'crates/dashboard/web/{completions,config,data,page,problems}.js',
       'crates/dashboard/web/uplot/*.js',
     ],
   },

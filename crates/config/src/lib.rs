@@ -47,7 +47,7 @@ use tina_reply::ReasoningMode;
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use differences::differing_settings;
 pub use migration::migrate_stored;
-pub use reference::SetKey;
+pub use reference::{SetKey, without_paths};
 pub use release::{check_release, release};
 pub use rewards::ENVIRONMENT_REWARD;
 pub use rules::{DEFAULT_ADDRESS, MAX_SLOTS, MAX_STOP_BYTES, MAX_STOPS, Shares};

@@ -103,13 +103,17 @@ impl SetKey {
     /// Returns the value with absolute paths shortened to file names, so that it doesn't reveal the
     /// layout of the user's directories.
     pub fn value_without_paths(&self) -> String {
-        let parts = self.value.split('"');
-        let parts = parts.map(|part| match part.rsplit_once('/') {
-            Some((_, name)) if part.starts_with('/') => name,
-            _ => part,
-        });
-        parts.collect::<Vec<_>>().join("\"")
+        without_paths(&self.value)
     }
+}
+
+/// Shortens the quoted absolute paths in a text to their file names.
+pub fn without_paths(text: &str) -> String {
+    let parts = text.split('"').map(|part| match part.rsplit_once('/') {
+        Some((_, name)) if part.starts_with('/') => name,
+        _ => part,
+    });
+    parts.collect::<Vec<_>>().join("\"")
 }
 
 /// Keys that are derived from other keys when they are unset.

@@ -268,8 +268,10 @@ impl Runs {
         let notes = run.notes(state, done, &steps, &evals);
         let turn = notes::transition(&steps, config);
         let bottleneck = config.and_then(|config| bottleneck(&steps, config));
-        let about =
-            (after == 0).then(|| json!({"config": run.keys(), "logs": run.logs(), "turn": turn}));
+        let forks = crate::forks::shown_forks(reader)?;
+        let about = (after == 0).then(
+            || json!({"config": run.keys(), "logs": run.logs(), "turn": turn, "forks": forks}),
+        );
         steps.retain(|step| step.step > after);
         let run_id = reader.run_id()?;
         let now = self.now.as_ref().map(|now| now.borrow().clone());

@@ -1,8 +1,8 @@
 //! The web dashboard. It only reads a run's folder, so it works for live, finished and crashed runs
 //! alike.
 //!
-//! - [`Runs`] implements the JSON API (`api`), using `completions`, `episode`, `examples` and
-//!   `notes`. `turning_point` finds peaks and troughs in training curves.
+//! - [`Runs`] implements the JSON API (`api`), using `completions`, `episode`, `examples`,
+//!   `forks` and `notes`. `turning_point` finds peaks and troughs in training curves.
 //! - `timeline` arranges the spans of each step in lanes, and writes them as a [`trace`].
 //! - [`serve`] serves the dashboard and Prometheus `metrics` over HTTP. [`router`] returns the same
 //!   routes for another server. [`save`] writes a standalone HTML file with the data embedded.
@@ -12,6 +12,7 @@ mod api;
 mod completions;
 mod episode;
 mod examples;
+mod forks;
 mod metrics;
 mod notes;
 mod saved;
@@ -67,7 +68,11 @@ const SCRIPTS: &str = concat!(
     include_str!("../web/uplot/uPlot.iife.min.js"),
     "</script>\n<script>\n'use strict';\n",
     include_str!("../web/data.js"),
+    include_str!("../web/fields.js"),
+    include_str!("../web/metrics.js"),
     include_str!("../web/charts.js"),
+    include_str!("../web/chart_grid.js"),
+    include_str!("../web/forks.js"),
     include_str!("../web/completions.js"),
     include_str!("../web/episodes.js"),
     include_str!("../web/problems.js"),

@@ -11,7 +11,7 @@ use tina_run_state::{
     journal::JournalWrite,
 };
 
-use crate::fake_run::FakeRun;
+use crate::fake_run::{FakeRun, mark_as_fork};
 
 fn get_json(runs: &Runs, path: &str) -> Value {
     let parts: Vec<&str> = path.split('/').collect();
@@ -407,4 +407,19 @@ fn missing_and_damaged_runs_are_reported() {
             "{path:?}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_fork_is_reported_without_the_user_s_folders() {
+    let run = FakeRun::begin((2, 2));
+    run.step(1);
+    let folder = run.end().await;
+    let change = r#"data.source: was "/home/me/a.jsonl", is "/home/me/b.jsonl""#;
+    mark_as_fork(folder.path(), "first", 1, change);
+
+    let (runs, name) = runs(folder.path());
+    let fork = &get_json(&runs, &format!("run/{name}/0"))["about"]["forks"][0];
+    assert_eq!(fork["parent"], "first");
+    let shown = r#"data.source: was "a.jsonl", is "b.jsonl""#;
+    assert_eq!(fork["changes"][0], shown);
 }

@@ -18,7 +18,7 @@ use crate::{api::LOOKED_UP, chromium::Browser, fake_run::FakeRun};
 const COMPLETIONS: &str = "[...document.querySelectorAll('.sample')]\
     .reduce((sum, card) => sum + parseInt(card.querySelector('.count')?.textContent ?? 1), 0)";
 
-async fn served(folder: &Path) -> String {
+pub(crate) async fn served(folder: &Path) -> String {
     let runs = Runs::open(folder).unwrap().with_api(ModelApi::Own);
     serve(runs, &ListenOptions::default(), None)
         .await
@@ -34,6 +34,41 @@ fn choose(label: &str, value: &str) -> String {
             select.value = '{value}';
             select.dispatchEvent(new Event('change')); }}"
     )
+}
+
+/// Sets the text of the input with this label.
+pub(crate) fn type_into(browser: &mut Browser, label: &str, text: &str) {
+    browser.eval(&format!(
+        "{{ const input = document.querySelector('input[aria-label=\"{label}\"]');
+            input.value = '{text}';
+            input.dispatchEvent(new Event('input')); }}"
+    ));
+}
+
+#[ignore = "needs Chromium"]
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unscored_completion_says_so_and_feedback_is_folded() {
+    let run = FakeRun::begin((1, 2));
+    run.step(1);
+    run.unscored(1, 0, 2);
+    let folder = run.end().await;
+    let url = served(folder.path()).await;
+    let mut browser = Browser::start();
+    browser.open(&format!("{url}/#view=completions"));
+    browser.wait("document.querySelector('.not-judged')");
+    let card = browser.eval("document.querySelector('.not-judged').textContent");
+    let card = card.as_str().unwrap();
+    assert!(card.starts_with("unscored"), "{card}");
+    assert!(!card.contains("incorrect"), "{card}");
+    browser.wait("document.querySelector('.group header').textContent.includes('1 unscored')");
+
+    let is_shown = "document.querySelector('.feedback').checkVisibility()";
+    assert_eq!(browser.eval(is_shown), false);
+    browser.eval("document.querySelector('.sample summary').click()");
+    browser.wait(is_shown);
+    browser.eval(&choose("Show", "wrong"));
+    browser.wait(&format!("{COMPLETIONS} === 1"));
+    assert_eq!(browser.thrown, Vec::<String>::new());
 }
 
 #[ignore = "needs Chromium"]
@@ -189,8 +224,8 @@ async fn questions_of_several_lines_are_asked_and_earlier_ones_stay() {
 async fn two_thousand_steps_are_quick_and_light() {
     let run = FakeRun::begin((8, 8));
     for step in 1..=2000 {
-        if step % 100 == 1 {
-            run.evaluation(step - 1, &[true; 100]);
+        if step % 10 == 1 {
+            run.evaluation(step - 1, &[true; 20]);
         }
         run.step(step);
     }
@@ -204,6 +239,9 @@ async fn two_thousand_steps_are_quick_and_light() {
     let drawn = browser.busy();
     browser.wait(painted);
     let (paint, memory) = (browser.eval(painted).as_f64().unwrap(), browser.memory());
+    // Hundreds of evaluations still leave each cell of an example's strip visible.
+    browser.eval("document.querySelector('nav a[href*=problems]').click()");
+    browser.wait("document.querySelector('.strip i')?.clientWidth >= 3");
 
     let begun = Instant::now();
     let page = save(folder.path()).unwrap();
@@ -290,6 +328,8 @@ async fn what_is_selected_in_a_log_stays_so_while_the_log_grows() {
         browser.eval("document.querySelector('pre').innerText"),
         "first line\nsecond line\nthird line\n"
     );
+    type_into(&mut browser, "search lines", "IR");
+    browser.wait("document.querySelector('pre').innerText === 'first line\\nthird line\\n'");
     assert_eq!(browser.thrown, Vec::<String>::new());
 }
 
@@ -401,7 +441,12 @@ async fn settings_are_compared_by_their_mean_and_range_over_seeds() {
     browser.open(&format!("{url}/#view=compare"));
     browser.wait("document.querySelectorAll('#settings tr').length === 4");
     let table = browser.eval("document.getElementById('settings').innerText");
-    for words in ["lora.rank", "<b>16</b>", "2 runs", "75 % (50 % to 100 %)"] {
+    for words in [
+        "lora.rank",
+        "<b>16</b>",
+        "16-1 and 1 more",
+        "75 % (50 % to 100 %)",
+    ] {
         assert!(table.as_str().unwrap().contains(words), "{words}: {table}");
     }
     let list = browser.eval("document.querySelector('#runs table').textContent");
@@ -411,11 +456,11 @@ async fn settings_are_compared_by_their_mean_and_range_over_seeds() {
     );
 
     // Each setting has its mean, its lowest and its highest reward.
-    let rewards = "document.querySelector('.charts').plots[0].data.slice(1).map((values) => values[0]).join()";
-    assert_eq!(browser.eval(rewards), "17.5,17,18,5.5,5,6,9.5,9,10");
+    let rewards = "document.querySelector('.chart').chart.plot?.data.slice(1).map((values) => values[0]).join()";
+    browser.wait(&format!("{rewards} === '17.5,17,18,5.5,5,6,9.5,9,10'"));
     browser.eval("document.querySelector('#settings input').click()");
     browser.wait(&format!("{rewards} === '5.5,5,6,9.5,9,10'"));
-    browser.eval("document.querySelector('#settings button').click()");
+    browser.eval("document.querySelector('#settings td button').click()");
     browser.wait(
         "document.querySelectorAll('#state b').length === 2 && document.getElementById('workers')",
     );

@@ -11,6 +11,7 @@ use tina_proto::v1;
 use tina_run_state::{
     Completion, RewardValue, RoundId, Version,
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, TOKENIZER_FILE},
+    fork::ForkPoint,
     journal::{Counters, Journal, JournalWrite, PromptRow, fingerprint},
 };
 
@@ -56,6 +57,20 @@ fn tokenizer() -> String {
         "model": {"type": "BPE", "vocab": vocab, "merges": []},
     })
     .to_string()
+}
+
+/// Makes a run that has ended a fork. All fake runs have the same id.
+pub(crate) fn mark_as_fork(run_dir: &Path, parent: &str, step: u64, change: &str) {
+    let forks = json!([ForkPoint {
+        parent: parent.to_owned(),
+        parent_id: "run-1".to_owned(),
+        step,
+        changes: vec![change.to_owned()],
+    }]);
+    // The row needs no valid checksum, because only resuming verifies those.
+    let insert = "INSERT INTO meta VALUES ('forks', ?1, 0)";
+    let journal = rusqlite::Connection::open(run_dir.join(JOURNAL_FILE)).unwrap();
+    journal.execute(insert, [forks.to_string()]).unwrap();
 }
 
 impl FakeRun {
@@ -110,7 +125,21 @@ impl FakeRun {
         self.folder
     }
 
+    /// Adds a completion to a step that no reward function could score.
+    pub(crate) fn unscored(&self, step: u64, group: u32, index: u32) {
+        let mut completion = self.scored(RoundId::train(step), group, index, false);
+        completion.text = (group + 5).to_string();
+        completion.rewards[0].value = None;
+        completion.judged = false;
+        self.write(JournalWrite::Completion(Arc::new(completion)));
+    }
+
     fn completion(&self, round: RoundId, group: u32, index: u32, correct: bool) {
+        let completion = self.scored(round, group, index, correct);
+        self.write(JournalWrite::Completion(Arc::new(completion)));
+    }
+
+    fn scored(&self, round: RoundId, group: u32, index: u32, correct: bool) -> Completion {
         let right = group + 5;
         let answer = if correct { right } else { right + 1 + index };
         let text = format!("<b>{group}</b> and 5 make\n{answer}");
@@ -141,7 +170,7 @@ impl FakeRun {
         completion.rewards = vec![value("numeric", Some(reward)), value("format", None)];
         completion.reward = 2.0 * reward;
         (completion.judged, completion.correct) = (true, correct);
-        self.write(JournalWrite::Completion(Arc::new(completion)));
+        completion
     }
 
     /// Writes an episode whose task is to find out a colour. Each turn is a pair of the model's

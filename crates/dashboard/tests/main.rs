@@ -8,6 +8,7 @@
 
 mod api;
 mod browser;
+mod browser_charts;
 mod chromium;
 mod fake_run;
 mod server;

@@ -1,219 +1,299 @@
-// Curves: one chart a metric, one colour a run. Faint lines are single steps, strong ones centred means.
+// Draws one metric's chart, with a colour for each run. Faint lines are single steps, and bold lines are centred means.
 
-const learned = (of) => (step) => (step.learner?.tokens_trained ? of(step.learner) : null);
-/** Of steps that only learnt from right answers there are no completions to tell of. */
-const sampled = (of) => (step) => (step.rewards.length ? of(step) : null);
-const slots = (step) => step.workers.reduce((sum, worker) => sum + worker.slot_seconds, 0);
+/**
+ * @typedef {(number | null)[][]} CurveTable The first list has the steps, and the others have a line each.
+ * @typedef {{ name: string, runs: any[] }} Curve The runs that share a colour: one run, or the seeds of a setting.
+ * @typedef {{ min: number, max: number }} StepRange
+ * @typedef {object} ChartOptions
+ * @property {Curve[]} curves
+ * @property {boolean} isOverSeeds Whether a curve is drawn as the mean and the range of its runs.
+ * @property {number} smoothing The window of the mean, in per cent of the run.
+ * @property {boolean} isLogarithmic
+ * @property {StepRange} range
+ * @property {(range: StepRange | null) => void} zoom
+ * @property {(purpose: string, step: number) => void} open
+ */
 
-/** Title, unit, value of a step's record, what it means; without a value that isn't 0 a chart is left out. */
-const STEPS = [
-  ['Reward', '', sampled((step) => step.reward_mean)],
-  ['Completion length', 'tokens', sampled((step) => step.completion_tokens_mean)],
-  ['Entropy', 'nats/token', learned((metrics) => metrics.entropy), 'Entropy of the next-token distribution. It falls as the model becomes more confident.'],
-  ['Groups without signal', '%', sampled((step) => 100 * step.groups_without_signal), 'All completions of the prompt got the same reward, so their advantages are zero.'],
-  ['Truncated', '% of completions', sampled((step) => 100 * step.truncated_share), 'Completions that hit sampling.max_tokens, or episodes that hit a limit of their environment.'],
-  ['KL from the reference model', 'nats/token', learned((metrics) => metrics.kl)],
-  ['KL from the teacher', 'nats/token', learned((metrics) => metrics.teacher_kl), 'Distillation: the log-prob of the sampled tokens under the policy, minus that under the teacher.'],
-  ['Log-prob mismatch', 'nats/token', learned((metrics) => metrics.logprob_diff_mean), 'Between learner and rollout workers, for the same token and weights.'],
-  ['Sampling throughput', 'tokens/s', sampled((step) => step.tokens_per_second)],
-  ['Training throughput', 'tokens/s', learned((metrics) => metrics.tokens_trained / metrics.seconds_total)],
-  ['Learner waiting', 's/step', sampled((step) => step.seconds_learner_wait), 'Time that the learner waited for a batch. The timeline shows for what.'],
-  ['Workers waiting', 's/step', sampled((step) => step.seconds_rollout_wait), 'Time that free slots stayed idle because the workers waited for the learner.'],
-  ['Slots in use', 'on average', (step) => (step.seconds_sample > 0 ? slots(step) / step.seconds_sample : null), 'Decode batch size: the number of completions sampled concurrently.'],
-  ['Step time', 's', (step) => step.seconds_total],
-  ['Cost', 'USD', (step) => step.cost_usd],
-  ['Loss', '', learned((metrics) => metrics.loss)],
-  ['Held-out loss', 'nats/token', (step) => step.learner?.held_out_loss ?? null, 'Cross-entropy on held-out examples, after the SFT steps that are evaluated.'],
-  ['Gradient norm', '', learned((metrics) => metrics.grad_norm)],
-  ['Learning rate', '', (step) => step.learner?.lr],
-];
+const CHART_HEIGHT = 170;
+const ENLARGED_CHART_HEIGHT = 420;
+/** With more values, their dots would hide the line. */
+const MAX_DOTS = 40;
+/** The distances between the lines of an axis of steps. */
+const STEP_INCREMENTS = [1, 10, 100, 1000, 10000, 100000].flatMap((size) => [size, 2 * size, 5 * size]);
+const DOUBLE_CLICK_MS = 300;
+const AXIS_FONT = '11px system-ui';
+const compactNumber = new Intl.NumberFormat('en', { notation: 'compact', maximumSignificantDigits: 4 });
 
-/** The metrics of these runs; `tables` has of each run its steps, values, and what belongs to them. */
-function metrics(runs) {
-  const lines = (of) => (run) => {
-    const values = run.steps.map(of);
-    return [run.steps.map((step) => step.step), smooth(values), values];
-  };
-  // An environment's reward is the whole reward, and its metrics may come late.
-  const played = runs.every(hasEnvironment);
-  const ends = runs.flatMap((run) => [run.steps[0], run.steps.at(-1)]);
-  const names = new Set(ends.flatMap((step) => (step?.rewards ?? []).map((reward) => reward.name)));
-  if (played) names.delete('environment');
-  const reward = (name) => (step) => step.rewards.find((one) => one.name === name)?.mean;
-  const parts = [...names].map((name) => [`${played ? 'Metric' : 'Reward'}: ${name}`, '', reward(name)]);
-  const rewards = played || names.size > 1 ? parts : [];
-  const [first, ...others] = [STEPS[0], ...rewards, ...STEPS.slice(1)];
-  const graded = runs.some((run) => run.evals.some((record) => record.reward));
-  const value = (record, key) =>
-    graded ? record.reward?.[{ accuracy: 'mean', accuracy_low: 'low', accuracy_high: 'high' }[key]] : 100 * record[key];
-  const accuracy = (run) => {
-    // To the newest step, as the others go.
-    const records = run.done > (run.evals.at(-1)?.step ?? 0) ? [...run.evals, { step: run.done }] : run.evals;
-    const line = (key) => records.map((record) => (key in record ? value(record, key) : null));
-    return [records.map((record) => record.step), ...['accuracy', 'accuracy_low', 'accuracy_high'].map(line)];
-  };
-  const all = [first, graded ? ['Held-out reward', '95 % interval'] : ['Held-out accuracy', '%, 95 % interval'], ...others];
-  const made = all.map(([title, unit, of, help]) => ({ title, unit, help, evals: !of, tables: runs.map(of ? lines(of) : accuracy) }));
-  // The metrics of the runs' tasks have no intervals, so both edges of the band are the value itself.
-  const ofTask = (name) => (run) => {
-    const values = run.evals.map((record) => record.metrics.find((one) => one.name === name)?.value ?? null);
-    return [run.evals.map((record) => record.step), values, values, values];
-  };
-  const titles = new Map(runs.flatMap((run) => run.metric_titles ?? []));
-  made.splice(2, 0, ...[...titles].map(([name, title]) => ({ title: `Held-out ${title}`, unit: '', evals: true, tables: runs.map(ofTask(name)) })));
-  // What is 0 by construction may differ from it by rounding.
-  return made.filter(({ tables }) => tables.some(([, values]) => values.some((value) => Math.abs(value) > 1e-12)));
+/**
+ * The colours of the style sheet, in the form that a canvas takes.
+ * @type {Map<string, string>}
+ */
+const colours = new Map();
+
+/** @param {string} name */
+function colour(name) {
+  let rgb = colours.get(name);
+  if (rgb) return rgb;
+  const probe = document.body.appendChild(el('i', { style: `color: var(--${name})` }));
+  rgb = getComputedStyle(probe).color;
+  probe.remove();
+  colours.set(name, rgb);
+  return rgb;
 }
 
-/** Distances between the lines of an axis of steps. */
-const WHOLE = [1, 2, 5].flatMap((digit) => [1, 10, 100, 1000, 10000, 100000].map((size) => digit * size)).sort((a, b) => a - b);
+/**
+ * @param {string} rgb
+ * @param {number} opacity
+ */
+const faint = (rgb, opacity) => rgb.replace(/^rgb\((.*)\)$/, `rgba($1, ${opacity})`);
 
-/** Values that no line leads to: only a dot shows them. */
-function alone(plot, series) {
-  const values = plot.data[series];
-  return values.flatMap((value, at) => (value != null && values[at - 1] == null && values[at + 1] == null ? [at] : []));
-}
-
-let smoothing = 5; // per cent of the run
-
-/** Centred means over a part of the run; what is no number takes no part. */
-function smooth(values) {
-  const half = Math.floor((values.length * smoothing) / 200);
+/**
+ * Returns the centred mean around each value. Missing values don't count, and stay missing.
+ * @param {(number | null)[]} values
+ * @param {number} half The number of values on each side.
+ */
+function smooth(values, half) {
+  if (!half) return values;
   const sums = [0];
   const counts = [0];
   values.forEach((value, at) => {
-    const there = Number.isFinite(value);
-    sums.push(sums[at] + (there ? value : 0));
-    counts.push(counts[at] + there);
+    sums.push(sums[at] + (value ?? 0));
+    counts.push(counts[at] + Number(value !== null));
   });
   return values.map((value, at) => {
-    const [from, to] = [Math.max(0, at - half), Math.min(values.length, at + half + 1)];
-    const count = counts[to] - counts[from];
-    return count && (half || Number.isFinite(value)) ? (sums[to] - sums[from]) / count : null;
+    if (value === null) return null;
+    const from = Math.max(0, at - half);
+    const to = Math.min(values.length, at + half + 1);
+    return (sums[to] - sums[from]) / (counts[to] - counts[from]);
   });
 }
 
-/** Colours of the style sheet, as a canvas takes them. */
-let colours = {};
-
-function colour(name) {
-  if (colours[name]) return colours[name];
-  const probe = document.body.appendChild(el('i', { style: `color: var(--${name})` }));
-  colours[name] = getComputedStyle(probe).color;
-  probe.remove();
-  return colours[name];
-}
-
-const faint = (rgb, share) => rgb.replace(/^rgb\((.*)\)$/, `rgba($1, ${share})`);
-
-/** The steps that a whole x axis shows: those that are done and room for as many more, up to the planned ones. */
-function span(runs) {
-  const ends = runs.map((run) => Math.min(run.planned || Infinity, Math.max(10, 2 * run.done)));
-  return { min: 0, max: Math.max(...ends, ...runs.map((run) => run.done)) };
-}
-
-/** Draws all metrics of `runs` into `root`, and brings them up to date when called again. */
-function curves(root, runs, open, wanted = metrics(runs)) {
-  const shape = JSON.stringify([wanted.map((metric) => metric.title), runs.map((run) => run.name)]);
-  if (root.shape !== shape) {
-    root.plots?.forEach((plot) => plot.destroy());
-    root.replaceChildren(el('section', { class: 'chart' }));
-    const wide = root.firstChild.clientWidth - 8;
-    root.replaceChildren();
-    root.plots = wanted.map((metric) => chart(root, metric, runs, open, wide));
-    root.shape = shape;
-    return;
+/**
+ * Returns a run's steps with their smoothed and raw values, or its evaluations with their values and bounds.
+ * @param {Metric} metric
+ * @param {any} run
+ * @param {number} smoothing
+ * @returns {CurveTable}
+ */
+function runTable(metric, run, smoothing) {
+  const records = recordsOf(metric, run);
+  const steps = records.map((record) => record.step);
+  const values = records.map((record) => metric.read(record));
+  if (metric.isOfEvals) {
+    const bounds = metric.interval?.map((read) => records.map((record) => read(record))) ?? [values, values];
+    return [steps, values, ...bounds];
   }
-  wanted.forEach((metric, at) => {
-    const plot = root.plots[at];
-    const { min, max } = plot.scales.x;
-    const zoomed = min > plot.whole.min || max < plot.whole.max;
-    plot.whole = span(runs);
-    plot.setData(uPlot.join(metric.tables), false);
-    if (zoomed) plot.redraw();
-    else plot.setScale('x', plot.whole);
-    plot.readOut();
-  });
+
+  // No mean reaches across a fork, where it would show the new settings' effect before they apply.
+  const half = metric.isExact ? 0 : Math.floor((values.length * smoothing) / 200);
+  const ends = [...forksOf(run).map((fork) => steps.findLastIndex((step) => step <= fork.step) + 1), values.length];
+  ends.sort((one, other) => one - other);
+  const smoothed = ends.flatMap((end, at) => smooth(values.slice(ends[at - 1] ?? 0, end), half));
+  return [steps, smoothed, values];
 }
 
-function chart(root, metric, runs, open, wide) {
-  const outputs = runs.map((_, at) => el('output', { style: `--run: var(--run-${at})` }));
-  const title = el('h3', { title: metric.help }, metric.title, ' ', el('small', { class: 'soft' }, metric.unit));
-  const box = root.appendChild(
-    el('section', { class: 'chart', tabindex: 0, 'aria-label': metric.title }, el('header', {}, title, outputs)),
-  );
-  const width = metric.evals ? 3 : 2;
-  const [ink, line] = [colour('soft'), colour('line')];
-  const series = runs.flatMap((_, at) => {
-    const rgb = colour(`run-${at}`);
-    const points = { show: true, filter: metric.evals && !metric.dense ? null : alone };
-    const strong = { stroke: rgb, width: 2, spanGaps: metric.evals, points };
-    const edge = { stroke: faint(rgb, 0.25), width: 1, spanGaps: metric.evals, points: { show: false } };
-    return metric.evals ? [strong, edge, edge] : [strong, edge];
+/**
+ * @param {Metric} metric
+ * @param {ChartOptions} options
+ */
+function chartData(metric, { curves, isOverSeeds, smoothing, isLogarithmic }) {
+  const tables = curves.map((curve) => {
+    const ofRuns = curve.runs.map((run) => runTable(metric, run, smoothing));
+    const [steps, ...lines] = isOverSeeds ? overSeeds(ofRuns) : ofRuns[0];
+    if (!isLogarithmic) return [steps, ...lines];
+    return [steps, ...lines.map((line) => line.map((value) => (value !== null && value > ROUNDING_ERROR ? value : null)))];
   });
-  const bands = runs.map((_, at) => ({ series: [3 * at + 3, 3 * at + 2], fill: faint(colour(`run-${at}`), 0.12) }));
-  const axis = { stroke: ink, grid: { stroke: line, width: 1 }, ticks: { show: false }, font: '11px system-ui' };
-  const plot = new uPlot(
-    {
-      width: wide,
-      height: 170,
+  return uPlot.join(tables);
+}
+
+/**
+ * Returns the places of the values that get a dot: evaluations, and steps whose neighbours have no value.
+ * @param {Metric} metric
+ * @param {(number | null | undefined)[]} values
+ */
+function dottedPlaces(metric, values) {
+  const places = values.flatMap((value, at) => (value == null ? [] : [at]));
+  if (places.length > MAX_DOTS) return [];
+  if (metric.isOfEvals) return places;
+  return places.filter((at) => values[at - 1] == null && values[at + 1] == null);
+}
+
+/** @param {number | null} value */
+function tickText(value) {
+  if (value === null) return '';
+  return value !== 0 && Math.abs(value) < 0.001 ? value.toExponential(1) : compactNumber.format(value);
+}
+
+/** One metric's box. It has a plot only while it is near the viewport, because a run may have hundreds of metrics. */
+class Chart {
+  /**
+   * @param {Metric} metric
+   * @param {ChartOptions} options
+   */
+  constructor(metric, options) {
+    this.metric = metric;
+    this.options = options;
+    /** @type {any} */
+    this.plot = null;
+    this.hasBand = Boolean(metric.isOfEvals) || options.isOverSeeds;
+    this.outputs = options.curves.map((curve, at) => el('output', { style: `--run: var(--run-${at})`, title: curve.name }));
+
+    const unit = [metric.unit, metric.interval && !options.isOverSeeds && '95 % interval'].filter(Boolean).join(', ');
+    const tooltip = [metric.field ?? metric.title, metric.help].filter(Boolean).join(': ');
+    const title = el('h3', { title: tooltip }, metric.title, ' ', el('small', { class: 'soft' }, unit));
+    this.enlarge = el('button', { class: 'link enlarge', 'aria-label': 'enlarge', 'aria-pressed': 'false', tabindex: -1, onclick: () => this.toggleSize() }, '⤢');
+    const values = el('div', { class: options.curves.length > 2 ? 'values many' : 'values' }, this.outputs);
+    this.box = el('section', { class: 'chart', tabindex: 0, 'aria-label': metric.title }, el('header', {}, title, values, this.enlarge));
+    this.box.chart = this;
+    this.box.onkeydown = (/** @type {KeyboardEvent} */ event) => this.onKey(event);
+  }
+
+  size() {
+    return { width: this.box.clientWidth - 8, height: this.box.classList.contains('enlarged') ? ENLARGED_CHART_HEIGHT : CHART_HEIGHT };
+  }
+
+  /** @param {boolean} isEnlarged */
+  setEnlarged(isEnlarged) {
+    this.box.classList.toggle('enlarged', isEnlarged);
+    this.enlarge.setAttribute('aria-pressed', String(isEnlarged));
+    this.plot?.setSize(this.size());
+  }
+
+  toggleSize() {
+    this.setEnlarged(!this.box.classList.contains('enlarged'));
+    this.box.scrollIntoView({ block: 'nearest' });
+  }
+
+  fitWidth() {
+    if (this.plot && this.box.isConnected && this.plot.width !== this.size().width) this.plot.setSize(this.size());
+  }
+
+  /** @param {ChartOptions} options They must have the same curves and scale as before. */
+  update(options) {
+    this.options = options;
+    if (!this.plot) return;
+    this.plot.setData(chartData(this.metric, options));
+    this.showValues();
+  }
+
+  erase() {
+    this.plot?.destroy();
+    this.plot = null;
+  }
+
+  draw() {
+    if (this.plot) return;
+    const { curves, isLogarithmic } = this.options;
+    const axis = { stroke: colour('soft'), grid: { stroke: colour('line'), width: 1 }, ticks: { show: false }, font: AXIS_FONT };
+    const bands = curves.map((_, at) => ({ series: [3 * at + 3, 3 * at + 2], fill: faint(colour(`run-${at}`), 0.12) }));
+    const plotOptions = {
+      ...this.size(),
       legend: { show: false },
-      scales: { x: { time: false, ...span(runs) } },
-      cursor: { y: false, sync: { key: 'steps', scales: ['x', null] } },
+      scales: {
+        x: { time: false, range: () => [this.options.range.min, this.options.range.max] },
+        y: { distr: isLogarithmic ? 3 : 1 },
+      },
+      cursor: { y: false, sync: { key: 'steps', scales: ['x', null], filters: { pub: isPointerMove } }, drag: { setScale: false } },
       axes: [
-        { ...axis, size: 24, incrs: WHOLE, label: 'step', labelSize: 14, labelFont: axis.font, labelGap: -4 },
-        { ...axis, size: 48, values: (_, ticks) => ticks.map(figure) },
+        { ...axis, size: 24, incrs: STEP_INCREMENTS, label: 'step', labelSize: 14, labelFont: AXIS_FONT, labelGap: -4 },
+        { ...axis, size: 52, values: (/** @type {any} */ _, /** @type {number[]} */ ticks) => ticks.map(tickText) },
       ],
-      series: [{}, ...series],
-      bands: metric.evals ? bands : [],
-      hooks: { setCursor: [(plot) => plot.readOut?.()] },
-    },
-    uPlot.join(metric.tables),
-    box,
-  );
-  plot.whole = span(runs);
-  plot.setScale('x', plot.whole);
-  /** The place in the data that the pointer means: of evaluations the last one up to its step. */
-  plot.pointed = () => {
-    if (!metric.evals || plot.cursor.idx == null) return plot.cursor.idx;
-    const step = Math.round(plot.posToVal(plot.cursor.left, 'x'));
-    const values = plot.data[1];
-    return Math.max(0, plot.data[0].findLastIndex((one, at) => one <= step && values[at] != null));
-  };
-  plot.readOut = () => {
-    const at = plot.pointed();
-    const last = (values) => values.findLast((value) => value != null);
-    outputs.forEach((output, run) => {
-      const values = plot.data[1 + run * width];
-      output.textContent = figure(at == null ? last(values) : metric.evals ? last(values.slice(0, at + 1)) : values[at]);
-    });
-    if (at != null && !metric.evals) document.getElementById('at').textContent = `step ${plot.data[0][at]}`;
-  };
-  plot.readOut();
-  keys(box, plot, (step) => open(metric.evals ? 'eval' : 'train', step));
-  const resized = () => box.clientWidth - 8 !== plot.width && plot.setSize({ width: box.clientWidth - 8, height: 170 });
-  new ResizeObserver(resized).observe(box);
-  return plot;
-}
+      series: [{}, ...curves.flatMap((_, at) => this.series(colour(`run-${at}`)))],
+      bands: this.hasBand ? bands : [],
+      hooks: {
+        setCursor: [() => this.showValues()],
+        setSelect: [() => this.zoomToSelection()],
+        draw: [(/** @type {any} */ plot) => drawForkMarkers(plot, this.options.curves)],
+      },
+    };
+    const Plot = /** @type {any} */ (uPlot);
+    this.plot = new Plot(plotOptions, chartData(this.metric, this.options), this.box);
+    this.listenToPointer();
+    this.showValues();
+  }
 
-/** A click or Enter opens the step under the pointer, which the arrows move; a finger has to tap a step twice. */
-function keys(box, plot, open) {
-  const here = () => plot.cursor.idx != null && open(plot.data[0][plot.pointed()]);
-  let pressed;
-  let tapped;
-  plot.over.addEventListener('mousedown', (event) => (pressed = event.clientX));
-  plot.over.addEventListener('click', (event) => {
-    const first = event.pointerType === 'touch' && tapped !== plot.cursor.idx;
-    tapped = plot.cursor.idx;
-    if (Math.abs(event.clientX - pressed) < 3 && !first) here();
-  });
-  box.onkeydown = (event) => {
-    const steps = plot.data[0];
+  /** @param {string} rgb */
+  series(rgb) {
+    const filter = (/** @type {any} */ plot, /** @type {number} */ series) => dottedPlaces(this.metric, plot.data[series]);
+    const bold = { stroke: rgb, width: 2, spanGaps: true, points: { show: false, filter } };
+    const thin = { stroke: faint(rgb, 0.25), width: 1, spanGaps: true, points: { show: false } };
+    return this.hasBand ? [bold, thin, thin] : [bold, thin];
+  }
+
+  /** Returns the place in the data that the pointer selects. Of evaluations, it is the last one up to the pointer's step. */
+  pointedPlace() {
+    const { cursor, data } = this.plot;
+    if (!this.metric.isOfEvals || cursor.idx == null) return cursor.idx;
+    const step = Math.round(this.plot.posToVal(cursor.left, 'x'));
+    return Math.max(0, data[0].findLastIndex((/** @type {number} */ evaluated) => evaluated <= step));
+  }
+
+  /** Shows each curve's value at the pointer, or else its last one. */
+  showValues() {
+    if (!this.plot) return;
+    const { data } = this.plot;
+    const at = this.pointedPlace();
+    const last = (/** @type {number[]} */ values) => values.findLast((value) => value != null);
+    this.outputs.forEach((output, curve) => {
+      const line = 1 + curve * (this.hasBand ? 3 : 2);
+      if (at == null) output.textContent = figure(last(data[line]));
+      else if (this.metric.isOfEvals) output.textContent = figure(last(data[line].slice(0, at + 1)));
+      else if (this.hasBand || data[line][at] === data[line + 1][at]) output.textContent = figure(data[line][at]);
+      else output.textContent = `${figure(data[line][at])} (${figure(data[line + 1][at])})`;
+    });
+    if (at != null && !this.metric.isOfEvals) byId('at')?.replaceChildren(`step ${data[0][at]}`);
+  }
+
+  zoomToSelection() {
+    const { left, width } = this.plot.select;
+    if (width < 3) return;
+    const [min, max] = [left, left + width].map((position) => this.plot.posToVal(position, 'x'));
+    this.plot.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false);
+    this.options.zoom({ min: Math.floor(min), max: Math.ceil(max) });
+  }
+
+  /** Returns a function that opens the step that the pointer selects now. */
+  opener() {
+    const step = this.plot.data[0][this.pointedPlace()];
+    return () => step != null && this.options.open(this.metric.isOfEvals ? 'eval' : 'train', step);
+  }
+
+  /** A click opens the step under the pointer. A finger has to tap a step twice. */
+  listenToPointer() {
+    const { over } = this.plot;
+    let pressedAt = 0;
+    let tappedPlace = -1;
+    let opening = 0;
+    over.addEventListener('mousedown', (/** @type {MouseEvent} */ event) => (pressedAt = event.clientX));
+    over.addEventListener('click', (/** @type {PointerEvent} */ event) => {
+      const isFirstTap = event.pointerType === 'touch' && tappedPlace !== this.plot.cursor.idx;
+      tappedPlace = this.plot.cursor.idx;
+      clearTimeout(opening);
+      // The delay lets a double click reset the zoom without leaving the view.
+      if (Math.abs(event.clientX - pressedAt) < 3 && !isFirstTap) opening = window.setTimeout(this.opener(), DOUBLE_CLICK_MS);
+    });
+    over.addEventListener('dblclick', () => {
+      clearTimeout(opening);
+      this.options.zoom(null);
+    });
+  }
+
+  /** @param {KeyboardEvent} event */
+  onKey(event) {
+    if (!this.plot || event.ctrlKey || event.metaKey || event.altKey) return;
+    if (event.key === 'Enter') this.opener()();
+    if (event.key === 'f') this.toggleSize();
     const move = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
-    if (event.key === 'Enter') here();
     if (!move) return;
     event.preventDefault();
-    const at = Math.min(steps.length - 1, Math.max(0, (plot.cursor.idx ?? steps.length) + move));
-    plot.setCursor({ left: plot.valToPos(steps[at], 'x'), top: 10 }, true, true);
-  };
+    const steps = this.plot.data[0];
+    const at = Math.min(steps.length - 1, Math.max(0, (this.plot.cursor.idx ?? steps.length) + move));
+    this.plot.setCursor({ left: this.plot.valToPos(steps[at], 'x'), top: 10 }, true, true);
+  }
 }
+
+/**
+ * The charts share only the pointer. They share the zoom through their options, which also reaches those drawn later.
+ * @param {string} type
+ */
+const isPointerMove = (type) => type === 'mousemove';

@@ -2,8 +2,8 @@
 
 /**
  * @typedef {{ name: string, error: string | null, settings: Record<string, string> }} ListedRun
- * @typedef {{ name: string, settings: Record<string, string>, runs: any[], done: number, planned: number }} Setting
- * @typedef {(number | null)[][]} CurveTable The first list has the steps, and the second has their values.
+ * @typedef {{ key: string, name: string, settings: Record<string, string>, runs: any[], done: number, planned: number }} Setting
+ * @typedef {{ title: string, cell: (setting: Setting) => any, score?: (setting: Setting) => number | null }} ResultColumn
  */
 
 /** The number of colours in the style sheet. */
@@ -12,8 +12,16 @@ const MAX_DRAWN_SETTINGS = 10;
 const MAX_VALUE_LENGTH = 40;
 const SEED_KEY = 'run.seed';
 
-/** The names of the settings whose curves the user has turned off. */
-const hiddenSettings = new Set();
+/** The number of last steps whose mean is a run's training reward in the table. */
+const RECENT_STEPS = 10;
+
+/**
+ * The settings whose curves the user has turned on or off, by their keys. Of the others, the first ones are drawn.
+ * @type {Map<string, boolean>}
+ */
+const tickedSettings = new Map();
+/** The title of the result by which the table is sorted, highest first. If it is empty, the settings decide. */
+let sortedBy = '';
 
 /** @param {string} value */
 const shortValue = (value) => (value.length > MAX_VALUE_LENGTH ? `${value.slice(0, MAX_VALUE_LENGTH)}…` : value);
@@ -25,7 +33,7 @@ const settingsText = (settings) =>
     .join(' ');
 
 /**
- * Groups the runs that differ in nothing but their seed.
+ * Groups the runs that differ in nothing but their seed. A fork isn't a seed of a run that had its settings from the start.
  * @param {ListedRun[]} listed
  * @returns {Setting[]}
  */
@@ -34,9 +42,9 @@ function groupBySetting(listed) {
   const groups = new Map();
   for (const { name, settings: withSeed } of listed) {
     const settings = Object.fromEntries(Object.entries(withSeed).filter(([key]) => key !== SEED_KEY));
-    const key = JSON.stringify(settings);
-    const group = groups.get(key) ?? { name: key, settings, runs: [], done: 0, planned: 0 };
     const run = known.get(name);
+    const key = JSON.stringify([settings, forksOf(run).map((fork) => [fork.step, fork.changes])]);
+    const group = groups.get(key) ?? { key, name, settings, runs: [], done: 0, planned: 0 };
     group.runs.push(run);
     group.done = Math.max(group.done, run.done);
     group.planned = Math.max(group.planned, run.planned ?? 0);
@@ -84,33 +92,86 @@ function overSeeds(tables) {
   ];
 }
 
+/** @param {any} record */
+const heldOutScore = (record) => record.reward?.mean ?? record.accuracy;
+
 /**
- * Returns the charts of `curves`, with a line for each setting instead of each run.
- * @param {Setting[]} settings
+ * Returns a column with the mean and the range of an evaluation of each seed.
+ * @param {string} title
+ * @param {(run: any) => any} evaluationOf
+ * @returns {ResultColumn}
  */
-function settingMetrics(settings) {
-  const runs = settings.flatMap((setting) => setting.runs);
-  return metrics(runs).map((/** @type {any} */ metric) => ({
-    ...metric,
-    unit: metric.unit.replace(/(, )?95 % interval/, ''),
-    // Evaluations are the charts that have a band. Only real ones get a dot at each point.
-    evals: true,
-    dense: !metric.evals,
-    tables: settings.map((setting) => overSeeds(setting.runs.map((run) => metric.tables[runs.indexOf(run)]))),
-  }));
+function heldOutColumn(title, evaluationOf) {
+  const evaluations = (/** @type {Setting} */ setting) => setting.runs.map(evaluationOf).filter((record) => record?.step > 0);
+  /** @param {Setting} setting */
+  const cell = (setting) => {
+    const records = evaluations(setting);
+    if (!records.length) return '–';
+    const format = records.some((record) => record.reward) ? figure : percent;
+    const scores = records.map(heldOutScore);
+    const detail = scores.length > 1 ? `${format(Math.min(...scores))} to ${format(Math.max(...scores))}` : `step ${records[0].step}`;
+    return [el('b', {}, format(meanOf(scores))), el('span', { class: 'soft' }, ` (${detail})`)];
+  };
+  return { title, cell, score: (setting) => meanOf(evaluations(setting).map(heldOutScore)) };
+}
+
+/** @param {Setting} setting */
+function recentReward(setting) {
+  const steps = setting.runs.flatMap((run) => run.steps.slice(-RECENT_STEPS).filter(hasSampled));
+  return meanOf(steps.map((step) => step.reward_mean));
+}
+
+/** @type {ResultColumn[]} */
+const RESULT_COLUMNS = [
+  heldOutColumn('Held-out', (run) => run.evals.at(-1)),
+  heldOutColumn('Best held-out', (run) => run.evals.find((/** @type {any} */ record) => record.step === run.best)),
+  { title: 'Reward', cell: (setting) => figure(recentReward(setting)), score: recentReward },
+  { title: 'Steps', cell: (setting) => progress(setting), score: (setting) => setting.done },
+  { title: 'State', cell: (setting) => [...new Set(setting.runs.map((run) => run.state))].join(', ') },
+  { title: 'Time', cell: (setting) => duration(setting.runs.reduce((sum, run) => sum + run.seconds, 0)) },
+];
+
+/** @param {Setting[]} settings */
+function sortedByResult(settings) {
+  const score = RESULT_COLUMNS.find((column) => column.title === sortedBy)?.score;
+  if (!score) return settings;
+  const rank = (/** @type {Setting} */ setting) => (Number.isFinite(score(setting)) ? Number(score(setting)) : -Number.MAX_VALUE);
+  return settings.toSorted((one, other) => rank(other) - rank(one));
 }
 
 /**
- * Formats the mean and the range of the seeds' latest evaluations.
- * @param {Setting} setting
+ * Returns the settings that get a curve: those that the user has ticked, and then the first ones of the table.
+ * @param {Setting[]} settings
  */
-function heldOutText(setting) {
-  const latest = setting.runs.map((run) => run.evals.at(-1)).filter((record) => record?.step > 0);
-  if (!latest.length) return '–';
-  const format = latest.some((record) => record.reward) ? figure : percent;
-  const scores = latest.map((record) => record.reward?.mean ?? record.accuracy);
-  const range = scores.length > 1 ? ` (${format(Math.min(...scores))} to ${format(Math.max(...scores))})` : '';
-  return `${format(meanOf(scores))}${range}`;
+function drawnSettings(settings) {
+  const ticked = settings.filter((setting) => tickedSettings.get(setting.key));
+  const undecided = settings.filter((setting) => !tickedSettings.has(setting.key));
+  const drawn = [...ticked, ...undecided].slice(0, MAX_DRAWN_SETTINGS);
+  return settings.filter((setting) => drawn.includes(setting));
+}
+
+/**
+ * Builds the first cell of a setting's row: its checkbox and colour, the names of its runs, and their forks.
+ * @param {Setting} setting
+ * @param {number} at The place of its curve, or -1.
+ * @param {() => void} redraw
+ */
+function nameCell(setting, at, redraw) {
+  const toggle = () => {
+    // The box shows whether the curve is drawn, which the redrawing decides.
+    box.checked = at >= 0;
+    tickedSettings.set(setting.key, at < 0);
+    redraw();
+  };
+  const box = el('input', { type: 'checkbox', checked: at >= 0, onchange: toggle, 'aria-label': `draw ${setting.name}` });
+  const dot = el('span', { class: 'dot', style: at >= 0 ? `--run: var(--run-${at})` : null });
+
+  const names = setting.runs.map((run) => run.name);
+  const open = () => go({ view: 'curves', runs: names.slice(0, MOST), round: null });
+  const link = el('button', { class: 'link', onclick: open, title: names.join('\n') }, setting.name);
+  const seeds = names.length > 1 && el('span', { class: 'soft' }, ` and ${names.length - 1} more`);
+  const forks = forksOf(setting.runs[0]).map((fork) => el('div', { class: 'soft' }, `forked ${forkOrigin(fork)} (${forkChanges(fork)})`));
+  return el('div', { class: 'names' }, el('label', {}, box, ' ', dot), el('div', {}, link, seeds, forks));
 }
 
 /**
@@ -120,31 +181,42 @@ function heldOutText(setting) {
  */
 function settingsTable(settings, drawn, redraw) {
   const keys = [...new Set(settings.flatMap((setting) => Object.keys(setting.settings)))];
-  const differing = keys.filter((key) => settings.some((setting) => setting.settings[key] !== settings[0].settings[key]));
-  /** @param {Setting} setting */
-  const row = (setting) => {
-    const at = drawn.indexOf(setting);
-    const toggle = () => {
-      if (!hiddenSettings.delete(setting.name)) hiddenSettings.add(setting.name);
+  // The keys that tell the most rows apart come first, because the others may be off the screen.
+  const valueCount = (/** @type {string} */ key) => new Set(settings.map((setting) => setting.settings[key])).size;
+  const differing = keys.filter((key) => valueCount(key) > 1).sort((one, other) => valueCount(other) - valueCount(one));
+  /** @param {ResultColumn} column */
+  const heading = ({ title, score }) => {
+    if (!score) return title;
+    const sort = () => {
+      sortedBy = sortedBy === title ? '' : title;
       redraw();
     };
-    const box = el('input', { type: 'checkbox', checked: !hiddenSettings.has(setting.name), onchange: toggle, 'aria-label': 'draw' });
-    const dot = el('span', { class: 'dot', style: at >= 0 ? `--run: var(--run-${at})` : null });
-    const open = () => go({ view: 'curves', runs: setting.runs.slice(0, MOST).map((run) => run.name), round: null });
-    const values = differing.map((key) => setting.settings[key] ?? '');
-    return [
-      el('label', {}, box, ' ', dot),
-      ...values.map((value) => el('span', { title: value }, shortValue(value))),
-      el('button', { class: 'link', onclick: open }, `${setting.runs.length} ${setting.runs.length > 1 ? 'runs' : 'run'}`),
-      progress(setting),
-      heldOutText(setting),
-      duration(setting.runs.reduce((sum, run) => sum + run.seconds, 0)),
-    ];
+    return el('button', { class: 'link', onclick: sort, title: 'sort by this column' }, sortedBy === title ? `${title} ▼` : title);
   };
-  return table(['', ...differing, 'Seeds', 'Steps', 'Held-out (range)', 'Time'], settings.map(row));
+  /** @param {Setting} setting */
+  const row = (setting) => [
+    nameCell(setting, drawn.indexOf(setting), redraw),
+    ...RESULT_COLUMNS.map((column) => column.cell(setting)),
+    ...differing.map((key) => setting.settings[key] ?? '').map((value) => el('span', { title: value }, shortValue(value))),
+  ];
+  return table(['Run', ...RESULT_COLUMNS.map(heading), ...differing], settings.map(row));
 }
 
-/** @param {HTMLElement} root */
+/**
+ * Shows the table and the curves of the settings that `root` holds.
+ * @param {any} root
+ */
+function drawComparison(root) {
+  const settings = sortedByResult(root.settings);
+  const drawn = drawnSettings(settings);
+  const holder = root.querySelector('#settings');
+  const scrolled = holder.firstElementChild?.scrollLeft ?? 0;
+  updateChildren(holder, settingsTable(settings, drawn, () => drawComparison(root)));
+  holder.firstElementChild?.scrollTo(scrolled, 0);
+  shownChartGrid()?.show(drawn);
+}
+
+/** @param {any} root */
 async function showComparison(root) {
   /** @type {ListedRun[]} */
   const all = await ask('runs');
@@ -153,14 +225,9 @@ async function showComparison(root) {
   // The user may have left this view in the meantime.
   if (place().view !== 'compare') return;
   if (!root.querySelector('#settings')) {
-    const help = `Lines are means over seeds, and bands reach from the lowest seed to the highest. The first ${MAX_DRAWN_SETTINGS} ticked settings are drawn.`;
-    root.replaceChildren(el('div', { id: 'settings' }), el('p', { class: 'soft' }, help), el('div', { class: 'charts' }));
+    const help = `up to ${MAX_DRAWN_SETTINGS} rows are drawn; a line is the mean over seeds, and its band their range`;
+    root.replaceChildren(el('div', { id: 'settings' }), new ChartGrid({ isOverSeeds: true, open: () => {}, help }).element);
   }
-  const settings = groupBySetting(listed);
-  const draw = () => {
-    const drawn = settings.filter((setting) => !hiddenSettings.has(setting.name)).slice(0, MAX_DRAWN_SETTINGS);
-    root.querySelector('#settings')?.replaceChildren(settingsTable(settings, drawn, draw));
-    curves(root.querySelector('.charts'), drawn, () => {}, settingMetrics(drawn));
-  };
-  draw();
+  root.settings = groupBySetting(listed);
+  drawComparison(root);
 }

@@ -13,7 +13,7 @@ const ORDERS = {
 const KINDS = {
   '': ['all', () => true],
   right: ['correct', (one) => one.correct],
-  wrong: ['incorrect', (one) => !one.correct],
+  wrong: ['incorrect', (one) => one.judged && !one.correct],
   cut: ['truncated', (one) => one.truncated],
   unjudged: ['unscored', (one) => !one.judged],
 };
@@ -91,6 +91,7 @@ function section(run, group, shown) {
   const right = group.samples.filter((one) => one.correct).length;
   const judged = group.samples.filter((one) => one.judged);
   const mean = judged.reduce((sum, one) => sum + one.reward, 0) / judged.length;
+  const unscored = group.samples.length - judged.length;
   const isTask = group.samples.some((one) => one.episode);
   const prompt = el('pre', { class: 'prompt', hidden: true }, group.prompt);
   const toggle = el('button', { class: 'link', onclick: () => (prompt.hidden = !prompt.hidden) }, isTask ? 'task' : 'prompt');
@@ -102,7 +103,7 @@ function section(run, group, shown) {
       {},
       el('h3', {}, folded(group.question)),
       !isTask && el('span', {}, 'reference answer: ', el('b', {}, group.gold)),
-      el('span', { class: 'soft' }, isTask ? `mean reward ${figure(mean)}` : `${right} of ${group.samples.length} correct`),
+      el('span', { class: 'soft' }, isTask ? `mean reward ${figure(mean)}` : `${right} of ${group.samples.length} correct${unscored ? `, ${unscored} unscored` : ''}`),
       toggle,
     ),
     prompt,
@@ -122,7 +123,7 @@ function cards(run, group, samples) {
   return [...equal.values()].map(([one, ...others]) => {
     const box = card(one);
     if (others.length) box.firstChild.prepend(el('b', { class: 'count' }, `${others.length + 1} ×`));
-    if (!one.episode) box.append(feedback(run, { prompt: group.prompt, rated: one.text }) ?? '');
+    if (!one.episode) box.append(foldedFeedback(run, { prompt: group.prompt, rated: one.text }) ?? '');
     return box;
   });
 }
@@ -133,7 +134,7 @@ function card(one) {
   // The first of an episode is its reward itself, the others are metrics.
   const parts = Object.entries(one.rewards).slice(episode ? 1 : 0);
   const each = parts.map(([name, value]) => `${name} ${value == null ? 'unscored' : figure(value)}`).join(', ');
-  const verdict = episode ? episode.reason : one.correct ? 'correct' : (one.why ?? 'incorrect');
+  const verdict = episode ? episode.reason : one.correct ? 'correct' : (one.why ?? (one.judged ? 'incorrect' : null));
   const answers = episode?.conversations.flat().length;
   const box = el(
     'article',
@@ -141,16 +142,15 @@ function card(one) {
     el(
       'p',
       {},
-      el('b', {}, episode && !one.judged ? 'unscored' : figure(one.reward)),
+      el('b', {}, one.judged ? figure(one.reward) : 'unscored'),
       parts.length > (episode ? 0 : 1) ? ` (${each})` : '',
       el('span', { class: 'soft' }, ` · ${one.tokens} tokens${episode ? ` in ${answers} turn${answers === 1 ? '' : 's'}` : ''}${one.truncated ? ', truncated' : ''}`),
       one.unfinished_reasoning ? el('span', { class: 'soft' }, ', ends inside its reasoning') : '',
     ),
     el(
       'p',
-      { class: episode ? null : one.correct ? 'right' : 'wrong' },
-      one.answer == null ? '' : `extracted answer ${one.answer}: `,
-      verdict,
+      { class: episode ? null : one.correct ? 'right' : one.judged ? 'wrong' : 'soft' },
+      [one.answer != null && `extracted answer ${one.answer}`, verdict].filter(Boolean).join(': '),
     ),
     ...Object.entries(episode ? {} : one.reasons).map(([name, reason]) => el('p', { class: 'soft reason' }, `${name}: ${reason}`)),
     episode ? conversationsOf(episode) : el('pre', { class: 'said' }, one.text),

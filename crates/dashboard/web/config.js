@@ -38,6 +38,7 @@ function config(root, runs) {
 }
 
 let log;
+let logSearch = '';
 
 /** The logs of a run's processes: their ends. What is there stays, so that it can be selected and copied. */
 async function logs(root, run) {
@@ -48,13 +49,23 @@ async function logs(root, run) {
   if (root.shows !== shows || !root.querySelector('pre')) {
     const options = Object.fromEntries(names.map((name) => [name, [name]]));
     const list = choice('Log', options, log, (name) => logs(root, run, (log = name)));
-    root.replaceChildren(el('div', { class: 'controls' }, list), el('pre'));
+    const search = el('input', {
+      type: 'search', placeholder: 'search lines', 'aria-label': 'search lines', value: logSearch,
+      oninput: () => root.querySelector('pre').replaceChildren(matchingLines(root.text, (logSearch = search.value))),
+    });
+    root.replaceChildren(el('div', { class: 'controls' }, list, search), el('pre'));
     root.shows = shows;
     root.text = '';
   }
   const fresh = root.text ? after(root.text, text) : text;
   root.text = text;
-  if (fresh) root.querySelector('pre').append(fresh);
+  if (fresh) root.querySelector('pre').append(matchingLines(fresh, logSearch));
+}
+
+function matchingLines(text, search) {
+  if (!search) return text;
+  const lines = text.split('\n').filter((line) => line.toLowerCase().includes(search.toLowerCase()));
+  return lines.map((line) => `${line}\n`).join('');
 }
 
 /** What a log has behind the part that was read before. Both are its end, so the newer one may begin later. */

@@ -24,12 +24,16 @@ async function refresh(name) {
   const old = known.get(name);
   if (old && saved) return false;
   const answer = await ask('run', name, old?.done ?? 0);
+  if (old && known.get(name) !== old) return false; // A concurrent call has added these steps.
   if (old && (answer.run_id !== old.run_id || answer.done < old.done)) {
     known.delete(name); // begun anew, or rolled back
     return refresh(name);
   }
-  const steps = (old?.steps ?? []).concat(answer.steps);
-  known.set(name, { ...answer, steps, about: answer.about ?? old.about });
+  // Lists that haven't changed stay the same objects, because their fields are cached.
+  const steps = old && !answer.steps.length ? old.steps : (old?.steps ?? []).concat(answer.steps);
+  const ending = ({ evals }) => JSON.stringify([evals.length, evals.at(-1)]);
+  const evals = old && ending(old) === ending(answer) ? old.evals : answer.evals;
+  known.set(name, { ...answer, steps, evals, about: answer.about ?? old.about });
   return !old || answer.steps.length > 0 || answer.evals.length !== old.evals.length;
 }
 

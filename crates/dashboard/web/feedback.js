@@ -70,6 +70,16 @@ function feedback(run, answer) {
 }
 
 /**
+ * Like `feedback`, but the controls appear only when the user asks for them.
+ * @param {ServedRun} run
+ * @param {object} answer
+ */
+function foldedFeedback(run, answer) {
+  const form = feedback(run, answer);
+  return form && el('details', { class: 'give-feedback' }, el('summary', {}, 'Give feedback'), form);
+}
+
+/**
  * Makes Enter submit the form, and Shift+Enter insert a line break.
  * @param {HTMLTextAreaElement} field
  * @param {HTMLFormElement} form

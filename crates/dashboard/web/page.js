@@ -5,18 +5,36 @@ const MOST = 4; // runs over each other
 const EVERY = 2000; // ms between looks at a run
 const byId = (id) => document.getElementById(id);
 
-/** What the address says after `#`: the view, the runs, and the round whose completions are shown. */
+/** What the address says after `#`: the view, the runs, the round whose completions are shown, and the search for metrics. */
 const place = () => {
   const all = new URLSearchParams(location.hash.slice(1));
-  return { view: all.get('view') ?? 'curves', runs: all.getAll('run'), round: all.get('round') };
+  return { view: all.get('view') ?? 'curves', runs: all.getAll('run'), round: all.get('round'), search: all.get('search') ?? '' };
 };
 
-function go(change) {
-  const { view, runs, round } = { ...place(), ...change };
+function address(change) {
+  const { view, runs, round, search } = { ...place(), ...change };
   const all = new URLSearchParams({ view });
   runs.forEach((run) => all.append('run', run));
   if (round) all.set('round', round);
-  location.hash = all;
+  if (search) all.set('search', search);
+  return `#${all}`;
+}
+
+function go(change) {
+  location.hash = address(change);
+}
+
+/** Puts the search into the address, without a new entry in the browser's history. */
+function rememberSearch(search) {
+  history.replaceState(null, '', address({ search }));
+  shown = location.hash;
+  for (const link of document.querySelectorAll('nav a')) link.href = address({ search, view: link.dataset.view });
+}
+
+/** Replaces an element's children only if they differ, which keeps the user's focus, selection and scrolling. */
+function updateChildren(parent, ...children) {
+  const fresh = el('div', {}, children);
+  if (fresh.innerHTML !== parent.innerHTML) parent.replaceChildren(...fresh.childNodes);
 }
 
 function trouble(error) {
@@ -28,6 +46,7 @@ function trouble(error) {
 async function pick() {
   const all = await ask('runs');
   all.sort((a, b) => a.age - b.age);
+  listedNames = all.map((run) => run.name);
   const chosen = place().runs.filter((name) => all.some((run) => run.name === name));
   if (!chosen.length) chosen.push((all.find((run) => !run.error) ?? all[0]).name);
   const choose = (name, on) => {
@@ -113,20 +132,13 @@ function table(head, rows) {
 
 /** Curves with their controls, drawn once and then brought up to date. */
 function showCurves(root, runs) {
-  if (!root.querySelector('.charts')) {
-    const slider = el('input', {
-      type: 'range', min: 0, max: 20, value: smoothing, 'aria-label': 'smoothing',
-      oninput: () => showCurves(root, chosenRuns(), (smoothing = +slider.value)),
-    });
+  if (!shownChartGrid()) {
     const help = 'drag to zoom, double-click to reset, click a step to see its completions';
-    root.replaceChildren(
-      el('div', { class: 'controls' }, el('label', {}, 'Smoothing ', slider), el('b', { id: 'at' }), el('span', { class: 'soft' }, help)),
-      el('div', { id: 'workers' }),
-      el('div', { class: 'charts' }),
-    );
+    const open = (purpose, step) => go({ view: 'completions', round: `${purpose} ${step}` });
+    root.replaceChildren(el('div', { id: 'workers' }), new ChartGrid({ isOverSeeds: false, open, help }).element);
   }
-  curves(root.querySelector('.charts'), runs, (purpose, step) => go({ view: 'completions', round: `${purpose} ${step}` }));
   byId('workers').replaceChildren(...runs.map(workers));
+  shownChartGrid().show(runs.map((run) => ({ name: run.name, runs: [run] })));
 }
 
 /** The completions of the round that is asked for, or of the newest step. */
@@ -158,7 +170,9 @@ async function showCompletions(root, run) {
 }
 
 const chosenRuns = () => chosen.map((name) => known.get(name)).filter(Boolean);
+/** @type {string[]} */
 let chosen = [];
+let listedNames = [];
 let shown; // the address that the view was made for
 
 /** Shows what the address says; `fresh`: something new is known. */
@@ -171,17 +185,17 @@ async function show(fresh) {
   byId('state').replaceChildren(...runs.map(line));
   const told = (run) => run.notes.concat(run.about.turn ?? []).map((note) => (runs.length > 1 ? `${run.name}: ${note}` : note));
   byId('notes').replaceChildren(...runs.flatMap(told).map((note) => el('li', {}, note)));
+  updateChildren(byId('forks'), ...forkLines(runs, listedNames));
   showImprove(runs[0]);
   const offered = (name) => (name === 'compare' ? !byId('runs').hidden : !saved || !['logs', 'ask'].includes(name));
   const links = Object.entries(VIEWS).filter(([name]) => offered(name));
-  const link = ([name, title]) => {
-    const all = new URLSearchParams(location.hash.slice(1));
-    all.set('view', name);
-    return el('a', { href: `#${all}`, 'aria-current': name === view ? 'page' : null }, title);
-  };
+  const link = ([name, title]) => el('a', { href: address({ view: name }), 'data-view': name, 'aria-current': name === view ? 'page' : null }, title);
   if (moved) document.querySelector('nav').replaceChildren(...links.map(link));
-  if (moved && (view !== 'curves' || root.querySelector('#settings'))) root.replaceChildren();
-  byId('state').hidden = byId('notes').hidden = view === 'compare';
+  if (moved && (view !== 'curves' || !byId('workers'))) {
+    shownChartGrid()?.erase();
+    root.replaceChildren();
+  }
+  byId('state').hidden = byId('forks').hidden = byId('notes').hidden = view === 'compare';
   byId('whose').hidden = runs.length < 2 || ['curves', 'compare', 'config'].includes(view);
   byId('whose').textContent = `Showing ${runs[0].name}`;
   const reading = !moved && (!fresh || place().round);
@@ -224,9 +238,8 @@ byId('token').onsubmit = (event) => {
 };
 addEventListener('hashchange', () => update(true));
 matchMedia('(prefers-color-scheme: dark)').addEventListener('change', () => {
-  const charts = document.querySelector('.charts');
-  colours = {};
-  if (charts) charts.shape = null;
+  colours.clear();
+  shownChartGrid()?.erase();
   update(true);
 });
 update(true);

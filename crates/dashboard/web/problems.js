@@ -4,7 +4,10 @@ const beforeAndAfter = { order: '', text: '' };
 
 /** Shows the problems of `run`'s evaluations. */
 async function problems(root, run) {
+  // The request reads the completions of all evaluations, so a new step alone doesn't repeat it.
+  if (root.hasChildNodes() && root.evals === run.evals) return;
   const { steps, problems, change } = await ask('problems', run.name);
+  root.evals = run.evals;
   if (!steps.length) {
     root.replaceChildren(el('p', { class: 'soft' }, 'No evaluation has finished yet.'));
     return;
@@ -85,11 +88,19 @@ function row(run, steps, problem, ends, haveAnswers) {
   return line;
 }
 
-/** A cell an evaluation, the greener the more was right. */
+/** The number of cells that fit into a strip. */
+const MAX_STRIP_CELLS = 40;
+
+/** Draws a cell for each evaluation, or for several consecutive ones. The higher their accuracy, the greener it is. */
 function strip(steps, right) {
-  const cell = (share, at) => {
+  const count = Math.min(right.length, MAX_STRIP_CELLS);
+  const cell = (_, at) => {
+    const [from, to] = [at, at + 1].map((edge) => Math.floor((edge * right.length) / count));
+    const shares = right.slice(from, to).filter((share) => share != null);
+    const share = shares.length ? meanOf(shares) : null;
     const back = share == null ? 'none' : `color-mix(in srgb, var(--right) ${100 * share}%, var(--line))`;
-    return el('i', { style: `background: ${back}`, title: `after step ${steps[at]}: ${percent(share)}` });
+    const when = to - from > 1 ? `steps ${steps[from]} to ${steps[to - 1]}` : `step ${steps[from]}`;
+    return el('i', { style: `background: ${back}`, title: `after ${when}: ${percent(share)}` });
   };
-  return el('span', { class: 'strip' }, right.map(cell));
+  return el('span', { class: count > MAX_STRIP_CELLS / 2 ? 'strip dense' : 'strip' }, Array.from({ length: count }, cell));
 }

@@ -1,0 +1,132 @@
+// The grid of charts with its search and controls, which the views Curves and Compare share.
+
+/** Charts are drawn when they come this close to the viewport. */
+const DRAW_MARGIN = '600px';
+
+/** These choices outlast a change of the view. The search is in the address, so that a link can share it. */
+const chartChoices = { smoothing: 5, isLogarithmic: false };
+
+/**
+ * Returns the steps of an axis that isn't zoomed. A live run gets room for as many steps again, up to the planned ones.
+ * @param {any[]} runs
+ * @returns {StepRange}
+ */
+function wholeRange(runs) {
+  const end = (/** @type {any} */ run) => (run.state === 'running' ? Math.min(run.planned || Infinity, Math.max(10, 2 * run.done)) : 1);
+  return { min: 0, max: Math.max(1, ...runs.map((run) => Math.max(run.done, end(run)))) };
+}
+
+class ChartGrid {
+  /** @param {Pick<ChartOptions, 'isOverSeeds' | 'open'> & { help: string }} view */
+  constructor(view) {
+    this.view = view;
+    /** @type {Curve[]} */
+    this.curves = [];
+    /** @type {Chart[]} */
+    this.charts = [];
+    /** @type {StepRange | null} */
+    this.zoomed = null;
+    /** These two describe what is on the screen, so that only changes are drawn. */
+    this.layoutKey = '';
+    this.dataKey = '';
+
+    this.grid = el('div', { class: 'charts' });
+    this.search = el('input', {
+      type: 'search',
+      placeholder: 'search metrics',
+      'aria-label': 'search metrics',
+      title: 'All words must match. | separates alternatives, as in: reward | kl',
+      oninput: () => {
+        rememberSearch(this.search.value);
+        this.show(this.curves);
+      },
+    });
+    this.element = el('div', {}, this.controls(), this.grid);
+    this.element.grid = this;
+
+    this.viewport = new IntersectionObserver((entries) => entries.forEach(drawIfNear), { rootMargin: DRAW_MARGIN });
+    new ResizeObserver(() => this.charts.forEach((chart) => chart.fitWidth())).observe(this.grid);
+  }
+
+  controls() {
+    const slider = el('input', { type: 'range', min: 0, max: 20, value: chartChoices.smoothing, 'aria-label': 'smoothing' });
+    const logarithmic = el('input', { type: 'checkbox', checked: chartChoices.isLogarithmic });
+    slider.oninput = logarithmic.onchange = () => {
+      chartChoices.smoothing = Number(slider.value);
+      chartChoices.isLogarithmic = logarithmic.checked;
+      this.show(this.curves);
+    };
+    const labels = [el('label', {}, 'Smoothing ', slider), el('label', {}, logarithmic, 'Log scale')];
+    return el('div', { class: 'controls chart-controls' }, this.search, labels, el('b', { id: 'at' }), el('span', { class: 'soft' }, this.view.help));
+  }
+
+  /**
+   * Draws the curves, or brings them up to date.
+   * @param {Curve[]} curves
+   */
+  show(curves) {
+    this.curves = curves;
+    const runs = curves.flatMap((curve) => curve.runs);
+    const search = place().search;
+    if (this.search.value !== search) this.search.value = search;
+    const progress = runs.map((run) => [run.name, run.run_id, run.state, run.done, run.evals.length, run.evals.at(-1)?.seconds]);
+    const dataKey = JSON.stringify([progress, search, chartChoices, this.zoomed]);
+    if (dataKey === this.dataKey) return;
+    this.dataKey = dataKey;
+
+    /** @type {ChartOptions} */
+    const options = {
+      ...this.view,
+      ...chartChoices,
+      curves,
+      range: this.zoomed ?? wholeRange(runs),
+      zoom: (range) => {
+        this.zoomed = range;
+        this.show(this.curves);
+      },
+    };
+    const metrics = findMetrics(runs, search);
+    const layoutKey = JSON.stringify([metrics.map((metric) => metric.title), curves.map((curve) => curve.name), chartChoices.isLogarithmic, search]);
+    if (layoutKey === this.layoutKey) this.charts.forEach((chart) => chart.update(options));
+    else this.layOut(metrics, options);
+    this.layoutKey = layoutKey;
+  }
+
+  /**
+   * @param {Metric[]} metrics
+   * @param {ChartOptions} options
+   */
+  layOut(metrics, options) {
+    const enlarged = this.charts.filter((chart) => chart.box.classList.contains('enlarged')).map((chart) => chart.metric.title);
+    this.erase();
+    this.charts = metrics.map((metric) => new Chart(metric, options));
+    for (const chart of this.charts) if (enlarged.includes(chart.metric.title)) chart.setEnlarged(true);
+
+    const main = this.charts.filter((chart) => !chart.metric.isMinor).map((chart) => chart.box);
+    const minor = this.charts.filter((chart) => chart.metric.isMinor).map((chart) => chart.box);
+    const heading = el('h2', {}, `Other metrics (${minor.length})`);
+    const nothing = el('p', { class: 'soft' }, place().search ? 'No metric matches.' : 'No metrics to draw yet.');
+    this.grid.replaceChildren(...main, ...(main.length && minor.length ? [heading] : []), ...minor, ...(metrics.length ? [] : [nothing]));
+    this.charts.forEach((chart) => this.viewport.observe(chart.box));
+  }
+
+  /** Releases the plots, which uPlot otherwise keeps. The next `show` draws everything again. */
+  erase() {
+    this.viewport.disconnect();
+    this.charts.forEach((chart) => chart.erase());
+    this.layoutKey = this.dataKey = '';
+  }
+}
+
+/** @param {IntersectionObserverEntry} entry */
+function drawIfNear({ target, isIntersecting }) {
+  const { chart } = /** @type {any} */ (target);
+  if (isIntersecting && target.isConnected) chart.draw();
+  else chart.erase();
+}
+
+/** @returns {ChartGrid | undefined} */
+const shownChartGrid = () => /** @type {any} */ (document.querySelector('.charts'))?.parentElement.grid;
+
+// A printed page has all charts.
+addEventListener('beforeprint', () => shownChartGrid()?.charts.forEach((chart) => chart.draw()));

@@ -1,0 +1,78 @@
+// Shows where a run was forked from another one: a line in the header, and a marker in each chart.
+
+/** @typedef {{ parent: string, parent_id: string, step: number, changes: string[] }} Fork */
+
+/**
+ * Returns the forks of a run and of its ancestors, oldest first.
+ * @param {{ about: { forks?: Fork[] } }} run
+ */
+const forksOf = (run) => run.about.forks ?? [];
+
+/** @param {Fork} fork */
+const forkOrigin = (fork) => `from ${fork.parent} after step ${fork.step}`;
+
+/** @param {Fork} fork */
+const forkChanges = (fork) => (fork.changes.length ? fork.changes.join('; ') : 'no changes');
+
+/**
+ * Describes the forks of the chosen runs. If a parent is in the same folder, a link overlays its curves.
+ * @param {any[]} runs
+ * @param {string[]} listed The names of the folder's runs.
+ */
+function forkLines(runs, listed) {
+  const names = runs.map((run) => run.name);
+  /** @param {Fork} fork */
+  const parentLink = (fork) => {
+    if (!listed.includes(fork.parent) || names.includes(fork.parent)) return null;
+    return el('button', { class: 'link', onclick: () => overlayParent(fork).catch(trouble) }, `overlay ${fork.parent}`);
+  };
+  return runs.flatMap((run, at) =>
+    forksOf(run).map((fork) => {
+      const origin = `${runs.length > 1 ? `${run.name}: forked` : 'Forked'} ${forkOrigin(fork)}`;
+      return el('li', { style: `--run: var(--run-${at})` }, el('b', {}, origin), ` (${forkChanges(fork)}) `, parentLink(fork));
+    }),
+  );
+}
+
+/** @param {Fork} fork */
+async function overlayParent(fork) {
+  await refresh(fork.parent);
+  if (known.get(fork.parent).run_id !== fork.parent_id) {
+    alert(`The run that is now named ${fork.parent} is not this fork's parent, which was overwritten or renamed.`);
+    return;
+  }
+  go({ view: 'curves', runs: [...chosen.slice(0, MOST - 1), fork.parent] });
+}
+
+/**
+ * Draws a dashed line at each fork, in the colour of its curve.
+ * @param {any} plot
+ * @param {Curve[]} curves
+ */
+function drawForkMarkers(plot, curves) {
+  const { ctx, bbox } = plot;
+  const labelled = new Set();
+  ctx.save();
+  ctx.lineWidth = devicePixelRatio;
+  ctx.setLineDash([4 * devicePixelRatio, 3 * devicePixelRatio]);
+  ctx.font = `${11 * devicePixelRatio}px system-ui`;
+  ctx.textAlign = 'center';
+  ctx.textBaseline = 'bottom';
+
+  curves.forEach((curve, at) => {
+    ctx.strokeStyle = ctx.fillStyle = colour(`run-${at}`);
+    for (const { step } of forksOf(curve.runs[0])) {
+      if (step < plot.scales.x.min || step > plot.scales.x.max) continue;
+      const x = Math.round(plot.valToPos(step, 'x', true)) + 0.5;
+      ctx.beginPath();
+      ctx.moveTo(x, bbox.top);
+      ctx.lineTo(x, bbox.top + bbox.height);
+      ctx.stroke();
+      const width = ctx.measureText('fork ').width;
+      if ([...labelled].some((other) => Math.abs(other - x) < width)) continue;
+      ctx.fillText('fork', x, bbox.top);
+      labelled.add(x);
+    }
+  });
+  ctx.restore();
+}
