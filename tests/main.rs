@@ -50,6 +50,7 @@ mod tasks;
 mod teacher;
 mod tinker;
 mod torch;
+mod trackers;
 mod trl_replay;
 mod unequal_workers;
 mod writer;

@@ -8,6 +8,7 @@ import tomli
 
 from tina_rl import GRPOConfig, LoraConfig, ModelConfig, ScriptArguments, TrlParser, UnsupportedError, _toml, rewards
 from tina_rl._translate import grpo_keys
+from tina_rl.trainer.run_inputs import overrides
 
 
 @pytest.mark.parametrize(
@@ -137,3 +138,10 @@ def test_a_dict_may_be_given_as_json_text():
     for text in ("top_k=5", "[5]"):
         with pytest.raises(ValueError, match="generation_kwargs must be a dict or a JSON object"):
             GRPOConfig(generation_kwargs=text)
+
+
+def test_wandb_is_not_logged_to_twice(capsys):
+    both = {"run": {"trackers": ["wandb", "tensorboard"]}}
+    assert overrides(GRPOConfig(tina=both)) == {"run.trackers": ["wandb", "tensorboard"]}
+    assert overrides(GRPOConfig(tina=both, report_to="wandb")) == {"run.trackers": ["tensorboard"]}
+    assert "report_to already logs to W&B" in capsys.readouterr().err

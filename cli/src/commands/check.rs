@@ -11,7 +11,7 @@ mod layouts;
 use std::path::{Path, PathBuf};
 
 use tina_config::RunConfig;
-use tina_coordinator::{explain_config, load_config};
+use tina_coordinator::{explain_config, load_config, missing_tracker_warning};
 use tina_model::{Device, DeviceName};
 
 use self::{
@@ -87,6 +87,9 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
                     "\n# data.pass_rate: before step 1, the base model is sampled a few times on every \
                      training example, unless an earlier run cached the pass rates."
                 );
+            }
+            if let Some(warning) = missing_tracker_warning(&config) {
+                eprintln!("warning: {warning}");
             }
             if let Err(error) = print_disk_use(&config, args) {
                 let reason = error.to_string().replace('\n', " ");

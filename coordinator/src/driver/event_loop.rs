@@ -15,7 +15,7 @@ mod pacing;
 
 use std::{collections::VecDeque, mem::take, sync::Arc, time::Duration};
 
-use tina_config::{RunConfig, Tracker};
+use tina_config::RunConfig;
 use tina_data::{PromptFrame, SftSchedule};
 use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
@@ -39,7 +39,6 @@ use super::{
     CoordinatorError, PreparedRun, RunEvent, RunSummary,
     caller_episodes::FinishedRollout,
     episodes::Episodes,
-    event_files::EventFile,
     plan,
     policies::Policies,
     prompts::Prompts,
@@ -47,6 +46,7 @@ use super::{
     reporter::Reporter,
     roles::Roles,
     store_uploader::{StoreUploader, UploadTask},
+    trackers::{TrackerTasks, Trackers},
 };
 use crate::{
     caller::{Caller, CallerCommand},
@@ -122,6 +122,7 @@ pub(super) struct EventLoop {
     /// The task that uploads the run to `run.store`. The task must outlive the learner, because the
     /// learner writes a checkpoint on exit.
     pub(super) uploader: Option<StoreUploader>,
+    pub(super) tracker_tasks: Option<TrackerTasks>,
     shared: Arc<Shared>,
     /// Background tasks send their results here.
     results: UnboundedSender<TaskResult>,
@@ -142,16 +143,14 @@ impl EventLoop {
         let episodes = Episodes::in_environment(&prepared, folder, results.clone()).await?;
         let plan = plan::plan(&prepared, folder);
         let mut adapters = None;
-        let mut curves = None;
         let done = resumed.tail.last().map_or(0, |record| record.step);
         if prepared.trains() {
             let (journal, results) = (&shared.journal, results.clone());
             let opened = records::open_adapters(&prepared, folder, journal, &resumed, results);
             adapters = Some(opened.await?);
-            if prepared.config.run.trackers.contains(&Tracker::TensorBoard) {
-                curves = Some(EventFile::for_run(folder, done)?);
-            }
         }
+        let (trackers, tracker_tasks) =
+            Trackers::start(&prepared, folder, &shared.journal, &events);
         let initial_model_digest =
             records::initial_adapter(&prepared).and_then(|initial| initial.model_digest.clone());
         let warnings = records::warnings(&prepared);
@@ -186,12 +185,13 @@ impl EventLoop {
             tokenizer: Arc::new(prepared.text.tokenizer),
             unscored: Vec::new(),
             uploader,
+            tracker_tasks,
             reporter: Reporter::new(
                 config.clone(),
                 shared.clone(),
                 status,
                 events,
-                curves,
+                trackers,
                 resumed,
                 started,
                 scorer,
@@ -451,7 +451,6 @@ impl EventLoop {
         self.shared.journal.write(JournalWrite::Counters(counters));
         let flushed = self.shared.journal.flush().await;
         self.policies.close().await;
-        self.reporter.close().await;
         let failure = first_failure(results);
         if let (Some(why), RunEnd::Finished { .. }) = (failure, &outcome) {
             outcome = RunEnd::Failed(why);

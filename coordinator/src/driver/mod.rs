@@ -7,8 +7,8 @@
 //!
 //! The event loop has these components:
 //! - `roles` holds the gRPC streams to the workers and the learner.
-//! - `reporter` records steps, evaluations and costs, and publishes the status. `event_files`
-//!   writes metrics for TensorBoard.
+//! - `reporter` records steps, evaluations and costs, and publishes the status. `trackers`
+//!   sends them to TensorBoard and W&B.
 //! - `prompts` provides the prompts of each step and evaluation. `episodes` runs multi-turn
 //!   episodes in an environment, and `caller_episodes` in the Python script that drives the run.
 //! - `policies` manages the adapters. `store_uploader` copies the run to `run.store`.
@@ -19,7 +19,6 @@
 mod caller_episodes;
 mod episodes;
 mod error;
-mod event_files;
 mod event_loop;
 mod launch;
 mod plan;
@@ -29,6 +28,7 @@ mod records;
 mod reporter;
 mod roles;
 mod store_uploader;
+mod trackers;
 
 use std::{future::pending, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -54,7 +54,9 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::event_loop::{EventLoop, TaskResult, first_failure};
-pub use self::{error::CoordinatorError, store_uploader::restore};
+pub use self::{
+    error::CoordinatorError, store_uploader::restore, trackers::missing_tracker_warning,
+};
 pub(crate) use self::{
     launch::{check_backends, check_evaluation_gpus, check_training_gpus},
     policies::{FixedPolicy, Weights},
@@ -251,10 +253,11 @@ pub(crate) fn drive(
         let mut event_loop = event_loop.await?;
         let supervisor = Supervisor::start(processes, &exited, &statuses);
         let outcome = event_loop
-            .run(&mut arrivals, &mut received, exits, shutdown)
+            .run(&mut arrivals, &mut received, exits, shutdown.clone())
             .await;
         supervisor.expect_end();
         let uploader = event_loop.uploader.take();
+        let tracker_tasks = event_loop.tracker_tasks.take();
         let end = event_loop.end(outcome, &folder, &mut received);
         let summary = drain_until(&mut arrivals, end).await;
         // If the channel were dropped earlier, a process that is still sending would get an error
@@ -269,6 +272,9 @@ pub(crate) fn drive(
         stop.cancel();
         close(server).await;
         folder.forget_address();
+        if let Some(tasks) = tracker_tasks {
+            tasks.close(&summary, shutdown).await;
+        }
         journal.close().await;
         // Write the failure's message last. If the disk is full, the files that were just removed
         // make room for the message.

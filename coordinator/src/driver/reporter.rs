@@ -1,5 +1,5 @@
 //! Records steps and evaluations, and reports progress to the journal, to status subscribers and to
-//! TensorBoard (`run.trackers`).
+//! experiment trackers (`run.trackers`).
 
 use std::{mem::replace, sync::Arc, time::Duration};
 
@@ -20,7 +20,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{RunEvent, RunSummary, event_files::EventFile};
+use super::{RunEvent, RunSummary, trackers::Trackers};
 use crate::{
     records::{eval_record, step_record},
     scoring::Scorer,
@@ -41,8 +41,7 @@ pub(super) struct Reporter {
     scorer: Scorer,
     status: watch::Sender<Arc<v1::RunStatus>>,
     events: UnboundedSender<RunEvent>,
-    /// The TensorBoard log, or `None` unless `run.trackers` includes TensorBoard.
-    tensorboard: Option<EventFile>,
+    trackers: Trackers,
     /// The most recent steps, oldest first.
     tail: Vec<v1::StepRecord>,
     evals: Vec<v1::EvalRecord>,
@@ -72,7 +71,7 @@ impl Reporter {
         shared: Arc<Shared>,
         status: watch::Sender<Arc<v1::RunStatus>>,
         events: UnboundedSender<RunEvent>,
-        curves: Option<EventFile>,
+        trackers: Trackers,
         resumed: ResumeState,
         started: Instant,
         scorer: Scorer,
@@ -84,7 +83,7 @@ impl Reporter {
             shared,
             status,
             events,
-            tensorboard: curves,
+            trackers,
             tail: resumed.tail,
             evals: resumed.evals,
             started,
@@ -169,14 +168,12 @@ impl Reporter {
             self.tail.remove(0);
         }
         self.tail.push(record.clone());
-        if let Some(curves) = &self.tensorboard {
-            curves.step(&record);
-        }
         self.send(RunEvent::Step(Box::new(record.clone())));
         let stored = Box::new(v1::StepRecord { timeline, ..record });
         self.shared
             .journal
             .write(JournalWrite::Step(stored, counters));
+        self.trackers.recorded();
     }
 
     pub(super) fn record_eval(
@@ -197,20 +194,16 @@ impl Reporter {
         // A caller may have the same step evaluated twice.
         self.evals.retain(|earlier| earlier.step != record.step);
         self.evals.push(record.clone());
-        if let Some(curves) = &self.tensorboard {
-            curves.eval(&record);
-        }
         let write = JournalWrite::Eval(Box::new(record.clone()), counters);
         self.shared.journal.write(write);
+        self.trackers.recorded();
         self.send(RunEvent::Eval(record));
     }
 
     pub(super) fn roll_back(&mut self, step: u64) {
         self.tail.retain(|record| record.step <= step);
         self.evals.retain(|record| record.step < step);
-        if let Some(curves) = &self.tensorboard {
-            curves.roll_back(step);
-        }
+        self.trackers.rolled_back(step);
     }
 
     pub(super) fn best_step(&self) -> Option<u64> {
@@ -286,6 +279,9 @@ impl Reporter {
     }
 
     pub(super) fn report_now(&mut self, scheduler: &Scheduler) {
+        for warning in self.trackers.take_warnings() {
+            self.warn(warning);
+        }
         let phase = scheduler.phase();
         let step = scheduler.steps_done();
         self.reported = (Instant::now(), phase, step);
@@ -361,12 +357,6 @@ impl Reporter {
             stopped_early: false,
             unsaved: None,
             run_dir: folder.path().to_owned(),
-        }
-    }
-
-    pub(super) async fn close(&mut self) {
-        if let Some(curves) = self.tensorboard.take() {
-            curves.close().await;
         }
     }
 }

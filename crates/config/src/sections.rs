@@ -15,8 +15,10 @@ use super::rules::{
 choices! {
     /// An experiment tracker that displays training curves.
     Tracker {
-        /// TensorBoard, and programs that read its event files (trackio, Weights & Biases).
+        /// TensorBoard, and programs that read its event files, such as trackio.
         TensorBoard = "tensorboard",
+        /// Weights & Biases, through the Python package `wandb`.
+        Wandb = "wandb",
     }
 }
 
@@ -59,7 +61,8 @@ section! {
         #[unit = "hours"]
         #[range = POSITIVE]
         max_hours: Option<f64> = None;
-        /// Experiment trackers to write metrics for. Each gets a subfolder of the run's folder.
+        /// Experiment trackers to log metrics to. Each gets a subfolder of the run's folder. `wandb`
+        /// needs the Python package of that name (docs/reports.md).
         #[resume = may_change]
         trackers: Vec<Tracker> = Vec::new();
         /// Remote storage for checkpoints, adapters and the journal (the run's event log), so that

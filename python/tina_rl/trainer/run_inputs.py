@@ -13,7 +13,7 @@ from tina_rl._device import training_device
 from tina_rl._output import notify
 from tina_rl._policy import ModelFiles
 from tina_rl._translate import Keys, Schedule
-from tina_rl.config import TrainingArguments
+from tina_rl.config import TrainingArguments, tracker_names
 
 # The trainers apply this key themselves, because their runs have no environment program.
 EPISODE_TOKENS_KEY = "environment.max_tokens"
@@ -105,4 +105,9 @@ def overrides(args: TrainingArguments) -> Keys:
     for key in keys:
         if key in _RESERVED_KEYS or key.startswith(("reward", "environment")):
             raise UnsupportedError(f"tina={{{key!r}: ...}} can't be set, because the trainer's arguments decide it")
+
+    trackers = keys.get("run.trackers")
+    if isinstance(trackers, (list, tuple)) and "wandb" in trackers and "wandb" in tracker_names(args.report_to):
+        notify("report_to already logs to W&B, so the entry 'wandb' of run.trackers is left out")
+        keys["run.trackers"] = [name for name in trackers if name != "wandb"]
     return keys

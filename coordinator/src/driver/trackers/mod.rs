@@ -1,0 +1,289 @@
+//! Sends a run's metrics to its experiment trackers (`run.trackers`).
+//!
+//! Each tracker has a task that follows the journal: it asks the tracker what it already has, and
+//! sends the steps and evaluations that it lacks. That one rule covers a new run, a resumed one, a
+//! fork, and a tracker that has failed in between. Training never waits for these tasks.
+//!
+//! - `follower` is the task, and `records` finds what a tracker lacks.
+//! - `scalars` names the metrics, and `public_config` removes secrets from the config.
+//! - `event_files` writes for TensorBoard. `wandb` calls W&B's client in a child process.
+
+mod event_files;
+mod follower;
+mod public_config;
+mod records;
+mod scalars;
+mod wandb;
+
+use std::{
+    io,
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use tina_config::{RunConfig, Tracker};
+use tina_run_state::{
+    folder::RunFolder,
+    journal::{Journal, JournalError},
+    messages,
+};
+use tokio::{
+    sync::{
+        mpsc::{self, UnboundedSender},
+        watch,
+    },
+    task::JoinHandle,
+    time::{Instant, sleep_until},
+};
+
+use self::follower::{Change, Follower};
+use super::{CoordinatorError, PreparedRun, RunEvent, RunSummary};
+
+/// How long a run that has ended waits for its trackers.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A longer wait is announced. A run that was interrupted waits only this long.
+const QUIET_WAIT: Duration = Duration::from_secs(2);
+const HOW_TO_CATCH_UP: &str =
+    "`tina up --resume` logs what is missing, even if the run has finished";
+
+#[derive(Debug, thiserror::Error)]
+enum TrackerError {
+    #[error("{path}: {source}")]
+    File { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+    #[error(transparent)]
+    Wandb(#[from] wandb::WandbError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    /// The run has finished, or was stopped in good order.
+    Succeeded,
+    Failed,
+}
+
+/// What the trackers' tasks share.
+#[derive(Debug)]
+struct TrackedRun {
+    config: Arc<RunConfig>,
+    folder: PathBuf,
+    journal: Journal,
+    events: UnboundedSender<RunEvent>,
+    /// The warnings that haven't been reported yet.
+    warnings: Arc<Mutex<Vec<String>>>,
+}
+
+impl TrackedRun {
+    fn note(&self, text: String) {
+        let _ = self.events.send(RunEvent::Note(text)); // There may be no subscriber.
+    }
+
+    fn warn(&self, text: String) {
+        let warnings = self.warnings.lock();
+        warnings.unwrap_or_else(PoisonError::into_inner).push(text);
+    }
+}
+
+fn take_all(warnings: &Mutex<Vec<String>>) -> Vec<String> {
+    std::mem::take(&mut warnings.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+fn title(tracker: Tracker) -> &'static str {
+    match tracker {
+        Tracker::TensorBoard => "TensorBoard",
+        Tracker::Wandb => "W&B",
+    }
+}
+
+/// Returns a warning if a tracker of the config can't work on this machine. This function blocks.
+pub fn missing_tracker_warning(config: &RunConfig) -> Option<String> {
+    if !config.run.trackers.contains(&Tracker::Wandb) {
+        return None;
+    }
+    let error = wandb::check_installed().err()?;
+    Some(format!("run.trackers: {error}"))
+}
+
+/// The event loop's link to the trackers. No method waits.
+#[derive(Debug, Default)]
+pub(super) struct Trackers {
+    changes: Vec<UnboundedSender<Change>>,
+    warnings: Arc<Mutex<Vec<String>>>,
+}
+
+impl Trackers {
+    /// Starts the trackers of a training run. A standalone evaluation has none.
+    pub(super) fn start(
+        prepared: &PreparedRun,
+        folder: &RunFolder,
+        journal: &Journal,
+        events: &UnboundedSender<RunEvent>,
+    ) -> (Self, Option<TrackerTasks>) {
+        let mut trackers = Self::default();
+        if !prepared.trains() || prepared.config.run.trackers.is_empty() {
+            return (trackers, None);
+        }
+
+        let run = Arc::new(TrackedRun {
+            config: prepared.config.clone(),
+            folder: folder.path().to_owned(),
+            journal: journal.clone(),
+            events: events.clone(),
+            warnings: trackers.warnings.clone(),
+        });
+        let (outcome, _) = watch::channel(None);
+        let mut tasks = Vec::new();
+        for &tracker in &prepared.config.run.trackers {
+            if tasks.iter().any(|(started, _)| *started == tracker) {
+                continue;
+            }
+            let (sender, changes) = mpsc::unbounded_channel();
+            let follower = Follower {
+                tracker,
+                run: run.clone(),
+                changes,
+                outcome: outcome.subscribe(),
+            };
+            trackers.changes.push(sender);
+            tasks.push((tracker, tokio::spawn(follower.run())));
+        }
+
+        let tasks = TrackerTasks {
+            run,
+            outcome,
+            tasks,
+        };
+        (trackers, Some(tasks))
+    }
+
+    /// Call this after a step or an evaluation was given to the journal.
+    pub(super) fn recorded(&self) {
+        self.send(Change::Recorded);
+    }
+
+    /// Call this after a rollback to `step` was given to the journal.
+    pub(super) fn rolled_back(&self, step: u64) {
+        self.send(Change::RolledBack(step));
+    }
+
+    fn send(&self, change: Change) {
+        for changes in &self.changes {
+            let _ = changes.send(change);
+        }
+    }
+
+    pub(super) fn take_warnings(&self) -> Vec<String> {
+        take_all(&self.warnings)
+    }
+}
+
+/// The trackers' tasks. They outlive the event loop, so that a slow tracker delays neither the
+/// workers' exit nor the last upload to `run.store`.
+#[derive(Debug)]
+pub(super) struct TrackerTasks {
+    run: Arc<TrackedRun>,
+    outcome: watch::Sender<Option<Outcome>>,
+    tasks: Vec<(Tracker, JoinHandle<()>)>,
+}
+
+impl TrackerTasks {
+    /// Gives the trackers a limited time to log the rest. A further stop request ends the wait.
+    pub(super) async fn close(
+        mut self,
+        summary: &Result<RunSummary, CoordinatorError>,
+        mut shutdown: watch::Receiver<u32>,
+    ) {
+        let (outcome, patience) = match summary {
+            Ok(_) => (Outcome::Succeeded, CLOSE_TIMEOUT),
+            Err(CoordinatorError::Interrupted(_)) => (Outcome::Failed, QUIET_WAIT),
+            Err(_) => (Outcome::Failed, CLOSE_TIMEOUT),
+        };
+        self.outcome.send_replace(Some(outcome));
+        shutdown.mark_unchanged();
+
+        let deadline = Instant::now() + patience;
+        for (tracker, task) in &mut self.tasks {
+            let name = title(*tracker);
+            tokio::select! {
+                biased;
+                _ = &mut *task => continue,
+                Ok(()) = shutdown.changed() => {}
+                () = announce_and_wait(&self.run, name, deadline) => {}
+            }
+            // The task's end kills its child process, and releases the journal.
+            task.abort();
+            let _ = task.await;
+            self.run.warn(format!(
+                "{name} didn't finish in time, and may lack steps; {HOW_TO_CATCH_UP}"
+            ));
+        }
+
+        let steps = self.run.journal.read(|reader| reader.steps_done()).await;
+        let steps = steps.unwrap_or_default();
+        for warning in take_all(&self.run.warnings) {
+            let line = format!("after step {steps}: {warning}");
+            messages::record_warning(&self.run.folder, &line);
+            self.run.note(warning);
+        }
+    }
+}
+
+impl Drop for TrackerTasks {
+    fn drop(&mut self) {
+        for (_, task) in &self.tasks {
+            task.abort();
+        }
+    }
+}
+
+async fn announce_and_wait(run: &TrackedRun, name: &str, deadline: Instant) {
+    let quiet_until = Instant::now() + QUIET_WAIT;
+    if quiet_until < deadline {
+        sleep_until(quiet_until).await;
+        let seconds = (deadline - quiet_until).as_secs_f64();
+        run.note(format!(
+            "waiting up to {seconds:.0} s for {name} to finish; Ctrl-C skips this"
+        ));
+    }
+    sleep_until(deadline).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::pending, path::Path};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_tracker_that_hangs_is_given_up_with_a_warning() {
+        let folder = tempfile::tempdir().unwrap();
+        let text = "[run]\nname = \"t\"\n[model]\nsource = \"m\"\n[data]\nsource = \"p.jsonl\"\n\
+                    [[reward]]\nkind = \"numeric\"\n";
+        let config = crate::parse_config(text, "t.toml", Path::new("."), &[]).unwrap();
+        let (journal, _) = Journal::open(&folder.path().join("run.db"), "", "", "", drop).unwrap();
+        let tasks = TrackerTasks {
+            run: Arc::new(TrackedRun {
+                config: Arc::new(config),
+                folder: folder.path().to_owned(),
+                journal,
+                events: mpsc::unbounded_channel().0,
+                warnings: Arc::default(),
+            }),
+            outcome: watch::channel(None).0,
+            tasks: vec![(Tracker::Wandb, tokio::spawn(pending()))],
+        };
+
+        let (_stop, shutdown) = watch::channel(0);
+        let start = Instant::now();
+        let summary = Err(CoordinatorError::NotStarted);
+        tasks.close(&summary, shutdown).await;
+
+        assert_eq!(start.elapsed().as_secs(), CLOSE_TIMEOUT.as_secs());
+        let warnings = messages::warnings(folder.path());
+        assert!(warnings[0].contains("W&B didn't finish"), "{warnings:?}");
+    }
+}
