@@ -1,7 +1,7 @@
 //! `tina try`: samples the initial policy on a config's first examples, to predict whether training
 //! will work.
 
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 use tina_device::DeviceName;
 
 use serde::Serialize;
@@ -11,7 +11,7 @@ use tina_coordinator::{
 };
 use tina_detect::instruction::capitalized;
 use tina_reward::calls::display_reference;
-use tina_run_state::{questions, statistics::Estimate};
+use tina_run_state::{Completion, questions, statistics::Estimate};
 
 use crate::{Failure, run, shutdown::Stopped};
 
@@ -50,6 +50,8 @@ struct TrialReport {
     problems: usize,
     #[serde(flatten)]
     trial: Trial,
+    /// Each reward's mean over the completions that it scored, before weighting.
+    mean_rewards: BTreeMap<String, f64>,
     answers: Vec<ShownCompletion>,
 }
 
@@ -62,6 +64,8 @@ struct ShownCompletion {
     correct: bool,
     truncated: bool,
     readable: bool,
+    /// The value of each reward that applies, before weighting, or `None` if it gave no score.
+    rewards: BTreeMap<String, Option<f64>>,
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -89,6 +93,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     };
     let report = TrialReport {
         problems: trial.problems.len(),
+        mean_rewards: mean_rewards(&trial),
         answers: answers(&trial),
         trial,
     };
@@ -98,6 +103,35 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         println!("\n{}", text(&report, args));
     }
     Ok(())
+}
+
+fn rewards(completion: &Completion) -> BTreeMap<String, Option<f64>> {
+    let rewards = completion.rewards.iter();
+    rewards
+        .filter(|reward| !reward.is_inapplicable)
+        .map(|reward| (reward.name.to_string(), reward.value))
+        .collect()
+}
+
+fn mean_rewards(trial: &Trial) -> BTreeMap<String, f64> {
+    let mut values: BTreeMap<String, Vec<f64>> = BTreeMap::new();
+    for answer in trial.problems.iter().flat_map(|example| &example.answers) {
+        for (name, value) in rewards(&answer.completion) {
+            if let Some(value) = value {
+                values.entry(name).or_default().push(value);
+            }
+        }
+    }
+    let mean = |own: &[f64]| own.iter().sum::<f64>() / own.len() as f64;
+    let values = values.into_iter();
+    values.map(|(name, own)| (name, mean(&own))).collect()
+}
+
+fn reward_text(name: &str, value: Option<f64>) -> String {
+    match value {
+        Some(value) => format!("{name} {value:.3}"),
+        None => format!("{name} unscored"),
+    }
 }
 
 /// Picks completions of different examples to show: up to two correct ones, one truncated one, and
@@ -122,6 +156,7 @@ fn answers(trial: &Trial) -> Vec<ShownCompletion> {
                 correct: answer.completion.correct,
                 truncated: answer.completion.is_truncated(),
                 readable: answer.readable,
+                rewards: rewards(&answer.completion),
             });
         }
     };
@@ -164,6 +199,13 @@ fn text(report: &TrialReport, args: &Args) -> String {
         text += &line(signal.mean, &what);
     } else {
         text += "Training would use none of these examples: data.pass_rate filters them out\n";
+    }
+    if !report.mean_rewards.is_empty() {
+        let means = report.mean_rewards.iter();
+        let means: Vec<String> = means
+            .map(|(name, mean)| reward_text(name, Some(*mean)))
+            .collect();
+        text += &format!("Mean reward: {}\n", means.join(", "));
     }
     for shown in &report.answers {
         text += &format!("\n{shown}\n");
@@ -235,7 +277,14 @@ impl std::fmt::Display for ShownCompletion {
         };
         let right = one_line(&display_reference(&self.right_answer));
         write!(f, "{question}\n  {verdict}: {answer}")?;
-        if self.correct {
+        if !self.rewards.is_empty() {
+            let rewards = self.rewards.iter();
+            let rewards: Vec<String> = rewards
+                .map(|(name, value)| reward_text(name, *value))
+                .collect();
+            write!(f, "\n  reward: {}", rewards.join(", "))?;
+        }
+        if self.correct || right.is_empty() {
             return Ok(());
         }
         write!(f, "\n  reference answer: {right}")
