@@ -30,6 +30,7 @@ mod long_runs;
 mod membership;
 mod operation;
 mod origin;
+mod pass_rates;
 mod ranks;
 mod reasoning;
 mod reward;

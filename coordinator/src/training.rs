@@ -94,6 +94,9 @@ pub fn run(
             measured =
                 pass_rates::measure(policy, &data, options.launch, &events, &mut shutdown).await?;
             data.keep_pass_rates(&measured.rates, range)?;
+            if let Some(address) = measured.workers_address {
+                config.cluster.listen = address.to_string();
+            }
         }
         describe_data(&config, &data, note)?;
         let inherited = inherited_overlap(&config, &text, &data, &record);

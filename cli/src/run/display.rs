@@ -132,6 +132,7 @@ impl RunDisplay {
                     }
                     self.progress.update(&status);
                 }
+                Some(RunEvent::PassRateBound(address)) => self.begin_pass_rates(address),
                 Some(RunEvent::PassRateStatus(status)) => self.progress.update_pass_rates(&status),
                 Some(RunEvent::Note(text)) => self.progress.print_line(&text),
                 // Steps and evaluations are printed from the status update that accompanies them.
@@ -158,6 +159,22 @@ impl RunDisplay {
                 None => format!("to join: tina {role} --coordinator http://{address}"),
             });
         }
+        self.offer_join_file(address);
+    }
+
+    /// Tells how workers join the measurement of `data.pass_rate`, which comes before the run.
+    fn begin_pass_rates(&self, address: SocketAddr) {
+        if self.join_file.is_none() && !self.joining.is_empty() {
+            self.progress.print_line(&format!(
+                "workers can join now: tina rollout-worker --coordinator http://{address}; the \
+                 learner can join once training starts"
+            ));
+        }
+        self.offer_join_file(address);
+    }
+
+    fn offer_join_file(&self, address: SocketAddr) {
+        let say = |line: &str| self.progress.print_line(line);
         if let Some((path, config)) = &self.join_file {
             match write_join_file(path, config, address.port()) {
                 Ok(instructions) => say(&instructions),

@@ -82,6 +82,9 @@ pub enum RunEvent {
     /// The latest status. It is sent whenever the phase or step changes, and several times per
     /// second.
     Status(Arc<v1::RunStatus>),
+    /// The measurement of `data.pass_rate` is listening at this address, so workers can connect. The
+    /// learner can connect after [`RunEvent::Bound`].
+    PassRateBound(SocketAddr),
     /// The status of the evaluation that measures `data.pass_rate` before the run starts.
     PassRateStatus(Arc<v1::RunStatus>),
     Step(Box<v1::StepRecord>),

@@ -4,13 +4,15 @@
 //! The results are cached in a directory named by a hash of the settings and of the content of every
 //! input. Later runs and `tina try` with the same hash reuse the journal, and an interrupted
 //! measurement resumes. A run keeps its own copy, so that it resumes with the same examples even
-//! after a reward program was corrected.
+//! after a reward program was corrected. Processes that need the same results at once take turns, so
+//! only the first one samples.
 
 use std::{
-    fs,
+    fs::{self, File, TryLockError},
     future::pending,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use tina_config::RunConfig;
@@ -25,7 +27,7 @@ use tina_run_state::{
 };
 use tokio::{
     sync::{mpsc, watch},
-    time::Instant,
+    time::{Instant, sleep},
 };
 use toml::Table;
 
@@ -39,6 +41,10 @@ use crate::program_files::ProgramDigests;
 /// The step under which the results are stored. Only the initial policy is evaluated, which
 /// is that of step 0.
 pub(super) const ROUND: u64 = 0;
+
+/// The file in a measurement's folder that is locked by the process whose turn it is to sample.
+const TURN_LOCK: &str = "turn.lock";
+const TURN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Settings for the rollout workers that sample before training.
 #[derive(Clone, Debug)]
@@ -98,8 +104,16 @@ impl Measurement {
             config.run.name = short_hash(&format!("{settings}{content}"));
         }
         let copies = run.run_dir().join(PASS_RATES);
+        let mut copy = copies.join(format!("{settings}.db"));
+        // Keys that may change on resume, such as a reward's timeout, are part of that name.
+        if policy.is_resumed
+            && !copy.exists()
+            && let Some(renamed) = find_copy(&copies, &data)
+        {
+            copy = renamed;
+        }
         Self {
-            copy: copies.join(format!("{settings}.db")),
+            copy,
             is_resumed: policy.is_resumed,
             config,
             fingerprint,
@@ -143,11 +157,12 @@ impl Measurement {
         notify: impl Fn(RunEvent),
         shutdown: &mut watch::Receiver<u32>,
     ) -> Result<JournalReader, CoordinatorError> {
-        if let Some(done) = self.done()? {
-            if let Some(warning) = self.unscored_warning(&done)? {
-                tracing::warn!("{warning}");
-            }
-            return Ok(done);
+        if let Some(cached) = self.cached()? {
+            return Ok(cached);
+        }
+        let _turn = self.wait_for_turn(&notify, shutdown).await?;
+        if let Some(cached) = self.cached()? {
+            return Ok(cached);
         }
         if workers.launch {
             check_evaluation_gpus(&self.config)?;
@@ -207,6 +222,51 @@ impl Measurement {
         })
     }
 
+    /// Works like [`Self::done`], and warns about flaws of the results.
+    fn cached(&self) -> Result<Option<JournalReader>, CoordinatorError> {
+        let Some(done) = self.done()? else {
+            return Ok(None);
+        };
+        if let Some(warning) = self.unscored_warning(&done)? {
+            tracing::warn!("{warning}");
+        }
+        Ok(Some(done))
+    }
+
+    /// Waits until no other process samples this measurement, and keeps others waiting until the returned
+    /// file is closed. There is no deadline, because the other process may take hours. Its lock ends with it.
+    async fn wait_for_turn(
+        &self,
+        notify: &impl Fn(RunEvent),
+        shutdown: &mut watch::Receiver<u32>,
+    ) -> Result<File, CoordinatorError> {
+        let folder = self.config.run_dir();
+        let path = folder.join(TURN_LOCK);
+        let failed = |source| FolderError::file(&path, &source);
+        fs::create_dir_all(&folder).map_err(failed)?;
+        let file = File::options().create(true).append(true).open(&path);
+        let file = file.map_err(failed)?;
+
+        let mut note = Some(format!(
+            "waiting for another process, which is sampling the same completions in {}",
+            folder.display()
+        ));
+        loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(file),
+                Err(TryLockError::Error(source)) => return Err(failed(source).into()),
+                Err(TryLockError::WouldBlock) => {}
+            }
+            if let Some(note) = note.take() {
+                notify(RunEvent::Note(note));
+            }
+            if *shutdown.borrow() > 0 {
+                return Err(CoordinatorError::NotStarted);
+            }
+            sleep(TURN_INTERVAL).await;
+        }
+    }
+
     /// Returns the policy to sample from. The base model is represented by a no-op adapter.
     fn policy(&self, text: &TextModel) -> Result<FixedPolicy, CoordinatorError> {
         let (bytes, digest) = if let Some(adapter) = &self.adapter {
@@ -256,6 +316,23 @@ impl Measurement {
         fs::rename(&fresh, &self.copy).map_err(failed)?;
         Ok(())
     }
+}
+
+/// Returns the copy in a run's folder that has the results for these examples.
+fn find_copy(copies: &Path, data: &Dataset) -> Option<PathBuf> {
+    let digest = data.digest();
+    for entry in fs::read_dir(copies).ok()?.flatten() {
+        let path = entry.path();
+        if path.extension().is_some_and(|extension| extension == "db")
+            && let Ok(Some(journal)) = JournalReader::open(&path)
+            && journal
+                .dataset_digest()
+                .is_ok_and(|stored| stored == digest)
+        {
+            return Some(path);
+        }
+    }
+    None
 }
 
 fn short_hash(text: &str) -> String {

@@ -1,10 +1,11 @@
 //! Measures the initial policy's pass rate on each training example for difficulty filtering
 //! (`data.pass_rate`), and keeps its completions for SFT.
 
-use std::{collections::HashMap, fs};
+use std::{collections::HashMap, fs, net::SocketAddr, sync::OnceLock};
 
 use tina_config::{ExampleSource, RunConfig};
 use tina_data::{Dataset, SftExample};
+use tina_net::listener::is_loopback;
 use tina_run_state::{
     folder::{FolderError, PASS_RATES},
     journal::JournalReader,
@@ -33,6 +34,9 @@ pub(crate) struct PassRates {
     /// One completion per example, keyed by prompt tokens, if SFT uses the model's own completions
     /// (`sft.from`).
     pub(crate) answers: HashMap<Vec<u32>, SftExample>,
+    /// Where workers that the user has started for the measurement wait for the training run. The run
+    /// must listen there, although `cluster.listen` may leave the port open.
+    pub(crate) workers_address: Option<SocketAddr>,
 }
 
 /// Loads cached pass rates and measures the missing ones. Partial results are kept if the user
@@ -49,12 +53,13 @@ pub(crate) async fn measure(
         remove_copies(run)?;
     }
     let note = |text: String| drop(events.send(RunEvent::Note(text)));
+    let bound = OnceLock::new();
     // Other events are dropped, because the training run reports them itself when it starts.
     let notify = |event| match event {
-        RunEvent::Bound { address, .. } if !launch => note(format!(
-            "workers can join now: tina rollout-worker --coordinator http://{address}; the \
-             learner can join once training starts"
-        )),
+        RunEvent::Bound { address, .. } => {
+            let _ = bound.set(address);
+            let _ = events.send(RunEvent::PassRateBound(address));
+        }
         RunEvent::Note(text) => note(text),
         RunEvent::Status(status) => drop(events.send(RunEvent::PassRateStatus(status))),
         _ => {}
@@ -87,25 +92,54 @@ pub(crate) async fn measure(
             let seconds = started.elapsed().as_secs_f64();
             note(format!("measured in {seconds:.0} s"));
         }
-        for answer in journal.eval_completions(ROUND)? {
-            let place = part.data.place(answer.sample.group.number());
-            // Cached results from `tina try` have more than `SAMPLES` completions per example. Use
-            // only the first `SAMPLES`, which are identical to what this measurement would sample.
-            if answer.sample.index < SAMPLES
-                && let Some(tally) = tallies.get_mut(place as usize)
-            {
-                tally.samples += 1;
-                tally.correct += u32::from(answer.correct);
-            }
-        }
+        add_results(&part, &journal, &mut tallies)?;
         if run.sft.steps > 0 && run.sft.from == ExampleSource::Own {
             answers.extend(best_completions(&journal)?);
         }
     }
+
+    let has_own_workers = launch && !run.rollout.workers.is_empty();
+    let is_joinable = |address: &SocketAddr| !has_own_workers || !is_loopback(address.ip());
     Ok(PassRates {
         rates: tallies.into_iter().map(Tally::accuracy).collect(),
         answers,
+        workers_address: bound.get().copied().filter(is_joinable),
     })
+}
+
+/// Returns what [`measure`] would return as `rates`, if that needs no sampling.
+pub(crate) fn stored_rates(
+    policy: InitialPolicy<'_>,
+    data: &Dataset,
+) -> Result<Option<Vec<f64>>, CoordinatorError> {
+    let mut tallies = vec![Tally::default(); data.train_len()];
+    for part in parts(policy, data)? {
+        let Some(journal) = part.done()? else {
+            return Ok(None);
+        };
+        add_results(&part, &journal, &mut tallies)?;
+    }
+    Ok(Some(tallies.into_iter().map(Tally::accuracy).collect()))
+}
+
+/// Counts the completions of a finished measurement. `tallies` has one entry for each training example.
+fn add_results(
+    part: &Measurement,
+    journal: &JournalReader,
+    tallies: &mut [Tally],
+) -> Result<(), CoordinatorError> {
+    for answer in journal.eval_completions(ROUND)? {
+        let place = part.data.place(answer.sample.group.number());
+        // Cached results from `tina try` have more than `SAMPLES` completions per example. Use
+        // only the first `SAMPLES`, which are identical to what this measurement would sample.
+        if answer.sample.index < SAMPLES
+            && let Some(tally) = tallies.get_mut(place as usize)
+        {
+            tally.samples += 1;
+            tally.correct += u32::from(answer.correct);
+        }
+    }
+    Ok(())
 }
 
 /// Removes the results that a replaced run has kept in the same folder.
