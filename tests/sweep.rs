@@ -1,5 +1,8 @@
 //! Tests `tina sweep` with real processes, on a tiny model.
 
+mod changes;
+mod pass_rates;
+
 use std::fs;
 
 use serde_json::Value;
@@ -9,6 +12,40 @@ use crate::support::{Bench, Ended, FOR_GPUS, Up, tina};
 
 const COMMON: &str = "--set run.name=t --set run.steps=8 --set data.held_out=8 --set eval.problems=8 \
                       --set learner.checkpoint_every=3 --set algorithm.prompts_per_step=4";
+
+/// Selects the reward that [`write_gated`] writes.
+const GATED: &str = "--set reward=[{kind='external',command=['python3','gated.py']}]";
+
+const GATED_PROGRAM: &str = r#"
+import json, os, sys, time, zlib
+for line in sys.stdin:
+    request = json.loads(line)
+    while os.path.exists("hold"):
+        open("held", "w").close()
+        time.sleep(0.01)
+    reward = zlib.crc32(request["completion"].encode()) % 2
+    if sys.argv[1:] == ["collapses"] and request["step"] > 1:
+        reward = 0
+    print(json.dumps({"id": request["id"], "reward": reward}), flush=True)
+"#;
+
+fn write_gated(bench: &Bench) {
+    fs::write(bench.path("gated.py"), GATED_PROGRAM).unwrap();
+}
+
+/// Makes the reward wait until [`release`] is called.
+fn hold(bench: &Bench) {
+    write_gated(bench);
+    fs::write(bench.path("hold"), "").unwrap();
+}
+
+fn wait_until_held(bench: &Bench, sweep: &mut Up) {
+    sweep.wait("a call of the reward", |_| bench.path("held").exists());
+}
+
+fn release(bench: &Bench) {
+    fs::remove_file(bench.path("hold")).unwrap();
+}
 
 fn start(bench: &Bench, options: &str) -> Up {
     let mut command = tina();
@@ -190,6 +227,7 @@ fn nothing_starts_unless_every_combination_is_valid() {
             "eval.patience=0",
         ),
         ("--halving", "nothing is varied"),
+        ("--vary learner.lr=1e-3 1e-2", "values by commas"),
     ] {
         let ended = sweep(&bench, options);
         assert!(
@@ -220,6 +258,43 @@ fn a_failed_member_doesnt_end_the_sweep_and_is_tried_again() {
     );
     let again = sweep(&bench, options).stderr;
     assert_eq!(again.matches("training to step").count(), 1, "{again}");
+}
+
+#[test]
+fn the_next_setting_wins_if_the_promoted_one_fails() {
+    let bench = Bench::new();
+    write_gated(&bench);
+    // The settings tie in the first rung, so the first one is promoted.
+    let options = format!(
+        "{GATED} --vary reward.0.command=['python3','gated.py','collapses'],['python3','gated.py'] \
+         --set reward.1={{kind='regex',pattern='NEVER',weight=0}} --set eval.reward=regex \
+         --set run.steps=3 --set run.max_steps_without_signal=1 --halving"
+    );
+    let ended = sweep(&bench, &options);
+    let rows: Vec<&str> = ended
+        .stdout
+        .lines()
+        .filter(|line| line.contains("gated.py"))
+        .collect();
+    assert!(
+        rows[0].contains(" best ") && rows[1].contains("collapses") && rows[1].contains(" failed "),
+        "{}",
+        ended.stdout
+    );
+    assert_eq!(ended.status, Some(1));
+    let winner = fs::read_to_string(bench.path("runs/t-sweep/winner.toml")).unwrap();
+    assert!(!winner.contains("collapses"), "{winner}");
+}
+
+#[test]
+fn a_default_that_makes_the_evaluations_differ_is_named() {
+    let bench = Bench::new();
+    let options = "--vary sampling.top_p=0.5,1.0 --set eval.temperature=1 --set run.steps=1";
+    let caveats = report(&bench, options)["caveats"].to_string();
+    assert!(
+        caveats.contains("differ in eval.top_p (0.5, 1.0)"),
+        "{caveats}"
+    );
 }
 
 #[test]

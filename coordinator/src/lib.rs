@@ -44,7 +44,7 @@ pub use caller::{Caller, CallerInput, CallerOptions};
 pub use check::{explain_config, load_config, load_config_before_resume, load_resumed_config};
 pub use derive::fill_unset;
 pub use driver::{CoordinatorError, RunEvent, RunSummary, missing_tracker_warning, restore};
-pub use preflight::{Preflight, preflight};
+pub use preflight::{Input, InputDigests, Preflight, changed_programs, preflight};
 pub use tina_run::parse_config;
 pub use training::{CoordinatorOptions, run};
 pub use weight_type::widest_that_fits;

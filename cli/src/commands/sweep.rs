@@ -1,17 +1,18 @@
 //! `tina sweep`: trains a run for each combination of settings and seeds, and compares them.
 //!
 //! `plan` expands and validates the members, and `queue` runs them as `tina up` on the devices. `results`
-//! reads their journals, and `report` makes the table. `tina_sweep` makes all decisions.
+//! reads their journals, and `report` makes the table. `changes` finds what would make members
+//! incomparable. `tina_sweep` makes all other decisions.
 
+mod changes;
 mod plan;
 mod queue;
 mod report;
 mod results;
 
-use std::{fs, path::PathBuf};
+use std::path::PathBuf;
 
 use tina_device::DeviceName;
-use tina_run_state::folder::{self, LockHolder};
 use tina_sweep::{grid::Axis, halving::next_jobs};
 
 use self::{plan::Plan, queue::Queue, report::Report, results::Results};
@@ -53,8 +54,6 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let plan = Plan::new(args).await?;
     let shown = run::shortest(&plan.folder);
-    fs::create_dir_all(&plan.folder).map_err(|error| format!("{}: {error}", shown.display()))?;
-    let _lock = folder::lock(&plan.folder, LockHolder::Sweep)?;
     eprintln!(
         "{}: {} of {}, {} at a time; `{} show {}` has their curves",
         shown.display(),

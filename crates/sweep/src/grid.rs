@@ -35,7 +35,7 @@ impl FromStr for Axis {
         }
         if values.contains(&"") {
             return Err(format!(
-                "`{text}` has an empty value; write empty text as \"\""
+                "`{text}` has an empty value; put no space after a comma, and write empty text as \"\""
             ));
         }
         if let Some(twice) = values.iter().duplicates().next() {

@@ -2,7 +2,8 @@
 //!
 //! Training proceeds in rungs. Each has three times the steps of the one before, and the last has all
 //! of a run's steps. After a rung, the best third of the settings goes on. A sweep without halving has only
-//! the last rung. The decision depends on nothing but the stored results, so a sweep can be resumed.
+//! the last rung. A setting that fails gives its place to the next best. The decision depends on nothing
+//! but the stored results and the failures, so a sweep can be resumed.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +15,8 @@ const FACTOR: usize = 3;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Progress {
     pub planned_steps: u64,
+    /// Whether `planned_steps` is only an upper bound, because the run finds its length when it starts.
+    pub is_length_unknown: bool,
     pub steps_done: u64,
     /// The held-out score after each evaluated step.
     pub scores: BTreeMap<u64, f64>,
@@ -28,7 +31,12 @@ pub struct Rung(pub u32);
 
 impl Progress {
     fn target(&self, rung: Rung) -> u64 {
-        let target = self.planned_steps.div_ceil(FACTOR.pow(rung.0) as u64);
+        let target = if self.is_length_unknown && rung != Rung(0) {
+            // After one step the length is known, and no rung has been passed.
+            1
+        } else {
+            self.planned_steps.div_ceil(FACTOR.pow(rung.0) as u64)
+        };
         if self.has_ended {
             return target.min(self.steps_done);
         }
@@ -52,6 +60,12 @@ pub fn mean_score(members: &[Progress], rung: Rung) -> Option<f64> {
     let score = |member: &Progress| Some(member.scores[&member.evaluated_step(rung)?]);
     let scores: Vec<f64> = members.iter().filter_map(score).collect();
     (!scores.is_empty()).then(|| scores.iter().sum::<f64>() / scores.len() as f64)
+}
+
+/// Whether all members of a setting have failed before their last evaluation, so that it can't win.
+pub fn has_failed(members: &[Progress]) -> bool {
+    let is_lost = |member: &Progress| member.has_failed && member.evaluated_step(Rung(0)).is_none();
+    members.iter().all(is_lost)
 }
 
 /// A member that has to train up to a step.
@@ -108,7 +122,9 @@ fn promoted(settings: &[Vec<Progress>], remaining: &[usize], rung: Rung) -> Vec<
     }
     // The sort is stable, so a tie goes to the setting that was listed first.
     ranked.sort_by(|(_, one), (_, other)| other.total_cmp(one));
-    ranked.truncate(ranked.len().div_ceil(FACTOR));
+    let places = ranked.len().div_ceil(FACTOR);
+    ranked.retain(|(setting, _)| !has_failed(&settings[*setting]));
+    ranked.truncate(places);
     promoted.extend(ranked.into_iter().map(|(setting, _)| setting));
     promoted
 }
@@ -159,6 +175,37 @@ mod tests {
             .for_each(|member| member.has_failed = true);
         settings[3][1].has_failed = true;
         assert_eq!(finish(&mut settings, first_rung(5)), [2, 2, 6, 18, 0]);
+    }
+
+    #[test]
+    fn settings_that_fail_after_their_promotion_are_replaced_until_one_finishes() {
+        for (failing, steps) in [
+            (4..5, [2, 2, 6, 18, 6]),
+            (3..5, [2, 6, 18, 6, 6]),
+            (1..5, [18, 6, 6, 6, 6]),
+            (0..5, [6; 5]),
+        ] {
+            let mut settings = untrained(5);
+            while let Some(job) = next_jobs(&settings, first_rung(5)).pop() {
+                let member = &mut settings[job.setting][job.member];
+                if job.step == 18 && failing.contains(&job.setting) {
+                    member.has_failed = true;
+                } else {
+                    member.steps_done = job.step;
+                    member.scores.insert(job.step, job.setting as f64);
+                }
+            }
+            let done: Vec<u64> = settings.iter().map(|one| one[0].steps_done).collect();
+            assert_eq!(done, steps, "{failing:?}");
+        }
+    }
+
+    #[test]
+    fn a_run_of_unknown_length_stops_to_report_it_only_for_halving() {
+        let mut settings = untrained(2);
+        settings[0][0].is_length_unknown = true;
+        assert_eq!(next_jobs(&settings, Rung(1))[0].step, 1);
+        assert_eq!(next_jobs(&settings, Rung(0))[0].step, 18);
     }
 
     #[test]

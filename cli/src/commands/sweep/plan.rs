@@ -1,23 +1,26 @@
 //! Expands a sweep into its members, chooses their devices, and validates all of them.
 
 use std::{
-    fs,
+    fs::{self, File},
     net::SocketAddr,
     path::{Path, PathBuf},
 };
 
 use tina_config::RunConfig;
-use tina_coordinator::{Preflight, load_config, preflight};
+use tina_coordinator::{Preflight, load_config, parse_config, preflight, restore};
 use tina_device::DeviceName;
 use tina_model::Gpu;
 use tina_reward::RewardKind;
-use tina_run_state::folder::JOURNAL_FILE;
+use tina_run_state::folder::{self, JOURNAL_FILE, LockHolder};
 use tina_sweep::{
     grid::{self, Axis},
     halving::{Rung, first_rung},
 };
 
-use super::Args;
+use super::{
+    Args, changes,
+    queue::{starts_anew, wait_until_unlocked},
+};
 use crate::{Failure, run};
 
 /// The keys that put a run on a device.
@@ -34,6 +37,8 @@ pub(super) struct Plan {
     /// Each entry trains one member at a time. `None` leaves the devices to the member's config.
     pub(super) devices: Vec<Option<DeviceName>>,
     pub(super) first_rung: Rung,
+    /// Keeps other sweeps out of the folder.
+    _lock: File,
 }
 
 pub(super) struct Setting {
@@ -43,71 +48,82 @@ pub(super) struct Setting {
 }
 
 pub(super) struct Member {
-    pub(super) config_file: PathBuf,
-    /// The overrides, except for the device.
-    pub(super) sets: Vec<String>,
-    /// The config with those overrides and its derived keys.
-    pub(super) config: RunConfig,
-    /// The files of reward programs that have changed since the member was last started.
-    pub(super) changed_programs: Vec<String>,
+    /// The config as it was when the sweep started, with the overrides. The member trains with this one,
+    /// so the user's files can be edited meanwhile.
+    pub(super) given: RunConfig,
+    pub(super) checked: Preflight,
 }
 
 impl Member {
+    async fn new(config_file: &Path, sets: &[String]) -> Result<Self, Failure> {
+        // The paths of a built-in config are relative to the current folder, unlike those of a written one.
+        let text = load_config(config_file, sets)?.to_toml();
+        let name = config_file.to_string_lossy();
+        let given = parse_config(&text, &name, &std::env::current_dir()?, &[])?;
+
+        // A member that only `run.store` has must be checked and ranked like a local one.
+        if given.run.store.is_some() && !starts_anew(&given)? {
+            wait_until_unlocked(&given.run_dir()).await;
+            restore(&given, |text| eprintln!("{}: {text}", given.run.name)).await?;
+        }
+
+        let config = given.clone();
+        let checked = tokio::task::spawn_blocking(move || preflight(config)).await??;
+        run::check_rewards(&checked.config, config_file).await?;
+        changes::check_unchanged(&checked)?;
+        Ok(Self { given, checked })
+    }
+
+    /// Returns the config with its derived keys.
+    pub(super) fn config(&self) -> &RunConfig {
+        &self.checked.config
+    }
+
     pub(super) fn name(&self) -> &str {
-        &self.config.run.name
+        &self.given.run.name
     }
 }
 
 impl Plan {
+    /// Also locks the sweep's folder, which is created only if all members are valid.
     pub(super) async fn new(args: &Args) -> Result<Self, Failure> {
+        check_no_stray_values(args)?;
         let base = load_config(&args.configs[0], &args.sets)?;
         let axes = axes(args, &base)?;
         let grid = grid::expand(&args.configs, &axes)?;
-        let name = args
-            .name
-            .clone()
-            .unwrap_or_else(|| format!("{}-sweep", base.run.name));
-        let named = [args.sets.clone(), vec![text_set("run.name", &name)]].concat();
-        let folder = std::path::absolute(load_config(&args.configs[0], &named)?.run_dir())?;
-        if folder.join(JOURNAL_FILE).exists() {
-            return Err(format!(
-                "{} is a run; give the sweep another --name",
-                folder.display()
-            )
-            .into());
+        let folder = sweep_folder(args, &base)?;
+        let mut lock = None;
+        if folder.is_dir() {
+            lock = Some(lock_folder(&folder)?);
         }
         let devices = devices(args, &base, &axes)?;
         let mut shared = args.sets.clone();
         shared.extend(sweep_sets(&base, &folder, devices.len())?);
         let is_halving = args.halving || base.sweep.halving;
 
-        let mut first: Option<Preflight> = None;
-        let mut settings = Vec::new();
+        let mut settings: Vec<Setting> = Vec::new();
         for setting in grid {
             let mut members = Vec::new();
-            for member in setting.members {
+            for planned in setting.members {
                 let sets = [
                     &shared[..],
-                    &member.sets,
-                    &[text_set("run.name", &member.name)],
+                    &planned.sets,
+                    &[text_set("run.name", &planned.name)],
+                    &run::overrides(devices[0], &[]),
                 ]
                 .concat();
-                let checked = check_member(&setting.config, &sets, devices[0]).await;
-                let in_member = |error| member_error(&folder, &member.name, &error);
-                let checked = checked.map_err(in_member)?;
-                check_comparable(&checked, first.as_ref()).map_err(in_member)?;
-                if is_halving && checked.config.eval.patience > 0 {
+                let in_member = |error| member_error(&folder, &planned.name, &error);
+                let member = Member::new(&setting.config, &sets).await;
+                let member = member.map_err(in_member)?;
+                let first = settings.first().map_or(&members, |first| &first.members);
+                let first = first.first().map(|first| &first.checked);
+                check_comparable(&member.checked, first).map_err(in_member)?;
+                if is_halving && member.config().eval.patience > 0 {
                     return Err("halving adds evaluations, which would change where eval.patience ends a run; \
                                 add --set eval.patience=0"
                         .into());
                 }
-                members.push(Member {
-                    config_file: setting.config.clone(),
-                    sets,
-                    config: checked.config.clone(),
-                    changed_programs: checked.changed_programs.clone(),
-                });
-                first.get_or_insert(checked);
+                members.push(member);
             }
             settings.push(Setting {
                 label: setting.label,
@@ -115,8 +131,11 @@ impl Plan {
                 members,
             });
         }
+        changes::check_same_commits(settings.iter().flat_map(|setting| &setting.members))?;
+
         Ok(Self {
             first_rung: first_rung(if is_halving { settings.len() } else { 1 }),
+            _lock: lock.map_or_else(|| lock_folder(&folder), Ok)?,
             folder,
             settings,
             devices,
@@ -126,6 +145,53 @@ impl Plan {
     pub(super) fn members(&self) -> impl Iterator<Item = &Member> {
         self.settings.iter().flat_map(|setting| &setting.members)
     }
+}
+
+/// Values that are separated by spaces end up among the configs.
+fn check_no_stray_values(args: &Args) -> Result<(), Failure> {
+    let Some(axis) = args.vary.last() else {
+        return Ok(());
+    };
+    let is_stray = |path: &&PathBuf| {
+        let is_toml = path
+            .extension()
+            .is_some_and(|extension| extension == "toml");
+        !is_toml && !path.is_file() && path.as_os_str() != "quickstart"
+    };
+    // A single argument is meant as the config, whatever its name.
+    match args.configs.iter().find(is_stray) {
+        Some(stray) if args.configs.len() > 1 => Err(format!(
+            "{} is not a config file. Give each key its own --vary, and separate its values by commas: \
+             --vary {}=VALUE,VALUE",
+            stray.display(),
+            axis.key
+        )
+        .into()),
+        _ => Ok(()),
+    }
+}
+
+fn sweep_folder(args: &Args, base: &RunConfig) -> Result<PathBuf, Failure> {
+    let name = args
+        .name
+        .clone()
+        .unwrap_or_else(|| format!("{}-sweep", base.run.name));
+    let named = [args.sets.clone(), vec![text_set("run.name", &name)]].concat();
+    let folder = std::path::absolute(load_config(&args.configs[0], &named)?.run_dir())?;
+    if folder.join(JOURNAL_FILE).exists() {
+        return Err(format!(
+            "{} is a run; give the sweep another --name",
+            folder.display()
+        )
+        .into());
+    }
+    Ok(folder)
+}
+
+fn lock_folder(folder: &Path) -> Result<File, Failure> {
+    fs::create_dir_all(folder)
+        .map_err(|error| format!("{}: {error}", run::shortest(folder).display()))?;
+    Ok(folder::lock(folder, LockHolder::Sweep)?)
 }
 
 fn member_error(folder: &Path, name: &str, error: &Failure) -> String {
@@ -244,20 +310,6 @@ fn sweep_sets(
     Ok(sets)
 }
 
-async fn check_member(
-    config_file: &Path,
-    sets: &[String],
-    device: Option<DeviceName>,
-) -> Result<Preflight, Failure> {
-    let (path, sets) = (
-        config_file.to_owned(),
-        [sets, &run::overrides(device, &[])].concat(),
-    );
-    let checked = tokio::task::spawn_blocking(move || preflight(&path, &sets)).await??;
-    run::check_rewards(&checked.config, config_file).await?;
-    Ok(checked)
-}
-
 fn check_comparable(member: &Preflight, first: Option<&Preflight>) -> Result<(), Failure> {
     let config = &member.config;
     if !config.eval.after || config.eval_examples() == 0 {
@@ -265,13 +317,6 @@ fn check_comparable(member: &Preflight, first: Option<&Preflight>) -> Result<(),
             "a sweep compares the final evaluations, so it needs eval.after and held-out examples"
                 .into(),
         );
-    }
-    if member.steps_done > config.run.steps {
-        let (done, steps) = (member.steps_done, config.run.steps);
-        return Err(format!(
-            "it has already trained {done} steps, and run.steps is {steps}; restore that"
-        )
-        .into());
     }
     let Some(first) = first else { return Ok(()) };
     let other = &first.config.run.name;

@@ -10,6 +10,8 @@ use std::{
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use rustix::process::{Pid, Signal, kill_process};
+use tina_config::RunConfig;
+use tina_coordinator::InputDigests;
 use tina_device::DeviceName;
 use tina_run_state::{
     folder::{self, JOURNAL_FILE, LockHolder, end_of_log},
@@ -19,6 +21,7 @@ use tina_sweep::halving::Job;
 use tokio::{process::Command, sync::watch, time::Instant};
 
 use super::{
+    changes,
     plan::{Member, Plan},
     results::Results,
 };
@@ -62,6 +65,8 @@ impl<'a> Queue<'a> {
                 && let Some(device) = free.pop_front()
                 && let Some(job) = waiting.pop_front()
             {
+                let on_device = device.map_or_else(String::new, |device| format!(" on {device}"));
+                eprintln!("{}{on_device}", results.describe_start(job));
                 running.push(async move { (job, device, self.train(job, device).await) });
             }
             let Some((job, device, outcome)) = running.next().await else {
@@ -79,15 +84,20 @@ impl<'a> Queue<'a> {
 
     async fn train(&self, job: Job, device: Option<DeviceName>) -> Result<(), Failure> {
         let member = &self.plan.settings[job.setting].members[job.member];
-        let on_device = device.map_or_else(String::new, |device| format!(" on {device}"));
-        eprintln!(
-            "{}: training to step {}{on_device}",
-            member.name(),
-            job.step
-        );
-        wait_until_unlocked(&member.config.run_dir()).await;
-        let log = self.log_path(member)?;
-        let mut child = command(member, job.step, device, &log)?.spawn()?;
+        wait_until_unlocked(&member.config().run_dir()).await;
+        check_same_inputs(member).await?;
+        changes::record_changed_rewards(member)?;
+
+        let config_file = self
+            .subfolder("configs")?
+            .join(format!("{}.toml", member.name()));
+        fs::write(&config_file, member.given.to_toml())
+            .map_err(|error| format!("{}: {error}", config_file.display()))?;
+        let log = self
+            .subfolder("logs")?
+            .join(format!("{}.log", member.name()));
+        let mut child = command(member, &config_file, job.step, device, &log)?.spawn()?;
+
         let pid = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
         // This copy hasn't seen any stop, so one from before the start is passed on too.
         let mut stops = self.stops.clone();
@@ -108,30 +118,45 @@ impl<'a> Queue<'a> {
         Err(failure_reason(status, &log).into())
     }
 
-    fn log_path(&self, member: &Member) -> Result<PathBuf, Failure> {
-        let logs = self.plan.folder.join("logs");
-        fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
-        Ok(logs.join(format!("{}.log", member.name())))
+    fn subfolder(&self, name: &str) -> Result<PathBuf, Failure> {
+        let path = self.plan.folder.join(name);
+        fs::create_dir_all(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        Ok(path)
     }
+}
+
+/// Fails if the member would get other inputs than those that were validated, possibly days ago.
+async fn check_same_inputs(member: &Member) -> Result<(), Failure> {
+    let config = member.given.clone();
+    let inputs = tokio::task::spawn_blocking(move || InputDigests::read(config)).await??;
+    match inputs.changed_since(&member.checked.inputs) {
+        Some(input) => Err(format!("{input} has changed since the sweep was started").into()),
+        None => Ok(()),
+    }
+}
+
+/// A run that failed before its first step starts again, because its config may have been corrected.
+pub(super) fn starts_anew(config: &RunConfig) -> Result<bool, Failure> {
+    let journal = JournalReader::open(&config.run_dir().join(JOURNAL_FILE))?;
+    Ok(journal.map(|journal| journal.steps_done()).transpose()? == Some(0))
 }
 
 fn command(
     member: &Member,
+    config_file: &Path,
     step: u64,
     device: Option<DeviceName>,
     log: &Path,
 ) -> Result<Command, Failure> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg("up").arg(&member.config_file);
+    command.arg("up").arg(config_file);
     command.arg(format!("--stop-after={step}"));
     command.arg(format!("--exit-with-parent={}", std::process::id()));
-    // A run that failed before its first step starts again, because its config may have been corrected.
-    let journal = JournalReader::open(&member.config.run_dir().join(JOURNAL_FILE))?;
-    if journal.map(|journal| journal.steps_done()).transpose()? != Some(0) {
+    if !starts_anew(&member.given)? {
         command.arg("--resume-or-start");
     }
-    for set in member.sets.iter().chain(&run::overrides(device, &[])) {
-        command.args(["--set", set]);
+    for set in run::overrides(device, &[]) {
+        command.arg("--set").arg(set);
     }
     let output = File::options().create(true).append(true).open(log);
     let output = output.map_err(|error| format!("{}: {error}", log.display()))?;
@@ -143,7 +168,7 @@ fn command(
 }
 
 /// If the folder stays locked, the member's own start reports who holds it.
-async fn wait_until_unlocked(run_dir: &Path) {
+pub(super) async fn wait_until_unlocked(run_dir: &Path) {
     let deadline = Instant::now() + LOCK_PATIENCE;
     while run_dir.is_dir()
         && folder::lock(run_dir, LockHolder::Coordinator).is_err()

@@ -1,21 +1,36 @@
 //! The result of a sweep, as a table and as JSON.
 
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::PathBuf,
+};
 
 use serde::Serialize;
-use tina_run_state::caveats;
+use tina_run_state::{atomic::replace_file, caveats};
 use tina_sweep::{
     comparison::{Difference, mean, paired_difference},
-    halving::{Progress, Rung, mean_score},
+    halving::{Progress, Rung, has_failed, mean_score, next_jobs},
 };
 
 use super::{
+    changes::{changed_rewards, stored_config},
     plan::{Member, Plan, Setting},
     results::{MemberResult, Results, example_scores},
 };
 use crate::{Failure, run, words};
 
 const WINNER_FILE: &str = "winner.toml";
+
+/// These keys affect a score, and can differ between runs without being varied, mostly through their
+/// defaults.
+const CONDITIONS: [&str; 5] = [
+    "eval.samples",
+    "eval.temperature",
+    "eval.top_p",
+    "eval.max_tokens",
+    "model.dtype",
+];
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -29,11 +44,15 @@ pub(super) struct Report {
     folder: PathBuf,
     metric: Metric,
     examples: usize,
-    /// The best comes first. Settings that were stopped earlier follow those that trained longer.
+    /// The best comes first. Settings that were stopped earlier follow those that trained longer, and
+    /// those that have failed come last.
     settings: Vec<SettingReport>,
-    /// The config that repeats the best setting's first run, once that setting is finished.
+    /// The config that repeats the best setting's first run, once the sweep is finished.
     winner_config: Option<PathBuf>,
     caveats: Vec<String>,
+    /// Whether no run is left to train.
+    #[serde(skip)]
+    is_finished: bool,
 }
 
 #[derive(Serialize)]
@@ -42,6 +61,8 @@ struct SettingReport {
     values: BTreeMap<String, String>,
     /// Whether the scores are those after all steps.
     finished: bool,
+    #[serde(skip)]
+    has_failed: bool,
     mean: Option<f64>,
     min: Option<f64>,
     max: Option<f64>,
@@ -68,6 +89,7 @@ struct Standing<'a> {
     results: &'a [MemberResult],
     rung: Rung,
     mean: Option<f64>,
+    has_failed: bool,
 }
 
 impl<'a> Standing<'a> {
@@ -81,6 +103,7 @@ impl<'a> Standing<'a> {
             results,
             rung,
             mean: mean_score(&progress, rung),
+            has_failed: has_failed(&progress),
         }
     }
 
@@ -104,7 +127,7 @@ impl<'a> Standing<'a> {
             let step = result.progress.evaluated_step(self.rung);
             RunReport {
                 name: member.name().to_owned(),
-                seed: member.config.run.seed,
+                seed: member.config().run.seed,
                 step,
                 score: step.map(|step| result.progress.scores[&step]),
                 error: result.error.clone(),
@@ -116,6 +139,7 @@ impl<'a> Standing<'a> {
             label: self.setting.label.clone(),
             values: self.setting.values.iter().cloned().collect(),
             finished: self.mean.is_some() && self.rung == Rung(0),
+            has_failed: self.has_failed,
             mean: self.mean,
             min: scores().reduce(f64::min),
             max: scores().reduce(f64::max),
@@ -141,14 +165,15 @@ impl<'a> Standing<'a> {
 }
 
 impl Report {
-    /// Also writes the winner's config.
+    /// Also writes the winner's config, or removes that of an earlier table if there is no winner.
     pub(super) fn new(plan: &Plan, results: &Results<'_>) -> Result<Self, Failure> {
         let settings = plan.settings.iter().zip(&results.members);
         let mut standings: Vec<Standing<'_>> = settings
             .map(|(setting, results)| Standing::new(setting, results, plan.first_rung))
             .collect();
         let score = |standing: &Standing<'_>| standing.mean.unwrap_or(f64::NEG_INFINITY);
-        standings.sort_by(|a, b| a.rung.cmp(&b.rung).then(score(b).total_cmp(&score(a))));
+        let class = |standing: &Standing<'_>| (standing.has_failed, standing.rung);
+        standings.sort_by(|a, b| class(a).cmp(&class(b)).then(score(b).total_cmp(&score(a))));
         let best = &standings[0];
         let mut settings = vec![best.report(None)];
         for other in &standings[1..] {
@@ -158,11 +183,21 @@ impl Report {
                 &best.example_scores(other.rung)?,
             )));
         }
+
+        let is_finished = next_jobs(&results.progress(), plan.first_rung).is_empty();
         let mut evals = results.members.iter().flatten().flat_map(|one| &one.evals);
         let is_graded = evals.any(|eval| eval.reward.is_some());
         let winner = best
             .members()
             .find(|(_, one)| one.progress.evaluated_step(Rung(0)).is_some());
+        let winner_config = match winner {
+            Some((member, _)) if is_finished => Some(write_winner(plan, member)?),
+            _ => {
+                remove_winner(plan)?;
+                None
+            }
+        };
+
         let mut report = Self {
             folder: plan.folder.clone(),
             metric: if is_graded {
@@ -170,15 +205,15 @@ impl Report {
             } else {
                 Metric::Accuracy
             },
-            examples: best.setting.members[0].config.eval_examples(),
+            examples: best.setting.members[0].config().eval_examples(),
             settings,
-            winner_config: winner
-                .map(|(member, _)| write_winner(plan, member))
-                .transpose()?,
+            winner_config,
             caveats: Vec::new(),
+            is_finished,
         };
         report.caveats = report.own_caveats();
-        report.caveats.extend(changed_programs(plan));
+        report.caveats.extend(changed_reward_caveats(plan)?);
+        report.caveats.extend(unequal_conditions(plan));
         report.caveats.extend(settings_without_effect(&standings));
         report
             .caveats
@@ -188,6 +223,22 @@ impl Report {
 
     fn own_caveats(&self) -> Vec<String> {
         let mut caveats = Vec::new();
+        if !self.is_finished {
+            caveats.push("The sweep is unfinished, so it has no winner yet.".to_owned());
+        }
+        let best = &self.settings[0];
+        if best.finished
+            && best
+                .runs
+                .iter()
+                .any(|run| run.error.is_some() && run.score.is_none())
+        {
+            caveats.push(
+                "The best setting's mean leaves out its failed runs, so it may be too high."
+                    .to_owned(),
+            );
+        }
+
         let scored = self
             .settings
             .iter()
@@ -206,7 +257,8 @@ impl Report {
                     .to_owned(),
             );
         }
-        if scored.clone().any(|setting| !setting.finished) {
+        let is_stopped = |setting: &SettingReport| !setting.finished && !setting.has_failed;
+        if self.is_finished && scored.clone().any(is_stopped) {
             caveats.push(
                 "A setting that was stopped early is compared with the best one at that step, and might have \
                  caught up. The same sweep without halving continues it."
@@ -237,8 +289,13 @@ impl Report {
         ];
         let mut rows = vec![head.map(str::to_owned)];
         rows.extend(self.settings.iter().map(|setting| setting.row(self.metric)));
-        if self.settings[0].mean.is_some() {
-            rows[1][5] = "best".to_owned();
+        if self.settings[0].mean.is_some() && !self.settings[0].has_failed {
+            let label = if self.is_finished {
+                "best"
+            } else {
+                "best so far"
+            };
+            rows[1][5] = label.to_owned();
         }
         lines.extend(words::columns(&rows));
         lines.push(String::new());
@@ -306,7 +363,11 @@ impl SettingReport {
             (scored > 0).then(|| format!("{:.0}", mean(&steps))),
             self.mean.map(plain),
             range,
-            difference,
+            if self.has_failed {
+                Some("failed".to_owned())
+            } else {
+                difference
+            },
             Some(format!("{:.1}", self.minutes)),
             (self.cost_usd > 0.0).then(|| words::cost("", self.cost_usd)),
         ];
@@ -314,19 +375,46 @@ impl SettingReport {
     }
 }
 
-fn changed_programs(plan: &Plan) -> Vec<String> {
-    let mut members_by_file: BTreeMap<&str, u64> = BTreeMap::new();
-    for file in plan.members().flat_map(|member| &member.changed_programs) {
-        *members_by_file.entry(file).or_default() += 1;
+fn changed_reward_caveats(plan: &Plan) -> Result<Vec<String>, Failure> {
+    let mut members_by_change: BTreeMap<String, u64> = BTreeMap::new();
+    for member in plan.members() {
+        for change in changed_rewards(member)? {
+            *members_by_change.entry(change).or_default() += 1;
+        }
     }
-    let caveat = |(file, count)| {
+    let caveat = |(change, count)| {
         format!(
-            "The program file {file} has changed since it scored {}, so the results may not be comparable. \
+            "{change} has changed since it scored {}, so the results may not be comparable. \
              To train all runs anew, give the sweep another --name.",
             words::count(count, "run")
         )
     };
-    members_by_file.into_iter().map(caveat).collect()
+    Ok(members_by_change.into_iter().map(caveat).collect())
+}
+
+/// Names the [`CONDITIONS`] in which the runs differ although the table doesn't show them.
+fn unequal_conditions(plan: &Plan) -> Vec<String> {
+    let mut values_by_key: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for config in plan.members().map(Member::config) {
+        for key in config.keys() {
+            let has_no_effect = key.key == "eval.top_p" && config.eval.temperature == 0.0;
+            if CONDITIONS.contains(&&*key.key) && !has_no_effect {
+                values_by_key.entry(key.key).or_default().insert(key.value);
+            }
+        }
+    }
+    for (varied, _) in &plan.settings[0].values {
+        values_by_key.remove(varied);
+    }
+    values_by_key.retain(|_, values| values.len() > 1);
+
+    let caveat = |(key, values): (String, BTreeSet<String>)| {
+        format!(
+            "The runs also differ in {key} ({}), which affects their scores.",
+            Vec::from_iter(values).join(", ")
+        )
+    };
+    values_by_key.into_iter().map(caveat).collect()
 }
 
 /// Names the settings whose first seed has trained the same adapter as that of a better one.
@@ -348,7 +436,11 @@ fn settings_without_effect(standings: &[Standing<'_>]) -> Vec<String> {
 
 /// Writes the member's config, as that of a run of its own beside the sweep.
 fn write_winner(plan: &Plan, member: &Member) -> Result<PathBuf, Failure> {
-    let mut config = member.config.clone();
+    let mut config = member.config().clone();
+    if config.data.epochs.is_some() {
+        // The number of steps was unknown when the sweep started.
+        config = stored_config(&config)?;
+    }
     let name = plan
         .folder
         .file_name()
@@ -367,6 +459,16 @@ fn write_winner(plan: &Plan, member: &Member) -> Result<PathBuf, Failure> {
         member.name(),
         config.to_toml()
     );
-    fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
+    replace_file(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
     Ok(path)
+}
+
+fn remove_winner(plan: &Plan) -> Result<(), Failure> {
+    let path = plan.folder.join(WINNER_FILE);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(format!("{}: {error}", path.display()).into())
+        }
+        _ => Ok(()),
+    }
 }

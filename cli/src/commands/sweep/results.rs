@@ -7,9 +7,7 @@ use tina_proto::{
     version::{Digest, hex, sha256},
 };
 use tina_run_state::{
-    Completion, RewardValue, RoundId,
-    folder::JOURNAL_FILE,
-    journal::{self, JournalReader},
+    Completion, RewardValue, RoundId, folder::JOURNAL_FILE, journal::JournalReader,
     summary::reward_of,
 };
 use tina_sweep::{
@@ -17,7 +15,10 @@ use tina_sweep::{
     halving::{Job, Progress},
 };
 
-use super::plan::{Member, Plan};
+use super::{
+    changes::stored_config,
+    plan::{Member, Plan},
+};
 use crate::Failure;
 
 /// This file in a member's folder says that the run has ended by itself before its planned steps.
@@ -47,51 +48,70 @@ fn score(record: &EvalRecord) -> f64 {
 
 fn open_journal(member: &Member) -> Result<Option<JournalReader>, Failure> {
     Ok(JournalReader::open(
-        &member.config.run_dir().join(JOURNAL_FILE),
+        &member.config().run_dir().join(JOURNAL_FILE),
     )?)
 }
 
 /// Identifies a run that has ended, and the limits that may have ended it. With others it can go on.
 fn ended_text(member: &Member, journal: &JournalReader) -> Result<String, Failure> {
-    let config = &member.config;
+    let config = member.config();
+    let (run_id, steps) = (journal.run_id()?, journal.steps_done()?);
     let limits = (
         config.run.max_hours,
+        config.run.max_steps_without_signal,
         config.cost.budget_usd,
         config.eval.patience,
     );
-    let settings = format!(
-        "{limits:?} {} {}",
-        config.run.steps,
-        journal::fingerprint(config)
-    );
-    let (run_id, steps) = (journal.run_id()?, journal.steps_done()?);
+    // A run without a step isn't compared with its stored config, so any change must restart it.
+    let settings = if steps == 0 {
+        member.given.to_toml()
+    } else {
+        format!("{limits:?}")
+    };
     let digest = hex(&sha256(settings.as_bytes())[..8]);
     Ok(format!(
         "{run_id} ended after step {steps}, with the settings {digest}\n"
     ))
 }
 
+/// Whether the run has ended by itself, and would not go on if it were resumed.
+fn has_ended(member: &Member, journal: &JournalReader) -> Result<bool, Failure> {
+    let noted = fs::read_to_string(member.config().run_dir().join(ENDED_FILE));
+    if noted.unwrap_or_default() == ended_text(member, journal)? {
+        return Ok(true);
+    }
+    // That file is missing if the limit was reached at the end of a rung, or if `run.store` had the run.
+    let counters = journal.counters()?;
+    let limit = counters.time_limit(member.config());
+    Ok(limit.is_some_and(|(seconds, _)| counters.elapsed_seconds >= seconds))
+}
+
 fn read_member(member: &Member) -> Result<MemberResult, Failure> {
     let mut result = MemberResult::default();
-    result.progress.planned_steps = member.config.run.steps;
+    let progress = &mut result.progress;
+    progress.planned_steps = member.checked.max_steps;
+    progress.is_length_unknown = member.config().data.epochs.is_some();
     let Some(journal) = open_journal(member)? else {
         return Ok(result);
     };
-    let ended = fs::read_to_string(member.config.run_dir().join(ENDED_FILE));
-    let counters = journal.counters()?;
+
     result.evals = journal.evals()?;
-    result.progress.steps_done = journal.steps_done()?;
-    result.progress.scores = result
-        .evals
-        .iter()
-        .map(|one| (one.step, score(one)))
-        .collect();
-    result.progress.has_ended = ended.unwrap_or_default() == ended_text(member, &journal)?;
-    if result.progress.steps_done > 0 {
-        result.adapter = journal.adapter_digest(result.progress.steps_done)?;
+    let scores = result.evals.iter().map(|one| (one.step, score(one)));
+    progress.scores = scores.collect();
+    progress.steps_done = journal.steps_done()?;
+    let is_evaluated = progress.scores.contains_key(&progress.steps_done);
+    progress.has_ended = is_evaluated && has_ended(member, &journal)?;
+    if progress.steps_done > 0 {
+        result.adapter = journal.adapter_digest(progress.steps_done)?;
+        if progress.is_length_unknown {
+            progress.planned_steps = stored_config(member.config())?.run.steps;
+            progress.is_length_unknown = false;
+        }
     }
+
+    let counters = journal.counters()?;
     result.seconds = counters.elapsed_seconds;
-    result.cost_usd = counters.cost_usd(&member.config);
+    result.cost_usd = counters.cost_usd(member.config());
     Ok(result)
 }
 
@@ -100,7 +120,7 @@ pub(super) fn example_scores(member: &Member, step: u64) -> Result<Vec<f64>, Fai
     let journal =
         open_journal(member)?.ok_or_else(|| format!("{} has been deleted", member.name()))?;
     let completions = journal.batch(RoundId::eval(step))?;
-    let name = member.config.eval.reward.as_deref().unwrap_or_default();
+    let name = member.config().eval.reward.as_deref().unwrap_or_default();
     let is_graded = journal
         .evals()?
         .iter()
@@ -152,10 +172,11 @@ impl<'a> Results<'a> {
 
     pub(super) fn record_success(&mut self, job: Job) -> Result<(), Failure> {
         let member = self.member(job);
+        let progress = read_member(member)?.progress;
         if let Some(journal) = open_journal(member)?
-            && journal.steps_done()? < job.step
+            && progress.steps_done < job.step.min(progress.planned_steps)
         {
-            let path = member.config.run_dir().join(ENDED_FILE);
+            let path = member.config().run_dir().join(ENDED_FILE);
             fs::write(&path, ended_text(member, &journal)?)
                 .map_err(|error| format!("{}: {error}", path.display()))?;
         }
@@ -173,6 +194,15 @@ impl<'a> Results<'a> {
         let result = &mut self.members[job.setting][job.member];
         result.progress.has_failed = true;
         result.error = Some(error);
+    }
+
+    pub(super) fn describe_start(&self, job: Job) -> String {
+        let name = self.member(job).name();
+        let progress = &self.members[job.setting][job.member].progress;
+        if progress.is_length_unknown && job.step == progress.planned_steps {
+            return format!("{name}: training to its last step");
+        }
+        format!("{name}: training to step {}", job.step)
     }
 
     /// Says in one line how a job has ended.
