@@ -1,5 +1,5 @@
 //! Tests how a worker on another machine joins: with a join file, without the model, and with
-//! credentials or weights that the coordinator refuses.
+//! credentials or weights that the coordinator refuses. Also tests how such a run is monitored.
 
 use std::{
     fs,
@@ -140,7 +140,9 @@ fn a_refusal_is_explained_on_both_sides() {
     other.write_model([32, 64, 4, 2]);
     let other_model = other.path("model").display().to_string();
     let ca = "runs/.credentials/certs-localhost/ca.pem";
-    let cases: [(&[&str], &str, &str); 4] = [
+    assert_eq!(other.run(&["certs"]).status, Some(0));
+    let other_ca = other.path("certs/ca.pem").display().to_string();
+    let cases: [(&[&str], &str, &str); 5] = [
         (
             &["--join", "worker.join", "--model", &other_model],
             "the model's files differ",
@@ -159,6 +161,11 @@ fn a_refusal_is_explained_on_both_sides() {
         (
             &["--coordinator", &address],
             "give its CA certificate with --ca",
+            "without TLS, this run only reports its status",
+        ),
+        (
+            &["--coordinator", &address, "--ca", &other_ca],
+            "invalid peer certificate",
             "the TLS handshake failed",
         ),
     ];
@@ -166,6 +173,98 @@ fn a_refusal_is_explained_on_both_sides() {
         assert_fails_with(&worker(&bench, arguments).output().unwrap(), on_worker);
         wait_for_warning(&bench, &mut up, on_coordinator);
     }
+}
+
+#[test]
+fn this_machine_reads_the_status_without_credentials_and_can_do_no_more() {
+    let bench = Bench::new();
+    let mut up = open_run(&bench, &[]);
+    let address = up.address();
+    let shown = bench.run(&["status", "--json", "--coordinator", &address]);
+    assert_eq!(shown.summary()["run_id"], status(&bench)["run_id"]);
+    let stop = bench.run(&["control", "stop", "--coordinator", &address]);
+    assert_eq!(stop.status, Some(1));
+    assert!(
+        stop.stderr.contains("only reports its status"),
+        "{}",
+        stop.stderr
+    );
+    drop(up);
+
+    // A user who has set a token wants it to be required.
+    fs::write(bench.path("token"), bench.run(&["token", "--new"]).stdout).unwrap();
+    fs::remove_dir_all(bench.path("runs/open")).unwrap();
+    let mut up = open_run(&bench, &["--set", "cluster.token_file=token"]);
+    let shown = bench.run(&["status", "--coordinator", &up.address()]);
+    assert_eq!(shown.status, Some(1));
+    assert!(
+        shown.stderr.contains("use its join file"),
+        "{}",
+        shown.stderr
+    );
+}
+
+/// Starts a coordinator without workers, and waits until it has written both join files.
+fn open_coordinator(bench: &Bench, name: &str, more: &[&str]) -> Up {
+    let operator_file = bench.path(&format!("runs/.credentials/{name}-operator.join"));
+    let _ = fs::remove_file(&operator_file);
+    let mut up = bench.coordinator_with(name, &[&["--join-file", "worker.join"], more].concat());
+    up.wait("the join files", |_| operator_file.exists());
+    up
+}
+
+#[test]
+fn an_operator_needs_one_file_which_is_for_one_run() {
+    let bench = Bench::new();
+    let mut first = open_coordinator(&bench, "first", &[]);
+    let same_port = format!("cluster.listen={}", first.address());
+    let remote = Bench::new();
+    let original = bench.path("runs/.credentials/first-operator.join");
+    let mode = fs::metadata(&original).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+    fs::copy(&original, remote.path("operator.join")).unwrap();
+
+    // Clients without a join file verify the certificate by the address.
+    let mut file: toml::Table = fs::read_to_string(original).unwrap().parse().unwrap();
+    file.remove("server_name").unwrap();
+    fs::write(remote.path("by-address.join"), file.to_string()).unwrap();
+    for name in ["operator.join", "by-address.join"] {
+        remote.run(&["status", "--json", "--join", name]).summary();
+    }
+    let mistaken = bench.run(&["status", "--join", "worker.join"]);
+    assert!(mistaken.stderr.contains("this is a worker's join file"));
+    let output = worker(&remote, &["--join", "operator.join"]).output();
+    assert_fails_with(&output.unwrap(), "this is an operator's join file");
+
+    let stop = || remote.run(&["control", "stop", "--join", "operator.join"]);
+    assert_eq!(stop().status, Some(0));
+    assert_eq!(
+        first.finish().summary_of_stopped()["end"]["reason"],
+        "operator"
+    );
+    let _second = open_coordinator(&bench, "second", &["--set", &same_port]);
+    let refused = stop();
+    assert_eq!(refused.status, Some(1));
+    assert!(refused.stderr.contains("another run"), "{}", refused.stderr);
+}
+
+#[test]
+fn a_resumed_run_keeps_the_port_of_its_join_file_unless_that_is_taken() {
+    let bench = Bench::new();
+    let port_of_run = |more: &[&str]| -> u16 {
+        let mut up = open_coordinator(&bench, "open", more);
+        let port = up.address().rsplit_once(':').unwrap().1.to_owned();
+        let file = fs::read_to_string(bench.path("worker.join")).unwrap();
+        assert!(file.contains(&format!(":{port}\"")), "{port}");
+        up.signal("TERM");
+        up.finish().summary_of_stopped();
+        port.parse().unwrap()
+    };
+    let first = port_of_run(&[]);
+    let with_default_address = ["--resume", "--set", "cluster.listen=127.0.0.1:7461"];
+    assert_eq!(port_of_run(&with_default_address), first);
+    let _taken = std::net::TcpListener::bind(("127.0.0.1", first)).unwrap();
+    assert_ne!(port_of_run(&with_default_address), first);
 }
 
 #[test]

@@ -28,6 +28,7 @@ mod layers;
 mod limits;
 mod long_runs;
 mod membership;
+mod monitoring;
 mod operation;
 mod origin;
 mod pass_rates;

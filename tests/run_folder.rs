@@ -73,13 +73,32 @@ fn a_closed_terminal_ends_a_run_in_order() {
     let mut up = Bench::launch(command, bench.path("runs/shell"));
     up.wait_for_step(2);
     up.signal("HUP");
-    // After SIGHUP, the process's output is discarded.
+    // After SIGHUP, output to a pipe is discarded.
     assert_eq!(up.finish().status, Some(3));
     let status = json(&bench, &["status", "shell", "--json"]);
     assert_eq!(status["phase"], "stopped");
     let steps = status["step"].as_u64().unwrap() + 1;
     let more = ["--resume", "--set", &format!("run.steps={steps}")];
     assert_eq!(bench.up("shell", &more).finish().summary()["steps"], steps);
+}
+
+#[test]
+fn a_closed_terminal_doesnt_silence_output_to_a_file() {
+    let bench = Bench::new();
+    let mut command = bench.command("coordinator", "logged");
+    restore_hangup_signal(&mut command);
+    command.stdout(std::fs::File::create(bench.path("output")).unwrap());
+    let coordinator = bench.spawn_role(command);
+    let start = std::time::Instant::now();
+    while !bench.path("runs/logged/coordinator.addr").exists() {
+        assert!(start.elapsed() < crate::support::PATIENCE, "no address");
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    coordinator.signal("HUP");
+    assert_eq!(coordinator.exit_status(), Some(3));
+    let output = std::fs::read_to_string(bench.path("output")).unwrap();
+    assert!(output.contains("stopped by SIGHUP"), "{output}");
+    assert!(bench.joined_log().contains("Resume with"));
 }
 
 #[test]

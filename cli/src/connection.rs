@@ -2,6 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 use tina_device::DeviceName;
@@ -14,7 +15,10 @@ use tina_net::{
 };
 use tina_run::load_stored_config;
 
-use tina_run_state::folder::ADDRESS_FILE;
+use tina_run_state::{
+    attempt,
+    folder::{CONFIG_FILE, is_locked_by_coordinator},
+};
 use tokio::time::Instant;
 
 use crate::Failure;
@@ -143,23 +147,38 @@ pub(crate) struct Join {
     /// Exit when the parent process with this id exits
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) exit_with_parent: Option<u32>,
+    /// Join only the run with this id
+    #[arg(long, value_name = "ID", hide = true, conflicts_with = "run")]
+    run_id: Option<String>,
 }
 
 impl Join {
     /// Returns the connection options. With `--run`, this waits until the coordinator has written
-    /// its address.
+    /// its address, and every reconnect reads the folder again.
     pub(crate) async fn client_options(&self, role: Role) -> Result<ClientOptions, Failure> {
-        let Some(run) = &self.run else {
+        let Some(run) = self.run.clone() else {
             let coordinator = self.coordinator.as_deref().unwrap_or_default();
-            return self.credentials.client_options(coordinator, role);
+            let mut options = self.credentials.client_options(coordinator, role)?;
+            options.run_id.clone_from(&self.run_id);
+            return Ok(options);
         };
-        let until = Instant::now() + RUN_DEADLINE;
-        loop {
-            match options_for_run(run, &self.credentials, role) {
-                Err(_) if Instant::now() < until => tokio::time::sleep(RUN_INTERVAL).await,
-                found => return found,
-            }
+
+        if attempt::coordinator_address(&run).is_none() {
+            tracing::info!("waiting for a coordinator in {}", run.display());
         }
+        let until = Instant::now() + RUN_DEADLINE;
+        let mut options = loop {
+            match options_for_run(&run, &self.credentials, role) {
+                Err(_) if Instant::now() < until => tokio::time::sleep(RUN_INTERVAL).await,
+                found => break found?,
+            }
+        };
+
+        let credentials = self.credentials.clone();
+        options.locator = Some(Arc::new(move |_| {
+            options_for_run(&run, &credentials, role).map_err(|error| error.to_string())
+        }));
+        Ok(options)
     }
 
     /// Returns the id under which this process registers with the coordinator.
@@ -170,13 +189,13 @@ impl Join {
 
 /// Returns the connection options for the run in `run_dir`. The address is read from the file that
 /// the coordinator writes there. Credentials missing from `given` are taken from the run's config.
+/// Calls name the folder's run, so another run that has taken the address refuses them.
 pub(crate) fn options_for_run(
     run_dir: &Path,
     given: &Credentials,
     role: Role,
 ) -> Result<ClientOptions, Failure> {
-    let path = run_dir.join("config.toml");
-    if !path.exists() {
+    if !run_dir.join(CONFIG_FILE).exists() {
         return Err(format!(
             "{}: not the folder of a run (it has no config.toml); give a folder like runs/NAME, or the \
              coordinator with --coordinator URL",
@@ -189,13 +208,8 @@ pub(crate) fn options_for_run(
         (None, None) => config.client_files(role).unzip(),
         (cert, key) => (cert.clone(), key.clone()),
     };
-    let url = std::fs::read_to_string(run_dir.join(ADDRESS_FILE)).map_err(|_| {
-        format!(
-            "{}: no coordinator is running for this run; `tina up {} --resume` resumes it",
-            run_dir.display(),
-            path.display()
-        )
-    })?;
+    let url = attempt::coordinator_address(run_dir).ok_or_else(|| no_coordinator(run_dir))?;
+    let run_id = attempt::run_id(run_dir)?.ok_or_else(|| no_coordinator(run_dir))?;
     let ca = config.ca_file().map(PathBuf::from);
     let token_file = config.cluster.token_file.map(PathBuf::from);
     let credentials = Credentials {
@@ -204,5 +218,19 @@ pub(crate) fn options_for_run(
         cert,
         key,
     };
-    credentials.client_options(url.trim(), role)
+    Ok(ClientOptions {
+        run_id: Some(run_id),
+        ..credentials.client_options(&url, role)?
+    })
+}
+
+fn no_coordinator(run_dir: &Path) -> String {
+    let (folder, config) = (run_dir.display(), run_dir.join(CONFIG_FILE));
+    if is_locked_by_coordinator(run_dir) {
+        return format!("{folder}: the coordinator is starting or exiting; try again in a moment");
+    }
+    format!(
+        "{folder}: no coordinator is running for this run; `tina up {} --resume` resumes it",
+        config.display()
+    )
 }

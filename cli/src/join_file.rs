@@ -1,5 +1,5 @@
-//! A join file has everything that a worker on another machine needs to connect: the coordinator's
-//! address, the worker's token, and the certificates.
+//! A join file has everything that a worker or an operator on another machine needs to connect: the
+//! coordinator's address, the role's token, and the certificates.
 
 use std::{
     fs,
@@ -19,11 +19,35 @@ use tina_net::{
 
 use crate::{Failure, remote_workers};
 
-const HEADER: &str =
+const WORKER_HEADER: &str =
     "# A join file for `tina rollout-worker --join`. Keep it private, like a password.\n";
+const OPERATOR_HEADER: &str = "# A join file for `tina status --join` and `tina control --join`. \
+                               Keep it private, like a password.\n";
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Holder {
+    /// The files of earlier releases name no role.
+    #[default]
+    Worker,
+    Operator,
+}
+
+impl From<Role> for Holder {
+    fn from(role: Role) -> Self {
+        match role {
+            Role::Worker | Role::Learner => Self::Worker,
+            Role::Reader | Role::Operator => Self::Operator,
+        }
+    }
+}
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct JoinFile {
+    #[serde(default)]
+    role: Holder,
+    /// An operator's file is for one run. A worker's is also for the later runs at its address.
+    run_id: Option<String>,
     coordinator: String,
     /// The coordinator's other addresses, if it has several and the config chooses none.
     #[serde(default)]
@@ -38,8 +62,8 @@ pub(crate) struct JoinFile {
 }
 
 impl JoinFile {
-    /// Collects a worker's credentials for the coordinator of `config`, which listens on `port`.
-    pub(crate) fn new(config: &RunConfig, port: u16) -> Result<Self, Failure> {
+    /// Collects the credentials of `role` for the coordinator of `config`, which listens on `port`.
+    pub(crate) fn new(config: &RunConfig, role: Role, port: u16) -> Result<Self, Failure> {
         let read = |path: &Path| {
             fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))
         };
@@ -47,27 +71,51 @@ impl JoinFile {
             .ca_file()
             .map(|path| read(path.as_ref()))
             .transpose()?;
-        let (cert, key) = config.client_files(Role::Worker).unzip();
+        let (cert, key) = config.client_files(role).unzip();
         let scheme = if ca.is_some() { "https" } else { "http" };
         let url = |address: &Advertised| format!("{scheme}://{}", address.with_port(port));
-        let mut urls: Vec<String> = Advertised::all(config)?.iter().map(url).collect();
+        let cluster = &config.cluster;
+        let addresses = Advertised::all(cluster.advertise.as_deref(), cluster.listen.parse()?)?;
+        let mut urls: Vec<String> = addresses.iter().map(url).collect();
         let coordinator = urls.remove(0);
         // Without TLS, a worker couldn't tell the coordinator from a stranger at a private address.
         if ca.is_none() {
             urls.clear();
         }
         Ok(Self {
+            role: role.into(),
+            run_id: None,
             coordinator,
             other_addresses: urls,
             server_name: remote_workers::server_name(config),
-            token: config
-                .token()?
-                .map(|secret| role_token(&secret, Role::Worker)),
+            token: config.token()?.map(|secret| role_token(&secret, role)),
             // A file with the coordinator's certificate may have its private key too.
             ca: ca.as_deref().map(certificates_only),
             cert: cert.as_deref().map(read).transpose()?,
             key: key.as_deref().map(read).transpose()?,
         })
+    }
+
+    pub(crate) fn for_run(self, run_id: Option<String>) -> Self {
+        Self { run_id, ..self }
+    }
+
+    /// Reads a join file, and fails if it is that of another role.
+    pub(crate) fn read_for(role: Role, path: &Path) -> Result<Self, Failure> {
+        let file = Self::read(path)?;
+        if file.role == role.into() {
+            return Ok(file);
+        }
+        let problem = match file.role {
+            Holder::Worker => {
+                "this is a worker's join file, which can't monitor or control a run; use the \
+                 operator's, whose path `tina up --join-file` prints (runs/.credentials/NAME-operator.join)"
+            }
+            Holder::Operator => {
+                "this is an operator's join file; a worker needs the FILE of `tina up --join-file FILE`"
+            }
+        };
+        Err(format!("{}: {problem}", path.display()).into())
     }
 
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
@@ -102,7 +150,11 @@ impl JoinFile {
 
     /// Replaces the file atomically. Only its owner can read it.
     pub(crate) fn write(&self, path: &Path) -> Result<(), Failure> {
-        let text = HEADER.to_owned() + &toml::to_string(self)?;
+        let header = match self.role {
+            Holder::Worker => WORKER_HEADER,
+            Holder::Operator => OPERATOR_HEADER,
+        };
+        let text = header.to_owned() + &toml::to_string(self)?;
         let write = || -> io::Result<()> {
             let mut file = tempfile::NamedTempFile::new_in(folder_of(path))?;
             file.write_all(text.as_bytes())?;
@@ -117,7 +169,16 @@ impl JoinFile {
         all.cloned().collect::<Vec<_>>().join(" or ")
     }
 
-    pub(crate) fn into_client_options(self) -> ClientOptions {
+    pub(crate) fn port(&self) -> Option<u16> {
+        self.coordinator.rsplit_once(':')?.1.parse().ok()
+    }
+
+    /// `address` replaces the file's addresses, as is needed behind NAT or for a tunnel.
+    pub(crate) fn into_client_options(mut self, address: Option<&str>) -> ClientOptions {
+        if let Some(address) = address {
+            address.clone_into(&mut self.coordinator);
+            self.other_addresses.clear();
+        }
         let identity = self.cert.zip(self.key).map(|(cert, key)| ClientIdentity {
             cert_pem: cert.into_bytes(),
             key_pem: key.into_bytes(),
@@ -129,6 +190,8 @@ impl JoinFile {
             token: self.token,
             ca_pem: self.ca.map(String::into_bytes),
             identity,
+            run_id: self.run_id,
+            locator: None,
         }
     }
 }
@@ -154,18 +217,17 @@ pub(crate) struct Advertised {
     /// A name, or an IP address without brackets.
     pub(crate) host: String,
     /// This is set if it differs from the port that the coordinator listens on.
-    port: Option<u16>,
+    pub(crate) port: Option<u16>,
 }
 
 impl Advertised {
     /// Returns `cluster.advertise`, or the address that the coordinator listens on. If that is a
     /// wildcard, returns the IPv4 address of every interface, or else the machine's name. The list
     /// is never empty.
-    fn all(config: &RunConfig) -> Result<Vec<Self>, Failure> {
-        if let Some(text) = &config.cluster.advertise {
+    pub(crate) fn all(advertise: Option<&str>, listen: SocketAddr) -> Result<Vec<Self>, Failure> {
+        if let Some(text) = advertise {
             return Ok(vec![Self::parse(text)]);
         }
-        let listen: SocketAddr = config.cluster.listen.parse()?;
         let mut ips = vec![listen.ip()];
         if listen.ip().is_unspecified() {
             ips = if_addrs::get_if_addrs()?

@@ -5,6 +5,7 @@
 //! - `run` implements the subcommands `up` and `coordinator`.
 //! - `remote_workers` opens a run to other machines, and `join_file` carries their credentials.
 //! - `policy` loads a model for `sample`, `serve` and `logprobs`.
+//! - `target` finds the coordinator for `status` and `control`.
 //! - `allocator`, `connection`, `shutdown` and `logging` are shared by several commands.
 
 mod allocator;
@@ -21,6 +22,7 @@ mod remote_workers;
 mod run;
 mod shutdown;
 mod status_text;
+mod target;
 mod words;
 
 use std::{pin::Pin, process::ExitCode};
@@ -63,7 +65,8 @@ struct Cli {
 enum Command {
     /// Train a model: start the coordinator, the learner and the rollout workers of a config, and show progress
     ///
-    /// Ctrl-C finishes the current step, saves, and prints how to resume; a second Ctrl-C exits at once.
+    /// Ctrl-C, SIGTERM and SIGHUP (a closed terminal) finish the current step, save, and print how to resume; a second
+    /// signal exits at once. Under nohup, the run outlives its terminal.
     Up(RunArgs),
     Init(init::Args),
     Try(try_config::Args),

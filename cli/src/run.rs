@@ -11,6 +11,7 @@ use tina_coordinator::{
     CoordinatorError, CoordinatorOptions, load_config, load_config_before_resume,
     load_resumed_config,
 };
+use tina_net::auth::Role;
 use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
 
 pub(crate) use self::display::RunDisplay;
@@ -40,7 +41,7 @@ pub(crate) struct RunArgs {
     #[arg(long, conflicts_with_all = ["resume", "resume_or_start"])]
     overwrite: bool,
     /// Let workers on other machines join, and write the file that they need (`tina rollout-worker
-    /// --join FILE`). Listens beyond loopback, and creates a token and certificates if the config has none
+    /// --join FILE`), and one for an operator. Listens beyond loopback, and creates a token and certificates if the config has none
     #[arg(long, value_name = "FILE")]
     join_file: Option<PathBuf>,
     /// Evaluate and end after this step. The learning rate follows the whole run's schedule, so --resume gives
@@ -62,9 +63,14 @@ impl RunArgs {
         if let Some(path) = &self.join_file {
             JoinFile::check_destination(path)?;
             let config = load_config_before_resume(&self.config, &sets)?;
-            sets.extend(remote_workers::overrides(&config)?);
+            let earlier_file = (self.resume || self.resume_or_start).then_some(path.as_path());
+            sets.extend(remote_workers::overrides(&config, earlier_file)?);
             // The file is written once the port is known. Missing credentials are reported now.
-            JoinFile::new(&load_config_before_resume(&self.config, &sets)?, 0)?;
+            JoinFile::new(
+                &load_config_before_resume(&self.config, &sets)?,
+                Role::Worker,
+                0,
+            )?;
         }
         Ok(sets)
     }

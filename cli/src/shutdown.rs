@@ -1,7 +1,10 @@
 //! Detects shutdown requests: a signal, or the exit of the parent process.
 
-use std::{fs::File, panic, pin::Pin, time::Duration};
+use std::{fs::File, io, os::fd::AsFd, panic, pin::Pin, time::Duration};
 
+use rustix::fs::{FileType, fstat};
+use tina_coordinator::StopRequests;
+use tina_run_state::StopCause;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{oneshot, watch},
@@ -67,47 +70,72 @@ where
 /// this process ignores Ctrl-C, which the parent also receives and handles, and shuts down when the
 /// parent exits.
 pub(crate) async fn requested(parent: Option<u32>) {
+    next_request(parent).await;
+}
+
+/// Like [`requested`], and returns the cause.
+pub(crate) async fn next_request(parent: Option<u32>) -> StopCause {
     let terminated = terminated();
-    match parent {
+    let cause = match parent {
         None => tokio::select! {
-            () = terminated => {}
-            () = next(SignalKind::interrupt()) => {}
+            cause = terminated => cause,
+            () = next(SignalKind::interrupt()) => StopCause::Sigint,
         },
         Some(parent) => {
             // Installing a handler keeps SIGINT from killing the process.
             let _interrupts = signal(SignalKind::interrupt());
             tokio::select! {
-                () = terminated => {}
-                () = parent_gone(parent) => tracing::warn!("the parent process has exited"),
+                cause = terminated => cause,
+                () = parent_gone(parent) => {
+                    tracing::warn!("the parent process has exited");
+                    return StopCause::ParentExit;
+                }
             }
         }
-    }
+    };
+    tracing::info!("received {cause}");
+    cause
 }
 
-/// Counts the shutdown requests in `count`, for ever. A parent that has exited is a new request at
+/// Adds the shutdown requests to `requests`, for ever. A parent that has exited is a new request at
 /// each interval, so the run doesn't wait for the end of a long step.
-pub(crate) async fn count_requests(parent: Option<u32>, count: watch::Sender<u32>) {
+pub(crate) async fn count_requests(parent: Option<u32>, requests: watch::Sender<StopRequests>) {
     loop {
-        requested(parent).await;
-        count.send_modify(|count| *count += 1);
-        if parent.is_some_and(|parent| parent != std::os::unix::process::parent_id()) {
+        let cause = next_request(parent).await;
+        requests.send_modify(|requests| requests.add(cause));
+        if cause == StopCause::ParentExit {
             tokio::time::sleep(PARENT_INTERVAL).await;
         }
     }
 }
 
-/// Resolves on SIGTERM or SIGHUP. After SIGHUP, output is redirected to /dev/null so that printing
-/// doesn't fail.
-async fn terminated() {
+/// Resolves on SIGTERM or SIGHUP.
+async fn terminated() -> StopCause {
     tokio::select! {
-        () = next(SignalKind::terminate()) => {}
+        () = next(SignalKind::terminate()) => StopCause::Sigterm,
         () = next(SignalKind::hangup()), if !ignores_hangups() => {
-            if let Ok(nowhere) = File::options().write(true).open("/dev/null") {
-                let _ = rustix::stdio::dup2_stdout(&nowhere);
-                let _ = rustix::stdio::dup2_stderr(&nowhere);
-            }
+            discard_output_unless_to_file();
+            StopCause::Sighup
         }
     }
+}
+
+/// Printing to a closed terminal fails, and so does printing to a pipe whose reader, such as `tee`,
+/// got the same SIGHUP. That would end the process before it has saved its work.
+fn discard_output_unless_to_file() {
+    let Ok(nowhere) = File::options().write(true).open("/dev/null") else {
+        return;
+    };
+    if !is_regular_file(io::stdout()) {
+        let _ = rustix::stdio::dup2_stdout(&nowhere);
+    }
+    if !is_regular_file(io::stderr()) {
+        let _ = rustix::stdio::dup2_stderr(&nowhere);
+    }
+}
+
+fn is_regular_file(stream: impl AsFd) -> bool {
+    fstat(stream).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile)
 }
 
 /// Whether the process was started with SIGHUP ignored, as `nohup` does.

@@ -7,9 +7,16 @@ use tina_proto::v1;
 use tina_run_state::{
     answers::labels_text,
     notes::{has_completions, percent},
+    summary::best_step,
 };
 
 use crate::words;
+
+/// These limits keep the status on one screen, however long the run and however large its cluster.
+const MAX_WORKERS: usize = 8;
+/// This applies to warnings, to notes and to the explanations of workers' states.
+const MAX_MESSAGES: usize = 3;
+const MAX_MESSAGE_CHARACTERS: usize = 400;
 
 /// Renders the text that `tina status` prints.
 pub(crate) fn to_text(status: &v1::RunStatus) -> String {
@@ -21,7 +28,7 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
     lines.push(format!(
         "{}: {}, step {}/{}, policy {}",
         status.run_id,
-        words::phase_progress(status),
+        state(status),
         status.step,
         status.steps,
         words::version(status.version.as_ref()),
@@ -45,8 +52,7 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
             status.improvement
         ));
     }
-    lines.extend(status.warnings.iter().map(|text| format!("warning {text}")));
-    lines.extend(status.notes.iter().map(|text| format!("note: {text}")));
+    add_warnings_and_notes(&mut lines, status);
     if !status.bottleneck.is_empty() {
         lines.push(format!("bottleneck: {}", status.bottleneck));
     }
@@ -68,6 +74,46 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
     ));
     add_steps(&mut lines, status);
     lines.join("\n") + "\n"
+}
+
+/// Returns the phase of a run in progress, and otherwise the state that the list of runs shows.
+fn state(status: &v1::RunStatus) -> String {
+    match (&status.end, status.phase()) {
+        (Some(end), _) => end.state.clone(),
+        (None, v1::Phase::Unspecified) => "running".to_owned(),
+        (None, _) => words::phase_progress(status),
+    }
+}
+
+/// Cuts text to a part of one line.
+pub(crate) fn shorten(text: &str, max_characters: usize) -> String {
+    let text = text.replace(char::is_control, " ");
+    match text.char_indices().nth(max_characters) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text,
+    }
+}
+
+/// Adds the newest warnings and the first notes. A note stays whole, because its end is the remedy.
+fn add_warnings_and_notes(lines: &mut Vec<String>, status: &v1::RunStatus) {
+    let older = status.warnings.len().saturating_sub(MAX_MESSAGES);
+    if older > 0 {
+        lines.push("earlier warnings are in the run's warnings.txt".to_owned());
+    }
+    for warning in &status.warnings[older..] {
+        lines.push(format!(
+            "warning {}",
+            shorten(warning, MAX_MESSAGE_CHARACTERS)
+        ));
+    }
+
+    let notes = status.notes.iter().take(MAX_MESSAGES);
+    lines.extend(notes.map(|text| format!("note: {text}")));
+    let hidden = status.notes.len().saturating_sub(MAX_MESSAGES);
+    if hidden > 0 {
+        let more = words::count(hidden as u64, "more note");
+        lines.push(format!("{more} in --json and on the dashboard"));
+    }
 }
 
 /// Formats each phase's time and share. Runs of earlier releases have no such times.
@@ -119,13 +165,42 @@ fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
     if workers.is_empty() {
         return add_recent_workers(lines, status);
     }
+    let mut shown: Vec<&v1::WorkerStatus> = workers.iter().collect();
+    shown.sort_by_key(|worker| urgency(worker));
+    let hidden = shown.split_off(shown.len().min(MAX_WORKERS));
+    shown.sort_by_key(|worker| &worker.worker_id);
+
     let mut rows = vec![WORKER_COLUMNS.map(str::to_owned)];
-    rows.extend(workers.iter().map(worker_row));
+    rows.extend(shown.iter().copied().map(worker_row));
     lines.extend(words::columns(&rows));
-    for worker in workers {
-        if worker.state != worker.state_name() {
-            lines.push(format!("worker {}: {}", worker.worker_id, worker.state));
+    if !hidden.is_empty() {
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for worker in hidden {
+            *counts.entry(worker.state_name()).or_default() += 1;
         }
+        let counts = counts
+            .iter()
+            .map(|(state, count)| format!("{count} {state}"));
+        let counts = counts.collect::<Vec<_>>().join(", ");
+        lines.push(format!("other workers: {counts}; --json lists all"));
+    }
+
+    shown.retain(|worker| worker.state != worker.state_name());
+    shown.sort_by_key(|worker| urgency(worker));
+    for worker in shown.into_iter().take(MAX_MESSAGES) {
+        let state = shorten(&worker.state, MAX_MESSAGE_CHARACTERS);
+        lines.push(format!("worker {}: {state}", worker.worker_id));
+    }
+}
+
+/// Orders the workers for a table that has no room for all: those in trouble come first, and those
+/// that are gone last, because spot machines leave many of them behind.
+fn urgency(worker: &v1::WorkerStatus) -> u8 {
+    match worker.state_name() {
+        "refused" | "failing" | "unresponsive" => 0,
+        "lost" => 2,
+        "left" => 3,
+        _ => 1,
     }
 }
 
@@ -139,7 +214,8 @@ fn add_recent_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
         total.idle_seconds += one.idle_seconds;
         total.tokens += one.tokens;
     }
-    for (id, total) in totals {
+    let hidden = totals.len().saturating_sub(MAX_WORKERS);
+    for (id, total) in totals.into_iter().take(MAX_WORKERS) {
         lines.push(format!(
             "worker {id} in the last {}: {:.0} tokens per busy second, busy {}, idle {}",
             words::steps(status.tail.len() as u64),
@@ -147,6 +223,10 @@ fn add_recent_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
             words::clock(total.busy_seconds),
             words::clock(total.idle_seconds),
         ));
+    }
+    if hidden > 0 {
+        let more = words::count(hidden as u64, "more worker");
+        lines.push(format!("{more} in --json"));
     }
 }
 
@@ -193,10 +273,30 @@ fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
         lines.push(words::step_timing(last));
         lines.extend(last.learner.as_ref().map(words::log_prob_difference));
     }
-    lines.extend(status.evals.iter().map(words::evaluation));
+    add_evaluations(lines, &status.evals);
     let labels = status.evals.last().map(|eval| &*eval.labels);
     if let Some(labels) = labels_text(labels.unwrap_or_default()) {
         lines.push(format!("correct per label: {labels}"));
+    }
+}
+
+/// Adds the first, the best and the latest evaluation.
+fn add_evaluations(lines: &mut Vec<String>, evals: &[v1::EvalRecord]) {
+    let best = best_step(evals);
+    let mut shown = 0;
+    for (at, eval) in evals.iter().enumerate() {
+        if at == 0 || at + 1 == evals.len() || Some(eval.step) == best {
+            lines.push(words::evaluation(eval));
+            shown += 1;
+        }
+    }
+    if shown < evals.len()
+        && let Some(best) = best
+    {
+        let all = evals.len();
+        lines.push(format!(
+            "the best of {all} evaluations is that after step {best}; --json has all"
+        ));
     }
 }
 
@@ -314,6 +414,46 @@ mod tests {
         assert_eq!(json["version"]["digest"], "ab".repeat(32));
         assert_eq!(json["workers"][0]["slots_used"], 12);
         assert_eq!(json["learner"], Value::Null);
+    }
+
+    #[test]
+    fn a_long_run_on_a_large_cluster_fits_one_screen() {
+        let eval = |step| v1::EvalRecord {
+            step,
+            accuracy_low: if step == 700 { 0.9 } else { 0.1 },
+            ..Default::default()
+        };
+        let worker = |number| v1::WorkerStatus {
+            worker_id: format!("w{number:03}"),
+            state: match number {
+                299 => "refused: other weights".into(),
+                250.. => "ready".into(),
+                _ => "lost: the connection broke".into(),
+            },
+            ..Default::default()
+        };
+        let status = v1::RunStatus {
+            evals: (0..=2000).map(eval).collect(),
+            workers: (0..300).map(worker).collect(),
+            warnings: (1..=5)
+                .map(|n| format!("w{n} {}", "x".repeat(2000)))
+                .collect(),
+            notes: vec!["advice".to_owned(); 9],
+            ..Default::default()
+        };
+        let text = to_text(&status);
+        assert!(text.lines().count() <= 30 && text.len() < 3000, "{text}");
+        for part in [
+            "after step 0:",
+            "after step 700:",
+            "after step 2000:",
+            "warning w5",
+            "6 more notes",
+            "worker w299: refused: other weights",
+            "other workers: 250 lost, 42 ready",
+        ] {
+            assert!(text.contains(part), "{part}:\n{text}");
+        }
     }
 
     #[test]

@@ -35,6 +35,7 @@ mod programs;
 mod records;
 pub mod scoring;
 pub mod services;
+mod stop_requests;
 mod supervise;
 mod teacher;
 mod training;
@@ -43,8 +44,11 @@ mod weight_type;
 pub use caller::{Caller, CallerInput, CallerOptions};
 pub use check::{explain_config, load_config, load_config_before_resume, load_resumed_config};
 pub use derive::fill_unset;
-pub use driver::{CoordinatorError, RunEvent, RunSummary, missing_tracker_warning, restore};
+pub use driver::{
+    CoordinatorError, Interruption, RunEvent, RunSummary, missing_tracker_warning, restore,
+};
 pub use preflight::{Input, InputDigests, Preflight, changed_programs, preflight};
+pub use stop_requests::StopRequests;
 pub use tina_run::parse_config;
 pub use training::{CoordinatorOptions, run};
 pub use weight_type::widest_that_fits;

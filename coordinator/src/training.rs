@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    Caller,
+    Caller, StopRequests,
     derive::{fill_unset, learning_rate_advice},
     driver::{
         CoordinatorError, PreparedRun, RunEvent, RunSummary, check_backends, check_training_gpus,
@@ -62,7 +62,7 @@ pub struct CoordinatorOptions {
 pub fn run(
     options: CoordinatorOptions,
     events: mpsc::UnboundedSender<RunEvent>,
-    mut shutdown: watch::Receiver<u32>,
+    mut shutdown: watch::Receiver<StopRequests>,
 ) -> BoxFuture<'static, Result<RunSummary, CoordinatorError>> {
     // The future is boxed so that it is compiled once here, not in every program that awaits it.
     Box::pin(async move {
@@ -155,7 +155,7 @@ async fn load_inputs(
     options: &CoordinatorOptions,
     earlier: &EarlierStart,
     events: &mpsc::UnboundedSender<RunEvent>,
-    shutdown: &mut watch::Receiver<u32>,
+    shutdown: &mut watch::Receiver<StopRequests>,
 ) -> Result<Inputs, CoordinatorError> {
     let note = |text: String| drop(events.send(RunEvent::Note(text)));
     let source = &options.config.model.source;

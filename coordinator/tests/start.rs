@@ -19,7 +19,7 @@ fn refused(config: RunConfig, resume: bool, overwrite: bool) -> CoordinatorError
         ..new_run(config)
     };
     let (events, _heard) = tokio::sync::mpsc::unbounded_channel();
-    let (_shutdown, asked) = tokio::sync::watch::channel(0);
+    let (_shutdown, asked) = tokio::sync::watch::channel(tina_coordinator::StopRequests::default());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let run = tina_coordinator::run(options, events, asked);
     let run = async { tokio::time::timeout(Duration::from_secs(30), run).await };
@@ -31,7 +31,7 @@ fn begin(config: RunConfig) {
     let address = tokio::sync::watch::channel(String::new()).0;
     let coordinator = Coordinator::start(config, &address);
     while !matches!(coordinator.events.recv(), Ok(RunEvent::Bound { .. })) {}
-    coordinator.shutdown.send(1).unwrap();
+    coordinator.request_stop();
     assert!(coordinator.finish().unwrap().stopped_early);
 }
 
@@ -147,7 +147,7 @@ fn without_the_token_only_health_answers() {
         let mut changes = watch.await.unwrap().into_inner();
         let mut next = async || changes.message().await.unwrap().unwrap().status();
         assert_eq!(next().await, tonic_health::ServingStatus::Serving.into());
-        coordinator.shutdown.send(2).unwrap();
+        coordinator.interrupt();
         assert_eq!(next().await, tonic_health::ServingStatus::NotServing.into());
     });
     let error = coordinator.finish().unwrap_err();
@@ -230,6 +230,6 @@ fn with_a_certificate_only_tls_answers_and_reflection_tells_the_services() {
         .iter()
         .any(|service| service.name == "tina.v1.Ranks");
     assert!(!has_ranks, "only learners serve it");
-    coordinator.shutdown.send(1).unwrap();
+    coordinator.request_stop();
     assert!(coordinator.finish().unwrap().stopped_early);
 }

@@ -318,7 +318,7 @@ fn start_coordinator(
                     }
                 }
             });
-            let (_ask, asked) = watch::channel(0);
+            let (_ask, asked) = watch::channel(tina_coordinator::StopRequests::default());
             let ended = tina_coordinator::run(options, events, asked).await;
             say.tell(format_args!("the coordinator ends: {}", ended.is_ok()));
             *summary.lock().unwrap() = Some(ended?);

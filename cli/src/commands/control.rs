@@ -2,12 +2,11 @@
 
 use tina_net::{
     auth::Role,
-    client::{call, connect, control_client, reason, status_client},
+    client::{call, control_client, reason},
 };
-use tina_proto::v1::{ControlRequest, StatusRequest};
+use tina_proto::v1::ControlRequest;
 
-use super::status::Target;
-use crate::Failure;
+use crate::{Failure, target::Target};
 
 /// Pause, resume or stop a run
 #[derive(Debug, clap::Args)]
@@ -29,14 +28,8 @@ enum ControlAction {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let options = args.target.client_options(Role::Operator)?;
-    let channel = connect(&options).await?;
-    let mut status = status_client(channel.clone(), options.interceptor()?);
-    let status = status.get_status(call(StatusRequest {})).await;
-    let run_dir = status
-        .map(|status| status.into_inner().run_dir)
-        .unwrap_or_default();
-    let mut client = control_client(channel, options.interceptor()?);
+    let coordinator = args.target.reach(Role::Operator).await?;
+    let mut client = control_client(coordinator.channel, coordinator.interceptor);
     let request = call(ControlRequest {});
     let reply = match args.order {
         ControlAction::Pause => client.pause(request).await,
@@ -44,6 +37,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         ControlAction::Stop => client.stop(request).await,
     };
     let reply = reply.map_err(|status| reason(&status))?;
+    let run_dir = coordinator.status.run_dir;
     println!("{run_dir}: {}", reply.into_inner().message);
     Ok(())
 }

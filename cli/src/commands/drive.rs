@@ -10,9 +10,10 @@ use std::{
 
 use serde_json::{Value, json};
 use tina_coordinator::{
-    Caller, CallerInput, CallerOptions, CoordinatorOptions, RunEvent, load_config,
+    Caller, CallerInput, CallerOptions, CoordinatorOptions, RunEvent, StopRequests, load_config,
     load_config_before_resume, load_resumed_config,
 };
+use tina_run_state::StopCause;
 use tokio::sync::{mpsc, watch};
 
 use super::show::RunDashboard;
@@ -85,15 +86,14 @@ async fn drive(args: &Args, to_caller: &mpsc::UnboundedSender<Value>) -> Result<
     }
 
     let (caller, input) = Caller::new(to_caller.clone(), args.caller_options()?);
-    let (stop, stops) = watch::channel(0);
+    let (stop, stops) = watch::channel(StopRequests::default());
     let (end_of_input, parent) = (stop.clone(), args.parent);
     thread::spawn(move || {
         read_commands(&input);
-        end_of_input.send_replace(1);
+        request_stop(&end_of_input, StopCause::Script);
     });
     tokio::spawn(async move {
-        shutdown::requested(parent).await;
-        stop.send_replace(1);
+        request_stop(&stop, shutdown::next_request(parent).await);
     });
 
     let (events, received) = mpsc::unbounded_channel();
@@ -118,6 +118,16 @@ async fn drive(args: &Args, to_caller: &mpsc::UnboundedSender<Value>) -> Result<
         Err(error) if error.is_stop() => Err(Stopped.into()),
         Err(error) => Err(error.into()),
     }
+}
+
+/// A script that exits also closes standard input, and these two requests must not add up to an
+/// immediate stop.
+fn request_stop(stop: &watch::Sender<StopRequests>, cause: StopCause) {
+    stop.send_modify(|requests| {
+        if !requests.any() {
+            requests.add(cause);
+        }
+    });
 }
 
 /// Passes on the caller's commands until it closes standard input or exits.

@@ -1,11 +1,12 @@
 //! `tina learner-rank`: runs an additional data-parallel rank, which computes the gradients for
 //! part of each batch.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc};
 use tina_device::DeviceName;
 
 use tina_learner::ranks::{ADDRESS_FILE, Rank0, RankOptions};
-use tina_net::auth::Role;
+use tina_net::{auth::Role, client::ClientOptions};
+use tina_run_state::attempt;
 
 use crate::{
     Failure,
@@ -35,6 +36,9 @@ pub(crate) struct Args {
     /// Exit when the parent process with this id exits
     #[arg(long, value_name = "PID", hide = true)]
     exit_with_parent: Option<u32>,
+    /// Join only the run with this id
+    #[arg(long, value_name = "ID", hide = true)]
+    run_id: Option<String>,
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -46,7 +50,15 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         }
     };
     let id = super::process_id(args.id.as_deref(), "learner-rank")?;
-    let client = args.credentials.client_options("", Role::Learner)?;
+    let mut client = args.credentials.client_options("", Role::Learner)?;
+    client.run_id.clone_from(&args.run_id);
+    if let (None, Some(run)) = (&args.run_id, args.run.clone()) {
+        // A learner that was killed leaves its address in the folder.
+        client.locator = Some(Arc::new(move |options| {
+            let run_id = attempt::run_id(&run).map_err(|error| error.to_string())?;
+            Ok(ClientOptions { run_id, ..options })
+        }));
+    }
     let mut options = RankOptions::new(rank0, client, id);
     options.device = args.device;
     options.give_up_after = args.reconnect.timeout();

@@ -60,7 +60,9 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
 /// Resolves a run argument, which is either a path or the name of a run under `runs/`.
 pub(crate) fn folder(run: &Path) -> PathBuf {
     let kept = Path::new(RUNS).join(run);
-    if !run.join(JOURNAL_FILE).exists() && kept.join(JOURNAL_FILE).exists() {
+    // A sweep, or a run that is still starting, has no journal.
+    let is_only_match = !run.exists() && kept.is_dir();
+    if is_only_match || !run.join(JOURNAL_FILE).exists() && kept.join(JOURNAL_FILE).exists() {
         kept
     } else {
         run.to_owned()

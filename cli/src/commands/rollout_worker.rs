@@ -15,7 +15,7 @@ use crate::{Failure, connection::Join, join_file::JoinFile, shutdown};
 pub(crate) struct Args {
     /// File with the coordinator's address and this worker's credentials, from `tina up
     /// --join-file`. --coordinator overrides its address
-    #[arg(long = "join", value_name = "FILE", conflicts_with_all = ["run", "token_file", "ca", "cert", "key"])]
+    #[arg(long = "join", value_name = "FILE", conflicts_with_all = ["run", "run_id", "token_file", "ca", "cert", "key"])]
     join_file: Option<PathBuf>,
     #[command(flatten)]
     join: Join,
@@ -34,12 +34,8 @@ impl Args {
         let Some(path) = &self.join_file else {
             return self.join.client_options(Role::Worker).await;
         };
-        let mut options = JoinFile::read(path)?.into_client_options();
-        if let Some(url) = &self.join.coordinator {
-            options.url.clone_from(url);
-            options.other_urls.clear();
-        }
-        Ok(options)
+        let file = JoinFile::read_for(Role::Worker, path)?;
+        Ok(file.into_client_options(self.join.coordinator.as_deref()))
     }
 }
 

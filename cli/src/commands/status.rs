@@ -1,51 +1,24 @@
 //! `tina status`: prints a run's progress and the state of its cluster.
 
+mod list;
+mod watch;
+
 use std::path::{Path, PathBuf};
 
-use tina_dashboard::{RunListEntry, Runs};
-use tina_net::{
-    auth::Role,
-    client::{ClientOptions, STREAM_OPEN_DEADLINE, call, connect, reason, status_client},
-};
-use tina_proto::v1;
+use tina_dashboard::Runs;
+use tina_net::auth::Role;
+use tina_proto::v1::{Phase, RunStatus};
 use tina_run::{Overrides, Run};
-use tina_run_state::{folder::ADDRESS_FILE, summary::status_of_ended_run};
-use tokio::time::timeout;
-use tonic::{Request, transport::Channel};
+use tina_run_state::{
+    attempt::coordinator_address, folder::is_locked_by_coordinator, summary::status_from_folder,
+};
 
-use super::report;
-use crate::{Failure, connection, progress::Progress, status_text, words};
-
-/// Unrelated runs differ in more settings than fit into a line. `--json` has all of them.
-const MAX_LISTED_SETTINGS: usize = 4;
-const MAX_VALUE_CHARACTERS: usize = 30;
-
-/// Selects a coordinator by its run's folder or by its address.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Target {
-    /// Folder of the run on this machine, e.g. runs/quickstart, or its name under runs/
-    #[arg(value_name = "RUN_DIR", conflicts_with = "coordinator")]
-    run_dir: Option<PathBuf>,
-    /// Address of the coordinator [default: http://127.0.0.1:7461]
-    #[arg(long, value_name = "URL")]
-    coordinator: Option<String>,
-    #[command(flatten)]
-    credentials: connection::Credentials,
-}
-
-impl Target {
-    pub(crate) fn client_options(&self, role: Role) -> Result<ClientOptions, Failure> {
-        let url = self.coordinator.as_deref();
-        match (self.folder(), url.unwrap_or("http://127.0.0.1:7461")) {
-            (Some(run_dir), _) => connection::options_for_run(&run_dir, &self.credentials, role),
-            (None, url) => self.credentials.client_options(url, role),
-        }
-    }
-
-    fn folder(&self) -> Option<PathBuf> {
-        self.run_dir.as_deref().map(report::folder)
-    }
-}
+use crate::{
+    Failure,
+    shutdown::Stopped,
+    status_text,
+    target::{Coordinator, Target, Unreachable},
+};
 
 /// Show the state of a run, or how it ended; or list the runs in a folder
 #[derive(Debug, clap::Args)]
@@ -55,134 +28,126 @@ pub(crate) struct Args {
     /// Keep showing progress until the run ends
     #[arg(long)]
     watch: bool,
+    /// With --watch, exit as `tina up` does: with 0 if the run is done or has reached a limit, 1 if it
+    /// failed or was killed, and 3 if it was stopped
+    #[arg(long, requires = "watch")]
+    exit_status: bool,
     /// Print JSON, one object per line
     #[arg(long)]
     json: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Format {
+    Text,
+    Json,
+}
+
+/// Where a run's status comes from.
+enum Source {
+    Coordinator(Box<Coordinator>),
+    Folder(Box<RunStatus>),
+}
+
+impl Source {
+    fn status(&self) -> &RunStatus {
+        match self {
+            Self::Coordinator(coordinator) => &coordinator.status,
+            Self::Folder(status) => status,
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: the run hasn't started yet")]
+struct NotStarted(PathBuf);
+
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let folder = args.target.folder();
-    if let Some(folder) = &folder
-        && !Run::exists(folder)
-        && let Ok(runs) = Runs::open(folder)
-    {
-        return list_runs(&runs, args);
-    }
-    // A running coordinator keeps a file with its address in the run's folder, so if the file is
-    // missing, the run isn't running.
-    let ended = folder.filter(|run| run.is_dir() && !run.join(ADDRESS_FILE).exists());
-    if let Some(run) = ended {
-        return show(&ended_run(&run)?, args.json);
-    }
-    let options = args.target.client_options(Role::Reader)?;
-    let channel = match (connect(&options).await, args.target.folder()) {
-        // The coordinator crashed and left its address file behind.
-        (Err(_), Some(run)) => return show(&ended_run(&run)?, args.json),
-        (channel, _) => channel?,
-    };
-    if args.watch {
-        return watch(channel, &options, args.json).await;
-    }
-    let mut client = status_client(channel, options.interceptor()?);
-    let status = client.get_status(call(v1::StatusRequest {})).await;
-    let status = status.map_err(|status| reason(&status))?;
-    show(status.get_ref(), args.json)
-}
-
-/// Prints a line for each run in a folder, with the settings in which the runs differ.
-fn list_runs(runs: &Runs, args: &Args) -> Result<(), Failure> {
-    if args.watch {
-        return Err("--watch follows one run; `tina show` follows all runs of a folder".into());
-    }
-    let runs = runs.list()?;
-    if args.json {
-        for run in &runs {
-            println!("{}", serde_json::to_string(run)?);
-        }
-        return Ok(());
-    }
-    let mut rows = vec![["RUN", "STATE", "STEP", "ACCURACY", "SETTINGS"].map(str::to_owned)];
-    rows.extend(runs.iter().map(run_row));
-    println!("{}", words::columns(&rows).join("\n"));
-    Ok(())
-}
-
-fn run_row(run: &RunListEntry) -> [String; 5] {
-    let settings = run.settings.iter().take(MAX_LISTED_SETTINGS);
-    let mut settings: Vec<String> = settings
-        .map(|(key, value)| setting_text(key, value))
-        .collect();
-    if run.settings.len() > MAX_LISTED_SETTINGS {
-        settings.push(format!(
-            "and {} more",
-            run.settings.len() - MAX_LISTED_SETTINGS
-        ));
-    }
-    let planned = run.planned.map(|steps| format!("/{steps}"));
-    let state = run.state.map(|state| format!("{state:?}").to_lowercase());
-    [
-        run.name.clone(),
-        state.unwrap_or_else(|| "unreadable".to_owned()),
-        format!("{}{}", run.done, planned.unwrap_or_default()),
-        run.accuracy
-            .map_or("-".to_owned(), |share| format!("{:.1} %", 100.0 * share)),
-        run.error.clone().unwrap_or_else(|| settings.join(" ")),
-    ]
-}
-
-/// A value may be a prompt of many lines, so it is shortened to a part of one.
-fn setting_text(key: &str, value: &str) -> String {
-    let value = value.replace(char::is_control, " ");
-    match value.char_indices().nth(MAX_VALUE_CHARACTERS) {
-        Some((end, _)) => format!("{key}={}...", &value[..end]),
-        None => format!("{key}={value}"),
-    }
-}
-
-/// Reconstructs the status from the folder of a run that has no live coordinator.
-fn ended_run(run: &Path) -> Result<v1::RunStatus, Failure> {
-    let opened = Run::open(run, Overrides::default())
-        .map_err(|error| format!("{}: can't be read as a run folder: {error}", run.display()))?;
-    let status = status_of_ended_run(run, opened.stored_config())?;
-    status.ok_or_else(|| format!("{}: the run hasn't started", run.display()).into())
-}
-
-fn show(status: &v1::RunStatus, json: bool) -> Result<(), Failure> {
-    if json {
-        println!("{}", status_text::to_json(status)?);
+    let format = if args.json {
+        Format::Json
     } else {
-        print!("{}", status_text::to_text(status));
+        Format::Text
+    };
+    if let Some(folder) = args.target.folder()
+        && !Run::exists(&folder)
+        && let Ok(runs) = Runs::open(&folder)
+    {
+        if args.watch {
+            return Err("--watch follows one run; `tina show` follows all runs of a folder".into());
+        }
+        return list::print(&runs, format);
+    }
+
+    if args.watch {
+        let last = watch::follow(&args.target, format).await?;
+        return if args.exit_status {
+            exit_like_run(&last)
+        } else {
+            Ok(())
+        };
+    }
+    show(find(&args.target).await?.status(), format)
+}
+
+/// Asks the run's coordinator if there is one, and otherwise reads the run's folder.
+async fn find(target: &Target) -> Result<Source, Failure> {
+    let Some(folder) = target.folder() else {
+        let coordinator = target.reach(Role::Reader).await?;
+        return Ok(Source::Coordinator(Box::new(coordinator)));
+    };
+
+    let mut obstacle = "it is starting or exiting, or listens only on its own machine".to_owned();
+    if coordinator_address(&folder).is_some() {
+        match target.reach(Role::Reader).await {
+            Ok(coordinator) => return Ok(Source::Coordinator(Box::new(coordinator))),
+            // The run may have ended in the meantime.
+            Err(error) if error.is::<Unreachable>() || coordinator_address(&folder).is_none() => {
+                obstacle = error.to_string();
+            }
+            Err(error) => return Err(error),
+        }
+    }
+
+    let mut status = read_folder(&folder)?;
+    if status.end.is_none() {
+        status.message =
+            format!("this is the saved state, because the coordinator doesn't answer: {obstacle}");
+    }
+    Ok(Source::Folder(Box::new(status)))
+}
+
+fn read_folder(folder: &Path) -> Result<RunStatus, Failure> {
+    if !Run::exists(folder) && is_locked_by_coordinator(folder) {
+        return Err(NotStarted(folder.to_owned()).into());
+    }
+    let run = Run::open(folder, Overrides::default())?;
+    let status = status_from_folder(folder, run.stored_config())?;
+    status.ok_or_else(|| NotStarted(folder.to_owned()).into())
+}
+
+fn show(status: &RunStatus, format: Format) -> Result<(), Failure> {
+    match format {
+        Format::Json => println!("{}", status_text::to_json(status)?),
+        Format::Text => print!("{}", status_text::to_text(status)),
     }
     Ok(())
 }
 
-async fn watch(channel: Channel, options: &ClientOptions, json: bool) -> Result<(), Failure> {
-    let mut client = status_client(channel, options.interceptor()?);
-    // The stream has no deadline, because it lasts as long as the run. Keep-alive pings detect a
-    // dead coordinator.
-    let request = Request::new(v1::WatchStatusRequest { interval_ms: 1000 });
-    let mut stream = timeout(STREAM_OPEN_DEADLINE, client.watch_status(request))
-        .await
-        .map_err(|_| "the coordinator isn't responding")?
-        .map_err(|status| reason(&status))?
-        .into_inner();
-    let mut progress = Progress::new(json);
-    let mut first = true;
-    while let Some(status) = stream.message().await.map_err(|status| reason(&status))? {
-        if json {
-            println!("{}", status_text::to_json(&status)?);
-        } else if std::mem::take(&mut first) {
-            print!("{}", status_text::to_text(&status));
-            progress.skip(&status);
-        }
-        progress.update(&status);
-        if matches!(status.phase(), v1::Phase::Done | v1::Phase::Failed) {
-            drop(progress);
-            if !json {
-                print!("{}", status_text::to_text(&status));
-            }
-            break;
-        }
+fn exit_like_run(last: &RunStatus) -> Result<(), Failure> {
+    let exit_status = match &last.end {
+        Some(end) => end.exit_status,
+        // The coordinators of earlier releases report a stopped run as done.
+        None if last.phase() == Phase::Failed => 1,
+        None if last.step < last.steps => Stopped::EXIT_STATUS.into(),
+        None => 0,
+    };
+    if exit_status == 0 {
+        Ok(())
+    } else if exit_status == u32::from(Stopped::EXIT_STATUS) {
+        Err(Stopped.into())
+    } else if last.phase() == Phase::Failed {
+        Err("the run failed".into())
+    } else {
+        Err("the run was killed".into())
     }
-    Ok(())
 }

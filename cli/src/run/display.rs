@@ -7,7 +7,7 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_coordinator::{CoordinatorOptions, RunEvent};
+use tina_coordinator::{CoordinatorOptions, RunEvent, StopRequests};
 use tina_proto::v1::Phase;
 use tokio::sync::{mpsc, watch};
 
@@ -15,10 +15,9 @@ use super::shortest;
 use crate::{
     Failure,
     commands::show::RunDashboard,
-    join_file::JoinFile,
     logging::{self, RunLog},
     progress::Progress,
-    shutdown, words,
+    remote_workers, shutdown,
 };
 
 /// The progress display, log and dashboard of a training run, of `tina eval` or of `tina try`.
@@ -85,10 +84,10 @@ impl RunDisplay {
     /// Runs `work` and displays its events. `work` also receives the number of stop signals so far.
     pub(crate) async fn during<F: Future>(
         self,
-        work: impl FnOnce(mpsc::UnboundedSender<RunEvent>, watch::Receiver<u32>) -> F,
+        work: impl FnOnce(mpsc::UnboundedSender<RunEvent>, watch::Receiver<StopRequests>) -> F,
     ) -> F::Output {
         let (events, receiver) = mpsc::unbounded_channel();
-        let (stop, stops) = watch::channel(0);
+        let (stop, stops) = watch::channel(StopRequests::default());
         let signals = tokio::spawn(shutdown::count_requests(self.parent, stop));
         let shown = tokio::spawn(self.show(receiver, stops.clone()));
         let outcome = work(events, stops).await;
@@ -100,13 +99,13 @@ impl RunDisplay {
     async fn show(
         mut self,
         mut receiver: mpsc::UnboundedReceiver<RunEvent>,
-        mut stops: watch::Receiver<u32>,
+        mut stops: watch::Receiver<StopRequests>,
     ) {
         let mut step_under_way = false;
         loop {
             let event = tokio::select! {
                 Ok(()) = stops.changed() => {
-                    if *stops.borrow_and_update() == 1 {
+                    if stops.borrow_and_update().count() == 1 {
                         let now = if step_under_way { "finishing this step" } else { "stopping" };
                         self.progress.print_line(&format!("{now}; press Ctrl-C again to exit at once"));
                     }
@@ -160,6 +159,13 @@ impl RunDisplay {
             });
         }
         self.offer_join_file(address);
+        // This file names the run's id, so it can't be written before the run has begun.
+        if let Some((_, config)) = &self.join_file {
+            match remote_workers::write_operator_file(run_dir, config, address.port()) {
+                Ok(instructions) => say(&instructions),
+                Err(error) => eprintln!("the operator's join file can't be written: {error}"),
+            }
+        }
     }
 
     /// Tells how workers join the measurement of `data.pass_rate`, which comes before the run.
@@ -176,24 +182,10 @@ impl RunDisplay {
     fn offer_join_file(&self, address: SocketAddr) {
         let say = |line: &str| self.progress.print_line(line);
         if let Some((path, config)) = &self.join_file {
-            match write_join_file(path, config, address.port()) {
+            match remote_workers::write_worker_file(path, config, address.port()) {
                 Ok(instructions) => say(&instructions),
                 Err(error) => eprintln!("the join file can't be written: {error}"),
             }
         }
     }
-}
-
-/// Writes a join file, and returns how to use it.
-fn write_join_file(path: &Path, config: &RunConfig, port: u16) -> Result<String, Failure> {
-    let file = JoinFile::new(config, port)?;
-    file.write(path)?;
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    Ok(format!(
-        "to add a worker, copy {} to its machine and run: tina rollout-worker --join {}\n  \
-         it connects to {}; cluster.advertise sets another address",
-        path.display(),
-        words::argument(&name),
-        file.addresses()
-    ))
 }

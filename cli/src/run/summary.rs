@@ -7,6 +7,7 @@ use tina_config::RunConfig;
 use tina_coordinator::RunSummary;
 use tina_proto::v1::TaskMetric;
 use tina_run_state::{
+    EndReason,
     answers::{labels_text, sources_text},
     statistics::Estimate,
     summary::{accuracy_of, reward_of},
@@ -33,7 +34,11 @@ pub(super) fn finish(
     if !json {
         print_summary(summary, config, args.stop_after);
     } else if summary.stopped_early {
-        eprintln!("Stopped early. Resume with: {}", resume_command());
+        eprintln!(
+            "Stopped early: {}. Resume with: {}",
+            summary.end,
+            resume_command()
+        );
     }
     // Scripts get the JSON summary even without --json, because their standard output isn't a
     // terminal.
@@ -76,6 +81,7 @@ fn report(summary: &RunSummary, config: &RunConfig) -> Value {
         "seconds": (summary.seconds * 10.0).round() / 10.0,
         "tokens": summary.tokens,
         "cost_usd": (summary.cost_usd * 1e6).round() / 1e6,
+        "end": summary.end.to_wire(),
         "adapter": adapter.map(|path| path.to_string()),
     });
     // Omit empty optional fields, because only some runs have partial credit, labels, a task or SFT.
@@ -100,6 +106,9 @@ fn report(summary: &RunSummary, config: &RunConfig) -> Value {
 /// Prints the human-readable summary of a run, and commands to try next.
 fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u64>) {
     println!();
+    if summary.end != EndReason::Finished {
+        println!("{}", summary.end.sentence());
+    }
     if summary.stopped_early {
         println!(
             "Stopped after step {} of {}; everything is saved. Resume with:\n  {}",

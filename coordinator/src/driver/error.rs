@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use tina_config::ConfigError;
 use tina_data::DataError;
 use tina_remote_store::StoreError;
-use tina_run_state::{folder::FolderError, journal::JournalError};
+use tina_run_state::{EndReason, folder::FolderError, journal::JournalError};
 
 use crate::services::ServiceError;
 
@@ -18,10 +18,9 @@ pub enum CoordinatorError {
         steps: u64,
         run_dir: PathBuf,
     },
-    /// The user requested a stop twice, so the run ended immediately. The field is the number of
-    /// completed steps.
-    #[error("stopped immediately after step {0}; --resume continues from there")]
-    Interrupted(u64),
+    /// The user requested a stop twice, so the run ended immediately.
+    #[error("{}, immediately after step {}; --resume continues from there", .0.reason, .0.steps)]
+    Interrupted(Interruption),
     /// The user requested a stop while the model and the dataset were loading.
     #[error("stopped before the run began")]
     NotStarted,
@@ -43,6 +42,13 @@ pub enum CoordinatorError {
     /// Any other error. The message includes the remedy.
     #[error("{0}")]
     Other(String),
+}
+
+#[derive(Debug)]
+pub struct Interruption {
+    pub reason: EndReason,
+    /// The number of completed steps.
+    pub steps: u64,
 }
 
 impl CoordinatorError {

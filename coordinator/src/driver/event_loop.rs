@@ -5,11 +5,13 @@
 //! 2. It passes the event to the scheduler and executes the returned commands (`execute`).
 //! 3. It starts scoring, and reports the run's status.
 //!
-//! If a Python script drives the run, `pacing` handles its commands.
+//! If a Python script drives the run, `pacing` handles its commands. `ending` handles those of an
+//! operator, and knows why the run ends.
 //!
 //! The loop never blocks on anything else. Scoring, journal writes and file I/O run on other
 //! threads, which send a [`TaskResult`] when they are done.
 
+mod ending;
 mod execute;
 mod pacing;
 
@@ -20,7 +22,7 @@ use tina_data::{PromptFrame, SftSchedule};
 use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
 use tina_run_state::{
-    Completion, Version,
+    Completion, EndReason, Version,
     adapters::AdapterChange,
     folder::RunFolder,
     improvement::current_improvement,
@@ -35,8 +37,9 @@ use tokio::{
     time::Instant,
 };
 
+use self::ending::EndCauses;
 use super::{
-    CoordinatorError, PreparedRun, RunEvent, RunSummary,
+    CoordinatorError, Interruption, PreparedRun, RunEvent, RunSummary,
     caller_episodes::FinishedRollout,
     episodes::Episodes,
     plan,
@@ -49,6 +52,7 @@ use super::{
     trackers::{TrackerTasks, Trackers},
 };
 use crate::{
+    StopRequests,
     caller::{Caller, CallerCommand},
     environment::ModelCall,
     program_files::ProgramDigests,
@@ -126,6 +130,7 @@ pub(super) struct EventLoop {
     shared: Arc<Shared>,
     /// Background tasks send their results here.
     results: UnboundedSender<TaskResult>,
+    causes: EndCauses,
     outcome: Option<RunEnd>,
 }
 
@@ -199,6 +204,7 @@ impl EventLoop {
             config,
             shared,
             results,
+            causes: EndCauses::default(),
             outcome: None,
         };
         event_loop.record_programs(&prepared.earlier_programs);
@@ -224,12 +230,11 @@ impl EventLoop {
         arrivals: &mut Receiver<Inbound>,
         results: &mut UnboundedReceiver<TaskResult>,
         mut exits: UnboundedReceiver<ProcessExit>,
-        mut shutdown: watch::Receiver<u32>,
+        mut shutdown: watch::Receiver<StopRequests>,
     ) -> RunEnd {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut watched = true;
-        let mut stop_requests = 0;
         if self.has_stopped_improving() {
             self.scheduler.end_here();
         }
@@ -240,12 +245,11 @@ impl EventLoop {
                 biased;
                 changed = shutdown.changed(), if watched => {
                     watched = changed.is_ok();
-                    let count = *shutdown.borrow_and_update();
-                    if count >= 2 {
-                        self.outcome = Some(RunEnd::Interrupted);
-                    } else if count > stop_requests {
-                        stop_requests = count;
-                        self.handle(Event::Stop);
+                    let requests = *shutdown.borrow_and_update();
+                    if requests.is_immediate() {
+                        self.interrupt(requests.first_cause());
+                    } else if requests.any() {
+                        self.stop(EndReason::Stopped(requests.first_cause()));
                     }
                 }
                 Some(exit) = exits.recv() => match exit {
@@ -254,6 +258,7 @@ impl EventLoop {
                 },
                 _ = tick.tick() => {
                     self.timed(|this| this.handle(Event::Tick));
+                    self.check_limit_while_paused();
                     // Reset the timer so that a slow tick can't starve other events.
                     tick.reset();
                 }
@@ -268,7 +273,10 @@ impl EventLoop {
             }
             self.timed(|this| {
                 this.score();
-                this.reporter.report(&this.scheduler);
+                // The last report waits for the reason why the run has ended.
+                if this.outcome.is_none() {
+                    this.reporter.report(&this.scheduler);
+                }
             });
         }
         self.outcome.take().unwrap_or(RunEnd::Interrupted)
@@ -299,6 +307,7 @@ impl EventLoop {
                 self.roles.learners.insert(stream, outbox);
                 self.handle(Event::LearnerHello(stream, address, hello));
             }
+            Inbound::Order(order, address) => self.obey_operator(order, address),
             Inbound::Note(text) => self.reporter.announce(text),
             Inbound::Refused(text) => self.reporter.warn(text),
             Inbound::Event(Event::Left(stream)) => {
@@ -441,7 +450,8 @@ impl EventLoop {
         folder: &RunFolder,
         results: &mut UnboundedReceiver<TaskResult>,
     ) -> Result<RunSummary, CoordinatorError> {
-        self.reporter.report_now(&self.scheduler);
+        let reason = self.end_reason(&outcome);
+        self.reporter.report_end(reason.clone(), &self.scheduler);
         let is_interrupted = matches!(outcome, RunEnd::Interrupted);
         if is_interrupted {
             // Don't wait for the workers and the learner. A resumed run restarts them.
@@ -455,24 +465,28 @@ impl EventLoop {
         if let (Some(why), RunEnd::Finished { .. }) = (failure, &outcome) {
             outcome = RunEnd::Failed(why);
         }
+        // A limit that ends a pause ends the run as it would have after a step.
+        if let RunEnd::Finished { stopped_early } = &mut outcome {
+            *stopped_early = matches!(reason, EndReason::Stopped(_));
+        }
         // Stop the workers and the learner only once everything is on disk. Stopped processes don't
         // reconnect, and a coordinator that dies before writing its last records needs them again.
         self.stop_roles(&outcome);
         let steps = self.scheduler.steps_done();
         match outcome {
-            RunEnd::Finished { stopped_early } => {
+            RunEnd::Finished { .. } => {
                 flushed?;
-                Ok(RunSummary {
-                    stopped_early,
-                    ..self.reporter.summary(steps, &counters, folder)
-                })
+                Ok(self.reporter.summary(steps, &counters, folder, reason))
             }
             RunEnd::Failed(reason) => Err(CoordinatorError::Failed {
                 reason,
                 steps,
                 run_dir: folder.path().to_owned(),
             }),
-            RunEnd::Interrupted => Err(CoordinatorError::Interrupted(steps)),
+            RunEnd::Interrupted => Err(CoordinatorError::Interrupted(Interruption {
+                reason,
+                steps,
+            })),
         }
     }
 

@@ -30,6 +30,7 @@ pub(super) fn worker_id(index: usize) -> String {
 struct Launch<'a> {
     config: &'a RunConfig,
     folder: &'a RunFolder,
+    run_id: &'a str,
     exe: PathBuf,
     secret: Option<&'a str>,
 }
@@ -39,6 +40,7 @@ struct Launch<'a> {
 pub(super) fn processes(
     prepared: &PreparedRun,
     folder: &RunFolder,
+    run_id: &str,
     url: &str,
     secret: Option<&str>,
 ) -> Result<Vec<ProcessSpec>, CoordinatorError> {
@@ -50,6 +52,7 @@ pub(super) fn processes(
     let launch = Launch {
         config,
         folder,
+        run_id,
         exe: exe.map_err(|source| FolderError::file("tina".as_ref(), &source))?,
         secret,
     };
@@ -107,7 +110,7 @@ impl Launch<'_> {
     }
 
     /// Describes one local process. `args` is its subcommand and options, to which this function
-    /// adds the device, TLS certificates and access token.
+    /// adds the device, the run's id, TLS certificates and access token.
     fn process(
         &self,
         role: Role,
@@ -117,6 +120,8 @@ impl Launch<'_> {
     ) -> Result<ProcessSpec, ServiceError> {
         let mut args: Vec<String> = args.iter().map(ToString::to_string).collect();
         args.extend(["--device".to_owned(), device.to_string()]);
+        // A process outlives a killed coordinator for a moment, in which another may take the port.
+        args.push(format!("--run-id={}", self.run_id));
         if let Some(ca) = self.config.ca_file() {
             args.extend(["--ca".to_owned(), ca.to_owned()]);
         }

@@ -14,9 +14,10 @@
 //! - `policies` manages the adapters. `store_uploader` copies the run to `run.store`.
 //!
 //! `plan` derives limits from the config and the model, and `launch` describes the local processes.
-//! `records` stores what the run and its adapters are made from.
+//! `records` stores what the run and its adapters are made from, and `end_record` why it ended.
 
 mod caller_episodes;
+mod end_record;
 mod episodes;
 mod error;
 mod event_loop;
@@ -41,9 +42,9 @@ use tina_proto::v1;
 use tina_remote_store::SnapshotWriter;
 use tina_run::RunRecord;
 use tina_run_state::{
-    folder::{ADDRESS_FILE, RunFolder},
+    EndReason,
+    folder::RunFolder,
     journal::{Journal, ResumeState},
-    messages,
     statistics::Estimate,
 };
 use tokio::{
@@ -53,9 +54,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::event_loop::{EventLoop, TaskResult, first_failure};
+use self::{
+    end_record::EndRecord,
+    event_loop::{EventLoop, TaskResult, first_failure},
+};
 pub use self::{
-    error::CoordinatorError, store_uploader::restore, trackers::missing_tracker_warning,
+    error::{CoordinatorError, Interruption},
+    store_uploader::restore,
+    trackers::missing_tracker_warning,
 };
 pub(crate) use self::{
     launch::{check_backends, check_evaluation_gpus, check_training_gpus},
@@ -63,7 +69,7 @@ pub(crate) use self::{
     store_uploader::claim as claim_store,
 };
 use crate::{
-    Caller,
+    Caller, StopRequests,
     overwrite::{self, OverwrittenRun},
     program_files::ProgramDigests,
     services::{Inbound, ModelFiles, Services, Shared},
@@ -128,7 +134,8 @@ pub struct RunSummary {
     pub cost_usd: f64,
     /// The directory of the latest adapter, in PEFT format.
     pub adapter: Option<PathBuf>,
-    /// Whether the run was stopped before its last step. `--resume` continues it.
+    pub end: EndReason,
+    /// Whether the run was stopped on request before its last step. `--resume` continues it.
     pub stopped_early: bool,
     /// The error, if the final state could not be uploaded to `run.store`.
     pub unsaved: Option<String>,
@@ -138,13 +145,13 @@ pub struct RunSummary {
 /// Runs slow work on a blocking thread, and returns early if the user requests a stop. The first
 /// Ctrl-C takes effect immediately, because there is no training step to finish yet.
 pub(crate) async fn run_unless_stopped<T: Send + 'static>(
-    shutdown: &mut watch::Receiver<u32>,
+    shutdown: &mut watch::Receiver<StopRequests>,
     load: impl FnOnce() -> Result<T, CoordinatorError> + Send + 'static,
 ) -> Result<T, CoordinatorError> {
     let loading = platform::run_blocking(load);
     tokio::select! {
         biased;
-        Ok(_) = shutdown.wait_for(|count| *count > 0) => Err(CoordinatorError::NotStarted),
+        Ok(_) = shutdown.wait_for(StopRequests::any) => Err(CoordinatorError::NotStarted),
         loaded = loading => {
             loaded.map_err(|error| CoordinatorError::Other(format!("loading: {error}")))?
         }
@@ -215,7 +222,7 @@ pub(crate) fn drive(
     folder: RunFolder,
     started: Instant,
     events: mpsc::UnboundedSender<RunEvent>,
-    shutdown: watch::Receiver<u32>,
+    shutdown: watch::Receiver<StopRequests>,
 ) -> BoxFuture<'static, Result<RunSummary, CoordinatorError>> {
     // The future is boxed so that it is compiled once here, not in every caller.
     Box::pin(async move {
@@ -232,19 +239,28 @@ pub(crate) fn drive(
         plan::check_time(&prepared.config, &resumed)?;
         records::write(&prepared, &folder, &journal).await?;
         folder.create_dirs(&prepared.config)?;
-        record_restart(&folder, &resumed);
-        messages::forget_failure(folder.path());
+        let record = EndRecord::begin(&folder, &resumed);
+        let failed = |error: &CoordinatorError| record.record_failed_start(&folder, error);
         let (status, reports) = watch::channel(Arc::new(v1::RunStatus::default()));
         let (inbound, mut arrivals) = mpsc::channel(1024);
         let config = &prepared.config;
-        let spec = run_spec(&prepared, &folder, &resumed.run_id, longest)?;
-        let shared = shared_state(&prepared, spec, inbound, reports, journal.clone());
+        let spec = run_spec(&prepared, &folder, &resumed.run_id, longest).inspect_err(failed)?;
+        let shared = shared_state(&prepared, spec, inbound, reports, &record, journal.clone());
         let address = services.listener.address();
         let url = services.listener.local_url();
-        let processes = launch::processes(&prepared, &folder, &url, services.secret.as_deref())?;
-        folder.write_address(&url, config.cluster.advertise.as_deref())?;
+        let processes = launch::processes(
+            &prepared,
+            &folder,
+            &shared.spec.run_id,
+            &url,
+            services.secret.as_deref(),
+        );
+        let processes = processes.inspect_err(failed)?;
+        let written = folder.write_address(&url, config.cluster.advertise.as_deref());
+        written.map_err(Into::into).inspect_err(failed)?;
         let stop = CancellationToken::new();
-        let server = services.serve(shared.clone(), stop.clone()).await?;
+        let server = services.serve(shared.clone(), stop.clone()).await;
+        let server = server.map_err(Into::into).inspect_err(failed)?;
         let run_dir = folder.path().to_owned();
         let _ = events.send(RunEvent::Bound { address, run_dir });
         let (exited, exits) = mpsc::unbounded_channel();
@@ -253,7 +269,7 @@ pub(crate) fn drive(
         let event_loop = EventLoop::new(
             prepared, &folder, resumed, shared, status, events, results, started,
         );
-        let mut event_loop = event_loop.await?;
+        let mut event_loop = event_loop.await.inspect_err(failed)?;
         let supervisor = Supervisor::start(processes, &exited, &statuses);
         let outcome = event_loop
             .run(&mut arrivals, &mut received, exits, shutdown.clone())
@@ -261,6 +277,7 @@ pub(crate) fn drive(
         supervisor.expect_end();
         let uploader = event_loop.uploader.take();
         let tracker_tasks = event_loop.tracker_tasks.take();
+        let reason = event_loop.end_reason(&outcome);
         let end = event_loop.end(outcome, &folder, &mut received);
         let summary = drain_until(&mut arrivals, end).await;
         // If the channel were dropped earlier, a process that is still sending would get an error
@@ -273,15 +290,16 @@ pub(crate) fn drive(
             OptionFuture::from(uploader.map(|uploader| uploader.close(is_interrupted))).await;
         let summary = with_store(summary, unsaved.flatten(), first_failure(&mut received));
         stop.cancel();
-        close(server).await;
         folder.forget_address();
         if let Some(tasks) = tracker_tasks {
             tasks.close(&summary, shutdown).await;
         }
         journal.close().await;
-        // Write the failure's message last. If the disk is full, the files that were just removed
-        // make room for the message.
-        summary.inspect_err(|error| record_failure(&folder, error))
+        // Write the reason last. If the disk is full, the files that were just removed make room
+        // for it.
+        record.finish(folder, reason, &summary);
+        close(server).await;
+        summary
     })
 }
 
@@ -291,6 +309,7 @@ fn shared_state(
     spec: v1::RunSpec,
     inbound: mpsc::Sender<Inbound>,
     status: watch::Receiver<Arc<v1::RunStatus>>,
+    record: &EndRecord,
     journal: Journal,
 ) -> Arc<Shared> {
     let (config, model) = (&prepared.config, &prepared.text.config);
@@ -311,34 +330,10 @@ fn shared_state(
         heartbeat_ms: config.cluster.heartbeat_ms,
         adapters: Arc::new(AdapterStore::new(plan::adapter_bytes(config, model))),
         status,
+        end: record.subscribe(),
         journal,
         store: prepared.saver.as_ref().map(|saver| saver.store.clone()),
     })
-}
-
-/// Adds a warning if the run continues after its coordinator had crashed or failed, because the
-/// files that show this are about to be replaced.
-fn record_restart(folder: &RunFolder, resumed: &ResumeState) {
-    let how = if folder.path().join(ADDRESS_FILE).exists() {
-        "it had been killed, or its machine had gone down".to_owned()
-    } else if let Some(reason) = messages::failure(folder.path()) {
-        format!(
-            "it had exited with an error: {}",
-            reason.lines().next().unwrap_or_default()
-        )
-    } else {
-        return;
-    };
-    let step = resumed.tail.last().map_or(0, |record| record.step);
-    let line = format!("after step {step}: the coordinator was restarted; {how}");
-    messages::record_warning(folder.path(), &line);
-}
-
-fn record_failure(folder: &RunFolder, error: &CoordinatorError) {
-    if let CoordinatorError::Failed { reason, .. } = error {
-        tracing::info!("the run failed: {reason}");
-        messages::record_failure(folder.path(), reason);
-    }
 }
 
 /// Adds the outcome of the final upload to `run.store` to the summary. The run fails if another

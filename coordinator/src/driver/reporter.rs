@@ -7,11 +7,11 @@ use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1::{self, NoSignal, Phase};
 use tina_run_state::{
-    caveats,
+    EndReason, caveats,
     folder::RunFolder,
     journal::{Counters, JournalWrite, ResumeState},
     messages,
-    notes::no_signal_reason,
+    notes::{has_completions, no_signal_reason},
     summary::{TAIL, accuracy_of, best_step, complete_report, has_stopped_improving, reward_of},
 };
 use tina_scheduler::{EvalDone, Scheduler, StepDone};
@@ -63,6 +63,7 @@ pub(super) struct Reporter {
     reported: (Instant, Phase, u64),
     /// When the time and token counters were last written to the run's database.
     counted: Instant,
+    end: Option<EndReason>,
 }
 
 impl Reporter {
@@ -93,6 +94,7 @@ impl Reporter {
             without_signal: 0,
             reported: (started, Phase::Unspecified, 0),
             counted: started,
+            end: None,
         }
     }
 
@@ -134,7 +136,7 @@ impl Reporter {
         }
     }
 
-    /// Prints and logs a change in cluster membership.
+    /// Prints and logs a change in cluster membership, or an order.
     pub(super) fn announce(&self, text: String) {
         tracing::info!("{text}");
         self.send(RunEvent::Note(text));
@@ -164,6 +166,7 @@ impl Reporter {
             // The scheduler's clock doesn't include the time before the run was resumed.
             timeline.start_seconds += self.counters.elapsed_seconds;
         }
+        log_step(&record);
         if self.tail.len() == TAIL {
             self.tail.remove(0);
         }
@@ -191,6 +194,7 @@ impl Reporter {
             let before: f64 = self.evals.iter().map(|record| record.seconds).sum();
             record.seconds = (counters.elapsed_seconds - before).max(0.0);
         }
+        log_evaluation(&record);
         // A caller may have the same step evaluated twice.
         self.evals.retain(|earlier| earlier.step != record.step);
         self.evals.push(record.clone());
@@ -235,16 +239,24 @@ impl Reporter {
         Some((reason, text))
     }
 
-    /// Returns a warning if another step would exceed the run's time limit.
-    pub(super) fn out_of_time(&self) -> Option<String> {
+    /// Returns the reason to end and a warning, if another step would exceed the run's time limit.
+    pub(super) fn out_of_time(&self) -> Option<(EndReason, String)> {
         let (limit, key) = self.at_last_step.time_limit(&self.config)?;
         let next_is_done = self.at_last_step.elapsed_seconds + self.estimate(2);
         (next_is_done > limit).then(|| {
-            format!(
+            let warning = format!(
                 "{key} will be reached during this step, so the run ends after it; to continue, \
                  raise the limit and use `--resume`"
-            )
+            );
+            (EndReason::from_limit_key(key), warning)
         })
+    }
+
+    /// Returns the key of the time or cost limit, if the run has already reached it.
+    pub(super) fn exceeded_limit(&self, scheduler: &Scheduler) -> Option<&'static str> {
+        let counters = self.counters(scheduler);
+        let (limit, key) = counters.time_limit(&self.config)?;
+        (counters.elapsed_seconds >= limit).then_some(key)
     }
 
     /// Returns the median duration of the recent steps, or 0 if there are none. A mean would treat
@@ -278,6 +290,11 @@ impl Reporter {
         }
     }
 
+    pub(super) fn report_end(&mut self, reason: EndReason, scheduler: &Scheduler) {
+        self.end = Some(reason);
+        self.report_now(scheduler);
+    }
+
     pub(super) fn report_now(&mut self, scheduler: &Scheduler) {
         for warning in self.trackers.take_warnings() {
             self.warn(warning);
@@ -301,13 +318,19 @@ impl Reporter {
         };
         let limit = counters.time_limit(&self.config);
         let left = limit.map_or(f64::INFINITY, |(limit, _)| limit - elapsed);
-        let partial = v1::RunStatus {
+        let mut partial = v1::RunStatus {
             run_id: self.shared.spec.run_id.clone(),
             run_dir: self.shared.spec.run_dir.clone(),
             remaining_seconds: remaining.min(left).max(0.0),
             warnings: self.warnings.clone(),
             ..snapshot
         };
+        if let Some(reason) = &self.end {
+            reason.apply_to(&mut partial);
+        } else if matches!(phase, Phase::Done | Phase::Failed) {
+            // Clients take these phases for the last word, so they come only with their reason.
+            partial.phase = Phase::Stopping.into();
+        }
         let report = Arc::new(complete_report(
             partial,
             &self.config,
@@ -325,6 +348,7 @@ impl Reporter {
         steps: u64,
         counters: &Counters,
         folder: &RunFolder,
+        end: EndReason,
     ) -> RunSummary {
         let evaluation = |step: u64| self.evals.iter().find(|record| record.step == step);
         let before = evaluation(0);
@@ -354,9 +378,34 @@ impl Reporter {
             tokens: counters.tokens_sampled,
             cost_usd: counters.cost_usd(&self.config),
             adapter: folder.adapters().join("latest").canonicalize().ok(),
-            stopped_early: false,
+            stopped_early: matches!(end, EndReason::Stopped(_)),
+            end,
             unsaved: None,
             run_dir: folder.path().to_owned(),
         }
     }
+}
+
+fn log_step(record: &v1::StepRecord) {
+    let result = if has_completions(record) {
+        format!(
+            "reward {:.3}, length {:.1}",
+            record.reward_mean, record.completion_tokens_mean
+        )
+    } else {
+        format!("SFT loss {:.3}", record.learner.unwrap_or_default().loss)
+    };
+    tracing::info!(
+        "step {}: {result}, {:.1} s",
+        record.step,
+        record.seconds_total
+    );
+}
+
+fn log_evaluation(record: &v1::EvalRecord) {
+    let result = match record.reward {
+        Some(reward) => format!("mean reward {:.3}", reward.mean),
+        None => format!("accuracy {:.1} %", 100.0 * record.accuracy),
+    };
+    tracing::info!("evaluation after step {}: {result}", record.step);
 }

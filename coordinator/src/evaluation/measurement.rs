@@ -36,7 +36,7 @@ use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_backends,
     check_evaluation_gpus, drive,
 };
-use crate::program_files::ProgramDigests;
+use crate::{StopRequests, program_files::ProgramDigests};
 
 /// The step under which the results are stored. Only the initial policy is evaluated, which
 /// is that of step 0.
@@ -155,7 +155,7 @@ impl Measurement {
         text: &TextModel,
         workers: &WorkerSettings,
         notify: impl Fn(RunEvent),
-        shutdown: &mut watch::Receiver<u32>,
+        shutdown: &mut watch::Receiver<StopRequests>,
     ) -> Result<JournalReader, CoordinatorError> {
         if let Some(cached) = self.cached()? {
             return Ok(cached);
@@ -189,11 +189,11 @@ impl Measurement {
             launch: workers.launch,
         };
         let (events, mut heard) = mpsc::unbounded_channel();
-        let (stop, stops) = watch::channel(0);
+        let (stop, stops) = watch::channel(StopRequests::default());
         let meanwhile = async {
             let stopping = async {
-                if shutdown.wait_for(|count| *count > 0).await.is_ok() {
-                    stop.send_replace(2); // Stop immediately. Partial results are kept.
+                if let Ok(requests) = shutdown.wait_for(StopRequests::any).await {
+                    stop.send_replace(requests.immediate()); // Partial results are kept.
                 }
                 pending::<()>().await;
             };
@@ -238,7 +238,7 @@ impl Measurement {
     async fn wait_for_turn(
         &self,
         notify: &impl Fn(RunEvent),
-        shutdown: &mut watch::Receiver<u32>,
+        shutdown: &mut watch::Receiver<StopRequests>,
     ) -> Result<File, CoordinatorError> {
         let folder = self.config.run_dir();
         let path = folder.join(TURN_LOCK);
@@ -260,7 +260,7 @@ impl Measurement {
             if let Some(note) = note.take() {
                 notify(RunEvent::Note(note));
             }
-            if *shutdown.borrow() > 0 {
+            if shutdown.borrow().any() {
                 return Err(CoordinatorError::NotStarted);
             }
             sleep(TURN_INTERVAL).await;

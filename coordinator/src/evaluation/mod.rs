@@ -55,7 +55,7 @@ use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, check_backends, check_evaluation_gpus,
     drive, run_unless_stopped,
 };
-use crate::program_files::ProgramDigests;
+use crate::{StopRequests, program_files::ProgramDigests};
 
 pub use self::{
     advice::Advice,
@@ -169,7 +169,7 @@ pub async fn evaluate(
     options: EvaluationOptions,
     plan: impl FnOnce(&[String]),
     events: mpsc::UnboundedSender<RunEvent>,
-    mut shutdown: watch::Receiver<u32>,
+    mut shutdown: watch::Receiver<StopRequests>,
 ) -> Result<EvaluationResult, CoordinatorError> {
     let started = Instant::now();
     check(&options)?;

@@ -20,7 +20,10 @@ use super::{
     measurement::{InitialPolicy, Measurement, ROUND, WorkerSettings},
     trial,
 };
-use crate::driver::{CoordinatorError, RunEvent};
+use crate::{
+    StopRequests,
+    driver::{CoordinatorError, RunEvent},
+};
 
 /// The number of completions per example. With fewer, intermediate pass rates would too often look
 /// like 0 or 1.
@@ -46,7 +49,7 @@ pub(crate) async fn measure(
     data: &Dataset,
     launch: bool,
     events: &mpsc::UnboundedSender<RunEvent>,
-    shutdown: &mut watch::Receiver<u32>,
+    shutdown: &mut watch::Receiver<StopRequests>,
 ) -> Result<PassRates, CoordinatorError> {
     let run = policy.run;
     if !policy.is_resumed {

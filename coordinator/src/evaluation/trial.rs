@@ -24,6 +24,7 @@ use super::{
     test_check::{TestCheck, check_tests},
 };
 use crate::{
+    StopRequests,
     derive::{fill_unset, learning_rate},
     driver::{CoordinatorError, RunEvent, check_evaluation_gpus, run_unless_stopped},
     inputs::{EarlierStart, Inputs},
@@ -104,7 +105,7 @@ pub(super) fn measurement(policy: InitialPolicy<'_>, data: &Dataset) -> (Measure
 pub async fn try_out(
     options: TrialOptions,
     events: mpsc::UnboundedSender<RunEvent>,
-    mut shutdown: watch::Receiver<u32>,
+    mut shutdown: watch::Receiver<StopRequests>,
 ) -> Result<Trial, CoordinatorError> {
     let config = options.config;
     // Cached results need no workers. If cached results may exist, postpone the GPU check until
@@ -130,7 +131,7 @@ pub async fn try_out(
     let tests = tokio::select! {
         tests = check_tests(&config, &data) => tests.map_err(|error| CoordinatorError::for_key("reward", &error.0))?,
         // Sampling notices the request to stop, too.
-        Ok(_) = shutdown.wait_for(|stops| *stops > 0) => None,
+        Ok(_) = shutdown.wait_for(StopRequests::any) => None,
     };
     let adapter = InitialAdapter::find(&config, &text.config, None)?;
     let policy = InitialPolicy {

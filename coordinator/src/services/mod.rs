@@ -25,6 +25,7 @@ use tina_net::{
     adapters::AdapterStore,
     auth::{AuthGate, AuthPolicy, TokenError, read_token, role_of_token},
     listener::{ListenError, ListenOptions, Listener, ServerTls},
+    platform::Routers,
     refusals::RefusalLog,
     tls::PemError,
 };
@@ -37,7 +38,7 @@ use tina_proto::{
     },
 };
 use tina_remote_store::Store;
-use tina_run_state::journal::Journal;
+use tina_run_state::{EndReason, journal::Journal};
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::server::NamedService as _;
@@ -51,6 +52,7 @@ use tonic_health::{
 pub use self::{
     limits::Limits,
     models::ModelFiles,
+    status::Order,
     streams::{Inbound, Outbox},
 };
 
@@ -80,6 +82,8 @@ pub struct Shared {
     pub model: ModelFiles,
     pub refusals: RefusalLog,
     pub status: watch::Receiver<Arc<v1::RunStatus>>,
+    /// Why the run ended, once it is saved. Saving may fail after the last status.
+    pub end: watch::Receiver<Option<EndReason>>,
     pub journal: Journal,
     /// The remote store (`run.store`), from which workers can also download adapters.
     pub store: Option<Arc<Store>>,
@@ -97,8 +101,8 @@ enum PortChoice {
 impl PortChoice {
     /// The default address falls back to a free port, so that several runs can share a machine
     /// without configuring ports.
-    fn for_address(listen: &str) -> Self {
-        if listen == DEFAULT_ADDRESS {
+    fn for_cluster(cluster: &ClusterSection) -> Self {
+        if cluster.listen == DEFAULT_ADDRESS || cluster.port_fallback {
             Self::AnyIfTaken
         } else {
             Self::Exact
@@ -110,11 +114,12 @@ pub struct Services {
     pub(crate) listener: Listener,
     /// The shared secret from which the tokens of local processes are derived.
     pub(crate) secret: Option<String>,
+    has_local_status: bool,
 }
 
 impl Services {
     pub async fn bind(cluster: &ClusterSection) -> Result<Self, ServiceError> {
-        Self::bind_port(cluster, PortChoice::for_address(&cluster.listen)).await
+        Self::bind_port(cluster, PortChoice::for_cluster(cluster)).await
     }
 
     /// Like [`Services::bind`], but takes any free port if the configured one is in use.
@@ -142,7 +147,11 @@ impl Services {
             PortChoice::AnyIfTaken => Listener::bind_or_free_port(&options, token).await?,
             PortChoice::Exact => Listener::bind(&options, token).await?,
         };
-        Ok(Self { listener, secret })
+        Ok(Self {
+            listener,
+            secret,
+            has_local_status: cluster.local_status,
+        })
     }
 
     /// Serves until `stop` is cancelled. The task finishes when all open calls have ended.
@@ -152,20 +161,30 @@ impl Services {
         stop: CancellationToken,
     ) -> Result<JoinHandle<Result<(), tonic::transport::Error>>, ServiceError> {
         self.listener.report_refusals(shared.refusals.clone());
+        self.listener.restrict_to_run(&shared.spec.run_id);
         let (server, admission) = self.listener.server();
         let health = HealthReporter::new();
         report_health(&health, ServingStatus::Serving).await;
-        let router = routes(
-            server.max_concurrent_streams(64),
-            &shared,
-            &admission,
-            &health,
-        )?;
+        let router = routes(server, &shared, &admission, &health)?;
+        let mut local_router = None;
+        if self.has_local_status
+            && let Some((server, admission)) = self.listener.local_plaintext_server()
+        {
+            local_router = Some(routes(server, &shared, &admission, &health)?);
+        }
+
         let stopped = Box::pin(async move {
             stop.cancelled().await;
             report_health(&health, ServingStatus::NotServing).await;
         });
-        Ok(self.listener.serve(router, stopped))
+        let Some(local_plaintext) = local_router else {
+            return Ok(self.listener.serve(router, stopped));
+        };
+        let routers = Routers {
+            tls: router,
+            local_plaintext,
+        };
+        Ok(self.listener.serve_with_local_plaintext(routers, stopped))
     }
 }
 
@@ -192,7 +211,7 @@ async fn report_health(health: &HealthReporter, status: ServingStatus) {
 }
 
 fn routes(
-    mut server: Server,
+    server: Server,
     shared: &Arc<Shared>,
     admission: &AuthPolicy,
     health: &HealthReporter,
@@ -221,6 +240,7 @@ fn routes(
     let reflection_v1 = reflection().build_v1()?;
     let reflection_v1alpha = reflection().build_v1alpha()?;
     Ok(server
+        .max_concurrent_streams(64)
         // Health checks need no token.
         .add_service(AuthGate::public(health_service, admission.clone()))
         .add_service(AuthGate::new(rollouts, admission.clone()))

@@ -7,7 +7,7 @@
 
 use std::{
     error::Error as _,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -23,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Service, Shared, limits::check_hello};
+use super::{Order, Service, Shared, limits::check_hello};
 
 /// The capacity of a worker's command queue.
 const WORKER_OUTBOX: usize = 4096;
@@ -107,6 +107,8 @@ pub enum Inbound {
     Learner(StreamId, Address, v1::LearnerHello, Outbox<LearnerCommand>),
     /// A client was turned away before it could join. The string says who and why.
     Refused(String),
+    /// An operator's order, with the address that it came from.
+    Order(Order, Option<IpAddr>),
     /// A line to show to the user.
     Note(String),
     Event(Event),

@@ -8,8 +8,11 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_coordinator::{CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, parse_config};
+use tina_coordinator::{
+    CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, StopRequests, parse_config,
+};
 use tina_net::client::ClientOptions;
+use tina_run_state::StopCause;
 use tokio::sync::watch;
 
 /// Creates a model directory with a character-level tokenizer. It has no weights, because the
@@ -61,7 +64,7 @@ pub(crate) fn config(folder: &Path, sets: &[&str]) -> RunConfig {
 /// A coordinator running on a background thread.
 pub(crate) struct Coordinator {
     pub(crate) events: mpsc::Receiver<RunEvent>,
-    pub(crate) shutdown: watch::Sender<u32>,
+    shutdown: watch::Sender<StopRequests>,
     thread: std::thread::JoinHandle<Result<RunSummary, CoordinatorError>>,
 }
 
@@ -69,7 +72,7 @@ impl Coordinator {
     /// `address` receives the listening address once the port is bound.
     pub(crate) fn start(config: RunConfig, address: &watch::Sender<String>) -> Self {
         let (notify, events) = mpsc::channel();
-        let (shutdown, asked) = watch::channel(0);
+        let (shutdown, asked) = watch::channel(StopRequests::default());
         let address = address.clone();
         let thread = std::thread::spawn(move || {
             tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -90,6 +93,16 @@ impl Coordinator {
             shutdown,
             thread,
         }
+    }
+
+    pub(crate) fn request_stop(&self) {
+        self.shutdown
+            .send_modify(|requests| requests.add(StopCause::Sigint));
+    }
+
+    pub(crate) fn interrupt(&self) {
+        self.shutdown
+            .send_modify(|requests| *requests = requests.immediate());
     }
 
     pub(crate) fn finish(self) -> Result<RunSummary, CoordinatorError> {

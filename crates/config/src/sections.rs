@@ -949,10 +949,13 @@ choices! {
 section! {
     /// Connections between the processes: addresses, authentication and timeouts.
     ClusterSection {
-        /// Address and port where the coordinator listens. If the port is 0, or is the default port
-        /// and already in use, any free port is chosen. Addresses other than loopback require TLS
+        /// Address and port where the coordinator listens. If the port is 0, or the address is the
+        /// default and already in use, any free port is chosen. Addresses other than loopback require TLS
         /// and a token (or mutual TLS); see `docs/security.md`.
         listen: String = String::from(DEFAULT_ADDRESS);
+        /// Choose any free port if that of `listen` is in use, as for the default address.
+        /// `--join-file` sets this when it opens the default address to other machines.
+        port_fallback: bool = false;
         /// Address at which other machines reach this one, `HOST` or `HOST:PORT`, if `listen` is a wildcard
         /// address such as 0.0.0.0. It is written to the run's folder, where `tina rollout-worker --run DIR`
         /// finds it, and to the join file (`tina up --join-file`).
@@ -986,6 +989,10 @@ section! {
         tls_client_dir: Option<String> = None;
         /// Allow addresses other than loopback without TLS. A token is still required.
         insecure: bool = false;
+        /// Let programs on this machine read the status over gRPC without TLS and credentials.
+        /// `--join-file` sets this if the config has neither, so that local monitoring works as it
+        /// does without that option.
+        local_status: bool = false;
         /// Interval between heartbeats. The samples of a worker that misses two are also sent to other
         /// workers.
         #[unit = "ms"]

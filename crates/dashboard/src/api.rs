@@ -2,10 +2,9 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs, io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
-    time::{Duration, SystemTime},
 };
 
 use itertools::Itertools as _;
@@ -15,13 +14,13 @@ use tina_config::{RunConfig, differing_settings};
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
 use tina_run_state::{
-    RoundId,
+    EndReason, RoundId, RunLifecycle,
     answers::{labels_text, sources_text},
+    attempt::{end_reason, journal_age},
     bottleneck::bottleneck,
     corrections::count_corrections,
     folder::{
-        ADAPTERS, ADDRESS_FILE, CONFIG_FILE, DATASET_SUMMARY_FILE, JOURNAL_FILE, TOKENIZER_FILE,
-        end_of_log,
+        ADAPTERS, CONFIG_FILE, DATASET_SUMMARY_FILE, JOURNAL_FILE, LOCK, TOKENIZER_FILE, end_of_log,
     },
     improvement::{ImproveProgress, current_improvement},
     journal::{JournalReader, PromptRow},
@@ -35,24 +34,8 @@ use tokio::sync::watch;
 
 use crate::{DashboardError, completions, episode::task_text, examples, metrics, notes, timeline};
 
-/// A run is considered dead if it hasn't written to its database (the journal) for `SILENCE`. A
-/// live run writes at least every ten seconds.
-const SILENCE: Duration = Duration::from_secs(60);
 /// How many bytes of a log are shown, counted from its end.
 const LOG_TAIL_BYTES: u64 = 200_000;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RunLifecycle {
-    Running,
-    Finished,
-    /// The run was stopped before its last step.
-    Stopped,
-    /// The run ended with an error.
-    Failed,
-    /// The run didn't shut down cleanly: it was killed, or its machine failed.
-    Killed,
-}
 
 /// The path of the model's API, which the dashboard uses for chat and feedback.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -81,6 +64,7 @@ pub struct Runs {
 pub struct RunListEntry {
     pub name: String,
     pub state: Option<RunLifecycle>,
+    pub end: Option<v1::RunEnd>,
     pub done: u64,
     pub planned: Option<u64>,
     /// The accuracy of the newest evaluation.
@@ -199,25 +183,33 @@ impl Runs {
         self.respond(&["run", folders.first().map_or("", |(name, _)| name), "0"])
     }
 
+    /// Returns the name and folder of each run. The runs of a sweep are named `SWEEP/RUN`.
     pub(crate) fn folders(&self) -> Result<Vec<(String, PathBuf)>, DashboardError> {
-        let is_run = |folder: &Path| folder.join(JOURNAL_FILE).exists();
-        let named = |path: &Path| {
-            let name = path.file_name().unwrap_or_default();
-            name.to_string_lossy().into_owned()
-        };
         if is_run(&self.folder) {
             // The path may be `.`, so its name comes from the absolute path.
             let whole = self.folder.canonicalize();
-            let name = named(whole.as_ref().unwrap_or(&self.folder));
+            let name = whole.as_ref().unwrap_or(&self.folder).file_name();
+            let name = name.unwrap_or_default().to_string_lossy().into_owned();
             return Ok(vec![(name, self.folder.clone())]);
         }
-        let entries = fs::read_dir(&self.folder).map_err(|source| DashboardError::File {
+        let entries = subfolders(&self.folder).map_err(|source| DashboardError::File {
             path: self.folder.clone(),
             source,
         })?;
-        let folders = entries.filter_map(|entry| Some(entry.ok()?.path()));
-        let runs = folders.filter(|path| is_run(path));
-        Ok(runs.map(|path| (named(&path), path)).sorted().collect())
+
+        let mut runs = Vec::new();
+        for (name, folder) in entries {
+            if is_run(&folder) {
+                runs.push((name, folder));
+            } else if folder.join(LOCK).exists() {
+                // A sweep locks its folder. Caches with journals, such as that of pass rates, don't.
+                let members = subfolders(&folder).unwrap_or_default().into_iter();
+                let members = members.filter(|(_, member)| is_run(member));
+                runs.extend(members.map(|(member, path)| (format!("{name}/{member}"), path)));
+            }
+        }
+        runs.sort();
+        Ok(runs)
     }
 
     fn find(&self, name: &str) -> Result<OpenRun, DashboardError> {
@@ -228,8 +220,10 @@ impl Runs {
         let read = |name: &str, folder: PathBuf| -> Result<_, DashboardError> {
             let run = OpenRun::open(name.to_owned(), folder)?;
             let done = run.reader.steps_done()?;
+            let end = run.end()?;
             let entry = RunListEntry {
-                state: Some(run.state(done)),
+                state: Some(lifecycle(end.as_ref())),
+                end: end.as_ref().map(EndReason::to_wire),
                 done,
                 planned: run.planned(),
                 accuracy: run.reader.evals()?.last().map(|eval| eval.accuracy),
@@ -239,7 +233,7 @@ impl Runs {
         };
         let (mut entries, mut configs) = (Vec::new(), Vec::new());
         for (name, folder) in self.folders()? {
-            let age = age(&folder).as_secs_f64();
+            let age = journal_age(&folder).as_secs_f64();
             let (mut entry, mut config) = (RunListEntry::default(), None);
             match read(&name, folder) {
                 Ok(found) => (entry, config) = found,
@@ -261,11 +255,11 @@ impl Runs {
         let run = self.find(name)?;
         let (reader, config) = (&run.reader, run.config.as_ref());
         let done = reader.steps_done()?;
-        let state = run.state(done);
+        let end = run.end()?;
         let mut steps = reader.steps(after.min(done.saturating_sub(LOOK_BACK as u64)))?;
         let evals = reader.evals()?;
         let counters = reader.counters()?;
-        let notes = run.notes(state, done, &steps, &evals);
+        let notes = run.notes(end.as_ref(), done, &steps, &evals);
         let turn = notes::transition(&steps, config);
         let bottleneck = config.and_then(|config| bottleneck(&steps, config));
         let forks = crate::forks::shown_forks(reader)?;
@@ -275,7 +269,7 @@ impl Runs {
         steps.retain(|step| step.step > after);
         let run_id = reader.run_id()?;
         let now = self.now.as_ref().map(|now| now.borrow().clone());
-        let now = now.filter(|now| now.run_id == run_id);
+        let now = now.filter(|now| run.is_described_by(now, &run_id));
         let now = now.map(|now| v1::RunStatus {
             tail: Vec::new(),
             evals: Vec::new(),
@@ -284,7 +278,8 @@ impl Runs {
         let mut answer = json!({
             "name": run.name,
             "run_id": run_id,
-            "state": state,
+            "state": lifecycle(end.as_ref()),
+            "end": end.as_ref().map(EndReason::to_wire),
             "done": done,
             "planned": run.planned(),
             "seconds": counters.elapsed_seconds,
@@ -366,18 +361,14 @@ impl OpenRun {
     /// Returns the notes for the dashboard's header: how the run ended, diagnostics and warnings.
     fn notes(
         &self,
-        state: RunLifecycle,
+        end: Option<&EndReason>,
         done: u64,
         steps: &[v1::StepRecord],
         evals: &[v1::EvalRecord],
     ) -> Vec<String> {
         let config = self.config.as_ref();
-        let why = match state {
-            RunLifecycle::Failed => messages::failure(&self.folder),
-            RunLifecycle::Killed | RunLifecycle::Stopped => self.last_log_line(),
-            RunLifecycle::Running | RunLifecycle::Finished => None,
-        };
-        let end = notes::early_end(state, done, self.planned(), why);
+        let end =
+            end.and_then(|end| notes::early_end(end, done, self.planned(), self.last_log_line()));
         let no_config = config.is_none().then(|| {
             "The run's config.toml is missing or can't be read: prices, planned steps and rewards are unknown.".into()
         });
@@ -399,22 +390,19 @@ impl OpenRun {
         steps.filter(|steps| *steps > 0)
     }
 
-    fn state(&self, done: u64) -> RunLifecycle {
-        // A run driven through the Tinker API has no planned number of steps, so it counts as
-        // finished at any step.
-        let finished = self.planned().is_none_or(|planned| done >= planned);
-        let has_address = self.folder.join(ADDRESS_FILE).exists();
-        if has_address && age(&self.folder) < SILENCE {
-            RunLifecycle::Running
-        } else if messages::failure(&self.folder).is_some() {
-            RunLifecycle::Failed
-        } else if finished {
-            RunLifecycle::Finished
-        } else if has_address {
-            RunLifecycle::Killed
-        } else {
-            RunLifecycle::Stopped
-        }
+    /// Returns why the run ended, or `None` while it is in progress.
+    fn end(&self) -> Result<Option<EndReason>, DashboardError> {
+        Ok(end_reason(
+            &self.folder,
+            &self.reader,
+            self.config.as_ref(),
+        )?)
+    }
+
+    /// Whether a coordinator's status is that of this folder. A copy has the same id.
+    fn is_described_by(&self, status: &v1::RunStatus, run_id: &str) -> bool {
+        let folder = self.folder.canonicalize();
+        status.run_id == run_id && folder.is_ok_and(|folder| folder == Path::new(&status.run_dir))
     }
 
     fn keys(&self) -> Vec<Value> {
@@ -446,24 +434,25 @@ impl OpenRun {
     }
 }
 
-/// Returns the time since the run in `folder` last wrote to its database (the journal).
-#[allow(
-    clippy::disallowed_methods,
-    reason = "file timestamps use the wall clock"
-)]
-fn age(folder: &Path) -> Duration {
-    // Empty files are ignored, because merely reading the SQLite database can create an empty
-    // write-ahead log (WAL) file.
-    let written = |name: &str| {
-        let file = fs::metadata(folder.join(name)).ok()?;
-        if file.len() == 0 {
-            return None;
+/// Returns the subfolders with their names. Hidden ones are Tina's own, such as a run that is being
+/// restored.
+fn subfolders(folder: &Path) -> io::Result<Vec<(String, PathBuf)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder)?.flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if !name.starts_with('.') && entry.path().is_dir() {
+            found.push((name, entry.path()));
         }
-        file.modified().ok()
-    };
-    let newest = written(JOURNAL_FILE).max(written("run.db-wal"));
-    let since = newest.and_then(|newest| SystemTime::now().duration_since(newest).ok());
-    since.unwrap_or_default()
+    }
+    Ok(found)
+}
+
+fn is_run(folder: &Path) -> bool {
+    folder.join(JOURNAL_FILE).exists()
+}
+
+fn lifecycle(end: Option<&EndReason>) -> RunLifecycle {
+    end.map_or(RunLifecycle::Running, EndReason::state)
 }
 
 fn end_of(path: &Path) -> Result<String, DashboardError> {

@@ -25,7 +25,7 @@ use std::{io, path::PathBuf};
 use tina_model_files::ModelError;
 use tina_run_state::journal::JournalError;
 
-pub use api::{ModelApi, RunLifecycle, RunListEntry, Runs};
+pub use api::{ModelApi, RunListEntry, Runs};
 pub use saved::save;
 pub use server::{router, serve, serve_with_routes};
 pub use timeline::trace;

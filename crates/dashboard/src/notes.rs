@@ -3,36 +3,39 @@
 
 use tina_config::RunConfig;
 use tina_proto::v1::StepRecord;
-use tina_run_state::notes::reward_mean;
+use tina_run_state::{EndReason, RunLifecycle, StopCause, notes::reward_mean};
 
-use crate::{
-    api::RunLifecycle,
-    turning_point::{self, Extremum},
-};
+use crate::turning_point::{self, Extremum};
 
-/// Describes how an unfinished run ended: after which step, and with which error or last log line.
+/// Describes why and after which step a run ended, unless it has done all its steps.
 pub(crate) fn early_end(
-    state: RunLifecycle,
+    reason: &EndReason,
     step: u64,
     planned: Option<u64>,
     last_log_line: Option<String>,
 ) -> Option<String> {
-    let how = match state {
-        RunLifecycle::Killed => "The run was killed, or its machine went down",
-        RunLifecycle::Stopped => "The run ended before its last step",
-        RunLifecycle::Failed => {
-            return Some(format!(
-                "The run failed after step {step}: {}",
-                last_log_line?
-            ));
-        }
-        RunLifecycle::Running | RunLifecycle::Finished => return None,
-    };
+    if *reason == EndReason::Finished {
+        return None;
+    }
+    match reason.state() {
+        RunLifecycle::Failed => return Some(format!("The run failed after step {step}: {reason}")),
+        RunLifecycle::Running | RunLifecycle::Finished => return Some(reason.sentence()),
+        RunLifecycle::Stopped | RunLifecycle::Killed => {}
+    }
+
     let of = planned.map_or_else(String::new, |planned| format!(" of {planned}"));
-    let words = last_log_line.map_or_else(String::new, |words| format!(" Last log line: {words}"));
-    Some(format!(
-        "{how}. Step {step}{of} is saved; the same command with --resume continues from there.{words}"
-    ))
+    let mut note = format!(
+        "{} Step {step}{of} is saved; --resume continues from there{}.",
+        reason.sentence(),
+        reason.resume_condition()
+    );
+    // Without a recorded reason, the log may have a hint.
+    if let (EndReason::Killed | EndReason::Stopped(StopCause::Unknown), Some(line)) =
+        (reason, last_log_line)
+    {
+        note += &format!(" Last log line: {line}");
+    }
+    Some(note)
 }
 
 /// Describes the Tina paper's phase transition, if [`turning_point`] finds a peak in the format

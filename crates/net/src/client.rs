@@ -1,6 +1,6 @@
 //! The gRPC client for the coordinator: TLS, authentication, keep-alive, timeouts and size limits.
 
-use std::{fmt, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tonic::{
@@ -15,6 +15,8 @@ use tina_proto::v1::{
     learning_client::LearningClient, models_client::ModelsClient, ranks_client::RanksClient,
     rollouts_client::RolloutsClient, status_client::StatusClient,
 };
+
+use crate::run_id;
 
 /// The largest message that either end accepts. Adapters travel in much smaller chunks.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
@@ -47,7 +49,14 @@ pub struct ClientOptions {
     pub ca_pem: Option<Vec<u8>>,
     /// The client certificate, for a coordinator that requires mutual TLS.
     pub identity: Option<ClientIdentity>,
+    /// The run that the calls are meant for. The server of any other run refuses them.
+    pub run_id: Option<String>,
+    /// Finds the server again before a reconnect, because a resumed run may have another address.
+    pub locator: Option<Locator>,
 }
+
+/// Given the options of the first connection, returns the current ones, or why there are none.
+pub type Locator = Arc<dyn Fn(ClientOptions) -> Result<ClientOptions, String> + Send + Sync>;
 
 #[derive(Clone)]
 pub struct ClientIdentity {
@@ -71,6 +80,7 @@ impl fmt::Debug for ClientOptions {
             .field("token", &self.token.as_ref().map(|_| "(hidden)"))
             .field("ca_pem", &self.ca_pem.as_ref().map(Vec::len))
             .field("identity", &self.identity)
+            .field("run_id", &self.run_id)
             .finish()
     }
 }
@@ -116,7 +126,7 @@ fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
 
 /// If a connection error means that the two sides' TLS settings don't match, returns what to do.
 /// The errors come from rustls and h2 through several layers, which preserve only their text.
-pub(crate) fn tls_remedy(error: &str) -> Option<&'static str> {
+pub fn tls_remedy(error: &str) -> Option<&'static str> {
     let has = |parts: &[&str]| parts.iter().any(|part| error.contains(part));
     if has(&["frame with invalid size"]) {
         Some("the server seems to use TLS: give its CA certificate with --ca, or use its join file")
@@ -143,6 +153,14 @@ pub(crate) fn tls_remedy(error: &str) -> Option<&'static str> {
 }
 
 impl ClientOptions {
+    /// Returns the options for the next connection attempt. See [`ClientOptions::locator`].
+    pub fn current(&self) -> Result<Self, String> {
+        match &self.locator {
+            Some(locate) => locate(self.clone()),
+            None => Ok(self.clone()),
+        }
+    }
+
     /// Returns the address with its scheme, which is https if a CA certificate is set.
     pub fn full_url(&self) -> Result<String, ClientError> {
         let bad = |problem: &str| ClientError::BadUrl {
@@ -168,20 +186,30 @@ impl ClientOptions {
         }
     }
 
-    /// Creates the interceptor that adds the token to each call. Without a token, it leaves calls
-    /// unchanged.
+    /// Creates the interceptor that adds the token and the run's id to each call, if they are set.
     pub fn interceptor(&self) -> Result<AuthInterceptor, ClientError> {
-        let Some(token) = &self.token else {
-            return Ok(AuthInterceptor { header: None });
+        let mut interceptor = AuthInterceptor {
+            header: None,
+            run_id: None,
         };
-        let problem = "the token is not a valid HTTP header value; use only printable ASCII";
-        let mut value: MetadataValue<Ascii> = format!("Bearer {token}")
-            .parse()
-            .map_err(|_| ClientError::Other(problem.to_owned()))?;
-        value.set_sensitive(true);
-        let header = Some(value);
-        Ok(AuthInterceptor { header })
+        if let Some(token) = &self.token {
+            let mut value = header_value("the token", &format!("Bearer {token}"))?;
+            value.set_sensitive(true);
+            interceptor.header = Some(value);
+        }
+        if let Some(id) = &self.run_id {
+            interceptor.run_id = Some(header_value("the run's id", &run_id::header_value(id))?);
+        }
+        Ok(interceptor)
     }
+}
+
+fn header_value(what: &str, text: &str) -> Result<MetadataValue<Ascii>, ClientError> {
+    text.parse().map_err(|_| {
+        ClientError::Other(format!(
+            "{what} is not a valid HTTP header value; use only printable ASCII"
+        ))
+    })
 }
 
 /// Makes one connection attempt to each address, and returns the first that succeeds. Callers retry
@@ -268,10 +296,11 @@ pub fn call<T>(message: T) -> Request<T> {
     request
 }
 
-/// Adds `authorization: Bearer TOKEN` to every call.
+/// Adds `authorization: Bearer TOKEN` and the run's id to every call.
 #[derive(Clone)]
 pub struct AuthInterceptor {
     header: Option<MetadataValue<Ascii>>,
+    run_id: Option<MetadataValue<Ascii>>,
 }
 
 impl fmt::Debug for AuthInterceptor {
@@ -288,6 +317,9 @@ impl Interceptor for AuthInterceptor {
             request
                 .metadata_mut()
                 .insert("authorization", header.clone());
+        }
+        if let Some(id) = &self.run_id {
+            request.metadata_mut().insert(run_id::HEADER, id.clone());
         }
         Ok(request)
     }

@@ -9,6 +9,7 @@
 //! - [`listener`]: opens and serves a port, and refuses insecure settings.
 //! - [`auth`]: authenticates callers and checks their roles. [`refusals`] reports those that are
 //!   turned away.
+//! - [`run_id`]: keeps a call for one run from reaching another.
 //! - [`tls`]: locates and reads certificates.
 //! - [`adapters`]: weight sync over gRPC, which is chunked, size-limited, resumable and verified.
 //! - [`gpu_link`]: optional weight sync over NCCL between GPUs of one machine.
@@ -24,5 +25,6 @@ pub mod host;
 pub mod listener;
 pub mod platform;
 pub mod refusals;
+pub mod run_id;
 pub mod session;
 pub mod tls;

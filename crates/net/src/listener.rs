@@ -18,7 +18,7 @@ use tonic::transport::{Certificate, Error, Identity, Server, ServerTlsConfig, se
 use crate::{
     auth::{AuthPolicy, TokenCheck},
     client::{KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT},
-    platform::{self, Socket},
+    platform::{self, Routers, Socket},
     refusals::RefusalLog,
     tls::{PemError, read_pem},
 };
@@ -179,6 +179,11 @@ impl Listener {
         self.admission.refusals = log;
     }
 
+    /// Refuses the calls that are meant for another run than this one ([`crate::run_id`]).
+    pub fn restrict_to_run(&mut self, run_id: &str) {
+        self.admission.run_id = Some(run_id.into());
+    }
+
     /// Returns the bound address, including the port that the system chose.
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -197,6 +202,22 @@ impl Listener {
     /// each service in an [`AuthGate`](crate::auth::AuthGate).
     pub fn server(&self) -> (Server, AuthPolicy) {
         (self.server.clone(), self.admission.clone())
+    }
+
+    /// Like [`Listener::server`], for [`Routers::local_plaintext`]: callers need no credentials, and
+    /// have the reader's role. Returns `None` if the port has no TLS.
+    pub fn local_plaintext_server(&self) -> Option<(Server, AuthPolicy)> {
+        let has_tls = self.scheme == "https";
+        has_tls.then(|| (plaintext_server(), self.admission.for_local_plaintext()))
+    }
+
+    /// Like [`Listener::serve`], but also accepts plaintext connections from this machine.
+    pub fn serve_with_local_plaintext(
+        self,
+        routers: Routers,
+        stop: BoxFuture<'static, ()>,
+    ) -> JoinHandle<Result<(), Error>> {
+        platform::serve_with_local_plaintext(routers, self.socket, self.handshakes, stop)
     }
 
     /// Serves until `stop` completes. The task ends when all calls have ended.
@@ -241,10 +262,14 @@ fn dialled_here(mut address: SocketAddr) -> SocketAddr {
 }
 
 /// Builds a server that sends keep-alive pings, so that it detects dead peers.
-fn server(tls: Option<&ServerTls>) -> Result<Server, Error> {
-    let server = Server::builder()
+fn plaintext_server() -> Server {
+    Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT));
+        .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
+}
+
+fn server(tls: Option<&ServerTls>) -> Result<Server, Error> {
+    let server = plaintext_server();
     let Some(tls) = tls else {
         return Ok(server);
     };

@@ -18,9 +18,13 @@ use tonic::transport::{
 };
 
 mod connection;
+mod local_plaintext;
 
 use self::connection::Dial;
-pub use self::connection::{Connection, Duplex};
+pub use self::{
+    connection::{Connection, Duplex},
+    local_plaintext::Routers,
+};
 
 use crate::refusals::RefusalLog;
 
@@ -120,6 +124,22 @@ pub fn serve(
         Socket::Simulated(simulated) => simulated.incoming,
     };
     tokio::spawn(router.serve_with_incoming_shutdown(incoming, stop))
+}
+
+/// Like [`serve`], but plaintext connections from this machine go to a server of their own.
+pub(crate) fn serve_with_local_plaintext(
+    routers: Routers,
+    socket: Socket,
+    handshakes: Option<RefusalLog>,
+    stop: BoxFuture<'static, ()>,
+) -> JoinHandle<Result<(), Error>> {
+    match socket {
+        Socket::System(listener) => {
+            tokio::spawn(local_plaintext::serve(routers, listener, handshakes, stop))
+        }
+        // A simulated connection never comes from loopback.
+        simulated => serve(routers.tls, simulated, handshakes, stop),
+    }
 }
 
 pub(crate) async fn connect(endpoint: Endpoint) -> Result<Channel, Error> {

@@ -297,7 +297,8 @@ impl<R: Role> Session<R> {
     /// Connects, opens the stream and sends Hello.
     async fn open(role: &mut R) -> Result<Self, End<R::Error>> {
         let server = role.server();
-        let client = role.client().map_err(End::Lost)?;
+        let client = role.client().and_then(|client| client.current());
+        let client = client.map_err(End::Lost)?;
         let failed = |error: ClientError| End::Failed(SessionError::from(error).into());
         let auth = client.interceptor().map_err(failed)?;
         let channel = match connect(&client).await {

@@ -4,13 +4,14 @@ use std::{
     fs::{self, File, TryLockError},
     io::{self, Read as _, Seek as _, SeekFrom, Write as _},
     path::{Path, PathBuf},
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use tina_config::RunConfig;
 
 use crate::{
     atomic::replace_file,
+    attempt::ATTEMPT_FILE,
     journal::{self, JournalError},
     messages::{ERROR_FILE, WARNINGS_FILE},
 };
@@ -55,7 +56,8 @@ pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
 const OVERWRITTEN_RUN: &str = "overwritten-run";
 
 /// The files and directories that are removed when a run is overwritten.
-const RUN_FILES: [&str; 18] = [
+const RUN_FILES: [&str; 19] = [
+    ATTEMPT_FILE,
     ERROR_FILE,
     WARNINGS_FILE,
     JOURNAL_FILE,
@@ -121,9 +123,13 @@ pub fn lock(run_dir: &Path, holder: LockHolder) -> Result<File, FolderError> {
     let path = run_dir.join(LOCK);
     let failed = |source| FolderError::file(&path, &source);
     // The file is only emptied once it is locked, because it names the current holder.
-    let file = File::options().create(true).append(true).open(&path);
+    let file = File::options()
+        .read(true)
+        .create(true)
+        .append(true)
+        .open(&path);
     let mut file = file.map_err(failed)?;
-    match file.try_lock() {
+    match try_lock_despite_readers(&file) {
         Ok(()) => file.set_len(0).map_err(failed)?,
         Err(TryLockError::WouldBlock) => {
             let other = if fs::read(&path).is_ok_and(|mark| mark == IMPROVE_MARK) {
@@ -144,6 +150,28 @@ pub fn lock(run_dir: &Path, holder: LockHolder) -> Result<File, FolderError> {
         file.write_all(IMPROVE_MARK).map_err(failed)?;
     }
     Ok(file)
+}
+
+/// Takes the lock unless another writer has it. [`is_locked_by_coordinator`] holds a shared lock for
+/// a moment, which must not make a start fail.
+fn try_lock_despite_readers(file: &File) -> Result<(), TryLockError> {
+    for _ in 0..5000 {
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => file.try_lock_shared()?,
+            outcome => return outcome,
+        }
+        file.unlock().map_err(TryLockError::Error)?;
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Err(TryLockError::WouldBlock)
+}
+
+/// Whether a coordinator has the lock of a run directory. This writes nothing.
+pub fn is_locked_by_coordinator(run_dir: &Path) -> bool {
+    let path = run_dir.join(LOCK);
+    let outcome = File::open(&path).map(|file| file.try_lock_shared());
+    matches!(outcome, Ok(Err(TryLockError::WouldBlock)))
+        && !fs::read(&path).is_ok_and(|mark| mark == IMPROVE_MARK)
 }
 
 /// Reads the last `most` bytes of a log, dropping a partial first line.

@@ -16,16 +16,19 @@
 //!   [`task_metrics`] formats the metrics of the run's task, and [`caveats`] qualifies the figures.
 //! - [`provenance`] records what an adapter was trained on, and [`RunIdentity`] tells a run from the
 //!   one that replaces it.
-//! - [`messages`] stores the run's warnings and the reason for its failure.
+//! - [`attempt`] records whether the run is in progress, and its [`EndReason`]. [`messages`] stores
+//!   its warnings and the error of a failed run.
 
 pub mod adapters;
 pub mod answers;
 pub mod atomic;
+pub mod attempt;
 pub mod bottleneck;
 pub mod caveats;
 mod comparison;
 mod completion;
 pub mod corrections;
+mod end;
 pub mod folder;
 pub mod fork;
 mod identity;
@@ -45,6 +48,7 @@ pub mod task_metrics;
 
 pub use comparison::{Comparison, NormalizedReward};
 pub use completion::{Completion, LOGPROB_SLACK, RewardValue};
+pub use end::{EndReason, RunLifecycle, StopCause};
 pub use identity::RunIdentity;
 pub use ids::{GroupId, Purpose, RoundId, SampleId, Version};
 pub use questions::questions;

@@ -7,6 +7,7 @@ use tina_config::RunConfig;
 use tina_proto::v1;
 
 use crate::{
+    attempt::end_reason,
     bottleneck::bottleneck,
     folder::{ADAPTERS, JOURNAL_FILE},
     improvement::current_improvement,
@@ -102,9 +103,9 @@ pub fn complete_report(
     }
 }
 
-/// Builds the status of a run that has no active coordinator from its directory and config. Returns
-/// `None` if the run never started.
-pub fn status_of_ended_run(
+/// Builds the status of a run from its directory and config, without asking its coordinator. Returns
+/// `None` if the run never started. The phase of a run in progress is left unspecified.
+pub fn status_from_folder(
     run_dir: &Path,
     config: &RunConfig,
 ) -> Result<Option<v1::RunStatus>, JournalError> {
@@ -114,30 +115,19 @@ pub fn status_of_ended_run(
     let step = journal.steps_done()?;
     let tail = journal.steps(step.saturating_sub(TAIL as u64))?;
     let (counters, evals) = (journal.counters()?, journal.evals()?);
-    let failure = messages::failure(run_dir);
-    let (phase, message) = if failure.is_some() {
-        (v1::Phase::Failed, "")
-    } else if step >= config.run.steps {
-        (v1::Phase::Done, "all steps are done")
-    } else if has_stopped_improving(&evals, config) {
-        (v1::Phase::Done, EARLY_STOPPING_MESSAGE)
-    } else {
-        let message = "the run ended before its last step; --resume continues it";
-        (v1::Phase::Stopped, message)
-    };
     let report = v1::RunStatus {
         run_id: journal.run_id()?,
         run_dir: run_dir.display().to_string(),
-        phase: phase.into(),
         step,
         version: tail.last().and_then(|record| record.version.clone()),
-        message: message.to_owned(),
-        error: failure.unwrap_or_default(),
         warnings: messages::warnings(run_dir),
         improvement: current_improvement(&run_dir.join(ADAPTERS)).unwrap_or_default(),
         ..v1::RunStatus::default()
     };
-    let report = complete_report(report, config, &counters, tail, evals);
+    let mut report = complete_report(report, config, &counters, tail, evals);
+    if let Some(reason) = end_reason(run_dir, &journal, Some(config))? {
+        reason.apply_to(&mut report);
+    }
     Ok(Some(report))
 }
 

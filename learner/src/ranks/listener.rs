@@ -57,7 +57,8 @@ impl RankListener {
         spec: &RunSpec,
         config: &LearnerSection,
     ) -> Result<(Self, ConnectedRanks), ListenError> {
-        let listener = Listener::bind(options, token).await?;
+        let mut listener = Listener::bind(options, token).await?;
+        listener.restrict_to_run(&spec.run_id);
         let others = config.ranks.saturating_sub(1) as usize;
         let (sender, events) = mpsc::channel();
         let ranks = RankServer::new(spec.clone(), others, sender);

@@ -20,8 +20,9 @@ const FILES: [&str; 7] = [
 ];
 
 /// The status messages, which are also serialized as JSON.
-const REPORTED: [&str; 19] = [
+const REPORTED: [&str; 20] = [
     "RunStatus",
+    "RunEnd",
     "WorkerStatus",
     "LearnerStatus",
     "QueueDepths",

@@ -2782,6 +2782,27 @@ pub struct RunStatus {
     /// The tokens of completions that aren't in the journal yet. They are lost with their worker.
     #[prost(uint64, tag = "47")]
     pub tokens_in_flight: u64,
+    /// Unset while the run is in progress.
+    #[prost(message, optional, tag = "48")]
+    pub end: ::core::option::Option<RunEnd>,
+}
+/// Why a run ended.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RunEnd {
+    /// "finished", "stopped", "failed" or "killed".
+    #[prost(string, tag = "1")]
+    pub state: ::prost::alloc::string::String,
+    /// "finished", "patience", "solved", "stop_after", "time_limit", "cost_limit", "signal",
+    /// "operator", "script", "parent_exit", "unknown", "no_signal", "failed" or "killed".
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// The reason in words, with the signal, the operator's address or the error.
+    #[prost(string, tag = "3")]
+    pub message: ::prost::alloc::string::String,
+    /// The exit status of `tina up`: 0, 1 or 3. It is 1 for a run that was killed.
+    #[prost(uint32, tag = "4")]
+    pub exit_status: u32,
 }
 /// Wall time in seconds, by what the run was waiting for. Each moment counts for one phase, so work
 /// that overlaps an earlier phase, such as scoring during sampling, doesn't count.
@@ -3202,8 +3223,7 @@ pub enum Phase {
     Stopping = 7,
     Done = 8,
     Failed = 9,
-    /// The coordinator exited before the last step. Only `tina status` reports this, for a run's
-    /// folder.
+    /// The run ended before its last step, and can be resumed. RunStatus.end says why.
     Stopped = 10,
 }
 impl Phase {
@@ -3448,7 +3468,7 @@ pub mod status_client {
             self.inner.unary(req, path, codec).await
         }
         /// Streams the current status, and then an update at every change of phase or step and at every
-        /// interval.
+        /// interval. The stream ends once the run is saved, and its last status says why the run ended.
         pub async fn watch_status(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchStatusRequest>,
@@ -3499,7 +3519,7 @@ pub mod status_server {
             + std::marker::Send
             + 'static;
         /// Streams the current status, and then an update at every change of phase or step and at every
-        /// interval.
+        /// interval. The stream ends once the run is saved, and its last status says why the run ended.
         async fn watch_status(
             &self,
             request: tonic::Request<super::WatchStatusRequest>,

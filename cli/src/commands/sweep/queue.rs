@@ -11,7 +11,7 @@ use std::{
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use rustix::process::{Pid, Signal, kill_process};
 use tina_config::RunConfig;
-use tina_coordinator::InputDigests;
+use tina_coordinator::{InputDigests, StopRequests};
 use tina_device::DeviceName;
 use tina_run_state::{
     folder::{self, JOURNAL_FILE, LockHolder, end_of_log},
@@ -36,18 +36,18 @@ const ERROR_BYTES: u64 = 8192;
 pub(super) struct Queue<'a> {
     plan: &'a Plan,
     /// The number of times that the user has asked to stop.
-    stops: watch::Receiver<u32>,
+    stops: watch::Receiver<StopRequests>,
 }
 
 impl<'a> Queue<'a> {
     pub(super) fn new(plan: &'a Plan) -> Self {
-        let (count, stops) = watch::channel(0);
+        let (count, stops) = watch::channel(StopRequests::default());
         tokio::spawn(shutdown::count_requests(None, count));
         Self { plan, stops }
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        *self.stops.borrow() > 0
+        self.stops.borrow().any()
     }
 
     /// Runs the jobs until all have ended, or the user stops the sweep.

@@ -12,8 +12,8 @@ use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
 use tina_run_state::{
-    Comparison, Completion, GroupId, RoundId, SampleId, Version, adapters::AdapterChange,
-    journal::JournalWrite, summary::EARLY_STOPPING_MESSAGE,
+    Comparison, Completion, EndReason, GroupId, RoundId, SampleId, Version,
+    adapters::AdapterChange, journal::JournalWrite, summary::EARLY_STOPPING_MESSAGE,
 };
 use tina_scheduler::{Assignment, Command, EvalDone, Event, Group, StepDone, StreamId};
 
@@ -187,14 +187,19 @@ impl EventLoop {
         match self.reporter.without_signal() {
             Some((NoSignal::Solved, text)) => {
                 self.scheduler.end_here();
+                self.causes.shortened.get_or_insert(EndReason::Solved);
                 self.reporter.warn(text);
             }
-            Some((_, text)) => self.fail(text),
+            Some((_, text)) => {
+                self.causes.lacks_signal = true;
+                self.fail(text);
+            }
             None => {}
         }
-        if let Some(text) = self.reporter.out_of_time()
+        if let Some((reason, text)) = self.reporter.out_of_time()
             && self.scheduler.end_here()
         {
+            self.causes.shortened.get_or_insert(reason);
             self.reporter.warn(text);
         }
     }
@@ -214,11 +219,12 @@ impl EventLoop {
 
     /// Checks for early stopping (`eval.patience`) and notifies the user if it applies. The
     /// evaluations are in the journal, so a resumed run stops at the same step.
-    pub(super) fn has_stopped_improving(&self) -> bool {
+    pub(super) fn has_stopped_improving(&mut self) -> bool {
         let has_stopped = !self.scheduler.has_fixed_policies()
             && self.scheduler.steps_done() < self.config.run.steps
             && self.reporter.has_stopped_improving();
         if has_stopped {
+            self.causes.shortened.get_or_insert(EndReason::Patience);
             self.reporter
                 .send(RunEvent::Note(EARLY_STOPPING_MESSAGE.to_owned()));
         }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tina_data::Prompt;
-use tina_run_state::{RoundId, Version, adapters::AdapterChange, journal::PromptRow};
+use tina_run_state::{
+    EndReason, RoundId, StopCause, Version, adapters::AdapterChange, journal::PromptRow,
+};
 use tina_scheduler::{EvalDone, Event, StepDone};
 use tokio::sync::oneshot;
 
@@ -87,7 +89,7 @@ impl EventLoop {
             CallerCommand::Train { step } => self.handle(Event::TrainUntil(step)),
             CallerCommand::Evaluate => self.handle(Event::Evaluate),
             CallerCommand::SaveAdapter => self.report_saved_adapter(),
-            CallerCommand::Stop => self.handle(Event::Stop),
+            CallerCommand::Stop => self.stop(EndReason::Stopped(StopCause::Script)),
         }
     }
 

@@ -39,6 +39,7 @@ use tokio::{
 
 use self::follower::{Change, Follower};
 use super::{CoordinatorError, PreparedRun, RunEvent, RunSummary};
+use crate::StopRequests;
 
 /// How long a run that has ended waits for its trackers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -195,7 +196,7 @@ impl TrackerTasks {
     pub(super) async fn close(
         mut self,
         summary: &Result<RunSummary, CoordinatorError>,
-        mut shutdown: watch::Receiver<u32>,
+        mut shutdown: watch::Receiver<StopRequests>,
     ) {
         let (outcome, patience) = match summary {
             Ok(_) => (Outcome::Succeeded, CLOSE_TIMEOUT),
@@ -277,7 +278,7 @@ mod tests {
             tasks: vec![(Tracker::Wandb, tokio::spawn(pending()))],
         };
 
-        let (_stop, shutdown) = watch::channel(0);
+        let (_stop, shutdown) = watch::channel(StopRequests::default());
         let start = Instant::now();
         let summary = Err(CoordinatorError::NotStarted);
         tasks.close(&summary, shutdown).await;

@@ -4,6 +4,7 @@ use std::{
     convert::Infallible,
     future::{Ready, ready},
     net::SocketAddr,
+    sync::Arc,
 };
 
 use futures::future::Either;
@@ -26,7 +27,7 @@ use tonic::{
 use webpki::EndEntityCert;
 
 use super::{Role, Roles, TokenCheck, allowed_roles};
-use crate::refusals::RefusalLog;
+use crate::{refusals::RefusalLog, run_id};
 
 /// The credentials that callers must present. If both a certificate and a token are required, a
 /// caller has only the roles that both of them grant.
@@ -36,7 +37,11 @@ pub struct AuthPolicy {
     certificates: bool,
     /// Whether a token is enough for the reader role, even if other roles need a certificate.
     admits_readers: bool,
+    /// Whether the callers are on this machine and have bypassed the port's TLS.
+    is_local_plaintext: bool,
     pub(crate) refusals: RefusalLog,
+    /// The run that the server belongs to, if any.
+    pub(crate) run_id: Option<Arc<str>>,
 }
 
 impl AuthPolicy {
@@ -47,7 +52,17 @@ impl AuthPolicy {
             tokens,
             certificates,
             admits_readers: false,
+            is_local_plaintext: false,
             refusals: RefusalLog::default(),
+            run_id: None,
+        }
+    }
+
+    /// A tunnel makes remote callers look local, so these get no more than the reader's role.
+    pub(crate) fn for_local_plaintext(&self) -> Self {
+        Self {
+            is_local_plaintext: true,
+            ..self.clone()
         }
     }
 
@@ -96,6 +111,9 @@ impl AuthPolicy {
         authorization: Option<&[u8]>,
         chain: Option<&[CertificateDer<'_>]>,
     ) -> Result<(), Status> {
+        if self.is_local_plaintext {
+            return authorize_local_plaintext(path);
+        }
         let mut roles = Roles::ALL;
         let own = chain.and_then(|chain| chain.first());
         if self.certificates && own.is_none() {
@@ -138,6 +156,16 @@ impl AuthPolicy {
             "{path} is for {demanded}; {held}"
         )))
     }
+}
+
+fn authorize_local_plaintext(path: &str) -> Result<(), Status> {
+    if allowed_roles(path).has(Role::Reader) {
+        return Ok(());
+    }
+    Err(Status::permission_denied(
+        "without TLS, this run only reports its status: name the run's folder instead of its \
+         address, use its join file, or give its CA certificate with --ca and a token",
+    ))
 }
 
 fn peer_of<B>(request: &Request<B>) -> Option<SocketAddr> {
@@ -223,6 +251,13 @@ where
         let refusals = &self.admission.refusals;
         if let Some(peer) = peer {
             refusals.called(peer);
+        }
+        // This comes first, because another run's client has other credentials, and this run
+        // shouldn't get a warning about them.
+        if let Some(own) = &self.admission.run_id
+            && let Err(status) = run_id::check(request.headers(), own)
+        {
+            return Either::Right(ready(Ok(status.into_http())));
         }
         if !self.is_public
             && let Err(status) = self.admission.authorize_request(&request)

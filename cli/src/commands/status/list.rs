@@ -1,0 +1,62 @@
+//! Lists the runs in a folder.
+
+use tina_dashboard::{RunListEntry, Runs};
+use tina_run_state::EndReason;
+
+use super::Format;
+use crate::{Failure, status_text::shorten, words};
+
+/// Unrelated runs differ in more settings than fit into a line. `--json` has all of them.
+const MAX_LISTED_SETTINGS: usize = 4;
+/// A value may be a prompt of many lines.
+const MAX_VALUE_CHARACTERS: usize = 30;
+const MAX_REASON_CHARACTERS: usize = 70;
+
+/// Prints a line for each run, with the settings in which the runs differ.
+pub(super) fn print(runs: &Runs, format: Format) -> Result<(), Failure> {
+    let runs = runs.list()?;
+    if format == Format::Json {
+        for run in &runs {
+            println!("{}", serde_json::to_string(run)?);
+        }
+        return Ok(());
+    }
+    let titles = ["RUN", "STATE", "STEP", "ACCURACY", "REASON", "SETTINGS"];
+    let mut rows = vec![titles.map(str::to_owned)];
+    rows.extend(runs.iter().map(row));
+    println!("{}", words::columns(&rows).join("\n"));
+    Ok(())
+}
+
+fn row(run: &RunListEntry) -> [String; 6] {
+    let planned = run.planned.map(|steps| format!("/{steps}"));
+    let reason = match &run.end {
+        Some(end) if *end != EndReason::Finished.to_wire() => {
+            shorten(&end.message, MAX_REASON_CHARACTERS)
+        }
+        _ => "-".to_owned(),
+    };
+    [
+        run.name.clone(),
+        run.state
+            .map_or("unreadable", |state| state.name())
+            .to_owned(),
+        format!("{}{}", run.done, planned.unwrap_or_default()),
+        run.accuracy
+            .map_or("-".to_owned(), |share| format!("{:.1} %", 100.0 * share)),
+        reason,
+        run.error.clone().unwrap_or_else(|| settings(run)),
+    ]
+}
+
+fn settings(run: &RunListEntry) -> String {
+    let listed = run.settings.iter().take(MAX_LISTED_SETTINGS);
+    let mut parts: Vec<String> = listed
+        .map(|(key, value)| format!("{key}={}", shorten(value, MAX_VALUE_CHARACTERS)))
+        .collect();
+    let hidden = run.settings.len() - parts.len();
+    if hidden > 0 {
+        parts.push(format!("and {hidden} more"));
+    }
+    parts.join(" ")
+}
