@@ -24,7 +24,7 @@ if [ ! -d "$certs" ]; then
     rm "$certs/ca.key"
 fi
 
-# Workers from before a requeue still use the coordinator's old address.
+# Workers from before a requeue may still be queued or running, and new ones replace them.
 scancel --name="$workers"
 sbatch --job-name="$workers" workers.sh "$PWD/runs/$name"
 trap 'scancel --name="$workers"' EXIT
