@@ -18,6 +18,8 @@ const CHART_HEIGHT = 170;
 const ENLARGED_CHART_HEIGHT = 420;
 /** With more values, their dots would hide the line. */
 const MAX_DOTS = 40;
+/** A line across a wider stretch of steps without a value, in pixels, would show a trend that wasn't measured. */
+const MAX_BRIDGED_GAP = 12;
 /** The distances between the lines of an axis of steps. */
 const STEP_INCREMENTS = [1, 10, 100, 1000, 10000, 100000].flatMap((size) => [size, 2 * size, 5 * size]);
 const DOUBLE_CLICK_MS = 300;
@@ -113,10 +115,15 @@ function chartData(metric, { curves, isOverSeeds, smoothing, isLogarithmic }) {
  */
 function dottedPlaces(metric, values) {
   const places = values.flatMap((value, at) => (value == null ? [] : [at]));
-  if (places.length > MAX_DOTS) return [];
-  if (metric.isOfEvals) return places;
-  return places.filter((at) => values[at - 1] == null && values[at + 1] == null);
+  const dotted = metric.isOfEvals ? places : places.filter((at) => values[at - 1] == null && values[at + 1] == null);
+  return dotted.length > MAX_DOTS ? [] : dotted;
 }
+
+/**
+ * uPlot passes the pixel ranges without values as the last argument, and interrupts the line in those that are returned.
+ * @param {any[]} args
+ */
+const wideGaps = (...args) => args.at(-1).filter((/** @type {number[]} */ [from, to]) => to - from > MAX_BRIDGED_GAP * devicePixelRatio);
 
 /** @param {number | null} value */
 function tickText(value) {
@@ -215,8 +222,9 @@ class Chart {
   /** @param {string} rgb */
   series(rgb) {
     const filter = (/** @type {any} */ plot, /** @type {number} */ series) => dottedPlaces(this.metric, plot.data[series]);
-    const bold = { stroke: rgb, width: 2, spanGaps: true, points: { show: false, filter } };
-    const thin = { stroke: faint(rgb, 0.25), width: 1, spanGaps: true, points: { show: false } };
+    const spanGaps = Boolean(this.metric.isOfEvals || this.metric.isExact);
+    const bold = { stroke: rgb, width: 2, spanGaps, gaps: wideGaps, points: { show: false, filter } };
+    const thin = { stroke: faint(rgb, 0.25), width: 1, spanGaps, gaps: wideGaps, points: { show: false } };
     return this.hasBand ? [bold, thin, thin] : [bold, thin];
   }
 
