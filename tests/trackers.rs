@@ -127,10 +127,11 @@ fn a_client_that_hangs_delays_no_step_and_is_killed() {
 
     let pid = || fs::read_to_string(bench.path("server/pid")).unwrap_or_default();
     run.wait("the client to hang", |_| pid().ends_with('\n'));
-    run.wait("the end of training", |_| {
-        !bench.path("runs/a/coordinator.addr").exists()
-    });
+    // The reason is saved before the wait, during which a scheduler may kill the process.
+    let attempt = || fs::read_to_string(bench.path("runs/a/attempt.json")).unwrap();
+    run.wait("the end of training", |_| attempt().contains("finished"));
     assert_eq!(bench.steps("a").len(), 3);
+    assert_eq!(warnings(&bench), "");
     run.signal("INT");
     assert_eq!(run.finish().summary()["steps"], 3);
 

@@ -41,6 +41,16 @@ impl EndRecord {
         self.record(&EndReason::Failed(error.to_string()));
     }
 
+    /// Saves the reason ahead of [`Self::finish`], so that a kill during a wait doesn't lose it.
+    pub(super) fn save_early(
+        &self,
+        expected: EndReason,
+        outcome: &Result<RunSummary, CoordinatorError>,
+    ) {
+        let reason = final_reason(expected, outcome);
+        self.attempt.end(&self.run_dir, &reason);
+    }
+
     /// Records the end and releases the folder. `expected` is why the event loop ended, after which
     /// saving the run may still have failed.
     pub(super) fn finish(
@@ -49,11 +59,7 @@ impl EndRecord {
         expected: EndReason,
         outcome: &Result<RunSummary, CoordinatorError>,
     ) {
-        let reason = match (outcome, expected) {
-            (Ok(_) | Err(CoordinatorError::Interrupted(_)), expected) => expected,
-            (Err(error), EndReason::NoSignal(_)) => EndReason::NoSignal(error.to_string()),
-            (Err(error), _) => EndReason::Failed(error.to_string()),
-        };
+        let reason = final_reason(expected, outcome);
         self.record(&reason);
         drop(folder);
         self.watchers.send_replace(Some(reason));
@@ -65,6 +71,14 @@ impl EndRecord {
             None => tracing::info!("{reason}"),
         }
         self.attempt.end(&self.run_dir, reason);
+    }
+}
+
+fn final_reason(expected: EndReason, outcome: &Result<RunSummary, CoordinatorError>) -> EndReason {
+    match (outcome, expected) {
+        (Ok(_) | Err(CoordinatorError::Interrupted(_)), expected) => expected,
+        (Err(error), EndReason::NoSignal(_)) => EndReason::NoSignal(error.to_string()),
+        (Err(error), _) => EndReason::Failed(error.to_string()),
     }
 }
 

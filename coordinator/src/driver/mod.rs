@@ -292,6 +292,7 @@ pub(crate) fn drive(
         stop.cancel();
         folder.forget_address();
         if let Some(tasks) = tracker_tasks {
+            record.save_early(reason.clone(), &summary);
             tasks.close(&summary, shutdown).await;
         }
         journal.close().await;
