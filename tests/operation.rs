@@ -136,10 +136,15 @@ fn a_stop_saves_the_last_step_in_the_folder_and_in_the_store() {
 #[test]
 fn damaged_checkpoints_are_named_on_the_terminal_in_the_status_and_on_the_page() {
     let bench = Bench::new();
+    // Without this adapter, the steps can't be replayed from the start.
+    let first = bench.up("first", &["--set", "run.steps=1"]);
+    first.finish().summary();
+    let from_first = "lora.init_from=runs/first/adapters/latest";
     bench
-        .up("hurt", &["--set", "run.steps=3"])
+        .up("hurt", &["--set", "run.steps=3", "--set", from_first])
         .finish()
         .summary();
+    fs::remove_dir_all(bench.path("runs/first")).unwrap();
     let cut =
         |checkpoint: &PathBuf| fs::write(checkpoint.join("optimizer.safetensors"), "cut").unwrap();
     let resume = |steps: &str| {
@@ -162,7 +167,7 @@ fn damaged_checkpoints_are_named_on_the_terminal_in_the_status_and_on_the_page()
             printed(&bench, &["run", "report", "hurt", "--json"]),
         ]
     };
-    cut(&checkpoints(&bench, "runs/hurt")[1]);
+    cut(&checkpoints(&bench, "runs/hurt").pop().unwrap());
     let ended = resume("run.steps=4");
     assert_eq!(ended.status, Some(0), "{}", ended.stderr);
     for text in shown().iter().chain([&ended.stdout]) {

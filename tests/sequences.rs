@@ -22,11 +22,12 @@ use self::world::{Operation, World};
 const OPERATIONS_PER_SEQUENCE: usize = 10;
 
 /// Each operation with its weight.
-const OPERATIONS: [(Operation, u32); 15] = [
+const OPERATIONS: [(Operation, u32); 16] = [
     (Operation::Train, 1),
     (Operation::Overwrite, 2),
     (Operation::Kill, 1),
     (Operation::Resume, 2),
+    (Operation::Fork, 2),
     (Operation::Improve, 1),
     (Operation::Move, 1),
     (Operation::Copy, 1),

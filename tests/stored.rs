@@ -17,9 +17,11 @@ use tina_proto::version::sha256;
 
 use crate::support::{Bench, tina};
 
-const RELEASES: [&str; 4] = ["a161531", "b4f79bc", "1bca4a3c", "1425f176"];
+const RELEASES: [&str; 5] = ["a161531", "b4f79bc", "1bca4a3c", "1425f176", "1c886022"];
 /// The releases that had `run.store` and the Tinker API.
-const WITH_STORES: [&str; 3] = ["b4f79bc", "1bca4a3c", "1425f176"];
+const WITH_STORES: [&str; 4] = ["b4f79bc", "1bca4a3c", "1425f176", "1c886022"];
+/// The releases whose runs have copies of their chat template and held-out examples.
+const WITH_RECORDS: [&str; 1] = ["1c886022"];
 
 /// A temporary copy of the files that an earlier release wrote.
 struct Stored(tempfile::TempDir);
@@ -161,17 +163,23 @@ fn a_run_of_every_release_gets_the_checks_that_its_journal_allows() {
         let template = fs::read_to_string(&file).unwrap();
         fs::write(&file, template.replace("endfor %}", "endfor %}stop")).unwrap();
         let export = ["export", "ended", "--to", "unchecked"];
-        assert_refused(&export, r#"and the export has "stop"#);
-        assert!(!path("unchecked").exists());
-        stored.run(&[&export[..], &["--no-prompt-check"]].concat());
+        if WITH_RECORDS.contains(&release) {
+            stored.run(&export);
+        } else {
+            assert_refused(&export, r#"and the export has "stop"#);
+            assert!(!path("unchecked").exists());
+            stored.run(&[&export[..], &["--no-prompt-check"]].concat());
+        }
         fs::write(&file, template).unwrap();
 
         let rows = fs::read_to_string(path("problems.jsonl")).unwrap();
         fs::write(path("problems.jsonl"), rows.replace("say", "write") + &rows).unwrap();
-        assert_refused(
-            &["eval", "ended"],
-            "held-out examples are no longer the run's",
-        );
+        if WITH_RECORDS.contains(&release) {
+            stored.run(&["eval", "ended"]);
+        } else {
+            let words = "held-out examples are no longer the run's";
+            assert_refused(&["eval", "ended"], words);
+        }
         let mut weights = fs::read(path("model/model.safetensors")).unwrap();
         let last = weights.len() - 4;
         weights[last] ^= 1;
@@ -235,6 +243,59 @@ fn a_run_that_was_killed_under_any_release_is_resumed_to_its_end() {
     }
 }
 
+/// These runs only have checkpoints of their last two steps, so step 2 is rebuilt from the journal.
+#[test]
+fn a_run_of_every_release_is_forked_and_stays_as_it_is() {
+    for release in RELEASES {
+        let stored = Stored::of(release);
+        let before = stored.files();
+        let rewards = |run: &str| {
+            let mut report = stored.json(&["run", "report", run, "--json"]);
+            let steps = report["steps"].as_array_mut().unwrap().iter_mut();
+            Vec::from_iter(steps.map(|step| step["reward_mean"].take()))
+        };
+
+        for step in [2, 4] {
+            let from = format!("ended@{step}");
+            let changes = ["--set", "learner.lr=1e-4", "--set", "run.steps=6"];
+            let up = ["up", "run.toml", "--json", "--from", &from];
+            assert_eq!(stored.json(&[&up[..], &changes].concat())["steps"], 6);
+            let fork = format!("runs/ended-from-{step}");
+            assert!(rewards("runs/ended")[0].is_number());
+            assert_eq!(
+                rewards(&fork)[..step],
+                rewards("runs/ended")[..step],
+                "{release}"
+            );
+            stored.run(&["export", &fork, "--to", &format!("merged-{step}")]);
+        }
+        let mut after = stored.files();
+        after.retain(|path, _| before.contains_key(path));
+        assert!(after == before, "{release}: files have changed");
+    }
+}
+
+#[test]
+fn an_edit_of_an_older_runs_config_does_not_change_its_history() {
+    let stored = Stored::of("1c886022");
+    let file = stored.0.path().join("runs/ended/config.toml");
+    let mut config: toml::Table = fs::read_to_string(&file).unwrap().parse().unwrap();
+    config["learner"]["lr"] = 0.5.into();
+    fs::write(file, config.to_string()).unwrap();
+    let printed = stored.run(&[
+        "up",
+        "run.toml",
+        "--from",
+        "ended@2",
+        "--set",
+        "learner.lr=0.5",
+    ]);
+    assert!(
+        printed.contains("learner.lr: was 0.001, is 0.5"),
+        "{printed}"
+    );
+}
+
 #[test]
 fn a_run_goes_on_from_the_store_of_a_release() {
     for release in WITH_STORES {
@@ -283,6 +344,7 @@ fn a_checkpoint_of_the_tinker_api_is_opened() {
 fn an_improvement_of_a_release_is_used_survives_a_resume_and_can_be_undone() {
     check_improvement(&Stored::of("1bca4a3c"));
     check_improvement(&Stored::of("1425f176"));
+    check_improvement(&Stored::of("1c886022"));
 }
 
 fn check_improvement(stored: &Stored) {

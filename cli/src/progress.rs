@@ -82,7 +82,8 @@ impl Progress {
         self.new_notes(status);
         self.bottleneck_printed = !status.bottleneck.is_empty();
         self.last_step = status.step;
-        self.evals.extend(status.evals.iter().map(|eval| eval.step));
+        let evals = status.evals.iter().filter(|eval| !eval.superseded);
+        self.evals.extend(evals.map(|eval| eval.step));
     }
 
     pub(crate) fn update(&mut self, status: &v1::RunStatus) {
@@ -126,7 +127,7 @@ impl Progress {
             }
         }
         for eval in &status.evals {
-            if self.evals.insert(eval.step) {
+            if !eval.superseded && self.evals.insert(eval.step) {
                 lines.push((2 * eval.step + 1, self.evaluation(eval)));
             }
         }

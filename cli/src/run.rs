@@ -1,20 +1,26 @@
 //! `tina up` and `tina coordinator`: run the coordinator and show its progress in the terminal.
 
 mod display;
+mod fork;
 mod summary;
 
 use std::path::{Path, PathBuf};
 use tina_device::DeviceName;
 
-use tina_config::RunConfig;
+use tina_config::{RunConfig, keys_in_files};
 use tina_coordinator::{
     CoordinatorError, CoordinatorOptions, load_config, load_config_before_resume,
-    load_resumed_config,
+    load_forked_config, load_resumed_config,
 };
 use tina_net::auth::Role;
-use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
+use tina_run_state::{
+    folder::{CONFIG_FILE, JOURNAL_FILE},
+    fork::ForkSource,
+    journal::JournalReader,
+};
 
 pub(crate) use self::display::RunDisplay;
+use self::fork::ForkArgument;
 use crate::{
     Failure, join_file::JoinFile, logging, progress::Progress, remote_workers, shutdown::Stopped,
     words,
@@ -37,6 +43,10 @@ pub(crate) struct RunArgs {
     /// Resume the run of this name, or start it if there is none; for jobs that are restarted automatically
     #[arg(long, conflicts_with = "resume")]
     resume_or_start: bool,
+    /// Fork a run: start from its adapter, optimiser state and position in the data after STEP, with this
+    /// config's settings. If the config has that run's name, the fork is named RUN-from-STEP
+    #[arg(long, value_name = "RUN@STEP")]
+    from: Option<ForkArgument>,
     /// Replace the existing run of this name, if there is one. It is deleted once the new run has completed a step
     #[arg(long, conflicts_with_all = ["resume", "resume_or_start"])]
     overwrite: bool,
@@ -108,40 +118,74 @@ async fn find_stored(
     Ok(Some(config))
 }
 
-/// Runs the coordinator until the run ends. With `launch`, it also starts the learner and the
-/// rollout workers.
-pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
-    let may_resume = args.resume || args.resume_or_start;
-    let sets = args.sets()?;
-    let config = if may_resume {
+/// Loads the config of the run, and finds out whether it is new, resumed or forked.
+async fn coordinator_options(
+    args: &RunArgs,
+    launch: bool,
+    progress: &Progress,
+) -> Result<CoordinatorOptions, Failure> {
+    let mut sets = args.sets()?;
+    let mut source: Option<ForkSource> = None;
+    if let Some(from) = &args.from {
+        let config = load_config_before_resume(&args.config, &sets)?;
+        let located = source.insert(from.locate(&config));
+        if let Some(name) = fork::name_override(located, &config) {
+            progress.print_line(&format!("the fork needs a name of its own: {name}"));
+            sets.push(name);
+        }
+    }
+    let may_continue = args.resume || args.resume_or_start || source.is_some();
+    let config = if may_continue {
         load_config_before_resume(&args.config, &sets)?
     } else {
         load_config(&args.config, &sets)?
     };
     check_rewards(&config, &args.config).await?;
+
+    let say = |text: &str| progress.print_line(text);
+    let stored = find_stored(args, &sets, &config, progress).await?;
+    let resume = stored.is_some();
+    let config = match (stored, &source) {
+        (Some(stored), Some(source)) => {
+            fork::check_resumed(source, &stored)?;
+            stored
+        }
+        (Some(stored), None) => stored,
+        (None, Some(source)) => {
+            fork::restore_parent(source, &config, say).await?;
+            load_forked_config(&args.config, &sets, source, say)?
+        }
+        (None, None) if may_continue => load_config(&args.config, &sets)?,
+        (None, None) => config,
+    };
+    // The config in a run's folder has every key, and so doesn't show which ones the user has set.
+    let is_stored =
+        args.config.ends_with(CONFIG_FILE) && args.config.with_file_name(JOURNAL_FILE).exists();
+    Ok(CoordinatorOptions {
+        config,
+        keys_in_files: (!is_stored).then(|| keys_in_files(&args.config)),
+        resume,
+        fork: if resume { None } else { source },
+        overwrite: args.overwrite,
+        launch,
+        caller: None,
+        stop_after: args.stop_after,
+    })
+}
+
+/// Runs the coordinator until the run ends. With `launch`, it also starts the learner and the
+/// rollout workers.
+pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
     let log = logging::to_run_log();
     let progress = Progress::new(args.json);
-    let stored = find_stored(args, &sets, &config, &progress).await?;
-    let resume = stored.is_some();
-    let config = match stored {
-        Some(stored) => stored,
-        None if may_resume => load_config(&args.config, &sets)?,
-        None => config,
-    };
+    let options = coordinator_options(args, launch, &progress).await?;
+    let config = options.config.clone();
     progress.print_line(&describe_run(&config));
     if !config.sweep.vary.is_empty() {
         eprintln!(
             "note: this is one run with the config's own values; `tina sweep` trains those of sweep.vary"
         );
     }
-    let options = CoordinatorOptions {
-        config: config.clone(),
-        resume,
-        overwrite: args.overwrite,
-        launch,
-        caller: None,
-        stop_after: args.stop_after,
-    };
     let view = RunDisplay::for_training(progress, log, &options, args.join_file.clone())?;
     let view = view.with_parent(args.exit_with_parent);
     let run = view.during(|events, stops| tina_coordinator::run(options, events, stops));
@@ -161,6 +205,12 @@ pub(crate) async fn run(args: &RunArgs, launch: bool) -> Result<(), Failure> {
             if error.is_stop() {
                 eprintln!("{error}");
                 return Err(Stopped.into());
+            }
+            if error.is_solved_by_fork()
+                && let Some(command) = fork::command_for_changes(&config)
+            {
+                let advice = "To keep its progress and continue with these changes, fork it";
+                return Err(format!("{error}\n{advice}:\n  {command}").into());
             }
             Err(error.into())
         }
@@ -216,8 +266,25 @@ pub(crate) async fn check_rewards(
 
 /// Returns this command line without `--resume`, `--resume-or-start` and `--overwrite`.
 pub(crate) fn same_command() -> String {
+    command_line(std::env::args().skip(1))
+}
+
+/// Like [`same_command`], but also without `option` and its value.
+fn command_without(option: &str) -> String {
+    let mut given = std::env::args().skip(1);
+    let mut kept = Vec::new();
+    while let Some(argument) = given.next() {
+        if argument == option {
+            given.next();
+        } else if !argument.starts_with(&format!("{option}=")) {
+            kept.push(argument);
+        }
+    }
+    command_line(kept.into_iter())
+}
+
+fn command_line(given: impl Iterator<Item = String>) -> String {
     let begins = ["--resume", "--resume-or-start", "--overwrite"];
-    let given = std::env::args().skip(1);
     let kept = given.filter(|arg| !begins.contains(&&**arg));
     let arguments: Vec<String> = kept.map(|arg| words::argument(&arg)).collect();
     format!("{} {}", program(), arguments.join(" "))

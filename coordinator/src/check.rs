@@ -1,14 +1,17 @@
-//! Loads and validates the config file of a new or resumed run.
+//! Loads and validates the config file of a new, resumed or forked run.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
-use tina_config::{ConfigError, RunConfig};
+use tina_config::{
+    ConfigError, RunConfig, SettingChange, keys_in_files, with_documented_section, without_keys,
+};
 use tina_run::{check_config, follow_moved_run};
 use tina_run_state::{
-    folder::{CONFIG_FILE, JOURNAL_FILE},
-    journal::JournalReader,
+    folder::JOURNAL_FILE,
+    fork::ForkSource,
+    journal::{JournalReader, inherited_settings},
+    settings_history::SettingsHistory,
 };
-use toml::{Table, Value};
 
 use crate::driver::CoordinatorError;
 
@@ -36,14 +39,11 @@ pub fn load_resumed_config(
     let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))? else {
         return Ok(load_config(path, sets)?);
     };
-    let mut stored: Table = journal.config()?.parse().unwrap_or_default();
-    let planned = planned_steps(run_dir);
-    if let Some(steps) = planned {
-        let run = stored.entry("run").or_insert(Value::Table(Table::new()));
-        run.as_table_mut()
-            .map(|run| run.insert("steps".to_owned(), Value::Integer(steps)));
-    }
-    let config = RunConfig::load_resumed(path, sets, &stored.to_string(), check_config)?;
+    let history = SettingsHistory::read(&journal, run_dir)?;
+    let latest = history.latest().map(RunConfig::to_toml).unwrap_or_default();
+    let planned = history.latest().map(|latest| latest.run.steps);
+    let stored = inherited_settings(&journal.config()?, &latest);
+    let config = RunConfig::load_resumed(path, sets, &stored, check_config)?;
     let config = follow_moved_run(path, config, sets);
     for key in journal.additions(&config)? {
         notify(&format!(
@@ -56,8 +56,45 @@ pub fn load_resumed_config(
     Ok(config)
 }
 
+/// Like [`load_resumed_config`], for a new fork. It takes the keys that it doesn't set from its parent,
+/// except those that the parent derived from other keys, and those that the user has removed from the files.
+pub fn load_forked_config(
+    path: &Path,
+    sets: &[String],
+    source: &ForkSource,
+    notify: impl Fn(&str),
+) -> Result<RunConfig, CoordinatorError> {
+    let history = SettingsHistory::read(&source.open_journal()?, &source.folder)?;
+    let latest = history.latest().map(RunConfig::to_toml_without_derived);
+    let latest = latest.unwrap_or_default();
+    let (in_parent, in_fork) = (history.keys_in_files(), keys_in_files(path));
+    let stored = inherited_settings(&latest, &latest);
+    let stored = without_keys(&stored, in_parent.difference(&in_fork));
+    let config = RunConfig::load_resumed(path, sets, &stored, check_config)?;
+
+    if let Ok(alone) = RunConfig::load_before_resume(path, sets, check_config) {
+        let chosen = config.keys().into_iter().filter(|key| key.changed);
+        let chosen: Vec<String> = chosen
+            .map(|key| with_documented_section(&key.key))
+            .collect();
+        let inherited: Vec<String> = SettingChange::between(&alone, &config)
+            .into_iter()
+            .filter(|change| chosen.contains(&change.key))
+            .map(|change| format!("{} = {}", change.key, change.is))
+            .collect();
+        if !inherited.is_empty() {
+            let keys = inherited.join(", ");
+            notify(&format!(
+                "not set here, and so taken from {}: {keys}",
+                source.name()
+            ));
+        }
+    }
+    Ok(follow_moved_run(path, config, sets))
+}
+
 /// Explains what another `run.steps` means for a run that has completed `done` steps.
-fn changed_steps_note(config: &RunConfig, planned: Option<i64>, done: u64) -> Option<String> {
+fn changed_steps_note(config: &RunConfig, planned: Option<u64>, done: u64) -> Option<String> {
     let steps = config.run.steps;
     // Zero means that the steps will be computed from `data.epochs`.
     if steps == 0 {
@@ -66,10 +103,10 @@ fn changed_steps_note(config: &RunConfig, planned: Option<i64>, done: u64) -> Op
     if steps < done {
         return Some(format!(
             "run.steps is {steps}, but the run has already completed {done} steps. None is undone; to \
-             use an earlier step, name it with --adapter"
+             use an earlier step, name it with --adapter, or continue from it with --from"
         ));
     }
-    let planned = u64::try_from(planned?).ok()?;
+    let planned = planned?;
     // A loaded config always has `schedule_steps`, which by default covers the rest of the run.
     let default_schedule = steps.checked_sub(config.schedule_start());
     let follows_steps = config.learner.schedule_steps == default_schedule && !config.is_sft_only();
@@ -82,14 +119,6 @@ fn changed_steps_note(config: &RunConfig, planned: Option<i64>, done: u64) -> Op
     ))
 }
 
-/// Returns the value that `run.steps` had when the run was last started. The run's database doesn't
-/// store this key, because it may change on resume.
-fn planned_steps(run_dir: &Path) -> Option<i64> {
-    let text = fs::read_to_string(run_dir.join(CONFIG_FILE)).ok()?;
-    let config: Table = text.parse().ok()?;
-    config.get("run")?.get("steps")?.as_integer()
-}
-
 /// Renders the config as TOML, annotated with where each key was set. See [`RunConfig::explain`].
 pub fn explain_config(path: &Path, sets: &[String]) -> Result<String, ConfigError> {
     RunConfig::explain(path, sets, check_config)
@@ -97,8 +126,13 @@ pub fn explain_config(path: &Path, sets: &[String]) -> Result<String, ConfigErro
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use tina_run::parse_config;
-    use tina_run_state::journal::{Journal, fingerprint};
+    use tina_run_state::{
+        folder::CONFIG_FILE,
+        journal::{Journal, fingerprint},
+    };
 
     use super::*;
 
@@ -202,11 +236,17 @@ kind = "numeric"
         };
         // Simulate a run started by an older release, which had different defaults for these two
         // keys and lacked a third key.
-        let sets = ["learner.lr=0.5", "reward.0.weight=3", "model.source=/old/m"];
+        let sets = [
+            "learner.lr=0.5",
+            "reward.0.weight=3",
+            "model.source=/old/m",
+            "run.steps=7",
+            "eval.every=3",
+        ];
         let begun = parse_config(text, "t.toml", run_dir, &sets.map(str::to_owned)).unwrap();
         let without_new_key = fingerprint(&begun).replace("mask_truncated = false\n", "");
         open(&without_new_key).unwrap().close().await;
-        fs::write(run_dir.join(CONFIG_FILE), "[run]\nsteps = 7\n").unwrap();
+        fs::write(run_dir.join(CONFIG_FILE), begun.to_toml()).unwrap();
         let resume = |sets: &[&str]| {
             let sets: Vec<String> = sets.iter().map(ToString::to_string).collect();
             let notices = std::cell::RefCell::new(Vec::new());
@@ -217,7 +257,7 @@ kind = "numeric"
 
         let (same, notices) = resume(&[]);
         assert_eq!((same.learner.lr, same.reward[0].weight), (Some(0.5), 3.0));
-        assert_eq!((same.run.steps, notices.len()), (7, 0));
+        assert_eq!((same.run.steps, same.eval.every, notices.len()), (7, 3, 0));
         open(&fingerprint(&same)).unwrap().close().await;
 
         let (changed, _) = resume(&["learner.lr=0.25", "data.epochs=2"]);

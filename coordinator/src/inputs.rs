@@ -3,12 +3,16 @@
 
 use std::path::Path;
 
-use tina_config::RunConfig;
+use tina_config::{KeysInFiles, RunConfig};
 use tina_data::{Dataset, PromptRenderer};
 use tina_model::{Dtype, ModelSource, TextModel};
 use tina_proto::version::Digest;
 use tina_run::{HubCommits, Origin, RunRecord, local_model_digest};
-use tina_run_state::journal::JournalReader;
+use tina_run_state::{
+    fork::ForkSource,
+    journal::JournalReader,
+    settings_history::{SettingsHistory, Stage, StageDigests},
+};
 use tokio::sync::mpsc;
 
 use crate::{
@@ -17,7 +21,7 @@ use crate::{
     teacher,
 };
 
-/// What a resumed run was started with. A new run has the default.
+/// What a resumed run, or the parent of a fork, was started with. A new run has the default.
 #[derive(Clone, Default)]
 pub(crate) struct EarlierStart {
     pub(crate) weight_type: Option<Dtype>,
@@ -26,26 +30,56 @@ pub(crate) struct EarlierStart {
     pub(crate) model_digest: Option<String>,
     dataset_digest: Option<String>,
     origin: Option<Origin>,
+    pub(crate) settings: SettingsHistory,
+    /// The steps that the run continues from.
+    pub(crate) steps_done: u64,
+    /// The steps among them that another run has trained.
+    pub(crate) inherited_steps: u64,
+    /// Whether this describes the parent of a new fork, which may name other sources on the Hub.
+    is_of_parent: bool,
 }
 
 impl EarlierStart {
-    pub(crate) fn read(journal: &Path) -> Result<Self, CoordinatorError> {
-        let Some(journal) = JournalReader::open(journal)? else {
-            return Ok(Self::default());
-        };
+    pub(crate) fn read(path: &Path) -> Result<Self, CoordinatorError> {
+        match JournalReader::open(path)? {
+            Some(journal) => Self::from_journal(&journal, &path.with_file_name("")),
+            None => Ok(Self::default()),
+        }
+    }
+
+    pub(crate) fn of_parent(source: &ForkSource) -> Result<Self, CoordinatorError> {
+        Ok(Self {
+            steps_done: source.step,
+            inherited_steps: source.step,
+            is_of_parent: true,
+            ..Self::from_journal(&source.open_journal()?, &source.folder)?
+        })
+    }
+
+    fn from_journal(journal: &JournalReader, run_dir: &Path) -> Result<Self, CoordinatorError> {
         Ok(Self {
             weight_type: Some(journal.weight_type()?),
             initial_adapter: journal.initial_digest()?,
             programs: ProgramDigests::from_json(&journal.program_digests()?),
             model_digest: journal.model_digest()?,
             dataset_digest: Some(journal.dataset_digest()?),
-            origin: Origin::read(&journal)?,
+            origin: Origin::read(journal)?,
+            settings: SettingsHistory::read(journal, run_dir)?,
+            steps_done: journal.steps_done()?,
+            inherited_steps: journal.inherited_steps()?,
+            is_of_parent: false,
         })
     }
 
     fn hub_commits(&self, config: &RunConfig) -> Result<HubCommits, CoordinatorError> {
         match (&self.origin, &self.dataset_digest) {
-            (Some(origin), _) => Ok(origin.hub_commits.clone()),
+            (Some(origin), _) => {
+                let mut commits = origin.hub_commits.clone();
+                if self.is_of_parent {
+                    commits.add_new_sources(config)?;
+                }
+                Ok(commits)
+            }
             // An earlier release recorded no commits. Its digests still reveal an update.
             (None, Some(_)) => Ok(HubCommits::default()),
             (None, None) => Ok(HubCommits::resolve(config)?),
@@ -62,6 +96,19 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
+    /// Describes the settings and inputs of the steps after `after_step`.
+    pub(crate) fn stage(&self, after_step: u64) -> Stage {
+        Stage {
+            after_step,
+            config: self.config.clone(),
+            digests: StageDigests {
+                dataset: self.data.digest(),
+                teacher: self.record.origin.teacher_digests.clone(),
+            },
+            keys_in_files: KeysInFiles::new(),
+        }
+    }
+
     /// This function blocks.
     pub(crate) fn load(
         mut config: RunConfig,

@@ -12,6 +12,8 @@
 //! - [`Caller`] connects a run to the Python script that drives it.
 //! - `inputs` loads the tokenizer and the dataset, and checks those of a resumed run.
 //!   [`preflight()`] makes the checks of a start without starting.
+//! - `fork` checks a run that starts from a step of another, `history` continues the record of a run's
+//!   settings, and `replay` finds the prompts of a recorded step.
 //! - `teacher` validates the teacher model for on-policy distillation, and `given_adapters` the
 //!   adapters that a config names.
 //! - `records` computes the metrics of steps and evaluations.
@@ -26,13 +28,16 @@ mod derive;
 mod driver;
 pub mod environment;
 pub mod evaluation;
+mod fork;
 mod given_adapters;
+mod history;
 mod inputs;
 mod overwrite;
 mod preflight;
 mod program_files;
 mod programs;
 mod records;
+mod replay;
 pub mod scoring;
 pub mod services;
 mod stop_requests;
@@ -42,7 +47,9 @@ mod training;
 mod weight_type;
 
 pub use caller::{Caller, CallerInput, CallerOptions};
-pub use check::{explain_config, load_config, load_config_before_resume, load_resumed_config};
+pub use check::{
+    explain_config, load_config, load_config_before_resume, load_forked_config, load_resumed_config,
+};
 pub use derive::fill_unset;
 pub use driver::{
     CoordinatorError, Interruption, RunEvent, RunSummary, missing_tracker_warning, restore,

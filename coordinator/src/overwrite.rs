@@ -10,10 +10,10 @@ use std::{
 
 use tina_config::RunConfig;
 use tina_proto::v1;
-use tina_run_state::folder::RunFolder;
+use tina_run_state::{folder::RunFolder, fork::ForkSource, journal::Journal};
 use tokio::{sync::watch, task::JoinHandle};
 
-use crate::driver::{CoordinatorError, PreparedRun, RunSummary};
+use crate::driver::{CoordinatorError, PreparedRun, RunSummary, store_uploader};
 
 /// Removes what a previous run left in the folder, unless the new run resumes it.
 pub(crate) fn make_room(new_run: &PreparedRun, folder: &RunFolder) -> Result<(), CoordinatorError> {
@@ -21,6 +21,7 @@ pub(crate) fn make_room(new_run: &PreparedRun, folder: &RunFolder) -> Result<(),
         return Ok(());
     }
     if new_run.trains() {
+        store_uploader::note_overwritten_run(new_run.saver.as_ref(), folder)?;
         return Ok(folder.set_run_aside()?);
     }
     Ok(folder.clear()?)
@@ -32,14 +33,22 @@ pub(crate) struct OverwrittenRun {
 }
 
 impl OverwrittenRun {
-    /// Starts a task that deletes the overwritten run once its successor has completed a step.
+    /// Starts a task that deletes the overwritten run once its successor has completed a step. The
+    /// steps that a fork has inherited don't count.
     pub(crate) fn delete_after_first_step(
         folder: &RunFolder,
+        journal: &Journal,
+        inherited_steps: u64,
         statuses: watch::Receiver<Arc<v1::RunStatus>>,
     ) -> Self {
-        let deletion = folder
-            .overwritten_run()
-            .map(|kept| tokio::spawn(wait_and_delete(kept, statuses)));
+        let deletion = folder.overwritten_run().map(|kept| {
+            tokio::spawn(wait_and_delete(
+                kept,
+                journal.clone(),
+                inherited_steps,
+                statuses,
+            ))
+        });
         Self { deletion }
     }
 
@@ -57,10 +66,21 @@ impl OverwrittenRun {
     }
 }
 
-async fn wait_and_delete(kept: PathBuf, mut statuses: watch::Receiver<Arc<v1::RunStatus>>) {
-    if statuses.wait_for(|status| status.step > 0).await.is_err() {
+async fn wait_and_delete(
+    kept: PathBuf,
+    journal: Journal,
+    inherited_steps: u64,
+    mut statuses: watch::Receiver<Arc<v1::RunStatus>>,
+) {
+    let first_step = statuses.wait_for(|status| status.step > inherited_steps);
+    if first_step.await.is_err() {
         return;
     }
+    // The status shows a step before the journal has committed it.
+    if journal.flush().await.is_err() {
+        return;
+    }
+
     let delete = move || {
         if let Err(error) = fs::remove_dir_all(&kept) {
             tracing::warn!("{} can't be deleted: {error}", kept.display());
@@ -81,6 +101,24 @@ fn mention_overwritten_run(mut error: CoordinatorError, folder: &RunFolder) -> C
         );
     }
     error
+}
+
+/// Fails if starting a fork in `folder` would delete its parent.
+pub(crate) fn check_parent(
+    source: &ForkSource,
+    folder: &RunFolder,
+) -> Result<(), CoordinatorError> {
+    let is_same = source
+        .folder
+        .canonicalize()
+        .is_ok_and(|parent| parent == folder.path());
+    if !is_same && !folder.clear_would_delete(&source.folder) {
+        return Ok(());
+    }
+    Err(CoordinatorError::Other(format!(
+        "--from {source}: the fork would replace its parent in {}; give it another run.name",
+        folder.path().display()
+    )))
 }
 
 /// Fails if the new run needs an adapter that overwriting would delete.

@@ -224,11 +224,12 @@ fn restore_training_set(
         return Ok(true);
     };
     let adapter = InitialAdapter::find(config, &text.config, earlier.initial_adapter)?;
+    let run_dir = config.run_dir();
     let policy = InitialPolicy {
         run: config,
         text,
         adapter: adapter.as_ref(),
-        is_resumed: true,
+        earlier_run: Some(&run_dir),
     };
     let Some(rates) = pass_rates::stored_rates(policy, data)? else {
         return Ok(false);

@@ -18,10 +18,8 @@ pub(crate) struct ProgramDigests(BTreeMap<String, String>);
 impl ProgramDigests {
     pub(crate) fn compute(config: &RunConfig) -> Self {
         let files = config.program_files().into_iter();
-        let digests = files.filter_map(|(key, path)| {
-            let name = path.file_name()?.to_string_lossy();
-            Some((format!("{name} ({key})"), digest(&path)?))
-        });
+        let digests =
+            files.filter_map(|(key, path)| Some((entry_name(&key, &path), digest(&path)?)));
         Self(digests.collect())
     }
 
@@ -42,6 +40,19 @@ impl ProgramDigests {
             .map(|(file, _)| file)
     }
 
+    /// Whether a file of the environment, or of the reward that evaluations use, has changed.
+    pub(crate) fn has_other_eval_program(&self, earlier: &Self, config: &RunConfig) -> bool {
+        let eval_reward = format!("reward.{}.", config.eval_reward());
+        let mut files = config.program_files().into_iter();
+        files.any(|(key, path)| {
+            let is_used = key.starts_with(&eval_reward) || key.starts_with("environment.");
+            is_used
+                && self
+                    .changed_since(earlier)
+                    .any(|name| *name == entry_name(&key, &path))
+        })
+    }
+
     /// Returns a warning for each file that differs from the `earlier` one.
     pub(crate) fn warnings(&self, earlier: &Self) -> Vec<String> {
         let warning = |file| {
@@ -52,6 +63,11 @@ impl ProgramDigests {
         };
         self.changed_since(earlier).map(warning).collect()
     }
+}
+
+fn entry_name(key: &str, path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    format!("{name} ({key})")
 }
 
 fn digest(path: &Path) -> Option<String> {

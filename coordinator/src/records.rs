@@ -201,6 +201,7 @@ pub(crate) fn eval_record(
             })
         });
     v1::EvalRecord {
+        superseded: false,
         step: done.version.step,
         problems: tallies.len() as u32,
         accuracy: accuracy.mean,

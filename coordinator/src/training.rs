@@ -3,19 +3,22 @@
 //! 1. [`run()`] loads the tokenizer, the chat template and the dataset.
 //! 2. If `data.pass_rate` is set, it evaluates the initial policy and filters out examples that are too
 //!    easy or too hard.
-//! 3. [`drive`] runs the training loop.
+//! 3. A fork is checked against its parent.
+//! 4. [`drive`] runs the training loop.
 
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tina_config::RunConfig;
-use tina_data::{Dataset, PromptFrame, ReferenceReport, sft_schedule};
+use tina_config::{KeysInFiles, RunConfig};
+use tina_data::{Dataset, PromptFrame, ReferenceReport, SftSchedule, sft_schedule};
 use tina_model::TextModel;
-use tina_run::{
-    RunRecord,
-    overlap::{EvaluatedPrompts, HELD_OUT},
+use tina_run::overlap::{EvaluatedPrompts, HELD_OUT};
+use tina_run_state::{
+    folder::{JOURNAL_FILE, RunFolder},
+    fork::ForkSource,
+    journal::{self, JournalReader},
+    settings_history::Stage,
 };
-use tina_run_state::{folder::RunFolder, journal};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
@@ -33,7 +36,9 @@ use crate::{
         measurement::InitialPolicy,
         pass_rates::{self, PassRates},
     },
+    fork::{Fork, Parent},
     given_adapters,
+    history::{RunHistory, earlier_steps},
     inputs::{EarlierStart, Inputs, check_weights},
     overwrite,
     services::Services,
@@ -43,7 +48,11 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct CoordinatorOptions {
     pub config: RunConfig,
+    /// What the user's config files set. If this is `None`, the run keeps what it has recorded.
+    pub keys_in_files: Option<KeysInFiles>,
     pub resume: bool,
+    /// The run and the step that a new run starts from, if it is a fork.
+    pub fork: Option<ForkSource>,
     /// Whether to delete an existing run of this name.
     pub overwrite: bool,
     /// Whether to start the local processes listed in the config.
@@ -74,42 +83,39 @@ pub fn run(
         drop(Services::bind(&options.config.cluster).await?);
         let note = |text: String| drop(events.send(RunEvent::Note(text)));
         let earlier = earlier_start(&options, &folder, note)?;
-        let Inputs {
-            mut config,
-            text,
-            mut data,
-            record,
-        } = load_inputs(&options, &earlier, &events, &mut shutdown).await?;
-        let mut measured = PassRates::default();
-        if let Some(range) = config.data.pass_rate {
-            // The run records this warning only after the measurement, which may take hours.
-            record.initial_template_warning(&config).map(&note);
-            let adapter = InitialAdapter::find(&config, &text.config, earlier.initial_adapter)?;
-            let policy = InitialPolicy {
-                run: &config,
-                text: &text,
-                adapter: adapter.as_ref(),
-                is_resumed: options.resume && folder.journal().exists(),
-            };
-            measured =
-                pass_rates::measure(policy, &data, options.launch, &events, &mut shutdown).await?;
-            data.keep_pass_rates(&measured.rates, range)?;
-            if let Some(address) = measured.workers_address {
-                config.cluster.listen = address.to_string();
-            }
+        let mut inputs = load_inputs(&options, &earlier, &events, &mut shutdown).await?;
+        if let Some(source) = &options.fork {
+            Parent::open(source, &earlier)?.check_settings(&inputs)?;
         }
-        describe_data(&config, &data, note)?;
-        let inherited = inherited_overlap(&config, &text, &data, &record);
+
+        let filtering = filter_examples(&options, &earlier, &mut inputs, &events, &mut shutdown);
+        let measured = filtering.await?;
+        describe_data(&inputs.config, &inputs.data, note)?;
+        let inherited = inherited_overlap(&inputs);
         inherited.clone().map(&note);
-        settle_steps(&mut config, &data, note);
-        let fingerprint = journal::fingerprint(&config);
+        inputs.data.continue_after(earlier_steps(&earlier));
+        settle_steps(&mut inputs.config, &inputs.data, note);
+        let fingerprint = journal::fingerprint(&inputs.config);
         if let Some(caller) = &options.caller {
-            follow_caller(caller, &mut data, &folder, &fingerprint, note)?;
+            follow_caller(caller, &mut inputs.data, &folder, &fingerprint, note)?;
         }
-        let examples = sft_schedule(&config, &text, &data, &measured.answers)?;
-        if let Some(warning) = &examples.warning {
-            note(warning.clone());
-        }
+
+        let fork = plan_fork(&options, &earlier, &mut inputs, note)?;
+        let fork_caveat = fork.as_ref().and_then(|fork| fork.warning.clone());
+        let stage = Stage {
+            keys_in_files: options
+                .keys_in_files
+                .unwrap_or_else(|| earlier.settings.keys_in_files()),
+            ..inputs.stage(earlier.steps_done)
+        };
+        let examples = sft_examples(&earlier, &stage, &inputs, &measured, note)?;
+        let history = RunHistory::new(&earlier, stage, fork, measured.copies);
+        let Inputs {
+            config,
+            text,
+            data,
+            record,
+        } = inputs;
         let prepared = PreparedRun {
             fingerprint,
             config: Arc::new(config),
@@ -123,14 +129,101 @@ pub fn run(
             launch: options.launch,
             caller: options.caller,
             earlier_programs: earlier.programs,
+            history,
             record: Some(record),
             stop_after: options.stop_after,
             required_model_digest: None,
         };
         let mut summary = drive(prepared, folder, started, events, shutdown).await?;
-        summary.caveats.extend(inherited);
+        summary
+            .caveats
+            .extend(inherited.into_iter().chain(fork_caveat));
         Ok(summary)
     })
+}
+
+/// Applies `data.pass_rate`, if it is set. A resumed run or a fork keeps the rates that it has.
+async fn filter_examples(
+    options: &CoordinatorOptions,
+    earlier: &EarlierStart,
+    inputs: &mut Inputs,
+    events: &mpsc::UnboundedSender<RunEvent>,
+    shutdown: &mut watch::Receiver<StopRequests>,
+) -> Result<PassRates, CoordinatorError> {
+    let config = &inputs.config;
+    let Some(range) = config.data.pass_rate else {
+        return Ok(PassRates::default());
+    };
+    let run_dir = config.run_dir();
+
+    // The measurement may take hours, so what the run would only say afterwards is said first.
+    if options.resume
+        && let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))?
+    {
+        journal.check_resumable(&journal::fingerprint(config), None)?;
+    }
+    if let Some(warning) = inputs.record.initial_template_warning(config) {
+        let _ = events.send(RunEvent::Note(warning));
+    }
+
+    let adapter = InitialAdapter::find(config, &inputs.text.config, earlier.initial_adapter)?;
+    let parent = options.fork.as_ref().map(|source| &*source.folder);
+    let policy = InitialPolicy {
+        run: config,
+        text: &inputs.text,
+        adapter: adapter.as_ref(),
+        earlier_run: parent.or(options.resume.then_some(&*run_dir)),
+    };
+    let measuring = pass_rates::measure(policy, &inputs.data, options.launch, events, shutdown);
+    let measured = measuring.await?;
+    inputs.data.keep_pass_rates(&measured.rates, range)?;
+    if let Some(address) = measured.workers_address {
+        inputs.config.cluster.listen = address.to_string();
+    }
+    Ok(measured)
+}
+
+fn plan_fork(
+    options: &CoordinatorOptions,
+    earlier: &EarlierStart,
+    inputs: &mut Inputs,
+    note: impl Fn(String),
+) -> Result<Option<Fork>, CoordinatorError> {
+    let Some(source) = &options.fork else {
+        return Ok(None);
+    };
+    let fork = Parent::open(source, earlier)?.plan(inputs)?;
+    fork.notes().into_iter().for_each(note);
+    inputs.record.accept_changes();
+    Ok(Some(fork))
+}
+
+fn sft_examples(
+    earlier: &EarlierStart,
+    current: &Stage,
+    inputs: &Inputs,
+    measured: &PassRates,
+    note: impl Fn(String),
+) -> Result<SftSchedule, CoordinatorError> {
+    let last_step = inputs.config.sft.steps;
+    let mut config = inputs.config.clone();
+    // A fork that has inherited all SFT steps can at most replay them, and only on the same dataset.
+    if (1..=earlier.inherited_steps).contains(&last_step)
+        && let Some(inherited) = earlier.settings.stage_of(last_step)
+    {
+        if inherited.digests.dataset != current.digests.dataset {
+            let steps = (1..=last_step).filter(|step| config.is_offline_sft_step(*step));
+            return Ok(SftSchedule {
+                steps: vec![Vec::new(); steps.count()],
+                ..SftSchedule::default()
+            });
+        }
+        config.sampling.max_tokens = inherited.config.sampling.max_tokens;
+    }
+
+    let examples = sft_schedule(&config, &inputs.text, &inputs.data, &measured.answers)?;
+    examples.warning.clone().map(note);
+    Ok(examples)
 }
 
 fn earlier_start(
@@ -140,6 +233,9 @@ fn earlier_start(
 ) -> Result<EarlierStart, CoordinatorError> {
     if options.resume {
         return EarlierStart::read(&folder.journal());
+    }
+    if let Some(source) = &options.fork {
+        return EarlierStart::of_parent(source);
     }
     if !options.overwrite && folder.journal().exists() {
         note(
@@ -235,12 +331,13 @@ pub(crate) fn derive_defaults(
     }
 }
 
-fn inherited_overlap(
-    config: &RunConfig,
-    text: &TextModel,
-    data: &Dataset,
-    record: &RunRecord,
-) -> Option<String> {
+fn inherited_overlap(inputs: &Inputs) -> Option<String> {
+    let Inputs {
+        config,
+        text,
+        data,
+        record,
+    } = inputs;
     let held_out = data.held_out(config.eval_examples());
     let texts = held_out.iter().map(|prompt| &*prompt.text);
     let prompts = EvaluatedPrompts::new(HELD_OUT, &PromptFrame::new(config, text), texts);
@@ -250,7 +347,7 @@ fn inherited_overlap(
 /// Computes `run.steps` from `data.epochs`, if that is set.
 pub(crate) fn settle_steps(config: &mut RunConfig, data: &Dataset, note: impl Fn(String)) {
     if let Some(epochs) = config.data.epochs {
-        config.settle_steps(data.train_len());
+        config.settle_steps_after(data.train_len(), data.surplus_prompts());
         let steps = config.run.steps;
         note(format!("data.epochs = {epochs}: run.steps = {steps}"));
     }
@@ -296,6 +393,9 @@ fn claim_folder(options: &CoordinatorOptions) -> Result<RunFolder, CoordinatorEr
     }
     let folder = RunFolder::claim(&options.config, options.resume, options.overwrite)?;
     folder.check_links()?;
+    if let Some(source) = &options.fork {
+        overwrite::check_parent(source, &folder)?;
+    }
     if options.overwrite || folder.overwritten_run().is_some() {
         overwrite::check(&options.config, &folder)?;
     }

@@ -92,6 +92,7 @@ impl SchedulerHarness {
             eval_before: false,
             eval_after: true,
             eval_after_sft: None,
+            eval_on_resume: false,
             eval_every: 0,
             may_end_after_eval: false,
             is_paced: false,

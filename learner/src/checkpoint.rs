@@ -6,8 +6,10 @@
 //! - `reference.safetensors`: the adapter of the KL penalty's reference model, when there is one
 //! - `SHA256SUMS`, which `sha256sum -c` reads as well
 //!
-//! A checkpoint is written atomically: to a temporary folder, which is then synced and renamed. The
-//! newest two are kept.
+//! A checkpoint is written atomically: to a temporary folder, which is then synced and renamed.
+//! `retention` decides which ones are kept.
+
+mod retention;
 
 use std::{
     fs, io,
@@ -18,13 +20,15 @@ use std::{
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use tina_proto::{
+    checkpoint_name::CheckpointNames,
     v1::{PolicyVersion, StepResult},
     version::{hex, sha256},
 };
 use tracing::warn;
 
+pub use self::retention::Retention;
+
 const FORMAT: u32 = 1;
-const CHECKPOINTS_KEPT: usize = 2;
 const TEMPORARY: &str = ".writing-";
 const ADAPTER: &str = "adapter.safetensors";
 const OPTIMIZER: &str = "optimizer.safetensors";
@@ -98,18 +102,17 @@ struct CheckpointState {
 pub struct CheckpointStore {
     folder: PathBuf,
     run_id: String,
-    suffix: String,
+    names: CheckpointNames,
 }
 
 impl CheckpointStore {
     /// Creates a store in `folder`, which is created when the first checkpoint is written.
     /// Checkpoints of other runs in the same folder are neither read nor removed.
     pub fn new(folder: impl Into<PathBuf>, run_id: &str) -> Self {
-        let suffix = hex(&sha256(run_id.as_bytes())[..4]);
         Self {
             folder: folder.into(),
             run_id: run_id.to_owned(),
-            suffix,
+            names: CheckpointNames::new(run_id),
         }
     }
 
@@ -117,11 +120,10 @@ impl CheckpointStore {
         &self.folder
     }
 
-    /// Writes `checkpoint`, and deletes this run's other checkpoints except for the preceding one.
     pub fn save(&self, checkpoint: &Checkpoint) -> Result<(), CheckpointError> {
         fs::create_dir_all(&self.folder).map_err(io_error(&self.folder))?;
         self.sweep()?;
-        let name = format!("{:06}-{}", checkpoint.version.step, self.suffix);
+        let name = self.names.name(checkpoint.version.step);
         let temporary = self.folder.join(format!("{TEMPORARY}{name}"));
         fs::create_dir(&temporary).map_err(io_error(&temporary))?;
         if let Err(error) = self.write_files(&temporary, checkpoint) {
@@ -139,8 +141,26 @@ impl CheckpointStore {
         }
         fs::rename(&temporary, &target).map_err(io_error(&temporary))?;
         sync(&self.folder)?;
-        self.sweep()?;
-        self.prune(checkpoint.version.step)
+        self.sweep()
+    }
+
+    /// Deletes the checkpoints after `step`, which belong to steps that the journal doesn't have.
+    pub fn remove_after(&self, step: u64) -> Result<(), CheckpointError> {
+        let mut later = self.steps()?;
+        later.retain(|own| *own > step);
+        self.remove(&later)
+    }
+
+    /// Deletes the checkpoints up to `step` that `retention` doesn't keep.
+    pub fn thin(&self, step: u64, retention: Retention) -> Result<(), CheckpointError> {
+        let mut steps = self.steps()?;
+        steps.retain(|own| *own <= step);
+        self.remove(&retention.stale(steps))
+    }
+
+    /// Returns the checkpoint of `step`, if there is an intact one.
+    pub fn at(&self, step: u64) -> Option<Checkpoint> {
+        read(&self.folder.join(self.names.name(step))).ok()
     }
 
     /// Returns the newest intact checkpoint from which the run can resume, given that `resume` is
@@ -153,8 +173,18 @@ impl CheckpointStore {
         resume: &PolicyVersion,
         damages: &mut Vec<String>,
     ) -> Result<Option<Checkpoint>, CheckpointError> {
+        self.newest_until(resume.step.saturating_add(1), resume, damages)
+    }
+
+    /// Like [`CheckpointStore::newest`], but ignores the checkpoints after `last_step`.
+    pub fn newest_until(
+        &self,
+        last_step: u64,
+        resume: &PolicyVersion,
+        damages: &mut Vec<String>,
+    ) -> Result<Option<Checkpoint>, CheckpointError> {
         for (step, path) in self.list()?.into_iter().rev() {
-            if step > resume.step.saturating_add(1) {
+            if step > last_step {
                 continue;
             }
             let checkpoint = match read(&path) {
@@ -195,10 +225,7 @@ impl CheckpointStore {
         for entry in entries {
             let entry = entry.map_err(io_error(&self.folder))?;
             let name = entry.file_name();
-            if let Some((step, suffix)) = name.to_str().and_then(|name| name.split_once('-'))
-                && suffix == self.suffix
-                && let Ok(step) = step.parse()
-            {
+            if let Some(step) = name.to_str().and_then(|name| self.names.step(name)) {
                 found.push((step, entry.path()));
             }
         }
@@ -206,27 +233,31 @@ impl CheckpointStore {
         Ok(found)
     }
 
+    fn steps(&self) -> Result<Vec<u64>, CheckpointError> {
+        Ok(self.list()?.into_iter().map(|(step, _)| step).collect())
+    }
+
     /// Removes the temporary folders that interrupted writes of this run left behind.
     fn sweep(&self) -> Result<(), CheckpointError> {
         for entry in fs::read_dir(&self.folder).map_err(io_error(&self.folder))? {
             let path = entry.map_err(io_error(&self.folder))?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let ours = name.trim_end_matches(".old").ends_with(&self.suffix);
-            if name.starts_with(TEMPORARY) && ours {
+            let temporary = name.trim_end_matches(".old").strip_prefix(TEMPORARY);
+            if temporary.is_some_and(|name| self.names.step(name).is_some()) {
                 fs::remove_dir_all(&path).map_err(io_error(&path))?;
             }
         }
         Ok(())
     }
 
-    /// Keeps only the newest checkpoints up to `step`. Later ones belong to steps that were rolled
-    /// back.
-    fn prune(&self, step: u64) -> Result<(), CheckpointError> {
-        let (mut old, undone): (Vec<_>, Vec<_>) =
-            self.list()?.into_iter().partition(|(own, _)| *own <= step);
-        old.truncate(old.len().saturating_sub(CHECKPOINTS_KEPT));
-        for (_, path) in old.iter().chain(&undone) {
-            fs::remove_dir_all(path).map_err(io_error(path))?;
+    /// Each checkpoint is renamed first, so that neither a crash nor an upload finds half of it.
+    fn remove(&self, steps: &[u64]) -> Result<(), CheckpointError> {
+        for step in steps {
+            let name = self.names.name(*step);
+            let path = self.folder.join(&name);
+            let old = self.folder.join(format!("{TEMPORARY}{name}.old"));
+            fs::rename(&path, &old).map_err(io_error(&path))?;
+            fs::remove_dir_all(&old).map_err(io_error(&old))?;
         }
         Ok(())
     }

@@ -27,7 +27,6 @@ use crate::{
         Rewards, count_weighted, logprob_mismatches, sft_sequences, untrained_sequences,
         weighted_sequences,
     },
-    reference::ReferenceAdapter,
     run::LearnerRun,
     seed, temperature,
 };
@@ -94,8 +93,10 @@ impl LearnerRun {
             probe_logprobs: self.probe_logprobs.clone(),
             apart: outcome.logprob_mismatch,
         };
-        let previous = std::mem::replace(&mut self.version, version);
-        self.history.push(previous);
+        self.version = version;
+        self.is_unconfirmed = false;
+        // A replayed batch has the recorded version, which is the one that later batches refer to.
+        self.history.push(batch.version.clone());
         if self.history.len() > MAX_HISTORY {
             self.history.remove(0);
         }
@@ -133,11 +134,9 @@ impl LearnerRun {
 
     /// Runs a reinforcement learning step with the configured loss: GRPO or one of its variants.
     fn grpo_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepOutcome, LearnerError> {
+        let reference = self.reference_adapter()?;
         let train = &self.model.settings.train;
         let loss = train.loss;
-        if train.has_reference_adapter && self.version.step == train.sft_steps {
-            self.reference = Some(ReferenceAdapter::from_policy(&self.trainer)?);
-        }
         let mut trained = without_forced_tokens(batch, &self.trainer)?;
         let mut metrics = StepMetrics::default();
         if let Some(value) = train.algorithm.logprob_temperature {
@@ -146,8 +145,8 @@ impl LearnerRun {
         }
 
         // Subtract the KL penalty from the rewards, if it is applied there and not in the loss.
-        let reference = self.reference.as_ref().map(|reference| &reference.adapter);
-        let rewards = Rewards::new(&self.trainer, &trained, &loss.kl, reference)?;
+        let reference_adapter = reference.as_ref().map(|reference| &reference.adapter);
+        let rewards = Rewards::new(&self.trainer, &trained, &loss.kl, reference_adapter)?;
         metrics.kl = rewards.mean_kl;
         add_cost(&mut metrics, &rewards.cost);
 
@@ -162,7 +161,7 @@ impl LearnerRun {
         }
 
         // Without a reference adapter, the trainer runs the base model itself.
-        if let Some(reference) = &self.reference
+        if let Some(reference) = &reference
             && loss.kl.in_loss()
         {
             let cost = reference.add_logprobs(&self.trainer, &mut sequences)?;

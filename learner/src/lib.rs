@@ -12,7 +12,7 @@
 //! - `service`: carries messages between the coordinator and the run
 //! - [`LearnerRun`]: wraps the trainer (`tina-trainer`), which implements losses, gradients and the
 //!   optimizer. `run` starts and resumes it from a [`LearnerModel`] and a [`checkpoint`], and
-//!   `grpo` implements the SFT and GRPO steps.
+//!   `grpo` implements the SFT and GRPO steps. `replay` repeats a recorded step with its own settings.
 //! - [`batch`] validates an incoming batch, `objective` assigns advantages and loss weights, and
 //!   `grammars` handles completions from constrained decoding.
 //! - [`settings`] is the learner's view of the run's config, and [`schedule`] is the learning rate
@@ -28,6 +28,7 @@ mod model;
 mod objective;
 pub mod ranks;
 mod reference;
+mod replay;
 mod run;
 pub mod schedule;
 mod seed;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tina_model::Adapter;
 use tina_trainer::{ForwardOutput, TrainError, Trainer, TrainingSequence};
 
-use crate::{error::LearnerError, model::LearnerModel, objective::count_weighted};
+use crate::{error::LearnerError, model::LearnerModel, objective::count_weighted, run::LearnerRun};
 
 /// A frozen copy of the policy's adapter.
 #[derive(Clone, Debug)]
@@ -46,6 +46,33 @@ impl ReferenceAdapter {
             }
         }
         Ok(output)
+    }
+}
+
+impl LearnerRun {
+    /// Returns the reference adapter for the next RL step, if its settings need one.
+    pub(crate) fn reference_adapter(&mut self) -> Result<Option<ReferenceAdapter>, LearnerError> {
+        let train = &self.model.settings.train;
+        if !train.has_reference_adapter {
+            return Ok(None);
+        }
+
+        if self.version.step == train.sft_steps {
+            self.reference = Some(ReferenceAdapter::from_policy(&self.trainer)?);
+        } else if self.reference.is_none() {
+            // A fork has added the KL penalty to a run that had none.
+            let checkpoint = self.checkpoints.at(train.sft_steps).ok_or_else(|| {
+                LearnerError::Other(format!(
+                    "the KL penalty's reference model is the policy of step {}, whose checkpoint \
+                     is missing from {}; --resume rebuilds it",
+                    train.sft_steps,
+                    self.checkpoints.folder().display()
+                ))
+            })?;
+            let reference = ReferenceAdapter::from_file(checkpoint.adapter, &self.model)?;
+            self.reference = Some(reference);
+        }
+        Ok(self.reference.clone())
     }
 }
 

@@ -13,7 +13,7 @@ use tina_trainer::{
 use tracing::info;
 
 use crate::{
-    checkpoint::{Checkpoint, CheckpointStore},
+    checkpoint::{Checkpoint, CheckpointStore, Retention},
     error::LearnerError,
     host,
     model::LearnerModel,
@@ -50,57 +50,86 @@ pub struct LearnerRun {
     /// The current policy's log-probs for the probe, a short fixed sequence that verifies weight
     /// sync. They start at its second token.
     pub(crate) probe_logprobs: Vec<f32>,
-    checkpoints: CheckpointStore,
-    /// The errors of the corrupt checkpoints that were skipped when the run was opened.
-    damage: String,
+    pub(crate) checkpoints: CheckpointStore,
+    /// Why the run was opened at an earlier step than that of its newest checkpoint, if it was.
+    fallback: String,
     /// The newest policy version that has a checkpoint on disk.
     saved: Option<PolicyVersion>,
+    /// The journal's newest step when the run was opened. A replay keeps the checkpoints up to it,
+    /// because they may only have been unreadable for a moment.
+    recorded_step: u64,
+    /// Whether the initial adapter was made again, and the coordinator has yet to accept it.
+    pub(crate) is_unconfirmed: bool,
     /// How long the last checkpoint took, for the metrics of the next step.
     pub(crate) seconds_checkpoint: f64,
 }
 
 impl LearnerRun {
     /// Resumes from the newest checkpoint that is consistent with `resume`, the last version that
-    /// the coordinator recorded. Without `resume`, starts a new run.
+    /// the coordinator recorded. Without a checkpoint it starts at version 0, and the coordinator
+    /// has it replay every step.
     pub fn open(
         model: LearnerModel,
         checkpoints: CheckpointStore,
         resume: Option<&PolicyVersion>,
     ) -> Result<Self, LearnerError> {
         let Some(resume) = resume else {
-            return Self::begin(model, checkpoints);
+            let mut run = Self::begin(model, checkpoints)?;
+            run.save()?;
+            return Ok(run);
         };
-        let mut damages = Vec::new();
-        let newest = checkpoints.newest(resume, &mut damages)?;
-        let damage = damages.join("; ");
-        if let Some(checkpoint) = newest {
-            let run = Self::restore(model, checkpoints, checkpoint)?;
-            return Ok(Self { damage, ..run });
-        }
-        let missing = LearnerError::Other(if damages.is_empty() {
-            format!(
-                "the run is at version {}, but {} has no checkpoint for it; restore the run's \
-                 checkpoints (--state-dir sets their location), or start a new run",
-                resume.short(),
-                checkpoints.folder().display()
-            )
-        } else {
-            format!(
-                "the run can't resume from any checkpoint: {damage}. Restore one from a backup, or \
-                 start a new run from the last adapter (lora.init_from)"
-            )
-        });
-        // If the run stopped before its first checkpoint was due, start again from the seed and
-        // repeat the steps.
         let train = &model.settings.train;
-        if resume.step >= train.checkpoint_every(resume.step) || train.init_from.is_some() {
-            return Err(missing);
+        let mut reasons = Vec::new();
+        let mut newest = checkpoints.newest(resume, &mut reasons)?;
+        if let Some(checkpoint) = &newest
+            && train.has_reference_adapter
+            && checkpoint.version.step > train.sft_steps
+            && checkpoint.reference.is_none()
+            && checkpoints.at(train.sft_steps).is_none()
+        {
+            reasons.push("no checkpoint has the reference model of the KL penalty".to_owned());
+            newest = checkpoints.newest_until(train.sft_steps, resume, &mut reasons)?;
         }
-        let run = Self::begin(model, checkpoints)?;
-        if resume.step == 0 && run.version != *resume {
-            return Err(missing);
-        }
-        Ok(Self { damage, ..run })
+
+        let run = match newest {
+            Some(checkpoint) => Self::restore(model, checkpoints, checkpoint)?,
+            None => {
+                // A crash before the first checkpoint is routine, and needs no warning.
+                if resume.step > train.checkpoint_every(0) {
+                    reasons.push(format!(
+                        "none of the learner's checkpoints leads to version {}",
+                        resume.short()
+                    ));
+                }
+                Self::begin_again(model, checkpoints, resume, &reasons)?
+            }
+        };
+        Ok(Self {
+            fallback: reasons.join("; "),
+            recorded_step: resume.step,
+            ..run
+        })
+    }
+
+    fn begin_again(
+        model: LearnerModel,
+        checkpoints: CheckpointStore,
+        resume: &PolicyVersion,
+        reasons: &[String],
+    ) -> Result<Self, LearnerError> {
+        let missing = match reasons {
+            [] => format!("{} has no checkpoint", checkpoints.folder().display()),
+            reasons => reasons.join("; "),
+        };
+        let mut run = Self::begin(model, checkpoints).map_err(|error| {
+            LearnerError::Other(format!(
+                "the run can't resume from any checkpoint: {missing}. Its initial adapter can't be made \
+                 again either: {error}. Restore that, or the run's checkpoints (--state-dir sets their \
+                 location)"
+            ))
+        })?;
+        run.is_unconfirmed = run.version != *resume;
+        Ok(run)
     }
 
     /// Starts at version 0, with the adapter from `lora.init_from` or one initialised from the
@@ -118,9 +147,7 @@ impl LearnerRun {
         };
         let trainer = Trainer::new(decoder.clone(), adapter, model.trainer_options())?;
         let version = PolicyVersion::from_bytes(0, &trainer.adapter_file()?);
-        let mut run = Self::new(model, checkpoints, trainer, version)?;
-        run.save()?;
-        Ok(run)
+        Self::new(model, checkpoints, trainer, version)
     }
 
     fn restore(
@@ -136,15 +163,8 @@ impl LearnerRun {
                 checkpoint.model_digest, model.digest
             )));
         }
-        let train = &model.settings.train;
         let reference = match checkpoint.reference {
             Some(file) => Some(ReferenceAdapter::from_file(file, &model)?),
-            None if train.has_reference_adapter && step > train.sft_steps => {
-                return Err(LearnerError::Incompatible(format!(
-                    "the checkpoint of step {step} was trained with the base model as the reference \
-                     model; set algorithm.kl_reference = \"base\""
-                )));
-            }
             None => None,
         };
         let saved = SavedTrainer {
@@ -187,8 +207,10 @@ impl LearnerRun {
             skipped: 0,
             probe_logprobs: Vec::new(),
             checkpoints,
-            damage: String::new(),
+            fallback: String::new(),
             saved: None,
+            recorded_step: 0,
+            is_unconfirmed: false,
             seconds_checkpoint: 0.0,
         };
         run.share_adapter(&run.version);
@@ -279,13 +301,13 @@ impl LearnerRun {
         })
     }
 
-    /// Describes damaged checkpoints and the GPU's fallbacks. It is empty if there are neither.
+    /// Describes unusable checkpoints and the GPU's fallbacks. It is empty if there are neither.
     fn warning(&self) -> String {
         let mut warnings = vec![self.model.decoder.device_warning()];
-        if !self.damage.is_empty() {
-            let (damage, step) = (&self.damage, self.version.step);
+        if !self.fallback.is_empty() {
+            let (reason, step) = (&self.fallback, self.version.step);
             warnings.push(format!(
-                "{damage}; the steps after {step} are trained again"
+                "{reason}; the steps after {step} are trained again"
             ));
         }
         warnings.retain(|warning| !warning.is_empty());
@@ -295,7 +317,8 @@ impl LearnerRun {
     /// Returns whether a checkpoint must be written before the next step.
     pub(crate) fn is_checkpoint_due(&self) -> bool {
         let step = self.version.step;
-        step.is_multiple_of(self.model.settings.train.checkpoint_every(step))
+        let train = &self.model.settings.train;
+        step == train.sft_steps || step.is_multiple_of(train.checkpoint_every(step))
     }
 
     /// Writes a checkpoint unless the current version is already saved. Version 0 needs none,
@@ -303,7 +326,7 @@ impl LearnerRun {
     pub(crate) fn save(&mut self) -> Result<(), LearnerError> {
         let version = Some(self.version.clone());
         let from_seed = self.version.step == 0 && self.model.settings.train.init_from.is_none();
-        if from_seed || self.saved == version {
+        if from_seed || self.is_unconfirmed || self.saved == version {
             return Ok(());
         }
         let started = Instant::now();
@@ -319,6 +342,15 @@ impl LearnerRun {
             reference: self.reference.as_ref().map(|one| one.file.clone()),
             result: self.result.clone(),
         })?;
+        let train = &self.model.settings.train;
+        let retention = Retention {
+            count: train.learner.keep_checkpoints as usize,
+            end_of_sft: train.sft_steps,
+        };
+        let step = self.version.step;
+        self.checkpoints
+            .remove_after(step.max(self.recorded_step))?;
+        self.checkpoints.thin(step, retention)?;
         self.saved = version;
         self.seconds_checkpoint = started.elapsed().as_secs_f64();
         Ok(())

@@ -23,6 +23,7 @@ use futures::{
     StreamExt as _,
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
+use tina_config::RunConfig;
 use tina_model::{Device, OperationCounter};
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
@@ -116,6 +117,7 @@ pub async fn run(
         operations: OperationCounter::default(),
         activity: LearnerHeartbeat::default(),
         batch: None,
+        replay_config: None,
         rejections: 0,
     };
     let ended = learner.work(shutdown.boxed()).await;
@@ -158,6 +160,8 @@ struct Learner {
     activity: LearnerHeartbeat,
     /// The batch that is currently being received from the coordinator.
     batch: Option<BatchAssembler>,
+    /// The config of that batch's step, if it is a recorded one.
+    replay_config: Option<RunConfig>,
     /// How often in a row the coordinator has answered that the run has another learner.
     rejections: u32,
 }
@@ -294,7 +298,13 @@ impl Learner {
             ));
         };
         match command {
+            Command::BeginStep(begin) if !begin.replay_config.is_empty() => {
+                let config = RunConfig::from_toml(&begin.replay_config);
+                self.replay_config = Some(config.map_err(LearnerError::from)?);
+                self.batch = Some(run.begin_replay(begin));
+            }
             Command::BeginStep(begin) => {
+                self.replay_config = None;
                 let limits = run.model.limits();
                 self.batch = Some(BatchAssembler::begin(
                     begin,
@@ -333,9 +343,13 @@ impl Learner {
         self.set_activity(LEARNING, batch.version.step + 1);
         let progress = self.progress.clone();
         let operations = self.operations.clone();
+        let replay_config = self.replay_config.take();
         self.task = self.run.take().map(|mut run| {
             run_blocking(move || {
-                let result = operations.count(|| run.step(&batch, &progress));
+                let result = operations.count(|| match replay_config {
+                    Some(config) => run.replay(&batch, config, &progress),
+                    None => run.step(&batch, &progress),
+                });
                 (Some(run), result.map(Message::StepResult))
             })
         });

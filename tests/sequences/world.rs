@@ -27,6 +27,8 @@ pub(super) enum Operation {
     /// Starts a long run with `--overwrite`, and kills it.
     Kill,
     Resume,
+    /// Replaces the other run by a fork, which has the inputs that are on disk now.
+    Fork,
     Improve,
     Move,
     Copy,
@@ -54,7 +56,7 @@ struct Inputs {
 #[derive(Clone)]
 struct KnownRun {
     inputs: Inputs,
-    /// The prompts of the evaluation before training.
+    /// The prompts of the run's latest evaluation.
     held_out: Vec<String>,
     latest_adapter: Vec<u8>,
 }
@@ -113,6 +115,7 @@ impl World {
             Operation::Overwrite => self.overwrite(name),
             Operation::Kill => self.kill(name),
             Operation::Resume => self.resume(name),
+            Operation::Fork => self.fork(name),
             Operation::Improve => self.improve(name),
             Operation::Move | Operation::Copy => self.relocate(operation, name),
             Operation::EditData => {
@@ -198,9 +201,9 @@ impl World {
     }
 
     fn remember(&mut self, name: &'static str) {
-        let evaluated = self
-            .journal(&format!("runs/{name}"))
-            .prompts(RoundId::eval(0));
+        let journal = self.journal(&format!("runs/{name}"));
+        let last_evaluation = journal.evals().unwrap().pop().unwrap();
+        let evaluated = journal.prompts(RoundId::eval(last_evaluation.step));
         let run = KnownRun {
             inputs: self.on_disk,
             held_out: evaluated.unwrap().into_iter().map(|row| row.text).collect(),
@@ -267,6 +270,33 @@ impl World {
             steps
         );
         self.accept_new_adapter(name);
+    }
+
+    fn fork(&mut self, parent: &'static str) {
+        let name = if parent == "a" { "b" } else { "a" };
+        let fork = |step: u64| {
+            let steps = step + 1;
+            let options =
+                format!("--overwrite --from runs/{parent}@{step} --set run.steps={steps}");
+            self.start(name, &options).finish()
+        };
+        let Some(run) = self.runs.get(parent) else {
+            return assert_refused(&fork(1), &["no run in that folder"]);
+        };
+        let journal = self.journal(&format!("runs/{parent}"));
+        let step = journal.steps_done().unwrap() - 1;
+        let ended = fork(step);
+        if run.inputs.weights != self.on_disk.weights {
+            return assert_refused(&ended, &["not the base model"]);
+        }
+
+        assert_succeeded(&ended);
+        let own = self.journal(&format!("runs/{name}"));
+        let is_same =
+            |step| own.adapter_digest(step).unwrap() == journal.adapter_digest(step).unwrap();
+        assert!(is_same(step), "the fork starts from another adapter");
+        assert!(is_same(step + 1) || run.inputs != self.on_disk);
+        self.remember(name);
     }
 
     fn relocate(&mut self, operation: Operation, from: &'static str) {

@@ -294,6 +294,8 @@ fn start_coordinator(
     sim.host(COORDINATOR, move || {
         let journal: PathBuf = config.run_dir().join(JOURNAL_FILE);
         let options = CoordinatorOptions {
+            fork: None,
+            keys_in_files: None,
             caller: None,
             stop_after: None,
             config: config.clone(),

@@ -104,6 +104,8 @@ async fn drive(args: &Args, to_caller: &mpsc::UnboundedSender<Value>) -> Result<
         resume: args.resume,
         overwrite: false,
         launch: true,
+        fork: None,
+        keys_in_files: None,
         caller: Some(caller),
         stop_after: None,
     };

@@ -52,7 +52,7 @@ impl RunDisplay {
             } else {
                 &["learner", "rollout-worker"]
             },
-            resumed: options.resume,
+            resumed: options.resume || options.fork.is_some(),
             dashboard: RunDashboard::from_config(config)?,
             join_file: join_file.map(|path| (path, config.clone())),
             parent: None,

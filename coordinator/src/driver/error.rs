@@ -57,6 +57,14 @@ impl CoordinatorError {
         Self::Other(format!("{key}: {message}"))
     }
 
+    /// Whether `--resume` has refused a change that a fork may have.
+    pub fn is_solved_by_fork(&self) -> bool {
+        let (Self::Journal(error) | Self::Run(tina_run::RunError::Journal(error))) = self else {
+            return false;
+        };
+        matches!(error, JournalError::Changed { can_fork: true, .. })
+    }
+
     /// Whether the run ended only because the user stopped it.
     pub fn is_stop(&self) -> bool {
         matches!(self, Self::Interrupted(_) | Self::NotStarted)

@@ -6,7 +6,7 @@
 //! 3. It starts scoring, and reports the run's status.
 //!
 //! If a Python script drives the run, `pacing` handles its commands. `ending` handles those of an
-//! operator, and knows why the run ends.
+//! operator, and knows why the run ends. `replay` sends recorded steps to the learner again.
 //!
 //! The loop never blocks on anything else. Scoring, journal writes and file I/O run on other
 //! threads, which send a [`TaskResult`] when they are done.
@@ -14,6 +14,7 @@
 mod ending;
 mod execute;
 mod pacing;
+mod replay;
 
 use std::{collections::VecDeque, mem::take, sync::Arc, time::Duration};
 
@@ -26,7 +27,8 @@ use tina_run_state::{
     adapters::AdapterChange,
     folder::RunFolder,
     improvement::current_improvement,
-    journal::{JournalWrite, PromptRow, ResumeState},
+    journal::{JournalWrite, ResumeState},
+    settings_history::SettingsHistory,
 };
 use tina_scheduler::{Event, Group, Scheduler, StreamId};
 use tokio::{
@@ -80,9 +82,8 @@ pub(super) enum TaskResult {
     Played(u64, Completion),
     /// The caller has played all episodes of a step or evaluation.
     RolledOut(FinishedRollout),
-    /// A training batch and its prompts that were read back from the run's database, with the stream
-    /// and the current policy version of the learner that will train on it.
-    Replay(StreamId, Version, Vec<Arc<Completion>>, Vec<PromptRow>),
+    /// A recorded batch, with the stream of the learner that replays it.
+    Replay(StreamId, replay::StoredBatch),
     /// Groups of completions that LLM judges have ranked, with the stream and the current policy
     /// version of the learner that will train on them.
     Ranked(StreamId, Version, Vec<Group>),
@@ -101,6 +102,7 @@ pub(super) enum RunEnd {
 /// The scheduler and the state needed to execute its commands.
 pub(super) struct EventLoop {
     config: Arc<RunConfig>,
+    settings: SettingsHistory,
     scheduler: Scheduler,
     /// Events that resulted from executing commands and still have to be passed to the scheduler.
     pending: VecDeque<Event>,
@@ -146,7 +148,7 @@ impl EventLoop {
         started: Instant,
     ) -> Result<Self, CoordinatorError> {
         let episodes = Episodes::in_environment(&prepared, folder, results.clone()).await?;
-        let plan = plan::plan(&prepared, folder);
+        let plan = plan::plan(&prepared, folder, &resumed);
         let mut adapters = None;
         let done = resumed.tail.last().map_or(0, |record| record.step);
         if prepared.trains() {
@@ -175,6 +177,7 @@ impl EventLoop {
         let scorer = Scorer::start(&config, Some(&folder.logs()), prepared.caller.clone());
         let mut event_loop = Self {
             scheduler: Scheduler::new(plan, take(&mut resumed.restored)),
+            settings: prepared.history.settings,
             pending: VecDeque::new(),
             roles: Roles::new(prepared.keep_workers),
             policies: Policies::new(shared.adapters.clone(), adapters, prepared.fixed_policies),
@@ -238,6 +241,7 @@ impl EventLoop {
         if self.has_stopped_improving() {
             self.scheduler.end_here();
         }
+        self.end_if_solved();
         while self.outcome.is_none() {
             // The polling order is fixed to keep runs reproducible. Rare events come first so that
             // they can't be starved.
@@ -365,10 +369,7 @@ impl EventLoop {
                 }
             }
             TaskResult::RolledOut(rollout) => self.finish_rollout(rollout),
-            TaskResult::Replay(stream, version, batch, prompts) => {
-                self.restore_caller_prompts(prompts);
-                self.train(stream, version, self.trained_on(batch));
-            }
+            TaskResult::Replay(stream, batch) => self.send_stored_batch(stream, batch),
             TaskResult::Ranked(stream, version, groups) => {
                 self.pending.push_back(Event::RankingEnded);
                 self.write(JournalWrite::Rewards(

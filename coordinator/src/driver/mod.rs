@@ -11,11 +11,13 @@
 //!   sends them to TensorBoard and W&B.
 //! - `prompts` provides the prompts of each step and evaluation. `episodes` runs multi-turn
 //!   episodes in an environment, and `caller_episodes` in the Python script that drives the run.
+//! - `batch` makes the messages of a step's batch for the learner.
 //! - `policies` manages the adapters. `store_uploader` copies the run to `run.store`.
 //!
 //! `plan` derives limits from the config and the model, and `launch` describes the local processes.
 //! `records` stores what the run and its adapters are made from, and `end_record` why it ended.
 
+mod batch;
 mod caller_episodes;
 mod end_record;
 mod episodes;
@@ -28,7 +30,7 @@ mod prompts;
 mod records;
 mod reporter;
 mod roles;
-mod store_uploader;
+pub(crate) mod store_uploader;
 mod trackers;
 
 use std::{future::pending, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
@@ -66,10 +68,12 @@ pub use self::{
 pub(crate) use self::{
     launch::{check_backends, check_evaluation_gpus, check_training_gpus},
     policies::{FixedPolicy, Weights},
+    prompts::without_row as prompt_without_row,
     store_uploader::claim as claim_store,
 };
 use crate::{
     Caller, StopRequests,
+    history::RunHistory,
     overwrite::{self, OverwrittenRun},
     program_files::ProgramDigests,
     services::{Inbound, ModelFiles, Services, Shared},
@@ -187,6 +191,7 @@ pub(crate) struct PreparedRun {
     pub(crate) caller: Option<Caller>,
     /// The files of the reward programs when a resumed run was last started.
     pub(crate) earlier_programs: ProgramDigests,
+    pub(crate) history: RunHistory,
     /// A step after which a training run ends, before its last one.
     pub(crate) stop_after: Option<u64>,
     /// What a training run stores about its inputs.
@@ -231,13 +236,14 @@ pub(crate) fn drive(
         let keep_workers = prepared.keep_workers;
         let services = prepared.bind().await?;
         overwrite::make_room(&prepared, &folder)?;
+        records::inherit(&prepared, &folder).await?;
         let (results, mut received) = mpsc::unbounded_channel();
         let (journal, mut resumed) = open_journal(&prepared, &folder, results.clone())?;
         if let Some(digest) = prepared.required_model_digest.clone() {
             resumed.restored.model_digest.get_or_insert(digest);
         }
         plan::check_time(&prepared.config, &resumed)?;
-        records::write(&prepared, &folder, &journal).await?;
+        records::write(&prepared, &folder, &journal, &mut resumed).await?;
         folder.create_dirs(&prepared.config)?;
         let record = EndRecord::begin(&folder, &resumed);
         let failed = |error: &CoordinatorError| record.record_failed_start(&folder, error);
@@ -265,7 +271,12 @@ pub(crate) fn drive(
         let _ = events.send(RunEvent::Bound { address, run_dir });
         let (exited, exits) = mpsc::unbounded_channel();
         let statuses = status.subscribe();
-        let overwritten = OverwrittenRun::delete_after_first_step(&folder, statuses.clone());
+        let overwritten = OverwrittenRun::delete_after_first_step(
+            &folder,
+            &journal,
+            resumed.inherited_steps,
+            statuses.clone(),
+        );
         let event_loop = EventLoop::new(
             prepared, &folder, resumed, shared, status, events, results, started,
         );

@@ -169,7 +169,11 @@ fn saved_adapter(folder: &RunFolder) -> Option<[u8; 32]> {
     std::fs::read(weights).ok().map(|bytes| sha256(&bytes))
 }
 
-pub(super) fn plan(prepared: &PreparedRun, folder: &RunFolder) -> SchedulerPlan {
+pub(super) fn plan(
+    prepared: &PreparedRun,
+    folder: &RunFolder,
+    resumed: &ResumeState,
+) -> SchedulerPlan {
     let config = &prepared.config;
     let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
     let cluster = &config.cluster;
@@ -197,6 +201,9 @@ pub(super) fn plan(prepared: &PreparedRun, folder: &RunFolder) -> SchedulerPlan 
             None
         },
         eval_every: config.eval.every,
+        // A script would get an evaluation that it hasn't asked for.
+        eval_on_resume: prepared.caller.is_none()
+            && resumed.evals.last().is_some_and(|eval| eval.superseded),
         may_end_after_eval: prepared.trains() && config.eval.patience > 0,
         is_paced: prepared.caller.is_some(),
         scores_whole_rounds: config.scores_whole_steps(),
@@ -224,7 +231,15 @@ pub(super) fn plan(prepared: &PreparedRun, folder: &RunFolder) -> SchedulerPlan 
             0
         },
         fixed_policies: fixed.map(|policy| policy.version).collect(),
-        saved_adapter: saved_adapter(folder),
+        saved_adapter: if resumed
+            .tail
+            .last()
+            .is_some_and(|last| last.step > resumed.inherited_steps)
+        {
+            saved_adapter(folder)
+        } else {
+            None
+        },
         episodes: config.has_environment() || prepared.caller_episode_tokens().is_some(),
         probe_tolerance: PROBE_TOLERANCE,
     }

@@ -22,6 +22,7 @@ pub(super) struct Prompts {
     eval_problems: usize,
     train: v1::SamplingParams,
     eval: v1::SamplingParams,
+    model_stop_ids: Vec<u32>,
     /// The prompts of each training step or evaluation, keyed by group number. Groups added by
     /// dynamic sampling are numbered after the original groups.
     rounds: BTreeMap<RoundId, BTreeMap<u32, Arc<Prompt>>>,
@@ -42,23 +43,30 @@ impl Prompts {
             eval_problems: config.eval_examples(),
             train: config.sampling_params(model_stop_ids),
             eval: config.eval_sampling_params(model_stop_ids),
+            model_stop_ids: model_stop_ids.to_vec(),
             rounds: BTreeMap::new(),
             kept: KEPT + config.algorithm.max_staleness as usize,
             write: Box::new(write),
         }
     }
 
+    pub(super) fn dataset(&self) -> &Dataset {
+        &self.data
+    }
+
+    /// Returns the parameters with which a step of `config` is sampled.
+    pub(super) fn params_of(&self, config: &RunConfig) -> v1::SamplingParams {
+        config.sampling_params(&self.model_stop_ids)
+    }
+
     /// Returns the sampling parameters for a prompt, including its grammar for constrained
     /// decoding. `prompt` is `None` for episodes.
     pub(super) fn params(&self, round: RoundId, prompt: Option<&Prompt>) -> v1::SamplingParams {
-        let mut params = match round.purpose() {
-            Purpose::Train => self.train.clone(),
-            Purpose::Eval => self.eval.clone(),
+        let params = match round.purpose() {
+            Purpose::Train => &self.train,
+            Purpose::Eval => &self.eval,
         };
-        if let Some(prompt) = prompt.filter(|prompt| !prompt.grammar.is_empty()) {
-            params.form.clone_from(&prompt.grammar);
-        }
-        params
+        with_grammar(params, prompt)
     }
 
     /// Drops the cached prompts of everything after `step` when the run is rolled back, as the
@@ -102,13 +110,11 @@ impl Prompts {
         prompt
     }
 
-    /// Iterates over the prompts of a step or evaluation, with the replacements that it has used.
-    pub(super) fn of_round(&mut self, round: RoundId) -> impl Iterator<Item = &Arc<Prompt>> {
+    /// Returns the prompts of a step or evaluation by their group's number, with the replacements
+    /// that it has used.
+    pub(super) fn of_round(&mut self, round: RoundId) -> BTreeMap<u32, Arc<Prompt>> {
         self.get(round.group(0));
-        self.rounds
-            .get(&round)
-            .into_iter()
-            .flat_map(BTreeMap::values)
+        self.rounds.get(&round).cloned().unwrap_or_default()
     }
 
     /// Replaces the prompts of a step or evaluation, also in the run's database.
@@ -150,8 +156,20 @@ impl Prompts {
     }
 }
 
+/// Returns `params` with the prompt's own grammar, if it has one.
+pub(super) fn with_grammar(
+    params: &v1::SamplingParams,
+    prompt: Option<&Prompt>,
+) -> v1::SamplingParams {
+    let mut params = params.clone();
+    if let Some(prompt) = prompt.filter(|prompt| !prompt.grammar.is_empty()) {
+        params.form.clone_from(&prompt.grammar);
+    }
+    params
+}
+
 /// Creates a prompt that doesn't come from the dataset, and so has no reference answer.
-pub(super) fn without_row(id: String, text: String, tokens: Vec<u32>) -> Prompt {
+pub(crate) fn without_row(id: String, text: String, tokens: Vec<u32>) -> Prompt {
     Prompt {
         traces: tina_data::Traces::default(),
         id,

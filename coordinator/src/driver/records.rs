@@ -4,18 +4,48 @@ use std::collections::BTreeMap;
 
 use tina_data::PromptFrame;
 use tina_model::{LoraConfig, ModelSource};
+use tina_net::platform;
 use tina_proto::version::{hex, sha256};
 use tina_run_state::{
     RoundId,
     adapters::{AdapterDir, AdapterMetadata, RetentionPolicy},
     folder::{CHAT_TEMPLATE_FILE, DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
-    journal::{Journal, JournalError, JournalReader, ResumeState},
+    fork,
+    journal::{Journal, JournalError, JournalReader, ResumeState, RunHeader},
     provenance::{PromptHash, Provenance, TrainingHistory, prompt_settings},
-    summary::best_step,
+    summary::{best_kept_step, former_best_step},
 };
 use tokio::sync::mpsc;
 
 use super::{CoordinatorError, PreparedRun, event_loop::TaskResult, model_error};
+
+/// Gives a training run the pass rates that it was filtered by, and a fork its parent's history.
+pub(super) async fn inherit(
+    prepared: &PreparedRun,
+    folder: &RunFolder,
+) -> Result<(), CoordinatorError> {
+    let history = &prepared.history;
+    for copy in &history.pass_rates {
+        copy.write(folder.path())?;
+    }
+    let (Some(fork), Some(record)) = (&history.fork, &prepared.record) else {
+        return Ok(());
+    };
+
+    let header = RunHeader {
+        run_id: folder.new_run_id(),
+        fingerprint: prepared.fingerprint.clone(),
+        dataset_digest: prepared.data.digest(),
+    };
+    let mut writes = history.journal_writes();
+    writes.push(record.journal_write()?);
+    let (source, point) = (fork.source.clone(), fork.point.clone());
+    let path = folder.path().to_owned();
+    let creating =
+        platform::run_blocking(move || fork::create(&source, &point, &header, writes, &path));
+    let created = creating.await;
+    Ok(created.map_err(|error| CoordinatorError::Other(error.to_string()))??)
+}
 
 /// Writes the record of a training run. It is complete before `config.toml` is written, so whoever
 /// can open a new run also finds its prompt format.
@@ -23,6 +53,7 @@ pub(super) async fn write(
     prepared: &PreparedRun,
     folder: &RunFolder,
     journal: &Journal,
+    resumed: &mut ResumeState,
 ) -> Result<(), CoordinatorError> {
     let Some(record) = &prepared.record else {
         return Ok(());
@@ -32,7 +63,14 @@ pub(super) async fn write(
         record.check_resumed_inputs(folder.path())?;
     }
     journal.write(record.journal_write()?);
+    for write in prepared.history.journal_writes() {
+        journal.write(write);
+    }
     journal.flush().await?;
+    if prepared.history.supersedes_evaluations {
+        *resumed = journal.read(JournalReader::resume).await?;
+    }
+
     if let Some(template) = &record.origin.chat_template {
         folder.replace(CHAT_TEMPLATE_FILE, template)?;
     }
@@ -60,6 +98,15 @@ pub(super) fn warnings(prepared: &PreparedRun) -> Vec<String> {
     // A script's run has its own note about changed rows.
     if prepared.caller.is_none() {
         warnings.extend(record.changed_rows_warning().map(str::to_owned));
+    }
+    let history = &prepared.history;
+    warnings.extend(history.fork.as_ref().and_then(|fork| fork.warning.clone()));
+    if history.supersedes_evaluations {
+        warnings.push(
+            "evaluations now have other examples, sampling settings or another reward, so `best` and \
+             eval.patience only compare those from here on"
+                .to_owned(),
+        );
     }
     warnings
 }
@@ -99,9 +146,12 @@ pub(super) async fn open_adapters(
     let keep = RetentionPolicy {
         every: config.run.keep_every,
         last: config.run.keep_last,
+        former_best: former_best_step(&resumed.evals),
     };
     let failed = move |error| drop(results.send(TaskResult::Failed(error)));
-    let (path, best) = (folder.adapters(), best_step(&resumed.evals));
+    let path = folder.adapters();
+    let newest = resumed.tail.last().map_or(0, |record| record.step);
+    let best = best_kept_step(&resumed.evals, &path, newest);
     let opened = AdapterDir::open(path.clone(), metadata, keep, best, failed);
     Ok(opened.map_err(|source| FolderError::file(&path, &source))?)
 }

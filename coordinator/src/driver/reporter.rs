@@ -1,18 +1,21 @@
 //! Records steps and evaluations, and reports progress to the journal, to status subscribers and to
 //! experiment trackers (`run.trackers`).
 
-use std::{mem::replace, sync::Arc, time::Duration};
+use std::{mem::replace, path::Path, sync::Arc, time::Duration};
 
 use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1::{self, NoSignal, Phase};
 use tina_run_state::{
     EndReason, caveats,
-    folder::RunFolder,
+    folder::{ADAPTERS, RunFolder},
     journal::{Counters, JournalWrite, ResumeState},
     messages,
     notes::{has_completions, no_signal_reason},
-    summary::{TAIL, accuracy_of, best_step, complete_report, has_stopped_improving, reward_of},
+    summary::{
+        TAIL, accuracy_of, best_kept_step, comparable, complete_report, has_stopped_improving,
+        reward_of,
+    },
 };
 use tina_scheduler::{EvalDone, Scheduler, StepDone};
 use tokio::{
@@ -77,6 +80,13 @@ impl Reporter {
         started: Instant,
         scorer: Scorer,
     ) -> Self {
+        // Distillation provides a signal even if all rewards are equal.
+        let has_signal = |reason: &NoSignal| {
+            config.has_teacher() && matches!(reason, NoSignal::Alike | NoSignal::Solved)
+        };
+        let streak = resumed.without_signal.rsplit(has_signal).next();
+        let without_signal = streak.unwrap_or_default().len() as u64;
+
         Self {
             warnings: messages::warnings(shared.spec.run_dir.as_ref()),
             config,
@@ -91,7 +101,7 @@ impl Reporter {
             counters: resumed.counters,
             busy: Duration::ZERO,
             at_last_step: resumed.counters,
-            without_signal: 0,
+            without_signal,
             reported: (started, Phase::Unspecified, 0),
             counted: started,
             end: None,
@@ -195,11 +205,17 @@ impl Reporter {
             record.seconds = (counters.elapsed_seconds - before).max(0.0);
         }
         log_evaluation(&record);
+        let is_replaced =
+            |earlier: &v1::EvalRecord| earlier.step == record.step && earlier.superseded;
+        let replaced_step = self.evals.iter().any(is_replaced).then_some(record.step);
         // A caller may have the same step evaluated twice.
         self.evals.retain(|earlier| earlier.step != record.step);
         self.evals.push(record.clone());
         let write = JournalWrite::Eval(Box::new(record.clone()), counters);
         self.shared.journal.write(write);
+        if let Some(step) = replaced_step {
+            self.trackers.rolled_back(step);
+        }
         self.trackers.recorded();
         self.send(RunEvent::Eval(record));
     }
@@ -211,7 +227,9 @@ impl Reporter {
     }
 
     pub(super) fn best_step(&self) -> Option<u64> {
-        best_step(&self.evals)
+        let adapters = Path::new(&self.shared.spec.run_dir).join(ADAPTERS);
+        let newest = self.tail.last().map_or(0, |record| record.step);
+        best_kept_step(&self.evals, &adapters, newest)
     }
 
     /// Whether early stopping applies because the evaluations stopped improving (`eval.patience`).
@@ -223,20 +241,27 @@ impl Reporter {
     /// `run.max_steps_without_signal`, returns why the latest step had no signal, and a message for
     /// the user.
     pub(super) fn without_signal(&mut self) -> Option<(NoSignal, String)> {
-        let in_a_row = self.tail.len().min(self.without_signal as usize + 1);
-        let steps = &self.tail[self.tail.len() - in_a_row..];
-        let Some((reason, cause)) = no_signal_reason(steps, &self.evals, &self.config) else {
-            self.without_signal = 0;
-            return None;
-        };
         self.without_signal += 1;
+        if self.no_signal_reason().is_none() {
+            self.without_signal = 0;
+        }
+        self.at_limit_without_signal()
+    }
+
+    /// A run that has failed at the limit and is resumed may reach it once more.
+    pub(super) fn at_limit_without_signal(&self) -> Option<(NoSignal, String)> {
         let count = self.without_signal;
-        if count != self.config.run.max_steps_without_signal {
+        if count == 0 || !count.is_multiple_of(self.config.run.max_steps_without_signal) {
             return None;
         }
-        let text =
-            format!("{cause} This happened {count} steps in a row (run.max_steps_without_signal).");
-        Some((reason, text))
+        let (reason, cause) = self.no_signal_reason()?;
+        let how_often = format!("{count} steps in a row (run.max_steps_without_signal)");
+        Some((reason, format!("{cause}\nThis happened {how_often}.")))
+    }
+
+    fn no_signal_reason(&self) -> Option<(NoSignal, String)> {
+        let streak = self.without_signal as usize;
+        no_signal_reason(&self.tail, streak, &self.evals, &self.config)
     }
 
     /// Returns the reason to end and a warning, if another step would exceed the run's time limit.
@@ -350,11 +375,15 @@ impl Reporter {
         folder: &RunFolder,
         end: EndReason,
     ) -> RunSummary {
-        let evaluation = |step: u64| self.evals.iter().find(|record| record.step == step);
+        let evaluation = |step: u64| {
+            comparable(&self.evals)
+                .iter()
+                .find(|record| record.step == step)
+        };
         let before = evaluation(0);
         let after = if steps > 0 { evaluation(steps) } else { None };
         let shown = [0, self.config.end_of_sft().unwrap_or(0), steps];
-        let earlier_best = best_step(&self.evals).filter(|best| *best != steps);
+        let earlier_best = self.best_step().filter(|best| *best != steps);
         RunSummary {
             caveats: caveats::of_steps(&self.evals, &shown),
             earlier_best: earlier_best.and_then(evaluation).cloned(),

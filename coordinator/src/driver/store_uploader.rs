@@ -5,17 +5,17 @@
 //! goes into the next snapshot. Each snapshot is a directory of hard links, so it stays consistent
 //! however long the upload takes.
 
-use std::{fs, io, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ffi::OsString, fs, io, path::Path, sync::Arc, time::Duration};
 
 use tina_config::RunConfig;
 use tina_net::{host, platform};
 use tina_remote_store::{Manifest, PreviousSnapshot, SnapshotWriter, Store, StoreError};
 use tina_run_state::{
-    atomic::remove_folder,
+    atomic::{link_or_copy, remove_folder},
     folder::{
-        ADAPTERS, CHAT_TEMPLATE_FILE, CONFIG_FILE, CORRECTIONS_FILE, DATASET_SUMMARY_FILE,
-        FolderError, JOURNAL_FILE, LOCK, LockHolder, PASS_RATES, RunFolder, STAGING, TENSORBOARD,
-        TOKENIZER_FILE, lock,
+        ADAPTERS, CHAT_TEMPLATE_FILE, CHECKPOINTS, CONFIG_FILE, CORRECTIONS_FILE,
+        DATASET_SUMMARY_FILE, FolderError, JOURNAL_FILE, LOCK, LockHolder, PASS_RATES, RunFolder,
+        STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
     },
     improvement::{current_improvement, is_improvement},
     journal::{self, Journal, JournalReader},
@@ -32,6 +32,12 @@ use crate::CoordinatorOptions;
 
 /// The delay before a failed upload is retried, and the maximum pause between two uploads.
 const RETRY: Duration = Duration::from_secs(30);
+/// How often the uploader looks for a new checkpoint. The learner writes one after it has reported its
+/// step, so the step's own snapshot may lack it.
+const CHECKPOINT_POLL: Duration = Duration::from_millis(500);
+/// The file with the id of the stored run that the local run overwrites. It exists until then, so that
+/// `--resume` can tell this from two runs that have the same name by accident.
+const OVERWRITTEN_ID_FILE: &str = "overwrites-stored-run";
 
 fn open(config: &RunConfig) -> Result<Option<Store>, StoreError> {
     let root = config.run.store.as_deref();
@@ -64,6 +70,9 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
         .transpose()?;
     if let Some(here) = JournalReader::open(&folder.join(JOURNAL_FILE))? {
         if here.run_id()? != state.run_id {
+            if overwritten_id(&folder).as_ref() == Some(&state.run_id) {
+                return Ok(());
+            }
             let message = format!(
                 "{} and {} have different runs with this name. Use --overwrite to replace both \
                  with a new run, or another run.name to keep them. To resume the stored run, move \
@@ -153,7 +162,13 @@ pub(crate) async fn claim(
     let Some(store) = open(&options.config)? else {
         return Ok(None);
     };
-    let before = match store.latest().await {
+    let latest = store.latest().await;
+    let overwritten_run = match &latest {
+        _ if options.resume => overwritten_id(folder.path()),
+        Ok(Some(state)) => Some(state.run_id.clone()),
+        _ => None,
+    };
+    let before = match latest {
         // The store is unreachable. The uploader will report that and retry.
         Err(StoreError::Store { .. }) if options.resume => PreviousSnapshot::Unknown,
         Ok(Some(state)) if state.step > 0 && !options.resume && !options.overwrite => {
@@ -163,7 +178,31 @@ pub(crate) async fn claim(
     };
     // The run id contains the process id and the time, which makes this name unique.
     let writer = format!("{} ({})", host::address(), folder.new_run_id());
-    Ok(Some(SnapshotWriter::new(Arc::new(store), writer, before)))
+    let mut saver = SnapshotWriter::new(Arc::new(store), writer, before);
+    saver.overwritten_run = overwritten_run;
+    Ok(Some(saver))
+}
+
+/// Records which stored run a new run in `folder` is going to replace, if any.
+pub(crate) fn note_overwritten_run(
+    saver: Option<&SnapshotWriter>,
+    folder: &RunFolder,
+) -> Result<(), FolderError> {
+    match saver.and_then(|saver| saver.overwritten_run.as_ref()) {
+        Some(id) => folder.replace(OVERWRITTEN_ID_FILE, id),
+        None => {
+            forget_overwritten_run(folder.path());
+            Ok(())
+        }
+    }
+}
+
+fn overwritten_id(folder: &Path) -> Option<String> {
+    fs::read_to_string(folder.join(OVERWRITTEN_ID_FILE)).ok()
+}
+
+fn forget_overwritten_run(folder: &Path) {
+    let _ = fs::remove_file(folder.join(OVERWRITTEN_ID_FILE)); // There usually is none.
 }
 
 /// Uploads a run to `run.store` in the background.
@@ -217,11 +256,15 @@ impl UploadTask {
     async fn run(&mut self, changed: &Notify, end: &CancellationToken) -> Option<String> {
         let mut failing = false;
         let mut pause = Duration::ZERO;
+        let mut checkpoints = BTreeSet::new();
         loop {
             let wanted = async {
                 sleep(pause).await;
                 if !failing {
-                    changed.notified().await;
+                    tokio::select! {
+                        () = changed.notified() => {}
+                        () = other_checkpoints(&self.folder, &checkpoints) => {}
+                    }
                 }
             };
             tokio::select! {
@@ -229,6 +272,7 @@ impl UploadTask {
                 () = end.cancelled() => {}
                 () = wanted => {}
             }
+            checkpoints = checkpoint_names(&self.folder);
             let began = Instant::now();
             let is_last = end.is_cancelled();
             let error = match self.save().await {
@@ -267,6 +311,10 @@ impl UploadTask {
 
     async fn save(&mut self) -> Result<(), CoordinatorError> {
         self.journal.flush().await?;
+        if self.would_replace_trained_run().await? {
+            return Ok(());
+        }
+
         let folder = self.folder.clone();
         let stage = self.folder.join(STAGING);
         let place = stage.clone();
@@ -274,7 +322,39 @@ impl UploadTask {
         let steps = staged.map_err(|error| CoordinatorError::Other(error.to_string()))??;
         let saved = self.saver.save(&stage, &self.run_id, steps).await;
         let _ = fs::remove_dir_all(&stage); // The next snapshot retries the cleanup.
-        Ok(saved?)
+        saved?;
+        if self.saver.overwritten_run.take().is_some() {
+            forget_overwritten_run(&self.folder);
+        }
+        Ok(())
+    }
+
+    /// The store may have the only copy of an overwritten run. Like the local one, it stays until its
+    /// successor has completed a step.
+    async fn would_replace_trained_run(&self) -> Result<bool, CoordinatorError> {
+        if self.saver.overwritten_run.is_none()
+            || self.journal.read(JournalReader::own_steps).await? > 0
+        {
+            return Ok(false);
+        }
+        let stored = self.saver.store.latest().await?;
+        Ok(stored.is_some_and(|stored| stored.run_id != self.run_id && stored.step > 0))
+    }
+}
+
+fn checkpoint_names(folder: &Path) -> BTreeSet<OsString> {
+    let entries = fs::read_dir(folder.join(CHECKPOINTS)).into_iter().flatten();
+    let names = entries.flatten().map(|entry| entry.file_name());
+    // Hidden entries are still being written.
+    names
+        .filter(|name| !name.to_string_lossy().starts_with('.'))
+        .collect()
+}
+
+/// Waits until the run has other checkpoints than the `uploaded` ones.
+async fn other_checkpoints(folder: &Path, uploaded: &BTreeSet<OsString>) {
+    while checkpoint_names(folder) == *uploaded {
+        sleep(CHECKPOINT_POLL).await;
     }
 }
 
@@ -291,7 +371,7 @@ fn take_snapshot(folder: &Path, stage: &Path) -> Result<u64, CoordinatorError> {
 fn link_run_files(folder: &Path, stage: &Path) -> io::Result<()> {
     remove_folder(stage)?;
     fs::create_dir(stage)?;
-    for part in ["checkpoints", "adapters", TENSORBOARD, PASS_RATES] {
+    for part in [CHECKPOINTS, ADAPTERS, TENSORBOARD, PASS_RATES] {
         link_all(&folder.join(part), &stage.join(part))?;
     }
     for file in [CONFIG_FILE, TOKENIZER_FILE, DATASET_SUMMARY_FILE] {
@@ -342,5 +422,5 @@ fn link(from: &Path, to: &Path) -> io::Result<()> {
             link(&entry.path(), &to.join(entry.file_name()))
         });
     }
-    fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop))
+    link_or_copy(from, to)
 }

@@ -8,8 +8,10 @@
 //! only the first one samples.
 
 use std::{
+    ffi::OsString,
     fs::{self, File, TryLockError},
     future::pending,
+    io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -23,7 +25,7 @@ use tina_reward::Reward;
 use tina_run_state::{
     Version,
     folder::{FolderError, JOURNAL_FILE, PASS_RATES, RunFolder},
-    journal::{self, JournalReader},
+    journal::JournalReader,
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -36,7 +38,7 @@ use crate::driver::{
     CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, check_backends,
     check_evaluation_gpus, drive,
 };
-use crate::{StopRequests, program_files::ProgramDigests};
+use crate::{StopRequests, history::RunHistory, program_files::ProgramDigests};
 
 /// The step under which the results are stored. Only the initial policy is evaluated, which
 /// is that of step 0.
@@ -62,8 +64,8 @@ pub(crate) struct InitialPolicy<'a> {
     pub(crate) run: &'a RunConfig,
     pub(crate) text: &'a TextModel,
     pub(crate) adapter: Option<&'a InitialAdapter>,
-    /// Whether the run has trained before, and so must keep the results that it was started with.
-    pub(crate) is_resumed: bool,
+    /// The folder of the run that is resumed or forked, whose results must be kept.
+    pub(crate) earlier_run: Option<&'a Path>,
 }
 
 /// Samples several completions per example from the initial policy and stores them.
@@ -98,15 +100,17 @@ impl Measurement {
         config.run.dir = format!("{}/{PASS_RATES}", run.run.dir);
         config.run.name.clone_from(&settings);
         // Earlier releases named the results after the settings alone, and their runs have no copy.
-        let is_of_earlier_release = policy.is_resumed && config.run_dir().exists();
+        let is_resumed = policy.earlier_run.is_some();
+        let is_of_earlier_release = is_resumed && config.run_dir().exists();
         if !is_of_earlier_release {
             let content = content_digests(&config, policy.text, &data);
             config.run.name = short_hash(&format!("{settings}{content}"));
         }
-        let copies = run.run_dir().join(PASS_RATES);
+        let run_dir = run.run_dir();
+        let copies = policy.earlier_run.unwrap_or(&run_dir).join(PASS_RATES);
         let mut copy = copies.join(format!("{settings}.db"));
-        // Keys that may change on resume, such as a reward's timeout, are part of that name.
-        if policy.is_resumed
+        // Keys that a resumed run or a fork may have changed are part of that name.
+        if is_resumed
             && !copy.exists()
             && let Some(renamed) = find_copy(&copies, &data)
         {
@@ -114,7 +118,7 @@ impl Measurement {
         }
         Self {
             copy,
-            is_resumed: policy.is_resumed,
+            is_resumed,
             config,
             fingerprint,
             adapter: policy.adapter.cloned(),
@@ -183,6 +187,7 @@ impl Measurement {
             saver: None,
             caller: None,
             earlier_programs: ProgramDigests::default(),
+            history: RunHistory::default(),
             record: None,
             stop_after: None,
             required_model_digest: None,
@@ -304,16 +309,41 @@ impl Measurement {
         }))
     }
 
-    /// Copies the journal to the run directory, unless the results come from there.
-    pub(super) fn keep_with_run(&self) -> Result<(), CoordinatorError> {
-        if self.has_own_copy() {
+    /// Describes the run's own copy of the finished results.
+    pub(super) fn copy_for_run(&self) -> ResultsCopy {
+        ResultsCopy {
+            source: if self.has_own_copy() {
+                self.copy.clone()
+            } else {
+                self.journal()
+            },
+            name: self.copy.file_name().unwrap_or_default().to_owned(),
+        }
+    }
+}
+
+/// Results that are copied into a run's folder. That has to wait until a run that is overwritten has
+/// been set aside with its own results.
+pub(crate) struct ResultsCopy {
+    source: PathBuf,
+    name: OsString,
+}
+
+impl ResultsCopy {
+    pub(crate) fn write(&self, run_dir: &Path) -> Result<(), CoordinatorError> {
+        let folder = run_dir.join(PASS_RATES);
+        let copy = folder.join(&self.name);
+        if copy.exists() {
             return Ok(());
         }
-        let failed = |source| FolderError::file(&self.copy, &source);
-        let fresh = self.copy.with_extension("new");
-        fs::create_dir_all(self.copy.parent().unwrap_or(&self.copy)).map_err(failed)?;
-        journal::copy(&self.journal(), &fresh)?;
-        fs::rename(&fresh, &self.copy).map_err(failed)?;
+        let failed = |source| FolderError::file(&copy, &source);
+        let missing = || FolderError::file(&self.source, &io::ErrorKind::NotFound.into());
+
+        let fresh = copy.with_extension("new");
+        fs::create_dir_all(&folder).map_err(failed)?;
+        let results = JournalReader::open(&self.source)?.ok_or_else(missing)?;
+        results.copy_to(&fresh)?;
+        fs::rename(&fresh, &copy).map_err(failed)?;
         Ok(())
     }
 }

@@ -356,6 +356,7 @@ fn load(
         saver: None,
         caller: None,
         earlier_programs: ProgramDigests::default(),
+        history: crate::history::RunHistory::default(),
         record: None,
         stop_after: None,
         required_model_digest: subject.required_model_digest,

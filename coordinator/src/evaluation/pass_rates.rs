@@ -1,23 +1,19 @@
 //! Measures the initial policy's pass rate on each training example for difficulty filtering
 //! (`data.pass_rate`), and keeps its completions for SFT.
 
-use std::{collections::HashMap, fs, net::SocketAddr, sync::OnceLock};
+use std::{collections::HashMap, net::SocketAddr, sync::OnceLock};
 
-use tina_config::{ExampleSource, RunConfig};
+use tina_config::ExampleSource;
 use tina_data::{Dataset, SftExample};
 use tina_net::listener::is_loopback;
-use tina_run_state::{
-    folder::{FolderError, PASS_RATES},
-    journal::JournalReader,
-    statistics::Tally,
-};
+use tina_run_state::{journal::JournalReader, statistics::Tally};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
 };
 
 use super::{
-    measurement::{InitialPolicy, Measurement, ROUND, WorkerSettings},
+    measurement::{InitialPolicy, Measurement, ROUND, ResultsCopy, WorkerSettings},
     trial,
 };
 use crate::{
@@ -34,6 +30,7 @@ pub(super) const SAMPLES: u32 = 4;
 pub(crate) struct PassRates {
     /// The fraction of correct completions for each prompt of [`Dataset::train`].
     pub(crate) rates: Vec<f64>,
+    pub(crate) copies: Vec<ResultsCopy>,
     /// One completion per example, keyed by prompt tokens, if SFT uses the model's own completions
     /// (`sft.from`).
     pub(crate) answers: HashMap<Vec<u32>, SftExample>,
@@ -52,9 +49,6 @@ pub(crate) async fn measure(
     shutdown: &mut watch::Receiver<StopRequests>,
 ) -> Result<PassRates, CoordinatorError> {
     let run = policy.run;
-    if !policy.is_resumed {
-        remove_copies(run)?;
-    }
     let note = |text: String| drop(events.send(RunEvent::Note(text)));
     let bound = OnceLock::new();
     // Other events are dropped, because the training run reports them itself when it starts.
@@ -73,6 +67,7 @@ pub(crate) async fn measure(
     };
     let mut tallies = vec![Tally::default(); data.train_len()];
     let mut answers = HashMap::new();
+    let mut copies = Vec::new();
     for part in parts(policy, data)? {
         let started = Instant::now();
         let is_new = part.done()?.is_none();
@@ -90,7 +85,7 @@ pub(crate) async fn measure(
         let journal = part
             .complete(policy.text, &workers, notify, shutdown)
             .await?;
-        part.keep_with_run()?;
+        copies.push(part.copy_for_run());
         if is_new {
             let seconds = started.elapsed().as_secs_f64();
             note(format!("measured in {seconds:.0} s"));
@@ -105,6 +100,7 @@ pub(crate) async fn measure(
     let is_joinable = |address: &SocketAddr| !has_own_workers || !is_loopback(address.ip());
     Ok(PassRates {
         rates: tallies.into_iter().map(Tally::accuracy).collect(),
+        copies,
         answers,
         workers_address: bound.get().copied().filter(is_joinable),
     })
@@ -141,15 +137,6 @@ fn add_results(
             tally.samples += 1;
             tally.correct += u32::from(answer.correct);
         }
-    }
-    Ok(())
-}
-
-/// Removes the results that a replaced run has kept in the same folder.
-fn remove_copies(run: &RunConfig) -> Result<(), FolderError> {
-    let copies = run.run_dir().join(PASS_RATES);
-    if copies.exists() {
-        fs::remove_dir_all(&copies).map_err(|source| FolderError::file(&copies, &source))?;
     }
     Ok(())
 }

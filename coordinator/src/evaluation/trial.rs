@@ -138,7 +138,7 @@ pub async fn try_out(
         run: &config,
         text: &text,
         adapter: adapter.as_ref(),
-        is_resumed: false,
+        earlier_run: None,
     };
     let (measurement, _) = measurement(policy, &data);
     if measurement.done()?.is_none() {

@@ -113,6 +113,8 @@ impl Coordinator {
 /// The options for a new run that starts no workers and no learner.
 pub(crate) fn new_run(config: RunConfig) -> CoordinatorOptions {
     CoordinatorOptions {
+        fork: None,
+        keys_in_files: None,
         caller: None,
         stop_after: None,
         config,

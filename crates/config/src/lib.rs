@@ -12,7 +12,8 @@
 //! - `derived`: keys whose defaults depend on the model. `escapes`: unintended TOML escapes.
 //!   `foreign`: other trainers' names for our keys. `migration`: reads the stored configs of older
 //!   releases. `reference`: the documentation of all keys.
-//! - `differences`: the settings that tell several runs apart.
+//! - `differences`: the settings that tell several runs apart. `changes`: those that a resumed or
+//!   forked run has changed. `inheritance`: those that a fork takes from its parent.
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
 //! - `paths`: where input files are looked for.
 //! - `programs`: the files of reward programs and environments. `release`: whether two roles run
@@ -20,6 +21,7 @@
 //! - `wire`: conversions to the types of other crates. `grammar`: the constraint for constrained
 //!   decoding.
 
+mod changes;
 mod check;
 mod derived;
 mod differences;
@@ -27,6 +29,7 @@ mod escapes;
 mod files;
 mod foreign;
 mod grammar;
+mod inheritance;
 mod migration;
 mod paths;
 mod programs;
@@ -44,8 +47,10 @@ use std::path::{Path, PathBuf};
 use tina_device::DeviceName;
 use tina_reply::ReasoningMode;
 
+pub use changes::SettingChange;
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use differences::differing_settings;
+pub use inheritance::{KeysInFiles, keys_in_files, without_keys};
 pub use migration::migrate_stored;
 pub use reference::{SetKey, without_paths};
 pub use release::{check_release, release};
@@ -462,12 +467,19 @@ impl RunConfig {
     /// Converts `data.epochs` into `run.steps`, once the size of the training set is known. Without
     /// `data.epochs` nothing changes.
     pub fn settle_steps(&mut self, examples: usize) {
+        self.settle_steps_after(examples, 0);
+    }
+
+    /// Like [`RunConfig::settle_steps`], for a fork whose inherited steps used `surplus` more prompts
+    /// than they would have with its own batch size.
+    pub fn settle_steps_after(&mut self, examples: usize, surplus: i64) {
         let Some(epochs) = self.data.epochs.take() else {
             return;
         };
         let per_step = f64::from(self.algorithm.prompts_per_step.max(1));
         // The small subtraction keeps rounding errors from adding a step: 0.1 x 170 must give 17.
-        let steps = (epochs * examples as f64 / per_step - 1e-9).ceil().max(1.0) as u64;
+        let prompts = epochs * examples as f64 - surplus as f64;
+        let steps = (prompts / per_step - 1e-9).ceil().max(1.0) as u64;
         let steps = steps.saturating_add(self.steps_on_sft_source());
         self.run.steps = match self.run.steps {
             0 => steps,
@@ -629,6 +641,11 @@ impl RunConfig {
             Some(_) => {}
             None => self.fill_schedule(),
         }
+        self.fill_dependent_keys();
+    }
+
+    /// Fills in the unset keys of evaluations, workers and rewards that follow from other keys.
+    fn fill_dependent_keys(&mut self) {
         self.eval.problems.get_or_insert(self.data.held_out);
         self.eval.top_p.get_or_insert(self.sampling.top_p);
         for worker in &mut self.rollout.workers {

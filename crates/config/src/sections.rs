@@ -640,6 +640,7 @@ section! {
         answer_field: Option<String> = None;
         /// Evaluate between SFT and RL, so that the gain of each can be told apart. Like the
         /// last evaluation, this one is skipped if eval.after is false.
+        #[resume = may_change]
         evaluate: bool = true;
         /// Field with worked solutions (chain of thought) to use as targets instead of the bare
         /// answers. Calculator annotations such as `<<48/2=24>>` are removed, and a last line `####
@@ -790,6 +791,13 @@ section! {
         #[unit = "steps"]
         #[range = 1..]
         checkpoint_every: u64 = 1;
+        /// Number of checkpoints to keep: the newest two, and others that are spread over the run, so that
+        /// a fork (`tina up --from`) replays few steps. The checkpoints of lora.init_from and of the
+        /// end of SFT are kept in addition.
+        #[resume = may_change]
+        #[unit = "checkpoints"]
+        #[range = 2..]
+        keep_checkpoints: u32 = 10;
         /// Number of data-parallel learner processes, including the learner itself (rank 0). The
         /// result is bit-identical to that of one process if all ranks use the same arithmetic. If
         /// a rank is lost, the others compute its part of the batch.
@@ -901,13 +909,17 @@ section! {
     EvalSection {
         /// Number of held-out examples to evaluate on. Unset: all of data.held_out. 0: no
         /// evaluation.
+        #[resume = may_change]
         #[unit = "problems"]
         problems: Option<usize> = None;
         /// Evaluate before the first step.
+        #[resume = may_change]
         before: bool = true;
         /// Evaluate after the last step.
+        #[resume = may_change]
         after: bool = true;
         /// Also evaluate every n steps. 0: never.
+        #[resume = may_change]
         #[unit = "steps"]
         every: u64 = 0;
         /// Early stopping: end the run after this many consecutive evaluations without improvement,
@@ -917,16 +929,20 @@ section! {
         patience: u32 = 0;
         /// Completions per example. Accuracy is the mean over all completions and examples. Greedy
         /// completions are identical, so more than 1 needs a temperature above 0.
+        #[resume = may_change]
         #[unit = "completions"]
         #[range = 1..]
         samples: u32 = 1;
         /// Sampling temperature. 0: greedy.
+        #[resume = may_change]
         #[range = 0.0..]
         temperature: f64 = 0.0;
         /// Nucleus sampling threshold for evaluation. Unset: sampling.top_p.
+        #[resume = may_change]
         #[range = positive_to(1.0)]
         top_p: Option<f64> = None;
         /// Maximum length of a completion. Unset: sampling.max_tokens.
+        #[resume = may_change]
         #[unit = "tokens"]
         #[range = 1..=MAX_TOKENS]
         max_tokens: Option<u32> = None;

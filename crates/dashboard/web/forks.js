@@ -34,6 +34,19 @@ function forkLines(runs, listed) {
   );
 }
 
+/**
+ * Says where the curves of evaluations change their meaning.
+ * @param {any[]} runs
+ */
+function supersededLines(runs) {
+  return runs.flatMap((run, at) => {
+    const last = run.evals.filter((/** @type {any} */ record) => record.superseded).at(-1);
+    if (!last) return [];
+    const subject = `${runs.length > 1 ? `${run.name}: evaluations` : 'Evaluations'} up to step ${last.step}`;
+    return [el('li', { style: `--run: var(--run-${at})` }, el('b', {}, subject), ' had other examples, sampling settings or another reward than later ones.')];
+  });
+}
+
 /** @param {Fork} fork */
 async function overlayParent(fork) {
   await refresh(fork.parent);

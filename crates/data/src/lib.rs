@@ -37,6 +37,7 @@
 
 mod arithmetic;
 mod backslashes;
+mod batch_sizes;
 mod cache;
 mod check;
 mod choices;
@@ -102,6 +103,7 @@ mod warnings;
 mod workbook;
 mod xml;
 
+pub use batch_sizes::EarlierSteps;
 pub use check::check;
 pub use choices::{Choices, shows_choices};
 pub use code::{read_tests, signature_line};

@@ -48,6 +48,58 @@ impl Mixture {
         let before = (position / period).saturating_mul(self.counts[source]);
         (source, before.saturating_add(u64::from(nth)))
     }
+
+    /// Returns how many of the prompts before `position` come from `source`.
+    fn supplied(&self, source: usize, position: u64) -> i64 {
+        let period = self.pattern.len() as u64;
+        let whole_periods = position / period * self.counts.get(source).unwrap_or(&0);
+        let rest = self.pattern[..(position % period) as usize].iter();
+        let rest = rest.filter(|(own, _)| *own as usize == source).count();
+        whole_periods as i64 + rest as i64
+    }
+}
+
+/// The mixtures of a run whose forks have changed the weights. Each source continues with the example
+/// that it had reached.
+#[derive(Clone, Debug, Default)]
+pub(super) struct MixtureHistory {
+    stretches: Vec<Stretch>,
+}
+
+#[derive(Clone, Debug)]
+struct Stretch {
+    first_position: u64,
+    mixture: Mixture,
+    /// How many more prompts each source had supplied than it would have with this mixture alone.
+    leads: Vec<i64>,
+}
+
+impl MixtureHistory {
+    /// Makes `mixture` apply from `first_position` on. Positions must not decrease.
+    pub(super) fn push(&mut self, first_position: u64, mixture: Mixture) {
+        let supplied_before = |source: usize| match self.stretches.last() {
+            Some(last) => {
+                last.mixture.supplied(source, first_position) + last.leads.get(source).unwrap_or(&0)
+            }
+            None => 0,
+        };
+        let leads = (0..mixture.counts.len())
+            .map(|source| supplied_before(source) - mixture.supplied(source, first_position))
+            .collect();
+        self.stretches.push(Stretch {
+            first_position,
+            mixture,
+            leads,
+        });
+    }
+
+    /// Works like [`Mixture::draw`]. Returns `None` if the history is empty.
+    pub(super) fn draw(&self, position: u64) -> Option<(usize, u64)> {
+        let mut stretches = self.stretches.iter();
+        let stretch = stretches.rfind(|stretch| stretch.first_position <= position)?;
+        let (source, nth) = stretch.mixture.draw(position);
+        Some((source, nth.saturating_add_signed(stretch.leads[source])))
+    }
 }
 
 /// Divides the [`PERIOD`] positions of the mixture pattern among the sources in proportion to their
@@ -93,6 +145,21 @@ mod tests {
             }
         }
         assert_eq!(drawn, [17_500, 5_000, 2_500]);
+    }
+
+    #[test]
+    fn other_weights_or_a_new_source_neither_skip_nor_repeat_an_example() {
+        let mut history = MixtureHistory::default();
+        history.push(0, Mixture::new(&[1.0]));
+        history.push(17, Mixture::new(&[3.0, 1.0]));
+        history.push(10_050, Mixture::new(&[1.0, 4.0]));
+        let mut drawn = [0; 2];
+        for position in 0..11_050 {
+            let (source, nth) = history.draw(position).unwrap();
+            assert_eq!(nth, drawn[source], "position {position}");
+            drawn[source] += 1;
+        }
+        assert!(drawn[1].abs_diff(10_033 / 4 + 800) <= 2, "{drawn:?}");
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod split;
 use std::{
     collections::{HashMap, HashSet},
     hash::{DefaultHasher, Hash as _, Hasher as _},
+    ops::Range,
     sync::Arc,
 };
 
@@ -19,9 +20,17 @@ use tina_reward::ReferenceAnswer;
 
 use super::{
     DataError, DataReport, Example, ProgressCallback, PromptRenderer, ReaderOptions, SourceReport,
-    Traces, epochs::Epochs, mixture::Mixture, packed::PackedPrompts,
-    prompt_filter::PreparedPrompts, references::StoredReference, reward_scope,
-    sft_source::SftPrompts, spec::Sources, stream_examples,
+    Traces,
+    batch_sizes::{BatchSizes, EarlierSteps},
+    epochs::Epochs,
+    mixture::{Mixture, MixtureHistory},
+    packed::PackedPrompts,
+    prompt_filter::PreparedPrompts,
+    references::StoredReference,
+    reward_scope,
+    sft_source::SftPrompts,
+    spec::Sources,
+    stream_examples,
 };
 use tina_config::{BadRows, RunConfig, Shares};
 
@@ -57,6 +66,9 @@ pub struct Dataset {
     /// Decides which list in `train` supplies each training prompt, if there are several lists (one
     /// per source or class label).
     mixture: Option<Mixture>,
+    /// This replaces `mixture` if it isn't empty, and ends with it.
+    mixture_history: MixtureHistory,
+    balances_labels: bool,
     held_out: Vec<u32>,
     /// The [`Prompt::source`] of the held-out prompts that have one.
     held_out_sources: HashMap<u32, Arc<str>>,
@@ -70,7 +82,7 @@ pub struct Dataset {
     report: DataReport,
     seed: u64,
     shuffle: bool,
-    prompts_per_step: usize,
+    batch_sizes: BatchSizes,
     options: &'static ReaderOptions,
     /// Whether the rows are already tokenized, and so may hold SFT targets as labels.
     is_tokenized: bool,
@@ -115,11 +127,12 @@ impl Dataset {
         for pool in &mut self.train {
             pool.retain(|_| all.next().is_some_and(|rate| (from..=to).contains(rate)));
         }
-        if self.train_len() < self.prompts_per_step || self.train.iter().any(Vec::is_empty) {
+        let prompts_per_step = self.batch_sizes.current as usize;
+        if self.train_len() < prompts_per_step || self.train.iter().any(Vec::is_empty) {
             return Err(DataError::Other(format!(
                 "data.pass_rate: too few examples are left; a step needs {}, and every source needs at least \
                  one: widen the range, or add more examples ({})",
-                self.prompts_per_step,
+                prompts_per_step,
                 self.report.counts()
             )));
         }
@@ -137,6 +150,34 @@ impl Dataset {
         let found = batches.iter().map(|batch| batch.iter().map(find).collect());
         self.batches = found.collect::<Result<_, _>>()?;
         Ok(())
+    }
+
+    /// Makes the dataset continue after steps with other batch sizes or weights, as a fork has. They
+    /// are given in order.
+    pub fn continue_after(&mut self, earlier: Vec<EarlierSteps>) {
+        self.batch_sizes.earlier = earlier;
+        self.mixture_history = MixtureHistory::default();
+        // The pools of `data.balance_labels` aren't sources, and their weights never change.
+        let (Some(current), false) = (&self.mixture, self.balances_labels) else {
+            return;
+        };
+
+        let mut position = 0;
+        for steps in &self.batch_sizes.earlier {
+            let sources = steps.weights.len().min(self.train.len());
+            let mixture = Mixture::new(&steps.weights[..sources]);
+            self.mixture_history.push(position, mixture);
+            position = self
+                .batch_sizes
+                .position_after(self.sft.steps, steps.last_step);
+        }
+        self.mixture_history.push(position, current.clone());
+    }
+
+    /// Returns how many more prompts of `[data]` a fork's inherited steps have used than they would
+    /// have with its own batch size.
+    pub fn surplus_prompts(&self) -> i64 {
+        self.batch_sizes.surplus(self.sft.steps)
     }
 
     /// Creates an evaluation-only dataset from these prompts.
@@ -199,30 +240,32 @@ impl Dataset {
     /// and the step. Each epoch visits every example once in a new order, and a step may span two
     /// epochs. Weighted sources each have their own epochs.
     pub fn prompts_of_step(&self, step: u64) -> Vec<Arc<Prompt>> {
-        let earlier_steps = step.saturating_sub(1);
-        if let Some(batch) = self.batches.get(earlier_steps as usize) {
+        let step = step.max(1);
+        if let Some(batch) = self.batches.get(step as usize - 1) {
             return batch.iter().map(|at| self.prompts.get(*at)).collect();
         }
-        if let Some(batch) = earlier_steps.checked_sub(self.sft.steps) {
-            return self.train_batch(batch);
+        if step > self.sft.steps {
+            return self.train_batch(self.batch_sizes.positions(self.sft.steps, step));
         }
-        let numbers = self.sft.batch(earlier_steps);
+        let numbers = self.sft.batch(self.batch_sizes.positions(0, step));
         numbers.into_iter().map(|at| self.prompts.get(at)).collect()
     }
 
     /// Iterates endlessly over the prompts of `[data]`, in the order in which the run trains on them.
     pub fn train_in_order(&self) -> impl Iterator<Item = Arc<Prompt>> {
-        (0..).flat_map(|batch| self.train_batch(batch))
+        let sizes = BatchSizes::constant(self.batch_sizes.current);
+        (1..).flat_map(move |step| self.train_batch(sizes.positions(0, step)))
     }
 
-    /// Returns a step's worth of the prompts of `[data]`. Batches count from 0.
-    fn train_batch(&self, batch: u64) -> Vec<Arc<Prompt>> {
-        let first = batch.saturating_mul(self.prompts_per_step as u64);
+    /// Returns the prompts of `[data]` at these positions in the order of training.
+    fn train_batch(&self, positions: Range<u64>) -> Vec<Arc<Prompt>> {
         let mut pools: Vec<Epochs<'_>> = (0..self.train.len()).map(|at| self.epochs(at)).collect();
-        let mut prompts = Vec::with_capacity(self.prompts_per_step);
-        for position in first..first.saturating_add(self.prompts_per_step as u64) {
+        let mut prompts = Vec::new();
+        for position in positions {
             let (pool, nth) = match &self.mixture {
-                Some(mixture) => mixture.draw(position),
+                Some(mixture) => {
+                    (self.mixture_history.draw(position)).unwrap_or_else(|| mixture.draw(position))
+                }
                 None => (0, position),
             };
             prompts.push(self.prompts.get(pools[pool].prompt_at(nth)));

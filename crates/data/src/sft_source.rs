@@ -1,6 +1,6 @@
 //! The prompts of the SFT steps, if those have a dataset of their own (`sft.source`).
 
-use std::collections::HashSet;
+use std::{collections::HashSet, ops::Range};
 
 use tina_config::RunConfig;
 
@@ -13,7 +13,6 @@ pub(super) struct SftPrompts {
     pub(super) steps: u64,
     /// Indices into the dataset's packed prompts.
     pub(super) prompts: Vec<u32>,
-    prompts_per_step: u64,
     shuffle_seed: Option<u64>,
 }
 
@@ -43,16 +42,13 @@ impl SftPrompts {
         Ok(Self {
             steps: config.sft.steps,
             prompts,
-            prompts_per_step: config.algorithm.prompts_per_step.into(),
             shuffle_seed: config.data.shuffle.then_some(config.run.seed),
         })
     }
 
-    /// Returns a step's prompts. Batches count from 0, and each epoch has a new order.
-    pub(super) fn batch(&self, number: u64) -> Vec<u32> {
-        let first = number.saturating_mul(self.prompts_per_step);
+    /// Returns the prompts at these positions in the order of training. Each epoch has a new order.
+    pub(super) fn batch(&self, positions: Range<u64>) -> Vec<u32> {
         let mut epochs = Epochs::new(&self.prompts, "epoch of SFT", self.shuffle_seed);
-        let positions = first..first.saturating_add(self.prompts_per_step);
         positions.map(|at| epochs.prompt_at(at)).collect()
     }
 }

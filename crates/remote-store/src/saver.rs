@@ -45,6 +45,8 @@ pub struct SnapshotWriter {
     /// This process's unique name.
     writer: String,
     pub(crate) before: PreviousSnapshot,
+    /// The id of the stored run that this run was started to overwrite, if there is one.
+    pub overwritten_run: Option<String>,
     /// The blobs of the previous snapshot's files, so that unchanged files aren't read again.
     known: HashMap<Stamp, Vec<String>>,
     has_saved: bool,
@@ -70,6 +72,7 @@ impl SnapshotWriter {
             store,
             writer,
             before,
+            overwritten_run: None,
             known: HashMap::new(),
             has_saved: false,
         }
@@ -198,7 +201,8 @@ impl SnapshotWriter {
             return Ok(None);
         };
         let is_predecessor = match &self.before {
-            PreviousSnapshot::Unknown => found.run_id == state.run_id && found.step <= state.step,
+            PreviousSnapshot::Unknown if found.run_id == state.run_id => found.step <= state.step,
+            PreviousSnapshot::Unknown => self.overwritten_run.as_ref() == Some(&found.run_id),
             PreviousSnapshot::Nothing => false,
             PreviousSnapshot::SavedBy(writer) => found.writer == *writer,
         };

@@ -25,13 +25,16 @@ pub struct RetentionPolicy {
     pub every: u64,
     /// The number of most recent adapters to keep.
     pub last: u64,
+    /// The step that was the best one before the evaluations were superseded.
+    pub former_best: Option<u64>,
 }
 
 impl RetentionPolicy {
     fn stale(&self, saved: &BTreeSet<u64>, best: Option<u64>) -> Vec<u64> {
         let older = saved.iter().rev().skip(self.last.max(1) as usize);
         let is_milestone = |step: u64| self.every > 0 && step.is_multiple_of(self.every);
-        let is_stale = |step: &u64| !is_milestone(*step) && best != Some(*step);
+        let is_best = |step: u64| [best, self.former_best].contains(&Some(step));
+        let is_stale = |step: &u64| !is_milestone(*step) && !is_best(*step);
         older.copied().filter(is_stale).collect()
     }
 }
@@ -92,6 +95,10 @@ impl AdapterDir {
             best,
         };
         writer.restore_missing_links()?;
+        // A crash may have come between an evaluation's record and the move of this link.
+        if let Some(step) = best {
+            writer.set_best(step)?;
+        }
         let write = move |changes: Vec<AdapterChange>| {
             let Err(error) = changes.into_iter().try_for_each(|one| writer.apply(one)) else {
                 return ControlFlow::Continue(());
@@ -133,7 +140,7 @@ struct AdapterWriter {
     keeps_improvement: bool,
 }
 
-fn name(step: u64) -> String {
+pub(crate) fn name(step: u64) -> String {
     format!("{step:06}")
 }
 
@@ -169,16 +176,11 @@ impl AdapterWriter {
                 ];
                 replace_folder(&self.folder.join(name(step)), &files)?;
                 self.point("latest", step)?;
-                if self.best.is_none() {
+                if self.best.is_none_or(|best| best == step) {
                     self.point("best", step)?;
                 }
             }
-            AdapterChange::SetBest(step) => {
-                if self.folder.join(name(step)).is_dir() {
-                    self.best = Some(step);
-                    self.point("best", step)?;
-                }
-            }
+            AdapterChange::SetBest(step) => self.set_best(step)?,
             AdapterChange::LeaveImprovement => {
                 self.keeps_improvement = false;
                 self.point_to_saved(self.best)?;
@@ -197,6 +199,14 @@ impl AdapterWriter {
             fs::remove_dir_all(self.folder.join(name(stale)))?;
         }
         Ok(())
+    }
+
+    fn set_best(&mut self, step: u64) -> io::Result<()> {
+        if !self.folder.join(name(step)).is_dir() {
+            return Ok(());
+        }
+        self.best = Some(step);
+        self.point("best", step)
     }
 
     /// Tools such as `rsync -r` leave out symbolic links.
@@ -265,7 +275,11 @@ mod tests {
     #[tokio::test]
     async fn milestones_the_newest_and_the_best_stay() {
         let folder = tempfile::tempdir().unwrap();
-        let keep = RetentionPolicy { every: 4, last: 2 };
+        let keep = RetentionPolicy {
+            every: 4,
+            last: 2,
+            former_best: None,
+        };
         let adapter_dir = AdapterDir::open(
             folder.path().into(),
             AdapterMetadata::default(),
@@ -294,7 +308,11 @@ mod tests {
     #[tokio::test]
     async fn without_an_evaluation_the_best_is_the_latest() {
         let folder = tempfile::tempdir().unwrap();
-        let keep = RetentionPolicy { every: 0, last: 1 };
+        let keep = RetentionPolicy {
+            every: 0,
+            last: 1,
+            former_best: None,
+        };
         let adapter_dir = AdapterDir::open(
             folder.path().into(),
             AdapterMetadata::default(),
@@ -316,7 +334,11 @@ mod tests {
     #[tokio::test]
     async fn a_rollback_keeps_the_best_of_what_stays() {
         let folder = tempfile::tempdir().unwrap();
-        let keep = RetentionPolicy { every: 0, last: 5 };
+        let keep = RetentionPolicy {
+            every: 0,
+            last: 5,
+            former_best: None,
+        };
         let adapter_dir = AdapterDir::open(
             folder.path().into(),
             AdapterMetadata::default(),
@@ -343,7 +365,11 @@ mod tests {
     async fn an_adapter_that_was_moved_aside_is_recovered_after_a_crash() {
         let folder = tempfile::tempdir().unwrap();
         let open = || {
-            let keep = RetentionPolicy { every: 0, last: 5 };
+            let keep = RetentionPolicy {
+                every: 0,
+                last: 5,
+                former_best: None,
+            };
             AdapterDir::open(
                 folder.path().into(),
                 AdapterMetadata::default(),

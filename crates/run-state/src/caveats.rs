@@ -3,7 +3,10 @@
 
 use tina_proto::v1::EvalRecord;
 
-use crate::{notes::percent, summary::best_step};
+use crate::{
+    notes::percent,
+    summary::{best_step, comparable},
+};
 
 /// Smaller fractions of the completions move the accuracy by less than its usual interval.
 const MIN_UNSCORED_SHARE: f64 = 0.05;
@@ -13,7 +16,10 @@ const MIN_TRUNCATED_SHARE: f64 = 0.2;
 /// Returns the caveats of the evaluations at `steps`, whose figures are shown together.
 pub fn of_steps(evals: &[EvalRecord], steps: &[u64]) -> Vec<String> {
     let mut caveats = Vec::new();
-    for eval in evals.iter().filter(|eval| steps.contains(&eval.step)) {
+    for eval in comparable(evals)
+        .iter()
+        .filter(|eval| steps.contains(&eval.step))
+    {
         caveats.extend(unscored(eval));
         caveats.extend(truncated(eval));
     }
@@ -47,7 +53,10 @@ pub(crate) fn truncated(eval: &EvalRecord) -> Option<String> {
 /// Says that the best adapter's figure is optimistic, if it was the winner among several.
 pub fn selection(evals: &[EvalRecord]) -> Option<String> {
     let best = best_step(evals)?;
-    let candidates = evals.iter().filter(|eval| eval.step > 0).count();
+    let candidates = comparable(evals)
+        .iter()
+        .filter(|eval| eval.step > 0)
+        .count();
     (candidates > 1).then(|| {
         format!(
             "The best adapter (step {best}) was selected among {candidates} by its result on the \

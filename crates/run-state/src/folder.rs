@@ -12,7 +12,8 @@ use tina_config::RunConfig;
 use crate::{
     atomic::replace_file,
     attempt::ATTEMPT_FILE,
-    journal::{self, JournalError},
+    fork::UNFINISHED_JOURNAL,
+    journal::{self, JournalError, JournalReader},
     messages::{ERROR_FILE, WARNINGS_FILE},
 };
 
@@ -26,6 +27,8 @@ pub const CONFIG_FILE: &str = "config.toml";
 pub const TENSORBOARD: &str = "tensorboard";
 
 pub const ADAPTERS: &str = "adapters";
+
+pub const CHECKPOINTS: &str = "checkpoints";
 
 /// The folder with the evaluations of `tina eval`.
 pub const EVALUATIONS: &str = "evals";
@@ -55,14 +58,20 @@ pub const CONVERSATIONS_FILE: &str = "conversations.jsonl";
 /// The subfolder in which an overwritten run is kept until its successor has completed a step.
 const OVERWRITTEN_RUN: &str = "overwritten-run";
 
-/// The files and directories that are removed when a run is overwritten.
-const RUN_FILES: [&str; 19] = [
-    ATTEMPT_FILE,
-    ERROR_FILE,
-    WARNINGS_FILE,
+/// The subfolder into which a run's files are moved, one by one, before it becomes [`OVERWRITTEN_RUN`].
+const BEING_SET_ASIDE: &str = ".setting-aside";
+
+/// The files and directories that are removed when a run is overwritten. The journal goes first, so
+/// that what a crash leaves of them isn't taken for a run.
+const RUN_FILES: &[&str] = &[
     JOURNAL_FILE,
     "run.db-wal",
     "run.db-shm",
+    UNFINISHED_JOURNAL,
+    PASS_RATES,
+    ATTEMPT_FILE,
+    ERROR_FILE,
+    WARNINGS_FILE,
     CONFIG_FILE,
     TOKENIZER_FILE,
     CHAT_TEMPLATE_FILE,
@@ -70,10 +79,11 @@ const RUN_FILES: [&str; 19] = [
     ADDRESS_FILE,
     "learner.addr",
     ADAPTERS,
-    "checkpoints",
+    CHECKPOINTS,
     "logs",
     "report.html",
     TENSORBOARD,
+    "wandb",
     STAGING,
     EVALUATIONS,
 ];
@@ -85,8 +95,27 @@ pub const LOCK: &str = "lock";
 pub struct FolderError(String);
 
 impl FolderError {
+    pub(crate) fn new(message: String) -> Self {
+        Self(message)
+    }
+
     pub fn file(path: &Path, source: &io::Error) -> Self {
         Self(format!("{}: {source}", path.display()))
+    }
+
+    fn no_run(run_dir: &Path) -> Self {
+        let mut message = format!(
+            "{} contains no run to resume: omit --resume to start one, or check run.name and run.dir",
+            run_dir.display()
+        );
+        let kept = run_dir.join(OVERWRITTEN_RUN);
+        if kept.exists() {
+            message += &format!(
+                ". The run that --overwrite set aside is in {}",
+                kept.display()
+            );
+        }
+        Self(message)
     }
 
     /// Creates the error for a new run that would replace one with `steps` completed steps, locally
@@ -204,12 +233,9 @@ impl RunFolder {
     /// nothing is lost if startup fails later.
     pub fn claim(config: &RunConfig, resume: bool, overwrite: bool) -> Result<Self, FolderError> {
         let path_as_set = config.run_dir();
-        if resume && !path_as_set.join(JOURNAL_FILE).exists() {
-            return Err(FolderError(format!(
-                "{} contains no run to resume: omit --resume to start one, or check run.name and \
-                 run.dir",
-                path_as_set.display()
-            )));
+        let has_run = path_as_set.join(JOURNAL_FILE).exists();
+        if resume && !has_run && !path_as_set.join(BEING_SET_ASIDE).exists() {
+            return Err(FolderError::no_run(&path_as_set));
         }
         let path = fs::create_dir_all(&path_as_set).and_then(|()| path_as_set.canonicalize());
         let path = path.map_err(|source| FolderError::file(&path_as_set, &source))?;
@@ -218,6 +244,10 @@ impl RunFolder {
             path,
             name: config.run.name.clone(),
         };
+        folder.finish_setting_aside()?;
+        if resume && !folder.journal().exists() {
+            return Err(FolderError::no_run(&path_as_set));
+        }
         if !resume && !overwrite {
             let steps = journal::steps_done(&folder.journal())?;
             if steps > 0 {
@@ -259,20 +289,42 @@ impl RunFolder {
     /// Makes room for a new training run. A run that has completed steps is moved to
     /// [`RunFolder::overwritten_run`], because its successor may yet fail to start.
     pub fn set_run_aside(&self) -> Result<(), FolderError> {
-        // A damaged journal doesn't say how many steps it has, but its adapters may be intact.
-        if journal::steps_done(&self.journal()).is_ok_and(|steps| steps == 0) {
+        let moved = self.path.join(BEING_SET_ASIDE);
+        let was_interrupted = moved.join(JOURNAL_FILE).exists();
+        if !was_interrupted && !self.is_worth_keeping() {
             return self.clear();
         }
-        let kept = self.path.join(OVERWRITTEN_RUN);
-        remove(&kept)?;
-        fs::create_dir(&kept).map_err(|source| FolderError::file(&kept, &source))?;
+
+        fs::create_dir_all(&moved).map_err(|source| FolderError::file(&moved, &source))?;
         for part in RUN_FILES {
             let path = self.path.join(part);
-            if let Err(source) = fs::rename(&path, kept.join(part))
+            if let Err(source) = fs::rename(&path, moved.join(part))
                 && source.kind() != io::ErrorKind::NotFound
             {
                 return Err(FolderError::file(&path, &source));
             }
+        }
+
+        let kept = self.path.join(OVERWRITTEN_RUN);
+        remove(&kept)?;
+        fs::rename(&moved, &kept).map_err(|source| FolderError::file(&moved, &source))
+    }
+
+    fn is_worth_keeping(&self) -> bool {
+        let steps = |journal: Option<JournalReader>| match journal {
+            None => Ok(0),
+            // A fork that has only inherited steps must not displace the run that it overwrote.
+            Some(journal) if self.overwritten_run().is_some() => journal.own_steps(),
+            Some(journal) => journal.steps_done(),
+        };
+        // A damaged journal doesn't say how many steps it has, but its adapters may be intact.
+        !matches!(JournalReader::open(&self.journal()).and_then(steps), Ok(0))
+    }
+
+    /// Finishes [`RunFolder::set_run_aside`] if a crash has interrupted it.
+    fn finish_setting_aside(&self) -> Result<(), FolderError> {
+        if self.path.join(BEING_SET_ASIDE).join(JOURNAL_FILE).exists() {
+            self.set_run_aside()?;
         }
         Ok(())
     }
@@ -284,7 +336,7 @@ impl RunFolder {
 
     /// Creates the folders that the run writes to, and writes the resolved config.
     pub fn create_dirs(&self, config: &RunConfig) -> Result<(), FolderError> {
-        for part in ["checkpoints", "logs"] {
+        for part in [CHECKPOINTS, "logs"] {
             let path = self.path.join(part);
             fs::create_dir_all(&path).map_err(|source| FolderError::file(&path, &source))?;
         }

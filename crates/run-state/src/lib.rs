@@ -14,6 +14,8 @@
 //!   [`bottleneck`] names the phase that limits the run's speed.
 //!   [`answers`] aggregates answers across examples, and [`statistics`] computes pass@1 and pass@k.
 //!   [`task_metrics`] formats the metrics of the run's task, and [`caveats`] qualifies the figures.
+//! - [`fork`] starts a run from a step of another, and `rescue` suggests such a fork after a collapse.
+//!   [`settings_history`] knows the config of each step.
 //! - [`provenance`] records what an adapter was trained on, and [`RunIdentity`] tells a run from the
 //!   one that replaces it.
 //! - [`attempt`] records whether the run is in progress, and its [`EndReason`]. [`messages`] stores
@@ -42,6 +44,8 @@ pub mod provenance;
 mod questions;
 mod regression;
 pub mod repeats;
+mod rescue;
+pub mod settings_history;
 pub mod statistics;
 pub mod summary;
 pub mod task_metrics;

@@ -6,7 +6,13 @@ use std::ops::RangeInclusive;
 use tina_config::RunConfig;
 use tina_proto::v1::{CommonAnswer, EvalRecord, NoSignal, StepRecord};
 
-use crate::{answers::NEARLY_ALL, caveats, regression};
+pub use crate::rescue::Audience;
+use crate::{
+    answers::NEARLY_ALL,
+    caveats, regression,
+    rescue::Rescue,
+    summary::{comparable, since_last_change},
+};
 
 /// The maximum number of recent steps that the notes consider.
 pub const LOOK_BACK: usize = 20;
@@ -34,6 +40,8 @@ struct RecentHistory<'a> {
     steps: &'a [StepRecord],
     evals: &'a [EvalRecord],
     config: Option<&'a RunConfig>,
+    /// Suggests forks, which needs the config.
+    rescue: Option<Rescue<'a>>,
 }
 
 /// Returns diagnostic messages about a run's training, the most serious first. `steps` has the most
@@ -43,9 +51,28 @@ pub fn notes(
     evals: &[EvalRecord],
     config: Option<&RunConfig>,
 ) -> Vec<String> {
+    notes_for(Audience::Operator, steps, evals, config)
+}
+
+/// Like [`notes`], but only an operator is given commands.
+pub fn notes_for(
+    audience: Audience,
+    steps: &[StepRecord],
+    evals: &[EvalRecord],
+    config: Option<&RunConfig>,
+) -> Vec<String> {
+    let steps = since_last_change(steps);
     let Some(newest) = steps.last() else {
         return Vec::new();
     };
+    let evals = comparable(evals);
+    let rescue = config.map(|config| Rescue {
+        steps,
+        evals,
+        config,
+        audience,
+    });
+
     // Only the last fifth of the run counts, because earlier problems have already been reported.
     let lately = (newest.step as usize / 5).clamp(MIN_STEPS, LOOK_BACK);
     let steps = &steps[steps.len().saturating_sub(lately)..];
@@ -54,15 +81,22 @@ pub fn notes(
         steps: &steps[sampled.map_or(0, |last| last + 1)..],
         evals,
         config,
+        rescue,
     };
     let trained = evals.last().filter(|eval| eval.step > 0);
+    // A collapsed policy also rambles and gives no signal, and the usual remedies for those don't help.
+    let collapse = mode_collapse(history).or_else(|| reward_collapse(history));
+    let truncation = match collapse {
+        Some(_) => None,
+        None => truncation(history),
+    };
     let notes = [
         skipped_steps(steps),
-        mode_collapse(history).or_else(|| no_signal(history)),
+        collapse.or_else(|| no_signal(history)),
         policy_change_note(history),
-        truncation(history),
+        truncation,
         unscored(history),
-        regression::note(evals, config),
+        regression::note(evals, rescue),
         evals
             .iter()
             .find(|eval| eval.step == 0)
@@ -121,18 +155,17 @@ fn skipped_steps(steps: &[StepRecord]) -> Option<String> {
 fn mode_collapse(history: &RecentHistory<'_>) -> Option<String> {
     let (answers, share) = few_answers(history.steps)?;
     let has_labels = history.evals.iter().any(|eval| !eval.labels.is_empty());
-    let without_sft = history.config.filter(|config| config.sft.steps == 0);
-    let lr = history.config.and_then(|config| config.learner.lr);
-    let help = match (lr, without_sft) {
-        (_, Some(config)) if has_labels => format!(
-            "with SFT on the reference answers first: --overwrite --set sft.steps={}",
-            config.suggested_sft_steps()
+    let help = match history.rescue {
+        Some(rescue) if has_labels && rescue.config.sft.steps == 0 => {
+            let setting = format!("sft.steps={}", rescue.config.suggested_sft_steps());
+            let fork = rescue.fork(0, setting);
+            format!("Start again with SFT on the reference answers first: {fork}")
+        }
+        Some(rescue) => format!(
+            "Go back to before the collapse, with a smaller learner.lr: {}",
+            rescue.with_lower_rate()
         ),
-        (Some(lr), _) => format!(
-            "with a smaller learner.lr: --overwrite --set learner.lr={:.0e}",
-            lr / 3.0
-        ),
-        (None, _) => "with a smaller learner.lr".to_owned(),
+        None => "Start again with a smaller learner.lr".to_owned(),
     };
     let shown = |answer: &&str| match answer.char_indices().nth(SHOWN) {
         _ if answer.is_empty() => "nothing".to_owned(),
@@ -142,9 +175,22 @@ fn mode_collapse(history: &RecentHistory<'_>) -> Option<String> {
     let shown: Vec<String> = answers.iter().map(shown).collect();
     Some(format!(
         "{} of all completions say {}, regardless of the prompt (mode collapse). The model won't \
-         explore other answers on its own. Start again {help}",
+         explore other answers on its own. {help}",
         percent(share),
         shown.join(" or ")
+    ))
+}
+
+fn reward_collapse(history: &RecentHistory<'_>) -> Option<String> {
+    let rescue = history.rescue?;
+    let fall = rescue.collapse()?;
+    Some(format!(
+        "The reward has collapsed, from {:.3} up to step {} to {:.3} in the latest steps. Unless the \
+         examples have become harder, an update was too large. Go back with a smaller learner.lr: {}",
+        fall.before,
+        fall.peak_step,
+        fall.now,
+        rescue.with_lower_rate()
     ))
 }
 
@@ -197,17 +243,26 @@ fn few_answers(steps: &[StepRecord]) -> Option<(Vec<&str>, f64)> {
 }
 
 /// Returns why the latest step had no learning signal and a message with the remedy, or `None` if
-/// it had a signal. `steps` are the consecutive steps without a signal, whose accuracy determines
-/// whether the task is solved.
+/// it had a signal. The last `streak` of `recent_steps` are the consecutive steps without a signal,
+/// whose accuracy determines whether the task is solved.
 pub fn no_signal_reason(
-    steps: &[StepRecord],
+    recent_steps: &[StepRecord],
+    streak: usize,
     evals: &[EvalRecord],
     config: &RunConfig,
 ) -> Option<(NoSignal, String)> {
+    let steps = &recent_steps[recent_steps.len().saturating_sub(streak)..];
+    let evals = comparable(evals);
     let history = &RecentHistory {
         steps,
         evals,
         config: Some(config),
+        rescue: Some(Rescue {
+            steps: since_last_change(recent_steps),
+            evals,
+            config,
+            audience: Audience::Operator,
+        }),
     };
     let reason = match steps.last()?.no_signal() {
         // Distillation provides a signal even if all rewards are equal.
@@ -219,10 +274,12 @@ pub fn no_signal_reason(
         reason => reason,
     };
     let text = reason_text(reason)?;
-    Some((
-        reason,
-        mode_collapse(history).unwrap_or_else(|| text.to_owned()),
-    ))
+    let collapse = match reason {
+        NoSignal::Alike | NoSignal::CutOff => reward_collapse(history),
+        _ => None,
+    };
+    let cause = mode_collapse(history).or(collapse);
+    Some((reason, cause.unwrap_or_else(|| text.to_owned())))
 }
 
 fn reason_text(reason: NoSignal) -> Option<&'static str> {
@@ -337,24 +394,29 @@ fn policy_change_note(history: &RecentHistory<'_>) -> Option<String> {
     if changes.len() < MIN_STEPS || USUAL_CHANGE.contains(&change) {
         return None;
     }
-    let (how, what, other, factor) = if change < *USUAL_CHANGE.start() {
+    let is_slow = change < *USUAL_CHANGE.start();
+    let (how, what, advice) = if is_slow {
         let what = "small for a run of a few hundred steps";
-        ("hardly changes", what, "higher", 3.0)
+        ("hardly changes", what, "Continue with a higher one")
     } else {
         let what = "large, and the model may lose abilities";
-        ("changes too fast", what, "lower", 1.0 / 3.0)
+        ("changes too fast", what, "Go back with a lower one")
     };
-    let (lr, help) = match lr {
-        Some(lr) => {
-            let help = format!(": --overwrite --set learner.lr={:.0e}", factor * lr);
-            (format!(" of {lr:e}"), help)
+    let newest = history.steps.last()?.step;
+    let command = match (history.rescue, lr) {
+        (Some(rescue), Some(lr)) if is_slow => {
+            let setting = format!("learner.lr={:.0e}", 3.0 * lr);
+            format!(": {}", rescue.fork(newest, setting))
         }
-        None => (String::new(), ".".to_owned()),
+        (Some(rescue), Some(_)) => format!(": {}", rescue.with_lower_rate()),
+        _ => ".".to_owned(),
     };
+
+    let lr = lr.map(|lr| format!(" of {lr:e}")).unwrap_or_default();
     let lately = recent_steps_phrase(history);
     Some(format!(
-        "The policy {how}: by {change:.4} nats per token and step {lately}. The learner.lr{lr} is {what}. Start again \
-         with a {other} one{help}"
+        "The policy {how}: by {change:.4} nats per token and step {lately}. The learner.lr{lr} is \
+         {what}. {advice}{command}"
     ))
 }
 
@@ -482,6 +544,7 @@ mod tests {
                 steps: &vec![step; MIN_STEPS],
                 evals: &[],
                 config: Some(&config),
+                rescue: None,
             })
             .unwrap()
         };
@@ -573,9 +636,12 @@ mod tests {
             with.starts_with("99 % of all completions say \"Billing\", regardless of the prompt"),
             "{with}"
         );
-        assert!(with.ends_with("--overwrite --set sft.steps=20"), "{with}");
         assert!(
-            without.ends_with("--overwrite --set learner.lr=1e-4"),
+            with.ends_with("--from runs/t@0 --set sft.steps=20"),
+            "{with}"
+        );
+        assert!(
+            without.ends_with("tina up runs/t/config.toml --from runs/t@0 --set learner.lr=1e-4"),
             "{without}"
         );
     }
@@ -613,7 +679,11 @@ mod tests {
             "{some}"
         );
 
-        let reason = |steps: &[StepRecord]| no_signal_reason(steps, &[], &config).unwrap().0;
+        let reason = |steps: &[StepRecord]| {
+            no_signal_reason(steps, steps.len(), &[], &config)
+                .unwrap()
+                .0
+        };
         let alike = step(NoSignal::Alike, 0.95);
         assert_eq!(
             reason(&[solved.clone(), solved.clone(), alike]),

@@ -5,6 +5,7 @@ use tina_proto::v1::EvalRecord;
 
 use crate::{
     notes::percent,
+    rescue::Rescue,
     statistics::Estimate,
     summary::{accuracy_of, best_step, reward_of},
 };
@@ -13,7 +14,8 @@ const REMEDY: &str =
     "a smaller learner.lr or a KL penalty (algorithm.kl_beta) helps to prevent this";
 
 /// Compares the latest evaluation with the one before training, the one before RL, and the best.
-pub(crate) fn note(evals: &[EvalRecord], config: Option<&RunConfig>) -> Option<String> {
+pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<String> {
+    let config = rescue.map(|rescue| rescue.config);
     let last = evals.last()?;
     let at = |step: u64| evals.iter().find(|eval| eval.step == step);
     let is_graded = evals.iter().any(|eval| eval.reward.is_some());
@@ -33,10 +35,14 @@ pub(crate) fn note(evals: &[EvalRecord], config: Option<&RunConfig>) -> Option<S
     let best = best_step(evals).and_then(at)?;
     let end_of_sft = config.and_then(RunConfig::end_of_sft);
     let is_in_sft = config.is_some_and(|config| last.step <= config.sft.steps);
-    let remedy = if is_in_sft {
+    let prevention = if is_in_sft {
         "a smaller sft.lr helps to prevent this"
     } else {
         REMEDY
+    };
+    let remedy = match rescue {
+        Some(rescue) => format!("{prevention}. To go back: {}", rescue.with_lower_rate()),
+        None => format!("{prevention}."),
     };
     if let Some(first) = at(0)
         && is_clearly_below(now, score(first))
@@ -47,7 +53,7 @@ pub(crate) fn note(evals: &[EvalRecord], config: Option<&RunConfig>) -> Option<S
             "No evaluated adapter beats the policy that the run started from"
         };
         return Some(format!(
-            "{} {verdict}; {remedy}.",
+            "{} {verdict}; {remedy}",
             fell(first, "before training")
         ));
     }
@@ -59,7 +65,7 @@ pub(crate) fn note(evals: &[EvalRecord], config: Option<&RunConfig>) -> Option<S
         _ => return None,
     };
     Some(format!(
-        "{fall} adapters/best is the better adapter; {remedy}."
+        "{fall} adapters/best is the better adapter; {remedy}"
     ))
 }
 

@@ -7,6 +7,7 @@ use tina_config::RunConfig;
 use tina_proto::v1;
 
 use crate::{
+    adapters,
     attempt::end_reason,
     bottleneck::bottleneck,
     folder::{ADAPTERS, JOURNAL_FILE},
@@ -50,8 +51,39 @@ fn lower_bounds(evals: &[v1::EvalRecord]) -> impl Iterator<Item = (u64, f64)> {
     })
 }
 
+/// Returns the steps since a fork last changed the settings.
+pub fn since_last_change(steps: &[v1::StepRecord]) -> &[v1::StepRecord] {
+    let mut stretches = steps.rsplit(|record| record.precedes_change);
+    stretches.next().unwrap_or_default()
+}
+
+/// Returns the evaluations since their examples, sampling settings or reward last changed.
+pub fn comparable(evals: &[v1::EvalRecord]) -> &[v1::EvalRecord] {
+    &evals[evals.partition_point(|record| record.superseded)..]
+}
+
 /// Returns the trained step with the best evaluation. Ties go to the later step.
 pub fn best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
+    best_among(comparable(evals))
+}
+
+/// Like [`best_step`], but among the steps whose adapters are in the folder `adapters`, and
+/// `newest_step`, whose adapter may still be on its way there. A fork lacks the adapters that its
+/// parent had deleted.
+pub fn best_kept_step(evals: &[v1::EvalRecord], adapters: &Path, newest_step: u64) -> Option<u64> {
+    let mut kept = comparable(evals).to_vec();
+    kept.retain(|record| {
+        record.step == newest_step || adapters.join(adapters::name(record.step)).is_dir()
+    });
+    best_among(&kept)
+}
+
+/// Returns the best step among the superseded evaluations.
+pub fn former_best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
+    best_among(&evals[..evals.len() - comparable(evals).len()])
+}
+
+fn best_among(evals: &[v1::EvalRecord]) -> Option<u64> {
     let trained = lower_bounds(evals).filter(|(step, _)| *step > 0);
     let best = trained.max_by(|(a, low), (b, other)| low.total_cmp(other).then(a.cmp(b)));
     best.map(|(step, _)| step)
@@ -62,6 +94,7 @@ pub fn best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
 pub fn has_stopped_improving(evals: &[v1::EvalRecord], config: &RunConfig) -> bool {
     // If RL follows SFT, it gets its turn however SFT went, and is compared with its own start.
     let start = config.end_of_sft().unwrap_or(0);
+    let evals = comparable(evals);
     let evals = &evals[evals.partition_point(|record| record.step < start)..];
     let patience = config.eval.patience;
     let (mut best, mut without_gain) = (f64::NEG_INFINITY, 0);

@@ -32,6 +32,21 @@ impl HubCommits {
         Ok(Self(commits))
     }
 
+    /// Adds the current commits of the sources that `config` has and that aren't known yet.
+    pub fn add_new_sources(&mut self, config: &RunConfig) -> Result<(), RunError> {
+        let mut unknown = config.clone();
+        for (_, source) in unknown.sources_mut() {
+            let is_known = |(name, commit): (&String, &String)| {
+                name == source || with_revision(name, commit) == *source
+            };
+            if self.0.iter().any(is_known) {
+                source.clear();
+            }
+        }
+        self.0.extend(Self::resolve(&unknown)?.0);
+        Ok(())
+    }
+
     /// Replaces the revision of each known source by its commit.
     pub fn apply(&self, config: &mut RunConfig) {
         for (_, source) in config.sources_mut() {

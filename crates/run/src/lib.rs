@@ -36,7 +36,7 @@ pub use self::{
     base_model::{BaseModel, ModelChoice},
     config::{check_config, follow_moved_run, load_stored_config, parse_config},
     hub_commits::HubCommits,
-    origin::{Origin, RunRecord, chat_template, local_model_digest},
+    origin::{ChangedInput, Origin, RunRecord, chat_template, local_model_digest},
 };
 
 #[derive(Debug, thiserror::Error)]

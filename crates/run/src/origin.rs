@@ -1,7 +1,7 @@
 //! What a run records about its inputs when it starts. The base model's digest is recorded later, when
 //! the learner has loaded the model.
 
-use std::{fs, path::Path};
+use std::{fmt, fs, path::Path};
 
 use serde::{Deserialize, Serialize};
 use tina_config::RunConfig;
@@ -10,7 +10,7 @@ use tina_model_files::{ADAPTER_WEIGHTS, ChatTemplate, ModelSource, TextModel};
 use tina_proto::version::{hex, sha256};
 use tina_run_state::{
     folder::CHAT_TEMPLATE_FILE,
-    journal::{JournalReader, JournalWrite},
+    journal::{JournalError, JournalReader, JournalWrite},
     provenance::{Provenance, ProvenanceError},
 };
 
@@ -26,7 +26,7 @@ pub struct Origin {
     pub(crate) special_tokens: Vec<(String, String)>,
     pub(crate) stop_token_ids: Vec<u32>,
     /// The digests of the teacher's model and adapter, as far as this machine has their files.
-    teacher_digests: [Option<String>; 2],
+    pub teacher_digests: [Option<String>; 2],
     /// The digest of the rows' other fields that rewards read, such as tests.
     rows_digest: String,
     /// What the adapter of `lora.init_from` was trained on. That adapter may be deleted later.
@@ -89,6 +89,26 @@ fn teacher_digests(config: &RunConfig) -> [Option<String>; 2] {
     ]
 }
 
+/// An input that the config only names by its location, and whose content has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangedInput {
+    ChatTemplate,
+    Tokenizer,
+    StopTokens,
+    Teacher,
+}
+
+impl fmt::Display for ChangedInput {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::ChatTemplate => "the chat template",
+            Self::Tokenizer => "the model's tokenizer",
+            Self::StopTokens => "the model's stop tokens",
+            Self::Teacher => "the weights of teacher.source or teacher.adapter",
+        })
+    }
+}
+
 /// Everything that a starting run stores for [`crate::Run`].
 #[derive(Debug)]
 pub struct RunRecord {
@@ -136,32 +156,54 @@ impl RunRecord {
     /// Fails if the resumed run in `run_dir` would get another prompt format or teacher. The
     /// dataset's digest doesn't cover stop tokens, nor the prompts of an environment.
     pub fn check_resumed_inputs(&self, run_dir: &Path) -> Result<(), RunError> {
+        let inputs = self.changed_inputs();
+        let (Some(earlier), Some(first)) = (&self.earlier, inputs.first()) else {
+            return Ok(());
+        };
+        let detail = match first {
+            ChangedInput::ChatTemplate => {
+                let copy = run_dir.join(CHAT_TEMPLATE_FILE);
+                format!(" (the run's copy is {})", copy.display())
+            }
+            ChangedInput::StopTokens => format!(" (they were {:?})", earlier.stop_token_ids),
+            ChangedInput::Tokenizer | ChangedInput::Teacher => String::new(),
+        };
+        Err(RunError::Journal(JournalError::Changed {
+            message: format!(
+                "{}: this has changed since the run began: {first}{detail}. Restore it, or start a \
+                 new run",
+                run_dir.display()
+            ),
+            can_fork: !inputs.contains(&ChangedInput::Tokenizer),
+        }))
+    }
+
+    /// Lists the inputs that differ from those of the resumed or forked run.
+    pub fn changed_inputs(&self) -> Vec<ChangedInput> {
         let Some(earlier) = &self.earlier else {
-            return Ok(());
+            return Vec::new();
         };
-        let copy = run_dir.join(CHAT_TEMPLATE_FILE);
-        let mut teachers = earlier
-            .teacher_digests
-            .iter()
-            .zip(&self.origin.teacher_digests);
-        let changed = if earlier.chat_template != self.origin.chat_template {
-            format!("the chat template (the run's copy is {})", copy.display())
-        } else if earlier.tokenizer_digest != self.origin.tokenizer_digest {
-            "the model's tokenizer".to_owned()
-        } else if earlier.stop_token_ids != self.origin.stop_token_ids {
-            format!(
-                "the model's stop tokens (they were {:?})",
-                earlier.stop_token_ids
-            )
-        } else if teachers.any(|(was, is)| was.is_some() && is.is_some() && was != is) {
-            "the weights of teacher.source or teacher.adapter".to_owned()
-        } else {
-            return Ok(());
-        };
-        Err(RunError::Other(format!(
-            "{}: this has changed since the run began: {changed}. Restore it, or start a new run",
-            run_dir.display()
-        )))
+        let now = &self.origin;
+        let mut changed = Vec::new();
+        if earlier.chat_template != now.chat_template {
+            changed.push(ChangedInput::ChatTemplate);
+        }
+        if earlier.tokenizer_digest != now.tokenizer_digest {
+            changed.push(ChangedInput::Tokenizer);
+        }
+        if earlier.stop_token_ids != now.stop_token_ids {
+            changed.push(ChangedInput::StopTokens);
+        }
+        let mut teachers = earlier.teacher_digests.iter().zip(&now.teacher_digests);
+        if teachers.any(|(was, is)| was.is_some() && is.is_some() && was != is) {
+            changed.push(ChangedInput::Teacher);
+        }
+        changed
+    }
+
+    /// Makes the current inputs those that the run began with, as they are for a new fork.
+    pub fn accept_changes(&mut self) {
+        self.earlier = Some(self.origin.clone());
     }
 
     /// Returns a warning if a resumed run's rewards get other rows, such as corrected tests.

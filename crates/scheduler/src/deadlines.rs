@@ -42,12 +42,15 @@ impl Scheduler {
     /// return. If it crashed just before, they are trying to reconnect, and the wait lets them hear
     /// that the run is done.
     fn is_complete_and_learner_is_gone(&self) -> bool {
+        let has_waited = self.now > self.plan.learner_timeout.min(self.plan.start_timeout);
+        self.was_complete_at_start() && has_waited && self.learner.is_none()
+    }
+
+    pub(super) fn was_complete_at_start(&self) -> bool {
         let latest = self.done.versions.last();
         let is_saved =
             latest.is_some_and(|version| Some(version.digest) == self.plan.saved_adapter);
-        let is_complete = is_saved && self.next_round().is_none() && self.may_finish();
-        let has_waited = self.now > self.plan.learner_timeout.min(self.plan.start_timeout);
-        is_complete && has_waited && self.learner.is_none() && self.policy.is_none()
+        is_saved && self.next_round().is_none() && self.may_finish() && self.policy.is_none()
     }
 
     pub(super) fn restart_start_timeout(&mut self) {

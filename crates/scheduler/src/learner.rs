@@ -254,30 +254,36 @@ impl Scheduler {
         self.fail(reason);
     }
 
-    /// Handles a learner that has loaded the checkpoint of an already recorded step. If that step
-    /// is the newest, the run continues. If it is older, the learner repeats the later steps. If
-    /// the learner's adapter differs from the recorded adapter, all later steps are rolled back.
+    /// Handles a learner that holds an already recorded step, and has it replay the later ones. Its
+    /// arithmetic may give other adapters than the recorded ones. No step is discarded for that: only
+    /// the newest adapter is replaced.
     fn take_known(&mut self, stream: StreamId, version: Version, probe: Vec<f32>) {
-        if self.done.versions.get(version.step as usize) != Some(&version) {
-            self.roll_back(version);
-            self.adopt(version, Some(probe));
-        } else if self.done.versions.last() == Some(&version) {
-            if self.policy.is_none() {
-                self.adopt(version, Some(probe));
-            }
-        } else {
+        let is_recorded = self.done.versions.get(version.step as usize) == Some(&version);
+        if version.step < self.done.steps() && self.was_complete_at_start() {
+            // Users delete the checkpoints of finished runs, and a replay could take hours.
+            self.finish();
+        } else if version.step == 0 && !is_recorded {
+            let reason = "the learner has no checkpoint, and its initial adapter isn't the one that the \
+                          run began with; restore the run's checkpoints, or the folder of lora.init_from";
+            self.fail(reason.to_owned());
+        } else if version.step < self.done.steps() {
             if let Some(learner) = &mut self.learner {
                 learner.busy = true;
             }
             self.out.push(Command::ReplayBatch(stream, version));
+        } else if !is_recorded {
+            self.roll_back(version);
+            self.adopt(version, Some(probe));
+        } else if self.policy.is_none() {
+            self.adopt(version, Some(probe));
         }
     }
 
+    /// Replaces the newest version, and discards what was sampled with it.
     fn roll_back(&mut self, version: Version) {
-        let lost = self.done.steps() - version.step;
         self.out.push(Command::Warn(format!(
-            "the learner's adapter of step {} differs from the journal's: later steps are discarded and \
-             repeated ({lost} in total)",
+            "replaying step {} gave an adapter that differs from the journal's, as it does with PyTorch, \
+             another processor or another release; the run continues with the new one",
             version.step
         )));
         if !self.rounds.open.is_empty() {

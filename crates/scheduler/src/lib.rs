@@ -139,6 +139,8 @@ pub struct Scheduler {
 impl Scheduler {
     /// Starts a run, or resumes it from the state that was restored from the journal.
     pub fn new(plan: SchedulerPlan, restored: RestoredState) -> Self {
+        let steps_done = restored.versions.len().saturating_sub(1) as u64;
+        let requested_eval = plan.eval_on_resume.then_some(steps_done);
         Self {
             plan,
             rounds: Rounds {
@@ -149,7 +151,7 @@ impl Scheduler {
             done: History {
                 versions: restored.versions,
                 evals: restored.evals.into_iter().collect(),
-                requested_eval: None,
+                requested_eval,
             },
             ..Self::default()
         }

@@ -29,7 +29,7 @@ pub(super) struct History {
     pub(super) versions: Vec<Version>,
     /// The steps whose evaluation is finished.
     pub(super) evals: BTreeSet<u64>,
-    /// The step that the caller of a paced run most recently asked to evaluate.
+    /// A step to evaluate outside the schedule, for the caller of a paced run or as a new baseline.
     pub(super) requested_eval: Option<u64>,
 }
 

@@ -30,6 +30,7 @@ pub(super) fn plan() -> SchedulerPlan {
         eval_before: false,
         eval_after: false,
         eval_after_sft: None,
+        eval_on_resume: false,
         eval_every: 0,
         may_end_after_eval: false,
         is_paced: false,

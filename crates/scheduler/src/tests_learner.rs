@@ -135,6 +135,53 @@ fn a_learner_may_repeat_steps_for_longer_than_a_run_may_take_to_begin() {
     assert_eq!(bench.handed().len(), 2);
 }
 
+/// Resumes a run of three steps with a learner that holds step 0. The journal has other digests than
+/// the learner computes from `first_other_step` on.
+fn resume_with_other_adapters(first_other_step: u64) -> Bench {
+    let recorded = |step| Version {
+        digest: if step < first_other_step {
+            version(step).digest
+        } else {
+            [200; 32]
+        },
+        step,
+    };
+    let restored = RestoredState {
+        versions: (0..=3).map(recorded).collect(),
+        model_digest: Some(MODEL.into()),
+        ..RestoredState::default()
+    };
+    let mut bench = Bench::new(plan());
+    bench.scheduler = Scheduler::new(SchedulerPlan { steps: 5, ..plan() }, restored);
+    bench.learner_joins();
+    bench
+}
+
+#[test]
+fn a_replay_with_other_arithmetic_discards_no_step() {
+    let mut bench = resume_with_other_adapters(1);
+    let rolled_back = |bench: &Bench| {
+        bench.commands.iter().find_map(|command| match command {
+            Command::Rollback(version) => Some(*version),
+            _ => None,
+        })
+    };
+    for step in 1..=2 {
+        bench.step_is_learned(step);
+        assert_eq!(rolled_back(&bench), None);
+    }
+    bench.step_is_learned(3);
+    assert_eq!(rolled_back(&bench), Some(version(3)));
+    assert_eq!(bench.scheduler.steps_done(), 3);
+}
+
+#[test]
+fn nothing_is_replayed_on_another_initial_adapter() {
+    let bench = resume_with_other_adapters(0);
+    let reason = Bench::failure(&bench.commands).unwrap();
+    assert!(reason.contains("initial adapter"), "{reason}");
+}
+
 #[test]
 fn steps_that_learn_from_given_answers_need_no_worker() {
     let mut bench = Bench::new(SchedulerPlan {

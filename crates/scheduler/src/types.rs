@@ -30,6 +30,8 @@ pub struct SchedulerPlan {
     pub eval_after_sft: Option<u64>,
     /// The number of steps between evaluations. 0 disables periodic evaluation.
     pub eval_every: u64,
+    /// Whether a resumed run starts with an evaluation, because its earlier ones are superseded.
+    pub eval_on_resume: bool,
     /// Whether early stopping is enabled. If so, no step starts after an evaluation until
     /// [`Event::Evaluated`] arrives.
     pub may_end_after_eval: bool,
@@ -73,7 +75,8 @@ pub struct SchedulerPlan {
     /// version is its index in this list, and `steps` is the last index. The list is empty in
     /// training, where the learner produces the policies.
     pub fixed_policies: Vec<Version>,
-    /// The digest of the adapter that `adapters/latest` held when the coordinator started.
+    /// The digest of the adapter that `adapters/latest` held when the coordinator started. A fork
+    /// without steps of its own has none, so that it always rebuilds the checkpoint of its first step.
     pub saved_adapter: Option<[u8; 32]>,
     /// Whether each sample is a multi-turn episode. An environment program runs it, and workers
     /// serve its model calls.
@@ -259,8 +262,8 @@ pub enum Command {
     Record(Arc<Completion>),
     RecordStep(Box<StepDone>),
     RecordEval(Box<EvalDone>),
-    /// Discard everything after the given policy version. The learner repeated that version's step
-    /// and got a different adapter, because its arithmetic isn't deterministic.
+    /// Replace the newest policy version, and discard what was sampled after it. The learner repeated
+    /// that version's step and got a different adapter, because its arithmetic isn't deterministic.
     Rollback(Version),
     /// Log a join or departure of a worker or the learner, and show it to the user.
     Announce(String),

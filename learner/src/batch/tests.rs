@@ -55,6 +55,7 @@ fn begin(groups: u32) -> BatchAssembler {
             version: Some(version()),
             groups,
             known: Vec::new(),
+            replay_config: String::new(),
         },
         &version(),
         &[],
@@ -108,6 +109,7 @@ fn a_step_from_another_version_is_refused() {
             version: Some(other),
             groups: 1,
             known: Vec::new(),
+            replay_config: String::new(),
         };
         let mut assembly = BatchAssembler::begin(begin, &version(), &[], LIMITS);
         assembly.push(group(1));
@@ -140,6 +142,7 @@ fn older_versions_count_when_they_are_announced_and_none_that_the_learner_did_no
             version: Some(version()),
             groups: 1,
             known: vec![known],
+            replay_config: String::new(),
         };
         let mut assembly = BatchAssembler::begin(begin, &version(), history, LIMITS);
         let mut group = group(2);

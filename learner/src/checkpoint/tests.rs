@@ -33,7 +33,14 @@ fn checkpoint(step: u64) -> Checkpoint {
 fn store_with(steps: std::ops::RangeInclusive<u64>) -> (tempfile::TempDir, CheckpointStore) {
     let folder = tempfile::tempdir().unwrap();
     let store = CheckpointStore::new(folder.path().join("checkpoints"), "run");
-    steps.for_each(|step| store.save(&checkpoint(step)).unwrap());
+    let retention = Retention {
+        count: 2,
+        end_of_sft: 0,
+    };
+    for step in steps {
+        store.save(&checkpoint(step)).unwrap();
+        store.thin(step, retention).unwrap();
+    }
     (folder, store)
 }
 
@@ -135,7 +142,7 @@ fn an_interrupted_write_is_cleaned_up_and_the_previous_checkpoint_is_used() {
     let (_folder, store) = store_with(1..=1);
     let torn = store
         .folder()
-        .join(format!("{TEMPORARY}000002-{}", store.suffix));
+        .join(format!("{TEMPORARY}{}", store.names.name(2)));
     fs::create_dir(&torn).unwrap();
     fs::write(torn.join(ADAPTER), b"half").unwrap();
     assert_eq!(newest(&store, 1), Some(checkpoint(1)));
@@ -148,6 +155,7 @@ fn an_interrupted_write_is_cleaned_up_and_the_previous_checkpoint_is_used() {
 fn a_step_made_again_replaces_what_came_after_it() {
     let (_folder, store) = store_with(1..=5);
     store.save(&checkpoint(4)).unwrap();
+    store.remove_after(4).unwrap();
     let steps: Vec<u64> = store
         .list()
         .unwrap()

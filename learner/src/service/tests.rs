@@ -110,6 +110,7 @@ impl Peer {
             version,
             groups,
             known: Vec::new(),
+            replay_config: String::new(),
         }))
         .await;
         for group in wire(batch) {
@@ -459,21 +460,21 @@ async fn a_batch_of_another_version_is_refused_and_the_next_one_taken() {
 }
 
 #[tokio::test]
-async fn a_run_that_is_further_than_any_checkpoint_is_not_begun_anew() {
+async fn a_run_without_a_checkpoint_starts_from_the_seed_and_says_so() {
     let mut stage = Stage::new().await;
-    let mut running = stage.start();
+    let running = stage.start();
     let mut peer = stage.peer().await;
     peer.hello().await;
     peer.welcome(&stage.spec(), Some(PolicyVersion::new(7, [1; 32])))
         .await;
-    let reported = peer.failed().await;
-    drop(peer);
-    let error = running.end().await.unwrap_err().to_string();
-    assert_eq!(reported, error);
+    let ready = peer.ready().await;
+    assert_eq!(ready.version.unwrap().step, 0);
+    let warning = ready.warning;
     assert!(
-        error.contains("7:01010101") && error.contains("checkpoints"),
-        "{error}"
+        warning.contains("7:01010101") && warning.contains("checkpoints"),
+        "{warning}"
     );
+    running.task.abort();
 }
 
 /// Writes a non-zero adapter to `given/` in PEFT's format. Returns its weights, and the config of a
@@ -515,7 +516,7 @@ async fn a_run_begins_with_the_adapter_that_it_is_given_and_needs_its_folder_no_
             running.task.abort();
         }
     }
-    // A resumed run without a checkpoint must fail instead of restarting.
+    // Without a checkpoint and without that folder, the initial adapter is unknown.
     fs::remove_dir_all(stage.folder.path().join("run")).unwrap();
     let mut running = stage.start();
     let mut peer = stage.peer().await;

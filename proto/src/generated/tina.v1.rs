@@ -990,6 +990,10 @@ pub struct BeginStep {
     /// All versions that sampled tokens of this batch. A completion may name no other.
     #[prost(message, repeated, tag = "3")]
     pub known: ::prost::alloc::vec::Vec<PolicyVersion>,
+    /// Set if the learner replays a recorded step: the config that the step was trained with, as TOML.
+    /// `version` is then the recorded one, from which the learner's may differ by rounding.
+    #[prost(string, tag = "4")]
+    pub replay_config: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TrainingGroup {
@@ -3012,6 +3016,9 @@ pub struct StepRecord {
     /// time with the present workers. 0 if unknown.
     #[prost(double, tag = "44")]
     pub sampling_with_extra_worker: f64,
+    /// The run was forked after this step with other settings, so earlier steps say little about later ones.
+    #[prost(bool, tag = "45")]
+    pub precedes_change: bool,
 }
 /// What one worker did since the previous step.
 #[derive(serde::Serialize)]
@@ -3136,6 +3143,10 @@ pub struct EvalRecord {
     /// The accuracy on each dataset. Empty unless the examples come from several (data.sources).
     #[prost(message, repeated, tag = "42")]
     pub sources: ::prost::alloc::vec::Vec<SourceAccuracy>,
+    /// Later evaluations have other examples, sampling settings or another reward, so this one isn't
+    /// compared with them.
+    #[prost(bool, tag = "43")]
+    pub superseded: bool,
 }
 /// The results of the held-out examples of one dataset.
 #[derive(serde::Serialize)]

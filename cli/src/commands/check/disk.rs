@@ -10,8 +10,6 @@ use crate::words;
 
 /// The steps that are assumed if they depend on the dataset, which `tina check` doesn't read.
 const ASSUMED_STEPS: u64 = 1000;
-/// The learner keeps two checkpoints, and deletes the older one only after writing a third.
-const PEAK_CHECKPOINTS: u64 = 3;
 /// The journal stores a token's id, and about four characters of text.
 const PROMPT_TOKEN_BYTES: f64 = 8.0;
 /// A sampled token also has a log-prob.
@@ -45,12 +43,11 @@ impl DiskUse {
         let adapter = (parameters * size_of::<f32>()) as f64;
         // A checkpoint has the adapter, the optimiser's two moments, and perhaps a reference adapter.
         let checkpoint = adapter * (3.0 + f64::from(config.has_reference_adapter()));
-        let saved_versions = steps + u64::from(config.lora.init_from.is_some());
         let tokenizer = model.vocab_size as f64 * VOCABULARY_ENTRY_BYTES;
 
         Self {
             adapters: kept_adapters(config, steps) as f64 * adapter,
-            checkpoints: saved_versions.min(PEAK_CHECKPOINTS) as f64 * checkpoint,
+            checkpoints: kept_checkpoints(config, steps) as f64 * checkpoint,
             journal: training_bytes(config, steps, lengths)
                 + evaluation_bytes(config, steps, lengths)
                 + tokenizer,
@@ -90,7 +87,7 @@ impl DiskUse {
         }
         Some(format!(
             "a run of {} may need {} in {}, where {} are free. Free some space, set run.dir to another \
-             disk, or keep fewer adapters (run.keep_every)",
+             disk, or keep fewer adapters (run.keep_every) or checkpoints (learner.keep_checkpoints)",
             words::steps(self.steps),
             size(self.total()),
             config.run.dir,
@@ -110,6 +107,13 @@ fn kept_adapters(config: &RunConfig, steps: u64) -> u64 {
         .unwrap_or(0);
     // The best adapter is kept too, and an old one is deleted only after its successor is written.
     steps.min(newest + milestones + 2)
+}
+
+fn kept_checkpoints(config: &RunConfig, steps: u64) -> u64 {
+    let written = steps.div_ceil(config.learner.checkpoint_every);
+    // An old checkpoint is deleted only after its successor is written.
+    let kept = u64::from(config.learner.keep_checkpoints) + 1 + u64::from(config.sft.steps > 0);
+    written.min(kept) + u64::from(config.lora.init_from.is_some())
 }
 
 fn prompt_bytes(lengths: Lengths) -> f64 {

@@ -10,7 +10,7 @@ use tina_proto::v1::EvalRecord;
 use tina_run_state::{
     caveats,
     journal::JournalReader,
-    summary::{accuracy_of, best_step, reward_of},
+    summary::{accuracy_of, best_step, comparable, reward_of},
     task_metrics,
 };
 use tina_task::TaskName;
@@ -165,7 +165,8 @@ impl ModelCard<'_> {
         };
         let step = self.step.unwrap_or(0);
         let warnings = conditions::warnings(self.config, journal, step, caveats)?;
-        Ok(warnings + &conditions::settings(self.config))
+        let earlier = conditions::earlier_settings(self.config, journal)?;
+        Ok(warnings + &conditions::settings(self.config) + &earlier)
     }
 
     /// Whether the config comes from a training run. For an adapter exported without a run, the
@@ -292,6 +293,8 @@ impl ModelCard<'_> {
         caveats: &[String],
     ) -> Result<Vec<Row>, Failure> {
         let evals = journal.evals()?;
+        // Superseded evaluations had other settings than those that the card states.
+        let evals = comparable(&evals);
         let before = ["accuracy before", "reward before", "metrics before"];
         let mut rows = evaluation_rows(before, evals.iter().find(|eval| eval.step == 0));
         if self.merged.is_some_and(MergedWeights::is_lossy) {
@@ -300,7 +303,7 @@ impl ModelCard<'_> {
                 "not measured for these weights".to_owned(),
             ));
         } else {
-            rows.extend(self.trained_rows(journal, &evals)?);
+            rows.extend(self.trained_rows(journal, evals)?);
         }
         rows.push(("caveats", caveats.join(" ")));
 
@@ -309,6 +312,12 @@ impl ModelCard<'_> {
         let steps = words::steps(journal.steps_done()?);
         let time = words::clock(seconds);
         rows.push(("training", format!("{steps} in {time}{cost}")));
+        let forks = journal.forks()?;
+        let forks = forks.iter().map(|fork| {
+            let parent = fork.parent.replace(['`', '\n', '\r'], " ");
+            format!("`{parent}` after step {}", fork.step)
+        });
+        rows.push(("forked from", Vec::from_iter(forks).join(", then from ")));
         Ok(rows)
     }
 

@@ -1,24 +1,20 @@
 //! Executes the scheduler's commands: sends messages, writes the journal, starts scoring.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem::take,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, mem::take, sync::Arc};
 
 use futures::future::try_join_all;
-use tina_data::SftExample;
+use tina_data::Prompt;
 use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
 use tina_run_state::{
-    Comparison, Completion, EndReason, GroupId, RoundId, SampleId, Version,
-    adapters::AdapterChange, journal::JournalWrite, summary::EARLY_STOPPING_MESSAGE,
+    Completion, EndReason, RoundId, SampleId, Version, adapters::AdapterChange,
+    journal::JournalWrite, summary::EARLY_STOPPING_MESSAGE,
 };
 use tina_scheduler::{Assignment, Command, EvalDone, Event, Group, StepDone, StreamId};
 
 use super::{EventLoop, RunEnd, RunEvent, TaskResult};
-use crate::driver::records::prompt_hash;
+use crate::driver::{batch::StepBatch, records::prompt_hash};
 
 impl EventLoop {
     /// Executes a scheduler command. Any events that it causes are added to `pending`.
@@ -135,22 +131,6 @@ impl EventLoop {
         }
     }
 
-    /// Reads the training batch for step `version.step+1` from the journal (the run's database) in
-    /// the background, so that the learner can repeat that step.
-    fn replay_batch(&self, stream: StreamId, version: Version) {
-        let journal = self.shared.journal.clone();
-        let results = self.results.clone();
-        tokio::spawn(async move {
-            let round = RoundId::train(version.step + 1);
-            let stored =
-                journal.read(move |reader| Ok((reader.batch(round)?, reader.prompts(round)?)));
-            let _ = results.send(match stored.await {
-                Ok((batch, prompts)) => TaskResult::Replay(stream, version, batch, prompts),
-                Err(error) => TaskResult::Failed(error.to_string()),
-            });
-        });
-    }
-
     fn record_start(&mut self, version: Version, model_digest: String) {
         let initial = self.initial_model_digest.as_ref();
         if initial.is_some_and(|initial| *initial != model_digest) {
@@ -161,14 +141,6 @@ impl EventLoop {
         self.policies
             .change(AdapterChange::SetModelDigest(model_digest.clone()));
         self.write(JournalWrite::Start(version, model_digest));
-    }
-
-    /// Adds the prompts of `step` to the provenance of its adapter and of all later ones.
-    fn record_prompts(&mut self, step: u64) {
-        let prompts = self.prompts.of_round(RoundId::train(step));
-        let hashes = prompts.map(|prompt| prompt_hash(&self.frame, &prompt.text));
-        self.policies
-            .change(AdapterChange::SetPrompts(step, hashes.collect()));
     }
 
     fn record_step(&mut self, mut done: StepDone) {
@@ -229,6 +201,17 @@ impl EventLoop {
                 .send(RunEvent::Note(EARLY_STOPPING_MESSAGE.to_owned()));
         }
         has_stopped
+    }
+
+    /// Ends a resumed run at the step at which it would have ended without the interruption.
+    pub(super) fn end_if_solved(&mut self) {
+        if let Some((NoSignal::Solved, text)) = self.reporter.at_limit_without_signal()
+            && self.scheduler.end_here()
+        {
+            self.causes.shortened.get_or_insert(EndReason::Solved);
+            let text = format!("{text} To continue, raise that limit.");
+            self.reporter.send(RunEvent::Note(text));
+        }
     }
 
     fn save_run(&self) {
@@ -295,119 +278,54 @@ impl EventLoop {
         groups
     }
 
-    /// Given all completions that were sampled for a step, returns the groups that the step was
-    /// trained on. If dynamic sampling replaced a group, only the last replacement is returned.
-    pub(super) fn trained_on(&self, sampled: Vec<Arc<Completion>>) -> Vec<Group> {
-        let places = self.config.algorithm.prompts_per_step.max(1);
-        let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
-        for scored in sampled {
-            let group = scored.id().group;
-            let completions = groups.entry(group.number() % places).or_default();
-            // Completions are ordered by group, so a later group replaces an earlier one.
-            completions.retain(|other| other.id().group == group);
-            completions.push(scored);
-        }
-        groups.into_values().collect()
-    }
-
-    /// Builds the training batch for the step after `version`. In an SFT step, each prompt has one
-    /// SFT example instead of sampled completions.
-    fn training_batch(
-        &mut self,
-        version: Version,
-        groups: &[Group],
-    ) -> Vec<(GroupId, Vec<v1::TrainingCompletion>)> {
-        let round = RoundId::train(version.step + 1);
-        if let Some(examples) = self.sft_schedule.steps.get(version.step as usize) {
-            let mut batch = Vec::new();
-            for (number, example) in (0..).zip(examples) {
-                let group = round.group(number);
-                let prompt = self.prompts.get(group);
-                let prompt = prompt.as_ref().map_or(&[][..], |prompt| &prompt.tokens);
-                batch.push((group, vec![sft_completion(group, version, prompt, example)]));
-            }
-            return batch;
-        }
-        // SFT on the model's own completions (rejection sampling) trains only on the correct ones.
-        let is_sft = round.step() <= self.config.sft.steps;
-        let comparison = Comparison::new(&self.config);
-        let mut batch = Vec::new();
-        for group in groups {
-            let Some(first) = group.first() else {
-                continue;
-            };
-            let mut completions = Vec::with_capacity(group.len());
-            for (scored, reward) in group.iter().zip(comparison.values(group)) {
-                completions.push(v1::TrainingCompletion {
-                    completion: Some(scored.wire().clone()),
-                    reward: reward.unwrap_or(0.0),
-                    judged: reward.is_some() && (scored.correct || !is_sft),
-                });
-            }
-            batch.push((first.id().group, completions));
-        }
-        batch
-    }
-
     /// Streams the batch of the step after `version` to the learner.
     fn send_batch(&mut self, stream: StreamId, version: Version, groups: &[Group]) {
-        let all = groups.iter().flatten();
-        let known: BTreeSet<&Version> = all.flat_map(|scored| scored.versions()).collect();
-        let batch = self.training_batch(version, groups);
-        let begin = v1::BeginStep {
-            version: Some(version.to_wire()),
-            groups: batch.len() as u32,
-            known: known.into_iter().map(|version| version.to_wire()).collect(),
-        };
-        self.send_to_learner(stream, ToLearner::BeginStep(begin));
-        for (group, completions) in batch {
-            // Episodes carry their own prompts.
-            let mut sampled = completions.iter().flat_map(|one| &one.completion);
-            let prompt = if sampled.any(|completion| completion.episode.is_some()) {
-                None
-            } else {
-                self.prompts.get(group)
-            };
-            let message = v1::TrainingGroup {
-                group_id: group.to_wire(),
-                params: Some(self.prompts.params(group.round(), prompt.as_deref())),
-                prompt_tokens: prompt.map_or_else(Vec::new, |prompt| prompt.tokens.clone()),
-                completions,
-                held_out: false,
-            };
-            self.send_to_learner(stream, ToLearner::Group(message));
-        }
-        for message in self.held_out_groups(version) {
-            self.send_to_learner(stream, ToLearner::Group(message));
-        }
         let step = version.step + 1;
-        self.record_prompts(step);
-        self.send_to_learner(stream, ToLearner::EndStep(v1::EndStep { step }));
+        let prompts = self.current_prompts(step, groups);
+        let batch = StepBatch {
+            config: &self.config,
+            params: self.prompts.params(RoundId::train(step), None),
+            sft_schedule: &self.sft_schedule,
+            version,
+            prompts,
+            groups,
+        };
+        let (begin, mut messages) = batch.messages();
+        messages.extend(batch.held_out_groups());
+        self.send_step(stream, step, begin, messages);
     }
 
-    /// Returns the examples on which the learner measures its loss after the step that follows
-    /// `version`. That happens after the last SFT step, and at the interval of evaluations.
-    fn held_out_groups(&self, version: Version) -> Vec<v1::TrainingGroup> {
-        let (step, every) = (version.step + 1, self.config.eval.every);
-        let last = (self.sft_schedule.steps.len() as u64).min(self.config.run.steps);
-        if step > last || step < last && !step.is_multiple_of(every) {
-            return Vec::new();
+    /// Returns the prompts of a step by their group's number, and adds them to the provenance of its
+    /// adapter and of all later ones.
+    pub(super) fn current_prompts(
+        &mut self,
+        step: u64,
+        groups: &[Group],
+    ) -> BTreeMap<u32, Arc<Prompt>> {
+        // After a restart, the replacements of dynamic sampling are only known once they are requested.
+        self.prompts.for_groups(groups);
+        let prompts = self.prompts.of_round(RoundId::train(step));
+
+        let hashes = prompts
+            .values()
+            .map(|prompt| prompt_hash(&self.frame, &prompt.text));
+        self.policies
+            .change(AdapterChange::SetPrompts(step, hashes.collect()));
+        prompts
+    }
+
+    pub(super) fn send_step(
+        &mut self,
+        stream: StreamId,
+        step: u64,
+        begin: v1::BeginStep,
+        groups: Vec<v1::TrainingGroup>,
+    ) {
+        self.send_to_learner(stream, ToLearner::BeginStep(begin));
+        for group in groups {
+            self.send_to_learner(stream, ToLearner::Group(group));
         }
-        let round = RoundId::eval(step);
-        let group =
-            |(number, (prompt, example)): (u32, &(Vec<u32>, SftExample))| v1::TrainingGroup {
-                group_id: round.group(number).to_wire(),
-                params: Some(self.prompts.params(RoundId::train(step), None)),
-                prompt_tokens: prompt.clone(),
-                completions: vec![sft_completion(
-                    round.group(number),
-                    version,
-                    prompt,
-                    example,
-                )],
-                held_out: true,
-            };
-        (0..).zip(&self.sft_schedule.held_out).map(group).collect()
+        self.send_to_learner(stream, ToLearner::EndStep(v1::EndStep { step }));
     }
 
     pub(super) fn score(&mut self) {
@@ -432,71 +350,5 @@ impl EventLoop {
                 let _ = results.send(TaskResult::Failed(error.to_string()));
             }
         });
-    }
-}
-
-/// Wraps an SFT example as a training completion.
-fn sft_completion(
-    group: GroupId,
-    version: Version,
-    prompt: &[u32],
-    example: &SftExample,
-) -> v1::TrainingCompletion {
-    let mut tokens = example.tokens.clone();
-    tokens.extend(
-        example
-            .separate
-            .iter()
-            .flat_map(|sequence| &sequence.target),
-    );
-    let is_episode = !example.masked.is_empty() || !example.separate.is_empty();
-    let completion = v1::Completion {
-        group_id: group.to_wire(),
-        // The learner expects log-probs, but doesn't use them for SFT.
-        logprobs: vec![0.0; tokens.len()],
-        tokens,
-        finish_reason: v1::FinishReason::Stop.into(),
-        versions: vec![v1::VersionSpan {
-            start: 0,
-            version: Some(version.to_wire()),
-        }],
-        episode: is_episode.then(|| sft_episode(prompt, example)),
-        ..v1::Completion::default()
-    };
-    v1::TrainingCompletion {
-        completion: Some(completion),
-        reward: 1.0,
-        judged: example.is_correct,
-    }
-}
-
-/// Describes an SFT example with several replies as a multi-turn episode, because the learner trains
-/// only on the model's turns of an episode.
-fn sft_episode(prompt: &[u32], example: &SftExample) -> v1::Episode {
-    let masked = example.masked.iter().map(|(at, tokens)| (*at, &tokens[..]));
-    let prompt = &prompt[..prompt.len().saturating_sub(example.overlap)];
-    let contexts = std::iter::once((0, prompt)).chain(masked);
-    let ends = example.masked.iter().map(|(at, _)| *at);
-    let ends = ends.chain([example.tokens.len()]);
-    let turns = contexts.zip(ends).map(|((start, context), end)| v1::Turn {
-        context_tokens: context.to_vec(),
-        sampled_tokens: (end - start) as u32,
-        form: String::new(),
-    });
-
-    let mut conversations = vec![v1::Conversation {
-        turns: turns.collect(),
-    }];
-    for sequence in &example.separate {
-        let turn = v1::Turn {
-            context_tokens: sequence.prompt.clone(),
-            sampled_tokens: sequence.target.len() as u32,
-            form: String::new(),
-        };
-        conversations.push(v1::Conversation { turns: vec![turn] });
-    }
-    v1::Episode {
-        conversations,
-        reason: String::new(),
     }
 }

@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use tina_data::Prompt;
-use tina_run_state::{
-    EndReason, RoundId, StopCause, Version, adapters::AdapterChange, journal::PromptRow,
-};
+use tina_run_state::{EndReason, RoundId, StopCause, Version, adapters::AdapterChange};
 use tina_scheduler::{EvalDone, Event, StepDone};
 use tokio::sync::oneshot;
 
@@ -17,7 +15,6 @@ use crate::{
     driver::{
         caller_episodes::{CallerEpisodes, FinishedRollout},
         episodes::Episodes,
-        prompts,
     },
 };
 
@@ -65,23 +62,6 @@ impl EventLoop {
             let scored = episodes.played(rollout.generation, episode, &self.reporter);
             self.pending.extend(scored);
         }
-    }
-
-    /// A caller may resume a run with other rows, so a step that the learner repeats needs the
-    /// prompts that its completions were sampled from.
-    pub(super) fn restore_caller_prompts(&mut self, stored: Vec<PromptRow>) {
-        let (Some(_), Some(first)) = (&self.caller, stored.first()) else {
-            return;
-        };
-        // An SFT step has no stored completions, so it is repeated on the current rows.
-        if self.config.is_sft_only() {
-            return;
-        }
-        let round = first.group.round();
-        let prompts = stored
-            .into_iter()
-            .map(|row| prompts::without_row(row.example_id, row.text, row.tokens));
-        self.prompts.replace(round, prompts.collect());
     }
 
     pub(super) fn obey_caller(&mut self, command: CallerCommand) {

@@ -10,6 +10,7 @@ use tina_config::RunConfig;
 use super::Dataset;
 use crate::{
     DataError, DataReport, SourceReport,
+    batch_sizes::BatchSizes,
     epochs::order_by,
     mixture::Mixture,
     near_duplicates,
@@ -92,7 +93,8 @@ impl Dataset {
             seed: config.run.seed,
             shuffle: config.data.shuffle,
             is_tokenized: config.data.tokenized,
-            prompts_per_step: config.algorithm.prompts_per_step as usize,
+            balances_labels: config.data.balance_labels,
+            batch_sizes: BatchSizes::constant(config.algorithm.prompts_per_step.into()),
             ..Self::default()
         })
     }

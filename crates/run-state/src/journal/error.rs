@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use tina_config::SettingChange;
+
 use super::SCHEMA_VERSION;
 
 #[derive(Debug, thiserror::Error)]
@@ -9,6 +11,13 @@ pub enum JournalError {
     /// The file is corrupted.
     #[error("{0}")]
     Damaged(String),
+    /// The run can't be resumed with this config or dataset.
+    #[error("{message}")]
+    Changed {
+        message: String,
+        /// Whether a fork of the run may have these changes.
+        can_fork: bool,
+    },
     #[error("{0}")]
     Other(String),
 }
@@ -50,38 +59,32 @@ impl JournalError {
         ))
     }
 
-    /// Each of `differences` has the form `key: was A, is B`.
-    pub(super) fn config_mismatch(path: &Path, differences: &[String]) -> Self {
-        let adapter = path.with_file_name("adapters").join("latest");
-        // The adapter can't be reused if the LoRA shape or the model changed.
-        let fits = |line: &String| {
-            let key = line.trim_start();
-            !key.starts_with("model.") && !key.starts_with("lora.")
+    pub(super) fn config_mismatch(path: &Path, differences: &[SettingChange]) -> Self {
+        let lines: Vec<String> = differences.iter().map(|one| format!("  {one}")).collect();
+        let is_allowed = |change: &SettingChange| {
+            SettingChange::is_allowed_in_forks(&change.key) && change.key != "model.source"
         };
-        let learn_on = if adapter.exists() && differences.iter().all(fits) {
-            format!(
-                "\nTo keep this run's progress, start a new run from its adapter: --set \
-                 run.name=NAME --set lora.init_from={}",
-                std::path::absolute(&adapter).unwrap_or(adapter).display()
-            )
-        } else {
-            String::new()
-        };
-        Self::Other(format!(
-            "journal {} was created with a different config; it differs in\n{}\nRestore the old \
-             values, or start a new run (another run.name, or --overwrite){learn_on}",
-            path.display(),
-            differences.join("\n")
-        ))
+        Self::Changed {
+            message: format!(
+                "journal {} was created with a different config; it differs in\n{}\nRestore the old \
+                 values, or start a new run (another run.name, or --overwrite)",
+                path.display(),
+                lines.join("\n")
+            ),
+            can_fork: differences.iter().all(is_allowed),
+        }
     }
 
     pub(super) fn dataset_mismatch(path: &Path) -> Self {
-        Self::Other(format!(
-            "journal {} was created with a different dataset: data.source, data.held_out_source, \
-             sft.source, the tokenizer or the chat template has changed, so the stored completions no longer match the prompts. \
-             Restore the old files, or start a new run (another run.name, or --overwrite)",
-            path.display()
-        ))
+        Self::Changed {
+            message: format!(
+                "journal {} was created with a different dataset: data.source, data.held_out_source, \
+                 sft.source, the tokenizer or the chat template has changed, so the stored completions no longer match the prompts. \
+                 Restore the old files, or start a new run (another run.name, or --overwrite)",
+                path.display()
+            ),
+            can_fork: true,
+        }
     }
 
     pub(super) fn thread_ended() -> Self {

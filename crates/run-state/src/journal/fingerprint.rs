@@ -3,7 +3,7 @@
 
 use toml::{Table, Value};
 
-use tina_config::{RunConfig, migrate_stored, with_documented_section};
+use tina_config::{RunConfig, SettingChange, migrate_stored, with_documented_section};
 
 /// The config sections that may change on resume, because they affect where and how fast a run
 /// computes, but not its results.
@@ -18,6 +18,26 @@ pub fn from_config(config: &RunConfig) -> String {
 /// since been removed or are now allowed to change on resume.
 pub(super) fn from_stored(text: &str) -> String {
     without_free_keys(&migrate_stored(text))
+}
+
+/// Returns what a resumed or forked run takes from its earlier config, for the keys that its own doesn't
+/// set: the `fingerprint`, and the length and evaluations of `latest`, the config of the last start.
+pub fn inherited_settings(fingerprint: &str, latest: &str) -> String {
+    let mut inherited: Table = from_stored(fingerprint).parse().unwrap_or_default();
+    let latest: Table = latest.parse().unwrap_or_default();
+
+    for (section, key) in RunConfig::keys_that_may_change() {
+        // Removing `eval.patience` from a config must still let an early-stopped run continue.
+        let is_inherited = matches!((section, key), ("run", "steps") | ("warmup", "evaluate"))
+            || section == "eval" && key != "patience";
+        let value = latest.get(section).and_then(|table| table.get(key));
+        if let (true, Some(value)) = (is_inherited, value)
+            && let Value::Table(table) = inherited.entry(section).or_insert(Table::new().into())
+        {
+            table.insert(key.to_owned(), value.clone());
+        }
+    }
+    inherited.to_string()
 }
 
 fn without_free_keys(config: &str) -> String {
@@ -52,10 +72,11 @@ fn without_free_keys(config: &str) -> String {
     table.to_string()
 }
 
-/// Keys that may hold a path. Paths change when a run moves to another machine, and the dataset and
-/// model digests ensure that the content is the same.
-const FILE_KEYS: [&str; 5] = [
+/// Keys that may hold a path. Paths change when a run moves to another machine, and the digests of the
+/// dataset, the model and the teacher ensure that the content is the same.
+const FILE_KEYS: [&str; 6] = [
     "source",
+    "adapter",
     "held_out_source",
     "chat_template",
     "init_from",
@@ -63,9 +84,9 @@ const FILE_KEYS: [&str; 5] = [
     "model",
 ];
 
-/// Returns `key: was A, is B` for every key that differs between two fingerprints. A key that the
+/// Returns every key that differs between two fingerprints. A key that the
 /// older one lacks is ignored, because the release that wrote it didn't have that key.
-pub(super) fn differences(was: &str, is: &str) -> Vec<String> {
+pub(super) fn differences(was: &str, is: &str) -> Vec<SettingChange> {
     if was == is {
         return Vec::new();
     }
@@ -76,11 +97,15 @@ pub(super) fn differences(was: &str, is: &str) -> Vec<String> {
             compare("", &was, Some(&is), &mut out);
             out
         }
-        _ => vec!["its config can't be read".into()],
+        _ => vec![SettingChange {
+            key: "the config".to_owned(),
+            was: "unreadable".to_owned(),
+            is: "readable".to_owned(),
+        }],
     }
 }
 
-fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<String>) {
+fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<SettingChange>) {
     let join = |key: &str| match path {
         "" => key.to_owned(),
         path => format!("{path}.{key}"),
@@ -99,14 +124,14 @@ fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<String>) {
         }
         (Value::String(was), Some(Value::String(is)))
             if FILE_KEYS.contains(&key) && was.starts_with('/') && is.starts_with('/') => {}
-        // A program file next to the config is stored with its absolute path, which may change.
+        // A program's path depends on the working folder. Its content is compared by its digest.
         (Value::String(was), Some(Value::String(is)))
-            if path.contains("command.") && is_same_file_name(was, is) => {}
-        (was, is) if Some(was) != is => {
-            let is = is.map_or("unset".into(), Value::to_string);
-            let key = with_documented_section(path);
-            out.push(format!("  {key}: was {was}, is {is}"));
-        }
+            if (path.contains("command.") || key == "path") && is_same_file_name(was, is) => {}
+        (was, is) if Some(was) != is => out.push(SettingChange {
+            key: with_documented_section(path),
+            was: was.to_string(),
+            is: is.map_or("unset".into(), Value::to_string),
+        }),
         _ => {}
     }
 }

@@ -10,17 +10,19 @@
 //! lose the last transactions, but doesn't corrupt the database.
 //!
 //! - [`Journal`] is the handle for writing, and [`JournalReader`] is for reading. `store` opens the
-//!   database for writing, and `write` has the SQL for each write.
+//!   database for writing, and `write` has the SQL for each write. `resume` reads a run's state.
 //! - `error` has the errors, `fingerprint` ties a journal to its config, and `checksums` protects
 //!   rows.
-//! - `migrations` supports the journals of earlier releases.
+//! - `migrations` supports the journals of earlier releases, and `fork` copies one up to a step.
 //! - `rewards_json` encodes rewards, and `spans` encodes policy versions.
 
 mod checksums;
 mod error;
 mod fingerprint;
+mod fork;
 mod migrations;
 mod reader;
+mod resume;
 mod rewards_json;
 mod spans;
 mod store;
@@ -39,10 +41,12 @@ use tina_net::platform::{self, BlockingWorker};
 use tina_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 
+pub(crate) use self::fork::turn_into_fork;
 use self::store::JournalWriter;
 pub use self::{
     error::JournalError,
-    fingerprint::from_config as fingerprint,
+    fingerprint::{from_config as fingerprint, inherited_settings},
+    fork::RunHeader,
     reader::{BestCompletion, EvalCompletion, JournalReader},
 };
 use crate::{Completion, GroupId, Version};
@@ -111,6 +115,13 @@ pub enum JournalWrite {
         origin: String,
         held_out: String,
     },
+    /// Records the config of each step, as JSON. See [`crate::settings_history`].
+    SettingsHistory(String),
+    /// Marks all evaluations as not comparable with later ones.
+    SupersedeEvaluations,
+    /// Deletes the prompts and completions of the evaluation of this step, so that it can be repeated
+    /// with other settings. Its record stays until the new one replaces it.
+    ForgetEvaluationSamples(u64),
     Prompts(Vec<PromptRow>),
     Completion(Arc<Completion>),
     /// Adds the group-level rewards to completions that are already stored.
@@ -151,6 +162,11 @@ pub struct ResumeState {
     /// The most recent steps, oldest first.
     pub tail: Vec<v1::StepRecord>,
     pub evals: Vec<v1::EvalRecord>,
+    /// The number of steps that the run has inherited as a fork.
+    pub inherited_steps: u64,
+    /// The latest steps that had no learning signal, as far back as there was no other in between
+    /// and no fork changed the settings. The oldest comes first.
+    pub without_signal: Vec<v1::NoSignal>,
     /// The id that the run's processes use to identify it.
     pub run_id: String,
 }
@@ -159,6 +175,8 @@ enum WriterRequest {
     Write(JournalWrite),
     /// Requests a notification once all earlier writes are committed.
     Flush(oneshot::Sender<()>),
+    /// Like `Flush`, but the database is closed before the notification.
+    Close(oneshot::Sender<()>),
 }
 
 /// A handle to a run's journal. When the last handle is dropped, the writer thread commits the
@@ -214,7 +232,7 @@ impl Journal {
         run_id: &str,
         report: impl Fn(CommitResult) + Send + 'static,
     ) -> Result<(Self, ResumeState), JournalError> {
-        let mut store = match JournalWriter::open(path)? {
+        let store = match JournalWriter::open(path)? {
             Some(mut store) => {
                 store.check()?;
                 store.check_resumable(fingerprint, Some(problems))?;
@@ -224,6 +242,7 @@ impl Journal {
             None => JournalWriter::create(path, run_id, fingerprint, problems)?,
         };
         let resumed = store.resume()?;
+        let mut store = Some(store);
         let work = move |requests| serve(&mut store, requests, &report);
         let started = BlockingWorker::start("journal", COMMIT_LIMIT, work);
         let (requests, thread) = started.map_err(|error| {
@@ -269,9 +288,14 @@ impl Journal {
         reading.await.map_err(|_| JournalError::thread_ended())?
     }
 
-    /// If this is the last handle, commits the pending writes and closes the database. Otherwise
-    /// that happens when the last handle is dropped.
+    /// Commits the pending writes and closes the database, which merges its write-ahead log into it.
+    /// Other handles may still exist, such as that of a server with open streams, but can't write.
     pub async fn close(self) {
+        let (done, closed) = oneshot::channel();
+        // If the writer thread has exited, the database is closed already.
+        let _ = self.requests.send(WriterRequest::Close(done));
+        let _ = closed.await;
+
         drop(self.requests);
         if let Some(thread) = Arc::into_inner(self.thread) {
             thread.done().await;
@@ -281,16 +305,24 @@ impl Journal {
 
 /// Commits all pending writes in one transaction, then acknowledges the flush requests.
 fn serve(
-    store: &mut JournalWriter,
+    open_store: &mut Option<JournalWriter>,
     requests: Vec<WriterRequest>,
     report: &dyn Fn(CommitResult),
 ) -> ControlFlow<()> {
+    let Some(store) = open_store else {
+        return ControlFlow::Break(());
+    };
     let began = Instant::now();
     let (mut writes, mut flushes) = (Vec::new(), Vec::new());
+    let mut is_closing = false;
     for request in requests {
         match request {
             WriterRequest::Write(write) => writes.push(write),
             WriterRequest::Flush(done) => flushes.push(done),
+            WriterRequest::Close(done) => {
+                is_closing = true;
+                flushes.push(done);
+            }
         }
     }
     if !writes.is_empty() {
@@ -303,6 +335,10 @@ fn serve(
             _ => None,
         });
         report(Ok((completions.collect(), began.elapsed())));
+    }
+
+    if is_closing {
+        *open_store = None;
     }
     for done in flushes {
         let _ = done.send(()); // The caller may have stopped waiting.

@@ -100,7 +100,7 @@ impl JournalReader {
         result.map_err(|source| JournalError::sqlite(&self.path, &source))
     }
 
-    pub(super) fn damaged(&self, what: impl std::fmt::Display) -> JournalError {
+    pub(crate) fn damaged(&self, what: impl std::fmt::Display) -> JournalError {
         JournalError::damaged(&self.path, &what)
     }
 
@@ -168,6 +168,20 @@ impl JournalReader {
         read.map_err(|error| self.damaged(format!("its forks can't be parsed: {error}")))
     }
 
+    /// Returns the number of steps that the run has taken from its parent, if it is a fork.
+    pub fn inherited_steps(&self) -> Result<u64> {
+        Ok(self.forks()?.last().map_or(0, |fork| fork.step))
+    }
+
+    /// Returns the number of steps that the run has trained itself.
+    pub fn own_steps(&self) -> Result<u64> {
+        Ok(self.steps_done()?.saturating_sub(self.inherited_steps()?))
+    }
+
+    pub(crate) fn settings_history(&self) -> Result<Option<String>> {
+        self.meta("settings_history")
+    }
+
     /// Fails as [`Journal::open`](super::Journal::open) would if the run can't be resumed with this
     /// fingerprint and dataset. The dataset isn't compared if its digest is unknown.
     pub fn check_resumable(&self, fingerprint: &str, dataset_digest: Option<&str>) -> Result<()> {
@@ -186,7 +200,8 @@ impl JournalReader {
     /// is B`. The arguments are those of [`Journal::open`](super::Journal::open).
     pub fn differences(&self, fingerprint: &str, problems: &str) -> Result<Vec<String>> {
         let stored = self.config()?;
-        let mut all = fingerprint::differences(&stored, fingerprint);
+        let differences = fingerprint::differences(&stored, fingerprint);
+        let mut all: Vec<String> = differences.iter().map(|one| format!("  {one}")).collect();
         // Unlike for a training run, a key that is missing from a stored evaluation counts as a
         // difference.
         all.extend(fingerprint::missing(&stored, fingerprint));
@@ -246,7 +261,7 @@ impl JournalReader {
         self.records("SELECT record FROM evals ORDER BY step", [], "evaluation")
     }
 
-    fn records<T: prost::Message + Default>(
+    pub(super) fn records<T: prost::Message + Default>(
         &self,
         select: &str,
         params: impl Params,

@@ -6,11 +6,9 @@ use std::{ops::Deref, path::Path, time::Duration};
 use rusqlite::{Connection, OpenFlags, Transaction, backup::Backup};
 
 use super::{
-    JournalError, JournalReader, JournalWrite, RestoredState, ResumeState, SCHEMA_VERSION,
-    checksums, migrations,
+    JournalError, JournalReader, JournalWrite, SCHEMA_VERSION, migrations,
     write::{apply, delete_rounds, set_meta},
 };
-use crate::{RoundId, Version, summary::TAIL};
 
 /// A journal that is open for writing.
 pub(super) struct JournalWriter(JournalReader);
@@ -50,12 +48,16 @@ fn is_shared(path: &Path) -> bool {
 pub(super) fn copy(from: &Path, to: &Path) -> rusqlite::Result<()> {
     let from = Connection::open_with_flags(from, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     from.busy_timeout(Duration::from_secs(60))?;
+    copy_from(&from, to)
+}
+
+pub(super) fn copy_from(from: &Connection, to: &Path) -> rusqlite::Result<()> {
     let mut to = Connection::open(to)?;
     to.pragma_update(None, "synchronous", "OFF")?;
     // Copy all pages in a single SQLite backup step. With several steps, a concurrent write would
     // restart the copy.
     let pause = Duration::from_millis(100);
-    Backup::new(&from, &mut to)?.run_to_completion(i32::MAX, pause, None)
+    Backup::new(from, &mut to)?.run_to_completion(i32::MAX, pause, None)
 }
 
 type Result<T> = std::result::Result<T, JournalError>;
@@ -105,7 +107,7 @@ impl JournalWriter {
     }
 
     /// Runs `write` in a transaction.
-    fn transaction(
+    pub(super) fn transaction(
         &mut self,
         write: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<()>,
     ) -> Result<()> {
@@ -136,22 +138,6 @@ impl JournalWriter {
         self.transaction(|db| writes.iter().try_for_each(|write| apply(db, write)))
     }
 
-    /// Verifies the integrity of the whole database and the checksum of every row.
-    pub(super) fn check(&self) -> Result<()> {
-        let found: String = self.value("PRAGMA integrity_check(1)")?;
-        if found != "ok" {
-            return Err(self.damaged(found.replace('\n', " ")));
-        }
-        for table in checksums::TABLES {
-            let sound = self.rows(&format!("SELECT * FROM {table}"), [], checksums::is_valid)?;
-            if let Some(at) = sound.iter().position(|sound| !sound) {
-                let message = format!("row {} of {table} has an invalid checksum", at + 1);
-                return Err(self.damaged(message));
-            }
-        }
-        Ok(())
-    }
-
     /// Simulates a full disk by limiting the database to `more` additional pages.
     #[cfg(test)]
     pub(super) fn limit(&self, more: u32) {
@@ -160,57 +146,12 @@ impl JournalWriter {
         assert!(self.db.query_row(&limited, [], |_| Ok(())).is_ok());
     }
 
-    fn first_unfinished_round(&self) -> Result<RoundId> {
-        let done = self.steps_done()?;
-        if self.evals()?.iter().any(|record| record.step == done) {
-            Ok(RoundId::train(done + 1))
-        } else {
-            Ok(RoundId::eval(done))
-        }
-    }
-
     /// Stores another dataset's digest, and deletes all unfinished steps and evaluations.
     pub(super) fn switch_dataset(&mut self, digest: &str) -> Result<()> {
         let first = self.first_unfinished_round()?;
         self.transaction(|write| {
             delete_rounds(write, first)?;
             set_meta(write, "problems", digest)
-        })
-    }
-
-    pub(super) fn resume(&self) -> Result<ResumeState> {
-        let select = "SELECT step, digest FROM steps ORDER BY step";
-        let steps: Vec<(i64, Vec<u8>)> = self.rows(select, [], |row| row.try_into())?;
-        let mut versions = Vec::new();
-        for (step, digest) in steps {
-            let digest = digest.try_into();
-            if step as usize != versions.len() {
-                return Err(self.damaged(format!("step {} is missing", versions.len())));
-            }
-            versions.push(Version {
-                step: step as u64,
-                digest: digest.map_err(|_| self.damaged("a digest isn't 32 bytes"))?,
-            });
-        }
-        let evals = self.evals()?;
-        let done = versions.len().saturating_sub(1) as u64;
-        let first = self.first_unfinished_round()?;
-        let completions = if versions.is_empty() {
-            Vec::new()
-        } else {
-            self.completions("group_id >= ?1", [first.groups()[0]])?
-        };
-        Ok(ResumeState {
-            restored: RestoredState {
-                versions,
-                evals: evals.iter().map(|record| record.step).collect(),
-                completions,
-                model_digest: self.meta("model_digest")?,
-            },
-            counters: self.counters()?,
-            tail: self.steps(done.saturating_sub(TAIL as u64))?,
-            evals,
-            run_id: self.run_id()?,
         })
     }
 }

@@ -246,11 +246,13 @@ async fn a_journal_of_another_config_is_refused_with_the_keys_that_differ() {
         "{error}"
     );
     assert!(!error.contains("lora"), "{error}");
-    // The error suggests continuing from the trained adapter if that is compatible.
-    std::fs::create_dir_all(folder.path().join("adapters/latest")).unwrap();
-    let error = |set: &str| open(&path, &config(&[set])).unwrap_err().to_string();
-    assert!(error("learner.lr=0.5").contains("lora.init_from="));
-    assert!(!error("lora.rank=3").contains("lora.init_from="));
+    // A fork is only suggested if it can use the trained adapter.
+    let can_fork = |set: &str| {
+        let error = open(&path, &config(&[set])).unwrap_err();
+        matches!(error, JournalError::Changed { can_fork: true, .. })
+    };
+    assert!(can_fork("learner.lr=0.5"));
+    assert!(!can_fork("lora.rank=3"));
 }
 
 #[tokio::test]

@@ -22,6 +22,11 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
             set_meta(db, "origin", origin)?;
             set_meta(db, "held_out", held_out)
         }
+        JournalWrite::SettingsHistory(json) => set_meta(db, "settings_history", json),
+        JournalWrite::SupersedeEvaluations => supersede_evaluations(db),
+        JournalWrite::ForgetEvaluationSamples(step) => {
+            delete_groups(db, RoundId::eval(*step).groups())
+        }
         JournalWrite::Prompts(rows) => rows.iter().try_for_each(|row| write_prompt(db, row)),
         JournalWrite::Completion(completion) => write_completion(db, completion, false),
         JournalWrite::Rewards(all) => all
@@ -37,9 +42,7 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
             set_counters(db, counters)
         }
         JournalWrite::Eval(record, counters) => {
-            let (step, bytes) = (record.step as i64, record.encode_to_vec());
-            let into = "INSERT OR REPLACE INTO evals";
-            insert(db, into, &[&step, &record.accuracy, &bytes])?;
+            write_evaluation(db, record)?;
             set_counters(db, counters)
         }
         JournalWrite::Rollback(version) => roll_back(db, version),
@@ -74,7 +77,7 @@ fn write_prompt(db: &Transaction<'_>, row: &PromptRow) -> Result<()> {
     insert(db, "INSERT OR REPLACE INTO prompts", row)
 }
 
-fn write_step(db: &Transaction<'_>, record: &v1::StepRecord) -> Result<()> {
+pub(super) fn write_step(db: &Transaction<'_>, record: &v1::StepRecord) -> Result<()> {
     let version = record.version.as_ref();
     let digest = version.map_or(&[][..], |version| &version.digest);
     let step = record.step as i64;
@@ -82,11 +85,35 @@ fn write_step(db: &Transaction<'_>, record: &v1::StepRecord) -> Result<()> {
     insert(db, "INSERT INTO steps", &[&step, &digest, &bytes])
 }
 
+fn write_evaluation(db: &Transaction<'_>, record: &v1::EvalRecord) -> Result<()> {
+    let (step, bytes) = (record.step as i64, record.encode_to_vec());
+    let into = "INSERT OR REPLACE INTO evals";
+    insert(db, into, &[&step, &record.accuracy, &bytes])
+}
+
+fn supersede_evaluations(db: &Transaction<'_>) -> Result<()> {
+    let mut select = db.prepare("SELECT record FROM evals")?;
+    let rows = select.query_map([], |row| row.get::<_, Vec<u8>>(0))?;
+    for bytes in rows.collect::<Result<Vec<_>>>()? {
+        // The journal's readers report a record that can't be decoded.
+        if let Ok(mut record) = v1::EvalRecord::decode(&*bytes) {
+            record.superseded = true;
+            write_evaluation(db, &record)?;
+        }
+    }
+    Ok(())
+}
+
 /// Deletes the prompts and completions of `first` and of all later steps and evaluations.
 pub(super) fn delete_rounds(db: &Transaction<'_>, first: RoundId) -> Result<()> {
     let [next, _] = first.groups();
+    delete_groups(db, [next, i64::MAX])
+}
+
+fn delete_groups(db: &Transaction<'_>, first_and_last: [i64; 2]) -> Result<()> {
     for table in ["completions", "episodes", "apart", "prompts"] {
-        db.execute(&format!("DELETE FROM {table} WHERE group_id >= ?1"), [next])?;
+        let delete = format!("DELETE FROM {table} WHERE group_id BETWEEN ?1 AND ?2");
+        db.execute(&delete, first_and_last)?;
     }
     Ok(())
 }

@@ -70,6 +70,13 @@ pub fn prompt_settings(config: &RunConfig) -> BTreeMap<String, String> {
     set.collect()
 }
 
+/// Rewrites the content of [`PROVENANCE_FILE`] for a fork that inherits the adapter.
+pub(crate) fn with_run_id(json: &[u8], run_id: &str) -> io::Result<Vec<u8>> {
+    let mut file: ProvenanceFile = serde_json::from_slice(json)?;
+    run_id.clone_into(&mut file.provenance.run_id);
+    Ok(serde_json::to_vec_pretty(&file)?)
+}
+
 impl Provenance {
     /// Describes the settings of training that `used` lacks or has otherwise, if there are any.
     pub fn missing_prompt_settings(&self, used: &BTreeMap<String, String>) -> Option<String> {

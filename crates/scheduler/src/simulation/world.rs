@@ -48,6 +48,7 @@ fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
         eval_before: true,
         eval_after: true,
         eval_after_sft: None,
+        eval_on_resume: false,
         eval_every: rng.random_range(0..3),
         may_end_after_eval: false,
         is_paced: false,

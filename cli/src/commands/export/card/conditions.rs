@@ -2,10 +2,11 @@
 //!
 //! No rule can know which setting or warning qualifies a figure, so the card has them all.
 
-use tina_config::{RunConfig, with_documented_section};
+use tina_config::{RunConfig, SettingChange, with_documented_section};
 use tina_run_state::{
     journal::JournalReader,
-    notes::{LOOK_BACK, notes},
+    notes::{Audience, LOOK_BACK, notes_for},
+    settings_history::SettingsHistory,
 };
 
 use crate::Failure;
@@ -32,13 +33,49 @@ pub(super) fn settings(config: &RunConfig) -> String {
     for set in config.keys().into_iter().filter(|set| set.changed) {
         let key = with_documented_section(&format!("{}=", set.key));
         let key = key.trim_end_matches('=');
-        let (section, name) = key.split_once('.').unwrap_or_default();
-        if key == "run.seed" || SECTIONS.contains(&section) && !OMITTED_KEYS.contains(&name) {
+        if is_public(key) {
             lines.push(format!("{key} = {}", shortened(&set.value_without_paths())));
         }
     }
     let intro = "These settings differ from Tina's defaults, or were derived from the model:";
     section("Settings", intro, &lines)
+}
+
+fn is_public(key: &str) -> bool {
+    let (section, name) = key.split_once('.').unwrap_or_default();
+    key == "run.seed" || SECTIONS.contains(&section) && !OMITTED_KEYS.contains(&name)
+}
+
+/// Lists the settings that the steps before a fork had otherwise.
+pub(super) fn earlier_settings(
+    config: &RunConfig,
+    journal: &JournalReader,
+) -> Result<String, Failure> {
+    let history = SettingsHistory::read(journal, &config.run_dir())?;
+    let mut lines = Vec::new();
+    for fork in journal.forks()?.iter().filter(|fork| fork.step > 0) {
+        let configs = [fork.step, fork.step + 1].map(|step| history.config_of(step));
+        let [Some(before), Some(after)] = configs else {
+            continue;
+        };
+        for change in SettingChange::between(before, after) {
+            // The card's table names the datasets and rewards of the last steps, with their weights.
+            let is_in_table = ["data.source", "sft.source"].contains(&&*change.key)
+                || change.key.starts_with("reward.")
+                    && [".name", ".weight"]
+                        .iter()
+                        .any(|end| change.key.ends_with(end));
+            if is_public(&change.key) || is_in_table {
+                let value = shortened(&change.was);
+                lines.push(format!(
+                    "up to step {}: {} = {value}",
+                    fork.step, change.key
+                ));
+            }
+        }
+    }
+    let intro = "The steps before a fork were trained with other settings:";
+    Ok(section("Earlier settings", intro, &lines))
 }
 
 /// Lists the notes that the run showed after `step`, except those that the table has as `caveats`.
@@ -52,7 +89,7 @@ pub(super) fn warnings(
     steps.retain(|record| record.step <= step);
     let mut evals = journal.evals()?;
     evals.retain(|record| record.step <= step);
-    let mut lines = notes(&steps, &evals, Some(config));
+    let mut lines = notes_for(Audience::Public, &steps, &evals, Some(config));
     lines.retain(|note| !caveats.contains(note));
     let intro = format!("The run showed these warnings after step {step}:");
     Ok(section("Warnings", &intro, &lines))

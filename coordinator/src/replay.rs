@@ -1,0 +1,114 @@
+//! Finds the prompts for replaying a recorded step. The journal has all that most RL steps need, so they
+//! can be replayed after the dataset or the rewards have changed.
+
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use tina_config::{RunConfig, SettingChange};
+use tina_data::{Dataset, Prompt};
+use tina_run_state::{journal::PromptRow, settings_history::Stage};
+
+use crate::driver::prompt_without_row;
+
+/// These keys decide the targets of an SFT step, or the constraints of each example.
+const OF_EXAMPLES: [&str; 4] = [
+    "sft.all_turns",
+    "sft.solution_field",
+    "data.form_field",
+    "sampling.tool_schemas",
+];
+
+/// Something that a recorded step needs, and that the run's current config no longer gives.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MissingInput {
+    Examples,
+    Teacher,
+    Seed,
+}
+
+impl fmt::Display for MissingInput {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::Examples => "the examples that were trained on",
+            Self::Teacher => "the teacher of that time",
+            Self::Seed => "the run.seed of the initial adapter",
+        })
+    }
+}
+
+pub(crate) struct RecordedStep<'a> {
+    pub(crate) step: u64,
+    /// The settings and inputs that the step was trained with.
+    pub(crate) stage: &'a Stage,
+    pub(crate) prompts: Vec<PromptRow>,
+}
+
+impl RecordedStep<'_> {
+    pub(crate) fn needs_teacher(&self) -> bool {
+        let config = &self.stage.config;
+        config.has_teacher() && self.step > config.sft.steps
+    }
+
+    /// The journal has neither SFT targets nor the constraints of single examples.
+    pub(crate) fn needs_examples(&self) -> bool {
+        let config = &self.stage.config;
+        let has_constraints = config.data.form_field.is_some() || config.sampling.tool_schemas;
+        config.is_offline_sft_step(self.step) || has_constraints && !config.has_environment()
+    }
+
+    /// Returns the step's prompts by their group's number, for a run that has `current` and `data` now.
+    pub(crate) fn into_prompts(
+        self,
+        current: &Stage,
+        data: &Dataset,
+    ) -> Result<BTreeMap<u32, Arc<Prompt>>, MissingInput> {
+        let (was, is) = (&self.stage.config, &current.config);
+        let changes = SettingChange::between(was, is);
+        let has_other_dataset = self.stage.digests.dataset != current.digests.dataset;
+        if self.needs_teacher() {
+            if self.stage.digests.has_other_teacher_than(&current.digests)
+                || changes.iter().any(|one| is_other_teacher(one, was, is))
+            {
+                return Err(MissingInput::Teacher);
+            }
+            // The teacher's own prompt replaces a prefix that the learner only knows for the current prompts.
+            if was.teacher.system_prompt.is_some() && has_other_dataset {
+                return Err(MissingInput::Examples);
+            }
+        }
+
+        let mut prompts = BTreeMap::new();
+        if !self.needs_examples() {
+            for row in self.prompts {
+                let prompt = prompt_without_row(row.example_id, row.text, row.tokens);
+                prompts.insert(row.group.number(), Arc::new(prompt));
+            }
+            return Ok(prompts);
+        }
+
+        if has_other_dataset || changes.iter().any(|one| OF_EXAMPLES.contains(&&*one.key)) {
+            return Err(MissingInput::Examples);
+        }
+        let planned = data.prompts_of_step(self.step);
+        for row in self.prompts {
+            let number = row.group.number();
+            let prompt = planned.get(number as usize).cloned();
+            let prompt = prompt
+                .or_else(|| data.replacement(self.step, number))
+                .filter(|one| one.tokens == row.tokens && one.reference.text() == row.reference);
+            prompts.insert(number, prompt.ok_or(MissingInput::Examples)?);
+        }
+        Ok(prompts)
+    }
+}
+
+/// A teacher's file may be renamed, because the run compares the digests of their contents.
+fn is_other_teacher(change: &SettingChange, was: &RunConfig, is: &RunConfig) -> bool {
+    let is_renamed = |old: &Option<String>, new: &Option<String>| {
+        [old, new].map(|path| path.as_ref().is_some_and(|path| path.starts_with('/'))) == [true; 2]
+    };
+    match change.key.as_str() {
+        "teacher.source" => !is_renamed(&was.teacher.source, &is.teacher.source),
+        "teacher.adapter" => !is_renamed(&was.teacher.adapter, &is.teacher.adapter),
+        key => key.starts_with("teacher."),
+    }
+}
