@@ -11,6 +11,7 @@ mod chaos;
 mod cluster;
 mod code_reward;
 mod compatibility;
+mod crashes;
 mod detection;
 mod disk_full;
 mod environments;
