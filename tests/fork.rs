@@ -148,7 +148,7 @@ fn keys_that_are_removed_from_the_file_are_not_inherited_and_corrections_are() {
     let config = fs::read_to_string(bench.path("run.toml")).unwrap();
     let with_stop = config.replace("[sampling]", "[sampling]\nstop = ['z']");
     fs::write(bench.path("run.toml"), with_stop).unwrap();
-    train(&bench, "a", "--set sampling.top_k=50");
+    train(&bench, "a", "--set sampling.top_k=50 --set run.max_hours=5");
     fs::write(bench.path("runs/a/corrections.jsonl"), "{}\n").unwrap();
 
     let rows = fs::read_to_string(bench.path("problems.jsonl")).unwrap();
@@ -157,7 +157,10 @@ fn keys_that_are_removed_from_the_file_are_not_inherited_and_corrections_are() {
         "sources = [{source = 'problems.jsonl', weight = 1}, {source = 'more.jsonl', weight = 1}]";
     let mixed = config.replace("source = \"problems.jsonl\"", sources);
     fs::write(bench.path("run.toml"), mixed).unwrap();
-    train(&bench, "b", "--from a@3");
+    let ended = up(&bench, "b", "--from a@3");
+    ended.summary();
+    let not_inherited = "if you want them: run.max_hours = 5.0\n";
+    assert!(ended.stdout.contains(not_inherited), "{}", ended.stdout);
 
     let stored = fs::read_to_string(bench.path("runs/b/config.toml")).unwrap();
     assert!(

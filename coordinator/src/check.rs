@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use tina_config::{
-    ConfigError, RunConfig, SettingChange, keys_in_files, with_documented_section, without_keys,
+    ConfigError, RunConfig, SetKey, SettingChange, keys_in_files, with_documented_section,
+    without_keys,
 };
 use tina_run::{check_config, follow_moved_run};
 use tina_run_state::{
@@ -90,7 +91,41 @@ pub fn load_forked_config(
             ));
         }
     }
+    if let Some(parent) = history.latest() {
+        let is_named = |key: &String| {
+            let is_overridden = |set: &String| set.split('=').next() == Some(key);
+            in_parent.contains(key) || in_fork.contains(key) || sets.iter().any(is_overridden)
+        };
+        let dropped = dropped_overrides(parent, &config, is_named).join(", ");
+        if !dropped.is_empty() {
+            notify(&format!(
+                "not taken from {}, and so to be repeated with --set if you want them: {dropped}",
+                source.name()
+            ));
+        }
+    }
     Ok(follow_moved_run(path, config, sets))
+}
+
+/// Lists the keys that the parent got with `--set` and that its fork lacks, such as a budget. Like a
+/// resumed run, a fork only inherits what it isn't free to change at every start.
+fn dropped_overrides(
+    parent: &RunConfig,
+    fork: &RunConfig,
+    is_named: impl Fn(&String) -> bool,
+) -> Vec<String> {
+    let own = fork.keys();
+    let is_kept = |key: &SetKey| own.iter().any(|own| own.key == key.key && own.changed);
+    let is_of_run = |key: &SetKey| {
+        let sections = ["run.", "algorithm.", "learner.", "eval.", "cost."];
+        sections.iter().any(|section| key.key.starts_with(section))
+    };
+
+    let mut keys = parent.keys();
+    keys.retain(|key| key.changed && is_of_run(key) && !is_kept(key) && !is_named(&key.key));
+    keys.retain(|key| !["run.name", "run.dir"].contains(&&*key.key));
+    let text = |key: &SetKey| format!("{} = {}", key.key, key.value);
+    keys.iter().map(text).collect()
 }
 
 /// Explains what another `run.steps` means for a run that has completed `done` steps.

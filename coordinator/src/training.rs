@@ -81,6 +81,7 @@ pub fn run(
         // Check that the port is available before the slow loading starts. Release the port again,
         // because clients that connect would otherwise hang until loading finishes.
         drop(Services::bind(&options.config.cluster).await?);
+
         let note = |text: String| drop(events.send(RunEvent::Note(text)));
         let earlier = earlier_start(&options, &folder, note)?;
         let mut inputs = load_inputs(&options, &earlier, &events, &mut shutdown).await?;
@@ -110,17 +111,12 @@ pub fn run(
         };
         let examples = sft_examples(&earlier, &stage, &inputs, &measured, note)?;
         let history = RunHistory::new(&earlier, stage, fork, measured.copies);
-        let Inputs {
-            config,
-            text,
-            data,
-            record,
-        } = inputs;
+
         let prepared = PreparedRun {
             fingerprint,
-            config: Arc::new(config),
-            text,
-            data,
+            config: Arc::new(inputs.config),
+            text: inputs.text,
+            data: inputs.data,
             sft_schedule: examples,
             fixed_policies: Vec::new(),
             discard_previous: !options.resume,
@@ -130,7 +126,7 @@ pub fn run(
             caller: options.caller,
             earlier_programs: earlier.programs,
             history,
-            record: Some(record),
+            record: Some(inputs.record),
             stop_after: options.stop_after,
             required_model_digest: None,
         };

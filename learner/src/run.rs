@@ -97,7 +97,7 @@ impl LearnerRun {
                 // A crash before the first checkpoint is routine, and needs no warning.
                 if resume.step > train.checkpoint_every(0) {
                     reasons.push(format!(
-                        "none of the learner's checkpoints leads to version {}",
+                        "the learner has no checkpoints up to version {}",
                         resume.short()
                     ));
                 }
@@ -307,7 +307,7 @@ impl LearnerRun {
         if !self.fallback.is_empty() {
             let (reason, step) = (&self.fallback, self.version.step);
             warnings.push(format!(
-                "{reason}; the steps after {step} are trained again"
+                "{reason}; the steps after {step} are replayed from the journal"
             ));
         }
         warnings.retain(|warning| !warning.is_empty());

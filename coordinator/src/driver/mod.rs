@@ -235,16 +235,9 @@ pub(crate) fn drive(
         let longest = plan::longest_sequence(&prepared)?;
         let keep_workers = prepared.keep_workers;
         let services = prepared.bind().await?;
-        overwrite::make_room(&prepared, &folder)?;
-        records::inherit(&prepared, &folder).await?;
         let (results, mut received) = mpsc::unbounded_channel();
-        let (journal, mut resumed) = open_journal(&prepared, &folder, results.clone())?;
-        if let Some(digest) = prepared.required_model_digest.clone() {
-            resumed.restored.model_digest.get_or_insert(digest);
-        }
-        plan::check_time(&prepared.config, &resumed)?;
-        records::write(&prepared, &folder, &journal, &mut resumed).await?;
-        folder.create_dirs(&prepared.config)?;
+        let (journal, resumed) = open_run(&prepared, &folder, results.clone()).await?;
+
         let record = EndRecord::begin(&folder, &resumed);
         let failed = |error: &CoordinatorError| record.record_failed_start(&folder, error);
         let (status, reports) = watch::channel(Arc::new(v1::RunStatus::default()));
@@ -269,6 +262,7 @@ pub(crate) fn drive(
         let server = server.map_err(Into::into).inspect_err(failed)?;
         let run_dir = folder.path().to_owned();
         let _ = events.send(RunEvent::Bound { address, run_dir });
+
         let (exited, exits) = mpsc::unbounded_channel();
         let statuses = status.subscribe();
         let overwritten = OverwrittenRun::delete_after_first_step(
@@ -285,6 +279,7 @@ pub(crate) fn drive(
         let outcome = event_loop
             .run(&mut arrivals, &mut received, exits, shutdown.clone())
             .await;
+
         supervisor.expect_end();
         let uploader = event_loop.uploader.take();
         let tracker_tasks = event_loop.tracker_tasks.take();
@@ -300,6 +295,7 @@ pub(crate) fn drive(
         let unsaved =
             OptionFuture::from(uploader.map(|uploader| uploader.close(is_interrupted))).await;
         let summary = with_store(summary, unsaved.flatten(), first_failure(&mut received));
+
         stop.cancel();
         folder.forget_address();
         if let Some(tasks) = tracker_tasks {
@@ -313,6 +309,26 @@ pub(crate) fn drive(
         close(server).await;
         summary
     })
+}
+
+/// Prepares the folder of a new, forked or resumed run, and records this start in it.
+async fn open_run(
+    prepared: &PreparedRun,
+    folder: &RunFolder,
+    results: mpsc::UnboundedSender<TaskResult>,
+) -> Result<(Journal, ResumeState), CoordinatorError> {
+    overwrite::make_room(prepared, folder)?;
+    records::inherit(prepared, folder).await?;
+
+    let (journal, mut resumed) = open_journal(prepared, folder, results)?;
+    plan::check_time(&prepared.config, &resumed)?;
+    records::write(prepared, folder, &journal, &mut resumed).await?;
+    if let Some(digest) = prepared.required_model_digest.clone() {
+        resumed.restored.model_digest.get_or_insert(digest);
+    }
+
+    folder.create_dirs(&prepared.config)?;
+    Ok((journal, resumed))
 }
 
 /// Creates the state that the gRPC services share with the event loop.

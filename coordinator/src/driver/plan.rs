@@ -163,8 +163,12 @@ pub(super) fn probe(prepared: &PreparedRun) -> Vec<u32> {
     probe
 }
 
-/// Returns the digest of the adapter in `adapters/latest`, if there is one that can be read.
-fn saved_adapter(folder: &RunFolder) -> Option<[u8; 32]> {
+/// Returns the digest of the adapter in `adapters/latest`, if the run has a step of its own and the
+/// adapter can be read.
+fn saved_adapter(folder: &RunFolder, resumed: &ResumeState) -> Option<[u8; 32]> {
+    if resumed.tail.last()?.step <= resumed.inherited_steps {
+        return None;
+    }
     let weights = folder.adapters().join("latest").join(ADAPTER_WEIGHTS);
     std::fs::read(weights).ok().map(|bytes| sha256(&bytes))
 }
@@ -231,15 +235,7 @@ pub(super) fn plan(
             0
         },
         fixed_policies: fixed.map(|policy| policy.version).collect(),
-        saved_adapter: if resumed
-            .tail
-            .last()
-            .is_some_and(|last| last.step > resumed.inherited_steps)
-        {
-            saved_adapter(folder)
-        } else {
-            None
-        },
+        saved_adapter: saved_adapter(folder, resumed),
         episodes: config.has_environment() || prepared.caller_episode_tokens().is_some(),
         probe_tolerance: PROBE_TOLERANCE,
     }
