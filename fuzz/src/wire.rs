@@ -81,6 +81,7 @@ impl SchedulerHarness {
             prompt_tokens: 20.0,
             silence_timeout: Duration::from_secs(2),
             learner_gpus: vec![tina_model::DeviceName::Cuda(0)],
+            sft_steps: 0,
             offline_sft_steps: 0,
             steps: 3,
             groups_per_step: 2,

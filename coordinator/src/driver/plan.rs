@@ -189,6 +189,7 @@ pub(super) fn plan(
             .run
             .steps
             .min(prepared.stop_after.unwrap_or(u64::MAX)),
+        sft_steps: config.sft.steps,
         offline_sft_steps: prepared.sft_schedule.steps.len() as u64,
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,
@@ -281,5 +282,5 @@ pub(super) fn slots_of(config: &RunConfig, worker: &str) -> u32 {
         .enumerate()
         .find(|(index, _)| worker_id(*index) == worker)
         .and_then(|(_, section)| section.slots)
-        .unwrap_or(config.rollout.slots)
+        .unwrap_or_else(|| config.slots())
 }

@@ -5,7 +5,11 @@
 //! `max_staleness = n`, up to `n` further steps are sampled while the learner trains: with `v` steps
 //! done, steps up to `v + 1 + n`. This is AReaL's bound on started batches (arXiv 2505.24298,
 //! equation 3). The round of step `s` allows no version older than `s - 1 - n`, so no token is more
-//! than `n` versions stale when it is trained on.
+//! than `n` versions stale when it is trained on. Nor does an RL step allow a version from before the
+//! end of SFT, so the pipeline fills only then.
+//!
+//! An evaluation leaves the pipeline full: the steps in flight are sampled along with it, in the same
+//! passes. The learner waits, because a worker can't sample with two adapters at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -135,17 +139,19 @@ impl Scheduler {
         if id.purpose() == Purpose::Train && !self.may_sample(id.step()) {
             return false;
         }
-        let staleness = id.base_step().saturating_sub(self.done.steps());
-        let in_turn = match (id.purpose(), self.plan.max_staleness) {
-            (Purpose::Eval, _) => self.is_synced(),
-            (Purpose::Train, 0) => {
-                // SFT steps on existing targets need no worker.
-                let is_sft = id.step() <= self.plan.offline_sft_steps;
-                (is_sft || self.is_synced()) && !self.done.eval_is_due(&self.plan)
-            }
-            (Purpose::Train, _) => true,
-        };
-        in_turn && staleness <= self.plan.max_staleness
+        if id.purpose() == Purpose::Eval {
+            return self.is_synced();
+        }
+        if self.done.steps() < self.plan.oldest_version(id.step()) {
+            return false;
+        }
+
+        let eval_is_due = self.done.eval_is_due(&self.plan);
+        if id.step() <= self.plan.offline_sft_steps {
+            // SFT steps on existing targets need no worker.
+            return !eval_is_due;
+        }
+        self.plan.max_staleness > 0 || (self.is_synced() && !eval_is_due)
     }
 
     pub(super) fn open_rounds(&mut self) {
@@ -173,7 +179,7 @@ impl Scheduler {
         let admits = match (id.purpose(), self.plan.max_staleness) {
             (Purpose::Eval, _) => AllowedVersions::Exactly(version),
             (Purpose::Train, 0) => AllowedVersions::Exactly(self.done.base_version(id)?),
-            (Purpose::Train, n) => AllowedVersions::Since(id.base_step().saturating_sub(n)),
+            (Purpose::Train, _) => AllowedVersions::Since(self.plan.oldest_version(id.step())),
         };
         let shape = RoundShape::new(&self.plan, id);
         let mut round = Round::new(id, admits, shape.clone(), self.now);

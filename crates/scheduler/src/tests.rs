@@ -18,6 +18,7 @@ pub(super) fn version(step: u64) -> Version {
 
 pub(super) fn plan() -> SchedulerPlan {
     SchedulerPlan {
+        sft_steps: 0,
         offline_sft_steps: 0,
         steps: 2,
         groups_per_step: 2,

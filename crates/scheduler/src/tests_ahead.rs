@@ -106,6 +106,46 @@ fn as_many_steps_are_sampled_ahead_as_the_staleness_allows() {
 }
 
 #[test]
+fn rl_is_sampled_only_once_sft_has_ended() {
+    let mut bench = Bench::one_worker(SchedulerPlan {
+        sft_steps: 2,
+        ..ahead(3)
+    });
+    assert_eq!(bench.steps_handed(), [1, 2]);
+    for step in [1, 2] {
+        bench.step_is_sampled(step, 0, &[version(0)], [0.0, 1.0]);
+        bench.step_is_learned(step);
+        assert!(bench.steps_handed().is_empty(), "after step {step}");
+    }
+
+    // A worker that still holds an adapter from the middle of SFT gets nothing.
+    bench.loads(0, version(1), &[-1.0, -2.0]);
+    assert!(bench.steps_handed().is_empty());
+    bench.loads(0, version(2), &[-1.0, -2.0]);
+    assert_eq!(bench.steps_handed(), [3, 4, 5, 6]);
+}
+
+#[test]
+fn workers_load_no_adapter_during_sft_on_existing_targets() {
+    let mut bench = Bench::new(SchedulerPlan {
+        sft_steps: 3,
+        offline_sft_steps: 3,
+        ..ahead(4)
+    });
+    let is_load = |command: &Command| matches!(command, Command::LoadAdapter { .. });
+    bench.worker_joins(0, 16, "cpu-x");
+    bench.learner_joins();
+    for step in 1..3 {
+        assert_eq!(bench.batch_sent(), Some(step));
+        assert!(!bench.commands.iter().any(is_load), "before step {step}");
+        bench.step_is_learned(step);
+    }
+    bench.step_is_learned(3);
+    bench.loads(0, version(3), &[-1.0, -2.0]);
+    assert_eq!(bench.steps_handed(), [4, 5, 6]);
+}
+
+#[test]
 fn batches_are_learned_in_order_whichever_is_sampled_first() {
     let mut bench = Bench::one_worker(ahead(2));
     bench.step_is_sampled(2, 0, &[version(0)], [0.0, 1.0]);

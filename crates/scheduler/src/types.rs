@@ -12,7 +12,9 @@ use crate::address::{Address, StreamId};
 #[derive(Clone, Debug, Default)]
 pub struct SchedulerPlan {
     pub steps: u64,
-    /// The number of initial SFT steps on existing targets. Nothing is sampled for them.
+    /// The number of SFT steps before RL begins.
+    pub sft_steps: u64,
+    /// The number of those that train on existing targets. Nothing is sampled for them.
     pub offline_sft_steps: u64,
     pub groups_per_step: u32,
     pub samples_per_group: u32,
@@ -92,6 +94,20 @@ impl SchedulerPlan {
         match purpose {
             Purpose::Train => self.max_tokens,
             Purpose::Eval => self.eval_max_tokens,
+        }
+    }
+
+    /// Returns the step of the oldest policy version whose samples `step` may train on. SFT changes
+    /// the policy far more than a few RL steps do, so RL admits no version from before its end.
+    pub(crate) fn oldest_version(&self, step: u64) -> u64 {
+        let base = step.saturating_sub(1);
+        let oldest = base.saturating_sub(self.max_staleness);
+        if step <= self.offline_sft_steps {
+            base
+        } else if step > self.sft_steps {
+            oldest.max(self.sft_steps)
+        } else {
+            oldest
         }
     }
 

@@ -432,7 +432,10 @@ impl Simulation {
             batch.len(),
             (plan.groups_of(version.step + 1) * plan.samples_per_group) as usize
         );
-        let oldest = version.step.saturating_sub(plan.max_staleness);
+        let mut oldest = version.step.saturating_sub(plan.max_staleness);
+        if version.step >= plan.sft_steps {
+            oldest = oldest.max(plan.sft_steps);
+        }
         for scored in batch {
             let sampled = scored.versions();
             let fine = sampled

@@ -36,7 +36,7 @@ pub(super) struct World {
 }
 
 fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
-    SchedulerPlan {
+    let plan = SchedulerPlan {
         steps: rng.random_range(2..6),
         groups_per_step: rng.random_range(1..9),
         samples_per_group: rng.random_range(1..9),
@@ -70,8 +70,15 @@ fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
         saved_adapter: None,
         episodes: false,
         probe_tolerance: 0.1,
+        sft_steps: 0,
         offline_sft_steps: rng.random_range(0..3),
-    }
+    };
+    // Without steps on existing targets, some runs begin with SFT on their own samples.
+    let sft_steps = match plan.offline_sft_steps {
+        0 => plan.steps % 3,
+        steps => steps,
+    };
+    SchedulerPlan { sft_steps, ..plan }
 }
 
 /// Returns the scheduler settings for a standalone evaluation, which has a fixed list of adapters
@@ -85,6 +92,7 @@ fn evaluation(plan: SchedulerPlan) -> SchedulerPlan {
         eval_examples: plan.eval_examples + 1,
         eval_every: 1,
         max_staleness: 0,
+        sft_steps: 0,
         offline_sft_steps: 0,
         fixed_policies: (0..=plan.steps).map(version).collect(),
         ..plan
