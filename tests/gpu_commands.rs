@@ -169,6 +169,59 @@ fn slow_the_walkthrough_of_the_cluster_passes_on_two_gpus() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_two_pipelined_gpus_survive_the_loss_of_either_process() {
+    let bench = repository();
+    let command = commands(SCALING_PAGE, "up deploy/two-gpus.toml")[0];
+    // Each sequence is a micro-batch, so that both ranks have work in every step.
+    let command = format!(
+        "{command} --set learner.micro_batch_tokens=16 --set run.max_steps_without_signal=0"
+    );
+    let mut up = start(&bench, &command, "paper", 1_000_000);
+    let shares = || {
+        let log = fs::read_to_string(bench.path("runs/paper/logs/learner-rank-1.log"));
+        log.unwrap_or_default()
+            .matches("share of a gradient")
+            .count()
+    };
+
+    for victim in [Some("learner-rank"), Some("learner"), None] {
+        let (step, earlier_shares) = (up.wait_for_step(1).step, shares());
+        up.wait_for("both ranks and both workers at work", |status| {
+            let mut later_steps = status.tail.iter().filter(|record| record.step > step + 1);
+            later_steps.any(|record| record.workers.len() == 2) && shares() > earlier_shares
+        });
+        let processes =
+            ["learner", "learner-rank", "rollout-worker"].map(|role| up.pids(role).len());
+        assert_eq!(processes, [1, 1, 0]);
+        if let Some(role) = victim {
+            up.kill(role);
+            up.wait_for_step(step + 1);
+        }
+    }
+
+    up.signal("INT");
+    up.finish().summary_of_stopped();
+    let groups = bench.consumed("paper");
+    assert_eq!(groups.len(), 2 * bench.steps("paper").len());
+    assert!(groups.iter().all(|(_, _, completions)| *completions == 2));
+    assert!((1..=4).contains(&bench.staleness("paper")));
+    bench.assert_no_gpu_faults();
+}
+
+#[test]
+fn the_config_for_two_gpus_runs_on_one_with_the_device_option_alone() {
+    let bench = repository();
+    let line = format!(
+        "tina up deploy/two-gpus.toml --device cuda:0 --json --set data.source=problems.jsonl {SMALL} --set run.steps=1"
+    );
+    let mut shell = typed(&bench, &line);
+    shell.env("TINA_GPU_EMULATOR_GPUS", "1");
+    let ended = Bench::launch(shell, bench.path("runs/two-gpus")).finish();
+    assert_eq!(ended.summary()["steps"], 1);
+}
+
+#[test]
 fn roles_join_a_coordinator_as_documented() {
     let bench = repository();
     let mut up = start(

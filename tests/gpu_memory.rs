@@ -25,9 +25,9 @@ const PROMPT: usize = 34;
 
 /// Returns the minimum GPU memory in the run's memory plan, without the driver overhead, which the
 /// emulator doesn't have.
-fn least(bench: &Bench) -> usize {
-    let sets = SETS.into_iter().chain(["run.name=planned"]);
-    let sets: Vec<String> = sets.map(str::to_owned).collect();
+fn least(bench: &Bench, more: &[&str]) -> usize {
+    let sets = [&SETS, more, &["run.name=planned"]].concat();
+    let sets: Vec<String> = sets.into_iter().map(str::to_owned).collect();
     let config = load_config(&bench.path("run.toml"), &sets).unwrap();
     let model = open_text(&config.model.source.parse().unwrap()).unwrap();
     let longest = PROMPT + config.max_tokens() as usize;
@@ -44,14 +44,15 @@ fn least(bench: &Bench) -> usize {
 
 /// Trains with long completions on a GPU of the given size, and returns the result and the
 /// learner's log.
-fn up(bench: &Bench, megabytes: usize) -> (Ended, String) {
+fn up(bench: &Bench, megabytes: usize, more: &[&str]) -> (Ended, String) {
     let name = format!("on-{megabytes}");
     let card = bench.path(&name).display().to_string();
     let environment = [
         ("TINA_GPU_EMULATOR_MB", &*megabytes.to_string()),
         ("TINA_GPU_EMULATOR_CARD", &card),
     ];
-    let sets = SETS.map(|set| ["--set", set]).concat();
+    let sets = SETS.iter().chain(more).flat_map(|set| ["--set", set]);
+    let sets: Vec<&str> = sets.collect();
     let ended = bench.up_with(&name, &sets, &environment).finish();
     let log = bench.path(&format!("runs/{name}/logs/learner.log"));
     (ended, fs::read_to_string(log).unwrap())
@@ -66,11 +67,28 @@ fn slow_sampling_and_learning_have_the_same_memory_in_turns() {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);
     // The memory plan must be sufficient without overestimating by much.
-    let planned = least(&bench) >> 20;
+    let planned = least(&bench, &[]) >> 20;
     assert!((MEGABYTES..2 * MEGABYTES).contains(&planned), "{planned}");
-    let (ended, log) = up(&bench, MEGABYTES);
+    let (ended, log) = up(&bench, MEGABYTES, &[]);
     assert_eq!(ended.summary()["steps"], 2);
     // There was no out-of-memory retry.
+    assert!(!log.contains("WARN"), "{log}");
+    bench.assert_no_gpu_faults();
+}
+
+/// The worker holds the KV cache of the next steps through each update, so it must leave room for that.
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_pipelined_run_fits_the_memory_that_is_planned() {
+    let pipelined = [
+        "algorithm.max_staleness=1",
+        "algorithm.completions_per_prompt=4",
+    ];
+    let bench = Bench::new();
+    bench.write_model(FOR_GPUS);
+    let megabytes = least(&bench, &pipelined).div_ceil(1 << 20);
+    let (ended, log) = up(&bench, megabytes, &pipelined);
+    assert_eq!(ended.summary()["steps"], 2);
     assert!(!log.contains("WARN"), "{log}");
     bench.assert_no_gpu_faults();
 }
@@ -79,7 +97,7 @@ fn slow_sampling_and_learning_have_the_same_memory_in_turns() {
 fn a_gpu_that_is_too_small_is_named_with_what_helps() {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);
-    let (ended, log) = up(&bench, 2);
+    let (ended, log) = up(&bench, 2, &[]);
     assert_eq!(ended.status, Some(1), "{log}");
     assert!(
         ended.stderr.contains("tina check CONFIG --gpu"),

@@ -38,7 +38,7 @@ use tina_proto::v1::{
     LearnerStop, LearnerWelcome, PolicyVersion, RunSpec, StepResult, learner_command::Command,
     learner_message::Message,
 };
-use tina_trainer::Progress;
+use tina_trainer::{Progress, Updates};
 use tokio::{
     task::JoinHandle,
     time::{Instant, timeout},
@@ -71,6 +71,8 @@ pub struct LearnerOptions {
     pub give_up_after: Duration,
     /// The options for the port on which other data-parallel ranks connect.
     pub listen: ListenOptions,
+    /// Every step runs through this, so that a rollout worker in this process pauses for it.
+    pub updates: Updates,
 }
 
 impl LearnerOptions {
@@ -84,6 +86,7 @@ impl LearnerOptions {
             state_dir: None,
             give_up_after: Duration::from_secs(120),
             listen: ListenOptions::default(),
+            updates: Updates::default(),
         }
     }
 }
@@ -114,7 +117,6 @@ pub async fn run(
         task: None,
         saving: None,
         progress: Progress::default(),
-        operations: OperationCounter::default(),
         activity: LearnerHeartbeat::default(),
         batch: None,
         replay_config: None,
@@ -154,7 +156,6 @@ struct Learner {
     /// The checkpoint that is being written, if there is one.
     saving: Option<JoinHandle<SaveResult>>,
     progress: Progress,
-    operations: OperationCounter,
     /// The status that is reported in heartbeats. The step's progress is added when a heartbeat is
     /// sent.
     activity: LearnerHeartbeat,
@@ -197,7 +198,7 @@ impl Learner {
         if self.activity.phase != LOADING
             && let Some(task) = self.task.take()
         {
-            match wait_unless_hung(task, &self.operations).await {
+            match wait_unless_hung(task, self.options.updates.operations()).await {
                 Some(computed) => self.run = computed?.0,
                 None => {
                     warn!("the cancelled step makes no progress; exiting without a new checkpoint")
@@ -342,11 +343,11 @@ impl Learner {
     fn learn(&mut self, batch: Batch) {
         self.set_activity(LEARNING, batch.version.step + 1);
         let progress = self.progress.clone();
-        let operations = self.operations.clone();
+        let updates = self.options.updates.clone();
         let replay_config = self.replay_config.take();
         self.task = self.run.take().map(|mut run| {
             run_blocking(move || {
-                let result = operations.count(|| match replay_config {
+                let result = updates.run(|| match replay_config {
                     Some(config) => run.replay(&batch, config, &progress),
                     None => run.step(&batch, &progress),
                 });
@@ -369,7 +370,7 @@ impl Learner {
         Message::Heartbeat(LearnerHeartbeat {
             done,
             total,
-            operations_total: self.operations.total(),
+            operations_total: self.options.updates.operations().total(),
             ..self.activity.clone()
         })
     }

@@ -169,6 +169,8 @@ def async_grpo_keys(args: AsyncGRPOConfig) -> Keys:
         "algorithm.loss": "dapo",
         "algorithm.advantage": "group",
         "algorithm.max_staleness": args.max_staleness,
+        # TRL clips the ratio to the policy that sampled, without Tina's default correction for staleness.
+        "algorithm.importance": "none",
         "algorithm.clip_low": args.epsilon,
         "algorithm.clip_high": args.epsilon if args.epsilon_high is None else args.epsilon_high,
     }

@@ -87,7 +87,7 @@ fn load(
     info!(device = %options.device, "loading the model");
     let plan = check::run_plan(&run, &model.text.config).map_err(WorkerError::Spec)?;
     let dtype = config.model.dtype;
-    let decoder = if options.with_learner {
+    let decoder = if options.colocated.is_some() {
         Decoder::load_shared(&model, options.device, dtype)?
     } else {
         let load_options = LoadOptions {
@@ -125,15 +125,17 @@ fn load(
         } else {
             Vec::new()
         },
-        // A colocated learner reports the same warning.
-        warning: if options.with_learner {
+        // A colocated learner reports the same warning, but its other ranks report none.
+        warning: if options.colocated.is_some() && options.device == config.learner.device {
             String::new()
         } else {
             decoder.device_warning()
         },
     };
     let engine = Engine::new(Arc::clone(&decoder), engine_options)?;
-    let engine = EngineThread::start(engine).map_err(|error| engine_gone(&error.to_string()))?;
+    let updates = options.colocated.clone().unwrap_or_default();
+    let engine = EngineThread::start_with_pauses(engine, updates.running())
+        .map_err(|error| engine_gone(&error.to_string()))?;
     let loader = AdapterLoader {
         decoder,
         plan: plan.clone(),
@@ -142,7 +144,7 @@ fn load(
 }
 
 /// The default KV cache limit: half of the free memory on a CPU or with PyTorch, and else all of it. If other
-/// processes of the run share the GPU, their planned memory is left free.
+/// processes of the run share the GPU, or training is pipelined on it, the planned memory is left free.
 fn kv_bytes(
     config: &RunConfig,
     decoder: &Decoder,
@@ -154,6 +156,10 @@ fn kv_bytes(
         return Ok(free.map(|bytes| bytes / 2));
     };
     let mut config = config.clone();
+    if !options.is_supervised {
+        // Whatever the config says, a worker that was started manually has a process of its own.
+        config.rollout.share_model = false;
+    }
     let workers = &mut config.rollout.workers;
     if !host::is_loopback_url(&options.coordinator.url) {
         // The coordinator is remote, so the devices in the config belong to another machine.
@@ -169,7 +175,7 @@ fn kv_bytes(
         });
     }
     let plan = GpuPlan::new(&config, decoder.config(), options.device, longest)?;
-    if plan.processes == 1 {
+    if !plan.splits_memory() {
         return Ok(free);
     }
     let planned = plan.kv_bytes(total);

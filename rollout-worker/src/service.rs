@@ -28,6 +28,7 @@ use tina_proto::v1::{
     worker_command::Command, worker_message::Message,
 };
 use tina_sampler::{EngineThread, Event, Gauges};
+use tina_trainer::Updates;
 use tokio::{
     sync::Notify,
     task::{JoinHandle, JoinSet},
@@ -53,9 +54,9 @@ pub struct WorkerOptions {
     pub device: DeviceName,
     /// How many sequences are sampled at a time. `None` leaves that to the coordinator's config.
     pub slots: Option<u32>,
-    /// Whether the run's learner is colocated in this process. The two then share one copy of the
-    /// model.
-    pub with_learner: bool,
+    /// The updates of the learner or rank that is colocated in this process, if there is one. The
+    /// two then share one copy of the model, and sampling pauses for each update.
+    pub colocated: Option<Updates>,
     /// A copy of the run's model to use instead of `model.source`.
     pub model: Option<ModelSource>,
     /// Whether the coordinator has started this worker, and restarts it if it exits.
@@ -73,7 +74,7 @@ impl WorkerOptions {
             worker_id: worker_id.into(),
             device: DeviceName::Cpu,
             slots: None,
-            with_learner: false,
+            colocated: None,
             model: None,
             is_supervised: false,
             give_up_after: Duration::from_secs(120),
@@ -249,6 +250,11 @@ impl Worker {
         let (then, before) = std::mem::replace(&mut self.last_heartbeat, now);
         let seconds = (now.0 - then).as_secs_f64();
         let sampled = tokens_total.saturating_sub(before) as f64;
+
+        // A worker that pauses for an update isn't stuck for as long as the update advances.
+        let colocated = self.options.colocated.as_ref();
+        let update_operations = colocated.map_or(0, |updates| updates.operations().total());
+
         self.state.heartbeat(WorkerHeartbeat {
             slots_used: gauges.slots_used.load(Ordering::Relaxed),
             queued: gauges.queued.load(Ordering::Relaxed),
@@ -258,7 +264,7 @@ impl Worker {
             draft_tokens_total: gauges.draft_tokens.load(Ordering::Relaxed),
             accepted_tokens_total: gauges.accepted_tokens.load(Ordering::Relaxed),
             passes_total: gauges.passes.load(Ordering::Relaxed),
-            operations_total: gauges.operations.total(),
+            operations_total: gauges.operations.total() + update_operations,
             running: gauges.running(),
             pass_cost: engine.pass_cost(),
             tokens_total,

@@ -2,20 +2,14 @@
 
 use std::path::PathBuf;
 
-use futures::{
-    FutureExt as _, TryFutureExt as _,
-    future::{OptionFuture, select},
-    join,
-};
-use tina_learner::{LearnerError, LearnerOptions};
+use tina_learner::LearnerOptions;
 use tina_net::{
     auth::Role,
     listener::{ListenOptions, ServerTls},
 };
 use tina_rollout_worker::WorkerOptions;
-use tokio::sync::Notify;
 
-use super::rollout_worker;
+use super::colocation::{self, Shutdown};
 use crate::{Failure, connection, shutdown};
 
 /// Join a run as its learner, from any machine
@@ -63,34 +57,17 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let worker = match &args.rollout_worker {
         Some(id) => Some(WorkerOptions {
             device: join.device,
-            with_learner: true,
+            colocated: Some(options.updates.clone()),
             is_supervised: true,
             give_up_after: join.reconnect.timeout(),
             ..WorkerOptions::new(join.client_options(Role::Worker).await?, id)
         }),
         None => None,
     };
-    shutdown::watched(join.exit_with_parent, async |shutdown| {
-        // If either the learner or the rollout worker in this process fails, the other is asked to
-        // stop and is awaited, so that the learner can save a checkpoint.
-        let failed = Notify::new();
-        let shutdown = select(shutdown, Box::pin(failed.notified()))
-            .map(drop)
-            .shared();
-        let learner =
-            tina_learner::run(options, shutdown.clone()).inspect_err(|_| failed.notify_one());
-        let worker = worker.map(|options| tina_rollout_worker::run(options, shutdown.clone()));
-        let worker = worker.map(|worker| worker.inspect_err(|_| failed.notify_one()));
-        match join!(learner, OptionFuture::from(worker)) {
-            (Ok(()) | Err(LearnerError::Stopped(_)), Some(Err(error))) => {
-                Err(rollout_worker::failure(error))
-            }
-            (Err(error @ LearnerError::Stopped(_)), _) => {
-                eprintln!("{error}");
-                Err(shutdown::Stopped.into())
-            }
-            (learned, _) => Ok(learned?),
-        }
+
+    let learner = async |shutdown: Shutdown<'_>| tina_learner::run(options, shutdown).await;
+    shutdown::watched(join.exit_with_parent, |shutdown| {
+        colocation::run(learner, worker, shutdown)
     })
     .await
 }

@@ -6,8 +6,10 @@ use tina_device::DeviceName;
 
 use tina_learner::ranks::{ADDRESS_FILE, Rank0, RankOptions};
 use tina_net::{auth::Role, client::ClientOptions};
+use tina_rollout_worker::WorkerOptions;
 use tina_run_state::attempt;
 
+use super::colocation::{self, Shutdown};
 use crate::{
     Failure,
     connection::{Credentials, Reconnect},
@@ -39,6 +41,13 @@ pub(crate) struct Args {
     /// Join only the run with this id
     #[arg(long, value_name = "ID", hide = true)]
     run_id: Option<String>,
+    /// Also run a rollout worker with this id, sharing the model's weights. The token must be the
+    /// cluster's secret
+    #[arg(long, value_name = "ID", hide = true, requires = "worker_coordinator")]
+    rollout_worker: Option<String>,
+    /// Address of the coordinator, for --rollout-worker
+    #[arg(long, value_name = "URL", hide = true)]
+    worker_coordinator: Option<String>,
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -62,8 +71,26 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let mut options = RankOptions::new(rank0, client, id);
     options.device = args.device;
     options.give_up_after = args.reconnect.timeout();
+
+    let worker = colocated_worker(args, &options)?;
+    let rank = async |shutdown: Shutdown<'_>| tina_learner::ranks::run(options, shutdown).await;
     shutdown::watched(args.exit_with_parent, |shutdown| {
-        tina_learner::ranks::run(options, shutdown)
+        colocation::run(rank, worker, shutdown)
     })
     .await
+}
+
+fn colocated_worker(args: &Args, rank: &RankOptions) -> Result<Option<WorkerOptions>, Failure> {
+    let (Some(id), Some(url)) = (&args.rollout_worker, &args.worker_coordinator) else {
+        return Ok(None);
+    };
+    let mut client = args.credentials.client_options(url, Role::Worker)?;
+    client.run_id.clone_from(&args.run_id);
+    Ok(Some(WorkerOptions {
+        device: rank.device,
+        colocated: Some(rank.updates.clone()),
+        is_supervised: true,
+        give_up_after: rank.give_up_after,
+        ..WorkerOptions::new(client, id)
+    }))
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod certs;
 pub(crate) mod check;
+mod colocation;
 pub(crate) mod completions;
 pub(crate) mod control;
 pub(crate) mod data;

@@ -57,19 +57,23 @@ pub(super) fn processes(
         secret,
     };
     let mut processes = Vec::new();
-    let mut sharing = None;
+    let mut colocated = Vec::new();
     if prepared.trains() {
-        sharing = config.colocated_worker();
-        processes.push(launch.learner(url, sharing)?);
-        let run = folder.path().to_string_lossy();
-        for (device, rank) in config.rank_devices().into_iter().zip(1..) {
-            let id = format!("learner-rank-{rank}");
-            let args = ["learner-rank", "--run", &run, "--id", &id];
-            processes.push(launch.process(Role::Learner, &id, device, &args)?);
+        colocated = config.colocated_workers();
+        for (rank, device) in config.learner_devices().into_iter().enumerate() {
+            let mut process = match rank {
+                0 => launch.learner(url)?,
+                _ => launch.rank(rank, device, url)?,
+            };
+            if let Some(worker) = colocated[rank] {
+                launch.add_worker(&mut process, worker);
+            }
+            processes.push(process);
         }
     }
+
     let workers = config.rollout.workers.iter().enumerate();
-    for (index, worker) in workers.filter(|(index, _)| Some(*index) != sharing) {
+    for (index, worker) in workers.filter(|(index, _)| !colocated.contains(&Some(*index))) {
         let id = worker_id(index);
         let args = ["rollout-worker", "--coordinator", url, "--id", &id];
         processes.push(launch.process(Role::Worker, &id, worker.device, &args)?);
@@ -78,9 +82,7 @@ pub(super) fn processes(
 }
 
 impl Launch<'_> {
-    /// Describes the learner process. `sharing` is the index of a rollout worker to colocate in the
-    /// same process, if any.
-    fn learner(&self, url: &str, sharing: Option<usize>) -> Result<ProcessSpec, ServiceError> {
+    fn learner(&self, url: &str) -> Result<ProcessSpec, ServiceError> {
         let learner = &self.config.learner;
         let cluster = &self.config.cluster;
         let mut args = vec!["learner", "--coordinator", url];
@@ -96,17 +98,30 @@ impl Launch<'_> {
                 args.push("--ranks-insecure");
             }
         }
-        let worker = sharing.map(worker_id);
-        if let Some(worker) = &worker {
-            args.extend(["--rollout-worker", worker]);
-        }
-        let mut process = self.process(Role::Learner, "learner", learner.device, &args)?;
-        if worker.is_some() {
-            // The process acts as both learner and worker, so it gets the shared secret and derives
-            // both access tokens from it.
-            process.token = self.secret.map(str::to_owned);
-        }
-        Ok(process)
+        self.process(Role::Learner, "learner", learner.device, &args)
+    }
+
+    fn rank(
+        &self,
+        rank: usize,
+        device: DeviceName,
+        url: &str,
+    ) -> Result<ProcessSpec, ServiceError> {
+        let run = self.folder.path().to_string_lossy();
+        let id = format!("learner-rank-{rank}");
+        let mut args = vec!["learner-rank", "--run", &run, "--id", &id];
+        // Only a colocated worker connects to the coordinator.
+        args.extend(["--worker-coordinator", url]);
+        self.process(Role::Learner, &id, device, &args)
+    }
+
+    /// Colocates the rollout worker with this index in the process of a learner rank.
+    fn add_worker(&self, process: &mut ProcessSpec, index: usize) {
+        let option = "--rollout-worker".to_owned();
+        process.args.extend([option, worker_id(index)]);
+        // The process acts as both learner and worker, so it gets the shared secret and derives
+        // both access tokens from it.
+        process.token = self.secret.map(str::to_owned);
     }
 
     /// Describes one local process. `args` is its subcommand and options, to which this function

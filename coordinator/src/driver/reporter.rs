@@ -284,13 +284,13 @@ impl Reporter {
         (counters.elapsed_seconds >= limit).then_some(key)
     }
 
-    /// Returns the median duration of the recent steps, or 0 if there are none. A mean would treat
-    /// one outage as if it happened in every step.
     fn step_seconds(&self) -> f64 {
-        let last = self.tail.iter().rev().take(ESTIMATE);
-        let mut seconds: Vec<f64> = last.map(|record| record.seconds_total).collect();
-        seconds.sort_by(f64::total_cmp);
-        seconds.get(seconds.len() / 2).copied().unwrap_or(0.0)
+        let seconds: Vec<f64> = self
+            .tail
+            .iter()
+            .map(|record| record.seconds_total)
+            .collect();
+        typical_step_seconds(&seconds, self.config.algorithm.max_staleness)
     }
 
     /// Estimates the seconds needed for `steps` steps and one evaluation from the recent steps.
@@ -415,6 +415,20 @@ impl Reporter {
     }
 }
 
+/// Returns the median duration of the recent steps, or 0 if there are none. A mean would treat one
+/// outage as if it happened in every step.
+///
+/// Steps that are sampled together end in a burst, whose first step has all the sampling time. So
+/// the median is taken over the means of as many steps as are in flight.
+fn typical_step_seconds(seconds: &[f64], max_staleness: u64) -> f64 {
+    let in_flight = (max_staleness as usize + 1).min(seconds.len().max(1));
+    let bursts = seconds.rchunks_exact(in_flight).take(ESTIMATE);
+    let mut sums: Vec<f64> = bursts.map(|burst| burst.iter().sum()).collect();
+    sums.sort_by(f64::total_cmp);
+    sums.get(sums.len() / 2)
+        .map_or(0.0, |sum| sum / in_flight as f64)
+}
+
 fn log_step(record: &v1::StepRecord) {
     let result = if has_completions(record) {
         format!(
@@ -437,4 +451,22 @@ fn log_evaluation(record: &v1::EvalRecord) {
         None => format!("accuracy {:.1} %", 100.0 * record.accuracy),
     };
     tracing::info!("evaluation after step {}: {result}", record.step);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_of_a_step_includes_the_sampling_before_a_burst_and_no_outage() {
+        assert_eq!(typical_step_seconds(&[], 4), 0.0);
+        assert_eq!(typical_step_seconds(&[2.0, 900.0, 2.0], 0), 2.0);
+        assert_eq!(typical_step_seconds(&[50.0, 4.0], 4), 27.0);
+
+        let mut bursts = [54.0, 4.0, 4.0, 4.0, 4.0].repeat(4);
+        bursts[6] = 900.0;
+        for steps in 15..=20 {
+            assert_eq!(typical_step_seconds(&bursts[..steps], 4), 14.0);
+        }
+    }
 }

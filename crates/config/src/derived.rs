@@ -1,7 +1,7 @@
-//! Keys whose defaults depend on the model. This crate never opens a model, so the coordinator
-//! computes the values and passes them in.
+//! Keys whose defaults depend on other keys, or on the model. This crate never opens a model, so the
+//! coordinator computes those values and passes them in.
 
-use super::RunConfig;
+use super::{AlgorithmSection, Importance, RunConfig};
 
 /// The default maximum completion length in tokens. It applies until a default has been derived
 /// from the model.
@@ -16,6 +16,18 @@ pub struct Derived {
     pub lr: f64,
     /// The default of `sampling.max_tokens`.
     pub max_tokens: u32,
+}
+
+impl AlgorithmSection {
+    /// Returns the correction for off-policy tokens. Stale samples need one, or else clipping would
+    /// count the updates since they were sampled against the present one.
+    pub fn importance(&self) -> Importance {
+        match self.importance {
+            Some(importance) => importance,
+            None if self.max_staleness > 0 => Importance::Token,
+            None => Importance::None,
+        }
+    }
 }
 
 impl RunConfig {

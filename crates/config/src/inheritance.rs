@@ -69,13 +69,22 @@ pub fn without_keys<'a>(config: &str, keys: impl Iterator<Item = &'a String>) ->
 }
 
 impl RunConfig {
-    /// Returns the config as TOML, without the keys of evaluations and rewards whose values follow from
-    /// other keys. A fork derives them anew, so `eval.max_tokens` follows another `sampling.max_tokens`.
+    /// Returns the config as TOML, without the keys whose values follow from other keys. A fork derives
+    /// them anew, so `eval.max_tokens` follows another `sampling.max_tokens`, and `algorithm.importance`
+    /// another `algorithm.max_staleness`.
     pub fn to_toml_without_derived(&self) -> String {
         let mut table: Table = self.to_toml().parse().unwrap_or_default();
         let Some(expected) = resolved(&table) else {
             return self.to_toml();
         };
+
+        let mut without = table.clone();
+        if let Some(Value::Table(algorithm)) = without.get_mut("algorithm") {
+            algorithm.remove("importance");
+        }
+        if resolved(&without).as_ref() == Some(&expected) {
+            table = without;
+        }
 
         for index in 0..derivable_sections(&mut table).len() {
             let keys: Vec<String> = derivable_sections(&mut table)[index]
@@ -120,6 +129,29 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+
+    #[test]
+    fn a_fork_that_turns_on_staleness_gets_the_correction_and_a_resumed_run_keeps_its_own() {
+        let parse = |text: &str, set: &str| {
+            RunConfig::parse(text, "t", Path::new("/"), &[set.to_owned()], |_, _| ()).unwrap()
+        };
+        let text = "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'arithmetic:add1'\n\
+                    reward = [{kind = 'numeric'}]\n";
+        let importance = |stored: &str, set| parse(stored, set).algorithm.importance().as_str();
+        let stale = "algorithm.max_staleness=4";
+
+        let parent = parse(text, "algorithm.max_staleness=0");
+        assert_eq!(importance(text, stale), "token");
+        assert_eq!(
+            importance(&parent.to_toml_without_derived(), stale),
+            "token"
+        );
+        assert_eq!(importance(&parent.to_toml(), stale), "none");
+
+        let uncorrected = parse(&format!("{text}algorithm.importance = 'none'"), stale);
+        let inherited = uncorrected.to_toml_without_derived();
+        assert_eq!(importance(&inherited, "algorithm.max_staleness=2"), "none");
+    }
 
     #[test]
     fn derived_keys_follow_a_new_token_limit_and_chosen_ones_stay() {

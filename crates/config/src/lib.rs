@@ -15,7 +15,7 @@
 //! - `differences`: the settings that tell several runs apart. `changes`: those that a resumed or
 //!   forked run has changed. `inheritance`: those that a fork takes from its parent.
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
-//! - `paths`: where input files are looked for.
+//! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
 //! - `programs`: the files of reward programs and environments. `release`: whether two roles run
 //!   the same build.
 //! - `wire`: conversions to the types of other crates. `grammar`: the constraint for constrained
@@ -32,6 +32,7 @@ mod grammar;
 mod inheritance;
 mod migration;
 mod paths;
+mod placement;
 mod programs;
 mod reference;
 mod release;
@@ -44,7 +45,6 @@ mod tests;
 mod wire;
 
 use std::path::{Path, PathBuf};
-use tina_device::DeviceName;
 use tina_reply::ReasoningMode;
 
 pub use changes::SettingChange;
@@ -383,44 +383,6 @@ impl RunConfig {
         Some((file("pem"), file("key")))
     }
 
-    /// Returns the devices of the learner's data-parallel ranks from rank 1 on, as far as they are
-    /// on the learner's machine.
-    pub fn rank_devices(&self) -> Vec<DeviceName> {
-        let learner = &self.learner;
-        let others = learner.ranks.saturating_sub(1);
-        let following = || (1..=others).map(|rank| learner.device.plus(rank)).collect();
-        learner.rank_devices.clone().unwrap_or_else(following)
-    }
-
-    /// Returns the devices of the learner and of the ranks on its machine.
-    pub fn learner_devices(&self) -> Vec<DeviceName> {
-        let mut devices = vec![self.learner.device];
-        devices.extend(self.rank_devices());
-        devices
-    }
-
-    /// Whether the learner or one of its ranks trains on this device's hardware, with any backend.
-    pub fn trains_on(&self, device: DeviceName) -> bool {
-        self.learner_devices()
-            .iter()
-            .any(|own| own.hardware() == device.hardware())
-    }
-
-    /// The index of the worker that runs in the learner's process, if there is one (`rollout.share_model`).
-    pub fn colocated_worker(&self) -> Option<usize> {
-        let takes_turns = self.algorithm.max_staleness == 0;
-        let is_possible = self.rollout.share_model
-            && takes_turns
-            && self.learner.ranks <= 1
-            && self.client_files(Role::Worker).is_none()
-            && self.cluster.adapter_transport == AdapterTransport::Grpc;
-        if !is_possible {
-            return None;
-        }
-        let mut workers = self.rollout.workers.iter();
-        workers.position(|worker| worker.device == self.learner.device)
-    }
-
     /// Returns how rollout workers switch to new LoRA weights: after their running generations
     /// finish, or in the middle of them.
     pub fn adapter_swap(&self) -> AdapterSwap {
@@ -641,16 +603,22 @@ impl RunConfig {
             Some(_) => {}
             None => self.fill_schedule(),
         }
+
+        let rank_devices = reader.place_of("learner.rank_devices");
+        if self.learner.ranks == 0 && rank_devices.is_some_and(|place| files.is_stored(place)) {
+            // These followed the workers of an earlier start, which may have had other devices.
+            self.learner.rank_devices = None;
+        }
         self.fill_dependent_keys();
     }
 
-    /// Fills in the unset keys of evaluations, workers and rewards that follow from other keys.
+    /// Fills in the unset keys that follow from other keys.
     fn fill_dependent_keys(&mut self) {
         self.eval.problems.get_or_insert(self.data.held_out);
         self.eval.top_p.get_or_insert(self.sampling.top_p);
-        for worker in &mut self.rollout.workers {
-            worker.slots.get_or_insert(self.rollout.slots);
-        }
+        // The stored config then keeps the correction, even if the run resumes with another staleness.
+        self.algorithm.importance = Some(self.algorithm.importance());
+        self.fill_ranks();
         self.add_eval_reward();
         self.apply_task();
         self.name_eval_reward();

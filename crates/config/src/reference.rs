@@ -5,7 +5,9 @@ use std::fmt::Write as _;
 use tina_config_schema::{Reload, Section as _, SectionInfo};
 use tina_reward::Reward;
 
-use super::{RunConfig, SftSection, sft_alias, with_documented_section};
+use super::{
+    Importance, RunConfig, SftSection, placement::DEFAULT_SLOTS, sft_alias, with_documented_section,
+};
 
 impl RunConfig {
     /// Returns the Markdown documentation of every config section and key, with its type, default,
@@ -126,6 +128,15 @@ const FOLLOWING: [&str; 6] = [
     "eval.reward",
 ];
 
+/// Returns, as TOML, the default of a key that has another one in pipelined training.
+fn synchronous_default(key: &str) -> Option<String> {
+    match key {
+        "algorithm.importance" => Some(format!("{:?}", Importance::None.as_str())),
+        "rollout.slots" => Some(DEFAULT_SLOTS.to_string()),
+        _ => None,
+    }
+}
+
 impl RunConfig {
     /// Returns every key that is set, section by section, with the rewards last.
     pub fn keys(&self) -> Vec<SetKey> {
@@ -149,15 +160,16 @@ impl RunConfig {
                 keys,
             )
         });
-        // A worker's `slots` (its number of concurrent sequences) defaults to `rollout.slots`.
-        // Don't report that default as a change by the user.
-        let slots = format!(", slots = {}", self.rollout.slots);
+        // Older releases stored `rollout.slots` in each worker's table. Don't report that as a change
+        // by the user.
+        let slots = format!(", slots = {}", self.slots());
         let mut all = Vec::new();
         for (section, entries, known) in tables.chain(rewards) {
             for (name, value) in entries {
                 let (key, value) = (format!("{section}.{name}"), value.to_string());
                 let default = known.iter().find(|info| info.name == name);
                 let default = default.and_then(|info| info.default.clone());
+                let default = default.or_else(|| synchronous_default(&key));
                 let follows =
                     FOLLOWING.contains(&&*key) || (section.starts_with("reward") && name == "name");
                 all.push(SetKey {

@@ -565,8 +565,9 @@ section! {
         /// Importance sampling correction for off-policy tokens (see max_staleness). The clipped
         /// ratio is then relative to the learner's policy at the start of the step, and the weight
         /// is the ratio of that policy to the behaviour policy, per token (`token`) or per
-        /// completion (`sequence`). `none`: no weights.
-        importance: Importance = Importance::None;
+        /// completion (`sequence`). `none`: no weights. Unset: `token` if a run starts with
+        /// max_staleness above 0, else `none`.
+        importance: Option<Importance> = None;
         /// Upper limit of an importance weight.
         #[range = 1.0..=1e6]
         importance_cap: f64 = 2.0;
@@ -584,8 +585,9 @@ section! {
         iterations: u32 = 1;
         /// Asynchronous, off-policy training: how many steps old the policy that sampled a token
         /// may be when the token is trained on. 0: sampling and training alternate, and the run is
-        /// reproducible byte for byte. Above 0: workers sample up to this many steps ahead while
-        /// the learner trains (docs/algorithms.md describes the corrections).
+        /// reproducible byte for byte. Above 0: training is pipelined. Workers sample up to this
+        /// many further steps at once, in one larger batch, and also while a learner on another
+        /// device trains (docs/scaling.md).
         #[resume = may_change]
         #[reload = Workers]
         #[unit = "steps"]
@@ -800,10 +802,11 @@ section! {
         keep_checkpoints: u32 = 10;
         /// Number of data-parallel learner processes, including the learner itself (rank 0). The
         /// result is bit-identical to that of one process if all ranks use the same arithmetic. If
-        /// a rank is lost, the others compute its part of the batch.
+        /// a rank is lost, the others compute its part of the batch. 0: the learner, and one rank on
+        /// each other GPU of rollout.workers.
         #[resume = may_change]
         #[unit = "processes"]
-        #[range = 1..=256]
+        #[range = 0..=256]
         ranks: u32 = 1;
         /// Devices of the additional data-parallel ranks to start on this machine. If the list is
         /// empty or has fewer than `ranks-1` devices, start the remaining ranks by hand (`tina
@@ -863,16 +866,18 @@ section! {
         /// workers by hand (`tina rollout-worker`).
         workers: Vec<WorkerSection> =
             vec![WorkerSection { device: DeviceName::Cpu, slots: None }];
-        /// Colocate the learner and the first worker that uses the learner's device in one process,
-        /// with one copy of the model. Sampling and training then alternate. This key has no effect
-        /// with algorithm.max_staleness above 0, several learner.ranks, client certificates, or
-        /// adapter_transport = "nccl".
+        /// Colocate the learner, and each of its ranks, with the first worker on the same device: in
+        /// one process, with one copy of the model. That worker pauses for each update, and keeps
+        /// its KV cache. This key has no effect with client certificates or adapter_transport =
+        /// "nccl".
         share_model: bool = true;
         /// Sequences that a worker decodes at the same time with continuous batching (like vLLM's
         /// max_num_seqs). If a worker is started by hand with `--slots`, the smaller value applies.
+        /// Unset: 64. With algorithm.max_staleness above 0, a worker's share of the steps in flight
+        /// and of an evaluation, from 64 to 256.
         #[unit = "sequences"]
         #[range = 1..=MAX_SLOTS]
-        slots: u32 = 64;
+        slots: Option<u32> = None;
         /// Upper limit on the number of sequences that a worker decodes concurrently (its slots). A
         /// worker adds slots automatically while all are in use and the KV cache is less than 60 %
         /// full, and removes slots when the cache is more than 90 % full. Unset: 4 times the

@@ -65,7 +65,7 @@ fn defaults_and_what_follows_from_them() {
         Some("/configs/problems.jsonl")
     );
     assert_eq!(config.model.source, "hf:org/name");
-    assert_eq!(config.rollout.workers[0].slots, Some(64));
+    assert_eq!(config.worker_slots(&config.rollout.workers[0]), 64);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::ops::RangeInclusive;
 
-use tina_config::RunConfig;
+use tina_config::{Importance, RunConfig};
 use tina_proto::v1::{CommonAnswer, EvalRecord, NoSignal, StepRecord};
 
 pub use crate::rescue::Audience;
@@ -479,7 +479,14 @@ fn logprob_mismatch(history: &RecentHistory<'_>) -> Option<String> {
     let has_dropout = history
         .config
         .is_some_and(|config| config.lora.dropout > 0.0);
-    let cause = if staleness.is_some_and(|staleness| staleness > 0.0) {
+    let is_stale = staleness.is_some_and(|staleness| staleness > 0.0);
+    let is_corrected = history
+        .config
+        .is_some_and(|config| config.algorithm.importance() != Importance::None);
+    let cause = if is_stale && is_corrected {
+        "training is off-policy, and importance sampling corrects for it. If the reward stalls or \
+         falls, lower algorithm.max_staleness or learner.lr."
+    } else if is_stale {
         "training is off-policy. Lower algorithm.max_staleness, or correct for it with importance \
          sampling (algorithm.importance)."
     } else if has_dropout {
@@ -548,7 +555,14 @@ mod tests {
             })
             .unwrap()
         };
-        assert!(note(1.5, &[]).contains("max_staleness"));
+        let stale = "algorithm.max_staleness=2";
+        let corrected = note(1.5, &[stale]);
+        assert!(corrected.contains("max_staleness") && !corrected.contains("algorithm.importance"));
+        let uncorrected = note(1.5, &[stale, "algorithm.importance=none"]);
+        assert!(
+            uncorrected.contains("algorithm.importance"),
+            "{uncorrected}"
+        );
         let fresh = note(0.0, &["algorithm.max_staleness=2"]);
         assert!(
             fresh.contains("tina doctor") && !fresh.contains("max_staleness"),

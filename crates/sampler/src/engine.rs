@@ -306,6 +306,11 @@ impl Engine {
         self.scheduler.adjust_slots(kv.held, kv.sequences.len());
         self.free_idle_memory();
         self.report_load(tokens);
+        self.take_events()
+    }
+
+    /// Returns the events that have occurred since the last step, without running a pass.
+    pub(crate) fn take_events(&mut self) -> Vec<Event> {
         mem::take(&mut self.events)
     }
 

@@ -12,7 +12,12 @@ use std::{
 use tina_net::platform;
 use tina_proto::v1::{PassCost, PolicyVersion};
 use tokio::{
-    sync::{Notify, mpsc, watch},
+    runtime,
+    sync::{
+        Notify,
+        mpsc::{self, error::TryRecvError},
+        watch,
+    },
     time::Instant,
 };
 
@@ -73,7 +78,16 @@ impl EngineThread {
     /// # Errors
     /// Fails if the system can't start a thread.
     pub fn start(engine: Engine) -> io::Result<Self> {
-        let (commands, mut inbox) = mpsc::unbounded_channel();
+        Self::start_with_pauses(engine, watch::channel(0).1)
+    }
+
+    /// Like [`EngineThread::start`], but the engine begins no forward pass while `pauses` is above 0.
+    /// It keeps its KV cache meanwhile, and still carries out commands.
+    ///
+    /// # Errors
+    /// Fails if the system can't start a thread.
+    pub fn start_with_pauses(engine: Engine, pauses: watch::Receiver<usize>) -> io::Result<Self> {
+        let (commands, inbox) = mpsc::unbounded_channel();
         let (outbox, events) = mpsc::unbounded_channel();
         let gauges = engine.gauges();
         let (measured, pass_cost) = watch::channel(None);
@@ -81,31 +95,27 @@ impl EngineThread {
         let mut driver = Driver {
             idle_after_cancel: Arc::clone(&idle_after_cancel),
             engine,
+            inbox,
             outbox,
+            pauses,
             has_cancelled: false,
             meter: PassMeter::default(),
             measured,
         };
+
         match platform::world() {
             None => {
+                let runtime = runtime::Builder::new_current_thread().build()?;
                 let thread = thread::Builder::new().name("engine".to_owned());
                 thread.spawn(move || {
-                    while driver.take(&mut inbox, mpsc::UnboundedReceiver::blocking_recv) {
+                    while runtime.block_on(driver.wait_for_work()) {
                         driver.step(Instant::now());
                     }
                 })?;
             }
             Some(world) => {
                 tokio::spawn(async move {
-                    loop {
-                        let first = if driver.engine.is_idle() {
-                            inbox.recv().await
-                        } else {
-                            None
-                        };
-                        if !driver.take(&mut inbox, |_| first) {
-                            return;
-                        }
+                    while driver.wait_for_work().await {
                         let started = Instant::now();
                         tokio::time::sleep(world.duration()).await;
                         driver.step(started);
@@ -148,11 +158,11 @@ impl EngineThread {
     }
 }
 
-type Inbox = mpsc::UnboundedReceiver<EngineCommand>;
-
 struct Driver {
     engine: Engine,
+    inbox: mpsc::UnboundedReceiver<EngineCommand>,
     outbox: mpsc::UnboundedSender<Event>,
+    pauses: watch::Receiver<usize>,
     idle_after_cancel: Arc<Notify>,
     /// Whether a sample was cancelled since the engine was last idle.
     has_cancelled: bool,
@@ -161,24 +171,34 @@ struct Driver {
 }
 
 impl Driver {
-    /// Runs all queued commands. An idle engine first blocks in `wait`. Returns false if the
-    /// channel is closed.
-    fn take(
-        &mut self,
-        inbox: &mut Inbox,
-        wait: impl FnOnce(&mut Inbox) -> Option<EngineCommand>,
-    ) -> bool {
-        if self.engine.is_idle() {
-            match wait(inbox) {
-                Some(command) => self.run(command),
-                None => return false,
-            }
-        }
+    /// Carries out commands until none is queued and the engine has a pass to run. Returns false if
+    /// the command channel is closed.
+    async fn wait_for_work(&mut self) -> bool {
         loop {
-            match inbox.try_recv() {
-                Ok(command) => self.run(command),
-                Err(mpsc::error::TryRecvError::Empty) => return true,
-                Err(mpsc::error::TryRecvError::Disconnected) => return false,
+            match self.inbox.try_recv() {
+                Ok(command) => {
+                    self.run(command);
+                    continue;
+                }
+                Err(TryRecvError::Disconnected) => return false,
+                Err(TryRecvError::Empty) => {}
+            }
+
+            if *self.pauses.borrow_and_update() > 0 {
+                // The coordinator must hear of a loaded adapter, or it would think the load overdue.
+                let events = self.engine.take_events();
+                self.send(events);
+            } else if !self.engine.is_idle() {
+                return true;
+            }
+
+            tokio::select! {
+                biased;
+                command = self.inbox.recv() => match command {
+                    Some(command) => self.run(command),
+                    None => return false,
+                },
+                Ok(()) = self.pauses.changed() => {}
             }
         }
     }
@@ -200,12 +220,18 @@ impl Driver {
     fn step(&mut self, started: Instant) {
         let gauges = self.engine.gauges();
         let before = gauges.rows.load(Ordering::Relaxed);
+        let kv_bytes = gauges.kv_bytes.load(Ordering::Relaxed);
         let events = self.engine.step();
         let rows = gauges.rows.load(Ordering::Relaxed) - before;
         if rows > 0 {
-            self.meter.record(rows, started.elapsed().as_secs_f64());
+            let seconds = started.elapsed().as_secs_f64();
+            self.meter.record(rows, kv_bytes, seconds);
             self.measured.send_replace(self.meter.cost());
         }
+        self.send(events);
+    }
+
+    fn send(&mut self, events: Vec<Event>) {
         for event in events {
             // A send error is ignored. It means that the engine's handle was dropped, so the thread
             // will stop when it next reads the command channel.

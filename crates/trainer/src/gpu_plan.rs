@@ -2,7 +2,8 @@
 //! estimate, and workers use it to size their KV cache.
 //!
 //! In synchronous training, sampling and training alternate, so each can use all memory that the
-//! model leaves free. In asynchronous training they split it.
+//! model leaves free. In pipelined training they split it, because a worker keeps its KV cache
+//! through an update, even if it pauses.
 
 use tina_config::RunConfig;
 use tina_device::DeviceName;
@@ -28,7 +29,7 @@ pub struct GpuPlan {
     pub fixed: usize,
     /// The KV cache size of the longest sequence.
     pub sequence: usize,
-    /// The number of processes on the GPU. The learner and a worker may share a process.
+    /// The number of processes on the GPU. A learner rank and a worker may share a process.
     pub processes: usize,
     /// The number of workers on the GPU.
     pub workers: usize,
@@ -36,7 +37,7 @@ pub struct GpuPlan {
     pub slots: usize,
     /// The memory of the learner's largest micro-batch, if the learner is on this GPU.
     learning: Option<StepMemory>,
-    /// Whether sampling pauses while the learner trains.
+    /// Whether the KV cache is empty while the learner trains.
     is_synchronous: bool,
 }
 
@@ -57,7 +58,8 @@ impl GpuPlan {
             .filter(|worker| worker.device == device)
             .collect();
         let learns = config.trains_on(device);
-        let shared = learns && config.colocated_worker().is_some();
+        let mut colocated = config.colocated_workers().into_iter().flatten();
+        let shared = colocated.any(|index| config.rollout.workers[index].device == device);
         let processes = workers.len() + usize::from(learns) - usize::from(shared);
 
         let lora = LoraConfig::from(&config.lora);
@@ -77,10 +79,9 @@ impl GpuPlan {
             base: algorithm.kl_beta > 0.0,
         });
 
-        let worker_slots = workers
-            .iter()
-            .map(|worker| worker.slots.unwrap_or(config.rollout.slots) as usize);
-        let slots = worker_slots.max().unwrap_or(0).min(samples);
+        let worker_slots = workers.iter().map(|worker| config.worker_slots(worker));
+        let slots = u64::from(worker_slots.max().unwrap_or(0));
+        let slots = slots.min(config.completions_in_flight()) as usize;
         let sampling = gpu_sampling_bytes(model, &lora, slots, longest);
         let reference = usize::from(learns && config.has_reference_adapter()) * BF16 * parameters;
         Ok(Self {
@@ -119,6 +120,11 @@ impl GpuPlan {
         };
         // Add the 3/64 of the GPU that `room` keeps in reserve.
         ((self.fixed + more) * 64).div_ceil(61)
+    }
+
+    /// Whether a worker has to leave memory to anything else while it holds a KV cache.
+    pub fn splits_memory(&self) -> bool {
+        self.processes > 1 || (self.learning.is_some() && !self.is_synchronous)
     }
 
     /// Returns each worker's KV cache budget on a GPU of `total` bytes.
@@ -195,7 +201,11 @@ mod tests {
     }
 
     const ONE_PROCESS: &str = "rollout.workers = [{ device = 'cuda:0' }]";
+    const PIPELINED: &str = "rollout.workers = [{ device = 'cuda:0' }]
+        algorithm.max_staleness = 2";
     const TWO_PROCESSES: &str = "rollout.workers = [{ device = 'cuda:0' }]
+        rollout.share_model = false
+        rollout.slots = 64
         algorithm.max_staleness = 2";
 
     #[test]
@@ -216,8 +226,25 @@ mod tests {
     }
 
     #[test]
+    fn a_pipelined_gpu_holds_one_model_and_the_kv_cache_through_an_update() {
+        let (synchronous, pipelined) = (plan(ONE_PROCESS), plan(PIPELINED));
+        assert_eq!(pipelined.processes, 1);
+        assert!(pipelined.splits_memory() && !synchronous.splits_memory());
+        assert!(pipelined.slots >= 3 * 64);
+        // Only the sampling buffers for the further slots are added, and no weights.
+        assert!(pipelined.fixed - synchronous.fixed < 500_000_000);
+        let total = 24_000_000_000;
+        assert!(pipelined.kv_bytes(total) + pipelined.learning(0) < synchronous.kv_bytes(total));
+
+        let two_gpus = "rollout.workers = [{ device = 'cuda:0' }, { device = 'cuda:1' }]
+            learner.ranks = 2
+            algorithm.max_staleness = 2";
+        assert_eq!(plan(two_gpus).processes, 1);
+    }
+
+    #[test]
     fn what_is_planned_never_exceeds_the_gpu() {
-        for sets in [ONE_PROCESS, TWO_PROCESSES, ""] {
+        for sets in [ONE_PROCESS, PIPELINED, TWO_PROCESSES, ""] {
             let plan = plan(sets);
             let least = plan.min_gpu_bytes();
             for total in (least..4 * least).step_by(least / 7) {

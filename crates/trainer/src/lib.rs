@@ -33,8 +33,9 @@
 //! - [`Trainer`] (in `trainer`) trains on [`TrainingSequence`]s (in `sequence`).
 //! - [`loss`] has all losses, and [`advantage`] turns rewards into advantages.
 //! - `adamw` is the optimizer, and `moments` saves and loads its state.
+//! - [`Updates`] tells a rollout worker in the same process when to pause.
 //!
-//! These modules implement [`Trainer::forward_backward`]:
+//! These modules implement the forward and backward passes:
 //! - `micro_batch` does sequence packing with shared prefixes, and `pass` runs one micro-batch.
 //! - [`ranks`] distributes micro-batches over processes, and `tree` fixes the order of gradient
 //!   accumulation.
@@ -56,6 +57,7 @@ pub mod ranks;
 mod sequence;
 mod trainer;
 mod tree;
+mod updates;
 
 pub use self::{
     adamw::AdamW,
@@ -65,4 +67,5 @@ pub use self::{
     progress::Progress,
     sequence::{ConstrainedSpan, PerToken, SequenceLimits, TrainingSequence},
     trainer::{ForwardOutput, SavedTrainer, Snapshot, TrainError, Trainer, TrainerOptions},
+    updates::Updates,
 };

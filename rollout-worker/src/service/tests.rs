@@ -199,6 +199,10 @@ struct Stage {
 
 impl Stage {
     async fn new(token: Option<&str>) -> Self {
+        Self::with_learner(token, None).await
+    }
+
+    async fn with_learner(token: Option<&str>, colocated: Option<Updates>) -> Self {
         let (sender, peers) = mpsc::unbounded_channel();
         let (version, bytes) = testing::adapter(0.05);
         let coordinator = Arc::new(Coordinator {
@@ -232,6 +236,7 @@ impl Stage {
         };
         let options = WorkerOptions {
             slots: Some(3),
+            colocated,
             ..WorkerOptions::new(client, "worker-1")
         };
         let (shutdown, stop) = oneshot::channel::<()>();
@@ -308,6 +313,44 @@ fn stop() -> Command {
         reason: "the run is done".to_owned(),
         over: true,
     })
+}
+
+#[tokio::test]
+async fn a_colocated_worker_pauses_for_an_update_and_reports_its_progress() {
+    const OPERATIONS: u64 = 1_000_000;
+    let updates = Updates::default();
+    let mut stage = Stage::with_learner(Some("right"), Some(updates.clone())).await;
+    let mut peer = stage.peer().await;
+    peer.hello().await;
+    peer.send(Command::Welcome(stage.welcome())).await;
+    peer.ready().await;
+
+    let mut running = updates.running();
+    let (finish, finished) = oneshot::channel::<()>();
+    std::thread::spawn(move || {
+        updates.run(|| {
+            (0..OPERATIONS).for_each(|_| tina_model::kernels::operations::record());
+            finished.blocking_recv()
+        })
+    });
+    running.wait_for(|count| *count == 1).await.unwrap();
+    peer.load(&stage.coordinator.adapter.0.clone()).await;
+    peer.send(stage.sample(4, &[0])).await;
+
+    // Without the pause, the sample would be finished long before the third of these heartbeats.
+    let mut paused_heartbeats = 0;
+    while paused_heartbeats < 3 {
+        let message = peer.messages.message().await.unwrap().unwrap().message;
+        let Some(Message::Heartbeat(beat)) = message else {
+            panic!("{message:?}");
+        };
+        assert_eq!(beat.passes_total, 0);
+        if beat.queued == 1 && beat.operations_total >= OPERATIONS {
+            paused_heartbeats += 1;
+        }
+    }
+    finish.send(()).unwrap();
+    assert_eq!(peer.completion().await.group_id, 4);
 }
 
 #[tokio::test]

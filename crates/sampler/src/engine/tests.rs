@@ -4,6 +4,7 @@ mod drafts;
 mod gpu;
 mod grammar;
 mod memory;
+mod pauses;
 mod swap;
 mod turns;
 

@@ -14,9 +14,10 @@
 //! or set to 0 outside [1/C, C] (masking, as in IcePop and MIS, which treat such outliers as
 //! errors).
 
+use serde::{Deserialize, Serialize};
 use tina_config::{AlgorithmSection, ImportanceMode};
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Importance {
     /// If true, every token's weight is the product of the completion's ratios, which is unbiased
     /// but has high variance for long completions. If false, each token uses its own ratio.
@@ -24,7 +25,15 @@ pub struct Importance {
     /// The cap C on importance weights. It is at least 1.
     pub cap: f64,
     /// Selects between truncation, `min(w, C)`, and masking, which gives 0 outside `[1/C, C]`.
+    #[serde(with = "SerializedMode")]
     pub mode: ImportanceMode,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "ImportanceMode")]
+enum SerializedMode {
+    Truncate,
+    Mask,
 }
 
 /// Log-ratios are clamped to this magnitude, so that their exponential stays finite.
@@ -33,7 +42,7 @@ const LOG_CEILING: f64 = 50.0;
 impl Importance {
     /// Returns the configured correction, or `None` if importance sampling is off.
     pub(super) fn from_config(config: &AlgorithmSection) -> Option<Self> {
-        let sequence = match config.importance {
+        let sequence = match config.importance() {
             tina_config::Importance::None => return None,
             tina_config::Importance::Token => false,
             tina_config::Importance::Sequence => true,
