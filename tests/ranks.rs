@@ -15,12 +15,17 @@ const TWO: &[&str] = &[
     "learner.ranks=2",
 ];
 const SHARE: &str = "this rank's share of a gradient is done";
+const FORWARD_SHARE: &str = "this rank's share of a forward pass is done";
 
 /// Counts the steps to which the second rank contributed a gradient.
 fn shares(bench: &Bench, name: &str) -> usize {
+    count_in_rank_log(bench, name, SHARE)
+}
+
+fn count_in_rank_log(bench: &Bench, name: &str, message: &str) -> usize {
     let log = bench.path(&format!("runs/{name}/logs/learner-rank-1.log"));
     let log = fs::read_to_string(log).unwrap_or_default();
-    log.lines().filter(|line| line.contains(SHARE)).count()
+    log.lines().filter(|line| line.contains(message)).count()
 }
 
 #[test]
@@ -32,6 +37,28 @@ fn slow_two_ranks_give_the_same_adapter_as_one_with_muon() {
     bench.up("two", &[TWO, &muon].concat()).finish().summary();
     assert!(shares(&bench, "two") > 0);
     assert!(bench.final_adapter("two") == bench.final_adapter("one"));
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_two_ranks_share_sft_and_the_reference_adapter_s_pass() {
+    const RL_STEPS: usize = 10;
+    let bench = Bench::new();
+    let settings = [
+        "run.steps=110",
+        "sft.steps=100",
+        "sampling.max_tokens=16",
+        "sft.gradient_filter=0.01",
+        "lora.dropout=0.05",
+        "learner.micro_batch_tokens=32",
+    ];
+    let sft: Vec<&str> = settings.iter().flat_map(|set| ["--set", set]).collect();
+    bench.up("one", &[ONE, &sft].concat()).finish().summary();
+    bench.up("two", &[TWO, &sft].concat()).finish().summary();
+
+    assert!(bench.final_adapter("two") == bench.final_adapter("one"));
+    assert!(shares(&bench, "two") > RL_STEPS, "no SFT step was shared");
+    assert!(count_in_rank_log(&bench, "two", FORWARD_SHARE) >= RL_STEPS);
 }
 
 #[test]

@@ -27,6 +27,7 @@ use crate::{
         Rewards, count_weighted, logprob_mismatches, sft_sequences, untrained_sequences,
         weighted_sequences,
     },
+    reference,
     run::LearnerRun,
     seed, temperature,
 };
@@ -145,8 +146,7 @@ impl LearnerRun {
         }
 
         // Subtract the KL penalty from the rewards, if it is applied there and not in the loss.
-        let reference_adapter = reference.as_ref().map(|reference| &reference.adapter);
-        let rewards = Rewards::new(&self.trainer, &trained, &loss.kl, reference_adapter)?;
+        let rewards = Rewards::new(&self.trainer, &trained, &loss.kl, reference.as_ref())?;
         metrics.kl = rewards.mean_kl;
         add_cost(&mut metrics, &rewards.cost);
 
@@ -164,7 +164,7 @@ impl LearnerRun {
         if let Some(reference) = &reference
             && loss.kl.in_loss()
         {
-            let cost = reference.add_logprobs(&self.trainer, &mut sequences)?;
+            let cost = reference::add_logprobs(reference, &self.trainer, &mut sequences)?;
             add_cost(&mut metrics, &cost);
         }
 

@@ -72,6 +72,14 @@ impl LearnerModel {
         }
     }
 
+    /// Returns the limits of the model itself, which also allow sequences beyond the run's length.
+    pub(crate) fn context_limits(&self) -> SequenceLimits {
+        SequenceLimits {
+            max_sequence_tokens: self.decoder.config().max_positions,
+            ..self.limits()
+        }
+    }
+
     pub(crate) fn pass_tokens(&self) -> usize {
         let train = &self.settings.train;
         let longest = self.settings.max_sequence_tokens;

@@ -3,12 +3,13 @@
 
 use std::sync::Arc;
 
-use tina_model::{Adapter, Distribution};
+use tina_model::Distribution;
 use tina_proto::v1::LogprobsApart;
 use tina_trainer::{
     ForwardOutput, TrainError, Trainer, TrainingSequence,
     advantage::advantages,
     loss::{Kl, Normaliser, kl::completion_estimate},
+    ranks::RankAdapter,
 };
 use tracing::debug;
 
@@ -38,7 +39,7 @@ impl Rewards {
         trainer: &Trainer,
         batch: &Batch,
         kl: &Kl,
-        reference: Option<&Adapter>,
+        reference: Option<&RankAdapter>,
     ) -> Result<Self, TrainError> {
         let mut rewards = Self {
             by_group: batch.groups.iter().map(group_rewards).collect(),
@@ -54,7 +55,7 @@ impl Rewards {
             .iter()
             .filter(|sequence| !sequence.has_zero_weight());
         let tokens: usize = scored.map(TrainingSequence::target_count).sum();
-        rewards.cost = trainer.forward_as(trainer.decoder(), reference, &sequences)?;
+        rewards.cost = trainer.log_probs(reference, &sequences)?;
         let mut base_logprobs = rewards.cost.logprobs.iter();
         let mut sum = 0.0;
         for (reward, sample) in rewards.by_group.iter_mut().flatten().zip(batch.samples()) {

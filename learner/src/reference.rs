@@ -4,7 +4,10 @@
 use std::sync::Arc;
 
 use tina_model::Adapter;
-use tina_trainer::{ForwardOutput, TrainError, Trainer, TrainingSequence};
+use tina_trainer::{
+    ForwardOutput, TrainError, Trainer, TrainingSequence,
+    ranks::{AdapterRole, RankAdapter},
+};
 
 use crate::{error::LearnerError, model::LearnerModel, objective::count_weighted, run::LearnerRun};
 
@@ -31,27 +34,34 @@ impl ReferenceAdapter {
         Ok(Self { adapter, file })
     }
 
-    /// Gives the sequences their log-probs under the reference model, and returns the cost. The
-    /// learner's other ranks then don't need this adapter.
-    pub(crate) fn add_logprobs(
-        &self,
-        trainer: &Trainer,
-        sequences: &mut [TrainingSequence],
-    ) -> Result<ForwardOutput, TrainError> {
-        trainer.options.progress.begin(count_weighted(sequences));
-        let output = trainer.forward_as(trainer.decoder(), Some(&self.adapter), sequences)?;
-        for (sequence, logprobs) in sequences.iter_mut().zip(&output.logprobs) {
-            if !sequence.has_zero_weight() {
-                sequence.base_logprobs = Some(logprobs.clone());
-            }
+    fn for_ranks(&self) -> RankAdapter {
+        RankAdapter {
+            role: AdapterRole::Reference,
+            adapter: self.adapter.clone(),
+            file: self.file.clone(),
         }
-        Ok(output)
     }
+}
+
+/// Gives the sequences their log-probs under the reference model, and returns the cost.
+pub(crate) fn add_logprobs(
+    reference: &RankAdapter,
+    trainer: &Trainer,
+    sequences: &mut [TrainingSequence],
+) -> Result<ForwardOutput, TrainError> {
+    trainer.options.progress.begin(count_weighted(sequences));
+    let output = trainer.log_probs(Some(reference), sequences)?;
+    for (sequence, logprobs) in sequences.iter_mut().zip(&output.logprobs) {
+        if !sequence.has_zero_weight() {
+            sequence.base_logprobs = Some(logprobs.clone());
+        }
+    }
+    Ok(output)
 }
 
 impl LearnerRun {
     /// Returns the reference adapter for the next RL step, if its settings need one.
-    pub(crate) fn reference_adapter(&mut self) -> Result<Option<ReferenceAdapter>, LearnerError> {
+    pub(crate) fn reference_adapter(&mut self) -> Result<Option<RankAdapter>, LearnerError> {
         let train = &self.model.settings.train;
         if !train.has_reference_adapter {
             return Ok(None);
@@ -72,7 +82,7 @@ impl LearnerRun {
             let reference = ReferenceAdapter::from_file(checkpoint.adapter, &self.model)?;
             self.reference = Some(reference);
         }
-        Ok(self.reference.clone())
+        Ok(self.reference.as_ref().map(ReferenceAdapter::for_ranks))
     }
 }
 

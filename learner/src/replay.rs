@@ -3,7 +3,7 @@
 
 use tina_config::RunConfig;
 use tina_proto::v1::{BeginStep, StepResult};
-use tina_trainer::{Progress, SequenceLimits};
+use tina_trainer::Progress;
 
 use crate::{
     batch::{Batch, BatchAssembler},
@@ -24,10 +24,7 @@ impl LearnerRun {
             &self.version
         };
         // The step may have had a higher token limit than the run has now.
-        let limits = SequenceLimits {
-            max_sequence_tokens: self.model.decoder.config().max_positions,
-            ..self.model.limits()
-        };
+        let limits = self.model.context_limits();
         BatchAssembler::begin(begin, current, &self.history, limits)
     }
 
@@ -52,7 +49,6 @@ impl LearnerRun {
 
     fn use_model(&mut self, model: LearnerModel) {
         self.trainer.options.pass_tokens = model.pass_tokens();
-        self.trainer.options.ranks.clone_from(&model.ranks);
         self.model = model;
     }
 }
@@ -66,10 +62,6 @@ fn with_recorded_settings(current: &LearnerModel, config: RunConfig) -> LearnerM
     let mut model = current.clone();
     if recorded.teacher.is_none() {
         model.teacher = None;
-    }
-    // The other ranks only know the current settings, and one process gives the same result.
-    if recorded.loss != own.loss || recorded.max_completion_tokens > own.max_completion_tokens {
-        model.ranks = None;
     }
     model.settings.train = recorded;
     // The user may have lowered the micro-batch size because the recorded one doesn't fit here.

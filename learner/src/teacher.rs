@@ -7,7 +7,10 @@ use tina_device::DeviceName;
 use tina_config::TeacherSection;
 use tina_hub::OpenAiServer;
 use tina_model::{Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions};
-use tina_trainer::{ForwardOutput, TrainError, Trainer, TrainingSequence};
+use tina_trainer::{
+    ForwardOutput, TrainError, Trainer, TrainingSequence,
+    ranks::{AdapterRole, RankAdapter},
+};
 
 use crate::{error::LearnerError, model::LearnerModel, objective::count_weighted};
 
@@ -66,10 +69,15 @@ pub struct Teacher {
     settings: TeacherSettings,
 }
 
-/// The teacher runs either in the learner's process or on an inference server.
+/// Where the teacher runs.
 #[derive(Debug)]
 enum Backend {
-    Learner {
+    /// The run's base model, which every data-parallel rank has.
+    BaseModel {
+        adapter: Option<RankAdapter>,
+    },
+    /// Another model (`teacher.source`), which only rank 0 loads.
+    OtherModel {
         decoder: Arc<Decoder>,
         adapter: Option<Adapter>,
     },
@@ -131,7 +139,11 @@ impl Teacher {
             Some(folder) => Some(load_adapter(Path::new(folder), &decoder)?),
             None => None,
         };
-        Ok(Backend::Learner { decoder, adapter })
+        if section.source.is_some() {
+            return Ok(Backend::OtherModel { decoder, adapter });
+        }
+        let adapter = adapter.map(for_ranks).transpose()?;
+        Ok(Backend::BaseModel { adapter })
     }
 
     /// Adds `weight * (log p_teacher - log p_policy)` to the advantage of each token. This happens
@@ -151,7 +163,12 @@ impl Teacher {
             .collect();
         let mut cost = ForwardOutput::default();
         let teacher_logprobs = match &self.backend {
-            Backend::Learner { decoder, adapter } => {
+            Backend::BaseModel { adapter } => {
+                begin_progress(trainer, sequences);
+                cost = trainer.log_probs(adapter.as_ref(), &inputs)?;
+                cost.logprobs.clone()
+            }
+            Backend::OtherModel { decoder, adapter } => {
                 begin_progress(trainer, sequences);
                 cost = trainer.forward_as(decoder, adapter.as_ref(), &inputs)?;
                 cost.logprobs.clone()
@@ -199,6 +216,14 @@ fn load_adapter(path: &Path, decoder: &Decoder) -> Result<Adapter, LearnerError>
         })
 }
 
+fn for_ranks(adapter: Adapter) -> Result<RankAdapter, LearnerError> {
+    Ok(RankAdapter {
+        role: AdapterRole::Teacher,
+        file: adapter.to_safetensors()?.into(),
+        adapter,
+    })
+}
+
 /// Resets the progress counter for a forward pass over these sequences.
 fn begin_progress(trainer: &Trainer, sequences: &[TrainingSequence]) {
     trainer.options.progress.begin(count_weighted(sequences));
@@ -214,7 +239,7 @@ fn forward_full(
     for sequence in &mut full {
         sequence.distribution = Distribution::FULL;
     }
-    trainer.forward_as(trainer.decoder(), Some(trainer.adapter()), &full)
+    trainer.log_probs(Some(&trainer.policy()?), &full)
 }
 
 /// Requests the teacher's log-probs for the trained tokens of each sequence from a server.
@@ -278,9 +303,8 @@ mod tests {
         train.teacher = Some(teacher.clone());
         let mut run = trainer(train);
         run.model.teacher = Some(Arc::new(Teacher {
-            backend: Backend::Learner {
-                decoder: run.model.decoder.clone(),
-                adapter,
+            backend: Backend::BaseModel {
+                adapter: adapter.map(|adapter| for_ranks(adapter).unwrap()),
             },
             settings: teacher,
         }));

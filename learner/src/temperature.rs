@@ -23,7 +23,7 @@ pub(crate) fn rescore(
     }
     let inputs: Vec<TrainingSequence> = sequences.iter().map(|one| (**one).clone()).collect();
     trainer.options.progress.begin(inputs.len());
-    let output = trainer.forward_as(trainer.decoder(), Some(trainer.adapter()), &inputs)?;
+    let output = trainer.log_probs(Some(&trainer.policy()?), &inputs)?;
     for (sequence, logprobs) in sequences.into_iter().zip(&output.logprobs) {
         sequence.logprobs = logprobs.clone();
     }

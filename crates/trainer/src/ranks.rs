@@ -1,4 +1,5 @@
-//! Data-parallel gradient computation, in which several processes (ranks) split the micro-batches.
+//! Data-parallel forward and backward passes, in which several processes (ranks) split the
+//! micro-batches.
 //!
 //! The trainer sees the other ranks as a [`RankPool`], which the learner implements over the
 //! network.
@@ -9,10 +10,10 @@
 //! 3. The nodes of ranks that were lost or timed out are reassigned until all sums have arrived.
 //! 4. The sums are added in tree order, so the result is bit-identical for any number of ranks.
 //!
-//! This module is blocking, and does no networking itself.
+//! A [`Computation`] without a backward pass takes the same path, and its sums are empty.
 //!
-//! Other ranks only receive completions whose tokens all have the same advantage and the same
-//! weight. A batch with any other sequences is computed locally.
+//! This module is blocking, and does no networking itself. Sequences with explicit
+//! [`targets`](crate::TrainingSequence::targets) are always computed locally.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,12 +22,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tina_model::{Gradients, kernels::operations};
+use serde::{Deserialize, Serialize};
+use tina_model::{Adapter, Gradients, kernels::operations};
 use tracing::{debug, warn};
 
 use crate::{
     Progress, TrainError,
-    pass::PassComputer,
     tree::{fold, fold_from, share},
 };
 pub use crate::{
@@ -34,8 +35,11 @@ pub use crate::{
     tree::Node,
 };
 
+mod computation;
 mod job;
 
+pub(crate) use computation::PassRunner;
+pub use computation::{Computation, LossSettings, RankModel};
 pub use job::{NodeSum, RankJob, RankReply};
 
 /// How often a step that waits for ranks checks whether it was cancelled.
@@ -44,6 +48,26 @@ const CANCEL_CHECK: Duration = Duration::from_millis(100);
 /// Identifies a rank's connection. A rank that reconnects gets a new id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RankId(pub u64);
+
+/// What an adapter is used for. A rank keeps the latest adapter of each role, so a frozen one is sent
+/// only once per connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum AdapterRole {
+    Policy,
+    /// The reference model of the KL penalty.
+    Reference,
+    /// The teacher in distillation.
+    Teacher,
+}
+
+/// An adapter that can be sent to the other ranks. Clones share the weights and the file.
+#[derive(Clone, Debug)]
+pub struct RankAdapter {
+    pub role: AdapterRole,
+    pub adapter: Adapter,
+    /// The output of [`Adapter::to_safetensors`].
+    pub file: Arc<[u8]>,
+}
 
 /// What happens to a rank during a step.
 #[derive(Debug)]
@@ -60,9 +84,9 @@ pub trait RankPool: fmt::Debug + Send {
     /// Returns the ranks that are ready and have no job.
     fn idle(&mut self) -> Vec<RankId>;
 
-    /// Sends a job and the adapter file to an idle rank. If that fails, the rank is reported as
-    /// lost.
-    fn assign(&mut self, rank: RankId, adapter: &Arc<[u8]>, job: &RankJob);
+    /// Sends a job to an idle rank, with the job's adapter unless the rank has that already. If
+    /// sending fails, the rank is reported as lost.
+    fn assign(&mut self, rank: RankId, adapter: Option<&RankAdapter>, job: &RankJob);
 
     /// Returns the next event from any rank, or `None` if none arrives within `wait`.
     fn next_event(&mut self, wait: Duration) -> Option<RankEvent>;
@@ -80,10 +104,10 @@ pub type SharedRanks = Arc<Mutex<dyn RankPool>>;
 
 type LockedRanks<'a> = MutexGuard<'a, dyn RankPool + 'static>;
 
-/// The other ranks of a trainer, and the serialized adapter that they need for their jobs.
+/// The other ranks of a trainer, and the adapter that they need for their jobs.
 pub(crate) struct Peers<'a> {
     pub(crate) ranks: &'a SharedRanks,
-    pub(crate) adapter_file: Arc<[u8]>,
+    pub(crate) adapter: Option<RankAdapter>,
 }
 
 /// The unfinished work of one rank.
@@ -94,13 +118,14 @@ struct Assignment {
     counted: usize,
 }
 
-/// The state of a gradient reduction: which rank computes which nodes of the reduction tree, and
-/// which partial sums have arrived.
-struct GradientReduction<'a> {
-    computer: &'a PassComputer<'a>,
+/// The state of a reduction: which rank computes which nodes of the reduction tree, and which partial
+/// sums have arrived.
+struct Reduction<'a> {
+    runner: &'a PassRunner<'a>,
     passes: &'a [Pass],
-    /// The other ranks, and the serialized adapter that is sent to them.
-    ranks: Option<(LockedRanks<'a>, Arc<[u8]>)>,
+    ranks: Option<LockedRanks<'a>>,
+    /// The adapter that the other ranks need.
+    adapter: Option<RankAdapter>,
     progress: &'a Progress,
     gradients: BTreeMap<Node, Gradients>,
     outcomes: Vec<Option<PassOutcome>>,
@@ -111,38 +136,36 @@ struct GradientReduction<'a> {
     alone: bool,
 }
 
-/// Returns the gradient summed over the micro-batches `passes` (`None` if there are none), and each
-/// micro-batch's log-probs and statistics. The result is bit-identical with or without the other
-/// ranks in `peers`, even if they fail.
-pub(crate) fn gradient(
-    computer: &PassComputer<'_>,
+/// Returns the gradient summed over the micro-batches `passes`, and each micro-batch's log-probs and
+/// statistics. The gradient is empty if no backward pass ran. The result is bit-identical with or
+/// without the other ranks in `peers`, even if they fail.
+pub(crate) fn compute(
+    runner: &PassRunner<'_>,
     passes: &[Pass],
     peers: Option<Peers<'_>>,
     progress: &Progress,
-) -> Result<(Option<Gradients>, Vec<PassOutcome>), TrainError> {
+) -> Result<(Gradients, Vec<PassOutcome>), TrainError> {
     let Some(root) = Node::root(passes.len()) else {
-        return Ok((None, Vec::new()));
+        return Ok((Gradients::default(), Vec::new()));
     };
-    let ranks = match peers {
-        Some(Peers {
-            ranks,
-            adapter_file,
-        }) if passes.iter().all(Pass::has_only_completions) => {
-            let locked = ranks.lock().unwrap_or_else(PoisonError::into_inner);
-            Some((locked, adapter_file))
-        }
-        _ => None,
-    };
-    let mut gathering = GradientReduction {
-        computer,
+    let mut gathering = Reduction {
+        runner,
         passes,
-        ranks,
+        ranks: None,
+        adapter: None,
         progress,
         gradients: BTreeMap::new(),
         outcomes: vec![None; passes.len()],
         assigned: BTreeMap::new(),
         alone: false,
     };
+    if let Some(Peers { ranks, adapter }) = peers
+        && !passes.iter().any(Pass::has_explicit_targets)
+    {
+        gathering.ranks = Some(ranks.lock().unwrap_or_else(PoisonError::into_inner));
+        gathering.adapter = adapter;
+    }
+
     let gathered = gathering.gather(root);
     // If the step ends early, other ranks must stop working on it.
     gathering.dismiss_all("the step was cancelled");
@@ -157,13 +180,11 @@ pub(crate) fn gradient(
     for (pass, outcome) in gathering.outcomes.into_iter().enumerate() {
         outcomes.push(outcome.ok_or_else(|| missing_pass(pass))?);
     }
-    Ok((Some(sum), outcomes))
+    Ok((sum, outcomes))
 }
 
 fn missing_pass(pass: usize) -> TrainError {
-    TrainError::Other(format!(
-        "the gradient is incomplete: no rank computed micro-batch {pass}"
-    ))
+    TrainError::Other(format!("no rank computed micro-batch {pass}"))
 }
 
 fn count_sequences(passes: &[Pass]) -> usize {
@@ -171,16 +192,8 @@ fn count_sequences(passes: &[Pass]) -> usize {
 }
 
 impl Pass {
-    /// Returns whether every sequence is a plain completion whose tokens all have the same
-    /// advantage and the same weight.
-    fn has_only_completions(&self) -> bool {
-        self.sequences().all(|sequence| {
-            sequence.targets.is_none()
-                && sequence.ratio_mask.is_none()
-                && !sequence.logprobs.is_empty()
-                && sequence.advantage.same().is_some()
-                && sequence.weight.same().is_some()
-        })
+    fn has_explicit_targets(&self) -> bool {
+        self.sequences().any(|sequence| sequence.targets.is_some())
     }
 }
 
@@ -189,7 +202,7 @@ fn join(mut a: Gradients, b: Gradients) -> Result<Gradients, TrainError> {
     Ok(a)
 }
 
-impl GradientReduction<'_> {
+impl Reduction<'_> {
     /// Repeatedly assigns micro-batches to ranks and waits for them, until all partial sums under
     /// the tree node `root` are available.
     fn gather(&mut self, root: Node) -> Result<(), TrainError> {
@@ -197,7 +210,7 @@ impl GradientReduction<'_> {
         let mut missing = vec![root];
         while !missing.is_empty() {
             let idle = match &mut self.ranks {
-                Some((ranks, _)) if !self.alone => ranks.idle(),
+                Some(ranks) if !self.alone => ranks.idle(),
                 _ => Vec::new(),
             };
             let mut shares = share(&missing, &costs, 1 + idle.len()).into_iter();
@@ -223,12 +236,12 @@ impl GradientReduction<'_> {
         Ok(())
     }
 
-    /// Computes the gradient of one micro-batch on this rank, and records its outcome.
+    /// Computes one micro-batch on this rank, and records its outcome.
     fn compute_locally(&mut self, pass: usize) -> Result<Gradients, TrainError> {
         if self.progress.is_cancelled() {
             return Err(TrainError::Cancelled);
         }
-        let (gradients, outcome) = self.computer.run(&self.passes[pass])?;
+        let (gradients, outcome) = self.runner.run(&self.passes[pass])?;
         self.progress.add(self.passes[pass].sequences().count());
         self.outcomes[pass] = Some(outcome);
         Ok(gradients)
@@ -238,17 +251,17 @@ impl GradientReduction<'_> {
         if nodes.is_empty() {
             return;
         }
-        let Some((ranks, adapter)) = &mut self.ranks else {
+        let Some(ranks) = &mut self.ranks else {
             return;
         };
         let numbers = nodes.iter().flat_map(|node| node.passes());
         let job = RankJob {
-            dropout_seed: self.computer.dropout.map(|dropout| dropout.seed),
+            computation: self.runner.computation,
             passes: numbers.map(|n| (n, self.passes[n].clone())).collect(),
             nodes,
             all_passes: self.passes.len(),
         };
-        ranks.assign(rank, adapter, &job);
+        ranks.assign(rank, self.adapter.as_ref(), &job);
         let assignment = Assignment {
             nodes: job.nodes.into_iter().collect(),
             counted: 0,
@@ -263,12 +276,13 @@ impl GradientReduction<'_> {
         // The timeout starts this long after `began`.
         let mut timeout_start = local_time;
         while !self.assigned.is_empty() {
-            // This wait has a deadline of its own, so the coordinator must not take it for a hang.
+            // This wait has a deadline of its own, so the coordinator must not take it for a hang of
+            // the learner, or of a worker that is paused for the update.
             operations::record();
             if self.progress.is_cancelled() {
                 return Err(TrainError::Cancelled);
             }
-            let Some((ranks, _)) = &mut self.ranks else {
+            let Some(ranks) = &mut self.ranks else {
                 return Ok(());
             };
             let allowed = timeout_start.saturating_add(ranks.rank_timeout());
@@ -282,7 +296,7 @@ impl GradientReduction<'_> {
                 );
                 self.alone = true;
                 self.dismiss_all(
-                    "the rank was too late with its gradients for a step, and reported no progress; if it is only slow, raise learner.rank_timeout_s",
+                    "the rank was too late with its share of a step, and reported no progress; if it is only slow, raise learner.rank_timeout_s",
                 );
                 return Ok(());
             }
@@ -306,7 +320,7 @@ impl GradientReduction<'_> {
             let own_seconds = local_time.as_secs_f64();
             debug!(
                 own_seconds,
-                waited_seconds, "all ranks have sent their gradients"
+                waited_seconds, "all ranks have sent their results"
             );
         }
         Ok(())
@@ -329,11 +343,11 @@ impl GradientReduction<'_> {
         };
         let passes = sum.node.passes();
         let found = if nodes.remove(&sum.node) {
-            let parameters = self.computer.decoder.gradient_count(self.computer.adapter);
-
-            sum.values(&self.passes[passes.clone()], parameters, self.computer.loss)
+            let parameters = self.runner.gradient_count();
+            let computation = &self.runner.computation;
+            sum.values(&self.passes[passes.clone()], parameters, computation)
         } else {
-            Err("it sent a gradient that was not requested".to_owned())
+            Err("it sent a result that was not requested".to_owned())
         };
         let values = match found {
             Ok(values) => values,
@@ -346,10 +360,7 @@ impl GradientReduction<'_> {
         if nodes.is_empty() {
             self.assigned.remove(&rank);
         }
-        let gradients = self
-            .computer
-            .decoder
-            .gradients_from_values(self.computer.adapter, &values)?;
+        let gradients = self.runner.gradients_from_values(&values)?;
         self.gradients.insert(sum.node, gradients);
         let places = &mut self.outcomes[passes];
         for (place, outcome) in places.iter_mut().zip(sum.outcomes) {
@@ -369,7 +380,7 @@ impl GradientReduction<'_> {
 
     fn dismiss(&mut self, rank: RankId, why: &str) {
         self.forget(rank);
-        if let Some((ranks, _)) = &mut self.ranks {
+        if let Some(ranks) = &mut self.ranks {
             ranks.dismiss(rank, why);
         }
     }

@@ -279,6 +279,24 @@ impl SequenceLimits {
         logprobs: &[f32],
         trained: usize,
     ) -> Result<(), String> {
+        self.check_completion_tokens(prompt, tokens)?;
+        if logprobs.len() != trained {
+            let found = logprobs.len();
+            return Err(format!("{trained} tokens, but {found} log-probs"));
+        }
+        let is_invalid = |p: &f32| !p.is_finite() || *p > MAX_LOGPROB;
+        match logprobs.iter().position(is_invalid) {
+            Some(at) => Err(format!("the log-prob of token {at} is {}", logprobs[at])),
+            None => Ok(()),
+        }
+    }
+
+    /// Validates the tokens that follow a prompt of length `prompt`.
+    pub(crate) fn check_completion_tokens(
+        &self,
+        prompt: usize,
+        tokens: &[u32],
+    ) -> Result<(), String> {
         let count = tokens.len();
         let max = self.max_sequence_tokens;
         if count == 0 {
@@ -290,16 +308,7 @@ impl SequenceLimits {
                 "prompt and completion have {all} tokens; the run's limit is {max}"
             ));
         }
-        self.check_tokens(tokens)?;
-        if logprobs.len() != trained {
-            let found = logprobs.len();
-            return Err(format!("{trained} tokens, but {found} log-probs"));
-        }
-        let is_invalid = |p: &f32| !p.is_finite() || *p > MAX_LOGPROB;
-        match logprobs.iter().position(is_invalid) {
-            Some(at) => Err(format!("the log-prob of token {at} is {}", logprobs[at])),
-            None => Ok(()),
-        }
+        self.check_tokens(tokens)
     }
 
     fn check_tokens(&self, tokens: &[u32]) -> Result<(), String> {

@@ -10,10 +10,13 @@ use crate::{
     Loss, Optimizer, Progress, TrainingSequence,
     adamw::{Moments, clip_scale, global_norm, zeros_like},
     loss::LossStats,
-    memory::{TrainingBuffers, step_limit},
+    memory::TrainingBuffers,
     micro_batch::{MicroBatch, PrefixSharing, groups, pack_sequences},
-    pass::{Pass, PassComputer, PassOutcome, log_probs},
-    ranks::{self, Peers, SharedRanks},
+    pass::{Pass, PassOutcome},
+    ranks::{
+        self, AdapterRole, Computation, LossSettings, PassRunner, Peers, RankAdapter, RankModel,
+        SharedRanks,
+    },
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -233,25 +236,14 @@ impl Trainer {
         sequences: &[TrainingSequence],
         loss: &Loss,
     ) -> Result<ForwardOutput, TrainError> {
-        let decoder = Arc::clone(&self.decoder);
-        let _buffers = TrainingBuffers(&decoder);
-        let (cuts, passes) = self.divide(sequences)?;
-        let peers = match &self.options.ranks {
-            Some(ranks) => Some(Peers {
-                ranks,
-                adapter_file: self.adapter_file()?,
-            }),
-            None => None,
-        };
-        let computer = self.computer(loss, &passes);
-        let (gradients, outcomes) =
-            ranks::gradient(&computer, &passes, peers, &self.options.progress)?;
-        let output = ForwardOutput::new(sequences, &cuts, outcomes);
+        let computation = Computation::Gradient(self.loss_settings(loss));
+        let model = self.model(Some(self.adapter()));
+        let (gradients, output) = self.run(computation, model, self.policy_peers()?, sequences)?;
         if output.stats.infinite > 0 {
             return Err(TrainError::InfiniteLoss(Box::new(output)));
         }
         let sum = self.gradients.get_or_insert_default();
-        if let Some(gradients) = gradients {
+        if !gradients.is_empty() {
             sum.add(gradients)?;
         }
         Ok(output)
@@ -263,26 +255,43 @@ impl Trainer {
         sequences: &[TrainingSequence],
         loss: &Loss,
     ) -> Result<ForwardOutput, TrainError> {
-        let _buffers = TrainingBuffers(&self.decoder);
-        let (cuts, passes) = self.divide(sequences)?;
-        let computer = self.computer(loss, &passes);
-        let outcomes = self.each_pass(&passes, |pass| computer.evaluate(pass))?;
-        Ok(ForwardOutput::new(sequences, &cuts, outcomes))
+        let computation = Computation::Loss(self.loss_settings(loss));
+        let model = self.model(Some(self.adapter()));
+        let (_, output) = self.run(computation, model, self.policy_peers()?, sequences)?;
+        Ok(output)
     }
 
-    /// Log-probs of `sequences` under another policy, such as a teacher with the same vocabulary.
+    /// Log-probs of `sequences` under the trainer's base model with `adapter`, and without dropout.
+    pub fn log_probs(
+        &self,
+        adapter: Option<&RankAdapter>,
+        sequences: &[TrainingSequence],
+    ) -> Result<ForwardOutput, TrainError> {
+        let computation = Computation::LogProbs(adapter.map(|adapter| adapter.role));
+        let model = self.model(adapter.map(|adapter| &adapter.adapter));
+        let peers = self.options.ranks.as_ref().map(|ranks| Peers {
+            ranks,
+            adapter: adapter.cloned(),
+        });
+        let (_, output) = self.run(computation, model, peers, sequences)?;
+        Ok(output)
+    }
+
+    /// Log-probs of `sequences` under another model, such as a teacher with the same vocabulary. The
+    /// other ranks don't have that model, so this one computes all micro-batches.
     pub fn forward_as(
         &self,
         decoder: &Decoder,
         adapter: Option<&Adapter>,
         sequences: &[TrainingSequence],
     ) -> Result<ForwardOutput, TrainError> {
-        let _buffers = TrainingBuffers(decoder);
-        let (cuts, passes) = self.divide(sequences)?;
-        let grammars = self.options.grammars.as_deref();
-        let outcomes =
-            self.each_pass(&passes, |pass| log_probs(decoder, adapter, pass, grammars))?;
-        Ok(ForwardOutput::new(sequences, &cuts, outcomes))
+        let model = RankModel {
+            decoder,
+            ..self.model(adapter)
+        };
+        // The adapter needs no role, because no job is sent.
+        let (_, output) = self.run(Computation::LogProbs(None), model, None, sequences)?;
+        Ok(output)
     }
 
     /// Applies gradient clipping and an optimizer update, and returns the gradient norm before
@@ -357,6 +366,15 @@ impl Trainer {
         Ok(file.get_or_init(|| bytes).clone())
     }
 
+    /// Returns the current adapter with its file, for [`Trainer::log_probs`].
+    pub fn policy(&self) -> Result<RankAdapter, TrainError> {
+        Ok(RankAdapter {
+            role: AdapterRole::Policy,
+            adapter: self.adapter().clone(),
+            file: self.adapter_file()?,
+        })
+    }
+
     /// Returns the gradient accumulated since the last step, if there is one.
     pub fn gradients(&self) -> Option<&Gradients> {
         self.gradients.as_ref()
@@ -393,36 +411,48 @@ impl Trainer {
         Ok((cuts, passes))
     }
 
-    fn computer<'a>(&'a self, loss: &'a Loss, passes: &[Pass]) -> PassComputer<'a> {
-        PassComputer {
-            decoder: &self.decoder,
-            adapter: &self.weights.adapter,
-            loss,
-            dropout: self.options.dropout,
+    fn loss_settings(&self, loss: &Loss) -> LossSettings {
+        let dropout = self.options.dropout;
+        LossSettings {
+            loss: *loss,
+            dropout: dropout.map_or(0.0, |dropout| dropout.p),
+            dropout_seed: dropout.map_or(0, |dropout| dropout.seed),
             gradient_filter: self.options.gradient_filter,
-            memory: step_limit(&self.decoder, self.options.memory),
-            max_rows: passes.iter().map(Pass::rows).max().unwrap_or(0),
-            passes: passes.len(),
+        }
+    }
+
+    fn model<'a>(&'a self, adapter: Option<&'a Adapter>) -> RankModel<'a> {
+        RankModel {
+            decoder: &self.decoder,
+            adapter,
+            memory: self.options.memory,
             grammars: self.options.grammars.as_deref(),
         }
     }
 
-    /// Runs `compute` on each micro-batch in turn, with progress reporting and cancellation.
-    fn each_pass(
+    /// Returns the other ranks with the current adapter, which is only serialized if there are any.
+    fn policy_peers(&self) -> Result<Option<Peers<'_>>, TrainError> {
+        let Some(ranks) = &self.options.ranks else {
+            return Ok(None);
+        };
+        let adapter = Some(self.policy()?);
+        Ok(Some(Peers { ranks, adapter }))
+    }
+
+    /// Packs `sequences` into micro-batches, and computes them together with `peers`.
+    fn run(
         &self,
-        passes: &[Pass],
-        compute: impl Fn(&Pass) -> Result<PassOutcome, TrainError>,
-    ) -> Result<Vec<PassOutcome>, TrainError> {
-        let progress = &self.options.progress;
-        let mut outcomes = Vec::with_capacity(passes.len());
-        for pass in passes {
-            if progress.is_cancelled() {
-                return Err(TrainError::Cancelled);
-            }
-            outcomes.push(compute(pass)?);
-            progress.add(pass.sequences().count());
-        }
-        Ok(outcomes)
+        computation: Computation,
+        model: RankModel<'_>,
+        peers: Option<Peers<'_>>,
+        sequences: &[TrainingSequence],
+    ) -> Result<(Gradients, ForwardOutput), TrainError> {
+        let _buffers = TrainingBuffers(model.decoder);
+        let (cuts, passes) = self.divide(sequences)?;
+        let runner = PassRunner::new(computation, model, passes.iter(), passes.len());
+        let (gradients, outcomes) =
+            ranks::compute(&runner, &passes, peers, &self.options.progress)?;
+        Ok((gradients, ForwardOutput::new(sequences, &cuts, outcomes)))
     }
 }
 

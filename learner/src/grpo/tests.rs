@@ -478,6 +478,27 @@ fn the_base_is_computed_only_where_kl_has_a_weight_and_once_a_batch() {
 }
 
 #[test]
+fn the_importance_correction_needs_no_forward_pass_of_its_own() {
+    let cost = |importance, iterations| {
+        let mut config = crate::testing::config();
+        config.algorithm.importance = Some(importance);
+        config.algorithm.iterations = iterations;
+        let mut run = trainer(TrainSettings::new(config, vec![1, 2, 3, 4]));
+        let operations = tina_model::OperationCounter::default();
+        let batch = batch_for(&run);
+        let result = operations.count(|| run.step(&batch, &Progress::default()));
+        let metrics = result.unwrap().metrics.unwrap();
+        [metrics.tokens_forwarded, operations.total()]
+    };
+    for iterations in [1, 2] {
+        assert_eq!(
+            cost(tina_config::Importance::Token, iterations),
+            cost(tina_config::Importance::None, iterations)
+        );
+    }
+}
+
+#[test]
 fn masked_and_unscored_completions_are_as_if_they_were_not_there() {
     let decoder = decoder();
     let fresh = trainer(settings());

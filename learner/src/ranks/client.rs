@@ -2,12 +2,13 @@
 //! receives.
 //!
 //! 1. On Welcome it loads the run's model, and reports Ready.
-//! 2. A job consists of some micro-batches, plus the adapter if it has changed. The rank computes
-//!    the job on a separate thread, which sends the results.
+//! 2. A job consists of some micro-batches, plus its adapter if the rank lacks it. The rank
+//!    computes the job on a separate thread, which sends the results.
 //!
 //! The rank has no state that rank 0 lacks, so a crash only costs time.
 
 use std::{
+    collections::BTreeMap,
     convert::Infallible,
     fmt,
     future::Future,
@@ -21,7 +22,7 @@ use futures::{
     StreamExt as _,
     future::{FutureExt as _, OptionFuture},
 };
-use tina_model::{Adapter, Device, OperationCounter};
+use tina_model::{Adapter, Decoder, Device, kernels::operations};
 use tina_net::{
     client::{AuthInterceptor, ClientOptions, ranks_client},
     platform::run_blocking,
@@ -31,12 +32,15 @@ use tina_proto::v1::{
     RankFailed, RankHello, RankMessage, RankProgress, RankReady, rank_command::Command,
     rank_message::Message,
 };
-use tina_trainer::{TrainError, ranks::RankReply};
+use tina_trainer::{
+    TrainError, Updates,
+    ranks::{AdapterRole, RankModel, RankReply},
+};
 use tokio::{sync::mpsc::Sender, task::JoinHandle};
 use tonic::{Status, transport::Channel};
 use tracing::info;
 
-use super::messages::{FrameReader, SentJob, decode, encode, frames};
+use super::messages::{FrameReader, SentAdapter, SentJob, decode, encode, frames};
 use crate::{
     error::{End, LearnerError},
     host,
@@ -75,6 +79,8 @@ pub struct RankOptions {
     pub device: DeviceName,
     /// The rank exits after this long without contact with rank 0.
     pub give_up_after: Duration,
+    /// Every job runs through this, so that a rollout worker in this process pauses for it.
+    pub updates: Updates,
 }
 
 impl RankOptions {
@@ -86,6 +92,7 @@ impl RankOptions {
             rank_id: rank_id.into(),
             device: DeviceName::Cpu,
             give_up_after: Duration::from_secs(120),
+            updates: Updates::default(),
         }
     }
 }
@@ -165,11 +172,11 @@ impl Role for Rank {
 
     async fn serve(&mut self, session: &mut Session<Self>) -> Result<Infallible, End> {
         let mut frames = FrameReader::default();
-        // The adapter of the last job on this connection.
-        let adapter = Arc::default();
+        let adapters = Arc::default();
         let mut task: Option<JoinHandle<Result<(), End>>> = None;
-        let operations = OperationCounter::default();
-        let mut reported = 0;
+        let updates = self.options.updates.clone();
+        let operations = updates.operations();
+        let mut reported = operations.total();
         let mut reports = session::heartbeats(PROGRESS_INTERVAL_MS);
 
         loop {
@@ -202,12 +209,12 @@ impl Role for Rank {
                 }
                 Command::Frame(frame) => {
                     if let Some(job) = frames.push(&frame).map_err(End::Lost)? {
-                        let adapter = Arc::clone(&adapter);
-                        let operations = operations.clone();
+                        let adapters = Arc::clone(&adapters);
+                        let updates = updates.clone();
                         // The previous job's replies have all been sent, so its task can be
                         // dropped.
                         task = Some(run_blocking(move || {
-                            operations.count(|| work(&model, &job, &adapter, &outgoing))
+                            updates.run(|| work(&model, &job, &adapters, &outgoing))
                         }));
                     }
                 }
@@ -248,12 +255,34 @@ fn load(
     Ok(())
 }
 
-/// Computes a job and sends the replies. This blocks. `cached_adapter` is the previous job's
-/// adapter.
+/// The latest adapter of each role that rank 0 has sent on one connection.
+#[derive(Default)]
+struct ReceivedAdapters(BTreeMap<AdapterRole, Adapter>);
+
+impl ReceivedAdapters {
+    /// Returns the adapter for `role`, after replacing it if the job came with a new one.
+    fn receive(
+        &mut self,
+        role: AdapterRole,
+        sent: Option<&SentAdapter<'_>>,
+        decoder: &Decoder,
+    ) -> Result<&Adapter, End> {
+        if let Some(sent) = sent {
+            // The old adapter is dropped first, so that the device never holds both.
+            self.0.remove(&role);
+            let adapter = sent.load(decoder).map_err(LearnerError::from)?;
+            self.0.insert(role, adapter);
+        }
+        let adapter = self.0.get(&role);
+        adapter.ok_or_else(|| End::lost("the adapter for a job was never sent"))
+    }
+}
+
+/// Computes a job and sends the replies. This blocks.
 fn work(
     cached_model: &Mutex<Option<Arc<LearnerModel>>>,
     encoded_job: &[u8],
-    cached_adapter: &Mutex<Option<Adapter>>,
+    cached_adapters: &Mutex<ReceivedAdapters>,
     outgoing: &Sender<Message>,
 ) -> Result<(), End> {
     let started = Instant::now();
@@ -262,33 +291,39 @@ fn work(
         .unwrap_or_else(PoisonError::into_inner)
         .clone();
     let model = loaded.ok_or_else(|| End::lost("a job arrived before the model was loaded"))?;
-    let (file, job): SentJob<'_> = decode(encoded_job).map_err(End::Lost)?;
-    job.check(&model.limits()).map_err(End::Lost)?;
-    let train = &model.settings.train;
-    let decoder = &model.decoder;
-    let mut latest = cached_adapter
+    let SentJob { adapter, job } = decode(encoded_job).map_err(End::Lost)?;
+    // A teacher's prompts and the sequences of a replayed step may exceed the run's length limit.
+    job.check(&model.context_limits()).map_err(End::Lost)?;
+
+    let mut adapters = cached_adapters
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
-    if let Some(file) = file {
-        let received =
-            Adapter::from_safetensors(file, &train.lora, decoder.config(), decoder.device());
-        *latest = Some(received.map_err(LearnerError::from)?);
-    }
-    let Some(adapter) = latest.as_ref() else {
-        return Err(End::lost("the adapter for a job was never sent"));
+    let adapter = match job.computation.adapter_role() {
+        Some(role) => Some(adapters.receive(role, adapter.as_ref(), &model.decoder)?),
+        None => None,
     };
-    let grammars = model.grammars.as_deref();
-    let send = |reply| send_reply(outgoing, &reply);
-    match job.compute(decoder, adapter, &train.loss, train.memory, grammars, send) {
+    let rank_model = RankModel {
+        decoder: &model.decoder,
+        adapter,
+        memory: model.settings.train.memory,
+        grammars: model.grammars.as_deref(),
+    };
+    match job.compute(rank_model, |reply| send_reply(outgoing, &reply)) {
         Ok(()) => {}
         Err(TrainError::Cancelled) => return Err(End::lost("rank 0 no longer accepts replies")),
         Err(error) => return Err(LearnerError::from(error).into()),
     }
-    info!(
-        passes = job.passes.len(),
-        seconds = started.elapsed().as_secs_f64(),
-        "this rank's share of a gradient is done"
-    );
+
+    let passes = job.passes.len();
+    let seconds = started.elapsed().as_secs_f64();
+    if job.computation.has_gradient() {
+        info!(passes, seconds, "this rank's share of a gradient is done");
+    } else {
+        info!(
+            passes,
+            seconds, "this rank's share of a forward pass is done"
+        );
+    }
     Ok(())
 }
 
@@ -297,6 +332,8 @@ fn send_reply(outgoing: &Sender<Message>, reply: &RankReply) -> Result<(), Train
     for frame in frames(&encode(reply)) {
         let sent = outgoing.blocking_send(Message::Frame(frame));
         sent.map_err(|_| TrainError::Cancelled)?;
+        // A worker that is paused for this job must not look hung while a large gradient is sent.
+        operations::record();
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The gRPC service on rank 0 that the other ranks connect to, and the list of connected ranks.
 //!
 //! A rank sends Hello and receives Welcome, then loads the model and sends Ready. After that it
-//! receives jobs from `pool` and replies with gradients. An out-of-order message closes its
+//! receives jobs from `pool` and replies with their results. An out-of-order message closes its
 //! connection, but never fails the step.
 
 use std::{
@@ -14,7 +14,7 @@ use tina_proto::v1::{
     RankCommand, RankHello, RankMessage, RankReady, RankStop, RankWelcome, RunSpec,
     rank_command::Command, rank_message::Message, ranks_server::Ranks,
 };
-use tina_trainer::ranks::{RankEvent, RankId, RankReply};
+use tina_trainer::ranks::{AdapterRole, RankAdapter, RankEvent, RankId, RankReply};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -81,13 +81,20 @@ struct Member {
     commands: mpsc::UnboundedSender<Result<RankCommand, Status>>,
     /// The rank's model and numerics, which are known once it has sent Ready.
     ready: Option<RankIdentity>,
-    /// The serialized adapter that was last sent to the rank.
-    adapter: Option<Arc<[u8]>>,
-    /// The number of gradient sums that the rank still has to send for its job.
+    /// The files of the adapters that the rank holds. A rank that reconnects starts without any.
+    adapters: BTreeMap<AdapterRole, Arc<[u8]>>,
+    /// The number of sums that the rank still has to send for its job.
     sums_due: usize,
 }
 
 impl Member {
+    /// Returns whether the rank has this adapter from an earlier job. The policy's, for example,
+    /// serves all passes up to the next update.
+    fn has(&self, adapter: &RankAdapter) -> bool {
+        let held = self.adapters.get(&adapter.role);
+        held.is_some_and(|file| Arc::ptr_eq(file, &adapter.file) || *file == adapter.file)
+    }
+
     fn send(&self, command: Command) {
         // If the stream has ended, the task that reads the rank's messages removes the rank.
         let _ = self.commands.send(Ok(RankCommand {
@@ -172,7 +179,7 @@ impl RankServer {
             name,
             commands,
             ready: None,
-            adapter: None,
+            adapters: BTreeMap::new(),
             sums_due: 0,
         };
         let spec = Some(self.spec.clone());
@@ -242,7 +249,7 @@ impl RankServer {
         Ok(())
     }
 
-    /// Tells the running step that a rank is still computing or sending its gradients.
+    /// Tells the running step that a rank is still computing or sending its results.
     fn forward_progress(&self, rank: RankId) -> Result<(), String> {
         let members = self.members();
         let member = members
@@ -256,7 +263,7 @@ impl RankServer {
         Ok(())
     }
 
-    fn lose(&self, rank: RankId, why: &str) {
+    pub(super) fn lose(&self, rank: RankId, why: &str) {
         if let Some(member) = self.members().by_id.remove(&rank) {
             warn!(rank = member.name, why, "a rank disconnected");
             member.end(Status::aborted(why));

@@ -19,7 +19,7 @@ use tina_proto::v1::{
 };
 use tina_trainer::{
     Progress, TrainError,
-    ranks::{RankEvent, RankId, RankJob, RankPool},
+    ranks::{Computation, RankAdapter, RankEvent, RankId, RankJob, RankPool, RankReply},
 };
 use tokio::{
     sync::mpsc,
@@ -34,6 +34,8 @@ use crate::{
     LearnerError, LearnerModel, LearnerRun, checkpoint::CheckpointStore, settings::Settings,
     testing,
 };
+
+mod all_passes;
 
 /// Returns a config with many micro-batches, and every feature that affects their gradients.
 fn config() -> RunConfig {
@@ -59,10 +61,15 @@ const TOKEN: &str = "s3cret";
 impl Stage {
     /// Sets up a run that allows `others` ranks in addition to rank 0.
     fn new(others: u32) -> Self {
+        Self::with_spec(others, |folder| testing::run_spec(folder, config()))
+    }
+
+    /// `spec` is called with the run's folder, in which the model already exists.
+    fn with_spec(others: u32, spec: impl FnOnce(&Path) -> RunSpec) -> Self {
         let folder = tempfile::tempdir().unwrap();
         testing::write_model(&folder.path().join("model"));
         std::fs::create_dir(folder.path().join("run")).unwrap();
-        let spec = testing::run_spec(folder.path(), config());
+        let spec = spec(folder.path());
         let loaded = LearnerModel::load(
             Settings::from_spec(&spec).unwrap(),
             tina_device::DeviceName::Cpu,
@@ -180,6 +187,17 @@ type Action = Box<dyn FnOnce() + Send>;
 struct Watch {
     assigned: Arc<Mutex<Vec<(RankId, usize)>>>,
     then: Arc<Mutex<BTreeMap<usize, Action>>>,
+    /// The latest job of each rank.
+    running: Arc<Mutex<BTreeMap<RankId, RankJob>>>,
+    sums: Arc<Mutex<Vec<ReturnedSum>>>,
+}
+
+/// A result that a rank has sent.
+#[derive(Clone, Copy, Debug)]
+struct ReturnedSum {
+    rank: RankId,
+    computation: Computation,
+    rows: u64,
 }
 
 impl Watch {
@@ -215,8 +233,9 @@ impl RankPool for Watched {
         self.ranks.idle()
     }
 
-    fn assign(&mut self, rank: RankId, adapter: &Arc<[u8]>, job: &RankJob) {
+    fn assign(&mut self, rank: RankId, adapter: Option<&RankAdapter>, job: &RankJob) {
         self.ranks.assign(rank, adapter, job);
+        self.watch.running.lock().unwrap().insert(rank, job.clone());
         let passes = job.nodes.iter().map(|node| node.passes().len()).sum();
         let count = {
             let mut assigned = self.watch.assigned.lock().unwrap();
@@ -230,7 +249,15 @@ impl RankPool for Watched {
     }
 
     fn next_event(&mut self, wait: Duration) -> Option<RankEvent> {
-        self.ranks.next_event(wait)
+        let event = self.ranks.next_event(wait);
+        if let Some(RankEvent::Answered(rank, RankReply::Sum(sum))) = &event {
+            self.watch.sums.lock().unwrap().push(ReturnedSum {
+                rank: *rank,
+                computation: self.watch.running.lock().unwrap()[rank].computation,
+                rows: sum.outcomes.iter().map(|outcome| outcome.rows).sum(),
+            });
+        }
+        event
     }
 
     fn dismiss(&mut self, rank: RankId, why: &str) {
@@ -270,17 +297,21 @@ fn train(mut trainer: LearnerRun) -> StepResults {
             done == total || skipped,
             "recomputed sequences are counted once"
         );
-        let metrics = StepMetrics {
-            seconds_forward: 0.0,
-            seconds_backward: 0.0,
-            seconds_optimizer: 0.0,
-            seconds_total: 0.0,
-            peak_rss_bytes: 0,
-            ..result.metrics.unwrap()
-        };
+        let metrics = without_timings(result.metrics.unwrap());
         made.push((trainer.trainer.adapter_file().unwrap(), metrics));
     }
     made
+}
+
+fn without_timings(metrics: StepMetrics) -> StepMetrics {
+    StepMetrics {
+        seconds_forward: 0.0,
+        seconds_backward: 0.0,
+        seconds_optimizer: 0.0,
+        seconds_total: 0.0,
+        peak_rss_bytes: 0,
+        ..metrics
+    }
 }
 
 /// Runs [`train`] with the connected ranks.

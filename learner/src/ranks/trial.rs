@@ -1,13 +1,17 @@
 //! Fuzzing entry points, which validate jobs and replies without a network.
 
-use serde_bytes::Bytes;
+use std::borrow::Cow;
+
+use tina_model::{LoraConfig, LoraModule};
 use tina_trainer::{
     Loss, SequenceLimits, TrainingSequence,
     loss::LossStats,
-    ranks::{Node, NodeSum, Pass, PassGroup, PassOutcome, RankJob, RankReply},
+    ranks::{
+        Computation, LossSettings, Node, NodeSum, Pass, PassGroup, PassOutcome, RankJob, RankReply,
+    },
 };
 
-use super::messages::{SentJob, decode, encode};
+use super::messages::{SentAdapter, SentJob, decode, encode};
 
 /// Builds a job of two micro-batches with two tokens each.
 pub(super) fn two_passes() -> RankJob {
@@ -23,7 +27,7 @@ pub(super) fn two_passes() -> RankJob {
         groups: vec![group],
     };
     RankJob {
-        dropout_seed: None,
+        computation: Computation::Gradient(LossSettings::new(Loss::PPO)),
         nodes: vec![Node { start: 0, end: 1 }, Node { start: 1, end: 2 }],
         passes: [(0, pass.clone()), (1, pass)].into(),
         all_passes: 2,
@@ -32,13 +36,22 @@ pub(super) fn two_passes() -> RankJob {
 
 /// Returns an example job, encoded as rank 0 would send it.
 pub fn job() -> Vec<u8> {
-    let job: SentJob<'_> = (Some(Bytes::new(&[1; 16])), two_passes());
-    encode(&job)
+    let lora = LoraConfig {
+        rank: 1,
+        alpha: 2.0,
+        dropout: 0.0,
+        rslora: false,
+        target_modules: vec![LoraModule::Q],
+    };
+    encode(&SentJob {
+        adapter: Some(SentAdapter::new(&lora, &[1; 16])),
+        job: Cow::Owned(two_passes()),
+    })
 }
 
 /// Returns whether a rank would accept `bytes` as a valid job.
 pub fn try_job(bytes: &[u8], limits: &SequenceLimits) -> bool {
-    decode::<SentJob<'_>>(bytes).is_ok_and(|(_, job)| job.check(limits).is_ok())
+    decode::<SentJob<'_>>(bytes).is_ok_and(|sent| sent.job.check(limits).is_ok())
 }
 
 /// Returns an encoded reply to [`job`]. Its gradient has 4 values.
@@ -66,7 +79,8 @@ pub fn try_answer(bytes: &[u8]) -> bool {
         Ok(RankReply::Sum(sum)) => {
             let job = two_passes();
             let passes = job.passes.get(&sum.node.start).cloned();
-            job.nodes.contains(&sum.node) && sum.values(passes.as_slice(), 4, &Loss::PPO).is_ok()
+            job.nodes.contains(&sum.node)
+                && sum.values(passes.as_slice(), 4, &job.computation).is_ok()
         }
         Err(_) => false,
     }

@@ -34,6 +34,7 @@ mod rloo;
 mod tests;
 mod variants;
 
+use serde::{Deserialize, Serialize};
 use tina_config::{Advantage, AlgorithmSection, KlEstimator, KlIn, LossName};
 
 pub use self::{
@@ -48,7 +49,7 @@ const DIFF_CEILING: f64 = 100.0;
 
 /// The per-token objective. A is the advantage, p the new log-prob, q the log-prob at sampling, and
 /// r = exp(p - q).
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Objective {
     /// `-min(r A, clip(r) A)`: GRPO and PPO.
     Clipped,
@@ -66,7 +67,7 @@ pub enum Objective {
 }
 
 /// The range to which importance ratios are clipped.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Clip {
     /// The lower bound of the importance ratio, often written `1 - epsilon`.
     pub low: f64,
@@ -109,14 +110,23 @@ pub fn recipe(name: LossName) -> Recipe {
 }
 
 /// The KL penalty against the reference model.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Kl {
     /// The KL coefficient. If it is 0, the reference model is never run.
     pub beta: f64,
+    #[serde(with = "SerializedKlEstimator")]
     pub estimator: KlEstimator,
     /// If true, the penalty is subtracted from the reward before advantages are computed. If false,
     /// it is a term of the loss.
     pub in_reward: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "KlEstimator")]
+enum SerializedKlEstimator {
+    K1,
+    K2,
+    K3,
 }
 
 impl Kl {
@@ -127,7 +137,7 @@ impl Kl {
 }
 
 /// A loss with its hyperparameters.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Loss {
     pub objective: Objective,
     pub clip: Clip,
@@ -138,7 +148,7 @@ pub struct Loss {
 }
 
 /// Loss statistics, accumulated over all tokens in the loss.
-#[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LossStats {
     /// The batch's loss (already weighted).
     pub loss: f64,
@@ -280,6 +290,18 @@ impl Loss {
             },
             importance: None,
         }
+    }
+
+    /// Validates the hyperparameters of a loss that was received from another process.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let is_valid = self.clip.low <= self.clip.high
+            && self.kl.beta >= 0.0
+            && self.importance.is_none_or(|weights| weights.cap >= 1.0)
+            && !matches!(self.objective, Objective::Quadratic { beta } if beta.is_nan());
+        if !is_valid {
+            return Err(format!("a hyperparameter is out of range in {self:?}"));
+        }
+        Ok(())
     }
 
     /// Adds a sequence to `stats`, and returns the derivative of the loss with respect to each of

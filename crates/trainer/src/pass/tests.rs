@@ -5,7 +5,10 @@ use tina_gpu_emulator::{copied_to_host, with_gpu, with_gpu_of, with_gpu_where};
 use tina_model::{Adapter, LoadOptions, MapWeights, ModelConfig};
 
 use super::*;
-use crate::{Progress, ranks};
+use crate::{
+    Progress,
+    ranks::{self, Computation, LossSettings, PassRunner, RankModel},
+};
 
 fn decoder() -> Decoder {
     let json = serde_json::json!({
@@ -165,9 +168,17 @@ fn gradients_reach_the_host_once_a_step() -> Result<(), String> {
         assert_eq!(passes.len(), 4);
         let expected = add(add(alone(0), alone(1)), add(alone(2), alone(3)));
 
+        let model = RankModel {
+            decoder: &decoder,
+            adapter: Some(&adapter),
+            memory: computer.memory,
+            grammars: None,
+        };
+        let computation = Computation::Gradient(LossSettings::new(*computer.loss));
+        let runner = PassRunner::new(computation, model, passes.iter(), passes.len());
         let before = copied_to_host().unwrap();
-        let (sum, _) = ranks::gradient(&computer, &passes, None, &Progress::default()).unwrap();
-        let found = sum.unwrap().to_values().unwrap();
+        let (sum, _) = ranks::compute(&runner, &passes, None, &Progress::default()).unwrap();
+        let found = sum.to_values().unwrap();
         let copied = copied_to_host().unwrap() - before;
         assert!(found == expected, "the sum is not bit-identical");
         // The log-probs are also copied to the host, so the byte count is higher than the

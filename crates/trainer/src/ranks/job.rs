@@ -4,28 +4,25 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use tina_grammar::GrammarCompiler;
-use tina_model::{Adapter, Decoder, Dropout};
 
-use super::join;
+use super::{Computation, PassRunner, RankModel, join};
 use crate::{
-    Loss, SequenceLimits, TrainError,
-    memory::{TrainingBuffers, step_limit},
-    pass::{Pass, PassComputer, PassOutcome},
+    SequenceLimits, TrainError, TrainingSequence,
+    memory::TrainingBuffers,
+    pass::{Pass, PassOutcome},
     sequence::are_log_probs,
     tree::{Node, fold},
 };
 
-/// The micro-batches that one rank computes for a gradient.
-#[derive(Debug, Serialize, Deserialize)]
+/// One rank's share of the micro-batches, and what to compute for them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RankJob {
-    /// Seed of LoRA dropout.
-    pub dropout_seed: Option<u64>,
+    pub computation: Computation,
     /// The nodes of the reduction tree whose gradient sums the rank must return.
     pub nodes: Vec<Node>,
     /// The micro-batches that `nodes` cover, keyed by their index in the whole batch.
     pub passes: BTreeMap<usize, Pass>,
-    /// The total number of micro-batches over which the gradient is accumulated, on all ranks.
+    /// The total number of micro-batches on all ranks.
     pub all_passes: usize,
 }
 
@@ -43,7 +40,7 @@ pub struct NodeSum {
     pub node: Node,
     /// The log-probs and statistics of each micro-batch that the node covers.
     pub outcomes: Vec<PassOutcome>,
-    /// The gradient's values in f32, little-endian.
+    /// The gradient's values in f32, little-endian. It is empty if the job has no backward pass.
     #[serde(with = "serde_bytes")]
     pub gradient: Vec<u8>,
 }
@@ -51,6 +48,7 @@ pub struct NodeSum {
 impl RankJob {
     /// Validates a job that was received from rank 0.
     pub fn check(&self, limits: &SequenceLimits) -> Result<(), String> {
+        self.computation.check()?;
         let root = Node::root(self.all_passes).ok_or("the job has no micro-batches")?;
         for node in &self.nodes {
             let is_complete = || node.passes().all(|pass| self.passes.contains_key(&pass));
@@ -72,33 +70,18 @@ impl RankJob {
     /// reply, and an error from it stops the computation.
     pub fn compute(
         &self,
-        decoder: &Decoder,
-        adapter: &Adapter,
-        loss: &Loss,
-        memory: Option<usize>,
-        grammars: Option<&GrammarCompiler>,
+        model: RankModel<'_>,
         mut send_reply: impl FnMut(RankReply) -> Result<(), TrainError>,
     ) -> Result<(), TrainError> {
-        let _buffers = TrainingBuffers(decoder);
-        let p = adapter.config().dropout;
-        let computer = PassComputer {
-            decoder,
-            adapter,
-            loss,
-            memory: step_limit(decoder, memory),
-            dropout: self.dropout_seed.map(|seed| Dropout { p, seed }),
-            // Only SFT filters gradients, and rank 0 computes its steps alone.
-            gradient_filter: 0.0,
-            max_rows: self.passes.values().map(Pass::rows).max().unwrap_or(0),
-            passes: self.all_passes,
-            grammars,
-        };
+        let _buffers = TrainingBuffers(model.decoder);
+        let own_passes = self.passes.values();
+        let runner = PassRunner::new(self.computation, model, own_passes, self.all_passes);
         for &node in &self.nodes {
             let mut outcomes = Vec::new();
             let sum = fold(
                 node,
                 &mut |pass| {
-                    let (gradients, outcome) = computer.run(&self.passes[&pass])?;
+                    let (gradients, outcome) = runner.run(&self.passes[&pass])?;
                     outcomes.push(outcome.without_timings());
                     send_reply(RankReply::Passed(pass))?;
                     Ok(gradients)
@@ -120,33 +103,48 @@ impl RankJob {
 impl Pass {
     /// Validates a micro-batch that was received from another process.
     fn check(&self, limits: &SequenceLimits) -> Result<(), String> {
-        if self.groups.is_empty() || !self.has_only_completions() {
-            return Err(
-                "the micro-batch is empty, or has sequences that are not plain completions"
-                    .to_owned(),
-            );
+        if self.groups.is_empty() || self.has_explicit_targets() {
+            return Err("it is empty, or has sequences with explicit targets".to_owned());
         }
         let distribution = self.distribution().check();
         distribution.map_err(|error| error.to_string())?;
         for group in &self.groups {
             let first = group.sequences.first().ok_or("it has an empty group")?;
             limits.check_prompt(&first.prompt)?;
+            if group.shared != first.prompt.len() {
+                return Err("a group's shared prefix is not its prompt".to_owned());
+            }
             for sequence in &group.sequences {
                 if sequence.prompt != first.prompt {
                     return Err("a group has several prompts".to_owned());
                 }
-                sequence.check()?;
-                let trained = sequence.target_count();
-                limits.check_completion(
-                    sequence.prompt.len(),
-                    &sequence.tokens,
-                    &sequence.logprobs,
-                    trained,
-                )?;
+                check_sequence(sequence, limits)?;
             }
         }
         Ok(())
     }
+}
+
+fn check_sequence(sequence: &TrainingSequence, limits: &SequenceLimits) -> Result<(), String> {
+    sequence.check()?;
+    limits.check_completion_tokens(sequence.prompt.len(), &sequence.tokens)?;
+
+    // Any of the lists may be missing. An SFT example, for instance, was never sampled.
+    let lists = [
+        Some(&sequence.logprobs),
+        sequence.start_logprobs.as_ref(),
+        sequence.base_logprobs.as_ref(),
+    ];
+    if !lists.into_iter().flatten().all(|list| are_log_probs(list)) {
+        return Err("a log-prob is positive or NaN".to_owned());
+    }
+    Ok(())
+}
+
+/// Counts the tokens that enter [`LossStats`](crate::loss::LossStats).
+fn count_weighted_tokens(sequence: &TrainingSequence) -> usize {
+    let tokens = 0..sequence.target_count();
+    tokens.filter(|at| sequence.weight.at(*at) != 0.0).count()
 }
 
 impl NodeSum {
@@ -156,11 +154,11 @@ impl NodeSum {
         &self,
         passes: &[Pass],
         parameters: usize,
-        loss: &Loss,
+        computation: &Computation,
     ) -> Result<Vec<f32>, String> {
         let mut pairs = self.outcomes.iter().zip(passes);
         if self.outcomes.len() != passes.len()
-            || !pairs.all(|(outcome, pass)| outcome.matches_pass(pass, loss))
+            || !pairs.all(|(outcome, pass)| outcome.matches_pass(pass, computation))
         {
             return Err("the results don't match the assigned micro-batches".to_owned());
         }
@@ -185,16 +183,21 @@ impl PassOutcome {
         }
     }
 
-    /// Returns whether this outcome has the log-probs that computing `pass` with `loss` would
-    /// produce.
-    fn matches_pass(&self, pass: &Pass, loss: &Loss) -> bool {
+    /// Returns whether this outcome has the log-probs and the token count that `computation` gives
+    /// for `pass`.
+    fn matches_pass(&self, pass: &Pass, computation: &Computation) -> bool {
         let targets = pass.target_count();
         let is_whole = |values: &[f32]| values.len() == targets && are_log_probs(values);
-        let has_base = loss.kl.in_loss()
+        let loss = computation.loss();
+        let has_base = loss.is_some_and(|loss| loss.kl.in_loss())
             && pass
                 .sequences()
                 .any(|sequence| sequence.base_logprobs.is_none());
-        self.stats.tokens == targets as u64
+        let tokens_in_loss: usize = match loss {
+            Some(_) => pass.sequences().map(count_weighted_tokens).sum(),
+            None => 0,
+        };
+        self.stats.tokens == tokens_in_loss as u64
             && is_whole(&self.logprobs)
             && self.base_logprobs.is_some() == has_base
             && self.base_logprobs.as_deref().is_none_or(is_whole)

@@ -1,19 +1,14 @@
 //! Exposes the connected ranks to a training step, which assigns jobs and receives their events.
 
-use std::{
-    fmt,
-    sync::{Arc, mpsc::Receiver},
-    time::Duration,
-};
+use std::{borrow::Cow, fmt, sync::mpsc::Receiver, time::Duration};
 
-use serde_bytes::Bytes;
 use tina_proto::v1::rank_command::Command;
-use tina_trainer::ranks::{RankEvent, RankId, RankJob, RankPool};
+use tina_trainer::ranks::{RankAdapter, RankEvent, RankId, RankJob, RankPool};
 use tonic::Status;
 use tracing::warn;
 
 use super::{
-    super::messages::{encode, frames},
+    super::messages::{SentAdapter, SentJob, encode, frames},
     RankIdentity, RankServer,
 };
 
@@ -49,19 +44,25 @@ impl RankPool for ConnectedRanks {
         ready.map(|(rank, _)| *rank).collect()
     }
 
-    fn assign(&mut self, rank: RankId, adapter: &Arc<[u8]>, job: &RankJob) {
+    fn assign(&mut self, rank: RankId, adapter: Option<&RankAdapter>, job: &RankJob) {
         let mut members = self.server.members();
         // If the rank has disconnected in the meantime, an event reports that.
         let Some(member) = members.by_id.get_mut(&rank) else {
             return;
         };
-        // Send the adapter only if it has changed. A skipped step, for example, leaves it
-        // unchanged.
-        let is_new = member.adapter.as_ref() != Some(adapter);
-        member.adapter = Some(adapter.clone());
         member.sums_due = job.nodes.len();
-        let file = is_new.then(|| Bytes::new(adapter));
-        frames(&encode(&(file, job))).for_each(|frame| member.send(Command::Frame(frame)));
+
+        let mut sent = SentJob {
+            adapter: None,
+            job: Cow::Borrowed(job),
+        };
+        if let Some(adapter) = adapter
+            && !member.has(adapter)
+        {
+            member.adapters.insert(adapter.role, adapter.file.clone());
+            sent.adapter = Some(SentAdapter::new(adapter.adapter.config(), &adapter.file));
+        }
+        frames(&encode(&sent)).for_each(|frame| member.send(Command::Frame(frame)));
     }
 
     fn next_event(&mut self, wait: Duration) -> Option<RankEvent> {

@@ -1,7 +1,11 @@
 use tina_model::Distribution;
 
 use super::*;
-use crate::{TrainingSequence, loss::LossStats, ranks::PassGroup};
+use crate::{
+    Loss,
+    loss::LossStats,
+    ranks::{AdapterRole, LossSettings, PassGroup},
+};
 
 const LIMITS: SequenceLimits = SequenceLimits {
     vocab_size: 10,
@@ -42,7 +46,7 @@ fn pass() -> Pass {
 /// Builds a job with the last two of a gradient's three micro-batches.
 fn job() -> RankJob {
     RankJob {
-        dropout_seed: Some(11),
+        computation: gradient_with_kl(),
         nodes: vec![Node { start: 1, end: 2 }, Node { start: 2, end: 3 }],
         passes: [(1, pass()), (2, pass())].into(),
         all_passes: 3,
@@ -64,6 +68,21 @@ fn an_invalid_job_is_rejected() {
 }
 
 #[test]
+fn settings_that_are_out_of_range_are_rejected() {
+    let refused = |spoil: fn(&mut LossSettings)| {
+        let mut settings = LossSettings::new(Loss::PPO);
+        spoil(&mut settings);
+        let mut job = job();
+        job.computation = Computation::Gradient(settings);
+        job.check(&LIMITS).unwrap_err()
+    };
+    assert!(refused(|settings| settings.dropout = 1.0).contains("dropout"));
+    assert!(refused(|settings| settings.gradient_filter = f32::NAN).contains("gradient filter"));
+    assert!(refused(|settings| settings.loss.kl.beta = -1.0).contains("out of range"));
+    assert!(refused(|settings| settings.loss.clip.low = f64::NAN).contains("out of range"));
+}
+
+#[test]
 fn an_invalid_micro_batch_is_rejected() {
     let refused = |spoil: fn(&mut TrainingSequence)| {
         let mut pass = pass();
@@ -75,9 +94,15 @@ fn an_invalid_micro_batch_is_rejected() {
     assert!(refused(|one| one.tokens = [1; 9].into()).contains("log-probs"));
     assert!(refused(|one| one.logprobs = [f32::NAN].into()).contains("NaN"));
     assert!(refused(|one| one.logprobs = [-1.0; 2].into()).contains("log-probs"));
-    assert!(refused(|one| one.advantage = vec![1.0].into()).contains("completions"));
+    assert!(refused(|one| one.advantage = vec![1.0; 2].into()).contains("advantages"));
+    assert!(refused(|one| one.targets = Some([1].into())).contains("explicit targets"));
+    assert!(refused(|one| one.base_logprobs = Some([0.5].into())).contains("positive"));
+    assert!(refused(|one| one.start_logprobs = Some([f32::NAN].into())).contains("NaN"));
+    assert!(refused(|one| *one = TrainingSequence::new([1, 2], [1; 7])).contains("limit is 8"));
     assert!(refused(|one| one.start_logprobs = Some([-1.0; 2].into())).contains("start_logprobs"));
     let mut strange = pass();
+    strange.groups[1].shared = usize::MAX;
+    assert!(strange.check(&LIMITS).unwrap_err().contains("prefix"));
     strange.groups[1].sequences.clear();
     assert!(strange.check(&LIMITS).unwrap_err().contains("empty group"));
     strange.groups[0].sequences[0].distribution.temperature = f32::NAN;
@@ -96,10 +121,10 @@ fn outcome() -> PassOutcome {
     }
 }
 
-fn loss_with_kl() -> Loss {
+fn gradient_with_kl() -> Computation {
     let mut loss = Loss::PPO;
     loss.kl.beta = 0.1;
-    loss
+    Computation::Gradient(LossSettings::new(loss))
 }
 
 fn sum() -> NodeSum {
@@ -112,7 +137,7 @@ fn sum() -> NodeSum {
 
 #[test]
 fn the_values_of_a_sum_arrive_to_the_bit() {
-    let values = sum().values(&[pass()], 3, &loss_with_kl()).unwrap();
+    let values = sum().values(&[pass()], 3, &gradient_with_kl()).unwrap();
     let bits: Vec<u32> = values.iter().map(|value| value.to_bits()).collect();
     assert_eq!(bits, [1.5, -0.0, f32::NAN].map(f32::to_bits));
 }
@@ -122,11 +147,31 @@ fn a_gradient_sum_that_does_not_match_its_job_is_rejected() {
     let refused = |spoil: fn(&mut NodeSum)| {
         let mut sum = sum();
         spoil(&mut sum);
-        sum.values(&[pass()], 3, &loss_with_kl()).unwrap_err()
+        sum.values(&[pass()], 3, &gradient_with_kl()).unwrap_err()
     };
     assert!(refused(|sum| sum.gradient.truncate(11)).contains("11 bytes"));
     assert!(refused(|sum| sum.outcomes.clear()).contains("don't match"));
     assert!(refused(|sum| sum.outcomes[0].stats.tokens = 2).contains("don't match"));
     assert!(refused(|sum| sum.outcomes[0].logprobs[0] = f32::NAN).contains("don't match"));
     assert!(refused(|sum| sum.outcomes[0].base_logprobs = None).contains("don't match"));
+}
+
+#[test]
+fn the_reply_to_a_forward_pass_has_only_log_probs() {
+    let computation = Computation::LogProbs(Some(AdapterRole::Reference));
+    let check = |spoil: fn(&mut NodeSum)| {
+        let mut sum = NodeSum {
+            gradient: Vec::new(),
+            ..sum()
+        };
+        sum.outcomes[0].stats.tokens = 0;
+        sum.outcomes[0].base_logprobs = None;
+        spoil(&mut sum);
+        sum.values(&[pass()], 0, &computation)
+    };
+    assert_eq!(check(|_| {}), Ok(Vec::new()));
+    assert!(check(|sum| sum.gradient = vec![0; 4]).is_err());
+    assert!(check(|sum| sum.outcomes[0].logprobs.truncate(2)).is_err());
+    assert!(check(|sum| sum.outcomes[0].logprobs[0] = 1.0).is_err());
+    assert!(check(|sum| sum.outcomes[0] = outcome()).is_err());
 }
