@@ -50,6 +50,7 @@ pub(crate) fn step_record(
     let seconds_sample = decoded.fold(done.record.seconds_sample, f64::max);
     let comparison = Comparison::new(config);
     let is_alike = |group: &Group| !comparison.has_nonzero_advantage(group);
+    let lengths = all().map(|scored| scored.tokens().len() as u32);
     v1::StepRecord {
         seconds_sample,
         reward_mean,
@@ -57,6 +58,7 @@ pub(crate) fn step_record(
         rewards: reward_records(all()),
         groups_without_signal: mean(done.groups.iter().map(is_alike).map(f64::from)),
         completion_tokens_mean: mean(all().map(|scored| scored.tokens().len() as f64)),
+        completion_tokens_max: lengths.max().unwrap_or(0),
         truncated_share: truncated_share(all()),
         tokens_per_second: if seconds_sample > 0.0 {
             done.record.tokens_sampled as f64 / seconds_sample

@@ -1,6 +1,6 @@
 //! `tina check`: prints the resolved config with the origin of each key, or all of its errors. It
 //! also estimates whether the run fits in GPU memory (`fit`) and how long it takes (`forecast`),
-//! and compares the `layouts` on several GPUs. `disk` estimates the size of the run's folder.
+//! and compares the `layouts` of its GPUs. `disk` estimates the size of the run's folder.
 
 mod datasheets;
 mod disk;
@@ -13,12 +13,13 @@ use std::path::{Path, PathBuf};
 use tina_config::RunConfig;
 use tina_coordinator::{explain_config, load_config, missing_tracker_warning};
 use tina_model::{Device, DeviceName};
+use tina_run_state::notes::percent;
 
 use self::{
     datasheets::GpuKind,
     disk::DiskUse,
     fit::{GpuRun, gpus},
-    forecast::{Forecast, Lengths},
+    forecast::{GpuForecast, Lengths, assumed_distribution},
     layouts::Comparison,
 };
 use crate::{Failure, words};
@@ -54,7 +55,8 @@ pub(crate) struct Args {
     /// Prompt length that the estimates assume, in tokens
     #[arg(long, default_value_t = 200)]
     prompt_tokens: usize,
-    /// Completion length that the estimates assume, in tokens [default: sampling.max_tokens, the maximum]
+    /// Completion length that the estimates assume, in tokens. For time it is the median [default:
+    /// sampling.max_tokens, and for time 70 % of that]
     #[arg(long)]
     completion_tokens: Option<usize>,
 }
@@ -66,7 +68,8 @@ impl Args {
             prompt: self.prompt_tokens,
             completion: self.completion_tokens.unwrap_or(longest),
         };
-        GpuRun::open(config, lengths)
+        let distribution = assumed_distribution(&config, self.completion_tokens);
+        GpuRun::open(config, lengths, distribution)
     }
 }
 
@@ -202,28 +205,39 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
         }
         return Ok(());
     };
-    if let Some(forecast) = run.forecast(bytes, speed)? {
-        print_time_and_cost(&run.config, &forecast);
+    let lengths = run.distribution;
+    println!(
+        "lengths  for time, assumed to be log-normal with a median of {:.0} tokens (--completion-tokens) and \
+         sigma {}; {} are truncated at {}",
+        lengths.median,
+        lengths.sigma,
+        percent(lengths.truncated_share()),
+        lengths.limit
+    );
+    if let Some(estimate) = run.forecast(bytes, speed)? {
+        print_time_and_cost(&run.config, &estimate);
     }
+
     let cards = args.cards.unwrap_or(devices.len() as u32);
-    if cards > 1 {
-        let mut as_given = opened;
-        as_given.config = given;
-        let comparison = Comparison::new(&as_given, cards, bytes, speed)?;
-        println!("\nLayouts for {cards} GPUs:\n{}", comparison.to_text());
-    } else if args.cards.is_some() {
-        println!(
-            "\nOne GPU has one layout: `tina up --device cuda:0` puts the learner and a worker on it."
-        );
-    }
+    let mut as_given = opened;
+    as_given.config = given;
+    let comparison = Comparison::new(&as_given, cards, bytes, speed)?;
+    let noun = if cards == 1 { "GPU" } else { "GPUs" };
+    println!("\nLayouts for {cards} {noun}:\n{}", comparison.to_text());
     Ok(())
 }
 
-fn print_time_and_cost(config: &RunConfig, forecast: &Forecast) {
+fn print_time_and_cost(config: &RunConfig, estimate: &GpuForecast) {
+    let forecast = &estimate.forecast;
     println!(
         "per step {:.2} s: sampling {:.2}, training {:.2} (at least {:.2})",
-        forecast.step, forecast.sampling, forecast.training, forecast.min_training
+        forecast.step, forecast.sampling, forecast.training, estimate.min_training
     );
+    if forecast.is_limited_by_kv_cache {
+        println!(
+            "         samples wait for room in the KV cache, so more memory would shorten a step"
+        );
+    }
     let steps = config.run.steps;
     let seconds = steps as f64 * forecast.step;
     let price = match config.cost.usd_per_hour {

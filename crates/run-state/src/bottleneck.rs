@@ -1,10 +1,14 @@
-//! Names the phase that takes the most time in the recent steps, and what would shorten it.
+//! Names the phase that takes the most time in the recent steps, and what would shorten it. It also
+//! names the fastest and the cheapest layout of the run's devices.
 
 use tina_config::RunConfig;
 use tina_proto::v1::{PhaseTimes, StepRecord};
 use tina_reward::RewardKind;
 
-use crate::notes::{has_completions, percent};
+use crate::{
+    forecast::{Candidate, MeasuredRun, OFF_POLICY_CAVEAT, cheapest, fastest},
+    notes::{has_completions, percent},
+};
 
 /// The number of recent RL steps that are considered. Fewer than `MIN_STEPS` are too noisy.
 const RECENT_STEPS: usize = 10;
@@ -42,24 +46,62 @@ pub fn bottleneck(steps: &[StepRecord], config: &RunConfig) -> Option<String> {
     };
     let share = percent(longest / total);
     let mut advice = format!("{phase} takes {share} of the time of a step. {remedy}");
-    let overlap = times.train.min(total - times.train) / total;
-    if overlap >= MIN_SAVING && may_sample_ahead(recent[0], config) {
-        advice += &format!(
-            " Asynchronous training (algorithm.max_staleness = 1) would sample during training, and \
-             save up to {} of a step; it is off-policy and not reproducible.",
-            percent(overlap)
-        );
+    if let Some(layouts) = layout_advice(&recent, config) {
+        advice += &format!(" {layouts}");
     }
     Some(advice)
 }
 
-/// Whether asynchronous training would let sampling and training overlap. It wouldn't if they
-/// compete for a device, or if a script has to request each step.
-fn may_sample_ahead(newest: &StepRecord, config: &RunConfig) -> bool {
-    let mut kinds = config.reward.iter().map(|reward| &reward.kind);
-    config.algorithm.max_staleness == 0
-        && !newest.activity.iter().any(|one| one.shares_learner_device)
-        && !kinds.any(|kind| matches!(kind, RewardKind::Caller(_)))
+/// Names the fastest and the cheapest layout, if either is clearly better than the present one.
+fn layout_advice(recent: &[&StepRecord], config: &RunConfig) -> Option<String> {
+    let run = MeasuredRun::new(recent, config)?;
+    let candidates = run.candidates();
+    let fastest = fastest(&candidates)?;
+    let cheapest = cheapest(&candidates)?;
+
+    let step = run.forecast().step;
+    let time = |one: &Candidate| one.forecast.step / step;
+    let cost = |one: &Candidate| one.device_seconds() / (run.devices() as f64 * step);
+    let is_faster = time(fastest) <= 1.0 - MIN_SAVING;
+    let is_cheaper = cost(cheapest) <= 1.0 - MIN_SAVING;
+    let describe = |one: &Candidate| {
+        let keys = one.changes_from(config).join(" ");
+        let mut text = format!(
+            "{} ({keys}): about {} of the present time",
+            one.layout,
+            percent(time(one))
+        );
+        if run.devices() > 1 {
+            text += &format!(" and {} of the GPU hours", percent(cost(one)));
+        }
+        text
+    };
+
+    let present = "about the present one";
+    let mut advice = match (is_faster, is_cheaper) {
+        (false, false) => return None,
+        (true, true) if fastest.layout == cheapest.layout => {
+            format!("The fastest and cheapest layout is {}.", describe(fastest))
+        }
+        (true, true) => format!(
+            "The fastest layout is {}. The cheapest is {}.",
+            describe(fastest),
+            describe(cheapest)
+        ),
+        (true, false) => format!(
+            "The fastest layout is {}. The cheapest is {present}.",
+            describe(fastest)
+        ),
+        (false, true) => format!(
+            "The fastest layout is {present}. The cheapest is {}.",
+            describe(cheapest)
+        ),
+    };
+    let adds_staleness = |one: &Candidate| one.layout.staleness > config.algorithm.max_staleness;
+    if (is_faster && adds_staleness(fastest)) || (is_cheaper && adds_staleness(cheapest)) {
+        advice += &format!(" {OFF_POLICY_CAVEAT}");
+    }
+    Some(advice)
 }
 
 fn sampling_remedy(newest: &StepRecord) -> String {
@@ -205,15 +247,70 @@ mod tests {
         assert!(advice(&with_tokens(900), &[]).contains("micro_batch_tokens"));
     }
 
-    #[test]
-    fn asynchronous_training_is_suggested_if_workers_have_their_own_devices() {
+    /// Returns a step of 64 completions whose one worker, on the learner's device, samples for 6 s.
+    fn measured_step(passes: u32, fixed_pass_seconds: f64) -> StepRecord {
         let mut step = step(6.0, 0.0, 4.0);
-        assert!(advice(&step, &[]).contains("save up to 40 % of a step"));
-        assert!(!advice(&step, &["algorithm.max_staleness=1"]).contains("Asynchronous"));
+        step.phases.as_mut().unwrap().evaluate = 0.0;
+        step.completion_tokens_mean = f64::from(passes / 2);
+        step.completion_tokens_max = passes;
+        step.tokens_sampled = 64 * u64::from(passes / 2);
         step.activity = vec![WorkerActivity {
+            busy_seconds: 6.0,
+            passes: passes.into(),
+            fixed_pass_seconds,
             shares_learner_device: true,
             ..Default::default()
         }];
-        assert!(!advice(&step, &[]).contains("Asynchronous"));
+        step
+    }
+
+    #[test]
+    fn staleness_is_suggested_if_workers_have_their_own_devices() {
+        let mut step = measured_step(10, 0.0);
+        assert!(!advice(&step, &[]).contains("staleness"));
+        step.activity[0].shares_learner_device = false;
+        let text = advice(&step, &[]);
+        assert!(text.contains("about 60 % of the present time"), "{text}");
+        assert!(!advice(&step, &["algorithm.max_staleness=1"]).contains("layout"));
+    }
+
+    #[test]
+    fn staleness_is_suggested_on_a_shared_device_only_if_the_fixed_cost_of_passes_dominates() {
+        let text = advice(&measured_step(1000, 0.005), &[]);
+        // Five steps share the 5 s of their passes.
+        let expected = "The fastest and cheapest layout is the same devices, staleness 4 (--set \
+                        algorithm.max_staleness=4): about 60 % of the present time.";
+        assert!(
+            text.ends_with(&format!("{expected} {OFF_POLICY_CAVEAT}")),
+            "{text}"
+        );
+        assert!(!advice(&measured_step(10, 0.005), &[]).contains("layout"));
+    }
+
+    #[test]
+    fn staleness_is_not_suggested_if_it_is_forbidden_or_cannot_enlarge_the_batch() {
+        let mut step = measured_step(1000, 0.005);
+        for key in ["algorithm.logprob_temperature=1.0", "rollout.slots=2"] {
+            assert!(!advice(&step, &[key]).contains("layout"), "{key}");
+        }
+        step.activity[0].kv_limit_tokens = 3000;
+        assert!(!advice(&step, &[]).contains("layout"));
+    }
+
+    #[test]
+    fn a_cpu_learner_that_reuses_activations_would_lose_them_to_staleness() {
+        let mut step = measured_step(1000, 0.005);
+        step.learner = Some(StepMetrics {
+            seconds_backward: 4.0,
+            ..Default::default()
+        });
+        assert!(!advice(&step, &[]).contains("layout"));
+    }
+
+    #[test]
+    fn records_of_older_releases_suggest_no_pipelining() {
+        let mut step = measured_step(0, 0.0);
+        step.completion_tokens_mean = 500.0;
+        assert!(!advice(&step, &[]).contains("layout"));
     }
 }

@@ -11,7 +11,8 @@
 //! - [`Completion`] is a scored rollout, and `ids` identifies steps, groups and samples.
 //!   [`Comparison`] aggregates rewards for comparison within a group.
 //! - [`summary`] summarizes steps and evaluations, and [`notes`] diagnoses training problems.
-//!   [`bottleneck`] names the phase that limits the run's speed.
+//!   [`bottleneck`] names the phase that limits the run's speed, and [`forecast`] compares layouts of
+//!   devices.
 //!   [`answers`] aggregates answers across examples, and [`statistics`] computes pass@1 and pass@k.
 //!   [`task_metrics`] formats the metrics of the run's task, and [`caveats`] qualifies the figures.
 //! - [`fork`] starts a run from a step of another, and `rescue` suggests such a fork after a collapse.
@@ -32,6 +33,7 @@ mod completion;
 pub mod corrections;
 mod end;
 pub mod folder;
+pub mod forecast;
 pub mod fork;
 mod identity;
 mod ids;

@@ -1,10 +1,13 @@
 //! Measures how a worker spends its time.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use tina_proto::v1::SpanKind;
+use tina_proto::v1::{SpanKind, WorkerHeartbeat};
 
 use crate::lane::Lane;
+
+/// A fuller KV cache may have preempted samples, which are reported as running but take no memory.
+const MAX_KV_SHARE: f64 = 0.8;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
@@ -15,11 +18,53 @@ pub(super) struct Usage {
     pub(super) tokens: u64,
 }
 
+/// What a worker's heartbeats since the previous step say about its batches.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Batching {
+    pub(super) passes: u64,
+    /// The lowest fixed cost that was reported. A worker's own fit counts reading the KV cache as
+    /// fixed, so it is closest to the truth while sequences are short.
+    pub(super) fixed_pass_seconds: Option<f64>,
+    pub(super) kv_limit_tokens: u64,
+    /// The size of the KV cache from which `kv_limit_tokens` was extrapolated.
+    kv_bytes: u64,
+}
+
+impl Batching {
+    pub(super) fn observe(
+        &mut self,
+        before: &WorkerHeartbeat,
+        beat: &WorkerHeartbeat,
+        prompt_tokens: f64,
+    ) {
+        let passes = beat.passes_total.saturating_sub(before.passes_total);
+        self.passes = self.passes.saturating_add(passes);
+        if let Some(cost) = beat.pass_cost
+            && passes > 0
+        {
+            let lowest = self.fixed_pass_seconds.get_or_insert(cost.fixed_seconds);
+            *lowest = lowest.min(cost.fixed_seconds);
+        }
+
+        let limit = beat.kv_limit_bytes as f64;
+        let bytes = beat.kv_bytes as f64;
+        if beat.kv_bytes > self.kv_bytes && bytes < MAX_KV_SHARE * limit && !beat.running.is_empty()
+        {
+            let groups: BTreeSet<u64> = beat.running.iter().map(|one| one.group_id).collect();
+            let sampled: f64 = beat.running.iter().map(|one| f64::from(one.tokens)).sum();
+            let tokens = sampled + groups.len() as f64 * prompt_tokens;
+            self.kv_limit_tokens = (tokens * limit / bytes) as u64;
+            self.kv_bytes = beat.kv_bytes;
+        }
+    }
+}
+
 /// A worker's lanes and totals. They survive a reconnect.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     pub(super) sampling: Lane,
     pub(super) loading: Lane,
+    pub(super) batching: Batching,
     total: Usage,
     /// The time up to which `total` has been accumulated, or `None` while the worker is away.
     counted_until: Option<Duration>,

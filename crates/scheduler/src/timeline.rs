@@ -157,6 +157,7 @@ fn end_step(
     now: Duration,
 ) -> Option<v1::WorkerActivity> {
     let usage = worker.activity.end_step(now);
+    let batching = take(&mut worker.activity.batching);
     if (usage.busy + usage.idle).is_zero() {
         return None;
     }
@@ -170,5 +171,8 @@ fn end_step(
                 && device_name(worker.device.as_ref()).map(DeviceName::hardware)
                     == device_name(learner.device.as_ref()).map(DeviceName::hardware)
         }),
+        passes: batching.passes,
+        fixed_pass_seconds: batching.fixed_pass_seconds.unwrap_or(0.0),
+        kv_limit_tokens: batching.kv_limit_tokens,
     })
 }

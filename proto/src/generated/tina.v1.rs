@@ -3019,6 +3019,9 @@ pub struct StepRecord {
     /// The run was forked after this step with other settings, so earlier steps say little about later ones.
     #[prost(bool, tag = "45")]
     pub precedes_change: bool,
+    /// The length of the longest completion that was sampled for the step. Older journals have 0.
+    #[prost(uint32, tag = "46")]
+    pub completion_tokens_max: u32,
 }
 /// What one worker did since the previous step.
 #[derive(serde::Serialize)]
@@ -3036,6 +3039,15 @@ pub struct WorkerActivity {
     /// Whether it computes on the learner's CPU or GPU.
     #[prost(bool, tag = "5")]
     pub shares_learner_device: bool,
+    /// The number of forward passes that it ran. Older journals have 0 in this and the next two fields.
+    #[prost(uint64, tag = "6")]
+    pub passes: u64,
+    /// The time that a forward pass takes regardless of its batch size, mostly to read the weights.
+    #[prost(double, tag = "7")]
+    pub fixed_pass_seconds: f64,
+    /// The estimated number of tokens that fit in its KV cache; 0 if there is no limit, or it is unknown.
+    #[prost(uint64, tag = "8")]
+    pub kv_limit_tokens: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Timeline {

@@ -4,9 +4,10 @@ use tina_config::RunConfig;
 use tina_coordinator::widest_that_fits;
 use tina_device::DeviceName;
 use tina_model::{BlockFormat, Dtype, GpuSpeed, ModelConfig, ModelError, ModelSource, open_text};
+use tina_run_state::forecast::{Cluster, LogNormal};
 use tina_trainer::gpu_plan::GpuPlan;
 
-use super::forecast::{Forecast, Lengths};
+use super::forecast::{GpuForecast, Lengths, kv_bytes_per_token};
 use crate::Failure;
 
 /// Common GPU memory sizes, in GB.
@@ -24,6 +25,8 @@ pub(super) struct GpuRun {
     /// The teacher model for distillation, if the learner loads one.
     teacher: Option<ModelConfig>,
     pub(super) lengths: Lengths,
+    /// The completion lengths that the time is estimated for.
+    pub(super) distribution: LogNormal,
 }
 
 /// Returns the GPUs on which a run uses Tina's own kernels, without duplicates.
@@ -39,7 +42,11 @@ pub(super) fn gpus(config: &RunConfig) -> Vec<DeviceName> {
 
 impl GpuRun {
     /// Reads the configs of the run's models, without loading their weights.
-    pub(super) fn open(config: RunConfig, lengths: Lengths) -> Result<Self, Failure> {
+    pub(super) fn open(
+        config: RunConfig,
+        lengths: Lengths,
+        distribution: LogNormal,
+    ) -> Result<Self, Failure> {
         let shape = |source: &str| -> Result<ModelConfig, Failure> {
             let source: ModelSource = source.parse()?;
             Ok(open_text(&source)?.config)
@@ -54,6 +61,7 @@ impl GpuRun {
             model,
             teacher,
             lengths,
+            distribution,
         })
     }
 
@@ -91,16 +99,29 @@ impl GpuRun {
         &self,
         total: usize,
         speed: GpuSpeed,
-    ) -> Result<Option<Forecast>, ModelError> {
+    ) -> Result<Option<GpuForecast>, ModelError> {
+        let mut cluster = Cluster::from_config(&self.config);
         for device in gpus(&self.config) {
-            if self.plan(device)?.min_gpu_bytes() > total {
+            let plan = self.plan(device)?;
+            if plan.min_gpu_bytes() > total {
                 return Ok(None);
             }
+            if plan.workers > 0 {
+                let bytes = self.kv_bytes(&plan, total) as f64;
+                let tokens = bytes / kv_bytes_per_token(&self.model);
+                cluster.kv_tokens = cluster.kv_tokens.min(tokens);
+            }
         }
-        let sequences =
-            |device: DeviceName| self.plan(device).map_or(1, |plan| plan.sequences(total));
-        let forecast = Forecast::new(&self.config, &self.model, speed, self.lengths, sequences);
-        Ok(Some(forecast))
+        Ok(Some(GpuForecast::new(self, &cluster, speed)))
+    }
+
+    /// Returns the limit of a worker's KV cache on a GPU of `total` bytes.
+    fn kv_bytes(&self, plan: &GpuPlan, total: usize) -> usize {
+        let planned = plan.kv_bytes(total);
+        match self.config.rollout.kv_memory_mb {
+            Some(mebibytes) => planned.min((mebibytes as usize) << 20),
+            None => planned,
+        }
     }
 
     /// Describes how the learner and rollout workers on `device` fit in `total` bytes of GPU
@@ -126,16 +147,14 @@ impl GpuRun {
     /// bytes. Shortening completions is the last resort.
     fn remedy(&self, device: DeviceName, total: usize) -> Result<Option<String>, ModelError> {
         // The savings are cumulative: each is applied on top of the previous ones.
-        let savings: [fn(&mut Self); 4] = [
+        let savings: [fn(&mut Self); 5] = [
             |_| {},
             |run| {
                 let tokens = run.config.micro_batch_tokens().min(run.longest() as u32);
                 run.config.learner.micro_batch_tokens = Some(tokens);
             },
-            |run| {
-                run.config.rollout.share_model = true;
-                run.config.algorithm.max_staleness = 0;
-            },
+            |run| run.config.rollout.share_model = true,
+            |run| run.config.algorithm.max_staleness = 0,
             |run| run.config.lora.rank = run.config.lora.rank.min(SMALL_RANK),
         ];
         let mut tokens = self.lengths.completion;
@@ -203,7 +222,7 @@ impl GpuRun {
         if plan.workers > 0 {
             parts.push(format!(
                 "KV cache for {} of {} full-length completions at a time",
-                plan.sequences(total),
+                (self.kv_bytes(plan, total) / plan.sequence.max(1)).min(plan.slots),
                 plan.slots
             ));
         }
@@ -223,7 +242,7 @@ pub(super) mod tests {
 
     use tina_coordinator::parse_config;
 
-    use super::*;
+    use super::{super::forecast::assumed_distribution, *};
 
     const CONFIG: &str = "
         run = { name = 'run', steps = 1 }
@@ -247,11 +266,30 @@ pub(super) mod tests {
             completion: config.max_tokens() as usize,
         };
         GpuRun {
+            distribution: assumed_distribution(&config, None),
             config,
             model: ModelConfig::from_hf_json(&json.to_string()).unwrap(),
             teacher: None,
             lengths,
         }
+    }
+
+    /// Returns the paper's recipe on one GPU: 32 completions of up to 3,584 tokens from
+    /// DeepSeek-R1-Distill-Qwen-1.5B.
+    pub(in super::super) fn paper(sets: &[&str]) -> GpuRun {
+        let recipe = [
+            "model.dtype=bf16",
+            "lora.rank=32",
+            "algorithm.prompts_per_step=8",
+            "algorithm.completions_per_prompt=4",
+            "algorithm.kl_beta=0.04",
+            "learner.micro_batch_tokens=8192",
+            "sampling.max_tokens=3584",
+        ];
+        let sets: Vec<String> = recipe.iter().chain(sets).map(ToString::to_string).collect();
+        let mut run = run(&sets);
+        run.model.tied_embeddings = false;
+        run
     }
 
     #[test]
@@ -260,6 +298,7 @@ pub(super) mod tests {
             let mut sets = vec![
                 "model.dtype=bf16".to_owned(),
                 format!("algorithm.max_staleness={staleness}"),
+                format!("rollout.share_model={}", staleness == 0),
                 format!("sampling.max_tokens={tokens}"),
             ];
             let verdict =
