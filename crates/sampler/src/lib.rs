@@ -30,5 +30,6 @@ mod testing;
 mod thread;
 
 pub use engine::{Engine, EngineOptions, Gauges};
+pub use pass_meter::PassMeter;
 pub use request::{Event, PolicyAdapter, Request, sampling_distribution};
 pub use thread::{EngineCommand, EngineThread};

@@ -6,6 +6,8 @@
 
 use tina_proto::v1::PassCost;
 
+use crate::Group;
+
 /// The completion lengths that are assumed until a step or an evaluation has finished.
 const ASSUMED_MEAN_TOKENS: f64 = 32.0;
 const ASSUMED_LONGEST_TOKENS: f64 = 64.0;
@@ -27,9 +29,40 @@ pub(super) struct Lengths {
     count: u64,
     total: u64,
     longest: u64,
+    /// How many of a completion's first tokens are also those of another completion of its prompt.
+    /// They are computed only once, like the prompt.
+    common_tokens: f64,
 }
 
 impl Lengths {
+    /// Describes completions whose lengths are evenly spread up to a limit.
+    pub(super) fn up_to(max_tokens: u32) -> Self {
+        let mut lengths = Self::default();
+        lengths.add(1);
+        lengths.add(max_tokens as usize);
+        lengths
+    }
+
+    /// Measures the shared prefixes of the completions in each group.
+    pub(super) fn with_shared_prefixes(self, groups: &[Group]) -> Self {
+        let mut shared = 0;
+        let mut pairs = 0;
+        for group in groups {
+            let mut texts: Vec<&[u32]> = group.iter().map(|one| one.tokens()).collect();
+            // In this order, no earlier completion shares more with one than its predecessor does.
+            texts.sort_unstable();
+            for pair in texts.windows(2) {
+                let tokens = pair[0].iter().zip(pair[1]);
+                shared += tokens.take_while(|(one, other)| one == other).count();
+                pairs += 1;
+            }
+        }
+        Self {
+            common_tokens: shared as f64 / f64::from(pairs.max(1)),
+            ..self
+        }
+    }
+
     pub(super) fn add(&mut self, tokens: usize) {
         self.count += 1;
         self.total += tokens as u64;
@@ -46,7 +79,7 @@ impl Lengths {
 pub(super) struct Workload {
     mean_tokens: f64,
     longest_tokens: f64,
-    /// The rows of a sample: its tokens, and its part of the prompt's.
+    /// The rows of a sample: its own tokens, and its part of those that its piece shares.
     rows: f64,
     /// How many samples of a group go to the same worker. Long completions of one prompt tend to be
     /// long together, so spreading them over the workers evens out the load.
@@ -64,10 +97,11 @@ impl Workload {
         let piece_tokens = MIN_PIECE_TOKENS.max(PIECE_TOKENS_PER_PROMPT_TOKEN * prompt_tokens);
         let piece = (piece_tokens / mean_tokens).ceil();
         let piece = piece.min(f64::from(group_size.max(1)));
+        let common_tokens = lengths.common_tokens.min(mean_tokens);
         Self {
             mean_tokens,
             longest_tokens,
-            rows: mean_tokens + prompt_tokens / piece,
+            rows: mean_tokens - common_tokens + (prompt_tokens + common_tokens) / piece,
             piece: piece as usize,
         }
     }
@@ -80,7 +114,7 @@ pub(super) struct Outlook {
     pub(super) slots: usize,
     /// The number of samples that the worker already has.
     pub(super) held: usize,
-    /// The seconds until the worker can start, because it is still loading the adapter.
+    /// The seconds that the worker loses, because it is still loading the adapter or tends to stall.
     pub(super) delay: f64,
 }
 
@@ -150,7 +184,10 @@ pub(super) fn earliest_finish(
 
 #[cfg(test)]
 mod tests {
+    use tina_proto::v1::Completion;
+
     use super::*;
+    use crate::tests::{completion, scored, version};
 
     /// Completions have 10 tokens on average and 19 at most, and prompts are free.
     fn workload() -> Workload {
@@ -205,6 +242,25 @@ mod tests {
         let gpus = [worker(1.0, 0.01), worker(2.0, 0.02)];
         assert_eq!(shares(&gpus, 64), [64, 0]);
         assert!(shares(&gpus, 640)[1] > 150);
+    }
+
+    #[test]
+    fn tokens_that_completions_share_count_once() {
+        let group: Group = [[1, 2, 3, 4], [5, 6, 7, 8], [1, 2, 3, 9], [1, 2, 3, 4]]
+            .into_iter()
+            .map(|tokens| {
+                scored(Completion {
+                    tokens: tokens.to_vec(),
+                    logprobs: vec![0.0; 4],
+                    ..completion(0, 0, version(0))
+                })
+            })
+            .collect();
+        let mut lengths = Lengths::default();
+        lengths.add(4);
+        let workload = Workload::new(lengths.with_shared_prefixes(&[group]), 10.0, 4);
+        // The prompt has 10 rows, and the completions 4 + 4 + 1 + 0.
+        assert!((4.0 * workload.rows - 19.0).abs() < 1e-9);
     }
 
     #[test]

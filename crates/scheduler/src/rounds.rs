@@ -205,7 +205,7 @@ impl Scheduler {
             return false;
         };
         if !round.lengths.is_empty() {
-            self.rounds.lengths = round.lengths;
+            self.rounds.lengths = self.measure_lengths(&round);
             let limit = self.plan.max_tokens_of(id.purpose());
             self.rounds
                 .histograms

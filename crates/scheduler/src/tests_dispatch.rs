@@ -89,6 +89,35 @@ fn a_share_is_kept_only_briefly_for_a_worker_that_is_loading() {
 }
 
 #[test]
+fn the_shorter_a_step_is_the_sooner_a_kept_share_is_given_up() {
+    for (row_seconds, released) in [(0.01, 0), (0.000_1, 4)] {
+        let mut bench = connected(&[row_seconds; 2]);
+        assert_eq!(loads(&mut bench, 0), 4);
+        bench.now += Duration::from_millis(50);
+        assert_eq!(samples_for(bench.send(Event::Tick), 0), released);
+    }
+}
+
+#[test]
+fn a_slow_probe_overrules_a_speed_that_was_measured_on_few_passes() {
+    for (passes_total, expected) in [(2, 0), (1000, 4)] {
+        let mut bench = connected(&[0.01, 0.01]);
+        let slow = bench.scheduler.workers.open.get_mut(&1).unwrap();
+        slow.heartbeat.passes_total = passes_total;
+        for (stream, seconds) in [(0, 0.02), (1, 0.2)] {
+            let loaded = v1::AdapterLoaded {
+                version: Some(version(0).to_wire()),
+                probe_logprobs: PROBE.to_vec(),
+                seconds,
+                ..Default::default()
+            };
+            bench.send(Event::AdapterLoaded(stream, loaded));
+        }
+        assert_eq!(bench.scheduler.workers.open[&1].own_samples(), expected);
+    }
+}
+
+#[test]
 fn no_share_is_kept_for_a_worker_that_still_loads_an_earlier_adapter() {
     let mut bench = connected(&[0.01, 0.01]);
     loads(&mut bench, 0);

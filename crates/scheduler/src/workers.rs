@@ -18,7 +18,7 @@ use crate::{
     activity::Activity,
     health::Health,
     membership::{Departure, describe_join},
-    speed::cost_from_probe,
+    speed::{Speed, cost_from_probe},
 };
 
 /// The number of failed attempts to load an adapter after which a worker is left unused until the
@@ -41,8 +41,8 @@ pub(super) struct Workers {
     pub(super) has_new_idle: bool,
     /// The newest `probe_cost` of any worker.
     pub(super) last_probe_cost: Option<v1::PassCost>,
-    /// The time per token of the fastest worker at the last forecast.
-    pub(super) fastest_token_seconds: Option<f64>,
+    /// The speed of the fastest worker at the last forecast.
+    pub(super) fastest: Option<Speed>,
     /// Whether the next dispatch has to examine every worker, which is needed after a timer tick or
     /// an event such as a worker joining or leaving.
     pub(super) needs_dispatch: bool,
@@ -76,6 +76,8 @@ pub(super) struct Worker {
     pub(super) loading_since: Option<Duration>,
     /// How long the worker took to load its last adapter.
     pub(super) load_time: Duration,
+    /// The same for the loads before that one, the latest first.
+    pub(super) earlier_load_times: [Duration; 3],
     /// Whether the last adapter was already too old to sample with when the worker had loaded it.
     pub(super) is_behind: bool,
     /// The speed that the last probe suggests. It is used until the worker has measured its own.
@@ -177,6 +179,8 @@ impl Worker {
     /// Records the end of an adapter load, whether it succeeded or not.
     fn end_load(&mut self, now: Duration) {
         if let Some(since) = self.loading_since.take() {
+            self.earlier_load_times.rotate_right(1);
+            self.earlier_load_times[0] = self.load_time;
             self.load_time = now - since;
         }
         self.activity.loading.set(None, now);

@@ -1,4 +1,4 @@
-//! Runs the scheduler against workers that batch continuously, each at its own speed.
+//! Runs the scheduler against simulated workers, each of which has its own speed.
 
 use std::{
     cmp::Reverse,
@@ -9,102 +9,145 @@ use std::{
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tina_proto::v1;
-use tina_run_state::{GroupId, SampleId, Version};
+use tina_run_state::SampleId;
 
-use super::{Device, GROUP_SIZE, PROMPT_TOKENS};
+use super::{
+    Device, GROUP_SIZE,
+    worker::{Pass, Sequence, Worker},
+};
 use crate::{
     Command, Event, SchedulerPlan, StreamId,
-    tests::{Bench, LEARNER, completion, completion_event, plan, scored},
+    tests::{Bench, LEARNER, completion, completion_event, plan, scored, version},
 };
 
 const TICK: Duration = Duration::from_millis(100);
 const HEARTBEAT: Duration = Duration::from_secs(1);
-const TRAINING: Duration = Duration::from_secs(5);
-/// Loading an adapter takes as long as a pass over this many rows.
-const LOAD_ROWS: usize = 16;
-/// In each step, the speed that a worker reports is wrong by up to this fraction.
-const MEASUREMENT_ERROR: f64 = 0.1;
+const PROBE_ROWS: usize = 16;
+const PROBE_LOGPROBS: [f32; PROBE_ROWS - 1] = [-1.0; PROBE_ROWS - 1];
+
+/// Where the speed that a worker reports comes from.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Measurement {
+    /// The worker knows its speed from the start. In each step it is wrong by up to this fraction.
+    Given { error: f64 },
+    /// The sampler's `PassMeter` times the passes, each of which varies by up to this fraction.
+    Metered { jitter: f64 },
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Scenario<'a> {
+    pub(super) devices: &'a [Device],
+    /// The lengths of the completions of each step.
+    pub(super) lengths: &'a [Vec<usize>],
+    pub(super) max_tokens: usize,
+    pub(super) prompt_tokens: usize,
+    /// The completions of a prompt start with this many identical tokens, which share their rows.
+    pub(super) common_tokens: usize,
+    pub(super) training: Duration,
+    /// The time to fetch and parse an adapter, as a multiple of the time for the probe.
+    pub(super) fetch_probes: f64,
+    pub(super) measurement: Measurement,
+    pub(super) seed: u64,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Happening {
     PassEnds(usize),
-    /// The worker has loaded the adapter of this step.
-    Loaded(usize, u64),
+    LoadEnds(usize),
     Trained(u64),
-    Heartbeats,
+    Heartbeat(usize),
+    LearnerHeartbeat,
     Tick,
 }
 
-struct Sequence {
-    id: SampleId,
-    version: Version,
-    remaining: usize,
-    is_in_pass: bool,
-}
-
-struct Worker {
-    device: Device,
-    reported_cost: v1::PassCost,
-    sequences: Vec<Sequence>,
-    is_computing: bool,
-    tokens: u64,
-}
-
 struct Cluster<'a> {
+    scenario: Scenario<'a>,
     bench: Bench,
     rng: ChaCha8Rng,
-    lengths: &'a [Vec<usize>],
     workers: Vec<Worker>,
     queue: BinaryHeap<Reverse<(Duration, Happening)>>,
-    sampling_seconds: Vec<f64>,
+    records: Vec<v1::StepRecord>,
 }
 
-/// Runs a step for each entry of `lengths`, and returns how long each took to sample.
-pub(super) fn sampling_seconds(devices: &[Device], lengths: &[Vec<usize>]) -> Vec<f64> {
+/// Runs all steps of a scenario, and returns their records.
+pub(super) fn run(scenario: Scenario) -> Vec<v1::StepRecord> {
     let mut bench = Bench::new(SchedulerPlan {
-        steps: lengths.len() as u64,
-        groups_per_step: (lengths[0].len() / GROUP_SIZE) as u32,
+        steps: scenario.lengths.len() as u64,
+        groups_per_step: (scenario.lengths[0].len() / GROUP_SIZE) as u32,
         samples_per_group: GROUP_SIZE as u32,
-        prompt_tokens: PROMPT_TOKENS as f64,
+        prompt_tokens: scenario.prompt_tokens as f64,
+        max_tokens: scenario.max_tokens as u32,
         silence_timeout: 2 * HEARTBEAT,
         sync_deadline: Duration::from_secs(120),
         progress_timeout: Duration::from_secs(600),
         ..plan()
     });
-    for (stream, device) in (0..).zip(devices) {
+    for (stream, device) in (0..).zip(scenario.devices) {
         bench.worker_joins(stream, device.slots as u32, "cpu-x");
     }
-    bench.learner_joins();
-    let worker = |&device: &Device| Worker {
-        device,
-        reported_cost: device.cost,
-        sequences: Vec::new(),
-        is_computing: false,
-        tokens: 0,
-    };
+    bench.learner_joins_with(v1::LearnerReady {
+        version: Some(version(0).to_wire()),
+        probe_logprobs: PROBE_LOGPROBS.to_vec(),
+        ..Default::default()
+    });
+
+    let devices = (1000 * scenario.seed..).zip(scenario.devices);
+    let workers = devices.map(|(seed, &device)| Worker::new(device, seed));
     let mut cluster = Cluster {
+        scenario,
         bench,
-        rng: ChaCha8Rng::seed_from_u64(1),
-        lengths,
-        workers: devices.iter().map(worker).collect(),
+        rng: ChaCha8Rng::seed_from_u64(scenario.seed),
+        workers: workers.collect(),
         queue: BinaryHeap::new(),
-        sampling_seconds: Vec::new(),
+        records: Vec::new(),
     };
     cluster.execute_commands();
     cluster.later(TICK, Happening::Tick);
-    cluster.later(HEARTBEAT, Happening::Heartbeats);
-    while cluster.sampling_seconds.len() < lengths.len() {
+    cluster.later(HEARTBEAT, Happening::LearnerHeartbeat);
+    for at in 0..scenario.devices.len() {
+        if let Measurement::Given { .. } = scenario.measurement {
+            cluster.workers[at].reported_cost = Some(scenario.devices[at].cost);
+        }
+        cluster.later(HEARTBEAT, Happening::Heartbeat(at));
+    }
+
+    while cluster.records.len() < scenario.lengths.len() {
         let Reverse((time, happening)) = cluster.queue.pop().unwrap();
         cluster.bench.now = time;
         cluster.happen(happening);
     }
-    cluster.sampling_seconds
+    cluster.records
 }
 
 impl Cluster<'_> {
     fn later(&mut self, delay: Duration, happening: Happening) {
         self.queue
             .push(Reverse((self.bench.now + delay, happening)));
+    }
+
+    /// Returns when a worker finishes a computation that takes `seconds` if it isn't suspended.
+    fn finish(&self, at: usize, start: Duration, seconds: f64) -> Duration {
+        let device = &self.workers[at].device;
+        let work = Duration::from_secs_f64(seconds);
+        let step = self.records.len() + 1;
+        match device.suspension {
+            Some(suspension) if (suspension.first_step..=suspension.last_step).contains(&step) => {
+                // Each seed meets the suspensions at another point of their period.
+                let offset = suspension.period.mul_f64(0.618 * self.scenario.seed as f64);
+                suspension.finish(start + offset, work) - offset
+            }
+            _ => start + work,
+        }
+    }
+
+    fn pass_seconds(&mut self, at: usize, rows: usize) -> f64 {
+        let seconds = self.workers[at].device.pass_seconds(rows);
+        match self.scenario.measurement {
+            Measurement::Given { .. } => seconds,
+            Measurement::Metered { jitter } => {
+                seconds * (1.0 + self.workers[at].jitter.random_range(-jitter..jitter))
+            }
+        }
     }
 
     fn send(&mut self, event: Event) {
@@ -115,35 +158,37 @@ impl Cluster<'_> {
     fn happen(&mut self, happening: Happening) {
         match happening {
             Happening::PassEnds(at) => self.end_pass(at),
-            Happening::Loaded(at, step) => {
-                let worker = &mut self.workers[at];
-                let error = self.rng.random_range(-MEASUREMENT_ERROR..MEASUREMENT_ERROR);
-                worker.reported_cost = worker.device.with_speed(1.0 + error).cost;
-                self.heartbeat(at);
-                let version = crate::tests::version(step);
-                self.bench.loads(at as StreamId, version, &[-1.0, -2.0]);
-                self.execute_commands();
-            }
+            Happening::LoadEnds(at) => self.end_load(at),
             Happening::Trained(step) => {
-                self.bench.step_is_learned(step);
-                self.execute_commands();
+                let result = Box::new(v1::StepResult {
+                    version: Some(version(step).to_wire()),
+                    probe_logprobs: PROBE_LOGPROBS.to_vec(),
+                    ..Default::default()
+                });
+                self.send(Event::StepResult(LEARNER, version(step), result));
             }
-            Happening::Heartbeats => {
-                self.later(HEARTBEAT, Happening::Heartbeats);
-                (0..self.workers.len()).for_each(|at| self.heartbeat(at));
+            Happening::Heartbeat(at) => {
+                let next = self.finish(at, self.bench.now + HEARTBEAT, 0.0);
+                self.queue.push(Reverse((next, happening)));
+                self.heartbeat(at);
+            }
+            Happening::LearnerHeartbeat => {
+                self.later(HEARTBEAT, happening);
                 self.send(Event::LearnerHeartbeat(LEARNER, Default::default()));
             }
             Happening::Tick => {
-                self.later(TICK, Happening::Tick);
+                self.later(TICK, happening);
                 self.send(Event::Tick);
             }
         }
     }
 
     fn heartbeat(&mut self, at: usize) {
+        let worker = &self.workers[at];
         let heartbeat = v1::WorkerHeartbeat {
-            tokens_total: self.workers[at].tokens,
-            pass_cost: Some(self.workers[at].reported_cost),
+            tokens_total: worker.tokens,
+            passes_total: worker.passes,
+            pass_cost: worker.reported_cost,
             ..Default::default()
         };
         self.send(Event::WorkerHeartbeat(at as StreamId, heartbeat));
@@ -169,15 +214,13 @@ impl Cluster<'_> {
         match command {
             Command::Sample(stream, assignment) => {
                 let group = assignment.group;
-                let lengths = &self.lengths[group.round().step() as usize - 1];
-                let sequence = |index: u32| Sequence {
-                    id: SampleId { group, index },
-                    version: assignment.version,
-                    remaining: lengths[group.number() as usize * GROUP_SIZE + index as usize],
-                    is_in_pass: false,
-                };
-                let sequences = assignment.indices.iter().copied().map(sequence);
-                self.workers[stream as usize].sequences.extend(sequences);
+                let lengths = &self.scenario.lengths[group.round().step() as usize - 1];
+                for index in assignment.indices {
+                    let length = lengths[group.number() as usize * GROUP_SIZE + index as usize];
+                    let id = SampleId { group, index };
+                    let sequence = Sequence::new(id, assignment.version, length);
+                    self.workers[stream as usize].sequences.push(sequence);
+                }
             }
             Command::Cancel(stream, group, indices) => {
                 let sequences = &mut self.workers[stream as usize].sequences;
@@ -186,69 +229,90 @@ impl Cluster<'_> {
             Command::LoadAdapter {
                 stream, version, ..
             } => {
-                let seconds = self.workers[stream as usize].device.pass_seconds(LOAD_ROWS);
-                let loaded = Happening::Loaded(stream as usize, version.step);
-                self.later(Duration::from_secs_f64(seconds), loaded);
+                self.workers[stream as usize].next_load = Some(version.step);
+                self.start_load(stream as usize);
             }
             Command::Score(completion) => {
                 return Some(Event::Scored(scored(completion.wire().clone())));
             }
             Command::Record(completion) => return Some(Event::Recorded(vec![completion])),
             Command::SendBatch(_, version, _) => {
-                self.later(TRAINING, Happening::Trained(version.step + 1));
+                self.later(self.scenario.training, Happening::Trained(version.step + 1));
             }
-            Command::RecordStep(done) => self.sampling_seconds.push(done.record.seconds_sample),
+            Command::RecordStep(done) => self.records.push(done.record),
             Command::Warn(text) | Command::Fail(text) => panic!("{text}"),
             _ => {}
         }
         None
     }
 
-    /// Starts a pass that decodes the running sequences, and prefills the prompts of new ones
-    /// unless a running sequence has the same prompt.
-    fn start_pass(&mut self, at: usize) {
+    fn start_load(&mut self, at: usize) {
         let worker = &mut self.workers[at];
-        if worker.is_computing || worker.sequences.is_empty() {
+        if worker.loading.is_some() || worker.next_load.is_none() {
             return;
         }
-        assert!(worker.sequences.len() <= worker.device.slots);
-        let mut rows = 0;
-        let mut prefilled: Vec<GroupId> = Vec::new();
-        for sequence in &mut worker.sequences {
-            let group = sequence.id.group;
-            if sequence.is_in_pass || prefilled.contains(&group) {
-                rows += 1;
-            } else {
-                rows += PROMPT_TOKENS;
-            }
-            prefilled.push(group);
-            sequence.is_in_pass = true;
+        worker.loading = worker.next_load.take();
+
+        let fetch_seconds = self.scenario.fetch_probes * self.pass_seconds(at, PROBE_ROWS);
+        let fetched = self.finish(at, self.bench.now, fetch_seconds);
+        let probe_seconds = self.pass_seconds(at, PROBE_ROWS);
+        let loaded = self.finish(at, fetched, probe_seconds);
+        self.workers[at].probe_seconds = (loaded - fetched).as_secs_f64();
+        self.queue.push(Reverse((loaded, Happening::LoadEnds(at))));
+    }
+
+    fn end_load(&mut self, at: usize) {
+        let worker = &mut self.workers[at];
+        if let Measurement::Given { error } = self.scenario.measurement {
+            let speed = 1.0 + self.rng.random_range(-error..error);
+            worker.reported_cost = Some(worker.device.with_speed(speed).cost);
         }
-        worker.is_computing = true;
-        let seconds = worker.device.pass_seconds(rows);
-        self.later(Duration::from_secs_f64(seconds), Happening::PassEnds(at));
+        let loaded = v1::AdapterLoaded {
+            version: worker.loading.take().map(|step| version(step).to_wire()),
+            probe_logprobs: PROBE_LOGPROBS.to_vec(),
+            seconds: worker.probe_seconds,
+            ..Default::default()
+        };
+        self.heartbeat(at);
+        self.send(Event::AdapterLoaded(at as StreamId, loaded));
+        self.start_load(at);
+    }
+
+    fn start_pass(&mut self, at: usize) {
+        let worker = &mut self.workers[at];
+        if worker.pass.is_some() || worker.sequences.is_empty() {
+            return;
+        }
+        let rows = worker.schedule(self.scenario.prompt_tokens, self.scenario.common_tokens);
+        // A suspended worker doesn't see the request, so its meter misses that wait.
+        let started = self.finish(at, self.bench.now, 0.0);
+        self.workers[at].pass = Some(Pass { rows, started });
+
+        let seconds = self.pass_seconds(at, rows);
+        let ends = self.finish(at, started, seconds);
+        self.queue.push(Reverse((ends, Happening::PassEnds(at))));
     }
 
     fn end_pass(&mut self, at: usize) {
         let worker = &mut self.workers[at];
-        for sequence in worker.sequences.iter_mut().filter(|one| one.is_in_pass) {
-            sequence.remaining -= 1;
-            worker.tokens += 1;
+        if let (Measurement::Metered { .. }, Some(pass)) = (self.scenario.measurement, &worker.pass)
+        {
+            let seconds = (self.bench.now - pass.started).as_secs_f64();
+            worker.meter.record(pass.rows as u64, 0, seconds);
+            worker.reported_cost = worker.meter.cost();
         }
-        let sequences = &mut worker.sequences;
-        let ended: Vec<Sequence> = sequences.extract_if(.., |one| one.remaining == 0).collect();
-        for Sequence { id, version, .. } in ended {
-            let lengths = &self.lengths[id.group.round().step() as usize - 1];
-            let length = lengths[id.group.number() as usize * GROUP_SIZE + id.index as usize];
+        for sequence in worker.decode() {
+            let mut tokens = vec![sequence.id.index + 1; sequence.length];
+            tokens[..self.scenario.common_tokens.min(sequence.length)].fill(0);
             let finished = v1::Completion {
-                group_id: id.group.to_wire(),
-                tokens: vec![1; length],
-                logprobs: vec![0.0; length],
-                ..completion(0, id.index, version)
+                group_id: sequence.id.group.to_wire(),
+                tokens,
+                logprobs: vec![0.0; sequence.length],
+                ..completion(0, sequence.id.index, sequence.version)
             };
             self.send(completion_event(at as StreamId, finished));
         }
-        self.workers[at].is_computing = false;
+        self.workers[at].pass = None;
         self.start_pass(at);
     }
 }

@@ -2,13 +2,24 @@
 //!
 //! `cluster` runs the scheduler against simulated workers, and `bound` computes the time of an
 //! ideal cluster. docs/scaling.md explains the method, and has the table that is printed here.
+//! `short_steps` tests workers that are suspended, and whose speed the sampler's meter measures.
 
 mod bound;
 mod cluster;
+mod short_steps;
+mod suspension;
+mod worker;
+
+use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tina_proto::v1::PassCost;
+
+use self::{
+    cluster::{Measurement, Scenario},
+    suspension::Suspension,
+};
 
 const GROUP_SIZE: usize = 8;
 const PROMPT_TOKENS: usize = 50;
@@ -20,6 +31,7 @@ struct Device {
     name: &'static str,
     cost: PassCost,
     slots: usize,
+    suspension: Option<Suspension>,
 }
 
 /// The fixed cost of a pass equals that of 5 rows.
@@ -30,6 +42,7 @@ const CPU: Device = Device {
         row_seconds: 0.004,
     },
     slots: 64,
+    suspension: None,
 };
 
 /// The fixed cost of a pass equals that of 100 rows.
@@ -40,6 +53,7 @@ const GPU: Device = Device {
         row_seconds: 0.000_05,
     },
     slots: 256,
+    suspension: None,
 };
 
 impl Device {
@@ -78,17 +92,26 @@ fn standard_normal(rng: &mut ChaCha8Rng) -> f64 {
     radius * (std::f64::consts::TAU * rng.random::<f64>()).cos()
 }
 
+/// The sizes of a run's steps and completions.
+#[derive(Clone, Copy, Debug)]
+struct RunShape {
+    steps: usize,
+    completions: usize,
+    median_tokens: f64,
+    max_tokens: usize,
+}
+
 /// Returns the completion lengths of each step. They are log-normal, and a part of the variance
 /// belongs to the prompt, so that the completions of a group are correlated.
-fn lengths(steps: usize, completions: usize) -> Vec<Vec<usize>> {
-    let mut rng = ChaCha8Rng::seed_from_u64(1);
-    let mut all = vec![Vec::new(); steps];
+fn lengths(shape: RunShape, seed: u64) -> Vec<Vec<usize>> {
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let mut all = vec![Vec::new(); shape.steps];
     for step in &mut all {
-        for _ in 0..completions / GROUP_SIZE {
+        for _ in 0..shape.completions / GROUP_SIZE {
             let of_prompt = 0.5 * standard_normal(&mut rng);
             for _ in 0..GROUP_SIZE {
                 let factor = (of_prompt + 0.6 * standard_normal(&mut rng)).exp();
-                step.push(((MEDIAN_TOKENS * factor) as usize).clamp(1, MAX_TOKENS));
+                step.push(((shape.median_tokens * factor) as usize).clamp(1, shape.max_tokens));
             }
         }
     }
@@ -104,11 +127,27 @@ struct Ratios {
 }
 
 fn measure(workers: &[Device], completions: usize, steps: usize) -> Ratios {
-    let lengths = lengths(1 + steps, completions);
+    let shape = RunShape {
+        steps: 1 + steps,
+        completions,
+        median_tokens: MEDIAN_TOKENS,
+        max_tokens: MAX_TOKENS,
+    };
+    let lengths = lengths(shape, 1);
     // The first step only shows the scheduler how long completions are.
     let time = |workers: &[Device]| -> f64 {
-        let seconds = cluster::sampling_seconds(workers, &lengths);
-        seconds[1..].iter().sum()
+        let records = cluster::run(Scenario {
+            devices: workers,
+            lengths: &lengths,
+            max_tokens: MAX_TOKENS,
+            prompt_tokens: PROMPT_TOKENS,
+            common_tokens: 0,
+            training: Duration::from_secs(5),
+            fetch_probes: 0.0,
+            measurement: Measurement::Given { error: 0.1 },
+            seed: 1,
+        });
+        records[1..].iter().map(|step| step.seconds_sample).sum()
     };
     let total = |of_step: fn(&[Device], &[usize]) -> f64| -> f64 {
         lengths[1..].iter().map(|step| of_step(workers, step)).sum()
