@@ -42,6 +42,8 @@ mod fixed_policies;
 mod forecast;
 mod health;
 mod lane;
+#[cfg(test)]
+mod layout_simulation;
 mod learner;
 mod length_distribution;
 mod membership;
@@ -174,7 +176,11 @@ impl Scheduler {
             } => self.worker_hello(stream, address, hello, max_slots),
             Event::WorkerReady(stream, ready) => self.worker_ready(stream, ready),
             Event::AdapterLoaded(stream, loaded) => self.adapter_loaded(stream, &loaded),
-            Event::WorkerHeartbeat(stream, beat) => self.workers.heartbeat(stream, beat, self.now),
+            Event::WorkerHeartbeat(stream, beat) => {
+                let prompt_tokens = self.plan.prompt_tokens;
+                self.workers
+                    .heartbeat(stream, beat, prompt_tokens, self.now);
+            }
             Event::Completion(stream, completion) => self.completion(stream, completion),
             Event::SampleFailed(stream, failed) => self.samples_failed(stream, &failed),
             Event::Called(call, prompt) => self.called(call, prompt),

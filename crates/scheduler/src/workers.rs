@@ -241,7 +241,13 @@ impl Workers {
         }
     }
 
-    pub(super) fn heartbeat(&mut self, stream: StreamId, beat: v1::WorkerHeartbeat, now: Duration) {
+    pub(super) fn heartbeat(
+        &mut self,
+        stream: StreamId,
+        beat: v1::WorkerHeartbeat,
+        prompt_tokens: f64,
+        now: Duration,
+    ) {
         let Some(worker) = self.alive(stream, now) else {
             return;
         };
@@ -257,6 +263,8 @@ impl Workers {
         if let Some(before) = worker.reported_tokens.replace(beat.tokens_total) {
             let tokens = beat.tokens_total.saturating_sub(before);
             worker.activity.add_tokens(tokens);
+            let batching = &mut worker.activity.batching;
+            batching.observe(&worker.heartbeat, &beat, prompt_tokens);
         }
         // If the worker's capacity has grown, more samples are assigned at once. If the capacity
         // has shrunk, the running samples still finish.
