@@ -51,3 +51,27 @@ fn rl_never_trains_on_samples_from_before_the_end_of_sft() {
         }
     }
 }
+
+#[test]
+fn a_fork_that_adds_staleness_gets_the_correction_and_a_resumed_run_a_warning() {
+    const WARNING: &str = "without importance sampling";
+    let bench = Bench::new();
+    let synchronous = options(&["run.steps=2"]);
+    bench.up("parent", &synchronous).finish().summary();
+    let stale = options(&["run.steps=4", "algorithm.max_staleness=2"]);
+
+    for (name, flag, importance) in [
+        ("fork", "--from=runs/parent@2", "token"),
+        ("parent", "--resume", "none"),
+    ] {
+        let ended = bench.up(name, &[&stale[..], &[flag]].concat()).finish();
+        ended.summary();
+        let stored = fs::read_to_string(bench.path(&format!("runs/{name}/config.toml"))).unwrap();
+        assert!(
+            stored.contains(&format!("importance = \"{importance}\"")),
+            "{stored}"
+        );
+        let is_warned = ended.stderr.contains(WARNING);
+        assert_eq!(is_warned, importance == "none", "{}", ended.stderr);
+    }
+}

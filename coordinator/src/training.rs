@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tina_config::{KeysInFiles, RunConfig};
+use tina_config::{Importance, KeysInFiles, RunConfig};
 use tina_data::{Dataset, PromptFrame, ReferenceReport, SftSchedule, sft_schedule};
 use tina_model::TextModel;
 use tina_run::overlap::{EvaluatedPrompts, HELD_OUT};
@@ -263,9 +263,27 @@ async fn load_inputs(
         check_backends(config, &text.config, &config.learner_devices())?;
     }
     derive_defaults(config, text, data, note);
+    uncorrected_staleness(config, earlier).map(&note);
     let longest = data.longest_prompt() + config.max_tokens() as usize;
     weight_type::select_quantization(config, &text.config, longest, earlier.weight_type).map(&note);
     Ok(inputs)
+}
+
+/// Warns if a synchronous run resumes with staleness. It keeps its `algorithm.importance`, whereas a
+/// new run would get a correction.
+fn uncorrected_staleness(config: &RunConfig, earlier: &EarlierStart) -> Option<String> {
+    let was_synchronous = earlier.settings.latest()?.algorithm.max_staleness == 0;
+    let algorithm = &config.algorithm;
+    let is_uncorrected = algorithm.max_staleness > 0 && algorithm.importance() == Importance::None;
+    if !was_synchronous || !is_uncorrected {
+        return None;
+    }
+    Some(format!(
+        "the run was synchronous, and goes on with algorithm.max_staleness = {} but without importance \
+         sampling. A fork (--from) gets that correction by default; --set algorithm.max_staleness=0 \
+         keeps the run on-policy",
+        algorithm.max_staleness
+    ))
 }
 
 /// Returns the blocking work of loading the run's inputs. `has_local_roles` is false if only other

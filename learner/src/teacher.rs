@@ -6,7 +6,9 @@ use tina_device::DeviceName;
 
 use tina_config::TeacherSection;
 use tina_hub::OpenAiServer;
-use tina_model::{Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions};
+use tina_model::{
+    Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, kernels::operations,
+};
 use tina_trainer::{
     ForwardOutput, TrainError, Trainer, TrainingSequence,
     ranks::{AdapterRole, RankAdapter},
@@ -273,6 +275,8 @@ fn server_logprobs(
                 .collect();
         }
         trainer.options.progress.add(indices.len());
+        // A colocated worker is paused meanwhile, and would otherwise be taken for stuck.
+        operations::record();
     }
     Ok(logprobs)
 }

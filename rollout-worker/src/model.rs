@@ -174,11 +174,24 @@ fn kv_bytes(
             slots: options.slots,
         });
     }
-    let plan = GpuPlan::new(&config, decoder.config(), options.device, longest)?;
-    if !plan.splits_memory() {
+
+    let mut plan = GpuPlan::new(&config, decoder.config(), options.device, longest)?;
+    // An evaluation has the run's config, but starts no learner.
+    let is_alone = plan.processes == 1 && options.colocated.is_none();
+    if is_alone || !plan.splits_memory() {
         return Ok(free);
     }
-    let planned = plan.kv_bytes(total);
+    if let Some(teacher) = config.teacher_on(options.device) {
+        let teacher = tina_model::open_text(&teacher.parse()?)?;
+        plan = plan.with_model(&teacher.config, config.model.dtype)?;
+    }
+
+    let usable = match free {
+        // Whatever is taken beyond this process's own memory belongs to other programs.
+        Some(free) if plan.processes == 1 => total.min(free + plan.fixed),
+        _ => total,
+    };
+    let planned = plan.kv_bytes(usable);
     Ok(Some(free.map_or(planned, |free| planned.min(free))))
 }
 

@@ -603,12 +603,6 @@ impl RunConfig {
             Some(_) => {}
             None => self.fill_schedule(),
         }
-
-        let rank_devices = reader.place_of("learner.rank_devices");
-        if self.learner.ranks == 0 && rank_devices.is_some_and(|place| files.is_stored(place)) {
-            // These followed the workers of an earlier start, which may have had other devices.
-            self.learner.rank_devices = None;
-        }
         self.fill_dependent_keys();
     }
 

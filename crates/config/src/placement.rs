@@ -59,6 +59,14 @@ impl RunConfig {
         colocated
     }
 
+    /// Returns the source of the teacher model, if the learner loads one on this device.
+    pub fn teacher_on(&self, device: DeviceName) -> Option<&str> {
+        if self.teacher.url.is_some() || self.learner.device != device {
+            return None;
+        }
+        self.teacher.source.as_deref()
+    }
+
     /// Returns the most completions that are sampled at a time, by all workers together. In
     /// pipelined training an evaluation is sampled along with the steps that follow it.
     pub fn completions_in_flight(&self) -> u64 {
@@ -82,12 +90,13 @@ impl RunConfig {
         if let Some(slots) = self.rollout.slots {
             return slots;
         }
-        if self.algorithm.max_staleness == 0 {
-            return DEFAULT_SLOTS as u32;
+        let mut slots = DEFAULT_SLOTS;
+        if self.algorithm.max_staleness > 0 {
+            let workers = self.rollout.workers.len().max(1) as u64;
+            let share = self.completions_in_flight().div_ceil(workers);
+            slots = share.clamp(DEFAULT_SLOTS, MAX_DEFAULT_SLOTS);
         }
-        let workers = self.rollout.workers.len().max(1) as u64;
-        let share = self.completions_in_flight().div_ceil(workers);
-        share.clamp(DEFAULT_SLOTS, MAX_DEFAULT_SLOTS) as u32
+        (slots as u32).min(self.rollout.max_slots.unwrap_or(u32::MAX))
     }
 
     /// Returns the number of sequences that `worker` decodes concurrently.
@@ -198,6 +207,7 @@ mod tests {
         assert_eq!(slots(&[stale, &workers(&["cpu"; 2])]), 80);
         assert_eq!(slots(&[stale, "algorithm.prompts_per_step=100"]), 256);
         assert_eq!(slots(&[stale, "rollout.slots=8"]), 8);
+        assert_eq!(slots(&[stale, "rollout.max_slots=20"]), 20);
         assert_eq!(slots(&[stale, "rollout.workers=[{slots=3}]"]), 3);
     }
 }

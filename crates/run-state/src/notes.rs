@@ -488,7 +488,7 @@ fn logprob_mismatch(history: &RecentHistory<'_>) -> Option<String> {
          falls, lower algorithm.max_staleness or learner.lr."
     } else if is_stale {
         "training is off-policy. Lower algorithm.max_staleness, or correct for it with importance \
-         sampling (algorithm.importance)."
+         sampling (algorithm.importance, which a fork can change)."
     } else if has_dropout {
         "no sample is stale, but only the learner applies lora.dropout. Lower it. If the difference \
          stays, run `tina doctor` on each machine."

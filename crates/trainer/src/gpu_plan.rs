@@ -19,7 +19,7 @@ pub const CONTEXT: usize = 450_000_000;
 /// The bytes per adapter parameter on a GPU. There are three 16-bit copies: the learner's, the
 /// worker's, and the worker's next one.
 const ADAPTERS: usize = 3 * 2;
-/// The size in bytes of a KV cache element, or of a parameter of the reference model's adapter.
+/// The size in bytes of a KV cache element, or of a parameter of a frozen adapter.
 const BF16: usize = 2;
 
 /// The memory that a run's learner and workers need on one GPU. All sizes are in bytes.
@@ -83,12 +83,15 @@ impl GpuPlan {
         let slots = u64::from(worker_slots.max().unwrap_or(0));
         let slots = slots.min(config.completions_in_flight()) as usize;
         let sampling = gpu_sampling_bytes(model, &lora, slots, longest);
-        let reference = usize::from(learns && config.has_reference_adapter()) * BF16 * parameters;
+        // A teacher's adapter is assumed to have the size of the policy's.
+        let frozen_adapters = usize::from(config.has_reference_adapter())
+            + usize::from(config.teacher.adapter.is_some());
+        let frozen = usize::from(learns) * frozen_adapters * BF16 * parameters;
         Ok(Self {
             fixed: processes * (CONTEXT + pass.weights)
                 + workers.len() * sampling
                 + ADAPTERS * parameters
-                + reference,
+                + frozen,
             sequence: BF16 * longest * model.kv_elements_per_token(),
             processes,
             workers: workers.len(),
