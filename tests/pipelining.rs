@@ -64,14 +64,15 @@ fn a_fork_that_adds_staleness_gets_the_correction_and_a_resumed_run_a_warning() 
         ("fork", "--from=runs/parent@2", "token"),
         ("parent", "--resume", "none"),
     ] {
-        let ended = bench.up(name, &[&stale[..], &[flag]].concat()).finish();
-        ended.summary();
+        let named = format!("run.name={name}");
+        let ended = bench.run(&[&["up", "run.toml", flag, "--set", &named], &stale[..]].concat());
+        assert_eq!(ended.status, Some(0), "{}", ended.stderr);
         let stored = fs::read_to_string(bench.path(&format!("runs/{name}/config.toml"))).unwrap();
         assert!(
             stored.contains(&format!("importance = \"{importance}\"")),
             "{stored}"
         );
-        let is_warned = ended.stderr.contains(WARNING);
-        assert_eq!(is_warned, importance == "none", "{}", ended.stderr);
+        let is_warned = ended.stdout.contains(WARNING);
+        assert_eq!(is_warned, importance == "none", "{}", ended.stdout);
     }
 }

@@ -234,7 +234,6 @@ mod tests {
     fn a_key_that_affects_the_result_is_listed_whether_it_was_added_or_removed() {
         for set in [
             "algorithm.advantage=unscaled",
-            "algorithm.max_staleness=1",
             "sft.lr=0.1",
             "learner.warmup_steps=3",
             "eval.temperature=0.5",
@@ -247,6 +246,11 @@ mod tests {
             assert_eq!(changed("", set), key);
             assert_eq!(changed(set, ""), key);
         }
+
+        // The default of the importance correction follows the staleness.
+        let both = "algorithm.importance algorithm.max_staleness";
+        assert_eq!(changed("", "algorithm.max_staleness=1"), both);
+        assert_eq!(changed("algorithm.max_staleness=1", ""), both);
     }
 
     #[test]

@@ -70,7 +70,7 @@ struct Cluster<'a> {
 }
 
 /// Runs all steps of a scenario, and returns their records.
-pub(super) fn run(scenario: Scenario) -> Vec<v1::StepRecord> {
+pub(super) fn run(scenario: Scenario<'_>) -> Vec<v1::StepRecord> {
     let mut bench = Bench::new(SchedulerPlan {
         steps: scenario.lengths.len() as u64,
         groups_per_step: (scenario.lengths[0].len() / GROUP_SIZE) as u32,
