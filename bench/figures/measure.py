@@ -26,11 +26,13 @@ import gsm8k
 import gym_tasks
 import halving
 import large_input
+import layouts
 import letters
 import long_sums
 import long_sums_controls
 import mbpp
 import models
+import pipelining
 import quantization
 import quickstart
 import readme
@@ -67,8 +69,11 @@ TABLES = {
     "quickstart": Table("docs/results.md", quickstart.measure),
     "halving": Table("docs/sweeps.md", halving.measure),
     "dispatch": Table("docs/scaling.md", scaling.measure_dispatch),
+    "layouts": Table("docs/performance.md", layouts.measure),
     "workers": Table("docs/scaling.md", scaling.measure_workers),
+    "short_steps": Table("docs/scaling.md", scaling.measure_short_steps),
     "advice": Table("docs/scaling.md", scaling.measure_advice),
+    "pipelining": Table("docs/scaling.md", pipelining.measure_speed, (pipelining.SPEED_DATASET,)),
     "quantization": Table("docs/gpu.md", quantization.measure, (quantization.DATASET,)),
     "verifier": Table("docs/reward-reference.md", verifier.measure, (verifier.FOLDER,)),
     "word_problems": Table("docs/results.md", word_problems.measure, (word_problems.DATASET,)),
@@ -96,6 +101,7 @@ TABLES = {
     ),
     "long_sums": Table("docs/thinking.md", long_sums.measure),
     "long_sums_controls": Table("docs/thinking.md", long_sums_controls.measure),
+    "staleness": Table("docs/scaling.md", pipelining.measure_learning, (word_problems.DATASET,)),
     "dips": Table("docs/algorithms.md", dips.measure),
     "gym_tasks": Table("docs/thinking.md", gym_tasks.measure),
     "mbpp": Table("docs/results.md", mbpp.measure, (mbpp.DATASET,)),
