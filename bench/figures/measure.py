@@ -71,7 +71,6 @@ TABLES = {
     "dispatch": Table("docs/scaling.md", scaling.measure_dispatch),
     "layouts": Table("docs/performance.md", layouts.measure),
     "workers": Table("docs/scaling.md", scaling.measure_workers),
-    "short_steps": Table("docs/scaling.md", scaling.measure_short_steps),
     "advice": Table("docs/scaling.md", scaling.measure_advice),
     "pipelining": Table("docs/scaling.md", pipelining.measure_speed, (pipelining.SPEED_DATASET,)),
     "quantization": Table("docs/gpu.md", quantization.measure, (quantization.DATASET,)),

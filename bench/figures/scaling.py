@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import random_model
 from experiments import ROOT, Experiment, output_of_check, set_options, table
 
 # The number of rounds, by the completions per step.
 ROUNDS = {"256": 7, "64": 3}
-SHORT_STEP_ROUNDS = 3
 FREEZE_STEP = 2
+# A slow worker is suspended for a part of each such period, which is shorter than a forward pass.
+PERIOD_SECONDS = 0.02
 POLL_SECONDS = 0.05
 STARTUP_SECONDS = 120
 NO_EVALUATION: dict[str, object] = {"eval.before": "false", "eval.after": "false"}
@@ -44,8 +44,6 @@ class Cluster:
     # The cores of the learner's ranks, or none for one learner on all cores.
     rank_cores: list[int] = field(default_factory=list)
     freezes: bool = False
-    # A slow worker is suspended for a part of each such period. The default is shorter than a forward pass.
-    period_seconds: float = 0.02
 
 
 def start(stack: ExitStack, experiment: Experiment, arguments: list[str], core: int | None) -> subprocess.Popen[bytes]:
@@ -72,7 +70,7 @@ def keep_awake(stack: ExitStack, process: subprocess.Popen[bytes]) -> None:
     os.sched_setscheduler(spinner.pid, os.SCHED_IDLE, os.sched_param(0))
 
 
-def throttle(process: subprocess.Popen[bytes], speed: float, period_seconds: float) -> None:
+def throttle(process: subprocess.Popen[bytes], speed: float) -> None:
     """Lets a process run for the fraction `speed` of the time, until it exits."""
     # This thread's own time must not be taken from the other worker's core.
     os.sched_setaffinity(0, os.sched_getaffinity(process.pid))
@@ -80,7 +78,7 @@ def throttle(process: subprocess.Popen[bytes], speed: float, period_seconds: flo
     while process.poll() is None:
         resumed = time.monotonic()
         process.send_signal(signal.SIGCONT)
-        time.sleep(speed * period_seconds)
+        time.sleep(speed * PERIOD_SECONDS)
         process.send_signal(signal.SIGSTOP)
         running += time.monotonic() - resumed
         # Sleeps overshoot, so the pause follows the time that the process has really had.
@@ -117,7 +115,7 @@ def run(experiment: Experiment, name: str, cluster: Cluster) -> dict[str, Any]:
         for worker, speed in zip(workers, cluster.speeds, strict=True):
             if speed < 1:
                 keep_awake(stack, worker)
-                threading.Thread(target=throttle, args=(worker, speed, cluster.period_seconds), daemon=True).start()
+                threading.Thread(target=throttle, args=(worker, speed), daemon=True).start()
         start(stack, experiment, ["learner", *place], cluster.rank_cores[0] if cluster.rank_cores else None)
         for core in cluster.rank_cores[1:]:
             start(stack, experiment, ["learner-rank", *place], core)
@@ -184,46 +182,6 @@ def measure_workers(experiment: Experiment) -> str:
     rows += compare(experiment, "64", clusters | others)
     head = ["Cluster", "Completions per step", "Outside training (s)", "Ratio", "Longest delay (s)", "Same adapter"]
     return table(head, rows)
-
-
-def measure_short_steps(experiment: Experiment) -> str:
-    random_model.write(experiment.folder / "model")
-    # The reward must vary within groups, or the adapter wouldn't change and no worker would load it.
-    settings: dict[str, object] = {
-        "model.source": experiment.folder / "model",
-        "reward": '[{kind="regex",pattern="[a-d]"}]',
-    }
-    clusters = {
-        "One worker": Cluster([1], settings),
-        "Two equal workers": Cluster([1, 1], settings),
-        "The second runs for 10 of every 100 ms": Cluster([1, 0.1], settings, period_seconds=0.1),
-        "The second runs for 100 of every 1,000 ms": Cluster([1, 0.1], settings, period_seconds=1.0),
-    }
-    reports: dict[str, list[dict[str, Any]]] = {title: [] for title in clusters}
-    for round_number in range(SHORT_STEP_ROUNDS):
-        for number, (title, cluster) in enumerate(clusters.items()):
-            reports[title].append(run(experiment, f"{number}-{round_number}", cluster))
-
-    rows = []
-    alone = [sum(outside_training(report)) for report in reports["One worker"]]
-    for title, rounds in reports.items():
-        seconds = [sum(outside_training(report)) for report in rounds]
-        ratios = [own / other for own, other in zip(seconds, alone, strict=True)]
-        rows.append(
-            [
-                title,
-                f"{statistics.median(seconds):.1f}",
-                f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
-                f"{statistics.median(map(passes_of_first_worker, rounds)):.0f}",
-            ]
-        )
-    return table(["Cluster", "Outside training (s)", "Ratio", "Passes of the first worker"], rows)
-
-
-def passes_of_first_worker(report: dict[str, Any]) -> int:
-    """Samples that start late or are duplicated add passes, and the count doesn't depend on the machine's load."""
-    activity = [one for step in report["steps"] for one in step["activity"]]
-    return sum(one["passes"] for one in activity if one["worker_id"] == "w0")
 
 
 def measure_dispatch(_: Experiment) -> str:
