@@ -8,7 +8,10 @@ use std::{
 };
 
 use tina_proto::v1;
-use tina_run_state::notes::has_completions;
+use tina_run_state::{
+    measure::Measure,
+    notes::{REASON_INTRO, has_completions},
+};
 
 use crate::words;
 
@@ -31,8 +34,8 @@ pub(crate) struct Progress {
     last_step: u64,
     evals: BTreeSet<u64>,
     message: String,
-    /// The notes (advice and warnings) in the previous status update. Digits are removed, so that a
-    /// note isn't printed again if only its numbers change.
+    /// The notes (advice and warnings) in the previous status update. Digits and quoted reasons are
+    /// removed, so that a note isn't printed again if only they change.
     notes: BTreeSet<String>,
     /// Whether the time per training step has already been estimated, which is done only once.
     step_time_printed: bool,
@@ -68,11 +71,11 @@ impl Progress {
         progress
     }
 
-    fn evaluation(&self, eval: &v1::EvalRecord) -> String {
+    fn evaluation(&self, eval: &v1::EvalRecord, measure: Measure) -> String {
         let name = || self.names.as_ref()?.get()?.get(eval.step as usize);
         match name() {
-            Some(name) => words::labeled_evaluation(name, "examples", eval),
-            None => words::evaluation(eval),
+            Some(name) => words::labeled_evaluation(name, "examples", eval, measure),
+            None => words::evaluation(eval, measure),
         }
     }
 
@@ -128,7 +131,8 @@ impl Progress {
         }
         for eval in &status.evals {
             if !eval.superseded && self.evals.insert(eval.step) {
-                lines.push((2 * eval.step + 1, self.evaluation(eval)));
+                let measure = Measure::for_run(&status.evals);
+                lines.push((2 * eval.step + 1, self.evaluation(eval, measure)));
             }
         }
         lines.sort_by_key(|(place, _)| *place);
@@ -161,7 +165,10 @@ impl Progress {
     /// Returns the notes (advice and warnings) that are new since the previous status update. A
     /// note isn't repeated if only its numbers changed.
     fn new_notes(&mut self, status: &v1::RunStatus) -> Vec<String> {
-        let words = |note: &String| note.replace(|c: char| c.is_ascii_digit(), "");
+        let words = |note: &String| {
+            let own_words = note.split(REASON_INTRO).next().unwrap_or_default();
+            own_words.replace(|c: char| c.is_ascii_digit(), "")
+        };
         let known = std::mem::replace(&mut self.notes, status.notes.iter().map(words).collect());
         let is_new = |note: &&String| !known.contains(&words(note));
         let new = status.notes.iter().filter(is_new);

@@ -6,8 +6,10 @@ use serde_json::Value;
 use tina_proto::v1;
 use tina_run_state::{
     answers::labels_text,
-    notes::{has_completions, percent},
+    measure::{self, Measure, format_rewards},
+    notes::percent,
     summary::best_step,
+    unscored::{blank_eval, blank_step, has_reward},
 };
 
 use crate::words;
@@ -255,16 +257,15 @@ fn add_learner(lines: &mut Vec<String>, status: &v1::RunStatus) {
 
 /// Adds the reward curve, the last step and the evaluations.
 fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
-    let sampled = status.tail.iter().filter(|step| has_completions(step));
+    let sampled = status.tail.iter().filter(|step| has_reward(step));
     let sampled: Vec<&v1::StepRecord> = sampled.collect();
     if let [first, .., last] = *sampled {
         let rewards: Vec<f64> = sampled.iter().map(|step| step.reward_mean).collect();
+        let [from, to] = format_rewards([first.reward_mean, last.reward_mean]);
         lines.push(format!(
-            "reward {} {:.3} (step {}) to {:.3} (step {})",
+            "reward {} {from} (step {}) to {to} (step {})",
             words::curve(&rewards),
-            first.reward_mean,
             first.step,
-            last.reward_mean,
             last.step
         ));
     }
@@ -273,9 +274,11 @@ fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
         lines.push(words::step_timing(last));
         lines.extend(last.learner.as_ref().map(words::log_prob_difference));
     }
-    add_evaluations(lines, &status.evals);
+    add_evaluations(lines, measure::current(&status.evals));
     let labels = status.evals.last().map(|eval| &*eval.labels);
-    if let Some(labels) = labels_text(labels.unwrap_or_default()) {
+    if let Some(labels) = labels_text(labels.unwrap_or_default())
+        && Measure::for_run(&status.evals).has_accuracy()
+    {
         lines.push(format!("correct per label: {labels}"));
     }
 }
@@ -283,10 +286,11 @@ fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
 /// Adds the first, the best and the latest evaluation.
 fn add_evaluations(lines: &mut Vec<String>, evals: &[v1::EvalRecord]) {
     let best = best_step(evals);
+    let measure = Measure::from_evals(evals);
     let mut shown = 0;
     for (at, eval) in evals.iter().enumerate() {
         if at == 0 || at + 1 == evals.len() || Some(eval.step) == best {
-            lines.push(words::evaluation(eval));
+            lines.push(words::evaluation(eval, measure));
             shown += 1;
         }
     }
@@ -316,7 +320,10 @@ const COMPARED: [&str; 8] = [
 /// Converts the status to JSON, with the field names of `proto/tina/v1/status.proto`. Digests are
 /// hexadecimal.
 pub(crate) fn to_json(status: &v1::RunStatus) -> serde_json::Result<Value> {
-    let mut json = serde_json::to_value(status)?;
+    let mut shown = status.clone();
+    shown.tail.iter_mut().for_each(blank_step);
+    shown.evals.iter_mut().for_each(blank_eval);
+    let mut json = serde_json::to_value(shown)?;
     json["phase"] = words::phase(status).into();
     for (at, step) in status.tail.iter().enumerate() {
         // A step that trained on no tokens has no log-prob mismatch metrics, and reporting them as
@@ -420,7 +427,7 @@ mod tests {
     fn a_long_run_on_a_large_cluster_fits_one_screen() {
         let eval = |step| v1::EvalRecord {
             step,
-            accuracy_low: if step == 700 { 0.9 } else { 0.1 },
+            accuracy: if step == 700 { 0.9 } else { 0.1 },
             ..Default::default()
         };
         let worker = |number| v1::WorkerStatus {

@@ -2,10 +2,11 @@
 
 use tina_proto::v1;
 use tina_run_state::{
+    measure::{Measure, format_rewards, reward_decimals},
     notes::has_completions,
     statistics::Estimate,
-    summary::{accuracy_of, reward_of},
     task_metrics,
+    unscored::{is_unscored_eval, is_unscored_step, scored_mean},
 };
 
 /// The maximum width, in characters, of the lines printed for steps and evaluations.
@@ -142,10 +143,12 @@ pub(crate) fn step(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) 
     let metrics = record.learner.unwrap_or_default();
     let mut fields = vec![format!("step {:>width$}/{steps}", record.step)];
     if has_completions(record) {
-        fields.push(format!(
-            "reward {:.3} ± {:.3}",
-            record.reward_mean, record.reward_std
-        ));
+        let [mean, deviation] = format_rewards([record.reward_mean, record.reward_std]);
+        fields.push(if is_unscored_step(record) {
+            "unscored".to_owned()
+        } else {
+            format!("reward {mean} ± {deviation}")
+        });
         if metrics.teacher_kl == 0.0 {
             fields.push(format!(
                 "no signal {:.0} %",
@@ -188,7 +191,11 @@ fn reward_fields(record: &v1::StepRecord) -> Vec<String> {
     }
     let mut fields = Vec::new();
     for reward in &record.rewards {
-        let mut field = format!("{} {:.2}", reward.name, reward.mean);
+        let mut field = reward.name.clone();
+        if let Some(mean) = scored_mean(reward) {
+            let decimals = reward_decimals([mean]) - 1;
+            field += &format!(" {mean:.decimals$}");
+        }
         if reward.not_judged > 0 {
             field += &format!(" [{} unscored]", reward.not_judged);
         }
@@ -225,19 +232,33 @@ pub(crate) fn log_prob_difference(metrics: &v1::StepMetrics) -> String {
 }
 
 /// Formats the line for an evaluation during training.
-pub(crate) fn evaluation(record: &v1::EvalRecord) -> String {
-    let what = match record.reward {
-        Some(_) => format!("reward after step {}", record.step),
-        None => format!("accuracy after step {}", record.step),
+pub(crate) fn evaluation(record: &v1::EvalRecord, measure: Measure) -> String {
+    let name = if measure.is_graded() {
+        "reward"
+    } else {
+        "accuracy"
     };
-    labeled_evaluation(&what, "held-out examples", record)
+    let what = format!("{name} after step {}", record.step);
+    labeled_evaluation(&what, "held-out examples", record, measure)
 }
 
 /// Formats the output line for an evaluation. `what` is the label at the start of the line, and
 /// `examples` is the noun used for the evaluated items.
-pub(crate) fn labeled_evaluation(what: &str, examples: &str, record: &v1::EvalRecord) -> String {
-    let mean = reward_of(record).map_or_else(|| percent(accuracy_of(record)), number);
-    let result = format!("{mean} of {} {examples}", record.problems);
+pub(crate) fn labeled_evaluation(
+    what: &str,
+    examples: &str,
+    record: &v1::EvalRecord,
+    measure: Measure,
+) -> String {
+    let result = if is_unscored_eval(record) {
+        format!("no score for {} {examples}", record.problems)
+    } else {
+        format!(
+            "{} of {} {examples}",
+            result(record, measure),
+            record.problems
+        )
+    };
     let heading = format!("{what}: {result}");
     let mut fields = if heading.chars().count() <= MAX_COLUMNS - GAP.len() {
         vec![heading]
@@ -249,15 +270,17 @@ pub(crate) fn labeled_evaluation(what: &str, examples: &str, record: &v1::EvalRe
     }
     // With a reward that gives partial credit, such as for a half-correct tool call, the mean
     // doesn't show how many answers are fully correct, so print the accuracy too.
-    if record.reward.is_some() && record.accuracy > 0.0 {
+    let has_accuracy = measure.has_accuracy() && !is_unscored_eval(record);
+    if measure.is_graded() && has_accuracy && record.accuracy > 0.0 {
         fields.push(format!("{:.1} % correct", 100.0 * record.accuracy));
     }
-    fields.extend(
-        record
-            .sources
-            .iter()
-            .map(tina_run_state::answers::source_text),
-    );
+    if record.not_judged > 0 {
+        fields.push(format!("{} unscored", record.not_judged));
+    }
+    if has_accuracy {
+        let sources = record.sources.iter();
+        fields.extend(sources.map(tina_run_state::answers::source_text));
+    }
     fields.extend(task_metrics::fields(&record.metrics));
     fields.push(format!("length {:.1}", record.completion_tokens_mean));
     fields.push(format!("{:.1} s", record.seconds));
@@ -266,7 +289,19 @@ pub(crate) fn labeled_evaluation(what: &str, examples: &str, record: &v1::EvalRe
 
 /// Formats a mean and its 95 % confidence interval, such as `0.451 (0.402 to 0.498)`.
 pub(crate) fn number(mean: Estimate) -> String {
-    format!("{:.3} ({:.3} to {:.3})", mean.mean, mean.low, mean.high)
+    let [mean, low, high] = format_rewards([mean.mean, mean.low, mean.high]);
+    format!("{mean} ({low} to {high})")
+}
+
+/// Formats an evaluation's result with its interval.
+pub(crate) fn result(record: &v1::EvalRecord, measure: Measure) -> String {
+    if is_unscored_eval(record) {
+        "unscored".to_owned()
+    } else if measure.is_graded() {
+        number(measure.estimate(record))
+    } else {
+        percent(measure.estimate(record))
+    }
 }
 
 /// Formats a proportion and its 95 % confidence interval, such as `29.0 % (21.0 to 38.6)`.
@@ -298,7 +333,7 @@ pub(crate) fn curve(values: &[f64]) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let low = values.iter().copied().fold(f64::INFINITY, f64::min);
     let high = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-    let range = (high - low).max(1e-9);
+    let range = (high - low).max(1e-9 * high.abs()).max(f64::MIN_POSITIVE);
     values
         .iter()
         .map(|value| BARS[((value - low) / range * 7.0).round() as usize & 7])
@@ -326,6 +361,7 @@ mod tests {
             name: name.into(),
             mean,
             not_judged,
+            ..Default::default()
         };
         let mut record = v1::StepRecord {
             step: 3,
@@ -366,6 +402,34 @@ mod tests {
         assert_eq!(step(&examples, 9, 0.0), "step 1/9  SFT  loss 0.512  2.5 s");
     }
 
+    #[test]
+    fn what_was_not_scored_has_no_figure() {
+        let record = v1::StepRecord {
+            unscored_share: 1.0,
+            rewards: vec![v1::RewardRecord {
+                name: "python".into(),
+                not_judged: 8,
+                scored: Some(0),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let line = step(&record, 9, 0.0);
+        assert!(line.starts_with("step 0/9  unscored  no signal"), "{line}");
+        assert!(line.ends_with("python [8 unscored]"), "{line}");
+
+        let record = v1::EvalRecord {
+            problems: 4,
+            not_judged: 4,
+            ..Default::default()
+        };
+        let line = evaluation(&record, Measure::default());
+        assert!(
+            line.contains(": no score for 4 held-out examples"),
+            "{line}"
+        );
+    }
+
     fn assert_fits(text: &str, fields: &[&str]) {
         for line in text.lines() {
             assert!(line.chars().count() <= 100, "{text}");
@@ -381,6 +445,7 @@ mod tests {
             name: "r".repeat(length),
             mean: -1000.0,
             not_judged: 65_536,
+            ..Default::default()
         };
         let mut record = v1::StepRecord {
             step: 1_000_000,
@@ -424,12 +489,16 @@ mod tests {
             "length 131072.0",
             "86400.0 s",
         ];
-        assert_fits(&evaluation(&record), &fields);
+        assert_fits(&evaluation(&record, Measure::default()), &fields);
         record.reward = Some(Default::default());
-        assert_fits(&evaluation(&record), &["100.0 % correct"]);
+        let measure = Measure::from_evals([&record]);
+        assert_fits(&evaluation(&record, measure), &["100.0 % correct"]);
         for length in 1..250 {
             let adapter = "a".repeat(length);
-            assert_fits(&labeled_evaluation(&adapter, "examples", &record), &fields);
+            assert_fits(
+                &labeled_evaluation(&adapter, "examples", &record, measure),
+                &fields,
+            );
         }
     }
 

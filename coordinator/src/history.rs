@@ -7,7 +7,10 @@ use tina_run_state::{
     settings_history::{SettingsHistory, Stage},
 };
 
-use crate::{evaluation::measurement::ResultsCopy, fork::Fork, inputs::EarlierStart};
+use crate::{
+    evaluation::measurement::ResultsCopy, fork::Fork, inputs::EarlierStart,
+    program_files::ProgramDigests,
+};
 
 /// What a training run stores when it starts. An evaluation has the default.
 #[derive(Default)]
@@ -18,6 +21,8 @@ pub(crate) struct RunHistory {
     pub(crate) supersedes_evaluations: bool,
     /// The step that is evaluated anew for that reason, unless evaluations are turned off.
     repeated_evaluation: Option<u64>,
+    /// The last step that was scored before a reward program was edited. A fork marks its own step.
+    step_before_edit: Option<u64>,
     /// This is only set for the start that creates the fork.
     pub(crate) fork: Option<Fork>,
     pub(crate) pass_rates: Vec<ResultsCopy>,
@@ -31,12 +36,18 @@ impl RunHistory {
         pass_rates: Vec<ResultsCopy>,
     ) -> Self {
         let config = &stage.config;
+        let programs = ProgramDigests::compute(config);
         let supersedes_evaluations = match (&fork, earlier.settings.latest()) {
             (Some(fork), _) => fork.changes_evaluations,
-            (None, Some(latest)) => has_other_eval_keys(latest, config),
+            (None, Some(latest)) => {
+                has_other_eval_keys(latest, config)
+                    || programs.has_other_eval_program(&earlier.programs, config)
+            }
             (None, None) => false,
         };
         let repeats_evaluation = supersedes_evaluations && config.eval_examples() > 0;
+        let is_edited =
+            fork.is_none() && programs.changed_since(&earlier.programs).next().is_some();
 
         let mut settings = earlier.settings.clone();
         settings.continue_with(stage);
@@ -44,9 +55,15 @@ impl RunHistory {
             settings,
             supersedes_evaluations,
             repeated_evaluation: repeats_evaluation.then_some(earlier.steps_done),
+            step_before_edit: is_edited.then_some(earlier.steps_done),
             fork,
             pass_rates,
         }
+    }
+
+    /// Whether [`Self::journal_writes`] changes the records of earlier steps or evaluations.
+    pub(crate) fn changes_records(&self) -> bool {
+        self.supersedes_evaluations || self.step_before_edit.is_some()
     }
 
     /// The new settings come last, so that a crash in between doesn't hide the change.
@@ -59,6 +76,7 @@ impl RunHistory {
             self.repeated_evaluation
                 .map(JournalWrite::ForgetEvaluationSamples),
         );
+        writes.extend(self.step_before_edit.map(JournalWrite::MarkChangeAfter));
         writes.push(self.settings.journal_write());
         writes
     }

@@ -42,7 +42,12 @@ impl ProgramDigests {
 
     /// Whether a file of the environment, or of the reward that evaluations use, has changed.
     pub(crate) fn has_other_eval_program(&self, earlier: &Self, config: &RunConfig) -> bool {
-        let eval_reward = format!("reward.{}.", config.eval_reward());
+        // The other rewards decide for the examples to which that one doesn't apply.
+        let index = config.eval_reward();
+        let eval_reward = match config.reward.get(index) {
+            Some(own) if own.sources.is_some() || !own.filter.is_empty() => "reward.".to_owned(),
+            _ => format!("reward.{index}."),
+        };
         let mut files = config.program_files().into_iter();
         files.any(|(key, path)| {
             let is_used = key.starts_with(&eval_reward) || key.starts_with("environment.");
@@ -58,7 +63,7 @@ impl ProgramDigests {
         let warning = |file| {
             format!(
                 "the program file {file} has changed since the run was last started, so rewards \
-                 and evaluations from now on may not be comparable with earlier ones"
+                 from now on may not be comparable with earlier ones"
             )
         };
         self.changed_since(earlier).map(warning).collect()

@@ -1,5 +1,8 @@
 //! Computes the metrics of steps and evaluations for the journal, trackers and reports.
 
+#[cfg(test)]
+mod properties;
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use tina_config::RunConfig;
@@ -8,11 +11,15 @@ use tina_proto::v1::{self, NoSignal};
 use tina_reply::ParsedReply;
 use tina_reward::ReferenceAnswer;
 use tina_run_state::{
-    Comparison, Completion, RewardValue,
+    Comparison, Completion,
     answers::{common_answer, labels},
     journal::Counters,
+    measure::{Measure, is_graded_value, restate},
+    outcome::Outcome,
     repeats::Repeats,
     statistics::{self, Estimate, Tally},
+    summary::since_last_change,
+    unscored::short_reason,
 };
 use tina_scheduler::{EvalDone, Group, StepDone};
 use tina_task::{Metric, Output, TaskName};
@@ -36,7 +43,8 @@ pub(crate) fn step_record(
     let all = || done.groups.iter().flatten();
     // The reward statistics exclude unscored completions.
     let judged = || all().filter(|scored| scored.judged);
-    let reward_mean = mean(judged().map(|scored| scored.reward));
+    let rewards = || judged().map(|scored| scored.reward);
+    let reward_mean = mean(rewards());
     let variance = mean(judged().map(|scored| (scored.reward - reward_mean).powi(2)));
     let prompt_groups = prompts
         .iter()
@@ -55,6 +63,9 @@ pub(crate) fn step_record(
         seconds_sample,
         reward_mean,
         reward_std: variance.sqrt(),
+        reward_min: rewards().reduce(f64::min).unwrap_or(0.0),
+        reward_max: rewards().reduce(f64::max).unwrap_or(0.0),
+        unscored_share: mean(all().map(|scored| f64::from(!scored.judged))),
         rewards: reward_records(all()),
         groups_without_signal: mean(done.groups.iter().map(is_alike).map(f64::from)),
         completion_tokens_mean: mean(all().map(|scored| scored.tokens().len() as f64)),
@@ -127,8 +138,12 @@ fn truncated_share<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> f64 {
 
 fn reward_records<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1::RewardRecord> {
     let mut rewards: Vec<(String, Vec<Option<f64>>)> = Vec::new();
+    let mut reasons = BTreeMap::<(&str, &str), usize>::new();
     let values = all.flat_map(|scored| &scored.rewards);
     for reward in values.filter(|reward| !reward.is_inapplicable) {
+        if let (None, Some(reason)) = (reward.value, &reward.reason) {
+            *reasons.entry((&reward.name, reason)).or_default() += 1;
+        }
         let metrics = reward
             .named_metrics()
             .map(|(name, value)| (name, Some(value)));
@@ -143,30 +158,32 @@ fn reward_records<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1:
             }
         }
     }
-    let record = |(name, values): &(String, Vec<Option<f64>>)| v1::RewardRecord {
-        name: name.to_string(),
-        mean: mean(values.iter().flatten().copied()),
-        not_judged: values.iter().filter(|value| value.is_none()).count() as u32,
+
+    let record = |(name, values): &(String, Vec<Option<f64>>)| {
+        let scores = || values.iter().flatten().copied();
+        let own_reasons = reasons.iter().filter(|((reward, _), _)| reward == name);
+        let usual = own_reasons.max_by_key(|(_, count)| **count);
+        v1::RewardRecord {
+            name: name.to_string(),
+            mean: mean(scores()),
+            not_judged: (values.len() - scores().count()) as u32,
+            scored: Some(scores().count() as u32),
+            unscored_reason: usual
+                .map_or_else(String::new, |((_, reason), _)| short_reason(reason)),
+            graded: scores().any(is_graded_value),
+        }
     };
     rewards.iter().map(record).collect()
 }
 
-/// Computes the metrics of an evaluation. `prompts` has the prompt of each group. Unscored
-/// completions count as incorrect and are also reported separately.
+/// Computes the metrics of an evaluation. `prompts` has the prompt of each group. [`add_evaluation`]
+/// then gives it the reward under the run's measure.
 pub(crate) fn eval_record(
     done: &EvalDone,
     prompts: &[Arc<Prompt>],
     config: &RunConfig,
 ) -> v1::EvalRecord {
-    let reward = config.eval.reward.as_deref().unwrap_or_default();
     let task = config.data.task;
-    let verdict = |scored: &Arc<Completion>| {
-        let named = scored
-            .rewards
-            .iter()
-            .position(|value| &*value.name == reward)?;
-        RewardValue::correctness_reward(&scored.rewards, named).map(|found| found.value)
-    };
     let all = || done.groups.iter().flatten();
     let tally = |group: &Group| Tally::from_outcomes(group.iter().map(|one| one.correct));
     let rows: Vec<Tally> = done.groups.iter().map(tally).collect();
@@ -178,30 +195,19 @@ pub(crate) fn eval_record(
     let firsts = || repeats.examples().filter_map(|rows| prompts.get(rows[0]));
     let samples = tallies.iter().map(|tally| tally.samples).min().unwrap_or(0);
     let accuracy = statistics::pass_at_1(&tallies);
-    // An unscored completion counts as 0, because it isn't known to be correct.
-    let value = |scored: &Arc<Completion>| verdict(scored).flatten().unwrap_or(0.0);
-    let is_graded = all().any(|scored| ![0.0, 1.0].contains(&value(scored)));
-    let mean_reward = is_graded.then(|| {
-        let of_example =
-            |rows: &[usize]| mean(rows.iter().flat_map(|row| &done.groups[*row]).map(value));
-        let means: Vec<f64> = repeats.examples().map(of_example).collect();
-        let Estimate { mean, low, high } = statistics::mean_reward(&means);
-        v1::MeanReward { mean, low, high }
-    });
+
+    let of_example = |rows: &[usize]| -> Vec<Outcome> {
+        let completions = rows.iter().flat_map(|row| &done.groups[*row]);
+        completions
+            .map(|one| Outcome::from_completion(one, Some(config)))
+            .collect()
+    };
+    let examples: Vec<Vec<Outcome>> = repeats.examples().map(of_example).collect();
+    let outcomes = || examples.iter().flatten();
+    let measure = Measure::from_outcomes(outcomes());
+    let reward = measure.mean_reward(&examples);
+
     let references = firsts().map(|prompt| prompt.reference.clone());
-    let outputs = prompts
-        .iter()
-        .zip(&done.groups)
-        .flat_map(|(prompt, group)| {
-            group.iter().map(|scored| Output {
-                input: &prompt.input,
-                is_correct: scored.correct,
-                ..Output::new(
-                    &ParsedReply::new(&scored.text, &prompt.text, config.reasoning_mode()),
-                    &prompt.reference,
-                )
-            })
-        });
     v1::EvalRecord {
         superseded: false,
         step: done.version.step,
@@ -213,18 +219,73 @@ pub(crate) fn eval_record(
         samples,
         accuracy_low: accuracy.low,
         accuracy_high: accuracy.high,
-        not_judged: all().filter(|scored| verdict(scored) == Some(None)).count() as u32,
+        not_judged: outcomes().filter(|outcome| outcome.is_unscored).count() as u32,
+        unscored_share: mean(examples.iter().map(|outcomes| unscored_share(outcomes))),
         tokens: all().map(|scored| scored.tokens().len() as u64).sum(),
         pass_at_k: statistics::pass_at_powers(&tallies),
-        reward: mean_reward,
+        reward: None,
+        reward_range: Some(measure.range()),
+        own_reward: Some(v1::MeanReward {
+            mean: reward.mean,
+            low: reward.low,
+            high: reward.high,
+        }),
         sources: by_source(
             firsts()
                 .map(|prompt| &**prompt)
                 .zip(tallies.iter().copied()),
         ),
         labels: labels_of(task, references.zip(tallies)),
-        metrics: task_metrics(task, outputs.collect()),
+        metrics: task_metrics(task, outputs(done, prompts, config)),
     }
+}
+
+fn outputs<'a>(
+    done: &'a EvalDone,
+    prompts: &'a [Arc<Prompt>],
+    config: &RunConfig,
+) -> Vec<Output<'a>> {
+    let mut outputs = Vec::new();
+    for (prompt, group) in prompts.iter().zip(&done.groups) {
+        for scored in group {
+            let reply = ParsedReply::new(&scored.text, &prompt.text, config.reasoning_mode());
+            outputs.push(Output {
+                input: &prompt.input,
+                is_correct: scored.correct,
+                ..Output::new(&reply, &prompt.reference)
+            });
+        }
+    }
+    outputs
+}
+
+/// Returns the fraction of an example's completions that have no reward.
+pub(crate) fn unscored_share(outcomes: &[Outcome]) -> f64 {
+    mean(outcomes.iter().map(|one| f64::from(one.reward.is_none())))
+}
+
+/// Adds an evaluation to those of a run, in place of any earlier one of its step, and returns it as the
+/// run reads it. `steps` are the recent training steps.
+pub(crate) fn add_evaluation(
+    evals: &mut Vec<v1::EvalRecord>,
+    mut record: v1::EvalRecord,
+    steps: &[v1::StepRecord],
+    config: &RunConfig,
+) -> v1::EvalRecord {
+    // A few greedy completions may all get 0 or 1 from a reward that training has shown to be graded.
+    let mut trained = since_last_change(steps)
+        .iter()
+        .flat_map(|step| &step.rewards);
+    if trained.any(|reward| reward.graded && Some(&reward.name) == config.eval.reward.as_ref()) {
+        record.reward_range.get_or_insert_default().graded = true;
+    }
+
+    // A caller may have the same step evaluated twice.
+    evals.retain(|earlier| earlier.step != record.step);
+    let index = evals.len();
+    evals.push(record);
+    restate(evals);
+    evals[index].clone()
 }
 
 /// Finds the rows that the model can't tell apart, and that have the same reference answer.
@@ -290,11 +351,11 @@ pub(crate) fn task_metrics(
 mod tests {
     use std::path::Path;
 
-    use tina_run_state::Version;
+    use tina_run_state::{RewardValue, Version};
 
     use super::*;
 
-    fn scored(
+    pub(super) fn scored(
         reward: f64,
         judged: bool,
         tokens: usize,

@@ -1,9 +1,10 @@
 //! `tina improve`: fine-tunes a run's best adapter on the user corrections in the run's folder.
 //!
-//! `improver` trains and evaluates, and `report` formats the results. The run's folder changes only
-//! after an evaluation shows that the new adapter's held-out accuracy hasn't dropped by more than
-//! `--tolerance` allows.
+//! `improver` trains and evaluates, `held_out` compares, and `report` formats the results. The run's
+//! folder changes only after an evaluation shows that the new adapter's held-out result hasn't dropped
+//! by more than `--tolerance` allows.
 
+mod held_out;
 mod improver;
 mod report;
 
@@ -22,8 +23,9 @@ use tina_run_state::{
 use tina_serve::{ChatFormat, Correction, CorrectionFormat, CorrectionsFile};
 
 use self::{
+    held_out::HeldOut,
     improver::{Examples, Improver, TokenizedCorrection},
-    report::{CheckedResponse, HeldOut, ImprovementReport},
+    report::{CheckedResponse, ImprovementReport},
 };
 use super::data;
 use crate::{Failure, policy};
@@ -44,7 +46,8 @@ pub(crate) struct Args {
     /// examples
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Accept the new adapter even if up to this many fewer held-out examples are correct
+    /// Accept the new adapter even if up to this many fewer held-out examples are correct. With a graded
+    /// reward, a fall from the highest to the lowest reward counts as one example
     #[arg(long, value_name = "PROBLEMS", default_value_t = 0)]
     tolerance: usize,
     /// New location of the run's base model, if it was moved after training
@@ -207,23 +210,17 @@ async fn train(
             eprintln!("{text}");
         }
     };
-    let (problems, before) = (
-        improver.held_out_len(),
-        improver.count_correct_held_out().await?,
-    );
+    let before = improver.evaluate_held_out().await?;
+    let unchanged = HeldOut::new(&before, &before);
     let mut best_satisfied = count_satisfied(first);
     say(format!(
-        "before: {best_satisfied} of {} corrections satisfied, {before} of {problems} held-out examples correct",
-        first.len()
+        "before: {best_satisfied} of {} corrections satisfied, {}",
+        first.len(),
+        unchanged.result()
     ));
-    let held_out = |after| HeldOut {
-        problems,
-        before,
-        after,
-    };
     let mut chosen = RoundResult {
         answers: first.to_vec(),
-        held_out: held_out(before),
+        held_out: unchanged,
         weights: None,
     };
     for round in 1..=args.rounds {
@@ -239,13 +236,14 @@ async fn train(
         improver.train_round(show).await?;
         show("evaluating");
         let answers = improver.answer_corrections()?;
-        let after = improver.count_correct_held_out().await?;
+        let held_out = HeldOut::new(&before, &improver.evaluate_held_out().await?);
         say(format!(
-            "round {round}: {} corrections satisfied, {after} held-out examples correct",
-            count_satisfied(&answers)
+            "round {round}: {} corrections satisfied, {}",
+            count_satisfied(&answers),
+            held_out.result()
         ));
         let has_passed =
-            count_satisfied(&answers) > best_satisfied && after + args.tolerance >= before;
+            count_satisfied(&answers) > best_satisfied && held_out.lost <= args.tolerance;
         if has_passed {
             best_satisfied = count_satisfied(&answers);
         }
@@ -253,7 +251,7 @@ async fn train(
             let weights = has_passed.then(|| improver.adapter_file()).transpose()?;
             chosen = RoundResult {
                 answers,
-                held_out: held_out(after),
+                held_out,
                 weights,
             };
         }

@@ -9,6 +9,9 @@ use tina_proto::v1::TaskMetric;
 use tina_run_state::{
     EndReason,
     answers::{labels_text, sources_text},
+    folder::JOURNAL_FILE,
+    journal::JournalReader,
+    measure::Measure,
     statistics::Estimate,
     summary::{accuracy_of, reward_of},
     task_metrics,
@@ -129,8 +132,9 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
             println!("--stop-after {step}: --resume without it trains all {planned} steps.");
         }
         if summary.eval_examples > 0 {
-            print_results(summary, config);
-            print_caveats(summary);
+            let measure = run_measure(summary);
+            print_results(summary, config, measure);
+            print_caveats(summary, measure);
         }
         if let Some(loss) = summary.held_out_loss {
             println!("Held-out loss: {loss:.3}");
@@ -156,13 +160,21 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
     );
 }
 
-fn print_caveats(summary: &RunSummary) {
+/// A run whose journal can't be read any more still gets its summary.
+fn run_measure(summary: &RunSummary) -> Measure {
+    let journal = JournalReader::open(&summary.run_dir.join(JOURNAL_FILE));
+    match journal.ok().flatten().map(|journal| journal.evals()) {
+        Some(Ok(evals)) => Measure::for_run(&evals),
+        _ => Measure::default(),
+    }
+}
+
+fn print_caveats(summary: &RunSummary, measure: Measure) {
     for caveat in &summary.caveats {
         println!("{caveat}");
     }
     if let Some(best) = &summary.earlier_best {
-        let result =
-            reward_of(best).map_or_else(|| words::percent(accuracy_of(best)), words::number);
+        let result = words::result(best, measure);
         println!(
             "`tina export` takes the best adapter by default, which is that of step {}: {result}. \
              That figure is optimistic, because it selected the adapter.",
@@ -172,7 +184,7 @@ fn print_caveats(summary: &RunSummary) {
 }
 
 /// Prints the results on the held-out examples before and after training.
-fn print_results(summary: &RunSummary, config: &RunConfig) {
+fn print_results(summary: &RunSummary, config: &RunConfig, measure: Measure) {
     let by_reward = config
         .doubtful_eval_reward()
         .map(|name| format!(" (by the reward {name:?})"));
@@ -193,17 +205,17 @@ fn print_results(summary: &RunSummary, config: &RunConfig) {
         );
     };
     let accuracies = [summary.accuracy_before, summary.accuracy_after];
-    let is_graded = summary.reward_before.or(summary.reward_after).is_some();
-    if is_graded {
-        // If all rewards of an evaluation were 0 or 1, the mean reward equals the accuracy.
-        let rewards = [
-            summary.reward_before.or(accuracies[0]),
-            summary.reward_after.or(accuracies[1]),
-        ];
-        let between = after_sft.map(|record| reward_of(record).unwrap_or(accuracy_of(record)));
-        print("Mean reward", rewards, between, words::number);
+    if measure.is_graded() {
+        let rewards = [summary.reward_before, summary.reward_after];
+        print(
+            "Mean reward",
+            rewards,
+            after_sft.and_then(reward_of),
+            words::number,
+        );
     }
-    if !is_graded || summary.accuracy_after.is_some_and(|after| after.mean > 0.0) {
+    let has_correct = summary.accuracy_after.is_some_and(|after| after.mean > 0.0);
+    if !measure.is_graded() || measure.has_accuracy() && has_correct {
         print(
             "Accuracy",
             accuracies,
@@ -222,6 +234,9 @@ fn print_results(summary: &RunSummary, config: &RunConfig) {
             task_metrics::value_text(after),
         );
         println!("{title}: {before} before training, {after} after");
+    }
+    if !measure.has_accuracy() {
+        return;
     }
     if let Some(sources) = sources_text(&summary.sources) {
         println!("Accuracy per dataset: {sources}");

@@ -67,7 +67,7 @@ pub(super) async fn write(
         journal.write(write);
     }
     journal.flush().await?;
-    if prepared.history.supersedes_evaluations {
+    if prepared.history.changes_records() {
         *resumed = journal.read(JournalReader::resume).await?;
     }
 

@@ -10,12 +10,14 @@ use tina_run_state::{
     EndReason, caveats,
     folder::{ADAPTERS, RunFolder},
     journal::{Counters, JournalWrite, ResumeState},
+    measure::format_rewards,
     messages,
     notes::{has_completions, no_signal_reason},
     summary::{
         TAIL, accuracy_of, best_kept_step, comparable, complete_report, has_stopped_improving,
         reward_of,
     },
+    unscored::{is_unscored_eval, is_unscored_step},
 };
 use tina_scheduler::{EvalDone, Scheduler, StepDone};
 use tokio::{
@@ -25,7 +27,7 @@ use tokio::{
 
 use super::{RunEvent, RunSummary, trackers::Trackers};
 use crate::{
-    records::{eval_record, step_record},
+    records::{add_evaluation, eval_record, step_record},
     scoring::Scorer,
     services::Shared,
 };
@@ -204,13 +206,11 @@ impl Reporter {
             let before: f64 = self.evals.iter().map(|record| record.seconds).sum();
             record.seconds = (counters.elapsed_seconds - before).max(0.0);
         }
-        log_evaluation(&record);
         let is_replaced =
             |earlier: &v1::EvalRecord| earlier.step == record.step && earlier.superseded;
         let replaced_step = self.evals.iter().any(is_replaced).then_some(record.step);
-        // A caller may have the same step evaluated twice.
-        self.evals.retain(|earlier| earlier.step != record.step);
-        self.evals.push(record.clone());
+        let record = add_evaluation(&mut self.evals, record, &self.tail, &self.config);
+        log_evaluation(&record);
         let write = JournalWrite::Eval(Box::new(record.clone()), counters);
         self.shared.journal.write(write);
         if let Some(step) = replaced_step {
@@ -378,7 +378,7 @@ impl Reporter {
         let evaluation = |step: u64| {
             comparable(&self.evals)
                 .iter()
-                .find(|record| record.step == step)
+                .find(|record| record.step == step && !is_unscored_eval(record))
         };
         let before = evaluation(0);
         let after = if steps > 0 { evaluation(steps) } else { None };
@@ -430,11 +430,12 @@ fn typical_step_seconds(seconds: &[f64], max_staleness: u64) -> f64 {
 }
 
 fn log_step(record: &v1::StepRecord) {
-    let result = if has_completions(record) {
-        format!(
-            "reward {:.3}, length {:.1}",
-            record.reward_mean, record.completion_tokens_mean
-        )
+    let length = record.completion_tokens_mean;
+    let result = if is_unscored_step(record) {
+        format!("unscored, length {length:.1}")
+    } else if has_completions(record) {
+        let [reward] = format_rewards([record.reward_mean]);
+        format!("reward {reward}, length {length:.1}")
     } else {
         format!("SFT loss {:.3}", record.learner.unwrap_or_default().loss)
     };
@@ -447,7 +448,8 @@ fn log_step(record: &v1::StepRecord) {
 
 fn log_evaluation(record: &v1::EvalRecord) {
     let result = match record.reward {
-        Some(reward) => format!("mean reward {:.3}", reward.mean),
+        _ if is_unscored_eval(record) => "unscored".to_owned(),
+        Some(reward) => format!("mean reward {}", format_rewards([reward.mean])[0]),
         None => format!("accuracy {:.1} %", 100.0 * record.accuracy),
     };
     tracing::info!("evaluation after step {}: {result}", record.step);

@@ -1,8 +1,5 @@
-//! Finds what the figures of `tina eval` don't show about their examples and their reward.
+//! Finds what the figures of `tina eval` don't show about their examples.
 
-use std::path::Path;
-
-use tina_config::RunConfig;
 use tina_data::{Prompt, PromptFrame, PromptRenderer};
 use tina_run::{
     Run,
@@ -10,7 +7,6 @@ use tina_run::{
 };
 use tina_run_state::{
     caveats,
-    folder::JOURNAL_FILE,
     journal::JournalReader,
     provenance::{Provenance, prompt_settings},
     summary::best_step,
@@ -20,7 +16,7 @@ use super::{
     EvaluationOptions, PromptStyle, Subject,
     suites::{self, Suite},
 };
-use crate::{driver::CoordinatorError, program_files::ProgramDigests};
+use crate::driver::CoordinatorError;
 
 /// Returns the caveats of the adapters and the suites. `prompts` are those of all suites.
 pub(super) fn of_evaluation(
@@ -183,24 +179,4 @@ fn training_overlap(
     let own = own.filter_map(|(name, adapter)| prompts.caveat(name, adapter));
     let inherited = run.and_then(|run| run.initial_adapter_caveat(&prompts));
     own.chain(inherited).collect()
-}
-
-/// Reports reward programs that have changed since they scored the stored evaluation in `folder`.
-pub(super) fn changed_programs(
-    config: &RunConfig,
-    folder: &Path,
-) -> Result<Vec<String>, CoordinatorError> {
-    let Some(journal) = JournalReader::open(&folder.join(JOURNAL_FILE))? else {
-        return Ok(Vec::new());
-    };
-    let earlier = ProgramDigests::from_json(&journal.program_digests()?);
-    let now = ProgramDigests::compute(config);
-    let caveat = |file| {
-        format!(
-            "The program file {file} has changed since it scored the stored completions. To score \
-             with the new one, delete {} and repeat the command.",
-            folder.display()
-        )
-    };
-    Ok(now.changed_since(&earlier).map(caveat).collect())
 }

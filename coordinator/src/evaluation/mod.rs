@@ -44,6 +44,8 @@ use tina_run::Run;
 use tina_run_state::{
     folder::{EVALUATIONS, JOURNAL_FILE, RunFolder},
     journal::JournalReader,
+    measure::Measure,
+    summary::comparable,
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -59,7 +61,7 @@ use crate::{StopRequests, program_files::ProgramDigests};
 
 pub use self::{
     advice::Advice,
-    report::{AccuracyChange, AdapterReport, EvaluationReport, SuiteReport},
+    report::{AccuracyChange, AdapterReport, EvaluationReport, SuiteReport, Verdict},
     suites::{HELD_OUT, PromptStyle},
     trial::{Trial, TrialCompletion, TrialExample, TrialOptions, try_out},
 };
@@ -188,15 +190,13 @@ pub async fn evaluate(
     let note = move |text| drop(sender.send(RunEvent::Note(text)));
     let loaded = run_unless_stopped(&mut shutdown, move || load(options, &note)).await?;
     let mut prepared = loaded.prepared;
-    let mut asked = loaded.spec;
+    let asked = loaded.spec;
     plan(&asked.names);
 
     let begun = prepared.config.run_dir().join(JOURNAL_FILE).exists();
     let run_folder = RunFolder::claim(&prepared.config, begun, false)?;
     prepared.discard_previous = !begun;
     let folder = run_folder.path().to_owned();
-    let changed_programs = caveats::changed_programs(&prepared.config, &folder)?;
-    asked.caveats.extend(changed_programs);
     let mut stopped_early = false;
     if adapters_done(&folder, &prepared, loaded.model_digest.as_deref())? < asked.names.len() {
         if prepared.launch {
@@ -239,6 +239,10 @@ fn adapters_done(
     {
         differences.push("  the base model's weights".to_owned());
     }
+    let earlier = ProgramDigests::from_json(&reader.program_digests()?);
+    let programs = ProgramDigests::compute(&prepared.config);
+    let edited = programs.changed_since(&earlier);
+    differences.extend(edited.map(|file| format!("  the program file {file}")));
     if !differences.is_empty() {
         return Err(CoordinatorError::Other(format!(
             "{} contains another evaluation, with other settings:\n{}\nRestore them to continue it, or use another \
@@ -250,10 +254,29 @@ fn adapters_done(
     Ok(reader.evals()?.len())
 }
 
-/// Returns the digest of the model that a stored evaluation was sampled with. Whoever opens the
-/// evaluation reports a damaged journal.
-fn recorded_model_digest(journal: &Path) -> Option<String> {
-    JournalReader::open(journal).ok()??.model_digest().ok()?
+/// Describes the weights and reward programs that differ from those of the stored evaluation in
+/// `folder`. Whoever opens the evaluation reports a damaged journal.
+fn changed_content(
+    options: &EvaluationOptions,
+    folder: &Path,
+    model_digest: Option<&str>,
+) -> String {
+    let Ok(Some(journal)) = JournalReader::open(&folder.join(JOURNAL_FILE)) else {
+        return String::new();
+    };
+    let mut changed = String::new();
+    if let (Ok(Some(was)), Some(is)) = (journal.model_digest(), model_digest)
+        && was != is
+    {
+        changed += is;
+    }
+
+    let earlier = ProgramDigests::from_json(&journal.program_digests().unwrap_or_default());
+    let programs = ProgramDigests::compute(&options.config);
+    if programs.changed_since(&earlier).next().is_some() {
+        changed += &programs.to_json();
+    }
+    changed
 }
 
 fn check(options: &EvaluationOptions) -> Result<(), CoordinatorError> {
@@ -341,6 +364,7 @@ fn load(
         names,
         digests: digests.collect(),
         caveats,
+        run_measure: run_measure(options, run)?,
         suites: sizes,
         prompts: data.held_out(usize::MAX),
     };
@@ -368,6 +392,27 @@ fn load(
         examples: problems,
         model_digest: subject.model_digest,
     })
+}
+
+/// Returns the measure of the run's own evaluations, if they have the rewards of this one.
+fn run_measure(
+    options: &EvaluationOptions,
+    run: Option<&Run>,
+) -> Result<Measure, CoordinatorError> {
+    let Some(journal) = run.and_then(Run::journal) else {
+        return Ok(Measure::default());
+    };
+    let earlier = ProgramDigests::from_json(&journal.program_digests()?);
+    let programs = ProgramDigests::compute(&options.config);
+    let mut sets = options.run.iter().flat_map(|given| &given.sets);
+    let is_overridden = sets.any(|set| set.starts_with("reward") || set.starts_with("eval.reward"));
+    if !options.own_rewards
+        || is_overridden
+        || programs.has_other_eval_program(&earlier, &options.config)
+    {
+        return Ok(Measure::default());
+    }
+    Ok(Measure::from_evals(comparable(&journal.evals()?)))
 }
 
 /// Lowers the completion limit `wanted` to what the model's context leaves after the longest prompt.
@@ -588,11 +633,9 @@ fn folder(
         options.config.run_dir().join(EVALUATIONS).join(name)
     };
     let usual = folder_for(settings);
-    // The settings have the model's location, where other weights may have been put since.
-    match recorded_model_digest(&usual.join(JOURNAL_FILE)).zip(model_digest) {
-        Some((was, is)) if was != is => folder_for(&format!("{settings}{is}")),
-        _ => usual,
-    }
+    // The settings have the locations of the model and of programs, whose files may have changed since.
+    let changed = changed_content(options, &usual, model_digest);
+    folder_for(&format!("{settings}{changed}"))
 }
 
 /// Returns the run's config with the evaluation's directory, sampling parameters and verifier.

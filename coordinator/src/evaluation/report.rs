@@ -15,8 +15,11 @@ use tina_run_state::{
     atomic::replace_file,
     folder::FolderError,
     journal::{EvalCompletion, JournalError, JournalReader},
+    measure::{Measure, format_rewards},
+    outcome::{Outcome, deciding_reward},
     repeats::Repeats,
     statistics::{self, Estimate, Tally},
+    unscored::short_reason,
 };
 use tina_task::Output;
 
@@ -26,7 +29,7 @@ use super::{
 };
 use crate::{
     driver::CoordinatorError,
-    records::{by_source, find_repeats, labels_of, task_metrics},
+    records::{by_source, find_repeats, labels_of, mean, task_metrics, unscored_share},
 };
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -38,6 +41,9 @@ pub struct SuiteReport {
     pub repeated_rows: usize,
     /// The fraction of correct completions, averaged over examples.
     pub pass_at_1: Estimate,
+    /// The mean of `eval.reward` over examples, if that reward is graded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mean_reward: Option<Estimate>,
     /// pass@k for k = 1, 2, 4, … up to the number of completions per example.
     pub pass_at_k: Vec<v1::PassAtK>,
     /// The accuracy of majority voting. It needs several completions per example, and a verifier
@@ -50,8 +56,11 @@ pub struct SuiteReport {
     /// The mean length of a completion, in tokens.
     pub length_mean: f64,
     pub truncated_share: f64,
-    /// The number of unscored completions. They count as incorrect.
+    /// The number of unscored completions. They count as incorrect, and as the lowest reward.
     pub not_judged: usize,
+    /// The fraction of completions without a reward, averaged over examples. At 1, the other figures say
+    /// nothing.
+    pub unscored_share: f64,
     /// Per-label accuracy, for classification datasets.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<v1::LabelRecord>,
@@ -73,6 +82,9 @@ pub struct AdapterReport {
     pub digest: String,
     /// The mean of the suites' pass@1. Each suite has the same weight.
     pub mean_of_suites: f64,
+    /// The same for the mean rewards, if the reward is graded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mean_reward_of_suites: Option<f64>,
     /// The results for each suite, in the order in which the user named them.
     pub suites: Vec<SuiteReport>,
     pub tokens: u64,
@@ -91,6 +103,33 @@ pub struct AccuracyChange {
     /// The difference in pass@1, paired by example.
     #[serde(flatten)]
     pub difference: Estimate,
+    /// The difference in the mean reward, paired by example, if the reward is graded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mean_reward: Option<Estimate>,
+    /// What the difference in the report's measure shows.
+    pub result: Verdict,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    Better,
+    Worse,
+    NotSignificant,
+    /// One of the two adapters has no scored completion.
+    Unscored,
+}
+
+impl Verdict {
+    pub(crate) fn from_difference(difference: Estimate) -> Self {
+        if difference.low > 0.0 {
+            Self::Better
+        } else if difference.high < 0.0 {
+            Self::Worse
+        } else {
+            Self::NotSignificant
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -105,6 +144,8 @@ pub struct EvaluationReport {
     pub seed: u64,
     /// The name of the reward that decides whether a completion is correct.
     pub reward: String,
+    /// The figure by which the adapters are compared.
+    pub measure: Measure,
     /// The adapters whose evaluation has finished, in the order in which the user named them.
     pub adapters: Vec<AdapterReport>,
     pub changes: Vec<AccuracyChange>,
@@ -124,6 +165,15 @@ pub(super) struct EvaluationSpec {
     /// The prompts of all suites, in evaluation order.
     pub(super) prompts: Vec<Arc<Prompt>>,
     pub(super) caveats: Vec<String>,
+    /// The report's measure includes this one, so that it agrees with the run's own figures.
+    pub(super) run_measure: Measure,
+}
+
+struct AdapterResults<'a> {
+    name: &'a str,
+    digest: &'a Digest,
+    seconds: f64,
+    suites: Vec<SuiteResults>,
 }
 
 /// The results of one adapter on a suite.
@@ -152,6 +202,7 @@ pub(super) fn read(
         prompt: asked.prompt.as_str(),
         seed: asked.config.run.seed,
         reward: eval.reward.clone().unwrap_or_default(),
+        measure: asked.run_measure,
         adapters: Vec::new(),
         changes: Vec::new(),
         caveats: asked.caveats.clone(),
@@ -159,38 +210,37 @@ pub(super) fn read(
     let Some(reader) = JournalReader::open(journal)? else {
         return Ok(report);
     };
-    let usd_per_second = asked.config.cost.usd_per_hour / 3600.0;
-    let mut first: Option<(&String, Vec<SuiteResults>)> = None;
+
+    let config = &*asked.config;
+    let mut evaluated = Vec::new();
     for record in reader.evals()? {
         let place = record.step as usize;
         let (Some(name), Some(digest)) = (asked.names.get(place), asked.digests.get(place)) else {
             continue;
         };
         let suites = suites(&reader, record.step, asked)?;
-        let tokens: u64 = suites.iter().map(SuiteResults::tokens).sum();
-        let seconds_per_token = record.seconds / tokens.max(1) as f64;
-        let reports = suites
-            .iter()
-            .map(|suite| suite.report(&asked.config, seconds_per_token, usd_per_second));
-        let reports: Vec<SuiteReport> = reports.collect();
-        let sum: f64 = reports.iter().map(|suite| suite.pass_at_1.mean).sum();
-        report.adapters.push(AdapterReport {
-            adapter: name.clone(),
-            digest: hex(digest),
-            mean_of_suites: sum / reports.len().max(1) as f64,
-            suites: reports,
-            tokens,
+        let own = Measure::from_outcomes(outcomes(config, &suites).iter().flatten());
+        report.measure = report.measure.merge(own);
+        evaluated.push(AdapterResults {
+            name,
+            digest,
             seconds: record.seconds,
-            cost_usd: record.seconds * usd_per_second,
+            suites,
         });
-        match &first {
-            None => first = Some((name, suites)),
-            Some((than, before)) => {
-                report
-                    .changes
-                    .extend(changes(&asked.config, name, than, &suites, before))
-            }
-        }
+    }
+
+    let measure = report.measure;
+    for adapter in &evaluated {
+        report.adapters.push(adapter.report(config, measure));
+        report
+            .caveats
+            .extend(adapter.unscored_caveat(config, measure));
+    }
+    if let Some((first, others)) = evaluated.split_first() {
+        let changes = others
+            .iter()
+            .flat_map(|other| other.changes(first, config, measure));
+        report.changes = changes.collect();
     }
     Ok(report)
 }
@@ -231,30 +281,107 @@ fn tally(config: &RunConfig, suites: &[SuiteResults]) -> (Repeats, Vec<Tally>) {
     (repeats, tallies)
 }
 
-fn changes(
-    config: &RunConfig,
-    adapter: &str,
-    than: &str,
-    after: &[SuiteResults],
-    before: &[SuiteResults],
-) -> Vec<AccuracyChange> {
-    let change = |suite: &str, after: &[SuiteResults], before: &[SuiteResults]| {
-        let [(_, after), (_, before)] = [after, before].map(|suites| tally(config, suites));
-        Some(AccuracyChange {
-            adapter: adapter.to_owned(),
-            than: than.to_owned(),
-            suite: suite.to_owned(),
-            difference: statistics::difference(&after, &before)?,
-        })
+/// Returns the outcomes of the completions of each example of some suites.
+fn outcomes(config: &RunConfig, suites: &[SuiteResults]) -> Vec<Vec<Outcome>> {
+    let rows: Vec<&ScoredExample> = suites.iter().flat_map(|suite| &suite.examples).collect();
+    let repeats = find_repeats(config, rows.iter().map(|row| Some(&*row.prompt)));
+    let of_example = |own: &[usize]| {
+        let completions = own.iter().flat_map(|row| &rows[*row].answers);
+        completions
+            .map(|one| Outcome::from_stored(one, Some(config)))
+            .collect()
     };
-    let pairs = after.chunks(1).zip(before.chunks(1));
-    let mut all: Vec<AccuracyChange> = pairs
-        .filter_map(|(after, before)| change(&after[0].name, after, before))
-        .collect();
-    if after.len() > 1 {
-        all.extend(change("all", after, before));
+    repeats.examples().map(of_example).collect()
+}
+
+impl AdapterResults<'_> {
+    fn report(&self, config: &RunConfig, measure: Measure) -> AdapterReport {
+        let tokens: u64 = self.suites.iter().map(SuiteResults::tokens).sum();
+        let seconds_per_token = self.seconds / tokens.max(1) as f64;
+        let suites = self.suites.iter();
+        let suites =
+            Vec::from_iter(suites.map(|suite| suite.report(config, measure, seconds_per_token)));
+        let rewards = suites
+            .iter()
+            .filter_map(|suite| Some(suite.mean_reward?.mean));
+        AdapterReport {
+            adapter: self.name.to_owned(),
+            digest: hex(self.digest),
+            mean_of_suites: mean(suites.iter().map(|suite| suite.pass_at_1.mean)),
+            mean_reward_of_suites: measure.is_graded().then(|| mean(rewards)),
+            suites,
+            tokens,
+            seconds: self.seconds,
+            cost_usd: self.seconds * (config.cost.usd_per_hour / 3600.0),
+        }
     }
-    all
+
+    /// Says what unscored completions count as in a mean reward, and why the first one is unscored.
+    fn unscored_caveat(&self, config: &RunConfig, measure: Measure) -> Option<String> {
+        if !measure.is_graded() {
+            return None;
+        }
+        let completions = self.suites.iter().flat_map(SuiteResults::answers);
+        let unscored =
+            completions.filter(|one| Outcome::from_stored(one, Some(config)).reward.is_none());
+        let unscored: Vec<&EvalCompletion> = unscored.collect();
+        let first = deciding_reward(&unscored.first()?.rewards, Some(config));
+
+        let [floor] = format_rewards([measure.floor()]);
+        let mut caveat = format!(
+            "{} of the completions of {} could not be scored, and count as the lowest reward, {floor}.",
+            unscored.len(),
+            self.name
+        );
+        if let Some(reason) = first.and_then(|reward| reward.reason.as_ref()) {
+            caveat += &format!(" The first reason: {}", short_reason(reason));
+        }
+        Some(caveat)
+    }
+
+    /// Compares this adapter with `baseline` on each suite, and on all together.
+    fn changes(
+        &self,
+        baseline: &Self,
+        config: &RunConfig,
+        measure: Measure,
+    ) -> Vec<AccuracyChange> {
+        let (after, before) = (&self.suites[..], &baseline.suites[..]);
+        let pairs = after.chunks(1).zip(before.chunks(1));
+        let mut compared = Vec::from_iter(pairs.map(|(new, old)| (&*new[0].name, [new, old])));
+        if after.len() > 1 {
+            compared.push(("all", [after, before]));
+        }
+
+        let mut changes = Vec::new();
+        for (suite, sides) in compared {
+            let [new, old] = sides.map(|suites| tally(config, suites).1);
+            let Some(difference) = statistics::difference(&new, &old) else {
+                continue;
+            };
+            let [new, old] = sides.map(|suites| outcomes(config, suites));
+            let mean_reward = measure
+                .is_graded()
+                .then(|| measure.reward_difference(&new, &old))
+                .flatten();
+            let has_scores =
+                |side: &[Vec<Outcome>]| side.iter().flatten().any(|one| one.reward.is_some());
+            let result = if has_scores(&new) && has_scores(&old) {
+                Verdict::from_difference(mean_reward.unwrap_or(difference))
+            } else {
+                Verdict::Unscored
+            };
+            changes.push(AccuracyChange {
+                adapter: self.name.to_owned(),
+                than: baseline.name.to_owned(),
+                suite: suite.to_owned(),
+                difference,
+                mean_reward,
+                result,
+            });
+        }
+        changes
+    }
 }
 
 impl SuiteResults {
@@ -314,12 +441,7 @@ impl SuiteResults {
         outputs.collect()
     }
 
-    fn report(
-        &self,
-        config: &RunConfig,
-        seconds_per_token: f64,
-        usd_per_second: f64,
-    ) -> SuiteReport {
+    fn report(&self, config: &RunConfig, measure: Measure, seconds_per_token: f64) -> SuiteReport {
         let (task, tokens) = (config.data.task, self.tokens());
         let (repeats, tallies) = tally(config, std::slice::from_ref(self));
         let prompts = || {
@@ -331,22 +453,25 @@ impl SuiteResults {
         let count = self.answers().count().max(1) as f64;
         let truncated = self.answers().filter(|answer| answer.truncated);
         let seconds = seconds_per_token * tokens as f64;
+        let outcomes = outcomes(config, std::slice::from_ref(self));
         SuiteReport {
             suite: self.name.clone(),
             problems: tallies.len(),
             repeated_rows: self.examples.len() - tallies.len(),
             pass_at_1: statistics::pass_at_1(&tallies),
+            mean_reward: measure.is_graded().then(|| measure.mean_reward(&outcomes)),
             pass_at_k: statistics::pass_at_powers(&tallies),
             maj_at_k: self.majority(config, &repeats),
             sources: by_source(prompts().zip(tallies.iter().copied())),
             length_mean: tokens as f64 / count,
             truncated_share: truncated.count() as f64 / count,
             not_judged: self.answers().filter(|answer| !answer.judged).count(),
+            unscored_share: mean(outcomes.iter().map(|own| unscored_share(own))),
             labels: labels_of(task, references.zip(tallies)),
             metrics: task_metrics(task, self.outputs(config.reasoning_mode())),
             tokens,
             seconds,
-            cost_usd: seconds * usd_per_second,
+            cost_usd: seconds * (config.cost.usd_per_hour / 3600.0),
         }
     }
 }

@@ -2,9 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use tina_run_state::{answers::labels_text, statistics::Estimate, task_metrics};
+use tina_run_state::{
+    answers::labels_text,
+    measure::{format_rewards, reward_decimals},
+    statistics::Estimate,
+    task_metrics,
+};
 
-use super::{EvaluationReport, SuiteReport};
+use super::{AdapterReport, EvaluationReport, SuiteReport, Verdict};
 
 impl EvaluationReport {
     pub fn markdown(&self) -> String {
@@ -28,8 +33,10 @@ impl EvaluationReport {
             text += &format!("\n{caveat}\n");
         }
         text += &repeats(self);
-        text += &majority(self);
-        text += &sources(self);
+        if self.measure.has_accuracy() {
+            text += &majority(self);
+            text += &sources(self);
+        }
         text += &metrics(self);
         let suites = self.adapters.iter().flat_map(|adapter| {
             let name = &adapter.adapter;
@@ -40,58 +47,117 @@ impl EvaluationReport {
             Some(format!("- {adapter}, {}: {labels}\n", suite.suite))
         });
         let labels: String = labels.collect();
-        if !labels.is_empty() {
+        if !labels.is_empty() && self.measure.has_accuracy() {
             text += &format!("\n## Per-label accuracy\n\n{labels}");
         }
-        if !self.changes.is_empty() {
-            text +=
-                "\n## Changes\n\nDifference of pass@1 in percentage points, paired by example.\n\n";
-            let rows = self.changes.iter().map(|change| {
-                let difference = &change.difference;
-                let verdict = if difference.low > 0.0 {
-                    "better"
-                } else if difference.high < 0.0 {
-                    "worse"
-                } else {
-                    "not significant"
-                };
-                vec![
-                    change.adapter.clone(),
-                    change.than.clone(),
-                    change.suite.clone(),
-                    signed(difference),
-                    verdict.to_owned(),
-                ]
-            });
-            let header = ["adapter", "baseline", "suite", "difference", "result"];
-            text += &table(&header, rows.collect());
+        text + &changes(self)
+    }
+}
+
+fn changes(report: &EvaluationReport) -> String {
+    if report.changes.is_empty() {
+        return String::new();
+    }
+    let mut rows = Vec::new();
+    for change in &report.changes {
+        let difference = match change.mean_reward {
+            _ if change.result == Verdict::Unscored => "-".to_owned(),
+            Some(reward) => signed_reward(reward),
+            None => signed(&change.difference),
+        };
+        let verdict = match change.result {
+            Verdict::Better => "better",
+            Verdict::Worse => "worse",
+            Verdict::NotSignificant => "not significant",
+            Verdict::Unscored => "unscored",
+        };
+        rows.push(vec![
+            change.adapter.clone(),
+            change.than.clone(),
+            change.suite.clone(),
+            difference,
+            verdict.to_owned(),
+        ]);
+    }
+
+    let what = if report.measure.is_graded() {
+        "the mean reward"
+    } else {
+        "pass@1 in percentage points"
+    };
+    let header = ["adapter", "baseline", "suite", "difference", "result"];
+    let table = table(&header, rows);
+    format!("\n## Changes\n\nDifference of {what}, paired by example.\n\n{table}")
+}
+
+/// A column of the results that shows how good an adapter is.
+#[derive(Clone, Copy)]
+enum ScoreColumn {
+    MeanReward,
+    PassAt(u32),
+}
+
+impl ScoreColumn {
+    fn all(report: &EvaluationReport) -> Vec<Self> {
+        let mut columns = Vec::from_iter(report.measure.is_graded().then_some(Self::MeanReward));
+        if report.measure.has_accuracy() {
+            let suites = report.adapters.iter().flat_map(|adapter| &adapter.suites);
+            let all = suites.flat_map(|suite| &suite.pass_at_k).map(|pass| pass.k);
+            let powers: BTreeSet<u32> = all.chain([1]).collect();
+            columns.extend(powers.into_iter().map(Self::PassAt));
         }
-        text
+        columns
+    }
+
+    fn title(self) -> String {
+        match self {
+            Self::MeanReward => "mean reward".to_owned(),
+            Self::PassAt(k) => format!("pass@{k}"),
+        }
+    }
+
+    fn of_suite(self, suite: &SuiteReport) -> String {
+        if suite.unscored_share >= 1.0 {
+            return "unscored".to_owned();
+        }
+        let text = match self {
+            Self::MeanReward => suite.mean_reward.map(|reward| {
+                let [mean, low, high] = format_rewards([reward.mean, reward.low, reward.high]);
+                format!("{mean} ({low} to {high})")
+            }),
+            Self::PassAt(k) => {
+                let found = suite.pass_at_k.iter().find(|pass| pass.k == k);
+                found.map(|pass| percent(pass.value, pass.low, pass.high))
+            }
+        };
+        text.unwrap_or_else(|| "-".to_owned())
+    }
+
+    fn of_adapter(self, adapter: &AdapterReport) -> String {
+        match (self, adapter.mean_reward_of_suites) {
+            (Self::MeanReward, Some(mean)) => format_rewards([mean]).concat(),
+            (Self::PassAt(1), _) => format!("{:.2}", 100.0 * adapter.mean_of_suites),
+            _ => String::new(),
+        }
     }
 }
 
 fn results(report: &EvaluationReport) -> String {
-    let suites = report.adapters.iter().flat_map(|adapter| &adapter.suites);
-    let all = suites.flat_map(|suite| &suite.pass_at_k).map(|pass| pass.k);
-    let powers: BTreeSet<u32> = all.filter(|k| *k > 1).collect();
-    let names: Vec<String> = powers.iter().map(|k| format!("pass@{k}")).collect();
-    let mut header = vec!["adapter", "suite", "examples", "pass@1"];
-    header.extend(names.iter().map(String::as_str));
+    let columns = ScoreColumn::all(report);
+    let titles: Vec<String> = columns.iter().map(|column| column.title()).collect();
+    let mut header = vec!["adapter", "suite", "examples"];
+    header.extend(titles.iter().map(String::as_str));
     header.extend(["length", "truncated", "unscored", "tokens", "time", "cost"]);
+
     let mut rows = Vec::new();
     for adapter in &report.adapters {
         for suite in &adapter.suites {
-            let Estimate { mean, low, high } = suite.pass_at_1;
             let mut row = vec![
                 adapter.adapter.clone(),
                 suite.suite.clone(),
                 suite.problems.to_string(),
-                percent(mean, low, high),
             ];
-            row.extend(powers.iter().map(|k| {
-                let found = suite.pass_at_k.iter().find(|pass| pass.k == *k);
-                found.map_or("-".into(), |pass| percent(pass.value, pass.low, pass.high))
-            }));
+            row.extend(columns.iter().map(|column| column.of_suite(suite)));
             row.extend([
                 format!("{:.1}", suite.length_mean),
                 format!("{:.1} %", 100.0 * suite.truncated_share),
@@ -103,14 +169,18 @@ fn results(report: &EvaluationReport) -> String {
             rows.push(row);
         }
         if adapter.suites.len() > 1 {
-            let mut row = vec![String::new(); header.len()];
-            row[0].clone_from(&adapter.adapter);
-            row[1] = "mean of suites".to_owned();
-            row[3] = format!("{:.2}", 100.0 * adapter.mean_of_suites);
-            let last = row.len();
-            row[last - 3] = adapter.tokens.to_string();
-            row[last - 2] = clock(adapter.seconds);
-            row[last - 1] = cost(adapter.cost_usd);
+            let mut row = vec![
+                adapter.adapter.clone(),
+                "mean of suites".to_owned(),
+                String::new(),
+            ];
+            row.extend(columns.iter().map(|column| column.of_adapter(adapter)));
+            row.resize(header.len() - 3, String::new());
+            row.extend([
+                adapter.tokens.to_string(),
+                clock(adapter.seconds),
+                cost(adapter.cost_usd),
+            ]);
             rows.push(row);
         }
     }
@@ -234,6 +304,11 @@ fn percent(value: f64, low: f64, high: f64) -> String {
 fn signed(difference: &Estimate) -> String {
     let [value, low, high] = [difference.mean, difference.low, difference.high].map(|x| 100.0 * x);
     format!("{value:+.2} ({low:+.2} to {high:+.2})")
+}
+
+fn signed_reward(Estimate { mean, low, high }: Estimate) -> String {
+    let decimals = reward_decimals([mean, low, high]);
+    format!("{mean:+.decimals$} ({low:+.decimals$} to {high:+.decimals$})")
 }
 
 /// Formats a count as `1 completion` or `8 completions`.

@@ -24,11 +24,13 @@ use tina_run_state::{
     },
     improvement::{ImproveProgress, current_improvement},
     journal::{JournalReader, PromptRow},
+    measure::Measure,
     messages,
     notes::LOOK_BACK,
     questions,
     summary::best_step,
     task_metrics,
+    unscored::{blank_eval, blank_step, is_unscored_eval},
 };
 use tokio::sync::watch;
 
@@ -69,6 +71,8 @@ pub struct RunListEntry {
     pub planned: Option<u64>,
     /// The accuracy of the newest evaluation.
     pub accuracy: Option<f64>,
+    /// The mean reward of the newest evaluation, if the run's reward is graded.
+    pub reward: Option<f64>,
     /// The seconds since the run last wrote to its database (the journal).
     pub age: f64,
     pub error: Option<String>,
@@ -221,12 +225,18 @@ impl Runs {
             let run = OpenRun::open(name.to_owned(), folder)?;
             let done = run.reader.steps_done()?;
             let end = run.end()?;
+            let newest = run
+                .reader
+                .evals()?
+                .pop()
+                .filter(|eval| !is_unscored_eval(eval));
             let entry = RunListEntry {
                 state: Some(lifecycle(end.as_ref())),
                 end: end.as_ref().map(EndReason::to_wire),
                 done,
                 planned: run.planned(),
-                accuracy: run.reader.evals()?.last().map(|eval| eval.accuracy),
+                accuracy: newest.as_ref().map(|eval| eval.accuracy),
+                reward: newest.and_then(|eval| Some(eval.reward?.mean)),
                 ..RunListEntry::default()
             };
             Ok((entry, run.config))
@@ -257,7 +267,7 @@ impl Runs {
         let done = reader.steps_done()?;
         let end = run.end()?;
         let mut steps = reader.steps(after.min(done.saturating_sub(LOOK_BACK as u64)))?;
-        let evals = reader.evals()?;
+        let mut evals = reader.evals()?;
         let counters = reader.counters()?;
         let notes = run.notes(end.as_ref(), done, &steps, &evals);
         let turn = notes::transition(&steps, config);
@@ -266,7 +276,10 @@ impl Runs {
         let about = (after == 0).then(
             || json!({"config": run.keys(), "logs": run.logs(), "turn": turn, "forks": forks}),
         );
+        let (measure, best) = (Measure::for_run(&evals), best_step(&evals));
         steps.retain(|step| step.step > after);
+        steps.iter_mut().for_each(blank_step);
+        evals.iter_mut().for_each(blank_eval);
         let run_id = reader.run_id()?;
         let now = self.now.as_ref().map(|now| now.borrow().clone());
         let now = now.filter(|now| run.is_described_by(now, &run_id));
@@ -290,23 +303,15 @@ impl Runs {
             "bottleneck": bottleneck,
             "steps": steps,
             "evals": evals,
-            "best": best_step(&evals),
+            "best": best,
+            "measure": measure,
+            "has_accuracy": measure.has_accuracy(),
             "notes": notes,
             "now": now,
             "about": about,
         });
-        // Classification tasks also report the latest evaluation's accuracy per label.
-        if let Some(labels) = evals.last().and_then(|eval| labels_text(&eval.labels)) {
-            answer["labels"] = labels.into();
-        }
-        if let Some(sources) = evals.last().and_then(|eval| sources_text(&eval.sources)) {
-            answer["sources"] = sources.into();
-        }
-        if let Some(eval) = evals.last().filter(|eval| !eval.metrics.is_empty()) {
-            answer["metrics"] = task_metrics::fields(&eval.metrics).join(", ").into();
-            let title =
-                |metric: &v1::TaskMetric| json!([metric.name, task_metrics::title(&metric.name)]);
-            answer["metric_titles"] = task_metrics::overall(&eval.metrics).map(title).collect();
+        if let Some(latest) = evals.last() {
+            add_details(&mut answer, latest, measure);
         }
         Ok(answer)
     }
@@ -326,6 +331,24 @@ impl Runs {
         let tokenizer = Tokenizer::from_json(&json)?;
         *kept = Some((run_id, tokenizer.clone()));
         Ok(tokenizer)
+    }
+}
+
+/// Adds an evaluation's accuracy per label and per dataset, and the metrics of its task.
+fn add_details(answer: &mut Value, eval: &v1::EvalRecord, measure: Measure) {
+    if measure.has_accuracy() {
+        if let Some(labels) = labels_text(&eval.labels) {
+            answer["labels"] = labels.into();
+        }
+        if let Some(sources) = sources_text(&eval.sources) {
+            answer["sources"] = sources.into();
+        }
+    }
+    if !eval.metrics.is_empty() {
+        answer["metrics"] = task_metrics::fields(&eval.metrics).join(", ").into();
+        let title =
+            |metric: &v1::TaskMetric| json!([metric.name, task_metrics::title(&metric.name)]);
+        answer["metric_titles"] = task_metrics::overall(&eval.metrics).map(title).collect();
     }
 }
 

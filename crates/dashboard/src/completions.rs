@@ -9,7 +9,7 @@ use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1::VersionSpan;
 use tina_reply::ParsedReply;
 use tina_reward::{ReferenceAnswer, Verifier, calls::display_reference};
-use tina_run_state::{Completion, GroupId, RoundId};
+use tina_run_state::{Completion, GroupId, RewardValue, RoundId};
 
 use crate::{
     DashboardError,
@@ -42,11 +42,13 @@ struct ShownSample {
     reward: f64,
     judged: bool,
     correct: bool,
-    /// The value of each reward function, by name. Null means that the function didn't score the
-    /// completion.
+    /// The value of each reward function that applies to the example, by name. Null means that the
+    /// function didn't score the completion.
     rewards: Map<String, Value>,
     /// The explanation of each reward's value, by reward name.
     reasons: BTreeMap<String, String>,
+    /// The further measurements of the rewards, under names such as `tests/passed`.
+    metrics: Map<String, Value>,
     /// The answer that the verifier extracted from the completion.
     answer: Option<String>,
     why: Option<String>,
@@ -128,12 +130,14 @@ fn sample(
     reply: &ParsedReply<'_>,
 ) -> ShownSample {
     let judged = judge.map(|judge| judge.verify(reference, reply));
-    let rewards = scored.rewards.iter();
+    let rewards = scored.rewards.iter().filter(|one| !one.is_inapplicable);
     let rewards = rewards.map(|reward| (reward.name.to_string(), reward.value.into()));
     let reasons = scored.rewards.iter();
     let reasons = reasons.filter_map(|one| Some((one.name.to_string(), one.reason.clone()?)));
+    let metrics = scored.rewards.iter().flat_map(RewardValue::named_metrics);
     ShownSample {
         reasons: reasons.collect(),
+        metrics: metrics.map(|(name, value)| (name, value.into())).collect(),
         index: scored.id().index,
         worker: scored.worker.to_string(),
         text: scored.text.clone(),

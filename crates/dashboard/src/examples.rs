@@ -6,6 +6,8 @@ use serde::Serialize;
 use tina_reward::calls::display_reference;
 use tina_run_state::{
     GroupId, RoundId,
+    measure::{self, Measure},
+    outcome::Outcome,
     statistics::{Estimate, Tally, difference},
 };
 
@@ -13,11 +15,15 @@ use crate::{DashboardError, api::OpenRun};
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct ExampleResults {
-    /// The training step of each evaluation.
+    /// The training step of each evaluation since the examples or the reward last changed.
     steps: Vec<u64>,
     /// The change in accuracy from the first to the last evaluation, as a paired difference over
     /// the examples that both include.
     change: Option<Estimate>,
+    /// The same for the mean reward, if the reward is graded.
+    reward_change: Option<Estimate>,
+    /// The worst and the best score that a completion can have, or has had if the reward is graded.
+    range: [f64; 2],
     /// The examples, in the order in which they were first evaluated.
     problems: Vec<ExampleHistory>,
 }
@@ -30,23 +36,30 @@ struct ExampleHistory {
     reference: String,
     /// The example's accuracy in each evaluation. Null means that the evaluation didn't include it.
     right: Vec<Option<f64>>,
+    /// The same under the run's measure. Null also means that no completion was scored.
+    scores: Vec<Option<f64>>,
 }
 
 pub(crate) fn example_results(run: &OpenRun) -> Result<ExampleResults, DashboardError> {
-    let mut all = ExampleResults::default();
+    let evals = run.reader.evals()?;
+    let measure = Measure::for_run(&evals);
+    let worst = if measure.is_graded() {
+        measure.floor()
+    } else {
+        0.0
+    };
+    let mut all = ExampleResults {
+        range: [worst, worst + measure.span()],
+        ..ExampleResults::default()
+    };
+
     let mut places = HashMap::<String, usize>::new();
-    let mut tallies = Vec::new();
-    for record in run.reader.evals()? {
-        let prompts = run.prompts(RoundId::eval(record.step))?;
-        let mut counts = HashMap::<GroupId, Tally>::new();
-        for answer in run.reader.eval_completions(record.step)? {
-            let tally = counts.entry(answer.sample.group).or_default();
-            tally.samples += 1;
-            tally.correct += u32::from(answer.correct);
-        }
+    let (mut first, mut last) = (None, None);
+    for record in measure::current(&evals) {
+        let mut by_group = outcomes_by_group(run, record.step)?;
         let mut evaluated = BTreeMap::new();
-        for (prompt, question) in prompts {
-            let Some(tally) = counts.get(&prompt.group) else {
+        for (prompt, question) in run.prompts(RoundId::eval(record.step))? {
+            let Some(outcomes) = by_group.remove(&prompt.group) else {
                 continue;
             };
             let at = *places.entry(prompt.example_id.clone()).or_insert_with(|| {
@@ -55,21 +68,58 @@ pub(crate) fn example_results(run: &OpenRun) -> Result<ExampleResults, Dashboard
                     question,
                     reference: display_reference(&prompt.reference).into_owned(),
                     right: vec![None; all.steps.len()],
+                    scores: vec![None; all.steps.len()],
                 });
                 all.problems.len() - 1
             });
-            all.problems[at].right.push(Some(tally.accuracy()));
-            evaluated.insert(at, *tally);
+            let is_scored = outcomes.iter().any(|one| one.reward.is_some());
+            let history = &mut all.problems[at];
+            history.right.push(Some(tally(&outcomes).accuracy()));
+            history
+                .scores
+                .push(is_scored.then(|| measure.score(&outcomes)));
+            evaluated.insert(at, outcomes);
         }
         all.steps.push(record.step);
-        let missing = |problem: &mut ExampleHistory| problem.right.resize(all.steps.len(), None);
-        all.problems.iter_mut().for_each(missing);
-        tallies.push(evaluated);
+        for history in &mut all.problems {
+            history.right.resize(all.steps.len(), None);
+            history.scores.resize(all.steps.len(), None);
+        }
+        match first {
+            None => first = Some(evaluated),
+            Some(_) => last = Some(evaluated),
+        }
     }
-    if let [first, .., last] = &tallies[..] {
-        let pair = |(at, old): (&usize, &Tally)| Some((*last.get(at)?, *old));
-        let (new, old): (Vec<Tally>, Vec<Tally>) = first.iter().filter_map(pair).unzip();
-        all.change = difference(&new, &old);
+
+    if let (Some(first), Some(mut last)) = (first, last) {
+        let pairs = first
+            .into_iter()
+            .filter_map(|(at, old)| Some((last.remove(&at)?, old)));
+        let (new, old): (Vec<_>, Vec<_>) = pairs.unzip();
+        let tallies = |side: &[Vec<Outcome>]| Vec::from_iter(side.iter().map(|own| tally(own)));
+        all.change = difference(&tallies(&new), &tallies(&old));
+        if measure.is_graded() {
+            all.reward_change = measure.reward_difference(&new, &old);
+        }
     }
     Ok(all)
+}
+
+fn outcomes_by_group(
+    run: &OpenRun,
+    step: u64,
+) -> Result<HashMap<GroupId, Vec<Outcome>>, DashboardError> {
+    let mut by_group = HashMap::<GroupId, Vec<Outcome>>::new();
+    for completion in run.reader.eval_completions(step)? {
+        let outcome = Outcome::from_stored(&completion, run.config.as_ref());
+        by_group
+            .entry(completion.sample.group)
+            .or_default()
+            .push(outcome);
+    }
+    Ok(by_group)
+}
+
+fn tally(outcomes: &[Outcome]) -> Tally {
+    Tally::from_outcomes(outcomes.iter().map(|one| one.is_correct))
 }

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use tina_proto::v1::{Phase, RunStatus, WorkerStatus};
+use tina_run_state::unscored::{blank_step, is_unscored_eval};
 
 /// All worker states. Each state is always exported as a time series with the value 0 or 1, so that
 /// an alert rule can refer to a state that hasn't occurred yet.
@@ -94,9 +95,12 @@ fn remaining_seconds(status: &RunStatus) -> f64 {
 }
 
 fn add_last_step(out: &mut Exposition, status: &RunStatus) {
-    let step = status.tail.last().cloned().unwrap_or_default();
+    let mut step = status.tail.last().cloned().unwrap_or_default();
+    blank_step(&mut step);
     let learner = step.learner.unwrap_or_default();
-    let accuracy = status.evals.last().map_or(f64::NAN, |eval| eval.accuracy);
+    let eval = status.evals.last().filter(|eval| !is_unscored_eval(eval));
+    let accuracy = eval.map_or(f64::NAN, |eval| eval.accuracy);
+    let reward = eval.and_then(|eval| eval.reward);
     out.metric(
         "reward_mean",
         "Mean reward of the last step.",
@@ -106,6 +110,11 @@ fn add_last_step(out: &mut Exposition, status: &RunStatus) {
         "accuracy_ratio",
         "Held-out accuracy at the last evaluation.",
         accuracy,
+    );
+    out.metric(
+        "held_out_reward",
+        "Mean held-out reward at the last evaluation, which is the accuracy if rewards are 0 or 1.",
+        reward.map_or(accuracy, |reward| reward.mean),
     );
     out.metric(
         "groups_without_signal_ratio",

@@ -47,6 +47,33 @@ pub(crate) fn type_into(browser: &mut Browser, label: &str, text: &str) {
 
 #[ignore = "needs Chromium"]
 #[tokio::test(flavor = "multi_thread")]
+async fn a_graded_reward_is_explained_and_not_shown_as_accuracy() {
+    let run = FakeRun::begin((1, 2));
+    run.graded_evaluation(0, &[-9.0, -5.0]);
+    run.record(1, |record| record.unscored_share = 1.0);
+    run.record(2, |_| {});
+    run.graded_evaluation(2, &[-2.0, -4.0]);
+    let folder = run.end().await;
+    let mut browser = Browser::start();
+    let url = served(folder.path()).await;
+    let shows = |words: &str| format!("document.body.innerText.includes('{words}')");
+
+    browser.open(&url);
+    browser.wait(&shows("Held-out reward"));
+    assert_eq!(browser.eval(&shows("Held-out accuracy")), false);
+    let first_reward = "REWARD_METRIC.read([...known.values()][0].steps[0]) === null";
+    assert_eq!(browser.eval(first_reward), true);
+
+    browser.eval("go({ view: 'problems' })");
+    browser.wait(&shows("+4 in mean reward"));
+    browser.eval("document.querySelector('.problem').click()");
+    browser.wait(&shows("numeric: too <long>"));
+    browser.wait(&shows("numeric/words 7"));
+    assert_eq!(browser.thrown, Vec::<String>::new());
+}
+
+#[ignore = "needs Chromium"]
+#[tokio::test(flavor = "multi_thread")]
 async fn an_unscored_completion_says_so_and_feedback_is_folded() {
     let run = FakeRun::begin((1, 2));
     run.step(1);

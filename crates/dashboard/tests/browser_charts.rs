@@ -40,7 +40,7 @@ fn run_with_details() -> FakeRun {
                 record.rewards.push(v1::RewardRecord {
                     name: "<b>rare.one</b>".into(),
                     mean: 3.0,
-                    not_judged: 0,
+                    ..Default::default()
                 });
             }
         });

@@ -134,6 +134,38 @@ impl FakeRun {
         self.write(JournalWrite::Completion(Arc::new(completion)));
     }
 
+    /// Writes the evaluation after `step` steps, given each example's graded reward. Each completion
+    /// has a reason and a metric.
+    pub(crate) fn graded_evaluation(&self, step: u64, rewards: &[f64]) {
+        let round = RoundId::eval(step);
+        self.prompts(round, rewards.len() as u32);
+        for (group, &reward) in (0..).zip(rewards) {
+            let mut completion = self.scored(round, group, 0, false);
+            completion.reward = reward;
+            completion.rewards = vec![RewardValue {
+                name: "numeric".into(),
+                value: Some(reward),
+                reason: Some("too <long>".to_owned()),
+                metrics: vec![("words".to_owned(), 7.0)],
+                ..RewardValue::default()
+            }];
+            self.write(JournalWrite::Completion(Arc::new(completion)));
+        }
+
+        let mean = rewards.iter().sum::<f64>() / rewards.len() as f64;
+        let record = v1::EvalRecord {
+            step,
+            problems: rewards.len() as u32,
+            reward: Some(v1::MeanReward {
+                mean,
+                low: mean - 1.0,
+                high: mean + 1.0,
+            }),
+            ..Default::default()
+        };
+        self.write(JournalWrite::Eval(Box::new(record), self.counters(step)));
+    }
+
     fn completion(&self, round: RoundId, group: u32, index: u32, correct: bool) {
         let completion = self.scored(round, group, index, correct);
         self.write(JournalWrite::Completion(Arc::new(completion)));
@@ -259,7 +291,7 @@ impl FakeRun {
         let reward = |name: &str, mean| v1::RewardRecord {
             name: name.into(),
             mean,
-            not_judged: 0,
+            ..Default::default()
         };
         let completions = self.batch.0 * self.batch.1;
         let mut record = v1::StepRecord {

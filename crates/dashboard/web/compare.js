@@ -102,7 +102,7 @@ const heldOutScore = (record) => record.reward?.mean ?? record.accuracy;
  * @returns {ResultColumn}
  */
 function heldOutColumn(title, evaluationOf) {
-  const evaluations = (/** @type {Setting} */ setting) => setting.runs.map(evaluationOf).filter((record) => record?.step > 0);
+  const evaluations = (/** @type {Setting} */ setting) => setting.runs.map(evaluationOf).filter((record) => record?.step > 0 && heldOutScore(record) !== null);
   /** @param {Setting} setting */
   const cell = (setting) => {
     const records = evaluations(setting);
@@ -117,7 +117,7 @@ function heldOutColumn(title, evaluationOf) {
 
 /** @param {Setting} setting */
 function recentReward(setting) {
-  const steps = setting.runs.flatMap((run) => run.steps.slice(-RECENT_STEPS).filter(hasSampled));
+  const steps = setting.runs.flatMap((run) => run.steps.slice(-RECENT_STEPS).filter((/** @type {any} */ step) => hasSampled(step) && step.reward_mean !== null));
   return meanOf(steps.map((step) => step.reward_mean));
 }
 

@@ -3,10 +3,11 @@
 /** What is shown of them, and how. */
 const look = { order: '', which: '', text: '', reward: ['', ''], tokens: ['', ''], colour: '' };
 
+/** Each order has a name and a sort key. Completions without a key come last. */
 const ORDERS = {
   '': ['as sampled', () => 0],
-  best: ['highest reward first', (one) => -one.reward],
-  worst: ['lowest reward first', (one) => one.reward],
+  best: ['highest reward first', (one) => (one.judged ? -one.reward : null)],
+  worst: ['lowest reward first', (one) => (one.judged ? one.reward : null)],
   long: ['longest first', (one) => -one.tokens],
   short: ['shortest first', (one) => one.tokens],
 };
@@ -29,7 +30,7 @@ function passes(one) {
   const within = (value, [from, to]) => (from === '' || value >= +from) && (to === '' || value <= +to);
   return (
     KINDS[look.which][1](one) &&
-    within(one.reward, look.reward) &&
+    within(one.judged ? one.reward : NaN, look.reward) &&
     within(one.tokens, look.tokens) &&
     texts.some((text) => text.toLowerCase().includes(look.text.toLowerCase()))
   );
@@ -71,11 +72,14 @@ async function completions(root, run, purpose, step) {
   const list = el('div');
   const draw = () => {
     const value = ORDERS[look.order][1];
-    const mean = ({ shown }) => shown.reduce((sum, one) => sum + value(one), 0) / shown.length;
+    const key = (samples) => {
+      const values = samples.map(value).filter((one) => one !== null);
+      return values.length ? meanOf(values) : Number.MAX_VALUE;
+    };
     const kept = groups
-      .map((group) => ({ group, shown: group.samples.filter(passes).sort((a, b) => value(a) - value(b)) }))
+      .map((group) => ({ group, shown: group.samples.filter(passes).sort((a, b) => key([a]) - key([b])) }))
       .filter(({ shown }) => shown.length)
-      .sort((a, b) => mean(a) - mean(b));
+      .sort((a, b) => key(a.shown) - key(b.shown));
     const none = el('p', { class: 'soft' }, groups.length ? 'No completion matches.' : 'No completions yet.');
     list.replaceChildren(...(kept.length ? kept.map(({ group, shown }) => section(run, group, shown)) : [none]));
     const paint = (group) => ask('tokens', run.name, purpose, step, group);
@@ -93,6 +97,11 @@ function section(run, group, shown) {
   const mean = judged.reduce((sum, one) => sum + one.reward, 0) / judged.length;
   const unscored = group.samples.length - judged.length;
   const isTask = group.samples.some((one) => one.episode);
+  const results = [
+    judged.length && (isTask || run.measure === 'reward') && `mean reward ${figure(mean)}`,
+    judged.length && !isTask && run.has_accuracy && `${right} of ${group.samples.length} correct`,
+    unscored && `${unscored} unscored`,
+  ];
   const prompt = el('pre', { class: 'prompt', hidden: true }, group.prompt);
   const toggle = el('button', { class: 'link', onclick: () => (prompt.hidden = !prompt.hidden) }, isTask ? 'task' : 'prompt');
   const box = el(
@@ -103,7 +112,7 @@ function section(run, group, shown) {
       {},
       el('h3', {}, folded(group.question)),
       !isTask && el('span', {}, 'reference answer: ', el('b', {}, group.gold)),
-      el('span', { class: 'soft' }, isTask ? `mean reward ${figure(mean)}` : `${right} of ${group.samples.length} correct${unscored ? `, ${unscored} unscored` : ''}`),
+      el('span', { class: 'soft' }, results.filter(Boolean).join(', ')),
       toggle,
     ),
     prompt,
@@ -117,24 +126,31 @@ function section(run, group, shown) {
 function cards(run, group, samples) {
   const equal = new Map();
   for (const one of samples) {
-    const key = one.episode ? one : JSON.stringify([one.text, one.reward, one.judged]);
+    const key = one.episode ? one : JSON.stringify([one.text, one.reward, one.judged, one.reasons, one.metrics]);
     equal.set(key, [...(equal.get(key) ?? []), one]);
   }
   return [...equal.values()].map(([one, ...others]) => {
-    const box = card(one);
+    const box = card(one, run);
     if (others.length) box.firstChild.prepend(el('b', { class: 'count' }, `${others.length + 1} ×`));
     if (!one.episode) box.append(foldedFeedback(run, { prompt: group.prompt, rated: one.text }) ?? '');
     return box;
   });
 }
 
-function card(one) {
-  const kind = one.judged ? (one.correct ? 'is-right' : '') : 'not-judged';
+/** Says whether a completion is correct. A graded reward below the highest one isn't called incorrect. */
+function verdictOf(one, run) {
+  if (one.correct) return run.has_accuracy ? 'correct' : null;
+  return one.why ?? (one.judged && run.measure !== 'reward' ? 'incorrect' : null);
+}
+
+function card(one, run) {
+  const kind = one.judged ? (one.correct && run.has_accuracy ? 'is-right' : '') : 'not-judged';
   const { episode } = one;
   // The first of an episode is its reward itself, the others are metrics.
   const parts = Object.entries(one.rewards).slice(episode ? 1 : 0);
   const each = parts.map(([name, value]) => `${name} ${value == null ? 'unscored' : figure(value)}`).join(', ');
-  const verdict = episode ? episode.reason : one.correct ? 'correct' : (one.why ?? (one.judged ? 'incorrect' : null));
+  const verdict = episode ? episode.reason : verdictOf(one, run);
+  const metrics = Object.entries(one.metrics).map(([name, value]) => `${name} ${figure(value)}`);
   const answers = episode?.conversations.flat().length;
   const box = el(
     'article',
@@ -153,6 +169,7 @@ function card(one) {
       [one.answer != null && `extracted answer ${one.answer}`, verdict].filter(Boolean).join(': '),
     ),
     ...Object.entries(episode ? {} : one.reasons).map(([name, reason]) => el('p', { class: 'soft reason' }, `${name}: ${reason}`)),
+    metrics.length > 0 && el('p', { class: 'soft metrics' }, metrics.join(', ')),
     episode ? conversationsOf(episode) : el('pre', { class: 'said' }, one.text),
   );
   box.sample = one.index;

@@ -60,6 +60,11 @@ const STEP_METRICS = [
     when: hasSampled,
     help: 'Completions that hit sampling.max_tokens, or episodes that hit a limit of their environment.',
   }),
+  stepMetric('Unscored', 'unscored_share', {
+    unit: '% of completions',
+    when: hasSampled,
+    help: 'Completions that got no reward. They are left out of the mean reward and of training.',
+  }),
   stepMetric('Reward standard deviation', 'reward_std', { when: hasSampled }),
   stepMetric('Policy change', 'policy_change', {
     unit: 'nats/token',
@@ -116,14 +121,17 @@ const STEP_METRICS = [
   stepMetric('Cost', 'cost_usd', { unit: 'USD', isExact: true }),
 ];
 
+/** An evaluation in which nothing was scored has no accuracy. */
+const inPercent = (/** @type {number | null} */ share) => (share === null ? null : 100 * share);
+
 /** @type {Metric} */
 const ACCURACY_METRIC = {
   title: 'Held-out accuracy',
   unit: '%',
   field: 'evals.accuracy',
   isOfEvals: true,
-  read: (record) => 100 * record.accuracy,
-  interval: [(record) => 100 * record.accuracy_low, (record) => 100 * record.accuracy_high],
+  read: (record) => inPercent(record.accuracy),
+  interval: [(record) => inPercent(record.accuracy_low), (record) => inPercent(record.accuracy_high)],
 };
 
 /** @param {{ seconds_sample: number, workers: { slot_seconds: number }[] }} step */
@@ -169,9 +177,11 @@ function rewardParts(runs, ofSteps) {
  */
 function heldOutMetrics(runs, ofEvals) {
   const taskTitles = new Map(runs.flatMap((run) => run.metric_titles ?? []));
+  const hasAccuracy = runs.some((run) => run.has_accuracy);
   /** @param {string[]} keys */
   const titleOf = ([list, item, last]) => {
     if (list === 'metrics') return taskTitles.get(item);
+    if (!hasAccuracy) return undefined;
     if (list === 'pass_at_k' && item !== '1') return `pass@${item}`;
     if (list === 'sources' && last === 'accuracy') return `accuracy on ${item}`;
     return undefined;
@@ -180,7 +190,7 @@ function heldOutMetrics(runs, ofEvals) {
 
   const reward = ofEvals.filter(({ field }) => field === 'evals.reward.mean').map((metric) => titled(metric, 'reward'));
   const others = ofEvals.filter(({ keys }) => titleOf(keys)).map((metric) => titled(metric, titleOf(metric.keys)));
-  return [...reward, ACCURACY_METRIC, ...others];
+  return [...reward, ...(hasAccuracy ? [ACCURACY_METRIC] : []), ...others];
 }
 
 /**

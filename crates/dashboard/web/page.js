@@ -58,10 +58,10 @@ async function pick() {
     const box = el('input', { type: 'checkbox', checked: at >= 0, onchange: () => choose(run.name, box.checked) });
     const name = el('span', { class: 'dot', style: at >= 0 ? `--run: var(--run-${at})` : null }, run.name);
     const steps = run.error ?? `${progress(run)} steps`;
-    const cells = [steps, run.state ?? '', percent(run.accuracy), `${duration(run.age)} ago`, el('span', { class: 'soft' }, settingsText(run.settings ?? {}))];
+    const cells = [steps, run.state ?? '', run.reward == null ? percent(run.accuracy) : `reward ${figure(run.reward)}`, `${duration(run.age)} ago`, el('span', { class: 'soft' }, settingsText(run.settings ?? {}))];
     return el('tr', {}, el('td', {}, el('label', {}, box, ' ', name)), cells.map((cell) => el('td', {}, cell)));
   };
-  const head = ['Run', 'Progress', 'State', 'Accuracy', 'Updated', 'Settings'].map((name) => el('th', {}, name));
+  const head = ['Run', 'Progress', 'State', all.some((run) => run.reward != null) ? 'Held-out' : 'Accuracy', 'Updated', 'Settings'].map((name) => el('th', {}, name));
   byId('runs').hidden = all.length < 2;
   byId('runs').querySelector('summary').textContent = `${all.length} runs: choose up to ${MOST}`;
   byId('runs').querySelector('table').replaceChildren(el('tr', {}, head), ...all.map(row));
@@ -85,14 +85,17 @@ function phaseProgress(now) {
 function line(run, at) {
   const now = run.state === 'running' && run.now;
   const last = run.evals.at(-1);
-  const reward = last?.reward; // only where it is more than right or wrong
-  const interval = ({ mean, low, high }) => `${mean.toFixed(3)} (${low.toFixed(3)} to ${high.toFixed(3)})`;
+  const reward = last?.reward;
+  const isUnscored = last?.accuracy === null;
+  const digits = (value) => (Math.abs(value) < 0.01 ? figure(value) : value.toFixed(3));
+  const interval = ({ mean, low, high }) => `${digits(mean)} (${digits(low)} to ${digits(high)})`;
   const phase = now ? phaseProgress(now) : run.state;
   const parts = [
     `step ${progress(run)}`,
     phase,
     reward && `held-out reward ${interval(reward)}`,
-    last && !reward && `accuracy ${percent(last.accuracy)} (${percent(last.accuracy_low)} to ${percent(last.accuracy_high)})`,
+    isUnscored && 'the latest evaluation is unscored',
+    last && !reward && !isUnscored && `accuracy ${percent(last.accuracy)} (${percent(last.accuracy_low)} to ${percent(last.accuracy_high)})`,
     run.sources && `per dataset: ${run.sources}`,
     run.metrics,
     run.labels && `correct per label: ${run.labels}`,

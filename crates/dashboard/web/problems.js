@@ -6,19 +6,21 @@ const beforeAndAfter = { order: '', text: '' };
 async function problems(root, run) {
   // The request reads the completions of all evaluations, so a new step alone doesn't repeat it.
   if (root.hasChildNodes() && root.evals === run.evals) return;
-  const { steps, problems, change } = await ask('problems', run.name);
+  const { steps, problems, change, reward_change: rewardChange, range } = await ask('problems', run.name);
   root.evals = run.evals;
   if (!steps.length) {
     root.replaceChildren(el('p', { class: 'soft' }, 'No evaluation has finished yet.'));
     return;
   }
-  const ends = ({ right }) => [right.find((share) => share != null), right.findLast((share) => share != null)];
-  const gain = (problem) => ends(problem)[1] - ends(problem)[0];
+  const ends = ({ scores }) => [scores.find((score) => score != null), scores.findLast((score) => score != null)];
+  const gain = (problem) => ends(problem)[1] - ends(problem)[0] || 0;
+  const isGraded = run.measure === 'reward';
+  const scale = { range, format: isGraded ? figure : percent };
   const orders = {
     '': ['in evaluation order', () => 0],
     gained: ['most improved first', (problem) => -gain(problem)],
     lost: ['most regressed first', gain],
-    hard: ['hardest first', (problem) => problem.right.reduce((sum, share) => sum + share, 0)],
+    hard: ['hardest first', (problem) => meanOf(problem.scores.map((score) => score ?? range[0]))],
   };
   // The tasks of an environment have none.
   const haveAnswers = problems.some((problem) => problem.gold);
@@ -28,17 +30,18 @@ async function problems(root, run) {
     const text = beforeAndAfter.text.toLowerCase();
     const shown = problems.filter((problem) => problem.question.toLowerCase().includes(text));
     shown.sort((a, b) => order(a) - order(b));
-    body.replaceChildren(...shown.map((problem) => row(run, steps, problem, ends(problem), haveAnswers)));
+    body.replaceChildren(...shown.map((problem) => row(run, steps, problem, ends(problem), { haveAnswers, scale })));
   };
   draw();
-  const points = (share) => `${share > 0 ? '+' : ''}${(100 * share).toFixed(1)}`;
-  const told = change
-    ? `From step ${steps[0]} to step ${steps.at(-1)}: ${points(change.value)} points (95 % interval ${points(change.low)} to ` +
-      `${points(change.high)}); ${problems.filter((one) => gain(one) > 0).length} examples improved, ` +
+  const signed = (value) => `${value > 0 ? '+' : ''}${isGraded ? figure(value) : (100 * value).toFixed(1)}`;
+  const paired = rewardChange ?? change;
+  const told = paired
+    ? `From step ${steps[0]} to step ${steps.at(-1)}: ${signed(paired.value)} ${isGraded ? 'in mean reward' : 'points'} ` +
+      `(95 % interval ${signed(paired.low)} to ${signed(paired.high)}); ${problems.filter((one) => gain(one) > 0).length} examples improved, ` +
       `${problems.filter((one) => gain(one) < 0).length} regressed.`
     : '';
   const after = steps.length > 6 ? `${steps[0]} to ${steps.at(-1)}` : steps.join(', ');
-  const head = ['Example', haveAnswers && 'Reference answer', `Correct after step ${after}`, 'First', 'Last'];
+  const head = ['Example', haveAnswers && 'Reference answer', `${isGraded ? 'Reward' : 'Correct'} after step ${after}`, 'First', 'Last'];
   root.replaceChildren(
     el('p', {}, told),
     el(
@@ -54,14 +57,14 @@ async function problems(root, run) {
   );
 }
 
-function row(run, steps, problem, ends, haveAnswers) {
+function row(run, steps, problem, ends, { haveAnswers, scale }) {
   const line = el(
     'tr',
     {},
     el('td', {}, el('button', { class: 'link question problem', 'aria-expanded': 'false', onclick: toggle }, problem.question)),
     haveAnswers && el('td', {}, problem.gold),
-    el('td', {}, strip(steps, problem.right)),
-    ends.map((share) => el('td', { class: 'number' }, percent(share))),
+    el('td', {}, strip(steps, problem.scores, scale)),
+    ends.map((score) => el('td', { class: 'number' }, score == null ? 'unscored' : scale.format(score))),
   );
   let detail;
   async function toggle(event) {
@@ -91,16 +94,17 @@ function row(run, steps, problem, ends, haveAnswers) {
 /** The number of cells that fit into a strip. */
 const MAX_STRIP_CELLS = 40;
 
-/** Draws a cell for each evaluation, or for several consecutive ones. The higher their accuracy, the greener it is. */
-function strip(steps, right) {
-  const count = Math.min(right.length, MAX_STRIP_CELLS);
+/** Draws a cell for each evaluation, or for several consecutive ones. The higher their score, the greener it is. */
+function strip(steps, scores, { range: [worst, best], format }) {
+  const count = Math.min(scores.length, MAX_STRIP_CELLS);
   const cell = (_, at) => {
-    const [from, to] = [at, at + 1].map((edge) => Math.floor((edge * right.length) / count));
-    const shares = right.slice(from, to).filter((share) => share != null);
-    const share = shares.length ? meanOf(shares) : null;
-    const back = share == null ? 'none' : `color-mix(in srgb, var(--right) ${100 * share}%, var(--line))`;
+    const [from, to] = [at, at + 1].map((edge) => Math.floor((edge * scores.length) / count));
+    const scored = scores.slice(from, to).filter((score) => score != null);
+    const score = scored.length ? meanOf(scored) : null;
+    const share = (score - worst) / (best - worst) || 0;
+    const back = score == null ? 'none' : `color-mix(in srgb, var(--right) ${100 * share}%, var(--line))`;
     const when = to - from > 1 ? `steps ${steps[from]} to ${steps[to - 1]}` : `step ${steps[from]}`;
-    return el('i', { style: `background: ${back}`, title: `after ${when}: ${percent(share)}` });
+    return el('i', { style: `background: ${back}`, title: `after ${when}: ${format(score)}` });
   };
   return el('span', { class: count > MAX_STRIP_CELLS / 2 ? 'strip dense' : 'strip' }, Array.from({ length: count }, cell));
 }

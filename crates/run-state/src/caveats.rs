@@ -4,6 +4,7 @@
 use tina_proto::v1::EvalRecord;
 
 use crate::{
+    measure::Measure,
     notes::percent,
     summary::{best_step, comparable},
 };
@@ -15,13 +16,14 @@ const MIN_TRUNCATED_SHARE: f64 = 0.2;
 
 /// Returns the caveats of the evaluations at `steps`, whose figures are shown together.
 pub fn of_steps(evals: &[EvalRecord], steps: &[u64]) -> Vec<String> {
+    let measure = Measure::for_run(evals);
     let mut caveats = Vec::new();
     for eval in comparable(evals)
         .iter()
         .filter(|eval| steps.contains(&eval.step))
     {
         caveats.extend(unscored(eval));
-        caveats.extend(truncated(eval));
+        caveats.extend(truncated(eval, measure));
     }
     caveats
 }
@@ -29,17 +31,25 @@ pub fn of_steps(evals: &[EvalRecord], steps: &[u64]) -> Vec<String> {
 pub(crate) fn unscored(eval: &EvalRecord) -> Option<String> {
     let completions = f64::from(eval.problems) * f64::from(eval.samples.max(1));
     let share = (f64::from(eval.not_judged) / completions.max(1.0)).min(1.0);
+    let substitute = match eval.reward {
+        None => "incorrect",
+        Some(_) if eval.unscored_share > 0.0 => "the run's lowest held-out reward",
+        Some(_) => "0",
+    };
     (share >= MIN_UNSCORED_SHARE).then(|| {
         format!(
-            "{} of the held-out completions {} could not be scored, and count as incorrect.",
+            "{} of the held-out completions {} could not be scored, and count as {substitute}.",
             percent(share),
             when(eval)
         )
     })
 }
 
-pub(crate) fn truncated(eval: &EvalRecord) -> Option<String> {
-    let at_stake = eval.truncated_share.min(1.0 - eval.accuracy);
+pub(crate) fn truncated(eval: &EvalRecord, measure: Measure) -> Option<String> {
+    let mut at_stake = eval.truncated_share;
+    if measure.has_accuracy() {
+        at_stake = at_stake.min(1.0 - eval.accuracy);
+    }
     (at_stake >= MIN_TRUNCATED_SHARE).then(|| {
         format!(
             "{} of the held-out completions {} were truncated, so a higher eval.max_tokens may \
@@ -107,10 +117,11 @@ mod tests {
     #[test]
     fn truncation_is_reported_only_if_it_can_explain_wrong_answers() {
         let with_truncation = |accuracy, truncated_share| {
-            truncated(&EvalRecord {
+            let eval = EvalRecord {
                 truncated_share,
                 ..eval(3, accuracy)
-            })
+            };
+            truncated(&eval, Measure::default())
         };
         assert!(with_truncation(0.1, 0.9).unwrap().starts_with("90 %"));
         assert_eq!(with_truncation(0.95, 0.9), None);

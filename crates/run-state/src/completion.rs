@@ -158,6 +158,9 @@ pub struct RewardValue {
     /// Whether the reward has no value because it is meant for other examples (`reward.sources`,
     /// `reward.filter`).
     pub is_inapplicable: bool,
+    /// Whether the reward has no value because it raised, crashed or timed out, as opposed to
+    /// declining to score. It is not stored in the journal.
+    pub is_error: bool,
 }
 
 impl RewardValue {

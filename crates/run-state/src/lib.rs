@@ -10,6 +10,8 @@
 //!   makes of it.
 //! - [`Completion`] is a scored rollout, and `ids` identifies steps, groups and samples.
 //!   [`Comparison`] aggregates rewards for comparison within a group.
+//! - [`measure`] is the figure by which a run's evaluations are compared, made from each completion's
+//!   [`outcome`]. [`unscored`] keeps a missing score from looking like 0.
 //! - [`summary`] summarizes steps and evaluations, and [`notes`] diagnoses training problems.
 //!   [`bottleneck`] names the phase that limits the run's speed, and [`forecast`] compares layouts of
 //!   devices.
@@ -40,8 +42,10 @@ mod ids;
 pub mod improvement;
 pub mod journal;
 mod links;
+pub mod measure;
 pub mod messages;
 pub mod notes;
+pub mod outcome;
 pub mod provenance;
 mod questions;
 mod regression;
@@ -51,6 +55,7 @@ pub mod settings_history;
 pub mod statistics;
 pub mod summary;
 pub mod task_metrics;
+pub mod unscored;
 
 pub use comparison::{Comparison, NormalizedReward};
 pub use completion::{Completion, LOGPROB_SLACK, RewardValue};

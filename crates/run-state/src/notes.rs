@@ -5,13 +5,17 @@ use std::ops::RangeInclusive;
 
 use tina_config::{Importance, RunConfig};
 use tina_proto::v1::{CommonAnswer, EvalRecord, NoSignal, StepRecord};
+use tina_reward::RewardKind;
 
 pub use crate::rescue::Audience;
 use crate::{
     answers::NEARLY_ALL,
-    caveats, regression,
+    caveats,
+    measure::{Measure, format_rewards},
+    regression,
     rescue::Rescue,
     summary::{comparable, since_last_change},
+    unscored::{has_reward, scored_mean},
 };
 
 /// The maximum number of recent steps that the notes consider.
@@ -34,6 +38,8 @@ const USUAL_CHANGE: RangeInclusive<f64> = 0.003..=1.5;
 const MIN_COLLAPSE_PROMPTS: f64 = 4.0;
 /// The maximum number of characters of a common answer that a note quotes.
 const SHOWN: usize = 60;
+/// The rest of a note after these words quotes a reward, and may differ from step to step.
+pub const REASON_INTRO: &str = " The reason: ";
 
 struct RecentHistory<'a> {
     /// The most recent RL steps. SFT steps are excluded.
@@ -102,7 +108,7 @@ pub fn notes_for(
             .find(|eval| eval.step == 0)
             .and_then(caveats::unscored),
         trained.and_then(caveats::unscored),
-        trained.and_then(caveats::truncated),
+        trained.and_then(|eval| caveats::truncated(eval, Measure::from_evals(evals))),
         logprob_mismatch(history),
     ];
     notes.into_iter().flatten().collect()
@@ -114,10 +120,10 @@ pub fn has_completions(step: &StepRecord) -> bool {
     !step.rewards.is_empty()
 }
 
-/// The mean of the reward with this name in a step.
+/// The mean of the reward with this name in a step, unless it scored no completion.
 pub fn reward_mean(step: &StepRecord, name: &str) -> Option<f64> {
     let found = step.rewards.iter().find(|record| record.name == name);
-    found.map(|record| record.mean)
+    found.and_then(scored_mean)
 }
 
 /// Formats a fraction as a percentage, such as `12 %`.
@@ -184,12 +190,11 @@ fn mode_collapse(history: &RecentHistory<'_>) -> Option<String> {
 fn reward_collapse(history: &RecentHistory<'_>) -> Option<String> {
     let rescue = history.rescue?;
     let fall = rescue.collapse()?;
+    let [before, now] = format_rewards([fall.before, fall.now]);
     Some(format!(
-        "The reward has collapsed, from {:.3} up to step {} to {:.3} in the latest steps. Unless the \
+        "The reward has collapsed, from {before} up to step {} to {now} in the latest steps. Unless the \
          examples have become harder, an update was too large. Go back with a smaller learner.lr: {}",
-        fall.before,
         fall.peak_step,
-        fall.now,
         rescue.with_lower_rate()
     ))
 }
@@ -273,27 +278,27 @@ pub fn no_signal_reason(
         NoSignal::Solved => NoSignal::Alike,
         reason => reason,
     };
-    let text = reason_text(reason)?;
+    let text = reason_text(reason, history)?;
     let collapse = match reason {
         NoSignal::Alike | NoSignal::CutOff => reward_collapse(history),
         _ => None,
     };
     let cause = mode_collapse(history).or(collapse);
-    Some((reason, cause.unwrap_or_else(|| text.to_owned())))
+    Some((reason, cause.unwrap_or(text)))
 }
 
-fn reason_text(reason: NoSignal) -> Option<&'static str> {
-    Some(match reason {
+fn reason_text(reason: NoSignal, history: &RecentHistory<'_>) -> Option<String> {
+    let text = match reason {
         NoSignal::Unspecified => return None,
         NoSignal::CutOff => {
             "No learning signal: the completions were truncated (raise sampling.max_tokens), or \
              episodes reached the limits of [environment]."
         }
         NoSignal::NotJudged => {
-            "No learning signal: the completions could not be scored. `tina data` shows the \
-             reference answers, and docs/rewards.md describes what each reward accepts; the \
-             output of programs is in logs/reward-N.log and logs/environment.log. If each reward \
-             scores only some rows, set its not_judged = \"zero\" or \"omit\", or its sources."
+            let advice = unscored_advice(history);
+            return Some(format!(
+                "No learning signal: the completions could not be scored. {advice}"
+            ));
         }
         NoSignal::Alike => {
             "No learning signal: all completions of each prompt got the same reward (zero \
@@ -303,40 +308,63 @@ fn reason_text(reason: NoSignal) -> Option<&'static str> {
         NoSignal::Solved => {
             "Solved: nearly all completions were correct, so there was nothing left to learn."
         }
-    })
+    };
+    Some(text.to_owned())
 }
 
 /// Returns the recent training accuracy, or `None` if the rewards don't measure correctness.
 fn recent_accuracy(history: &RecentHistory<'_>) -> Option<f64> {
-    let mut steps = history.steps.iter();
-    if steps.all(|step| step.no_signal() == NoSignal::Solved) {
+    let measure = Measure::from_evals(history.evals);
+    let is_solved = |step: &StepRecord| {
+        step.no_signal() == NoSignal::Solved
+            && (measure.has_accuracy() || has_top_reward(step, history))
+    };
+    if history.steps.iter().all(is_solved) {
         return Some(1.0);
     }
     let config = history.config?;
     if config.has_environment() {
         // Only evaluation records have the success rate of episodes.
-        return history.evals.last().map(|eval| eval.accuracy);
+        let last = history.evals.last()?;
+        return measure.has_accuracy().then_some(last.accuracy);
     }
     let reward = config.reward.get(config.eval_reward())?;
-    let of_step = |step: &StepRecord| reward_mean(step, &reward.name).unwrap_or(0.0);
     if !reward.kind.rule().measures_accuracy() {
         return None;
     }
-    mean(history, of_step)
+    let scored = history.steps.iter();
+    let scored = Vec::from_iter(scored.filter_map(|step| reward_mean(step, &reward.name)));
+    (scored.len() >= MIN_STEPS).then(|| scored.iter().sum::<f64>() / scored.len() as f64)
+}
+
+/// Whether a step's mean of `eval.reward` is near the highest value in any evaluation.
+fn has_top_reward(step: &StepRecord, history: &RecentHistory<'_>) -> bool {
+    let measure = Measure::from_evals(history.evals);
+    let name = history
+        .config
+        .and_then(|config| config.eval.reward.as_ref());
+    let mean = name.and_then(|name| reward_mean(step, name));
+    mean.is_some_and(|mean| mean > measure.floor() + SOLVED * measure.span())
 }
 
 /// Whether a mean reward is close to what a score of 1 from every reward gives.
 fn is_highest(history: &RecentHistory<'_>, mean: f64) -> bool {
     let rewards = history.config.iter().flat_map(|config| &config.reward);
     let highest: f64 = rewards.map(|reward| reward.weight.max(0.0)).sum();
-    highest > 0.0 && (SOLVED * highest..=highest).contains(&mean)
+    // A reward that has exceeded 1 has another scale.
+    let has_exceeded = Measure::from_evals(history.evals).range().highest > Some(1.0)
+        || history.steps.iter().any(|step| step.reward_max > highest);
+    !has_exceeded
+        && history.steps.iter().all(has_reward)
+        && highest > 0.0
+        && (SOLVED * highest..=highest).contains(&mean)
 }
 
 fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
     // Report truncated or unscored completions after a single step, because these problems persist.
     // Equal rewards, in contrast, can occur in one step by chance.
     if let reason @ (NoSignal::CutOff | NoSignal::NotJudged) = history.steps.last()?.no_signal() {
-        return reason_text(reason).map(str::to_owned);
+        return reason_text(reason, history);
     }
     if history.config.is_some_and(RunConfig::has_teacher) {
         return None;
@@ -455,17 +483,55 @@ fn unscored(history: &RecentHistory<'_>) -> Option<String> {
     };
     let share = mean(history, share).filter(|share| *share >= 0.05)?;
     let (share, lately) = (percent(share.min(1.0)), recent_steps_phrase(history));
-    Some(if has_environment(history) {
-        format!(
-            "{share} of episodes could not be scored {lately}. Each episode records the reason, \
-             and logs/environment.log has the program's output."
-        )
+    let what = if has_environment(history) {
+        "episodes"
     } else {
-        format!(
-            "{share} of completions could not be scored {lately}. `tina data` shows the reference \
-             answers, and docs/rewards.md describes what each reward accepts."
-        )
-    })
+        "completions"
+    };
+    let advice = unscored_advice(history);
+    Some(format!(
+        "{share} of {what} could not be scored {lately}. {advice}"
+    ))
+}
+
+/// Says where to look for the cause of the latest unscored completions, and quotes the recorded reason.
+fn unscored_advice(history: &RecentHistory<'_>) -> String {
+    let worst = history.steps.iter().rev().find_map(|step| {
+        let failing = step.rewards.iter().filter(|reward| reward.not_judged > 0);
+        failing.max_by_key(|reward| reward.not_judged)
+    });
+    let name = worst.map_or("", |reward| &reward.name);
+    let rewards = history.config.map_or(&[][..], |config| &config.reward);
+    let index = rewards.iter().position(|reward| reward.name == name);
+
+    let mut advice = match index.map(|index| (index, &rewards[index].kind)) {
+        Some((index, RewardKind::Python(_) | RewardKind::External(_))) => {
+            format!("The output of the reward {name:?} is in logs/reward-{index}.log.")
+        }
+        Some((_, kind)) if kind.rule().verifier().is_some() => {
+            "`tina data` shows the reference answers, and docs/rewards.md describes what each \
+             reward accepts."
+                .to_owned()
+        }
+        None if has_environment(history) => {
+            "Each episode records the reason, and logs/environment.log has the program's output."
+                .to_owned()
+        }
+        _ => "The dashboard shows the reason for each completion.".to_owned(),
+    };
+    if rewards.len() > 1 {
+        advice += " If each reward scores only some rows, set its not_judged = \"zero\" or \"omit\", or \
+                   its sources.";
+    }
+
+    // An exception may name local paths and addresses.
+    let is_public = history.rescue.map(|rescue| rescue.audience) == Some(Audience::Public);
+    let reason = worst.map_or("", |reward| &reward.unscored_reason);
+    if !reason.is_empty() && !is_public {
+        advice += REASON_INTRO;
+        advice += reason;
+    }
+    advice
 }
 
 fn logprob_mismatch(history: &RecentHistory<'_>) -> Option<String> {
@@ -569,6 +635,30 @@ mod tests {
             "{fresh}"
         );
         assert!(note(0.0, &["lora.dropout=0.1"]).contains("lora.dropout"));
+    }
+
+    #[test]
+    fn a_failing_program_is_quoted_to_the_operator_only() {
+        let config = config(&["reward=[{kind='python', path='r.py'}]"]);
+        let step = StepRecord {
+            no_signal: NoSignal::NotJudged.into(),
+            rewards: vec![RewardRecord {
+                name: "python".to_owned(),
+                not_judged: 8,
+                unscored_reason: "OSError: /home/me/grader is down".to_owned(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let steps = vec![step; MIN_STEPS];
+        let text = |audience| notes_for(audience, &steps, &[], Some(&config)).concat();
+        let own = text(Audience::Operator);
+        assert!(
+            own.contains("logs/reward-0.log. The reason: OSError"),
+            "{own}"
+        );
+        assert!(!own.contains("tina data"), "{own}");
+        assert!(!text(Audience::Public).contains("/home/me"));
     }
 
     #[test]

@@ -4,10 +4,8 @@ use tina_config::RunConfig;
 use tina_proto::v1::EvalRecord;
 
 use crate::{
-    notes::percent,
-    rescue::Rescue,
-    statistics::Estimate,
-    summary::{accuracy_of, best_step, reward_of},
+    measure::Measure, rescue::Rescue, statistics::Estimate, summary::best_step,
+    unscored::is_unscored_eval,
 };
 
 const REMEDY: &str =
@@ -16,17 +14,18 @@ const REMEDY: &str =
 /// Compares the latest evaluation with the one before training, the one before RL, and the best.
 pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<String> {
     let config = rescue.map(|rescue| rescue.config);
-    let last = evals.last()?;
+    let last = evals.last().filter(|eval| !is_unscored_eval(eval))?;
     let at = |step: u64| evals.iter().find(|eval| eval.step == step);
-    let is_graded = evals.iter().any(|eval| eval.reward.is_some());
-    let (what, show): (&str, fn(f64) -> String) = if is_graded {
-        ("The held-out reward", |value| format!("{value:.3}"))
+    let measure = Measure::from_evals(evals);
+    let what = if measure.is_graded() {
+        "The held-out reward"
     } else {
-        ("Accuracy", percent)
+        "Accuracy"
     };
+    let score = |eval: &EvalRecord| measure.estimate(eval);
     let now = score(last);
     let fell = |from: &EvalRecord, when: &str| {
-        let [before, after] = [score(from).mean, now.mean].map(show);
+        let [before, after] = measure.format([score(from).mean, now.mean]);
         format!(
             "{what} fell from {before} {when} to {after} after step {}.",
             last.step
@@ -45,9 +44,9 @@ pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<S
         None => format!("{prevention}."),
     };
     if let Some(first) = at(0)
-        && is_clearly_below(now, score(first))
+        && is_clearly_below(measure, now, score(first))
     {
-        let verdict = if score(best).mean > score(first).mean {
+        let verdict = if measure.is_below(score(first).mean, score(best).mean) {
             "adapters/best is the better adapter"
         } else {
             "No evaluated adapter beats the policy that the run started from"
@@ -59,9 +58,11 @@ pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<S
     }
     let after_sft = end_of_sft.and_then(at);
     let fall = match after_sft {
-        Some(start) if is_clearly_below(now, score(start)) => fell(start, "after SFT"),
+        Some(start) if is_clearly_below(measure, now, score(start)) => fell(start, "after SFT"),
         // The best of many evaluations is partly luck, so the intervals must not even overlap.
-        _ if now.high < score(best).low => fell(best, &format!("after step {}", best.step)),
+        _ if measure.is_below(now.high, score(best).low) => {
+            fell(best, &format!("after step {}", best.step))
+        }
         _ => return None,
     };
     Some(format!(
@@ -69,14 +70,9 @@ pub(crate) fn note(evals: &[EvalRecord], rescue: Option<Rescue<'_>>) -> Option<S
     ))
 }
 
-/// The mean reward, which is the accuracy if all rewards were 0 or 1.
-fn score(eval: &EvalRecord) -> Estimate {
-    reward_of(eval).unwrap_or(accuracy_of(eval))
-}
-
 /// Both estimates are of the same examples, so each mean only has to be outside the other's interval.
-fn is_clearly_below(now: Estimate, before: Estimate) -> bool {
-    now.mean < before.low && now.high < before.mean
+fn is_clearly_below(measure: Measure, now: Estimate, before: Estimate) -> bool {
+    measure.is_below(now.mean, before.low) && measure.is_below(now.high, before.mean)
 }
 
 #[cfg(test)]

@@ -4,10 +4,16 @@
 use std::fmt::Display;
 
 use tina_config::RunConfig;
-use tina_proto::v1::{EvalRecord, NoSignal, StepRecord};
+use tina_proto::v1::{EvalRecord, StepRecord};
 use tina_reward::RewardKind;
 
-use crate::{folder::CONFIG_FILE, notes::has_completions, summary::best_step};
+use crate::{
+    folder::CONFIG_FILE,
+    measure::{Measure, RELATIVE_ROUNDING_ERROR},
+    notes::has_completions,
+    summary::best_step,
+    unscored::has_reward,
+};
 
 /// The policy change per step, in nats, that a suggested learning rate aims at.
 const SAFE_POLICY_CHANGE: f64 = 0.2;
@@ -82,13 +88,14 @@ impl Rescue<'_> {
     fn last_healthy_step(&self) -> u64 {
         let start = self.config.sft.steps;
         let newest = self.steps.last().map_or(0, |record| record.step);
-        let accuracy = |step| {
-            let eval = self.evals.iter().find(|eval| eval.step == step)?;
-            Some(eval.reward.map_or(eval.accuracy, |reward| reward.mean))
+        let measure = Measure::from_evals(self.evals);
+        let score = |step| {
+            let eval = self.evals.iter().find(|eval| eval.step == step);
+            eval.map_or(f64::NEG_INFINITY, |eval| measure.estimate(eval).mean)
         };
         let best = best_step(self.evals)
             .filter(|best| (start + 1..newest).contains(best))
-            .filter(|best| accuracy(*best) > accuracy(start));
+            .filter(|best| measure.is_below(score(start), score(*best)));
         // A step's completions are sampled by the policy of the step before.
         let before_fall = || Some(self.fall()?.peak_step.saturating_sub(1));
         best.or_else(before_fall).unwrap_or(start)
@@ -100,13 +107,10 @@ impl Rescue<'_> {
         (fall.standard_errors > COLLAPSE_STANDARD_ERRORS).then_some(fall)
     }
 
-    /// Finds a fall by more than a quarter, and by more than half a standard deviation of the completions'
-    /// rewards.
+    /// Finds a fall by more than a quarter of the way to the lowest reward, and by more than half a
+    /// standard deviation of the completions' rewards.
     fn fall(&self) -> Option<RewardFall> {
-        // Unscored steps have a mean reward of 0, which says nothing about the policy.
-        let is_scored =
-            |step: &&StepRecord| has_completions(step) && step.no_signal() != NoSignal::NotJudged;
-        let scored: Vec<&StepRecord> = self.steps.iter().filter(is_scored).collect();
+        let scored: Vec<&StepRecord> = self.steps.iter().filter(|step| has_reward(step)).collect();
         let (earlier, latest) = scored.split_at(scored.len().checked_sub(LATEST_STEPS)?);
         let peak = (0..earlier.len()).max_by(|one, other| {
             earlier[*one]
@@ -118,7 +122,11 @@ impl Rescue<'_> {
         let [before, now] = [healthy, latest].map(|steps| mean(steps, |step| step.reward_mean));
         let variances = [healthy, latest].map(|steps| mean(steps, |step| step.reward_std.powi(2)));
         let deviation = variances[0].max(variances[1]).sqrt();
-        if before - now <= (deviation / 2.0).max(before.abs() / 4.0) {
+        let lowest = scored.iter().map(|step| step.reward_min);
+        let height = (before - lowest.fold(f64::INFINITY, f64::min)).abs();
+        // The means of a constant reward differ by rounding, which is all of its deviation too.
+        let rounding_error = RELATIVE_ROUNDING_ERROR * before.abs();
+        if before - now <= (deviation / 2.0).max(height / 4.0).max(rounding_error) {
             return None;
         }
 
@@ -217,6 +225,19 @@ mod tests {
         assert!(!is_reported(&collapse[..4], &config));
         collapse[1].precedes_change = true;
         assert!(!is_reported(&collapse, &config));
+    }
+
+    #[test]
+    fn a_collapse_is_reported_on_any_scale() {
+        for (factor, shift) in [(1.0, 100.0), (1e-6, 0.0), (5.0, -1000.0)] {
+            let mut collapse = steps(&[0.328, 0.797, 0.031, 0.0, 0.0]);
+            for step in &mut collapse {
+                step.reward_mean = factor * step.reward_mean + shift;
+                step.reward_std *= factor;
+                step.reward_min = shift;
+            }
+            assert!(is_reported(&collapse, &config(&[])), "{factor} {shift}");
+        }
     }
 
     /// Each prompt is solved with its own probability, in 8 of 8 completions as often as in none.

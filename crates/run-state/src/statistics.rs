@@ -124,20 +124,56 @@ pub fn difference(new: &[Tally], old: &[Tally]) -> Option<Estimate> {
     }
     let pairs = new.iter().zip(old);
     let values: Vec<f64> = pairs.map(|(a, b)| a.accuracy() - b.accuracy()).collect();
+    let half = 0.5 / f64::from(min_samples(new).min(min_samples(old)).max(1));
+    let Estimate { mean, low, high } = mean_difference(&values, half);
+    Some(Estimate {
+        mean,
+        low: low.max(-1.0),
+        high: high.min(1.0),
+    })
+}
+
+/// Works like [`difference`], for per-example rewards of any scale. The largest difference of an example
+/// takes the place of that between a correct and an incorrect answer. Differences up to
+/// `rounding_error` count as none.
+pub fn reward_difference(new: &[f64], old: &[f64], rounding_error: f64) -> Option<Estimate> {
+    if new.len() != old.len() || new.is_empty() {
+        return None;
+    }
+    let rounded = |value: f64| {
+        if value.abs() <= rounding_error {
+            0.0
+        } else {
+            value
+        }
+    };
+    let values: Vec<f64> = new.iter().zip(old).map(|(a, b)| rounded(a - b)).collect();
+    let unit = values.iter().map(|value| value.abs()).fold(0.0, f64::max);
+
+    let relative = |value: &f64| if unit > 0.0 { value / unit } else { 0.0 };
+    let estimate = mean_difference(&values.iter().map(relative).collect::<Vec<_>>(), 0.5);
+    Some(Estimate {
+        mean: rounded(unit * estimate.mean),
+        low: rounded(unit * estimate.low),
+        high: rounded(unit * estimate.high),
+    })
+}
+
+/// Averages differences between -1 and 1. `half` is the weight of each added observation.
+fn mean_difference(values: &[f64], half: f64) -> Estimate {
     let count = values.len() as f64;
     let mean = values.iter().sum::<f64>() / count;
-    let (low, high) = bootstrap(&values);
+    let (low, high) = bootstrap(values);
 
-    let half = 0.5 / f64::from(min_samples(new).min(min_samples(old)).max(1));
     let padded = count + 4.0 * half;
     let center = mean * count / padded;
     let squares = values.iter().map(|x| x * x).sum::<f64>() + 2.0 * half;
     let reach = Z * ((squares / padded - center * center).max(0.0) / padded).sqrt();
-    Some(Estimate {
+    Estimate {
         mean,
-        low: low.min(center - reach).max(-1.0),
-        high: high.max(center + reach).min(1.0),
-    })
+        low: low.min(center - reach),
+        high: high.max(center + reach),
+    }
 }
 
 /// Returns the smallest number of completions of any example.
@@ -367,6 +403,19 @@ mod tests {
         close(same.low, -same.high);
         assert_eq!(difference(&old[..1], &old), None);
         assert_eq!(difference(&[], &[]), None);
+    }
+
+    #[test]
+    fn a_difference_of_rewards_has_their_unit() {
+        let (new, old) = ([1, 1, 1, 0, 1, 1, 0, 1], [0, 0, 1, 0, 0, 1, 0, 0]);
+        let shares = difference(&tallies(&new, 1), &tallies(&old, 1)).unwrap();
+        let [new, old] = [new, old].map(|all| all.map(|one| 20.0 * f64::from(one) - 50.0));
+        let rewards = reward_difference(&new, &old, 0.0).unwrap();
+        close(rewards.mean, 20.0 * shares.mean);
+        close(rewards.low, 20.0 * shares.low);
+
+        let rounding = reward_difference(&[0.1 + 0.2; 50], &[0.3; 50], 1e-12).unwrap();
+        assert_eq!((rounding.low, rounding.high), (0.0, 0.0));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use crate::{
     folder::{ADAPTERS, JOURNAL_FILE},
     improvement::current_improvement,
     journal::{Counters, JournalError, JournalReader},
+    measure::Measure,
     messages,
     notes::notes,
     statistics::Estimate,
@@ -34,24 +35,13 @@ pub fn accuracy_of(record: &v1::EvalRecord) -> Estimate {
     }
 }
 
-/// Returns an evaluation's mean reward with its interval, or `None` if the reward is binary.
+/// Returns an evaluation's mean reward with its interval, or `None` if the run's reward is binary.
 pub fn reward_of(record: &v1::EvalRecord) -> Option<Estimate> {
     let v1::MeanReward { mean, low, high } = record.reward?;
     Some(Estimate { mean, low, high })
 }
 
-/// Returns each evaluation's lower confidence bound, which is a conservative basis for comparing
-/// them. The bound is on the mean reward if the reward is not binary, and on accuracy otherwise.
-fn lower_bounds(evals: &[v1::EvalRecord]) -> impl Iterator<Item = (u64, f64)> {
-    let is_graded = evals.iter().any(|record| record.reward.is_some());
-    evals.iter().map(move |record| match record.reward {
-        Some(reward) if is_graded => (record.step, reward.low),
-        // The rewards in this evaluation were all 0 or 1, so the mean reward equals the accuracy.
-        _ => (record.step, record.accuracy_low),
-    })
-}
-
-/// Returns the steps since a fork last changed the settings.
+/// Returns the steps since a fork or an edited reward program last changed the settings.
 pub fn since_last_change(steps: &[v1::StepRecord]) -> &[v1::StepRecord] {
     let mut stretches = steps.rsplit(|record| record.precedes_change);
     stretches.next().unwrap_or_default()
@@ -71,11 +61,11 @@ pub fn best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
 /// `newest_step`, whose adapter may still be on its way there. A fork lacks the adapters that its
 /// parent had deleted.
 pub fn best_kept_step(evals: &[v1::EvalRecord], adapters: &Path, newest_step: u64) -> Option<u64> {
-    let mut kept = comparable(evals).to_vec();
-    kept.retain(|record| {
+    let evals = comparable(evals);
+    let kept = evals.iter().filter(|record| {
         record.step == newest_step || adapters.join(adapters::name(record.step)).is_dir()
     });
-    best_among(&kept)
+    best_by(Measure::from_evals(evals), kept)
 }
 
 /// Returns the best step among the superseded evaluations.
@@ -84,28 +74,48 @@ pub fn former_best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
 }
 
 fn best_among(evals: &[v1::EvalRecord]) -> Option<u64> {
-    let trained = lower_bounds(evals).filter(|(step, _)| *step > 0);
-    let best = trained.max_by(|(a, low), (b, other)| low.total_cmp(other).then(a.cmp(b)));
-    best.map(|(step, _)| step)
+    best_by(Measure::from_evals(evals), evals.iter())
 }
 
-/// Decides on early stopping: held-out accuracy is perfect, or the last `eval.patience` evaluations
+fn best_by<'a>(measure: Measure, evals: impl Iterator<Item = &'a v1::EvalRecord>) -> Option<u64> {
+    let leaders = measure.leaders(evals.filter(|record| record.step > 0));
+    leaders.iter().map(|record| record.step).max()
+}
+
+/// Decides on early stopping: the held-out result is perfect, or the last `eval.patience` evaluations
 /// were no better than an earlier one. A patience of 0 disables early stopping.
 pub fn has_stopped_improving(evals: &[v1::EvalRecord], config: &RunConfig) -> bool {
+    let patience = config.eval.patience as usize;
+    let evals = comparable(evals);
     // If RL follows SFT, it gets its turn however SFT went, and is compared with its own start.
     let start = config.end_of_sft().unwrap_or(0);
-    let evals = comparable(evals);
-    let evals = &evals[evals.partition_point(|record| record.step < start)..];
-    let patience = config.eval.patience;
-    let (mut best, mut without_gain) = (f64::NEG_INFINITY, 0);
-    for (_, value) in lower_bounds(evals) {
-        without_gain = if value > best { 0 } else { without_gain + 1 };
-        best = best.max(value);
-    }
+    let counted = &evals[evals.partition_point(|record| record.step < start)..];
+    let leaders = Measure::from_evals(evals).leaders(counted);
+    let Some(first_best) = leaders.first() else {
+        return false;
+    };
+
+    let later = counted.iter().filter(|one| one.step > first_best.step);
+    patience > 0 && (later.count() >= patience || is_perfect(evals, config))
+}
+
+/// Whether the latest evaluation is known to have the highest possible result.
+fn is_perfect(evals: &[v1::EvalRecord], config: &RunConfig) -> bool {
     // A perfect score on one of several rewards, such as a format, doesn't mean that the task is solved.
     let is_whole_task = config.reward.len() <= 1 || config.doubtful_eval_reward().is_none();
-    let is_perfect = is_whole_task && evals.last().is_some_and(|last| last.accuracy >= 1.0);
-    patience > 0 && (is_perfect || without_gain >= patience)
+    if !is_whole_task || evals.last().is_none_or(|last| last.accuracy < 1.0) {
+        return false;
+    }
+    let reward = config.reward.get(config.eval_reward());
+    let rule = reward.map(|reward| reward.kind.rule());
+    if rule.is_some_and(|rule| rule.measures_accuracy()) {
+        return true;
+    }
+
+    // A program's scale is unknown. As long as it has only returned 1, that may be its lowest value.
+    let is_program = rule.is_none_or(|rule| rule.may_measure_accuracy());
+    let measure = Measure::from_evals(evals);
+    !measure.is_graded() && (!is_program || measure.floor() < 1.0)
 }
 
 /// Fills in the status fields that derive from the config, the counters and the step and evaluation
@@ -170,11 +180,11 @@ mod tests {
 
     #[test]
     fn the_best_step_goes_by_the_reward_where_that_is_graded() {
-        let record = |step, accuracy_low, low| v1::EvalRecord {
+        let record = |step, accuracy, mean| v1::EvalRecord {
             step,
-            accuracy_low,
+            accuracy,
             reward: Some(v1::MeanReward {
-                low,
+                mean,
                 ..Default::default()
             }),
             ..Default::default()
@@ -221,6 +231,14 @@ mod tests {
     fn a_perfect_score_on_one_of_several_programs_doesnt_end_a_run() {
         let rewards = "reward=[{kind='caller', name='format'}, {kind='caller', name='correct'}]";
         assert!(!has_stopped_with(&[1.0], &["eval.patience=2", rewards]));
+    }
+
+    #[test]
+    fn a_program_that_has_only_returned_1_isnt_known_to_be_perfect() {
+        let sets = ["eval.patience=3", "reward=[{kind='python', path='r.py'}]"];
+        assert!(!has_stopped_with(&[1.0], &sets));
+        assert!(has_stopped_with(&[0.5, 1.0], &sets));
+        assert!(has_stopped_with(&[1.0], &sets[..1]));
     }
 
     #[test]

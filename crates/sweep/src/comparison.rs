@@ -21,13 +21,33 @@ pub struct Difference {
     pub within_noise: bool,
 }
 
+/// What the scores are.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Scale {
+    /// They are fractions of correct completions.
+    Accuracy,
+    /// They are rewards in any unit. Those that differ by no more than `rounding_error` are equal.
+    Reward { rounding_error: f64 },
+}
+
+/// Returns the indices of `scores` from the highest to the lowest. Scores that differ by no more than
+/// `rounding_error` keep their order.
+pub fn ranking(scores: &[f64], rounding_error: f64) -> Vec<usize> {
+    let mut order: Vec<usize> = (0..scores.len()).collect();
+    order.sort_by(|one, other| scores[*other].total_cmp(&scores[*one]));
+    for tied in order.chunk_by_mut(|one, next| scores[*one] - scores[*next] <= rounding_error) {
+        tied.sort_unstable();
+    }
+    order
+}
+
 pub fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / values.len().max(1) as f64
 }
 
 /// Returns `one` minus `other`. Each has a list for each seed, with the score of each example. There
 /// is no result unless all lists have the same two or more examples.
-pub fn paired_difference(one: &[Vec<f64>], other: &[Vec<f64>]) -> Option<Difference> {
+pub fn paired_difference(one: &[Vec<f64>], other: &[Vec<f64>], scale: Scale) -> Option<Difference> {
     let examples = one.first()?.len();
     let is_complete = one
         .iter()
@@ -45,14 +65,13 @@ pub fn paired_difference(one: &[Vec<f64>], other: &[Vec<f64>]) -> Option<Differe
     let by_seed = |seeds: &[Vec<f64>]| seeds.iter().map(|scores| mean(scores)).collect::<Vec<_>>();
 
     // Even if all examples agree, the next one might not. So the variance is at least that of one
-    // example that differs by the scores' whole range.
-    let mut scores = one.iter().chain(other).flatten();
-    let is_share = scores.all(|score| (0.0..=1.0).contains(score));
+    // example that differs as much as is possible, or for a reward as much as any has.
     let sizes = by_example.iter().map(|difference| difference.abs());
-    let largest = if is_share {
-        1.0
-    } else {
-        sizes.fold(0.0, f64::max)
+    let (largest, limit, rounding_error) = match scale {
+        Scale::Accuracy => (1.0, 1.0, 0.0),
+        Scale::Reward { rounding_error } => {
+            (sizes.fold(0.0, f64::max), f64::INFINITY, rounding_error)
+        }
     };
     let least = (largest / examples as f64).powi(2);
     let mut terms = vec![(variance_of_mean(&by_example).max(least), examples)];
@@ -69,12 +88,11 @@ pub fn paired_difference(one: &[Vec<f64>], other: &[Vec<f64>]) -> Option<Differe
         reach = t_quantile(variance * variance / squares_per_freedom) * variance.sqrt();
     }
     let value = mean(&by_example);
-    let limit = if is_share { 1.0 } else { f64::INFINITY };
     Some(Difference {
         value,
         low: (value - reach).max(-limit),
         high: (value + reach).min(limit),
-        within_noise: value.abs() <= reach,
+        within_noise: value.abs() <= reach + rounding_error,
     })
 }
 
@@ -95,6 +113,34 @@ fn t_quantile(freedom: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn paired_difference(one: &[Vec<f64>], other: &[Vec<f64>]) -> Option<Difference> {
+        super::paired_difference(one, other, Scale::Accuracy)
+    }
+
+    #[test]
+    fn shifting_or_scaling_rewards_changes_neither_ranking_nor_significance() {
+        // The last two settings tie, except for rounding.
+        let settings = [[0.0, 0.1, 0.2], [0.3, 0.2, 0.1], [0.1, 0.2, 0.3]];
+        for (factor, shift) in [(1.0, 0.0), (1.0, -5.0), (100.0, 1.0), (1e-7, 0.0)] {
+            let transform = |score| factor * score + shift;
+            let scores = settings.map(|own| own.map(transform));
+            let rounding_error = 1e-12 * transform(0.3_f64).abs();
+            assert_eq!(
+                ranking(&scores.map(|own| mean(&own)), rounding_error),
+                [1, 2, 0]
+            );
+
+            let is_noise = |one: usize, other: usize| {
+                let [one, other] = [one, other].map(|index| [scores[index].repeat(3)]);
+                let scale = Scale::Reward { rounding_error };
+                super::paired_difference(&one, &other, scale)
+                    .unwrap()
+                    .within_noise
+            };
+            assert!(!is_noise(0, 2) && is_noise(1, 2) && is_noise(2, 2));
+        }
+    }
 
     #[test]
     fn one_seed_each_gives_the_paired_t_interval() {

@@ -7,6 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::comparison::ranking;
+
 /// The factor by which each rung divides the settings and multiplies the steps. With 2, a sweep stops
 /// more often, and each stop costs an evaluation and a restart.
 const FACTOR: usize = 3;
@@ -20,6 +22,8 @@ pub struct Progress {
     pub steps_done: u64,
     /// The held-out score after each evaluated step.
     pub scores: BTreeMap<u64, f64>,
+    /// Scores that differ by no more than this are equal.
+    pub rounding_error: f64,
     /// Whether the run has ended by itself before its planned steps, such as at its time limit.
     pub has_ended: bool,
     pub has_failed: bool,
@@ -120,12 +124,19 @@ fn promoted(settings: &[Vec<Progress>], remaining: &[usize], rung: Rung) -> Vec<
             None => {}
         }
     }
-    // The sort is stable, so a tie goes to the setting that was listed first.
-    ranked.sort_by(|(_, one), (_, other)| other.total_cmp(one));
+
+    // A tie goes to the setting that was listed first.
+    let scores: Vec<f64> = ranked.iter().map(|(_, score)| *score).collect();
+    let errors = settings
+        .iter()
+        .flatten()
+        .map(|member| member.rounding_error);
+    let order = ranking(&scores, errors.fold(0.0, f64::max)).into_iter();
+    let mut ranked: Vec<usize> = order.map(|index| ranked[index].0).collect();
     let places = ranked.len().div_ceil(FACTOR);
-    ranked.retain(|(setting, _)| !has_failed(&settings[*setting]));
+    ranked.retain(|setting| !has_failed(&settings[*setting]));
     ranked.truncate(places);
-    promoted.extend(ranked.into_iter().map(|(setting, _)| setting));
+    promoted.extend(ranked);
     promoted
 }
 

@@ -63,6 +63,9 @@ fn generate(folder: &Path) -> Result<(), Box<dyn Error>> {
     let mut config = tonic_prost_build::configure()
         .out_dir(folder)
         .field_attribute("PolicyVersion.digest", hex)
+        .field_attribute("EvalRecord.reward_range", "#[serde(skip)]")
+        .field_attribute("EvalRecord.own_reward", "#[serde(skip)]")
+        .field_attribute("RewardRecord.graded", "#[serde(skip)]")
         .field_attribute("StepRecord.no_signal", "#[serde(skip)]")
         .field_attribute("StepRecord.timeline", "#[serde(skip)]");
     for message in REPORTED {

@@ -2932,6 +2932,16 @@ pub struct RewardRecord {
     pub mean: f64,
     #[prost(uint32, tag = "3")]
     pub not_judged: u32,
+    /// The number of completions that it scored. At 0, the mean says nothing. Older journals don't have it.
+    #[prost(uint32, optional, tag = "4")]
+    pub scored: ::core::option::Option<u32>,
+    /// The most frequent reason why it left a completion unscored.
+    #[prost(string, tag = "5")]
+    pub unscored_reason: ::prost::alloc::string::String,
+    /// Whether it had a value other than 0 and 1.
+    #[prost(bool, tag = "6")]
+    #[serde(skip)]
+    pub graded: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3016,12 +3026,22 @@ pub struct StepRecord {
     /// time with the present workers. 0 if unknown.
     #[prost(double, tag = "44")]
     pub sampling_with_extra_worker: f64,
-    /// The run was forked after this step with other settings, so earlier steps say little about later ones.
+    /// After this step the run was forked with other settings, or resumed with an edited reward program,
+    /// so earlier steps say little about later ones.
     #[prost(bool, tag = "45")]
     pub precedes_change: bool,
     /// The length of the longest completion that was sampled for the step. Older journals have 0.
     #[prost(uint32, tag = "46")]
     pub completion_tokens_max: u32,
+    /// The fraction of completions that have no reward, and so aren't trained on. At 1, the step's reward
+    /// statistics say nothing.
+    #[prost(double, tag = "47")]
+    pub unscored_share: f64,
+    /// The lowest and the highest reward of the scored completions. Older journals have 0.
+    #[prost(double, tag = "48")]
+    pub reward_min: f64,
+    #[prost(double, tag = "49")]
+    pub reward_max: f64,
 }
 /// What one worker did since the previous step.
 #[derive(serde::Serialize)]
@@ -3133,7 +3153,8 @@ pub struct EvalRecord {
     pub accuracy_low: f64,
     #[prost(double, tag = "9")]
     pub accuracy_high: f64,
-    /// The number of completions that could not be scored. They count as incorrect.
+    /// The number of completions that could not be scored. They count as incorrect, and as the run's
+    /// lowest held-out reward.
     #[prost(uint32, tag = "10")]
     pub not_judged: u32,
     /// Tokens of all completions.
@@ -3142,8 +3163,8 @@ pub struct EvalRecord {
     /// For k = 1, 2, 4, ... up to samples.
     #[prost(message, repeated, tag = "12")]
     pub pass_at_k: ::prost::alloc::vec::Vec<PassAtK>,
-    /// The mean of eval.reward. It is set if that reward has values other than 0 and 1, when accuracy
-    /// says little.
+    /// The mean of eval.reward. It is set in all evaluations of a run in which that reward has had a value
+    /// other than 0 and 1, and then replaces the accuracy in all comparisons.
     #[prost(message, optional, tag = "13")]
     pub reward: ::core::option::Option<MeanReward>,
     /// Per-class results. Empty unless the examples have few distinct reference answers.
@@ -3159,6 +3180,35 @@ pub struct EvalRecord {
     /// compared with them.
     #[prost(bool, tag = "43")]
     pub superseded: bool,
+    /// The fraction of completions that have no reward, averaged over examples.
+    #[prost(double, tag = "44")]
+    pub unscored_share: f64,
+    /// The next two fields describe this evaluation alone, and `reward` is derived from those of the whole
+    /// run. Older journals don't have them.
+    #[prost(message, optional, tag = "45")]
+    #[serde(skip)]
+    pub reward_range: ::core::option::Option<RewardRange>,
+    /// Unscored completions count as reward_range.lowest, or as 0 if that is unset.
+    #[prost(message, optional, tag = "46")]
+    #[serde(skip)]
+    pub own_reward: ::core::option::Option<MeanReward>,
+}
+/// The values that a reward has had. The numbers are unset if no completion was scored.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct RewardRange {
+    /// Whether it has had a value other than 0 and 1.
+    #[prost(bool, tag = "1")]
+    pub graded: bool,
+    #[prost(double, optional, tag = "2")]
+    pub lowest: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "3")]
+    pub highest: ::core::option::Option<f64>,
+    /// The lowest reward of a correct completion.
+    #[prost(double, optional, tag = "4")]
+    pub lowest_correct: ::core::option::Option<f64>,
+    /// Whether the reward says which completions are correct, as a verifier or the metric `acc` does.
+    #[prost(bool, tag = "5")]
+    pub states_correctness: bool,
 }
 /// The results of the held-out examples of one dataset.
 #[derive(serde::Serialize)]

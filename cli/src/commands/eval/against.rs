@@ -5,11 +5,19 @@ use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 use serde::Serialize;
 use tina_config::RunConfig;
 use tina_coordinator::evaluation::{EvaluationReport, EvaluationResult, SuiteExamples};
+use tina_data::Example;
 use tina_detect::TargetKind;
 use tina_hub::OpenAiServer;
 use tina_reply::{ParsedReply, ReasoningMode};
-use tina_reward::Verifier;
-use tina_run_state::statistics::{Estimate, mean_share};
+use tina_reward::{
+    CompletionTokens, CompletionView, OutcomeCache, Reward, RewardScore, RuleOutput, TokenNeeds,
+    Verifier,
+};
+use tina_run_state::{
+    measure::Measure,
+    outcome::Outcome,
+    statistics::{Estimate, mean_share},
+};
 use tina_synthetic_data::{Price, RemoteFinish, RemoteModel, RemotePrompt, RemoteReply};
 
 use crate::{Failure, words};
@@ -49,6 +57,8 @@ pub(super) struct Baseline {
     price: Option<Price>,
     max_tokens: Option<u32>,
     judge: Verifier,
+    /// The reward of the run's evaluations, if it can score a text without its tokens.
+    reward: Option<Reward>,
 }
 
 /// One model's results on one suite.
@@ -57,6 +67,9 @@ pub(super) struct SuiteComparison {
     model: String,
     suite: String,
     pass_at_1: Estimate,
+    /// This is only set if the reward is graded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mean_reward: Option<Estimate>,
     ms_per_answer: f64,
     /// The cost of 1,000 completions, or `None` if no price is known.
     usd_per_thousand: Option<f64>,
@@ -117,12 +130,16 @@ impl Baseline {
         let model = args.against_model.as_deref();
         let server = OpenAiServer::new(url, model, args.against_key_env.as_deref())
             .map_err(|error| format!("--against-key-env: {error}"))?;
+        let reward = config.reward.get(config.eval_reward());
+        let reward =
+            reward.filter(|one| own_rewards && one.kind.rule().needs() == TokenNeeds::Text);
         Ok(Some(Self {
             name: model.unwrap_or(url).to_owned(),
             server: server.with_timeout(TIMEOUT),
             price: args.against_price,
             max_tokens: args.against_max_tokens,
             judge,
+            reward: reward.cloned(),
         }))
     }
 
@@ -168,14 +185,13 @@ impl Baseline {
                     suite.name
                 ));
             }
-            let mut correct = Vec::new();
-            for ((example, _), reply) in examples.into_iter().zip(&replies) {
-                let (reference, prompt) = (&example.answer, &example.prompt);
-                // Hosted models return their reasoning separately, if they reason at all.
-                let reply = ParsedReply::new(&reply.text, prompt, ReasoningMode::Optional);
-                let judged = self.judge.verify(reference, &reply);
-                correct.push(f64::from(judged.outcome.is_correct() == Some(true)));
-            }
+            let answered = examples.into_iter().zip(&replies);
+            let outcomes: Vec<Outcome> = answered
+                .map(|((example, _), reply)| {
+                    outcome(example, reply, self.judge, self.reward.as_ref())
+                })
+                .collect();
+            let correct = Vec::from_iter(outcomes.iter().map(|one| f64::from(one.is_correct)));
             let mean = |of: &dyn Fn(&RemoteReply) -> f64| {
                 replies.iter().map(of).sum::<f64>() / replies.len().max(1) as f64
             };
@@ -185,6 +201,7 @@ impl Baseline {
                 model: self.name.clone(),
                 suite: suite.name.clone(),
                 pass_at_1: mean_share(&correct),
+                mean_reward: mean_reward(&outcomes, evaluated.report.measure),
                 ms_per_answer: 1000.0 * mean(&|reply| reply.seconds),
                 usd_per_thousand: self.price.map(|price| 1000.0 * usd(price)),
                 truncated,
@@ -193,6 +210,38 @@ impl Baseline {
         };
         evaluated.examples.iter().map(results).collect()
     }
+}
+
+fn outcome(
+    example: &Example,
+    reply: &RemoteReply,
+    judge: Verifier,
+    reward: Option<&Reward>,
+) -> Outcome {
+    let view = CompletionView {
+        // Hosted models return their reasoning separately, if they reason at all.
+        reply: ParsedReply::new(&reply.text, &example.prompt, ReasoningMode::Optional),
+        tokens: CompletionTokens::Unknown,
+        reference: &example.answer,
+        truncated: reply.finish == RemoteFinish::Length,
+        outcomes: OutcomeCache::default(),
+    };
+    let verified = judge.verify(view.reference, &view.reply);
+    Outcome {
+        reward: match reward.map(|reward| reward.kind.rule().score(&view)) {
+            Some(RuleOutput::Score(RewardScore::Scored(value))) => Some(value),
+            _ => None,
+        },
+        is_correct: verified.outcome.is_correct() == Some(true),
+        ..Outcome::default()
+    }
+}
+
+/// Returns the remote model's mean reward, if the adapters are compared by theirs.
+fn mean_reward(outcomes: &[Outcome], measure: Measure) -> Option<Estimate> {
+    let has_scores = outcomes.iter().any(|one| one.reward.is_some());
+    let examples: Vec<Vec<Outcome>> = outcomes.iter().map(|one| vec![*one]).collect();
+    (measure.is_graded() && has_scores).then(|| measure.mean_reward(&examples))
 }
 
 /// Builds the remote model's prompts for an evaluation suite. For a classification task, the list
@@ -219,7 +268,16 @@ fn questions(suite: &SuiteExamples) -> impl Iterator<Item = RemotePrompt> {
 
 /// Renders a Markdown table that compares the adapters with the remote model.
 pub(super) fn table(report: &EvaluationReport, others: &[SuiteComparison]) -> String {
-    let mut table = "| model | suite | accuracy (95 % interval) | ms per answer | cost per 1,000 answers |\n| --- | --- | --- | --- | --- |\n".to_owned();
+    let is_graded = report.measure.is_graded();
+    let (title, rule) = if is_graded {
+        (" mean reward |", " --- |")
+    } else {
+        ("", "")
+    };
+    let mut table = format!(
+        "| model | suite |{title} accuracy (95 % interval) | ms per answer | cost per 1,000 answers |\n\
+         | --- | --- |{rule} --- | --- | --- |\n"
+    );
     let own = report.adapters.iter().flat_map(|adapter| {
         adapter.suites.iter().map(|suite| {
             let answers = (suite.problems * report.samples as usize).max(1) as f64;
@@ -227,6 +285,7 @@ pub(super) fn table(report: &EvaluationReport, others: &[SuiteComparison]) -> St
                 model: adapter.adapter.clone(),
                 suite: suite.suite.clone(),
                 pass_at_1: suite.pass_at_1,
+                mean_reward: suite.mean_reward,
                 ms_per_answer: 1000.0 * suite.seconds / answers,
                 usd_per_thousand: (suite.cost_usd > 0.0).then(|| 1000.0 * suite.cost_usd / answers),
                 truncated: 0,
@@ -237,9 +296,14 @@ pub(super) fn table(report: &EvaluationReport, others: &[SuiteComparison]) -> St
     for row in own.collect::<Vec<_>>().iter().chain(others) {
         let price = row.usd_per_thousand.map_or("-".to_owned(), words::dollars);
         let (model, suite, correct) = (&row.model, &row.suite, words::percent(row.pass_at_1));
+        let reward = match row.mean_reward {
+            Some(reward) => format!(" {} |", words::number(reward)),
+            None if is_graded => " - |".to_owned(),
+            None => String::new(),
+        };
         let _ = writeln!(
             table,
-            "| {model} | {suite} | {correct} | {:.0} | {price} |",
+            "| {model} | {suite} |{reward} {correct} | {:.0} | {price} |",
             row.ms_per_answer
         );
     }

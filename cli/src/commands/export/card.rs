@@ -10,8 +10,10 @@ use tina_proto::v1::EvalRecord;
 use tina_run_state::{
     caveats,
     journal::JournalReader,
-    summary::{accuracy_of, best_step, comparable, reward_of},
+    measure::Measure,
+    summary::{accuracy_of, best_step, comparable},
     task_metrics,
+    unscored::is_unscored_eval,
 };
 use tina_task::TaskName;
 
@@ -296,12 +298,14 @@ impl ModelCard<'_> {
         // Superseded evaluations had other settings than those that the card states.
         let evals = comparable(&evals);
         let before = ["accuracy before", "reward before", "metrics before"];
-        let mut rows = evaluation_rows(before, evals.iter().find(|eval| eval.step == 0));
+        let mut rows = evaluation_rows(before, evals, Some(0));
         if self.merged.is_some_and(MergedWeights::is_lossy) {
-            rows.push((
-                "accuracy after",
-                "not measured for these weights".to_owned(),
-            ));
+            let name = if Measure::from_evals(evals).has_accuracy() {
+                "accuracy after"
+            } else {
+                "reward after"
+            };
+            rows.push((name, "not measured for these weights".to_owned()));
         } else {
             rows.extend(self.trained_rows(journal, evals)?);
         }
@@ -327,7 +331,6 @@ impl ModelCard<'_> {
         journal: &JournalReader,
         evals: &[EvalRecord],
     ) -> Result<Vec<Row>, Failure> {
-        let eval_at = |step: Option<u64>| evals.iter().find(|eval| Some(eval.step) == step);
         let mut rows = Vec::new();
         if let Some(step) = self.end_of_sft() {
             let names = [
@@ -335,11 +338,11 @@ impl ModelCard<'_> {
                 "reward after SFT",
                 "metrics after SFT",
             ];
-            rows.extend(evaluation_rows(names, eval_at(Some(step))));
+            rows.extend(evaluation_rows(names, evals, Some(step)));
         }
         if self.step != Some(0) {
             let after = ["accuracy after", "reward after", "metrics after"];
-            rows.extend(evaluation_rows(after, eval_at(self.step)));
+            rows.extend(evaluation_rows(after, evals, self.step));
         }
 
         let steps = journal.steps(self.step.unwrap_or(0).saturating_sub(1))?;
@@ -355,25 +358,33 @@ impl ModelCard<'_> {
     }
 }
 
-/// Returns the rows of one evaluation. `names` has the names of its accuracy, reward and metrics.
-fn evaluation_rows(names: [&'static str; 3], eval: Option<&EvalRecord>) -> Vec<Row> {
+/// Returns the rows of the evaluation after `step`. `names` has the names of its accuracy, reward and
+/// metrics.
+fn evaluation_rows(names: [&'static str; 3], evals: &[EvalRecord], step: Option<u64>) -> Vec<Row> {
     let [accuracy, reward, metrics] = names;
-    let Some(eval) = eval else {
-        return vec![(accuracy, "not measured".to_owned())];
+    let measure = Measure::from_evals(evals);
+    let main = if measure.has_accuracy() {
+        accuracy
+    } else {
+        reward
     };
-    let percent = words::percent(accuracy_of(eval));
-    vec![
-        (
-            accuracy,
-            format!("{percent} of {} held-out examples", eval.problems),
-        ),
-        // If all rewards are 0 or 1, the mean reward equals the accuracy and isn't reported separately.
-        (
-            reward,
-            reward_of(eval).map(words::number).unwrap_or_default(),
-        ),
-        (metrics, task_metrics::fields(&eval.metrics).join(", ")),
-    ]
+    let Some(eval) = evals.iter().find(|eval| Some(eval.step) == step) else {
+        return vec![(main, "not measured".to_owned())];
+    };
+    if is_unscored_eval(eval) {
+        return vec![(main, "no completion could be scored".to_owned())];
+    }
+
+    let mut rows = Vec::new();
+    if measure.has_accuracy() {
+        rows.push((accuracy, words::percent(accuracy_of(eval))));
+    }
+    if measure.is_graded() {
+        rows.push((reward, words::result(eval, measure)));
+    }
+    rows[0].1 += &format!(" of {} held-out examples", eval.problems);
+    rows.push((metrics, task_metrics::fields(&eval.metrics).join(", ")));
+    rows
 }
 
 /// Shortens an absolute path to its file name, so that the card doesn't leak local paths.

@@ -13,7 +13,7 @@ use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer,
     calls::{ExpectedCall, parse_completion_calls, score_tool_calls},
 };
-use tina_run_state::RoundId;
+use tina_run_state::{RoundId, outcome::Outcome};
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
 use tina_serve::{ChatFormat, Correction};
 use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
@@ -147,10 +147,6 @@ impl<'a> Improver<'a> {
         Ok(improver)
     }
 
-    pub(super) fn held_out_len(&self) -> usize {
-        self.held_out.len()
-    }
-
     /// Iterates over the prompts of the corrections, and of the examples drawn for replay so far.
     pub(super) fn trained_prompts(&self) -> impl Iterator<Item = &str> {
         let corrected = self.corrections.iter().map(|one| &*one.correction.prompt);
@@ -239,11 +235,9 @@ impl<'a> Improver<'a> {
         ))
     }
 
-    pub(super) async fn count_correct_held_out(&mut self) -> Result<usize, Failure> {
-        Ok(self
-            .correct_completions(&self.held_out.clone())
-            .await?
-            .len())
+    pub(super) async fn evaluate_held_out(&mut self) -> Result<Vec<Outcome>, Failure> {
+        let scored = self.scored_completions(&self.held_out.clone()).await?;
+        Ok(scored.into_iter().map(|(_, outcome)| outcome).collect())
     }
 
     /// Generates a completion for each example, and returns those that the run's rewards score as
@@ -252,6 +246,15 @@ impl<'a> Improver<'a> {
         &mut self,
         examples: &[Arc<Prompt>],
     ) -> Result<Vec<TrainingSequence>, Failure> {
+        let scored = self.scored_completions(examples).await?.into_iter();
+        let correct = scored.filter(|(_, outcome)| outcome.is_correct);
+        Ok(correct.map(|(sequence, _)| sequence).collect())
+    }
+
+    async fn scored_completions(
+        &mut self,
+        examples: &[Arc<Prompt>],
+    ) -> Result<Vec<(TrainingSequence, Outcome)>, Failure> {
         let prompts = examples.iter().map(|example| example.tokens.clone());
         let completions = self.complete(prompts.collect(), self.config.eval_max_tokens())?;
         let views =
@@ -280,13 +283,16 @@ impl<'a> Improver<'a> {
                     }
                 });
         let rewards = self.scorer.score_all(&views.collect::<Vec<_>>()).await?;
-        let mut correct = Vec::new();
+        let mut scored = Vec::new();
         for ((example, answer), rewards) in examples.iter().zip(completions).zip(rewards) {
-            if self.scorer.total(&rewards).correct {
-                correct.push(TrainingSequence::new(example.tokens.clone(), answer.tokens));
-            }
+            let outcome = Outcome {
+                is_correct: self.scorer.total(&rewards).correct,
+                ..Outcome::from_rewards(&rewards, Some(self.config))
+            };
+            let sequence = TrainingSequence::new(example.tokens.clone(), answer.tokens);
+            scored.push((sequence, outcome));
         }
-        Ok(correct)
+        Ok(scored)
     }
 
     pub(super) fn answer_corrections(&mut self) -> Result<Vec<CheckedResponse>, Failure> {

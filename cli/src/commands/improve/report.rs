@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 use tina_reward::calls::display_reference;
 
-use super::{count_satisfied, improver::TokenizedCorrection};
+use super::{count_satisfied, held_out::HeldOut, improver::TokenizedCorrection};
 
 /// The maximum number of characters of a question or an answer that are shown in the terminal.
 const SHOWN: usize = 100;
@@ -17,14 +17,6 @@ pub(super) struct CheckedResponse {
     /// Whether the response satisfies the user's correction: the response matches the answer that
     /// the user gave as correct, or differs from the answer that the user rated as bad.
     pub(super) meets: bool,
-}
-
-/// The number of held-out examples, and how many were correct before and after training.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct HeldOut {
-    pub(super) problems: usize,
-    pub(super) before: usize,
-    pub(super) after: usize,
 }
 
 #[derive(Debug, Serialize)]
@@ -56,19 +48,14 @@ impl ImprovementReport {
         held_out: HeldOut,
         adapter: Option<String>,
     ) -> Self {
-        let HeldOut {
-            problems,
-            before,
-            after,
-        } = held_out;
         let (satisfied_before, satisfied_after, all) = (
             count_satisfied(&first),
             count_satisfied(&last),
             corrections.len(),
         );
         let figures = format!(
-            "{satisfied_after} of {all} corrections are satisfied ({satisfied_before} before), and {after} of {problems} held-out \
-             examples are correct ({before} before)"
+            "{satisfied_after} of {all} corrections are satisfied ({satisfied_before} before), and {}",
+            held_out.comparison()
         );
         let message = match &adapter {
             Some(name) => format!(
@@ -83,7 +70,7 @@ impl ImprovementReport {
             None => format!(
                 "The model is unchanged: after training, {figures}. Look for corrections that contradict the run's \
                  dataset, or accept the regression with `tina improve RUN --tolerance {}`.",
-                before.saturating_sub(after)
+                held_out.lost
             ),
         };
         let compared = corrections

@@ -1,7 +1,7 @@
 //! Lists the runs in a folder.
 
 use tina_dashboard::{RunListEntry, Runs};
-use tina_run_state::EndReason;
+use tina_run_state::{EndReason, measure::format_rewards};
 
 use super::Format;
 use crate::{Failure, status_text::shorten, words};
@@ -21,7 +21,12 @@ pub(super) fn print(runs: &Runs, format: Format) -> Result<(), Failure> {
         }
         return Ok(());
     }
-    let titles = ["RUN", "STATE", "STEP", "ACCURACY", "REASON", "SETTINGS"];
+    let result = if runs.iter().any(|run| run.reward.is_some()) {
+        "HELD-OUT"
+    } else {
+        "ACCURACY"
+    };
+    let titles = ["RUN", "STATE", "STEP", result, "REASON", "SETTINGS"];
     let mut rows = vec![titles.map(str::to_owned)];
     rows.extend(runs.iter().map(row));
     println!("{}", words::columns(&rows).join("\n"));
@@ -42,8 +47,11 @@ fn row(run: &RunListEntry) -> [String; 6] {
             .map_or("unreadable", |state| state.name())
             .to_owned(),
         format!("{}{}", run.done, planned.unwrap_or_default()),
-        run.accuracy
-            .map_or("-".to_owned(), |share| format!("{:.1} %", 100.0 * share)),
+        match (run.reward, run.accuracy) {
+            (Some(reward), _) => format!("reward {}", format_rewards([reward])[0]),
+            (None, Some(share)) => format!("{:.1} %", 100.0 * share),
+            (None, None) => "-".to_owned(),
+        },
         reason,
         run.error.clone().unwrap_or_else(|| settings(run)),
     ]

@@ -7,9 +7,13 @@ use std::{
 };
 
 use serde::Serialize;
-use tina_run_state::{atomic::replace_file, caveats};
+use tina_run_state::{
+    atomic::replace_file,
+    caveats,
+    measure::{Measure, reward_decimals},
+};
 use tina_sweep::{
-    comparison::{Difference, mean, paired_difference},
+    comparison::{Difference, Scale, mean, paired_difference, ranking},
     halving::{Progress, Rung, has_failed, mean_score, next_jobs},
 };
 
@@ -32,17 +36,10 @@ const CONDITIONS: [&str; 5] = [
     "model.dtype",
 ];
 
-#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Metric {
-    Accuracy,
-    Reward,
-}
-
 #[derive(Serialize)]
 pub(super) struct Report {
     folder: PathBuf,
-    metric: Metric,
+    metric: Measure,
     examples: usize,
     /// The best comes first. Settings that were stopped earlier follow those that trained longer, and
     /// those that have failed come last.
@@ -63,6 +60,9 @@ struct SettingReport {
     finished: bool,
     #[serde(skip)]
     has_failed: bool,
+    /// Whether no completion behind the scores was scored.
+    #[serde(skip)]
+    is_unscored: bool,
     mean: Option<f64>,
     min: Option<f64>,
     max: Option<f64>,
@@ -84,6 +84,7 @@ struct RunReport {
 }
 
 /// A setting with its members' results, and the last rung in which they have one.
+#[derive(Clone, Copy)]
 struct Standing<'a> {
     setting: &'a Setting,
     results: &'a [MemberResult],
@@ -112,11 +113,12 @@ impl<'a> Standing<'a> {
     }
 
     /// Returns the examples' scores for each member that has a result in the rung.
-    fn example_scores(&self, rung: Rung) -> Result<Vec<Vec<f64>>, Failure> {
+    fn example_scores(&self, rung: Rung, measure: Measure) -> Result<Vec<Vec<f64>>, Failure> {
         let evaluated = self.members().filter_map(|(member, result)| {
             Some(example_scores(
                 member,
                 result.progress.evaluated_step(rung)?,
+                measure,
             ))
         });
         evaluated.collect()
@@ -135,7 +137,12 @@ impl<'a> Standing<'a> {
         };
         let runs: Vec<RunReport> = self.members().map(run).collect();
         let scores = || runs.iter().filter_map(|run| run.score);
+        let is_unscored = |result: &MemberResult| {
+            let step = result.progress.evaluated_step(self.rung);
+            step.is_some_and(|step| result.is_unscored(step))
+        };
         SettingReport {
+            is_unscored: self.results.iter().all(is_unscored),
             label: self.setting.label.clone(),
             values: self.setting.values.iter().cloned().collect(),
             finished: self.mean.is_some() && self.rung == Rung(0),
@@ -171,22 +178,29 @@ impl Report {
         let mut standings: Vec<Standing<'_>> = settings
             .map(|(setting, results)| Standing::new(setting, results, plan.first_rung))
             .collect();
-        let score = |standing: &Standing<'_>| standing.mean.unwrap_or(f64::NEG_INFINITY);
-        let class = |standing: &Standing<'_>| (standing.has_failed, standing.rung);
-        standings.sort_by(|a, b| class(a).cmp(&class(b)).then(score(b).total_cmp(&score(a))));
+        let measure = results.measure;
+        let rounding_error = measure.rounding_error();
+        let means = standings
+            .iter()
+            .map(|one| one.mean.unwrap_or(f64::NEG_INFINITY));
+        let order = ranking(&means.collect::<Vec<_>>(), rounding_error);
+        standings = order.into_iter().map(|index| standings[index]).collect();
+        standings.sort_by_key(|standing| (standing.has_failed, standing.rung));
+
+        let scale = if measure.is_graded() {
+            Scale::Reward { rounding_error }
+        } else {
+            Scale::Accuracy
+        };
         let best = &standings[0];
         let mut settings = vec![best.report(None)];
         for other in &standings[1..] {
-            let scores = other.example_scores(other.rung)?;
-            settings.push(other.report(paired_difference(
-                &scores,
-                &best.example_scores(other.rung)?,
-            )));
+            let scores = other.example_scores(other.rung, measure)?;
+            let best_scores = best.example_scores(other.rung, measure)?;
+            settings.push(other.report(paired_difference(&scores, &best_scores, scale)));
         }
 
         let is_finished = next_jobs(&results.progress(), plan.first_rung).is_empty();
-        let mut evals = results.members.iter().flatten().flat_map(|one| &one.evals);
-        let is_graded = evals.any(|eval| eval.reward.is_some());
         let winner = best
             .members()
             .find(|(_, one)| one.progress.evaluated_step(Rung(0)).is_some());
@@ -200,11 +214,7 @@ impl Report {
 
         let mut report = Self {
             folder: plan.folder.clone(),
-            metric: if is_graded {
-                Metric::Reward
-            } else {
-                Metric::Accuracy
-            },
+            metric: measure,
             examples: best.setting.members[0].config().eval_examples(),
             settings,
             winner_config,
@@ -269,9 +279,10 @@ impl Report {
     }
 
     pub(super) fn text(&self) -> String {
-        let (name, unit) = match self.metric {
-            Metric::Accuracy => ("Accuracy", " in %"),
-            Metric::Reward => ("Mean reward", ""),
+        let (name, unit) = if self.metric.is_graded() {
+            ("Mean reward", "")
+        } else {
+            ("Accuracy", " in %")
         };
         let mut lines = vec![format!(
             "{name} on {} held-out examples{unit}:",
@@ -321,10 +332,11 @@ impl SettingReport {
         self.runs.iter().filter_map(|run| run.score).collect()
     }
 
-    fn row(&self, metric: Metric) -> [String; 8] {
-        let (factor, digits) = match metric {
-            Metric::Accuracy => (100.0, 1),
-            Metric::Reward => (1.0, 3),
+    fn row(&self, measure: Measure) -> [String; 8] {
+        let (factor, digits) = if measure.is_graded() {
+            (1.0, reward_decimals([measure.floor(), measure.span()]))
+        } else {
+            (100.0, 1)
         };
         let plain = |value: f64| format!("{:.digits$}", factor * value);
         let signed = |value: f64| format!("{:+.digits$}", factor * value);
@@ -361,7 +373,11 @@ impl SettingReport {
                 format!("{scored} of {all}")
             }),
             (scored > 0).then(|| format!("{:.0}", mean(&steps))),
-            self.mean.map(plain),
+            if self.is_unscored {
+                Some("unscored".to_owned())
+            } else {
+                self.mean.map(plain)
+            },
             range,
             if self.has_failed {
                 Some("failed".to_owned())

@@ -7,13 +7,14 @@ use tina_proto::{
     version::{Digest, hex, sha256},
 };
 use tina_run_state::{
-    Completion, RewardValue, RoundId, folder::JOURNAL_FILE, journal::JournalReader,
-    summary::reward_of,
+    RoundId,
+    folder::JOURNAL_FILE,
+    journal::JournalReader,
+    measure::{Measure, format_rewards},
+    outcome::Outcome,
+    unscored::is_unscored_eval,
 };
-use tina_sweep::{
-    comparison::mean,
-    halving::{Job, Progress},
-};
+use tina_sweep::halving::{Job, Progress};
 
 use super::{
     changes::stored_config,
@@ -39,11 +40,26 @@ pub(super) struct Results<'a> {
     plan: &'a Plan,
     /// There is a list for each setting.
     pub(super) members: Vec<Vec<MemberResult>>,
+    /// All members are scored by the same measure.
+    pub(super) measure: Measure,
 }
 
-/// The mean reward if rewards are graded, and otherwise the accuracy.
-fn score(record: &EvalRecord) -> f64 {
-    reward_of(record).map_or(record.accuracy, |reward| reward.mean)
+impl MemberResult {
+    fn score_by(&mut self, measure: Measure) {
+        let scores = self
+            .evals
+            .iter()
+            .map(|one| (one.step, measure.estimate(one).mean));
+        self.progress.scores = scores.collect();
+        self.progress.rounding_error = measure.rounding_error();
+    }
+
+    /// Whether no completion of the evaluation after `step` was scored.
+    pub(super) fn is_unscored(&self, step: u64) -> bool {
+        self.evals
+            .iter()
+            .any(|eval| eval.step == step && is_unscored_eval(eval))
+    }
 }
 
 fn open_journal(member: &Member) -> Result<Option<JournalReader>, Failure> {
@@ -86,6 +102,7 @@ fn has_ended(member: &Member, journal: &JournalReader) -> Result<bool, Failure> 
     Ok(limit.is_some_and(|(seconds, _)| counters.elapsed_seconds >= seconds))
 }
 
+/// The scores are left to [`Results::score`], because they depend on the other members.
 fn read_member(member: &Member) -> Result<MemberResult, Failure> {
     let mut result = MemberResult::default();
     let progress = &mut result.progress;
@@ -96,10 +113,11 @@ fn read_member(member: &Member) -> Result<MemberResult, Failure> {
     };
 
     result.evals = journal.evals()?;
-    let scores = result.evals.iter().map(|one| (one.step, score(one)));
-    progress.scores = scores.collect();
     progress.steps_done = journal.steps_done()?;
-    let is_evaluated = progress.scores.contains_key(&progress.steps_done);
+    let is_evaluated = result
+        .evals
+        .iter()
+        .any(|eval| eval.step == progress.steps_done);
     progress.has_ended = is_evaluated && has_ended(member, &journal)?;
     if progress.steps_done > 0 {
         result.adapter = journal.adapter_digest(progress.steps_done)?;
@@ -116,38 +134,43 @@ fn read_member(member: &Member) -> Result<MemberResult, Failure> {
 }
 
 /// Returns the score of each held-out example in the evaluation after `step`.
-pub(super) fn example_scores(member: &Member, step: u64) -> Result<Vec<f64>, Failure> {
+pub(super) fn example_scores(
+    member: &Member,
+    step: u64,
+    measure: Measure,
+) -> Result<Vec<f64>, Failure> {
     let journal =
         open_journal(member)?.ok_or_else(|| format!("{} has been deleted", member.name()))?;
     let completions = journal.batch(RoundId::eval(step))?;
-    let name = member.config().eval.reward.as_deref().unwrap_or_default();
-    let is_graded = journal
-        .evals()?
-        .iter()
-        .any(|one| one.step == step && one.reward.is_some());
-    let score = |completion: &Completion| {
-        if !is_graded {
-            return f64::from(completion.correct);
-        }
-        let rewards = &completion.rewards;
-        let named = rewards.iter().position(|reward| &*reward.name == name);
-        let deciding = named.and_then(|named| RewardValue::correctness_reward(rewards, named));
-        // As in the run's own evaluations, an unscored completion counts as 0.
-        deciding.and_then(|reward| reward.value).unwrap_or(0.0)
-    };
-    let groups = completions.chunk_by(|one, next| one.id().group == next.id().group);
-    let scores = groups.map(|group| mean(&group.iter().map(|one| score(one)).collect::<Vec<_>>()));
-    Ok(scores.collect())
+    let mut scores = Vec::new();
+    for group in completions.chunk_by(|one, next| one.id().group == next.id().group) {
+        let outcomes = group
+            .iter()
+            .map(|one| Outcome::from_completion(one, Some(member.config())));
+        scores.push(measure.score(&outcomes.collect::<Vec<_>>()));
+    }
+    Ok(scores)
 }
 
 impl<'a> Results<'a> {
     pub(super) fn read(plan: &'a Plan) -> Result<Self, Failure> {
         let settings = plan.settings.iter();
         let members = settings.map(|setting| setting.members.iter().map(read_member).collect());
-        Ok(Self {
+        let mut results = Self {
             plan,
             members: members.collect::<Result<_, _>>()?,
-        })
+            measure: Measure::default(),
+        };
+        results.score();
+        Ok(results)
+    }
+
+    fn score(&mut self) {
+        let evals = self.members.iter().flatten().flat_map(|one| &one.evals);
+        self.measure = Measure::from_evals(evals);
+        for member in self.members.iter_mut().flatten() {
+            member.score_by(self.measure);
+        }
     }
 
     pub(super) fn progress(&self) -> Vec<Vec<Progress>> {
@@ -167,6 +190,7 @@ impl<'a> Results<'a> {
 
     pub(super) fn refresh(&mut self, job: Job) -> Result<(), Failure> {
         self.members[job.setting][job.member] = read_member(self.member(job))?;
+        self.score();
         Ok(())
     }
 
@@ -214,7 +238,11 @@ impl<'a> Results<'a> {
         let step = result.progress.steps_done;
         match (&result.error, result.progress.scores.get(&step)) {
             (Some(error), _) => format!("{name}: failed: {error}"),
-            (None, Some(score)) => format!("{name}: held-out score {score:.3} after step {step}"),
+            _ if result.is_unscored(step) => format!("{name}: unscored after step {step}"),
+            (None, Some(score)) => {
+                let [score] = format_rewards([*score]);
+                format!("{name}: held-out score {score} after step {step}")
+            }
             (None, None) => format!("{name}: stopped after step {step}"),
         }
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use tina_proto::v1;
+use tina_run_state::unscored::{blank_eval, blank_step, is_unscored_step};
 
 pub(super) type Scalars = BTreeMap<String, f64>;
 
@@ -31,7 +32,14 @@ const RENAMED: [(&str, &str); 17] = [
 ];
 
 pub(super) fn step_scalars(record: &v1::StepRecord) -> Scalars {
-    let mut scalars = scalars_of("train", record);
+    let mut shown = record.clone();
+    blank_step(&mut shown);
+    let mut scalars = scalars_of("train", &shown);
+    if is_unscored_step(record) {
+        // A tracker would take NaN for a divergence.
+        scalars.remove("train/reward");
+        scalars.remove("train/reward_std");
+    }
     if let Some(loss) = scalars.remove("train/learner/held_out_loss") {
         scalars.insert("eval/loss".to_owned(), loss);
     }
@@ -39,7 +47,11 @@ pub(super) fn step_scalars(record: &v1::StepRecord) -> Scalars {
 }
 
 pub(super) fn eval_scalars(record: &v1::EvalRecord) -> Scalars {
-    scalars_of("eval", record)
+    let mut shown = record.clone();
+    // A logged evaluation can't get its reward later, when another one shows that the reward is graded.
+    shown.reward = record.reward.or(record.own_reward);
+    blank_eval(&mut shown);
+    scalars_of("eval", &shown)
 }
 
 fn scalars_of(section: &str, record: &impl Serialize) -> Scalars {
@@ -115,6 +127,7 @@ mod tests {
                 name: "format".into(),
                 mean: 0.75,
                 not_judged: 2,
+                ..Default::default()
             }],
             learner: Some(v1::StepMetrics {
                 grad_norm: f64::INFINITY,
@@ -139,6 +152,33 @@ mod tests {
         }
         assert!(scalars["train/grad_norm"].is_nan());
         assert!(!scalars.contains_key("train/step") && !scalars.contains_key("train/phases"));
+    }
+
+    #[test]
+    fn what_was_not_scored_has_no_value() {
+        let step = step_scalars(&v1::StepRecord {
+            unscored_share: 1.0,
+            rewards: vec![v1::RewardRecord {
+                name: "judge".into(),
+                not_judged: 8,
+                scored: Some(0),
+                unscored_reason: "it is down".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        });
+        assert_eq!(step["train/rewards/judge/not_judged"], 8.0);
+        for name in ["train/reward", "train/reward_max", "train/rewards/judge"] {
+            assert!(!step.contains_key(name), "{name}");
+        }
+
+        let eval = eval_scalars(&v1::EvalRecord {
+            unscored_share: 1.0,
+            reward_range: Some(Default::default()),
+            own_reward: Some(Default::default()),
+            ..Default::default()
+        });
+        assert!(!eval.contains_key("eval/accuracy") && !eval.contains_key("eval/reward"));
     }
 
     #[test]

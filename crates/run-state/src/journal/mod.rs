@@ -119,6 +119,8 @@ pub enum JournalWrite {
     SettingsHistory(String),
     /// Marks all evaluations as not comparable with later ones.
     SupersedeEvaluations,
+    /// Marks a step as the last one before a change of the rewards.
+    MarkChangeAfter(u64),
     /// Deletes the prompts and completions of the evaluation of this step, so that it can be repeated
     /// with other settings. Its record stays until the new one replaces it.
     ForgetEvaluationSamples(u64),

@@ -22,7 +22,7 @@ use super::{
     Counters, JournalError, PromptRow, SCHEMA_VERSION, checksums, fingerprint, migrations,
     rewards_json, spans,
 };
-use crate::{Completion, GroupId, RoundId, SampleId, fork::ForkPoint};
+use crate::{Completion, GroupId, RewardValue, RoundId, SampleId, fork::ForkPoint, measure};
 
 type Result<T> = std::result::Result<T, JournalError>;
 
@@ -46,6 +46,7 @@ pub struct EvalCompletion {
     pub truncated: bool,
     /// Whether every reward function with a nonzero weight could score the completion.
     pub judged: bool,
+    pub rewards: Vec<RewardValue>,
 }
 
 /// An evaluation completion that is selected as an SFT example (rejection sampling).
@@ -257,8 +258,12 @@ impl JournalReader {
         Ok(records.into_iter().filter_map(with_step).collect())
     }
 
+    /// Returns the evaluations in order, with their rewards under the run's measure.
     pub fn evals(&self) -> Result<Vec<v1::EvalRecord>> {
-        self.records("SELECT record FROM evals ORDER BY step", [], "evaluation")
+        let select = "SELECT record FROM evals ORDER BY step";
+        let mut evals = self.records(select, [], "evaluation")?;
+        measure::restate(&mut evals);
+        Ok(evals)
     }
 
     pub(super) fn records<T: prost::Message + Default>(
@@ -378,7 +383,7 @@ impl JournalReader {
     /// The completions of the evaluation after `step` steps, in order.
     pub fn eval_completions(&self, step: u64) -> Result<Vec<EvalCompletion>> {
         let select =
-            "SELECT group_id, sample_index, correct, length(tokens) / 4, finish_reason, judged, text
+            "SELECT group_id, sample_index, correct, length(tokens) / 4, finish_reason, judged, text, rewards
                       FROM completions
                       WHERE group_id BETWEEN ?1 AND ?2 ORDER BY group_id, sample_index";
         self.rows(select, RoundId::eval(step).groups(), |row| {
@@ -392,6 +397,7 @@ impl JournalReader {
                 truncated: row.get::<_, i32>(4)? == v1::FinishReason::Length as i32,
                 judged: row.get(5)?,
                 text: row.get(6)?,
+                rewards: rewards_json::from_json(&row.get::<_, String>(7)?),
             })
         })
     }

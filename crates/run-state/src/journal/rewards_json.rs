@@ -50,6 +50,7 @@ fn read(name: &str, value: &Value) -> RewardValue {
         usd: value["usd"].as_f64().unwrap_or(0.0),
         metrics: metrics(value),
         is_inapplicable: value["applies"] == false,
+        is_error: false,
     }
 }
 

@@ -24,6 +24,7 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
         }
         JournalWrite::SettingsHistory(json) => set_meta(db, "settings_history", json),
         JournalWrite::SupersedeEvaluations => supersede_evaluations(db),
+        JournalWrite::MarkChangeAfter(step) => mark_change_after(db, *step),
         JournalWrite::ForgetEvaluationSamples(step) => {
             delete_groups(db, RoundId::eval(*step).groups())
         }
@@ -102,6 +103,18 @@ fn supersede_evaluations(db: &Transaction<'_>) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn mark_change_after(db: &Transaction<'_>, step: u64) -> Result<()> {
+    let step = step as i64;
+    let find = "SELECT record FROM steps WHERE step = ?1 AND record IS NOT NULL";
+    let bytes: Option<Vec<u8>> = db.query_row(find, [step], |row| row.get(0)).optional()?;
+    let Some(mut record) = bytes.and_then(|bytes| v1::StepRecord::decode(&*bytes).ok()) else {
+        return Ok(());
+    };
+    record.precedes_change = true;
+    db.execute("DELETE FROM steps WHERE step = ?1", [step])?;
+    write_step(db, &record)
 }
 
 /// Deletes the prompts and completions of `first` and of all later steps and evaluations.
