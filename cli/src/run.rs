@@ -258,7 +258,9 @@ pub(crate) async fn check_rewards(
     file: &std::path::Path,
 ) -> Result<(), Failure> {
     config.check_programs_and_keys(file)?;
-    for note in tina_coordinator::scoring::check_sandboxes(config).await? {
+    let mut notes = tina_coordinator::scoring::check_sandboxes(config).await?;
+    notes.extend(tina_coordinator::scoring::python_reward_notes(config));
+    for note in notes {
         eprintln!("note: {note}");
     }
     Ok(())

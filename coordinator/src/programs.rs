@@ -5,18 +5,20 @@
 //! process responds to each request with one line that has the same `id`, a `reward` (a number, a
 //! boolean, or null for unscored), and optionally `reason` and `metrics`. A process may exit after
 //! a response. If it times out, crashes or sends an invalid response, its process group is killed,
-//! it is restarted, and the request is left unscored. A request for a whole step is answered with
-//! a list, `rewards`, instead.
+//! it is restarted, and the request has failed. So has one whose response has an `error` instead of a
+//! reward. A request for a whole step is answered with a list, `rewards`.
 //!
 //! Until some process has responded, a failure is attributed to the program rather than to the
 //! request, which is retried on another process. After a few such failures, the run ends with an
-//! error that names the program.
+//! error that names the program. Later failures never end the pool: `scoring::failures` decides
+//! what they mean.
 
 mod clock;
+mod response;
 
 use std::{
     ops::ControlFlow,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Stdio,
     sync::{
         Arc,
@@ -27,7 +29,6 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
-use tina_data::{object, rows::number};
 use tina_net::auth::TOKEN_VARIABLE;
 use tina_reward::RewardScore;
 use tokio::{
@@ -38,6 +39,7 @@ use tokio::{
 };
 
 pub(crate) use self::clock::ProgramClock;
+use self::response::parse_response;
 use crate::supervise::{last_lines, open_log};
 
 /// The number of consecutive processes that may exit without responding before the program is
@@ -47,10 +49,11 @@ const MAX_FAILED_STARTS: u32 = 3;
 /// considered broken. The value is lower than `MAX_FAILED_STARTS`, because each attempt takes the
 /// whole start timeout.
 const MAX_SILENT_STARTS: u32 = 2;
-const MAX_METRICS: usize = 32;
 /// The pause before a program that failed to start is started again.
 const BACK_OFF: Duration = Duration::from_millis(200);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// A response for a whole step may be longer by this much for each completion's reason and metrics.
+const BYTES_PER_COMPLETION: usize = 16 << 10;
 /// How long a process may take to exit once there are no more requests.
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -83,6 +86,17 @@ pub struct ProgramResponse {
     pub verdict: RewardScore,
     pub reason: Option<String>,
     pub metrics: Vec<(String, f64)>,
+    /// Whether the completion is unscored because of a failure, which a retry may overcome.
+    pub is_error: bool,
+}
+
+impl ProgramResponse {
+    pub(crate) fn failure(reason: String) -> Self {
+        Self {
+            is_error: true,
+            ..RewardScore::Unscored(reason).into()
+        }
+    }
 }
 
 impl From<RewardScore> for ProgramResponse {
@@ -91,6 +105,7 @@ impl From<RewardScore> for ProgramResponse {
             verdict,
             reason: None,
             metrics: Vec::new(),
+            is_error: false,
         }
     }
 }
@@ -112,6 +127,8 @@ struct Job {
 pub(crate) struct ProgramPool {
     jobs: mpsc::UnboundedSender<Job>,
     given_up: watch::Receiver<Option<ProgramFailed>>,
+    has_answered: Arc<AtomicBool>,
+    log: Option<PathBuf>,
 }
 
 struct PoolState {
@@ -122,7 +139,7 @@ struct PoolState {
     ids: AtomicU64,
     processes: AtomicUsize,
     /// Whether any process has ever responded, which proves that the program can start.
-    has_answered: AtomicBool,
+    has_answered: Arc<AtomicBool>,
     failed_starts: AtomicU32,
     silent_starts: AtomicU32,
     given_up: watch::Sender<Option<ProgramFailed>>,
@@ -134,13 +151,15 @@ impl ProgramPool {
         let (jobs, waiting) = mpsc::unbounded_channel();
         let (give_up, given_up) = watch::channel(None);
         let slots = spec.slots.max(1);
+        let log = spec.log.clone();
+        let has_answered = Arc::new(AtomicBool::new(false));
         let pool = Arc::new(PoolState {
             spec,
             jobs: Mutex::new(waiting),
             again: jobs.downgrade(),
             ids: AtomicU64::new(1),
             processes: AtomicUsize::new(0),
-            has_answered: AtomicBool::new(false),
+            has_answered: has_answered.clone(),
             failed_starts: AtomicU32::new(0),
             silent_starts: AtomicU32::new(0),
             given_up: give_up,
@@ -148,7 +167,22 @@ impl ProgramPool {
         for _ in 0..slots {
             tokio::spawn(serve(pool.clone()));
         }
-        Self { jobs, given_up }
+        Self {
+            jobs,
+            given_up,
+            has_answered,
+            log,
+        }
+    }
+
+    /// Returns the end of the program's stderr, as an addition to a message.
+    pub(crate) fn end_of_log(&self) -> String {
+        end_of_log(self.log.as_deref())
+    }
+
+    /// Notes that the program responded before the run was resumed.
+    pub(crate) fn mark_working(&self) {
+        self.has_answered.store(true, Ordering::Relaxed);
     }
 
     /// Requests a reward. This waits for a free process, and then for at most the program's
@@ -219,8 +253,8 @@ async fn serve(pool: Arc<PoolState>) {
                 }
             }
             Err(error) => {
-                pool.failed_start(&format!("can't be started: {error}"));
-                sleep(BACK_OFF).await;
+                let reason = format!("can't be started: {error}");
+                pool.failed_without_job(reason).await;
             }
         }
     }
@@ -237,8 +271,7 @@ async fn work(mut process: Process, pool: &PoolState) -> ControlFlow<()> {
                 let reason = format!("exited ({how})");
                 tracing::debug!(program = %pool.spec.name, "{reason}");
                 if !process.answered {
-                    pool.failed_start(&reason);
-                    sleep(BACK_OFF).await;
+                    pool.failed_without_job(reason).await;
                 }
                 break;
             }
@@ -262,7 +295,6 @@ async fn work(mut process: Process, pool: &PoolState) -> ControlFlow<()> {
         let failure = match asked {
             Some(Ok(answer)) => {
                 pool.has_answered.store(true, Ordering::Relaxed);
-                pool.failed_starts.store(0, Ordering::Relaxed);
                 let _ = job.reply.send(answer);
                 continue;
             }
@@ -298,13 +330,32 @@ impl PoolState {
             let _ = jobs.send(job);
         } else {
             let reason = format!("the program {}", failure.unwrap_or_default());
-            let unscored = ProgramResponse::from(RewardScore::Unscored(reason));
-            let _ = job.reply.send(vec![unscored; job.batch.unwrap_or(1)]);
+            let response = ProgramResponse::failure(reason);
+            let _ = job.reply.send(vec![response; job.batch.unwrap_or(1)]);
         }
     }
 
+    /// Handles a process that ended before it took a job. A waiting job fails in its place, because
+    /// it would wait forever for a program that no longer starts.
+    async fn failed_without_job(&self, reason: String) {
+        self.failed_start(&reason);
+        let job = self
+            .jobs
+            .try_lock()
+            .ok()
+            .and_then(|mut jobs| jobs.try_recv().ok());
+        if let Some(job) = job {
+            self.failed(job, Some(reason));
+        }
+        sleep(BACK_OFF).await;
+    }
+
     /// Counts a process that exited or sent an invalid response before its first valid one.
+    /// Once the program is known to work, the request is the more likely cause.
     fn failed_start(&self, reason: &str) {
+        if self.has_answered.load(Ordering::Relaxed) {
+            return;
+        }
         let failures = self.failed_starts.fetch_add(1, Ordering::Relaxed) + 1;
         if failures >= MAX_FAILED_STARTS {
             self.give_up(&format!(
@@ -344,10 +395,7 @@ impl PoolState {
                 folder.display()
             ),
         };
-        if let Some(log) = &self.spec.log {
-            let end = last_lines(log);
-            text += &format!("\nThe end of {}:\n{end}", log.display());
-        }
+        text += &end_of_log(self.spec.log.as_deref());
         self.given_up.send_replace(Some(ProgramFailed(text)));
     }
 }
@@ -431,7 +479,7 @@ impl Process {
         let stdin = self.stdin.as_mut().ok_or("has no standard input")?;
         stdin.write_all(line.as_bytes()).await.map_err(died)?;
         loop {
-            let line = self.read_line().await?;
+            let line = self.read_line(response_limit(batch)).await?;
             // Duplicate responses to earlier requests are skipped.
             if let Some(answer) = parse_response(&line, id, batch)? {
                 self.answered = true;
@@ -446,17 +494,15 @@ impl Process {
         matches!(ended, Ok(Ok(status)) if status.success())
     }
 
-    async fn read_line(&mut self) -> Result<Vec<u8>, String> {
+    async fn read_line(&mut self, max_bytes: usize) -> Result<Vec<u8>, String> {
         let mut line = Vec::new();
-        let mut limited = (&mut self.stdout).take(MAX_RESPONSE_BYTES as u64 + 1);
+        let mut limited = (&mut self.stdout).take(max_bytes as u64 + 1);
         let read = limited.read_until(b'\n', &mut line).await;
         read.map_err(|error| format!("can't be read: {error}"))?;
         if line.pop_if(|last| *last == b'\n').is_some() {
             Ok(line)
-        } else if line.len() > MAX_RESPONSE_BYTES {
-            Err(format!(
-                "responded with more than {MAX_RESPONSE_BYTES} bytes"
-            ))
+        } else if line.len() > max_bytes {
+            Err(format!("responded with more than {max_bytes} bytes"))
         } else {
             Err("exited before responding".to_owned())
         }
@@ -478,78 +524,15 @@ impl Drop for Process {
     }
 }
 
-/// Parses a response. Returns `None` if it belongs to an earlier request, and an error that
-/// describes the defect if it is invalid. `batch` is the number of completions in a request for a
-/// whole step.
-fn parse_response(
-    line: &[u8],
-    id: u64,
-    batch: Option<usize>,
-) -> Result<Option<Vec<ProgramResponse>>, String> {
-    let text = String::from_utf8_lossy(line);
-    let start: String = text.chars().take(100).collect();
-    let wrong = |what: &str| Err(format!("{what}: {start:?}"));
-    let Ok(answer) = object(&text) else {
-        return wrong("responded with a line that is not a JSON object");
-    };
-    let found = answer.get("id").and_then(Value::as_u64);
-    if found.is_some_and(|found| found < id) {
-        return Ok(None);
+fn end_of_log(log: Option<&Path>) -> String {
+    match log.map(|log| (log.display(), last_lines(log))) {
+        Some((log, end)) if !end.is_empty() => format!("\nThe end of {log}:\n{end}"),
+        _ => String::new(),
     }
-    if found != Some(id) {
-        return wrong(&format!("responded without the id of the request ({id})"));
-    }
-    let reason = answer.get("reason").and_then(Value::as_str);
-    let reason: Option<String> = reason.map(|reason| reason.chars().take(1000).collect());
-    let score = |reward: &Value| parse_score(reward, reason.as_deref());
-    if let Some(count) = batch {
-        let rewards = answer.get("rewards").and_then(Value::as_array);
-        let rewards = rewards.filter(|rewards| rewards.len() == count);
-        let response = |(at, reward): (usize, &Value)| {
-            Some(ProgramResponse {
-                metrics: parse_metrics(answer.get("metrics").and_then(|each| each.get(at))),
-                ..score(reward)?.into()
-            })
-        };
-        return match rewards.and_then(|rewards| rewards.iter().enumerate().map(response).collect())
-        {
-            Some(responses) => Ok(Some(responses)),
-            None => wrong(&format!(
-                "responded without \"rewards\", a list of {count} numbers or nulls"
-            )),
-        };
-    }
-    let Some(verdict) = answer.get("reward").and_then(score) else {
-        return wrong("responded without a number, true, false or null as its reward");
-    };
-    Ok(Some(vec![ProgramResponse {
-        verdict,
-        reason,
-        metrics: parse_metrics(answer.get("metrics")),
-    }]))
 }
 
-/// Reads the numbers in an object of metrics.
-fn parse_metrics(metrics: Option<&Value>) -> Vec<(String, f64)> {
-    let metrics = metrics.and_then(Value::as_object).into_iter().flatten();
-    let numbers = metrics.filter_map(|(name, value)| Some((name.clone(), finite_number(value)?)));
-    numbers.take(MAX_METRICS).collect()
-}
-
-/// Reads one reward. `reason` is the program's explanation for a null.
-fn parse_score(reward: &Value, reason: Option<&str>) -> Option<RewardScore> {
-    // NaN is also parsed as null.
-    if reward.is_null() {
-        let reason = reason.unwrap_or("its program gives no reason");
-        return Some(RewardScore::Unscored(reason.to_owned()));
-    }
-    finite_number(reward).map(RewardScore::Scored)
-}
-
-/// Reads a finite number, with `true` as 1 and `false` as 0.
-fn finite_number(value: &Value) -> Option<f64> {
-    let found = value.as_bool().map(f64::from).or_else(|| number(value));
-    found.filter(|found| found.is_finite())
+fn response_limit(batch: Option<usize>) -> usize {
+    MAX_RESPONSE_BYTES + BYTES_PER_COMPLETION * batch.unwrap_or(0)
 }
 
 #[cfg(test)]

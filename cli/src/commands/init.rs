@@ -55,7 +55,7 @@ pub(crate) struct Args {
     /// document [default: derived from the answers]
     #[arg(long, value_name = "TASK", value_parser = task_name)]
     task: Option<TaskName>,
-    /// Python file whose compute_score function is the reward for GRPO, as in verl. If the file
+    /// Python file with the reward for GRPO: compute_score as in verl, or functions as in TRL. If the file
     /// doesn't exist, a placeholder is written
     #[arg(long, value_name = "FILE", conflicts_with_all = ["task", "tools"])]
     reward: Option<String>,

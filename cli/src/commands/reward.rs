@@ -1,7 +1,7 @@
 //! `tina reward`: scores completions from standard input with a config's rewards.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     io::{BufRead as _, Write as _},
     path::PathBuf,
 };
@@ -82,6 +82,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         .map(|(input, &group)| input.to_score(group, reasoning))
         .collect();
     let mut judged = scorer.score_all(&views).await?;
+    check_for_broken_reward(&judged)?;
     let mut members = BTreeMap::<usize, Vec<_>>::new();
     for ((group, input), rewards) in group_of.into_iter().zip(&completions).zip(&mut judged) {
         members.entry(group).or_default().push((input, rewards));
@@ -104,6 +105,23 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         writeln!(out, "{}", reply(&scorer, rewards))?;
     }
     Ok(())
+}
+
+/// Fails if a reward has errors and no score at all, as a run would.
+fn check_for_broken_reward(completions: &[Vec<RewardValue>]) -> Result<(), String> {
+    let values = || completions.iter().flatten();
+    let working: HashSet<&str> = values()
+        .filter(|reward| reward.value.is_some())
+        .map(|reward| &*reward.name)
+        .collect();
+    match values().find(|reward| reward.is_error && !working.contains(&*reward.name)) {
+        Some(broken) => Err(format!(
+            "reward {:?} has not scored any completion: {}",
+            broken.name,
+            broken.reason.as_deref().unwrap_or_default()
+        )),
+        None => Ok(()),
+    }
 }
 
 /// A completion parsed from one input line.

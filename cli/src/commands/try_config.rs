@@ -11,7 +11,7 @@ use tina_coordinator::{
 };
 use tina_detect::instruction::capitalized;
 use tina_reward::calls::display_reference;
-use tina_run_state::{Completion, questions, statistics::Estimate};
+use tina_run_state::{Completion, RewardValue, questions, statistics::Estimate};
 
 use crate::{Failure, run, shutdown::Stopped};
 
@@ -52,7 +52,17 @@ struct TrialReport {
     trial: Trial,
     /// Each reward's mean over the completions that it scored, before weighting.
     mean_rewards: BTreeMap<String, f64>,
+    /// The means of the further numbers that rewards returned, as `reward/metric`.
+    mean_metrics: BTreeMap<String, f64>,
+    /// The completions that each reward couldn't score, if there are any.
+    unscored: BTreeMap<String, Unscored>,
     answers: Vec<ShownCompletion>,
+}
+
+#[derive(Debug, Serialize)]
+struct Unscored {
+    completions: usize,
+    first_reason: String,
 }
 
 /// A completion that is shown to the user as a sample.
@@ -66,6 +76,10 @@ struct ShownCompletion {
     readable: bool,
     /// The value of each reward that applies, before weighting, or `None` if it gave no score.
     rewards: BTreeMap<String, Option<f64>>,
+    /// Each reward's explanation of its value, or of why it has none.
+    reasons: BTreeMap<String, String>,
+    metrics: BTreeMap<String, f64>,
+    judged: bool,
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
@@ -93,7 +107,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     };
     let report = TrialReport {
         problems: trial.problems.len(),
-        mean_rewards: mean_rewards(&trial),
+        mean_rewards: means(values(&trial).filter_map(named_value)),
+        mean_metrics: means(values(&trial).flat_map(RewardValue::named_metrics)),
+        unscored: unscored(&trial),
         answers: answers(&trial),
         trial,
     };
@@ -113,18 +129,64 @@ fn rewards(completion: &Completion) -> BTreeMap<String, Option<f64>> {
         .collect()
 }
 
-fn mean_rewards(trial: &Trial) -> BTreeMap<String, f64> {
-    let mut values: BTreeMap<String, Vec<f64>> = BTreeMap::new();
-    for answer in trial.problems.iter().flat_map(|example| &example.answers) {
-        for (name, value) in rewards(&answer.completion) {
-            if let Some(value) = value {
-                values.entry(name).or_default().push(value);
-            }
-        }
+fn reasons(completion: &Completion) -> BTreeMap<String, String> {
+    let rewards = completion.rewards.iter();
+    rewards
+        .filter_map(|reward| Some((reward.name.to_string(), reward.reason.clone()?)))
+        .collect()
+}
+
+fn metrics(completion: &Completion) -> BTreeMap<String, f64> {
+    let rewards = completion.rewards.iter();
+    rewards.flat_map(RewardValue::named_metrics).collect()
+}
+
+/// Iterates over the rewards of all completions, except those for other examples.
+fn values(trial: &Trial) -> impl Iterator<Item = &RewardValue> {
+    let answers = trial.problems.iter().flat_map(|example| &example.answers);
+    let rewards = answers.flat_map(|answer| &answer.completion.rewards);
+    rewards.filter(|reward| !reward.is_inapplicable)
+}
+
+fn named_value(reward: &RewardValue) -> Option<(String, f64)> {
+    Some((reward.name.to_string(), reward.value?))
+}
+
+fn means(numbers: impl Iterator<Item = (String, f64)>) -> BTreeMap<String, f64> {
+    let mut by_name: BTreeMap<String, Vec<f64>> = BTreeMap::new();
+    for (name, number) in numbers {
+        by_name.entry(name).or_default().push(number);
     }
     let mean = |own: &[f64]| own.iter().sum::<f64>() / own.len() as f64;
-    let values = values.into_iter();
-    values.map(|(name, own)| (name, mean(&own))).collect()
+    let by_name = by_name.into_iter();
+    by_name.map(|(name, own)| (name, mean(&own))).collect()
+}
+
+fn unscored(trial: &Trial) -> BTreeMap<String, Unscored> {
+    let mut by_name = BTreeMap::new();
+    for reward in values(trial) {
+        if let (None, Some(reason)) = (reward.value, &reward.reason) {
+            let entry = by_name.entry(reward.name.to_string());
+            let unscored = entry.or_insert_with(|| Unscored {
+                completions: 0,
+                first_reason: reason.clone(),
+            });
+            unscored.completions += 1;
+        }
+    }
+    by_name
+}
+
+fn number_list(numbers: &BTreeMap<String, f64>) -> String {
+    let numbers = numbers.iter();
+    let texts: Vec<String> = numbers
+        .map(|(name, number)| reward_text(name, Some(*number)))
+        .collect();
+    texts.join(", ")
+}
+
+fn one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 fn reward_text(name: &str, value: Option<f64>) -> String {
@@ -157,6 +219,9 @@ fn answers(trial: &Trial) -> Vec<ShownCompletion> {
                 truncated: answer.completion.is_truncated(),
                 readable: answer.readable,
                 rewards: rewards(&answer.completion),
+                reasons: reasons(&answer.completion),
+                metrics: metrics(&answer.completion),
+                judged: answer.completion.judged,
             });
         }
     };
@@ -201,11 +266,14 @@ fn text(report: &TrialReport, args: &Args) -> String {
         text += "Training would use none of these examples: data.pass_rate filters them out\n";
     }
     if !report.mean_rewards.is_empty() {
-        let means = report.mean_rewards.iter();
-        let means: Vec<String> = means
-            .map(|(name, mean)| reward_text(name, Some(*mean)))
-            .collect();
-        text += &format!("Mean reward: {}\n", means.join(", "));
+        text += &format!("Mean reward: {}\n", number_list(&report.mean_rewards));
+    }
+    if !report.mean_metrics.is_empty() {
+        text += &format!("Mean metrics: {}\n", number_list(&report.mean_metrics));
+    }
+    for (name, unscored) in &report.unscored {
+        let (count, reason) = (unscored.completions, one_line(&unscored.first_reason));
+        text += &format!("Unscored by {name}: {count} completions. The first: {reason}\n");
     }
     for shown in &report.answers {
         text += &format!("\n{shown}\n");
@@ -259,11 +327,11 @@ impl std::fmt::Display for ShownCompletion {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let verdict = match (self.correct, self.truncated, self.readable) {
             (true, ..) => "correct",
+            _ if !self.judged => "unscored",
             (_, true, _) => "truncated",
             (.., false) => "unparsable",
             _ => "incorrect",
         };
-        let one_line = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
         let question = one_line(&self.question);
         let start = question.char_indices().rev().nth(QUESTION);
         let question = match start {
@@ -283,6 +351,12 @@ impl std::fmt::Display for ShownCompletion {
                 .map(|(name, value)| reward_text(name, *value))
                 .collect();
             write!(f, "\n  reward: {}", rewards.join(", "))?;
+        }
+        for (name, reason) in &self.reasons {
+            write!(f, "\n  reason ({name}): {}", one_line(reason))?;
+        }
+        if !self.metrics.is_empty() {
+            write!(f, "\n  metrics: {}", number_list(&self.metrics))?;
         }
         if self.correct || right.is_empty() {
             return Ok(());

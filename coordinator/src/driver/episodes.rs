@@ -110,6 +110,24 @@ impl Episodes {
         generation == self.generation
     }
 
+    fn environment(&self) -> Option<&Environment> {
+        match &self.player {
+            Player::Environment(environment) => Some(environment),
+            Player::Caller(_) => None,
+        }
+    }
+
+    /// Notes that the environment gave a score before the run was resumed.
+    pub(super) fn mark_working(&self) {
+        if let Some(environment) = self.environment() {
+            environment.mark_working();
+        }
+    }
+
+    pub(super) fn end_of_log(&self) -> Option<String> {
+        self.environment().map(Environment::end_of_log)
+    }
+
     pub(super) fn abort_all(&mut self) {
         self.generation += 1;
         self.calls.clear();
@@ -187,19 +205,14 @@ impl Episodes {
         Some(event)
     }
 
-    pub(super) fn played(
-        &mut self,
-        generation: u64,
-        completion: Completion,
-        reporter: &Reporter,
-    ) -> Option<Event> {
-        if !self.is_current(generation) {
-            return None;
-        }
+    /// Forgets an episode whose reward is final, and its model calls.
+    pub(super) fn finish(&mut self, completion: &Completion, reporter: &Reporter) {
         let id = completion.id();
         self.playing.remove(&id);
         self.calls.retain(|call, _| episode_of(*call) != id);
-        let mut rewards = completion.rewards.iter();
+
+        // The first error has been reported already.
+        let mut rewards = completion.rewards.iter().filter(|reward| !reward.is_error);
         let reason = rewards.find_map(|reward| reward.reason.as_ref());
         if !completion.judged
             && !self.reported_unscored
@@ -212,7 +225,6 @@ impl Episodes {
             );
             reporter.send(RunEvent::Note(text));
         }
-        Some(Event::Scored(Arc::new(completion)))
     }
 
     /// Builds the sampling requests for the model calls that were assigned to a worker. Each call
@@ -295,9 +307,11 @@ fn to_completion(played: FinishedEpisode, tokenizer: &Tokenizer) -> Result<Compl
     completion.judged = reward.is_some();
     completion.reward = reward.unwrap_or_default();
     completion.correct = reward.is_some_and(|reward| reward >= 1.0);
-    completion.rewards = std::iter::once(reward_value(ENVIRONMENT_REWARD, reward, reason))
-        .chain(metrics)
-        .collect();
+    let own = RewardValue {
+        is_error: played.response.is_error,
+        ..reward_value(ENVIRONMENT_REWARD, reward, reason)
+    };
+    completion.rewards = std::iter::once(own).chain(metrics).collect();
     Ok(completion)
 }
 

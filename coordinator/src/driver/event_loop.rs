@@ -3,7 +3,7 @@
 //! 1. It waits for the next event: a stop request, a process exit, a timer tick, the result of a
 //!    background task, or a message from a worker or the learner.
 //! 2. It passes the event to the scheduler and executes the returned commands (`execute`).
-//! 3. It starts scoring, and reports the run's status.
+//! 3. It starts scoring (`scoring`), and reports the run's status.
 //!
 //! If a Python script drives the run, `pacing` handles its commands. `ending` handles those of an
 //! operator, and knows why the run ends. `replay` sends recorded steps to the learner again.
@@ -15,6 +15,7 @@ mod ending;
 mod execute;
 mod pacing;
 mod replay;
+mod scoring;
 
 use std::{collections::VecDeque, mem::take, sync::Arc, time::Duration};
 
@@ -23,7 +24,7 @@ use tina_data::{PromptFrame, SftSchedule};
 use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
 use tina_run_state::{
-    Completion, EndReason, Version,
+    Completion, EndReason, RoundId, Version,
     adapters::AdapterChange,
     folder::RunFolder,
     improvement::current_improvement,
@@ -58,7 +59,7 @@ use crate::{
     caller::{Caller, CallerCommand},
     environment::ModelCall,
     program_files::ProgramDigests,
-    scoring::Scorer,
+    scoring::{Controls, Failure, FailureTracker, RetryPolicy, Scorer},
     services::{Inbound, Shared},
     supervise::ProcessExit,
 };
@@ -73,6 +74,8 @@ pub(super) enum TaskResult {
     /// Completions that have been scored, and the time spent on decoding them and computing the
     /// built-in rewards.
     Scored(Vec<Completion>, Duration),
+    /// The controls of the rewards that a round is waiting for have been scored again.
+    Probed(RoundId, Result<(), Failure>),
     /// Completions that have been committed to the journal (the run's database), and the time that
     /// the write took.
     Recorded(Vec<Arc<Completion>>, Duration),
@@ -121,6 +124,9 @@ pub(super) struct EventLoop {
     /// The program that requests each step, if there is one.
     caller: Option<Caller>,
     scorer: Scorer,
+    retry_policies: Vec<RetryPolicy>,
+    failures: FailureTracker,
+    controls: Controls,
     tokenizer: Arc<Tokenizer>,
     unscored: Vec<Completion>,
     /// The step that the learner is training and its groups, including their group-level rewards.
@@ -189,6 +195,9 @@ impl EventLoop {
             episodes,
             caller: prepared.caller,
             scorer: scorer.clone(),
+            retry_policies: Vec::new(),
+            failures: FailureTracker::default(),
+            controls: Controls::default(),
             in_training: (0, Vec::new()),
             tokenizer: Arc::new(prepared.text.tokenizer),
             unscored: Vec::new(),
@@ -238,6 +247,20 @@ impl EventLoop {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut watched = true;
+        // The loop still has to see a request to stop, so this waits on a copy of the receiver.
+        let mut stop_requests = shutdown.clone();
+        tokio::select! {
+            biased;
+            prepared = self.prepare_scoring() => {
+                if let Err(error) = prepared {
+                    self.fail(error.to_string());
+                }
+            }
+            Ok(requests) = stop_requests.wait_for(StopRequests::is_immediate) => {
+                self.interrupt(requests.first_cause());
+            }
+        }
+
         if self.has_stopped_improving() {
             self.scheduler.end_here();
         }
@@ -347,10 +370,9 @@ impl EventLoop {
         match result {
             TaskResult::Scored(all, took) => {
                 self.reporter.add_work(took);
-                for scored in all {
-                    self.handle(Event::Scored(Arc::new(scored)));
-                }
+                self.scored(all);
             }
+            TaskResult::Probed(round, result) => self.probed(round, result),
             TaskResult::Recorded(samples, took) => {
                 self.reporter.add_work(took);
                 if !samples.is_empty() {
@@ -363,9 +385,9 @@ impl EventLoop {
                 }
             }
             TaskResult::Played(generation, completion) => {
-                if let Some(episodes) = &mut self.episodes {
-                    let scored = episodes.played(generation, completion, &self.reporter);
-                    self.pending.extend(scored);
+                let episodes = self.episodes.as_ref();
+                if episodes.is_some_and(|episodes| episodes.is_current(generation)) {
+                    self.scored(vec![completion]);
                 }
             }
             TaskResult::RolledOut(rollout) => self.finish_rollout(rollout),

@@ -31,6 +31,13 @@ pub(super) struct Prompts {
     write: Box<dyn Fn(Vec<PromptRow>) + Send>,
 }
 
+fn planned(data: &Dataset, round: RoundId, eval_problems: usize) -> Vec<Arc<Prompt>> {
+    match round.purpose() {
+        Purpose::Train => data.prompts_of_step(round.step()),
+        Purpose::Eval => data.held_out(eval_problems),
+    }
+}
+
 impl Prompts {
     pub(super) fn new(
         config: &RunConfig,
@@ -75,16 +82,18 @@ impl Prompts {
         self.rounds.split_off(&RoundId::eval(step));
     }
 
+    /// Returns the prompts that a round starts with, without writing them to the journal.
+    pub(super) fn planned(&self, round: RoundId) -> Vec<Arc<Prompt>> {
+        planned(&self.data, round, self.eval_problems)
+    }
+
     /// Returns the prompt of a group. The first lookup for a training step or evaluation writes all
     /// of its prompts to the run's database.
     pub(super) fn get(&mut self, group: GroupId) -> Option<Arc<Prompt>> {
         let id = group.round();
         let number = group.number();
         let round = self.rounds.entry(id).or_insert_with(|| {
-            let first = match id.purpose() {
-                Purpose::Train => self.data.prompts_of_step(id.step()),
-                Purpose::Eval => self.data.held_out(self.eval_problems),
-            };
+            let first = planned(&self.data, id, self.eval_problems);
             let rows = first
                 .iter()
                 .zip(0..)

@@ -130,6 +130,14 @@ impl Environment {
         })
     }
 
+    pub(crate) fn mark_working(&self) {
+        self.programs.mark_working();
+    }
+
+    pub(crate) fn end_of_log(&self) -> String {
+        self.programs.end_of_log()
+    }
+
     pub(crate) fn tokenizer(&self) -> &Tokenizer {
         &self.model.format.text.tokenizer
     }

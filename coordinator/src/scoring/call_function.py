@@ -1,40 +1,110 @@
-"""A reward program that calls a function with the signature of verl's `compute_score`.
+"""A reward program that calls a Python function with the signature of verl or of TRL.
 
-Its one argument is JSON with the keys of a `python` reward.
+Its one argument is JSON with the keys of a `python` reward. Apart from the requests of any reward program, it answers
+`{"describe": true}` with the metric `takes_batch`.
 """
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import importlib.util
 import inspect
 import json
 import math
 import os
+import re
 import sys
 import traceback
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from types import ModuleType, SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    Json = dict[str, Any]
+
+VERL_ARGUMENTS = ("data_source", "solution_str", "ground_truth", "extra_info")
+FAILURES = (Exception, SystemExit, asyncio.CancelledError)
+# This is how a TRL function reads a conversational completion: `completion[0]["content"]`.
+READS_MESSAGES = re.compile(r"""\[(0|-1)\]\s*(\[|\.get\()\s*["']content["']""")
 
 
-def load_function(path: Path, name: str) -> Callable[..., Any]:
-    # The file may import its neighbours, and the packages of the folder in which Tina was started.
-    sys.path[:0] = [str(path.resolve().parent), os.getcwd()]
-    spec = importlib.util.spec_from_file_location("custom_module", path)
+class ConfigError(Exception):
+    """The reward's keys don't suit the file, so a traceback wouldn't help."""
+
+
+def load_module(path: Path) -> ModuleType:
+    """Imports the file under a name by which pickle and child processes find it again.
+
+    It can import its neighbours, its own package, and the packages of the working directory.
+    """
+    package_depth = next(at for at, folder in enumerate(path.parents) if not (folder / "__init__.py").exists())
+    sys.path.insert(0, os.getcwd())
+    sys.path.append(str(path.parents[package_depth]))
+
+    tree = ast.parse(path.read_bytes(), str(path))
+    depth = max((node.level for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)), default=0)
+    if depth > 0 and path.stem != "__init__":
+        # Relative imports need the packages around the file.
+        sys.path.append(str(path.parent))
+        return importlib.import_module(importable_name(path, max(depth, package_depth)))
+    if path.stem == "__init__" or is_name_taken(path):
+        # A file such as verl's `math.py` must not hide the module of the same name.
+        sys.path.append(str(path.parent))
+        return run_file(path, importable_name(path, max(depth, 1)))
+    sys.path.insert(0, str(path.parent))
+    return run_file(path, importable_name(path, 0))
+
+
+def importable_name(path: Path, depth: int) -> str:
+    """Names the file together with `depth` of its folders, and puts the folder above those on the search path."""
+    root = path.parents[min(depth, len(path.parents) - 1)]
+    sys.path.append(str(root))
+    parts = [part.replace(".", "_") for part in path.relative_to(root).with_suffix("").parts]
+    return ".".join(part for part in parts if part != "__init__")
+
+
+def run_file(path: Path, name: str) -> ModuleType:
+    """Imports a file without the packages around it, which may need a whole training framework."""
+    spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None:
-        sys.exit(f"{path} is not a Python file")
+        raise ConfigError("it is not a Python file")
     module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module
+    sys.modules[name] = module
     spec.loader.exec_module(module)
+    return module
+
+
+def is_name_taken(path: Path) -> bool:
+    """Whether importing the file's name gives another module, of the standard library or of a package."""
+    if not path.stem.isidentifier():
+        return False
+    spec = importlib.util.find_spec(path.stem)
+    return spec is not None and spec.origin is not None and Path(spec.origin).resolve() != path
+
+
+def find_function(module: ModuleType, name: str) -> Callable[..., Any]:
     function: Callable[..., Any] | None = getattr(module, name, None)
     if function is None:
-        names = [own for own, value in vars(module).items() if inspect.isfunction(value)]
-        sys.exit(f"{path} has no function {name}; set the reward's `function` to one of: {', '.join(names)}")
+        names = [
+            own for own, value in vars(module).items() if inspect.isfunction(value) and value.__module__ == module.__name__
+        ]
+        raise ConfigError(f"it has no function {name}; set the reward's `function` to one of: {', '.join(names)}")
     return function
 
 
-def arguments_of(request: dict[str, Any], with_prompt: bool) -> dict[str, Any]:
+def parsed(value: Any) -> Any:
+    """Parses a list or an object that the dataset stores as JSON text, as a CSV file must."""
+    if not isinstance(value, str) or not value.startswith(("{", "[{")):
+        return value
+    try:
+        return json.loads(value)
+    except ValueError:
+        return value
+
+
+def verl_arguments(request: Json, *, with_prompt: bool) -> Json:
     row = request["row"] or {}
     arguments = {
         "data_source": row.get("data_source"),
@@ -42,67 +112,237 @@ def arguments_of(request: dict[str, Any], with_prompt: bool) -> dict[str, Any]:
         "ground_truth": request["gold"],
         "extra_info": row,
     }
-    reward_model = row.get("reward_model")
-    if isinstance(reward_model, str) and reward_model.startswith("{"):
-        reward_model = json.loads(reward_model)
+    reward_model = parsed(row.get("reward_model"))
     if isinstance(reward_model, dict) and "ground_truth" in reward_model:
         arguments["ground_truth"] = reward_model["ground_truth"]
         arguments["extra_info"] = row.get("extra_info") or {}
     return arguments
 
 
-def call(function: Callable[..., Any], arguments: dict[str, Any], kwargs: dict[str, Any]) -> Any:
-    """Passes the arguments that the function has, because those for one task often take only two."""
-    parameters = inspect.signature(function).parameters
-    if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
-        arguments = {name: value for name, value in arguments.items() if name in parameters}
-    result = function(**arguments, **kwargs)
-    return asyncio.run(result) if inspect.iscoroutine(result) else result
-
-
 def finite_number(value: Any) -> float | None:
     """Converts Python's, NumPy's and PyTorch's scalars. A string is no metric, even if it has digits."""
     try:
         return float(value) if math.isfinite(value) else None
-    except (TypeError, ValueError, OverflowError):
+    except (TypeError, ValueError, OverflowError, RuntimeError):
         return None
 
 
-def response_to(result: Any) -> dict[str, Any]:
-    metrics = {}
+def printable(text: str) -> str:
+    """Replaces lone surrogates, which aren't valid in JSON."""
+    return text.encode(errors="replace").decode()
+
+
+def response_to(result: Any) -> Json:
+    """Converts what the function returned for one completion. Numbers are metrics, and texts are the reason."""
+    details: Json = {}
     if isinstance(result, dict):
         if "score" not in result:
             raise ValueError(f'the function returned a dict without "score": {result!r}')
-        metrics = {str(name): finite_number(value) for name, value in result.items() if name != "score"}
+        details = {str(name): value for name, value in result.items() if name != "score"}
         result = result["score"]
     elif isinstance(result, (tuple, list)):
+        second = result[1] if len(result) > 1 else None
+        details = second if isinstance(second, dict) else {"reason": second}
         result = result[0]
-    if result is None or not math.isfinite(result):
-        return {"reward": None, "reason": f"the function returned {result}"}
-    return {"reward": float(result), "metrics": metrics}
+
+    texts = [f"{name}: {value}" for name, value in details.items() if name != "reason" and isinstance(value, str)]
+    if details.get("reason") is not None:
+        texts.insert(0, str(details["reason"]))
+    metrics = {str(name): finite_number(value) for name, value in details.items()}
+    try:
+        reward = float(result) if result is not None and math.isfinite(result) else None
+    except TypeError:
+        raise TypeError(f"the function must return a number, but returned {result!r}") from None
+    if reward is None and not texts:
+        texts = [f"the function returned {result}"]
+    return {"reward": reward, "reason": printable("; ".join(texts))[:1000] or None, "metrics": metrics}
+
+
+class RewardFunction:
+    def __init__(self, path: Path, keys: Json) -> None:
+        self.keys = keys
+        # Semaphores and connections belong to one event loop, so all calls share it.
+        self.loop = asyncio.new_event_loop()
+        asyncio.set_event_loop(self.loop)
+        self.function = find_function(load_module(path), keys["function"])
+        self.parameters = inspect.signature(self.function).parameters
+        self.is_trl = "completions" in self.parameters
+        self.takes_batch = self.is_trl or "solution_strs" in self.parameters
+        self.reads_messages = READS_MESSAGES.search(path.read_text(errors="replace")) is not None
+        self.check_signature()
+
+    def check_signature(self) -> None:
+        """Fails if no request could supply the function's arguments. Those of a TRL function depend on the dataset."""
+        if self.takes_batch:
+            return
+        name = self.keys["function"]
+        if self.keys["per"] == "step":
+            raise ConfigError(f'{name} scores one completion at a time; remove per = "step"')
+
+        known = {*VERL_ARGUMENTS, self.solution_parameter(), *self.keys["kwargs"]}
+        unknown = [
+            own
+            for own, parameter in self.parameters.items()
+            if own not in known
+            and parameter.default is parameter.empty
+            and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        ]
+        if unknown:
+            raise ConfigError(
+                f"{name} needs {', '.join(unknown)}, which Tina doesn't pass. Use the arguments of verl"
+                f" ({', '.join(VERL_ARGUMENTS)}) or of TRL (completions, **kwargs), or set the reward's `kwargs`"
+            )
+
+    def solution_parameter(self) -> str:
+        """verl calls its scorers for one task by position, so they may name the completion freely."""
+        names = list(self.parameters)
+        if names[1:2] == ["ground_truth"] and names[0] not in VERL_ARGUMENTS and "solution_str" not in names:
+            return names[0]
+        return "solution_str"
+
+    def call(self, arguments: Json) -> Any:
+        """Passes the arguments that the function has, because those for one task often take only two."""
+        if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in self.parameters.values()):
+            arguments = {name: value for name, value in arguments.items() if name in self.parameters}
+        # A function that calls `asyncio.run` itself leaves the thread without an event loop.
+        asyncio.set_event_loop(self.loop)
+        result = self.function(**{**arguments, **self.keys["kwargs"]})
+        return self.loop.run_until_complete(result) if inspect.isawaitable(result) else result
+
+    def score_one(self, request: Json) -> Json:
+        arguments = verl_arguments(request, with_prompt=self.keys["with_prompt"])
+        arguments[self.solution_parameter()] = arguments.pop("solution_str")
+        return response_to(self.call(arguments))
+
+    def score_batch(self, requests: list[Json]) -> list[Json]:
+        extras: list[Json] = [{} for _ in requests]
+        if self.is_trl:
+            arguments = self.trl_arguments(requests, extras)
+        else:
+            rows = [verl_arguments(request, with_prompt=self.keys["with_prompt"]) for request in requests]
+            arguments = {f"{name}s": [row[name] for row in rows] for name in VERL_ARGUMENTS}
+
+        results = self.call(arguments)
+        if isinstance(results, (str, dict)) or not hasattr(results, "__iter__"):
+            raise TypeError(f"the function must return a list with a reward for each completion, not {results!r}")
+        responses = [response_to(result) for result in results]
+        if len(responses) != len(requests):
+            raise ValueError(f"the function returned {len(responses)} rewards for {len(requests)} completions")
+
+        for at, response in enumerate(responses):
+            logged = response_to({**extras[at], "score": 0})
+            response["metrics"].update(logged["metrics"])
+            response["reason"] = "; ".join(filter(None, [response["reason"], logged["reason"]])) or None
+        return responses
+
+    def trl_arguments(self, requests: list[Json], extras: list[Json]) -> Json:
+        """Builds the arguments of TRL's `GRPOTrainer`. What the function logs is added to `extras`."""
+
+        def log_extra(column: str, values: list[Any]) -> None:
+            for at, value in enumerate(values[: len(extras)]):
+                extras[at][column] = value
+
+        def log_metric(name: str, value: float) -> None:
+            log_extra(name, [value] * len(extras))
+
+        rows = [request["row"] or {} for request in requests]
+        columns = {name: [row.get(name) for row in rows] for name in {name: None for row in rows for name in row}}
+        for name in ("prompt", "completion"):
+            columns.pop(name, None)
+        pairs = [self.trl_prompt_and_completion(request) for request in requests]
+        first = requests[0]
+        steps_done = first["step"] if first["evaluation"] else first["step"] - 1
+        return {
+            **columns,
+            "prompts": [prompt for prompt, _ in pairs],
+            "completions": [completion for _, completion in pairs],
+            "completion_ids": [request.get("token_ids") for request in requests],
+            "trainer_state": SimpleNamespace(global_step=steps_done, max_steps=self.keys["steps"]),
+            "log_extra": log_extra,
+            "log_metric": log_metric,
+        }
+
+    def trl_prompt_and_completion(self, request: Json) -> tuple[Any, Any]:
+        """Returns both as text, or both as lists of messages."""
+        row = request["row"] or {}
+        prompt = parsed(row.get("prompt", row.get(self.keys["question_field"], request["prompt"])))
+        has_messages = isinstance(prompt, list)
+        is_conversational = self.keys["conversational"]
+        if is_conversational is None:
+            is_conversational = has_messages or self.reads_messages
+
+        if not is_conversational:
+            return (request["prompt"] if has_messages else prompt), request["completion"]
+        if not has_messages:
+            prompt = [{"role": "user", "content": prompt}]
+        return prompt, [{"role": "assistant", "content": request["completion"]}]
+
+    def respond(self, request: Json) -> Json:
+        if "describe" in request:
+            return {"reward": None, "metrics": {"takes_batch": self.takes_batch}}
+        if "completions" not in request:
+            return self.score_batch([request])[0] if self.takes_batch else self.score_one(request)
+        responses = self.score_batch(request["completions"])
+        return {
+            "rewards": [response["reward"] for response in responses],
+            "reasons": [response["reason"] for response in responses],
+            "metrics": [response["metrics"] for response in responses],
+        }
+
+    def hint(self, error: BaseException) -> str:
+        if self.is_trl and "string indices" in str(error):
+            return " (if the function expects completions as messages, set conversational = true)"
+        if self.is_trl and "'list'" in str(error):
+            return " (if the function expects completions as text, set conversational = false)"
+        return ""
+
+
+def report(error: BaseException, path: Path) -> str:
+    """Logs the traceback. Returns the exception's text, with the last line of the user's file that it passed."""
+    if isinstance(error, ConfigError):
+        return str(error)
+    print_traceback(error)
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(path)]
+    place = f" at {path.name}:{frames[-1].lineno}" if frames else ""
+    return printable(f"{type(error).__name__}{place}: {str(error)[:500]}")
+
+
+def print_traceback(error: BaseException) -> None:
+    """Omits the first frames, which are those of this program and of Python's import system."""
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_code.co_filename.startswith("<"):
+        frames = frames.tb_next
+    traceback.print_exception(type(error), error, frames)
 
 
 def main() -> None:
     keys = json.loads(sys.argv[1])
+    sys.argv = [keys["path"]]
     # Whatever the function or its child processes print goes to the log, and they can't read requests.
     requests = os.fdopen(os.dup(0), encoding="utf-8")
     responses = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
-    function = load_function(Path(keys["path"]), keys["function"])
-    has_worked = False
+
+    def send(request: Json, response: Json) -> None:
+        print(json.dumps({"id": request["id"], **response}), file=responses, flush=True)
+
+    path = Path(keys["path"]).resolve()
+    try:
+        function = RewardFunction(path, keys)
+    except FAILURES as error:
+        # The file may need a service that is down, so the next request gets a new process.
+        if line := requests.readline():
+            send(json.loads(line), {"error": f"{path.name} can't be loaded: {report(error, path)}"})
+        return
+
     for line in requests:
         request = json.loads(line)
         try:
-            response = response_to(call(function, arguments_of(request, keys["with_prompt"]), keys["kwargs"]))
-            has_worked = True
-        except Exception as error:
-            # A function that has never worked ends the run, which then shows the traceback.
-            if not has_worked:
-                raise
-            traceback.print_exc()
-            response = {"reward": None, "reason": f"the function raised {error!r}"}
-        print(json.dumps({"id": request["id"], **response}), file=responses, flush=True)
+            response = function.respond(request)
+        except FAILURES as error:
+            response = {"error": report(error, path) + function.hint(error)}
+        send(request, response)
 
 
 if __name__ == "__main__":

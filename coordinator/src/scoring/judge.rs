@@ -33,6 +33,8 @@ pub(super) struct JudgeScore {
     /// The score with the judge's reasoning, or the reason why the completion is unscored.
     pub(super) verdict: Result<(f64, String), String>,
     pub(super) usd: f64,
+    /// Whether a request failed, as opposed to a reply without a decision.
+    pub(super) is_error: bool,
 }
 
 /// The text of a judge's reply, or the reason why there is none.
@@ -68,6 +70,8 @@ pub(super) struct JudgeClient {
     /// Replies are cached by request, because completions of the same prompt are often identical.
     replies: Mutex<HashMap<String, Arc<OnceCell<String>>>>,
     has_answered: AtomicBool,
+    /// Whether the judge responded before the run was resumed.
+    has_worked_before: AtomicBool,
     failed_starts: AtomicU32,
     /// The total cost of all replies, in billionths of a dollar.
     nano_usd: AtomicU64,
@@ -88,6 +92,7 @@ impl JudgeClient {
             slots: Semaphore::new(config.slots as usize),
             replies: Mutex::default(),
             has_answered: AtomicBool::new(false),
+            has_worked_before: AtomicBool::new(false),
             failed_starts: AtomicU32::new(0),
             nano_usd: AtomicU64::new(0),
         }
@@ -96,6 +101,18 @@ impl JudgeClient {
     /// Returns the total cost of all requests in dollars.
     pub(super) fn usd(&self) -> f64 {
         self.nano_usd.load(Relaxed) as f64 / 1e9
+    }
+
+    pub(super) fn mark_working(&self) {
+        self.has_worked_before.store(true, Relaxed);
+    }
+
+    /// Drops the cached replies about a completion, so that scoring it again reaches the server.
+    pub(super) async fn forget(&self, task: JudgeTask<'_>, completion: &str) {
+        let mut replies = self.replies.lock().await;
+        for criterion in &self.config.criteria {
+            replies.remove(&task.question(completion, criterion));
+        }
     }
 
     /// Scores one completion as the weighted fraction of the rubric's criteria that it meets.
@@ -108,19 +125,17 @@ impl JudgeClient {
         completion: &str,
     ) -> Result<JudgeScore, ProgramFailed> {
         let criteria = &self.config.criteria;
-        let requests = criteria.iter().map(async |criterion| {
-            let (reply, usd) = self
-                .cached_reply(task.question(completion, criterion))
-                .await?;
-            Ok((reply.and_then(|reply| parse_judge_score(&reply)), usd))
-        });
+        let questions = criteria.iter().map(|one| task.question(completion, one));
+        let replies = try_join_all(questions.map(|question| self.cached_reply(question))).await?;
+        let is_error = replies.iter().any(|(reply, _)| reply.is_err());
+
         let mut met = 0.0;
         let mut usd = 0.0;
         let mut reasons = Vec::new();
         let mut failure = None;
-        for (criterion, (verdict, cost)) in criteria.iter().zip(try_join_all(requests).await?) {
+        for (criterion, (reply, cost)) in criteria.iter().zip(replies) {
             usd += cost;
-            match verdict {
+            match reply.and_then(|reply| parse_judge_score(&reply)) {
                 Ok((is_met, reason)) => {
                     met += if is_met { criterion.weight } else { 0.0 };
                     let word = if is_met { "yes" } else { "no" };
@@ -134,7 +149,11 @@ impl JudgeClient {
             Some(reason) => Err(reason),
             None => Ok((met / total_weight, reasons.join("\n"))),
         };
-        Ok(JudgeScore { verdict, usd })
+        Ok(JudgeScore {
+            verdict,
+            usd,
+            is_error,
+        })
     }
 
     /// Ranks the completions of a prompt in a single request.
@@ -147,9 +166,11 @@ impl JudgeClient {
         completions: &[&str],
     ) -> Result<Vec<JudgeScore>, ProgramFailed> {
         let ranking = Ranking::new(completions);
+        let mut is_error = false;
         let (read, usd) = match ranking.question(task, &self.config.criteria) {
             Some(question) => {
                 let (reply, usd) = self.cached_reply(question).await?;
+                is_error = reply.is_err();
                 (reply.and_then(|reply| ranking.read(&reply)), usd)
             }
             None => {
@@ -166,6 +187,7 @@ impl JudgeClient {
             scores.push(JudgeScore {
                 verdict,
                 usd: usd / completions.len() as f64,
+                is_error,
             });
         }
         Ok(scores)
@@ -209,7 +231,8 @@ impl JudgeClient {
             return Ok(reason);
         }
         let failures = self.failed_starts.fetch_add(1, Relaxed) + 1;
-        if !is_config && failures < MAX_FAILED_STARTS {
+        let may_recover = failures < MAX_FAILED_STARTS || self.has_worked_before.load(Relaxed);
+        if !is_config && may_recover {
             return Ok(reason);
         }
         Err(ProgramFailed(format!(

@@ -5,11 +5,15 @@
 //!    whole step (`whole_step`), the scheduler passes all of its completions at once.
 //! 2. [`Scorer::rank_group`] lets LLM judges rank a group once it is complete.
 //! 3. [`Scorer::finish_round`] computes the remaining group-level rewards.
+//!
+//! `failures` decides whether a missing score is final or due to an outage, and `retry` computes it again.
 
 mod code;
+mod failures;
 mod input;
 mod judge;
-mod program_specs;
+mod program;
+mod retry;
 mod whole_step;
 
 use std::{
@@ -36,19 +40,25 @@ use tina_reward::{
 use tina_run_state::{Completion, RewardValue};
 use tina_scheduler::Group;
 
-pub(crate) use self::code::CodeScorer;
-pub(crate) use self::whole_step::needs_caller;
+pub(crate) use self::{
+    code::CodeScorer,
+    failures::{Action, Failure, FailureTracker, RetryPolicy},
+    retry::{Controls, PromptedCompletion},
+    whole_step::needs_caller,
+};
 pub use self::{
     code::check_sandboxes,
     input::{CompletionToScore, DecodedCompletion},
+    program::python_reward_notes,
 };
 use self::{
     input::ScoringInput,
     judge::{JudgeClient, JudgeScore},
+    program::RewardProgram,
 };
 use crate::{
     Caller,
-    programs::{ProgramFailed, ProgramPool, ProgramResponse},
+    programs::{ProgramFailed, ProgramResponse},
 };
 
 /// The maximum number of completions that [`Scorer::score_all`] scores concurrently.
@@ -69,10 +79,7 @@ pub struct RewardTotal {
 
 /// The source of a reward that is computed outside this process.
 enum ExternalScorer {
-    /// A program that receives one completion at a time.
-    Program(ProgramPool),
-    /// A program that receives a whole step at once.
-    StepProgram(ProgramPool),
+    Program(RewardProgram),
     Judge(Box<JudgeClient>),
     Code(Box<CodeScorer>),
 }
@@ -98,7 +105,6 @@ impl ConfiguredReward {
     fn start(config: &RunConfig, index: usize, logs: Option<&Path>) -> Self {
         let reward = &config.reward[index];
         let log = logs.map(|folder| folder.join(format!("reward-{index}.log")));
-        let pool = || program_specs::program_of(reward, log).map(ProgramPool::start);
         let external = match &reward.kind {
             _ if let Some(code) = CodeScorer::for_reward(reward) => {
                 Some(ExternalScorer::Code(Box::new(code)))
@@ -107,8 +113,7 @@ impl ConfiguredReward {
                 let client = JudgeClient::new(&reward.name, judge);
                 Some(ExternalScorer::Judge(Box::new(client)))
             }
-            kind if kind.rule().scores_whole_steps() => pool().map(ExternalScorer::StepProgram),
-            _ => pool().map(ExternalScorer::Program),
+            _ => RewardProgram::start(config, reward, log).map(ExternalScorer::Program),
         };
         Self {
             name: reward.name.as_str().into(),
@@ -156,10 +161,10 @@ impl ConfiguredReward {
     ) -> Result<(), ProgramFailed> {
         match &self.external {
             _ if value.is_inapplicable => {}
-            Some(ExternalScorer::Program(program)) => {
+            Some(ExternalScorer::Program(program)) if !program.scores_whole_steps() => {
                 let request = input.request.clone();
-                let response = program.request(Box::new(move |_| request.clone())).await?;
-                *value = self.value_from_program(response);
+                let response = program.pool.request(Box::new(move |_| request.clone()));
+                *value = self.value_from_program(response.await?);
             }
             Some(ExternalScorer::Code(code)) => {
                 let blocks = code_blocks(&ParsedReply::answer_only(&input.answer, ""));
@@ -203,12 +208,13 @@ impl ConfiguredReward {
         RewardValue {
             metrics: response.metrics,
             reason: value.reason.or(response.reason),
+            is_error: response.is_error,
             ..value
         }
     }
 
-    fn value_from_judge(&self, JudgeScore { verdict, usd }: JudgeScore) -> RewardValue {
-        let (value, reason) = match verdict {
+    fn value_from_judge(&self, score: JudgeScore) -> RewardValue {
+        let (value, reason) = match score.verdict {
             Ok((value, reason)) => (Some(value), reason),
             Err(reason) => (None, reason),
         };
@@ -216,9 +222,23 @@ impl ConfiguredReward {
             name: self.name.clone(),
             value,
             reason: Some(reason),
-            usd,
+            usd: score.usd,
+            is_error: score.is_error,
             ..RewardValue::default()
         }
+    }
+
+    fn program(&self) -> Option<&RewardProgram> {
+        match &self.external {
+            Some(ExternalScorer::Program(program)) => Some(program),
+            _ => None,
+        }
+    }
+
+    /// Returns the reward's program if that receives a whole step at once.
+    fn step_program(&self) -> Option<&RewardProgram> {
+        self.program()
+            .filter(|program| program.scores_whole_steps())
     }
 
     fn judge(&self) -> Option<&JudgeClient> {
@@ -233,7 +253,8 @@ impl ConfiguredReward {
 pub struct Scorer {
     rules: Arc<[ConfiguredReward]>,
     eval: usize,
-    scores_whole_steps: bool,
+    /// Whether dynamic sampling replaces groups, which rules out rewards for whole steps.
+    has_dynamic_sampling: bool,
     reasoning: ReasoningMode,
     caller: Option<Caller>,
 }
@@ -250,10 +271,42 @@ impl Scorer {
         Self {
             rules,
             eval: config.eval_reward(),
-            scores_whole_steps: config.scores_whole_steps(),
+            has_dynamic_sampling: config.algorithm.max_resamples > 0,
             reasoning: config.reasoning_mode(),
             caller,
         }
+    }
+
+    /// Waits until the `python` rewards have imported their files.
+    ///
+    /// # Errors
+    /// Fails if a function can't be loaded, or doesn't suit the config.
+    pub(crate) async fn load_functions(&self) -> Result<(), ProgramFailed> {
+        let programs = self.rules.iter().filter_map(ConfiguredReward::program);
+        try_join_all(programs.map(RewardProgram::load)).await?;
+
+        let mut rules = self.rules.iter();
+        if self.has_dynamic_sampling
+            && let Some(rule) = rules.find(|rule| rule.step_program().is_some())
+        {
+            return Err(ProgramFailed(format!(
+                "reward {:?}: its function takes a whole step at once, but algorithm.max_resamples replaces groups \
+                 while the step is being sampled. If the function scores each completion on its own, set \
+                 per = \"completion\"",
+                rule.name
+            )));
+        }
+        Ok(())
+    }
+
+    /// Whether a reward needs all completions of a step at once. [`Self::load_functions`] must come first.
+    pub(crate) fn scores_whole_steps(&self) -> bool {
+        let mut rules = self.rules.iter();
+        rules.any(|rule| rule.is_computed_by_caller() || rule.step_program().is_some())
+    }
+
+    pub(crate) fn end_of_log(&self, reward: usize) -> Option<String> {
+        Some(self.rules.get(reward)?.program()?.pool.end_of_log())
     }
 
     /// Returns the most detailed per-token data that any reward function requires, together with
@@ -267,7 +320,7 @@ impl Scorer {
 
     /// Whether any reward is computed outside this process.
     fn has_external_scorers(&self) -> bool {
-        self.scores_whole_steps || self.rules.iter().any(|rule| rule.external.is_some())
+        self.scores_whole_steps() || self.rules.iter().any(|rule| rule.external.is_some())
     }
 
     /// Returns the cost of LLM judges since this scorer was created, in dollars.
@@ -323,6 +376,8 @@ impl Scorer {
         &self,
         completions: &[CompletionToScore<'_>],
     ) -> Result<Vec<Vec<RewardValue>>, ProgramFailed> {
+        self.load_functions().await?;
+
         let judged = completions.iter().map(|completion| {
             let input = self
                 .has_external_scorers()
@@ -471,6 +526,32 @@ impl Scorer {
         Ok(own.into_iter().map(Arc::new).collect())
     }
 
+    /// Fails if the judges were asked to rank groups of a step, and could rank none of them. Each
+    /// request has already been retried until the judge's `timeout_s`.
+    pub(crate) fn check_rankings(&self, groups: &[Group]) -> Result<(), ProgramFailed> {
+        for (at, rule) in self.rules.iter().enumerate() {
+            if !rule.reward.kind.rule().is_relative() || rule.reward.weight == 0.0 {
+                continue;
+            }
+            // A group of identical completions is ranked without a request.
+            let differs = |group: &&Group| group.iter().any(|one| one.text != group[0].text);
+            let completions = groups.iter().filter(differs).flatten();
+            let values: Vec<_> = completions.filter_map(|one| one.rewards.get(at)).collect();
+
+            if values.iter().all(|value| value.value.is_none())
+                && let Some(error) = values.iter().find(|value| value.is_error)
+            {
+                return Err(ProgramFailed(format!(
+                    "reward {:?} could not rank any group: {}. The step has not been trained; once the judge \
+                     works, continue with --resume",
+                    rule.name,
+                    error.reason.as_deref().unwrap_or_default()
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Calls [`Scorer::finish`] for each group of a training step or evaluation. Returns all
     /// groups, and the completions whose rewards changed.
     pub fn finish_round(&self, mut groups: Vec<Group>) -> (Vec<Group>, Vec<Arc<Completion>>) {
@@ -521,7 +602,7 @@ impl Scorer {
             log_unscored(completion);
         }
         done(batch.ready, batch.elapsed);
-        if self.scores_whole_steps {
+        if self.scores_whole_steps() {
             done(self.score_together(batch.pending).await?, Duration::ZERO);
             return Ok(());
         }

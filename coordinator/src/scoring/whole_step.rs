@@ -1,11 +1,11 @@
 //! Computes the rewards that receive all completions of a step in one request: reward programs with
-//! `per = "step"`, and the Python functions of the run's caller.
+//! `per = "step"`, Python rewards that take a batch, and the Python functions of the run's caller.
 
 use serde_json::{Value, json};
 use tina_reward::RewardScore;
 use tina_run_state::{Completion, RewardValue};
 
-use super::{ExternalScorer, Scorer, input::ScoringInput};
+use super::{ConfiguredReward, Scorer, input::ScoringInput};
 use crate::{
     caller::{CallerReply, CallerRewards},
     programs::ProgramFailed,
@@ -22,6 +22,29 @@ pub(crate) fn needs_caller(name: &str) -> String {
     )
 }
 
+impl ConfiguredReward {
+    /// Fills in this reward's values in one request, if its program scores whole steps.
+    pub(super) async fn score_step(
+        &self,
+        mut step: Vec<(&mut RewardValue, &ScoringInput)>,
+    ) -> Result<(), ProgramFailed> {
+        let Some(program) = self.step_program() else {
+            return Ok(());
+        };
+        step.retain(|(value, _)| !value.is_inapplicable);
+        let (values, inputs): (Vec<_>, Vec<_>) = step.into_iter().unzip();
+        let Some(request) = step_request(&inputs) else {
+            return Ok(());
+        };
+
+        let responses = program.pool.request_batch(request, inputs.len()).await?;
+        for (value, response) in values.into_iter().zip(responses) {
+            *value = self.value_from_program(response);
+        }
+        Ok(())
+    }
+}
+
 impl Scorer {
     /// Fills in the rewards of programs that score a whole step. The completions must be ordered by
     /// group.
@@ -30,21 +53,9 @@ impl Scorer {
             if rule.is_computed_by_caller() && self.caller.is_none() {
                 return Err(ProgramFailed(needs_caller(&rule.name)));
             }
-            let Some(ExternalScorer::StepProgram(program)) = &rule.external else {
-                continue;
-            };
-            let applying = step.iter_mut();
-            let applying = applying.filter(|(rewards, _)| !rewards[at].is_inapplicable);
-            let (values, inputs): (Vec<_>, Vec<&ScoringInput>) = applying
-                .map(|(rewards, input)| (&mut rewards[at], *input))
-                .unzip();
-            let Some(request) = step_request(&inputs) else {
-                continue;
-            };
-            let responses = program.request_batch(request, inputs.len()).await?;
-            for (value, response) in values.into_iter().zip(responses) {
-                *value = rule.value_from_program(response);
-            }
+            let values = step.iter_mut();
+            let values = values.map(|(rewards, input)| (&mut rewards[at], *input));
+            rule.score_step(values.collect()).await?;
         }
         Ok(())
     }

@@ -8,12 +8,13 @@ use std::{
 use crate::{RunConfig, SetKey, with_documented_section};
 
 /// These keys and sections only say where a run computes and how it is stored and monitored.
-const OPERATIONAL: [&str; 19] = [
+const OPERATIONAL: [&str; 20] = [
     "run.name",
     "run.dir",
     "run.store",
     "run.keep_",
     "run.max_hours",
+    "run.max_reward_outage_s",
     "run.trackers",
     "teacher.url",
     "teacher.key_env",

@@ -55,6 +55,12 @@ section! {
         #[resume = may_change]
         #[unit = "steps"]
         max_steps_without_signal: u64 = 20;
+        /// How long a step or evaluation waits for a reward or environment that is down. Then the run
+        /// ends without training on the step, and `--resume` continues it.
+        #[resume = may_change]
+        #[unit = "s"]
+        #[range = positive_to(604_800.0)]
+        max_reward_outage_s: f64 = 300.0;
         /// Wall-time limit of the run, summed over all restarts. Before the limit is reached, the
         /// run finishes its step, evaluates and saves; `--resume` with a higher limit continues it.
         #[resume = may_change]

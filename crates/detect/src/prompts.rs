@@ -54,7 +54,7 @@ pub(crate) enum InstructionPlace {
 }
 
 /// Whether a text marks the start of the model's turn.
-pub(crate) fn mentions_reply(text: &str) -> bool {
+pub fn mentions_reply(text: &str) -> bool {
     text.contains(PLAIN_REPLY) || REPLY_TOKENS.iter().any(|token| text.contains(token))
 }
 

@@ -1,7 +1,11 @@
 //! Chooses the rewards of a config, and the files that they need.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    sync::LazyLock,
+};
 
+use regex::Regex;
 use toml::Value;
 
 use crate::{Located, TargetKind, layouts::REASONING_GYM, prompts::mentions_reply};
@@ -10,6 +14,10 @@ const PLACEHOLDER: &str = include_str!("rewards/placeholder.py");
 const REASONING_GYM_REWARD: &str = include_str!("rewards/reasoning_gym_reward.py");
 /// The number of characters of a reference that a placeholder quotes.
 const QUOTED_CHARACTERS: usize = 300;
+/// Matches the definition of a public, top-level function with the parameter `completions`.
+static TRL_FUNCTION: LazyLock<Option<Regex>> = LazyLock::new(|| {
+    Regex::new(r"(?m)^(?:async )?def ([A-Za-z](?-u:\w*))\([^)]*(?-u:\bcompletions\b)").ok()
+});
 
 /// A file that is written next to the config, unless it exists.
 pub struct RewardFile {
@@ -48,20 +56,23 @@ impl Rewards {
         };
         let Some(sources) = &columns.mixed_sources else {
             return Self {
-                toml: function(&path),
+                toml: functions(&path).join("\n"),
                 file: Some(function_file(found, path)),
             };
         };
         let mut tables = Vec::new();
-        for (names, table) in [
+        for (names, own_tables) in [
             (
                 &sources.verifiable,
-                built_in(&TargetKind::Formula).to_owned(),
+                vec![built_in(&TargetKind::Formula).to_owned()],
             ),
-            (&sources.with_tests, code(&columns.answer)),
-            (&sources.others, function(&path)),
+            (&sources.with_tests, vec![code(&columns.answer)]),
+            (&sources.others, functions(&path)),
         ] {
-            if !names.is_empty() {
+            if names.is_empty() {
+                continue;
+            }
+            for table in own_tables {
                 tables.push(format!(
                     "{table}filter = [{}]\n",
                     Value::from(sources.filter(names))
@@ -96,13 +107,44 @@ fn code(tests: &str) -> String {
     )
 }
 
-fn function(path: &Path) -> String {
+/// Returns the names of a file's functions that take `completions`, as TRL's rewards do.
+fn trl_functions(code: &str) -> Vec<&str> {
+    let mut names = Vec::new();
+    for found in TRL_FUNCTION.iter().flat_map(|one| one.captures_iter(code)) {
+        let (_, [name]) = found.extract();
+        if !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+fn trl_function(path: &Path, name: &str) -> String {
+    format!(
+        "[[reward]]\n# A reward function as in TRL. The rewards of all such tables are added; remove those that \
+         shouldn't count.\nkind = \"python\"\nname = {name}\npath = {}\nfunction = {name}\nnot_judged = \"omit\"\n",
+        Value::from(path.display().to_string()),
+        name = Value::from(name)
+    )
+}
+
+/// Returns a table for the file's `compute_score`, or else one for each of its TRL functions.
+fn functions(path: &Path) -> Vec<String> {
+    let code = std::fs::read_to_string(path).unwrap_or_default();
+    let names = trl_functions(&code);
+    if names.is_empty() || code.contains("compute_score") {
+        return vec![compute_score(path, &code)];
+    }
+    names.iter().map(|name| trl_function(path, name)).collect()
+}
+
+fn compute_score(path: &Path, code: &str) -> String {
     let mut toml = format!(
         "[[reward]]\n# The function compute_score(data_source, solution_str, ground_truth, extra_info) of this file, as in verl.\n\
          kind = \"python\"\nname = \"score\"\npath = {}\n",
         Value::from(path.display().to_string())
     );
-    if std::fs::read_to_string(path).is_ok_and(|code| mentions_reply(&code)) {
+    if mentions_reply(code) {
         toml += "# The file looks for the start of the model's turn, so solution_str includes the prompt.\nwith_prompt = true\n";
     }
     toml

@@ -42,8 +42,9 @@ mod verifier;
 pub use accuracy::{Accuracy, Numeric};
 pub use compat::Compat;
 pub use completion::{CompletionTokens, CompletionView, OutcomeCache};
-pub use external::External;
+pub use external::{External, RequestScope};
 pub use metric::Metric;
+pub use python::Python;
 pub use reward::{Reward, RewardKind, UnscoredPolicy};
 pub use rule::{PendingScore, Rule, RuleOutput, TokenNeeds};
 pub use tina_verifier::{

@@ -1,13 +1,14 @@
-//! The `python` reward: a function with the signature of verl's `compute_score`. This module defines
-//! its config keys, and the coordinator calls the function.
+//! The `python` reward: a function with the signature of verl or of TRL. This module defines its
+//! config keys, and the coordinator calls the function.
 
 use tina_config_schema::{Arguments, positive_to, section};
 
-use crate::{CompletionView, RewardScore, Rule, RuleOutput};
+use crate::{CompletionView, RequestScope, RewardScore, Rule, RuleOutput};
 
 section! {
     /// A custom reward function in a Python file, as in verl: `compute_score(data_source,
-    /// solution_str, ground_truth, extra_info)`. `docs/rewards.md` describes the arguments.
+    /// solution_str, ground_truth, extra_info)`, or as in TRL: `reward(completions, **kwargs)`.
+    /// `docs/rewards.md` describes the arguments.
     Python {
         /// The Python file (verl's `custom_reward_function.path`). If it isn't in the directory
         /// where tina is started, it is looked up next to the config.
@@ -18,16 +19,22 @@ section! {
         kwargs: Arguments = Arguments::default();
         /// Whether `solution_str` begins with the prompt, as it did in early versions of verl.
         with_prompt: bool = false;
+        /// What a function that takes a batch, as TRL's do, gets in one call. `step`: all completions
+        /// of a step or evaluation, ordered by group; `completion`: a list of one. Unset: `step`.
+        per: Option<RequestScope> = None;
+        /// Whether a TRL function gets prompts and completions as lists of messages instead of text.
+        /// Unset: if the row's `prompt` is such a list, or the file contains `[0]["content"]`.
+        conversational: Option<bool> = None;
         /// The Python interpreter, which must have the packages that the file imports.
         #[resume = may_change]
         interpreter: String = "python3".to_owned();
-        /// Number of processes, each of which scores one completion at a time.
+        /// Number of processes, each of which makes one call at a time.
         #[resume = may_change]
         #[unit = "processes"]
         #[range = 1..=256]
         slots: u32 = 1;
         /// Time limit for one completion. A process that exceeds it is killed and restarted, and
-        /// the completion is unscored.
+        /// the call has failed. A call for a whole step gets this much per completion.
         #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
@@ -43,6 +50,10 @@ section! {
 impl Rule for Python {
     fn may_measure_accuracy(&self) -> bool {
         true
+    }
+
+    fn scores_whole_steps(&self) -> bool {
+        self.per == Some(RequestScope::Step)
     }
 
     fn score(&self, _: &CompletionView<'_>) -> RuleOutput {

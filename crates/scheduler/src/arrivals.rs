@@ -16,9 +16,15 @@
 
 use std::sync::Arc;
 
-use tina_run_state::{Completion, Purpose, SampleId};
+use tina_run_state::{Completion, Purpose, RoundId, SampleId};
 
-use super::{Scheduler, address::StreamId, round::RoundShape, sample::SampleState, types::Command};
+use super::{
+    Scheduler,
+    address::StreamId,
+    round::RoundShape,
+    sample::SampleState,
+    types::{Command, RoundProgress},
+};
 
 impl Scheduler {
     /// Accepts a completion if it is still needed and was sampled by an allowed policy version. The
@@ -139,6 +145,38 @@ impl Scheduler {
         } else {
             self.out.push(Command::Score(completion));
         }
+    }
+
+    /// Turns on `SchedulerPlan::scores_whole_rounds`, for a reward whose need for that shows only
+    /// once it is loaded. This must precede the first event.
+    pub fn score_whole_rounds(&mut self) {
+        self.plan.scores_whole_rounds = true;
+    }
+
+    /// Whether a completion or episode still needs its score. One from before a rollback doesn't.
+    pub fn awaits_score(&self, completion: &Completion) -> bool {
+        let id = completion.id();
+        let Some(round) = self.rounds.open.get(&id.group.round()) else {
+            return false;
+        };
+        let is_waiting = matches!(
+            round.state(id),
+            Some(SampleState::Arrived | SampleState::Playing)
+        );
+        is_waiting
+            && round
+                .allowed_versions
+                .admits(completion, &self.done.versions)
+    }
+
+    /// Returns `None` unless the step or evaluation is being sampled.
+    pub fn round_progress(&self, id: RoundId) -> Option<RoundProgress> {
+        let round = self.rounds.open.get(&id)?;
+        Some(RoundProgress {
+            total: round.total(),
+            done: round.done,
+            is_sampled: !round.needs_workers(),
+        })
     }
 
     pub(super) fn scored(&mut self, scored: Arc<Completion>) {

@@ -112,7 +112,8 @@ impl Scheduler {
             }
         }
         if let Some(learner) = &mut self.learner {
-            if !learner.busy {
+            // While judges rank its batch, the learner has nothing to work on.
+            if !learner.busy || self.timeline.is_ranking {
                 learner.progress = now;
             } else if now > learner.progress + patience {
                 let reason = format!("stuck: no progress with its batch for {limit}");

@@ -83,7 +83,10 @@ pub use self::{
     address::{Address, StreamId},
     episodes::{call_ids, episode_of},
     membership::STATE_LEFT,
-    types::{Assignment, Command, EvalDone, Event, Group, PromptKey, SchedulerPlan, StepDone},
+    types::{
+        Assignment, Command, EvalDone, Event, Group, PromptKey, RoundProgress, SchedulerPlan,
+        StepDone,
+    },
 };
 use self::{
     learner::{Batch, Learner},

@@ -19,6 +19,12 @@ pub(super) struct EndCauses {
     is_paused: bool,
 }
 
+impl EndCauses {
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stop.is_some()
+    }
+}
+
 impl EventLoop {
     pub(super) fn obey_operator(&mut self, order: Order, address: Option<IpAddr>) {
         let operator = StopCause::Operator(address);

@@ -1,4 +1,4 @@
-//! Executes the scheduler's commands: sends messages, writes the journal, starts scoring.
+//! Executes the scheduler's commands: sends messages, writes the journal, has batches trained.
 
 use std::{collections::BTreeMap, mem::take, sync::Arc};
 
@@ -8,8 +8,8 @@ use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
 use tina_run_state::{
-    Completion, EndReason, RoundId, SampleId, Version, adapters::AdapterChange,
-    journal::JournalWrite, summary::EARLY_STOPPING_MESSAGE,
+    EndReason, RoundId, SampleId, Version, adapters::AdapterChange, journal::JournalWrite,
+    summary::EARLY_STOPPING_MESSAGE,
 };
 use tina_scheduler::{Assignment, Command, EvalDone, Event, Group, StepDone, StreamId};
 
@@ -121,7 +121,7 @@ impl EventLoop {
         }
     }
 
-    fn play(&mut self, id: SampleId) {
+    pub(super) fn play(&mut self, id: SampleId) {
         let Some(task) = self.prompts.get(id.group) else {
             return self.fail(format!("{:?} has no task", id.group));
         };
@@ -224,6 +224,7 @@ impl EventLoop {
         if let Some(episodes) = &mut self.episodes {
             episodes.abort_all();
         }
+        self.failures.clear();
         self.write(JournalWrite::Rollback(version));
         self.reporter.roll_back(version.step);
         self.prompts.roll_back(version.step);
@@ -261,7 +262,9 @@ impl EventLoop {
             let rankings = with_prompts
                 .into_iter()
                 .map(|(prompt, group)| scorer.rank_group(&tokenizer, prompt, group));
-            let _ = results.send(match try_join_all(rankings).await {
+            let ranked = try_join_all(rankings).await;
+            let checked = ranked.and_then(|groups| scorer.check_rankings(&groups).map(|()| groups));
+            let _ = results.send(match checked {
                 Ok(ranked) => TaskResult::Ranked(stream, version, ranked),
                 Err(error) => TaskResult::Failed(error.to_string()),
             });
@@ -326,29 +329,5 @@ impl EventLoop {
             self.send_to_learner(stream, ToLearner::Group(group));
         }
         self.send_to_learner(stream, ToLearner::EndStep(v1::EndStep { step }));
-    }
-
-    pub(super) fn score(&mut self) {
-        let arrived = take(&mut self.unscored);
-        if !arrived.is_empty() {
-            self.start_scoring(arrived);
-        }
-    }
-
-    fn start_scoring(&mut self, completions: Vec<Completion>) {
-        let mut unscored = Vec::with_capacity(completions.len());
-        for completion in completions {
-            let prompt = self.prompts.get(completion.id().group);
-            unscored.push((completion, prompt));
-        }
-        let scorer = self.scorer.clone();
-        let results = self.results.clone();
-        let tokenizer = self.tokenizer.clone();
-        tokio::spawn(async move {
-            let done = |all, took| drop(results.send(TaskResult::Scored(all, took)));
-            if let Err(error) = scorer.score(tokenizer, unscored, done).await {
-                let _ = results.send(TaskResult::Failed(error.to_string()));
-            }
-        });
     }
 }

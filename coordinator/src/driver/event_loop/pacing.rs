@@ -59,8 +59,8 @@ impl EventLoop {
         }
         self.prompts.replace(rollout.round, rollout.prompts);
         for episode in rollout.episodes {
-            let scored = episodes.played(rollout.generation, episode, &self.reporter);
-            self.pending.extend(scored);
+            episodes.finish(&episode, &self.reporter);
+            self.pending.push_back(Event::Scored(Arc::new(episode)));
         }
     }
 

@@ -1,0 +1,303 @@
+//! Has completions scored, and executes the decisions of [`FailureTracker`] on missing scores.
+
+use std::{collections::BTreeSet, mem::take, sync::Arc, time::Duration};
+
+use tina_config::ENVIRONMENT_REWARD;
+use tina_run_state::{
+    Completion, Purpose, RoundId,
+    journal::{JournalError, JournalReader, PromptRow},
+};
+use tina_scheduler::Event;
+
+use super::{EventLoop, RunEnd, TaskResult};
+use crate::{
+    programs::ProgramFailed,
+    scoring::{Action, Failure, FailureTracker, PromptedCompletion, RetryPolicy},
+};
+
+/// The completions of a step or evaluation as the journal has them.
+struct StoredRound {
+    id: RoundId,
+    completions: Vec<Arc<Completion>>,
+    prompts: Vec<PromptRow>,
+}
+
+impl StoredRound {
+    /// Reads the newest completions of a run that has done `steps` steps.
+    fn read_newest(journal: &JournalReader, steps: u64) -> Result<Vec<Self>, JournalError> {
+        let read = |id| {
+            Ok(Self {
+                id,
+                completions: journal.batch(id)?,
+                prompts: journal.prompts(id)?,
+            })
+        };
+        let mut rounds = vec![read(RoundId::train(steps + 1))?];
+        if steps > 0 {
+            rounds.push(read(RoundId::train(steps))?);
+        }
+        // An evaluation may be large, so it is only read if there is nothing else.
+        if rounds.iter().all(|round| round.completions.is_empty()) {
+            rounds.push(read(RoundId::eval(steps))?);
+        }
+        Ok(rounds)
+    }
+}
+
+impl EventLoop {
+    /// Loads the Python rewards, and recalls which rewards have worked before a resume. This must
+    /// precede the scheduler's first event.
+    pub(super) async fn prepare_scoring(&mut self) -> Result<(), ProgramFailed> {
+        self.scorer.load_functions().await?;
+        if self.scorer.scores_whole_steps() {
+            self.scheduler.score_whole_rounds();
+        }
+        self.retry_policies = if self.config.has_environment() {
+            vec![RetryPolicy::Episodes]
+        } else {
+            self.scorer.retry_policies()
+        };
+        let max_outage = Duration::from_secs_f64(self.config.run.max_reward_outage_s);
+        self.failures = FailureTracker::new(self.retry_policies.clone(), max_outage);
+
+        let is_retried = |policy: &RetryPolicy| *policy != RetryPolicy::Never;
+        if self.retry_policies.iter().any(is_retried) {
+            let steps = self.scheduler.steps_done();
+            let journal = &self.shared.journal;
+            let stored = journal.read(move |reader| StoredRound::read_newest(reader, steps));
+            let stored = stored.await;
+            for round in stored.map_err(|error| ProgramFailed(error.to_string()))? {
+                self.recall_scores(round);
+            }
+            self.controls.mark_outdated();
+        }
+        Ok(())
+    }
+
+    fn recall_scores(&mut self, stored: StoredRound) {
+        if stored.completions.is_empty() {
+            return;
+        }
+        let prompts = self.prompts.planned(stored.id);
+        let mut scored = Vec::new();
+        for completion in stored.completions {
+            // A fork may have other rewards than its parent.
+            if !self.config.has_environment() && !self.has_current_rewards(&completion) {
+                continue;
+            }
+            for (reward, value) in completion.rewards.iter().enumerate() {
+                if value.value.is_some() {
+                    self.failures.mark_working(reward);
+                    self.scorer.mark_working(reward);
+                }
+            }
+
+            // The journal lacks the dataset's rows, and a fork may have another dataset.
+            let group = completion.id().group;
+            let recorded = stored.prompts.iter().find(|row| row.group == group);
+            if let (Some(prompt), Some(recorded)) = (prompts.get(group.number() as usize), recorded)
+                && prompt.tokens == recorded.tokens
+            {
+                let prompt = Some(prompt.clone());
+                scored.push(PromptedCompletion { completion, prompt });
+            }
+        }
+
+        if let Some(episodes) = &self.episodes
+            && self.failures.is_working(0)
+        {
+            episodes.mark_working();
+        }
+        self.controls.offer(&self.retry_policies, &scored);
+    }
+
+    fn has_current_rewards(&self, completion: &Completion) -> bool {
+        let names = self.config.reward.iter().map(|reward| &*reward.name);
+        names.eq(completion.rewards.iter().map(|value| &*value.name))
+    }
+
+    /// Starts to score the completions that have arrived, and retries missing scores.
+    pub(super) fn score(&mut self) {
+        let arrived = take(&mut self.unscored);
+        if !arrived.is_empty() {
+            self.start_scoring(arrived);
+        }
+
+        let progress = |round| self.scheduler.round_progress(round);
+        self.failures.advance(self.reporter.now(), progress);
+        self.execute_failure_actions();
+        // The current step can't be finished, so a request to stop after it would be ignored.
+        if self.failures.is_down() && self.causes.is_stopping() {
+            self.outcome.get_or_insert(RunEnd::Interrupted);
+        }
+    }
+
+    pub(super) fn start_scoring(&mut self, completions: Vec<Completion>) {
+        let mut unscored = Vec::with_capacity(completions.len());
+        for completion in completions {
+            let prompt = self.prompts.get(completion.id().group);
+            unscored.push((completion, prompt));
+        }
+        let scorer = self.scorer.clone();
+        let results = self.results.clone();
+        let tokenizer = self.tokenizer.clone();
+        tokio::spawn(async move {
+            let done = |all, took| drop(results.send(TaskResult::Scored(all, took)));
+            if let Err(error) = scorer.score(tokenizer, unscored, done).await {
+                let _ = results.send(TaskResult::Failed(error.to_string()));
+            }
+        });
+    }
+
+    /// Passes completions that were scored together to the tracker, round by round.
+    pub(super) fn scored(&mut self, mut completions: Vec<Completion>) {
+        completions.retain(|completion| self.scheduler.awaits_score(completion));
+        let completions: Vec<_> = completions.into_iter().map(Arc::new).collect();
+        let round_of = |completion: &Arc<Completion>| completion.id().group.round();
+
+        for same_round in completions.chunk_by(|one, next| round_of(one) == round_of(next)) {
+            let Some(progress) = self.scheduler.round_progress(round_of(&same_round[0])) else {
+                continue;
+            };
+            let prompted = self.with_prompts(same_round);
+            self.controls.offer(&self.retry_policies, &prompted);
+            self.failures
+                .scored(self.reporter.now(), same_round, progress);
+        }
+        self.execute_failure_actions();
+    }
+
+    pub(super) fn probed(&mut self, round: RoundId, result: Result<(), Failure>) {
+        if let Some(progress) = self.scheduler.round_progress(round) {
+            self.failures
+                .probed(self.reporter.now(), round, progress.total, result);
+            self.execute_failure_actions();
+        }
+    }
+
+    fn with_prompts(&mut self, completions: &[Arc<Completion>]) -> Vec<PromptedCompletion> {
+        let with_prompt = |completion: &Arc<Completion>| PromptedCompletion {
+            completion: completion.clone(),
+            prompt: self.prompts.get(completion.id().group),
+        };
+        completions.iter().map(with_prompt).collect()
+    }
+
+    fn execute_failure_actions(&mut self) {
+        for action in self.failures.take_actions() {
+            match action {
+                Action::Release(completion) => self.release(completion),
+                Action::Retry(completions, rewards) => self.retry(&completions, rewards),
+                Action::Probe(round, rewards) => self.probe(round, rewards),
+                Action::ReportFirstError(failure) => self.report_first_error(&failure),
+                Action::ReportOutage(failure) => self.report_outage(&failure),
+                Action::ReportRecovery => {
+                    let text = "scoring works again, and the run continues";
+                    self.reporter.announce(text.to_owned());
+                }
+                Action::GiveUpOnBrokenReward(failure) => self.give_up_on_broken_reward(&failure),
+                Action::GiveUpOnOutage(round, failure) => self.give_up_on_outage(round, &failure),
+            }
+        }
+    }
+
+    fn release(&mut self, completion: Arc<Completion>) {
+        if let Some(episodes) = &mut self.episodes {
+            episodes.finish(&completion, &self.reporter);
+        }
+        self.handle(Event::Scored(completion));
+    }
+
+    fn retry(&mut self, completions: &[Arc<Completion>], rewards: BTreeSet<usize>) {
+        if self.episodes.is_some() {
+            for episode in completions {
+                self.play(episode.id());
+            }
+            return;
+        }
+
+        let held = self.with_prompts(completions);
+        let scorer = self.scorer.clone();
+        let results = self.results.clone();
+        let tokenizer = self.tokenizer.clone();
+        tokio::spawn(async move {
+            let _ = results.send(match scorer.retry(tokenizer, held, &rewards).await {
+                Ok(scored) => TaskResult::Scored(scored, Duration::ZERO),
+                Err(error) => TaskResult::Failed(error.to_string()),
+            });
+        });
+    }
+
+    fn probe(&self, round: RoundId, rewards: BTreeSet<usize>) {
+        let controls = self.controls.clone();
+        let scorer = self.scorer.clone();
+        let results = self.results.clone();
+        let tokenizer = self.tokenizer.clone();
+        tokio::spawn(async move {
+            let _ = results.send(match scorer.probe(tokenizer, &controls, &rewards).await {
+                Ok(result) => TaskResult::Probed(round, result),
+                Err(error) => TaskResult::Failed(error.to_string()),
+            });
+        });
+    }
+
+    fn report_first_error(&mut self, failure: &Failure) {
+        self.reporter.warn(format!(
+            "{} failed on a completion: {}. A completion on which it keeps failing is unscored, and further \
+             failures are only counted{}",
+            self.reward_name(failure),
+            failure.reason,
+            self.end_of_log(failure)
+        ));
+    }
+
+    fn report_outage(&mut self, failure: &Failure) {
+        self.reporter.warn(format!(
+            "{} is down: {}. The run waits for it for up to {} s (run.max_reward_outage_s)",
+            self.reward_name(failure),
+            failure.reason,
+            self.config.run.max_reward_outage_s
+        ));
+    }
+
+    fn give_up_on_broken_reward(&mut self, failure: &Failure) {
+        self.fail(format!(
+            "{} has not scored any completion: {}. Fix it, and start again with --resume. For a completion that \
+             it can't score, it should return None (null){}",
+            self.reward_name(failure),
+            failure.reason,
+            self.end_of_log(failure)
+        ));
+    }
+
+    fn give_up_on_outage(&mut self, round: RoundId, failure: &Failure) {
+        let what = match round.purpose() {
+            Purpose::Train => format!("Step {} has not been trained", round.step()),
+            Purpose::Eval => "The evaluation has not been recorded".to_owned(),
+        };
+        self.fail(format!(
+            "{} has been failing for {} s (run.max_reward_outage_s): {}. {what}; once the reward works, continue \
+             with --resume{}",
+            self.reward_name(failure),
+            self.config.run.max_reward_outage_s,
+            failure.reason,
+            self.end_of_log(failure)
+        ));
+    }
+
+    fn reward_name(&self, failure: &Failure) -> String {
+        match self.config.reward.get(failure.reward) {
+            Some(reward) => format!("reward {:?}", reward.name),
+            None => format!("the {ENVIRONMENT_REWARD}"),
+        }
+    }
+
+    /// Returns the end of the reward's log, which has the traceback, as an addition to a message.
+    fn end_of_log(&self, failure: &Failure) -> String {
+        let end = match &self.episodes {
+            Some(episodes) => episodes.end_of_log(),
+            None => self.scorer.end_of_log(failure.reward),
+        };
+        end.unwrap_or_default()
+    }
+}

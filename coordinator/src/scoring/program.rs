@@ -1,0 +1,148 @@
+//! The processes that compute an `external` or a `python` reward.
+
+use std::{path::PathBuf, time::Duration};
+
+use serde_json::json;
+use tina_config::RunConfig;
+use tina_detect::mentions_reply;
+use tina_reward::{Python, RequestScope, Reward, RewardKind, RewardScore};
+use tokio::sync::OnceCell;
+
+use crate::programs::{ProgramFailed, ProgramPool, ProgramSpec};
+
+/// The default of `start_timeout_s`.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const CALL_FUNCTION: &str = include_str!("call_function.py");
+
+pub(super) struct RewardProgram {
+    name: String,
+    pub(super) pool: ProgramPool,
+    /// The value of `per`, which a `python` reward may leave to its function's signature.
+    configured_scope: Option<RequestScope>,
+    /// For a `python` reward, this is empty until the function has been loaded.
+    scope: OnceCell<RequestScope>,
+}
+
+impl RewardProgram {
+    /// Starts the program of a reward, if it has one. Its stderr goes to `log`.
+    pub(super) fn start(config: &RunConfig, reward: &Reward, log: Option<PathBuf>) -> Option<Self> {
+        let name = format!("reward {:?}", reward.name);
+        let (spec, configured_scope, scope) = match &reward.kind {
+            RewardKind::External(program) => {
+                let spec = ProgramSpec {
+                    name,
+                    command: program.command.clone(),
+                    wrapped: None,
+                    slots: program.slots,
+                    timeout: Duration::from_secs_f64(program.timeout_s),
+                    start_timeout: start_timeout(program.start_timeout_s),
+                    log,
+                    variables: Vec::new(),
+                };
+                (spec, Some(program.per), OnceCell::from(program.per))
+            }
+            RewardKind::Python(python) => {
+                let spec = python_spec(config, python, name, log);
+                (spec, python.per, OnceCell::new())
+            }
+            _ => return None,
+        };
+        Some(Self {
+            name: spec.name.clone(),
+            pool: ProgramPool::start(spec),
+            configured_scope,
+            scope,
+        })
+    }
+
+    /// Waits until a `python` reward has imported its file, and learns its function's signature.
+    pub(super) async fn load(&self) -> Result<(), ProgramFailed> {
+        self.scope.get_or_try_init(|| self.ask_for_scope()).await?;
+        Ok(())
+    }
+
+    async fn ask_for_scope(&self) -> Result<RequestScope, ProgramFailed> {
+        let request = Box::new(|_| json!({"describe": true}));
+        let description = self.pool.request(request).await?;
+        if description.is_error
+            && let RewardScore::Unscored(reason) = description.verdict
+        {
+            let (name, log) = (&self.name, self.pool.end_of_log());
+            return Err(ProgramFailed(format!("{name}: {reason}{log}")));
+        }
+        let takes_batch = description.metrics == [("takes_batch".to_owned(), 1.0)];
+
+        // A function for batches may compare their completions, so it gets whole steps by default.
+        Ok(self.configured_scope.unwrap_or(if takes_batch {
+            RequestScope::Step
+        } else {
+            RequestScope::Completion
+        }))
+    }
+
+    pub(super) fn scores_whole_steps(&self) -> bool {
+        self.scope.get() == Some(&RequestScope::Step)
+    }
+}
+
+/// Warns of files from early versions of verl. Without the prompt, they give every completion their
+/// lowest score, and raise nothing.
+pub fn python_reward_notes(config: &RunConfig) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (at, reward) in config.reward.iter().enumerate() {
+        let RewardKind::Python(python) = &reward.kind else {
+            continue;
+        };
+        let code = std::fs::read_to_string(&python.path).unwrap_or_default();
+        if !python.with_prompt && code.contains("solution_str") && mentions_reply(&code) {
+            notes.push(format!(
+                "reward.{at}: {} looks for the start of the model's turn, but solution_str is only the \
+                 completion. If the file expects the prompt before it, set with_prompt = true",
+                python.path
+            ));
+        }
+    }
+    notes
+}
+
+fn start_timeout(seconds: Option<f64>) -> Duration {
+    seconds.map_or(START_TIMEOUT, Duration::from_secs_f64)
+}
+
+fn python_spec(
+    config: &RunConfig,
+    python: &Python,
+    name: String,
+    log: Option<PathBuf>,
+) -> ProgramSpec {
+    let keys = json!({
+        "path": python.path,
+        "function": python.function,
+        "kwargs": python.kwargs.0,
+        "with_prompt": python.with_prompt,
+        "per": python.per.map(RequestScope::as_str),
+        "conversational": python.conversational,
+        "question_field": config.data.question_field,
+        "steps": config.run.steps,
+    });
+    let command = [
+        &python.interpreter,
+        "-u",
+        "-c",
+        CALL_FUNCTION,
+        &keys.to_string(),
+    ];
+    ProgramSpec {
+        name,
+        command: command.map(str::to_owned).into(),
+        wrapped: Some(format!(
+            "the function {} of {}, called by {},",
+            python.function, python.path, python.interpreter
+        )),
+        slots: python.slots,
+        timeout: Duration::from_secs_f64(python.timeout_s),
+        start_timeout: start_timeout(python.start_timeout_s),
+        log,
+        variables: Vec::new(),
+    }
+}
