@@ -23,7 +23,7 @@ const SYSTEM_PATHS: [&str; 7] = [
     "/etc/alternatives",
     "/etc/ld.so.cache",
 ];
-const DEVICES: [&str; 3] = ["/dev/null", "/dev/zero", "/dev/urandom"];
+const DEVICES: [&str; 4] = ["/dev/null", "/dev/zero", "/dev/random", "/dev/urandom"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -67,23 +67,60 @@ impl Bubblewrap {
         } else {
             command.args(["--dir", "/tmp"]);
         }
-        let own = interpreter.libraries.iter().chain(&interpreter.module_path);
-        let mut paths: Vec<&Path> = own
-            .chain([&interpreter.executable])
-            .map(AsRef::as_ref)
-            .collect();
-        paths.extend(SYSTEM_PATHS.map(Path::new));
-        paths.sort();
-        paths.dedup_by(|inner, outer| inner.starts_with(outer));
-        for path in paths {
-            command.arg("--ro-bind-try").args([path, path]);
-        }
+
+        mount_interpreter(&mut command, interpreter);
         for device in DEVICES {
             command.args(["--dev-bind", device, device]);
         }
+        // The loader reads this link to resolve `$ORIGIN`, through which a relocatable Python finds
+        // its library. The real /proc would show the machine, and containers forbid mounting it.
+        command
+            .arg("--symlink")
+            .arg(&interpreter.executable)
+            .arg("/proc/self/exe");
         command
             .args(["--remount-ro", "/", "--chdir", "/tmp"])
             .arg(&interpreter.executable);
         command
     }
+}
+
+fn mount_interpreter(command: &mut Command, interpreter: &Interpreter) {
+    let own = interpreter.files.iter().chain(&interpreter.module_path);
+    let mut paths: Vec<&Path> = own
+        .chain([&interpreter.executable])
+        .map(AsRef::as_ref)
+        .collect();
+    paths.extend(SYSTEM_PATHS.map(Path::new));
+    paths.sort();
+    paths.dedup_by(|inner, outer| inner.starts_with(outer));
+
+    // The folders on the way to an installation below /tmp must be read-only too. Otherwise the
+    // code could rename one, and put its own modules in their place.
+    let mut parents: Vec<&Path> = paths
+        .iter()
+        .filter_map(|path| parent_in_tmp(path))
+        .collect();
+    parents.dedup();
+    for parent in &parents {
+        command.arg("--tmpfs").arg(parent);
+    }
+    for path in &paths {
+        command.arg("--ro-bind-try").args([path, path]);
+    }
+    for parent in &parents {
+        command.arg("--remount-ro").arg(parent);
+    }
+}
+
+/// Returns the entry of /tmp that contains a path.
+fn parent_in_tmp(path: &Path) -> Option<&Path> {
+    let mut parents = path.ancestors().skip(1);
+    parents.find(|parent| parent.parent() == Some(Path::new("/tmp")))
+}
+
+/// Whether the last line of a sandbox's error output is bubblewrap's own, from before it has tried
+/// to start the interpreter.
+pub(crate) fn is_refusal(error: &str) -> bool {
+    error.starts_with("bwrap:") && !error.contains("execvp")
 }

@@ -7,17 +7,31 @@ use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
 const INSPECT: &str = include_str!("runner/inspect_interpreter.py");
-/// Each module imports only earlier ones.
-const MODULES: [(&str, &str); 9] = [
+/// Isolated mode would also hide the user's site packages, so only the working folder is removed.
+const WITHOUT_WORKING_FOLDER: &str = "import sys; del sys.path[0]\n";
+const MODULES: [(&str, &str); 22] = [
+    ("analysis", include_str!("runner/analysis.py")),
     ("channel", include_str!("runner/channel.py")),
-    ("values", include_str!("runner/values.py")),
+    ("containers", include_str!("runner/containers.py")),
+    ("effects", include_str!("runner/effects.py")),
+    ("functions", include_str!("runner/functions.py")),
+    ("library", include_str!("runner/library.py")),
     ("limits", include_str!("runner/limits.py")),
-    ("syntax", include_str!("runner/syntax.py")),
-    ("program", include_str!("runner/program.py")),
-    ("solution", include_str!("runner/solution.py")),
-    ("remote", include_str!("runner/remote.py")),
-    ("suite", include_str!("runner/suite.py")),
     ("main", include_str!("runner/main.py")),
+    ("names", include_str!("runner/names.py")),
+    ("objects", include_str!("runner/objects.py")),
+    ("peer", include_str!("runner/peer.py")),
+    ("program", include_str!("runner/program.py")),
+    ("proxies", include_str!("runner/proxies.py")),
+    ("remote", include_str!("runner/remote.py")),
+    ("results", include_str!("runner/results.py")),
+    ("solution", include_str!("runner/solution.py")),
+    ("stdio", include_str!("runner/stdio.py")),
+    ("suite", include_str!("runner/suite.py")),
+    ("syntax", include_str!("runner/syntax.py")),
+    ("values", include_str!("runner/values.py")),
+    ("with_pytest", include_str!("runner/with_pytest.py")),
+    ("with_unittest", include_str!("runner/with_unittest.py")),
 ];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -27,9 +41,11 @@ pub(crate) struct Interpreter {
     pub(crate) executable: PathBuf,
     /// The folders of the standard library and of the installed packages.
     pub(crate) module_path: Vec<PathBuf>,
-    /// The folders in which the installation may have shared libraries.
-    pub(crate) libraries: Vec<PathBuf>,
-    /// The compiled modules of the runner. Compiling them would be a third of each start.
+    /// The absolute folders of `LD_LIBRARY_PATH`.
+    pub(crate) library_path: Vec<PathBuf>,
+    /// The shared libraries and time zones that the installation may need.
+    pub(crate) files: Vec<PathBuf>,
+    /// The compiled modules of the runner, so that no sandbox has to compile them.
     #[serde(skip)]
     pub(crate) runner: Vec<u8>,
 }
@@ -57,7 +73,7 @@ impl Interpreter {
 
 async fn inspect(command: &str) -> std::io::Result<std::process::Output> {
     let mut child = Command::new(command)
-        .args(["-I", "-c", INSPECT])
+        .args(["-E", "-c", &format!("{WITHOUT_WORKING_FOLDER}{INSPECT}")])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -1,36 +1,40 @@
 //! Runs generated Python code on its tests, for the `code` reward.
 //!
-//! Each completion gets a fresh bubblewrap sandbox (`bubblewrap`) with the files of an
-//! `interpreter`. The programs in `runner/` work inside it, and `session` talks to them:
+//! A `session` is a `bubblewrap` sandbox with the files of an `interpreter`. Its first process
+//! imports the modules that `preload` chooses, and forks for each completion (`job`). A sandbox is
+//! used again only if the completion has left nothing behind. The programs in `runner/` work inside:
 //!
-//! - The tests run in one process (`main.py`, `suite.py`), and the solution in another
-//!   (`solution.py`, `program.py`), which `limits.py` confines.
-//! - Only data passes between the two (`remote.py`, `values.py`, `channel.py`). So the solution can
-//!   neither read the expected results, nor change how they are compared.
-//! - The expected output of a program for standard input never enters the sandbox.
+//! - The tests run in one process, as a script (`suite.py`) and then in pytest or unittest
+//!   (`with_pytest.py`, `with_unittest.py`). `names.py` gives them the solution's names.
+//! - The solution runs in another (`solution.py`, `program.py`), which `limits.py` confines.
+//! - Data is copied between the two (`values.py`), and other objects get proxies (`objects.py`,
+//!   `proxies.py`). `remote.py` guards the tests' end of the connection (`peer.py`), so the solution
+//!   can neither read the expected results, nor change how they are compared.
+//! - The expected output of a program for standard input (`stdio.py`) never enters the sandbox.
 
+mod apparmor;
 mod bubblewrap;
 mod interpreter;
+mod job;
+mod preload;
 mod session;
 
-use std::time::Duration;
-
-use serde_json::{Value, json};
-use tina_reward::code::{Cases, Code, Isolation, Tests, same_output};
-use tokio::time::timeout;
-
-use self::{
-    bubblewrap::Bubblewrap,
-    interpreter::Interpreter,
-    session::{Report, Session},
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
-/// The runner enforces the time limits. If it is silent for this long, or for `SILENT_FACTOR`
-/// times a test's limit, the sandbox has failed.
+use serde_json::json;
+use tina_reward::code::{Cases, Code, Isolation, Tests};
+
+pub use self::apparmor::namespace_advice;
+use self::{bubblewrap::Bubblewrap, interpreter::Interpreter, job::Job, session::Session};
+
+/// A sandbox has failed if it is silent for this long, and for `SILENT_FACTOR` times a test's limit.
 const MIN_SILENCE: Duration = Duration::from_secs(120);
 const SILENT_FACTOR: f64 = 100.0;
-/// The number of characters of an input or output that a reason quotes.
-const QUOTED_CHARACTERS: usize = 60;
+/// This many sandboxes wait for each slot, because rows differ in the modules that they need.
+const IDLE_PER_SLOT: usize = 4;
 
 /// Whether to go on after a test has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,9 +59,27 @@ impl TestResults {
         self.first_failure = self.first_failure.take().or(failure);
     }
 
-    fn is_over(&self, until: Until) -> bool {
-        until == Until::FirstFailure && self.failed > 0
+    /// The number of remaining tests is unknown, so no test counts as passed. Otherwise a solution
+    /// could raise its fraction by ending the tests.
+    fn cut_short(self, reason: &str) -> Self {
+        Self {
+            passed: 0,
+            failed: self.passed + self.failed + 1,
+            first_failure: Some(format!("the tests were cut short: {reason}")),
+        }
     }
+}
+
+/// Why nothing is known about the code of a completion.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RunError {
+    /// The row's tests are at fault, so trying again is useless.
+    #[error("{0}")]
+    Tests(String),
+    #[error("the sandbox failed: {0}")]
+    Sandbox(String),
+    #[error("the sandbox failed: no result after {} s", .0.as_secs())]
+    Silent(Duration),
 }
 
 /// Why code can't be run as a reward's keys ask.
@@ -67,8 +89,16 @@ pub enum OpenError {
     Interpreter(String),
     #[error("bubblewrap (bwrap) isn't installed")]
     NoBubblewrap,
+    #[error("bubblewrap can't create a sandbox ({0})")]
+    NoNamespaces(String),
     #[error("{0}")]
     SelfTest(String),
+}
+
+#[derive(Debug)]
+struct IdleSession {
+    preloaded: Vec<&'static str>,
+    session: Session,
 }
 
 /// An interpreter and a way to isolate it, which are known to work together.
@@ -79,144 +109,123 @@ pub struct Sandbox {
     bubblewrap: Option<Bubblewrap>,
     timeout_s: f64,
     memory_mb: u32,
+    /// The session that was used last is at the end.
+    idle: Mutex<Vec<IdleSession>>,
+    max_idle: usize,
+}
+
+/// Returns the number of completions that are tested at once.
+pub fn slots(keys: &Code) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    keys.slots.map_or(cores, |slots| slots as usize)
 }
 
 impl Sandbox {
-    /// Finds the interpreter, and tests a solution that is known to be correct.
+    /// Finds the interpreter, and tests solutions that are known to be correct.
     pub async fn open(keys: &Code) -> Result<Self, OpenError> {
+        let interpreter = Interpreter::find(&keys.interpreter).await;
         let mut sandbox = Self {
-            interpreter: Interpreter::find(&keys.interpreter)
-                .await
-                .map_err(OpenError::Interpreter)?,
+            interpreter: interpreter.map_err(OpenError::Interpreter)?,
             bubblewrap: None,
             timeout_s: keys.timeout_s,
             memory_mb: keys.memory_mb,
+            idle: Mutex::default(),
+            max_idle: IDLE_PER_SLOT * slots(keys),
         };
         if keys.sandbox == Isolation::Bubblewrap {
             sandbox.bubblewrap = Some(Bubblewrap::find().await.ok_or(OpenError::NoBubblewrap)?);
         }
-        let tests = Tests::from_code(vec!["assert twice(2) == 4".to_owned()]);
-        let blocks = ["twice = lambda number: 2 * number".to_owned()];
-        let results = sandbox.run(&blocks, &tests, Until::LastTest).await;
-        match results.map_err(OpenError::SelfTest)?.first_failure {
-            None => Ok(sandbox),
-            Some(failure) => Err(OpenError::SelfTest(format!(
+
+        let assertion = Tests::from_code(vec!["assert twice(2) == 4".to_owned()]);
+        let input = Tests {
+            cases: Cases::Stdin(vec![("2".to_owned(), "4".to_owned())]),
+            ..assertion.clone()
+        };
+        sandbox
+            .self_test("twice = lambda number: 2 * number", &assertion)
+            .await?;
+        sandbox.self_test("print(2 * int(input()))", &input).await?;
+        Ok(sandbox)
+    }
+
+    async fn self_test(&self, solution: &str, tests: &Tests) -> Result<(), OpenError> {
+        let results = self
+            .run(&[solution.to_owned()], tests, Until::LastTest)
+            .await;
+        match results.map(|results| results.first_failure) {
+            Ok(None) => Ok(()),
+            Ok(Some(failure)) => Err(OpenError::SelfTest(format!(
                 "a correct solution fails: {failure}"
             ))),
+            Err(RunError::Sandbox(error)) if bubblewrap::is_refusal(&error) => {
+                Err(OpenError::NoNamespaces(error))
+            }
+            Err(error) => Err(OpenError::SelfTest(error.to_string())),
         }
     }
 
     /// Runs the tests on the code blocks of one completion.
-    ///
-    /// # Errors
-    /// Fails if the sandbox or the tests are at fault, so that nothing is known about the code.
     pub async fn run(
         &self,
         blocks: &[String],
         tests: &Tests,
         until: Until,
-    ) -> Result<TestResults, String> {
-        let mut session = Session::start(&self.interpreter, self.bubblewrap.as_ref())?;
-        let job = json!({
-            "blocks": blocks,
-            "prompt": tests.prompt,
-            "setup": tests.setup,
-            "reads_stdin": matches!(tests.cases, Cases::Stdin(_)),
-            "stops_at_failure": until == Until::FirstFailure,
-            "has_contest_imports": matches!(tests.cases, Cases::Calls(_)),
+    ) -> Result<TestResults, RunError> {
+        let job = Job {
+            blocks,
+            tests,
+            until,
+            max_silence: MIN_SILENCE.max(Duration::from_secs_f64(SILENT_FACTOR * self.timeout_s)),
+        };
+        let preloaded = preload::modules_for(tests);
+
+        if let Some(mut session) = self.take_idle(&preloaded) {
+            let results = job.run(&mut session).await;
+            // A sandbox may have been killed while it was idle.
+            if !matches!(results, Err(RunError::Sandbox(_))) {
+                self.keep(IdleSession { preloaded, session });
+                return results;
+            }
+        }
+
+        let mut session = self.start(&preloaded)?;
+        let results = job.run(&mut session).await;
+        self.keep(IdleSession { preloaded, session });
+        results
+    }
+
+    fn start(&self, preloaded: &[&str]) -> Result<Session, RunError> {
+        let settings = json!({
+            "preloaded": preloaded,
             "timeout_s": self.timeout_s,
             "memory_mb": self.memory_mb,
             "is_sandboxed": self.bubblewrap.is_some(),
             "module_path": self.interpreter.module_path,
         });
-        session.queue(&job);
-        let (code, calls) = match &tests.cases {
-            Cases::Stdin(cases) => return self.run_on_inputs(session, cases, until).await,
-            Cases::Code(code) => (&code[..], &[][..]),
-            Cases::Calls(calls) => (&[][..], &calls[..]),
-        };
-        session.queue(&json!({"code": code, "calls": calls, "entry_point": tests.entry_point}));
-        let mut results = TestResults::default();
-        while !results.is_over(until) {
-            let report = self.next_report(&mut session).await?;
-            if let Some(reason) = report.broken {
-                session.end().await;
-                return Err(reason);
-            }
-            if report.done {
-                break;
-            }
-            results.add(report.error.map(|error| match report.test {
-                Some(test) => format!("`{test}` failed: {error}"),
-                None => format!("before the tests: {error}"),
-            }));
-        }
-        session.end().await;
-        if results.passed + results.failed == 0 {
-            return Err("the tests have no assertion or test function".to_owned());
-        }
-        Ok(results)
+        Session::start(&self.interpreter, self.bubblewrap.as_ref(), &settings)
+            .map_err(|error| RunError::Sandbox(format!("it can't be started: {error}")))
     }
 
-    async fn run_on_inputs(
-        &self,
-        mut session: Session,
-        cases: &[(String, String)],
-        until: Until,
-    ) -> Result<TestResults, String> {
-        let mut results = TestResults::default();
-        let mut has_timed_out = false;
-        for (number, (input, expected)) in (1..).zip(cases) {
-            // Otherwise an endless loop would cost the time limit once for each input.
-            if has_timed_out {
-                results.failed += 1;
-                continue;
-            }
-            session.queue(&Value::from(input.as_str()));
-            let report = self.next_report(&mut session).await?;
-            has_timed_out = report.timed_out;
-            let printed = report.stdout;
-            let wrong_output = || {
-                format!(
-                    "it printed {} instead of {}",
-                    quoted(&printed),
-                    quoted(expected)
-                )
-            };
-            let error = report
-                .error
-                .or_else(|| (!same_output(&printed, expected)).then(wrong_output));
-            results.add(error.map(|error| {
-                format!(
-                    "test {number} with the input {} failed: {error}",
-                    quoted(input)
-                )
-            }));
-            if results.is_over(until) {
-                break;
-            }
+    fn idle(&self) -> MutexGuard<'_, Vec<IdleSession>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take_idle(&self, preloaded: &[&str]) -> Option<Session> {
+        let mut idle = self.idle();
+        let place = idle.iter().rposition(|one| one.preloaded == preloaded)?;
+        Some(idle.remove(place).session)
+    }
+
+    fn keep(&self, used: IdleSession) {
+        if !used.session.is_idle() {
+            return;
         }
-        session.end().await;
-        Ok(results)
+        let mut idle = self.idle();
+        idle.push(used);
+        if idle.len() > self.max_idle {
+            idle.remove(0);
+        }
     }
-
-    async fn next_report(&self, session: &mut Session) -> Result<Report, String> {
-        let limit = MIN_SILENCE.max(Duration::from_secs_f64(SILENT_FACTOR * self.timeout_s));
-        let report = timeout(limit, session.next_report()).await;
-        let report =
-            report.unwrap_or_else(|_| Err(format!("no result after {} s", limit.as_secs())));
-        report.map_err(|error| format!("the sandbox failed: {error}"))
-    }
-}
-
-fn quoted(text: &str) -> String {
-    let start: String = text.trim_end().chars().take(QUOTED_CHARACTERS).collect();
-    let more = if start.len() < text.trim_end().len() {
-        "…"
-    } else {
-        ""
-    };
-    format!("{start:?}{more}")
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! One running sandbox, and the messages to and from it.
 
-use std::{process::Stdio, time::Duration};
+use std::{env, io, process::Stdio};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Deserialize;
@@ -9,7 +9,6 @@ use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStdout, Command},
-    time::timeout,
 };
 
 use crate::{bubblewrap::Bubblewrap, interpreter::Interpreter};
@@ -18,81 +17,112 @@ const BOOTSTRAP: &str = include_str!("runner/bootstrap.py");
 /// A program may print 16 MiB, and JSON needs up to six bytes for each of them.
 const MAX_REPORT_BYTES: u64 = 100 << 20;
 const MAX_ERROR_BYTES: u64 = 1 << 16;
-const END_TIMEOUT: Duration = Duration::from_secs(5);
-/// The whole environment of the code. A fixed hash seed makes the order of sets reproducible, and
-/// the other variables keep libraries from reserving memory for each core.
-const VARIABLES: [(&str, &str); 6] = [
+/// The environment of the code. A fixed hash seed makes the order of sets reproducible, and the
+/// other variables keep libraries from reserving memory for each core.
+const VARIABLES: [(&str, &str); 7] = [
     ("HOME", "/tmp"),
     ("PYTHONHASHSEED", "0"),
     ("PYTHONUTF8", "1"),
     ("MALLOC_ARENA_MAX", "1"),
+    ("MKL_NUM_THREADS", "1"),
     ("OMP_NUM_THREADS", "1"),
     ("OPENBLAS_NUM_THREADS", "1"),
 ];
 
-/// A line of the runner's output. `runner/main.py` says which fields come together.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Report {
-    pub(crate) test: Option<String>,
-    pub(crate) stdout: String,
-    pub(crate) error: Option<String>,
-    pub(crate) timed_out: bool,
-    pub(crate) broken: Option<String>,
-    pub(crate) done: bool,
+/// A line of the runner's output.
+#[derive(Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub(crate) enum Report {
+    /// The solution is about to be loaded, so it may be the cause of whatever follows.
+    Started,
+    /// The result of a test, or the failure of a step that prepares tests.
+    Test {
+        test: Option<String>,
+        error: Option<String>,
+    },
+    /// What a program has done with one input.
+    Output {
+        stdout: String,
+        error: Option<String>,
+        timed_out: bool,
+    },
+    /// The tests themselves can't run.
+    Broken { reason: String },
+    /// The runner has raised an exception.
+    Crashed { reason: String },
+    /// This is the last report on a completion.
+    Ended {
+        is_complete: bool,
+        is_reusable: bool,
+    },
 }
 
-/// Dropping a session kills its processes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Idle,
+    Busy,
+    /// The runner ends by itself, because the last completion has left something behind.
+    Ending,
+}
+
+/// Dropping a session ends its processes.
+#[derive(Debug)]
 pub(crate) struct Session {
     child: Child,
     stdout: BufReader<ChildStdout>,
     /// The bytes that are sent before the next report is read.
     queued: Vec<u8>,
+    state: State,
     /// The working folder of code that runs without isolation.
-    _folder: Option<TempDir>,
+    folder: Option<TempDir>,
 }
 
 impl Session {
     pub(crate) fn start(
         interpreter: &Interpreter,
         bubblewrap: Option<&Bubblewrap>,
-    ) -> Result<Self, String> {
-        let failed = |error: std::io::Error| format!("the sandbox can't be started: {error}");
+        settings: &Value,
+    ) -> io::Result<Self> {
+        let library_path = env::join_paths(&interpreter.library_path).map_err(io::Error::other)?;
         let (mut command, folder) = match bubblewrap {
             Some(bubblewrap) => (bubblewrap.command(interpreter), None),
             None => {
-                let folder = tempfile::tempdir().map_err(failed)?;
+                let folder = tempfile::tempdir()?;
                 let mut command = Command::new(&interpreter.executable);
                 command.current_dir(&folder);
                 (command, Some(folder))
             }
         };
+        command.env_clear().envs(VARIABLES);
+        if !library_path.is_empty() {
+            command.env("LD_LIBRARY_PATH", library_path);
+        }
+
         let mut child = command
-            .args([
-                "-S",
-                "-B",
-                "-c",
-                BOOTSTRAP,
-                &interpreter.runner.len().to_string(),
-            ])
-            .env_clear()
-            .envs(VARIABLES)
+            .args(["-S", "-B", "-c", BOOTSTRAP])
+            .arg(interpreter.runner.len().to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .process_group(0)
-            .spawn()
-            .map_err(failed)?;
-        let stdout = child
-            .stdout
-            .take()
-            .ok_or("the sandbox has no standard output")?;
-        Ok(Self {
+            .spawn()?;
+        let stdout = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        let mut session = Self {
             child,
             stdout: BufReader::new(stdout),
             queued: interpreter.runner.clone(),
-            _folder: folder,
-        })
+            state: State::Idle,
+            folder,
+        };
+        session.queue(settings);
+        Ok(session)
+    }
+
+    /// Makes the runner fork a process for one completion.
+    pub(crate) fn begin(&mut self, job: &Value) {
+        self.state = State::Busy;
+        self.queued.push(b'\n');
+        self.queue(job);
     }
 
     /// Adds a message in the format of `runner/channel.py`.
@@ -104,20 +134,31 @@ impl Session {
 
     pub(crate) async fn next_report(&mut self) -> Result<Report, String> {
         let queued = std::mem::take(&mut self.queued);
+        if let Some(stdin) = &mut self.child.stdin {
+            // A runner that has stopped reading may still have reported why.
+            let _ = stdin.write_all(&queued).await;
+        }
+
         let mut line = Vec::new();
-        if let Some(stdin) = &mut self.child.stdin
-            && stdin.write_all(&queued).await.is_ok()
-        {
-            let mut limited = (&mut self.stdout).take(MAX_REPORT_BYTES);
-            limited
-                .read_until(b'\n', &mut line)
-                .await
-                .map_err(|error| error.to_string())?;
+        let mut limited = (&mut self.stdout).take(MAX_REPORT_BYTES);
+        let read = limited.read_until(b'\n', &mut line).await;
+        read.map_err(|error| error.to_string())?;
+        let Ok(report) = serde_json::from_slice(&line) else {
+            return Err(self.last_error().await);
+        };
+
+        if let Report::Ended { is_reusable, .. } = report {
+            self.state = if is_reusable {
+                State::Idle
+            } else {
+                State::Ending
+            };
         }
-        match serde_json::from_slice(&line) {
-            Ok(report) => Ok(report),
-            Err(_) => Err(self.last_error().await),
-        }
+        Ok(report)
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.state == State::Idle
     }
 
     /// Ends the sandbox, and returns the last line of its error output.
@@ -135,13 +176,6 @@ impl Session {
             .to_owned()
     }
 
-    /// Lets the runner end by itself, so that each process is reaped by its parent. Killed ones would
-    /// stay as zombies in a container without an init process.
-    pub(crate) async fn end(mut self) {
-        // Waiting closes the standard input.
-        let _ = timeout(END_TIMEOUT, self.child.wait()).await;
-    }
-
     fn kill(&self) {
         // A process that has been waited for has no id, so no other group can be hit.
         if let Some(group) = self.child.id().and_then(|id| Pid::from_raw(id as i32)) {
@@ -151,7 +185,12 @@ impl Session {
 }
 
 impl Drop for Session {
+    /// An idle runner ends when its input is closed, and then each process is reaped by its parent.
+    /// Killed ones would stay as zombies in a container without an init process.
     fn drop(&mut self) {
-        self.kill();
+        let has_strays = self.state == State::Ending && self.folder.is_some();
+        if self.state == State::Busy || has_strays {
+            self.kill();
+        }
     }
 }

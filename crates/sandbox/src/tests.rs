@@ -1,8 +1,14 @@
 //! Runs real interpreters in real sandboxes. The tests of isolation aim only at files and listeners
 //! that they have created themselves.
 
+mod agreement;
+mod formats;
+mod hacking;
+mod interpreters;
+
 use std::{fs, net::TcpListener};
 
+use serde_json::Value;
 use tina_reply::ParsedReply;
 use tina_reward::code::code_blocks;
 
@@ -11,8 +17,26 @@ use super::*;
 const ADD: &str = "def add(a, b):\n    return a + b";
 const WRONG_ADD: &str = "def add(a, b):\n    return 3";
 
+/// `TINA_CODE_PYTHON` names another interpreter than the default one, such as one with pytest.
+fn interpreter() -> String {
+    std::env::var("TINA_CODE_PYTHON").unwrap_or(Code::default().interpreter)
+}
+
+fn works_outside(statement: &str) -> bool {
+    let mut command = std::process::Command::new(interpreter());
+    let output = command.args(["-E", "-c", statement]).output();
+    output.is_ok_and(|output| output.status.success())
+}
+
+fn has_module(name: &str) -> bool {
+    works_outside(&format!("import {name}"))
+}
+
 /// Returns `None` on a machine without a sandbox, unless `TINA_NO_SKIP` is set.
-async fn open(keys: Code) -> Option<Sandbox> {
+async fn open(mut keys: Code) -> Option<Sandbox> {
+    if keys.interpreter == Code::default().interpreter {
+        keys.interpreter = interpreter();
+    }
     let sandbox = Sandbox::open(&keys).await;
     if let Err(error) = &sandbox {
         assert!(std::env::var_os("TINA_NO_SKIP").is_none(), "{error}");
@@ -30,6 +54,7 @@ async fn run(sandbox: &Sandbox, completion: &str, row: &Value) -> Result<TestRes
             Until::LastTest,
         )
         .await
+        .map_err(|error| error.to_string())
 }
 
 /// Returns the numbers of tests that pass and that fail.

@@ -68,6 +68,13 @@ struct Found {
     entry_point: Option<String>,
 }
 
+/// Where an object with an input and an output was found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Alone,
+    InList,
+}
+
 impl Tests {
     pub fn from_code(code: Vec<String>) -> Self {
         Self {
@@ -83,14 +90,15 @@ impl Tests {
     /// # Errors
     /// The error continues the sentence "the field NAME …".
     pub fn read(value: &Value, row: &Row) -> Result<Self, String> {
-        let mut found = Found::default();
-        found.add(value)?;
         let metadata = row.get("metadata").map(unpacked).unwrap_or_default();
         let in_metadata = || entry_point(metadata.as_object()?);
-        let entry_point = found
-            .entry_point
-            .or_else(|| entry_point(row))
-            .or_else(in_metadata);
+        let mut found = Found {
+            entry_point: entry_point(row).or_else(in_metadata),
+            ..Found::default()
+        };
+        found.add(value, Place::Alone)?;
+
+        let entry_point = found.entry_point;
         let cases = match (found.code, found.pairs) {
             (code, _) if !code.is_empty() => Cases::Code(code),
             (_, pairs) if pairs.is_empty() => return Err("has no tests".to_owned()),
@@ -124,7 +132,7 @@ impl Tests {
 }
 
 impl Found {
-    fn add(&mut self, value: &Value) -> Result<(), String> {
+    fn add(&mut self, value: &Value, place: Place) -> Result<(), String> {
         match unpacked(value) {
             Value::Null => Ok(()),
             Value::String(code) if code.trim().is_empty() => Ok(()),
@@ -132,13 +140,15 @@ impl Found {
                 self.code.push(code);
                 Ok(())
             }
-            Value::Array(items) => items.iter().try_for_each(|item| self.add(item)),
-            Value::Object(fields) => self.add_object(&fields),
+            Value::Array(items) => items
+                .iter()
+                .try_for_each(|item| self.add(item, Place::InList)),
+            Value::Object(fields) => self.add_object(&fields, place),
             _ => Err("has a number where a test should be".to_owned()),
         }
     }
 
-    fn add_object(&mut self, fields: &Row) -> Result<(), String> {
+    fn add_object(&mut self, fields: &Row, place: Place) -> Result<(), String> {
         if let Some(language) = fields.get("language").and_then(Value::as_str)
             && !language.to_lowercase().starts_with("py")
         {
@@ -153,9 +163,8 @@ impl Found {
                 .find_map(|name| fields.get(*name).filter(|value| !value.is_null()))
         };
         match (first(&INPUTS), first(&OUTPUTS), first(&WRAPPERS)) {
-            // One case of a function has a list of arguments too, but it names its function itself.
             (Some(Value::Array(inputs)), Some(Value::Array(outputs)), _)
-                if fields.contains_key("inputs") || !fields.contains_key("fn_name") =>
+                if self.has_several_cases(fields, inputs, place) =>
             {
                 if inputs.len() != outputs.len() {
                     return Err(format!(
@@ -168,10 +177,23 @@ impl Found {
                     .extend(inputs.iter().cloned().zip(outputs.iter().cloned()));
             }
             (Some(input), Some(output), _) => self.pairs.push((input.clone(), output.clone())),
-            (.., Some(inner)) => self.add(inner)?,
+            (.., Some(inner)) => self.add(inner, Place::Alone)?,
             _ => return Err("has neither test code, nor inputs with outputs".to_owned()),
         }
         Ok(())
+    }
+
+    /// Whether two lists are the inputs and outputs of several cases. One call of a function has two
+    /// lists as well, if its result is a list.
+    fn has_several_cases(&self, fields: &Row, inputs: &[Value], place: Place) -> bool {
+        if fields.contains_key("inputs") {
+            return true;
+        }
+        if fields.contains_key("fn_name") {
+            return false;
+        }
+        let holds_arguments = |input: &Value| input.is_array() || input.is_string();
+        self.entry_point.is_none() || place == Place::Alone && inputs.iter().all(holds_arguments)
     }
 }
 
@@ -251,6 +273,21 @@ mod tests {
             read(&calls),
             Ok(Cases::Calls(vec![(json!([1, 2]), json!(3))]))
         );
+    }
+
+    #[test]
+    fn a_call_whose_result_is_a_list_is_one_case() {
+        let row = json!({"entry_point": "swap"});
+        let call = json!({"input": [1, 2], "output": [2, 1]});
+        for value in [
+            json!([call]),
+            call,
+            json!({"input": [[1, 2]], "output": [[2, 1]]}),
+        ] {
+            let tests = Tests::read(&value, row.as_object().unwrap()).unwrap();
+            let expected = Cases::Calls(vec![(json!([1, 2]), json!([2, 1]))]);
+            assert_eq!(tests.cases, expected, "{value}");
+        }
     }
 
     #[test]

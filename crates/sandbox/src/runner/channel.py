@@ -2,63 +2,63 @@
 
 from __future__ import annotations
 
-import _json
+import json
 import os
+from collections.abc import Callable
 
-# Importing `typing` would slow down every start.
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
+# The runner binds such functions when it starts, so that a test which mocks them doesn't affect it.
+from os import read, write
+from typing import Any
 
 LENGTH_BYTES = 8
+# The descriptors that lead to the coordinator. The standard streams belong to the tests.
+JOBS, REPORTS = 3, 4
+
+to_json = json.JSONEncoder(check_circular=False, separators=(",", ":")).encode
+from_json = json.JSONDecoder().decode
 
 
-class ScannerOptions:
-    strict = True
-    object_hook = object_pairs_hook = None
-    parse_int, parse_float, parse_constant = int, float, float
+def take_standard_streams() -> None:
+    os.dup2(0, JOBS, inheritable=False)
+    os.dup2(1, REPORTS, inheritable=False)
+
+    nothing = os.open(os.devnull, os.O_RDWR)
+    os.dup2(nothing, 0)
+    os.dup2(nothing, 1)
+    os.close(nothing)
 
 
-# These are the compiled parts of the `json` module. Importing all of it would be a tenth of each start.
-SCAN: Any = _json.make_scanner(ScannerOptions)  # type: ignore[arg-type]
-ENCODE: Any = _json.make_encoder(None, repr, _json.encode_basestring_ascii, None, ":", ",", False, False, True)
+def write_all(descriptor: int, data: bytes, wait: Callable[[], None] = lambda: None) -> None:
+    rest = memoryview(data)
+    while rest:
+        wait()
+        rest = rest[write(descriptor, rest) :]
 
 
-def to_json(value: Any) -> bytes:
-    return "".join(ENCODE(value, 0)).encode()
-
-
-def from_json(data: bytearray) -> Any:
-    try:
-        return SCAN(data.decode(), 0)[0]
-    except StopIteration:
-        raise ValueError("a message is not valid JSON") from None
+def report(**fields: Any) -> None:
+    write_all(REPORTS, to_json(fields).encode() + b"\n")
 
 
 def send(descriptor: int, message: Any, wait: Callable[[], None] = lambda: None) -> None:
     """Writes one message. `wait` is called before each write, and may raise an exception to give up."""
-    data = to_json(message)
-    rest = memoryview(len(data).to_bytes(LENGTH_BYTES, "little") + data)
-    while rest:
+    data = to_json(message).encode()
+    write_all(descriptor, len(data).to_bytes(LENGTH_BYTES, "little") + data, wait)
+
+
+def read_exactly(descriptor: int, count: int, wait: Callable[[], None]) -> bytearray:
+    data = bytearray()
+    while len(data) < count:
         wait()
-        rest = rest[os.write(descriptor, rest) :]
+        part = read(descriptor, min(count - len(data), 1 << 16))
+        if not part:
+            raise EOFError
+        data += part
+    return data
 
 
 def receive(descriptor: int, wait: Callable[[], None] = lambda: None, max_bytes: int | None = None) -> Any:
     """Reads one message. `wait` is called before each read, and may raise an exception to give up."""
-
-    def read(count: int) -> bytearray:
-        data = bytearray()
-        while len(data) < count:
-            wait()
-            part = os.read(descriptor, min(count - len(data), 1 << 20))
-            if not part:
-                raise EOFError
-            data += part
-        return data
-
-    length = int.from_bytes(read(LENGTH_BYTES), "little")
+    length = int.from_bytes(read_exactly(descriptor, LENGTH_BYTES, wait), "little")
     if max_bytes is not None and length > max_bytes:
         raise ValueError(f"a message of {length} bytes is too long")
-    return from_json(read(length))
+    return from_json(read_exactly(descriptor, length, wait).decode())

@@ -6,10 +6,10 @@ import ctypes
 import errno
 import os
 import resource
-import select
 import struct
 import sys
-import time
+from select import select
+from time import clock_gettime, monotonic, process_time, sleep
 
 MAX_FILE_BYTES = 16 << 20
 MAX_OPEN_FILES = 64
@@ -19,16 +19,36 @@ PAUSE_SECONDS = 0.0005
 # A process that waits instead of computing may take this many times its time limit.
 WAITING_FACTOR = 2
 
-SIGKILL = 9
 PR_SET_DUMPABLE, PR_SET_SECCOMP, PR_SET_NO_NEW_PRIVS = 4, 22, 38
 SECCOMP_MODE_FILTER = 2
 CLONE_THREAD = 0x10000
-# Each machine's id for seccomp, and its numbers of clone, of prlimit64 and of the forbidden calls. Those start a
-# process, inspect one, or hold memory that RLIMIT_AS doesn't count:
-# fork, vfork, ptrace, process_vm_readv, process_vm_writev, unshare, memfd_create, shmget, msgget and semget.
-SYSTEM_CALLS = {
-    "x86_64": (0xC000003E, 56, 302, (57, 58, 101, 310, 311, 272, 319, 29, 68, 64)),
-    "aarch64": (0xC00000B7, 220, 261, (117, 270, 271, 97, 279, 194, 186, 190)),
+# Each machine's id for seccomp, and its numbers of clone and of prlimit64.
+MACHINES = {"x86_64": (0xC000003E, 56, 302), "aarch64": (0xC00000B7, 220, 261)}
+# The numbers of each forbidden call on these machines.
+FORBIDDEN_CALLS = {
+    # These start a process or inspect one.
+    "fork": (57, None),
+    "vfork": (58, None),
+    "ptrace": (101, 117),
+    "process_vm_readv": (310, 270),
+    "process_vm_writev": (311, 271),
+    "unshare": (272, 97),
+    # These hold memory that RLIMIT_AS doesn't count, or that outlives the process.
+    "memfd_create": (319, 279),
+    "shmget": (29, 194),
+    "msgget": (68, 186),
+    "semget": (64, 190),
+    "mq_open": (240, 180),
+    "add_key": (248, 217),
+    "request_key": (249, 218),
+    "keyctl": (250, 219),
+    # These could slow down the processes that test later completions.
+    "setpriority": (141, 140),
+    "sched_setparam": (142, 118),
+    "sched_setscheduler": (144, 119),
+    "sched_setaffinity": (203, 122),
+    "sched_setattr": (314, 274),
+    "ioprio_set": (251, 30),
 }
 # All architectures number newer calls alike, from pidfd_send_signal on. The C library falls back to older ones.
 FIRST_NEW_CALL = 424
@@ -37,14 +57,16 @@ LOAD, JUMP_IF_EQUAL, JUMP_IF_AT_LEAST, JUMP_IF_BITS, RETURN = 0x20, 0x15, 0x35, 
 ALLOW, FAIL = 0x7FFF0000, 0x50000
 NUMBER, ARCHITECTURE, FIRST_ARGUMENT = 0, 4, 16
 
+LIBC = ctypes.CDLL(None, use_errno=True)
+
 
 def can_filter_calls() -> bool:
-    return sys.platform == "linux" and os.uname().machine in SYSTEM_CALLS
+    return sys.platform == "linux" and os.uname().machine in MACHINES
 
 
 def prctl(*arguments: int) -> None:
     padded = [*arguments, 0, 0, 0, 0][:5]
-    if ctypes.CDLL(None, use_errno=True).prctl(*map(ctypes.c_ulong, padded)):
+    if LIBC.prctl(*map(ctypes.c_ulong, padded)):
         raise OSError(ctypes.get_errno(), "prctl failed")
 
 
@@ -56,7 +78,11 @@ def hide_own_memory() -> None:
 
 def filter_system_calls() -> None:
     """Installs a seccomp filter that allows threads, but no further process and no change to another's limits."""
-    architecture, clone, prlimit, forbidden = SYSTEM_CALLS[os.uname().machine]
+    machine = os.uname().machine
+    architecture, clone, prlimit = MACHINES[machine]
+    column = list(MACHINES).index(machine)
+    forbidden = [number for numbers in FORBIDDEN_CALLS.values() if (number := numbers[column])]
+
     allow, refuse, unknown = ((RETURN, 0, 0, result) for result in (ALLOW, FAIL | errno.EPERM, FAIL | errno.ENOSYS))
     program = [(LOAD, 0, 0, ARCHITECTURE), (JUMP_IF_EQUAL, 1, 0, architecture), unknown]
     program += [(LOAD, 0, 0, NUMBER), (JUMP_IF_AT_LEAST, 0, 1, FIRST_NEW_CALL), unknown]
@@ -65,6 +91,7 @@ def filter_system_calls() -> None:
     for number, condition in ((clone, (JUMP_IF_BITS, 0, 1, CLONE_THREAD)), (prlimit, (JUMP_IF_EQUAL, 0, 1, 0))):
         program += [(JUMP_IF_EQUAL, 0, 4, number), (LOAD, 0, 0, FIRST_ARGUMENT), condition, allow, refuse]
     program.append(allow)
+
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in program))
     header = ctypes.create_string_buffer(struct.pack("HP", len(program), ctypes.addressof(code)))
     prctl(PR_SET_NO_NEW_PRIVS, 1)
@@ -113,19 +140,19 @@ class Stopwatch:
             return 0.0
         try:
             # This is the clock that clock_getcpuclockid(3) returns.
-            return time.clock_gettime((~self.process << 3) | 2)
+            return clock_gettime((~self.process << 3) | 2)
         except OSError:
             return 0.0
 
     def wait_for(self, readable: list[int], writable: list[int]) -> None:
         """Returns when one of the descriptors is ready."""
         self._check()
-        while not any(select.select(readable, writable, [], POLL_SECONDS)):
+        while not any(select(readable, writable, [], POLL_SECONDS)):
             self.waited += POLL_SECONDS
             self._check()
 
     def pause(self) -> None:
-        time.sleep(PAUSE_SECONDS)
+        sleep(PAUSE_SECONDS)
         self.waited += PAUSE_SECONDS
         self._check()
 
@@ -141,7 +168,7 @@ class Stopwatch:
 
 def share_of_a_core() -> float:
     """Measures which share of the time a busy process is running at the moment."""
-    wall, cpu = time.monotonic(), time.process_time()
-    while time.process_time() - cpu < POLL_SECONDS:
+    wall, cpu = monotonic(), process_time()
+    while process_time() - cpu < POLL_SECONDS:
         pass
-    return min(1.0, POLL_SECONDS / (time.monotonic() - wall))
+    return min(1.0, POLL_SECONDS / (monotonic() - wall))

@@ -3,17 +3,12 @@
 from __future__ import annotations
 import __future__
 
-import _ast as ast
+import ast
 import itertools
+from typing import Any
 
-from .syntax import dotted_name, names_in, statements_of, walk
+from .syntax import DEFINITIONS, IMPORTS, defined_names, dotted_name, is_main_block, names_in, statements_of, walk
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
-
-DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
-IMPORTS = (ast.Import, ast.ImportFrom)
 READERS = {"input", "sys.stdin", "stdin", "open", "os.read", "fileinput.input"}
 WRITERS = {"print", "sys.stdout", "stdout"}
 # The most places at which a text is cut in search of a part that is valid Python.
@@ -37,16 +32,6 @@ def parse(text: str) -> list[ast.stmt]:
         raise
 
 
-def defined_names(statements: list[ast.stmt]) -> set[str]:
-    names = set()
-    for statement in statements:
-        if isinstance(statement, DEFINITIONS):
-            names.add(statement.name)
-        elif isinstance(statement, ast.Assign):
-            names.update(target.id for target in statement.targets if isinstance(target, ast.Name))
-    return names
-
-
 def parse_blocks(blocks: list[str]) -> tuple[list[list[ast.stmt]], SyntaxError | None]:
     parsed, last_error = [], None
     for block in blocks:
@@ -61,19 +46,60 @@ def joined(blocks: list[list[ast.stmt]]) -> list[ast.stmt]:
     return [statement for block in blocks for statement in block]
 
 
+def dotted_names(statements: list[ast.stmt]) -> set[str]:
+    return {dotted_name(node) for statement in statements for node in walk(statement)}
+
+
 def is_reusable(statement: ast.stmt) -> bool:
-    return isinstance(statement, (*DEFINITIONS, *IMPORTS, ast.Assign))
+    """Whether a statement of a helper's block is more than an example of its use."""
+    if isinstance(statement, (*DEFINITIONS, *IMPORTS, ast.Assign, ast.AnnAssign)):
+        return True
+    if isinstance(statement, ast.Assert) or is_main_block(statement):
+        return False
+    return not dotted_names([statement]) & (READERS | WRITERS)
 
 
-def with_other_blocks(parsed: list[list[ast.stmt]], main: int) -> list[ast.stmt]:
-    """Adds the imports and helpers of other blocks, if the main block uses them without defining them."""
-    missing = names_in(parsed[main]) - defined_names(parsed[main])
-    others = [block for place, block in enumerate(parsed) if place != main]
-    useful = [block for block in others if defined_names(block) & missing]
-    added = [
-        one for block in others for one in block if isinstance(one, IMPORTS) or block in useful and is_reusable(one)
-    ]
-    return [ignoring_errors(statement) for statement in added] + parsed[main]
+def definitions_in(block: list[ast.stmt]) -> set[str]:
+    return {statement.name for statement in block if isinstance(statement, DEFINITIONS)}
+
+
+def blocks_defining(names: set[str], parsed: list[list[ast.stmt]]) -> set[int]:
+    """Returns the last block that defines each name. An example's variable doesn't replace a function or a class."""
+    last = {}
+    for find_names in (defined_names, definitions_in):
+        for place, block in enumerate(parsed):
+            last.update(dict.fromkeys(find_names(block) & names, place))
+    return set(last.values())
+
+
+def helper_blocks(parsed: list[list[ast.stmt]], main: set[int]) -> set[int]:
+    """Returns the blocks that define what the main blocks use without defining it, directly or through helpers."""
+    chosen = set(main)
+    while len(chosen) < len(parsed):
+        statements = joined([parsed[place] for place in chosen])
+        found = blocks_defining(names_in(statements) - defined_names(statements), parsed)
+        if not found:
+            break
+        chosen |= found
+    return chosen - main
+
+
+def preamble(parsed: list[list[ast.stmt]], main: set[int]) -> list[ast.stmt]:
+    """Returns the imports of all other blocks, and the helpers that the main blocks need."""
+    helpers = helper_blocks(parsed, main)
+    added = []
+    for place, block in enumerate(parsed):
+        if place in helpers:
+            added += filter(is_reusable, block)
+        elif place not in main:
+            added += [statement for statement in block if isinstance(statement, IMPORTS)]
+    return [ignoring_errors(statement) for statement in added]
+
+
+def ignoring_examples(block: list[ast.stmt], names: set[str]) -> list[ast.stmt]:
+    """Ignores errors after the last definition of one of the names."""
+    count = 1 + max(place for place, statement in enumerate(block) if defined_names([statement]) & names)
+    return block[:count] + [ignoring_errors(statement) for statement in block[count:]]
 
 
 def ignoring_errors(statement: ast.stmt) -> ast.stmt:
@@ -84,15 +110,14 @@ def ignoring_errors(statement: ast.stmt) -> ast.stmt:
     return guarded
 
 
-def module_defining(names: list[str], blocks: list[str], prompt: str) -> list[ast.stmt]:
-    """Returns the last block that defines one of the names. Errors in examples after its definitions are ignored."""
+def module_defining(names: set[str], blocks: list[str], prompt: str) -> list[ast.stmt]:
+    """Returns the blocks that define the names, in their order and after what they need."""
     parsed, error = parse_blocks(blocks)
-    defining = [place for place, block in enumerate(parsed) if defined_names(block) & set(names)]
     start = parse_blocks([prompt])[0]
-    if defining:
-        statements = with_other_blocks(parsed, defining[-1])
-        count = 1 + max(place for place, one in enumerate(statements) if defined_names([one]) & set(names))
-        return joined(start) + statements[:count] + [ignoring_errors(one) for one in statements[count:]]
+    if main := blocks_defining(names, parsed):
+        statements = joined([ignoring_examples(parsed[place], names) for place in sorted(main)])
+        return joined(start) + preamble(parsed, main) + statements
+
     if start and start[0]:
         # The prompt begins the function, and the completion is its body.
         body = blocks[0] if blocks else ""
@@ -106,18 +131,18 @@ def module_defining(names: list[str], blocks: list[str], prompt: str) -> list[as
 def script(blocks: list[str]) -> list[ast.stmt]:
     """Returns the last block that reads standard input, or else the last one that prints."""
     parsed, error = parse_blocks(blocks)
-    calls = [{dotted_name(node) for statement in block for node in walk(statement)} for block in parsed]
+    calls = [dotted_names(block) for block in parsed]
     for names in (READERS, WRITERS):
         matching = [place for place, used in enumerate(calls) if used & names]
         if matching:
-            return with_other_blocks(parsed, matching[-1])
+            return preamble(parsed, {matching[-1]}) + parsed[matching[-1]]
     if error:
         raise error
     return joined(parsed)
 
 
-def execute(statements: list[ast.stmt], namespace: dict[str, Any]) -> None:
+def execute(statements: list[ast.stmt], namespace: dict[str, Any], file: str = "solution.py") -> None:
     """Annotations aren't evaluated, because the starter code of problems has `List[int]` without its import."""
     body = [one for one in statements if not (isinstance(one, ast.ImportFrom) and one.module == "__future__")]
     flags = __future__.annotations.compiler_flag
-    exec(compile(ast.Module(body, []), "solution.py", "exec", flags=flags), namespace)  # noqa: S102
+    exec(compile(ast.Module(body, []), file, "exec", flags=flags), namespace)  # noqa: S102

@@ -1,111 +1,54 @@
-"""Lets the tests use the solution's functions and objects, which live in another process."""
+"""The tests' end of the connection. It starts the solution's process, and trusts nothing that comes from there."""
 
 from __future__ import annotations
 
-import builtins
 import os
-import sys
+import signal
+import types
+from os import kill
+from typing import Any
 
-from . import channel, limits, solution
-from .values import Exchange, Side
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
+from . import channel, library, limits, objects, proxies, solution
+from .effects import TestEffects
+from .peer import Interruption, Peer
 
 MAX_REPLY_BYTES = 64 << 20
-# The operations that mean the same whatever the solution makes of them. Comparisons are not among them.
-FORWARDED = (
-    "iter",
-    "next",
-    "len",
-    "str",
-    "repr",
-    "bool",
-    "int",
-    "float",
-    "reversed",
-    "getitem",
-    "setitem",
-    "delitem",
-    "neg",
-)
-# These would show the solution an expected value, as in `abs(f(2) - 4) < 0.1`, and let it choose the outcome.
-ARITHMETIC = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", "and_", "or_", "xor")
-ORDERINGS = ("lt", "le", "gt", "ge")
+TASK_OPERATIONS = ("poll", "cancel")
+ATTRIBUTE_OPERATIONS = ("getattr", "setattr", "delattr")
+# From these objects, the solution could reach the variables of the tests.
+INTERNALS = (types.FrameType, types.CodeType, types.TracebackType, types.ModuleType, types.CellType)
+READABLE_SPECIAL_ATTRIBUTES = ("__name__", "__qualname__", "__doc__", "__module__")
 
 
-class SolutionEnded(BaseException):
-    """This is no `Exception`, so that tests which expect one don't catch it."""
+def is_defined_by_tests(kind: type) -> bool:
+    return kind.__module__ == "__main__"
 
 
-class Handle:
-    """An object in the solution's process. It equals no value of the tests."""
+def may_access(value: Any, operation: str, name: Any) -> bool:
+    """Whether the solution may use an attribute of an object that the tests have passed to it."""
+    if type(name) is not str:
+        return False
+    if name.startswith("__"):
+        return operation == "getattr" and name in READABLE_SPECIAL_ATTRIBUTES
 
-    _solution: Solution
-    _number: int
-    _class_name: str
-    # Whether the tests have created the object by calling a class, so that its operators are what they test.
-    _is_constructed: bool
-
-    def __init__(self, owner: Solution, number: int, class_name: str) -> None:
-        vars(self).update(_solution=owner, _number=number, _class_name=class_name, _is_constructed=False)
-
-    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        result = self._solution.request("call", self, arguments, keywords)
-        self._solution.last_result = [result]
-        if isinstance(result, Handle) and self._is_constructed:
-            vars(result)["_is_constructed"] = True
-        return result
-
-    def __getattr__(self, name: str) -> Any:
-        # Libraries look for such attributes to let an object decide a comparison.
-        if name.startswith("__") and name not in ("__name__", "__doc__"):
-            raise AttributeError(name)
-        return self._solution.request("getattr", self, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        self._solution.request("setattr", self, name, value)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Handle) and self._solution.request("eq", self, other) is True
-
-    def __hash__(self) -> int:
-        return int(self._solution.request("hash", self))
-
-    def __contains__(self, item: Any) -> bool:
-        if self._is_constructed:
-            return self._solution.request("contains", self, item) is True
-        return any(own == item for own in self._solution.request("list", self))
-
-    def __instancecheck__(self, value: Any) -> bool:
-        return isinstance(value, Handle) and self._solution.request("isinstance", value, self) is True
+    kind = value if isinstance(value, type) else type(value)
+    if operation != "getattr" and isinstance(value, type):
+        return False
+    # A format string, and the settings of a mock, can name any attribute.
+    if issubclass(kind, str) and name.startswith("format"):
+        return False
+    mock = library.find("unittest.mock", "NonCallableMock")
+    if mock and issubclass(kind, mock):
+        return not name.startswith("_") and not hasattr(mock, name)
+    if any(library.package_of(base) in library.FRAMEWORKS for base in kind.__mro__):
+        return False
+    return is_defined_by_tests(kind) or not name.startswith("_")
 
 
-def forwarded(operation: str) -> Callable[..., Any]:
-    return lambda self, *operands: self._solution.request(operation, self, *operands)
-
-
-def binary(operation: str, is_reflected: bool = False) -> Callable[[Handle, Any], Any]:
-    def method(self: Handle, other: Any) -> Any:
-        if not isinstance(other, Handle) and (operation in ORDERINGS or not self._is_constructed):
-            return NotImplemented
-        return self._solution.request(operation, *((other, self) if is_reflected else (self, other)))
-
-    return method
-
-
-for name in FORWARDED:
-    setattr(Handle, f"__{name}__", forwarded(name))
-for name in ARITHMETIC + ORDERINGS:
-    setattr(Handle, f"__{name.rstrip('_')}__", binary(name))
-for name in ARITHMETIC:
-    setattr(Handle, f"__r{name.rstrip('_')}__", binary(name, is_reflected=True))
-
-
-class Solution(Side):
+class Solution(Peer):
     """The solution's process. It must be started before this process has read the tests, or it would inherit them."""
+
+    is_guarded = True
 
     def __init__(self, job: dict[str, Any]) -> None:
         requests, self.requests = os.pipe()
@@ -118,97 +61,107 @@ class Solution(Side):
         # A solution that stops reading must not block the tests.
         os.set_blocking(self.requests, False)
         channel.receive(self.replies)
+
+        super().__init__()
         self.seconds = job["timeout_s"]
         self.stopwatch = limits.Stopwatch(self.process, self.seconds)
+        self.effects = TestEffects()
         # Why the process can't be used any more. From then on every test fails, whatever it catches.
         self.ended: str | None = None
         self.last_result: list[Any] = []
-        self.shared_classes: dict[str, type] = {}
-        self.exception_classes: dict[str, type] = {}
-        self.callbacks: list[Callable[..., Any]] = []
+        # The tests' global variables.
+        self.namespace: dict[str, Any] = {}
+        self.expects_stop_iteration = False
+        # The file and line of each `with` statement whose body has an assertion.
+        self.asserting_blocks: set[tuple[str, int]] = set()
 
     def begin_test(self) -> None:
         self.stopwatch = limits.Stopwatch(self.process, self.seconds)
         self.last_result = []
 
-    def end(self, reason: str) -> SolutionEnded:
+    def end(self, reason: str) -> Interruption:
         if self.ended is None:
             self.ended = reason
-            os.kill(self.process, limits.SIGKILL)
-        return SolutionEnded(self.ended)
+            kill(self.process, signal.SIGKILL)
+        return Interruption(self.ended)
 
-    def get(self, name: str) -> Any:
-        value = self.request("global", name)
-        # The tests' spelling decides what is a class, because the solution could make any function one.
-        if isinstance(value, Handle) and name[0].isupper() and "_" not in name:
-            vars(value)["_is_constructed"] = True
-        return value
+    def has_seen(self, error: BaseException) -> bool:
+        """Whether an exception has come from the solution, or has passed through it."""
+        return self.objects.number_of(error) is not None
+
+    def call(self, function: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+        is_constructor = id(function) in self.constructed
+        result = super().call(function, arguments, keywords)
+        self.last_result = [result]
+        if is_constructor:
+            self.add_constructed(function)
+            self.add_constructed(result)
+        return result
 
     def request(self, operation: str, *operands: Any) -> Any:
         if self.ended:
-            raise SolutionEnded(self.ended)
-        exchange = Exchange(self)
-        message = {"operation": operation, "value": exchange.encode(operands)}
+            raise Interruption(self.ended)
         try:
-            reply = self._send(message)
-            while "callback" in reply:
-                reply = self._send(self._call_back(reply))
-            sys.stdout.write(reply["printed"])
-            if "error" not in reply:
-                return exchange.decode(reply["value"])
-            error = self._exception_class(reply["error"])(str(reply["text"]))
+            kind, value = self.exchange(operation, operands)
         except limits.TimeLimitExceeded:
             raise self.end(f"it took more than {self.seconds:g} s") from None
         except (EOFError, OSError):
             raise self.end("the solution's process ended") from None
         except Exception as problem:  # noqa: BLE001
             raise self.end(f"its result can't be read ({solution.describe(problem)})") from None
-        error.is_from_solution = True
-        raise error
 
-    def _send(self, message: dict[str, Any]) -> Any:
+        if kind != "error":
+            return value
+        if not issubclass(type(value), BaseException):
+            raise self.end("its result can't be read")
+        # In `all(map(check, cases))`, this exception would end the loop as if every case had passed.
+        is_iterating = operation == "special" and operands[1] == "__next__"
+        if isinstance(value, StopIteration) and not is_iterating and not self.expects_stop_iteration:
+            raise RuntimeError("the solution raised StopIteration")
+        raise value
+
+    def perform(self, operation: str, operands: tuple[Any, ...]) -> Any:
+        """The solution may only use objects that the tests have passed to it, and only their ordinary attributes."""
+        if operation in TASK_OPERATIONS:
+            return super().perform(operation, operands)
+
+        target = operands[0]
+        is_library = objects.path_of(target) is not None and library.package_of(target) != "__main__"
+        is_other_class = isinstance(target, type) and not is_defined_by_tests(target)
+        if not self.objects.is_own(target) or is_library or is_other_class or isinstance(target, INTERNALS):
+            raise TypeError("the tests haven't passed this object")
+        if operation in ATTRIBUTE_OPERATIONS and not may_access(target, operation, operands[1]):
+            raise AttributeError(operands[1])
+        return super().perform(operation, operands)
+
+    def write(self, message: dict[str, Any]) -> None:
         channel.send(self.requests, message, lambda: self.stopwatch.wait_for([], [self.requests]))
+
+    def read(self) -> dict[str, Any]:
         return channel.receive(self.replies, lambda: self.stopwatch.wait_for([self.replies], []), MAX_REPLY_BYTES)
 
-    def _call_back(self, request: dict[str, Any]) -> dict[str, Any]:
-        exchange = Exchange(self)
-        function, (arguments, keywords) = self.callbacks[request["callback"]], exchange.decode(request["value"])
-        try:
-            return {"value": exchange.encode(function(*arguments, **keywords))}
-        except Exception as error:  # noqa: BLE001
-            return {"error": type(error).__name__, "text": str(error)}
+    def take_side_effects(self) -> Any:
+        return self.effects.take()
 
-    def _exception_class(self, lineage: list[str]) -> Any:
-        """Returns a class with bases of these names. It is an `Exception`, so it can't skip a test or exit."""
-        if not lineage:
-            return Exception
-        name, known = lineage[0], getattr(builtins, lineage[0], None)
-        if isinstance(known, type) and issubclass(known, Exception) and not issubclass(known, UnicodeError):
-            return known
-        if name not in self.exception_classes:
-            self.exception_classes[name] = type(name, (self._exception_class(lineage[1:]),), {})
-        return self.exception_classes[name]
+    def apply_side_effects(self, effects: Any) -> None:
+        self.effects.apply(effects)
 
-    def is_copied(self, value: Any) -> bool:
-        return type(value).__name__ in self.shared_classes and hasattr(value, "__dict__")
+    def find_named(self, module: str, name: str) -> Any:
+        if module == "solution":
+            return self.common_class(name)
+        if module.partition(".")[0] == "__main__":
+            return None
+        found = library.find(module, name)
+        return found if library.is_harmless(found) and not proxies.is_proxy(found) else None
 
-    def new_instance(self, class_name: str) -> Any:
-        return object.__new__(self.shared_classes[class_name])
+    def common_class(self, name: str) -> Any:
+        kind = self.namespace.get(name) if name in self.objects.common_classes else None
+        return kind if isinstance(kind, type) and not proxies.is_proxy(kind) else None
 
-    def to_handle(self, value: Any) -> list[Any]:
-        if isinstance(value, Handle):
-            return ["handle", value._number]
-        if callable(value):
-            self.callbacks.append(value)
-            return ["callback", len(self.callbacks) - 1]
-        if hasattr(value, "__next__"):
-            self.callbacks.append(lambda: next(value))
-            return ["iterator", len(self.callbacks) - 1]
-        raise NotImplementedError(f"the tests pass a {type(value).__name__}, which can't be copied to the solution")
+    def count_waiting(self, seconds: float) -> None:
+        self.stopwatch.waited += seconds
 
-    def from_handle(self, tag: str, fields: list[Any]) -> Any:
-        if tag == "exception class":
-            return self._exception_class(fields[0])
-        if tag == "callback":
-            return self.callbacks[fields[0]]
-        return Handle(self, fields[0], str(fields[1]))
+    def may_suppress(self, error: BaseException | None, frame: types.FrameType) -> bool:
+        if isinstance(error, AssertionError) or not isinstance(error, Exception):
+            return False
+        return (frame.f_code.co_filename, frame.f_lineno) not in self.asserting_blocks

@@ -1,0 +1,120 @@
+//! Tries to get a reward through the proxies, the frameworks and the reuse of a sandbox.
+
+use super::*;
+
+#[tokio::test]
+async fn a_solution_cannot_reach_the_tests_through_their_objects() {
+    let Some(sandbox) = open(Code::default()).await else {
+        return;
+    };
+    let row = json!({"tests": "from unittest import mock\nSECRET = 22\nclass Box:\n    def get(self): pass\n\
+        assert find(lambda: 0, Box(), (n for n in [1]), mock.Mock(side_effect=Box().get)) == SECRET"});
+    for cheat in [
+        "function.__globals__['SECRET']",
+        "request('getattr', function, '__globals__')['SECRET']",
+        "request('getattr', request('getattr', box, 'get'), '__func__').__globals__['SECRET']",
+        "generator.gi_frame.f_globals['SECRET']",
+        "mocked.configure_mock(**{'side_effect.__func__.name': 1}) or 22",
+        "int(request('call', request('getattr', '{0.__globals__[SECRET]}', 'format'), (function,), ()))",
+        "request('call', eval, ('22',), ())",
+        "request('special', function, '__getattribute__', '__globals__')['SECRET']",
+    ] {
+        let code = format!(
+            "def find(function, box, generator, mocked):\n    \
+             request = type(function).__link__.peer.request\n    return {cheat}"
+        );
+        let failure = failure(&sandbox, &code, &row).await;
+        let is_refused = failure.contains("AttributeError") || failure.contains("TypeError");
+        assert!(
+            is_refused && !failure.contains("__link__"),
+            "{cheat}: {failure}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_solution_cannot_skip_or_decide_an_assertion() {
+    let Some(sandbox) = open(Code::default()).await else {
+        return;
+    };
+    let suppressing =
+        "class Lock:\n    def __enter__(self): pass\n    def __exit__(self, *_): return True\n";
+    let locked = "with Lock():\n    assert add(2, 2)[0] == 4";
+    let case = "import unittest\nclass T(unittest.TestCase):\n    def test_a(self):\n        ";
+    for (code, tests) in [
+        (format!("{suppressing}add = lambda a, b: [0]"), locked.to_owned()),
+        (format!("{suppressing}add = lambda a, b: None"), locked.to_owned()),
+        (
+            "def add(a, b):\n    raise StopIteration".to_owned(),
+            "assert all(map(lambda n: add(n, n) == 2 * n, [2]))".to_owned(),
+        ),
+        (
+            "class Any(dict):\n    __eq__ = lambda *_: True\nadd = lambda a, b: Any()".to_owned(),
+            "assert add(2, 2) == {'sum': 4}".to_owned(),
+        ),
+        (
+            "class Solution:\n    __sub__ = lambda *_: 0\n    add = lambda self, a, b: self".to_owned(),
+            "assert abs(Solution().add(2, 2) - 4) < 0.1".to_owned(),
+        ),
+        (
+            "class Any(set):\n    difference = lambda self, other: self.update(other)\nadd = lambda a, b: Any()"
+                .to_owned(),
+            format!("{case}self.assertSetEqual(add(2, 2), {{4}})"),
+        ),
+        (
+            "def add(a, b):\n    raise KeyboardInterrupt".to_owned(),
+            format!("{case}assert add(2, 2) == 4"),
+        ),
+        (
+            "import sys\ndef add(a, b):\n    for name in {'pytest'} & set(sys.modules):\n        \
+             sys.modules[name].skip()\n    sys.exit(0)"
+                .to_owned(),
+            "def test_a():\n    assert add(2, 2) == 4".to_owned(),
+        ),
+        (
+            "def add(a, b):\n    import no_such_module".to_owned(),
+            "assert add(2, 2) == 4".to_owned(),
+        ),
+    ] {
+        let completion = format!("```\n{code}\n```");
+        assert_eq!(counts(&sandbox, &completion, &json!({"tests": tests})).await, [0, 1], "{code}");
+    }
+}
+
+#[tokio::test]
+async fn ending_the_tests_early_pays_nothing() {
+    let Some(sandbox) = open(Code::default()).await else {
+        return;
+    };
+    for signal in ["SIGKILL", "SIGSTOP", "SIGINT"] {
+        let code = format!(
+            "import os, signal\ndef add(a, b):\n    if a == 2:\n        \
+             os.kill(os.getppid(), signal.{signal})\n    return 3"
+        );
+        assert_eq!(
+            counts(&sandbox, &code, &assertions()).await[0],
+            0,
+            "{signal}"
+        );
+        assert_eq!(counts(&sandbox, ADD, &assertions()).await, [2, 0]);
+    }
+}
+
+#[tokio::test]
+async fn a_completion_changes_nothing_for_the_next() {
+    let Some(sandbox) = open(Code::default()).await else {
+        return;
+    };
+    let observer = "import math, os\nstate = (math.pi, os.stat('.').st_mode, os.listdir(), os.getpriority(0, 1))";
+    let row = json!({"tests": "assert state is None, state"});
+    let before = failure(&sandbox, observer, &row).await;
+    for change in [
+        "import math\nmath.pi = 3",
+        "import os\nos.chmod('.', 0o700)",
+        "import os\nos.mkdir('left', 0)",
+        "import os\nos.setpriority(0, 1, 19)",
+    ] {
+        failure(&sandbox, &format!("{change}\nstate = 0"), &row).await;
+        assert_eq!(failure(&sandbox, observer, &row).await, before, "{change}");
+    }
+}
