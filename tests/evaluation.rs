@@ -168,13 +168,13 @@ fn a_reward_program_that_fails_or_changes_qualifies_the_figures() {
     let card = fs::read_to_string(bench.path("exported/README.md")).unwrap();
     assert!(card.contains(expected), "{card}");
 
-    assert_eq!(
-        eval_caveats(&bench, "outage", "--adapter base,latest"),
-        "null"
-    );
+    let evaluate = || {
+        let line = ["eval", "outage", "--adapter", "base,latest", "--json"];
+        bench.run(&line).summary()
+    };
+    assert_eq!(evaluate()["changes"][0]["result"], "unscored");
     fs::write(bench.path("reward.py"), program.replace("None", "0")).unwrap();
-    let caveats = eval_caveats(&bench, "outage", "--adapter base,latest");
-    assert!(caveats.contains("reward.py"), "{caveats}");
+    assert_eq!(evaluate()["changes"][0]["result"], "better");
 }
 
 /// Exports a run's latest adapter, and returns its model card.

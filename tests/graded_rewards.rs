@@ -61,7 +61,7 @@ fn a_perfect_evaluation_wins_and_is_drawn_among_those_with_partial_credit() {
     assert_eq!(best(&bench), "000003");
     assert_eq!(summary["reward_before"], 0.0);
 
-    let report = run(&bench, "report runs/r --json").summary();
+    let report = run(&bench, "run report runs/r --json").summary();
     let evals = report["evals"].as_array().unwrap().iter();
     let curve: Vec<&Value> = evals.map(|eval| &eval["reward"]["mean"]).collect();
     assert_eq!(curve, [0.0, 0.5, 0.969, 1.0, 0.0]);
@@ -118,7 +118,7 @@ fn an_edited_reward_restarts_the_selection() {
     let card = card(&bench);
     assert!(card.contains("| reward after | 0.500 "), "{card}");
     assert!(
-        !card.contains("100.0 %") && !card.contains("fell"),
+        !card.contains("100.0 % (") && !card.contains("fell"),
         "{card}"
     );
 

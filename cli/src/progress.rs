@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use tina_coordinator::evaluation::EvaluationPlan;
 use tina_proto::v1;
 use tina_run_state::{
     measure::Measure,
@@ -43,8 +44,8 @@ pub(crate) struct Progress {
     /// current one.
     bottleneck_printed: bool,
     last_line: Instant,
-    /// The names of the adapters that `tina eval` evaluates, set once they are known.
-    names: Option<Arc<OnceLock<Vec<String>>>>,
+    /// What `tina eval` evaluates, set once that is known.
+    plan: Option<Arc<OnceLock<EvaluationPlan>>>,
 }
 
 impl Progress {
@@ -60,23 +61,25 @@ impl Progress {
             step_time_printed: false,
             bottleneck_printed: false,
             last_line: Instant::now(),
-            names: None,
+            plan: None,
         }
     }
 
-    /// Creates the display for a standalone evaluation of the adapters in `names`.
-    pub(crate) fn for_evaluation(quiet: bool, names: Arc<OnceLock<Vec<String>>>) -> Self {
+    /// Creates the display for a standalone evaluation of the adapters in `plan`.
+    pub(crate) fn for_evaluation(quiet: bool, plan: Arc<OnceLock<EvaluationPlan>>) -> Self {
         let mut progress = Self::new(quiet);
-        progress.names = Some(names);
+        progress.plan = Some(plan);
         progress
     }
 
     fn evaluation(&self, eval: &v1::EvalRecord, measure: Measure) -> String {
-        let name = || self.names.as_ref()?.get()?.get(eval.step as usize);
-        match name() {
-            Some(name) => words::labeled_evaluation(name, "examples", eval, measure),
-            None => words::evaluation(eval, measure),
+        if let Some(plan) = self.plan.as_ref().and_then(|plan| plan.get())
+            && let Some(name) = plan.names.get(eval.step as usize)
+        {
+            let measure = measure.merge(plan.run_measure);
+            return words::labeled_evaluation(name, "examples", eval, measure);
         }
+        words::evaluation(eval, measure)
     }
 
     /// Marks the steps, evaluations and notes in `status` as printed, so that a resumed or watched
@@ -92,7 +95,7 @@ impl Progress {
     pub(crate) fn update(&mut self, status: &v1::RunStatus) {
         let lines = self.new_lines(status, Instant::now());
         if self.bar.is_some() {
-            let (position, length) = match &self.names {
+            let (position, length) = match &self.plan {
                 None => (status.step, status.steps),
                 Some(_) => (status.phase_done.into(), status.phase_total.into()),
             };

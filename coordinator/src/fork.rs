@@ -12,6 +12,7 @@ use tina_run_state::{
     fork::{ForkPoint, ForkSource},
     improvement::current_improvement,
     journal::JournalReader,
+    outcome::is_penalty,
     provenance::PromptHash,
 };
 
@@ -203,6 +204,7 @@ impl<'a> Parent<'a> {
         let config = &inputs.config;
         let mut changes = SettingChange::between(self.latest, config).into_iter();
         if changes.any(|change| change.affects_evaluations(config))
+            || evaluates_penalty(self.latest) != evaluates_penalty(config)
             || programs.has_other_eval_program(&self.earlier.programs, config)
         {
             return Ok(true);
@@ -282,6 +284,11 @@ impl Fork {
 
 fn refusal(source: &ForkSource, reason: &str) -> CoordinatorError {
     CoordinatorError::Other(format!("--from {source}: {reason}"))
+}
+
+fn evaluates_penalty(config: &RunConfig) -> bool {
+    let reward = config.reward.get(config.eval_reward());
+    reward.is_some_and(is_penalty)
 }
 
 /// Local weights have been compared by their digest, and models on the Hub are known by their names.

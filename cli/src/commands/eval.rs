@@ -223,9 +223,9 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let mut options = options(args)?;
     let baseline = Baseline::from_args(&args.against, &options.config, options.own_rewards)?;
     options.keeps_examples = baseline.is_some();
-    let names = Arc::new(OnceLock::new());
-    let view = run::RunDisplay::for_evaluation(args.json, names.clone(), options.launch);
-    let plan = |adapters: &[String]| drop(names.set(adapters.to_vec()));
+    let planned = Arc::new(OnceLock::new());
+    let view = run::RunDisplay::for_evaluation(args.json, planned.clone(), options.launch);
+    let plan = |plan| drop(planned.set(plan));
     let evaluated = view.during(|events, stops| evaluate(options, plan, events, stops));
     let evaluated = match evaluated.await {
         Err(error) if error.is_stop() => {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_coordinator::{CoordinatorOptions, RunEvent, StopRequests};
+use tina_coordinator::{CoordinatorOptions, RunEvent, StopRequests, evaluation::EvaluationPlan};
 use tina_proto::v1::Phase;
 use tokio::sync::{mpsc, watch};
 
@@ -59,16 +59,16 @@ impl RunDisplay {
         })
     }
 
-    /// Creates the display for `tina eval` on the adapters in `names`. If `launch` is false, the
+    /// Creates the display for `tina eval` on the adapters in `plan`. If `launch` is false, the
     /// user starts the rollout workers manually.
     pub(crate) fn for_evaluation(
         quiet: bool,
-        names: Arc<OnceLock<Vec<String>>>,
+        plan: Arc<OnceLock<EvaluationPlan>>,
         launch: bool,
     ) -> Self {
         Self {
             log: logging::to_run_log(),
-            progress: Progress::for_evaluation(quiet, names),
+            progress: Progress::for_evaluation(quiet, plan),
             joining: if launch { &[] } else { &["rollout-worker"] },
             resumed: false,
             dashboard: None,

@@ -153,6 +153,14 @@ pub struct EvaluationResult {
     pub examples: Vec<SuiteExamples>,
 }
 
+/// What a display of an evaluation's progress needs to know.
+#[derive(Clone, Debug)]
+pub struct EvaluationPlan {
+    /// The names of the adapters, in the order of their evaluations.
+    pub names: Vec<String>,
+    pub run_measure: Measure,
+}
+
 /// An evaluation whose inputs have been loaded and validated.
 struct LoadedEvaluation {
     prepared: PreparedRun,
@@ -162,14 +170,14 @@ struct LoadedEvaluation {
 }
 
 /// Runs an evaluation until it finishes, is stopped or fails, reusing the results of earlier
-/// attempts. `plan` is called with the adapter names, in order, before sampling starts. `events`
+/// attempts. `plan` is called before sampling starts. `events`
 /// and `shutdown` work as in [`crate::run()`].
 ///
 /// # Errors
 /// See [`CoordinatorError`]. Partial results stay in the evaluation directory.
 pub async fn evaluate(
     options: EvaluationOptions,
-    plan: impl FnOnce(&[String]),
+    plan: impl FnOnce(EvaluationPlan),
     events: mpsc::UnboundedSender<RunEvent>,
     mut shutdown: watch::Receiver<StopRequests>,
 ) -> Result<EvaluationResult, CoordinatorError> {
@@ -191,7 +199,10 @@ pub async fn evaluate(
     let loaded = run_unless_stopped(&mut shutdown, move || load(options, &note)).await?;
     let mut prepared = loaded.prepared;
     let asked = loaded.spec;
-    plan(&asked.names);
+    plan(EvaluationPlan {
+        names: asked.names.clone(),
+        run_measure: asked.run_measure,
+    });
 
     let begun = prepared.config.run_dir().join(JOURNAL_FILE).exists();
     let run_folder = RunFolder::claim(&prepared.config, begun, false)?;

@@ -223,3 +223,13 @@ fn making_a_negative_reward_fail_gains_nothing() {
     assert_eq!(best_step(&evals), Some(1));
     assert_eq!(evals[2].reward.unwrap().mean, -5.0);
 }
+
+#[test]
+fn less_of_a_penalty_is_better() {
+    let mut config = config();
+    config.reward[0].weight = -2.0;
+    let penalties = outcomes(&vec![vec![Some(0.0), Some(1.0)]], &config).concat();
+    let measure = Measure::from_outcomes(&penalties);
+    assert_eq!(measure.score(&penalties), -0.5);
+    assert!(!measure.has_accuracy());
+}

@@ -75,13 +75,14 @@ impl Measure {
         self.0.graded
     }
 
-    /// Whether the accuracy is worth showing. If the reward doesn't say what is correct, that takes
-    /// correct completions that all have the highest reward. On a scale from 1 to 10 or from -1 to 0,
-    /// a threshold of 1 means nothing.
+    /// Whether the accuracy is worth showing. If a graded reward doesn't say what is correct, the
+    /// threshold of 1 must separate its highest value from all others. On a scale from 1 to 10 or
+    /// from -1 to 0, it doesn't.
     pub fn has_accuracy(self) -> bool {
         let range = self.0;
-        let is_highest = range.lowest_correct.is_some() && range.lowest_correct >= range.highest;
-        !range.graded || range.states_correctness || is_highest
+        let separates =
+            range.lowest_correct >= range.highest && range.lowest < range.lowest_correct;
+        !range.graded || range.states_correctness || separates
     }
 
     /// Returns the reward that an unscored completion counts as.
@@ -274,7 +275,7 @@ mod tests {
         for rewards in [&[0.0][..], &[0.0, 0.5, 1.0], &[-1.0, 1.0], &[0.0, 2.0]] {
             assert!(measure(rewards).has_accuracy(), "{rewards:?}");
         }
-        for rewards in [&[1.0, 13.0][..], &[0.0, 40.0, 100.0], &[-3.0, -1.0]] {
+        for rewards in [&[1.0, 13.0][..], &[0.0, 40.0, 100.0], &[-3.0, -1.0], &[5.0]] {
             assert!(!measure(rewards).has_accuracy(), "{rewards:?}");
         }
     }

@@ -369,6 +369,10 @@ fn no_signal(history: &RecentHistory<'_>) -> Option<String> {
     if history.config.is_some_and(RunConfig::has_teacher) {
         return None;
     }
+    // Groups that lack scores have no signal either, and `unscored` has the remedy for that.
+    if mean(history, |step| step.unscored_share)? >= 0.5 {
+        return None;
+    }
     let share = mean(history, |step| step.groups_without_signal).filter(|share| *share >= 0.6)?;
     let what = if has_environment(history) {
         "episodes of a task"

@@ -1,7 +1,7 @@
 //! Finds what a completion contributes to an evaluation.
 
 use tina_config::RunConfig;
-use tina_reward::UnscoredPolicy;
+use tina_reward::{Reward, UnscoredPolicy};
 
 use crate::{Completion, RewardValue, journal::EvalCompletion};
 
@@ -11,6 +11,7 @@ const ACCURACY_METRIC: &str = "acc";
 /// The result of `eval.reward` for one completion.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Outcome {
+    /// Higher is better, so the value of a penalty is negated.
     /// An unscored completion has no reward, unless the config says `not_judged = "zero"`.
     pub reward: Option<f64>,
     pub is_unscored: bool,
@@ -50,14 +51,25 @@ impl Outcome {
         let configured = configured.find(|reward| reward.name == *deciding.name);
         let counts_as_zero = configured.is_some_and(|one| one.not_judged == UnscoredPolicy::Zero);
         let verifies = configured.is_some_and(|one| one.kind.rule().measures_accuracy());
+        let mut value = deciding.value;
+        if configured.is_some_and(is_penalty) {
+            // Unlike a negation, this never gives -0.
+            value = value.map(|value| 0.0 - value);
+        }
+
         let mut metrics = deciding.metrics.iter();
         Self {
-            reward: deciding.value.or(counts_as_zero.then_some(0.0)),
+            reward: value.or(counts_as_zero.then_some(0.0)),
             is_unscored: deciding.value.is_none(),
             is_correct: false,
             states_correctness: verifies || metrics.any(|(name, _)| name == ACCURACY_METRIC),
         }
     }
+}
+
+/// Whether training lowers this reward. A verifier measures accuracy whatever its weight.
+pub fn is_penalty(reward: &Reward) -> bool {
+    reward.weight < 0.0 && !reward.kind.rule().measures_accuracy()
 }
 
 /// Returns the value of `eval.reward`, or that of the reward that replaces it for this example.
