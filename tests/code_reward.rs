@@ -71,6 +71,48 @@ fn a_config_that_names_the_old_script_gets_the_share_of_tests() {
 }
 
 #[test]
+fn a_run_reports_tests_that_cannot_run_before_it_trains() {
+    let bench = Bench::new();
+    let start = |name: &str, is_broken: fn(usize) -> bool| {
+        let row = |number: usize| {
+            let import = if is_broken(number) {
+                "no_such_package"
+            } else {
+                "math"
+            };
+            let tests = format!("import {import}\nassert f() == {number}");
+            json!({"id": number, "question": format!("{number}+0="), "tests": tests}).to_string()
+        };
+        let rows = bench.path("rows.jsonl");
+        fs::write(&rows, (0..1000).map(row).collect::<Vec<_>>().join("\n")).unwrap();
+        let data = format!(
+            "--set=data={{source = {rows:?}, question_field = 'question', answer_field = 'tests', held_out = 2}}"
+        );
+        let keys = [
+            &data,
+            "--set=reward=[{kind = 'code', sandbox = 'none'}]",
+            "--set=eval={before = false, every = 0}",
+            "--set=run.steps=1",
+        ];
+        bench.up(name, &keys).finish()
+    };
+
+    let warned = start("one", |number| number == 900);
+    warned.summary();
+    let output = warned.stdout + &warned.stderr;
+    assert!(output.contains("the tests of 1 of the"), "{output}");
+    assert!(output.contains("no_such_package"), "{output}");
+
+    let refused = start("all", |_| true);
+    assert_ne!(refused.status, Some(0));
+    assert!(
+        refused.stderr.contains("no_such_package"),
+        "{}",
+        refused.stderr
+    );
+}
+
+#[test]
 fn broken_tests_are_listed_before_training_and_a_file_of_tests_is_a_suite() {
     let bench = Bench::new();
     let row = |number: usize| {

@@ -32,6 +32,7 @@ use crate::{
         claim_store, drive, run_unless_stopped,
     },
     evaluation::{
+        TestCheck,
         initial_adapter::InitialAdapter,
         measurement::InitialPolicy,
         pass_rates::{self, PassRates},
@@ -89,6 +90,7 @@ pub fn run(
             Parent::open(source, &earlier)?.check_settings(&inputs)?;
         }
 
+        TestCheck::before_training(&inputs.config, &inputs.data, note).await?;
         let filtering = filter_examples(&options, &earlier, &mut inputs, &events, &mut shutdown);
         let measured = filtering.await?;
         describe_data(&inputs.config, &inputs.data, note)?;

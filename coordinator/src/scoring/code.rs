@@ -7,9 +7,9 @@ use tina_data::{read_tests, rows::Row};
 use tina_proto::version::{hex, sha256};
 use tina_reward::{
     Reward, RewardKind, RewardScore,
-    code::{Code, Isolation},
+    code::{Code, Isolation, Tests},
 };
-use tina_sandbox::{Sandbox, TestResults, Until};
+use tina_sandbox::{OpenError, RunError, Sandbox, TestResults, Until};
 use tokio::sync::{OnceCell, Semaphore};
 
 use crate::programs::{ProgramFailed, ProgramResponse};
@@ -44,10 +44,9 @@ impl CodeScorer {
             },
             _ => return None,
         };
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Some(Self {
             replaces_script: !matches!(reward.kind, RewardKind::Code(_)),
-            slots: Semaphore::new(keys.slots.map_or(cores, |slots| slots as usize)),
+            slots: Semaphore::new(tina_sandbox::slots(&keys)),
             sandbox: OnceCell::new(),
             keys,
         })
@@ -73,11 +72,23 @@ impl CodeScorer {
             tracing::warn!("the model's code runs with your files and network, because {reason}");
             return Ok(unisolated);
         }
+
+        let advice = match reason {
+            OpenError::NoNamespaces(_) => tina_sandbox::namespace_advice(),
+            OpenError::NoBubblewrap => "On Linux, install the package bubblewrap (docs/code.md)",
+            OpenError::Interpreter(_) | OpenError::SelfTest(_) => {
+                "The interpreter works only outside the sandbox, so it may need files outside its \
+                 installation. Set interpreter to another Python (docs/code.md)"
+            }
+        };
         Err(ProgramFailed(format!(
-            "the model's code can't be isolated: {reason}. It needs Linux, the package bubblewrap and user \
-             namespaces (docs/code.md). To let the code use your files and network instead, set sandbox = \"none\" \
-             in this [[reward]]"
+            "the model's code can't be isolated: {reason}. {advice}. To let the code use your files and \
+             network instead, set sandbox = \"none\" in this [[reward]]"
         )))
+    }
+
+    pub(crate) fn read_tests(&self, row: &Row) -> Result<Tests, String> {
+        read_tests(row, self.keys.tests_field.as_deref())
     }
 
     /// Runs the tests of a row. The inner error says why that tells nothing about the code.
@@ -87,11 +98,22 @@ impl CodeScorer {
         row: &Row,
         until: Until,
     ) -> Result<Result<TestResults, String>, ProgramFailed> {
+        let results = self.run_in_slot(blocks, row, until).await?;
+        Ok(results.map_err(|error| error.to_string()))
+    }
+
+    /// Like [`Self::run`], but the inner error also says whether the tests or the sandbox are at fault.
+    pub(crate) async fn run_in_slot(
+        &self,
+        blocks: &[String],
+        row: &Row,
+        until: Until,
+    ) -> Result<Result<TestResults, RunError>, ProgramFailed> {
         let sandbox = self.sandbox().await?;
         let _slot = self.slots.acquire().await;
-        Ok(match read_tests(row, self.keys.tests_field.as_deref()) {
+        Ok(match self.read_tests(row) {
             Ok(tests) => sandbox.run(blocks, &tests, until).await,
-            Err(reason) => Err(reason),
+            Err(reason) => Err(RunError::Tests(reason)),
         })
     }
 
@@ -112,8 +134,9 @@ impl CodeScorer {
         } else {
             Until::FirstFailure
         };
-        Ok(match self.run(blocks, row, until).await? {
-            Err(reason) => RewardScore::Unscored(reason).into(),
+        Ok(match self.run_in_slot(blocks, row, until).await? {
+            Err(RunError::Tests(reason)) => RewardScore::Unscored(reason).into(),
+            Err(failure) => ProgramResponse::failure(failure.to_string()),
             Ok(TestResults {
                 passed,
                 failed,

@@ -77,9 +77,14 @@ pub(super) async fn sandbox() -> Finding {
             Status::Warning,
             "none, so the `code` reward refuses to start: install bubblewrap",
         ),
+        Err(OpenError::NoNamespaces(_)) => {
+            let advice = tina_sandbox::namespace_advice();
+            let detail = format!("none, so the `code` reward refuses to start. {advice}");
+            return Finding::new("sandbox", Status::Warning, detail);
+        }
         Err(OpenError::SelfTest(_)) => (
             Status::Warning,
-            "none, so the `code` reward refuses to start: bubblewrap isn't allowed to create one here (docs/code.md)",
+            "python3 fails in it, so the `code` reward needs another interpreter (docs/code.md)",
         ),
     };
     Finding::new("sandbox", status, detail)
