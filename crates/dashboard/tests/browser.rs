@@ -56,7 +56,7 @@ async fn a_graded_reward_is_explained_and_not_shown_as_accuracy() {
     let folder = run.end().await;
     let mut browser = Browser::start();
     let url = served(folder.path()).await;
-    let shows = |words: &str| format!("document.body.innerText.includes('{words}')");
+    let shows = |words: &str| format!("document.body?.innerText.includes('{words}')");
 
     browser.open(&url);
     browser.wait(&shows("Held-out reward"));
