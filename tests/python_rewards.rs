@@ -190,6 +190,33 @@ def reward(prompts, completions, log_metric):
 }
 
 #[test]
+fn a_trl_function_that_raises_on_one_group_scores_the_others_together() {
+    let code = r"
+def logged(function):
+    return lambda *args, **kwargs: function(*args, **kwargs)
+
+@logged
+def compute_score(completions, **kwargs):
+    return [int(text) / len(completions) for text in completions]
+";
+    let line = |(group, text)| json!({"group": group, "completion": text});
+    let input = [("a", "3"), ("b", "6"), ("b", "six"), ("c", "6"), ("c", "9")].map(line);
+    let output = run(&[("r.py", code)], "", &input);
+    assert_eq!(scores(&output), json!([1.0, null, null, 2.0, 3.0]));
+    let reason = lines(&output)[1]["not_judged"]["python"].to_string();
+    assert!(reason.contains("ValueError at r.py:7"), "{reason}");
+}
+
+#[test]
+fn a_restarted_process_has_its_start_timeout_only_for_the_import() {
+    let code = "import time\ndef compute_score(solution_str):\n    return time.sleep(float(solution_str)) or 1";
+    // With the start timeout, the second slow call would succeed.
+    let keys = "timeout_s = 2.0\nstart_timeout_s = 600.0";
+    let output = run(&[("r.py", code)], keys, &completions(&["60", "60", "0"]));
+    assert_eq!(scores(&output), json!([null, null, 1.0]));
+}
+
+#[test]
 fn a_file_that_cant_work_is_explained_once() {
     for (code, keys, words) in [
         ("import nowhere", "", "ModuleNotFoundError at r.py:1"),

@@ -2,6 +2,8 @@
 
 use tina_config::{RunConfig, SettingChange};
 use tina_data::EarlierSteps;
+use tina_reward::{Reward, RewardKind};
+use tina_run::RunRecord;
 use tina_run_state::{
     journal::JournalWrite,
     settings_history::{SettingsHistory, Stage},
@@ -31,6 +33,7 @@ pub(crate) struct RunHistory {
 impl RunHistory {
     pub(crate) fn new(
         earlier: &EarlierStart,
+        record: &RunRecord,
         stage: Stage,
         fork: Option<Fork>,
         pass_rates: Vec<ResultsCopy>,
@@ -40,7 +43,10 @@ impl RunHistory {
         let supersedes_evaluations = match (&fork, earlier.settings.latest()) {
             (Some(fork), _) => fork.changes_evaluations,
             (None, Some(latest)) => {
+                // A script may pass other training rows on purpose, and has its own held-out ones.
+                let has_caller = config.reward.iter().any(is_computed_by_caller);
                 has_other_eval_keys(latest, config)
+                    || (record.changed_rows_warning().is_some() && !has_caller)
                     || programs.has_other_eval_program(&earlier.programs, config)
             }
             (None, None) => false,
@@ -80,6 +86,10 @@ impl RunHistory {
         writes.push(self.settings.journal_write());
         writes
     }
+}
+
+fn is_computed_by_caller(reward: &Reward) -> bool {
+    matches!(reward.kind, RewardKind::Caller(_))
 }
 
 /// Of the keys that may change on resume, only those of `[eval]` change what an evaluation measures.

@@ -42,8 +42,8 @@ pub(crate) use self::clock::ProgramClock;
 use self::response::parse_response;
 use crate::supervise::{last_lines, open_log};
 
-/// The number of consecutive processes that may exit without responding before the program is
-/// considered broken.
+/// The number of processes that may exit before the program's first response. Then it is considered
+/// broken.
 const MAX_FAILED_STARTS: u32 = 3;
 /// The number of processes that may time out without ever responding before the program is
 /// considered broken. The value is lower than `MAX_FAILED_STARTS`, because each attempt takes the
@@ -69,6 +69,8 @@ pub(crate) struct ProgramSpec {
     pub(crate) timeout: Duration,
     /// The extra time that a process gets for its first response.
     pub(crate) start_timeout: Duration,
+    /// Whether a process writes an empty line once it has started, which ends the extra time.
+    pub(crate) announces_start: bool,
     /// The file for the program's stderr. If `None`, stderr is inherited.
     pub(crate) log: Option<PathBuf>,
     /// Environment variables. `{process}` in a value is replaced by the process number.
@@ -286,10 +288,18 @@ async fn work(mut process: Process, pool: &PoolState) -> ControlFlow<()> {
         }
         let id = pool.ids.fetch_add(1, Ordering::Relaxed);
         let allowed = pool.spec.timeout * job.batch.unwrap_or(1) as u32;
-        let limit = allowed + process.start_time_left(&pool.spec);
         let line = (job.request)(process.number);
+        let asking = async {
+            if let Err(failure) = process.wait_for_start(&pool.spec).await? {
+                return Some(Err(failure));
+            }
+            let limit = allowed + process.start_time_left(&pool.spec);
+            job.clock
+                .timeout(limit, process.request(id, line, job.batch))
+                .await
+        };
         let asked = tokio::select! {
-            asked = job.clock.timeout(limit, process.request(id, line, job.batch)) => asked,
+            asked = asking => asked,
             () = job.reply.closed() => break,
         };
         let failure = match asked {
@@ -410,6 +420,7 @@ struct Process {
     stdin: Option<ChildStdin>,
     stdout: BufReader<ChildStdout>,
     started: Instant,
+    has_announced_start: bool,
     answered: bool,
 }
 
@@ -449,6 +460,7 @@ impl Process {
             stdin: Some(stdin),
             stdout: BufReader::new(stdout),
             started: Instant::now(),
+            has_announced_start: false,
             answered: false,
         })
     }
@@ -456,11 +468,25 @@ impl Process {
     /// Returns what remains of the startup timeout. It is added to the time for a process's first
     /// response.
     fn start_time_left(&self, spec: &ProgramSpec) -> Duration {
-        if self.answered {
+        if self.answered || self.has_announced_start {
             Duration::ZERO
         } else {
             spec.start_timeout.saturating_sub(self.started.elapsed())
         }
+    }
+
+    /// Reads the line with which the process announces its start, if it has one. Returns `None` after
+    /// a timeout.
+    async fn wait_for_start(&mut self, spec: &ProgramSpec) -> Option<Result<(), String>> {
+        if !spec.announces_start || self.has_announced_start {
+            return Some(Ok(()));
+        }
+        let limit = spec.timeout + self.start_time_left(spec);
+        let line = timeout(limit, self.read_line(MAX_RESPONSE_BYTES))
+            .await
+            .ok()?;
+        self.has_announced_start = true;
+        Some(line.map(drop))
     }
 
     /// Sends a request and reads the response. The error describes what the process did instead of

@@ -112,7 +112,7 @@ pub fn run(
             ..inputs.stage(earlier.steps_done)
         };
         let examples = sft_examples(&earlier, &stage, &inputs, &measured, note)?;
-        let history = RunHistory::new(&earlier, stage, fork, measured.copies);
+        let history = RunHistory::new(&earlier, &inputs.record, stage, fork, measured.copies);
 
         let prepared = PreparedRun {
             fingerprint,

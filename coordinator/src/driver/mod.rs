@@ -98,7 +98,7 @@ pub enum RunEvent {
     /// The status of the evaluation that measures `data.pass_rate` before the run starts.
     PassRateStatus(Arc<v1::RunStatus>),
     Step(Box<v1::StepRecord>),
-    Eval(v1::EvalRecord),
+    Eval(Box<v1::EvalRecord>),
     Note(String),
 }
 

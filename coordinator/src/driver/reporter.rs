@@ -217,7 +217,7 @@ impl Reporter {
             self.trackers.rolled_back(step);
         }
         self.trackers.recorded();
-        self.send(RunEvent::Eval(record));
+        self.send(RunEvent::Eval(Box::new(record)));
     }
 
     pub(super) fn roll_back(&mut self, step: u64) {

@@ -110,6 +110,7 @@ impl Environment {
         let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
         let programs = ProgramPool::start(ProgramSpec {
             wrapped: None,
+            announces_start: false,
             name: "environment".to_owned(),
             command: config.command.clone(),
             slots: config.processes,

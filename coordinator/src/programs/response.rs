@@ -65,6 +65,12 @@ fn parse_batch(answer: &Row, count: usize) -> Option<Vec<ProgramResponse>> {
     let mut responses = Vec::with_capacity(count);
     for (at, reward) in rewards.iter().enumerate() {
         let own = |field: &str| answer.get(field).and_then(|each| each.get(at));
+        if let Some(error) = parse_reason(own("errors"))
+            && reward.is_null()
+        {
+            responses.push(ProgramResponse::failure(error));
+            continue;
+        }
         let mut reason = parse_reason(own("reasons"));
         if reward.is_null() {
             reason = reason.or_else(|| parse_reason(answer.get("reason")));

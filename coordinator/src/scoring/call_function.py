@@ -1,7 +1,7 @@
 """A reward program that calls a Python function with the signature of verl or of TRL.
 
-Its one argument is JSON with the keys of a `python` reward. Apart from the requests of any reward program, it answers
-`{"describe": true}` with the metric `takes_batch`.
+Its one argument is JSON with the keys of a `python` reward. It writes an empty line when it has imported the file.
+Apart from the requests of any reward program, it answers `{"describe": true}` with the metric `takes_batch`.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     Json = dict[str, Any]
 
 VERL_ARGUMENTS = ("data_source", "solution_str", "ground_truth", "extra_info")
+VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 FAILURES = (Exception, SystemExit, asyncio.CancelledError)
 # This is how a TRL function reads a conversational completion: `completion[0]["content"]`.
 READS_MESSAGES = re.compile(r"""\[(0|-1)\]\s*(\[|\.get\()\s*["']content["']""")
@@ -160,15 +161,20 @@ def response_to(result: Any) -> Json:
 
 class RewardFunction:
     def __init__(self, path: Path, keys: Json) -> None:
+        self.path = path
         self.keys = keys
         # Semaphores and connections belong to one event loop, so all calls share it.
         self.loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self.loop)
         self.function = find_function(load_module(path), keys["function"])
         self.parameters = inspect.signature(self.function).parameters
+        source = path.read_text(errors="replace")
         self.is_trl = "completions" in self.parameters
+        # `**kwargs` alone, or a decorator without `functools.wraps`, leaves only the file to tell.
+        if all(parameter.kind in VARIADIC for parameter in self.parameters.values()):
+            self.is_trl = "completions" in source and "solution_str" not in source
         self.takes_batch = self.is_trl or "solution_strs" in self.parameters
-        self.reads_messages = READS_MESSAGES.search(path.read_text(errors="replace")) is not None
+        self.reads_messages = READS_MESSAGES.search(source) is not None
         self.check_signature()
 
     def check_signature(self) -> None:
@@ -183,9 +189,7 @@ class RewardFunction:
         unknown = [
             own
             for own, parameter in self.parameters.items()
-            if own not in known
-            and parameter.default is parameter.empty
-            and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+            if own not in known and parameter.default is parameter.empty and parameter.kind not in VARIADIC
         ]
         if unknown:
             raise ConfigError(
@@ -282,12 +286,43 @@ class RewardFunction:
             return {"reward": None, "metrics": {"takes_batch": self.takes_batch}}
         if "completions" not in request:
             return self.score_batch([request])[0] if self.takes_batch else self.score_one(request)
-        responses = self.score_batch(request["completions"])
-        return {
-            "rewards": [response["reward"] for response in responses],
-            "reasons": [response["reason"] for response in responses],
-            "metrics": [response["metrics"] for response in responses],
-        }
+        responses = self.score_step(request["completions"])
+        fields = {"rewards": "reward", "reasons": "reason", "metrics": "metrics", "errors": "error"}
+        return {plural: [response.get(field) for response in responses] for plural, field in fields.items()}
+
+    def score_step(self, requests: list[Json]) -> list[Json]:
+        """If the function raises, it is called again without the groups that make it raise.
+
+        Groups stay whole, because the function may compare their completions.
+        """
+        try:
+            return self.score_batch(requests)
+        except FAILURES as error:
+            first_error = error
+
+        groups: dict[int, list[Json]] = {}
+        for request in requests:
+            groups.setdefault(request["group"], []).append(request)
+        failing = [number for number, group in groups.items() if len(groups) == 1 or self.raises_on(group)]
+        if not failing or len(failing) == len(groups):
+            raise first_error
+        others = iter(self.score_batch([request for request in requests if request["group"] not in failing]))
+        # If a group works now, the cause was an outage, and the coordinator repeats the whole step.
+        if not all(self.raises_on(groups[number]) for number in failing):
+            raise first_error
+
+        failure = {"error": self.explain(first_error)}
+        return [failure if request["group"] in failing else next(others) for request in requests]
+
+    def raises_on(self, requests: list[Json]) -> bool:
+        try:
+            self.score_batch(requests)
+        except FAILURES:
+            return True
+        return False
+
+    def explain(self, error: BaseException) -> str:
+        return report(error, self.path) + self.hint(error)
 
     def hint(self, error: BaseException) -> str:
         if self.is_trl and "string indices" in str(error):
@@ -331,17 +366,19 @@ def main() -> None:
     try:
         function = RewardFunction(path, keys)
     except FAILURES as error:
+        print(file=responses, flush=True)
         # The file may need a service that is down, so the next request gets a new process.
         if line := requests.readline():
             send(json.loads(line), {"error": f"{path.name} can't be loaded: {report(error, path)}"})
         return
 
+    print(file=responses, flush=True)
     for line in requests:
         request = json.loads(line)
         try:
             response = function.respond(request)
         except FAILURES as error:
-            response = {"error": report(error, path) + function.hint(error)}
+            response = {"error": function.explain(error)}
         send(request, response)
 
 

@@ -8,8 +8,7 @@
 //! 3. The held completions are scored again, and the reward is probed once more. Those that have failed
 //!    between two successful probes are released as unscored.
 //!
-//! A reward is also down if it fails on every completion of a training step, because its control may
-//! have come from a cache. An outage that lasts too long ends the run before the step is trained.
+//! A round also waits in two cases that no control can settle; see [`Cause`]. An outage that lasts too long ends the run before the step is trained.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use tina_run_state::{Completion, Purpose, RoundId, SampleId};
+use tina_run_state::{Completion, GroupId, Purpose, RoundId, SampleId};
 use tina_scheduler::RoundProgress;
 
 const MIN_PAUSE: Duration = Duration::from_millis(250);
@@ -29,6 +28,10 @@ const QUIET_OUTAGE: Duration = Duration::from_secs(1);
 const MAX_RETRIES: u32 = 3;
 /// Fewer errors in a row may be single completions that each run into a long timeout.
 const MIN_ERRORS_IN_OUTAGE: u32 = 8;
+/// A reward that has never given a score is taken to be broken after this many errors.
+const MIN_ERRORS_OF_BROKEN_REWARD: usize = 16;
+/// Such a reward probably has a bug, so it gets only this long, in case its service is still starting.
+const WAIT_FOR_BROKEN_REWARD: Duration = Duration::from_secs(5);
 
 /// How a reward's missing scores are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,14 +51,29 @@ pub(crate) struct Failure {
     /// The reward's position in the config.
     pub(crate) reward: usize,
     pub(crate) reason: String,
+    /// This is false if the reward returned null.
+    pub(crate) is_error: bool,
+}
+
+/// Why a round can't be finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The reward fails on its control, or on every call for a long time.
+    Down,
+    /// The reward fails on all completions of several prompts, which are the whole step. Its control
+    /// passes, but that score may have come from a cache.
+    WholeStep,
+    /// The reward has no control, because it has never given a score.
+    NeverScored,
 }
 
 impl Failure {
     pub(crate) fn new(completion: &Completion, reward: usize) -> Self {
-        let reason = completion.rewards[reward].reason.clone();
+        let value = &completion.rewards[reward];
         Self {
             reward,
-            reason: reason.unwrap_or_default(),
+            reason: value.reason.clone().unwrap_or_default(),
+            is_error: value.is_error,
         }
     }
 }
@@ -72,9 +90,9 @@ pub(crate) enum Action {
     ReportFirstError(Failure),
     ReportOutage(Failure),
     ReportRecovery,
-    /// The reward has never given a score, so waiting is unlikely to help.
-    GiveUpOnBrokenReward(Failure),
-    GiveUpOnOutage(RoundId, Failure),
+    /// The reward's null for its control is no longer taken for an outage.
+    ReportUnreliableControl(Failure),
+    GiveUp(RoundId, Failure, Cause),
 }
 
 #[derive(Debug)]
@@ -115,6 +133,10 @@ pub(crate) struct FailureTracker {
     working: BTreeSet<usize>,
     /// The rewards whose first error has been reported.
     reported: BTreeSet<usize>,
+    /// The number of completions that each reward has left unscored by an error.
+    released_errors: BTreeMap<usize, usize>,
+    /// The rewards that return null for their control, as one does that rejects repeated texts.
+    unreliable_controls: BTreeSet<usize>,
     is_outage_reported: bool,
     rounds: BTreeMap<RoundId, HeldRound>,
     actions: Vec<Action>,
@@ -181,8 +203,13 @@ impl FailureTracker {
                 continue;
             }
 
-            let error = held.errors().next().filter(|_| progress.is_sampled);
             let round = self.rounds.entry(id.group.round()).or_default();
+            // A retry follows a successful probe, so its error is no sign of an outage.
+            let error = if progress.is_sampled && !round.confirmed.contains(&id) {
+                held.errors().next()
+            } else {
+                None
+            };
             round.held.insert(id, held);
             self.count_error(now, id.group.round(), error);
         }
@@ -233,8 +260,10 @@ impl FailureTracker {
 
         let (since, count) = round.error_streak.get_or_insert((now, 0));
         *count += 1;
-        if *count >= MIN_ERRORS_IN_OUTAGE && now - *since > self.max_outage {
-            self.actions.push(Action::GiveUpOnOutage(id, error));
+        // A round that is already waiting has a deadline of its own.
+        let is_too_long = *count >= MIN_ERRORS_IN_OUTAGE && now - *since > self.max_outage;
+        if is_too_long && round.down_since.is_none() {
+            self.actions.push(Action::GiveUp(id, error, Cause::Down));
         }
     }
 
@@ -253,11 +282,6 @@ impl FailureTracker {
                 continue;
             }
 
-            let mut errors = round.held.values().flat_map(HeldCompletion::errors);
-            if let Some(error) = errors.find(|error| !self.working.contains(&error.reward)) {
-                self.actions.push(Action::GiveUpOnBrokenReward(error));
-                return;
-            }
             round.is_probing = true;
             let rewards = missing_rewards(round.held.values());
             self.actions.push(Action::Probe(*id, rewards));
@@ -282,28 +306,91 @@ impl FailureTracker {
             return;
         };
         round.is_probing = false;
-        if let Err(failure) = result {
-            return self.wait(now, id, failure);
+        if let Err(failure) = result
+            && !self.ignores_control(now, id, total, &failure)
+        {
+            return self.wait(now, id, failure, Cause::Down);
         }
 
-        let has_episodes = self.policies.contains(&RetryPolicy::Episodes);
-        let errors = round.held.values().filter_map(|held| held.errors().next());
-        let mut errors: Vec<Failure> = errors.collect();
-        // An evaluation trains nothing, so it may go without scores if a control has passed.
-        let needs_score = id.purpose() == Purpose::Train || has_episodes;
-        if needs_score && errors.len() >= total {
+        let Some((failure, cause)) = self.failure_beyond_controls(id, total) else {
+            return self.release_or_retry(id);
+        };
+        if let Some(round) = self.rounds.get_mut(&id) {
             let held = std::mem::take(&mut round.held);
             self.retry(held.into_values().collect());
-            return self.wait(now, id, errors.swap_remove(0));
+        }
+        self.wait(now, id, failure, cause);
+    }
+
+    /// A reward that keeps state may return null for any text that it has seen. That can't be told
+    /// from an outage, so it is waited for once. Later only rounds without any score wait for it.
+    fn ignores_control(
+        &mut self,
+        now: Duration,
+        id: RoundId,
+        total: usize,
+        failure: &Failure,
+    ) -> bool {
+        let round = &self.rounds[&id];
+        if failure.is_error || round.held.len() >= total {
+            return false;
+        }
+        let outage = now - round.down_since.unwrap_or(now);
+        if outage >= self.max_outage && self.unreliable_controls.insert(failure.reward) {
+            self.is_outage_reported = false;
+            let report = Action::ReportUnreliableControl(failure.clone());
+            self.actions.push(report);
+        }
+        self.unreliable_controls.contains(&failure.reward)
+    }
+
+    /// Finds a reason to hold a round although no control has failed.
+    fn failure_beyond_controls(&self, id: RoundId, total: usize) -> Option<(Failure, Cause)> {
+        let held = &self.rounds[&id].held;
+        let first_errors = held.values().filter_map(|one| one.errors().next());
+        let has_episodes = self.has_episodes();
+        // An evaluation trains nothing, so it may go without scores if a control has passed.
+        let needs_score = id.purpose() == Purpose::Train || has_episodes;
+        let has_no_score = needs_score && first_errors.count() >= total;
+
+        let errors: Vec<Failure> = held.values().flat_map(HeldCompletion::errors).collect();
+        if let Some(error) = errors.iter().find(|one| !self.is_working(one.reward)) {
+            let own = errors.iter().filter(|other| other.reward == error.reward);
+            let count = own.count() + self.released_errors.get(&error.reward).unwrap_or(&0);
+            if has_no_score || count >= MIN_ERRORS_OF_BROKEN_REWARD {
+                return Some((error.clone(), Cause::NeverScored));
+            }
         }
 
+        // If a step has one prompt, its row is the likely cause. Only a control can confirm that.
+        let groups: BTreeSet<GroupId> = held.keys().map(|sample| sample.group).collect();
+        if has_no_score && (groups.len() > 1 || has_episodes) {
+            return Some((errors.first()?.clone(), Cause::WholeStep));
+        }
+        None
+    }
+
+    fn has_episodes(&self) -> bool {
+        self.policies.contains(&RetryPolicy::Episodes)
+    }
+
+    /// Handles the held completions of a round whose rewards are up.
+    fn release_or_retry(&mut self, id: RoundId) {
+        let has_episodes = self.has_episodes();
+        let Some(round) = self.rounds.get_mut(&id) else {
+            return;
+        };
         let was_down = round.down_since.take().is_some();
         round.error_streak = None;
+
         let mut retried = Vec::new();
         for (sample, held) in std::mem::take(&mut round.held) {
             let retries = round.retries.entry(sample).or_default();
             let is_confirmed = !round.confirmed.insert(sample) || *retries >= MAX_RETRIES;
             if is_confirmed || (has_episodes && !was_down) {
+                for error in held.errors() {
+                    *self.released_errors.entry(error.reward).or_default() += 1;
+                }
                 self.actions.push(Action::Release(held.completion));
             } else {
                 *retries += 1;
@@ -323,7 +410,7 @@ impl FailureTracker {
     }
 
     /// Schedules the next probe of a round whose reward is down, or gives up.
-    fn wait(&mut self, now: Duration, id: RoundId, failure: Failure) {
+    fn wait(&mut self, now: Duration, id: RoundId, failure: Failure, cause: Cause) {
         let Some(round) = self.rounds.get_mut(&id) else {
             return;
         };
@@ -331,8 +418,12 @@ impl FailureTracker {
         round.confirmed.clear();
         round.next_probe = now + (outage / 4).clamp(MIN_PAUSE, MAX_PAUSE);
 
-        if outage >= self.max_outage {
-            self.actions.push(Action::GiveUpOnOutage(id, failure));
+        if cause == Cause::NeverScored {
+            if outage >= self.max_outage.min(WAIT_FOR_BROKEN_REWARD) {
+                self.actions.push(Action::GiveUp(id, failure, cause));
+            }
+        } else if outage >= self.max_outage {
+            self.actions.push(Action::GiveUp(id, failure, cause));
         } else if outage >= QUIET_OUTAGE && !self.is_outage_reported {
             self.is_outage_reported = true;
             self.actions.push(Action::ReportOutage(failure));

@@ -37,12 +37,12 @@ use tina_reward::{
     RewardKind, RewardScore, RuleOutput, TokenNeeds, UnscoredPolicy, Verifier, code::code_blocks,
     llm_judge::JudgeTask,
 };
-use tina_run_state::{Completion, RewardValue};
+use tina_run_state::{Completion, RewardValue, outcome::ACCURACY_METRIC};
 use tina_scheduler::Group;
 
 pub(crate) use self::{
     code::CodeScorer,
-    failures::{Action, Failure, FailureTracker, RetryPolicy},
+    failures::{Action, Cause, Failure, FailureTracker, RetryPolicy},
     retry::{Controls, PromptedCompletion},
     whole_step::needs_caller,
 };
@@ -63,9 +63,6 @@ use crate::{
 
 /// The maximum number of completions that [`Scorer::score_all`] scores concurrently.
 const MAX_PENDING_REQUESTS: usize = 512;
-
-/// The metric with which a `python` reward says whether an answer is correct, as it does in verl.
-const ACCURACY_METRIC: &str = "acc";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RewardTotal {

@@ -33,6 +33,7 @@ impl RewardProgram {
                     name,
                     command: program.command.clone(),
                     wrapped: None,
+                    announces_start: false,
                     slots: program.slots,
                     timeout: Duration::from_secs_f64(program.timeout_s),
                     start_timeout: start_timeout(program.start_timeout_s),
@@ -139,6 +140,7 @@ fn python_spec(
             "the function {} of {}, called by {},",
             python.function, python.path, python.interpreter
         )),
+        announces_start: true,
         slots: python.slots,
         timeout: Duration::from_secs_f64(python.timeout_s),
         start_timeout: start_timeout(python.start_timeout_s),

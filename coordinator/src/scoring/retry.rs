@@ -70,10 +70,12 @@ impl Controls {
 impl Scorer {
     /// Returns how each reward's missing scores are checked.
     pub(crate) fn retry_policies(&self) -> Vec<RetryPolicy> {
+        // A script computes the totals itself, so a later score would change nothing.
+        let has_caller = self.rules.iter().any(|rule| rule.is_computed_by_caller());
         let mut policies = Vec::new();
         for (at, rule) in self.rules.iter().enumerate() {
             let is_needed = rule.reward.weight != 0.0 || at == self.eval;
-            policies.push(if rule.external.is_none() || !is_needed {
+            policies.push(if rule.external.is_none() || !is_needed || has_caller {
                 RetryPolicy::Never
             } else if rule.step_program().is_some() {
                 RetryPolicy::PerStep

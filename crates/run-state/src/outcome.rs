@@ -5,8 +5,8 @@ use tina_reward::{Reward, UnscoredPolicy};
 
 use crate::{Completion, RewardValue, journal::EvalCompletion};
 
-/// The metric with which a reward function says whether an answer is correct.
-const ACCURACY_METRIC: &str = "acc";
+/// The metric with which a reward function says whether an answer is correct, as it does in verl.
+pub const ACCURACY_METRIC: &str = "acc";
 
 /// The result of `eval.reward` for one completion.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -12,7 +12,7 @@ use tina_scheduler::Event;
 use super::{EventLoop, RunEnd, TaskResult};
 use crate::{
     programs::ProgramFailed,
-    scoring::{Action, Failure, FailureTracker, PromptedCompletion, RetryPolicy},
+    scoring::{Action, Cause, Failure, FailureTracker, PromptedCompletion, RetryPolicy},
 };
 
 /// The completions of a step or evaluation as the journal has them.
@@ -195,8 +195,10 @@ impl EventLoop {
                     let text = "scoring works again, and the run continues";
                     self.reporter.announce(text.to_owned());
                 }
-                Action::GiveUpOnBrokenReward(failure) => self.give_up_on_broken_reward(&failure),
-                Action::GiveUpOnOutage(round, failure) => self.give_up_on_outage(round, &failure),
+                Action::ReportUnreliableControl(failure) => {
+                    self.report_unreliable_control(&failure)
+                }
+                Action::GiveUp(round, failure, cause) => self.give_up(round, &failure, cause),
             }
         }
     }
@@ -243,8 +245,7 @@ impl EventLoop {
 
     fn report_first_error(&mut self, failure: &Failure) {
         self.reporter.warn(format!(
-            "{} failed on a completion: {}. A completion on which it keeps failing is unscored, and further \
-             failures are only counted{}",
+            "{} failed on a completion: {}. Further failures are only counted{}",
             self.reward_name(failure),
             failure.reason,
             self.end_of_log(failure)
@@ -253,33 +254,40 @@ impl EventLoop {
 
     fn report_outage(&mut self, failure: &Failure) {
         self.reporter.warn(format!(
-            "{} is down: {}. The run waits for it for up to {} s (run.max_reward_outage_s)",
+            "{} keeps failing: {}. The run waits for it for up to {} s (run.max_reward_outage_s)",
             self.reward_name(failure),
             failure.reason,
             self.config.run.max_reward_outage_s
         ));
     }
 
-    fn give_up_on_broken_reward(&mut self, failure: &Failure) {
-        self.fail(format!(
-            "{} has not scored any completion: {}. Fix it, and start again with --resume. For a completion that \
-             it can't score, it should return None (null){}",
-            self.reward_name(failure),
-            failure.reason,
-            self.end_of_log(failure)
+    fn report_unreliable_control(&mut self, failure: &Failure) {
+        self.reporter.warn(format!(
+            "{} still returns null for a completion that it has scored before. The run continues, and \
+             from now on only waits if a whole step has no score",
+            self.reward_name(failure)
         ));
     }
 
-    fn give_up_on_outage(&mut self, round: RoundId, failure: &Failure) {
-        let what = match round.purpose() {
+    fn give_up(&mut self, round: RoundId, failure: &Failure, cause: Cause) {
+        let waited = format!(
+            "for {} s (run.max_reward_outage_s)",
+            self.config.run.max_reward_outage_s
+        );
+        let fix = "Fix it, or let it return None (null) for what it can't score";
+        let (problem, remedy) = match cause {
+            Cause::Down => (format!("has been down {waited}"), "Make it work again"),
+            Cause::WholeStep => (format!("has failed on every completion {waited}"), fix),
+            Cause::NeverScored => ("has not scored any completion".to_owned(), fix),
+        };
+        let loss = match round.purpose() {
             Purpose::Train => format!("Step {} has not been trained", round.step()),
             Purpose::Eval => "The evaluation has not been recorded".to_owned(),
         };
+
         self.fail(format!(
-            "{} has been failing for {} s (run.max_reward_outage_s): {}. {what}; once the reward works, continue \
-             with --resume{}",
+            "{} {problem}: {}. {loss}. {remedy}, and then continue with --resume{}",
             self.reward_name(failure),
-            self.config.run.max_reward_outage_s,
             failure.reason,
             self.end_of_log(failure)
         ));

@@ -21,14 +21,14 @@ enum Reply {
 enum Outcome {
     /// The round has finished, and these samples are unscored.
     Finished(Vec<u32>),
-    Broken,
-    Outage,
+    GaveUp(Cause),
 }
 
 /// One round, whose reward answers one call after the other.
 struct Simulation<F> {
     tracker: FailureTracker,
     round: RoundId,
+    groups: u32,
     /// This maps the second of the call and the sample's index to the reward's reply.
     reward: F,
     seconds_per_call: u64,
@@ -45,6 +45,7 @@ impl<F: FnMut(u64, u32) -> Reply> Simulation<F> {
         Self {
             tracker,
             round: RoundId::train(1),
+            groups: 2,
             reward,
             seconds_per_call: 1,
             now: Duration::ZERO,
@@ -59,7 +60,7 @@ impl<F: FnMut(u64, u32) -> Reply> Simulation<F> {
         self.now += Duration::from_secs(self.seconds_per_call);
         self.calls += 1;
         let wire = v1::Completion {
-            group_id: self.round.group(0).to_wire(),
+            group_id: self.round.group(index % self.groups).to_wire(),
             sample_index: index,
             finish_reason: v1::FinishReason::Stop.into(),
             episode: Some(v1::Episode::default()),
@@ -87,7 +88,7 @@ impl<F: FnMut(u64, u32) -> Reply> Simulation<F> {
         for batch in indices.chunks(if is_per_step { indices.len() } else { 1 }) {
             let scored: Vec<_> = batch.iter().map(|&index| self.call(index)).collect();
             self.tracker.scored(self.now, &scored, self.progress());
-            let gives_up = |action: &Action| matches!(action, Action::GiveUpOnOutage(..));
+            let gives_up = |action: &Action| matches!(action, Action::GiveUp(..));
             if self.tracker.actions.iter().any(gives_up) {
                 return;
             }
@@ -96,7 +97,7 @@ impl<F: FnMut(u64, u32) -> Reply> Simulation<F> {
 
     fn probe(&mut self) {
         let mut result = Ok(());
-        if self.tracker.policies != [RetryPolicy::Episodes] {
+        if !self.tracker.has_episodes() && self.tracker.is_working(0) {
             let control = self.call(CONTROL);
             if control.rewards[0].value.is_none() {
                 result = Err(Failure::new(&control, 0));
@@ -122,8 +123,8 @@ impl<F: FnMut(u64, u32) -> Reply> Simulation<F> {
                     Action::ReportFirstError(_) => self.reports.push("error"),
                     Action::ReportOutage(_) => self.reports.push("outage"),
                     Action::ReportRecovery => self.reports.push("recovery"),
-                    Action::GiveUpOnBrokenReward(_) => return Outcome::Broken,
-                    Action::GiveUpOnOutage(..) => return Outcome::Outage,
+                    Action::ReportUnreliableControl(_) => self.reports.push("unreliable"),
+                    Action::GiveUp(.., cause) => return Outcome::GaveUp(cause),
                 }
             }
             if !is_open {
@@ -137,7 +138,9 @@ impl<F: FnMut(u64, u32) -> Reply> Simulation<F> {
     fn unscored(&self) -> Vec<u32> {
         let released = self.released.iter();
         let unscored = released.filter(|one| one.rewards[0].value.is_none());
-        unscored.map(|one| one.id().index).collect()
+        let mut indices: Vec<u32> = unscored.map(|one| one.id().index).collect();
+        indices.sort_unstable();
+        indices
     }
 }
 
@@ -204,7 +207,7 @@ fn an_outage_is_reported_once_and_a_long_one_releases_nothing_unscored() {
     assert_eq!(short.reports, ["error", "outage", "recovery"]);
 
     let mut long = Simulation::new(RetryPolicy::PerCompletion, down_until(u64::MAX));
-    assert_eq!(long.run(), Outcome::Outage);
+    assert_eq!(long.run(), Outcome::GaveUp(Cause::Down));
     assert_eq!((long.released.len(), long.unscored()), (5, vec![]));
     assert!(long.now > MAX_OUTAGE && long.now < MAX_OUTAGE + 3 * MAX_PAUSE);
 }
@@ -226,17 +229,18 @@ fn a_cached_control_doesnt_hide_a_step_without_scores() {
             assert_eq!(outcome, Outcome::Finished(vec![]), "{policy:?} {end}");
         }
         let mut endless = Simulation::new(policy, cached_control_until(u64::MAX));
-        assert_eq!(endless.run(), Outcome::Outage);
+        assert_eq!(endless.run(), Outcome::GaveUp(Cause::WholeStep));
         assert!(endless.released.is_empty());
     }
 }
 
 #[test]
-fn deliberate_nulls_and_evaluations_dont_end_a_run_whose_control_passes() {
+fn nulls_evaluations_and_single_prompts_dont_end_a_run_whose_control_passes() {
     let all: Vec<u32> = (0..SAMPLES).collect();
-    for (round, failure) in [
-        (RoundId::train(1), Reply::Null),
-        (RoundId::eval(1), Reply::Error),
+    for (round, groups, failure) in [
+        (RoundId::train(1), 2, Reply::Null),
+        (RoundId::eval(1), 2, Reply::Error),
+        (RoundId::train(1), 1, Reply::Error),
     ] {
         let reward = |_, index| {
             if index == CONTROL {
@@ -247,23 +251,86 @@ fn deliberate_nulls_and_evaluations_dont_end_a_run_whose_control_passes() {
         };
         let mut simulation = Simulation::new(RetryPolicy::PerCompletion, reward);
         simulation.round = round;
+        simulation.groups = groups;
         assert_eq!(simulation.run(), Outcome::Finished(all.clone()));
     }
 }
 
 #[test]
-fn a_reward_that_has_never_worked_ends_the_run_without_waiting() {
+fn a_reward_that_has_never_worked_gets_only_a_few_seconds() {
     let mut simulation = Simulation::new(RetryPolicy::PerCompletion, |_, _| Reply::Error);
     simulation.tracker.working.clear();
-    assert_eq!(simulation.run(), Outcome::Broken);
-    assert_eq!(simulation.calls, SAMPLES);
+    simulation.seconds_per_call = 0;
+    assert_eq!(simulation.run(), Outcome::GaveUp(Cause::NeverScored));
+    assert!(simulation.now < 2 * WAIT_FOR_BROKEN_REWARD);
+
+    let starting = |second, _| {
+        if second < 2 {
+            Reply::Error
+        } else {
+            Reply::Score
+        }
+    };
+    let mut simulation = Simulation::new(RetryPolicy::PerCompletion, starting);
+    simulation.tracker.working.clear();
+    simulation.seconds_per_call = 0;
+    assert_eq!(simulation.run(), Outcome::Finished(vec![]));
+}
+
+#[test]
+fn a_few_errors_before_the_first_score_dont_end_a_run() {
+    let reward = |_, index| {
+        if index == 3 {
+            Reply::Error
+        } else {
+            Reply::Null
+        }
+    };
+    let mut simulation = Simulation::new(RetryPolicy::PerCompletion, reward);
+    simulation.tracker.working.clear();
+    assert_eq!(simulation.run(), Outcome::Finished((0..SAMPLES).collect()));
+}
+
+#[test]
+fn a_reward_that_rejects_its_control_as_a_repetition_is_waited_for_only_once() {
+    let reward = |_, index| match index {
+        CONTROL => Reply::Null,
+        _ => fragile(index, Reply::Null),
+    };
+    let mut simulation = Simulation::new(RetryPolicy::PerCompletion, reward);
+    assert_eq!(simulation.run(), Outcome::Finished(vec![0, 1, 2, 9]));
+    assert_eq!(simulation.reports, ["outage", "unreliable"]);
+
+    let start = simulation.now;
+    simulation.released.clear();
+    simulation.round = RoundId::train(2);
+    assert_eq!(simulation.run(), Outcome::Finished(vec![0, 1, 2, 9]));
+    assert!(simulation.now - start < Duration::from_secs(30));
+
+    let mut silent = Simulation::new(RetryPolicy::PerCompletion, |_, _| Reply::Null);
+    assert_eq!(silent.run(), Outcome::GaveUp(Cause::Down));
+}
+
+#[test]
+fn many_completions_that_time_out_again_after_a_good_probe_are_no_outage() {
+    let reward = |_, index| {
+        if index == CONTROL || index % 4 == 0 {
+            Reply::Score
+        } else {
+            Reply::Error
+        }
+    };
+    let mut simulation = Simulation::new(RetryPolicy::PerCompletion, reward);
+    simulation.seconds_per_call = 60;
+    let unscored = (0..SAMPLES).filter(|index| index % 4 != 0);
+    assert_eq!(simulation.run(), Outcome::Finished(unscored.collect()));
 }
 
 #[test]
 fn calls_that_hang_end_the_run_before_each_has_timed_out() {
     let mut simulation = Simulation::new(RetryPolicy::PerCompletion, |_, _| Reply::Error);
     simulation.seconds_per_call = 30;
-    assert_eq!(simulation.run(), Outcome::Outage);
+    assert_eq!(simulation.run(), Outcome::GaveUp(Cause::Down));
     assert_eq!(simulation.calls, 12);
 }
 
