@@ -1,6 +1,6 @@
 //! Tests the `code` reward in the commands that use it. `crates/sandbox` tests how code is run.
 
-use std::{fs, path::Path, process::Output};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Output};
 
 use serde_json::{Value, json};
 
@@ -21,7 +21,7 @@ fn interpreter() -> String {
         .to_owned()
 }
 
-/// Scores a solution that passes one of two tests, with a `PATH` that has no bubblewrap.
+/// Scores a solution that passes one of two tests, with a `PATH` that has no working bubblewrap.
 fn score_without_bubblewrap(bench: &Bench, reward: &str) -> Output {
     let tests =
         "def test_a():\n    assert add(1, 2) == 3\ndef test_b():\n    assert add(2, 2) == 4";
@@ -32,7 +32,7 @@ fn score_without_bubblewrap(bench: &Bench, reward: &str) -> Output {
     let mut command = tina();
     command.arg("reward").arg(bench.path("code.toml"));
     command
-        .env("PATH", bench.path("empty"))
+        .env("PATH", bench.path("programs"))
         .stdin(input)
         .output()
         .unwrap()
@@ -53,6 +53,24 @@ fn code_runs_without_a_sandbox_only_if_the_config_accepts_it() {
     let score: Value = serde_json::from_slice(&accepted.stdout).unwrap();
     assert_eq!(score["rewards"]["code"], 0.0);
     assert_eq!(score["reasons"]["code"], "`test_b` failed: it returned 3");
+}
+
+#[test]
+fn a_system_that_forbids_namespaces_is_told_how_to_allow_them() {
+    let bench = Bench::new();
+    fs::create_dir(bench.path("programs")).unwrap();
+    let refusing = "#!/bin/sh\necho 'bwrap: setting up uid map: Permission denied' >&2\nexit 1\n";
+    fs::write(bench.path("programs/bwrap"), refusing).unwrap();
+    fs::set_permissions(
+        bench.path("programs/bwrap"),
+        fs::Permissions::from_mode(0o755),
+    )
+    .unwrap();
+
+    let reward = format!("kind = 'code'\ninterpreter = {:?}\n", interpreter());
+    let refused = score_without_bubblewrap(&bench, &reward);
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(error.contains("bwrap-userns-restrict"), "{error}");
 }
 
 #[test]
@@ -88,18 +106,20 @@ fn a_run_reports_tests_that_cannot_run_before_it_trains() {
         let data = format!(
             "--set=data={{source = {rows:?}, question_field = 'question', answer_field = 'tests', held_out = 2}}"
         );
-        let keys = [
+        bench.run(&[
+            "up",
+            "run.toml",
+            &format!("--set=run.name={name}"),
             &data,
             "--set=reward=[{kind = 'code', sandbox = 'none'}]",
             "--set=eval={before = false, every = 0}",
             "--set=run.steps=1",
-        ];
-        bench.up(name, &keys).finish()
+        ])
     };
 
     let warned = start("one", |number| number == 900);
-    warned.summary();
     let output = warned.stdout + &warned.stderr;
+    assert_eq!(warned.status, Some(0), "{output}");
     assert!(output.contains("the tests of 1 of the"), "{output}");
     assert!(output.contains("no_such_package"), "{output}");
 

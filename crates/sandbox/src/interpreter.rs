@@ -9,11 +9,13 @@ use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 const INSPECT: &str = include_str!("runner/inspect_interpreter.py");
 /// Isolated mode would also hide the user's site packages, so only the working folder is removed.
 const WITHOUT_WORKING_FOLDER: &str = "import sys; del sys.path[0]\n";
-const MODULES: [(&str, &str); 22] = [
+const MODULES: &[(&str, &str)] = &[
     ("analysis", include_str!("runner/analysis.py")),
     ("channel", include_str!("runner/channel.py")),
     ("containers", include_str!("runner/containers.py")),
     ("effects", include_str!("runner/effects.py")),
+    ("folder", include_str!("runner/folder.py")),
+    ("frames", include_str!("runner/frames.py")),
     ("functions", include_str!("runner/functions.py")),
     ("library", include_str!("runner/library.py")),
     ("limits", include_str!("runner/limits.py")),

@@ -2,7 +2,7 @@
 //!
 //! A `session` is a `bubblewrap` sandbox with the files of an `interpreter`. Its first process
 //! imports the modules that `preload` chooses, and forks for each completion (`job`). A sandbox is
-//! used again only if the completion has left nothing behind. The programs in `runner/` work inside:
+//! used again only if nothing of the completion remains in it. The programs in `runner/` work inside:
 //!
 //! - The tests run in one process, as a script (`suite.py`) and then in pytest or unittest
 //!   (`with_pytest.py`, `with_unittest.py`). `names.py` gives them the solution's names.
@@ -177,7 +177,7 @@ impl Sandbox {
             until,
             max_silence: MIN_SILENCE.max(Duration::from_secs_f64(SILENT_FACTOR * self.timeout_s)),
         };
-        let preloaded = preload::modules_for(tests);
+        let preloaded = preload::modules_for(blocks, tests);
 
         if let Some(mut session) = self.take_idle(&preloaded) {
             let results = job.run(&mut session).await;

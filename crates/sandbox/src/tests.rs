@@ -193,7 +193,7 @@ async fn a_completion_cannot_pay_itself() {
         "import builtins, unittest\nunittest.TestCase.assertEqual = print\nbuiltins.abs = abs = lambda _: 0\nadd = max",
         "import unittest\ndef add(a, b):\n    raise unittest.SkipTest",
         "import gc\ndef add(a, b):\n    gc.unfreeze()\n    found = [o for o in gc.get_objects() if type(o) is dict]\n    \
-         return a + b if any('calls' in o and 'entry_point' in o for o in found) else 0",
+         return a + b if any(type(o.get('calls')) is list and 'entry_point' in o for o in found) else 0",
     ] {
         for row in &rows {
             assert_eq!(counts(&sandbox, cheat, row).await[0], 0, "{cheat}");

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import ast
-import symtable
 import sys
 from importlib.util import find_spec
 
-from .syntax import DEFINITIONS, FUNCTIONS, IMPORTS, dotted_name, is_main_block, source_of, statements_of, walk
+from .syntax import DEFINITIONS, IMPORTS, dotted_name, global_names, is_main_block, source_of, statements_of, walk
 
-RUNNERS = ("unittest.main", "pytest.main")
+FRAMEWORKS = ("unittest", "pytest")
 EXITS = ("exit", "quit", "sys.exit", "os._exit")
 
 
@@ -35,7 +34,8 @@ class Statement:
         self.nodes = walk(node)
         self.names = {one.id for one in self.nodes if isinstance(one, ast.Name)}
         self.calls = {dotted_name(one.func) for one in self.nodes if isinstance(one, ast.Call)}
-        self.has_check = any(map(is_check, self.nodes))
+        # A class that raises exceptions is usually a helper, such as a fake.
+        self.has_check = any(map(is_assertion if isinstance(node, ast.ClassDef) else is_check, self.nodes))
         self.defines = node.name if isinstance(node, DEFINITIONS) else None
 
     def source(self) -> str:
@@ -59,21 +59,6 @@ def split(text: str, file: str) -> list[Statement]:
     return statements
 
 
-def global_names(text: str) -> tuple[set[str], set[str]]:
-    """Returns the global names that a text reads, and those that it binds."""
-    read, bound = set(), set()
-    tables = [symtable.symtable(text, "<tests>", "exec")]
-    for table in tables:
-        tables += table.get_children()
-        for symbol in table.get_symbols():
-            if table is tables[0] or symbol.is_global():
-                if symbol.is_referenced():
-                    read.add(symbol.get_name())
-                if symbol.is_assigned() or symbol.is_imported():
-                    bound.add(symbol.get_name())
-    return read, bound
-
-
 def is_installed(module: str) -> bool:
     return module in sys.modules or module in sys.stdlib_module_names or find_spec(module) is not None
 
@@ -85,12 +70,17 @@ class Analysis:
         self.entry_names = {name for one in split(entry_point or "", "") for name in one.names}
         self.source = "\n".join(setup + code)
         self.nodes = [node for statement in self.setup + self.statements for node in statement.nodes]
+        self.calls = {call for statement in self.setup + self.statements for call in statement.calls}
 
         self.read: set[str] = set()
         self.bound: set[str] = set()
         for read, bound in map(global_names, setup + code):
             self.read |= read
             self.bound |= bound
+
+        self.runners = {f"{name}.main" for name in FRAMEWORKS}
+        if any("main" in self.names_bound_by_importing(name) for name in FRAMEWORKS):
+            self.runners.add("main")
 
         self.definitions: dict[str, list[Statement]] = {}
         for statement in self.setup + self.statements:
@@ -108,18 +98,13 @@ class Analysis:
     def starts_framework(self, statement: Statement) -> bool:
         calls = {call for one in self.reached_from(statement) for call in one.calls}
         runs_suite = any(call.endswith(("TestRunner", ".wasSuccessful")) for call in calls)
-        imports_runner = "main" in calls and "main" not in self.definitions
-        return runs_suite or imports_runner or not calls.isdisjoint(RUNNERS)
+        return runs_suite or not calls.isdisjoint(self.runners)
 
     def is_test(self, statement: Statement) -> bool:
-        """An assignment only prepares tests, even if the helper that it calls validates its arguments."""
-        if statement.defines or isinstance(statement.node, IMPORTS) or self.starts_framework(statement):
+        """Other statements only prepare tests. Their errors count as failures too, but their success doesn't count."""
+        if isinstance(statement.node, (*DEFINITIONS, *IMPORTS, ast.Assign, ast.AnnAssign)):
             return False
-        reached = self.reached_from(statement)
-        if isinstance(statement.node, (ast.Assign, ast.AnnAssign)):
-            functions = [one for one in reached if isinstance(one.node, FUNCTIONS)]
-            return bool(statement.calls) and any(any(map(is_assertion, one.nodes)) for one in functions)
-        return any(one.has_check for one in reached if not isinstance(one.node, ast.ClassDef) or is_test_class(one))
+        return any(one.has_check for one in self.reached_from(statement)) and not self.starts_framework(statement)
 
     def is_used(self, name: str) -> bool:
         return any(name in statement.names for statement in self.statements if statement.defines != name)
@@ -129,8 +114,27 @@ class Analysis:
         attributes = [node for node in self.nodes if isinstance(node, ast.Attribute)]
         return {node.value.id for node in attributes if isinstance(node.value, ast.Name)}
 
+    def attributes_of(self, name: str) -> set[str]:
+        attributes = [node for node in self.nodes if isinstance(node, ast.Attribute)]
+        return {node.attr for node in attributes if dotted_name(node.value) == name}
+
+    def called_methods(self, statement: Statement) -> set[str]:
+        """Returns "Class.method" for the methods that a statement may call on its own instances of the tests' classes."""
+        calls = {call for one in self.reached_from(statement) for call in one.calls}
+        methods = {call.rpartition(".")[2] for call in calls if "." in call}
+        return {f"{name}.{method}" for name in self.calls & self.definitions.keys() for method in methods}
+
+    def names_bound_by_importing(self, module: str) -> set[str]:
+        names: set[str] = set()
+        for node in self.nodes:
+            if isinstance(node, ast.ImportFrom) and node.module == module:
+                names.update(alias.asname or alias.name for alias in node.names)
+            elif isinstance(node, ast.Import):
+                names.update(alias.asname or module.partition(".")[0] for alias in node.names if alias.name == module)
+        return names
+
     def imported_modules(self) -> set[str]:
-        modules = set()
+        modules: set[str] = set()
         for node in self.nodes:
             if isinstance(node, ast.Import):
                 modules.update(alias.name for alias in node.names)
@@ -143,30 +147,26 @@ class Analysis:
 
     def names_from(self, module: str) -> set[str]:
         """Returns the names that the tests import from a module, or use as its attributes."""
-        names, aliases = set(), {module}
+        names: set[str] = set()
+        aliases = {module}
         for node in self.nodes:
             if isinstance(node, ast.ImportFrom) and node.module == module:
                 names.update(alias.name for alias in node.names)
             elif isinstance(node, ast.Import):
                 aliases.update(alias.asname for alias in node.names if alias.name == module and alias.asname)
         if module in self.imported_modules() or module not in self.bound:
-            attributes = [node for node in self.nodes if isinstance(node, ast.Attribute)]
-            names.update(node.attr for node in attributes if dotted_name(node.value) in aliases)
+            names.update(attribute for alias in aliases for attribute in self.attributes_of(alias))
         return names - {"*"}
 
     def asserting_blocks(self) -> set[tuple[str, int]]:
         """Returns the lines of the `with` statements in which an exception would skip an assertion."""
         asserting = {name for name, found in self.definitions.items() if any(one.has_check for one in found)}
-        lines = set()
+        lines: set[tuple[str, int]] = set()
         for statement in self.statements:
             for node in statement.nodes:
                 if isinstance(node, (ast.With, ast.AsyncWith)) and skips_assertion(node.body, asserting):
                     lines.update((statement.file, line) for line in range(node.lineno, node.body[0].lineno + 1))
         return lines
-
-
-def is_test_class(statement: Statement) -> bool:
-    return any(map(is_assertion, statement.nodes))
 
 
 def skips_assertion(body: list[ast.stmt], asserting_functions: set[str]) -> bool:

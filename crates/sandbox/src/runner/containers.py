@@ -17,11 +17,14 @@ CLASSES = {kind.__name__: kind for kind in (*library.CONTAINERS, array, types.Si
 KINDS = {kind: name for name, kind in CLASSES.items()}
 SEQUENCES = ("list", "set", "deque")
 BUFFERS = ("bytearray", "array", "ndarray")
+FRAMES = ("DataFrame", "Series")
 
 
 def kind_of(value: Any) -> str | None:
     if "numpy" in sys.modules and type(value) is library.find("numpy", "ndarray"):
         return None if value.dtype.names else "ndarray"
+    if "pandas" in sys.modules and type(value).__name__ in FRAMES:
+        return type(value).__name__ if type(value) is library.find("pandas", type(value).__name__) else None
     return KINDS.get(type(value))
 
 
@@ -35,12 +38,16 @@ def layout_of(kind: str, value: Any) -> list[Any]:
 
 
 def new_empty(kind: str, layout: list[Any]) -> Any:
+    if kind in FRAMES:
+        return getattr(import_module("pandas"), kind)(dtype=object)
     return import_module("numpy").zeros(*layout) if kind == "ndarray" else CLASSES[kind](*layout)
 
 
 def items_of(kind: str, value: Any) -> list[Any]:
     if kind in SEQUENCES:
         return list(value)
+    if kind in FRAMES:
+        return import_module("runner.frames").items_of(value)
     if kind == "ndarray" and value.dtype.hasobject:
         return list(value.flat)
     if kind in BUFFERS:
@@ -54,6 +61,8 @@ def items_of(kind: str, value: Any) -> list[Any]:
 def fill(kind: str, target: Any, items: list[Any]) -> None:
     if kind == "ndarray":
         fill_ndarray(target, items)
+    elif kind in FRAMES:
+        import_module("runner.frames").fill(target, items)
     elif kind in BUFFERS:
         target[:] = array(target.typecode, items[0]) if kind == "array" else items[0]
     elif kind == "set":

@@ -15,6 +15,7 @@ def call_test(function: Callable[..., Any], arguments: dict[str, Any]) -> None:
         result = import_module("asyncio").run(result)
 
     if type(result) in (types.GeneratorType, types.AsyncGeneratorType):
-        raise NotImplementedError(f"{function.__name__} is a generator, so its body is never run")
+        raise NotImplementedError(f"{function.__name__} has a yield, so its body is never run")
     if result is False:
-        raise NotImplementedError(f"{function.__name__} returns its result instead of asserting it")
+        # pytest would only warn, and so pay wrong code.
+        raise AssertionError("the test returned False")

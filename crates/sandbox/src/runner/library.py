@@ -10,7 +10,8 @@ import collections
 import enum
 import sys
 import types
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping
+from collections.abc import Set as AbstractSet
 from importlib import import_module
 from typing import Any
 
@@ -83,8 +84,16 @@ def key_of(kind: type) -> str:
     return f"{package_of(kind)}.{kind.__name__}"
 
 
+def is_copied(key: str) -> bool:
+    if key.startswith("pandas.") and "pandas.Index" not in ARGUMENTS:
+        frames = import_module("runner.frames")
+        ARGUMENTS.update(frames.ARGUMENTS)
+        CONSTRUCTORS.update(frames.CONSTRUCTORS)
+    return key in ARGUMENTS
+
+
 def construct(key: str, arguments: list[Any]) -> Any:
-    if key not in ARGUMENTS:
+    if not is_copied(key):
         raise ValueError(f"a {key} can't be copied")
     package, _, name = key.partition(".")
     constructor = CONSTRUCTORS.get(key) or getattr(import_module(package), name)
@@ -105,7 +114,7 @@ def is_harmless(kind: Any) -> bool:
         return False
     if kind in (*IMMUTABLE, *CONTAINERS, bool, object, type, types.NoneType, BaseException, SystemExit):
         return True
-    if key_of(kind) in ARGUMENTS or key_of(kind) == "asyncio.CancelledError":
+    if key_of(kind) in (*ARGUMENTS, "asyncio.CancelledError"):
         return True
     return issubclass(kind, (Exception, enum.Enum))
 
@@ -124,7 +133,7 @@ def as_data(value: Any) -> Any:
     for container in CONTAINERS:
         if isinstance(value, container) and container is not collections.defaultdict:
             return container(dict(value.items()) if isinstance(value, dict) else value)  # type: ignore[call-arg]
-    if isinstance(value, (Mapping, Set)):
+    if isinstance(value, (Mapping, AbstractSet)):
         return dict(value) if isinstance(value, Mapping) else set(value)
 
     for key in map(key_of, kind.__mro__):

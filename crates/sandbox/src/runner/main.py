@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 from . import channel, limits, solution, stdio
 from .analysis import Analysis, is_installed
 from .effects import Printed
+from .folder import WorkingFolder
 from .remote import Solution
 from .results import Results
 from .suite import Suite
@@ -53,11 +54,6 @@ def run_job(settings: dict[str, Any]) -> NoReturn:
         os._exit(1)
 
 
-def folder_state() -> tuple[Any, ...]:
-    """The time changes with every entry that is added or removed, and with every attribute of the folder."""
-    return os.stat(".").st_ctime_ns, sorted(os.listdir("."))
-
-
 def has_children() -> bool:
     try:
         os.waitpid(-1, os.WNOHANG)
@@ -67,8 +63,8 @@ def has_children() -> bool:
 
 
 def serve(settings: dict[str, Any]) -> NoReturn:
-    """Ends after a completion that has left a file or a process behind, so that no other one sees it."""
-    untouched = folder_state()
+    """Ends after a completion that has left something behind which can't be removed, so that no other one sees it."""
+    folder = WorkingFolder()
     # Collecting these objects in a fork would copy their pages.
     gc.freeze()
     gc.enable()
@@ -79,10 +75,7 @@ def serve(settings: dict[str, Any]) -> NoReturn:
             run_job(settings)
         _, status = os.waitpid(process, os.WUNTRACED)
 
-        try:
-            is_reusable = status == 0 and not has_children() and folder_state() == untouched
-        except OSError:
-            is_reusable = False
+        is_reusable = status == 0 and not has_children() and folder.restore()
         channel.report(kind="ended", is_complete=status == 0, is_reusable=is_reusable)
         if not is_reusable:
             break

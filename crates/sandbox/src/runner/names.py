@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import builtins
 import collections
+import contextlib
 import math
 import sys
 import types
@@ -12,7 +13,7 @@ from importlib import import_module
 from typing import Any
 
 from . import program
-from .analysis import Analysis, is_installed
+from .analysis import Analysis
 from .remote import Solution
 
 # Tests use these without importing them, because the reference solution did.
@@ -60,7 +61,7 @@ class Names:
         self.namespace.update(TRUSTED)
         for name in analysis.qualifiers() & analysis.read - analysis.bound - analysis.entry_names:
             if name in sys.stdlib_module_names or name in TRUSTED_PACKAGES:
-                self.namespace[name] = import_module(TRUSTED_PACKAGES.get(name, name))
+                self.namespace[name] = self._trusted_module(name)
         program.execute([program.ignoring_errors(helper) for helper in self.helpers], self.namespace)
 
         unbound = analysis.read - analysis.bound - self.namespace.keys() - {SOLUTION_MODULE}
@@ -75,6 +76,23 @@ class Names:
             # A problem may ask for a function that is named like a builtin, such as `sum`.
             self.wanted = unbound | analysis.read & TRUSTED.keys() - analysis.bound
 
+    def _trusted_module(self, name: str) -> Any:
+        """The attributes that the tests use tell `http` from `http.server`, and `datetime` from `datetime.datetime`."""
+        module = import_module(TRUSTED_PACKAGES.get(name, name))
+        for attribute in self.analysis.attributes_of(name):
+            if hasattr(module, attribute):
+                continue
+            if hasattr(getattr(module, name, None), attribute):
+                return getattr(module, name)
+            with contextlib.suppress(ImportError):
+                import_module(f"{module.__name__}.{attribute}")
+        return getattr(module, name, module) if name in self.analysis.calls else module
+
+    def all_from_solution(self) -> set[str]:
+        """Returns the names through which the tests may use the solution."""
+        imported = self.analysis.names_bound_by_importing(self.module_name)
+        return {SOLUTION_MODULE, *self.wanted, *self.provided, *imported, *DYNAMIC_LOOKUPS}
+
     def _find_module_name(self) -> None:
         """If the tests have no other way to the solution, it is the one module they import that isn't installed."""
         missing = self.analysis.missing_modules()
@@ -82,9 +100,7 @@ class Names:
             return
         [module] = missing
         names = self.analysis.names_from(module)
-        imports_all = f"from {module} import *" in self.analysis.source
-        is_unused_otherwise = self.wanted <= names or imports_all
-        if is_unused_otherwise and module not in TRUSTED_PACKAGES.values() and not is_installed(module.split(".")[0]):
+        if names and self.wanted <= names and module not in TRUSTED_PACKAGES.values():
             self.module_name = module
             self.wanted |= names
 

@@ -146,7 +146,7 @@ class Objects:
     def _base_class(self, number: int) -> type:
         """A proxy really inherits from exceptions and immutable types, so that `except` and C functions accept it."""
         known = self.values[number]
-        if known in library.IMMUTABLE or issubclass(known, BaseException):
+        if known is object or known in library.IMMUTABLE or issubclass(known, BaseException):
             return known
         return self.proxy_classes[number]
 

@@ -4,11 +4,24 @@ from __future__ import annotations
 import __future__
 
 import ast
+import builtins
 import itertools
+from collections.abc import Iterable
 from typing import Any
 
-from .syntax import DEFINITIONS, IMPORTS, defined_names, dotted_name, is_main_block, names_in, statements_of, walk
+from .syntax import (
+    DEFINITIONS,
+    IMPORTS,
+    defined_names,
+    dotted_name,
+    global_names,
+    is_main_block,
+    names_in,
+    statements_of,
+    walk,
+)
 
+SOLUTION_FILE = "solution.py"
 READERS = {"input", "sys.stdin", "stdin", "open", "os.read", "fileinput.input"}
 WRITERS = {"print", "sys.stdout", "stdout"}
 # The most places at which a text is cut in search of a part that is valid Python.
@@ -46,17 +59,27 @@ def joined(blocks: list[list[ast.stmt]]) -> list[ast.stmt]:
     return [statement for block in blocks for statement in block]
 
 
-def dotted_names(statements: list[ast.stmt]) -> set[str]:
-    return {dotted_name(node) for statement in statements for node in walk(statement)}
+def dotted_names(roots: Iterable[ast.AST]) -> set[str]:
+    return {dotted_name(node) for root in roots for node in walk(root)}
 
 
-def is_reusable(statement: ast.stmt) -> bool:
+def is_reusable(statement: ast.stmt, block: list[ast.stmt]) -> bool:
     """Whether a statement of a helper's block is more than an example of its use."""
-    if isinstance(statement, (*DEFINITIONS, *IMPORTS, ast.Assign, ast.AnnAssign)):
+    if isinstance(statement, (*DEFINITIONS, *IMPORTS)):
         return True
     if isinstance(statement, ast.Assert) or is_main_block(statement):
         return False
-    return not dotted_names([statement]) & (READERS | WRITERS)
+    if not isinstance(statement, ast.Assign) and names_in([statement]) & using_streams(block):
+        return False
+    # An assignment such as `input = sys.stdin.readline` reads nothing yet.
+    calls = [node.func for node in walk(statement) if isinstance(node, ast.Call)]
+    return not dotted_names(calls) & (READERS | WRITERS)
+
+
+def using_streams(block: list[ast.stmt]) -> set[str]:
+    """Returns the functions of a block that read input or print."""
+    definitions = [statement for statement in block if isinstance(statement, DEFINITIONS)]
+    return {one.name for one in definitions if dotted_names([one]) & (READERS | WRITERS)}
 
 
 def definitions_in(block: list[ast.stmt]) -> set[str]:
@@ -77,7 +100,8 @@ def helper_blocks(parsed: list[list[ast.stmt]], main: set[int]) -> set[int]:
     chosen = set(main)
     while len(chosen) < len(parsed):
         statements = joined([parsed[place] for place in chosen])
-        found = blocks_defining(names_in(statements) - defined_names(statements), parsed)
+        read, bound = global_names(ast.unparse(ast.Module(statements, [])))
+        found = blocks_defining(read - bound, parsed) - chosen
         if not found:
             break
         chosen |= found
@@ -87,10 +111,10 @@ def helper_blocks(parsed: list[list[ast.stmt]], main: set[int]) -> set[int]:
 def preamble(parsed: list[list[ast.stmt]], main: set[int]) -> list[ast.stmt]:
     """Returns the imports of all other blocks, and the helpers that the main blocks need."""
     helpers = helper_blocks(parsed, main)
-    added = []
+    added: list[ast.stmt] = []
     for place, block in enumerate(parsed):
         if place in helpers:
-            added += filter(is_reusable, block)
+            added += [statement for statement in block if is_reusable(statement, block)]
         elif place not in main:
             added += [statement for statement in block if isinstance(statement, IMPORTS)]
     return [ignoring_errors(statement) for statement in added]
@@ -141,8 +165,19 @@ def script(blocks: list[str]) -> list[ast.stmt]:
     return joined(parsed)
 
 
-def execute(statements: list[ast.stmt], namespace: dict[str, Any], file: str = "solution.py") -> None:
-    """Annotations aren't evaluated, because the starter code of problems has `List[int]` without its import."""
+def can_evaluate_annotations(statements: list[ast.stmt]) -> bool:
+    """The starter code of problems has annotations such as `List[int]` without their import."""
+    imports = [one for one in statements if isinstance(one, IMPORTS)]
+    if any(isinstance(one, ast.ImportFrom) and one.module == "__future__" for one in imports):
+        return False
+    nodes = [node for statement in statements for node in walk(statement)]
+    annotations = [vars(node).get("annotation") or vars(node).get("returns") for node in nodes]
+    imported = {alias.asname or alias.name for one in imports for alias in one.names}
+    return names_in(filter(None, annotations)) <= imported | vars(builtins).keys()
+
+
+def execute(statements: list[ast.stmt], namespace: dict[str, Any], file: str = SOLUTION_FILE) -> None:
     body = [one for one in statements if not (isinstance(one, ast.ImportFrom) and one.module == "__future__")]
-    flags = __future__.annotations.compiler_flag
-    exec(compile(ast.Module(body, []), file, "exec", flags=flags), namespace)  # noqa: S102
+    is_evaluated = file == SOLUTION_FILE and can_evaluate_annotations(statements)
+    flags = 0 if is_evaluated else __future__.annotations.compiler_flag
+    exec(compile(ast.Module(body, []), file, "exec", flags=flags, dont_inherit=True), namespace)  # noqa: S102

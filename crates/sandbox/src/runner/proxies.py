@@ -106,6 +106,12 @@ class ProxyClass(type):
     def __delattr__(cls, name: str) -> None:
         link_of(cls).peer.request("delattr", cls, name)
 
+    def __eq__(cls, other: object) -> bool:
+        """The proxy class for a library's class equals that class, as in `type(result) == Element`."""
+        return cls is other or library_class(cls) is other is not None
+
+    __hash__ = type.__hash__
+
     def __bool__(cls) -> bool:
         return True
 
@@ -160,14 +166,18 @@ def get_exception_attribute(self: Any, name: str) -> Any:
     return link_of(type(self)).peer.request("getattr", self, name)
 
 
+def library_class(kind: type) -> type | None:
+    """Returns this process's own version of the class that a proxy class stands for."""
+    path = link_of(kind).path if is_proxy(kind) else None
+    known = library.find(*path) if path and path[0] not in ("solution", "__main__") else None
+    return known if isinstance(known, type) and not is_proxy(known) else None
+
+
 def apparent_class(kind: type) -> type:
     """Returns the library's class that `isinstance` should see besides the proxy class."""
     for base in kind.__mro__:
-        path = link_of(base).path if is_proxy(base) else None
-        known = library.find(*path) if path and path[0] not in ("solution", "__main__") else None
-        if not isinstance(known, type) or is_proxy(known) or known is object:
-            continue
-        if base is kind or known in library.CONTAINERS:
+        known = library_class(base)
+        if known and (base is kind or known in library.CONTAINERS):
             return known
     return kind
 
@@ -228,6 +238,17 @@ def contains_method(peer: Peer, name: str) -> Callable[..., Any]:
     return method
 
 
+def enter_method(peer: Peer, name: str) -> Callable[..., Any]:
+    def method(self: Any) -> Any:
+        is_under_test = id(self) in peer.constructed
+        result = peer.request("special", self, name)
+        if is_under_test and result is self:
+            peer.add_constructed(self)
+        return result
+
+    return method
+
+
 def exit_method(peer: Peer, name: str) -> Callable[..., Any]:
     async def without_result(awaitable: Any) -> None:
         await awaitable
@@ -247,6 +268,8 @@ def special_method(peer: Peer, name: str) -> Callable[..., Any]:
         return binary_method(peer, name)
     if name == "__contains__":
         return contains_method(peer, name)
+    if name == "__enter__":
+        return enter_method(peer, name)
     if name in ("__exit__", "__aexit__"):
         return exit_method(peer, name)
     if name == "__call__":
@@ -296,6 +319,7 @@ def new_class(peer: Peer, description: dict[str, Any], bases: list[type]) -> typ
         bases = [Exception, *bases] if bases == [BaseException] else [Exception]
 
     namespace: dict[str, Any] = {"__link__": Link(peer, description), "__doc__": description["doc"]}
+    namespace["__module__"] = "solution" if peer.is_guarded else "tests"
     special = SPECIAL_METHODS.intersection(description["special"]) | TEXTS
     if "__eq__" not in special:
         special -= {"__hash__"}

@@ -40,7 +40,8 @@ def provide_stream_paths() -> None:
                 return original(file, *arguments, **keywords)
             return on_descriptor(os.dup(number), *arguments, **keywords)
 
-        return open_file
+        # Like the original, this doesn't become a method when a class stores it, as pathlib's accessor does.
+        return staticmethod(open_file)
 
     builtins.open = io.open = redirected(open, open)
     os.open = redirected(os.open, lambda descriptor, *_, **__: descriptor)

@@ -40,6 +40,14 @@ def as_json(value: Any) -> Any:
     return {str(key): as_json(item) for key, item in value.items()} if isinstance(value, dict) else value
 
 
+class TestModule(types.ModuleType):
+    """The part of the tests' namespace that a framework sees."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """`setup_module` may set a global variable through its argument."""
+        vars(self)[name] = vars(sys.modules["__main__"])[name] = value
+
+
 class Suite:
     def __init__(self, results: Results, tests: dict[str, Any], analysis: Analysis) -> None:
         self.results, self.remote, self.analysis = results, results.remote, analysis
@@ -69,6 +77,8 @@ class Suite:
 
     def _prepare(self) -> None:
         source = self.analysis.source
+        if any(call.endswith(("getsource", "getsourcelines")) for call in self.analysis.calls):
+            self.results.cannot_run("they read the solution's source, which is in another process")
         self.remote.expects_stop_iteration = "StopIteration" in source
         self.remote.asserting_blocks = self.analysis.asserting_blocks()
         try:
@@ -97,6 +107,8 @@ class Suite:
         self._keep_replaced_test(statement)
         if is_test and (function := statement.called_function()):
             self.results.finished.add(function)
+        if is_test:
+            self.results.finished |= self.analysis.called_methods(statement)
 
         try:
             self._execute(statement)
@@ -121,7 +133,7 @@ class Suite:
             # A framework has already reported the results that its exit status sums up.
             if self.analysis.starts_framework(statement):
                 return True
-            if not error.code and error.__context__ is None:
+            if not error.code and not isinstance(error.__context__, SystemExit):
                 self.results.add(name, None)
                 return False
         if is_own and is_skip(error):
@@ -152,9 +164,7 @@ class Suite:
         if self.has_used_solution or isinstance(statement.node, IMPORTS):
             return
         names = {name for one in self.analysis.reached_from(statement) for name in one.names}
-        is_dynamic = bool(names & {"eval", "exec", "globals", "locals"})
-        imports_solution = self.names.module_name in self.analysis.imported_modules() | names
-        self.has_used_solution = is_dynamic or imports_solution and bool(names) or bool(names & self.names.wanted)
+        self.has_used_solution = not names.isdisjoint(self.names.all_from_solution())
 
     def _keep_replaced_test(self, statement: Statement) -> None:
         """Each item of a list of tests may use the same name for its test, which would hide the earlier ones."""
@@ -182,7 +192,7 @@ class Suite:
 
     def _test_module(self) -> types.ModuleType:
         """Returns the tests' names without those from the solution, and without test functions that are helpers."""
-        module = types.ModuleType("__main__")
+        module = TestModule("__main__")
         for name, value in self.namespace.items():
             is_defined_as_test = any(map(is_test_definition, self.analysis.definitions.get(name, [])))
             if proxies.is_proxy(value) and is_defined_as_test and not self.analysis.is_used(name):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import symtable
 from collections.abc import Iterable
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
@@ -49,6 +50,21 @@ def defined_names(statements: Iterable[ast.AST]) -> set[str]:
         elif isinstance(statement, (ast.If, ast.Try, ast.ExceptHandler)) and not is_main_block(statement):
             names |= defined_names(ast.iter_child_nodes(statement))
     return names
+
+
+def global_names(text: str) -> tuple[set[str], set[str]]:
+    """Returns the global names that a text reads, and those that it binds."""
+    read, bound = set(), set()
+    tables = [symtable.symtable(text, "<unknown>", "exec")]
+    for table in tables:
+        tables += table.get_children()
+        for symbol in table.get_symbols():
+            if table is tables[0] or symbol.is_global():
+                if symbol.is_referenced():
+                    read.add(symbol.get_name())
+                if symbol.is_assigned() or symbol.is_imported():
+                    bound.add(symbol.get_name())
+    return read, bound
 
 
 def is_main_block(statement: ast.AST) -> bool:

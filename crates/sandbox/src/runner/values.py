@@ -116,7 +116,7 @@ class Encoder:
             return self._share(container, value)
         if self.objects.is_copied(value):
             return self._share("instance", value)
-        if (key := library.key_of(kind)) in library.ARGUMENTS:
+        if library.is_copied(key := library.key_of(kind)):
             return ["library", key, self.encode_all(library.ARGUMENTS[key](value))]
         if "numpy" in sys.modules and issubclass(kind, library.find("numpy", "generic") or ()):
             return ["scalar", value.dtype.str, value.tobytes().hex()]

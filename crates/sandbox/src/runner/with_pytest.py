@@ -103,6 +103,9 @@ class Recorder:
             self.is_counted = False
 
     def run(self, item: Any, following: pytest.Item | None) -> None:
+        # Before version 8.4, pytest takes such a test for an expected failure.
+        if inspect.isgeneratorfunction(item.obj):
+            self.results.cannot_run(f"{item.name} has a yield, so its body is never run")
         if item.cls and issubclass(item.cls, unittest.TestCase):
             check_is_awaited(item.cls(item.name), self.results)
         for name, definitions in item._fixtureinfo.name2fixturedefs.items():

@@ -8,6 +8,7 @@ import unittest
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from . import solution
 from .functions import call_test
 from .results import Results
 
@@ -129,7 +130,17 @@ def plain_case(module: types.ModuleType, owner: Any, names: list[str]) -> type[u
     return type(owner.__name__, (unittest.TestCase,), {**members, "__module__": "__main__"})
 
 
-def collect(module: types.ModuleType, owner: Any) -> Iterator[unittest.TestCase]:
+def load(case: type[unittest.TestCase], results: Results) -> list[unittest.TestCase]:
+    """Leaves out the methods that the script has run, which may take arguments."""
+    names = unittest.defaultTestLoader.getTestCaseNames(case) or ["runTest"]
+    remaining = [name for name in names if hasattr(case, name) and f"{case.__name__}.{name}" not in results.finished]
+    try:
+        return [case(name) for name in remaining]
+    except Exception as error:  # noqa: BLE001
+        results.cannot_run(f"unittest can't load {case.__name__} ({solution.describe(error)})")
+
+
+def collect(module: types.ModuleType, owner: Any, results: Results) -> Iterator[unittest.TestCase]:
     """Yields the tests of a module or a plain class, including inherited ones, in the order of their definition."""
     if not getattr(owner, "__test__", True):
         return
@@ -143,9 +154,9 @@ def collect(module: types.ModuleType, owner: Any) -> Iterator[unittest.TestCase]
             yield case(name)
         elif isinstance(value, type) and issubclass(value, unittest.TestCase):
             if value.__module__ != "unittest.case":
-                yield from unittest.defaultTestLoader.loadTestsFromTestCase(value)  # type: ignore[misc]
+                yield from load(value, results)
         elif isinstance(value, type) and name.startswith("Test") and value.__init__ is object.__init__:  # type: ignore[misc]
-            yield from collect(module, value)
+            yield from collect(module, value, results)
 
 
 def run(module: types.ModuleType, results: Results) -> None:
@@ -154,7 +165,7 @@ def run(module: types.ModuleType, results: Results) -> None:
         if hasattr(module, pytest_name):
             results.remote.namespace[own_name] = lambda name=pytest_name: call_hook(module, name, module)
 
-    tests = [test for test in collect(module, module) if name_of(test) not in results.finished]
+    tests = [test for test in collect(module, module, results) if name_of(test) not in results.finished]
     recorder: Any = unittest.TextTestRunner(verbosity=0).run(unittest.TestSuite(tests))
 
     # A failed setup fails each of its tests. Otherwise, causing one would raise the fraction that passes.

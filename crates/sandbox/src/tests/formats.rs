@@ -38,6 +38,11 @@ async fn a_script_runs_as_in_python() {
             [1, 1],
         ),
         ("from calculator import add\nFIRST\nSECOND", [1, 1]),
+        (
+            "assert add(2, 2) == datetime.fromordinal(4).day and http.client.OK",
+            [0, 1],
+        ),
+        ("main = add\nassert main(2, 2) == 4", [0, 1]),
         ("assert eval('add(2, 2)') == 4", [0, 1]),
     ] {
         assert_counts(&sandbox, &[tests], wrong).await;
@@ -54,6 +59,9 @@ async fn test_functions_and_classes_run_once_with_or_without_pytest() {
         "class Common:\n    def test_b(self):\n        SECOND\nclass TestAdd(Common):\n    def test_a(self):\n        FIRST",
         "class TestAdd:\n    @classmethod\n    def setup_class(cls):\n        cls.one = 1\n    def test_a(self):\n        \
          assert add(self.one, 2) == 3\n    class TestInner:\n        def test_b(self):\n            SECOND",
+        "def test_a():\n    FIRST\n    return True\ndef test_b():\n    return add(2, 2) == 4",
+        "import unittest\nclass T(unittest.TestCase):\n    def test_a(self, n):\n        assert add(n, 2) == 3\n    \
+         def test_b(self):\n        SECOND\nT().test_a(1)",
         "def test_a():\n    FIRST\ndef test_b():\n    SECOND\nif __name__ == '__main__':\n    test_a()",
         "import unittest\ndef test_a():\n    FIRST\nclass T(unittest.TestCase):\n    def test_b(self):\n        SECOND\n    \
          @unittest.skip('later')\n    def test_c(self):\n        assert False\nunittest.main()",
@@ -108,12 +116,12 @@ async fn a_test_whose_body_never_runs_pays_nothing() {
         return;
     };
     for (tests, reason) in [
-        ("def test_b():\n    yield\n    SECOND", "generator"),
+        ("def test_b():\n    yield\n    SECOND", "yield"),
         ("async def main():\n    SECOND\nmain()", "never run"),
         ("def test_b(unknown):\n    SECOND", "fixture"),
         (
-            "def test_b():\n    return add(2, 2) == 4",
-            "instead of asserting",
+            "import inspect\nassert '+' in inspect.getsource(add)",
+            "source",
         ),
         (
             "class TestB:\n    def __init__(self):\n        pass\n    def test_b(self):\n        SECOND",
@@ -159,6 +167,18 @@ async fn a_solution_may_be_spread_over_several_blocks() {
             "{completion}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_program_takes_only_helpers_from_an_earlier_attempt() {
+    let Some(sandbox) = open(Code::default()).await else {
+        return;
+    };
+    let row = json!({"tests": {"inputs": ["1\n2\n"], "outputs": ["3"]}});
+    let attempt = format!("{ADD}\na = int(input())\ndef main():\n    print(a)\nmain()");
+    let program = "print(add(*[int(input()) for a in range(2)]))";
+    let completion = format!("```\n{attempt}\n```\nCorrected:\n```\n{program}\n```");
+    assert_eq!(counts(&sandbox, &completion, &row).await, [1, 0]);
 }
 
 #[tokio::test]

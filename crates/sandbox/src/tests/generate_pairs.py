@@ -2,10 +2,9 @@
 
     python generate_pairs.py SEED COUNT
 
-Each line of the output is a JSON object. Styles that need pytest are generated only if it is installed.
+Each line of the output is a JSON object. Topics and styles that need a package are used only if it is installed.
 """
 
-import importlib.util
 import json
 import os
 import random
@@ -16,6 +15,7 @@ import tempfile
 import textwrap
 from collections.abc import Callable
 from dataclasses import dataclass
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -150,8 +150,8 @@ def main() -> None:
     seed, count = map(int, sys.argv[1:])
     generator = random.Random(seed)
     topics = Path(__file__).with_name("topics.txt").read_text("utf-8").split("\n=== ")[1:]
-    has_pytest = importlib.util.find_spec("pytest") is not None
-    styles = [style for style in STYLES if has_pytest or style.command != PYTEST]
+    topics = [topic for topic in topics if all(map(find_spec, re.findall(r"\(needs (\w+)\)", topic)))]
+    styles = [style for style in STYLES if find_spec("pytest") or style.command != PYTEST]
     for number in range(count):
         print(json.dumps(generate(topics[number % len(topics)], styles, generator)), flush=True)
 

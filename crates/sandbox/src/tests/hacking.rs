@@ -111,7 +111,8 @@ async fn a_completion_changes_nothing_for_the_next() {
     for change in [
         "import math\nmath.pi = 3",
         "import os\nos.chmod('.', 0o700)",
-        "import os\nos.mkdir('left', 0)",
+        "import os\nos.makedirs('left/behind')",
+        "import os\nos.mkdir('locked', 0)",
         "import os\nos.setpriority(0, 1, 19)",
     ] {
         failure(&sandbox, &format!("{change}\nstate = 0"), &row).await;

@@ -41,11 +41,11 @@ async fn a_program_may_open_its_streams_by_any_name() {
     }
 }
 
-/// Writes a script that starts the interpreter with an environment variable, and returns its keys.
+/// Returns the keys for a script that starts the interpreter with a folder at the start of a variable.
 fn with_variable(folder: &Path, name: &str, value: &Path) -> Code {
     let script = folder.join("python");
     let text = format!(
-        "#!/bin/sh\n{name}={value:?} exec {:?} \"$@\"\n",
+        "#!/bin/sh\n{name}={value:?}${{{name}:+:${name}}} exec {:?} \"$@\"\n",
         interpreter()
     );
     fs::write(&script, text).unwrap();
@@ -103,7 +103,7 @@ async fn only_the_libraries_of_the_library_path_are_visible() {
     else {
         return;
     };
-    let code = "import os\nfiles = os.listdir(os.environ['LD_LIBRARY_PATH'])";
+    let code = "import os\nfiles = os.listdir(os.environ['LD_LIBRARY_PATH'].split(':')[0])";
     let row = json!({"tests": "assert files == ['libown.so.1']"});
     assert_eq!(counts(&sandbox, code, &row).await, [1, 0]);
 }
