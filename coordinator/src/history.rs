@@ -6,6 +6,7 @@ use tina_reward::{Reward, RewardKind};
 use tina_run::RunRecord;
 use tina_run_state::{
     journal::JournalWrite,
+    outcome::is_penalty,
     settings_history::{SettingsHistory, Stage},
 };
 
@@ -40,7 +41,7 @@ impl RunHistory {
     ) -> Self {
         let config = &stage.config;
         let programs = ProgramDigests::compute(config);
-        let supersedes_evaluations = match (&fork, earlier.settings.latest()) {
+        let has_other_measure = match (&fork, earlier.settings.latest()) {
             (Some(fork), _) => fork.changes_evaluations,
             (None, Some(latest)) => {
                 // A script may pass other training rows on purpose, and has its own held-out ones.
@@ -51,6 +52,9 @@ impl RunHistory {
             }
             (None, None) => false,
         };
+        let eval_reward = config.reward.get(config.eval_reward());
+        let changes_sign = earlier.has_early_evaluations && eval_reward.is_some_and(is_penalty);
+        let supersedes_evaluations = has_other_measure || changes_sign;
         let repeats_evaluation = supersedes_evaluations && config.eval_examples() > 0;
         let is_edited =
             fork.is_none() && programs.changed_since(&earlier.programs).next().is_some();

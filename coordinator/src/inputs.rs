@@ -12,6 +12,7 @@ use tina_run_state::{
     fork::ForkSource,
     journal::JournalReader,
     settings_history::{SettingsHistory, Stage, StageDigests},
+    summary::{comparable, is_from_earlier_release},
 };
 use tokio::sync::mpsc;
 
@@ -35,6 +36,8 @@ pub(crate) struct EarlierStart {
     pub(crate) steps_done: u64,
     /// The steps among them that another run has trained.
     pub(crate) inherited_steps: u64,
+    /// Whether evaluations are compared that an earlier release has recorded. It didn't negate a penalty.
+    pub(crate) has_early_evaluations: bool,
     /// Whether this describes the parent of a new fork, which may name other sources on the Hub.
     is_of_parent: bool,
 }
@@ -57,6 +60,7 @@ impl EarlierStart {
     }
 
     fn from_journal(journal: &JournalReader, run_dir: &Path) -> Result<Self, CoordinatorError> {
+        let evals = journal.evals()?;
         Ok(Self {
             weight_type: Some(journal.weight_type()?),
             initial_adapter: journal.initial_digest()?,
@@ -67,6 +71,7 @@ impl EarlierStart {
             settings: SettingsHistory::read(journal, run_dir)?,
             steps_done: journal.steps_done()?,
             inherited_steps: journal.inherited_steps()?,
+            has_early_evaluations: comparable(&evals).iter().any(is_from_earlier_release),
             is_of_parent: false,
         })
     }

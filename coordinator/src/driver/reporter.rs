@@ -382,8 +382,9 @@ impl Reporter {
         };
         let before = evaluation(0);
         let after = if steps > 0 { evaluation(steps) } else { None };
-        let shown = [0, self.config.end_of_sft().unwrap_or(0), steps];
         let earlier_best = self.best_step().filter(|best| *best != steps);
+        let end_of_sft = self.config.end_of_sft().unwrap_or(0);
+        let shown = [0, end_of_sft, earlier_best.unwrap_or(steps), steps];
         RunSummary {
             caveats: caveats::of_steps(&self.evals, &shown),
             earlier_best: earlier_best.and_then(evaluation).cloned(),

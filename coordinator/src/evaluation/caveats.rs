@@ -9,7 +9,7 @@ use tina_run_state::{
     caveats,
     journal::JournalReader,
     provenance::{Provenance, prompt_settings},
-    summary::best_step,
+    summary::is_selected,
 };
 
 use super::{
@@ -112,10 +112,10 @@ fn selection(
     journal: &JournalReader,
 ) -> Result<Option<String>, CoordinatorError> {
     let evals = journal.evals()?;
-    let best = best_step(&evals);
+    let is_best = |step| is_selected(&evals, step);
     let mut adapters = subject.adapters.iter().flat_map(|(_, adapter)| adapter);
     // An improved adapter has no step, and starts from the best one.
-    if !adapters.any(|adapter| adapter.is_own && (adapter.step.is_none() || adapter.step == best)) {
+    if !adapters.any(|adapter| adapter.is_own && adapter.step.is_none_or(is_best)) {
         return Ok(None);
     }
     Ok(caveats::selection(&evals))

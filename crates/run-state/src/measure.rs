@@ -22,6 +22,9 @@ use crate::{
 /// Means that differ by less than this fraction of the largest reward differ only by rounding.
 pub(crate) const RELATIVE_ROUNDING_ERROR: f64 = 1e-12;
 
+/// Larger rewards are shown with an exponent.
+const MAX_PLAIN_REWARD: f64 = 1e15;
+
 /// What the rewards of a run look like, which decides how its evaluations are read. In JSON it is
 /// `"accuracy"` or `"reward"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -118,11 +121,16 @@ impl Measure {
             return reward_of(eval).unwrap_or(accuracy_of(eval));
         };
 
-        let shift = eval.unscored_share * (self.floor() - Self(range).floor());
+        // A lower floor moves the unscored completions. That shifts the mean, and adds at most the
+        // standard error of the move to that of the mean.
+        let (share, drop) = (eval.unscored_share, Self(range).floor() - self.floor());
+        let degrees_of_freedom = f64::from(eval.problems.max(2) - 1);
+        let spread = (share * (1.0 - share) / degrees_of_freedom).sqrt();
+        let margin = statistics::Z * drop.abs() * spread;
         Estimate {
-            mean: own.mean + shift,
-            low: own.low + shift,
-            high: own.high + shift,
+            mean: own.mean - share * drop,
+            low: own.low - share * drop - margin,
+            high: own.high - share * drop + margin,
         }
     }
 
@@ -253,6 +261,9 @@ pub fn reward_decimals(rewards: impl IntoIterator<Item = f64>) -> usize {
 
 /// Formats rewards that are shown together, such as a mean and its interval.
 pub fn format_rewards<const N: usize>(rewards: [f64; N]) -> [String; N] {
+    if rewards.iter().any(|reward| reward.abs() > MAX_PLAIN_REWARD) {
+        return rewards.map(|reward| format!("{reward:.3e}"));
+    }
     let decimals = reward_decimals(rewards);
     rewards.map(|reward| format!("{reward:.decimals$}"))
 }

@@ -1,11 +1,11 @@
 //! Finds what a completion contributes to an evaluation.
 
 use tina_config::RunConfig;
-use tina_reward::{Reward, UnscoredPolicy};
+use tina_reward::{Reward, RewardKind, UnscoredPolicy};
 
 use crate::{Completion, RewardValue, journal::EvalCompletion};
 
-/// The metric with which a reward function says whether an answer is correct, as it does in verl.
+/// The metric with which a `python` reward says whether an answer is correct, as it does in verl.
 pub const ACCURACY_METRIC: &str = "acc";
 
 /// The result of `eval.reward` for one completion.
@@ -57,12 +57,14 @@ impl Outcome {
             value = value.map(|value| 0.0 - value);
         }
 
+        let is_python = configured.is_some_and(|one| matches!(one.kind, RewardKind::Python(_)));
         let mut metrics = deciding.metrics.iter();
+        let has_accuracy = is_python && metrics.any(|(name, _)| name == ACCURACY_METRIC);
         Self {
             reward: value.or(counts_as_zero.then_some(0.0)),
             is_unscored: deciding.value.is_none(),
             is_correct: false,
-            states_correctness: verifies || metrics.any(|(name, _)| name == ACCURACY_METRIC),
+            states_correctness: verifies || has_accuracy,
         }
     }
 }

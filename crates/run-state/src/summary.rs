@@ -68,6 +68,21 @@ pub fn best_kept_step(evals: &[v1::EvalRecord], adapters: &Path, newest_step: u6
     best_by(Measure::from_evals(evals), kept)
 }
 
+/// Whether a record predates [`Measure`].
+pub fn is_from_earlier_release(record: &v1::EvalRecord) -> bool {
+    record.reward_range.is_none()
+}
+
+/// Whether `step` may have been chosen as `best`. Earlier releases chose the highest lower bound.
+pub fn is_selected(evals: &[v1::EvalRecord], step: u64) -> bool {
+    let lower_bound = |eval: &v1::EvalRecord| eval.reward.map_or(eval.accuracy_low, |own| own.low);
+    let early = comparable(evals)
+        .iter()
+        .filter(|eval| eval.step > 0 && is_from_earlier_release(eval));
+    let early_best = early.max_by(|one, other| lower_bound(one).total_cmp(&lower_bound(other)));
+    best_step(evals) == Some(step) || early_best.is_some_and(|eval| eval.step == step)
+}
+
 /// Returns the best step among the superseded evaluations.
 pub fn former_best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
     best_among(&evals[..evals.len() - comparable(evals).len()])

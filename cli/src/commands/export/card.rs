@@ -11,7 +11,7 @@ use tina_run_state::{
     caveats,
     journal::JournalReader,
     measure::Measure,
-    summary::{accuracy_of, best_step, comparable},
+    summary::{accuracy_of, comparable, is_selected},
     task_metrics,
     unscored::is_unscored_eval,
 };
@@ -146,7 +146,7 @@ impl ModelCard<'_> {
         let evals = journal.evals()?;
         let shown = [0, self.end_of_sft().unwrap_or(0), self.step.unwrap_or(0)];
         let mut sentences = caveats::of_steps(&evals, &shown);
-        if self.step == best_step(&evals) {
+        if self.step.is_some_and(|step| is_selected(&evals, step)) {
             sentences.extend(caveats::selection(&evals));
         }
         sentences.extend(self.overlap.clone());

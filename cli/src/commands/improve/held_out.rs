@@ -29,8 +29,9 @@ impl HeldOut {
         let [old, new] = [before, after].map(|outcomes| measure.score(outcomes));
         let mut lost = 0;
         if measure.is_below(new, old) {
-            let fall = old - new + measure.rounding_error();
-            lost = (fall / measure.span() * before.len() as f64) as usize;
+            // Any fall counts, so that a tolerance of 0 accepts none.
+            let fall = old - new - measure.rounding_error();
+            lost = (fall / measure.span() * before.len() as f64).ceil() as usize;
         }
 
         let correct = |outcomes: &[Outcome]| outcomes.iter().filter(|one| one.is_correct).count();
@@ -87,7 +88,7 @@ mod tests {
             assert_eq!(lost([1.0, 1.0, 1.0], [1.0, 0.0, 0.0]), 2);
             assert_eq!(lost([1.0, 0.0, 0.0], [0.0, 1.0, 1.0]), 0);
             assert_eq!(lost([1.0, 0.9, 0.0], [0.5, 0.4, 0.0]), 1);
-            assert_eq!(lost([1.0, 0.9, 0.0], [1.0, 0.8, 0.0]), 0);
+            assert_eq!(lost([1.0, 0.9, 0.0], [1.0, 0.8, 0.0]), 1);
         }
     }
 }

@@ -13,7 +13,7 @@ use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer,
     calls::{ExpectedCall, parse_completion_calls, score_tool_calls},
 };
-use tina_run_state::{RoundId, outcome::Outcome};
+use tina_run_state::{RoundId, measure::Measure, outcome::Outcome};
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
 use tina_serve::{ChatFormat, Correction};
 use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
@@ -241,14 +241,22 @@ impl<'a> Improver<'a> {
     }
 
     /// Generates a completion for each example, and returns those that the run's rewards score as
-    /// correct.
+    /// correct. If a graded reward doesn't say what is correct, those are the better half.
     async fn correct_completions(
         &mut self,
         examples: &[Arc<Prompt>],
     ) -> Result<Vec<TrainingSequence>, Failure> {
-        let scored = self.scored_completions(examples).await?.into_iter();
-        let correct = scored.filter(|(_, outcome)| outcome.is_correct);
-        Ok(correct.map(|(sequence, _)| sequence).collect())
+        let mut scored = self.scored_completions(examples).await?;
+        let outcomes = || scored.iter().map(|(_, outcome)| outcome);
+        if Measure::from_outcomes(outcomes()).has_accuracy() {
+            scored.retain(|(_, outcome)| outcome.is_correct);
+        } else {
+            let mut rewards: Vec<f64> = outcomes().filter_map(|outcome| outcome.reward).collect();
+            rewards.sort_by(f64::total_cmp);
+            let median = rewards.get(rewards.len() / 2).copied();
+            scored.retain(|(_, outcome)| !outcome.is_unscored && outcome.reward >= median);
+        }
+        Ok(scored.into_iter().map(|(sequence, _)| sequence).collect())
     }
 
     async fn scored_completions(
