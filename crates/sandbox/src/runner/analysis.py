@@ -119,7 +119,7 @@ class Analysis:
         return {node.attr for node in attributes if dotted_name(node.value) == name}
 
     def called_methods(self, statement: Statement) -> set[str]:
-        """Returns "Class.method" for the methods that a statement may call on its own instances of the tests' classes."""
+        """Returns "Class.method" for each method that a statement may call on an instance of the tests' classes."""
         calls = {call for one in self.reached_from(statement) for call in one.calls}
         methods = {call.rpartition(".")[2] for call in calls if "." in call}
         return {f"{name}.{method}" for name in self.calls & self.definitions.keys() for method in methods}

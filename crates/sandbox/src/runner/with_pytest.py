@@ -17,7 +17,8 @@ from .functions import call_test
 from .results import Results
 from .with_unittest import check_is_awaited
 
-UNUSED_PLUGINS = ("cacheprovider", "doctest", "faulthandler", "junitxml", "pastebin", "stepwise", "unraisableexception")
+UNUSED_PLUGINS = ["cacheprovider", "doctest", "faulthandler", "junitxml", "pastebin", "stepwise"]
+UNUSED_PLUGINS += ["threadexception", "unraisableexception"]
 # No file may configure pytest, and its reports of failures are not used.
 ARGUMENTS = ["-c", os.devnull, "--rootdir=/", "--noconftest", "--assert=plain", "--capture=no", "--tb=no", "-qq"]
 ARGUMENTS += [f"-pno:{name}" for name in UNUSED_PLUGINS]
@@ -112,6 +113,8 @@ class Recorder:
             if is_async(definitions[-1].func):
                 self.results.cannot_run(f"the fixture {name!r} is async")
 
+        # Otherwise pytest searches for the test's source file, which doesn't exist.
+        vars(item)["location"] = ("tests.py", None, item.name)
         self.problems, self.is_counted = [], True
         self.results.begin()
         item.ihook.pytest_runtest_protocol(item=item, nextitem=following)
@@ -137,6 +140,8 @@ def run(module: types.ModuleType, results: Results) -> NoReturn:
     collector = Module.from_parent(session, path=Path("/tests.py"))
     items = [item for item in session.genitems(collector) if name_of(item) not in results.finished]
     session.items = items
+    if not any("caplog" in getattr(item, "fixturenames", ()) for item in items):
+        session.config.pluginmanager.unregister(name="logging-plugin")
     session.config.hook.pytest_collection_modifyitems(session=session, config=session.config, items=items)
 
     for place, item in enumerate(items, start=1):
