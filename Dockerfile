@@ -8,7 +8,14 @@
 #     docker build --tag tina-gpu --target gpu .
 #     docker run --rm --gpus all --volume tina:/work tina-gpu up quickstart --device cuda:0
 #
-# Both run without root, and on a read-only file system (`--read-only`): everything is written to the volume.
+# The targets `code` and `gpu-code` add Python, pytest, NumPy and bubblewrap for the `code` reward. Docker's default
+# profiles forbid the namespaces and mounts of its sandbox (docs/code.md):
+#
+#     docker build --tag tina-code --target code .
+#     docker run --rm --security-opt seccomp=unconfined --security-opt apparmor=unconfined \
+#         --cap-drop ALL --security-opt no-new-privileges --volume tina:/work tina-code doctor
+#
+# All run without root, and on a read-only file system (`--read-only`): everything is written to the volume.
 
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /tina
@@ -39,6 +46,20 @@ COPY --from=cublas /wheel/nvidia/cublas/lib/libcublasLt.so.12 /usr/local/lib/
 COPY --from=cublas /wheel/nvidia/cuda_nvrtc/lib/libnvrtc.so.12 /wheel/nvidia/cuda_nvrtc/lib/libnvrtc-builtins.so.* /usr/local/lib/
 COPY --from=kernels /kernels/share/tina/. /usr/local/share/tina/
 RUN ldconfig
+USER 65532:65532
+
+FROM cpu AS code
+USER 0
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install -y --no-install-recommends bubblewrap python3 python3-numpy python3-pytest tzdata \
+    && rm -rf /var/lib/apt/lists/*
+USER 65532:65532
+
+FROM gpu AS gpu-code
+USER 0
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install -y --no-install-recommends bubblewrap python3 python3-numpy python3-pytest tzdata \
+    && rm -rf /var/lib/apt/lists/*
 USER 65532:65532
 
 # The default.

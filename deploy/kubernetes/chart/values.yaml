@@ -28,6 +28,9 @@ run:
     requests: { cpu: 4, memory: 8Gi }
   nodeSelector: {}
   tolerations: []
+  # Lets the `code` reward create its sandbox, by lifting this pod's seccomp and AppArmor profiles. It needs the image
+  # target `code` or `gpu-code`, and Kubernetes 1.30 or later (docs/code.md).
+  codeSandbox: false
 
 # The volume for the run's output and model files. It is kept when the chart is uninstalled.
 volume:

@@ -10,6 +10,7 @@ securityContext:
   seccompProfile: { type: RuntimeDefault }
 {{- end }}
 
+{{- /* run.yaml adds to the securityContext, so it comes last. */ -}}
 {{- define "container" -}}
 name: tina
 image: {{ .Values.image }}

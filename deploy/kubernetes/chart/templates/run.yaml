@@ -17,6 +17,11 @@ spec:
       terminationGracePeriodSeconds: 300
       containers:
         - {{- include "container" . | nindent 10 }}
+            {{- if .Values.run.codeSandbox }}
+            # The default profiles forbid the namespaces and mounts that bubblewrap needs.
+            seccompProfile: { type: Unconfined }
+            appArmorProfile: { type: Unconfined }
+            {{- end }}
           args:
             - up
             - /config/run.toml
