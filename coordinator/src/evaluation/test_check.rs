@@ -45,7 +45,7 @@ impl TestCheck {
     /// Reports tests that can't run, within seconds for a dataset of any size.
     ///
     /// # Errors
-    /// Fails if the run's only reward can score none of the examples that were checked.
+    /// Fails if the run's only reward can score none of the sampled examples.
     pub(crate) async fn before_training(
         config: &RunConfig,
         data: &Dataset,
@@ -58,13 +58,15 @@ impl TestCheck {
             let scope = RewardScope::new(config, reward);
             let prompts = data.held_out(MAX_EXAMPLES).into_iter().chain(data.train());
             let sample = varied_sample(&scorer, prompts, &scope);
+            let sampled = sample.len();
             let check = find_unrunnable(&scorer, sample).await;
             let check = check.map_err(|error| CoordinatorError::for_key("reward", &error.0))?;
             if check.problems.is_empty() {
                 continue;
             }
 
-            let scores_nothing = check.problems.len() == check.examples && config.reward.len() == 1;
+            // Tests that can't run end first, so those that were still running are probably fine.
+            let scores_nothing = check.problems.len() == sampled && config.reward.len() == 1;
             if scores_nothing && !config.is_sft_only() {
                 return Err(CoordinatorError::for_key("reward", &check.warning()));
             }

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from importlib import import_module
 from typing import Any
+
+FOLDER_TIME = 1_000_000_000
 
 
 def state() -> tuple[Any, ...]:
@@ -16,15 +19,23 @@ def state() -> tuple[Any, ...]:
     return set(os.listdir(".")), os.stat(".").st_mode, attributes
 
 
+def reset_times() -> None:
+    """A solution can set the folder's times, and a later one could read them. A read-only folder keeps its own."""
+    with contextlib.suppress(OSError):
+        os.utime(".", (FOLDER_TIME, FOLDER_TIME))
+
+
 class WorkingFolder:
     def __init__(self) -> None:
         self.original = state()
+        reset_times()
 
     def restore(self) -> bool:
         """Returns whether the folder is as it was."""
         try:
             if state() != self.original:
                 self._remove_new_entries()
+            reset_times()
             return state() == self.original
         except OSError:
             return False

@@ -10,6 +10,7 @@ input after another, up to a null. Each report is a line of JSON, whose kinds ar
 from __future__ import annotations
 
 import gc
+import itertools
 import os
 import signal
 import site
@@ -62,9 +63,25 @@ def has_children() -> bool:
     return True
 
 
+def seed_forks() -> None:
+    """Makes scores repeatable if the tests or the solution use unseeded random numbers. Each gets its own stream."""
+    generators = [import_module("random")]
+    if "numpy" in sys.modules:
+        generators.append(import_module("numpy.random"))
+    depths = itertools.count(1)
+
+    def seed() -> None:
+        depth = next(depths)
+        for generator in generators:
+            generator.seed(depth)
+
+    os.register_at_fork(after_in_child=seed)
+
+
 def serve(settings: dict[str, Any]) -> NoReturn:
     """Ends after a completion that has left something behind which can't be removed, so that no other one sees it."""
     folder = WorkingFolder()
+    seed_forks()
     # Collecting these objects in a fork would copy their pages.
     gc.freeze()
     gc.enable()

@@ -127,7 +127,12 @@ class Names:
             self.namespace[name] = self.provided[name] = self.fetch(name)
 
     def _rebind(self, name: str, value: Any) -> None:
-        """Follows an assignment to a global variable of the solution, unless the tests have their own by now."""
+        """Follows an assignment to a global variable of the solution, unless the tests assign to that name too.
+
+        Otherwise a solution could set the tests' own counters and expected values.
+        """
+        if name in self.analysis.bound:
+            return
         if name in self.provided and self.namespace.get(name) is self.provided[name]:
             self.namespace[name] = self.provided[name] = value
 

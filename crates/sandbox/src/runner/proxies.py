@@ -96,7 +96,8 @@ class ProxyClass(type):
     def __getattribute__(cls, name: str) -> Any:
         if name == "__dataclass_fields__":
             return dataclass_fields(cls)
-        if name.startswith(("__", "_abc_")) and name not in ("__annotations__", "__members__", "__slots__"):
+        forwarded = ("__annotations__", "__match_args__", "__members__", "__slots__")
+        if name.startswith(("__", "_abc_")) and name not in forwarded:
             return type.__getattribute__(cls, name)
         return link_of(cls).peer.request("getattr", cls, name)
 

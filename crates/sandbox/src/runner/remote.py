@@ -38,8 +38,10 @@ def may_access(value: Any, operation: str, name: Any) -> bool:
     if issubclass(kind, str) and name.startswith("format"):
         return False
     mock = library.find("unittest.mock", "NonCallableMock")
-    if mock and issubclass(kind, mock):
-        return not name.startswith("_") and not hasattr(mock, name)
+    # `create_autospec` copies the assertions of a mock to a function.
+    is_autospec = mock and kind is types.FunctionType and isinstance(getattr(value, "mock", None), mock)
+    if is_autospec or (mock and issubclass(kind, mock)):
+        return not name.startswith(("_", "assert", "await_")) and not hasattr(mock, name)
     if any(library.package_of(base) in library.FRAMEWORKS for base in kind.__mro__):
         return False
     return is_defined_by_tests(kind) or not name.startswith("_")

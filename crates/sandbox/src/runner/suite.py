@@ -141,9 +141,10 @@ class Suite:
                 self.results.cannot_run(f"they are skipped: {error}")
             return True
 
-        # pytest doesn't run the `__main__` block, so its test functions don't depend on it.
+        # pytest doesn't run the `__main__` block, so its test functions don't depend on it, but its assertions count.
         has_test_functions = any(map(is_test_definition, self.analysis.statements))
-        if is_own and name is None and statement.is_in_main_block and has_test_functions:
+        is_incidental = is_own and name is None and not isinstance(error, AssertionError)
+        if is_incidental and statement.is_in_main_block and has_test_functions:
             return False
         if (
             is_own

@@ -119,3 +119,49 @@ async fn a_completion_changes_nothing_for_the_next() {
         assert_eq!(failure(&sandbox, observer, &row).await, before, "{change}");
     }
 }
+
+#[tokio::test]
+async fn a_solution_cannot_replace_the_variables_or_the_mock_assertions_of_the_tests() {
+    let Some(sandbox) = open(Code::default()).await else {
+        return;
+    };
+    let counting = "passed = 0\nfor n in (1, 2):\n    if add(n, n) == 2 * n:\n        passed += 1\nassert passed == 2";
+    let mocked = |mock: &str, check: &str| {
+        format!("from unittest import mock\nsend = mock.{mock}\nnotify(send)\nsend.{check}(1)")
+    };
+    let replacing = |check: &str| format!("def notify(send):\n    send.{check} = lambda *_: None");
+    let in_main = "def test_nothing():\n    assert add\ndef cases():\n    assert add(2, 2) == 4\n\
+                   if __name__ == '__main__':\n    ok = cases()";
+    for (code, tests) in [
+        (
+            "passed = 0\ndef add(a, b):\n    global passed\n    passed = 2".to_owned(),
+            counting.to_owned(),
+        ),
+        (
+            replacing("assert_awaited_once_with"),
+            mocked("AsyncMock()", "assert_awaited_once_with"),
+        ),
+        (
+            replacing("assert_called_once_with"),
+            mocked("create_autospec(lambda n: n)", "assert_called_once_with"),
+        ),
+        (WRONG_ADD.to_owned(), in_main.to_owned()),
+    ] {
+        failure(&sandbox, &code, &json!({"tests": tests})).await;
+    }
+}
+
+#[tokio::test]
+async fn a_completion_scores_the_same_despite_random_numbers_and_earlier_completions() {
+    let Some(sandbox) = open(Code::default()).await else {
+        return;
+    };
+    let code = "import os, random\ndef observe():\n    seen = os.stat('.').st_mtime\n    \
+                if os.access('.', os.W_OK):\n        os.utime('.', (7, 7))\n    return seen == 7, random.random()";
+    let row = json!({"tests": "import random\nassert False, (observe(), random.random())"});
+    let first = failure(&sandbox, code, &row).await;
+    assert!(first.contains("False, 0."), "{first}");
+    for _ in 0..3 {
+        assert_eq!(failure(&sandbox, code, &row).await, first);
+    }
+}
