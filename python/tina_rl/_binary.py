@@ -9,7 +9,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -62,24 +62,27 @@ def _check_version(path: str) -> None:
         )
 
 
-def environment() -> dict[str, str]:
+def environment(variables: Mapping[str, str] | None = None) -> dict[str, str]:
     """Returns the binary's environment, so that it finds PyTorch and NVIDIA's libraries among our packages."""
-    return {"TINA_PYTHON": sys.executable, **os.environ}
+    return {"TINA_PYTHON": sys.executable, **os.environ, **(variables or {})}
 
 
-def run_command(*arguments: str | Path, lines: Iterable[Any] = ()) -> str:
+def run_command(*arguments: str | Path, lines: Iterable[Any] = (), variables: Mapping[str, str] | None = None) -> str:
     """Runs a command to its end with `lines` as JSON on its standard input, and returns its output."""
     text = "".join(json.dumps(line) + "\n" for line in lines)
     command = [find_binary(), *map(str, arguments)]
-    result = subprocess.run(command, input=text, capture_output=True, encoding="utf-8", check=False, env=environment())
+    env = environment(variables)
+    result = subprocess.run(command, input=text, capture_output=True, encoding="utf-8", check=False, env=env)
     if result.returncode != 0:
         raise TinaError(error_text(result.stderr, result.returncode))
     return result.stdout
 
 
-def query_command(*arguments: str | Path, lines: Iterable[Any] = ()) -> list[Any]:
+def query_command(
+    *arguments: str | Path, lines: Iterable[Any] = (), variables: Mapping[str, str] | None = None
+) -> list[Any]:
     """Like `run_command`, for a command that prints JSON lines."""
-    output = run_command(*arguments, lines=lines)
+    output = run_command(*arguments, lines=lines, variables=variables)
     return [json.loads(line) for line in output.split("\n") if line]
 
 

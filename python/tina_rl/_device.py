@@ -59,12 +59,12 @@ def default_device() -> str:
     return "cpu"
 
 
-def _refusal(device: str, model_source: str) -> str | None:
+def _refusal(device: str, model_source: str, hub_variables: dict[str, str]) -> str | None:
     """Returns why Tina's own backend can't train this model on this device."""
     if device == "mps":
         return "Tina has no kernels for Apple's GPU"
     command = [find_binary(), "doctor", "--json", "--device", device, "--model", model_source]
-    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False, env=environment())
+    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False, env=environment(hub_variables))
     reports = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
     failures = [check["detail"] for report in reports for check in report["checks"] if check["status"] == "failed"]
     # Other failures, such as a model that doesn't exist, are for the run to report.
@@ -72,9 +72,9 @@ def _refusal(device: str, model_source: str) -> str | None:
 
 
 @functools.cache
-def training_device(device: str, model_source: str) -> str:
+def training_device(device: str, model_source: str, **hub_variables: str) -> str:
     """Returns Tina's name of the device, with the backend that can train the model on it."""
-    refusal = _refusal(device, model_source) if _has_torch_backend() else None
+    refusal = _refusal(device, model_source, hub_variables) if _has_torch_backend() else None
     if refusal is None:
         return device
     notify(f"{refusal}; so PyTorch computes the model (torch:{device})")

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from tina_rl._torch_model import TorchModel
 
 ADAPTER_FILES = ("adapter_config.json", "adapter_model.safetensors")
+HUB_OPTIONS = ("cache_dir", "local_files_only", "revision", "token", "trust_remote_code")
 _PROVENANCE_FILE = "tina_provenance.json"
 _TRUST_VARIABLE = "TINA_TRUST_REMOTE_CODE"
 # These arguments of `from_pretrained` are either used, or don't affect what the model computes.
@@ -55,6 +56,8 @@ class ModelFiles:
     # This is the folder with the base weights, if they are known to be on this machine.
     base: Path | None
     initial_adapter: Path | None
+    # The binary needs these environment variables to find `source`.
+    hub_variables: dict[str, str]
 
 
 class Policy:
@@ -127,6 +130,23 @@ class Policy:
         revision = self.init_kwargs.get("revision")
         return f"hf:{self.name}@{revision}" if revision and revision != "main" else f"hf:{self.name}"
 
+    @property
+    def hub_options(self) -> dict[str, Any]:
+        """The arguments of `from_pretrained` that say where the model's files are."""
+        options = {key: value for key, value in self.init_kwargs.items() if key in HUB_OPTIONS}
+        return {**options, **(self._torch.hub_options if self._torch else {})}
+
+    @property
+    def hub_variables(self) -> dict[str, str]:
+        """The same for the binary. They aren't set in this process, where they would affect other downloads."""
+        options = self.hub_options
+        variables = {}
+        if options.get("cache_dir"):
+            variables["HF_HUB_CACHE"] = str(Path(options["cache_dir"]).expanduser().absolute())
+        if options.get("local_files_only"):
+            variables["HF_HUB_OFFLINE"] = "1"
+        return variables
+
     def config_keys(self, args: TrainingArguments) -> dict[str, Any]:
         keys: dict[str, Any] = {"model.dtype": self._dtype(args)}
         if not self.has_lora:
@@ -151,13 +171,13 @@ class Policy:
             copy_adapter(self.adapter, adapter)
         initial_adapter = adapter if adapter.is_dir() else None
         if copy.is_dir():
-            return ModelFiles(str(copy), copy, initial_adapter)
+            return ModelFiles(str(copy), copy, initial_adapter, self.hub_variables)
         base = self._torch.original_files() if self._torch else None
         source = self.named_source
         if base and source.startswith("hf:"):
             # A folder in the Hub's cache is named after its commit. Tina must load the same one.
             source = f"hf:{self.name}@{base.name}"
-        return ModelFiles(source, base, initial_adapter)
+        return ModelFiles(source, base, initial_adapter, self.hub_variables)
 
     def set_adapter(self, adapter: Path, files: ModelFiles) -> None:
         if self._torch and adapter != self.adapter:
@@ -189,7 +209,7 @@ class Policy:
     def _export(self, folder: Path) -> None:
         dtype = str(self.init_kwargs.get("dtype") or self.init_kwargs.get("torch_dtype") or "float32")
         options = ["--dtype", "f32"] if dtype.endswith("float32") else []
-        export_merged(self._trained_adapter(), folder, *options)
+        export_merged(self._trained_adapter(), folder, *options, variables=self.hub_variables)
 
     def moved_off_gpu(self) -> contextlib.AbstractContextManager[None]:
         return self._torch.moved_off_gpu() if self._torch else contextlib.nullcontext()

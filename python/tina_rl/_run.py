@@ -78,6 +78,7 @@ class RunOptions:
     episode_tokens: int | None
     score: Callable[[Event], Scores]
     play: Callable[[Rollout], EpisodeResults]
+    hub_variables: Mapping[str, str]
 
 
 class Run:
@@ -105,7 +106,7 @@ class Run:
                 stderr=stderr,
                 encoding="utf-8",
                 start_new_session=True,
-                env=environment(),
+                env=environment(options.hub_variables),
             )
         self._stdin = cast(IO[str], self._process.stdin)
         # A thread reads the lines, so that a KeyboardInterrupt can't arrive in the middle of one.

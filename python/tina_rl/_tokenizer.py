@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Mapping
 from typing import IO, Any, Protocol, cast
 
 from tina_rl._binary import TinaError, environment, error_text, find_binary
@@ -67,11 +68,11 @@ def end_of_turn_id(tokenizer: Any) -> int | None:
 class TinaTokenizer:
     """A `tina tokenize` process."""
 
-    def __init__(self, source: str) -> None:
+    def __init__(self, source: str, hub_variables: Mapping[str, str] | None = None) -> None:
         command = [find_binary(), "tokenize", source]
         pipe = subprocess.PIPE
         self._process = subprocess.Popen(
-            command, stdin=pipe, stdout=pipe, stderr=pipe, encoding="utf-8", env=environment()
+            command, stdin=pipe, stdout=pipe, stderr=pipe, encoding="utf-8", env=environment(hub_variables)
         )
         description = self._read()
         self.eos_token: str | None = description["eos_token"]

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import huggingface_hub.constants
 import safetensors
 import safetensors.torch
 import torch
@@ -23,10 +24,10 @@ from tina_rl._binary import TinaError, UnsupportedError
 from tina_rl._merge import Rounder, patch_merge_and_unload
 from tina_rl._optional import optional_import, required_import
 from tina_rl._output import notify
+from tina_rl._policy import HUB_OPTIONS
 
 _ADAPTER_WEIGHTS = "adapter_model.safetensors"
 _PEFT_PREFIX = "base_model.model."
-_HUB_OPTIONS = ("cache_dir", "local_files_only", "revision", "token", "trust_remote_code")
 # Scripts often change these entries of a model's config. They don't affect what the model computes.
 _INERT_CONFIG_KEYS = {
     "_name_or_path",
@@ -43,12 +44,20 @@ _INERT_CONFIG_KEYS = {
 
 def load_model(name: str, init_kwargs: dict[str, Any]) -> Any:
     """Loads a model by name. Quantization and attention kernels are left out, because they need a GPU."""
-    kwargs = {key: value for key, value in init_kwargs.items() if key in _HUB_OPTIONS}
+    kwargs = {key: value for key, value in init_kwargs.items() if key in HUB_OPTIONS}
     kwargs["dtype"] = init_kwargs.get("dtype") or init_kwargs.get("torch_dtype") or "float32"
+    # The object doesn't remember these. The token is left out, so that it isn't saved with the object.
+    origin = {key: kwargs[key] for key in ("cache_dir", "local_files_only") if kwargs.get(key)}
+
     if (Path(name) / "adapter_config.json").is_file():
         peft = required_import("peft", "Loading an adapter")
-        return peft.AutoPeftModelForCausalLM.from_pretrained(name, is_trainable=True, **kwargs)
-    return transformers.AutoModelForCausalLM.from_pretrained(name, **kwargs)
+        model = peft.AutoPeftModelForCausalLM.from_pretrained(name, is_trainable=True, **kwargs)
+        model.get_base_model().tina_hub_options = origin
+        return model
+
+    model = transformers.AutoModelForCausalLM.from_pretrained(name, **kwargs)
+    model.tina_hub_options = {**origin, "revision": kwargs.get("revision")}
+    return model
 
 
 class TorchModel:
@@ -72,6 +81,30 @@ class TorchModel:
             patch_merge_and_unload(model)
         self.last_merge = Rounder()
         self._weight_samples = _model_checks.sample_weights(self.model)
+        if "revision" not in self.hub_options:
+            self.base.tina_hub_options = {**self.hub_options, "revision": self._find_revision()}
+
+    @property
+    def hub_options(self) -> dict[str, Any]:
+        """The arguments of `from_pretrained` that lead to the base model's files, as far as they are known."""
+        return dict(getattr(self.base, "tina_hub_options", {}))
+
+    def _find_revision(self) -> str | None:
+        """Returns the commit that the script loaded the object from. `None` is the main branch."""
+        if commit := getattr(self.base.config, "_commit_hash", None):
+            return str(commit)
+        name = self.base.name_or_path
+        if not name or Path(name).exists() or getattr(self.base, "is_quantized", False):
+            return None
+
+        # Newer versions of transformers don't record the commit, so the weights have to tell.
+        cache = Path(self.hub_options.get("cache_dir") or huggingface_hub.constants.HF_HUB_CACHE).expanduser()
+        configs = (cache / f"models--{name.replace('/', '--')}").absolute().glob("snapshots/*/config.json")
+        main = self.original_files()
+        others = sorted(config.parent for config in configs if config.parent != main)
+        if not others or (main and self.equals_files(main)):
+            return None
+        return next((folder.name for folder in others if self.equals_files(folder)), None)
 
     def check_supported(self) -> None:
         for module in (self.model, self.base):
@@ -181,9 +214,11 @@ class TorchModel:
         name = self.base.name_or_path
         if not name:
             return None
-        revision = getattr(self.base.config, "_commit_hash", None)
+        options = {**self.hub_options, "local_files_only": True}
+        if commit := getattr(self.base.config, "_commit_hash", None):
+            options["revision"] = commit
         try:
-            config = transformers.utils.cached_file(name, "config.json", revision=revision, local_files_only=True)
+            config = transformers.utils.cached_file(name, "config.json", **options)
         except (OSError, ValueError):
             return None
         return Path(config).parent.absolute() if config else None

@@ -4,6 +4,7 @@ import json
 import shutil
 
 import datasets
+import huggingface_hub.constants
 import peft
 import pytest
 import torch
@@ -247,3 +248,31 @@ def test_the_reference_model_is_the_one_that_the_trainer_was_created_with(grpo, 
     options = {"model": str(tmp_path / "trained"), "peft_config": None}
     first, *later = kl_of(grpo(beta=0.1, trainer=options, output_dir=str(tmp_path / "continued")))
     assert first == 0 and min(later) > 0
+
+
+@pytest.mark.parametrize("loader", ["transformers", "unsloth"])
+def test_an_object_of_another_revision_is_not_copied(sft, model, tmp_path, monkeypatch, loader):
+    cache = tmp_path / "cache"
+    repository = cache / "models--acme--tiny"
+    (repository / "refs").mkdir(parents=True)
+    for revision, commit in (("main", "a" * 40), ("v2", "b" * 40)):
+        shutil.copytree(model, repository / "snapshots" / commit)
+        (repository / "refs" / revision).write_text(commit)
+    other = load(model)
+    other.lm_head.weight.data *= 2
+    other.save_pretrained(repository / "snapshots" / ("a" * 40))
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+
+    options = {"revision": "v2", "cache_dir": str(cache), "local_files_only": True}
+    if loader == "unsloth":
+        network, _ = FastLanguageModel.from_pretrained("acme/tiny", load_in_4bit=False, **options)
+    else:
+        monkeypatch.setenv("HF_HUB_CACHE", str(cache))
+        monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(cache))
+        network = transformers.AutoModelForCausalLM.from_pretrained("acme/tiny", **options)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(model)
+    trainer = sft(ROWS, {"model": network, "peft_config": lora(), "processing_class": tokenizer}, max_steps=1)
+    trainer.train()
+
+    assert f"hf:acme/tiny@{'b' * 40}" in (trainer.run_dir / "config.toml").read_text()
+    assert not (trainer.run_dir / "inputs/model").exists()

@@ -132,8 +132,7 @@ class Trainer(abc.ABC):
     def processing_class(self) -> Any:
         if self._tokenizer is None:
             transformers = required_import("transformers", "The tokenizer object")
-            options = {key: self.policy.init_kwargs.get(key) for key in ("revision", "token", "trust_remote_code")}
-            self._tokenizer = transformers.AutoTokenizer.from_pretrained(self.policy.name, **options)
+            self._tokenizer = transformers.AutoTokenizer.from_pretrained(self.policy.name, **self.policy.hub_options)
         return self._tokenizer
 
     @processing_class.setter
@@ -306,7 +305,10 @@ class Trainer(abc.ABC):
             config = inputs.write_config(keys, files, self._chat_template())
             batches = inputs.write_batches(plan.batches)
             overrides = run_inputs.overrides(self.args)
-            run = Run(config, RunOptions(overrides, resume, batches, plan.episode_tokens, self._score, self._play))
+            options = RunOptions(
+                overrides, resume, batches, plan.episode_tokens, self._score, self._play, files.hub_variables
+            )
+            run = Run(config, options)
             run.wait_until_ready()
         return run, files, plan.schedule
 
@@ -349,7 +351,8 @@ class Trainer(abc.ABC):
         elif self._open_encoder is not None:
             yield self._open_encoder
         else:
-            with contextlib.closing(TinaTokenizer(self.policy.named_source)) as self._open_encoder:
+            tokenizer = TinaTokenizer(self.policy.named_source, self.policy.hub_variables)
+            with contextlib.closing(tokenizer) as self._open_encoder:
                 try:
                     yield self._open_encoder
                 finally:

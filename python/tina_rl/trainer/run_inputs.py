@@ -67,7 +67,7 @@ class RunInputs:
             "model.source": files.source,
             "lora.init_from": files.initial_adapter,
             **method_keys,
-            **device_keys(self._args, files.source, method_keys["model.dtype"]),
+            **device_keys(self._args, files, method_keys["model.dtype"]),
         }
         if getattr(self._args, "disable_dropout", False):
             keys["lora.dropout"] = 0.0
@@ -89,8 +89,8 @@ class RunInputs:
         return self._batches
 
 
-def device_keys(args: TrainingArguments, model_source: str, dtype: str) -> Keys:
-    device = training_device(args.device, model_source)
+def device_keys(args: TrainingArguments, files: ModelFiles, dtype: str) -> Keys:
+    device = training_device(args.device, files.source, **files.hub_variables)
     keys: Keys = {"learner.device": device, "rollout.workers": [{"device": device}], "model.dtype": dtype}
     if device.startswith("torch:") and dtype not in ("auto", "f32"):
         notify(f"the PyTorch backend chooses the weights' type itself, in place of {dtype}")

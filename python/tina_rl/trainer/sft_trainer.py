@@ -205,14 +205,15 @@ class SFTTrainer(Trainer):
                 files = dataclasses.replace(self._loop.files, initial_adapter=self.policy.adapter)
             else:
                 files = self._loop.files
-            keys = device_keys(self.args, files.source, self.policy.config_keys(self.args)["model.dtype"])
+            keys = device_keys(self.args, files, self.policy.config_keys(self.args)["model.dtype"])
             options = [
                 f"--model={files.source}",
                 f"--device={keys['learner.device']}",
                 f"--dtype={keys['model.dtype']}",
             ]
             options += [f"--adapter={files.initial_adapter}"] if files.initial_adapter else []
-            replies = query_command("logprobs", *options, lines=({"tokens": one.input_ids} for one in examples))
+            lines = ({"tokens": one.input_ids} for one in examples)
+            replies = query_command("logprobs", *options, lines=lines, variables=files.hub_variables)
         # The first log-prob is that of the second token.
         pairs = zip(examples, replies, strict=True)
         return [[-reply["logprobs"][at - 1] for at in example.target_positions()] for example, reply in pairs]

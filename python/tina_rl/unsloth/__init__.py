@@ -86,7 +86,9 @@ class FastLanguageModel:
             tokenizer = transformers.AutoTokenizer.from_pretrained(name, **hub_options)
         except (OSError, ValueError):
             # An adapter's folder may lack the tokenizer.
-            tokenizer = transformers.AutoTokenizer.from_pretrained(base.name_or_path, token=token)
+            tokenizer = transformers.AutoTokenizer.from_pretrained(
+                base.name_or_path, **{**hub_options, "revision": None}
+            )
         model.max_seq_length = max_seq_length
         return add_methods(model, tokenizer), tokenizer
 
