@@ -137,7 +137,10 @@ impl LearnerRun {
     fn grpo_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepOutcome, LearnerError> {
         let reference = self.reference_adapter()?;
         let train = &self.model.settings.train;
-        let loss = train.loss;
+        let loss = Loss {
+            is_on_policy: batch.staleness_max() == 0,
+            ..train.loss
+        };
         let mut trained = without_forced_tokens(batch, &self.trainer)?;
         let mut metrics = StepMetrics::default();
         if let Some(value) = train.algorithm.logprob_temperature {

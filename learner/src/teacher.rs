@@ -333,9 +333,13 @@ mod tests {
     #[test]
     fn the_policy_comes_closer_to_its_teacher() {
         let teacher = nonzero_adapter(trainer(settings()).trainer.adapter());
-        let (mut run, batch) = run_with_teacher(Some(teacher), 1.0);
+        let (mut run, mut batch) = run_with_teacher(Some(teacher), 1.0);
         let mut step = || {
             let result = run.step(&batch, &Progress::default()).unwrap();
+            // The same samples are trained on again, so they are one version older.
+            for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {
+                sample.staleness.1 += 1;
+            }
             result.metrics.unwrap().loss
         };
         let first = step();

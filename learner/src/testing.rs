@@ -133,8 +133,10 @@ pub(crate) fn log_probs(
     all[prompt.len() - 1..].to_vec()
 }
 
-/// Makes a sample's gradient infinite, by making its importance ratio overflow f32.
+/// Makes a sample's gradient infinite, by making its importance ratio overflow f32. Only a
+/// stale sample has its ratio taken against the sampler's log-probs.
 pub(crate) fn make_gradient_infinite(sample: &mut ScoredSample) {
+    sample.staleness = (1, 1);
     Arc::make_mut(&mut sample.sequences[0].logprobs).fill(-1e30);
     sample.reward = Some(-9.0);
 }

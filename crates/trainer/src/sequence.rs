@@ -46,7 +46,7 @@ pub struct TrainingSequence {
     /// Selects the tokens that GSPO's sequence ratio averages over. `None` selects all.
     pub ratio_mask: Option<Arc<[bool]>>,
     /// The log-probs before the first of several updates on the same sequences, or `None` during
-    /// the first update. Only [`Importance`](crate::loss::Importance) corrections use them.
+    /// the first update. On-policy ratios and [`Importance`](crate::loss::Importance) corrections use them.
     pub start_logprobs: Option<Arc<[f32]>>,
     /// The log-probs under the reference model. With `None`, the base model's are computed if the
     /// loss needs them.

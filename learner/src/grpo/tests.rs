@@ -756,3 +756,30 @@ fn logprob_mismatches_are_reported_token_by_token() {
         expected
     );
 }
+
+#[test]
+fn rounding_in_the_sampler_changes_no_on_policy_update_and_clips_nothing() {
+    let step = |rounding: f32, staleness: u64| {
+        let mut settings = settings();
+        settings.loss = tina_config::LossName::Gspo.into();
+        settings.algorithm.iterations = 1;
+        let mut run = trainer(settings);
+        let mut batch = batch_for(&run);
+        for sample in batch.groups.iter_mut().flat_map(|group| &mut group.samples) {
+            sample.staleness = (staleness, staleness);
+            for logprob in Arc::make_mut(&mut sample.sequences[0].logprobs) {
+                *logprob -= rounding;
+            }
+        }
+        let result = run.step(&batch, &Progress::default()).unwrap();
+        (result.version, result.metrics.unwrap())
+    };
+
+    let (exact, _) = step(0.0, 0);
+    let (rounded, metrics) = step(0.03, 0);
+    assert_eq!(rounded, exact);
+    assert_eq!(metrics.clip_fraction, 0.0);
+    assert!((metrics.logprob_diff_max - 0.03).abs() < 1e-5);
+    // The same difference in stale samples is a change of policy.
+    assert!(step(0.03, 1).1.clip_fraction > 0.3);
+}

@@ -145,6 +145,10 @@ pub struct Loss {
     /// The importance sampling correction for off-policy tokens. With `None`, ratios are taken
     /// against the sampling policy, and clipping is the only correction.
     pub importance: Option<Importance>,
+    /// Whether the policy at the start of the step has sampled all tokens. Ratios are then taken
+    /// against the trainer's own log-probs, so that rounding and dropout don't count as a change of
+    /// policy. GSPO's range is a hundredth of bf16's rounding error.
+    pub is_on_policy: bool,
 }
 
 /// Loss statistics, accumulated over all tokens in the loss.
@@ -289,6 +293,7 @@ impl Loss {
                 in_reward: false,
             },
             importance: None,
+            is_on_policy: false,
         }
     }
 
@@ -325,6 +330,7 @@ impl Loss {
         };
         let start = sequence.start_logprobs.as_deref().unwrap_or(new);
         let (old, corrections) = match self.importance {
+            None if self.is_on_policy => (start, None),
             None => (sampled, None),
             Some(importance) => {
                 let (mut weights, corrected) = importance.weights(&differences(start, sampled));
