@@ -21,6 +21,7 @@ mod samples;
 mod service;
 mod state;
 mod stored;
+mod switch_check;
 #[cfg(test)]
 mod testing;
 

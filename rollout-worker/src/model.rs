@@ -20,6 +20,7 @@ use crate::{
     model_download::download,
     service::engine_gone,
     state::LoadedModel,
+    switch_check::check_adapter_switch,
 };
 
 pub(crate) type Loaded = Result<(LoadedModel, EngineThread, AdapterLoader), WorkerError>;
@@ -97,6 +98,11 @@ fn load(
         let decoder = Decoder::load_verified(&model, &load_options)?;
         Arc::new(decoder)
     };
+    // Tina's own backends compute sampling and training with the same code, and have self-tests.
+    if matches!(options.device, DeviceName::Torch(_)) {
+        check_adapter_switch(&decoder, &plan.lora, &plan.probe)?;
+    }
+
     let text = model.text;
     let engine_options = EngineOptions {
         seed: plan.seed,

@@ -18,6 +18,7 @@ use crate::{
     direct::device_name,
     membership::{Departure, describe_join},
     policy::{Policy, Probe},
+    probe_history::is_clear_update,
     round::Round,
     workers::Worker,
 };
@@ -311,6 +312,7 @@ impl Scheduler {
         let earlier = self.policy.replace(Policy {
             version,
             probe,
+            follows_clear_update: false,
             since: self.now,
             synced_at: None,
         });
@@ -392,6 +394,7 @@ impl Scheduler {
     fn close_step(&mut self, batch: Batch, version: Version, result: v1::StepResult) {
         let metrics = result.metrics.unwrap_or_default();
         let times = self.end_timeline(metrics.seconds_publish);
+        let follows_clear_update = is_clear_update(&metrics);
         let (before, begun) = (batch.record, self.policy.as_ref());
         let seconds_learn = (self.now - batch.since).as_secs_f64();
         let record = v1::StepRecord {
@@ -428,5 +431,8 @@ impl Scheduler {
             groups: batch.round.batch(),
         })));
         self.adopt(version, Some(result.probe_logprobs));
+        if let Some(policy) = &mut self.policy {
+            policy.follows_clear_update = follows_clear_update;
+        }
     }
 }

@@ -14,6 +14,7 @@
 //!   done. `round` holds one round, and `sample` one of its samples.
 //! - `learner`: the learner and its batch; resuming and replaying.
 //! - `policy`: the policy version to sample with, and the log-prob check that verifies weight sync.
+//!   `probe_history` extends that check to workers with other numerics.
 //! - `timeline`: where the time goes. `activity` measures one worker, and `lane` holds spans.
 //!
 //! Modules that act on it:
@@ -49,6 +50,7 @@ mod length_distribution;
 mod membership;
 mod pacing;
 mod policy;
+mod probe_history;
 mod round;
 mod rounds;
 mod sample;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tina_run_state::Version;
 
-use super::workers::Worker;
+use super::{probe_history::ProbeResult, workers::Worker};
 
 /// The adapter that workers have to sample with, and the log-probs that they must compute with it.
 #[derive(Clone, Debug)]
@@ -15,6 +15,8 @@ pub(super) struct Policy {
     /// The log-probs of a fixed test sequence, which every worker must reproduce after loading the
     /// adapter. If `None`, the first worker to report sets the expected values.
     pub(super) probe: Option<Probe>,
+    /// Whether the step that produced this version must have changed every worker's probe.
+    pub(super) follows_clear_update: bool,
     /// When workers were first told to load this version.
     pub(super) since: Duration,
     /// When the first worker finished loading this version.
@@ -36,8 +38,27 @@ impl Policy {
     ///
     /// # Errors
     /// The worker can't be used, because the log-probs differ by more than `tolerance`. On CPUs
-    /// with the same arithmetic they must not differ at all.
+    /// with the same arithmetic they must not differ at all. They must also follow the learner's
+    /// updates.
     pub(super) fn compare(
+        &mut self,
+        worker: &mut Worker,
+        logprobs: &[f32],
+        tolerance: f32,
+    ) -> Result<f32, String> {
+        let difference = self.difference(worker, logprobs, tolerance)?;
+        if let Some(probe) = &self.probe {
+            worker.probe_history.record(&ProbeResult {
+                step: self.version.step,
+                own: logprobs,
+                expected: &probe.logprobs,
+                follows_clear_update: self.follows_clear_update,
+            })?;
+        }
+        Ok(difference)
+    }
+
+    fn difference(
         &mut self,
         worker: &Worker,
         logprobs: &[f32],

@@ -18,6 +18,7 @@ use crate::{
     activity::Activity,
     health::Health,
     membership::{Departure, describe_join},
+    probe_history::ProbeHistory,
     speed::{Speed, cost_from_probe},
 };
 
@@ -95,6 +96,7 @@ pub(super) struct Worker {
     pub(super) progress: Duration,
     pub(super) heartbeat: v1::WorkerHeartbeat,
     pub(super) probe_diff: f32,
+    pub(super) probe_history: ProbeHistory,
     pub(super) health: Health,
 }
 

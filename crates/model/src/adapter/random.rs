@@ -1,4 +1,4 @@
-//! Random adapters, for tests and benchmarks of all crates.
+//! Random adapters, for self-tests, and for the tests and benchmarks of all crates.
 
 use tina_model_files::{LoraConfig, LoraModule, ModelConfig, Result, weights::uniform};
 
@@ -17,15 +17,23 @@ impl Adapter {
             rslora: false,
             target_modules: LoraModule::ALL.to_vec(),
         };
-        let fresh = Self::init(&lora, model, seed)?;
-        let named = fresh.parameter_names().into_iter().zip(fresh.parameters());
+        Self::init(&lora, model, seed)?.with_random_update(0.05, seed)
+    }
+
+    /// Returns this adapter with B uniform in ±`bound`. A negative bound gives the opposite update.
+    ///
+    /// # Errors
+    /// Fails if a tensor can't be created.
+    pub fn with_random_update(&self, bound: f32, seed: u64) -> Result<Self> {
+        let named = self.parameter_names().into_iter().zip(self.parameters());
         let moved = named.map(|(name, tensor)| {
             if name.contains("lora_B") {
-                uniform(&name, tensor.dims(), 0.0, 0.05, seed)
+                let values = uniform(&name, tensor.dims(), 0.0, bound.abs(), seed)?;
+                Ok((values * f64::from(bound.signum()))?)
             } else {
                 Ok(tensor)
             }
         });
-        fresh.with_parameters(moved.collect::<Result<_>>()?)
+        self.with_parameters(moved.collect::<Result<_>>()?)
     }
 }
