@@ -4,7 +4,8 @@ use std::{collections::BTreeSet, path::PathBuf};
 
 use tina_config::{Advantage, LossName, RunConfig};
 use tina_coordinator::load_config;
-use tina_model::{ChatMessage, ChatRole, ChatTemplate};
+use tina_device::DeviceName;
+use tina_model::{ChatMessage, ChatRole, ChatTemplate, Dtype};
 
 fn folder() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/recipes"))
@@ -237,4 +238,32 @@ fn conversations_are_rendered_as_by_transformers() {
             .to_string()
             .contains("system, user or assistant")
     );
+}
+
+#[test]
+fn one_key_moves_a_config_to_pytorch_and_keeps_its_layout() {
+    for (file, ranks, workers) in [
+        ("recipes/limr.toml", "0", "0 1"),
+        ("two-gpus.toml", "0 1", "0 1"),
+        ("two-learners.toml", "0 1", "2"),
+    ] {
+        let path = folder().join("..").join(file);
+        let data = "data.source=arithmetic:add1".to_owned();
+        let config = load_config(&path, &[data, "model.backend=torch".to_owned()]).unwrap();
+        let on_torch = |gpus: &str| -> Vec<DeviceName> {
+            let names = gpus.split(' ').map(|gpu| format!("torch:cuda:{gpu}"));
+            names.map(|name| name.parse().unwrap()).collect()
+        };
+
+        assert_eq!(config.learner_devices(), on_torch(ranks), "{file}");
+        let devices: Vec<_> = config
+            .rollout
+            .workers
+            .iter()
+            .map(|one| one.device)
+            .collect();
+        assert_eq!(devices, on_torch(workers), "{file}");
+        // A T4 has no bf16, so the config must leave the type to the device.
+        assert_eq!(config.model.dtype, Dtype::Auto, "{file}");
+    }
 }

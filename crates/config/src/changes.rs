@@ -8,7 +8,7 @@ use std::{
 use crate::{RunConfig, SetKey, with_documented_section};
 
 /// These keys and sections only say where a run computes and how it is stored and monitored.
-const OPERATIONAL: [&str; 20] = [
+const OPERATIONAL: [&str; 21] = [
     "run.name",
     "run.dir",
     "run.store",
@@ -16,6 +16,7 @@ const OPERATIONAL: [&str; 20] = [
     "run.max_hours",
     "run.max_reward_outage_s",
     "run.trackers",
+    "model.backend",
     "teacher.url",
     "teacher.key_env",
     "learner.device",

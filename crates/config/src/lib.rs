@@ -57,11 +57,12 @@ pub use release::{check_release, release};
 pub use rewards::ENVIRONMENT_REWARD;
 pub use rules::{DEFAULT_ADDRESS, MAX_SLOTS, MAX_STOP_BYTES, MAX_STOPS, Shares};
 pub use sections::{
-    AdapterSwap, AdapterTransport, Advantage, AlgorithmSection, Answers, BadRows, ClusterSection,
-    CostSection, DataSection, Decay, EnvironmentSection, EvalSection, ExampleSource, FrozenPolicy,
-    Importance, ImportanceMode, KlEstimator, KlIn, LearnerSection, LoraSection, LossName,
-    ModelSection, OptimizerName, RewardAggregation, RolloutSection, RunSection, SamplingSection,
-    SftSection, SourceSection, SweepSection, TeacherSection, Tracker, WorkerSection,
+    AdapterSwap, AdapterTransport, Advantage, AlgorithmSection, Answers, Backend, BadRows,
+    ClusterSection, CostSection, DataSection, Decay, EnvironmentSection, EvalSection,
+    ExampleSource, FrozenPolicy, Importance, ImportanceMode, KlEstimator, KlIn, LearnerSection,
+    LoraSection, LossName, ModelSection, OptimizerName, RewardAggregation, RolloutSection,
+    RunSection, SamplingSection, SftSection, SourceSection, SweepSection, TeacherSection, Tracker,
+    WorkerSection,
 };
 pub use sft_alias::with_documented_section;
 
@@ -612,6 +613,7 @@ impl RunConfig {
         self.eval.top_p.get_or_insert(self.sampling.top_p);
         // The stored config then keeps the correction, even if the run resumes with another staleness.
         self.algorithm.importance = Some(self.algorithm.importance());
+        self.apply_backend();
         self.fill_ranks();
         self.add_eval_reward();
         self.apply_task();

@@ -4,7 +4,7 @@
 use tina_device::DeviceName;
 use tina_net::auth::Role;
 
-use crate::{AdapterTransport, RunConfig, WorkerSection};
+use crate::{AdapterTransport, Backend, RunConfig, WorkerSection};
 
 /// The default number of slots in synchronous training, and the lowest default otherwise.
 pub(crate) const DEFAULT_SLOTS: u64 = 64;
@@ -13,6 +13,18 @@ pub(crate) const DEFAULT_SLOTS: u64 = 64;
 const MAX_DEFAULT_SLOTS: u64 = 256;
 
 impl RunConfig {
+    /// Renames the devices as `model.backend` says, so that nothing else needs to know that key.
+    pub(crate) fn apply_backend(&mut self) {
+        if self.model.backend == Backend::Auto {
+            return;
+        }
+        let ranks = self.learner.rank_devices.iter_mut().flatten();
+        let workers = self.rollout.workers.iter_mut().map(|one| &mut one.device);
+        for device in ranks.chain(workers).chain([&mut self.learner.device]) {
+            *device = device.with_torch();
+        }
+    }
+
     /// Returns the devices of the learner's data-parallel ranks from rank 1 on, as far as they are
     /// on the learner's machine.
     pub fn rank_devices(&self) -> Vec<DeviceName> {

@@ -250,7 +250,7 @@ mod tests {
         let expected = "algorithm.max_staleness eval.after eval.before eval.every eval.max_tokens eval.patience \
             eval.problems eval.samples eval.temperature eval.top_p learner.checkpoint_every learner.device \
             learner.full_entropy learner.keep_checkpoints learner.memory_mb learner.micro_batch_tokens learner.rank_devices learner.rank_timeout_s learner.rank_transport learner.ranks \
-            learner.ranks_listen learner.schedule_steps learner.warmup_steps reward.input_price \
+            learner.ranks_listen learner.schedule_steps learner.warmup_steps model.backend reward.input_price \
             reward.interpreter reward.key_env reward.memory_mb reward.output_price reward.sandbox reward.slots reward.start_timeout_s reward.timeout_s reward.url run.dir run.keep_every \
             run.keep_last run.max_hours run.max_reward_outage_s run.max_steps_without_signal run.name run.steps run.store run.trackers \
             sweep.halving sweep.vary teacher.key_env teacher.url warmup.evaluate";

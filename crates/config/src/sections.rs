@@ -97,6 +97,22 @@ section! {
         /// loaded. `w8a8` quantizes both weights and activations to 8 bits, which is faster on a CPU with VNNI
         /// instructions; GPUs don't support it.
         dtype: Dtype = Dtype::Auto;
+        /// `torch` moves the learner, its ranks and the listed workers to the PyTorch backend, each on
+        /// the hardware that the config names: `cuda:1` becomes `torch:cuda:1`. `auto`: the name of
+        /// each device decides.
+        #[resume = may_change]
+        #[reload = Nobody]
+        backend: Backend = Backend::Auto;
+    }
+}
+
+choices! {
+    /// What computes the model on the devices of a config.
+    Backend {
+        /// Each device's name decides.
+        Auto = "auto",
+        /// PyTorch, on every device.
+        Torch = "torch",
     }
 }
 
