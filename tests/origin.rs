@@ -395,6 +395,90 @@ fn a_run_stays_on_the_commits_that_it_started_with() {
     }
 }
 
+/// Publishes the bench's model and dataset as the only commit of the mock Hub.
+fn squash_history(bench: &Bench, commit: &str) {
+    let _ = fs::remove_dir_all(bench.path("hub"));
+    fs::create_dir(bench.path("hub")).unwrap();
+    bench.copy("model", &format!("hub/{commit}"));
+    bench.copy("problems.jsonl", &format!("hub/{commit}/train.jsonl"));
+    fs::write(bench.path("hub/main"), commit).unwrap();
+}
+
+#[test]
+fn a_broken_push_leaves_the_cached_model_usable_offline() {
+    let bench = Bench::new();
+    let endpoint = hub::start(bench.path("hub"));
+    let loads = |offline: &str| {
+        let mut command = tina();
+        command
+            .args(["logprobs", "--model=hf:acme/tiny", "--device=cpu"])
+            .env("HF_ENDPOINT", &endpoint)
+            .env("HF_HUB_CACHE", bench.path("cache"))
+            .env("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1")
+            .env("HF_HUB_OFFLINE", offline);
+        command.output().unwrap().status.success()
+    };
+    squash_history(&bench, &"1".repeat(40));
+    assert!(loads("0"));
+
+    for (digit, file) in [("2", "model.safetensors"), ("3", "config.json")] {
+        let commit = digit.repeat(40);
+        squash_history(&bench, &commit);
+        fs::write(bench.path(&format!("hub/{commit}/{file}")), "{").unwrap();
+        assert!(!loads("0"), "{file}");
+        assert!(loads("1"), "{file}");
+    }
+}
+
+#[test]
+fn a_run_moves_to_another_commit_only_if_its_files_are_the_same() {
+    let bench = Bench::new();
+    let endpoint = hub::start(bench.path("hub"));
+    let up = |more: &str| {
+        let cache = tempfile::tempdir().unwrap();
+        let mut command = bench.command("up", "r");
+        command
+            .args(["--set", "model.source=hf:acme/tiny"])
+            .args(["--set", "data.source=hf:acme/sums:train.jsonl"])
+            .args(more.split(' '))
+            .env("HF_ENDPOINT", &endpoint)
+            .env("HF_HUB_CACHE", cache.path())
+            .env("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1")
+            .env_remove("HF_HUB_OFFLINE");
+        Bench::launch(command, bench.path("runs/r")).finish()
+    };
+    let commits = ["1", "2", "3", "4", "5"].map(|digit| digit.repeat(40));
+    squash_history(&bench, &commits[0]);
+    up("--set run.steps=1").summary();
+
+    squash_history(&bench, &commits[1]);
+    up("--resume --set run.steps=2").summary();
+    assert!(read(&bench, "runs/r/config.toml").contains(&commits[1]));
+
+    bench.copy(
+        &format!("hub/{}", commits[1]),
+        &format!("hub/{}", commits[2]),
+    );
+    let named = format!("hf:acme/tiny@{}", commits[2]);
+    up(&format!(
+        "--resume --set run.steps=3 --set model.source={named}"
+    ))
+    .summary();
+
+    bench.write_weights(8);
+    squash_history(&bench, &commits[3]);
+    let error = up("--resume --set run.steps=4").stderr;
+    assert!(error.contains("has other weights"), "{error}");
+
+    bench.write_weights(7);
+    let rows = read(&bench, "problems.jsonl").replace("say", "write");
+    fs::write(bench.path("problems.jsonl"), rows).unwrap();
+    squash_history(&bench, &commits[4]);
+    let error = up("--resume --set run.steps=4").stderr;
+    assert!(error.contains("a different dataset"), "{error}");
+    assert!(read(&bench, "runs/r/config.toml").contains(&named));
+}
+
 #[test]
 fn a_status_and_a_report_of_several_runs_make_sense() {
     let bench = trained();

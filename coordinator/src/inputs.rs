@@ -1,5 +1,6 @@
 //! Loads what a run is made from, except the weights: the tokenizer, the chat template and the
-//! dataset. A resumed run gets them from the commits on the Hub that it started with.
+//! dataset. A resumed run gets them from the commits on the Hub that it started with, or from
+//! others with the same files.
 
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use tina_proto::version::Digest;
 use tina_run::{HubCommits, Origin, RunRecord, local_model_digest};
 use tina_run_state::{
     fork::ForkSource,
-    journal::JournalReader,
+    journal::{JournalReader, is_same_on_hub},
     settings_history::{SettingsHistory, Stage, StageDigests},
     summary::{comparable, is_from_earlier_release},
 };
@@ -82,6 +83,8 @@ impl EarlierStart {
                 let mut commits = origin.hub_commits.clone();
                 if self.is_of_parent {
                     commits.add_new_sources(config)?;
+                } else if let Some(latest) = self.settings.latest() {
+                    commits.follow(config, latest)?;
                 }
                 Ok(commits)
             }
@@ -89,6 +92,30 @@ impl EarlierStart {
             (None, Some(_)) => Ok(HubCommits::default()),
             (None, None) => Ok(HubCommits::resolve(config)?),
         }
+    }
+
+    /// Fails if a resumed run's model has moved to a commit with other weights.
+    fn check_new_commit(&self, config: &RunConfig) -> Result<(), CoordinatorError> {
+        let (Some(latest), Some(recorded)) = (self.settings.latest(), &self.model_digest) else {
+            return Ok(());
+        };
+        let (was, is) = (&latest.model.source, &config.model.source);
+        if self.is_of_parent || was == is || !is_same_on_hub(was, is) {
+            return Ok(());
+        }
+
+        let source: ModelSource = is.parse().map_err(model_error(config))?;
+        let found = tina_model::open(&source)
+            .map_err(model_error(config))?
+            .digest;
+        if found == *recorded {
+            return Ok(());
+        }
+        let message = format!(
+            "{is} has other weights or another config.json than {was}, which the run was trained on (digest \
+             {found:.12} instead of {recorded:.12}). Name a revision that has the same files, or start a new run"
+        );
+        Err(CoordinatorError::for_key("model.source", &message))
     }
 }
 
@@ -123,6 +150,7 @@ impl Inputs {
         let note = |text| drop(events.send(RunEvent::Note(text)));
         let commits = earlier.hub_commits(&config)?;
         commits.apply(&mut config);
+        earlier.check_new_commit(&config)?;
         let source: ModelSource = config.model.source.parse().map_err(model_error(&config))?;
         let mut text = tina_model::open_text(&source).map_err(model_error(&config))?;
         teacher::check(&config, &text)?;

@@ -37,10 +37,17 @@ fn respond(root: &Path, mut stream: &TcpStream) {
         }
     };
     let status = if body.is_some() { 200 } else { 404 };
+    let commit = path
+        .split_once("/resolve/")
+        .and_then(|(_, file)| file.split('/').next());
+    let error_code = match commit {
+        Some(commit) if !root.join(commit).exists() => "X-Error-Code: RevisionNotFound\r\n",
+        _ => "",
+    };
     let body = body.unwrap_or_default();
     let (size, etag) = (body.len(), hex(&sha256(&body)));
     let head = format!(
-        "HTTP/1.1 {status} -\r\nETag: {etag}\r\nContent-Length: {size}\r\nConnection: close\r\n\r\n"
+        "HTTP/1.1 {status} -\r\n{error_code}ETag: {etag}\r\nContent-Length: {size}\r\nConnection: close\r\n\r\n"
     );
     let sent = if request.starts_with("HEAD") {
         &[][..]

@@ -1,29 +1,48 @@
 //! The Hugging Face cache, shared with `huggingface_hub`. `blobs/` stores contents by ETag,
 //! `snapshots/` has each commit's files as links to blobs, `refs/` maps revisions to commits, and
-//! `.no_exist/` records files that a commit doesn't have.
+//! `.no_exist/` records files that a commit doesn't have. Pending references are Tina's own. They are
+//! kept under `.locks/`, which `huggingface_hub` doesn't scan.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, Read, Seek};
+use std::io::{self, Read, Seek, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use crate::{Error, Result, client::FileMetadata, environment::Environment};
+use crate::{Error, Result, client::FileMetadata, environment::Environment, is_commit};
 
 /// A partial download counts as abandoned if its file hasn't been written to for this long. An
 /// active download writes more often, even when it is rate limited.
 const ABANDONED: Duration = Duration::from_secs(600);
 /// The size in bytes above which the Hub stores a file in Git LFS instead of plain Git.
 const MAX_IN_GIT: u64 = 10 << 20;
+const PENDING_REFS: &str = "tina-pending-refs";
 
 /// The directory of one repository in the Hugging Face cache.
 pub(super) struct Cache {
     pub(super) root: PathBuf,
     /// The name of the repository's directory in the cache, for example `models--ORG--NAME`.
     name: String,
+}
+
+/// A commit that a revision has resolved to, and whose files may not be cached yet.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PendingRef {
+    revision: String,
+    pub(super) commit: String,
+    /// The text that `refs/` had at that time.
+    replaces: Option<String>,
+}
+
+impl PendingRef {
+    /// Returns `None` also if another program has left a damaged reference.
+    pub(super) fn earlier_commit(&self) -> Option<&str> {
+        self.replaces.as_deref().filter(|text| is_commit(text))
+    }
 }
 
 impl Cache {
@@ -45,19 +64,94 @@ impl Cache {
         self.at("snapshots").join(commit).join(name)
     }
 
-    /// The commit that a revision resolved to the last time the Hub was queried.
+    /// Lists the cached files of a commit, with their folders.
+    pub(super) fn file_names(&self, commit: &str) -> Vec<String> {
+        let mut names = Vec::new();
+        let mut folders = vec![String::new()];
+        while let Some(folder) = folders.pop() {
+            for entry in entries(&self.file(commit, &folder)) {
+                let name = format!("{folder}{}", entry.file_name().to_string_lossy());
+                if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                    folders.push(name + "/");
+                } else if entry.path().exists() {
+                    names.push(name);
+                }
+            }
+        }
+        names.sort();
+        names
+    }
+
+    pub(super) fn has_blob(&self, etag: &str) -> bool {
+        self.at("blobs").join(etag).exists()
+    }
+
+    /// The commit that `refs/` has for a revision.
     pub(super) fn commit(&self, revision: &str) -> Option<String> {
         let text = fs::read_to_string(self.at("refs").join(revision)).ok()?;
         Some(text.trim().to_owned())
     }
 
-    pub(super) fn save_commit(&self, revision: &str, commit: &str) -> Result<()> {
-        // Skip the write if nothing changed, because the cache may be read-only.
-        if self.commit(revision).as_deref() == Some(commit) {
+    fn locks(&self) -> PathBuf {
+        self.root.join(".locks").join(&self.name)
+    }
+
+    fn pending_path(&self, revision: &str) -> PathBuf {
+        let name = revision.replace('/', "%2F") + ".json";
+        self.locks().join(PENDING_REFS).join(name)
+    }
+
+    pub(super) fn pending_ref(&self, revision: &str) -> Option<PendingRef> {
+        self.read_pending_ref(&self.pending_path(revision))
+    }
+
+    pub(super) fn pending_refs(&self) -> Vec<PendingRef> {
+        let files = entries(&self.locks().join(PENDING_REFS));
+        files
+            .filter_map(|file| self.read_pending_ref(&file.path()))
+            .collect()
+    }
+
+    /// A pending reference is void once another program has moved the revision.
+    fn read_pending_ref(&self, path: &Path) -> Option<PendingRef> {
+        let pending: PendingRef = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
+        let is_valid = self.pending_path(&pending.revision) == path;
+        (is_valid && self.commit(&pending.revision) == pending.replaces).then_some(pending)
+    }
+
+    /// Notes that a revision has resolved to `commit`. Nothing is written if that is known already,
+    /// because the cache may be read-only.
+    pub(super) fn save_pending_ref(&self, revision: &str, commit: &str) -> Result<()> {
+        let path = self.pending_path(revision);
+        let pending = PendingRef {
+            revision: revision.to_owned(),
+            commit: commit.to_owned(),
+            replaces: self.commit(revision),
+        };
+        if pending.replaces.as_deref() == Some(commit) {
+            remove(&[path]);
             return Ok(());
         }
-        let path = self.at("refs").join(revision);
-        with_folder(&path).and_then(|()| fs::write(&path, commit).map_err(Error::io(&path)))
+        if self.pending_ref(revision).as_ref() == Some(&pending) {
+            return Ok(());
+        }
+        write_atomically(
+            &path,
+            &serde_json::json!(pending).to_string(),
+            &self.locks(),
+        )
+    }
+
+    /// Moves the revision in `refs/`, unless it has resolved to yet another commit meanwhile.
+    pub(super) fn apply_pending_ref(&self, pending: &PendingRef) -> Result<()> {
+        if self.pending_ref(&pending.revision).as_ref() != Some(pending) {
+            return Ok(());
+        }
+        // `huggingface_hub` would take a temporary file in `refs/` for a reference.
+        let path = self.at("refs").join(&pending.revision);
+        write_atomically(&path, &pending.commit, &self.root.join(&self.name))?;
+        remove(&[self.pending_path(&pending.revision)]);
+        Ok(())
     }
 
     /// Whether the cache has recorded that the file `name` doesn't exist in `commit`.
@@ -82,8 +176,7 @@ impl Cache {
         found: &FileMetadata,
         download: impl FnOnce(&mut File) -> Result<()>,
     ) -> Result<()> {
-        let lock = self.root.join(".locks").join(&self.name);
-        let lock = lock.join(format!("{}.lock", found.etag));
+        let lock = self.locks().join(format!("{}.lock", found.etag));
         let held = with_folder(&lock).and_then(|()| File::create(&lock).map_err(Error::io(&lock)));
         let held = held.map_err(|mut error| {
             error.message += "; set HF_HOME to a writable folder";
@@ -106,6 +199,10 @@ impl Cache {
             return Ok(());
         }
         with_folder(&blob)?;
+        // `huggingface_hub` reports a repository without this folder as corrupted.
+        let snapshots = self.at("snapshots");
+        fs::create_dir_all(&snapshots).map_err(Error::io(&snapshots))?;
+
         let unfinished = self.unfinished(&found.etag);
         let random = RandomState::new().hash_one(std::process::id());
         let own = blob.with_file_name(format!("{}.{random:016x}.incomplete", found.etag));
@@ -130,8 +227,7 @@ impl Cache {
 
     /// Lists the partial downloads of a blob, whether abandoned or still in progress.
     fn unfinished(&self, etag: &str) -> Vec<PathBuf> {
-        let files = fs::read_dir(self.at("blobs")).into_iter().flatten();
-        let paths = files.flatten().map(|file| file.path());
+        let paths = entries(&self.at("blobs")).map(|file| file.path());
         let is_of_it = |path: &PathBuf| {
             let name = path.file_name().and_then(|name| name.to_str());
             let rest = name.and_then(|name| name.strip_prefix(etag));
@@ -222,6 +318,26 @@ fn git_sha256(file: &mut File) -> io::Result<Option<String>> {
     let mut hash = Context::new(&SHA256);
     hash.update(format!("blob {size}\0").as_bytes());
     finish(hash, file).map(Some)
+}
+
+/// Replaces a file in one step, so that neither a crash nor a full disk leaves it empty. The
+/// temporary file is created in the folder `scratch`.
+fn write_atomically(path: &Path, text: &str, scratch: &Path) -> Result<()> {
+    with_folder(path)?;
+    let random = RandomState::new().hash_one(std::process::id());
+    let temporary = scratch.join(format!(".{random:016x}.tmp"));
+    let written = File::create(&temporary).and_then(|mut file| {
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)
+    });
+    written
+        .map_err(Error::io(path))
+        .inspect_err(|_| remove(&[temporary]))
+}
+
+fn entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
 fn with_folder(path: &Path) -> Result<()> {

@@ -90,6 +90,11 @@ impl HubError {
         }
     }
 
+    /// Whether cached files may stand in for the response, as they do in `huggingface_hub`.
+    pub(super) fn allows_cache(&self) -> bool {
+        self.is_transient() || matches!(self.status(), Some(401 | 403))
+    }
+
     /// Whether a retry may succeed.
     pub(super) fn is_transient(&self) -> bool {
         match self {
@@ -127,7 +132,7 @@ pub(super) struct FileMetadata {
     pub(super) is_hub_etag: bool,
     /// The hash of the commit that the file belongs to, if the response includes it.
     commit: Option<String>,
-    size: Option<u64>,
+    pub(super) size: Option<u64>,
 }
 
 #[cfg(test)]

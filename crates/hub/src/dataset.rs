@@ -2,7 +2,9 @@
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
-use crate::{Error, Repository, Result, environment::Environment, is_plain, repository_name};
+use crate::{
+    Downloaded, Error, Repository, Result, environment::Environment, is_plain, repository_name,
+};
 
 /// One file of a dataset: `hf:ORG/NAME[@REVISION]:PATH`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -17,7 +19,10 @@ pub struct DatasetFile {
 impl DatasetFile {
     /// Returns the file's local path, and downloads it first if it isn't cached.
     pub fn fetch(&self) -> Result<PathBuf> {
-        self.repository()?.require(&self.path)
+        let repository = self.repository()?;
+        let path = repository.require(&self.path)?;
+        repository.update_refs(Downloaded::Part);
+        Ok(path)
     }
 
     /// Returns the commit that the file's revision points to.

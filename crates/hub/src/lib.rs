@@ -6,7 +6,7 @@
 //! `HF_HOME`, `HF_TOKEN` and the other variables have the same meaning as for Hugging Face's own
 //! tools (`environment`), and both share the cache. A revision is first resolved to its commit, and
 //! all files are taken from that commit. So files of two commits are never mixed, even if somebody
-//! pushes meanwhile.
+//! pushes meanwhile. The cached revision moves to a new commit only after the download (`refs`).
 //!
 //! [`OpenAiServer`] is a client for OpenAI-compatible servers, built on the same HTTP client.
 
@@ -19,7 +19,7 @@ use tracing::{info, warn};
 
 use self::{
     cache::Cache,
-    client::{Client, HubError},
+    client::{Client, FileMetadata, HubError},
     environment::Environment,
 };
 
@@ -29,6 +29,7 @@ mod dataset;
 mod environment;
 mod openai;
 mod reachability;
+mod refs;
 mod retry;
 mod upload;
 
@@ -36,6 +37,7 @@ pub use client::agent;
 pub use dataset::DatasetFile;
 pub use openai::{OpenAiServer, ScoredText, ServerError};
 pub use reachability::{Reachability, reachability};
+pub use refs::Downloaded;
 pub use upload::upload;
 
 /// A Hub error. Its message says which repository, file or cache path is affected, what went wrong,
@@ -69,9 +71,9 @@ pub struct Repository {
     client: Client,
     cache: Cache,
     offline: bool,
-    /// Whether a request has found the Hub unreachable, so that optional files come from the cache.
-    is_hub_unreachable: Cell<bool>,
-    /// Whether the revision was a commit of which the cache already had files.
+    /// Whether a request has failed or was denied, so that optional files come from the cache.
+    is_hub_unavailable: Cell<bool>,
+    /// Whether the cache already had files of the commit.
     is_cached_commit: bool,
     commit: String,
 }
@@ -98,20 +100,24 @@ impl Repository {
             client: Client::new(environment, kind, repo),
             cache: Cache::new(environment, kind, repo)?,
             offline: environment.offline,
-            is_hub_unreachable: Cell::new(false),
+            is_hub_unavailable: Cell::new(false),
             is_cached_commit: false,
             commit: String::new(),
         };
         let file = file.unwrap_or("config.json");
         repository.commit = repository.resolve(revision, file)?;
-        repository.is_cached_commit =
-            is_commit(revision) && repository.cache.file(revision, file).exists();
+        repository.is_cached_commit = repository.is_cached(file);
         Ok(repository)
     }
 
     /// Returns the commit from which all files are taken.
     pub fn commit(&self) -> &str {
         &self.commit
+    }
+
+    /// Whether the file `name` is available without a request to the Hub.
+    pub fn is_cached(&self, name: &str) -> bool {
+        self.cache.file(&self.commit, name).exists()
     }
 
     fn failed(&self, message: impl ToString) -> Error {
@@ -124,8 +130,7 @@ impl Repository {
         if is_commit(revision) {
             return Ok(revision.to_owned());
         }
-        let cached = self.cache.commit(revision);
-        let cached = cached.filter(|commit| is_commit(commit));
+        let cached = self.cached_commit(revision, file);
         if self.offline {
             return cached.ok_or_else(|| {
                 self.failed(format!(
@@ -145,12 +150,7 @@ impl Repository {
         }
         let error = match response {
             Ok(commit) if is_commit(&commit) => {
-                // Cache the commit as `huggingface_hub` does, so that the revision resolves
-                // offline.
-                if let Err(error) = self.cache.save_commit(revision, &commit) {
-                    warn!(%error, "can't save the revision in the cache");
-                }
-                return Ok(commit);
+                return Ok(self.usable_commit(revision, commit, file));
             }
             Ok(_) => return Err(self.failed("the Hub returned no commit hash for this revision")),
             Err(error) => error,
@@ -161,10 +161,41 @@ impl Repository {
         match cached {
             Some(commit) if !is_mistake => {
                 warn!(source = self.place, %error, "the request to the Hub failed, using the cache");
-                self.is_hub_unreachable.set(true);
+                self.is_hub_unavailable.set(true);
                 Ok(commit)
             }
             _ => Err(self.explain(&error)),
+        }
+    }
+
+    /// Returns the Hub's `newest` commit, unless it can't be downloaded and an earlier one is cached.
+    fn usable_commit(&self, revision: &str, newest: String, file: &str) -> String {
+        let earlier = self.cached_commit(revision, file);
+        let earlier =
+            earlier.filter(|commit| *commit != newest && self.cache.file(commit, file).exists());
+
+        // The Hub tells everybody the commit of a gated repository, but not its files.
+        if let Some(earlier) = &earlier
+            && let Err(error) = find(&self.client.without_retries(), &newest, file)
+            && error.allows_cache()
+        {
+            warn!(source = self.place, %error, "can't get the newest commit, using the cache");
+            self.is_hub_unavailable.set(true);
+            return earlier.clone();
+        }
+
+        let Err(error) = self.cache.save_pending_ref(revision, &newest) else {
+            return newest;
+        };
+        match earlier {
+            Some(earlier) if !self.cache.file(&newest, file).exists() => {
+                warn!(source = self.place, %error, "can't save the newest commit, using the cache");
+                earlier
+            }
+            _ => {
+                warn!(%error, "can't save the revision in the cache");
+                newest
+            }
         }
     }
 
@@ -198,16 +229,20 @@ impl Repository {
                 return Ok(None);
             }
             Err(error) => {
-                self.is_hub_unreachable.set(error.is_transient());
+                self.is_hub_unavailable.set(error.allows_cache());
                 return Err(self.explain(&error));
             }
         };
-        self.cache.fill(&found, |file| {
-            let done = client.download(&found, name, file);
+        self.download(client, &found, name)?;
+        Ok(Some(path))
+    }
+
+    fn download(&self, client: &Client, found: &FileMetadata, name: &str) -> Result<()> {
+        self.cache.fill(found, |file| {
+            let done = client.download(found, name, file);
             done.map_err(|error| self.explain(&error))
         })?;
-        self.cache.link(&self.commit, name, &found.etag)?;
-        Ok(Some(path))
+        self.cache.link(&self.commit, name, &found.etag)
     }
 
     /// Like [`Repository::file`], but a missing file is an error.
@@ -215,17 +250,17 @@ impl Repository {
         self.file(name)?.ok_or_else(|| self.missing_file(name))
     }
 
-    /// Downloads a file that the repository may or may not have. If the Hub is unreachable and the
-    /// commit is cached, only the cache is used.
+    /// Downloads a file that the repository may or may not have. If the commit is cached, and
+    /// the Hub is unreachable or denies access, only the cache is used.
     pub fn fetch_optional(&self, name: &str) -> Result<()> {
-        if self.is_hub_unreachable.get() {
+        if self.is_hub_unavailable.get() {
             return Ok(());
         }
         if !self.is_cached_commit {
             return self.file(name).map(drop);
         }
         match self.file_from(&self.client.without_retries(), name) {
-            Err(error) if self.is_hub_unreachable.get() => {
+            Err(error) if self.is_hub_unavailable.get() => {
                 warn!(%error, "the request to the Hub failed, using the cache");
                 Ok(())
             }
@@ -271,10 +306,49 @@ impl Repository {
             _ => "unexpected response from the Hub",
         };
         let (endpoint, cache) = (&self.client.endpoint, self.cache.root.display());
+        let alternative = match self.replaced_commit() {
+            Some(commit) => {
+                format!(". The cache has an earlier commit, which you can name with @{commit}")
+            }
+            None => String::new(),
+        };
         self.failed(format!(
-            "{advice}. Endpoint {endpoint}, cache {cache}: {error}"
+            "{advice}{alternative}. Endpoint {endpoint}, cache {cache}: {error}"
         ))
     }
+}
+
+/// Like [`Client::find`], and tries again without the token if that is rejected.
+fn find(client: &Client, commit: &str, name: &str) -> Result<FileMetadata, HubError> {
+    let response = client.find(commit, name);
+    match without_rejected_token(client, &response) {
+        Some(anonymous) => anonymous.find(commit, name),
+        None => response,
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RepositoryKind {
+    Model,
+    Dataset,
+}
+
+/// Whether the cache lacks a commit and the Hub says that it no longer exists, as happens when a
+/// publisher squashes the history. If the Hub can't be asked, the commit isn't known to be gone.
+pub fn is_commit_gone(kind: RepositoryKind, repo: &str, commit: &str) -> bool {
+    let environment = Environment::from_process();
+    let kind = match kind {
+        RepositoryKind::Model => "models",
+        RepositoryKind::Dataset => "datasets",
+    };
+    let cache = Cache::new(&environment, kind, repo);
+    if environment.offline || cache.is_ok_and(|cache| !cache.file_names(commit).is_empty()) {
+        return false;
+    }
+
+    // Any name will do, because a missing file is another error than a missing commit.
+    let client = Client::new(&environment, kind, repo).without_retries();
+    find(&client, commit, "config.json").is_err_and(|error| error.status() == Some(404))
 }
 
 /// Returns a client without the token if the response rejected it, because the Hub refuses an

@@ -11,6 +11,8 @@ use std::{
 
 use super::*;
 
+mod shared_cache;
+
 const SHA1: &str = "0123456789abcdef0123456789abcdef01234567";
 const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
@@ -208,11 +210,11 @@ fn a_slow_hub_is_waited_for_as_long_as_the_user_allows() {
     let error = hub.open().err().unwrap().to_string();
     assert!(error.contains("the Hub is unreachable"), "{error}");
     hub.environment.timeout = long;
-    assert!(!hub.open().unwrap().is_hub_unreachable.get());
+    assert!(!hub.open().unwrap().is_hub_unavailable.get());
     // Now that the commit is cached, optional files are skipped instead of timing out.
     hub.environment.timeout = short;
     let repository = hub.open().unwrap();
-    assert!(repository.is_hub_unreachable.get());
+    assert!(repository.is_hub_unavailable.get());
     repository.fetch_optional("chat_template.jinja").unwrap();
 }
 

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use tina_config::RunConfig;
 use tina_data::Source;
-use tina_hub::Repository;
+use tina_hub::{Repository, RepositoryKind, is_commit_gone};
 use tina_model_files::ModelSource;
+use tina_run_state::journal::is_same_on_hub;
 
 use crate::RunError;
 
@@ -23,10 +24,7 @@ impl HubCommits {
             if !source.starts_with("hf:") {
                 continue;
             }
-            let commit = match &*key {
-                "model.source" | "teacher.source" => model_commit(source)?,
-                _ => source.parse::<Source>()?.hub_commit()?,
-            };
+            let commit = current_commit(&key, source)?;
             commits.extend(commit.map(|commit| (source.clone(), commit)));
         }
         Ok(Self(commits))
@@ -47,6 +45,40 @@ impl HubCommits {
         Ok(())
     }
 
+    /// Moves a resumed run to another commit if its own is gone, or if `config` names another revision
+    /// than `latest`, the config of its last start. The caller must compare the digests of the files.
+    pub fn follow(&mut self, config: &RunConfig, latest: &RunConfig) -> Result<(), RunError> {
+        let mut latest = latest.clone();
+        let latest: BTreeMap<_, _> = latest.sources_mut().into_iter().collect();
+
+        for (key, source) in config.clone().sources_mut() {
+            let Some(was) = latest.get(&key).filter(|was| is_same_on_hub(was, source)) else {
+                continue;
+            };
+            let is_unchanged = match self.0.get(source) {
+                Some(commit) => {
+                    with_revision(source, commit) == **was && !is_gone(&key, source, commit)
+                }
+                None => source == *was,
+            };
+            if is_unchanged {
+                continue;
+            }
+            let Some(current) = current_commit(&key, source)? else {
+                continue;
+            };
+
+            // The user's config file may still have the name that the run began with.
+            for (name, commit) in &mut self.0 {
+                if name != *was && with_revision(name, commit) == **was {
+                    commit.clone_from(&current);
+                }
+            }
+            self.0.insert(source.clone(), current);
+        }
+        Ok(())
+    }
+
     /// Replaces the revision of each known source by its commit.
     pub fn apply(&self, config: &mut RunConfig) {
         for (_, source) in config.sources_mut() {
@@ -55,6 +87,25 @@ impl HubCommits {
             }
         }
     }
+}
+
+fn repository_kind(key: &str) -> RepositoryKind {
+    match key {
+        "model.source" | "teacher.source" => RepositoryKind::Model,
+        _ => RepositoryKind::Dataset,
+    }
+}
+
+fn current_commit(key: &str, source: &str) -> Result<Option<String>, RunError> {
+    match repository_kind(key) {
+        RepositoryKind::Model => model_commit(source),
+        RepositoryKind::Dataset => Ok(source.parse::<Source>()?.hub_commit()?),
+    }
+}
+
+fn is_gone(key: &str, source: &str, commit: &str) -> bool {
+    let repo = source.trim_start_matches("hf:").split(['@', ':']).next();
+    repo.is_some_and(|repo| is_commit_gone(repository_kind(key), repo, commit))
 }
 
 fn model_commit(source: &str) -> Result<Option<String>, RunError> {

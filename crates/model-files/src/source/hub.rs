@@ -13,27 +13,53 @@ use crate::{config::read_json, error::Result, weights::safetensors::shards};
 
 /// Downloads those of a model's files that aren't cached yet, and returns the folder that contains
 /// the model.
-pub(super) fn fetch(repo: &str, revision: Option<&str>, parts: DownloadScope) -> Result<PathBuf> {
-    let repository = Repository::model(repo, revision)?;
+pub(super) fn fetch(repository: &Repository, parts: DownloadScope) -> Result<PathBuf> {
     let config = repository.require(CONFIG)?;
-    repository.require(TOKENIZER)?;
-    for name in OPTIONAL_FILES {
-        repository.fetch_optional(name)?;
-    }
+    fetch_tokenizer(repository)?;
     if std::env::var_os(tina_torch::TRUST_VARIABLE).is_some_and(|value| value == "1") {
-        fetch_code(&repository, &config)?;
+        fetch_code(repository, &config)?;
     }
-    if parts == DownloadScope::All && repository.file(SINGLE)?.is_none() {
-        let index = repository.file(INDEX)?.ok_or_else(|| {
-            repository.missing_file(&format!(
-                "{SINGLE} or {INDEX} (weights in other formats aren't read)"
-            ))
-        })?;
-        for shard in shards(&index)?.keys() {
-            repository.require(shard)?;
-        }
+    if parts == DownloadScope::All {
+        fetch_weights(repository)?;
     }
     Ok(config.parent().map(Path::to_path_buf).unwrap_or_default())
+}
+
+/// The tokenizer is downloaded last, so that an interrupted download isn't later taken for a model
+/// without a chat template.
+fn fetch_tokenizer(repository: &Repository) -> Result<()> {
+    let is_cached = repository.is_cached(TOKENIZER);
+    for name in OPTIONAL_FILES {
+        if is_cached {
+            repository.fetch_optional(name)?;
+        } else {
+            repository.file(name)?;
+        }
+    }
+    repository.require(TOKENIZER)?;
+    Ok(())
+}
+
+fn fetch_weights(repository: &Repository) -> Result<()> {
+    // Cached shards must load even if the Hub can't confirm that there is no single file.
+    if repository.is_cached(INDEX) {
+        repository.fetch_optional(SINGLE)?;
+    } else {
+        repository.file(SINGLE)?;
+    }
+    if repository.is_cached(SINGLE) {
+        return Ok(());
+    }
+
+    let index = repository.file(INDEX)?.ok_or_else(|| {
+        repository.missing_file(&format!(
+            "{SINGLE} or {INDEX} (weights in other formats aren't read)"
+        ))
+    })?;
+    for shard in shards(&index)?.keys() {
+        repository.require(shard)?;
+    }
+    Ok(())
 }
 
 /// Downloads the Python modules that the config's `auto_map` names, and those that they import.

@@ -124,6 +124,10 @@ fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<SettingCha
         }
         (Value::String(was), Some(Value::String(is)))
             if FILE_KEYS.contains(&key) && was.starts_with('/') && is.starts_with('/') => {}
+        // The digests of the model and the dataset decide whether another commit will do. A teacher on
+        // the Hub has no recorded digest.
+        (Value::String(was), Some(Value::String(is)))
+            if key.ends_with("source") && path != "teacher.source" && is_same_on_hub(was, is) => {}
         // A program's path depends on the working folder. Its content is compared by its digest.
         (Value::String(was), Some(Value::String(is)))
             if (path.contains("command.") || key == "path") && is_same_file_name(was, is) => {}
@@ -134,6 +138,17 @@ fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<SettingCha
         }),
         _ => {}
     }
+}
+
+/// Whether both sources have the form `hf:ORG/NAME[@REVISION][:PATH]`, and at most their revisions differ.
+pub fn is_same_on_hub(was: &str, is: &str) -> bool {
+    without_revision(was).is_some_and(|was| without_revision(is) == Some(was))
+}
+
+fn without_revision(source: &str) -> Option<[&str; 2]> {
+    let rest = source.strip_prefix("hf:")?;
+    let (name, path) = rest.split_once(':').unwrap_or((rest, ""));
+    Some([name.split('@').next()?, path])
 }
 
 /// Whether both paths have the same file name and at least one of them is absolute.

@@ -45,7 +45,7 @@ pub(crate) use self::fork::turn_into_fork;
 use self::store::JournalWriter;
 pub use self::{
     error::JournalError,
-    fingerprint::{from_config as fingerprint, inherited_settings},
+    fingerprint::{from_config as fingerprint, inherited_settings, is_same_on_hub},
     fork::RunHeader,
     reader::{BestCompletion, EvalCompletion, JournalReader},
 };
