@@ -205,6 +205,7 @@ fn slow_on_gpus_muon_trains_and_resumes_to_the_same_bytes() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn on_gpus_a_model_with_four_bits_a_weight_learns() {
     let bench = Bench::new();
     let sets = [

@@ -210,6 +210,7 @@ fn slow_two_pipelined_gpus_survive_the_loss_of_either_process() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn the_config_for_two_gpus_runs_on_one_with_the_device_option_alone() {
     let bench = repository();
     let line = format!(
@@ -247,6 +248,7 @@ fn roles_join_a_coordinator_as_documented() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_rank_joins_a_learner_as_documented() {
     let bench = repository();
     for line in [
@@ -297,6 +299,7 @@ fn error_with_one_gpu(bench: &Bench, command: &str, options: &str) -> String {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_missing_gpu_is_reported_once_before_anything_starts() {
     let bench = repository();
     let workers = "--set \"rollout.workers=[{device='cuda:0'}, {device='cuda:1'}]\"";
@@ -322,6 +325,7 @@ fn a_missing_gpu_is_reported_once_before_anything_starts() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_missing_gpu_leaves_an_existing_run_alone() {
     let bench = repository();
     let short = ["--set", "run.steps=1"];
@@ -339,6 +343,7 @@ fn a_missing_gpu_leaves_an_existing_run_alone() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn an_unsuitable_driver_or_cublaslt_is_reported_once() {
     let bench = repository();
     let mut shell = typed(
@@ -363,6 +368,7 @@ fn an_unsuitable_driver_or_cublaslt_is_reported_once() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn advice_on_wsl_is_about_the_driver_of_windows() {
     let bench = repository();
     let mut shell = typed(
@@ -381,6 +387,7 @@ fn advice_on_wsl_is_about_the_driver_of_windows() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn cublaslt_is_found_in_conda_and_behind_a_shim_of_python() {
     use std::os::unix::fs::{PermissionsExt as _, symlink};
 
@@ -418,6 +425,7 @@ fn cublaslt_is_found_in_conda_and_behind_a_shim_of_python() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn roles_that_are_started_by_hand_check_their_own_gpus() {
     let bench = repository();
     let mut coordinator = bench.coordinator_with("by-hand", &["--device", "cuda:99"]);

@@ -94,6 +94,7 @@ fn slow_a_pipelined_run_fits_the_memory_that_is_planned() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_gpu_that_is_too_small_is_named_with_what_helps() {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);

@@ -201,6 +201,7 @@ fn slow_a_healthy_gpu_passes_with_room_to_spare_however_it_rounds() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn no_step_is_trained_on_a_gpu_whose_gradient_is_wrong() {
     let bench = bench();
     let ended = bench
@@ -219,6 +220,7 @@ fn no_step_is_trained_on_a_gpu_whose_gradient_is_wrong() {
 
 /// The self-test is off, so that the fault happens in the run, where cuBLASLt is the first to see it.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_kernel_fault_is_not_reported_as_full_memory() {
     let bench = bench();
     let output = tina()
@@ -244,6 +246,7 @@ fn a_kernel_fault_is_not_reported_as_full_memory() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_worker_whose_graphs_are_wrong_goes_on_without_them_and_says_so() {
     let bench = bench();
     let worker = [
@@ -272,6 +275,7 @@ fn a_worker_whose_graphs_are_wrong_goes_on_without_them_and_says_so() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn wrong_machine_code_is_replaced_by_ptx() {
     // The program looks for machine code beside its own path, so it is installed like a release.
     let prefix = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -314,6 +318,7 @@ fn wrong_machine_code_is_replaced_by_ptx() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_defect_that_only_large_matrices_have_is_found_in_the_loaded_model() {
     let bench = Bench::new();
     bench.write_model([384, 64, 6, 1]);

@@ -72,6 +72,7 @@ fn downloaded(bench: &Bench) -> PathBuf {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 fn a_worker_needs_only_the_join_file_and_gets_the_model_from_the_coordinator() {
     let bench = Bench::new();
     fs::write(bench.path("model/notes.txt"), "private").unwrap();
@@ -115,6 +116,7 @@ fn a_worker_needs_only_the_join_file_and_gets_the_model_from_the_coordinator() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 fn a_worker_uses_whichever_address_of_the_join_file_answers() {
     let bench = Bench::new();
     let mut up = open_run(&bench, &[]);

@@ -156,8 +156,8 @@ fn an_overwritten_run_is_kept_until_its_successor_has_completed_a_step() {
     assert!(!bench.path(kept).exists());
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: LD_PRELOAD")]
 fn a_folder_without_symbolic_links_is_refused_before_the_run_begins() {
     let bench = Bench::new();
     let source = "#include <errno.h>\nint symlink(const char *a, const char *b) { errno = EOPNOTSUPP; return -1; }";

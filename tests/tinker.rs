@@ -150,6 +150,7 @@ fn all_is_answered(server: &Server, file: &str) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn requests_of_the_tinker_sdk_train_and_sample_on_a_gpu() {
     let bench = Bench::new();
     bench.write_model(FOR_GPUS);

@@ -119,6 +119,7 @@ fn training_outlasts_failing_trackers_and_wandb_catches_up() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
 fn a_client_that_hangs_delays_no_step_and_is_killed() {
     let bench = Bench::new();
     let command = command(&bench, &["--set=run.steps=3"]);

@@ -45,3 +45,27 @@ jobs:
       # Without cargo-deny, `.ci/run` would skip the checks of licences and advisories.
       - run: .ci/deny --install
       - run: .ci/run
+
+  # `.ci/run` names the steps that it skips here, and `cargo test` the tests.
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - name: Install the Rust version that Cargo.toml names
+        run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
+          rustup default "$version"
+      - uses: actions/cache@v5
+        with:
+          path: |
+            ~/.cargo/registry
+            target/debug
+          key: ${{ runner.os }}-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
+      - run: .ci/run

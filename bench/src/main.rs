@@ -79,6 +79,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
     fn peak_memory_is_zero_for_a_missing_process() {
         assert!(peak_mib("self") > 1.0);
         assert_eq!(peak_mib("none"), 0.0);

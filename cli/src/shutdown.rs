@@ -139,11 +139,13 @@ fn is_regular_file(stream: impl AsFd) -> bool {
 }
 
 /// Whether the process was started with SIGHUP ignored, as `nohup` does.
+#[allow(unsafe_code, reason = "sigaction is a C function")]
 fn ignores_hangups() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & 1 == 1)
+    // SAFETY: the structure has only integers and optional pointers, for which zero is valid.
+    let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
+    // SAFETY: without a new action, the call only writes the current one to `action`.
+    let status = unsafe { libc::sigaction(libc::SIGHUP, std::ptr::null(), &raw mut action) };
+    status == 0 && action.sa_sigaction == libc::SIG_IGN
 }
 
 async fn next(kind: SignalKind) {

@@ -9,7 +9,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, OpenOptions},
     io::{BufRead as _, BufReader},
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Child, Command, ExitStatus, Stdio},
     thread,
     time::{Duration, Instant},
@@ -409,15 +409,17 @@ pub(crate) fn tina() -> Command {
     on_two_gpus(Command::new(env!("CARGO_BIN_EXE_tina")))
 }
 
-/// Gives a command the environment in which the binary finds two emulated GPUs.
+/// Gives a command the environment in which the binary finds two emulated GPUs. Only Linux has them.
 pub(crate) fn on_two_gpus(mut command: Command) -> Command {
     // Use one thread, because two roles and several tests share a few cores.
     command
         .env("RAYON_NUM_THREADS", "1")
         .env("TINA_LOG", "info")
-        .env("LD_LIBRARY_PATH", library_path().unwrap())
         .env("TINA_GPU_EMULATOR_GPUS", "2")
         .env_remove("TINA_TOKEN");
+    if cfg!(target_os = "linux") {
+        command.env("LD_LIBRARY_PATH", library_path().unwrap());
+    }
     command
 }
 
@@ -576,13 +578,7 @@ impl Up {
 
     /// Process ids of the role (`rollout-worker` or `learner`) that this run started.
     pub(crate) fn pids(&self, role: &str) -> Vec<u32> {
-        let parent = self.child.id();
-        let mut found: Vec<u32> = fs::read_dir("/proc")
-            .unwrap()
-            .flatten()
-            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-            .filter(|pid| is_child(*pid, parent, role))
-            .collect();
+        let mut found = children(self.child.id(), role);
         found.sort_unstable();
         found
     }
@@ -651,8 +647,27 @@ fn drain(stream: Option<impl std::io::Read + Send + 'static>) -> thread::JoinHan
     })
 }
 
+#[cfg(target_os = "linux")]
+fn children(parent: u32, role: &str) -> Vec<u32> {
+    fs::read_dir("/proc")
+        .unwrap()
+        .flatten()
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .filter(|pid| is_child(*pid, parent, role))
+        .collect()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn children(parent: u32, role: &str) -> Vec<u32> {
+    let mut pgrep = Command::new("pgrep");
+    pgrep.args(["-P", &parent.to_string(), "-f", &format!("/tina {role} ")]);
+    let pids = String::from_utf8(pgrep.output().unwrap().stdout).unwrap();
+    pids.lines().map(|pid| pid.parse().unwrap()).collect()
+}
+
+#[cfg(target_os = "linux")]
 fn is_child(pid: u32, parent: u32, role: &str) -> bool {
-    let process = Path::new("/proc").join(pid.to_string());
+    let process = PathBuf::from("/proc").join(pid.to_string());
     let status = fs::read_to_string(process.join("status")).unwrap_or_default();
     let is_parents = status.lines().any(|line| {
         line.strip_prefix("PPid:")

@@ -4,6 +4,9 @@
 use crate::{control_groups, decoder::Decoder, packed_rows::PackedRows};
 use tina_model_files::lora::LoraConfig;
 
+#[cfg(target_os = "macos")]
+mod macos;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PassShape {
     /// The number of tokens that go through the model.
@@ -115,6 +118,8 @@ impl Decoder {
 pub fn cpu_available() -> Option<usize> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").ok();
     let system = meminfo.as_deref().and_then(mem_available);
+    #[cfg(target_os = "macos")]
+    let system = system.or_else(macos::available_bytes);
     system.into_iter().chain(control_groups::available()).min()
 }
 
@@ -154,6 +159,11 @@ mod tests {
         }
         assert_eq!(memory.layers_saved(usize::MAX), 4);
         assert_eq!(memory.activations(9), 400);
+    }
+
+    #[test]
+    fn the_host_reports_its_available_memory() {
+        assert!(cpu_available().is_some_and(|bytes| bytes > 0));
     }
 
     #[test]

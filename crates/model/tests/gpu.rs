@@ -214,31 +214,37 @@ fn compare_decoders(config: &ModelConfig, [cpu, gpu]: [Decoder; 2]) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn llama() -> Result<(), String> {
     with_gpu(|| compare(&config("llama", 64, 3)))
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn qwen2_with_biases() -> Result<(), String> {
     with_gpu(|| compare(&config("qwen2", 64, 6)))
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn qwen3_with_norms() -> Result<(), String> {
     with_gpu(|| compare(&config("qwen3", 128, 3)))
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn gemma_with_a_window_and_norms_of_results() -> Result<(), String> {
     with_gpu(|| compare(&gemma()))
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn lfm2_with_gated_convolutions() -> Result<(), String> {
     with_gpu(|| compare(&lfm2()))
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn qwen3_5_with_delta_nets_and_gated_attention() -> Result<(), String> {
     with_gpu(|| compare(&qwen3_5()))
 }
@@ -262,6 +268,7 @@ fn slow_quantized_weights() -> Result<(), String> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_state_counts_as_the_pages_that_take_as_much_memory() -> Result<(), String> {
     with_gpu(|| {
         let [_, gpu] = decoders(&qwen3_5());
@@ -288,6 +295,7 @@ fn step(
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_rows_bits_do_not_depend_on_its_batch() -> Result<(), String> {
     with_gpu(|| {
         let config = config("llama", 64, 3);
@@ -318,6 +326,7 @@ fn a_rows_bits_do_not_depend_on_its_batch() -> Result<(), String> {
 /// The quantized matmul chooses its kernel by the number of rows, and splits columns between warps
 /// only for small matrices. Neither choice may change the result.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn quantized_matmuls_have_the_same_bits_for_any_number_of_rows() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
@@ -345,6 +354,7 @@ fn quantized_matmuls_have_the_same_bits_for_any_number_of_rows() -> Result<(), S
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn keys_and_values_make_do_with_the_addresses_and_memory_that_wsl2_gives() -> Result<(), String> {
     let settings = [
         ("WSL_DISTRO_NAME", "Ubuntu"),
@@ -362,6 +372,7 @@ fn keys_and_values_make_do_with_the_addresses_and_memory_that_wsl2_gives() -> Re
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_gpu_without_virtual_memory_has_a_kv_cache_of_fixed_size() -> Result<(), String> {
     let settings = [
         ("TINA_GPU_EMULATOR_VIRTUAL_MEMORY", "0"),
@@ -386,6 +397,7 @@ fn a_gpu_without_virtual_memory_has_a_kv_cache_of_fixed_size() -> Result<(), Str
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn an_integrated_gpu_has_the_available_memory_of_its_host() -> Result<(), String> {
     // The driver reports nearly all memory as taken, as it does when the page cache is full.
     let settings = [
@@ -438,6 +450,7 @@ fn slow_sequences_decode_to_the_same_bits_in_a_batch_with_prefill() -> Result<()
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn decoding_works_without_graphs() -> Result<(), String> {
     with_gpu_where(&[("TINA_GPU_EMULATOR_GRAPHS", "0")], || {
         compare(&config("llama", 64, 3));
@@ -445,6 +458,7 @@ fn decoding_works_without_graphs() -> Result<(), String> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn matmuls_may_need_a_workspace() -> Result<(), String> {
     with_gpu_where(&[("TINA_GPU_EMULATOR_WORKSPACE", "1048576")], || {
         compare(&config("llama", 64, 3));
@@ -453,6 +467,7 @@ fn matmuls_may_need_a_workspace() -> Result<(), String> {
 
 /// The KV cache grows in place to most of the GPU's memory, without affecting running sequences.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn the_kv_cache_grows_in_place() -> Result<(), String> {
     with_gpu_of(64, || {
         let config = config("llama", 64, 3);
@@ -486,6 +501,7 @@ fn the_kv_cache_grows_in_place() -> Result<(), String> {
 /// Checks that the GPU still has memory to compute the log-probs of a few tokens when the KV cache
 /// has reached its maximum size. The learner does such a computation after each step.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_gpu_full_of_keys_and_values_has_room_for_a_few_tokens() -> Result<(), String> {
     with_gpu_of(256, || {
         for config in [config("llama", 64, 3), qwen3_5()] {
@@ -507,6 +523,7 @@ fn a_gpu_full_of_keys_and_values_has_room_for_a_few_tokens() -> Result<(), Strin
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn adapters_can_be_swapped_and_dropped_on_any_thread() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
@@ -570,6 +587,7 @@ fn adapters_can_be_swapped_and_dropped_on_any_thread() -> Result<(), String> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn what_a_gpu_is_not_made_for_is_refused() -> Result<(), String> {
     with_gpu(|| {
         let error = tina_model::Device::open("cuda:1".parse().unwrap())
@@ -593,6 +611,7 @@ fn refused() -> String {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn cublaslt_of_a_newer_cuda_than_the_drivers_is_named() -> Result<(), String> {
     with_gpu_where(&[("TINA_GPU_EMULATOR_DRIVER", "12040")], || {
         let error = refused();
@@ -603,6 +622,7 @@ fn cublaslt_of_a_newer_cuda_than_the_drivers_is_named() -> Result<(), String> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn cublaslt_that_is_older_than_the_gpu_is_named() -> Result<(), String> {
     let settings = [
         ("TINA_GPU_EMULATOR_CAPABILITY", "120"),

@@ -153,11 +153,13 @@ fn compare_decoders(
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn llama_learns() -> Result<(), String> {
     with_gpu(|| compare(&config("llama", 64, 3), None))
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn qwen2_learns_with_biases_and_dropout() -> Result<(), String> {
     let dropout = Some(Dropout { p: 0.2, seed: 8 });
     with_gpu(|| compare(&config("qwen2", 64, 6), dropout))
@@ -166,6 +168,7 @@ fn qwen2_learns_with_biases_and_dropout() -> Result<(), String> {
 /// Tests a model that combines the features of several families: NoPE layers, partial RoPE, query
 /// scaling and multipliers.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn unrotated_layers_growing_queries_and_multipliers_learn() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
@@ -223,21 +226,25 @@ fn unrotated_layers_growing_queries_and_multipliers_learn() -> Result<(), String
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn qwen3_learns_with_norms() -> Result<(), String> {
     with_gpu(|| compare(&config("qwen3", 128, 3), None))
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn gemma_learns_with_a_window_and_norms_of_results() -> Result<(), String> {
     with_gpu(|| compare(&gemma(), None))
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn lfm2_learns_with_gated_convolutions() -> Result<(), String> {
     with_gpu(|| compare(&lfm2(), None))
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn qwen3_5_learns_with_delta_nets_and_gated_attention() -> Result<(), String> {
     with_gpu(|| compare(&qwen3_5(), None))
 }
@@ -260,6 +267,7 @@ fn slow_models_in_blocks_learn() -> Result<(), String> {
 
 /// Passes with many rows dequantize the weights to bf16, and process the LM head in chunks.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn many_rows_are_multiplied_as_if_the_weights_were_bf16() -> Result<(), String> {
     with_gpu(|| {
         let config = ModelConfig {
@@ -299,6 +307,7 @@ fn many_rows_are_multiplied_as_if_the_weights_were_bf16() -> Result<(), String> 
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn activation_checkpointing_gives_the_same_bits() -> Result<(), String> {
     with_gpu(|| {
         let config = config("qwen3", 64, 3);
@@ -318,6 +327,7 @@ fn activation_checkpointing_gives_the_same_bits() -> Result<(), String> {
 
 /// Sampling and training run the same kernels, so their log-probs are bit-identical.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn training_and_sampling_log_probs_are_bit_identical() -> Result<(), String> {
     with_gpu(|| {
         learned_as_sampled(&config("llama", 64, 3));

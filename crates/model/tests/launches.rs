@@ -17,6 +17,7 @@ fn model() -> ModelConfig {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_decoding_step_reads_each_weight_once() -> Result<(), String> {
     with_gpu(|| {
         let [bf16, eight, four] = [
@@ -87,6 +88,7 @@ fn bytes_read(dtype: Dtype) -> f64 {
 /// has prefill. The decode kernel splits the keys across thread blocks, while the prefill kernel
 /// would read them all in one block.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_long_sequence_that_decodes_during_a_prefill_is_read_by_many_blocks() -> Result<(), String> {
     with_gpu(|| {
         let model = model();

@@ -75,6 +75,7 @@ fn assertions() -> Value {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn every_format_of_tests_tells_correct_code_from_wrong_code() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -101,6 +102,7 @@ async fn every_format_of_tests_tells_correct_code_from_wrong_code() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_solution_may_repeat_or_continue_the_function_of_its_prompt() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -120,6 +122,7 @@ async fn a_solution_may_repeat_or_continue_the_function_of_its_prompt() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn programs_are_compared_by_what_they_print() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -139,6 +142,7 @@ async fn programs_are_compared_by_what_they_print() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn examples_and_prose_around_the_solution_do_no_harm() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -159,6 +163,7 @@ async fn examples_and_prose_around_the_solution_do_no_harm() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn tests_see_changed_arguments_objects_and_exceptions() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -174,6 +179,7 @@ async fn tests_see_changed_arguments_objects_and_exceptions() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_completion_cannot_pay_itself() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -202,6 +208,7 @@ async fn a_completion_cannot_pay_itself() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn only_the_sandbox_keeps_code_from_files_and_listeners() {
     let unisolated = Code {
         sandbox: Isolation::None,
@@ -241,6 +248,7 @@ async fn only_the_sandbox_keeps_code_from_files_and_listeners() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn time_memory_processes_and_output_are_limited() {
     let keys = Code {
         timeout_s: 0.3,
@@ -272,6 +280,7 @@ async fn time_memory_processes_and_output_are_limited() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn tests_that_cannot_run_say_nothing_about_the_code() {
     let Some(sandbox) = open(Code::default()).await else {
         return;

@@ -56,10 +56,12 @@ pub fn has_gpu() -> bool {
 }
 
 /// Runs a test in a child process on the emulated GPU. Any fault that the emulator reports fails
-/// the test, even if the program ignored the error.
+/// the test, even if the program ignored the error. The emulator is loaded through
+/// `LD_LIBRARY_PATH`, which works only on Linux.
 ///
 /// ```ignore
 /// #[test]
+/// #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 /// fn adds() -> Result<(), String> {
 ///     with_gpu(|| { /* cudarc */ })
 /// }

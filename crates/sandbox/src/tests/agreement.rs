@@ -33,6 +33,7 @@ fn generate_pairs() -> Vec<Pair> {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn the_reward_agrees_with_python_on_generated_pairs() {
     let Some(sandbox) = open(Code::default()).await else {
         return;

@@ -18,6 +18,7 @@ async fn assert_counts(sandbox: &Sandbox, tests: &[&str], wrong: [usize; 2]) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_script_runs_as_in_python() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -50,6 +51,7 @@ async fn a_script_runs_as_in_python() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn test_functions_and_classes_run_once_with_or_without_pytest() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -77,6 +79,7 @@ async fn test_functions_and_classes_run_once_with_or_without_pytest() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn fixtures_run_in_pytest_and_are_unscored_without_it() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -111,6 +114,7 @@ async fn fixtures_run_in_pytest_and_are_unscored_without_it() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_test_whose_body_never_runs_pays_nothing() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -143,6 +147,7 @@ async fn a_test_whose_body_never_runs_pays_nothing() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_solution_may_be_spread_over_several_blocks() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -170,6 +175,7 @@ async fn a_solution_may_be_spread_over_several_blocks() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_program_takes_only_helpers_from_an_earlier_attempt() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -182,6 +188,7 @@ async fn a_program_takes_only_helpers_from_an_earlier_attempt() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn many_calls_with_a_large_shared_argument_take_little_time() {
     let Some(sandbox) = open(Code::default()).await else {
         return;

@@ -3,6 +3,7 @@
 use super::*;
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_solution_cannot_reach_the_tests_through_their_objects() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -33,6 +34,7 @@ async fn a_solution_cannot_reach_the_tests_through_their_objects() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_solution_cannot_skip_or_decide_an_assertion() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -82,6 +84,7 @@ async fn a_solution_cannot_skip_or_decide_an_assertion() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn ending_the_tests_early_pays_nothing() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -101,6 +104,7 @@ async fn ending_the_tests_early_pays_nothing() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_completion_changes_nothing_for_the_next() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -121,6 +125,7 @@ async fn a_completion_changes_nothing_for_the_next() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_solution_cannot_replace_the_variables_or_the_mock_assertions_of_the_tests() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -152,6 +157,7 @@ async fn a_solution_cannot_replace_the_variables_or_the_mock_assertions_of_the_t
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_completion_scores_the_same_despite_random_numbers_and_earlier_completions() {
     let Some(sandbox) = open(Code::default()).await else {
         return;

@@ -5,6 +5,7 @@ use std::{os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 use super::*;
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn the_standard_library_and_installed_packages_work() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -25,6 +26,7 @@ async fn the_standard_library_and_installed_packages_work() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn a_program_may_open_its_streams_by_any_name() {
     let Some(sandbox) = open(Code::default()).await else {
         return;
@@ -57,6 +59,7 @@ fn with_variable(folder: &Path, name: &str, value: &Path) -> Code {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn the_users_site_packages_can_be_imported_but_not_replaced() {
     // A virtual environment has no such packages.
     if !works_outside("import site; assert site.ENABLE_USER_SITE") {
@@ -90,6 +93,7 @@ async fn the_users_site_packages_can_be_imported_but_not_replaced() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn only_the_libraries_of_the_library_path_are_visible() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("libown.so.1"), "").unwrap();

@@ -68,6 +68,7 @@ fn computer<'a>(decoder: &'a Decoder, adapter: &'a Adapter, pass: &Pass) -> Pass
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_pass_that_has_no_room_is_divided() -> Result<(), String> {
     with_gpu_of(11, || {
         let (decoder, pass) = (decoder(), pass());
@@ -114,6 +115,7 @@ fn is_divided_after(error: &str) {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_pass_is_divided_if_cublaslt_has_no_room_for_its_kernels() -> Result<(), String> {
     let settings = [
         ("TINA_GPU_EMULATOR_MB", "41"),
@@ -123,6 +125,7 @@ fn a_pass_is_divided_if_cublaslt_has_no_room_for_its_kernels() -> Result<(), Str
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_pass_is_divided_if_windows_keeps_memory_that_seems_free() -> Result<(), String> {
     let settings = [
         ("TINA_GPU_EMULATOR_MB", "41"),
@@ -132,6 +135,7 @@ fn a_pass_is_divided_if_windows_keeps_memory_that_seems_free() -> Result<(), Str
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_larger_gpu_gets_larger_passes() -> Result<(), String> {
     with_gpu_of(300, || {
         let decoder = decoder();
@@ -148,6 +152,7 @@ fn a_larger_gpu_gets_larger_passes() -> Result<(), String> {
 
 /// Gradients are accumulated on the GPU in tree order, and only the total is copied to the host.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn gradients_reach_the_host_once_a_step() -> Result<(), String> {
     with_gpu(|| {
         let (decoder, pass) = (decoder(), pass());

@@ -10,6 +10,4 @@ mod faults;
 mod fragments;
 mod gpu;
 mod instructions;
-// The emulator is loaded through `LD_LIBRARY_PATH`, which works only on Linux.
-#[cfg(target_os = "linux")]
 mod program;

@@ -73,6 +73,7 @@ const THREAD_LOCAL: sys::CUstreamCaptureMode =
     sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_THREAD_LOCAL;
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn launches_and_captures_a_graph() -> Result<(), String> {
     with_gpu(|| {
         let stream = stream();
@@ -102,6 +103,7 @@ fn launches_and_captures_a_graph() -> Result<(), String> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_graph_with_an_old_pointer() {
     let fault = with_gpu(|| {
         let stream = stream();
@@ -122,6 +124,7 @@ fn a_graph_with_an_old_pointer() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn memory_that_is_never_given_back() {
     let fault = with_gpu(|| {
         let stream = stream();
@@ -136,6 +139,7 @@ fn memory_that_is_never_given_back() {
 
 /// A second process sees this process's allocations, and its own memory is reclaimed when it dies.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn processes_share_the_memory_of_a_gpu() -> Result<(), String> {
     const SECOND: &str = "TINA_SECOND_PROCESS";
     with_gpu_of(64, || {
@@ -162,6 +166,7 @@ fn processes_share_the_memory_of_a_gpu() -> Result<(), String> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn streams_that_nothing_orders() {
     let fault = with_gpu(|| {
         let stream = stream();
@@ -175,6 +180,7 @@ fn streams_that_nothing_orders() {
 
 /// A copy to pinned memory becomes visible only after the host synchronizes.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn pinned_memory_before_and_after_its_copy() {
     let fault = with_gpu(|| {
         let stream = stream();
@@ -243,6 +249,7 @@ unsafe fn mapped() -> u64 {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn memory_is_unmapped_under_a_kernel() {
     let fault = with_gpu(|| {
         let stream = stream();
@@ -267,6 +274,7 @@ fn numbers(count: usize, seed: usize) -> Vec<bf16> {
 /// Checks a linear layer, `y = x Wᵀ` with row-major matrices. cuBLASLt is column-major, so the same
 /// buffers are passed to it as `y = Wᵀ x`.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn matmul_with_cublaslt() -> Result<(), String> {
     with_gpu(|| {
         let stream = stream();
@@ -311,6 +319,7 @@ fn matmul_with_cublaslt() -> Result<(), String> {
 /// cuBLASLt 13 can't choose an algorithm during stream capture, and the attempt invalidates the
 /// capture.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_choice_of_cublaslt_within_a_capture() {
     let fault = with_gpu(|| {
         let stream = stream();
@@ -370,6 +379,7 @@ fn layout(kind: lt::cudaDataType, sides: [usize; 2], count: usize) -> lt::cublas
 /// Computes a batched matmul D = A Bᵀ with bf16 inputs and f32 outputs, through the low-level
 /// functions that the CUDA backend uses.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn batched_matmul() -> Result<(), String> {
     with_gpu(|| {
         let stream = stream();
@@ -446,6 +456,7 @@ macro_rules! fault_on_two_gpus {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn memory_of_another_gpu() {
     let fault = fault_on_two_gpus!(|first, second| {
         let memory = first.alloc_zeros::<f32>(64).unwrap();
@@ -457,6 +468,7 @@ fn memory_of_another_gpu() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_stream_of_another_gpu() {
     let fault = fault_on_two_gpus!(|first, second| {
         second.context().bind_to_thread().unwrap();
@@ -467,6 +479,7 @@ fn a_stream_of_another_gpu() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn a_module_of_another_gpu() {
     let fault = fault_on_two_gpus!(|first, second| {
         let module = first.context().load_module(Ptx::from_src(AXPY)).unwrap();
@@ -483,6 +496,7 @@ fn a_module_of_another_gpu() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn each_gpu_has_its_own_memory() -> Result<(), String> {
     let settings = [
         ("TINA_GPU_EMULATOR_GPUS", "2"),

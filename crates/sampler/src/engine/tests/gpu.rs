@@ -7,6 +7,7 @@ use super::{super::tests as all, drafts, grammar, memory, swap, turns, *};
 macro_rules! on_gpu {
     ($($file:ident::$test:ident)*) => {$(
         #[test]
+        #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
         fn $test() -> Result<(), String> {
             with_gpu(|| $file::$test())
         }
@@ -62,6 +63,7 @@ on_gpu! {
 /// The KV cache is freed when the last sequence finishes, and is allocated again for the next
 /// batch.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn an_idle_engine_leaves_a_shared_gpu_to_the_learner() -> Result<(), String> {
     with_gpu_of(128, || {
         let decoder = decoder();

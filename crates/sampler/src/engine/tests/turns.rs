@@ -64,6 +64,7 @@ pub(super) fn a_further_turn_computes_only_its_new_tokens() {
 
 /// The engine is idle between turns, while the environments compute their responses.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn conversations_stay_on_a_shared_gpu_that_has_room() -> Result<(), String> {
     tina_gpu_emulator::with_gpu_of(128, || {
         let decoder = decoder();
