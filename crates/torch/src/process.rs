@@ -18,13 +18,16 @@ use serde_json::{Value, json};
 use crate::{Error, installed};
 
 /// Each module imports only earlier ones.
-const MODULES: [(&str, &str); 12] = [
+const MODULES: [(&str, &str); 15] = [
     ("devices", include_str!("runner/devices.py")),
     ("loading", crate::DESCRIPTION_SOURCE),
     ("adapters", include_str!("runner/adapters.py")),
     ("policy", include_str!("runner/policy.py")),
     ("distribution", include_str!("runner/distribution.py")),
     ("batch", include_str!("runner/batch.py")),
+    ("static_step", include_str!("runner/static_step.py")),
+    ("graphs", include_str!("runner/graphs.py")),
+    ("static_cache", include_str!("runner/static_cache.py")),
     ("sampling", include_str!("runner/sampling.py")),
     ("training", include_str!("runner/training.py")),
     ("probe", include_str!("runner/probe.py")),

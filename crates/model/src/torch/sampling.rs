@@ -1,6 +1,6 @@
 //! Prefill and decoding in the child process.
 //!
-//! transformers owns the keys and values, so the pages here only count their memory. To the KV cache,
+//! The process owns the keys and values, so the pages here only count their memory. To the KV cache,
 //! a whole sequence looks like a recurrent state: it can be copied and continued, but not cut.
 
 use std::{ops::Range, sync::Arc};
@@ -18,7 +18,8 @@ use crate::{
     kv::{KvCache, PassStates},
 };
 
-/// Padding, and the copy that is made when batches are merged, take about as much memory again.
+/// Padding takes up to as much memory again. `static_cache.py` splits a batch that would need more.
+/// Without a preallocated cache, this also covers the copy that is made when batches are merged.
 const KV_OVERHEAD: usize = 2;
 
 #[derive(Debug)]
@@ -141,6 +142,8 @@ impl TorchModel {
         let reply = self
             .process
             .call("advance", &arguments, bytemuck::cast_slice(&masks))?;
+        self.log_sampling_warnings();
+
         let slots = match &pass.sampling_params {
             Some(params) => Some(sampled(reply, params.len())?),
             None => {
@@ -153,6 +156,15 @@ impl TorchModel {
             prompts: pass.ended().map(last_logits).collect(),
             slots,
         })
+    }
+
+    /// Some fallbacks happen long after loading, such as when the decoding step fails to compile.
+    fn log_sampling_warnings(&self) {
+        let reply = self.process.call("take_sampling_warnings", &json!({}), &[]);
+        let warnings: Vec<String> = reply.and_then(Reply::parse).unwrap_or_default();
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
     }
 
     pub(super) fn sample_first(&self, rows: &[(&DeviceData, SampleSpec)]) -> Result<Vec<Sampled>> {

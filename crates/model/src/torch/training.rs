@@ -5,7 +5,7 @@ use std::any::Any;
 use candle_core::Tensor;
 use serde_json::{Value, json};
 use tina_model_files::{LoraConfig, ModelConfig, Result, tensors::cpu_tensor};
-use tina_torch::Handle;
+use tina_torch::{Handle, Reply};
 
 use super::TorchModel;
 use crate::{
@@ -141,15 +141,22 @@ impl TorchModel {
         Ok(())
     }
 
-    /// The activations of the base model were measured when it was loaded. PEFT adds a copy in f32 of
-    /// each adapted layer's input, and another one with dropout.
+    /// Returns what unfused attention saves for each query and key, in all layers. It is 0 for a
+    /// fused kernel. If the process has ended, the pass itself reports that.
+    fn saved_score_bytes(&self) -> usize {
+        let reply = self.process.call("score_bytes", &json!({}), &[]);
+        reply.and_then(Reply::parse).unwrap_or_default()
+    }
+
+    /// The activations of the base model were measured when it was loaded. LoRA adds each adapted
+    /// layer's input, and a mask of that size with dropout.
     pub(super) fn estimate_memory(
         &self,
         config: &ModelConfig,
         lora: Option<&LoraConfig>,
         shape: &PassShape,
     ) -> PassMemory {
-        let lora_floats = lora.map_or(0, |lora| {
+        let lora_values = lora.map_or(0, |lora| {
             let copies = if lora.dropout > 0.0 { 2 } else { 1 };
             let targets = lora.targets(config).unwrap_or_default();
             targets
@@ -159,16 +166,19 @@ impl TorchModel {
         });
         let layers = config.layers.max(1);
         let input = shape.rows * config.hidden_size * self.value_bytes();
-        let layer =
-            input + shape.rows * (self.loaded.activation_bytes + lora_floats * F32) / layers;
-        // With a mask, some of PyTorch's kernels store the attention scores of all heads.
+        let token_bytes = self.loaded.activation_bytes + lora_values * self.value_bytes();
+        let activations = input + shape.rows * token_bytes / layers;
+
+        // With a mask, some of PyTorch's kernels store the attention scores of all heads. If they
+        // also save them for the backward pass, each layer that is kept has its own.
         let scores = config.heads * shape.seen * F32;
+        let saved_scores = shape.seen * self.saved_score_bytes() / layers;
         PassMemory {
             weights: self.loaded.weight_bytes,
             layers,
-            layer,
+            layer: activations + saved_scores,
             input,
-            working: layer + scores,
+            working: activations + scores.saturating_sub(saved_scores),
             vocabulary: LOGITS_COPIES * MAX_LOGITS.min(shape.targets * self.vocab_size) * F32,
         }
     }

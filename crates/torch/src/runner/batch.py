@@ -6,15 +6,12 @@ from typing import Any
 
 import torch
 
+from . import devices
 from .policy import Policy
 
 # The kinds of cache layers whose contents this module knows well enough to merge them.
-MERGEABLE_LAYERS = {
-    "DynamicLayer",
-    "DynamicSlidingWindowLayer",
-    "LinearAttentionLayer",
-    "LinearAttentionAndFullAttentionLayer",
-}
+ATTENTION_LAYERS = {"DynamicLayer", "DynamicSlidingWindowLayer"}
+MERGEABLE_LAYERS = {*ATTENTION_LAYERS, "DummyLayer", "LinearAttentionLayer", "LinearAttentionAndFullAttentionLayer"}
 STATES = ("conv_states", "recurrent_states")
 
 
@@ -36,10 +33,11 @@ class Batch:
         self.cache = output.cache if use_cache else None
         return output.last_logits
 
-    def decode(self, policy: Policy, tokens: list[int]) -> torch.Tensor:
-        self.lengths = [length + 1 for length in self.lengths]
-        self.width += 1
-        return self.run(policy, [[token] for token in tokens])
+    def extend(self, policy: Policy, tokens: list[list[int]]) -> torch.Tensor:
+        """Appends the same number of tokens to each row."""
+        self.lengths = [length + len(tokens[0]) for length in self.lengths]
+        self.width += len(tokens[0])
+        return self.run(policy, tokens)
 
     def select(self, policy: Policy, rows: list[int], ids: list[int]) -> "Batch":
         """Returns these rows under new ids. The result takes over the cache."""
@@ -49,6 +47,76 @@ class Batch:
 
     def copy(self) -> "Batch":
         return copy.deepcopy(self)
+
+
+@dataclass
+class Joining:
+    """Sequences that start to decode from one row of a prefilled batch."""
+
+    ids: list[int]
+    batch: Batch
+    row: int
+
+
+class DynamicBatches:
+    """The running sequences of an engine, for a model that can't use a preallocated cache."""
+
+    def __init__(self, policy: Policy, merges: bool) -> None:
+        self.policy, self.merges = policy, merges
+        self.batches: list[Batch] = []
+
+    @property
+    def ids(self) -> list[int]:
+        return [one for batch in self.batches for one in batch.ids]
+
+    def decode(self, tokens: dict[int, int], joining: list[Joining]) -> list[tuple[list[int], torch.Tensor]]:
+        """Appends a token to each sequence, and forgets those that get none. Returns each batch's ids and logits."""
+        batches = []
+        for batch in self.batches:
+            if rows := [row for row, one in enumerate(batch.ids) if one in tokens]:
+                batches.append(batch.select(self.policy, rows, [batch.ids[row] for row in rows]))
+
+        by_batch: dict[int, list[Joining]] = {}
+        for source in joining:
+            by_batch.setdefault(id(source.batch), []).append(source)
+        for sources in by_batch.values():
+            rows = [source.row for source in sources for _ in source.ids]
+            ids = [one for source in sources for one in source.ids]
+            batches.append(sources[0].batch.copy().select(self.policy, rows, ids))
+
+        self.batches = [merge(batches)] if batches and self.merges else batches
+        return [(batch.ids, batch.extend(self.policy, [[tokens[one]] for one in batch.ids])) for batch in self.batches]
+
+
+def takes_chunks(policy: Policy) -> bool:
+    """Returns whether the cache continues with several tokens. Some recurrent layers then forget their state."""
+    text = [5, 9, 12, 7, 14, 6]
+
+    def last_logits(*chunks: list[int]) -> torch.Tensor:
+        batch = Batch([0], [0], 0)
+        return [batch.extend(policy, [chunk]) for chunk in chunks][-1].float()
+
+    whole = last_logits(text)
+    # Decoding is known to work, so its error shows how much rounding explains.
+    rounding = (last_logits(text[:4], text[4:5], text[5:]) - whole).norm() + 1e-6 * whole.norm()
+    try:
+        return bool((last_logits(text[:4], text[4:]) - whole).norm() <= 4 * rounding)
+    except Exception as error:
+        if devices.is_out_of_memory(error):
+            raise
+        return False
+
+
+def stored_layers(cache: Any) -> list[Any]:
+    """Leaves out the placeholders of a model's last layers, if these reuse the keys and values of earlier ones."""
+    layers = list(cache.layers)
+    while layers and type(layers[-1]).__name__ == "DummyLayer":
+        layers.pop()
+    return layers
+
+
+def has_only_attention(cache: Any) -> bool:
+    return is_mergeable(cache) and {type(layer).__name__ for layer in stored_layers(cache)} <= ATTENTION_LAYERS
 
 
 def is_mergeable(cache: Any) -> bool:

@@ -11,10 +11,11 @@ import torch
 
 from . import devices, loading, progress
 from .distribution import Distribution, unpack_masks
+from .graphs import default_acceleration
 from .policy import Policy
 from .probe import Abilities, probe
 from .sampling import Continuation, Sampler
-from .training import Pass, Rows, Segment, Targets
+from .training import Pass, Rows, Segment, Targets, saved_score_bytes
 
 
 class Calls:
@@ -40,7 +41,9 @@ class Calls:
         return values.to(self.policy.device)
 
     def _masks(self, rows: int) -> torch.Tensor | None:
-        return self._payload(torch.int32).view(rows, -1) if self.payload else None
+        if not self.payload:
+            return None
+        return self.policy.upload(torch.frombuffer(self.payload, dtype=torch.int32)).view(rows, -1)
 
     def list_devices(self) -> list[list[str]]:
         return [[name, devices.model_name(torch.device(name))] for name in devices.available()]
@@ -57,12 +60,16 @@ class Calls:
         dtype = devices.choose_dtype(opened, dtype)
         self.policy = Policy(loading.load_model(folder, opened, dtype), opened)
         self.abilities = probe(self.policy)
+        self.policy.score_bytes = saved_score_bytes(self.policy, self.abilities.max_packed)
         progress.watch(self.policy, self.report_progress)
-        self.sampler = Sampler(self.policy, self.abilities.batching)
+        acceleration = default_acceleration(opened, self.report_progress)
+        self.sampler = Sampler(self.policy, self.abilities.batching, acceleration)
+        self.sampler.try_acceleration()
         return {
             "dtype": dtype,
             "batching": self.abilities.batching.value,
             "can_pack": self.abilities.max_packed > 0,
+            "warnings": self.abilities.warnings + self.take_sampling_warnings(),
             "activation_bytes": self.abilities.activation_bytes,
             "weight_bytes": sum(weight.nbytes for weight in self.policy.model.parameters()),
             "memory": self.memory(),
@@ -71,7 +78,16 @@ class Calls:
     def memory(self) -> dict[str, int] | None:
         return devices.memory(self.policy.device)
 
+    def score_bytes(self) -> int:
+        return self.policy.score_bytes
+
+    def take_sampling_warnings(self) -> list[str]:
+        taken = list(self.sampler.warnings)
+        self.sampler.warnings.clear()
+        return taken
+
     def add_adapter(self, id: int, targets: list[dict[str, Any]], rank: int, scale: float) -> None:
+        self.sampler.weights_may_move()
         self.objects[id] = self.policy.adapters.add(targets, rank, scale, self._payload(torch.float32))
 
     @torch.no_grad()
@@ -94,7 +110,7 @@ class Calls:
     def _sample(self, logits: torch.Tensor, sampling: list[Any]) -> torch.Tensor:
         """`sampling` has a distribution and a random number for each row."""
         masks = self._masks(len(sampling))
-        uniforms = torch.tensor([uniform for _, uniform in sampling], dtype=torch.float32, device=logits.device)
+        uniforms = self.policy.tensor([uniform for _, uniform in sampling], torch.float32)
         rows_of: dict[Distribution, list[int]] = {}
         for row, (distribution, _) in enumerate(sampling):
             rows_of.setdefault(Distribution(**distribution), []).append(row)

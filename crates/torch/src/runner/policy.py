@@ -27,21 +27,40 @@ class Output:
     cache: Any
 
 
+def query_size(model: Any) -> int:
+    """Returns the size of a token's queries in all heads of a layer."""
+    config = model.config.get_text_config(decoder=True).to_dict()
+    heads, head_dim = config.get("num_attention_heads"), config.get("head_dim")
+    if isinstance(heads, int) and isinstance(head_dim, int):
+        return heads * head_dim
+    return int(model.get_output_embeddings().weight.shape[1])
+
+
 class Policy:
     def __init__(self, model: Any, device: torch.device) -> None:
         self.model = model.eval().requires_grad_(False)
         self.device = device
         self.head = model.get_output_embeddings()
         self.layers = list(decoder_layers(model).values())
+        self.layer_weights = sum(weight.numel() for layer in self.layers for weight in layer.parameters())
+        self.query_size = query_size(model)
         self.adapters = Adapters(model)
         arguments = inspect.signature(model.forward).parameters
         self.takes_positions = "position_ids" in arguments
         self.cache_argument = next((name for name in CACHE_ARGUMENTS if name in arguments), CACHE_ARGUMENTS[-1])
         # Whether the model scales or caps what its head returns. The probe finds out.
         self.transforms_logits = True
+        # What attention saves for the backward pass, for each query and key in all layers. It is 0 if it is fused.
+        self.score_bytes = 0
 
-    def tensor(self, values: Any) -> torch.Tensor:
-        return torch.tensor(values, dtype=torch.long, device=self.device)
+    def tensor(self, values: Any, dtype: torch.dtype = torch.long) -> torch.Tensor:
+        return self.upload(torch.tensor(values, dtype=dtype))
+
+    def upload(self, values: torch.Tensor) -> torch.Tensor:
+        """Doesn't wait for the device, except on MPS, which could read the source after it was freed."""
+        if self.device.type == "cuda":
+            values = values.pin_memory()
+        return values.to(self.device, non_blocking=self.device.type != "mps")
 
     def run(
         self,

@@ -11,8 +11,8 @@ from .policy import Policy
 
 # A chunk of logits has at most this many values.
 MAX_LOGITS = 1 << 24
-# Attention over packed rows is dense, so packing pays only if padded texts would have this many times the tokens.
-MIN_PACKING_GAIN = 1.3
+# This much padding of a text costs less than another pass of the model.
+FREE_PADDING = 64
 
 
 @dataclass
@@ -53,14 +53,91 @@ def packed_hidden(policy: Policy, rows: Rows) -> torch.Tensor:
     return policy.run(policy.tensor([rows.tokens]), policy.tensor([rows.positions]), mask[None, None]).hidden[0]
 
 
+def padded_batches(rows: Rows) -> list[list[list[int]]]:
+    """Groups the texts by length. The first text of a batch is its longest."""
+    batches: list[list[list[int]]] = []
+    for text in sorted(rows.texts(), key=len, reverse=True):
+        width = len(batches[-1][0]) if batches else 0
+        if batches and width - len(text) <= max(FREE_PADDING, width // 4):
+            batches[-1].append(text)
+        else:
+            batches.append([text])
+    return batches
+
+
 def padded_hidden(policy: Policy, rows: Rows) -> torch.Tensor:
     """Computes each text by itself. Padding on the right can't affect a causal model, so it needs no mask."""
-    texts = rows.texts()
-    width = max(map(len, texts))
-    tokens = [[rows.tokens[row] for row in text] + [0] * (width - len(text)) for text in texts]
-    places = {row: index * width + position for index, text in enumerate(texts) for position, row in enumerate(text)}
-    hidden = policy.run(policy.tensor(tokens)).hidden.flatten(0, 1)
-    return hidden.index_select(0, policy.tensor([places[row] for row in range(len(rows.tokens))]))
+    outputs = []
+    places: dict[int, int] = {}
+    start = 0
+    for texts in padded_batches(rows):
+        width = len(texts[0])
+        tokens = [[rows.tokens[row] for row in text] + [0] * (width - len(text)) for text in texts]
+        outputs.append(policy.run(policy.tensor(tokens)).hidden.flatten(0, 1))
+        for text in texts:
+            places.update({row: start + position for position, row in enumerate(text)})
+            start += width
+    return torch.cat(outputs).index_select(0, policy.tensor([places[row] for row in range(len(rows.tokens))]))
+
+
+@dataclass
+class Work:
+    """What a pass computes, padding included."""
+
+    tokens: int
+    # The size of a head's attention matrices.
+    pairs: int
+
+    @classmethod
+    def packed(cls, rows: Rows) -> "Work":
+        return cls(len(rows.tokens), len(rows.tokens) ** 2)
+
+    @classmethod
+    def padded(cls, rows: Rows) -> "Work":
+        widths = [len(texts[0]) for texts in padded_batches(rows) for _ in texts]
+        return cls(sum(widths), sum(width**2 for width in widths))
+
+    @classmethod
+    def planned(cls, rows: Rows) -> "Work":
+        """Returns the shape for which Rust has planned the memory (`PassShape`)."""
+        return cls(len(rows.tokens), sum(segment.length * len(segment.text_rows()) for segment in rows.segments))
+
+
+def is_packing_cheaper(policy: Policy, rows: Rows) -> bool:
+    """Compares the FLOPs of both passes: 4 for a token and a frozen weight, and 14 for a pair and a query's value."""
+    token_flops = 4 * policy.layer_weights
+    pair_flops = 14 * policy.query_size * len(policy.layers)
+    packed, padded = Work.packed(rows), Work.padded(rows)
+    # A fused kernel skips the upper half of a causal matrix, but no part of a matrix with a mask.
+    padded_pairs = padded.pairs if policy.score_bytes else padded.pairs // 2
+    packed_flops = packed.tokens * token_flops + packed.pairs * pair_flops
+    return packed_flops < padded.tokens * token_flops + padded_pairs * pair_flops
+
+
+def saved_score_bytes(policy: Policy, max_packed: int) -> int:
+    """Measures `Policy.score_bytes`. PyTorch chooses a kernel by the device, the type, the heads and the mask."""
+    # The length is a prime, so that no other dimension of a model equals it.
+    length = 13
+    rows = Rows([5] * length, list(range(length)), [Segment(0, length, [])])
+    saved: dict[int, torch.UntypedStorage] = {}
+
+    def count(tensor: torch.Tensor) -> torch.Tensor:
+        # A mask has the same shape, but no gradient.
+        if tensor.shape[-2:] == (length, length) and tensor.requires_grad:
+            saved[id(tensor.untyped_storage())] = tensor.untyped_storage()
+        return tensor.detach()
+
+    largest = 0
+    for hidden in [padded_hidden, packed_hidden] if max_packed >= length else [padded_hidden]:
+        saved.clear()
+        with (
+            torch.enable_grad(),
+            policy.model.get_input_embeddings().register_forward_hook(lambda _, __, out: out.requires_grad_().clone()),
+            torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor),
+        ):
+            hidden(policy, rows)
+        largest = max(largest, sum(storage.nbytes() for storage in saved.values()))
+    return largest // length**2
 
 
 @dataclass
@@ -86,13 +163,16 @@ class Pass:
     ) -> None:
         self.policy, self.adapter, self.dropout = policy, adapter, dropout
         self.targets: Targets | None = None
-        texts, count = rows.texts(), len(rows.tokens)
-        padded_count = len(texts) * max(map(len, texts))
-        is_packed = count <= max_packed and padded_count > MIN_PACKING_GAIN * count
-        layers = len(policy.layers) if saved_layers is None else saved_layers
-        if saved_layers is not None and not is_packed:
-            # The budget for activations was made for packed rows.
-            layers = round(layers * count / padded_count)
+        is_packed = len(rows.tokens) <= max_packed and is_packing_cheaper(policy, rows)
+
+        layers = len(policy.layers)
+        if saved_layers is not None:
+            # Fewer layers are kept if each takes more memory than planned.
+            planned = Work.planned(rows)
+            work = Work.packed(rows) if is_packed else Work.padded(rows)
+            growth = max(work.tokens / planned.tokens, work.pairs / planned.pairs if policy.score_bytes else 1)
+            layers = round(saved_layers / growth)
+
         policy.adapters.activate(adapter, dropout)
         with torch.set_grad_enabled(saved_layers is not None), policy.checkpointing(layers):
             self.hidden = packed_hidden(policy, rows) if is_packed else padded_hidden(policy, rows)
