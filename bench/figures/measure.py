@@ -42,6 +42,7 @@ import sft_runs
 import speculation
 import tasks
 import throughput
+import torch_decoding
 import torch_race
 import trl_race
 import trl_replay
@@ -62,6 +63,7 @@ TABLES = {
     "linear_classifier": Table("docs/results.md", baselines.measure_linear_classifier, baselines.INTENT_DATASETS),
     "large_input": Table("docs/limits.md", large_input.measure),
     "coordinator": Table("docs/performance.md", throughput.measure_coordinator),
+    "torch_decoding": Table("docs/pytorch.md", torch_decoding.measure),
     "throughput": Table("docs/performance.md", throughput.measure),
     "speculation": Table("docs/performance.md", speculation.measure, (speculation.DATASET,)),
     "speculation_llama": Table("docs/performance.md", speculation.measure_against_llama, (speculation.DATASET,)),
@@ -137,7 +139,16 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
     if {"throughput", "speculation_llama"} & set(names) and not shutil.which(options.llama):
         found.append(f"{options.llama} is missing; --llama names it")
-    need_python = {"trl_race", "trl_race_sft", "torch_race", "tasks", "linear_classifier", "gym_tasks", "code_reward"}
+    need_python = {
+        "trl_race",
+        "trl_race_sft",
+        "torch_race",
+        "tasks",
+        "linear_classifier",
+        "gym_tasks",
+        "code_reward",
+        "torch_decoding",
+    }
     if need_python & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
     for name in filter(TABLES.__contains__, names):
