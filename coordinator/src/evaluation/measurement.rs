@@ -411,6 +411,10 @@ fn config(
 
     let mut table: Table = config.to_toml().parse().unwrap_or_default();
     table.retain(|section, _| ["model", "sampling", "reward", "eval"].contains(&section));
+    // Devices aren't part of the name, and earlier releases' runs must still find their results.
+    if let Some(model) = table.get_mut("model").and_then(|one| one.as_table_mut()) {
+        model.remove("backend");
+    }
     if let Some(adapter) = adapter {
         table.insert("adapter".to_owned(), adapter.fingerprint().into());
     }

@@ -63,8 +63,13 @@ impl Repository {
             return Ok(false);
         }
 
-        let client = self.client.without_retries();
-        let found = match client.find(&self.commit, name) {
+        let mut client = self.client.without_retries();
+        let mut response = client.find(&self.commit, name);
+        if let Some(anonymous) = crate::without_rejected_token(&client, &response) {
+            client = anonymous;
+            response = client.find(&self.commit, name);
+        }
+        let found = match response {
             Ok(found) => found,
             Err(HubError::NoFile { .. }) => return Ok(false),
             Err(error) => return Err(self.explain(&error)),

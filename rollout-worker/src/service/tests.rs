@@ -38,6 +38,7 @@ use crate::testing;
 /// NCCL must load when only its runtime library is installed, as on a machine without development
 /// packages.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn files_go_from_gpu_to_gpu() -> Result<(), String> {
     with_gpu_where(&[(INTERFACE_VARIABLE, "lo")], || {
         let runtime = tokio::runtime::Runtime::new().unwrap();
