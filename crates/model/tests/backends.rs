@@ -16,6 +16,8 @@ const TORCH: DeviceName = DeviceName::Torch(Hardware::Cpu);
 /// The largest relative errors that rounding explains.
 const F32_ROUNDING: f32 = 1e-4;
 const BF16_ROUNDING: f32 = 0.05;
+/// With B within this bound, LoRA's output is about a quarter of the spacing of bf16.
+const SMALL_UPDATE: f32 = 1e-3;
 const TRUNCATED: Distribution = Distribution {
     temperature: 0.8,
     top_p: 0.9,
@@ -317,13 +319,56 @@ impl Case<'_> {
     }
 }
 
+/// Returns how an adapter changes the logits of prefill and of decoding, for this many texts.
+fn effect(decoder: &Decoder, adapter: &Adapter, texts: usize) -> Vec<f32> {
+    let prompts: Vec<Vec<u32>> = (0..texts).map(|seed| tokens(2, seed)).collect();
+    let prompts: Vec<&[u32]> = prompts.iter().map(Vec::as_slice).collect();
+    let step: Vec<(usize, u32)> = tokens(texts, 0).into_iter().enumerate().collect();
+
+    let [with, without] = [Some(adapter), None].map(|adapter| {
+        let mut cache = decoder.new_cache(2 * texts, 16).unwrap();
+        let prefilled = decoder.prefill(&mut cache, &prompts, adapter).unwrap();
+        for (slot, (prompt, _)) in prefilled.iter().enumerate() {
+            cache.attach(slot, prompt).unwrap();
+        }
+
+        let mut logits = Vec::new();
+        decoder
+            .decode(&mut cache, &step, adapter, &mut logits)
+            .unwrap();
+        logits.extend(prefilled.into_iter().flat_map(|(_, logits)| logits));
+        logits
+    });
+    with.iter().zip(without).map(|(a, b)| a - b).collect()
+}
+
+/// A backend that adds LoRA's output to one that is already rounded loses much of a young adapter.
+/// What is kept is the regression slope of the effect against that in f32. More texts average out
+/// more of the rounding noise.
+fn assert_keeps_small_update(decoder: &Decoder, weights: &dyn Weights, dtype: Dtype, texts: usize) {
+    let config = decoder.config();
+    let adapter = Adapter::random(4, config, 3).unwrap();
+    let adapter = adapter.with_random_update(SMALL_UPDATE, 3).unwrap();
+    let reference = load(DeviceName::Cpu, config, weights, Dtype::F32);
+
+    let expected = effect(&reference, &adapter, texts);
+    let found = effect(decoder, &adapter, texts);
+    let dot = |a: &[f32], b: &[f32]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f32>();
+    let kept = dot(&found, &expected) / dot(&expected, &expected);
+    assert!(
+        (0.9..=1.1).contains(&kept),
+        "{} keeps {kept} of a small update",
+        dtype.as_str()
+    );
+}
+
 fn compare_with_cpu(
     name: &str,
     device: DeviceName,
     config: &ModelConfig,
     weights: &dyn Weights,
     dtype: Dtype,
-) {
+) -> Decoder {
     let case = Case {
         name,
         decoder: load(device, config, weights, dtype),
@@ -335,22 +380,30 @@ fn compare_with_cpu(
         },
     };
     case.run_suite(&load(DeviceName::Cpu, config, weights, Dtype::F32));
+    case.decoder
 }
 
 fn compare_random_model(device: DeviceName, dtype: Dtype) {
     let config = crate::gpu::config("llama", 64, 3);
-    compare_with_cpu(
-        "llama",
-        device,
-        &config,
-        &MapWeights::random(&config, 1).unwrap(),
-        dtype,
-    );
+    let weights = MapWeights::random(&config, 1).unwrap();
+    let decoder = compare_with_cpu("llama", device, &config, &weights, dtype);
+    assert_keeps_small_update(&decoder, &weights, dtype, 48);
 }
 
 #[test]
 fn the_cpu_backend_passes_the_suite() {
     compare_random_model(DeviceName::Cpu, Dtype::F32);
+}
+
+#[test]
+fn the_cpu_backend_keeps_a_small_update_in_each_smaller_type() {
+    let config = crate::gpu::config("llama", 64, 3);
+    let weights = MapWeights::random(&config, 1).unwrap();
+    for name in ["bf16", "q8_0", "q4_1", "q4_0", "w8a8"] {
+        let dtype = name.parse().unwrap();
+        let decoder = load(DeviceName::Cpu, &config, &weights, dtype);
+        assert_keeps_small_update(&decoder, &weights, dtype, 192);
+    }
 }
 
 #[test]
@@ -387,15 +440,13 @@ fn the_torch_backend_passes_the_suite_for_each_known_family() {
     let count = each_model("known", |name, folder| {
         let model = tina_model::open(&ModelSource::Folder(folder.to_owned())).unwrap();
         assert_eq!(model.text.config.architecture.model_type(), name);
-        compare_with_cpu(name, TORCH, &model.text.config, &*model.weights, Dtype::F32);
+        let (config, weights) = (&model.text.config, &*model.weights);
+        let in_f32 = compare_with_cpu(name, TORCH, config, weights, Dtype::F32);
         if name == "llama" {
-            compare_with_cpu(
-                "llama in bf16",
-                TORCH,
-                &model.text.config,
-                &*model.weights,
-                Dtype::Bf16,
-            );
+            let in_bf16 = compare_with_cpu("llama in bf16", TORCH, config, weights, Dtype::Bf16);
+            assert_eq!(in_bf16.device_warning(), "");
+            assert_keeps_small_update(&in_f32, weights, Dtype::F32, 192);
+            assert_keeps_small_update(&in_bf16, weights, Dtype::Bf16, 192);
         }
     });
     assert_eq!(count, tina_model_files::config::FAMILIES.len());
@@ -418,6 +469,10 @@ fn the_torch_backend_equals_peft_for_unknown_families() {
             "{refusal}"
         );
         let decoder = load(TORCH, config, &*model.weights, Dtype::F32);
+        let warning = decoder.device_warning();
+        let can_pack = !["bloom", "mamba"].contains(&name);
+        assert_eq!(!warning.contains("can't pack"), can_pack, "{warning}");
+
         let adapter = AdapterFolder::open(&folder.join("adapter"))
             .unwrap()
             .load(config, decoder.device())

@@ -5,13 +5,17 @@ from pathlib import Path
 
 import pytest
 import torch
+import transformers
 from torch.utils import _pytree
 from torch.utils._python_dispatch import TorchDispatchMode, return_and_correct_aliasing
+from transformers import cache_utils
 
 sys.path[:0] = [str(Path(__file__).parents[1] / "src"), str(Path(__file__).parent)]
 
 import make_models
-from runner import calls, devices, loading
+import perturbations
+from runner import adapters, calls, devices, loading, probe
+from runner.sampling import Batching
 
 FULL = {"temperature": 1.0, "top_p": 1.0, "top_k": 0, "min_p": 0.0}
 TRUNCATED = {"temperature": 0.7, "top_p": 0.9, "top_k": 20, "min_p": 0.01}
@@ -21,6 +25,8 @@ ROWS = {
     "positions": [*range(10), 8, 9],
     "segments": [[0, 8, []], [8, 2, [[0, 8]]], [10, 2, [[0, 8]]]],
 }
+# In older versions of transformers, each recurrent model has a class of its own for its cache.
+HAS_RECURRENT_CACHE_LAYERS = hasattr(cache_utils, "LinearAttentionLayer")
 # The simulated GPU takes the name of a device that every build of PyTorch knows.
 GPU = torch.device("meta")
 
@@ -66,6 +72,8 @@ class SimulatedGpu(TorchDispatchMode):
 
 
 def loaded(family, folder, dtype="f32"):
+    if family not in transformers.CONFIG_MAPPING:
+        pytest.skip(f"transformers {transformers.__version__} doesn't have {family}")
     options = make_models.KNOWN[family] if family in make_models.KNOWN else make_models.UNKNOWN[family][0]
     make_models.make_model(family, options, folder)
     runner = calls.Calls()
@@ -137,17 +145,18 @@ def test_every_tensor_is_on_the_models_device(family, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("family", "batching", "can_pack"),
     [
-        ("llama", "merged", True),
-        ("mixtral", "merged", True),
-        ("gemma3_text", "merged", True),
+        ("llama", "static", True),
+        ("mixtral", "static", True),
+        ("gemma3_text", "static", True),
         ("qwen3_5_text", "merged", False),
-        ("lfm2", "merged", False),
+        ("lfm2", "merged" if HAS_RECURRENT_CACHE_LAYERS else "separate", False),
         ("bloom", "merged", False),
     ],
 )
 def test_the_probe_allows_exactly_the_shortcuts_that_are_correct(family, batching, can_pack, dtype, tmp_path):
     runner, about = loaded(family, tmp_path, dtype)
     assert (about["batching"], about["can_pack"]) == (batching, can_pack)
+    assert len(about["warnings"]) == list(Batching).index(Batching(batching)) + (not can_pack)
     add_adapter(runner, tmp_path)
     assert all(result.isfinite().all() for result in every_call(runner))
 
@@ -194,3 +203,129 @@ def test_a_gpu_without_bf16_computes_in_f32(monkeypatch):
     assert devices.choose_dtype(torch.device("cuda:0"), "auto") == "f32"
     with pytest.raises(devices.Refusal, match="Tesla T4"):
         devices.choose_dtype(torch.device("cuda:0"), "bf16")
+
+
+def test_a_tensor_that_no_buffer_of_mps_can_hold_is_a_lack_of_memory():
+    assert devices.is_out_of_memory(RuntimeError("Invalid buffer size: 14.40 GB"))
+
+
+@pytest.fixture(scope="module")
+def sensitive_policy(tmp_path_factory):
+    """Large weights make this model amplify rounding, as special tokens do in a real one."""
+    folder = tmp_path_factory.mktemp("sensitive")
+    make_models.make_model("llama", {"initializer_range": 0.3, "num_hidden_layers": 6}, folder)
+    runner = calls.Calls()
+    runner.load(str(folder), "cpu", "bf16", threads=1)
+    return runner.policy
+
+
+@pytest.mark.parametrize("perturbation", perturbations.PERTURBATIONS)
+def test_rounding_costs_no_shortcut(perturbation, sensitive_policy, monkeypatch):
+    # A real model amplifies rounding so much that no tolerance in bf16 is safe.
+    monkeypatch.setitem(probe.TOLERANCES, torch.bfloat16, 0.0)
+    with perturbations.PERTURBATIONS[perturbation]():
+        abilities = probe.probe(sensitive_policy)
+    assert abilities.warnings == [] and abilities.batching is next(iter(Batching)) and abilities.max_packed
+    assert {weight.dtype for weight in sensitive_policy.model.parameters()} == {torch.bfloat16}
+
+
+@pytest.mark.parametrize("dtype", ["f32", "bf16"])
+def test_a_model_that_is_not_causal_is_refused(dtype, tmp_path):
+    make_models.make_model("bert", {"is_decoder": False}, tmp_path)
+    with pytest.raises(devices.Refusal, match="no causal language model"):
+        calls.Calls().load(str(tmp_path), "cpu", dtype, threads=1)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_kernel_that_lacks_one_type_costs_a_shortcut_with_a_warning(dtype, sensitive_policy, monkeypatch):
+    def attention(query, *arguments, attn_mask=None, **options):
+        if attn_mask is not None and query.shape[0] == 1 and query.shape[2] > 1 and query.dtype is dtype:
+            raise NotImplementedError("no kernel for masks")
+        return original(query, *arguments, attn_mask=attn_mask, **options)
+
+    original = torch.nn.functional.scaled_dot_product_attention
+    monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", attention)
+    abilities = probe.probe(sensitive_policy)
+    assert abilities.max_packed == 0
+    assert abilities.warnings[-1] == f"{probe.WITHOUT_PACKING} (NotImplementedError: no kernel for masks)"
+
+
+def test_a_model_that_runs_only_in_bf16_is_probed_in_bf16(tmp_path):
+    def require_bf16(_, inputs):
+        assert inputs[0].dtype is torch.bfloat16
+
+    runner, _ = loaded("llama", tmp_path, "bf16")
+    runner.policy.model.model.norm.register_forward_pre_hook(require_bf16)
+    assert probe.probe(runner.policy).warnings == []
+
+
+def lora_layer(kind):
+    """Returns a layer in bf16, and the A and B of an update that is far below the spacing of its outputs."""
+    torch.manual_seed(0)
+    base = transformers.Conv1D(96, 64) if kind == "conv1d" else torch.nn.Linear(64, 96, bias=kind == "bias")
+    for parameter in base.parameters():
+        torch.nn.init.normal_(parameter, std=0.125 if parameter.dim() == 2 else 1.0)
+    layer = adapters.FusedLoraLinear(base.bfloat16().requires_grad_(False))
+    layer.reserve(4)
+    return layer, torch.nn.Parameter(torch.randn(4, 64) / 8), torch.nn.Parameter(torch.randn(96, 4) * 1e-4)
+
+
+def slope(found, expected):
+    return float((found.detach().float() * expected).sum() / expected.square().sum())
+
+
+@pytest.mark.parametrize("perturbation", ["unchanged", "bias_after_rounding", "partial_sums_in_bf16"])
+@pytest.mark.parametrize("kind", ["plain", "bias", "conv1d"])
+@pytest.mark.parametrize("is_training", [False, True])
+def test_a_small_update_survives_bf16(is_training, kind, perturbation):
+    layer, a, b = lora_layer(kind)
+    x = torch.randn(2, 1024, 64).bfloat16()
+    with perturbations.PERTURBATIONS[perturbation](), torch.set_grad_enabled(is_training):
+        without = layer(x)
+        layer.activate(adapters.LoraWeights(a, b, 2.0), 0.0)
+        change = layer(x).float() - without.float()
+    assert slope(change, 2.0 * x.float() @ a.detach().T @ b.detach().T) == pytest.approx(1, abs=0.1)
+
+
+def test_a_small_step_from_an_adapter_in_bf16_survives():
+    torch.manual_seed(0)
+    saved, step = torch.randn(256, 256).bfloat16().float(), 2e-4 * torch.randn(256, 256)
+    before, after = (adapters.LoraWeights(values, values, 2.0) for values in (saved, saved * (1 + step)))
+    for matrix, factor in enumerate((adapters.OFF_GRID, 2.0 / adapters.OFF_GRID)):
+        change = after.rounded(torch.bfloat16)[matrix].float() - before.rounded(torch.bfloat16)[matrix].float()
+        assert slope(change, factor * saved * step) == pytest.approx(1, abs=0.25)
+
+
+@pytest.mark.parametrize("kind", ["bias", "conv1d"])
+def test_the_fused_layer_has_the_gradients_of_the_plain_one_with_dropout(kind):
+    fused, a, b = lora_layer(kind)
+    plain = adapters.LoraLinear(lora_layer(kind)[0].base)
+    plain.base.weight = torch.nn.Parameter(fused.weight.clone(), requires_grad=False)
+    x, output_grad = torch.randn(2, 5, 64, requires_grad=True), torch.randn(2, 5, 96)
+    results = []
+    for layer in (fused.float(), plain.float()):
+        layer.activate(adapters.LoraWeights(a, b, 3000.0), 0.5)
+        torch.manual_seed(1)
+        # Some models change the output of a layer in place.
+        output = layer(x).mul_(2)
+        # Another adapter, even of a higher rank, may be used before the backward pass.
+        layer.reserve(16)
+        layer.activate(None, 0.0)
+        results.append([output, *torch.autograd.grad(output, [x, a, b], output_grad)])
+    for found, expected in zip(*results, strict=True):
+        assert (found - expected).norm() < 1e-5 * expected.norm()
+
+
+@torch.no_grad()
+def test_one_compiled_graph_serves_all_adapters():
+    layer, a, b = lora_layer("bias")
+    graphs = []
+    compiled = torch.compile(layer, fullgraph=True, backend=lambda graph, _: graphs.append(graph) or graph)
+    x = torch.randn(3, 1, 64).bfloat16()
+    outputs = []
+    for lora in (None, adapters.LoraWeights(a, b, 500.0), adapters.LoraWeights(a[:2], b[:, :2], 900.0), None):
+        layer.activate(lora, 0.0)
+        outputs.append(compiled(x))
+        assert torch.equal(outputs[-1], layer(x))
+    assert len(graphs) == 1
+    assert [torch.equal(output, outputs[0]) for output in outputs] == [True, False, False, True]

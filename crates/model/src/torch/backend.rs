@@ -29,16 +29,7 @@ impl Backend for TorchModel {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let warning = match self.loaded.batching.as_str() {
-            "separate" => {
-                "this model's cache can't be merged, so only the completions of one prompt decode together"
-            }
-            "uncached" => {
-                "this model's cache doesn't work, so each token is sampled from the whole text, which is slow"
-            }
-            _ => return Vec::new(),
-        };
-        vec![warning.to_owned()]
+        self.loaded.warnings.clone()
     }
 
     fn check_usable(&self) -> Result<()> {

@@ -42,6 +42,8 @@ struct Loaded {
     /// A value of `Batching` in `sampling.py`.
     batching: String,
     can_pack: bool,
+    /// There is one for each shortcut that the model doesn't allow, with the reason.
+    warnings: Vec<String>,
     /// The saved activations of one token in all layers, without those of LoRA.
     activation_bytes: usize,
     weight_bytes: usize,

@@ -24,6 +24,9 @@ def open_device(name: str) -> torch.device:
     device = torch.device(name)
     if device.type == "cuda":
         torch.cuda.set_device(device)
+        # Convolutions by default, and matmuls in some containers, round f32 to 11 bits. The probe needs true f32.
+        torch.backends.cudnn.allow_tf32 = False
+        torch.backends.cuda.matmul.allow_tf32 = False
     return device
 
 
@@ -60,8 +63,8 @@ def memory(device: torch.device) -> dict[str, int] | None:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Only CUDA has a class for this error."""
-    texts = ("out of memory", "can't allocate memory", "ALLOC_FAILED")
+    """Only CUDA has a class for this error. MPS calls the size of a tensor invalid if no buffer can hold it."""
+    texts = ("out of memory", "can't allocate memory", "ALLOC_FAILED", "Invalid buffer size")
     return isinstance(error, (torch.OutOfMemoryError, MemoryError)) or any(text in str(error) for text in texts)
 
 

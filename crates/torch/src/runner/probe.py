@@ -2,13 +2,19 @@
 
 transformers has hundreds of architectures, and a list of those that take a custom mask or a merged cache would be wrong
 with each release. A shortcut that fails here only costs speed.
+
+The comparisons are computed in f32, whatever the type of the weights. In bf16, another order of summation can change
+the logits of a real model as much as a wrong context does.
 """
 
+import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import torch
+from torch.overrides import TorchFunctionMode
 
 from . import devices
 from .batch import is_mergeable
@@ -18,8 +24,17 @@ from .training import Rows, Segment, packed_hidden, padded_hidden
 
 # The texts are short, so that a wrong context changes their logits much. They need a vocabulary of only 16 tokens.
 TEXTS = [[5, 9, 12, 7, 14, 6, 11], [5, 9, 13, 8, 10, 15]]
+# The texts share their first two tokens.
+ROWS = Rows(TEXTS[0] + TEXTS[1][2:], [*range(7), *range(2, 6)], [Segment(0, 7, []), Segment(7, 4, [[0, 2]])])
 # The largest error of the logits that rounding explains, relative to their spread.
 TOLERANCES = {torch.float32: 1e-3, torch.bfloat16: 0.08}
+# What the user loses without each way to decode, by its value in `Batching`.
+WITHOUT_BATCHING = {
+    "static": "decoding can't use a preallocated cache, so each step copies the cache and isn't compiled",
+    "merged": "this model's cache can't be merged, so only the completions of one prompt decode together",
+    "separate": "this model's cache doesn't work, so each token is sampled from the whole text, which is slow",
+}
+WITHOUT_PACKING = "this model can't pack sequences, so training computes a shared prompt once for each completion"
 
 
 @dataclass
@@ -29,17 +44,97 @@ class Abilities:
     max_packed: int
     # The memory that the backward pass needs for one token, in all layers and without LoRA.
     activation_bytes: int
+    # There is one for each shortcut that isn't used, with the reason.
+    warnings: list[str]
 
 
-def agrees(policy: Policy, compute: Callable[[], torch.Tensor], expected: torch.Tensor) -> bool:
-    try:
-        error = (compute().float() - expected).norm(dim=-1)
-    except Exception as problem:
-        if devices.is_out_of_memory(problem):
-            raise
-        return False
-    spread = (expected - expected.mean(-1, keepdim=True)).norm(dim=-1)
-    return bool((error <= TOLERANCES[policy.model.dtype] * spread).all())
+def widened(value: Any) -> Any:
+    """Replaces bf16 by f32, in tensors and as a type."""
+    if isinstance(value, torch.Tensor):
+        return value.float() if value.dtype is torch.bfloat16 else value
+    if type(value) in (list, tuple):
+        return type(value)(widened(member) for member in value)
+    return torch.float32 if value is torch.bfloat16 else value
+
+
+class ComputeInF32(TorchFunctionMode):
+    """Converts the operands of each operation, so only the weights that are in use exist twice."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        # These read an attribute or a part of a weight, for which it needn't be converted whole.
+        if getattr(func, "__name__", "") in ("__get__", "__getitem__", "embedding"):
+            return widened(func(*args, **kwargs))
+        return widened(func(*widened(args), **{name: widened(value) for name, value in kwargs.items()}))
+
+
+def plain_logits(policy: Policy) -> list[torch.Tensor]:
+    return [policy.model(input_ids=policy.tensor([text])).logits[0].float() for text in TEXTS]
+
+
+class Reference:
+    """The plain forward pass in the most precise type that the model runs in."""
+
+    def __init__(self, policy: Policy) -> None:
+        self.is_widened = policy.model.dtype is not torch.float32
+        self.dtype = torch.float32
+        try:
+            with self.precision():
+                self.logits = plain_logits(policy)
+        except Exception as error:
+            if devices.is_out_of_memory(error):
+                raise
+            # Some optional kernels, such as those for linear attention, take only 16 bits.
+            self.is_widened, self.dtype = False, policy.model.dtype
+            self.logits = plain_logits(policy)
+
+    @contextlib.contextmanager
+    def precision(self) -> Iterator[None]:
+        with ComputeInF32() if self.is_widened else contextlib.nullcontext():
+            yield
+
+    def difference(self, found: torch.Tensor, expected: torch.Tensor) -> str | None:
+        """Describes a difference that rounding doesn't explain."""
+        found, expected = found.float(), expected.float()
+        spread = (expected - expected.mean(-1, keepdim=True)).norm(dim=-1)
+        error = (found - expected).norm(dim=-1)
+        if (error <= TOLERANCES[self.dtype] * spread).all():
+            return None
+        name = "f32" if self.dtype is torch.float32 else "bf16, which may be mere rounding"
+        return f"the logits differ by {float((error / spread).max()):.1%} in {name}"
+
+    def objection(self, shortcut: Callable[[], torch.Tensor], expected: torch.Tensor) -> str | None:
+        """Returns the reason not to use a shortcut, if there is one."""
+        try:
+            # The model's own type may have other kernels, so the shortcut must run in that one too.
+            if self.is_widened and not shortcut().isfinite().all():
+                return "the logits are not finite"
+            with self.precision():
+                return self.difference(shortcut(), expected)
+        except Exception as error:
+            if devices.is_out_of_memory(error):
+                raise
+            first_line = str(error).strip().partition("\n")[0]
+            return f"{type(error).__name__}: {first_line}"
+
+
+def check_causality(policy: Policy, reference: Reference) -> None:
+    """Both passes have the same shape, so they use the same kernels."""
+    first, second = TEXTS
+    with reference.precision():
+        one = policy.model(input_ids=policy.tensor([first[:6], second])).logits
+        other = policy.model(input_ids=policy.tensor([second, first[:0:-1]])).logits
+    if difference := reference.difference(one[0, :2], other[0, :2]):
+        raise devices.Refusal(
+            "this model's logits depend on later tokens or on other texts of a batch, "
+            f"so it is no causal language model ({difference})"
+        )
+
+
+def transforms_logits(policy: Policy) -> bool:
+    """A cap leaves small logits unchanged, so large ones are compared. Both calls of the head have the same shape."""
+    hidden = padded_hidden(policy, ROWS) * 100
+    return not torch.equal(policy.logits(hidden).float(), policy.head(hidden[None])[0].float())
 
 
 def decoded_logits(policy: Policy, batching: Batching) -> torch.Tensor:
@@ -83,25 +178,40 @@ def activation_bytes(policy: Policy) -> int:
     return sum(size for address, size in saved.items() if address not in weights) // length
 
 
+def choose_batching(policy: Policy, reference: Reference) -> tuple[Batching, list[str]]:
+    """Returns the first way to decode that works, and a warning for each earlier one."""
+    expected = torch.stack([logits[-1] for logits in reference.logits])
+    warnings: list[str] = []
+    *shortcuts, plain = Batching
+    for batching in shortcuts:
+        objection = reference.objection(functools.partial(decoded_logits, policy, batching), expected)
+        if objection is None:
+            return batching, warnings
+        warnings.append(f"{WITHOUT_BATCHING[batching.value]} ({objection})")
+    return plain, warnings
+
+
 @torch.no_grad()
 def probe(policy: Policy) -> Abilities:
-    first, second = (policy.model(input_ids=policy.tensor([text])).logits[0].float() for text in TEXTS)
-    if not torch.isfinite(first).all():
+    if not policy.model(input_ids=policy.tensor(TEXTS[:1])).logits.isfinite().all():
         raise devices.Refusal('the model\'s logits are not finite on this device: try model.dtype = "f32"')
-    # The texts share their first two tokens.
+    reference = Reference(policy)
+    check_causality(policy, reference)
+    policy.transforms_logits = transforms_logits(policy)
+
+    first, second = reference.logits
     expected = torch.cat([first, second[2:]])
-    segments = [Segment(0, 7, []), Segment(7, 4, [[0, 2]])]
-    rows = Rows(TEXTS[0] + TEXTS[1][2:], [*range(7), *range(2, 6)], segments)
-    hidden = padded_hidden(policy, rows)
-    # A cap leaves small logits unchanged, so large ones are compared.
-    policy.transforms_logits = not torch.equal(policy.logits(hidden * 100).float(), policy.head(hidden * 100).float())
-    if not agrees(policy, lambda: torch.cat([policy.logits(hidden), second[:2]]), torch.cat([expected, first[:2]])):
-        raise devices.Refusal(
-            "this model's logits depend on later tokens or on other texts of a batch, so it is no causal language model"
-        )
-    can_pack = agrees(policy, lambda: policy.logits(packed_hidden(policy, rows)), expected)
-    last = torch.stack([first[-1], second[-1]])
-    cached = (Batching.MERGED, Batching.SEPARATE)
-    working = (way for way in cached if agrees(policy, functools.partial(decoded_logits, policy, way), last))
-    batching = next(working, Batching.UNCACHED)
-    return Abilities(batching, longest_full_attention(policy) if can_pack else 0, activation_bytes(policy))
+    # Training has no slower way to fall back on, so only a comparison in f32 may refuse this one.
+    if reference.dtype is torch.float32:
+        objection = reference.objection(lambda: policy.logits(padded_hidden(policy, ROWS)), expected)
+        if objection is not None:
+            raise devices.Refusal(
+                f"this model can't be trained, because a padded batch changes its logits ({objection})"
+            )
+
+    batching, warnings = choose_batching(policy, reference)
+    max_packed = longest_full_attention(policy)
+    if objection := reference.objection(lambda: policy.logits(packed_hidden(policy, ROWS)), expected):
+        warnings.append(f"{WITHOUT_PACKING} ({objection})")
+        max_packed = 0
+    return Abilities(batching, max_packed, activation_bytes(policy), warnings)
