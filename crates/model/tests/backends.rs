@@ -407,6 +407,7 @@ fn the_cpu_backend_keeps_a_small_update_in_each_smaller_type() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
 fn the_cuda_backend_passes_the_suite() -> Result<(), String> {
     with_gpu(|| compare_random_model(DeviceName::Cuda(0), Dtype::Bf16))
 }

@@ -1,6 +1,7 @@
 """Tests decoding on the preallocated cache, restoring after preemption, and the choice to pack a training pass."""
 
 import collections
+import gc
 import random
 import sys
 import threading
@@ -10,6 +11,7 @@ import pytest
 import torch
 import transformers
 from torch._dynamo.testing import CompileCounterWithBackend
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils import _pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -346,6 +348,35 @@ def test_a_graph_is_captured_again_when_its_addresses_may_have_changed(monkeypat
     assert captures_after_steps() == 3
     runner.policy.adapters.activate(runner.objects[0])
     assert captures_after_steps() == 4
+
+
+def test_a_capture_that_runs_out_of_memory_is_skipped_for_that_cache(monkeypatch):
+    attempts = []
+
+    def without_memory(run):
+        attempts.append(run)
+        raise torch.OutOfMemoryError
+
+    monkeypatch.setattr(graphs, "capture", without_memory)
+    monkeypatch.setattr(graphs, "STEPS_BEFORE_CAPTURE", 1)
+    engine = Engine(Sampler(tiny_policy("qwen2"), Batching.STATIC, Acceleration(captures=True)))
+    engine.start(50, 4)
+    for _ in range(5):
+        engine.step()
+    assert len(attempts) == 1
+
+
+def test_the_first_adapter_frees_the_weights_that_it_replaces(tmp_path):
+    make_models.make_model("qwen2", {}, tmp_path)
+    runner = calls.Calls()
+    runner.load(str(tmp_path), "cpu", "bf16", threads=1)
+    target = loading.adaptable_linears(runner.policy.model)[0]
+    original = StorageWeakRef(runner.policy.model.get_submodule(target["path"]).weight.untyped_storage())
+
+    runner.payload = bytearray(4 * (target["inner"] + target["outer"]))
+    runner.add_adapter(0, [target], rank=1, scale=1.0)
+    gc.collect()
+    assert original.expired()
 
 
 def fail(*_):

@@ -109,8 +109,9 @@ class FusedLoraLinear(LoraLinear):
     def activate(self, lora: LoraWeights | None, dropout: float) -> None:
         super().activate(lora, dropout)
         own_b = self.fused_weight()[:, self.in_features :]
-        self.a.zero_()
-        own_b.zero_()
+        if lora is None or len(lora.a) < len(self.a):
+            self.a.zero_()
+            own_b.zero_()
         if lora is not None:
             a, b = lora.rounded(self.a.dtype)
             self.a[: len(a)].copy_(a)

@@ -46,6 +46,7 @@ class Buffers:
     adapter: Adapter | None = None
     generation: int = 0
     steps: int = 0
+    has_room_for_graph: bool = True
     replay: Callable[[], torch.Tensor] | None = field(default=None, repr=False)
 
 
@@ -134,7 +135,8 @@ class StepRunner:
         # Compiling waits for the device, so a capture needs some compiled steps before it.
         if self.compiler is not None and self.steps <= STEPS_BEFORE_COMPILING:
             buffers.steps = 0
-        if self.captures and buffers.replay is None and buffers.steps > STEPS_BEFORE_CAPTURE:
+        may_capture = self.captures and buffers.has_room_for_graph
+        if may_capture and buffers.replay is None and buffers.steps > STEPS_BEFORE_CAPTURE:
             buffers.replay = self._capture(buffers)
 
         logits = self._launch(buffers) if buffers.replay is None else buffers.replay()
@@ -157,6 +159,10 @@ class StepRunner:
         try:
             return capture(lambda: self._launch(buffers))
         except Exception as error:  # noqa: BLE001
+            # A graph needs memory of its own, so the step may still fit without one.
+            if devices.is_out_of_memory(error):
+                buffers.has_room_for_graph = False
+                return None
             self._warn("captured as a CUDA graph", error)
             self.captures = False
             return None

@@ -164,7 +164,8 @@ def activation_bytes(policy: Policy) -> int:
 
     def count(tensor: torch.Tensor) -> torch.Tensor:
         saved[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
-        return tensor
+        # The tensor itself would form a cycle with the graph, which would then keep the weights alive for ever.
+        return tensor.detach()
 
     # Recurrent layers pad a text to chunks of 64 tokens, so a shorter one would seem more expensive.
     length = min(64, longest_full_attention(policy))

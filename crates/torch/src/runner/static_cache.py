@@ -137,9 +137,7 @@ class StaticCache:
         self.lengths = {one: length + 1 for one, length in self.lengths.items() if one in tokens}
         self.lengths.update({one: source.batch.lengths[source.row] + 1 for source in joining for one in source.ids})
         self.max_positions = max(self.max_positions, sum(map(budget, self.lengths.values())))
-        for batch in self.batches:
-            batch.keep(tokens)
-        self.batches = [batch for batch in self.batches if batch.ids]
+        self._drop_ended(tokens)
         if not self.lengths:
             return []
 
@@ -154,6 +152,12 @@ class StaticCache:
                 if ids := [one for one in source.ids if one in own]:
                     batch.add(ids, source)
         return [(batch.ids, batch.decode(self.runner, tokens, self.lengths)) for batch in self.batches]
+
+    def _drop_ended(self, tokens: dict[int, int]) -> None:
+        """Frees the batches that become empty, before any reallocation needs their memory."""
+        for batch in self.batches:
+            batch.keep(tokens)
+        self.batches = [batch for batch in self.batches if batch.ids]
 
     def _fill_free_rows(self, joining: list[Joining]) -> list[list[int]] | None:
         """Returns the sequences of each batch, or None if the batches have no room for this step."""
