@@ -33,7 +33,7 @@ pub(crate) fn check_adapter_switch(
         if let Some(fault) = find_fault(&decoded, &current.logprobs, &other.logprobs, &base) {
             return Err(ModelError::Other(format!(
                 "weight sync check failed: {fault}, so this worker would sample with a wrong policy. Use \
-                 another device or other versions of PyTorch, transformers and PEFT (docs/pytorch.md)"
+                 another device or other versions of PyTorch and transformers (docs/pytorch.md)"
             )));
         }
     }

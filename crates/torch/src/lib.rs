@@ -1,4 +1,4 @@
-//! The child process of the PyTorch backend. It computes only the model, with transformers and PEFT.
+//! The child process of the PyTorch backend. It computes only the model, with transformers.
 //! `crates/model/src/torch/` makes a backend of its calls.
 //!
 //! - [`installed`] says whether the packages are there, without importing them.
