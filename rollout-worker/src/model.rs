@@ -87,17 +87,7 @@ fn load(
     let config = &run.config;
     info!(device = %options.device, "loading the model");
     let plan = check::run_plan(&run, &model.text.config).map_err(WorkerError::Spec)?;
-    let dtype = config.model.dtype;
-    let decoder = if options.colocated.is_some() {
-        Decoder::load_shared(&model, options.device, dtype)?
-    } else {
-        let load_options = LoadOptions {
-            dtype,
-            ..LoadOptions::for_sampling(Device::open(options.device)?)
-        };
-        let decoder = Decoder::load_verified(&model, &load_options)?;
-        Arc::new(decoder)
-    };
+    let decoder = load_decoder(&model, config, options)?;
     // Tina's own backends compute sampling and training with the same code, and have self-tests.
     if matches!(options.device, DeviceName::Torch(_)) {
         check_adapter_switch(&decoder, &plan.lora, &plan.probe)?;
@@ -147,6 +137,23 @@ fn load(
         plan: plan.clone(),
     };
     Ok((LoadedModel { run, ready, plan }, engine, loader))
+}
+
+/// A colocated worker shares the learner's copy of the model.
+fn load_decoder(
+    model: &OpenedModel,
+    config: &RunConfig,
+    options: &WorkerOptions,
+) -> Result<Arc<Decoder>, ModelError> {
+    let dtype = config.model.dtype;
+    if options.colocated.is_some() {
+        return Decoder::load_shared(model, options.device, dtype);
+    }
+    let load_options = LoadOptions {
+        dtype,
+        ..LoadOptions::for_sampling(Device::open(options.device)?)
+    };
+    Ok(Arc::new(Decoder::load_verified(model, &load_options)?))
 }
 
 /// The default KV cache limit: half of the free memory on a CPU or with PyTorch, and else all of it. If other

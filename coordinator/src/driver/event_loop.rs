@@ -59,7 +59,7 @@ use crate::{
     caller::{Caller, CallerCommand},
     environment::ModelCall,
     program_files::ProgramDigests,
-    scoring::{Controls, Failure, FailureTracker, RetryPolicy, Scorer},
+    scoring::{Controls, Failure, FailureTracker, Scorer},
     services::{Inbound, Shared},
     supervise::ProcessExit,
 };
@@ -124,7 +124,6 @@ pub(super) struct EventLoop {
     /// The program that requests each step, if there is one.
     caller: Option<Caller>,
     scorer: Scorer,
-    retry_policies: Vec<RetryPolicy>,
     failures: FailureTracker,
     controls: Controls,
     tokenizer: Arc<Tokenizer>,
@@ -195,7 +194,6 @@ impl EventLoop {
             episodes,
             caller: prepared.caller,
             scorer: scorer.clone(),
-            retry_policies: Vec::new(),
             failures: FailureTracker::default(),
             controls: Controls::default(),
             in_training: (0, Vec::new()),
@@ -247,20 +245,8 @@ impl EventLoop {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut watched = true;
-        // The loop still has to see a request to stop, so this waits on a copy of the receiver.
-        let mut stop_requests = shutdown.clone();
-        tokio::select! {
-            biased;
-            prepared = self.prepare_scoring() => {
-                if let Err(error) = prepared {
-                    self.fail(error.to_string());
-                }
-            }
-            Ok(requests) = stop_requests.wait_for(StopRequests::is_immediate) => {
-                self.interrupt(requests.first_cause());
-            }
-        }
-
+        // The loop still has to see a request to stop, so this gets a copy of the receiver.
+        self.prepare_scoring(shutdown.clone()).await;
         if self.has_stopped_improving() {
             self.scheduler.end_here();
         }

@@ -151,6 +151,10 @@ impl FailureTracker {
         }
     }
 
+    pub(crate) fn policies(&self) -> &[RetryPolicy] {
+        &self.policies
+    }
+
     pub(crate) fn take_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.actions)
     }

@@ -8,9 +8,11 @@ use tina_run_state::{
     journal::{JournalError, JournalReader, PromptRow},
 };
 use tina_scheduler::Event;
+use tokio::sync::watch;
 
 use super::{EventLoop, RunEnd, TaskResult};
 use crate::{
+    StopRequests,
     programs::ProgramFailed,
     scoring::{Action, Cause, Failure, FailureTracker, PromptedCompletion, RetryPolicy},
 };
@@ -45,23 +47,38 @@ impl StoredRound {
 }
 
 impl EventLoop {
-    /// Loads the Python rewards, and recalls which rewards have worked before a resume. This must
-    /// precede the scheduler's first event.
-    pub(super) async fn prepare_scoring(&mut self) -> Result<(), ProgramFailed> {
+    /// This must precede the scheduler's first event. A reward's imports may take minutes, so a second
+    /// request to stop ends the wait.
+    pub(super) async fn prepare_scoring(&mut self, mut stop: watch::Receiver<StopRequests>) {
+        tokio::select! {
+            biased;
+            loaded = self.load_rewards() => {
+                if let Err(error) = loaded {
+                    self.fail(error.to_string());
+                }
+            }
+            Ok(requests) = stop.wait_for(StopRequests::is_immediate) => {
+                self.interrupt(requests.first_cause());
+            }
+        }
+    }
+
+    /// Loads the Python rewards, and recalls which rewards have worked before a resume.
+    async fn load_rewards(&mut self) -> Result<(), ProgramFailed> {
         self.scorer.load_functions().await?;
         if self.scorer.scores_whole_steps() {
             self.scheduler.score_whole_rounds();
         }
-        self.retry_policies = if self.config.has_environment() {
+        let policies = if self.config.has_environment() {
             vec![RetryPolicy::Episodes]
         } else {
             self.scorer.retry_policies()
         };
         let max_outage = Duration::from_secs_f64(self.config.run.max_reward_outage_s);
-        self.failures = FailureTracker::new(self.retry_policies.clone(), max_outage);
+        self.failures = FailureTracker::new(policies, max_outage);
 
         let is_retried = |policy: &RetryPolicy| *policy != RetryPolicy::Never;
-        if self.retry_policies.iter().any(is_retried) {
+        if self.failures.policies().iter().any(is_retried) {
             let steps = self.scheduler.steps_done();
             let journal = &self.shared.journal;
             let stored = journal.read(move |reader| StoredRound::read_newest(reader, steps));
@@ -108,7 +125,7 @@ impl EventLoop {
         {
             episodes.mark_working();
         }
-        self.controls.offer(&self.retry_policies, &scored);
+        self.controls.offer(self.failures.policies(), &scored);
     }
 
     fn has_current_rewards(&self, completion: &Completion) -> bool {
@@ -160,7 +177,7 @@ impl EventLoop {
                 continue;
             };
             let prompted = self.with_prompts(same_round);
-            self.controls.offer(&self.retry_policies, &prompted);
+            self.controls.offer(self.failures.policies(), &prompted);
             self.failures
                 .scored(self.reporter.now(), same_round, progress);
         }
