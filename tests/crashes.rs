@@ -16,8 +16,8 @@ use std::{
     thread,
 };
 
-use tina_proto::version::{hex, sha256};
-use tina_run_state::journal::JournalReader;
+use tina_base::digest::{hex, sha256};
+use tina_run::journal::JournalReader;
 
 use self::disk::{DiskImage, distinct, record};
 use crate::support::Bench;

@@ -4,7 +4,7 @@ use std::{fs, path::Path, process::Command};
 
 use serde_json::Value;
 use tina_proto::v1::EvalRecord;
-use tina_run_state::journal::JournalReader;
+use tina_run::journal::JournalReader;
 
 use crate::support::{Bench, Ended};
 

@@ -5,7 +5,7 @@ use std::fs;
 
 use serde_json::Value;
 use tina_proto::v1::EvalRecord;
-use tina_run_state::journal::JournalReader;
+use tina_run::journal::JournalReader;
 
 use crate::support::{Bench, Ended};
 

@@ -9,7 +9,7 @@ use std::{
 use serde_json::Value;
 use tina_net::run_id::OTHER_RUN;
 use tina_proto::v1::Phase;
-use tina_run_state::{
+use tina_run::{
     attempt::ATTEMPT_FILE,
     folder::{LockHolder, lock},
 };

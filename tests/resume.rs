@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use serde_json::Value;
-use tina_run_state::journal::JournalReader;
+use tina_run::journal::JournalReader;
 
 use crate::support::{Bench, Ended, tina};
 

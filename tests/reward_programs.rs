@@ -95,7 +95,7 @@ fn a_resumed_run_says_once_that_its_program_has_changed() {
         let mut arguments = short_run(&[&reward, &format!("run.steps={steps}")]);
         arguments.push("--resume-or-start".to_owned());
         bench.up("edited", &as_strs(&arguments)).finish().summary();
-        let warnings = tina_run_state::messages::warnings(&bench.path("runs/edited"));
+        let warnings = tina_run::messages::warnings(&bench.path("runs/edited"));
         let is_about_file =
             |text: &&String| text.contains("reward.py (reward.0.command) has changed");
         warnings.iter().filter(is_about_file).count()

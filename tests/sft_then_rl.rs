@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, fs};
 
-use tina_run_state::{RoundId, journal::JournalReader};
+use tina_base::RoundId;
+use tina_run::journal::JournalReader;
 
 use crate::support::Bench;
 

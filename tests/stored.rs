@@ -11,9 +11,9 @@ use std::{
 };
 
 use serde_json::Value;
+use tina_base::digest::sha256;
 use tina_data::{Dataset, PromptRenderer, legacy};
 use tina_model::ModelSource;
-use tina_proto::version::sha256;
 
 use crate::support::{Bench, tina};
 
@@ -386,7 +386,7 @@ fn a_run_goes_on_with_the_questions_that_it_began_with() {
     fs::write(bench.path("birds.jsonl"), rows.collect::<String>()).unwrap();
     let text = "[run]\nname = \"t\"\n[model]\nsource = \"model\"\n[data]\nsource = \"birds.jsonl\"\nheld_out = 5\n\
                 [[reward]]\nkind = \"numeric\"\n";
-    let config = tina_coordinator::parse_config(text, "t.toml", &bench.path(""), &[]).unwrap();
+    let config = tina_run::open::parse_config(text, "t.toml", &bench.path(""), &[]).unwrap();
     let source: ModelSource = config.model.source.parse().unwrap();
     let mut model = tina_model::open_text(&source).unwrap();
     let renderer = PromptRenderer::new(&config, &mut model).unwrap();

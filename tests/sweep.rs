@@ -6,7 +6,8 @@ mod pass_rates;
 use std::fs;
 
 use serde_json::Value;
-use tina_run_state::{RoundId, journal::JournalReader};
+use tina_base::RoundId;
+use tina_run::journal::JournalReader;
 
 use crate::support::{Bench, Ended, FOR_GPUS, Up, tina};
 

@@ -4,7 +4,6 @@
 use std::{fs, process::Command};
 
 use serde_json::{Value, json};
-
 use tina_proto::v1::Phase;
 
 use crate::support::{Bench, signal, tina};
@@ -180,7 +179,7 @@ fn a_worker_whose_pytorch_process_dies_says_why_and_is_restarted() {
     run.wait_for_step(waiting.step + 3);
     run.signal("INT");
     run.finish().summary_of_stopped();
-    let warnings = tina_run_state::messages::warnings(&bench.path("runs/worker")).join("\n");
+    let warnings = tina_run::messages::warnings(&bench.path("runs/worker")).join("\n");
     assert!(warnings.contains(KILLED), "{warnings}");
 }
 

@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
-use tina_run_state::{RoundId, folder::JOURNAL_FILE, journal::JournalReader};
+use tina_base::RoundId;
+use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};
 use tina_sampler::speculation::{
     DEFAULT_DRAFT_TOKENS, DraftContext, DraftRequest, Drafter, Roofline, SampledTokens,
 };

@@ -83,7 +83,7 @@ pub(crate) fn measure(model: &BenchModel, workload: &Prompts) -> Result<Value> {
         requests.push(Arc::new(Request {
             id,
             prompt: model.tokenizer.encode(prompt)?,
-            prompt_key: tina_proto::version::sha256(prompt.as_bytes()),
+            prompt_key: tina_base::digest::sha256(prompt.as_bytes()),
             params: params.clone(),
             ..Request::default()
         }));

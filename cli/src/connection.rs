@@ -5,19 +5,18 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tina_device::DeviceName;
 
+use tina_base::{Role, device::DeviceName, token::read_token};
 use tina_net::{
-    auth::{Role, read_token, token_for},
+    auth::token_for,
     client::{ClientIdentity, ClientOptions},
     listener::{ListenOptions, ServerTls},
     tls::{CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE, read_pem},
 };
-use tina_run::load_stored_config;
-
-use tina_run_state::{
+use tina_run::{
     attempt,
     folder::{CONFIG_FILE, is_locked_by_coordinator},
+    open::load_stored_config,
 };
 use tokio::time::Instant;
 

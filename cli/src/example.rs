@@ -1,9 +1,10 @@
 //! Picks a real prompt from a run, to show users how to prompt its model.
 
+use tina_base::RoundId;
 use tina_config::RunConfig;
 use tina_data::{PromptFrame, QuestionTemplate};
 use tina_model::TextModel;
-use tina_run_state::{RoundId, journal::JournalReader};
+use tina_run::journal::JournalReader;
 
 /// An example of a user message for a run's model.
 #[derive(Clone, Debug)]

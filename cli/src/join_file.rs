@@ -10,11 +10,11 @@ use std::{
 
 use if_addrs::Interface;
 use serde::{Deserialize, Serialize};
+use tina_base::{Role, host};
 use tina_config::RunConfig;
 use tina_net::{
-    auth::{Role, role_token},
+    auth::role_token,
     client::{ClientIdentity, ClientOptions},
-    host,
 };
 
 use crate::{Failure, remote_workers};

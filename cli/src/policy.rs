@@ -1,13 +1,13 @@
 //! Loads a model and an optional adapter for `sample`, `serve` and `logprobs`.
 
 use std::path::{Path, PathBuf};
-use tina_device::DeviceName;
 
+use tina_base::device::DeviceName;
 use tina_config::RunConfig;
 use tina_model::{
     Adapter, AdapterFolder, Decoder, Device, Dtype, LoadOptions, OpenedModel, TextModel,
 };
-use tina_run::{ModelChoice, Overrides, Run};
+use tina_run::open::{ModelChoice, Overrides, Run};
 
 use crate::{
     Failure,

@@ -7,11 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tina_coordinator::evaluation::EvaluationPlan;
+use tina_eval::EvaluationPlan;
 use tina_proto::v1;
-use tina_run_state::{
+use tina_results::{
+    advice::notes::{REASON_INTRO, has_completions},
     measure::Measure,
-    notes::{REASON_INTRO, has_completions},
 };
 
 use crate::words;

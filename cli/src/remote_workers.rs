@@ -12,12 +12,10 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
+use tina_base::{Role, host::is_loopback_ip};
 use tina_config::{DEFAULT_ADDRESS, RunConfig};
-use tina_net::{
-    auth::{Role, new_secret},
-    listener::is_loopback,
-};
-use tina_run_state::attempt;
+use tina_net::auth::new_secret;
+use tina_run::attempt;
 
 use crate::{
     Failure,
@@ -41,7 +39,7 @@ pub(crate) fn overrides(
     let cluster = &config.cluster;
     let mut overrides = Vec::new();
     let mut listen: SocketAddr = cluster.listen.parse()?;
-    let was_local = is_loopback(listen.ip());
+    let was_local = is_loopback_ip(listen.ip());
     let advertised = cluster.advertise.as_deref().map(Advertised::parse);
     // An advertised port is forwarded to the configured one, which therefore can't change.
     if cluster.listen == DEFAULT_ADDRESS && advertised.is_none_or(|address| address.port.is_none())

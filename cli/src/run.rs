@@ -5,15 +5,14 @@ mod fork;
 mod summary;
 
 use std::path::{Path, PathBuf};
-use tina_device::DeviceName;
 
+use tina_base::{Role, device::DeviceName};
 use tina_config::{RunConfig, keys_in_files};
 use tina_coordinator::{
     CoordinatorError, CoordinatorOptions, load_config, load_config_before_resume,
     load_forked_config, load_resumed_config,
 };
-use tina_net::auth::Role;
-use tina_run_state::{
+use tina_run::{
     folder::{CONFIG_FILE, JOURNAL_FILE},
     fork::ForkSource,
     journal::JournalReader,
@@ -258,8 +257,8 @@ pub(crate) async fn check_rewards(
     file: &std::path::Path,
 ) -> Result<(), Failure> {
     config.check_programs_and_keys(file)?;
-    let mut notes = tina_coordinator::scoring::check_sandboxes(config).await?;
-    notes.extend(tina_coordinator::scoring::python_reward_notes(config));
+    let mut notes = tina_scoring::scorer::check_sandboxes(config).await?;
+    notes.extend(tina_scoring::scorer::python_reward_notes(config));
     for note in notes {
         eprintln!("note: {note}");
     }

@@ -4,7 +4,7 @@ use std::{fs::File, io, os::fd::AsFd, panic, pin::Pin, time::Duration};
 
 use rustix::fs::{FileType, fstat};
 use tina_coordinator::StopRequests;
-use tina_run_state::StopCause;
+use tina_run::StopCause;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{oneshot, watch},

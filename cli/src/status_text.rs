@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, path::Path};
 
 use serde_json::Value;
 use tina_proto::v1;
-use tina_run_state::{
+use tina_results::{
+    advice::notes::percent,
     answers::labels_text,
-    measure::{self, Measure, format_rewards},
-    notes::percent,
+    measure,
+    measure::{Measure, format_rewards},
     summary::best_step,
     unscored::{blank_eval, blank_step, has_reward},
 };

@@ -2,9 +2,9 @@
 
 use std::{error::Error as _, path::PathBuf};
 
+use tina_base::Role;
 use tina_config::DEFAULT_ADDRESS;
 use tina_net::{
-    auth::Role,
     client::{
         AuthInterceptor, CALL_DEADLINE, ClientError, ClientOptions, call, connect, reason,
         status_client, tls_remedy,

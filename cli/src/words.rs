@@ -1,9 +1,9 @@
 //! Formats numbers, durations and step records for terminal output.
 
 use tina_proto::v1;
-use tina_run_state::{
+use tina_results::{
+    advice::notes::has_completions,
     measure::{Measure, format_rewards, reward_decimals},
-    notes::has_completions,
     statistics::Estimate,
     task_metrics,
     unscored::{is_unscored_eval, is_unscored_step, scored_mean},
@@ -279,7 +279,7 @@ pub(crate) fn labeled_evaluation(
     }
     if has_accuracy {
         let sources = record.sources.iter();
-        fields.extend(sources.map(tina_run_state::answers::source_text));
+        fields.extend(sources.map(tina_results::answers::source_text));
     }
     fields.extend(task_metrics::fields(&record.metrics));
     fields.push(format!("length {:.1}", record.completion_tokens_mean));

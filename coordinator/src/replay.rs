@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use tina_config::{RunConfig, SettingChange};
 use tina_data::{Dataset, Prompt};
-use tina_run_state::{journal::PromptRow, settings_history::Stage};
+use tina_run::{journal::PromptRow, settings_history::Stage};
 
 use crate::driver::prompt_without_row;
 

@@ -1,6 +1,6 @@
 //! The requests to stop that a process has received, such as signals.
 
-use tina_run_state::StopCause;
+use tina_run::StopCause;
 
 /// The first request lets a run finish and save its current step, and the second ends it at once.
 #[derive(Clone, Copy, Debug, Default)]

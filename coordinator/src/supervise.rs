@@ -5,24 +5,23 @@
 //! the coordinator leaves no orphans.
 
 use std::{
-    fs::File,
     io::Write as _,
     os::unix::process::ExitStatusExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{ExitStatus, Stdio},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
+use tina_base::token::TOKEN_VARIABLE;
 use tina_model::memory_kills;
 use tina_net::{
-    auth::TOKEN_VARIABLE,
     gpu_link::INTERFACE_VARIABLE,
     tls::{CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE},
 };
 use tina_proto::v1::RunStatus;
-use tina_run_state::folder::end_of_log;
+use tina_run::logs::{last_lines, open_log};
 use tina_scheduler::STATE_LEFT;
 use tokio::{
     process::{Child, Command},
@@ -44,7 +43,6 @@ const MAX_CRASHES_WITHOUT_PROGRESS: u32 = 5;
 const BACK_OFF: Duration = Duration::from_millis(500);
 /// How long a process may take to stop before it gets SIGTERM, and again before it gets SIGKILL.
 const GRACE: Duration = Duration::from_secs(10);
-const LOG_LINES: usize = 15;
 
 /// Decides whether and when a process that died is started again.
 #[derive(Clone, Copy, Debug, Default)]
@@ -266,16 +264,6 @@ async fn end(child: &mut Child, now: &CancellationToken) {
     }
 }
 
-pub(crate) fn open_log(path: &Path) -> std::io::Result<File> {
-    File::options().create(true).append(true).open(path)
-}
-
-pub(crate) fn last_lines(log: &Path) -> String {
-    let text = end_of_log(log, 8 << 10).unwrap_or_default();
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -318,7 +306,7 @@ mod tests {
         watch::channel(Arc::default()).1
     }
 
-    fn shell(folder: &Path, script: &str) -> ProcessSpec {
+    fn shell(folder: &std::path::Path, script: &str) -> ProcessSpec {
         ProcessSpec {
             name: "role".into(),
             exe: "/bin/sh".into(),

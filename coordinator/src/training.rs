@@ -12,38 +12,39 @@ use futures::future::BoxFuture;
 use tina_config::{Importance, KeysInFiles, RunConfig};
 use tina_data::{Dataset, PromptFrame, ReferenceReport, SftSchedule, sft_schedule};
 use tina_model::TextModel;
-use tina_run::overlap::{EvaluatedPrompts, HELD_OUT};
-use tina_run_state::{
+use tina_run::{
     folder::{JOURNAL_FILE, RunFolder},
     fork::ForkSource,
-    journal::{self, JournalReader},
+    journal,
+    journal::JournalReader,
+    open::overlap::{EvaluatedPrompts, HELD_OUT},
     settings_history::Stage,
 };
+use tina_scoring::{caller::Caller, test_check::TestCheck};
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
 };
 
 use crate::{
-    Caller, StopRequests,
-    derive::{fill_unset, learning_rate_advice},
+    StopRequests,
     driver::{
         CoordinatorError, PreparedRun, RunEvent, RunSummary, check_backends, check_training_gpus,
         claim_store, drive, run_unless_stopped,
     },
-    evaluation::{
-        TestCheck,
-        initial_adapter::InitialAdapter,
-        measurement::InitialPolicy,
-        pass_rates::{self, PassRates},
+    initial_policy::{
+        initial_adapter::InitialAdapter, measurement::InitialPolicy, pass_rates,
+        pass_rates::PassRates,
     },
-    fork::{Fork, Parent},
-    given_adapters,
-    history::{RunHistory, earlier_steps},
-    inputs::{EarlierStart, Inputs, check_weights},
-    overwrite,
     services::Services,
-    weight_type,
+    start::{
+        derive::{fill_unset, learning_rate_advice},
+        fork::{Fork, Parent},
+        given_adapters,
+        history::{RunHistory, earlier_steps},
+        inputs::{EarlierStart, Inputs, check_weights},
+        overwrite, weight_type,
+    },
 };
 
 #[derive(Clone, Debug)]
@@ -90,7 +91,9 @@ pub fn run(
             Parent::open(source, &earlier)?.check_settings(&inputs)?;
         }
 
-        TestCheck::before_training(&inputs.config, &inputs.data, note).await?;
+        TestCheck::before_training(&inputs.config, &inputs.data, note)
+            .await
+            .map_err(|error| CoordinatorError::for_key("reward", &error.0))?;
         let filtering = filter_examples(&options, &earlier, &mut inputs, &events, &mut shutdown);
         let measured = filtering.await?;
         describe_data(&inputs.config, &inputs.data, note)?;

@@ -7,8 +7,8 @@ use tina_config::EnvironmentSection;
 use tina_coordinator::environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall};
 use tina_model::{ModelSource, TextModel, Tokenizer};
 use tina_proto::v1::{self, FinishReason, SamplingParams};
+use tina_results::Completion;
 use tina_reward::RewardScore;
-use tina_run_state::Completion;
 use tina_serve::ChatFormat;
 use tokio::sync::mpsc;
 

@@ -2,9 +2,9 @@
 //! and render prompts exactly as the paper's code does.
 use std::{collections::BTreeSet, path::PathBuf};
 
+use tina_base::device::DeviceName;
 use tina_config::{Advantage, LossName, RunConfig};
 use tina_coordinator::load_config;
-use tina_device::DeviceName;
 use tina_model::{ChatMessage, ChatRole, ChatTemplate, Dtype};
 
 fn folder() -> PathBuf {

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use crate::support::{Coordinator, config, new_run, options};
+use tina_base::Role;
 use tina_config::RunConfig;
 use tina_coordinator::{CoordinatorError, CoordinatorOptions, RunEvent};
-use tina_net::{
-    auth::{Role, role_token},
-    client,
-};
+use tina_net::{auth::role_token, client};
 use tina_proto::v1::{self, ControlRequest, StatusRequest};
+
+use crate::support::{Coordinator, config, new_run, options};
 
 /// Starts a run that is expected to be refused, and returns the error.
 fn refused(config: RunConfig, resume: bool, overwrite: bool) -> CoordinatorError {

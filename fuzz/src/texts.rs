@@ -9,11 +9,11 @@ use ::parquet::{
     schema::parser::parse_message_type,
 };
 use tina_config::{BadRows, RunConfig};
-use tina_coordinator::parse_config;
 use tina_data::{Filter, PromptTemplate, RowFormat, Source, SourceFile, first_rows, read_examples};
 use tina_model::{ChatMessage, ChatRole, ChatTemplate};
 use tina_remote_store::Manifest;
 use tina_reward::{MathConfig, ReferenceAnswer};
+use tina_run::open::parse_config;
 
 use crate::{file, texts};
 

@@ -4,6 +4,7 @@
 use std::{sync::LazyLock, time::Duration};
 
 use prost::Message;
+use tina_base::RoundId;
 use tina_coordinator::services::Limits;
 use tina_learner::{batch::BatchAssembler, settings::Settings};
 use tina_model::ModelConfig;
@@ -11,8 +12,8 @@ use tina_net::adapters::AdapterStore;
 use tina_proto::v1::{
     self, learner_message::Message as FromLearner, worker_message::Message as FromWorker,
 };
+use tina_results::RestoredState;
 use tina_rollout_worker::check;
-use tina_run_state::{RoundId, journal::RestoredState};
 use tina_scheduler::{Address, Command, Event, Scheduler, SchedulerPlan};
 use tina_trainer::SequenceLimits;
 
@@ -101,7 +102,7 @@ impl SchedulerHarness {
             max_staleness,
             drain: true,
             max_resamples: 0,
-            comparison: tina_run_state::Comparison::Sum,
+            comparison: tina_results::Comparison::Sum,
             worker_timeout: seconds(5),
             learner_timeout: seconds(5),
             sync_deadline: seconds(3),

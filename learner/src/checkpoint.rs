@@ -19,10 +19,10 @@ use std::{
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
+use tina_base::digest::{hex, sha256};
 use tina_proto::{
     checkpoint_name::CheckpointNames,
     v1::{PolicyVersion, StepResult},
-    version::{hex, sha256},
 };
 use tracing::warn;
 

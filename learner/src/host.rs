@@ -1,14 +1,14 @@
 //! Reports this process's device and memory use.
 
 use std::fs;
-use tina_device::DeviceName;
 
+use tina_base::device::DeviceName;
 use tina_proto::v1::DeviceInfo;
 
 /// Describes the device for the coordinator. `numerics` identifies the
 /// arithmetic that the model uses on it, and may be incomplete.
 pub(crate) fn device_info(device: DeviceName, numerics: String) -> DeviceInfo {
-    tina_net::host::device_info(
+    tina_net::device_info(
         device,
         tina_model::gpu_name(device),
         numerics,

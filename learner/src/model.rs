@@ -4,8 +4,8 @@ use std::{
     sync::{Arc, Mutex},
     time::Instant,
 };
-use tina_device::DeviceName;
 
+use tina_base::device::DeviceName;
 use tina_grammar::GrammarCompiler;
 use tina_model::Decoder;
 use tina_trainer::{SequenceLimits, TrainerOptions, memory::default_limit, ranks::SharedRanks};

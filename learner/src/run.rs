@@ -2,8 +2,8 @@
 //! training steps are in [`crate::grpo`].
 
 use std::time::Instant;
-use tina_device::DeviceName;
 
+use tina_base::device::DeviceName;
 use tina_model::{Adapter, AdapterFolder, Distribution, PassShape};
 use tina_proto::v1::{LearnerReady, PolicyVersion, StepResult};
 use tina_trainer::{

@@ -1,7 +1,7 @@
 //! Derives the random seeds for training. Each seed depends on the run's seed and on what it is
 //! used for.
 
-use tina_proto::version::sha256;
+use tina_base::digest::sha256;
 
 pub(crate) fn adapter(run_seed: u64) -> u64 {
     derive(b"tina learner: initial adapter", &[run_seed])

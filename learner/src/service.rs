@@ -17,12 +17,12 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tina_device::DeviceName;
 
 use futures::{
     StreamExt as _,
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
+use tina_base::{device::DeviceName, threads::run_blocking};
 use tina_config::RunConfig;
 use tina_model::{Device, OperationCounter};
 use tina_net::{
@@ -30,8 +30,8 @@ use tina_net::{
     client::{AuthInterceptor, ClientOptions, learning_client},
     gpu_link::NcclTransport,
     listener::ListenOptions,
-    platform::run_blocking,
-    session::{self, Commands, Exit, Messages, Role, Session, SessionError},
+    session,
+    session::{Commands, Exit, Messages, Role, Session, SessionError},
 };
 use tina_proto::v1::{
     BatchRefused, Goodbye, LearnerFailed, LearnerHeartbeat, LearnerHello, LearnerMessage,
@@ -450,7 +450,7 @@ impl Role for Learner {
             learner_id: self.options.learner_id.clone(),
             device: Some(host::device_info(self.options.device, String::new())),
             version: tina_config::release(),
-            address: tina_net::host::address(),
+            address: tina_base::host::address(),
         })
     }
 

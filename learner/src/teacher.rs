@@ -2,8 +2,8 @@
 //! the difference between their log-probs is added to each token's advantage.
 
 use std::{path::Path, sync::Arc};
-use tina_device::DeviceName;
 
+use tina_base::device::DeviceName;
 use tina_config::TeacherSection;
 use tina_hub::OpenAiServer;
 use tina_model::{

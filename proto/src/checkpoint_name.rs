@@ -1,7 +1,7 @@
 //! The name of a checkpoint's folder, `STEP-RUN`, where RUN is the start of the run id's digest. The
 //! learner writes these folders, and the coordinator hands them on to a fork.
 
-use crate::version::{hex, sha256};
+use tina_base::digest::{hex, sha256};
 
 /// Names the checkpoints of one run, which may share their folder with those of other runs.
 #[derive(Clone, Debug)]

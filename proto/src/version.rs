@@ -1,15 +1,13 @@
 //! Policy versions are content-addressed: `{step, SHA-256 of the adapter's safetensors file}`.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 
-use ring::digest::{Context, SHA256};
+use tina_base::{
+    Version,
+    digest::{DIGEST_BYTES, Digest, hex, sha256},
+};
 
 use crate::v1::PolicyVersion;
-
-pub const DIGEST_BYTES: usize = 32;
-
-/// A SHA-256 digest, usually of an adapter file.
-pub type Digest = [u8; DIGEST_BYTES];
 
 /// The error for a policy version whose digest doesn't have the length of a SHA-256.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -19,50 +17,6 @@ pub type Digest = [u8; DIGEST_BYTES];
 pub struct BadDigest {
     pub step: u64,
     pub found: usize,
-}
-
-pub fn sha256(bytes: &[u8]) -> Digest {
-    let mut hash = Sha256::default();
-    hash.update(bytes);
-    hash.finish()
-}
-
-/// Computes a SHA-256 incrementally.
-#[derive(Clone)]
-pub struct Sha256(Context);
-
-impl fmt::Debug for Sha256 {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sha256").finish_non_exhaustive()
-    }
-}
-
-impl Default for Sha256 {
-    fn default() -> Self {
-        Self(Context::new(&SHA256))
-    }
-}
-
-impl Sha256 {
-    pub fn update(&mut self, bytes: impl AsRef<[u8]>) {
-        self.0.update(bytes.as_ref());
-    }
-
-    pub fn finish(self) -> Digest {
-        let mut digest = [0; DIGEST_BYTES];
-        digest.copy_from_slice(self.0.finish().as_ref());
-        digest
-    }
-}
-
-/// Writes bytes in lower-case hex.
-pub fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len() * 2);
-    for byte in bytes {
-        // Writing into a String can't fail.
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
 }
 
 /// Writes bytes in JSON as [`hex`].
@@ -91,6 +45,14 @@ impl PolicyVersion {
         })
     }
 
+    /// Returns the version as an identifier, or `None` if its digest doesn't have 32 bytes.
+    pub fn id(&self) -> Option<Version> {
+        Some(Version {
+            step: self.step,
+            digest: self.checked_digest().ok()?,
+        })
+    }
+
     /// The whole digest in lower-case hex.
     pub fn digest_hex(&self) -> String {
         hex(&self.digest)
@@ -99,6 +61,12 @@ impl PolicyVersion {
     /// Displays the step and the first four bytes of the digest: `12:ab12cd34`.
     pub fn short(&self) -> ShortVersion<'_> {
         ShortVersion(self)
+    }
+}
+
+impl From<Version> for PolicyVersion {
+    fn from(version: Version) -> Self {
+        Self::new(version.step, version.digest)
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use tina_base::threads;
 use tina_model::OperationCounter;
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
     gpu_link::NcclTransport,
-    platform,
 };
 use tina_proto::v1::PolicyVersion;
 use tokio::time::Instant;
@@ -77,6 +77,6 @@ async fn prepare_in_background(
     prepare: impl FnOnce(PolicyVersion) -> Result<ReadyAdapter, String> + Send + 'static,
 ) -> Result<ReadyAdapter, String> {
     let name = version.clone();
-    let joined = platform::run_blocking(move || prepare(name)).await;
+    let joined = threads::run_blocking(move || prepare(name)).await;
     joined.map_err(|error| format!("adapter {}: {error}", version.short()))?
 }

@@ -1,12 +1,12 @@
 //! Finds and loads the run's base model, and starts an engine for it.
 
 use std::sync::Arc;
-use tina_device::DeviceName;
 
+use tina_base::{device::DeviceName, host, threads};
 use tina_config::{AdapterTransport, MAX_SLOTS, RunConfig, WorkerSection};
 use tina_grammar::GrammarCompiler;
 use tina_model::{Decoder, Device, LoadOptions, ModelError, ModelSource, OpenedModel};
-use tina_net::{gpu_link::NcclTransport, host, platform};
+use tina_net::gpu_link::NcclTransport;
 use tina_proto::v1::{DeviceInfo, WorkerReady, WorkerWelcome};
 use tina_sampler::{Engine, EngineOptions, EngineThread};
 use tina_trainer::gpu_plan::GpuPlan;
@@ -38,7 +38,7 @@ pub(crate) async fn obtain_and_load(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, WorkerError> + Send + 'static,
 ) -> Result<T, WorkerError> {
-    let joined = platform::run_blocking(work).await;
+    let joined = threads::run_blocking(work).await;
     joined.map_err(|error| engine_gone(&format!("loading the model: {error}")))?
 }
 
@@ -231,7 +231,7 @@ fn slots(own: Option<u32>, offer: &WorkerWelcome) -> Result<[u32; 2], WorkerErro
 }
 
 pub(crate) fn device_info(device: DeviceName, numerics: String) -> DeviceInfo {
-    host::device_info(
+    tina_net::device_info(
         device,
         tina_model::gpu_name(device),
         numerics,

@@ -10,20 +10,22 @@ use std::{
     time::Duration,
 };
 
-use tina_model::{ModelSource, cache_folder, file_digest};
+use tina_base::{
+    cache_folder,
+    digest::{DIGEST_BYTES, Sha256, hex},
+    threads,
+};
+use tina_model::{ModelSource, file_digest};
 use tina_net::{
-    backoff::{self, Backoff},
+    backoff,
+    backoff::Backoff,
     client::{
         AuthChannel, CHUNK_DEADLINE, ClientError, ClientOptions, STREAM_OPEN_DEADLINE, connect,
         models_client, reason,
     },
-    platform,
     session::is_refusal,
 };
-use tina_proto::{
-    v1::{ModelFile, ModelFileRequest, ModelRequest, models_client::ModelsClient},
-    version::{DIGEST_BYTES, Sha256, hex},
-};
+use tina_proto::v1::{ModelFile, ModelFileRequest, ModelRequest, models_client::ModelsClient};
 use tokio::{
     fs,
     io::AsyncWriteExt as _,
@@ -208,7 +210,7 @@ async fn fetch(
 /// Checks a downloaded file against the manifest, and removes it if it differs.
 async fn verify(file: &ModelFile, partial: &Path) -> Result<(), AttemptError> {
     let path = PathBuf::from(partial);
-    let hashed = platform::run_blocking(move || file_digest(&path)).await;
+    let hashed = threads::run_blocking(move || file_digest(&path)).await;
     let hashed = hashed.map_err(|error| AttemptError::Permanent(error.to_string()))?;
     let (_, digest) = hashed.map_err(|error| AttemptError::Permanent(error.to_string()))?;
     if digest == file.digest {
@@ -253,7 +255,7 @@ mod tests {
         let partial = folder.path().join(".x.part");
         std::fs::write(&partial, "a").unwrap();
         let matching = ModelFile {
-            digest: tina_proto::version::sha256(b"a").to_vec(),
+            digest: tina_base::digest::sha256(b"a").to_vec(),
             ..file("x")
         };
         assert!(verify(&matching, &partial).await.is_ok());

@@ -9,19 +9,19 @@ use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
-use tina_device::DeviceName;
 
 use futures::{
     StreamExt as _,
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
+use tina_base::{device::DeviceName, host};
 use tina_model::{Device, ModelError, ModelSource};
 use tina_net::{
     adapters::MAX_ADAPTER_BYTES,
     client::{AuthInterceptor, ClientOptions, rollouts_client},
     gpu_link::NcclTransport,
-    host,
-    session::{self, Commands, End, Exit, Messages, Role, Session, SessionError},
+    session,
+    session::{Commands, End, Exit, Messages, Role, Session, SessionError},
 };
 use tina_proto::v1::{
     Goodbye, PolicyVersion, WorkerFailed, WorkerHeartbeat, WorkerHello, WorkerMessage,

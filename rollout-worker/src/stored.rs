@@ -6,11 +6,9 @@ use std::{
     time::Duration,
 };
 
+use tina_base::host::is_loopback_url;
 use tina_config::RunSection;
-use tina_net::{
-    adapters::{GrpcTransport, TransportError},
-    host::is_loopback_url,
-};
+use tina_net::adapters::{GrpcTransport, TransportError};
 use tina_proto::v1::PolicyVersion;
 use tina_remote_store::Store;
 use tokio::time::timeout;

@@ -3,20 +3,19 @@
 use rand::{Rng as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
+use tina_base::RoundId;
 use tina_chat::KeptMarkers;
-use tina_coordinator::{
-    load_config,
-    scoring::{CompletionToScore, Scorer},
-};
+use tina_coordinator::load_config;
 use tina_data::ReplyFormat;
 use tina_grammar::{Grammar, GrammarCompiler};
 use tina_model::ChatMessage;
 use tina_proto::v1::Completion;
 use tina_reply::{ParsedReply, ReasoningMode, ThinkTags};
-use tina_reward::{CompletionTokens, CompletionView, ReferenceAnswer, Verifier, code::code_blocks};
-use tina_run_state::RoundId;
+use tina_reward::{
+    CompletionTokens, CompletionView, ReferenceAnswer, Verifier, code::code_blocks, task::TaskName,
+};
+use tina_scoring::scorer::{CompletionToScore, Scorer};
 use tina_serve::{ChatApi, ChatFormat, ChatRequest};
-use tina_task::TaskName;
 
 use super::{
     recipes,

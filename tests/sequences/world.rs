@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use serde_json::{Value, json};
-use tina_run_state::{RoundId, journal::JournalReader};
+use tina_base::RoundId;
+use tina_run::journal::JournalReader;
 
 use super::reference::Reference;
 use crate::{

@@ -17,17 +17,18 @@ use futures::{
 };
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
+use tina_base::{Role, threads::SimulatedHost};
 use tina_config::RunConfig;
-use tina_coordinator::{CoordinatorOptions, RunEvent, RunSummary, parse_config};
+use tina_coordinator::{CoordinatorOptions, RunEvent, RunSummary};
 use tina_learner::LearnerOptions;
 use tina_net::{
-    auth::{Role, role_token},
+    auth::role_token,
     client::ClientOptions,
     platform::{Connection, Simulated, World, simulate},
 };
 use tina_proto::v1::Phase;
 use tina_rollout_worker::WorkerOptions;
-use tina_run_state::folder::JOURNAL_FILE;
+use tina_run::{folder::JOURNAL_FILE, open::parse_config};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::{mpsc, watch},
@@ -220,7 +221,9 @@ impl World for Turmoil {
             Ok(Simulated { address, incoming })
         })
     }
+}
 
+impl SimulatedHost for Turmoil {
     fn duration(&self) -> Duration {
         let most = self.slowest.as_micros() as u64;
         Duration::from_micros(self.rng.lock().unwrap().random_range(0..=most))

@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde_json::json;
-use tina_proto::version::{hex, sha256};
+use tina_base::digest::{hex, sha256};
 
 /// Starts the server and returns its URL. The file `main` in `root` names the current commit, which all
 /// repositories share.

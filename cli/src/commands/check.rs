@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use tina_config::RunConfig;
 use tina_coordinator::{explain_config, load_config, missing_tracker_warning};
 use tina_model::{Device, DeviceName};
-use tina_run_state::notes::percent;
+use tina_results::advice::notes::percent;
+use tina_trainer::gpu_plan::CONTEXT;
 
 use self::{
     datasheets::GpuKind,
@@ -23,7 +24,6 @@ use self::{
     layouts::Comparison,
 };
 use crate::{Failure, words};
-use tina_trainer::gpu_plan::CONTEXT;
 
 /// The size of the square matrices in the GPU benchmark, large enough to saturate a big GPU.
 const BENCHMARK_MATRIX_SIZE: usize = 4096;

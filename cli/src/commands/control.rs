@@ -1,9 +1,7 @@
 //! `tina control`: pauses, resumes or stops a running run.
 
-use tina_net::{
-    auth::Role,
-    client::{call, control_client, reason},
-};
+use tina_base::Role;
+use tina_net::client::{call, control_client, reason};
 use tina_proto::v1::ControlRequest;
 
 use crate::{Failure, target::Target};

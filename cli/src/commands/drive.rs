@@ -10,10 +10,11 @@ use std::{
 
 use serde_json::{Value, json};
 use tina_coordinator::{
-    Caller, CallerInput, CallerOptions, CoordinatorOptions, RunEvent, StopRequests, load_config,
-    load_config_before_resume, load_resumed_config,
+    CoordinatorOptions, RunEvent, StopRequests, load_config, load_config_before_resume,
+    load_resumed_config,
 };
-use tina_run_state::StopCause;
+use tina_run::StopCause;
+use tina_scoring::caller::{Caller, CallerInput, CallerOptions};
 use tokio::sync::{mpsc, watch};
 
 use super::show::RunDashboard;

@@ -6,16 +6,14 @@ use std::{
     path::PathBuf,
     sync::{Arc, OnceLock},
 };
-use tina_device::DeviceName;
 
+use tina_base::device::DeviceName;
 use tina_config::RunConfig;
-use tina_coordinator::{
-    evaluation::{
-        EvaluationOptions, EvaluationResult, HELD_OUT, PromptStyle, RunArgument, evaluate,
-    },
-    load_config,
+use tina_coordinator::load_config;
+use tina_eval::{
+    EvaluationOptions, EvaluationResult, HELD_OUT, PromptStyle, RunArgument, evaluate,
 };
-use tina_run::{BASE, Overrides, Run};
+use tina_run::open::{BASE, Overrides, Run};
 
 use self::against::{AgainstArgs, Baseline};
 use super::report;
@@ -151,7 +149,7 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
         || config
             .data
             .task
-            .is_some_and(tina_task::TaskName::has_own_metrics);
+            .is_some_and(tina_reward::task::TaskName::has_own_metrics);
     if is_run {
         samples = config.eval.samples;
         temperature = config.eval.temperature;

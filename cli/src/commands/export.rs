@@ -25,12 +25,12 @@ use tina_model::{
     ModelSource, SamplingDefaults, TextModel,
 };
 use tina_run::{
-    BASE, BaseModel, ModelChoice, Run,
-    overlap::{EvaluatedPrompts, HELD_OUT},
-};
-use tina_run_state::{
     folder::ADAPTERS,
     journal::JournalReader,
+    open::{
+        BASE, BaseModel, ModelChoice, Run,
+        overlap::{EvaluatedPrompts, HELD_OUT},
+    },
     provenance::{PROVENANCE_FILE, Provenance},
 };
 

@@ -13,11 +13,12 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 use tina_config::RunConfig;
 use tina_data::{Dataset, Prompt, PromptFrame, PromptRenderer, QuestionTemplate};
 use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter, AdapterFolder, Decoder};
-use tina_run::Run;
-use tina_run_state::{
+use tina_run::{
     corrections::count_corrections,
-    folder::{self, ADAPTERS, CORRECTIONS_FILE, LockHolder},
+    folder,
+    folder::{ADAPTERS, CORRECTIONS_FILE, LockHolder},
     improvement::{ImproveProgress, adopt_improvement, undo_improvement},
+    open::Run,
     provenance::{PROVENANCE_FILE, PromptHash, Provenance},
 };
 use tina_serve::{ChatFormat, Correction, CorrectionFormat, CorrectionsFile};

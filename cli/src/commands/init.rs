@@ -14,11 +14,12 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_coordinator::{fill_unset, parse_config};
+use tina_coordinator::fill_unset;
 use tina_data::{Dataset, PromptRenderer, ReferenceReport, Source, SourceReport};
 use tina_detect::{Destination, Draft, Request, TargetKind, locate, run_name};
 use tina_model::ModelSource;
-use tina_task::TaskName;
+use tina_reward::task::TaskName;
+use tina_run::open::parse_config;
 
 use super::data;
 use crate::Failure;

@@ -2,11 +2,9 @@
 
 use std::path::PathBuf;
 
+use tina_base::Role;
 use tina_learner::LearnerOptions;
-use tina_net::{
-    auth::Role,
-    listener::{ListenOptions, ServerTls},
-};
+use tina_net::listener::{ListenOptions, ServerTls};
 use tina_rollout_worker::WorkerOptions;
 
 use super::colocation::{self, Shutdown};

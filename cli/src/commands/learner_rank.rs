@@ -2,12 +2,12 @@
 //! part of each batch.
 
 use std::{path::PathBuf, sync::Arc};
-use tina_device::DeviceName;
 
+use tina_base::{Role, device::DeviceName};
 use tina_learner::ranks::{ADDRESS_FILE, Rank0, RankOptions};
-use tina_net::{auth::Role, client::ClientOptions};
+use tina_net::client::ClientOptions;
 use tina_rollout_worker::WorkerOptions;
-use tina_run_state::attempt;
+use tina_run::attempt;
 
 use super::colocation::{self, Shutdown};
 use crate::{

@@ -38,7 +38,7 @@ pub(crate) fn process_id(given: Option<&str>, role: &str) -> Result<String, crat
     if let Some(id) = given {
         return Ok(id.to_owned());
     }
-    let host = tina_net::host::name();
+    let host = tina_base::host::name();
     let random = tina_net::auth::new_secret()?;
     Ok(format!("{role}-{host}-{}-{random:.4}", std::process::id()))
 }

@@ -3,6 +3,7 @@
 use std::{io::IsTerminal as _, path::PathBuf, sync::Arc};
 
 use futures::{StreamExt as _, stream};
+use tina_base::digest::sha256;
 use tina_chat::KeptMarkers;
 use tina_config::RunConfig;
 use tina_coordinator::{
@@ -11,10 +12,12 @@ use tina_coordinator::{
 };
 use tina_data::{Prompt, PromptRenderer};
 use tina_model::{Decoder, TextModel, Tokenizer};
-use tina_proto::version::sha256;
+use tina_results::Completion;
 use tina_reward::RewardScore;
-use tina_run::{Overrides, Run};
-use tina_run_state::{Completion, folder::CONFIG_FILE};
+use tina_run::{
+    folder::CONFIG_FILE,
+    open::{Overrides, Run},
+};
 use tina_serve::{
     ChatFormat, ServedModel,
     engines::{EngineHandle, Engines},

@@ -6,7 +6,7 @@ use std::{
 };
 
 use tina_dashboard::{Runs, save};
-use tina_run_state::folder::JOURNAL_FILE;
+use tina_run::folder::JOURNAL_FILE;
 
 use crate::Failure;
 

@@ -7,17 +7,16 @@ use std::{
 };
 
 use serde_json::{Map, Value, json};
+use tina_base::RoundId;
 use tina_config::RunConfig;
-use tina_coordinator::{
-    load_config,
-    scoring::{CompletionToScore, Scorer},
-};
+use tina_coordinator::load_config;
 use tina_model::{ModelSource, Tokenizer};
 use tina_reply::{ParsedReply, ReasoningMode};
+use tina_results::RewardValue;
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer, Reward, llm_judge::JudgeTask,
 };
-use tina_run_state::{RewardValue, RoundId};
+use tina_scoring::scorer::{CompletionToScore, Scorer};
 
 use crate::{Failure, lines};
 

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use futures::TryFutureExt as _;
+use tina_base::Role;
 use tina_model::ModelSource;
-use tina_net::{auth::Role, client::ClientOptions};
+use tina_net::client::ClientOptions;
 use tina_rollout_worker::{WorkerError, WorkerOptions};
 
 use crate::{Failure, connection::Join, join_file::JoinFile, shutdown};

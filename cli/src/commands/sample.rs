@@ -5,10 +5,11 @@ use std::{
     sync::Arc,
 };
 
+use tina_base::digest::sha256;
 use tina_chat::KeptMarkers;
 use tina_data::QuestionTemplate;
 use tina_model::{ChatMessage, Distribution, TextStream};
-use tina_proto::{v1::SamplingParams, version::sha256};
+use tina_proto::v1::SamplingParams;
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
 use tina_serve::ChatFormat;
 

@@ -6,8 +6,7 @@ use clap::ValueEnum;
 use serde_json::json;
 use tina_dashboard::{ModelApi, Runs};
 use tina_data::QuestionTemplate;
-use tina_run::Run;
-use tina_run_state::RunIdentity;
+use tina_run::{RunIdentity, open::Run};
 use tina_serve::{ChatFormat, Feedback, FollowedRun, ServedModel, UserPromptTemplate};
 
 use super::report;

@@ -5,12 +5,14 @@ mod watch;
 
 use std::path::{Path, PathBuf};
 
+use tina_base::Role;
 use tina_dashboard::Runs;
-use tina_net::auth::Role;
 use tina_proto::v1::{Phase, RunStatus};
-use tina_run::{Overrides, Run};
-use tina_run_state::{
-    attempt::coordinator_address, folder::is_locked_by_coordinator, summary::status_from_folder,
+use tina_run::{
+    attempt::coordinator_address,
+    folder::is_locked_by_coordinator,
+    open::{Overrides, Run},
+    status::status_from_folder,
 };
 
 use crate::{

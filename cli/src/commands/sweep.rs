@@ -12,7 +12,7 @@ mod results;
 
 use std::path::PathBuf;
 
-use tina_device::DeviceName;
+use tina_base::device::DeviceName;
 use tina_sweep::{grid::Axis, halving::next_jobs};
 
 use self::{plan::Plan, queue::Queue, report::Report, results::Results};

@@ -3,9 +3,11 @@
 
 use std::path::PathBuf;
 
-use tina_net::auth::{
-    MIN_SECRET, Role, TOKEN_VARIABLE, new_secret, read_token, role_of_token, role_token,
+use tina_base::{
+    Role,
+    token::{TOKEN_VARIABLE, read_token},
 };
+use tina_net::auth::{MIN_SECRET, new_secret, role_of_token, role_token};
 
 use crate::Failure;
 

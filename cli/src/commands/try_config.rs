@@ -2,16 +2,15 @@
 //! will work.
 
 use std::{collections::BTreeMap, path::PathBuf};
-use tina_device::DeviceName;
 
 use serde::Serialize;
-use tina_coordinator::{
-    evaluation::{Advice, TestCheck, Trial, TrialCompletion, TrialOptions, try_out},
-    load_config,
-};
+use tina_base::device::DeviceName;
+use tina_coordinator::load_config;
 use tina_detect::instruction::capitalized;
+use tina_eval::{Advice, Trial, TrialCompletion, TrialOptions, try_out};
+use tina_results::{Completion, RewardValue, questions, statistics::Estimate};
 use tina_reward::calls::display_reference;
-use tina_run_state::{Completion, RewardValue, questions, statistics::Estimate};
+use tina_scoring::test_check::TestCheck;
 
 use crate::{Failure, run, shutdown::Stopped};
 

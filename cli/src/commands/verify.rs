@@ -9,8 +9,7 @@ use rayon::prelude::*;
 use serde_json::{Value, json};
 use tina_data::Text;
 use tina_reply::{ParsedReply, ReasoningMode};
-use tina_reward::Verifier;
-use tina_task::TaskName;
+use tina_reward::{Verifier, task::TaskName};
 
 use super::init::task_name;
 use crate::{Failure, lines};

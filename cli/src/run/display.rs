@@ -7,7 +7,8 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_coordinator::{CoordinatorOptions, RunEvent, StopRequests, evaluation::EvaluationPlan};
+use tina_coordinator::{CoordinatorOptions, RunEvent, StopRequests};
+use tina_eval::EvaluationPlan;
 use tina_proto::v1::Phase;
 use tokio::sync::{mpsc, watch};
 

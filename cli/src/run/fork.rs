@@ -3,7 +3,7 @@
 use std::{path::PathBuf, str::FromStr};
 
 use tina_config::RunConfig;
-use tina_run_state::{folder::JOURNAL_FILE, fork::ForkSource, journal::JournalReader};
+use tina_run::{folder::JOURNAL_FILE, fork::ForkSource, journal::JournalReader};
 
 use super::{command_without, shortest};
 use crate::{Failure, words};

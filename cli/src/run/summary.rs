@@ -6,16 +6,14 @@ use serde_json::{Value, json};
 use tina_config::RunConfig;
 use tina_coordinator::RunSummary;
 use tina_proto::v1::TaskMetric;
-use tina_run_state::{
-    EndReason,
+use tina_results::{
     answers::{labels_text, sources_text},
-    folder::JOURNAL_FILE,
-    journal::JournalReader,
     measure::Measure,
     statistics::Estimate,
     summary::{accuracy_of, reward_of},
     task_metrics,
 };
+use tina_run::{EndReason, folder::JOURNAL_FILE, journal::JournalReader};
 
 use super::{RunArgs, program, resume_command, shortest};
 use crate::{Failure, shutdown::Stopped, words};

@@ -5,11 +5,11 @@ use std::{
     sync::Arc,
 };
 
+use tina_base::{GroupId, RoundId, Version};
 use tina_config::RunConfig;
 use tina_data::{Prompt, SftExample, SftSchedule};
 use tina_proto::v1;
-use tina_run_state::{Comparison, Completion, GroupId, RoundId, Version};
-use tina_scheduler::Group;
+use tina_results::{Comparison, Completion, Group};
 
 use super::prompts::with_grammar;
 
@@ -36,9 +36,9 @@ impl StepBatch<'_> {
         let completions = self.groups.iter().flatten();
         let known: BTreeSet<&Version> = completions.flat_map(|one| one.versions()).collect();
         let begin = v1::BeginStep {
-            version: Some(self.version.to_wire()),
+            version: Some(self.version.into()),
             groups: groups.len() as u32,
-            known: known.into_iter().map(|version| version.to_wire()).collect(),
+            known: known.into_iter().map(|&version| version.into()).collect(),
             replay_config: String::new(),
         };
         (begin, groups)
@@ -163,7 +163,7 @@ fn sft_completion(
         finish_reason: v1::FinishReason::Stop.into(),
         versions: vec![v1::VersionSpan {
             start: 0,
-            version: Some(version.to_wire()),
+            version: Some(version.into()),
         }],
         episode: is_episode.then(|| sft_episode(prompt, example)),
         ..v1::Completion::default()

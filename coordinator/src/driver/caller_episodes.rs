@@ -1,27 +1,27 @@
 //! Samples the turns of episodes that the run's caller plays, such as a Python script with tools.
 //!
 //! The caller works on token ids, so nothing is rendered or parsed here. It plays one step or
-//! evaluation at a time. [`crate::caller`] describes the protocol.
+//! evaluation at a time. [`tina_scoring::caller`] describes the protocol.
 
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use tina_base::{Purpose, RoundId, SampleId};
 use tina_data::Prompt;
 use tina_model::Tokenizer;
 use tina_proto::v1;
-use tina_run_state::{Completion, Purpose, RoundId, SampleId};
+use tina_results::Completion;
+use tina_scoring::{
+    caller::{Caller, CallerReply, EpisodeResults, TurnRequest},
+    scorer::Scorer,
+};
 use tokio::sync::{
     mpsc::{UnboundedReceiver, UnboundedSender},
     oneshot,
 };
 
 use super::{episodes::episode_text, event_loop::TaskResult, prompts};
-use crate::{
-    Caller,
-    caller::{CallerReply, EpisodeResults, TurnRequest},
-    environment::{ModelCall, append_response},
-    scoring::Scorer,
-};
+use crate::environment::{ModelCall, append_response};
 
 /// A step or evaluation whose episodes have to be played.
 #[derive(Debug)]

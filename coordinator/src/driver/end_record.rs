@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use tina_run_state::{
+use tina_run::{
     EndReason,
     attempt::Attempt,
     folder::{ADDRESS_FILE, RunFolder},

@@ -4,15 +4,14 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use serde_json::Value;
+use tina_base::{GroupId, Purpose, RoundId, SampleId, threads::run_blocking};
 use tina_config::{ENVIRONMENT_REWARD, RunConfig};
 use tina_data::Prompt;
 use tina_model::Tokenizer;
-use tina_net::platform::run_blocking;
 use tina_proto::v1;
+use tina_results::{Completion, RewardValue};
 use tina_reward::RewardScore;
-use tina_run_state::{
-    Completion, GroupId, Purpose, RewardValue, RoundId, SampleId, folder::RunFolder,
-};
+use tina_run::folder::RunFolder;
 use tina_scheduler::{Assignment, Event, call_ids, episode_of};
 use tina_serve::ChatFormat;
 use tokio::{
@@ -242,7 +241,7 @@ impl Episodes {
                 sample_indices: vec![index],
                 prompt_key: call.key.to_vec(),
                 params: Some(call.params.clone()),
-                version: Some(assignment.version.to_wire()),
+                version: Some(assignment.version.into()),
                 exact: assignment.exact,
             });
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use tina_config::ConfigError;
 use tina_data::DataError;
 use tina_remote_store::StoreError;
-use tina_run_state::{EndReason, folder::FolderError, journal::JournalError};
+use tina_run::{EndReason, folder::FolderError, journal::JournalError};
 
 use crate::services::ServiceError;
 
@@ -38,7 +38,7 @@ pub enum CoordinatorError {
     #[error(transparent)]
     Services(#[from] ServiceError),
     #[error(transparent)]
-    Run(#[from] tina_run::RunError),
+    Run(#[from] tina_run::open::RunError),
     /// Any other error. The message includes the remedy.
     #[error("{0}")]
     Other(String),
@@ -53,13 +53,14 @@ pub struct Interruption {
 
 impl CoordinatorError {
     /// Creates an error for a config value that is invalid for this model or dataset.
-    pub(crate) fn for_key(key: &str, message: &str) -> Self {
+    pub fn for_key(key: &str, message: &str) -> Self {
         Self::Other(format!("{key}: {message}"))
     }
 
     /// Whether `--resume` has refused a change that a fork may have.
     pub fn is_solved_by_fork(&self) -> bool {
-        let (Self::Journal(error) | Self::Run(tina_run::RunError::Journal(error))) = self else {
+        let (Self::Journal(error) | Self::Run(tina_run::open::RunError::Journal(error))) = self
+        else {
             return false;
         };
         matches!(error, JournalError::Changed { can_fork: true, .. })

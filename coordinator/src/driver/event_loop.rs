@@ -19,19 +19,26 @@ mod scoring;
 
 use std::{collections::VecDeque, mem::take, sync::Arc, time::Duration};
 
+use tina_base::{RoundId, Version};
 use tina_config::RunConfig;
 use tina_data::{PromptFrame, SftSchedule};
 use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
-use tina_run_state::{
-    Completion, EndReason, RoundId, Version,
+use tina_results::{Completion, Group};
+use tina_run::{
+    EndReason,
     adapters::AdapterChange,
     folder::RunFolder,
     improvement::current_improvement,
     journal::{JournalWrite, ResumeState},
     settings_history::SettingsHistory,
 };
-use tina_scheduler::{Event, Group, Scheduler, StreamId};
+use tina_scheduler::{Event, Scheduler, StreamId};
+use tina_scoring::{
+    caller::{Caller, CallerCommand},
+    program_files::ProgramDigests,
+    scorer::{Controls, Failure, FailureTracker, Scorer},
+};
 use tokio::{
     sync::{
         mpsc::{Receiver, UnboundedReceiver, UnboundedSender},
@@ -56,10 +63,7 @@ use super::{
 };
 use crate::{
     StopRequests,
-    caller::{Caller, CallerCommand},
     environment::ModelCall,
-    program_files::ProgramDigests,
-    scoring::{Controls, Failure, FailureTracker, Scorer},
     services::{Inbound, Shared},
     supervise::ProcessExit,
 };

@@ -3,15 +3,12 @@
 //! token for its kind.
 
 use std::path::PathBuf;
-use tina_device::DeviceName;
-use tina_model::{Device, ModelConfig};
 
+use tina_base::{Role, device::DeviceName};
 use tina_config::RunConfig;
-use tina_net::{
-    auth::{Role, role_token},
-    tls::read_pem,
-};
-use tina_run_state::folder::{FolderError, RunFolder};
+use tina_model::{Device, ModelConfig};
+use tina_net::{auth::role_token, tls::read_pem};
+use tina_run::folder::{FolderError, RunFolder};
 
 use super::{CoordinatorError, PreparedRun};
 use crate::{services::ServiceError, supervise::ProcessSpec};
@@ -184,7 +181,7 @@ pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), CoordinatorE
 }
 
 /// Like [`check_training_gpus`], but for an evaluation, which starts only rollout workers.
-pub(crate) fn check_evaluation_gpus(config: &RunConfig) -> Result<(), CoordinatorError> {
+pub fn check_evaluation_gpus(config: &RunConfig) -> Result<(), CoordinatorError> {
     if !config.cluster.launch {
         return Ok(());
     }
@@ -201,7 +198,7 @@ fn check_workers(config: &RunConfig, cpu_options: &str) -> Result<(), Coordinato
 
 /// Fails if the config starts a process on one of these devices, and its backend doesn't support the
 /// model.
-pub(crate) fn check_backends(
+pub fn check_backends(
     config: &RunConfig,
     model: &ModelConfig,
     learner_devices: &[DeviceName],

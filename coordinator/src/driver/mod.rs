@@ -1,5 +1,5 @@
 //! Drives a run from a loaded dataset to its summary. Training ([`crate::training`]) and evaluation
-//! ([`crate::evaluation`]) both build a [`PreparedRun`] and pass it to [`drive`]:
+//! (`tina-eval`) both build a [`PreparedRun`] and pass it to [`drive`]:
 //!
 //! 1. It opens the gRPC services and the journal, and starts the local processes.
 //! 2. `event_loop` runs until the last step is done, or the run is stopped or fails.
@@ -36,19 +36,21 @@ mod trackers;
 use std::{future::pending, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::future::{BoxFuture, OptionFuture};
+use tina_base::threads;
 use tina_config::RunConfig;
 use tina_data::{Dataset, SftSchedule};
 use tina_model::{ModelError, TextModel};
-use tina_net::{adapters::AdapterStore, platform, refusals::RefusalLog};
+use tina_net::{adapters::AdapterStore, refusals::RefusalLog};
 use tina_proto::v1;
 use tina_remote_store::SnapshotWriter;
-use tina_run::RunRecord;
-use tina_run_state::{
+use tina_results::statistics::Estimate;
+use tina_run::{
     EndReason,
     folder::RunFolder,
     journal::{Journal, ResumeState},
-    statistics::Estimate,
+    open::RunRecord,
 };
+use tina_scoring::{caller::Caller, program_files::ProgramDigests};
 use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
@@ -62,23 +64,20 @@ use self::{
 };
 pub use self::{
     error::{CoordinatorError, Interruption},
+    launch::{check_backends, check_evaluation_gpus},
+    policies::{FixedPolicy, Weights, base_adapter},
     store_uploader::restore,
     trackers::missing_tracker_warning,
 };
 pub(crate) use self::{
-    launch::{check_backends, check_evaluation_gpus, check_training_gpus},
-    policies::{FixedPolicy, Weights},
-    prompts::without_row as prompt_without_row,
+    launch::check_training_gpus, prompts::without_row as prompt_without_row,
     store_uploader::claim as claim_store,
 };
 use crate::{
-    Caller, StopRequests,
-    history::RunHistory,
-    overwrite::{self, OverwrittenRun},
-    program_files::ProgramDigests,
+    StopRequests,
     services::{Inbound, ModelFiles, Services, Shared},
+    start::{history::RunHistory, overwrite, overwrite::OverwrittenRun, teacher::PromptPrefixes},
     supervise::Supervisor,
-    teacher::PromptPrefixes,
 };
 
 #[derive(Clone, Debug)]
@@ -148,11 +147,11 @@ pub struct RunSummary {
 
 /// Runs slow work on a blocking thread, and returns early if the user requests a stop. The first
 /// Ctrl-C takes effect immediately, because there is no training step to finish yet.
-pub(crate) async fn run_unless_stopped<T: Send + 'static>(
+pub async fn run_unless_stopped<T: Send + 'static>(
     shutdown: &mut watch::Receiver<StopRequests>,
     load: impl FnOnce() -> Result<T, CoordinatorError> + Send + 'static,
 ) -> Result<T, CoordinatorError> {
-    let loading = platform::run_blocking(load);
+    let loading = threads::run_blocking(load);
     tokio::select! {
         biased;
         Ok(_) = shutdown.wait_for(StopRequests::any) => Err(CoordinatorError::NotStarted),
@@ -163,41 +162,41 @@ pub(crate) async fn run_unless_stopped<T: Send + 'static>(
 }
 
 /// Returns a function that prefixes a model error with `model.source`.
-pub(crate) fn model_error(config: &RunConfig) -> impl Fn(ModelError) -> CoordinatorError {
+pub fn model_error(config: &RunConfig) -> impl Fn(ModelError) -> CoordinatorError {
     |error| CoordinatorError::Other(format!("model {}: {error}", config.model.source))
 }
 
 /// A training run or standalone evaluation whose tokenizer and dataset are loaded.
-pub(crate) struct PreparedRun {
-    pub(crate) config: Arc<RunConfig>,
+pub struct PreparedRun {
+    pub config: Arc<RunConfig>,
     /// The part of the config that determines the results, from
-    /// [`tina_run_state::journal::fingerprint`]. Evaluations compute their own fingerprint.
-    pub(crate) fingerprint: String,
-    pub(crate) text: TextModel,
-    pub(crate) data: Dataset,
-    pub(crate) sft_schedule: SftSchedule,
+    /// [`tina_run::journal::fingerprint`]. Evaluations compute their own fingerprint.
+    pub fingerprint: String,
+    pub text: TextModel,
+    pub data: Dataset,
+    pub sft_schedule: SftSchedule,
     /// The adapters to evaluate. This is empty for training, where the learner produces the
     /// policies.
-    pub(crate) fixed_policies: Vec<FixedPolicy>,
+    pub fixed_policies: Vec<FixedPolicy>,
     /// Whether to delete what a previous run left in the folder.
-    pub(crate) discard_previous: bool,
+    pub discard_previous: bool,
     /// Whether another run follows on the same address. Manually started workers are then told to
     /// reconnect instead of exiting.
-    pub(crate) keep_workers: bool,
-    pub(crate) saver: Option<SnapshotWriter>,
+    pub keep_workers: bool,
+    pub saver: Option<SnapshotWriter>,
     /// Whether to start the local processes listed in the config.
-    pub(crate) launch: bool,
+    pub launch: bool,
     /// The program that requests each step, if the run doesn't proceed by itself.
-    pub(crate) caller: Option<Caller>,
+    pub caller: Option<Caller>,
     /// The files of the reward programs when a resumed run was last started.
-    pub(crate) earlier_programs: ProgramDigests,
-    pub(crate) history: RunHistory,
+    pub earlier_programs: ProgramDigests,
+    pub history: RunHistory,
     /// A step after which a training run ends, before its last one.
-    pub(crate) stop_after: Option<u64>,
+    pub stop_after: Option<u64>,
     /// What a training run stores about its inputs.
-    pub(crate) record: Option<RunRecord>,
+    pub record: Option<RunRecord>,
     /// The base model that an evaluation's workers must have, if it evaluates a run.
-    pub(crate) required_model_digest: Option<String>,
+    pub required_model_digest: Option<String>,
 }
 
 impl PreparedRun {
@@ -222,7 +221,7 @@ impl PreparedRun {
 }
 
 /// Opens services and journal, runs the event loop to its end, and closes everything.
-pub(crate) fn drive(
+pub fn drive(
     prepared: PreparedRun,
     folder: RunFolder,
     started: Instant,

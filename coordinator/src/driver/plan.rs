@@ -3,18 +3,21 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tina_base::digest::sha256;
 use tina_config::{MAX_STOPS, RunConfig};
 use tina_data::Prompt;
 use tina_grammar::ReasoningBlock;
 use tina_model::{ADAPTER_WEIGHTS, LoraConfig, ModelConfig, shared_prefix_len};
-use tina_proto::{v1, version::sha256};
+use tina_proto::v1;
 use tina_reply::ReplyStart;
+use tina_results::Comparison;
 use tina_reward::RewardKind;
-use tina_run_state::{Comparison, folder::RunFolder, journal::ResumeState};
+use tina_run::{folder::RunFolder, journal::ResumeState};
 use tina_scheduler::SchedulerPlan;
+use tina_scoring::scorer::needs_caller;
 
 use super::{CoordinatorError, PreparedRun, launch::worker_id};
-use crate::{records::mean, scoring::needs_caller, services::Limits};
+use crate::{metrics::mean, services::Limits};
 
 /// The maximum length of the probe, a short token sequence whose log-probs the workers and the
 /// learner compare to verify a weight sync. A few tokens suffice, because every weight affects the

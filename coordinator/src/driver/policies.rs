@@ -2,32 +2,35 @@
 
 use std::{path::PathBuf, sync::Arc};
 
+use tina_base::{Version, digest::sha256};
+use tina_model::{Adapter, LoraConfig, ModelConfig, ModelError};
 use tina_net::adapters::AdapterStore;
-use tina_proto::version::sha256;
-use tina_run_state::{
-    Version,
-    adapters::{AdapterChange, AdapterDir},
-};
+use tina_run::adapters::{AdapterChange, AdapterDir};
+
+/// The seed for the LoRA A matrices of the base model's adapter. B is zero, so A doesn't affect the
+/// outputs, but a fixed seed gives the same digest and therefore the same samples in every
+/// evaluation.
+const BASE_SEED: u64 = 0;
 
 /// An adapter in a standalone evaluation. It is only read from disk when it is evaluated.
 #[derive(Clone, Debug)]
-pub(crate) struct FixedPolicy {
+pub struct FixedPolicy {
     /// The adapter's index among the evaluated adapters, and its digest.
-    pub(crate) version: Version,
-    pub(crate) weights: Weights,
+    pub version: Version,
+    pub weights: Weights,
 }
 
 /// An adapter's weights. There may be many large adapters, so files stay on disk until they are
 /// needed.
 #[derive(Clone, Debug)]
-pub(crate) enum Weights {
+pub enum Weights {
     Bytes(Arc<[u8]>),
     /// The path of `adapter_model.safetensors`.
     File(PathBuf),
 }
 
 impl Weights {
-    pub(crate) fn read(&self) -> Result<Arc<[u8]>, String> {
+    pub fn read(&self) -> Result<Arc<[u8]>, String> {
         match self {
             Self::Bytes(bytes) => Ok(bytes.clone()),
             Self::File(path) => std::fs::read(path)
@@ -35,6 +38,12 @@ impl Weights {
                 .map_err(|error| format!("{}: can't be read: {error}", path.display())),
         }
     }
+}
+
+/// Creates a no-op adapter with the run's LoRA shape.
+pub fn base_adapter(lora: &LoraConfig, model: &ModelConfig) -> Result<Arc<[u8]>, ModelError> {
+    let adapter = Adapter::init(lora, model, BASE_SEED)?;
+    Ok(adapter.to_safetensors()?.into())
 }
 
 /// The adapters of the run's policy versions. Workers fetch them from memory for weight sync, and a
@@ -82,7 +91,7 @@ impl Policies {
                      original file"
                 ));
             }
-            self.memory.put(version.to_wire(), bytes);
+            self.memory.put(version.into(), bytes);
         }
         self.memory.pin(&version.digest);
         Ok(true)

@@ -3,15 +3,17 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use tina_base::{
+    GroupId, Purpose, RoundId,
+    digest::{Digest, Sha256},
+};
 use tina_config::RunConfig;
 use tina_data::{Dataset, Prompt};
-use tina_proto::{
-    v1,
-    version::{Digest, Sha256},
-};
+use tina_proto::v1;
+use tina_results::Group;
 use tina_reward::ReferenceAnswer;
-use tina_run_state::{GroupId, Purpose, RoundId, journal::PromptRow};
-use tina_scheduler::{Assignment, Group};
+use tina_run::journal::PromptRow;
+use tina_scheduler::Assignment;
 
 /// The number of training steps or evaluations whose prompts are cached, not counting the future
 /// steps that asynchronous training is already sampling.
@@ -159,7 +161,7 @@ impl Prompts {
             sample_indices: assignment.indices.clone(),
             prompt_key: key(place, &prompt.tokens).to_vec(),
             params: Some(self.params(group.round(), Some(&prompt))),
-            version: Some(assignment.version.to_wire()),
+            version: Some(assignment.version.into()),
             exact: assignment.exact,
         })
     }
@@ -226,9 +228,8 @@ mod tests {
     use std::path::Path;
 
     use serde_json::{Map, Value, json};
-    use tina_model::{ModelConfig, TextModel, Tokenizer};
-
     use tina_data::PromptRenderer;
+    use tina_model::{ModelConfig, TextModel, Tokenizer};
 
     use super::*;
 
@@ -257,7 +258,7 @@ mod tests {
     fn an_old_step_that_is_replayed_is_made_and_journaled_once() {
         let text = "[run]\nname = \"t\"\n[model]\nsource = \"hf:a/b\"\n[data]\nsource = \"arithmetic:addmix\"\n\
                     chat = false\n[[reward]]\nkind = \"numeric\"\n[algorithm]\nprompts_per_step = 4\n";
-        let config = crate::parse_config(text, "t.toml", Path::new("/"), &[]).unwrap();
+        let config = tina_run::open::parse_config(text, "t.toml", Path::new("/"), &[]).unwrap();
         let mut model = model();
         let renderer = PromptRenderer::new(&config, &mut model).unwrap();
         let data = Dataset::load(&config, &renderer).unwrap();

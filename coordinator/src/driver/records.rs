@@ -2,18 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use tina_base::{
+    RoundId,
+    digest::{hex, sha256},
+    threads,
+};
 use tina_data::PromptFrame;
 use tina_model::{LoraConfig, ModelSource};
-use tina_net::platform;
-use tina_proto::version::{hex, sha256};
-use tina_run_state::{
-    RoundId,
+use tina_results::summary::former_best_step;
+use tina_run::{
     adapters::{AdapterDir, AdapterMetadata, RetentionPolicy},
     folder::{CHAT_TEMPLATE_FILE, DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
     fork,
     journal::{Journal, JournalError, JournalReader, ResumeState, RunHeader},
     provenance::{PromptHash, Provenance, TrainingHistory, prompt_settings},
-    summary::{best_kept_step, former_best_step},
+    status::best_kept_step,
 };
 use tokio::sync::mpsc;
 
@@ -42,7 +45,7 @@ pub(super) async fn inherit(
     let (source, point) = (fork.source.clone(), fork.point.clone());
     let path = folder.path().to_owned();
     let creating =
-        platform::run_blocking(move || fork::create(&source, &point, &header, writes, &path));
+        threads::run_blocking(move || fork::create(&source, &point, &header, writes, &path));
     let created = creating.await;
     Ok(created.map_err(|error| CoordinatorError::Other(error.to_string()))??)
 }

@@ -6,20 +6,24 @@ use std::{mem::replace, path::Path, sync::Arc, time::Duration};
 use tina_config::RunConfig;
 use tina_data::Prompt;
 use tina_proto::v1::{self, NoSignal, Phase};
-use tina_run_state::{
-    EndReason, caveats,
-    folder::{ADAPTERS, RunFolder},
-    journal::{Counters, JournalWrite, ResumeState},
-    measure::format_rewards,
-    messages,
-    notes::{has_completions, no_signal_reason},
-    summary::{
-        TAIL, accuracy_of, best_kept_step, comparable, complete_report, has_stopped_improving,
-        reward_of,
+use tina_results::{
+    advice::{
+        caveats,
+        notes::{has_completions, no_signal_reason},
     },
+    measure::format_rewards,
+    summary::{TAIL, accuracy_of, comparable, has_stopped_improving, reward_of},
     unscored::{is_unscored_eval, is_unscored_step},
 };
+use tina_run::{
+    EndReason,
+    folder::{ADAPTERS, RunFolder},
+    journal::{Counters, JournalWrite, ResumeState},
+    messages,
+    status::{best_kept_step, complete_report},
+};
 use tina_scheduler::{EvalDone, Scheduler, StepDone};
+use tina_scoring::scorer::Scorer;
 use tokio::{
     sync::{mpsc::UnboundedSender, watch},
     time::Instant,
@@ -27,8 +31,7 @@ use tokio::{
 
 use super::{RunEvent, RunSummary, trackers::Trackers};
 use crate::{
-    records::{add_evaluation, eval_record, step_record},
-    scoring::Scorer,
+    metrics::{add_evaluation, eval_record, step_record},
     services::Shared,
 };
 

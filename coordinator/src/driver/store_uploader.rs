@@ -7,10 +7,10 @@
 
 use std::{collections::BTreeSet, ffi::OsString, fs, io, path::Path, sync::Arc, time::Duration};
 
+use tina_base::{host, threads};
 use tina_config::RunConfig;
-use tina_net::{host, platform};
 use tina_remote_store::{Manifest, PreviousSnapshot, SnapshotWriter, Store, StoreError};
-use tina_run_state::{
+use tina_run::{
     atomic::{link_or_copy, remove_folder},
     folder::{
         ADAPTERS, CHAT_TEMPLATE_FILE, CHECKPOINTS, CONFIG_FILE, CORRECTIONS_FILE,
@@ -18,7 +18,8 @@ use tina_run_state::{
         STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
     },
     improvement::{current_improvement, is_improvement},
-    journal::{self, Journal, JournalReader},
+    journal,
+    journal::{Journal, JournalReader},
 };
 use tokio::{
     sync::{Notify, mpsc::UnboundedSender},
@@ -318,7 +319,7 @@ impl UploadTask {
         let folder = self.folder.clone();
         let stage = self.folder.join(STAGING);
         let place = stage.clone();
-        let staged = platform::run_blocking(move || take_snapshot(&folder, &place)).await;
+        let staged = threads::run_blocking(move || take_snapshot(&folder, &place)).await;
         let steps = staged.map_err(|error| CoordinatorError::Other(error.to_string()))??;
         let saved = self.saver.save(&stage, &self.run_id, steps).await;
         let _ = fs::remove_dir_all(&stage); // The next snapshot retries the cleanup.

@@ -10,13 +10,15 @@ use std::{
 };
 
 use serde_json::{Map, Value};
-use tina_net::platform::run_blocking;
-use tina_proto::{
-    v1::{self, SamplingParams},
-    version::{Digest, Sha256, sha256},
+use tina_base::{
+    GroupId,
+    digest::{Digest, Sha256, sha256},
+    threads::run_blocking,
 };
+use tina_proto::{v1, v1::SamplingParams};
+use tina_results::Completion;
 use tina_reward::RewardScore;
-use tina_run_state::{Completion, GroupId};
+use tina_scoring::programs::{ProgramClock, ProgramResponse};
 use tina_serve::{ApiError, ChatApi, ChatFormat, ChatRequest, ChatResponse};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
@@ -24,7 +26,6 @@ use super::{
     FinishedEpisode,
     conversation::{CallPrompt, CallTree},
 };
-use crate::programs::{ProgramClock, ProgramResponse};
 
 /// The position of an episode in the run, its task and its sampling parameters.
 #[derive(Clone, Debug, Default)]

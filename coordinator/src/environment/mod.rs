@@ -22,6 +22,9 @@ use tina_config::EnvironmentSection;
 use tina_model::Tokenizer;
 use tina_net::auth::new_secret;
 use tina_proto::v1;
+use tina_scoring::programs::{
+    ProgramClock, ProgramFailed, ProgramPool, ProgramResponse, ProgramSpec,
+};
 use tina_serve::ChatFormat;
 use tokio::sync::mpsc;
 
@@ -31,7 +34,6 @@ use self::{
     episode::{Episode, EpisodeModel},
     server::{Server, Session},
 };
-use crate::programs::{ProgramClock, ProgramFailed, ProgramPool, ProgramResponse, ProgramSpec};
 
 const MODEL: &str = "tina";
 const ANTHROPIC_KEY: &str = "ANTHROPIC_API_KEY";

@@ -19,8 +19,10 @@ use axum::{
     routing::{MethodRouter, get, post},
 };
 use serde_json::{Value, json};
-use tina_http::{guard, now, read_bodies, typed_response, write_errors};
-use tina_net::listener::{ListenError, ListenOptions, Listener};
+use tina_net::{
+    http::{guard, now, read_bodies, typed_response, write_errors},
+    listener::{ListenError, ListenOptions, Listener},
+};
 use tina_serve::{ApiError, ChatApi, write_as_anthropic};
 use tokio::task::JoinHandle;
 
@@ -72,7 +74,7 @@ impl Server {
         let listener = Listener::bind(&ListenOptions::default(), Some(&key)).await?;
         let episodes = Episodes::default();
         let routes = router(Arc::clone(&episodes));
-        let (url, serving) = tina_http::serve(listener, |admission| {
+        let (url, serving) = tina_net::http::serve(listener, |admission| {
             let open = Router::new().fallback(missing);
             let routes = write_errors(guard(admission, open, routes), |error| {
                 ApiError::from(error).into_response()

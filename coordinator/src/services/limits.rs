@@ -1,11 +1,11 @@
 //! Validates incoming messages against the run's config before any of their content is stored. Each
 //! error explains why the message is invalid.
 
+use tina_base::{GroupId, Purpose, RoundId};
 use tina_config::check_release;
 use tina_net::gpu_link;
 use tina_proto::v1;
-
-use tina_run_state::{Completion, GroupId, LOGPROB_SLACK, Purpose, RoundId};
+use tina_results::{Completion, LOGPROB_SLACK};
 
 const MAX_SLOTS: u32 = 1 << 16;
 const MAX_NAME: usize = 256;

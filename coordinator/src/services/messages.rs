@@ -4,7 +4,6 @@
 //! sample.
 
 use tina_proto::v1::{self, learner_message, worker_message};
-use tina_run_state::Version;
 use tina_scheduler::{Event, StreamId};
 
 use super::Limits;
@@ -73,7 +72,7 @@ impl Limits {
     ) -> Result<Event, String> {
         use learner_message::Message;
         let version = |version: &Option<v1::PolicyVersion>| {
-            let version = version.as_ref().and_then(Version::from_wire);
+            let version = version.as_ref().and_then(v1::PolicyVersion::id);
             version.ok_or_else(|| "the message has no valid policy version".to_owned())
         };
         Ok(match message {

@@ -20,10 +20,11 @@ use std::{
 };
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tina_base::token::{TokenError, read_token};
 use tina_config::{ClusterSection, DEFAULT_ADDRESS};
 use tina_net::{
     adapters::AdapterStore,
-    auth::{AuthGate, AuthPolicy, TokenError, read_token, role_of_token},
+    auth::{AuthGate, AuthPolicy, role_of_token},
     listener::{ListenError, ListenOptions, Listener, ServerTls},
     platform::Routers,
     refusals::RefusalLog,
@@ -38,11 +39,13 @@ use tina_proto::{
     },
 };
 use tina_remote_store::Store;
-use tina_run_state::{EndReason, journal::Journal};
+use tina_run::{EndReason, journal::Journal};
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
-use tonic::server::NamedService as _;
-use tonic::transport::{Server, server::Router};
+use tonic::{
+    server::NamedService as _,
+    transport::{Server, server::Router},
+};
 use tonic_health::{
     ServingStatus,
     pb::health_server::HealthServer,
@@ -277,7 +280,7 @@ mod tests {
     async fn several_runs_on_one_machine_need_no_ports_in_their_configs() {
         let text = "[run]\nname = \"t\"\n[model]\nsource = \"m\"\n[data]\nsource = \"p.jsonl\"\n[[reward]]\n\
                     kind = \"numeric\"\n";
-        let config = crate::parse_config(text, "t.toml", Path::new("."), &[]).unwrap();
+        let config = tina_run::open::parse_config(text, "t.toml", Path::new("."), &[]).unwrap();
         let first = Services::bind(&config.cluster).await.unwrap();
         let second = Services::bind(&config.cluster).await.unwrap();
         assert_ne!(first.listener.address(), second.listener.address());

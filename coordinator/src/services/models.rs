@@ -3,8 +3,9 @@
 use std::{io::SeekFrom, path::PathBuf};
 
 use futures::stream::{self, BoxStream, StreamExt as _};
+use tina_base::threads;
 use tina_model::{ModelError, ModelSource, file_digest, model_files};
-use tina_net::{adapters::CHUNK_BYTES, platform};
+use tina_net::adapters::CHUNK_BYTES;
 use tina_proto::v1::{
     ModelFile, ModelFileChunk, ModelFileRequest, ModelManifest, ModelRequest, models_server,
 };
@@ -38,7 +39,7 @@ impl ModelFiles {
     async fn get(&self) -> Result<&[(PathBuf, ModelFile)], Status> {
         let list = || async {
             let source = self.source.clone();
-            let listed = platform::run_blocking(move || list(&source)).await;
+            let listed = threads::run_blocking(move || list(&source)).await;
             listed.map_err(unreadable)?.map_err(unreadable)
         };
         Ok(self.files.get_or_try_init(list).await?)

@@ -6,7 +6,7 @@ use tina_proto::v1::{
     self, ControlReply, ControlRequest, RunStatus, StatusRequest, WatchStatusRequest,
     control_server, status_server,
 };
-use tina_run_state::EndReason;
+use tina_run::EndReason;
 use tokio::{
     sync::{mpsc, watch},
     time::timeout,

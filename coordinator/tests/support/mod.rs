@@ -8,11 +8,9 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_coordinator::{
-    CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, StopRequests, parse_config,
-};
+use tina_coordinator::{CoordinatorError, CoordinatorOptions, RunEvent, RunSummary, StopRequests};
 use tina_net::client::ClientOptions;
-use tina_run_state::StopCause;
+use tina_run::{StopCause, open::parse_config};
 use tokio::sync::watch;
 
 /// Creates a model directory with a character-level tokenizer. It has no weights, because the

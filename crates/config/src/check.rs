@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
+use tina_base::{host::is_loopback_ip, token::TOKEN_VARIABLE};
 use tina_config_schema::ConfigReader;
 use tina_model_files::Dtype;
-use tina_net::{auth::TOKEN_VARIABLE, listener::is_loopback};
 use tina_reward::{Reward, RewardKind};
 
 use super::{ExampleSource, RunConfig, rewards, rules::MAX_PROMPTS};
@@ -233,7 +233,7 @@ fn check_address(config: &RunConfig, key: &str, listen: &str, reader: &mut Confi
         let message = "must be an IP address and a port, e.g. 127.0.0.1:7461 or [::1]:0";
         return reader.error_at(key, message);
     };
-    if is_loopback(listen.ip()) {
+    if is_loopback_ip(listen.ip()) {
         return;
     }
     let token = cluster.token_file.is_some() || std::env::var_os(TOKEN_VARIABLE).is_some();

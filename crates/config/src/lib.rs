@@ -45,11 +45,11 @@ mod tests;
 mod wire;
 
 use std::path::{Path, PathBuf};
-use tina_reply::ReasoningMode;
 
 pub use changes::SettingChange;
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use differences::differing_settings;
+use files::ConfigFiles;
 pub use inheritance::{KeysInFiles, keys_in_files, without_keys};
 pub use migration::migrate_stored;
 pub use reference::{SetKey, without_paths};
@@ -65,16 +65,20 @@ pub use sections::{
     WorkerSection,
 };
 pub use sft_alias::with_documented_section;
-
+use tina_base::{
+    Role,
+    token::{TokenError, read_token},
+};
 pub use tina_config_schema::{ConfigReader, Reload};
 use tina_config_schema::{
     FromNode as _, KeyError, Section as _, SectionInfo, nearest, toml,
     tree::{self, Location, Node, Tree},
 };
-use tina_net::auth::{Role, TokenError, read_token};
+use tina_reply::ReasoningMode;
 use tina_reward::Reward;
 
-use files::ConfigFiles;
+/// The name under which a run stores its config in its folder.
+pub const CONFIG_FILE: &str = "config.toml";
 
 macro_rules! run_config {
     ($($field:ident: $section:ty,)*) => {

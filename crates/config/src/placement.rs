@@ -1,8 +1,7 @@
 //! Places the learner's ranks and the rollout workers on devices and in processes, and sizes the
 //! workers' batches.
 
-use tina_device::DeviceName;
-use tina_net::auth::Role;
+use tina_base::{Role, device::DeviceName};
 
 use crate::{AdapterTransport, Backend, RunConfig, WorkerSection};
 

@@ -3,10 +3,8 @@
 
 use std::sync::LazyLock;
 
-use tina_proto::{
-    FILE_DESCRIPTOR_SET,
-    version::{hex, sha256},
-};
+use tina_base::digest::{hex, sha256};
+use tina_proto::FILE_DESCRIPTOR_SET;
 
 use crate::RunConfig;
 

@@ -1,8 +1,10 @@
 //! Defaults and checks of `[[reward]]` that depend on other sections.
 
 use tina_config_schema::ConfigReader;
-use tina_reward::{Accuracy, Metric, Reward, RewardKind, Verifier};
-use tina_task::{MetricName, TaskName};
+use tina_reward::{
+    Accuracy, Metric, Reward, RewardKind, Verifier,
+    task::{MetricName, TaskName},
+};
 
 use super::{RewardAggregation, RunConfig};
 

@@ -2,10 +2,10 @@
 //!
 //! A key is declared here and nowhere else; `docs/keys.md` is made from this file.
 
+use tina_base::device::DeviceName;
 use tina_config_schema::{Arguments, POSITIVE, choices, positive_to, section};
-use tina_device::DeviceName;
 use tina_model_files::{Dtype, LoraModule};
-use tina_task::TaskName;
+use tina_reward::task::TaskName;
 
 use super::rules::{
     DEFAULT_ADDRESS, MAX_PROMPTS, MAX_SLOTS, MAX_TOKENS, Shares, folder_name, model_source,

@@ -1,6 +1,6 @@
 use std::path::Path;
 
-use tina_net::auth::Role;
+use tina_base::Role;
 use tina_reward::{Reward, RewardKind};
 
 use super::{ConfigError, Derived, RunConfig};

@@ -10,27 +10,29 @@ use std::{
 use itertools::Itertools as _;
 use serde::Serialize;
 use serde_json::{Value, json};
+use tina_base::RoundId;
 use tina_config::{RunConfig, differing_settings};
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
-use tina_run_state::{
-    EndReason, RoundId, RunLifecycle,
+use tina_results::{
+    advice::{bottleneck::bottleneck, notes::LOOK_BACK},
     answers::{labels_text, sources_text},
+    measure::Measure,
+    questions,
+    summary::best_step,
+    task_metrics,
+    unscored::{blank_eval, blank_step, is_unscored_eval},
+};
+use tina_run::{
+    EndReason, RunLifecycle,
     attempt::{end_reason, journal_age},
-    bottleneck::bottleneck,
     corrections::count_corrections,
     folder::{
         ADAPTERS, CONFIG_FILE, DATASET_SUMMARY_FILE, JOURNAL_FILE, LOCK, TOKENIZER_FILE, end_of_log,
     },
     improvement::{ImproveProgress, current_improvement},
     journal::{JournalReader, PromptRow},
-    measure::Measure,
     messages,
-    notes::LOOK_BACK,
-    questions,
-    summary::best_step,
-    task_metrics,
-    unscored::{blank_eval, blank_step, is_unscored_eval},
 };
 use tokio::sync::watch;
 
@@ -396,7 +398,7 @@ impl OpenRun {
             "The run's config.toml is missing or can't be read: prices, planned steps and rewards are unknown.".into()
         });
         let mut notes: Vec<String> = end.into_iter().chain(no_config).collect();
-        notes.extend(tina_run_state::notes::notes(steps, evals, config));
+        notes.extend(tina_results::advice::notes::notes(steps, evals, config));
         let warnings = messages::warnings(&self.folder).into_iter();
         notes.extend(warnings.map(|warning| format!("Warning {warning}")));
         // Filtering the training set by pass rate shifts every training curve, so the dashboard

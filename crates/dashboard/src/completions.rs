@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::{Map, Value};
+use tina_base::{GroupId, RoundId};
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1::VersionSpan;
 use tina_reply::ParsedReply;
+use tina_results::{Completion, RewardValue};
 use tina_reward::{ReferenceAnswer, Verifier, calls::display_reference};
-use tina_run_state::{Completion, GroupId, RewardValue, RoundId};
 
 use crate::{
     DashboardError,

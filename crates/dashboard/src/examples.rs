@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
-use tina_reward::calls::display_reference;
-use tina_run_state::{
-    GroupId, RoundId,
-    measure::{self, Measure},
+use tina_base::{GroupId, RoundId};
+use tina_results::{
+    measure,
+    measure::Measure,
     outcome::Outcome,
     statistics::{Estimate, Tally, difference},
 };
+use tina_reward::calls::display_reference;
 
 use crate::{DashboardError, api::OpenRun};
 
@@ -111,7 +112,7 @@ fn outcomes_by_group(
 ) -> Result<HashMap<GroupId, Vec<Outcome>>, DashboardError> {
     let mut by_group = HashMap::<GroupId, Vec<Outcome>>::new();
     for completion in run.reader.eval_completions(step)? {
-        let outcome = Outcome::from_stored(&completion, run.config.as_ref());
+        let outcome = completion.outcome(run.config.as_ref());
         by_group
             .entry(completion.sample.group)
             .or_default()

@@ -1,7 +1,7 @@
 //! Serves where a run was forked.
 
 use tina_config::without_paths;
-use tina_run_state::{fork::ForkPoint, journal::JournalReader};
+use tina_run::{fork::ForkPoint, journal::JournalReader};
 
 use crate::DashboardError;
 

@@ -22,13 +22,12 @@ mod turning_point;
 
 use std::{io, path::PathBuf};
 
-use tina_model_files::ModelError;
-use tina_run_state::journal::JournalError;
-
 pub use api::{ModelApi, RunListEntry, Runs};
 pub use saved::save;
 pub use server::{router, serve, serve_with_routes};
 pub use timeline::trace;
+use tina_model_files::ModelError;
+use tina_run::journal::JournalError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DashboardError {

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use tina_proto::v1::{Phase, RunStatus, WorkerStatus};
-use tina_run_state::unscored::{blank_step, is_unscored_eval};
+use tina_results::unscored::{blank_step, is_unscored_eval};
 
 /// All worker states. Each state is always exported as a time series with the value 0 or 1, so that
 /// an alert rule can refer to a state that hasn't occurred yet.

@@ -1,9 +1,10 @@
-//! Explanatory notes that the dashboard shows in addition to those from [`tina_run_state::notes`]:
+//! Explanatory notes that the dashboard shows in addition to those from [`tina_results::advice::notes`]:
 //! how the run ended, and where its training curves have turning points.
 
 use tina_config::RunConfig;
 use tina_proto::v1::StepRecord;
-use tina_run_state::{EndReason, RunLifecycle, StopCause, notes::reward_mean};
+use tina_results::advice::notes::reward_mean;
+use tina_run::{EndReason, RunLifecycle, StopCause};
 
 use crate::turning_point::{self, Extremum};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use itertools::Itertools as _;
-use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
+use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};
 
 use crate::{DashboardError, Runs, document};
 

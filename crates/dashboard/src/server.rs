@@ -9,11 +9,11 @@ use axum::{
     response::Response,
     routing::{MethodRouter, get},
 };
-use tina_http::{HttpError, guard, typed_response};
+use tina_base::threads;
 use tina_net::{
     auth::AuthPolicy,
+    http::{HttpError, guard, typed_response},
     listener::{ListenError, ListenOptions, Listener},
-    platform,
 };
 
 use crate::{DashboardError, Runs, document};
@@ -27,7 +27,7 @@ pub async fn serve(
     runs: Runs,
     options: &ListenOptions,
     token: Option<&str>,
-) -> Result<tina_http::RunningServer, ListenError> {
+) -> Result<tina_net::http::RunningServer, ListenError> {
     serve_with_routes(runs, options, token, |_| Router::new()).await
 }
 
@@ -37,9 +37,9 @@ pub async fn serve_with_routes(
     options: &ListenOptions,
     token: Option<&str>,
     more: impl FnOnce(AuthPolicy) -> Router,
-) -> Result<tina_http::RunningServer, ListenError> {
+) -> Result<tina_net::http::RunningServer, ListenError> {
     let listener = Listener::bind_or_free_port(options, token).await?;
-    Ok(tina_http::serve(listener, |admission| {
+    Ok(tina_net::http::serve(listener, |admission| {
         more(admission.clone()).merge(router(runs, admission))
     }))
 }
@@ -81,7 +81,7 @@ async fn metrics(State(runs): State<Arc<Runs>>) -> Result<Response, HttpError> {
 fn data(name: &'static str) -> MethodRouter<Arc<Runs>> {
     get(
         async move |State(runs): State<Arc<Runs>>, parameters: RawPathParams| {
-            let answer = platform::run_blocking(move || {
+            let answer = threads::run_blocking(move || {
                 let parameters = parameters.iter().map(|(_, value)| value);
                 runs.respond(&[name].into_iter().chain(parameters).collect::<Vec<_>>())
             });

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::Path};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tina_proto::v1::{SpanKind, Timeline, TimelineSpan};
-use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
+use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};
 
 use crate::DashboardError;
 

@@ -3,10 +3,10 @@
 use std::{fs, time::Duration};
 
 use serde_json::Value;
+use tina_base::RoundId;
 use tina_dashboard::{DashboardError, Runs, save};
 use tina_proto::v1;
-use tina_run_state::{
-    RoundId,
+use tina_run::{
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE},
     journal::JournalWrite,
 };

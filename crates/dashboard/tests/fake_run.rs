@@ -5,11 +5,12 @@ use std::{fs, path::Path, sync::Arc};
 
 use serde_json::{Map, json};
 use tempfile::TempDir;
+use tina_base::{RoundId, Version};
 use tina_config::RunConfig;
 use tina_model_files::Tokenizer;
 use tina_proto::v1;
-use tina_run_state::{
-    Completion, RewardValue, RoundId, Version,
+use tina_results::{Completion, RewardValue};
+use tina_run::{
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE, TOKENIZER_FILE},
     fork::ForkPoint,
     journal::{Counters, Journal, JournalWrite, PromptRow, fingerprint},
@@ -178,7 +179,7 @@ impl FakeRun {
         let tokens = self.tokenizer.encode(&text).unwrap();
         let span = v1::VersionSpan {
             start: 0,
-            version: Some(version(round.base_step()).to_wire()),
+            version: Some(version(round.base_step()).into()),
         };
         let completion = v1::Completion {
             group_id: round.group(group).to_wire(),
@@ -238,7 +239,7 @@ impl FakeRun {
         };
         let span = v1::VersionSpan {
             start: 0,
-            version: Some(version(step - 1).to_wire()),
+            version: Some(version(step - 1).into()),
         };
         let mut completion = Completion::new(v1::Completion {
             group_id: round.group(0).to_wire(),
@@ -315,7 +316,7 @@ impl FakeRun {
                 seconds_total: 5.0,
                 ..Default::default()
             }),
-            version: Some(version(step).to_wire()),
+            version: Some(version(step).into()),
             seconds_learner_wait: 4.0,
             seconds_rollout_wait: 3.0,
             workers: vec![v1::WorkerShare {

@@ -1,10 +1,8 @@
 //! Tests the dashboard's HTTP server.
 
+use tina_base::Role;
 use tina_dashboard::{Runs, serve};
-use tina_net::{
-    auth::{Role, role_token},
-    listener::ListenOptions,
-};
+use tina_net::{auth::role_token, listener::ListenOptions};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,

@@ -13,10 +13,11 @@ use tina_reply::calls::{self, ToolCalls};
 
 use super::{
     Choices, DataError, Dataset, Fields, ProgressCallback, PromptRenderer, ReaderOptions,
-    RowFormat, SourceFile,
+    RowFormat, SourceFile, rows::Row,
+};
+use crate::examples::{
     choices::{COLUMNS, ChoiceSyntax, LISTS, columns, labelled},
     fields::first_rows_as,
-    rows::Row,
 };
 
 pub const RELEASE_1C886022: ReaderOptions = ReaderOptions {

@@ -6,10 +6,13 @@ use serde_json::Value;
 use tina_reply::{ParsedReply, calls::ToolCalls};
 
 use super::{
-    Choices, DataError, conversation, csv,
+    Choices, DataError,
     rows::{Row, Rows},
-    source::FileReading,
-    text::Text,
+};
+use crate::{
+    examples::conversation,
+    formats::{csv, text::Text},
+    sources::source::FileReading,
 };
 
 /// How files are parsed and rows are converted. New runs have [`ReaderOptions::DEFAULT`], which

@@ -8,7 +8,8 @@ use serde_json::{Map, Value, json};
 use tina_config::{RunConfig, Shares};
 use tina_model_files::{ChatTemplate, ModelConfig, TextModel, Tokenizer};
 
-use super::{prompt_filter::PreparedPrompts, spec::Sources, *};
+use super::*;
+use crate::{prompts::prompt_filter::PreparedPrompts, sources::spec::Sources};
 
 fn config(sets: &[&str]) -> RunConfig {
     let text = "[run]\nname = \"t\"\n[model]\nsource = \"hf:a/b\"\n\
@@ -507,7 +508,7 @@ fn prompts_come_out_of_the_cache_as_they_were_and_damage_is_noticed() {
     let folder = folder(&[("a", 30), ("b", 50)]);
     let config = several(folder.path(), TWO, &[]);
     let prepared = prepare(&config, &|_| {});
-    let file = cache::CacheFile::at(folder.path().join("cache/one"));
+    let file = prompts::cache::CacheFile::at(folder.path().join("cache/one"));
     assert!(file.read().is_none());
     file.write(&prepared);
     assert_eq!(file.read().expect("kept"), prepared);

@@ -6,8 +6,7 @@ use tina_data::{
     Fields, Parts, PromptTemplate, RowFormat, Source, input_text, looks::mostly, read_tests,
     rows::Row, signature_line,
 };
-use tina_reward::calls::reference_function_names;
-use tina_task::TaskName;
+use tina_reward::{calls::reference_function_names, task::TaskName};
 
 use crate::{
     DetectError, Reading, Request, TargetKind, checkers, filters,

@@ -10,7 +10,7 @@ use tina_config::scheme;
 use tina_data::{Example, ProgressCallback};
 use tina_model_files::TextModel;
 use tina_reply::{ThinkBlock, ThinkTags};
-use tina_task::{TaskName, json_schema};
+use tina_reward::task::{TaskName, json_schema};
 
 use self::inspection::Inspection;
 use crate::{

@@ -4,7 +4,7 @@ use std::fs;
 
 use tina_data::{Example, Filter, PromptTemplate, RowFormat, ToolList, ToolReader};
 use tina_model_files::{ChatRole, TextModel};
-use tina_task::TaskName;
+use tina_reward::task::TaskName;
 
 use crate::{DetectError, Request, columns::Columns};
 

@@ -13,7 +13,7 @@ mod roles;
 mod targets;
 
 use tina_data::first_names;
-use tina_task::TaskName;
+use tina_reward::task::TaskName;
 
 use self::{
     profile::{Column, ValueType},

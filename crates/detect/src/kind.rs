@@ -14,7 +14,7 @@ use tina_data::{
     looks::{MAX_LABELS, are_classes},
     read_raw_target,
 };
-use tina_task::{RawTarget, TaskName, word_count};
+use tina_reward::task::{RawTarget, TaskName, word_count};
 
 pub(crate) use self::short_answers::occurs_in;
 use crate::{

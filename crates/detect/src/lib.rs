@@ -34,7 +34,7 @@ mod splits;
 mod survey;
 mod table;
 
-use tina_task::TaskName;
+use tina_reward::task::TaskName;
 
 pub use self::{
     draft::{Destination, Draft, run_name},

@@ -6,7 +6,7 @@ use tina_config::BadRows;
 use tina_data::{
     Example, Source, SourceFile, can_explode, first_names, read_examples, visible_sheets,
 };
-use tina_task::TaskName;
+use tina_reward::task::TaskName;
 
 use crate::{
     DetectError, Request,

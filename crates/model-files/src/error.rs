@@ -30,6 +30,8 @@ pub enum ModelError {
     /// `hf:ORG/NAME`.
     #[error("{place}: {message}")]
     Source { place: String, message: String },
+    #[error(transparent)]
+    CacheFolder(#[from] tina_base::NoCacheFolder),
     /// A model source string, such as the value of `model.source`, can't be parsed.
     #[error(
         "`{text}` is not a model source ({message}); write hf:ORG/NAME[@REVISION], \

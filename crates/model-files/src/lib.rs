@@ -34,6 +34,6 @@ pub use error::{ModelError, Result};
 pub use lora::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraConfig, LoraModule};
 pub use lora_targets::{LoraPart, LoraTarget};
 pub use sampling_defaults::SamplingDefaults;
-pub use source::{ModelSource, OpenedModel, TextModel, cache_folder, open, open_text};
+pub use source::{ModelSource, OpenedModel, TextModel, open, open_text};
 pub use stored_as::{ExportDtype, rounded};
 pub use tokenizer::{TextStream, Tokenizer, WordEncoder};

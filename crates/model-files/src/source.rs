@@ -32,7 +32,6 @@ pub use digest::digest;
 pub(crate) use digest::to_hex;
 pub use files::{file_digest, model_files};
 pub use folder::{SavedTemplate, below as folder_below};
-pub use wheel::cache_folder;
 
 /// Where a model comes from. The text form is the value of `model.source` in a config.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tina_device::{DeviceName, Hardware};
+use tina_base::device::{DeviceName, Hardware};
 use tina_model_files::{ModelConfig, OpenedModel, Result, weights::Weights};
 
 use crate::{

@@ -53,17 +53,19 @@ pub use memory::{PassMemory, PassShape, cpu_available};
 pub use packed_rows::{PackedRows, Target};
 pub use ranked::PositionLogProbs;
 pub use retention::Retention;
-pub use tina_device::DeviceName;
+pub use tina_base::device::DeviceName;
 pub use tina_kernels as kernels;
-pub use tina_kernels::distribution::{
-    AllowedTokens, Distribution, NextToken, SampleSpec, Sampled, SamplingScratch, TokenLogProb,
-    each_row,
+pub use tina_kernels::{
+    distribution::{
+        AllowedTokens, Distribution, NextToken, SampleSpec, Sampled, SamplingScratch, TokenLogProb,
+        each_row,
+    },
+    operations::OperationCounter,
 };
-pub use tina_kernels::operations::OperationCounter;
 pub use tina_model_files::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, ChatMessage, ChatRole, ChatTemplate, ChatToolCall, Dtype,
     ExportDtype, LoraConfig, LoraModule, ModelConfig, ModelError, ModelSource, OpenedModel, Result,
-    SamplingDefaults, TextModel, TextStream, Tokenizer, WordEncoder, cache_folder,
+    SamplingDefaults, TextModel, TextStream, Tokenizer, WordEncoder,
     config::{
         Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
         SlidingWindow, stop_token_ids,

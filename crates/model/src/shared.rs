@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
-use tina_device::DeviceName;
+use tina_base::device::DeviceName;
 use tina_model_files::{Dtype, OpenedModel, Result};
 
 use crate::{Adapter, Decoder, Device, LoadOptions, PassShape, lock};

@@ -4,7 +4,7 @@
 use std::{path::Path, process::Command};
 
 use candle_core::Tensor;
-use tina_device::{DeviceName, Hardware};
+use tina_base::device::{DeviceName, Hardware};
 use tina_gpu_emulator::with_gpu;
 use tina_model::{
     Adapter, AdapterFolder, AllowedTokens, Decoder, Device, Distribution, Dtype, ForwardOptions,
@@ -416,7 +416,7 @@ fn the_cuda_backend_passes_the_suite() -> Result<(), String> {
 fn each_model(kind: &str, test: impl Fn(&str, &Path)) -> usize {
     let folder = tempfile::tempdir().unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../torch/tests/make_models.py");
-    let output = Command::new(tina_device::python())
+    let output = Command::new(tina_base::device::python())
         .arg(script)
         .arg(folder.path())
         .arg(kind)

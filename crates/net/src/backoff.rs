@@ -33,8 +33,8 @@ impl Backoff {
     /// Derives a seed from the process id and `name`, so that processes get different jitter.
     pub fn seed_for(name: &str) -> u64 {
         let mut text = name.as_bytes().to_vec();
-        text.extend(crate::platform::process_id().to_le_bytes());
-        let [a, b, c, d, e, f, g, h, ..] = tina_proto::version::sha256(&text);
+        text.extend(tina_base::threads::process_id().to_le_bytes());
+        let [a, b, c, d, e, f, g, h, ..] = tina_base::digest::sha256(&text);
         u64::from_le_bytes([a, b, c, d, e, f, g, h])
     }
 

@@ -22,8 +22,11 @@ use std::{
     sync::{Arc, mpsc},
     time::Duration,
 };
-use tina_device::DeviceName;
 
+use tina_base::{
+    device::DeviceName,
+    digest::{hex, sha256},
+};
 use tokio::{
     sync::{Mutex, oneshot},
     time::timeout,
@@ -31,7 +34,6 @@ use tokio::{
 use tracing::warn;
 
 use crate::adapters::MAX_ADAPTER_BYTES;
-use tina_proto::version::{hex, sha256};
 
 /// The size of an `ncclUniqueId`.
 pub const UNIQUE_ID_BYTES: usize = 128;

@@ -13,18 +13,22 @@
 //! - [`tls`]: locates and reads certificates.
 //! - [`adapters`]: weight sync over gRPC, which is chunked, size-limited, resumable and verified.
 //! - [`gpu_link`]: optional weight sync over NCCL between GPUs of one machine.
-//! - [`host`]: describes the machine and its device.
-//! - [`platform`]: provides real or simulated connections and threads.
+//! - [`http`]: what the HTTP APIs share: authentication, body limits and errors.
+//! - [`device_info()`]: describes a device to the coordinator.
+//! - [`platform`]: provides real or simulated connections.
 
 pub mod adapters;
 pub mod auth;
 pub mod backoff;
 pub mod client;
+mod device_info;
 pub mod gpu_link;
-pub mod host;
+pub mod http;
 pub mod listener;
 pub mod platform;
 pub mod refusals;
 pub mod run_id;
 pub mod session;
 pub mod tls;
+
+pub use device_info::device_info;

@@ -6,12 +6,13 @@
 
 use std::{
     fmt, io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
     time::Duration,
 };
 
 use futures::future::BoxFuture;
+use tina_base::host::is_loopback_ip;
 use tokio::task::JoinHandle;
 use tonic::transport::{Certificate, Error, Identity, Server, ServerTlsConfig, server::Router};
 
@@ -233,7 +234,7 @@ impl Listener {
 /// Checks that it is safe to listen on `address`. `known` is true if callers must authenticate with
 /// a token or a certificate. `private` is true if TLS is on or the user trusts the network.
 fn may_listen(address: SocketAddr, known: bool, private: bool) -> Result<(), ListenError> {
-    if is_loopback(address.ip()) {
+    if is_loopback_ip(address.ip()) {
         Ok(())
     } else if !known {
         Err(ListenError::NoToken(address))
@@ -242,11 +243,6 @@ fn may_listen(address: SocketAddr, known: bool, private: bool) -> Result<(), Lis
     } else {
         Ok(())
     }
-}
-
-/// Returns whether the address is loopback, including IPv4-mapped IPv6 addresses.
-pub fn is_loopback(ip: IpAddr) -> bool {
-    ip.to_canonical().is_loopback()
 }
 
 /// Replaces a wildcard address such as `0.0.0.0` with loopback, so that local clients can connect

@@ -35,12 +35,13 @@ use object_store::{
     local::LocalFileSystem,
     path::Path as Name,
 };
-use tina_net::platform;
-use tina_proto::version::{hex, sha256};
+use tina_base::{
+    digest::{hex, sha256},
+    threads,
+};
 use tokio::time::timeout;
 
 use self::http::Http;
-
 pub use self::{
     manifest::Manifest,
     saver::{PreviousSnapshot, SnapshotWriter},
@@ -206,7 +207,7 @@ impl Store {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
-        let done = platform::run_blocking(work).await;
+        let done = threads::run_blocking(work).await;
         done.map_err(|error| self.damaged(error.to_string()))
     }
 

@@ -11,7 +11,7 @@ use std::{
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::UpdateVersion;
-use tina_proto::version::{hex, sha256};
+use tina_base::digest::{hex, sha256};
 
 use crate::{Manifest, PARALLEL, Result, Store, StoreError, at, manifest::ManifestFile};
 

@@ -2,7 +2,7 @@
 //!
 //! This module has the config keys and everything that needs no process. `blocks` finds the code,
 //! `cases` reads the tests, `signature` finds the function that they call, and `output` compares
-//! what a program prints. `tina-sandbox` runs the code.
+//! what a program prints. `tina-scoring` runs the code.
 
 mod blocks;
 mod cases;

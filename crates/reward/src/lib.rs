@@ -11,6 +11,7 @@
 //! - `verifier` selects the verifier from `tina-verifier` that compares an answer with the
 //!   [`ReferenceAnswer`]. `compat` selects a published implementation to reproduce.
 //! - [`code`] reads the tests of programming problems, and finds the code in a completion.
+//! - [`task`] has the kinds of target, such as labels or JSON records, with their metrics.
 //! - [`calls`] scores tool calls (function calling).
 //!
 //! Scoring is deterministic, and takes bounded work for any input.
@@ -36,6 +37,7 @@ mod reward;
 mod rule;
 mod soft_overlong;
 mod tag_count;
+pub mod task;
 mod tool_call;
 mod verifier;
 

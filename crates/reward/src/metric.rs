@@ -1,9 +1,11 @@
 //! The `metric` reward: the measure of the run's task, computed for one completion.
 
 use tina_config_schema::section;
-use tina_task::{MetricName, Output, TaskName};
 
-use crate::{CompletionView, Rule, RuleOutput, Verifier};
+use crate::{
+    CompletionView, Rule, RuleOutput, Verifier,
+    task::{MetricName, Output, TaskName},
+};
 
 section! {
     /// A metric of the task, from 0 to 1. `docs/tasks.md` says which metrics each task has.

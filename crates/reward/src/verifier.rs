@@ -2,10 +2,12 @@
 
 use tina_config_schema::choices;
 use tina_reply::ParsedReply;
-use tina_task::{Output, TaskName};
 use tina_verifier::{Difference, MathConfig, UnscoredReason, Verification, VerifyOutcome};
 
-use crate::{Compat, ReferenceAnswer, calls};
+use crate::{
+    Compat, ReferenceAnswer, calls,
+    task::{Output, TaskName},
+};
 
 choices! {
     /// A verifier that the `judge` key of a config can select.

@@ -1,158 +1,393 @@
-//! Finds an adapter by its name, and verifies that a step's folder still has that step's weights.
+//! A run's adapters on disk, in PEFT's format: `adapters/000010/` for each kept step, and the links
+//! `latest` and `best`.
 
 use std::{
-    fs,
-    path::{Path, PathBuf},
+    collections::BTreeSet, fs, io, ops::ControlFlow, os::unix::fs::MetadataExt as _, path::PathBuf,
+    sync::Arc,
 };
 
-use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraConfig};
-use tina_proto::version::sha256;
-use tina_run_state::{folder::ADAPTERS, provenance::Provenance};
+use tina_base::threads::BlockingWorker;
+use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
+use tokio::sync::{mpsc::UnboundedSender, oneshot};
 
-use crate::{Run, RunError};
+use crate::{
+    atomic::{recover_folders, replace_folder},
+    improvement::current_improvement,
+    links,
+    provenance::{PROVENANCE_FILE, PromptHash, TrainingHistory},
+};
 
-/// The adapter name that selects the unmodified base model.
-pub const BASE: &str = "base";
-
-#[derive(Clone, Debug)]
-pub struct RunAdapter {
-    /// The folder without symbolic links, so that it stays the same if the run trains on.
-    pub folder: PathBuf,
-    /// Whether the folder is one of the run's own.
-    pub is_own: bool,
-    /// The run's step that produced it. An improved adapter or one from elsewhere has none.
-    pub step: Option<u64>,
+/// The retention policy for saved adapters. The best adapter is always kept.
+#[derive(Clone, Copy, Debug)]
+pub struct RetentionPolicy {
+    /// The interval in steps at which adapters are kept, such as every 10th step. 0 disables this
+    /// rule.
+    pub every: u64,
+    /// The number of most recent adapters to keep.
+    pub last: u64,
+    /// The step that was the best one before the evaluations were superseded.
+    pub former_best: Option<u64>,
 }
 
-impl Run {
-    /// Finds an adapter by a step number, `best`, `latest`, `improved-N` or a path.
-    pub fn adapter(&self, name: &str) -> Result<RunAdapter, RunError> {
-        let adapter = find_adapter(name, &self.folder)?;
-        let (Some(journal), true) = (&self.journal, adapter.is_own) else {
-            return Ok(adapter);
+impl RetentionPolicy {
+    fn stale(&self, saved: &BTreeSet<u64>, best: Option<u64>) -> Vec<u64> {
+        let older = saved.iter().rev().skip(self.last.max(1) as usize);
+        let is_milestone = |step: u64| self.every > 0 && step.is_multiple_of(self.every);
+        let is_best = |step: u64| [best, self.former_best].contains(&Some(step));
+        let is_stale = |step: &u64| !is_milestone(*step) && !is_best(*step);
+        older.copied().filter(is_stale).collect()
+    }
+}
+
+/// The source of the files that accompany each adapter's weights.
+#[derive(Debug, Default)]
+pub struct AdapterMetadata {
+    /// The text of `adapter_config.json`.
+    pub peft_config: String,
+    pub history: TrainingHistory,
+}
+
+pub enum AdapterChange {
+    /// Records the base model's digest in all adapters that are saved from now on.
+    SetModelDigest(String),
+    /// Records the prompts of a step, before its adapter is saved.
+    SetPrompts(u64, Vec<PromptHash>),
+    /// Saves the adapter of a step, and makes `latest` point to it.
+    Save(u64, Arc<[u8]>),
+    /// Makes `best` point to the adapter of a step.
+    SetBest(u64),
+    /// Removes the adapters of all steps after the first field. The second field is the remaining
+    /// step with the best evaluation.
+    RollBack(u64, Option<u64>),
+    /// Lets `latest` and `best` follow the run's own steps again. Until this change, they keep
+    /// pointing to the adapter of `tina improve` that they pointed to at the start.
+    LeaveImprovement,
+    /// Requests a notification once all earlier changes are on disk.
+    Flush(oneshot::Sender<()>),
+}
+
+/// Writes adapters on a background thread.
+#[derive(Debug)]
+pub struct AdapterDir {
+    changes: UnboundedSender<AdapterChange>,
+    thread: BlockingWorker,
+}
+
+impl AdapterDir {
+    /// Opens or creates the adapter directory. `best` is the best evaluated step so far. `failed`
+    /// is called with the first write error, after which nothing more is written.
+    pub fn open(
+        folder: PathBuf,
+        metadata: AdapterMetadata,
+        keep: RetentionPolicy,
+        best: Option<u64>,
+        failed: impl Fn(String) + Send + 'static,
+    ) -> io::Result<Self> {
+        fs::create_dir_all(&folder)?;
+        recover_folders(&folder)?;
+        links::restore(&folder)?;
+        let mut writer = AdapterWriter {
+            keeps_improvement: current_improvement(&folder).is_some(),
+            opened: fs::File::open(&folder)?,
+            folder,
+            metadata,
+            keep,
+            best,
         };
-        let file = adapter.folder.join(ADAPTER_WEIGHTS);
-        let failed = |reason: String| RunError::Other(format!("{}: {reason}", file.display()));
-        let weights = fs::read(&file).map_err(|error| failed(error.to_string()))?;
-        if let Some(provenance) = Provenance::read(&adapter.folder, &weights)?
-            && provenance.run_id != journal.run_id()?
-        {
-            return Err(failed(format!(
-                "this adapter is from another run, {}; `tina up --resume` restores the run's own latest one",
-                provenance.run_id
-            )));
+        writer.restore_missing_links()?;
+        // A crash may have come between an evaluation's record and the move of this link.
+        if let Some(step) = best {
+            writer.set_best(step)?;
         }
-        self.check_lora_config(&adapter.folder)?;
-        let Some(step) = adapter.step else {
-            return Ok(adapter);
+        let write = move |changes: Vec<AdapterChange>| {
+            let Err(error) = changes.into_iter().try_for_each(|one| writer.apply(one)) else {
+                return ControlFlow::Continue(());
+            };
+            let folder = writer.folder.display();
+            let remedy = match error.kind() {
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                    "; free some space, then continue with --resume"
+                }
+                _ => "",
+            };
+            failed(format!(
+                "{folder}: the adapter can't be written: {error}{remedy}"
+            ));
+            ControlFlow::Break(())
         };
-        let recorded = journal.adapter_digest(step)?;
-        if recorded.is_some_and(|recorded| recorded != sha256(&weights)) {
-            return Err(failed(format!(
-                "not a safetensors file with the adapter that step {step} saved; it is truncated or has been \
-                 replaced. Restore it, or use another step"
-            )));
-        }
-        Ok(adapter)
+        let (changes, thread) = BlockingWorker::start("adapters", 1, write)?;
+        Ok(Self { changes, thread })
     }
 
-    /// The weights' digest doesn't cover `lora_alpha`, which scales what they do.
-    fn check_lora_config(&self, folder: &Path) -> Result<(), RunError> {
-        let file = folder.join(ADAPTER_CONFIG);
-        let failed = |reason: String| RunError::Other(format!("{}: {reason}", file.display()));
-        let json = fs::read_to_string(&file).map_err(|error| failed(error.to_string()))?;
-        let found = LoraConfig::from_peft_json(&json).map_err(|error| failed(error.to_string()))?;
-        let trained = LoraConfig::from(&self.stored_config.lora);
-        let scale = |lora: &LoraConfig| (lora.rank, lora.alpha.to_bits(), lora.rslora);
-        if scale(&found) == scale(&trained) {
+    /// Applies a change in the background.
+    pub fn change(&self, change: AdapterChange) {
+        let _ = self.changes.send(change); // A writer that has exited has reported why.
+    }
+
+    pub async fn close(self) {
+        drop(self.changes);
+        self.thread.done().await;
+    }
+}
+
+struct AdapterWriter {
+    folder: PathBuf,
+    /// The directory that was at `folder` when the run started.
+    opened: fs::File,
+    metadata: AdapterMetadata,
+    keep: RetentionPolicy,
+    best: Option<u64>,
+    keeps_improvement: bool,
+}
+
+pub(crate) fn name(step: u64) -> String {
+    format!("{step:06}")
+}
+
+impl AdapterWriter {
+    /// Fails if the run's folder has been moved, because another run may take its place.
+    fn check_in_place(&self) -> io::Result<()> {
+        let place = |about: fs::Metadata| (about.dev(), about.ino());
+        if self.folder.metadata().ok().map(place) == Some(place(self.opened.metadata()?)) {
             return Ok(());
         }
-        Err(failed(format!(
-            "the run's config.toml has r = {}, lora_alpha = {} and use_rslora = {}, and this file doesn't. \
-             Restore them, and scale a copy of the adapter outside the run instead",
-            trained.rank, trained.alpha, trained.rslora
-        )))
-    }
-}
-
-/// Like [`Run::adapter`], without its check, for a run that may not exist.
-pub fn find_adapter(name: &str, run_dir: &Path) -> Result<RunAdapter, RunError> {
-    let folder = find_folder(name, run_dir).map_err(RunError::Other)?;
-    let folder = folder.canonicalize().unwrap_or(folder);
-    let own_adapters = run_dir.join(ADAPTERS).canonicalize();
-    let is_own = own_adapters.is_ok_and(|own| folder.parent() == Some(&own));
-    let mut step = None;
-    if is_own {
-        step = folder
-            .file_name()
-            .and_then(|name| name.to_str()?.parse().ok());
-    }
-    Ok(RunAdapter {
-        folder,
-        is_own,
-        step,
-    })
-}
-
-fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
-    let has_weights = |folder: &PathBuf| folder.join(ADAPTER_WEIGHTS).is_file();
-    let adapters = run.join(ADAPTERS);
-    let of_run = adapters.join(match name.parse::<u64>() {
-        Ok(step) => format!("{step:06}"),
-        Err(_) => name.to_owned(),
-    });
-    // Whoever opens a path explains what is missing there, or how to convert what it has.
-    let is_path = name.contains('/') || Path::new(name).join(ADAPTER_CONFIG).is_file();
-    if is_path && !has_weights(&of_run) {
-        return Ok(PathBuf::from(name));
+        Err(io::Error::other(
+            "the run's folder was moved or deleted during training; resume it with the config.toml in its new place",
+        ))
     }
 
-    let mut places = [of_run, PathBuf::from(name)].into_iter();
-    places.find(has_weights).ok_or_else(|| {
-        let run = run.display();
-        if !adapters.is_dir() {
-            return format!("there is no run {run}; runs are folders such as runs/NAME");
+    fn apply(&mut self, change: AdapterChange) -> io::Result<()> {
+        self.check_in_place()?;
+        match change {
+            AdapterChange::SetModelDigest(digest) => {
+                self.metadata.history.model_digest = Some(digest);
+                return Ok(());
+            }
+            AdapterChange::SetPrompts(step, prompts) => {
+                self.metadata.history.prompts_by_step.insert(step, prompts);
+                return Ok(());
+            }
+            AdapterChange::Save(step, bytes) => {
+                let provenance = self.metadata.history.provenance_after(step);
+                let files = [
+                    (ADAPTER_WEIGHTS, &*bytes),
+                    (ADAPTER_CONFIG, self.metadata.peft_config.as_bytes()),
+                    (PROVENANCE_FILE, &provenance.into_json(&bytes)?),
+                ];
+                replace_folder(&self.folder.join(name(step)), &files)?;
+                self.point("latest", step)?;
+                if self.best.is_none_or(|best| best == step) {
+                    self.point("best", step)?;
+                }
+            }
+            AdapterChange::SetBest(step) => self.set_best(step)?,
+            AdapterChange::LeaveImprovement => {
+                self.keeps_improvement = false;
+                self.point_to_saved(self.best)?;
+            }
+            AdapterChange::Flush(done) => {
+                let _ = done.send(()); // The receiver may have stopped waiting.
+            }
+            AdapterChange::RollBack(step, best) => {
+                for undone in self.saved_steps()?.split_off(&(step + 1)) {
+                    fs::remove_dir_all(self.folder.join(name(undone)))?;
+                }
+                self.point_to_saved(best)?;
+            }
         }
-        let kept = fs::read_dir(&adapters).into_iter().flatten().flatten();
-        let steps = kept.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok());
-        let mut steps: Vec<u64> = steps.collect();
-        steps.sort_unstable();
-        match &steps[..] {
-            [] => format!("{run} has no adapter yet: the first one is saved after step 1"),
-            steps if ["best", "latest"].contains(&name) => format!(
-                "{run} lacks the symbolic link {ADAPTERS}/{name}, as after `rsync -r`; copy the run again \
-                 with its links, or name one of the steps {steps:?} or an improved-N"
-            ),
-            steps => format!(
-                "{run} has no such adapter; the available ones are steps {steps:?}, \
-                best, latest and {BASE}"
-            ),
+        for stale in self.keep.stale(&self.saved_steps()?, self.best) {
+            fs::remove_dir_all(self.folder.join(name(stale)))?;
         }
-    })
+        Ok(())
+    }
+
+    fn set_best(&mut self, step: u64) -> io::Result<()> {
+        if !self.folder.join(name(step)).is_dir() {
+            return Ok(());
+        }
+        self.best = Some(step);
+        self.point("best", step)
+    }
+
+    /// Tools such as `rsync -r` leave out symbolic links.
+    fn restore_missing_links(&mut self) -> io::Result<()> {
+        let is_missing = |link: &&str| self.folder.join(link).symlink_metadata().is_err();
+        if self.saved_steps()?.is_empty() || !links::LINKS.iter().all(is_missing) {
+            return Ok(());
+        }
+        tracing::warn!(
+            "{}: the links `best` and `latest` were missing, and now point to the run's own steps; an \
+             adapter of `tina improve` is used only if you name it, such as improved-1",
+            self.folder.display()
+        );
+        self.point_to_saved(self.best)
+    }
+
+    /// Points `latest` to the newest saved step, and `best` to the step `best` if that is saved.
+    fn point_to_saved(&mut self, best: Option<u64>) -> io::Result<()> {
+        let saved = self.saved_steps()?;
+        self.best = best.filter(|best| saved.contains(best));
+        // If no adapter is left, the links are set when the next one is saved.
+        if let Some(&latest) = saved.last() {
+            self.point("latest", latest)?;
+            self.point("best", self.best.unwrap_or(latest))?;
+        }
+        Ok(())
+    }
+
+    fn point(&self, link: &str, step: u64) -> io::Result<()> {
+        if self.keeps_improvement {
+            return Ok(());
+        }
+        links::point(&self.folder, link, &name(step))
+    }
+
+    fn saved_steps(&self) -> io::Result<BTreeSet<u64>> {
+        let mut steps = BTreeSet::new();
+        for entry in fs::read_dir(&self.folder)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                let name = entry.file_name();
+                steps.extend(name.to_str().and_then(|name| name.parse::<u64>().ok()));
+            }
+        }
+        Ok(steps)
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
-    #[test]
-    fn a_missing_adapter_error_lists_the_available_ones() {
-        let runs = tempfile::tempdir().unwrap();
-        let find = |name: &str, run: &str| find_folder(name, &runs.path().join(run));
-        let error = find("latest", "none").unwrap_err();
-        assert!(error.starts_with("there is no run "), "{error}");
-        fs::create_dir_all(runs.path().join("fresh/adapters")).unwrap();
-        let error = find("latest", "fresh").unwrap_err();
-        assert!(error.contains("has no adapter yet"), "{error}");
-        for step in ["000010", "000005"] {
-            let adapter = runs.path().join("done/adapters").join(step);
-            fs::create_dir_all(&adapter).unwrap();
-            fs::write(adapter.join(ADAPTER_WEIGHTS), "").unwrap();
+    fn steps(folder: &Path) -> Vec<String> {
+        let mut names: Vec<String> = fs::read_dir(folder)
+            .unwrap()
+            .map(|entry| entry.unwrap())
+            .filter(|entry| entry.file_type().unwrap().is_dir())
+            .map(|entry| entry.file_name().into_string().unwrap())
+            .collect();
+        names.sort();
+        names
+    }
+
+    #[tokio::test]
+    async fn milestones_the_newest_and_the_best_stay() {
+        let folder = tempfile::tempdir().unwrap();
+        let keep = RetentionPolicy {
+            every: 4,
+            last: 2,
+            former_best: None,
+        };
+        let adapter_dir = AdapterDir::open(
+            folder.path().into(),
+            AdapterMetadata::default(),
+            keep,
+            None,
+            |e| panic!("{e}"),
+        )
+        .unwrap();
+        for step in 1..=7u64 {
+            adapter_dir.change(AdapterChange::Save(step, vec![step as u8; 3].into()));
+            if step == 2 {
+                adapter_dir.change(AdapterChange::SetBest(2));
+            }
         }
-        assert!(find("5", "done").is_ok());
-        let error = find("7", "done").unwrap_err();
-        assert!(error.contains("steps [5, 10], best"), "{error}");
-        let error = find("best", "done").unwrap_err();
-        assert!(error.contains("lacks the symbolic link"), "{error}");
+        adapter_dir.close().await;
+        assert_eq!(
+            steps(folder.path()),
+            ["000002", "000004", "000006", "000007"]
+        );
+        let read = |link: &str| {
+            fs::read(folder.path().join(link).join("adapter_model.safetensors")).unwrap()
+        };
+        assert_eq!((read("latest"), read("best")), (vec![7; 3], vec![2; 3]));
+    }
+
+    #[tokio::test]
+    async fn without_an_evaluation_the_best_is_the_latest() {
+        let folder = tempfile::tempdir().unwrap();
+        let keep = RetentionPolicy {
+            every: 0,
+            last: 1,
+            former_best: None,
+        };
+        let adapter_dir = AdapterDir::open(
+            folder.path().into(),
+            AdapterMetadata::default(),
+            keep,
+            None,
+            |e| panic!("{e}"),
+        )
+        .unwrap();
+        adapter_dir.change(AdapterChange::Save(1, vec![1].into()));
+        adapter_dir.change(AdapterChange::Save(2, vec![2].into()));
+        adapter_dir.close().await;
+        assert_eq!(steps(folder.path()), ["000002"]);
+        assert_eq!(
+            fs::read_link(folder.path().join("best")).unwrap(),
+            Path::new("000002")
+        );
+    }
+
+    #[tokio::test]
+    async fn a_rollback_keeps_the_best_of_what_stays() {
+        let folder = tempfile::tempdir().unwrap();
+        let keep = RetentionPolicy {
+            every: 0,
+            last: 5,
+            former_best: None,
+        };
+        let adapter_dir = AdapterDir::open(
+            folder.path().into(),
+            AdapterMetadata::default(),
+            keep,
+            None,
+            |e| panic!("{e}"),
+        )
+        .unwrap();
+        (1..=4).for_each(|step| {
+            adapter_dir.change(AdapterChange::Save(step, vec![step as u8].into()))
+        });
+        adapter_dir.change(AdapterChange::SetBest(4));
+        adapter_dir.change(AdapterChange::RollBack(3, Some(2)));
+        adapter_dir.change(AdapterChange::Save(3, vec![33].into()));
+        adapter_dir.close().await;
+        assert_eq!(steps(folder.path()), ["000001", "000002", "000003"]);
+        let read = |link: &str| {
+            fs::read(folder.path().join(link).join("adapter_model.safetensors")).unwrap()
+        };
+        assert_eq!((read("latest"), read("best")), (vec![33], vec![2]));
+    }
+
+    #[tokio::test]
+    async fn an_adapter_that_was_moved_aside_is_recovered_after_a_crash() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = || {
+            let keep = RetentionPolicy {
+                every: 0,
+                last: 5,
+                former_best: None,
+            };
+            AdapterDir::open(
+                folder.path().into(),
+                AdapterMetadata::default(),
+                keep,
+                None,
+                |e| panic!("{e}"),
+            )
+            .unwrap()
+        };
+        let adapter_dir = open();
+        adapter_dir.change(AdapterChange::Save(1, vec![1].into()));
+        adapter_dir.close().await;
+        fs::rename(
+            folder.path().join("000001"),
+            folder.path().join(".000001.old"),
+        )
+        .unwrap();
+        open().close().await;
+        assert_eq!(steps(folder.path()), ["000001"]);
     }
 }

@@ -2,10 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tina_base::digest::{Digest, sha256};
 use tina_model::{Adapter, Distribution, ModelError};
 use tina_proto::{
     v1::{Completion, PolicyVersion, SamplingParams},
-    version::{BadDigest, Digest, sha256},
+    version::BadDigest,
 };
 
 use crate::seed::PROMPT_KEY_BYTES;

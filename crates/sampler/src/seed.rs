@@ -5,7 +5,7 @@
 
 use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use tina_proto::version::{Digest, Sha256};
+use tina_base::digest::{Digest, Sha256};
 
 /// The length in bytes of a prompt key, which identifies a prompt in the seeds of its completions.
 pub const PROMPT_KEY_BYTES: usize = 32;

@@ -9,7 +9,7 @@ use std::{
     thread,
 };
 
-use tina_net::platform;
+use tina_base::threads;
 use tina_proto::v1::{PassCost, PolicyVersion};
 use tokio::{
     runtime,
@@ -103,7 +103,7 @@ impl EngineThread {
             measured,
         };
 
-        match platform::world() {
+        match threads::simulated_host() {
             None => {
                 let runtime = runtime::Builder::new_current_thread().build()?;
                 let thread = thread::Builder::new().name("engine".to_owned());
@@ -113,11 +113,11 @@ impl EngineThread {
                     }
                 })?;
             }
-            Some(world) => {
+            Some(host) => {
                 tokio::spawn(async move {
                     while driver.wait_for_work().await {
                         let started = Instant::now();
-                        tokio::time::sleep(world.duration()).await;
+                        tokio::time::sleep(host.duration()).await;
                         driver.step(started);
                     }
                 });

@@ -16,15 +16,10 @@
 
 use std::sync::Arc;
 
-use tina_run_state::{Completion, Purpose, RoundId, SampleId};
+use tina_base::{Purpose, RoundId, SampleId};
+use tina_results::{Completion, RoundProgress};
 
-use super::{
-    Scheduler,
-    address::StreamId,
-    round::RoundShape,
-    sample::SampleState,
-    types::{Command, RoundProgress},
-};
+use super::{Scheduler, address::StreamId, round::RoundShape, sample::SampleState, types::Command};
 
 impl Scheduler {
     /// Accepts a completion if it is still needed and was sampled by an allowed policy version. The

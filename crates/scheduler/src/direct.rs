@@ -7,9 +7,8 @@
 //! 3. Those workers are then told to expect the adapter. A worker that receives nothing fetches the
 //!    adapter over gRPC.
 
-use tina_device::DeviceName;
+use tina_base::{Version, device::DeviceName};
 use tina_proto::v1;
-use tina_run_state::Version;
 
 use super::{Scheduler, learner::Learner, types::Command, workers::Worker};
 

@@ -11,8 +11,8 @@ use std::{
     mem::take,
 };
 
+use tina_base::{GroupId, RoundId, SampleId, Version};
 use tina_proto::v1::SpanKind;
-use tina_run_state::{GroupId, RoundId, SampleId, Version};
 
 use crate::{
     Assignment, Command, Scheduler, StreamId, episode_of,

@@ -5,8 +5,8 @@
 //! them again as soon as it gets samples of its own. The samples of an unresponsive worker are
 //! duplicated on any worker with free slots.
 
+use tina_base::SampleId;
 use tina_proto::v1::SpanKind;
-use tina_run_state::SampleId;
 
 use crate::{Command, Scheduler, StreamId, workers::Worker};
 

@@ -11,7 +11,8 @@
 //!   reuse the number of a finished call, so responses are matched to calls by the hash of the
 //!   prompt.
 
-use tina_run_state::{Completion, GroupId, SampleId};
+use tina_base::{GroupId, SampleId};
+use tina_results::Completion;
 
 use crate::{Command, PromptKey, Scheduler, StreamId};
 

@@ -5,8 +5,7 @@
 //! per token of every completion. The first dominates on a GPU, and the second on a CPU.
 
 use tina_proto::v1::PassCost;
-
-use crate::Group;
+use tina_results::Group;
 
 /// The completion lengths that are assumed until a step or an evaluation has finished.
 const ASSUMED_MEAN_TOKENS: f64 = 32.0;

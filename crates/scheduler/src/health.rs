@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use tina_base::{GroupId, SampleId};
 use tina_proto::v1;
-use tina_run_state::{GroupId, SampleId};
 
 use crate::{
     Command, Scheduler, StreamId,
@@ -167,7 +167,7 @@ impl Scheduler {
 
 #[cfg(test)]
 mod tests {
-    use tina_run_state::RoundId;
+    use tina_base::RoundId;
 
     use super::*;
     use crate::{

@@ -8,10 +8,9 @@
 //! The learner only gets the batch for step `n+1` while it holds the weights of step `n`.
 
 use std::time::Duration;
-use tina_device::DeviceName;
 
+use tina_base::{RoundId, Version, device::DeviceName};
 use tina_proto::v1;
-use tina_run_state::{RoundId, Version};
 
 use crate::{
     Address, Command, Scheduler, StepDone, StreamId,
@@ -399,7 +398,7 @@ impl Scheduler {
         let seconds_learn = (self.now - batch.since).as_secs_f64();
         let record = v1::StepRecord {
             step: version.step,
-            version: Some(version.to_wire()),
+            version: Some(version.into()),
             seconds_learn,
             // With asynchronous training, steps overlap, so a step's duration is the time since the
             // previous step ended, without pauses and waiting for processes to connect.

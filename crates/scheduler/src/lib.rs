@@ -79,16 +79,14 @@ mod workers;
 
 use std::{collections::VecDeque, time::Duration};
 
-use tina_run_state::{Version, journal::RestoredState};
+use tina_base::Version;
+use tina_results::RestoredState;
 
 pub use self::{
     address::{Address, StreamId},
     episodes::{call_ids, episode_of},
     membership::STATE_LEFT,
-    types::{
-        Assignment, Command, EvalDone, Event, Group, PromptKey, RoundProgress, SchedulerPlan,
-        StepDone,
-    },
+    types::{Assignment, Command, EvalDone, Event, PromptKey, SchedulerPlan, StepDone},
 };
 use self::{
     learner::{Batch, Learner},

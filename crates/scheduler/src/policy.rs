@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use tina_run_state::Version;
+use tina_base::Version;
 
 use super::{probe_history::ProbeResult, workers::Worker};
 

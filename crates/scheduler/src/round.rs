@@ -9,10 +9,11 @@ use std::{
     time::Duration,
 };
 
-use tina_run_state::{Comparison, Completion, GroupId, Purpose, RoundId, SampleId, Version};
+use tina_base::{GroupId, Purpose, RoundId, SampleId, Version};
+use tina_results::{Comparison, Completion, Group};
 
 use crate::{
-    Group, PromptKey, SchedulerPlan, StreamId,
+    PromptKey, SchedulerPlan, StreamId,
     episodes::{episode_of, is_call},
     forecast::Lengths,
     length_distribution::LengthHistogram,

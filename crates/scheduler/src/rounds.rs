@@ -16,8 +16,9 @@ use std::{
     sync::Arc,
 };
 
+use tina_base::{GroupId, Purpose, RoundId, Version};
 use tina_proto::v1;
-use tina_run_state::{Completion, GroupId, Purpose, RoundId, Version};
+use tina_results::Completion;
 
 use crate::{
     Command, EvalDone, Scheduler, SchedulerPlan, StreamId,

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tina_run_state::Completion;
+use tina_results::Completion;
 
 use super::{address::StreamId, types::PromptKey};
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use tina_run_state::{GroupId, SampleId};
+use tina_base::{GroupId, SampleId};
 
 use crate::{Scheduler, StreamId, length_distribution::LengthDistribution, round::Round};
 

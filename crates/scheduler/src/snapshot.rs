@@ -1,7 +1,7 @@
 //! The scheduler's state, for status reports.
 
+use tina_base::Purpose;
 use tina_proto::v1;
-use tina_run_state::{Purpose, Version};
 
 use crate::{RunOutcome, Scheduler, round::Round, workers::Worker};
 
@@ -48,14 +48,14 @@ impl Scheduler {
         v1::RunStatus {
             phase: self.phase().into(),
             step: self.done.steps(),
-            version: self.done.versions.last().map(|version| version.to_wire()),
+            version: self.done.versions.last().map(|&version| version.into()),
             workers: self.worker_statuses(),
             learner: learner.map(|learner| v1::LearnerStatus {
                 learner_id: learner.id.clone(),
                 address: learner.address.to_string(),
                 device: learner.device.clone(),
                 phase: learner.heartbeat.phase.clone(),
-                version: learner.held.map(Version::to_wire),
+                version: learner.held.map(Into::into),
                 seconds_since_heartbeat: (self.now - learner.last_seen).as_secs_f64(),
                 done: learner.heartbeat.done,
                 total: learner.heartbeat.total,
@@ -102,7 +102,7 @@ impl Scheduler {
             slots_used: worker.in_flight.len() as u32,
             tokens_per_second: worker.heartbeat.tokens_per_second,
             tokens_total: worker.heartbeat.tokens_total,
-            version: worker.loaded.map(Version::to_wire),
+            version: worker.loaded.map(Into::into),
             seconds_since_heartbeat: (self.now - worker.last_seen).as_secs_f64(),
             state,
             probe_diff_max: f64::from(worker.probe_diff),

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use tina_base::RoundId;
 use tina_proto::v1;
-use tina_run_state::{Comparison, Completion, RoundId};
+use tina_results::{Comparison, Completion};
 
 use super::{types::*, *};
 
@@ -127,7 +128,7 @@ impl Bench {
 
     pub(super) fn learner_joins(&mut self) {
         self.learner_joins_with(v1::LearnerReady {
-            version: Some(version(0).to_wire()),
+            version: Some(version(0).into()),
             probe_logprobs: vec![-1.0, -2.0],
             ..Default::default()
         });
@@ -144,13 +145,13 @@ impl Bench {
             device: Self::device("cpu-x"),
             ..ready
         });
-        let version = ready.version.as_ref().and_then(Version::from_wire);
+        let version = ready.version.as_ref().and_then(v1::PolicyVersion::id);
         self.send(Event::LearnerReady(LEARNER, version.unwrap(), ready));
     }
 
     pub(super) fn step_is_learned(&mut self, step: u64) {
         let result = Box::new(v1::StepResult {
-            version: Some(version(step).to_wire()),
+            version: Some(version(step).into()),
             probe_logprobs: vec![-1.0, -2.0],
             ..Default::default()
         });
@@ -158,7 +159,7 @@ impl Bench {
     }
 
     pub(super) fn loads(&mut self, stream: StreamId, of: Version, probe: &[f32]) -> &[Command] {
-        let (version, probe_logprobs) = (Some(of.to_wire()), probe.to_vec());
+        let (version, probe_logprobs) = (Some(of.into()), probe.to_vec());
         let loaded = v1::AdapterLoaded {
             version,
             probe_logprobs,
@@ -272,7 +273,7 @@ pub(super) fn completion(group: u32, index: u32, of: Version) -> v1::Completion 
         logprobs: vec![0.0],
         versions: vec![v1::VersionSpan {
             start: 0,
-            version: Some(of.to_wire()),
+            version: Some(of.into()),
         }],
         finish_reason: v1::FinishReason::Stop.into(),
         ..Default::default()

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use tina_base::RoundId;
 use tina_proto::v1;
-use tina_run_state::{Comparison, Completion, RewardValue, RoundId};
+use tina_results::{Comparison, Completion, RewardValue};
 
 use super::{tests::*, types::*, *};
 
@@ -26,7 +27,7 @@ impl Bench {
         for (index, reward) in rewards.into_iter().enumerate() {
             let span = |(start, version): (usize, &Version)| v1::VersionSpan {
                 start: start as u32,
-                version: Some(version.to_wire()),
+                version: Some((*version).into()),
             };
             let completion = v1::Completion {
                 group_id: RoundId::train(step).group(number).to_wire(),
@@ -173,7 +174,7 @@ fn a_completion_over_several_versions_counts_when_all_are_recent_enough() {
     late.group_id = RoundId::train(4).group(0).to_wire();
     bench.send(completion_event(0, late.clone()));
     assert!(refused(&bench), "{:?}", bench.commands);
-    late.versions[0].version = Some(version(9).to_wire());
+    late.versions[0].version = Some(version(9).into());
     bench.send(completion_event(0, late));
     assert!(refused(&bench), "a version that nobody made");
 }
@@ -251,7 +252,7 @@ fn what_the_journal_holds_of_steps_ahead_is_taken_and_what_is_too_old_is_sampled
     bench.scheduler = Scheduler::new(ahead(1), restored);
     bench.worker_joins(0, 16, "cpu-x");
     bench.learner_joins_with(v1::LearnerReady {
-        version: Some(version(3).to_wire()),
+        version: Some(version(3).into()),
         probe_logprobs: vec![-1.0, -2.0],
         ..Default::default()
     });
@@ -353,7 +354,7 @@ fn resampling_uses_the_same_reward_comparison_as_the_learner() {
     let mut bench = Bench::one_worker(SchedulerPlan {
         max_resamples: 1,
         comparison: Comparison::EachReward(
-            [tina_run_state::NormalizedReward {
+            [tina_results::NormalizedReward {
                 weight: 0.0,
                 omits_missing: false,
             }]

@@ -106,7 +106,7 @@ fn a_slow_probe_overrules_a_speed_that_was_measured_on_few_passes() {
         slow.heartbeat.passes_total = passes_total;
         for (stream, seconds) in [(0, 0.02), (1, 0.2)] {
             let loaded = v1::AdapterLoaded {
-                version: Some(version(0).to_wire()),
+                version: Some(version(0).into()),
                 probe_logprobs: PROBE.to_vec(),
                 seconds,
                 ..Default::default()
@@ -245,7 +245,7 @@ fn waiting_for_the_first_worker_is_not_part_of_the_first_step() {
 #[test]
 fn the_learner_waits_until_a_worker_on_its_gpu_has_dropped_cancelled_samples() {
     let mut bench = connected(&[0.01, 0.01]);
-    bench.scheduler.plan.learner_gpus = vec![tina_device::DeviceName::Cuda(0)];
+    bench.scheduler.plan.learner_gpus = vec![tina_base::device::DeviceName::Cuda(0)];
     let on_gpu = bench.scheduler.workers.open.get_mut(&1).unwrap();
     on_gpu.device.as_mut().unwrap().device = "cuda:0".to_owned();
     assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);

@@ -18,7 +18,7 @@ fn a_missed_step_result_is_adopted_with_the_learners_current_probe() {
     let mut bench = Bench::new(plan);
     bench.scheduler = Scheduler::new(bench.scheduler.plan.clone(), restored);
     bench.worker_joins(0, 4, "cpu-x");
-    let of = Some(version(1).to_wire());
+    let of = Some(version(1).into());
     bench.learner_joins_with(v1::LearnerReady {
         version: of.clone(),
         probe_logprobs: vec![-1.0, -2.0],

@@ -1,6 +1,7 @@
 //! Tests of runs that a caller drives, and of rewards that score a whole step.
 
-use tina_run_state::{Purpose, RoundId, journal::RestoredState};
+use tina_base::{Purpose, RoundId};
+use tina_results::RestoredState;
 
 use super::{
     Command, Event, Scheduler, SchedulerPlan,

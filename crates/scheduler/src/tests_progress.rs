@@ -1,7 +1,7 @@
 //! Tests what the scheduler makes of progress within a pass and within a completion.
 
+use tina_base::RoundId;
 use tina_proto::v1;
-use tina_run_state::RoundId;
 
 use crate::{
     Address, Command, Event, StreamId,

@@ -1,10 +1,9 @@
 //! Records where the time goes: the seconds of each phase, and the timeline of each step.
 
 use std::{mem::take, time::Duration};
-use tina_device::DeviceName;
 
+use tina_base::{Purpose, device::DeviceName};
 use tina_proto::v1::{self, PhaseTimes, SpanKind};
-use tina_run_state::Purpose;
 
 use crate::{
     Scheduler,

@@ -1,10 +1,10 @@
 //! The scheduler's interface: its plan, the events that go in, the commands that come out.
 
 use std::{sync::Arc, time::Duration};
-use tina_device::DeviceName;
 
+use tina_base::{GroupId, Purpose, SampleId, Version, device::DeviceName};
 use tina_proto::v1;
-use tina_run_state::{Comparison, Completion, GroupId, Purpose, SampleId, Version};
+use tina_results::{Comparison, Completion, Group};
 
 use crate::address::{Address, StreamId};
 
@@ -123,9 +123,6 @@ impl SchedulerPlan {
 /// A hash that identifies a prompt and what it is sampled for (`prompt_key` in the gRPC API).
 pub type PromptKey = [u8; 32];
 
-/// The completions of one prompt, in the order of their samples.
-pub type Group = Vec<Arc<Completion>>;
-
 /// An event in a run. Messages come with the number of their stream, and have been checked by the
 /// coordinator's services.
 #[derive(Clone, Debug)]
@@ -221,16 +218,6 @@ pub struct EvalDone {
     /// The completions, grouped by example, in order.
     pub groups: Vec<Group>,
     pub tokens: u64,
-}
-
-/// How far the samples of a step or evaluation have come.
-#[derive(Clone, Copy, Debug)]
-pub struct RoundProgress {
-    pub total: usize,
-    /// The number of samples that are scored and in the journal.
-    pub done: usize,
-    /// Whether all samples have arrived from the workers.
-    pub is_sampled: bool,
 }
 
 /// Samples of one group that are assigned to a worker.

@@ -10,8 +10,8 @@ use std::{
     time::Duration,
 };
 
+use tina_base::{SampleId, Version};
 use tina_proto::v1::{self, SpanKind};
-use tina_run_state::{SampleId, Version};
 
 use crate::{
     Address, Command, Scheduler, StreamId,
@@ -414,7 +414,7 @@ impl Scheduler {
     }
 
     pub(super) fn adapter_loaded(&mut self, stream: StreamId, loaded: &v1::AdapterLoaded) {
-        let version = loaded.version.as_ref().and_then(Version::from_wire);
+        let version = loaded.version.as_ref().and_then(v1::PolicyVersion::id);
         let current = self.policy();
         let Some(worker) = self.workers.progressing(stream, self.now) else {
             return;

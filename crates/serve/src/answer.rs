@@ -5,8 +5,9 @@ use std::{
     time::Duration,
 };
 
+use tina_base::digest::sha256;
 use tina_model::{PositionLogProbs, Tokenizer};
-use tina_proto::{v1::FinishReason, version::sha256};
+use tina_proto::v1::FinishReason;
 use tokio::{sync::mpsc, time::timeout};
 
 use crate::{

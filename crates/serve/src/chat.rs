@@ -2,8 +2,8 @@
 //! completion themselves, such as the environments of a training run.
 
 use serde_json::{Map, Value};
-use tina_http::now;
 use tina_model::{PositionLogProbs, Tokenizer};
+use tina_net::http::now;
 use tina_proto::v1::{Completion, SamplingParams};
 
 use crate::{

@@ -6,8 +6,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tina_proto::version::{hex, sha256};
-use tina_run_state::{
+use tina_base::digest::{hex, sha256};
+use tina_run::{
     atomic::replace_file,
     corrections::{Verdict, rows_in_effect},
     folder::CORRECTIONS_FILE,

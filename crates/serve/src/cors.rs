@@ -13,8 +13,8 @@ use axum::{
     middleware::Next,
     response::Response,
 };
-use tina_http::typed_response;
-use tina_net::host::is_loopback;
+use tina_base::host::is_loopback;
+use tina_net::http::typed_response;
 
 /// Answers CORS preflight requests and adds `Access-Control-Allow-Origin` for localhost origins.
 pub(crate) async fn allow_local_pages(request: Request, next: Next) -> Response {

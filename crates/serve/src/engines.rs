@@ -11,14 +11,11 @@ use std::{
     },
 };
 
+use tina_base::{digest::Digest, threads};
 use tina_grammar::{Grammar, GrammarCompiler};
-use tina_http::HttpError;
 use tina_model::{AdapterFolder, PositionLogProbs};
-use tina_net::platform;
-use tina_proto::{
-    v1::{Completion, PolicyVersion, SamplingParams},
-    version::Digest,
-};
+use tina_net::http::HttpError;
+use tina_proto::v1::{Completion, PolicyVersion, SamplingParams};
 use tina_sampler::{
     Engine, EngineCommand, EngineOptions, EngineThread, Event, PolicyAdapter, Request,
 };
@@ -171,7 +168,7 @@ impl Engines {
         let permit = permit.map_err(HttpError::internal)?;
         let (served, low_latency) = (Arc::clone(&self.served), self.low_latency);
         let grammars = Arc::clone(&self.grammars);
-        let loaded = platform::run_blocking(move || load(&served, grammars, folder, low_latency));
+        let loaded = threads::run_blocking(move || load(&served, grammars, folder, low_latency));
         let loaded = loaded.await.map_err(HttpError::internal)?;
         let (engine, adapter) = loaded.map_err(HttpError::internal)?;
         let engine = EngineThread::start(engine).map_err(HttpError::internal)?;
@@ -307,7 +304,7 @@ impl EngineHandle {
             return Ok(());
         };
         let (grammars, prompts) = (Arc::clone(&self.grammars), plan.prompts.clone());
-        let compiled = platform::run_blocking(move || {
+        let compiled = threads::run_blocking(move || {
             let mut compiled = prompts
                 .iter()
                 .map(|prompt| grammars.start(&grammar, prompt));
@@ -372,7 +369,7 @@ impl EngineHandle {
         let permit = Arc::clone(&self.scoring).acquire_owned().await;
         let permit = permit.map_err(HttpError::internal)?;
         let (served, adapter) = (Arc::clone(&self.served), self.adapter.clone());
-        let ranked = platform::run_blocking(move || {
+        let ranked = threads::run_blocking(move || {
             let _permit = permit;
             let decoder = &served.decoder;
             decoder.top_log_probs(&tokens, first, count, adapter.weights())

@@ -1,8 +1,8 @@
 //! Errors in the format of the OpenAI API.
 
 use serde_json::{Value, json};
-use tina_http::HttpError;
 use tina_model::ModelError;
+use tina_net::http::HttpError;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tina_data::QuestionTemplate;
 use tina_reward::calls::{ExpectedCall, display_reference};
-use tina_run_state::{
+use tina_run::{
     corrections::count_corrections,
     folder::{CONVERSATIONS_FILE, CORRECTIONS_FILE},
 };

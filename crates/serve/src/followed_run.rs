@@ -8,8 +8,12 @@ use std::{
     sync::Arc,
 };
 
-use tina_run::{Overrides, Run};
-use tina_run_state::{RunIdentity, folder::CONFIG_FILE, provenance::Provenance};
+use tina_run::{
+    RunIdentity,
+    folder::CONFIG_FILE,
+    open::{Overrides, Run},
+    provenance::Provenance,
+};
 
 use crate::ServedModel;
 

@@ -9,8 +9,8 @@ use axum::{
     response::Response,
     routing::any,
 };
-use tina_http::guard;
-use tina_net::{auth::AuthPolicy, platform};
+use tina_base::threads;
+use tina_net::{auth::AuthPolicy, http::guard};
 use tokio::sync::Mutex;
 use tower_service::Service as _;
 
@@ -30,7 +30,7 @@ pub fn lazy_model_router(
             None => {
                 *loaded = None;
                 let name = run.clone();
-                let served = platform::run_blocking(move || load(&name)).await;
+                let served = threads::run_blocking(move || load(&name)).await;
                 let served = served
                     .map_err(ApiError::internal)?
                     .map_err(|message| ApiError::new(404, message))?;

@@ -20,11 +20,11 @@ use axum::{
 };
 use futures::future::OptionFuture;
 use serde_json::{Map, Value, json};
-use tina_http::{HttpError, SMALL_BODY, guard, now, read_bodies, typed_response, write_errors};
+use tina_base::threads;
 use tina_net::{
     auth::AuthPolicy,
+    http::{HttpError, SMALL_BODY, guard, now, read_bodies, typed_response, write_errors},
     listener::{ListenError, ListenOptions, Listener},
-    platform,
 };
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -112,7 +112,7 @@ impl FromRequestParts<Arc<ApiSource>> for CurrentApi {
 async fn unavailable_on_error<T: Send + 'static>(
     blocking: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let outcome = platform::run_blocking(blocking).await;
+    let outcome = threads::run_blocking(blocking).await;
     let outcome = outcome.map_err(ApiError::internal)?;
     outcome.map_err(|message| ApiError::new(503, message))
 }
@@ -126,9 +126,9 @@ pub async fn serve(
     options: &ListenOptions,
     token: Option<&str>,
     dashboard: impl FnOnce(AuthPolicy) -> Option<Router>,
-) -> Result<tina_http::RunningServer, ListenError> {
+) -> Result<tina_net::http::RunningServer, ListenError> {
     let listener = Listener::bind(options, token).await?;
-    Ok(tina_http::serve(listener, |admission| {
+    Ok(tina_net::http::serve(listener, |admission| {
         let dashboard = dashboard(admission.clone());
         let api = router(served, admission);
         match dashboard {
@@ -282,7 +282,7 @@ async fn parse<T: Send + 'static>(
     let served = Arc::clone(&api.served);
     let permit = (body.len() > SMALL_BODY).then(|| Arc::clone(&api.large_request).acquire_owned());
     let permit = OptionFuture::from(permit).await;
-    let made = platform::run_blocking(move || {
+    let made = threads::run_blocking(move || {
         let _permit = permit;
         let object = serde_json::from_slice(&body);
         let invalid = |error| ApiError::new(400, format!("not a JSON object: {error}"));

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, str::FromStr};
 
 use itertools::Itertools as _;
-use tina_proto::version::{hex, sha256};
+use tina_base::digest::{hex, sha256};
 
 const SEED: &str = "run.seed";
 /// The sweep sets these keys itself.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tina_http::HttpError;
+use tina_net::http::HttpError;
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, timeout, timeout_at},

@@ -1,7 +1,7 @@
 //! Parses request bodies without a model, for the fuzz targets.
 
 use prost::Message as _;
-use tina_http::HttpError;
+use tina_net::http::HttpError;
 
 use crate::{samplers::SampleRequest, sequences, wire::ForwardBackwardRequest};
 

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, fs, io};
 use ring::{hmac, rand::SystemRandom};
 use serde_json::{Value, json};
 use subtle::ConstantTimeEq as _;
-use tina_http::{HttpError, now};
+use tina_base::digest::hex;
 use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
-use tina_proto::version::hex;
+use tina_net::http::{HttpError, now};
 
 use crate::{calls::Reply, listing::date, service::Service, store::TinkerPath};
 

@@ -1,8 +1,8 @@
 //! Lists checkpoints.
 
 use serde_json::{Value, json};
-use tina_http::{HttpError, now};
 use tina_model::LoraModule;
+use tina_net::http::{HttpError, now};
 
 use crate::{
     service::Service,

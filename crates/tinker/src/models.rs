@@ -5,9 +5,11 @@ use std::{sync::Arc, time::Duration};
 
 use prost::Message as _;
 use serde_json::{Value, json};
-use tina_http::HttpError;
-use tina_net::platform;
-use tina_proto::version::{hex, sha256};
+use tina_base::{
+    digest::{hex, sha256},
+    threads,
+};
+use tina_net::http::HttpError;
 use tina_trainer::{ForwardOutput, TrainingSequence};
 use tokio::{sync::mpsc, time::timeout};
 
@@ -129,7 +131,7 @@ async fn compute<T: Send + 'static>(
 ) -> Result<T, HttpError> {
     let permit = service.training.acquire().await;
     let _permit = permit.map_err(HttpError::internal)?;
-    let done = platform::run_blocking(work).await;
+    let done = threads::run_blocking(work).await;
     done.map_err(HttpError::internal)
 }
 

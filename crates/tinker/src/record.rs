@@ -7,7 +7,7 @@ use std::{
 };
 
 use tina_proto::v1::{StepMetrics, StepRecord};
-use tina_run_state::{
+use tina_run::{
     folder::{ADDRESS_FILE, CONFIG_FILE, JOURNAL_FILE},
     journal::{Counters, Journal, JournalError, JournalWrite},
 };

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
-use tina_http::HttpError;
+use tina_net::http::HttpError;
 
 use crate::training::AdamParams;
 

@@ -6,13 +6,11 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use prost::Message as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tina_base::digest::Sha256;
 use tina_config::MAX_STOPS;
-use tina_http::HttpError;
 use tina_model::{Distribution, ModelError, PositionLogProbs};
-use tina_proto::{
-    v1::{Completion, FinishReason, SamplingParams},
-    version::Sha256,
-};
+use tina_net::http::HttpError;
+use tina_proto::v1::{Completion, FinishReason, SamplingParams};
 use tina_serve::engines::EngineHandle;
 
 use crate::{

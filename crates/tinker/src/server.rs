@@ -11,9 +11,9 @@ use axum::{
     routing::{MethodRouter, any, delete, get, post, put},
 };
 use serde_json::{Value, json};
-use tina_http::{HttpError, guard, now, read_bodies, typed_response, write_errors};
 use tina_net::{
     auth::{AuthPolicy, host_of},
+    http::{HttpError, guard, now, read_bodies, typed_response, write_errors},
     listener::{ListenOptions, Listener},
 };
 
@@ -39,7 +39,7 @@ pub async fn serve(
     host: TinkerOptions,
     options: &ListenOptions,
     token: Option<&str>,
-) -> Result<tina_http::RunningServer, ServeError> {
+) -> Result<tina_net::http::RunningServer, ServeError> {
     let listener = Listener::bind(options, token).await?;
     let folder = host.folder.clone();
     let has_tls = options.tls.is_some();
@@ -53,7 +53,7 @@ pub async fn serve(
             checked.end_idle_sessions();
         }
     });
-    Ok(tina_http::serve(listener, |admission| {
+    Ok(tina_net::http::serve(listener, |admission| {
         router(service, admission)
     }))
 }

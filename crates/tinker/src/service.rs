@@ -12,8 +12,8 @@ use std::{
 
 use prost::Message as _;
 use serde_json::{Value, json};
-use tina_http::{HttpError, now};
 use tina_model::{LoraConfig, LoraModule, ModelSource};
+use tina_net::http::{HttpError, now};
 use tina_serve::{ServedModel, engines::Engines};
 use tokio::{
     sync::{Semaphore, mpsc},

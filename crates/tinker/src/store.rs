@@ -10,11 +10,11 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tina_config::RunConfig;
-use tina_http::HttpError;
 use tina_model::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, LoraConfig, ModelConfig, ModelSource,
 };
-use tina_run_state::atomic::{recover_folders, remove_folder, replace_folder};
+use tina_net::http::HttpError;
+use tina_run::atomic::{recover_folders, remove_folder, replace_folder};
 use tina_trainer::SavedTrainer;
 
 const MOMENTS: &str = "optimizer.safetensors";

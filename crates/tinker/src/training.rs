@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use tina_http::HttpError;
 use tina_model::{Adapter, Decoder, LoraConfig, ModelError};
+use tina_net::http::HttpError;
 use tina_proto::v1::StepMetrics;
 use tina_trainer::{
     AdamW, ForwardOutput, Loss, SavedTrainer, TrainError, Trainer, TrainerOptions,

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use half::bf16;
 use prost::Message;
-use tina_http::HttpError;
+use tina_net::http::HttpError;
 
 use crate::loss::NamedLoss;
 

@@ -10,7 +10,7 @@ mod process;
 use std::process::{Command, Stdio};
 
 pub use process::{Handle, Process, Reply};
-use tina_device::{PYTHON_VARIABLE, python};
+use tina_base::device::{PYTHON_VARIABLE, python};
 
 /// The environment variable that lets the Python code of a model run, if it is 1. It isn't a config
 /// key, because a coordinator must not decide which code runs on a worker's machine.

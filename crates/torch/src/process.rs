@@ -125,7 +125,7 @@ impl Process {
         installed()?;
         let failed = |error: io::Error| Error::Failed(format!("Python can't be started: {error}"));
         let is_unset = |(name, _): &(&str, &str)| std::env::var_os(name).is_none();
-        let mut child = Command::new(tina_device::python())
+        let mut child = Command::new(tina_base::device::python())
             .args(["-c", include_str!("runner/bootstrap.py")])
             .envs(VARIABLES.into_iter().filter(is_unset))
             .stdin(Stdio::piped())

@@ -5,8 +5,8 @@
 //! model leaves free. In pipelined training they split it, because a worker keeps its KV cache
 //! through an update, even if it pauses.
 
+use tina_base::device::DeviceName;
 use tina_config::RunConfig;
-use tina_device::DeviceName;
 use tina_model::{
     Dtype, LoraConfig, ModelConfig, ModelError, PassMemory, PassShape, gpu_sampling_bytes,
 };

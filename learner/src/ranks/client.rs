@@ -16,17 +16,17 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
-use tina_device::DeviceName;
 
 use futures::{
     StreamExt as _,
     future::{FutureExt as _, OptionFuture},
 };
+use tina_base::{device::DeviceName, threads::run_blocking};
 use tina_model::{Adapter, Decoder, Device, kernels::operations};
 use tina_net::{
     client::{AuthInterceptor, ClientOptions, ranks_client},
-    platform::run_blocking,
-    session::{self, Commands, Messages, Role, Session},
+    session,
+    session::{Commands, Messages, Role, Session},
 };
 use tina_proto::v1::{
     RankFailed, RankHello, RankMessage, RankProgress, RankReady, rank_command::Command,
@@ -156,7 +156,7 @@ impl Role for Rank {
             rank_id: self.options.rank_id.clone(),
             device: Some(host::device_info(self.options.device, String::new())),
             version: tina_config::release(),
-            address: tina_net::host::address(),
+            address: tina_base::host::address(),
         })
     }
 

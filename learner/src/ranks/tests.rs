@@ -72,7 +72,7 @@ impl Stage {
         let spec = spec(folder.path());
         let loaded = LearnerModel::load(
             Settings::from_spec(&spec).unwrap(),
-            tina_device::DeviceName::Cpu,
+            tina_base::device::DeviceName::Cpu,
         )
         .unwrap();
         Self {

@@ -7,6 +7,7 @@ use std::{
 
 use futures::stream::BoxStream;
 use tempfile::TempDir;
+use tina_base::digest::sha256;
 use tina_config::RunConfig;
 use tina_gpu_emulator::with_gpu_where;
 use tina_net::{
@@ -15,14 +16,11 @@ use tina_net::{
     gpu_link::{INTERFACE_VARIABLE, UNIQUE_ID_BYTES},
     platform,
 };
-use tina_proto::{
-    v1::{
-        AdapterChunk, AdapterRequest, Completion, CompletionAck, LoadAdapter, PublishReply,
-        RunSpec, Sample, SamplingParams, WorkerCommand, WorkerReady, WorkerStop, WorkerWelcome,
-        adapters_server::{Adapters, AdaptersServer},
-        rollouts_server::{Rollouts, RolloutsServer},
-    },
-    version::sha256,
+use tina_proto::v1::{
+    AdapterChunk, AdapterRequest, Completion, CompletionAck, LoadAdapter, PublishReply, RunSpec,
+    Sample, SamplingParams, WorkerCommand, WorkerReady, WorkerStop, WorkerWelcome,
+    adapters_server::{Adapters, AdaptersServer},
+    rollouts_server::{Rollouts, RolloutsServer},
 };
 use tokio::{
     net::TcpListener,
@@ -44,7 +42,7 @@ fn files_go_from_gpu_to_gpu() -> Result<(), String> {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
             let [sender, receiver] =
-                [(); 2].map(|()| NcclTransport::on_device(tina_device::DeviceName::Cuda(0)));
+                [(); 2].map(|()| NcclTransport::on_device(tina_base::device::DeviceName::Cuda(0)));
             let link = receiver.unique_id().await;
             assert_eq!(link.len(), UNIQUE_ID_BYTES);
             for seed in 0..2 {

@@ -18,7 +18,7 @@ use rcgen::{
     KeyUsagePurpose, SanType,
 };
 use time::{Duration, OffsetDateTime};
-use tina_net::auth::Role;
+use tina_base::Role;
 
 use super::Args;
 

@@ -1,10 +1,10 @@
 //! Estimates whether a run fits in GPU memory, and suggests config changes if it doesn't.
 
+use tina_base::device::DeviceName;
 use tina_config::RunConfig;
 use tina_coordinator::widest_that_fits;
-use tina_device::DeviceName;
 use tina_model::{BlockFormat, Dtype, GpuSpeed, ModelConfig, ModelError, ModelSource, open_text};
-use tina_run_state::forecast::{Cluster, LogNormal};
+use tina_results::forecast::{Cluster, LogNormal};
 use tina_trainer::gpu_plan::GpuPlan;
 
 use super::forecast::{GpuForecast, Lengths, kv_bytes_per_token};
@@ -240,7 +240,7 @@ impl GpuRun {
 pub(super) mod tests {
     use std::path::Path;
 
-    use tina_coordinator::parse_config;
+    use tina_run::open::parse_config;
 
     use super::{super::forecast::assumed_distribution, *};
 

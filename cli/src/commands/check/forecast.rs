@@ -1,10 +1,11 @@
 //! Derives what a step costs on a GPU with a roofline model, from memory bandwidth and peak FLOP/s.
-//! [`tina_run_state::forecast`] turns these costs into the time of a step.
+//! [`tina_results::forecast`] turns these costs into the time of a step.
 
 use tina_config::RunConfig;
 use tina_model::{GpuSpeed, LoraConfig, ModelConfig, PassMemory, PassShape};
-use tina_run_state::forecast::{
-    self, Cluster, Forecast, LogNormal, SamplingCost, StepWork, TrainingCost,
+use tina_results::{
+    forecast,
+    forecast::{Cluster, Forecast, LogNormal, SamplingCost, StepWork, TrainingCost},
 };
 
 use super::fit::GpuRun;

@@ -1,12 +1,12 @@
 //! Compares the ways to place the learner and the workers on a number of equal GPUs, with and without
 //! staleness.
 
+use tina_base::device::DeviceName;
 use tina_config::RunConfig;
-use tina_device::DeviceName;
 use tina_model::{GpuSpeed, ModelError};
-use tina_run_state::{
+use tina_results::{
+    advice::notes::percent,
     forecast::{Candidate, Layout, OFF_POLICY_CAVEAT, cheapest, fastest},
-    notes::percent,
 };
 
 use super::fit::{GpuRun, gpus};
@@ -143,7 +143,7 @@ fn row(name: &str, cells: [String; 4]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tina_run_state::forecast::{Forecast, Placement, RECOMMENDED_STALENESS};
+    use tina_results::forecast::{Forecast, Placement, RECOMMENDED_STALENESS};
 
     use super::{
         super::{datasheets::GpuKind, fit::tests::paper},

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde_json::json;
+use tina_base::digest::sha256;
 use tina_model::{Device, DeviceName, Gpu, LoadOptions, ModelConfig, ModelSource, self_test};
 use tina_net::gpu_link::{INTERFACE_VARIABLE, NcclTransport};
-use tina_proto::version::sha256;
 use tokio::process::Command;
 
 use super::{Args, Finding, Status, without_paths};

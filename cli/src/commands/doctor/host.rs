@@ -4,7 +4,7 @@ use std::env::consts::{ARCH, OS};
 
 use tina_model::kernels::{simd_level, thread_pool};
 use tina_reward::code::Code;
-use tina_sandbox::{OpenError, Sandbox};
+use tina_scoring::sandbox::{OpenError, Sandbox};
 
 use super::{Finding, Status};
 
@@ -28,9 +28,13 @@ pub(super) fn check() -> Vec<Finding> {
 
 fn cpu() -> Finding {
     let threads = thread_pool::threads();
-    let name =
-        tina_net::host::device_info(tina_device::DeviceName::Cpu, None, String::new(), threads)
-            .name;
+    let name = tina_net::device_info(
+        tina_base::device::DeviceName::Cpu,
+        None,
+        String::new(),
+        threads,
+    )
+    .name;
     let level = simd_level().name();
     let mut detail = format!("{name}, {threads} threads, {OS} on {ARCH}; kernels: {level}");
     #[cfg(target_arch = "x86_64")]
@@ -78,7 +82,7 @@ pub(super) async fn sandbox() -> Finding {
             "none, so the `code` reward refuses to start: install bubblewrap",
         ),
         Err(OpenError::NoNamespaces(_)) => {
-            let advice = tina_sandbox::namespace_advice();
+            let advice = tina_scoring::sandbox::namespace_advice();
             let detail = format!("none, so the `code` reward refuses to start. {advice}");
             return Finding::new("sandbox", Status::Warning, detail);
         }

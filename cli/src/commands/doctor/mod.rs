@@ -12,7 +12,7 @@ mod torch;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tina_device::DeviceName;
+use tina_base::device::DeviceName;
 use tina_model::Dtype;
 
 use crate::Failure;

@@ -1,7 +1,7 @@
 //! The checks of `tina doctor` for the PyTorch backend.
 
 use serde_json::json;
-use tina_device::{DeviceName, Hardware};
+use tina_base::device::{DeviceName, Hardware};
 use tina_model::torch_self_test;
 use tina_torch::Process;
 

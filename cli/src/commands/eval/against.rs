@@ -4,21 +4,23 @@ use std::{collections::BTreeSet, fmt::Write as _, time::Duration};
 
 use serde::Serialize;
 use tina_config::RunConfig;
-use tina_coordinator::evaluation::{EvaluationReport, EvaluationResult, SuiteExamples};
-use tina_data::Example;
+use tina_data::{
+    Example,
+    synthetic::{Price, RemoteFinish, RemoteModel, RemotePrompt, RemoteReply},
+};
 use tina_detect::TargetKind;
+use tina_eval::{EvaluationReport, EvaluationResult, SuiteExamples};
 use tina_hub::OpenAiServer;
 use tina_reply::{ParsedReply, ReasoningMode};
-use tina_reward::{
-    CompletionTokens, CompletionView, OutcomeCache, Reward, RewardScore, RuleOutput, TokenNeeds,
-    Verifier,
-};
-use tina_run_state::{
+use tina_results::{
     measure::Measure,
     outcome::Outcome,
     statistics::{Estimate, mean_share},
 };
-use tina_synthetic_data::{Price, RemoteFinish, RemoteModel, RemotePrompt, RemoteReply};
+use tina_reward::{
+    CompletionTokens, CompletionView, OutcomeCache, Reward, RewardScore, RuleOutput, TokenNeeds,
+    Verifier,
+};
 
 use crate::{Failure, words};
 

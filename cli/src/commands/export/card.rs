@@ -7,15 +7,15 @@ mod usage;
 use tina_config::RunConfig;
 use tina_model::{Dtype, ModelSource, SamplingDefaults};
 use tina_proto::v1::EvalRecord;
-use tina_run_state::{
-    caveats,
-    journal::JournalReader,
+use tina_results::{
+    advice::caveats,
     measure::Measure,
     summary::{accuracy_of, comparable, is_selected},
     task_metrics,
     unscored::is_unscored_eval,
 };
-use tina_task::TaskName;
+use tina_reward::task::TaskName;
+use tina_run::journal::JournalReader;
 
 use super::{prompt::ExportPrompt, report::MergedWeights};
 use crate::{Failure, words};

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tina_config::RunConfig;
 use tina_data::{DataError, Example, PromptRenderer, ToolList};
 use tina_model::{ChatMessage, ChatRole};
-use tina_run::Run;
+use tina_run::open::Run;
 
 use crate::{Failure, commands::data::print_note, example::UsageExample};
 

@@ -8,7 +8,7 @@ use tina_chat::{
 use tina_config::RunConfig;
 use tina_data::{PromptRenderer, QuestionTemplate, TEMPLATE_TIME};
 use tina_model::{ChatTemplate, TextModel};
-use tina_run::Run;
+use tina_run::open::Run;
 
 use super::examples::{self, ChatExample, ChatRequest};
 use crate::{Failure, example::UsageExample};

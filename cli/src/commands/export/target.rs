@@ -9,7 +9,7 @@ use std::{
 
 use tempfile::TempDir;
 use tina_model::CHAT_TEMPLATE;
-use tina_run_state::provenance::PROVENANCE_FILE;
+use tina_run::provenance::PROVENANCE_FILE;
 
 use crate::Failure;
 

@@ -1,7 +1,7 @@
 //! Compares the held-out results before and after training on corrections.
 
 use serde::Serialize;
-use tina_run_state::{
+use tina_results::{
     measure::{Measure, format_rewards},
     outcome::Outcome,
 };

@@ -3,18 +3,19 @@
 
 use std::{collections::HashSet, sync::Arc};
 
+use tina_base::RoundId;
 use tina_config::RunConfig;
-use tina_coordinator::scoring::{CompletionToScore, DecodedCompletion, Scorer};
 use tina_data::{Dataset, Prompt};
 use tina_model::{Adapter, Decoder};
 use tina_proto::v1::{FinishReason, SamplingParams};
 use tina_reply::ParsedReply;
+use tina_results::{measure::Measure, outcome::Outcome};
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer,
     calls::{ExpectedCall, parse_completion_calls, score_tool_calls},
 };
-use tina_run_state::{RoundId, measure::Measure, outcome::Outcome};
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
+use tina_scoring::scorer::{CompletionToScore, DecodedCompletion, Scorer};
 use tina_serve::{ChatFormat, Correction};
 use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
 

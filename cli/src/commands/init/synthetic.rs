@@ -8,9 +8,11 @@ use std::{
     time::Duration,
 };
 
-use tina_data::ToolList;
+use tina_data::{
+    ToolList,
+    synthetic::{GenerationTask, Price, SyntheticDataGenerator},
+};
 use tina_hub::OpenAiServer;
-use tina_synthetic_data::{GenerationTask, Price, SyntheticDataGenerator};
 
 use super::{Args, readings};
 use crate::{Failure, run::same_command, words};

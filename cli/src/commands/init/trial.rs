@@ -7,7 +7,7 @@ use std::{
 };
 
 use tina_config::RunConfig;
-use tina_run_state::{folder::JOURNAL_FILE, journal::JournalReader};
+use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};
 
 use crate::Failure;
 

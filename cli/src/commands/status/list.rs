@@ -1,7 +1,8 @@
 //! Lists the runs in a folder.
 
 use tina_dashboard::{RunListEntry, Runs};
-use tina_run_state::{EndReason, measure::format_rewards};
+use tina_results::measure::format_rewards;
+use tina_run::EndReason;
 
 use super::Format;
 use crate::{Failure, status_text::shorten, words};

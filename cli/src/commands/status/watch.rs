@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tina_net::client::{STREAM_OPEN_DEADLINE, reason, status_client};
 use tina_proto::v1::{self, Phase, RunStatus};
-use tina_run_state::{EndReason, folder::is_locked_by_coordinator};
+use tina_run::{EndReason, folder::is_locked_by_coordinator};
 use tokio::time::{sleep, timeout};
 use tonic::Request;
 

@@ -11,7 +11,7 @@ use std::{
 
 use tina_config::{RunConfig, SetKey, scheme, with_documented_section};
 use tina_coordinator::{Input, Preflight, changed_programs};
-use tina_run_state::{atomic::replace_file, folder::CONFIG_FILE};
+use tina_run::{atomic::replace_file, folder::CONFIG_FILE};
 
 use super::plan::Member;
 use crate::{Failure, run, words};
@@ -214,7 +214,7 @@ pub(super) fn record_changed_rewards(member: &Member) -> Result<(), Failure> {
 mod tests {
     use std::path::Path;
 
-    use tina_coordinator::parse_config;
+    use tina_run::open::parse_config;
 
     use super::*;
 

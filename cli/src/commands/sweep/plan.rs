@@ -6,12 +6,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use tina_base::device::DeviceName;
 use tina_config::RunConfig;
-use tina_coordinator::{Preflight, load_config, parse_config, preflight, restore};
-use tina_device::DeviceName;
+use tina_coordinator::{Preflight, load_config, preflight, restore};
 use tina_model::Gpu;
 use tina_reward::RewardKind;
-use tina_run_state::folder::{self, JOURNAL_FILE, LockHolder};
+use tina_run::{
+    folder,
+    folder::{JOURNAL_FILE, LockHolder},
+    open::parse_config,
+};
 use tina_sweep::{
     grid::{self, Axis},
     halving::{Rung, first_rung},
@@ -267,7 +271,7 @@ fn devices(
     }
     let device = base.learner.device;
     let gpus = match device.hardware() {
-        tina_device::Hardware::Cuda(_) if !has_own_layout => Gpu::count().unwrap_or(0),
+        tina_base::device::Hardware::Cuda(_) if !has_own_layout => Gpu::count().unwrap_or(0),
         _ => 0,
     };
     if gpus == 0 {

@@ -10,11 +10,12 @@ use std::{
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use rustix::process::{Pid, Signal, kill_process};
+use tina_base::device::DeviceName;
 use tina_config::RunConfig;
 use tina_coordinator::{InputDigests, StopRequests};
-use tina_device::DeviceName;
-use tina_run_state::{
-    folder::{self, JOURNAL_FILE, LockHolder, end_of_log},
+use tina_run::{
+    folder,
+    folder::{JOURNAL_FILE, LockHolder, end_of_log},
     journal::JournalReader,
 };
 use tina_sweep::halving::Job;

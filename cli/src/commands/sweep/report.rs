@@ -7,11 +7,11 @@ use std::{
 };
 
 use serde::Serialize;
-use tina_run_state::{
-    atomic::replace_file,
-    caveats,
+use tina_results::{
+    advice::caveats,
     measure::{Measure, reward_decimals},
 };
+use tina_run::atomic::replace_file;
 use tina_sweep::{
     comparison::{Difference, Scale, mean, paired_difference, ranking},
     halving::{Progress, Rung, has_failed, mean_score, next_jobs},

@@ -2,18 +2,17 @@
 
 use std::fs;
 
-use tina_proto::{
-    v1::EvalRecord,
-    version::{Digest, hex, sha256},
-};
-use tina_run_state::{
+use tina_base::{
     RoundId,
-    folder::JOURNAL_FILE,
-    journal::JournalReader,
+    digest::{Digest, hex, sha256},
+};
+use tina_proto::v1::EvalRecord;
+use tina_results::{
     measure::{Measure, format_rewards},
     outcome::Outcome,
     unscored::is_unscored_eval,
 };
+use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};
 use tina_sweep::halving::{Job, Progress};
 
 use super::{

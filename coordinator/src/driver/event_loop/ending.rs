@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use tina_run_state::{EndReason, StopCause};
+use tina_run::{EndReason, StopCause};
 use tina_scheduler::Event;
 
 use super::{EventLoop, RunEnd};

@@ -3,15 +3,14 @@
 use std::{collections::BTreeMap, mem::take, sync::Arc};
 
 use futures::future::try_join_all;
+use tina_base::{RoundId, SampleId, Version};
 use tina_data::Prompt;
 use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
-use tina_run_state::{
-    EndReason, RoundId, SampleId, Version, adapters::AdapterChange, journal::JournalWrite,
-    summary::EARLY_STOPPING_MESSAGE,
-};
-use tina_scheduler::{Assignment, Command, EvalDone, Event, Group, StepDone, StreamId};
+use tina_results::{Group, summary::EARLY_STOPPING_MESSAGE};
+use tina_run::{EndReason, adapters::AdapterChange, journal::JournalWrite};
+use tina_scheduler::{Assignment, Command, EvalDone, Event, StepDone, StreamId};
 
 use super::{EventLoop, RunEnd, RunEvent, TaskResult};
 use crate::driver::{batch::StepBatch, records::prompt_hash};
@@ -26,7 +25,7 @@ impl EventLoop {
                 by_gpu_link,
             } => self.load_adapter(stream, version, by_gpu_link),
             Command::SendAdapter(stream, version, gpu_links) => {
-                let version = Some(version.to_wire());
+                let version = Some(version.into());
                 let send = v1::SendAdapter { version, gpu_links };
                 self.send_to_learner(stream, ToLearner::SendAdapter(send));
             }
@@ -92,7 +91,7 @@ impl EventLoop {
     fn load_adapter(&mut self, stream: StreamId, version: Version, by_gpu_link: bool) {
         let held = self.shared.adapters.get(&version.digest);
         let load = v1::LoadAdapter {
-            version: Some(version.to_wire()),
+            version: Some(version.into()),
             bytes: held.map_or(0, |bytes| bytes.len() as u64),
             by_gpu_link,
         };
@@ -102,7 +101,7 @@ impl EventLoop {
     fn welcome_learner(&mut self, stream: StreamId, resume: Option<Version>) {
         let welcome = v1::LearnerWelcome {
             spec: Some(self.shared.spec.clone()),
-            resume: resume.map(Version::to_wire),
+            resume: resume.map(Into::into),
             heartbeat_ms: self.shared.heartbeat_ms,
         };
         self.send_to_learner(stream, ToLearner::Welcome(welcome));

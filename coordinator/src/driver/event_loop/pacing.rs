@@ -1,21 +1,20 @@
 //! Executes the commands of the program that drives the run, and reports the results to it. The
-//! protocol is described in [`crate::caller`].
+//! protocol is described in [`tina_scoring::caller`].
 
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use tina_base::{RoundId, Version};
 use tina_data::Prompt;
-use tina_run_state::{EndReason, RoundId, StopCause, Version, adapters::AdapterChange};
+use tina_run::{EndReason, StopCause, adapters::AdapterChange};
 use tina_scheduler::{EvalDone, Event, StepDone};
+use tina_scoring::caller::{CallerCommand, describe_groups};
 use tokio::sync::oneshot;
 
 use super::{EventLoop, TaskResult};
-use crate::{
-    caller::{CallerCommand, describe_groups},
-    driver::{
-        caller_episodes::{CallerEpisodes, FinishedRollout},
-        episodes::Episodes,
-    },
+use crate::driver::{
+    caller_episodes::{CallerEpisodes, FinishedRollout},
+    episodes::Episodes,
 };
 
 impl EventLoop {

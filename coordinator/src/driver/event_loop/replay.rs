@@ -3,10 +3,9 @@
 
 use std::sync::Arc;
 
-use tina_run_state::{
-    Completion, RoundId, Version,
-    journal::{JournalError, JournalReader, PromptRow},
-};
+use tina_base::{RoundId, Version};
+use tina_results::Completion;
+use tina_run::journal::{JournalError, JournalReader, PromptRow};
 use tina_scheduler::StreamId;
 
 use super::{EventLoop, TaskResult};

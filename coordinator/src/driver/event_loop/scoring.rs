@@ -2,20 +2,19 @@
 
 use std::{collections::BTreeSet, mem::take, sync::Arc, time::Duration};
 
+use tina_base::{Purpose, RoundId};
 use tina_config::ENVIRONMENT_REWARD;
-use tina_run_state::{
-    Completion, Purpose, RoundId,
-    journal::{JournalError, JournalReader, PromptRow},
-};
+use tina_results::Completion;
+use tina_run::journal::{JournalError, JournalReader, PromptRow};
 use tina_scheduler::Event;
+use tina_scoring::{
+    programs::ProgramFailed,
+    scorer::{Action, Cause, Failure, FailureTracker, PromptedCompletion, RetryPolicy},
+};
 use tokio::sync::watch;
 
 use super::{EventLoop, RunEnd, TaskResult};
-use crate::{
-    StopRequests,
-    programs::ProgramFailed,
-    scoring::{Action, Cause, Failure, FailureTracker, PromptedCompletion, RetryPolicy},
-};
+use crate::StopRequests;
 
 /// The completions of a step or evaluation as the journal has them.
 struct StoredRound {

@@ -14,8 +14,8 @@ use std::{
 };
 
 use prost::Message;
-use tina_net::platform::run_blocking;
-use tina_run_state::{folder::TENSORBOARD, journal::Journal};
+use tina_base::threads::run_blocking;
+use tina_run::{folder::TENSORBOARD, journal::Journal};
 
 use super::{
     TrackerError,

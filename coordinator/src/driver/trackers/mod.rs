@@ -23,7 +23,7 @@ use std::{
 };
 
 use tina_config::{RunConfig, Tracker};
-use tina_run_state::{
+use tina_run::{
     folder::RunFolder,
     journal::{Journal, JournalError},
     messages,
@@ -264,7 +264,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let text = "[run]\nname = \"t\"\n[model]\nsource = \"m\"\n[data]\nsource = \"p.jsonl\"\n\
                     [[reward]]\nkind = \"numeric\"\n";
-        let config = crate::parse_config(text, "t.toml", Path::new("."), &[]).unwrap();
+        let config = tina_run::open::parse_config(text, "t.toml", Path::new("."), &[]).unwrap();
         let (journal, _) = Journal::open(&folder.path().join("run.db"), "", "", "", drop).unwrap();
         let tasks = TrackerTasks {
             run: Arc::new(TrackedRun {

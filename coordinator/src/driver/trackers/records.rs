@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 use tina_proto::v1;
-use tina_run_state::journal::{Journal, JournalError};
+use tina_run::journal::{Journal, JournalError};
 
 use super::scalars::{Scalars, eval_scalars, step_scalars};
 
@@ -92,10 +92,8 @@ impl Logged {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use tina_run_state::{
-        Version,
-        journal::{Counters, JournalWrite},
-    };
+    use tina_base::Version;
+    use tina_run::journal::{Counters, JournalWrite};
 
     use super::*;
 
@@ -114,7 +112,7 @@ pub(super) mod tests {
         let record = v1::StepRecord {
             step,
             reward_mean: 0.5,
-            version: Some(version(step).to_wire()),
+            version: Some(version(step).into()),
             ..Default::default()
         };
         journal.write(JournalWrite::Step(Box::new(record), Counters::default()));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use tina_proto::v1;
-use tina_run_state::unscored::{blank_eval, blank_step, is_unscored_step};
+use tina_results::unscored::{blank_eval, blank_step, is_unscored_step};
 
 pub(super) type Scalars = BTreeMap<String, f64>;
 

@@ -9,8 +9,10 @@ use serde::{
     de::{DeserializeOwned, IgnoredAny},
 };
 use serde_json::{Value, json};
-use tina_device::{PYTHON_VARIABLE, python};
-use tina_proto::version::{hex, sha256};
+use tina_base::{
+    device::{PYTHON_VARIABLE, python},
+    digest::{hex, sha256},
+};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStdin, ChildStdout, Command},

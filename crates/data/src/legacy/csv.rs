@@ -2,16 +2,19 @@
 //! names. It always treats the first row as the header, and a leading quote as the start of a
 //! quoted field.
 
-use csv::{ByteRecord, ReaderBuilder, StringRecord, Trim};
 use std::{cmp::Reverse, io::BufRead as _};
+
+use csv::{ByteRecord, ReaderBuilder, StringRecord, Trim};
 
 use crate::{
     DataError,
-    csv::{HEADER_SEARCH_ROWS, SEPARATORS, is_nothing, named_separator, row},
-    fields::is_question,
+    examples::fields::is_question,
+    formats::{
+        csv::{HEADER_SEARCH_ROWS, SEPARATORS, is_nothing, named_separator, row},
+        text::Text,
+    },
     rows::{RawRow, Rows},
-    source::FileReading,
-    text::Text,
+    sources::source::FileReading,
 };
 
 pub(super) fn rows(mut input: Text, name: &str, _: &FileReading) -> Result<Rows, DataError> {

@@ -2,7 +2,7 @@
 
 use tina_data::{ProgressCallback, RowFormat};
 use tina_model_files::TextModel;
-use tina_task::{Description, TaskName};
+use tina_reward::task::{Description, TaskName};
 
 use crate::{
     DetectError, Located, Reading, Request, TargetKind, examples,

@@ -1,7 +1,7 @@
 //! Renders a draft as a commented config.
 
 use tina_kernels::matmul::has_fast_int8;
-use tina_task::TaskName;
+use tina_reward::task::TaskName;
 use toml::Value;
 
 use super::Draft;

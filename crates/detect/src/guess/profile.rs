@@ -9,7 +9,7 @@ use tina_data::{
     parsed,
     rows::{self, Row, field},
 };
-use tina_task::{split_labels, word_count};
+use tina_reward::task::{split_labels, word_count};
 
 use super::names::Name;
 use crate::kind::occurs_in;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tina_data::looks;
-use tina_task::{RawTarget, is_named, read_labels};
+use tina_reward::task::{RawTarget, is_named, read_labels};
 
 use super::{Target, TargetKind, most_of};
 

@@ -1,6 +1,6 @@
 //! Recognizes targets that are numbers on a scale.
 
-use tina_task::{RawTarget, is_named, parse_score};
+use tina_reward::task::{RawTarget, is_named, parse_score};
 
 use super::{Target, TargetKind, most_of};
 

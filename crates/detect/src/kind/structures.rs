@@ -1,7 +1,7 @@
 //! Recognizes targets that are written as JSON.
 
 use serde_json::{Map, Value, json};
-use tina_task::{RawTarget, has_no_entities, is_annotation, is_record, read_flag};
+use tina_reward::task::{RawTarget, has_no_entities, is_annotation, is_record, read_flag};
 
 use super::{Target, TargetKind, most_of};
 

@@ -1,7 +1,9 @@
 //! Recognizes targets that are longer texts.
 
-use tina_reward::{ReferenceAnswer, ReferenceAnswerKind};
-use tina_task::{Errors, RawTarget, SUMMARIES, is_named, word_count};
+use tina_reward::{
+    ReferenceAnswer, ReferenceAnswerKind,
+    task::{Errors, RawTarget, SUMMARIES, is_named, word_count},
+};
 
 use super::{Target, TargetKind, most_of};
 

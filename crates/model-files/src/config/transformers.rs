@@ -8,13 +8,14 @@ use std::{
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tina_base::cache_folder;
 use tina_torch::Process;
 
 use super::{Activation, Architecture, ModelConfig, Multipliers, RopeScaling, read_json, within};
 use crate::{
     error::{ModelError, Result},
     lora_targets::LoraTarget,
-    source::{cache_folder, digest},
+    source::digest,
 };
 
 const ADVICE: &str = "The PyTorch backend can train it: use `--device torch:cpu`, `--device torch:cuda:0` or \

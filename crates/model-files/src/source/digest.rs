@@ -11,8 +11,8 @@ use std::{
 
 use rayon::prelude::*;
 use ring::digest::{Context, SHA256, digest as hash};
+use tina_base::cache_folder;
 
-use super::cache_folder;
 use crate::weights::mapped::MappedFile;
 
 /// Smaller models are hashed each time, which takes a few milliseconds.

@@ -7,7 +7,7 @@ use std::{path::PathBuf, sync::LazyLock};
 
 use cudarc::driver::sys;
 use libloading::Library;
-use tina_device::{SEARCHED_PLACES, nvidia_libraries};
+use tina_base::device::{SEARCHED_PLACES, nvidia_libraries};
 
 use super::cublaslt::CHOSEN;
 

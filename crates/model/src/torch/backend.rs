@@ -3,7 +3,7 @@
 use std::any::Any;
 
 use serde_json::json;
-use tina_device::Hardware;
+use tina_base::device::Hardware;
 use tina_model_files::{LoraConfig, ModelConfig, Result};
 use tina_torch::Handle;
 

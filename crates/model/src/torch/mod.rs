@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use serde_json::json;
-use tina_device::Hardware;
+use tina_base::device::Hardware;
 use tina_model_files::{
     Dtype, ModelConfig, ModelError, Result, tensors::with_slices, weights::Weights,
 };

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use candle_core::Tensor;
 use serde_json::json;
-use tina_device::Hardware;
+use tina_base::device::Hardware;
 use tina_model_files::{
     ModelConfig, ModelError, Result,
     weights::{MapWeights, Weights},

@@ -1,10 +1,12 @@
 //! Reassembles an adapter from its chunks, and validates them.
 
-use super::TransportError;
+use tina_base::digest::{Sha256, hex};
 use tina_proto::{
     v1::{AdapterChunk, PolicyVersion},
-    version::{BadDigest, Sha256, hex},
+    version::BadDigest,
 };
+
+use super::TransportError;
 
 /// Collects the bytes of one adapter in order. Memory grows with the received data, and never
 /// beyond the limit.

@@ -8,15 +8,15 @@ use std::{
 };
 
 use futures::Stream;
+use tina_base::digest::hex;
+use tina_proto::v1::{
+    AdapterChunk, AdapterRequest, PolicyVersion, PublishReply, adapters_server::Adapters,
+};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     chunks,
     inbox::{Inbox, Publication},
-};
-use tina_proto::{
-    v1::{AdapterChunk, AdapterRequest, PolicyVersion, PublishReply, adapters_server::Adapters},
-    version::hex,
 };
 
 /// The number of adapters that are kept besides the pinned adapter, which workers currently fetch.

@@ -10,6 +10,10 @@ use std::{
 };
 
 use futures::StreamExt as _;
+use tina_proto::v1::{
+    PublishReply,
+    adapters_server::{Adapters, AdaptersServer},
+};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Response, Streaming, transport::Server};
@@ -21,10 +25,6 @@ use super::{
 use crate::{
     client::{ClientOptions, connect},
     gpu_link::UNIQUE_ID_BYTES,
-};
-use tina_proto::v1::{
-    PublishReply,
-    adapters_server::{Adapters, AdaptersServer},
 };
 
 struct Store {
@@ -235,7 +235,7 @@ async fn an_adapter_that_comes_by_no_link_is_fetched() {
     let (version, bytes) = adapter(1000);
     let published = bytes.clone().into();
     transport.publish(&version, &published).await.unwrap();
-    let links = NcclTransport::on_device(tina_device::DeviceName::Cpu);
+    let links = NcclTransport::on_device(tina_base::device::DeviceName::Cpu);
     let received = transport.receive(&version, 1000, (&links, &[1; UNIQUE_ID_BYTES]));
     assert_eq!(received.await.unwrap(), bytes);
     assert_eq!(*store.offsets.lock().unwrap(), [0]);

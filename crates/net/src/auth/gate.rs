@@ -8,6 +8,7 @@ use std::{
 };
 
 use futures::future::Either;
+use tina_base::Role;
 use tonic::{
     Status,
     body::Body,
@@ -26,7 +27,7 @@ use tonic::{
 };
 use webpki::EndEntityCert;
 
-use super::{Role, Roles, TokenCheck, allowed_roles};
+use super::{Roles, TokenCheck, allowed_roles};
 use crate::{refusals::RefusalLog, run_id};
 
 /// The credentials that callers must present. If both a certificate and a token are required, a
@@ -187,7 +188,7 @@ pub fn host_of<B>(request: &Request<B>) -> Option<&str> {
 
 /// Returns whether the request is addressed to a loopback host.
 fn is_local<B>(request: &Request<B>) -> bool {
-    host_of(request).is_some_and(crate::host::is_loopback)
+    host_of(request).is_some_and(tina_base::host::is_loopback)
 }
 
 /// Returns the roles in a certificate, which are `urn:tina:role:ROLE` URIs among its subject

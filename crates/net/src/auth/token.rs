@@ -7,17 +7,18 @@
 //! token reveals neither the secret nor another role's token, as long as the secret can't be
 //! guessed.
 
-use std::{env, fs, path::Path, sync::Arc};
+use std::sync::Arc;
 
 use ring::{hmac, rand::SecureRandom as _};
 use subtle::{ConditionallySelectable as _, ConstantTimeEq as _};
+use tina_base::{
+    Role,
+    digest::{Digest, hex, sha256},
+    token::TOKEN_VARIABLE,
+};
 use tonic::Status;
 
-use super::{Role, Roles};
-use tina_proto::version::{Digest, hex, sha256};
-
-/// The environment variable that holds the token if no token file is given.
-pub const TOKEN_VARIABLE: &str = "TINA_TOKEN";
+use super::Roles;
 
 /// The minimum length in bytes of a secret from which per-role access tokens may be issued. A
 /// shorter secret could be brute-forced from such a token.
@@ -53,14 +54,16 @@ pub fn token_for(role: Role, given: &str) -> String {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("can't generate a secret: the system's random source failed")]
+pub struct NoRandomSource;
+
 /// Generates a secret of 256 random bits from the operating system, in hex.
-pub fn new_secret() -> Result<String, TokenError> {
+pub fn new_secret() -> Result<String, NoRandomSource> {
     let mut bytes = [0; 32];
     ring::rand::SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| {
-            TokenError("can't generate a secret: the system's random source failed".to_owned())
-        })?;
+        .map_err(|_| NoRandomSource)?;
     Ok(hex(&bytes))
 }
 
@@ -127,40 +130,6 @@ impl TokenCheck {
             ))),
         }
     }
-}
-
-/// A token could not be read or generated.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct TokenError(String);
-
-/// Reads the secret or token from `file`, or else from the environment variable `TINA_TOKEN`. White
-/// space around it is dropped.
-pub fn read_token(file: Option<&Path>) -> Result<Option<String>, TokenError> {
-    let origin = file.map_or(TOKEN_VARIABLE.to_owned(), |path| path.display().to_string());
-    let bad = |reason: &str| {
-        Err(TokenError(format!(
-            "the token from {origin} {reason}; write one line of letters, digits or punctuation"
-        )))
-    };
-    let text = match file {
-        Some(path) => fs::read_to_string(path)
-            .map_err(|source| TokenError(format!("token file {origin}: {source}")))?,
-        None => match env::var(TOKEN_VARIABLE) {
-            Ok(text) => text,
-            Err(env::VarError::NotPresent) => return Ok(None),
-            Err(env::VarError::NotUnicode(_)) => return bad("is not valid UTF-8"),
-        },
-    };
-    let token = text.trim();
-    if token.is_empty() {
-        return bad("is empty");
-    }
-    // The token is sent in an HTTP header, so it may only contain visible ASCII characters.
-    if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return bad("contains whitespace or a non-ASCII character");
-    }
-    Ok(Some(token.to_owned()))
 }
 
 #[cfg(test)]
@@ -237,22 +206,5 @@ mod tests {
     fn without_a_token_all_pass() {
         assert!(call(&TokenCheck::new(None), None).is_ok());
         assert!(call(&TokenCheck::new(None), Some("Bearer whatever")).is_ok());
-    }
-
-    #[test]
-    fn a_token_file_is_trimmed_and_checked() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("token");
-        fs::write(&path, "  abc-123\n").unwrap();
-        assert_eq!(read_token(Some(&path)).unwrap().as_deref(), Some("abc-123"));
-        for bad in ["", " \n", "two words", "schlüssel"] {
-            fs::write(&path, bad).unwrap();
-            let error = read_token(Some(&path)).unwrap_err().to_string();
-            assert!(error.contains("token"), "{error}");
-        }
-        let error = read_token(Some(&folder.path().join("none")))
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains("none"), "{error}");
     }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use cudarc::nccl::sys::{cudaStream_t, ncclComm_t, ncclDataType_t, ncclResult_t, ncclUniqueId};
-use tina_device::{SEARCHED_PLACES, nvidia_libraries};
+use tina_base::device::{SEARCHED_PLACES, nvidia_libraries};
 
 const NAME: &str = "libnccl.so.2";
 

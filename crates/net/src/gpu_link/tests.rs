@@ -140,7 +140,7 @@ async fn an_invalid_link_id_or_size_is_rejected_without_disabling_links() {
 #[tokio::test]
 async fn a_device_that_is_no_gpu_has_no_links() {
     assert!(
-        NcclTransport::on_device(tina_device::DeviceName::Cpu)
+        NcclTransport::on_device(tina_base::device::DeviceName::Cpu)
             .unique_id()
             .await
             .is_empty()

@@ -3,6 +3,7 @@
 use std::{io, time::Duration};
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
+use tina_base::host::is_loopback_ip;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::mpsc::{self, UnboundedSender},
@@ -12,7 +13,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::{Error, server::Router};
 
 use super::{ACCEPT_RETRY, Connection};
-use crate::{listener::is_loopback, refusals::RefusalLog};
+use crate::refusals::RefusalLog;
 
 /// Every TLS connection starts with a record of this content type, and no HTTP request does.
 const TLS_HANDSHAKE: u8 = 22;
@@ -45,7 +46,7 @@ impl Dispatcher {
     async fn dispatch(self, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let mut first = [TLS_HANDSHAKE];
-        if is_loopback(stream.peer_addr()?.ip()) {
+        if is_loopback_ip(stream.peer_addr()?.ip()) {
             timeout(FIRST_BYTE_DEADLINE, stream.peek(&mut first)).await??;
         }
 

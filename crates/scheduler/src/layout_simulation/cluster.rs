@@ -8,9 +8,9 @@ use std::{
     time::Duration,
 };
 
-use tina_device::DeviceName;
+use tina_base::{SampleId, Version, device::DeviceName};
 use tina_proto::v1;
-use tina_run_state::{SampleId, Version};
+use tina_results::Group;
 
 use super::{
     Case,
@@ -18,7 +18,7 @@ use super::{
     worker::{Sequence, Worker},
 };
 use crate::{
-    Address, Command, Event, Group, SchedulerPlan, StepDone, StreamId,
+    Address, Command, Event, SchedulerPlan, StepDone, StreamId,
     tests::{Bench, LEARNER, MODEL, completion_event, plan, scored, version},
 };
 
@@ -170,7 +170,7 @@ impl Cluster<'_> {
             ..Default::default()
         };
         let ready = v1::LearnerReady {
-            version: Some(version(0).to_wire()),
+            version: Some(version(0).into()),
             model_digest: MODEL.into(),
             probe_logprobs: PROBE.to_vec(),
             device: device(0),
@@ -218,7 +218,7 @@ impl Cluster<'_> {
             Happening::Trained(step) => {
                 self.is_training = false;
                 let result = v1::StepResult {
-                    version: Some(version(step).to_wire()),
+                    version: Some(version(step).into()),
                     probe_logprobs: PROBE.to_vec(),
                     metrics: Some(v1::StepMetrics {
                         seconds_publish: TRANSFER_SECONDS,
@@ -321,7 +321,7 @@ impl Cluster<'_> {
         };
         process.is_loading = false;
         let loaded = v1::AdapterLoaded {
-            version: Some(version.to_wire()),
+            version: Some(version.into()),
             probe_logprobs: PROBE.to_vec(),
             seconds: self.case.gpu.pass_seconds(PROBE_ROWS, 0),
             ..Default::default()

@@ -1,6 +1,6 @@
 //! The cost model of a GPU that runs the paper's model, DeepSeek-R1-Distill-Qwen-1.5B in bf16.
 
-use tina_run_state::forecast::{Lengths, SamplingCost, TrainingCost};
+use tina_results::forecast::{Lengths, SamplingCost, TrainingCost};
 
 /// The fraction of the datasheet's figures that is assumed, as in `tina check --gpu`.
 const EFFICIENCY: f64 = 0.5;

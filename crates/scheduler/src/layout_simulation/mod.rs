@@ -13,12 +13,9 @@ use std::ops::Range;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use tina_base::{SampleId, device::DeviceName};
 use tina_config::RunConfig;
-use tina_device::DeviceName;
-use tina_run_state::{
-    SampleId,
-    forecast::{Cluster, Forecast, Layout, Lengths, LogNormal, Placement, StepWork},
-};
+use tina_results::forecast::{Cluster, Forecast, Layout, Lengths, LogNormal, Placement, StepWork};
 
 use self::gpu::{Gpu, KV_BYTES_PER_TOKEN, L40S, TRANSFER_SECONDS};
 

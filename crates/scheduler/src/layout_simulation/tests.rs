@@ -1,10 +1,10 @@
 use rand::{Rng, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
-use tina_run_state::{
-    bottleneck::bottleneck,
+use tina_results::{
+    advice::bottleneck::bottleneck,
     forecast::{
-        LogNormal,
-        Placement::{self, OneGpu, SeparateLearner, Workers, WorkersAndRanks},
+        LogNormal, Placement,
+        Placement::{OneGpu, SeparateLearner, Workers, WorkersAndRanks},
         RECOMMENDED_STALENESS,
     },
 };

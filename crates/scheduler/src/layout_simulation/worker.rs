@@ -1,8 +1,8 @@
 //! A rollout worker that follows the rules of `crates/sampler/src/scheduler.rs`: continuous batching,
 //! chunked prefill, preemption, and slots that adapt to the KV cache's limit.
 
+use tina_base::{GroupId, SampleId, Version};
 use tina_proto::v1;
-use tina_run_state::{GroupId, SampleId, Version};
 use tina_sampler::PassMeter;
 
 use super::{
@@ -188,7 +188,7 @@ impl Worker {
             if last.is_none_or(|last| last.step != version.step) {
                 sequence.versions.push(v1::VersionSpan {
                     start: sequence.sampled as u32,
-                    version: Some(version.to_wire()),
+                    version: Some(version.into()),
                 });
             }
             sequence.sampled += stretch;

@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use rand::Rng;
+use tina_base::{GroupId, RoundId, SampleId, Version};
 use tina_proto::v1;
-use tina_run_state::{Completion, GroupId, RoundId, SampleId, Version};
+use tina_results::Completion;
 
 use super::{
     Happening, Simulation,
@@ -56,7 +57,7 @@ pub(super) struct SimLearner {
 fn completion(id: SampleId, key: PromptKey, tokens: Vec<u32>, versions: &[Version]) -> Completion {
     let spans = (0..).zip(versions).map(|(start, version)| v1::VersionSpan {
         start,
-        version: Some(version.to_wire()),
+        version: Some((*version).into()),
     });
     let completion = v1::Completion {
         group_id: id.group.to_wire(),
@@ -183,7 +184,7 @@ impl Simulation {
                     .retain(|_, decoding| decoding.stream == stream);
                 if self.rng.random_bool(self.world.mischief) {
                     let loaded = v1::AdapterLoaded {
-                        version: Some(version.to_wire()),
+                        version: Some(version.into()),
                         error: "no".into(),
                         ..Default::default()
                     };
@@ -271,7 +272,7 @@ impl Simulation {
                 probe_logprobs[1] += 1e-3;
             }
             if let Some(stream) = worker.stream {
-                let version = Some(version.to_wire());
+                let version = Some(version.into());
                 let loaded = v1::AdapterLoaded {
                     version,
                     probe_logprobs,
@@ -385,13 +386,13 @@ impl Simulation {
                 }
                 let version = self.learner.held;
                 let result = v1::StepResult {
-                    version: Some(version.to_wire()),
+                    version: Some(version.into()),
                     probe_logprobs: probe(version),
                     ..Default::default()
                 };
                 let ready = v1::LearnerReady {
                     model_digest: MODEL.into(),
-                    version: Some(version.to_wire()),
+                    version: Some(version.into()),
                     probe_logprobs: probe(version),
                     last_result: (version.step > 0).then_some(result),
                     ..Default::default()
@@ -464,7 +465,7 @@ impl Simulation {
             }
             if let Some(stream) = self.learner.stream {
                 let result = v1::StepResult {
-                    version: Some(version.to_wire()),
+                    version: Some(version.into()),
                     probe_logprobs: probe(version),
                     ..Default::default()
                 };

@@ -4,8 +4,9 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use rand::Rng;
+use tina_base::SampleId;
 use tina_proto::v1;
-use tina_run_state::{Completion, SampleId};
+use tina_results::Completion;
 
 use super::{
     Happening, Simulation,

@@ -5,7 +5,8 @@ use std::{
     sync::Arc,
 };
 
-use tina_run_state::{Completion, Purpose, RoundId, SampleId, Version, journal::RestoredState};
+use tina_base::{Purpose, RoundId, SampleId, Version};
+use tina_results::{Completion, RestoredState};
 
 use crate::types::SchedulerPlan;
 

@@ -25,8 +25,9 @@ use std::{
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use tina_base::{SampleId, Version};
 use tina_proto::v1;
-use tina_run_state::{Completion, SampleId, Version, journal::RestoredState};
+use tina_results::{Completion, RestoredState};
 
 use self::{
     actors::{Kind, SimLearner, SimWorker},

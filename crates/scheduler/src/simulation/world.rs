@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
-use tina_proto::version::Sha256;
-use tina_run_state::{RoundId, SampleId, Version};
+use tina_base::{RoundId, SampleId, Version, digest::Sha256};
 
 use crate::types::{PromptKey, SchedulerPlan};
 
@@ -56,7 +55,7 @@ fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
         max_staleness: [0, 0, 1, 2, 4][rng.random_range(0..5)],
         drain: rng.random_bool(0.5),
         max_resamples: [0, 0, 1, 3][rng.random_range(0..4)],
-        comparison: tina_run_state::Comparison::Sum,
+        comparison: tina_results::Comparison::Sum,
         worker_timeout: Duration::from_secs(5),
         learner_timeout: Duration::from_secs(5),
         silence_timeout: Duration::from_secs(2),

@@ -8,8 +8,8 @@ use std::{
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use tina_base::SampleId;
 use tina_proto::v1;
-use tina_run_state::SampleId;
 
 use super::{
     Device, GROUP_SIZE,
@@ -86,7 +86,7 @@ pub(super) fn run(scenario: Scenario<'_>) -> Vec<v1::StepRecord> {
         bench.worker_joins(stream, device.slots as u32, "cpu-x");
     }
     bench.learner_joins_with(v1::LearnerReady {
-        version: Some(version(0).to_wire()),
+        version: Some(version(0).into()),
         probe_logprobs: PROBE_LOGPROBS.to_vec(),
         ..Default::default()
     });
@@ -161,7 +161,7 @@ impl Cluster<'_> {
             Happening::LoadEnds(at) => self.end_load(at),
             Happening::Trained(step) => {
                 let result = Box::new(v1::StepResult {
-                    version: Some(version(step).to_wire()),
+                    version: Some(version(step).into()),
                     probe_logprobs: PROBE_LOGPROBS.to_vec(),
                     ..Default::default()
                 });
@@ -268,7 +268,7 @@ impl Cluster<'_> {
             worker.reported_cost = Some(worker.device.with_speed(speed).cost);
         }
         let loaded = v1::AdapterLoaded {
-            version: worker.loading.take().map(|step| version(step).to_wire()),
+            version: worker.loading.take().map(|step| version(step).into()),
             probe_logprobs: PROBE_LOGPROBS.to_vec(),
             seconds: worker.probe_seconds,
             ..Default::default()

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use tina_base::{GroupId, SampleId, Version};
 use tina_proto::v1::PassCost;
-use tina_run_state::{GroupId, SampleId, Version};
 use tina_sampler::PassMeter;
 
 use super::Device;

@@ -1,6 +1,7 @@
 use std::{fs, os::unix::fs::symlink, path::Path};
 
-use tina_net::auth::{Role, role_token};
+use tina_base::Role;
+use tina_net::auth::role_token;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,

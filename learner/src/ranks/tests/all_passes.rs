@@ -85,7 +85,7 @@ fn stage(others: u32, change: fn(&mut RunConfig)) -> Stage {
 
     let model = &mut stage.loaded;
     if let Some(settings) = &model.settings.train.teacher {
-        let teacher = Teacher::load(settings, model, tina_device::DeviceName::Cpu).unwrap();
+        let teacher = Teacher::load(settings, model, tina_base::device::DeviceName::Cpu).unwrap();
         model.teacher = Some(Arc::new(teacher));
     }
     stage

@@ -3,11 +3,8 @@
 //! No rule can know which setting or warning qualifies a figure, so the card has them all.
 
 use tina_config::{RunConfig, SettingChange, with_documented_section};
-use tina_run_state::{
-    journal::JournalReader,
-    notes::{Audience, LOOK_BACK, notes_for},
-    settings_history::SettingsHistory,
-};
+use tina_results::advice::notes::{Audience, LOOK_BACK, notes_for};
+use tina_run::{journal::JournalReader, settings_history::SettingsHistory};
 
 use crate::Failure;
 

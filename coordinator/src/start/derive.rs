@@ -1,0 +1,162 @@
+//! Derives defaults for unset config keys from the model and the dataset. `docs/configuration.md`
+//! states the rules, and `docs/results.md` has the measured results.
+
+use tina_config::{Derived, RunConfig};
+use tina_data::Dataset;
+use tina_model::{LoraConfig, TextModel};
+use tina_reply::{ReplyStart, ThinkTags};
+
+/// The best learning rate measured for a model with hidden size [`MEASURED_WIDTH`] and LoRA alpha
+/// [`MEASURED_ALPHA`].
+const MEASURED_LR: f64 = 1.5e-4;
+const MEASURED_WIDTH: f64 = 576.0;
+const MEASURED_ALPHA: f64 = 128.0;
+
+/// Caps the extrapolated learning rate for models smaller than the measured ones.
+const HIGHEST_LR: f64 = 1e-3;
+
+/// For a non-reasoning model, the default maximum completion length is the length of the longest
+/// prompt times this ratio, clamped to the range below. Short questions have short answers, and a
+/// few rambling completions would otherwise dominate the step time.
+const COMPLETION_TO_PROMPT_RATIO: usize = 2;
+const ANSWER_TOKENS: std::ops::RangeInclusive<usize> = 128..=512;
+/// The default completion limit for a reasoning model, in tokens.
+const REASONING_TOKENS: usize = 4096;
+
+/// Fills in unset config keys and returns each as `key = value`. `model` must have the run's chat
+/// template. `eval.problems` is capped at the size of the held-out set.
+pub fn fill_unset(config: &mut RunConfig, model: &TextModel, data: &Dataset) -> Vec<String> {
+    let lora = LoraConfig::from(&config.lora);
+    let first = data.train().next();
+    let thinks = first.is_some_and(|prompt| starts_with_reasoning(config, model, &prompt.text));
+    config.eval.problems = Some(config.eval_examples().min(data.held_out_len()));
+    config.fill_unset(Derived {
+        lr: learning_rate(model.config.hidden_size, &lora),
+        max_tokens: max_tokens(thinks, data.longest_prompt(), model.config.max_positions),
+    })
+}
+
+/// Warns that the derived learning rate, which was measured with new adapters, can undo the training
+/// of the adapter that RL starts from. `config` must not have its derived defaults yet.
+pub(crate) fn learning_rate_advice(config: &RunConfig, hidden_size: usize) -> Option<String> {
+    let is_trained = config.lora.init_from.is_some() || config.sft.steps > 0;
+    let has_rl_steps = config.run.steps > config.sft.steps;
+    if config.learner.lr.is_some() || !is_trained || !has_rl_steps {
+        return None;
+    }
+    let third = rounded(learning_rate(hidden_size, &LoraConfig::from(&config.lora)) / 3.0);
+    let sft_reminder = if config.sft.steps > 0 && config.sft.lr.is_none() {
+        ". Set sft.lr too, because its default is a multiple of learner.lr"
+    } else {
+        ""
+    };
+    Some(format!(
+        "RL starts from a trained adapter, whose accuracy may fall at the derived learner.lr; \
+         learner.lr = {third:e} is safer (docs/algorithms.md, \"When accuracy dips\"){sft_reminder}"
+    ))
+}
+
+/// Wider models need a lower learning rate. The size of a LoRA update grows with `alpha` but not
+/// with the rank, because each of the `rank` directions is scaled by `alpha / rank`.
+pub fn learning_rate(width: usize, lora: &LoraConfig) -> f64 {
+    let alpha = f64::from(lora.scale()) * lora.rank as f64;
+    let lr = MEASURED_LR * (MEASURED_WIDTH / width as f64).powf(1.5) * MEASURED_ALPHA / alpha;
+    rounded(lr.min(HIGHEST_LR))
+}
+
+/// Rounds to two significant digits.
+fn rounded(value: f64) -> f64 {
+    format!("{value:.1e}").parse().unwrap_or(value)
+}
+
+/// Returns the default maximum completion length. `prompt` is the length of the longest prompt and
+/// `context` is the model's context length, all in tokens.
+fn max_tokens(thinks: bool, prompt: usize, context: usize) -> u32 {
+    let usual = if thinks {
+        REASONING_TOKENS
+    } else {
+        (COMPLETION_TO_PROMPT_RATIO * prompt).clamp(*ANSWER_TOKENS.start(), *ANSWER_TOKENS.end())
+    };
+    usual.min(context.saturating_sub(prompt)).max(1) as u32
+}
+
+/// Detects a reasoning model with thinking enabled.
+fn starts_with_reasoning(config: &RunConfig, model: &TextModel, prompt: &str) -> bool {
+    match ReplyStart::after(prompt, config.reasoning_mode()) {
+        ReplyStart::Opened(_) | ReplyStart::Required => true,
+        ReplyStart::Closed => false,
+        ReplyStart::Undecided => {
+            let template = model.chat.as_ref().map_or("", |chat| chat.text());
+            ThinkTags::from_template(template).is_some()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tina_model::LoraModule;
+
+    use super::*;
+
+    fn lora(rank: usize, alpha: f32) -> LoraConfig {
+        LoraConfig {
+            rank,
+            alpha,
+            dropout: 0.0,
+            rslora: false,
+            target_modules: LoraModule::ALL.to_vec(),
+        }
+    }
+
+    #[test]
+    fn the_learning_rate_falls_with_width_and_alpha_and_not_with_rank() {
+        let measured = learning_rate(576, &lora(32, 128.0));
+        assert_eq!(measured, MEASURED_LR);
+        assert_eq!(learning_rate(576, &lora(1, 128.0)), measured);
+        assert_eq!(
+            learning_rate(4 * 576, &lora(32, 128.0)),
+            rounded(measured / 8.0)
+        );
+        assert_eq!(
+            learning_rate(576, &lora(32, 256.0)),
+            rounded(measured / 2.0)
+        );
+        assert_eq!(learning_rate(8, &lora(32, 128.0)), HIGHEST_LR);
+    }
+
+    #[test]
+    fn a_lower_learning_rate_is_advised_only_for_rl_from_a_trained_adapter() {
+        let text = "[run]\nname = \"t\"\nsteps = 9\n[model]\nsource = \"m\"\n\
+                    [data]\nsource = \"p.jsonl\"\n[[reward]]\nkind = \"numeric\"\n";
+        let mut config = tina_run::open::parse_config(text, "t.toml", ".".as_ref(), &[]).unwrap();
+        let advice = |config: &RunConfig| learning_rate_advice(config, 576);
+        assert_eq!(advice(&config), None);
+        config.sft.steps = 9;
+        assert_eq!(advice(&config), None);
+        config.sft.steps = 3;
+        assert!(advice(&config).unwrap().contains("learner.lr = 5e-5"));
+        assert!(advice(&config).unwrap().contains("Set sft.lr too"));
+        (config.sft.steps, config.lora.init_from) = (0, Some("adapter".to_owned()));
+        assert!(!advice(&config).unwrap().contains("sft.lr"));
+        config.learner.lr = Some(1e-3);
+        assert_eq!(advice(&config), None);
+    }
+
+    #[test]
+    fn the_token_limit_follows_the_prompts_and_stays_within_the_context() {
+        for (thinks, prompt, context, tokens) in [
+            (false, 10, 8192, 128),
+            (false, 100, 8192, 200),
+            (false, 400, 8192, 512),
+            (true, 10, 8192, 4096),
+            (true, 100, 512, 412),
+            (false, 512, 512, 1),
+        ] {
+            assert_eq!(
+                max_tokens(thinks, prompt, context),
+                tokens,
+                "{prompt} of {context}"
+            );
+        }
+    }
+}

@@ -1,0 +1,311 @@
+//! Checks that a config can continue another run from one of its steps, and finds what it changes.
+//! Nothing is written until all checks have passed.
+
+use std::collections::BTreeSet;
+
+use tina_base::RoundId;
+use tina_config::{ExampleSource, RunConfig, SettingChange};
+use tina_data::PromptFrame;
+use tina_results::outcome::is_penalty;
+use tina_run::{
+    folder::ADAPTERS,
+    fork::{ForkPoint, ForkSource},
+    improvement::current_improvement,
+    journal::JournalReader,
+    open::ChangedInput,
+    provenance::PromptHash,
+};
+use tina_scoring::program_files::ProgramDigests;
+
+use crate::{
+    driver::CoordinatorError,
+    replay::{MissingInput, RecordedStep},
+    start::inputs::{EarlierStart, Inputs},
+};
+
+pub(crate) struct Fork {
+    pub(crate) source: ForkSource,
+    pub(crate) point: ForkPoint,
+    /// Whether the inherited evaluations can't be compared with the fork's own.
+    pub(crate) changes_evaluations: bool,
+    /// The step of the checkpoint from which the learner replays the remaining inherited steps.
+    checkpoint: u64,
+    pub(crate) warning: Option<String>,
+}
+
+/// The run that is forked, as of the step of the fork.
+pub(crate) struct Parent<'a> {
+    source: &'a ForkSource,
+    earlier: &'a EarlierStart,
+    journal: JournalReader,
+    /// The config that the parent last started with.
+    latest: &'a RunConfig,
+}
+
+impl<'a> Parent<'a> {
+    pub(crate) fn open(
+        source: &'a ForkSource,
+        earlier: &'a EarlierStart,
+    ) -> Result<Self, CoordinatorError> {
+        let journal = source.open_journal()?;
+        let is_training_run = journal.steps(0)?.len() as u64 == journal.steps_done()?;
+        let (Some(latest), true) = (earlier.settings.latest(), is_training_run) else {
+            return Err(refusal(
+                source,
+                "that isn't the folder of a run of `tina up`",
+            ));
+        };
+        Ok(Self {
+            source,
+            earlier,
+            journal,
+            latest,
+        })
+    }
+
+    /// Makes the checks that don't depend on which examples are trained on.
+    pub(crate) fn check_settings(&self, inputs: &Inputs) -> Result<(), CoordinatorError> {
+        let config = &inputs.config;
+        let mut fixed = SettingChange::between(self.latest, config);
+        fixed.retain(|change| is_fixed(change, self.latest, config));
+        let mut lines: Vec<String> = fixed.iter().map(ToString::to_string).collect();
+        if inputs
+            .record
+            .changed_inputs()
+            .contains(&ChangedInput::Tokenizer)
+        {
+            lines.push(ChangedInput::Tokenizer.to_string());
+        }
+        if !lines.is_empty() {
+            return Err(self.refusal(&format!(
+                "a fork continues its parent's adapter and optimiser, so these can't change:\n  {}\n\
+                 Restore the old values, or start a new run",
+                lines.join("\n  ")
+            )));
+        }
+
+        for step in 1..=self.source.step {
+            let was = self.config_of(step);
+            if step_kind(was, step) != step_kind(config, step) {
+                return Err(self.refusal(&format!(
+                    "step {step} was {} (sft.steps = {}), and this config would make it {}. Restore \
+                     the keys of [sft], or fork from before that step",
+                    step_kind(was, step),
+                    was.sft.steps,
+                    step_kind(config, step)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// `inputs` must have the fork's final config and examples.
+    pub(crate) fn plan(&self, inputs: &Inputs) -> Result<Fork, CoordinatorError> {
+        let config = &inputs.config;
+        let step = self.source.step;
+        if config.run.steps < step {
+            let steps = config.run.steps;
+            return Err(self.refusal(&format!(
+                "run.steps is {steps}, but it counts the inherited steps too; set it above {step}"
+            )));
+        }
+        let used = self.journal.counters_after(step)?;
+        if let Some((limit, key)) = used.time_limit(config)
+            && used.elapsed_seconds >= limit
+        {
+            let hours = used.elapsed_seconds / 3600.0;
+            return Err(self.refusal(&format!(
+                "the inherited steps took {hours:.2} hours, which count towards {key}; set it higher"
+            )));
+        }
+
+        let parent_id = self.journal.run_id()?;
+        let checkpoint = self.check_replay(inputs, &self.source.checkpoints(&parent_id))?;
+
+        let settings = SettingChange::between(self.config_of(step + 1), config);
+        let mut changes: Vec<String> = settings.iter().map(ToString::to_string).collect();
+        let has_other_data = self.journal.dataset_digest()? != inputs.data.digest();
+        let mut contents = Vec::new();
+        if has_other_data || inputs.record.changed_rows_warning().is_some() {
+            contents.push("the dataset or its prompts".to_owned());
+        }
+        contents.extend(
+            inputs
+                .record
+                .changed_inputs()
+                .iter()
+                .map(ToString::to_string),
+        );
+        let programs = ProgramDigests::compute(config);
+        contents.extend(programs.changed_since(&self.earlier.programs).cloned());
+        changes.extend(contents.iter().map(|what| format!("{what}: changed")));
+
+        Ok(Fork {
+            source: self.source.clone(),
+            point: ForkPoint {
+                parent: self.source.name(),
+                parent_id,
+                step,
+                changes,
+            },
+            changes_evaluations: self.changes_evaluations(inputs, &programs)?,
+            checkpoint,
+            warning: if has_other_data {
+                self.overlap_warning(inputs)?
+            } else {
+                None
+            },
+        })
+    }
+
+    /// Checks that the steps since the nearest checkpoint can be replayed, and returns its step.
+    fn check_replay(&self, inputs: &Inputs, checkpoints: &[u64]) -> Result<u64, CoordinatorError> {
+        let last = self.source.step;
+        let cannot_rebuild = |missing: MissingInput| {
+            self.refusal(&format!(
+                "step {last} has no checkpoint, and rebuilding it needs {missing}, which this config \
+                 changes. Fork from a step with a checkpoint ({checkpoints:?}), or first fork without \
+                 that change and with --set run.steps={last}, and then fork that run"
+            ))
+        };
+
+        let nearest = checkpoints.iter().rfind(|step| **step <= last).copied();
+        if nearest.is_none() && self.config_of(0).run.seed != inputs.config.run.seed {
+            return Err(cannot_rebuild(MissingInput::Seed));
+        }
+        let nearest = nearest.unwrap_or(0);
+        let current = inputs.stage(last);
+        let changed = inputs.record.changed_inputs();
+        for step in nearest + 1..=last {
+            let recorded = RecordedStep {
+                step,
+                stage: self.earlier.settings.stage_of(step).unwrap_or(&current),
+                prompts: self.journal.prompts(RoundId::train(step))?,
+            };
+            if recorded.needs_teacher() && changed.contains(&ChangedInput::Teacher) {
+                return Err(cannot_rebuild(MissingInput::Teacher));
+            }
+            // SFT targets end with a stop token.
+            if recorded.needs_examples() && changed.contains(&ChangedInput::StopTokens) {
+                return Err(cannot_rebuild(MissingInput::Examples));
+            }
+            recorded
+                .into_prompts(&current, &inputs.data)
+                .map_err(cannot_rebuild)?;
+        }
+        Ok(nearest)
+    }
+
+    fn changes_evaluations(
+        &self,
+        inputs: &Inputs,
+        programs: &ProgramDigests,
+    ) -> Result<bool, CoordinatorError> {
+        let config = &inputs.config;
+        let mut changes = SettingChange::between(self.latest, config).into_iter();
+        if changes.any(|change| change.affects_evaluations(config))
+            || evaluates_penalty(self.latest) != evaluates_penalty(config)
+            || programs.has_other_eval_program(&self.earlier.programs, config)
+        {
+            return Ok(true);
+        }
+
+        let Some(evaluated) = self.journal.evals()?.pop() else {
+            return Ok(false);
+        };
+        if self.journal.dataset_digest()? == inputs.data.digest() {
+            // Only the fields that rewards read can differ, such as a problem's tests.
+            return Ok(inputs.record.changed_rows_warning().is_some());
+        }
+        let was = self.journal.prompts(RoundId::eval(evaluated.step))?;
+        let was = was.iter().map(|row| (&row.tokens, row.reference.as_str()));
+        let is = inputs.data.held_out(config.eval_examples());
+        Ok(!was.eq(is.iter().map(|one| (&one.tokens, one.reference.text()))))
+    }
+
+    /// Another dataset or seed may hold out examples that the inherited steps were trained on.
+    fn overlap_warning(&self, inputs: &Inputs) -> Result<Option<String>, CoordinatorError> {
+        let mut trained = BTreeSet::new();
+        for step in 1..=self.source.step {
+            let frame = PromptFrame::new(self.config_of(step), &inputs.text);
+            let rows = self.journal.prompts(RoundId::train(step))?;
+            trained.extend(
+                rows.iter()
+                    .map(|row| PromptHash::new(frame.question(&row.text))),
+            );
+        }
+
+        let frame = PromptFrame::new(&inputs.config, &inputs.text);
+        let held_out = inputs.data.held_out(inputs.config.eval_examples());
+        let hashes = held_out
+            .iter()
+            .map(|one| PromptHash::new(frame.question(&one.text)));
+        let seen = hashes.filter(|hash| trained.contains(hash)).count();
+        Ok((seen > 0).then(|| {
+            format!(
+                "the inherited steps were trained on {seen} of the fork's {} held-out examples, so its \
+                 results are optimistic. The parent's data.held_out_seed or a data.held_out_source \
+                 keeps them apart",
+                held_out.len()
+            )
+        }))
+    }
+
+    fn config_of(&self, step: u64) -> &RunConfig {
+        self.earlier.settings.config_of(step).unwrap_or(self.latest)
+    }
+
+    fn refusal(&self, reason: &str) -> CoordinatorError {
+        refusal(self.source, reason)
+    }
+}
+
+impl Fork {
+    /// Tells the user what the fork changes, and what the learner does first.
+    pub(crate) fn notes(&self) -> Vec<String> {
+        let mut notes = vec![self.point.to_string()];
+        if self.checkpoint < self.point.step {
+            notes.push(format!(
+                "step {} has no checkpoint, so the learner first replays the steps from {} on, \
+                 without sampling",
+                self.point.step,
+                self.checkpoint + 1
+            ));
+        }
+        if let Some(name) = current_improvement(&self.source.folder.join(ADAPTERS)) {
+            notes.push(format!(
+                "the fork gets its parent's corrections, but not the adapter {name} that `tina improve` \
+                 made of them; run `tina improve` again when the fork has ended"
+            ));
+        }
+        notes
+    }
+}
+
+fn refusal(source: &ForkSource, reason: &str) -> CoordinatorError {
+    CoordinatorError::Other(format!("--from {source}: {reason}"))
+}
+
+fn evaluates_penalty(config: &RunConfig) -> bool {
+    let reward = config.reward.get(config.eval_reward());
+    reward.is_some_and(is_penalty)
+}
+
+/// Local weights have been compared by their digest, and models on the Hub are known by their names.
+fn is_fixed(change: &SettingChange, was: &RunConfig, is: &RunConfig) -> bool {
+    let is_on_hub = |config: &RunConfig| config.model.source.starts_with("hf:");
+    if change.key == "model.source" {
+        return is_on_hub(was) && is_on_hub(is);
+    }
+    !SettingChange::is_allowed_in_forks(&change.key)
+}
+
+fn step_kind(config: &RunConfig, step: u64) -> &'static str {
+    if step > config.sft.steps {
+        "an RL step"
+    } else if config.sft.from == ExampleSource::Own {
+        "an SFT step on the model's own completions"
+    } else {
+        "an SFT step on the dataset's answers"
+    }
+}

@@ -1,0 +1,45 @@
+//! Validates the adapters that a config names, before anything is sampled or overwritten. The learner
+//! would refuse them too, but only after `data.pass_rate` has been measured and the model loaded.
+
+use std::path::Path;
+
+use tina_config::RunConfig;
+use tina_model::{AdapterFolder, Device, LoraConfig, ModelConfig, ModelError};
+
+use crate::{driver::CoordinatorError, start::inputs::EarlierStart};
+
+/// The learner must be on this machine, because the paths are those of its machine.
+pub(crate) fn check(
+    config: &RunConfig,
+    model: &ModelConfig,
+    earlier: &EarlierStart,
+) -> Result<(), CoordinatorError> {
+    // A run that has started has its initial adapter in a checkpoint, and the folder may be gone.
+    if let Some(path) = &config.lora.init_from
+        && earlier.initial_adapter.is_none()
+    {
+        let lora = LoraConfig::from(&config.lora);
+        AdapterFolder::open(Path::new(path))
+            .and_then(|folder| folder.load_for(&lora, model, &Device::Cpu))
+            .map_err(|error| unusable("lora.init_from", path, &error))?;
+    }
+
+    if let Some(path) = &config.teacher.adapter {
+        check_teacher(Path::new(path), config, model)
+            .map_err(|error| unusable("teacher.adapter", path, &error))?;
+    }
+    Ok(())
+}
+
+fn check_teacher(path: &Path, config: &RunConfig, policy: &ModelConfig) -> Result<(), ModelError> {
+    let model = match &config.teacher.source {
+        Some(source) => &tina_model::open_text(&source.parse()?)?.config,
+        None => policy,
+    };
+    AdapterFolder::open(path)?.load(model, &Device::Cpu)?;
+    Ok(())
+}
+
+fn unusable(key: &str, path: &str, error: &ModelError) -> CoordinatorError {
+    CoordinatorError::for_key(key, &format!("{path}: {error}"))
+}

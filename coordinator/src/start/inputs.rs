@@ -1,0 +1,185 @@
+//! Loads what a run is made from, except the weights: the tokenizer, the chat template and the
+//! dataset. A resumed run gets them from the commits on the Hub that it started with, or from
+//! others with the same files.
+
+use std::path::Path;
+
+use tina_base::digest::Digest;
+use tina_config::{KeysInFiles, RunConfig};
+use tina_data::{Dataset, PromptRenderer};
+use tina_model::{Dtype, ModelSource, TextModel};
+use tina_results::summary::{comparable, is_from_earlier_release};
+use tina_run::{
+    fork::ForkSource,
+    journal::{JournalReader, is_same_on_hub},
+    open::{HubCommits, Origin, RunRecord, local_model_digest},
+    settings_history::{SettingsHistory, Stage, StageDigests},
+};
+use tina_scoring::program_files::ProgramDigests;
+use tokio::sync::mpsc;
+
+use crate::{
+    driver::{CoordinatorError, RunEvent, model_error},
+    start::teacher,
+};
+
+/// What a resumed run, or the parent of a fork, was started with. A new run has the default.
+#[derive(Clone, Default)]
+pub struct EarlierStart {
+    pub(crate) weight_type: Option<Dtype>,
+    pub initial_adapter: Option<Digest>,
+    pub programs: ProgramDigests,
+    pub model_digest: Option<String>,
+    dataset_digest: Option<String>,
+    origin: Option<Origin>,
+    pub settings: SettingsHistory,
+    /// The steps that the run continues from.
+    pub(crate) steps_done: u64,
+    /// The steps among them that another run has trained.
+    pub(crate) inherited_steps: u64,
+    /// Whether evaluations are compared that an earlier release has recorded. It didn't negate a penalty.
+    pub(crate) has_early_evaluations: bool,
+    /// Whether this describes the parent of a new fork, which may name other sources on the Hub.
+    is_of_parent: bool,
+}
+
+impl EarlierStart {
+    pub fn read(path: &Path) -> Result<Self, CoordinatorError> {
+        match JournalReader::open(path)? {
+            Some(journal) => Self::from_journal(&journal, &path.with_file_name("")),
+            None => Ok(Self::default()),
+        }
+    }
+
+    pub(crate) fn of_parent(source: &ForkSource) -> Result<Self, CoordinatorError> {
+        Ok(Self {
+            steps_done: source.step,
+            inherited_steps: source.step,
+            is_of_parent: true,
+            ..Self::from_journal(&source.open_journal()?, &source.folder)?
+        })
+    }
+
+    fn from_journal(journal: &JournalReader, run_dir: &Path) -> Result<Self, CoordinatorError> {
+        let evals = journal.evals()?;
+        Ok(Self {
+            weight_type: Some(journal.weight_type()?),
+            initial_adapter: journal.initial_digest()?,
+            programs: ProgramDigests::from_json(&journal.program_digests()?),
+            model_digest: journal.model_digest()?,
+            dataset_digest: Some(journal.dataset_digest()?),
+            origin: Origin::read(journal)?,
+            settings: SettingsHistory::read(journal, run_dir)?,
+            steps_done: journal.steps_done()?,
+            inherited_steps: journal.inherited_steps()?,
+            has_early_evaluations: comparable(&evals).iter().any(is_from_earlier_release),
+            is_of_parent: false,
+        })
+    }
+
+    fn hub_commits(&self, config: &RunConfig) -> Result<HubCommits, CoordinatorError> {
+        match (&self.origin, &self.dataset_digest) {
+            (Some(origin), _) => {
+                let mut commits = origin.hub_commits.clone();
+                if self.is_of_parent {
+                    commits.add_new_sources(config)?;
+                } else if let Some(latest) = self.settings.latest() {
+                    commits.follow(config, latest)?;
+                }
+                Ok(commits)
+            }
+            // An earlier release recorded no commits. Its digests still reveal an update.
+            (None, Some(_)) => Ok(HubCommits::default()),
+            (None, None) => Ok(HubCommits::resolve(config)?),
+        }
+    }
+
+    /// Fails if a resumed run's model has moved to a commit with other weights.
+    fn check_new_commit(&self, config: &RunConfig) -> Result<(), CoordinatorError> {
+        let (Some(latest), Some(recorded)) = (self.settings.latest(), &self.model_digest) else {
+            return Ok(());
+        };
+        let (was, is) = (&latest.model.source, &config.model.source);
+        if self.is_of_parent || was == is || !is_same_on_hub(was, is) {
+            return Ok(());
+        }
+
+        let source: ModelSource = is.parse().map_err(model_error(config))?;
+        let found = tina_model::open(&source)
+            .map_err(model_error(config))?
+            .digest;
+        if found == *recorded {
+            return Ok(());
+        }
+        let message = format!(
+            "{is} has other weights or another config.json than {was}, which the run was trained on (digest \
+             {found:.12} instead of {recorded:.12}). Name a revision that has the same files, or start a new run"
+        );
+        Err(CoordinatorError::for_key("model.source", &message))
+    }
+}
+
+pub struct Inputs {
+    /// The config, with its sources on the Hub pinned to commits.
+    pub config: RunConfig,
+    pub text: TextModel,
+    pub data: Dataset,
+    pub record: RunRecord,
+}
+
+impl Inputs {
+    /// Describes the settings and inputs of the steps after `after_step`.
+    pub(crate) fn stage(&self, after_step: u64) -> Stage {
+        Stage {
+            after_step,
+            config: self.config.clone(),
+            digests: StageDigests {
+                dataset: self.data.digest(),
+                teacher: self.record.origin.teacher_digests.clone(),
+            },
+            keys_in_files: KeysInFiles::new(),
+        }
+    }
+
+    /// This function blocks.
+    pub fn load(
+        mut config: RunConfig,
+        earlier: EarlierStart,
+        events: &mpsc::UnboundedSender<RunEvent>,
+    ) -> Result<Self, CoordinatorError> {
+        let note = |text| drop(events.send(RunEvent::Note(text)));
+        let commits = earlier.hub_commits(&config)?;
+        commits.apply(&mut config);
+        earlier.check_new_commit(&config)?;
+        let source: ModelSource = config.model.source.parse().map_err(model_error(&config))?;
+        let mut text = tina_model::open_text(&source).map_err(model_error(&config))?;
+        teacher::check(&config, &text)?;
+        let own_template = text.chat.clone();
+        let renderer = PromptRenderer::new(&config, &mut text)?;
+        let begun_with = earlier.dataset_digest.as_deref();
+        let data = Dataset::read_again(&config, &renderer, &note, begun_with)?;
+        let own_template = own_template.as_ref();
+        let record = RunRecord::new(&config, commits, own_template, &text, &data, earlier.origin)?;
+        Ok(Self {
+            config,
+            text,
+            data,
+            record,
+        })
+    }
+}
+
+/// Fails if a resumed run has other weights. The learner would refuse them too, but by then the
+/// run's `config.toml` would name them.
+pub(crate) fn check_weights(config: &RunConfig, recorded: &str) -> Result<(), CoordinatorError> {
+    let Some(found) = local_model_digest(&config.model.source).filter(|found| found != recorded)
+    else {
+        return Ok(());
+    };
+    let message = format!(
+        "{} is not the base model that the run began with: its weights or its config.json differ (digest \
+         {found:.12} instead of {recorded:.12}). Restore the model's files, or start a new run",
+        config.model.source
+    );
+    Err(CoordinatorError::for_key("model.source", &message))
+}

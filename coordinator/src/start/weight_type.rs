@@ -1,0 +1,130 @@
+//! Selects a quantization of the base weights for GPUs with little memory, if `model.dtype` is
+//! `auto`.
+
+use std::collections::BTreeSet;
+
+use tina_base::device::DeviceName;
+use tina_config::RunConfig;
+use tina_model::{BlockFormat, Dtype, ModelConfig, gpu_memory};
+use tina_trainer::gpu_plan::{CONTEXT, GpuPlan};
+
+/// The weight dtypes for GPUs, from the highest precision to the lowest.
+const TYPES: [Dtype; 3] = [
+    Dtype::Bf16,
+    Dtype::Blocks(BlockFormat::Q8_0),
+    Dtype::Blocks(BlockFormat::Q4_0),
+];
+/// The smallest decode batch that a worker should have memory for. Each decode step reads all
+/// weights regardless of the batch size, so smaller batches waste bandwidth.
+const SEQUENCES: usize = 8;
+
+/// Quantizes the weights if the run uses local GPUs whose free memory is too small for bf16. A
+/// resumed run keeps its original dtype on any GPU. Returns a message for the user if a dtype was
+/// selected here.
+pub(crate) fn select_quantization(
+    config: &mut RunConfig,
+    model: &ModelConfig,
+    longest: usize,
+    begun_with: Option<Dtype>,
+) -> Option<String> {
+    if config.model.dtype != Dtype::Auto {
+        return None;
+    }
+    if let Some(dtype) = begun_with {
+        config.model.dtype = dtype;
+        return None;
+    }
+    let workers = config.rollout.workers.iter().map(|worker| worker.device);
+    let devices: BTreeSet<DeviceName> = workers.chain([config.learner.device]).collect();
+    // PyTorch doesn't compute with quantized weights.
+    if devices
+        .iter()
+        .any(|device| matches!(device, DeviceName::Torch(_)))
+    {
+        return None;
+    }
+    let gpus = devices.into_iter().filter_map(|device| {
+        let memory = gpu_memory(device)?;
+        // Count the CUDA context's memory as available, because the memory estimate already
+        // includes one context per process.
+        Some((device, memory.total.min(memory.free + CONTEXT)))
+    });
+    let gpus: Vec<(DeviceName, usize)> = gpus.collect();
+    let chosen = widest_that_fits(config, model, longest, &gpus)?;
+    if chosen == Dtype::Bf16 {
+        return None;
+    }
+    config.model.dtype = chosen;
+    Some(format!(
+        "model.dtype = {}: the GPU has too little free memory for this run with bf16 weights, so \
+         they are quantized",
+        chosen.as_str()
+    ))
+}
+
+/// Returns the highest-precision dtype with which the run fits on `gpus`, which are pairs of device
+/// and memory in bytes. `longest` is the maximum sequence length in tokens.
+pub fn widest_that_fits(
+    config: &RunConfig,
+    model: &ModelConfig,
+    longest: usize,
+    gpus: &[(DeviceName, usize)],
+) -> Option<Dtype> {
+    let fits = |dtype: Dtype, sequences: usize| {
+        let mut config = config.clone();
+        config.model.dtype = dtype;
+        gpus.iter().all(|(device, bytes)| {
+            GpuPlan::new(&config, model, *device, longest).is_ok_and(|plan| {
+                plan.min_gpu_bytes() <= *bytes
+                    && plan.sequences(*bytes) >= sequences.min(plan.slots)
+            })
+        })
+    };
+    let widest = |sequences| TYPES.into_iter().find(|dtype| fits(*dtype, sequences));
+    widest(SEQUENCES).or_else(|| widest(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use tina_run::open::parse_config;
+
+    use super::*;
+
+    /// Returns the config of Qwen3-4B.
+    fn model() -> ModelConfig {
+        let json = serde_json::json!({
+            "model_type": "qwen3", "vocab_size": 151_936, "hidden_size": 2560, "intermediate_size": 9728,
+            "num_hidden_layers": 36, "num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128,
+            "hidden_act": "silu", "max_position_embeddings": 40_960, "rms_norm_eps": 1e-6,
+            "tie_word_embeddings": true,
+        });
+        ModelConfig::from_hf_json(&json.to_string()).unwrap()
+    }
+
+    #[test]
+    fn small_gpus_get_fewer_bits() {
+        let text = "
+            run = { name = 'small', steps = 1 }
+            data.source = 'arithmetic:add1'
+            data.held_out = 10
+            model.source = 'hf:Qwen/Qwen3-4B'
+            reward = [{ kind = 'numeric' }]
+            learner.device = 'cuda:0'
+            rollout.workers = [{ device = 'cuda:0' }]
+        ";
+        let mut config = parse_config(text, "small.toml", Path::new("/"), &[]).unwrap();
+        let on = |gb: usize| {
+            let gpus = [(DeviceName::Cuda(0), gb * 1_000_000_000)];
+            widest_that_fits(&config, &model(), 600, &gpus)
+        };
+        let [q8_0, q4_0] =
+            [BlockFormat::Q8_0, BlockFormat::Q4_0].map(|format| Some(Dtype::Blocks(format)));
+        let chosen = [4, 8, 12, 24].map(on);
+        assert_eq!(chosen, [None, q4_0, q8_0, Some(Dtype::Bf16)]);
+        // A resumed run keeps its dtype.
+        assert_eq!(select_quantization(&mut config, &model(), 600, q8_0), None);
+        assert_eq!(Some(config.model.dtype), q8_0);
+    }
+}

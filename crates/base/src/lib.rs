@@ -1,0 +1,21 @@
+//! What nearly every crate needs, and no crate owns.
+//!
+//! - `ids` identifies policy versions, rounds, groups and samples.
+//! - [`digest`] computes SHA-256.
+//! - [`device`] names devices, and finds their libraries. [`host`] names the machine, and
+//!   [`cache_folder`] its folder for downloads.
+//! - [`Role`] is a kind of participant in a cluster, and [`token`] reads its credential.
+//! - [`threads`] runs blocking work, also in simulated time.
+
+mod cache;
+pub mod device;
+pub mod digest;
+pub mod host;
+mod ids;
+mod role;
+pub mod threads;
+pub mod token;
+
+pub use cache::{NoCacheFolder, cache_folder};
+pub use ids::{GroupId, Purpose, RoundId, SampleId, Version};
+pub use role::{Role, UnknownRole};

@@ -1,0 +1,338 @@
+//! Builds the target tokens for supervised fine-tuning (SFT), which the `[sft]` section configures.
+
+mod block_layout;
+mod reply_format;
+mod turns;
+
+use std::{collections::HashMap, sync::Arc};
+
+use tina_config::{ExampleSource, RunConfig};
+use tina_model_files::{ChatMessage, TextModel};
+use tina_reply::ReplyStart;
+use tina_reward::ReferenceAnswer;
+
+pub use self::reply_format::{ReplyFormat, reference_message};
+use crate::{
+    DataError, Dataset, Prompt,
+    examples::{tokenized::TokenizedRow, traces::reasoning_of},
+    object, rows,
+};
+
+/// A placeholder for finding the assistant's response in a rendered chat template.
+const ANSWER: &str = "@answer@";
+/// The number of held-out examples on which the loss is measured. They are the same each time, so
+/// a few are enough to show its trend, and cost about as much as one training step.
+pub const HELD_OUT_LOSS_EXAMPLES: usize = 64;
+
+/// The SFT target for one prompt.
+#[derive(Clone, Debug)]
+pub struct SftExample {
+    /// The target tokens, including the end-of-turn token.
+    pub tokens: Vec<u32>,
+    /// False if rejection sampling found no correct completion for the prompt. Such an example
+    /// doesn't contribute to the loss.
+    pub is_correct: bool,
+    /// Tokens between the targets that are masked out of the loss, such as a user's later messages.
+    /// Each run of them comes with the index in `tokens` of the target that follows it.
+    pub masked: Vec<(usize, Vec<u32>)>,
+    /// The number of tokens at the end of the prompt that `tokens` and `masked` repeat, because
+    /// earlier assistant messages are targets too.
+    pub overlap: usize,
+    /// Earlier replies that need sequences of their own, because the prompt lacks their reasoning.
+    pub separate: Vec<SftSequence>,
+}
+
+#[derive(Clone, Debug)]
+pub struct SftSequence {
+    pub prompt: Vec<u32>,
+    pub target: Vec<u32>,
+}
+
+impl SftExample {
+    /// Creates an example that is trained on in full.
+    pub fn new(tokens: Vec<u32>) -> Self {
+        Self {
+            tokens,
+            is_correct: true,
+            masked: Vec::new(),
+            overlap: 0,
+            separate: Vec::new(),
+        }
+    }
+
+    /// Returns the number of tokens that follow the prompt.
+    fn length(&self) -> usize {
+        let masked = self.masked.iter().map(|(_, tokens)| tokens.len());
+        self.tokens.len() + masked.sum::<usize>()
+    }
+}
+
+/// The examples of a run's SFT steps.
+#[derive(Clone, Debug, Default)]
+pub struct SftSchedule {
+    /// The targets for each step, in the order of the step's prompts. This is empty if SFT uses
+    /// rejection sampling on rollouts that are generated during each step.
+    pub steps: Vec<Vec<SftExample>>,
+    /// The held-out examples on which the loss is measured, each with its prompt's tokens.
+    pub held_out: Vec<(Vec<u32>, SftExample)>,
+    /// Says that the targets lack something that the dataset has.
+    pub warning: Option<String>,
+}
+
+/// Builds the targets for a run's SFT steps. `own` maps prompt tokens to completions that the model
+/// generated itself. Other prompts use the answer from the dataset. Fails if an example has no
+/// target, or if its target is longer than the completion limit.
+pub fn sft_schedule(
+    config: &RunConfig,
+    model: &TextModel,
+    data: &Dataset,
+    own: &HashMap<Vec<u32>, SftExample>,
+) -> Result<SftSchedule, DataError> {
+    let steps = 1..=config.sft.steps;
+    let steps = steps.take_while(|step| config.is_offline_sft_step(*step));
+    let writer = TargetWriter::new(config, model);
+    let of_step = |step| {
+        let example = |prompt: &Prompt| match own.get(&prompt.tokens) {
+            Some(own) => Ok(own.clone()),
+            None => writer.example(prompt, step).map_err(|message| {
+                DataError::Other(format!(
+                    "sft: example {} can't be used: {message}",
+                    prompt.id
+                ))
+            }),
+        };
+        let prompts = data.prompts_of_step(step);
+        prompts.iter().map(|prompt| example(prompt)).collect()
+    };
+    let steps: Vec<Vec<SftExample>> = steps.map(of_step).collect::<Result<_, _>>()?;
+    // Rejection sampling doesn't train on the dataset's answers, so their loss would say nothing.
+    // The same holds for the held-out answers if SFT trains on those of another dataset.
+    let sft = &config.sft;
+    let has_like_targets = sft.source.is_none() || sft.solution_field.is_some();
+    let is_measured = !steps.is_empty() && sft.from == ExampleSource::Answers && has_like_targets;
+    let held_out = data.held_out(if is_measured {
+        HELD_OUT_LOSS_EXAMPLES
+    } else {
+        0
+    });
+    // A held-out example without a usable target is still evaluated, but has no loss.
+    let with_target =
+        |prompt: &Arc<Prompt>| Some((prompt.tokens.clone(), writer.example(prompt, 0).ok()?));
+    let held_out = held_out.iter().filter_map(with_target).collect();
+
+    let mut prompts = (1..=steps.len() as u64).flat_map(|step| data.prompts_of_step(step));
+    let dropped = prompts.find(|one| !own.contains_key(&one.tokens) && writer.drops_reasoning(one));
+    let warning = dropped.map(|prompt| format!(
+        "sft: the chat template turns thinking off, so targets such as that of example {} are trained \
+         without their reasoning; to train on it, turn thinking on in data.chat_template_kwargs", prompt.id));
+    Ok(SftSchedule {
+        steps,
+        held_out,
+        warning,
+    })
+}
+
+/// Tokenizes the targets of a run's prompts.
+struct TargetWriter<'a> {
+    config: &'a RunConfig,
+    model: &'a TextModel,
+    format: ReplyFormat<'a>,
+    /// The text before each assistant message, if earlier messages are trained on too.
+    reply_header: Option<String>,
+}
+
+impl<'a> TargetWriter<'a> {
+    fn new(config: &'a RunConfig, model: &'a TextModel) -> Self {
+        let chat = model.chat.as_ref();
+        Self {
+            config,
+            model,
+            format: ReplyFormat::new(model, config.reasoning_mode()),
+            reply_header: if config.sft.all_turns {
+                chat.and_then(turns::reply_header)
+            } else {
+                None
+            },
+        }
+    }
+
+    /// Returns the target of a prompt in a step.
+    fn example(&self, prompt: &Prompt, step: u64) -> Result<SftExample, String> {
+        if self.config.data.tokenized {
+            let example = labelled_tokens(prompt)?;
+            self.check_length(example.length())?;
+            return Ok(example);
+        }
+
+        let mut example = SftExample::new(self.target(&prompt.text, &self.reply(prompt, step)?)?);
+        for earlier in &prompt.traces.earlier_replies {
+            let tokens = self.model.tokenizer.encode(&earlier.prompt);
+            example.separate.push(SftSequence {
+                prompt: tokens.map_err(|error| error.to_string())?,
+                target: self.target(&earlier.prompt, &earlier.message)?,
+            });
+        }
+
+        match &self.reply_header {
+            Some(header) if example.separate.is_empty() => {
+                turns::with_earlier_replies(example, prompt, header, self.model)
+                    .map_err(|error| error.to_string())
+            }
+            _ => Ok(example),
+        }
+    }
+
+    /// Returns the message with which the model should respond to a prompt in a step.
+    fn reply(&self, prompt: &Prompt, step: u64) -> Result<ChatMessage, String> {
+        if let Some(field) = &self.config.sft.solution_field {
+            return Ok(reference_message(&solution(prompt, field)?, self.model));
+        }
+
+        let references = prompt.reference.each();
+        let reference = if prompt.traces.reasoning.is_some() {
+            &references[0]
+        } else if self.config.data.task.is_some() {
+            // Each of several references is trained on in its turn.
+            &references[step as usize % references.len()]
+        } else {
+            &prompt.reference
+        };
+        Ok(ChatMessage {
+            reasoning: prompt.traces.reasoning.clone(),
+            ..reference_message(answer(reference)?, self.model)
+        })
+    }
+
+    fn target(&self, prompt: &str, reply: &ChatMessage) -> Result<Vec<u32>, String> {
+        let tokens = self
+            .format
+            .target_tokens(prompt, reply)
+            .map_err(|error| error.to_string())?;
+        self.check_length(tokens.len())?;
+        Ok(tokens)
+    }
+
+    fn check_length(&self, length: usize) -> Result<(), String> {
+        let max_tokens = self.config.max_tokens() as usize;
+        if length > max_tokens {
+            return Err(format!(
+                "the SFT target has {length} tokens, but completions are limited to {max_tokens}: raise sampling.max_tokens to {length}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns whether a target has reasoning although its prompt turns thinking off.
+    fn drops_reasoning(&self, prompt: &Prompt) -> bool {
+        ReplyStart::after(&prompt.text, self.config.reasoning_mode()) == ReplyStart::Closed
+            && self
+                .reply(prompt, 0)
+                .is_ok_and(|reply| reasoning_of(&reply).is_some())
+    }
+}
+
+/// Returns the target of a row that is already tokenized.
+fn labelled_tokens(prompt: &Prompt) -> Result<SftExample, String> {
+    let row = object(prompt.row.as_deref().unwrap_or_default());
+    let row = row.map_err(|error| error.to_string())?;
+    let example = TokenizedRow::read(&row)?.sft_example();
+    example.ok_or_else(|| "its row has no \"labels\" to train on".to_owned())
+}
+
+fn answer(reference: &ReferenceAnswer) -> Result<&str, String> {
+    match reference.text().trim() {
+        "" => Err("the example has no reference answer to train on".to_owned()),
+        text => Ok(text),
+    }
+}
+
+/// Returns the worked solution in a field of the example's row.
+fn solution(prompt: &Prompt, field: &str) -> Result<String, String> {
+    let row = prompt.row.as_deref().and_then(|row| object(row).ok());
+    let solution = row.and_then(|row| rows::text(&*rows::field(&row, field)?));
+    let solution = solution.map(|text| strip_gsm8k_markup(&text));
+    solution.filter(|text| !text.is_empty()).ok_or_else(|| {
+        format!("the example's row has no text in the field {field:?} (sft.solution_field)")
+    })
+}
+
+/// Removes GSM8K markup that the model shouldn't learn. Calculator annotations (`<<48/2=24>>`) are
+/// dropped, and the final `####` line is rewritten as a sentence.
+fn strip_gsm8k_markup(solution: &str) -> String {
+    let mut text = String::new();
+    let mut rest = solution.trim();
+    while let Some((before, remainder)) = rest.split_once("<<") {
+        text += before;
+        rest = match remainder.split_once(">>") {
+            Some((calculation, after)) if is_calculation(calculation) => after,
+            _ => {
+                text += "<<";
+                remainder
+            }
+        };
+    }
+    text += rest;
+    match text.rsplit_once("#### ") {
+        Some((before, answer)) if !answer.contains('\n') => {
+            format!("{}\nThe answer is {}.", before.trim_end(), answer.trim())
+        }
+        _ => text,
+    }
+}
+
+/// Tells a calculator annotation from the text between two shift operators.
+fn is_calculation(text: &str) -> bool {
+    let Some((_, result)) = text.rsplit_once('=') else {
+        return false;
+    };
+    let is_number = result
+        .trim()
+        .chars()
+        .all(|c| c.is_ascii_digit() || ".,/-+e%$".contains(c));
+    is_number && !text.contains('\n')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn prompt(reference: &str, row: Option<&str>) -> Prompt {
+        Prompt {
+            source: None,
+            traces: Default::default(),
+            id: "7".to_owned(),
+            text: "?".to_owned(),
+            tokens: vec![1],
+            reference: ReferenceAnswer::read(reference),
+            grammar: String::new(),
+            row: row.map(Into::into),
+            input: String::new(),
+        }
+    }
+
+    #[test]
+    fn an_answer_is_the_right_one_or_a_field_with_a_worked_solution() {
+        let row = r#"{"worked": "He has 48/2 = <<48/2=24>>24 left.\n#### 24"}"#;
+        let example = prompt("24", Some(row));
+        assert_eq!(answer(&example.reference).unwrap(), "24");
+        assert_eq!(
+            solution(&example, "worked").unwrap(),
+            "He has 48/2 = 24 left.\nThe answer is 24."
+        );
+        assert!(solution(&example, "work").unwrap_err().contains("\"work\""));
+        assert!(answer(&prompt("", None).reference).is_err());
+    }
+
+    #[test]
+    fn only_marks_of_a_calculator_are_left_out() {
+        for text in [
+            "1 << 4 is 16",
+            "1<<3 = 8 and 8>>1 = 4",
+            "a <<b>> c",
+            "#### 5\nand more",
+            "plain",
+        ] {
+            assert_eq!(strip_gsm8k_markup(text), text);
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The prompts of the SFT steps, if those have a dataset of their own (`sft.source`).
+
+use std::{collections::HashSet, ops::Range};
+
+use tina_config::RunConfig;
+
+use super::epochs::Epochs;
+use crate::{DataError, prompts::prompt_filter::SourcePrompts};
+
+/// The default value supplies no step.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SftPrompts {
+    /// The number of steps at the start of the run that train on these prompts.
+    pub(crate) steps: u64,
+    /// Indices into the dataset's packed prompts.
+    pub(crate) prompts: Vec<u32>,
+    shuffle_seed: Option<u64>,
+}
+
+impl SftPrompts {
+    /// Takes the prompts of `source` that aren't held out, and counts the others in its report.
+    /// `near_keys` has, for every prompt, the hash that it shares with its near-duplicates.
+    pub(crate) fn new(
+        config: &RunConfig,
+        source: &mut SourcePrompts,
+        near_keys: &[u64],
+        held_out: &[u32],
+    ) -> Result<Self, DataError> {
+        let mut prompts = source.prompts.clone();
+        if config.data.deduplicate {
+            let held_out: HashSet<u64> =
+                held_out.iter().map(|at| near_keys[*at as usize]).collect();
+            prompts.retain(|at| !held_out.contains(&near_keys[*at as usize]));
+        }
+        let report = &mut source.report;
+        report.near_held_out = source.prompts.len() - prompts.len();
+        report.train = prompts.len();
+        if prompts.is_empty() {
+            return Err(DataError::Other(format!(
+                "sft.source: nothing is left to train on ({report})"
+            )));
+        }
+        Ok(Self {
+            steps: config.sft.steps,
+            prompts,
+            shuffle_seed: config.data.shuffle.then_some(config.run.seed),
+        })
+    }
+
+    /// Returns the prompts at these positions in the order of training. Each epoch has a new order.
+    pub(crate) fn batch(&self, positions: Range<u64>) -> Vec<u32> {
+        let mut epochs = Epochs::new(&self.prompts, "epoch of SFT", self.shuffle_seed);
+        positions.map(|at| epochs.prompt_at(at)).collect()
+    }
+}

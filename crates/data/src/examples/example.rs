@@ -1,0 +1,504 @@
+//! Converts a dataset row to an example.
+
+use std::{borrow::Cow, sync::Arc};
+
+use serde_json::Value;
+use tina_grammar::Grammar;
+use tina_model_files::{ChatMessage, ChatRole};
+use tina_reward::{
+    ReferenceAnswer,
+    task::{RawTarget, TaskName},
+};
+
+use super::{
+    choices::{ChoiceAnswer, Choices},
+    conversation::Conversation,
+    format::IDS,
+    markup,
+    speakers::dialogue_messages,
+    target,
+    tokenized::TokenizedRow,
+    tools::{ToolChat, ToolReader, ToolRow},
+    traces::{joined, reasoning_of},
+    transcript::split_prompt,
+};
+use crate::{
+    PromptTemplate, RowFormat,
+    formats::object::cell,
+    rows::{Row, answers_as, field, question, shown, text},
+    signature_line,
+};
+
+/// The length above which the start of a document is taken to be more than a word.
+const MAX_WORD_BYTES: usize = 40;
+
+const NO_REWARD: &str = "no reward applies to this row; change a reward's filter, or leave the row out with data.filter";
+
+/// A question with its reference answer, before the chat template is applied.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Example {
+    /// The example's id within its source: the row's `id` field, or else its line number.
+    pub id: String,
+    /// The question before the prompt template is applied. For a conversation, this is the last
+    /// user message.
+    pub question: String,
+    /// The system message and the messages before the question, for multi-turn examples.
+    pub earlier: Vec<ChatMessage>,
+    pub answer: ReferenceAnswer,
+    /// The reasoning that leads to the answer, unless that has it in its own text.
+    pub reasoning: Option<String>,
+    /// Whether an earlier assistant message has reasoning.
+    pub has_earlier_reasoning: bool,
+    /// The grammar for constrained decoding, or an empty string if the row has none.
+    pub grammar: String,
+    /// The user message, which is the filled-in prompt template.
+    pub prompt: String,
+    /// The full conversation and its tools, for function-calling examples.
+    pub tool_chat: Option<ToolChat>,
+    /// The prompt's token ids, if the dataset is already tokenized.
+    pub tokens: Option<Vec<u32>>,
+    /// The whole row as JSON, if [`RowFormat::keep_row`] is set.
+    pub row: Option<Arc<str>>,
+}
+
+impl Example {
+    /// Returns the messages that may include earlier replies of the assistant.
+    pub fn history(&self) -> &[ChatMessage] {
+        self.tool_chat
+            .as_ref()
+            .map_or(&self.earlier, |chat| &chat.messages)
+    }
+
+    /// Returns the first reference answer together with its reasoning.
+    pub fn whole_reply(&self) -> Cow<'_, str> {
+        joined(self.reasoning.as_deref(), self.answer.each()[0].text())
+    }
+
+    /// Returns the earlier replies together with their reasoning, if any of them has some.
+    pub fn earlier_whole_replies(&self) -> Vec<Cow<'_, str>> {
+        if !self.has_earlier_reasoning {
+            return Vec::new();
+        }
+        let replies = self
+            .history()
+            .iter()
+            .filter(|one| one.role == ChatRole::Assistant);
+        replies
+            .map(|reply| joined(reply.reasoning.as_deref(), reply.text()))
+            .collect()
+    }
+}
+
+/// Converts a row to an example. `prefix` is prepended to the example's id.
+pub fn read_example(
+    row: &Row,
+    prefix: Option<&str>,
+    line: usize,
+    format: &RowFormat,
+) -> Result<Example, String> {
+    let rewards = &format.rewards;
+    if !rewards.is_empty() && !rewards.iter().any(|reward| reward.applies_to(row)) {
+        return Err(NO_REWARD.to_owned());
+    }
+    let example = match &format.tools {
+        _ if format.is_task => task(row),
+        _ if format.is_tokenized => tokenized(row, format)?,
+        Some(tools) => with_tools(row, format, tools)?,
+        None if format.task == Some(TaskName::Document) => document(row, format)?,
+        None => without_tools(&*with_messages(row, format)?, format)?,
+    };
+    let keeps_row = format.keep_row || format.is_task || format.is_tokenized;
+    let has_reasoning = |message| reasoning_of(message).is_some();
+    Ok(Example {
+        has_earlier_reasoning: format.options.reasoning
+            && example.history().iter().any(has_reasoning),
+        id: name(row, prefix, line),
+        row: keeps_row.then(|| json(row).into()),
+        ..example
+    })
+}
+
+/// Reads a row's target for a task to recognize. Returns `None` if the row has no input.
+pub fn read_raw_target(row: &Row, format: &RowFormat) -> Option<RawTarget> {
+    let row = with_messages(row, format).ok()?;
+    let input = read_conversation(&row, format).ok()?.question;
+    let value = target::value(&row, format).unwrap_or_default();
+    let texts = reference_answers(&row, format, None).unwrap_or_default();
+    Some(target::raw(&row, format, value, texts, &input))
+}
+
+/// Replaces a dialogue that holds both the question and the answer by its messages.
+fn with_messages<'a>(row: &'a Row, format: &RowFormat) -> Result<Cow<'a, Row>, String> {
+    let name = &format.question_field;
+    let is_both = format.task.is_some() && *name == format.answer_field;
+    let Some(value) = row.get(name).filter(|value| is_both && **value != "") else {
+        return Ok(Cow::Borrowed(row));
+    };
+    // A list of messages that has no reply is refused later, with a more precise message.
+    let is_listed = || Conversation::read(value, format.options).is_some();
+    let messages = match dialogue_messages(value) {
+        Some(messages) => messages,
+        None if is_listed() => return Ok(Cow::Borrowed(row)),
+        None => {
+            return Err(format!(
+                "field {name:?} is both the question and the answer, but has no turns in a known format; \
+                 to train on whole texts, set data.task = \"document\""
+            ));
+        }
+    };
+    let mut row = row.clone();
+    row.insert(name.clone(), messages);
+    Ok(Cow::Owned(row))
+}
+
+/// Reads a whole text. Its first word is the prompt, because a prompt can't be empty.
+fn document(row: &Row, format: &RowFormat) -> Result<Example, String> {
+    let name = &format.question_field;
+    let whole = required(row, name, "data.question_field", |value| {
+        Ok(question(value))
+    })?;
+    let whole = whole.trim();
+    // Chinese and Japanese have no spaces, so a long first word is cut after one character.
+    let word = whole
+        .split_once(char::is_whitespace)
+        .filter(|(word, _)| word.len() <= MAX_WORD_BYTES);
+    let (start, rest) = word.unwrap_or_else(|| whole.split_at(whole.ceil_char_boundary(1)));
+    if rest.is_empty() {
+        return Err(format!("field {name:?} is too short to train on"));
+    }
+    Ok(Example {
+        question: whole.to_owned(),
+        prompt: start.to_owned(),
+        answer: ReferenceAnswer::any_of(&[rest.to_owned()], format.comma),
+        ..Example::default()
+    })
+}
+
+/// Reads the question with its context, and the messages before it.
+fn read_conversation(row: &Row, format: &RowFormat) -> Result<Conversation, String> {
+    if !format.question_fields.is_empty() {
+        let question = named_values(row, &format.question_fields)?;
+        return format
+            .parts
+            .add_to(Conversation::from_question(question), row, format);
+    }
+    let key = "data.question_field";
+    let name = &format.question_field;
+    let base = required(row, name, key, |value| match conversation(value, format) {
+        Some(conversation) => conversation.map(Some),
+        None if format.task.is_some() => {
+            Ok(target::input_text(row, name).map(Conversation::from_question))
+        }
+        None => Ok(question(value).map(Conversation::from_question)),
+    })?;
+    format.parts.add_to(base, row, format)
+}
+
+/// Writes each of these fields as a line `name: value`. Tables often have missing values, so empty
+/// fields are left out.
+fn named_values(row: &Row, names: &[String]) -> Result<String, String> {
+    let line = |name: &String| Some(format!("{name}: {}", target::input_text(row, name)?.trim()));
+    let lines: Vec<String> = names.iter().filter_map(line).collect();
+    if lines.is_empty() {
+        return Err(format!(
+            "none of data.question_fields has a value ({})",
+            names.join(", ")
+        ));
+    }
+    Ok(lines.join("\n"))
+}
+
+fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
+    let Conversation {
+        earlier,
+        mut question,
+    } = read_conversation(row, format)?;
+    let by = format.choice_answer;
+    let choices = by.and_then(|by| Some((by, (format.options.find_choices)(row)?)));
+    let answers = reference_answers(row, format, choices.as_ref());
+    let answers = match format.task {
+        Some(task) if choices.is_none() => written_by_task(row, format, task, answers, &question)?,
+        _ => answers?,
+    };
+    if let Some((_, choices)) = &choices {
+        question += &choices.format_for_prompt(&question, format.template.fields());
+    }
+    if let Some(name) = &format.signature_from {
+        let texts: Vec<&str> = earlier
+            .iter()
+            .map(|turn| turn.text())
+            .chain([&*question])
+            .collect();
+        question += &signature_line(row, name, &texts.join("\n")).unwrap_or_default();
+    }
+    let fill = |template: &PromptTemplate, answer: Option<&String>, key: &str| {
+        let filled = template.fill(|name| match name {
+            "question" => Some(question.clone()),
+            "answer" => answer.cloned(),
+            _ => text(&*field(row, name)?),
+        });
+        filled.map_err(|name| missing(row, &name, key))
+    };
+    let prompt = fill(&format.template, answers.first(), "data.prompt_template")?;
+    let key = "data.answer_template";
+    let reference = |answer| fill(&format.answer_template, Some(answer), key);
+    let references: Vec<String> = answers.iter().map(reference).collect::<Result<_, _>>()?;
+    let grammar = match &format.form_field {
+        Some(name) => grammar(row, name)?,
+        None => String::new(),
+    };
+    Ok(Example {
+        earlier,
+        question,
+        reasoning: target::reasoning(row, format),
+        grammar,
+        answer: ReferenceAnswer::any_of(&references, format.comma),
+        prompt,
+        ..Example::default()
+    })
+}
+
+/// Reads a function-calling example. The prompt template applies only to the last user message.
+fn with_tools(row: &Row, format: &RowFormat, tools: &ToolReader) -> Result<Example, String> {
+    let fields = [&*format.question_field, &*format.answer_field];
+    let ToolRow {
+        mut chat,
+        answer,
+        mut reasoning,
+        ..
+    } = tools.read(row, fields)?;
+    if !format.options.reasoning {
+        reasoning = None;
+        for message in &mut chat.messages {
+            message.reasoning = None;
+        }
+    }
+    if answer.is_none() && format.needs_answer_in(row) {
+        return Err(
+            "no reference answer: add a final assistant message, or set data.answer_field"
+                .to_owned(),
+        );
+    }
+    let last = chat
+        .messages
+        .last_mut()
+        .ok_or("the conversation is empty")?;
+    let question = last.text().to_owned();
+    let mut prompt = question.clone();
+    if last.role == ChatRole::User {
+        let filled = format.template.fill(|name| match name {
+            "question" => Some(question.clone()),
+            _ => text(&*field(row, name)?),
+        });
+        prompt = filled.map_err(|name| missing(row, &name, "data.prompt_template"))?;
+        last.content = Some(prompt.clone());
+    }
+    Ok(Example {
+        question,
+        answer: ReferenceAnswer::any_of(answer.as_slice(), format.comma),
+        prompt,
+        reasoning,
+        tool_chat: Some(chat),
+        ..Example::default()
+    })
+}
+
+/// Compiles a row's constraint for structured output, which is a list of choices, a JSON schema or
+/// a regular expression.
+fn grammar(row: &Row, name: &str) -> Result<String, String> {
+    let Some(value) = field(row, name).filter(|value| !value.is_null()) else {
+        return Err(missing(row, name, "data.form_field"));
+    };
+    // CSV files store lists and objects as strings.
+    let inner = value.as_str().and_then(cell);
+    let grammar = match inner.as_ref().unwrap_or(&value) {
+        Value::Array(choices) => {
+            let choices: Vec<String> = choices.iter().filter_map(text).collect();
+            Grammar::choices(&choices)
+        }
+        Value::String(regex) => Grammar::regex(regex),
+        schema => Grammar::schema(schema),
+    };
+    let grammar = grammar.map_err(|error| format!("data.form_field {name}: {error}"))?;
+    Ok(Grammar::to_wire(Some(grammar)))
+}
+
+/// Parses a question that is a conversation: a list of messages, a string that contains such a
+/// list, or text with chat template markup.
+fn conversation(value: &Value, format: &RowFormat) -> Option<Result<Conversation, String>> {
+    let text = match value {
+        Value::String(text) if format.options.serialized_cells => text,
+        value => return Conversation::read(value, format.options),
+    };
+    let rendered_turns = if format.is_chat {
+        markup::turns(text)
+    } else {
+        None
+    };
+    match rendered_turns {
+        Some(Ok(turns)) => Conversation::read(&turns, format.options),
+        Some(Err(_))
+            if format.task.is_some()
+                && let Some(turns) = split_prompt(text) =>
+        {
+            Conversation::read(&turns, format.options)
+        }
+        Some(Err(message)) => Some(Err(message)),
+        None => Conversation::read(&cell(text)?, format.options),
+    }
+}
+
+/// Returns the reference answers of a row, any of which counts as correct. The list is empty if the
+/// row has no answer and no reward needs one.
+fn reference_answers(
+    row: &Row,
+    format: &RowFormat,
+    choices: Option<&(ChoiceAnswer, Choices)>,
+) -> Result<Vec<String>, String> {
+    let key = "data.answer_field";
+    let found = required(row, &format.answer_field, key, |value| {
+        // Looking up the field has converted span annotations to text.
+        let value = match row.get(&format.answer_field) {
+            Some(written) if !format.options.structured_answers => written,
+            _ => value,
+        };
+        match (choices, value.as_i64()) {
+            (Some((by, choices)), _) => choices
+                .correct_choice(value, *by)
+                .map(|correct| Some(correct.to_vec())),
+            (None, Some(number)) if !format.label_names.is_empty() => {
+                let place = usize::try_from(number).ok();
+                let name = place.and_then(|place| format.label_names.get(place));
+                let unnamed =
+                    || format!("the label index {number} is not one of the file's class labels");
+                name.map(|name| Some(vec![name.clone()]))
+                    .ok_or_else(unnamed)
+            }
+            _ => Ok(answers_as(value, format.options).map(|found| spelt_out(found, format))),
+        }
+    });
+    match found {
+        Err(_) if !format.needs_answer_in(row) => Ok(Vec::new()),
+        found => found,
+    }
+}
+
+/// Returns the reference answers as the task writes them. `texts` is the target read as plain text.
+fn written_by_task(
+    row: &Row,
+    format: &RowFormat,
+    task: TaskName,
+    texts: Result<Vec<String>, String>,
+    input: &str,
+) -> Result<Vec<String>, String> {
+    let write = || {
+        let value =
+            target::value(row, format).map_err(|name| missing(row, name, "data.answer_field"))?;
+        let plain = match format.answer_fields[..] {
+            [] => texts.clone().unwrap_or_default(),
+            _ => Vec::new(),
+        };
+        let raw = target::raw(row, format, value, plain, input);
+        task.task().write_target(&raw).map_err(|message| {
+            match (&texts, &format.answer_fields[..]) {
+                // For a plain answer, the reader's own message is the more precise one.
+                (Err(own), []) if !task.has_own_metrics() && !raw.value.is_object() => own.clone(),
+                (_, []) => format!(
+                    "field {:?} {message}; it is {}",
+                    format.answer_field,
+                    shown(&raw.value)
+                ),
+                _ => format!(
+                    "data.answer_fields {message}; they are {}",
+                    shown(&raw.value)
+                ),
+            }
+        })
+    };
+    match write() {
+        Err(_) if !format.needs_answer_in(row) => Ok(Vec::new()),
+        written => written,
+    }
+}
+
+/// Unpacks SQuAD-style answers that are stored as a serialized object, and strips trailing
+/// end-of-text tokens.
+fn spelt_out(answers: Vec<String>, format: &RowFormat) -> Vec<String> {
+    let object = match &answers[..] {
+        [one] if one.starts_with('{') && format.options.serialized_cells => cell(one),
+        _ => None,
+    };
+    let texts = object.and_then(|object| answers_as(object.get("text")?, format.options));
+    let mut texts = texts.unwrap_or(answers);
+    if format.options.structured_answers {
+        for text in &mut texts {
+            text.truncate(markup::without_ending(text).len());
+        }
+    }
+    texts
+}
+
+/// Returns the example's id, which is the row's `id` field or else its line number.
+fn name(row: &Row, prefix: Option<&str>, line: usize) -> String {
+    let id = IDS.iter().find_map(|name| text(&*field(row, name)?));
+    let id = id.unwrap_or_else(|| line.to_string());
+    match prefix {
+        Some(prefix) => format!("{prefix}:{id}"),
+        None => id,
+    }
+}
+
+/// Creates an example for a multi-turn environment, which receives the whole dataset row as its
+/// task.
+fn task(row: &Row) -> Example {
+    Example {
+        question: json(row),
+        prompt: json(row),
+        ..Example::default()
+    }
+}
+
+fn tokenized(row: &Row, format: &RowFormat) -> Result<Example, String> {
+    let tokenized = TokenizedRow::read(row)?;
+    let answers = reference_answers(row, format, None)?;
+    // Deduplication compares this text.
+    let text = format!("{:?}", tokenized.tokens);
+    Ok(Example {
+        question: text.clone(),
+        prompt: text,
+        answer: ReferenceAnswer::any_of(&answers, format.comma),
+        tokens: Some(tokenized.prompt().to_vec()),
+        ..Example::default()
+    })
+}
+
+fn json(row: &Row) -> String {
+    serde_json::to_string(row).unwrap_or_default()
+}
+
+/// Reads a required field. Errors name the field and the config `key` that selects it.
+fn required<T>(
+    row: &Row,
+    name: &str,
+    key: &str,
+    read: impl FnOnce(&Value) -> Result<Option<T>, String>,
+) -> Result<T, String> {
+    let value = field(row, name).ok_or_else(|| missing(row, name, key))?;
+    let read = read(&value).map_err(|message| format!("field {name:?}: {message}"))?;
+    read.ok_or_else(|| {
+        let value = if value.is_null() {
+            "null, NaN or a spreadsheet error".to_owned()
+        } else {
+            shown(&value)
+        };
+        format!("field {name:?} must be text or a number, and not empty; it is {value}")
+    })
+}
+
+fn missing(row: &Row, name: &str, key: &str) -> String {
+    let fields: Vec<&str> = row.keys().map(String::as_str).collect();
+    format!(
+        "no field {name:?}; the row has {}; set {key}",
+        fields.join(", ")
+    )
+}

@@ -1,0 +1,280 @@
+//! Describes how rows are filtered and mapped to examples.
+
+use tina_config::{Answers, RunConfig};
+use tina_reward::{CommaStyle, task::TaskName};
+
+use super::{
+    choices::{ChoiceAnswer, Choices},
+    decisions,
+    parts::Parts,
+    tools::ToolReader,
+};
+use crate::{
+    DataError, Fields, Filter, PromptTemplate, ReaderOptions, RowReward, rewards_need_rows,
+    rows::{Row, field, text},
+};
+
+/// Selects the fields of a row, the templates that build the prompt from them, and the row filters.
+/// A field may be a nested path, such as `extra.answer` or `choices.0`.
+#[derive(Clone, Debug)]
+pub struct RowFormat {
+    pub question_field: String,
+    /// The fields that form the question together. If there are any, they replace `question_field`.
+    pub question_fields: Vec<String>,
+    pub answer_field: String,
+    /// The fields that form the target together. If there are any, they replace `answer_field`.
+    pub answer_fields: Vec<String>,
+    /// The task that writes the target. Without one, the target is used as the row has it.
+    pub task: Option<TaskName>,
+    /// Whether the task may merge rows that have the same input.
+    pub merges_rows: bool,
+    /// Dataset fields with context, such as a passage, that is prepended to the question. If this
+    /// is `None`, such fields are detected by their names.
+    pub context_fields: Option<Vec<String>>,
+    /// The field with each row's constraint for structured output, if there is one.
+    pub form_field: Option<String>,
+    /// The field with the tests whose function the question must name.
+    pub signature_from: Option<String>,
+    /// The reader for function-calling rows. Whether a source needs it is detected from its first
+    /// rows.
+    pub tools: Option<ToolReader>,
+    /// The fields that go into the prompt along with the question, such as a passage or a system
+    /// message. They are detected from the first rows.
+    pub parts: Parts,
+    pub options: &'static ReaderOptions,
+    /// Whether a chat template is applied. If so, questions that already contain chat markup are
+    /// first parsed back into messages.
+    pub is_chat: bool,
+    /// Whether every row needs a reference answer, whatever rewards apply to it.
+    pub needs_answer: bool,
+    /// The rewards of this source. If there are any, one of them must apply to each row.
+    pub rewards: Vec<RowReward>,
+    /// How the reference answer identifies a choice, for multiple-choice datasets.
+    pub choice_answer: Option<ChoiceAnswer>,
+    /// Class names, indexed by the integer labels in the file. If this is empty, answers are used
+    /// unchanged.
+    pub label_names: Vec<String>,
+    /// The template for the user message.
+    pub template: PromptTemplate,
+    /// The template for the reference answer that rewards receive. `{answer}` is the row's answer.
+    pub answer_template: PromptTemplate,
+    /// Whether a comma in a reference answer is a decimal or a thousands separator, detected from
+    /// the first rows.
+    pub comma: CommaStyle,
+    /// A row is kept only if it passes all these filters.
+    pub filter: Vec<Filter>,
+    /// The kind of reference answer that is accepted, such as plain numbers only. Rows with other
+    /// answers are skipped.
+    pub answers: Answers,
+    /// Whether examples keep their whole row, which external reward programs need.
+    pub keep_row: bool,
+    /// Whether rows are environment tasks, which are used unchanged and need no question or answer.
+    pub is_task: bool,
+    /// Whether rows hold token ids instead of a question.
+    pub is_tokenized: bool,
+}
+
+impl Default for RowFormat {
+    /// Returns a format that reads the fields `question` and `answer`, with templates that add no
+    /// text.
+    fn default() -> Self {
+        Self {
+            question_field: "question".to_owned(),
+            question_fields: Vec::new(),
+            answer_field: "answer".to_owned(),
+            answer_fields: Vec::new(),
+            task: None,
+            merges_rows: false,
+            context_fields: None,
+            form_field: None,
+            signature_from: None,
+            tools: None,
+            parts: Parts::default(),
+            options: &ReaderOptions::DEFAULT,
+            is_chat: true,
+            needs_answer: true,
+            rewards: Vec::new(),
+            choice_answer: None,
+            label_names: Vec::new(),
+            template: PromptTemplate::field("question"),
+            answer_template: PromptTemplate::field("answer"),
+            comma: CommaStyle::Unknown,
+            filter: Vec::new(),
+            answers: Answers::Any,
+            keep_row: false,
+            is_task: false,
+            is_tokenized: false,
+        }
+    }
+}
+
+impl RowFormat {
+    /// Creates a format with these fields and this template, and no filters.
+    pub fn new(question_field: &str, answer_field: &str, template: PromptTemplate) -> Self {
+        Self {
+            question_field: question_field.to_owned(),
+            answer_field: answer_field.to_owned(),
+            template,
+            ..Self::default()
+        }
+    }
+
+    /// Returns a copy of this format with the settings that are detected from a sample of rows: the
+    /// field names, the use of decimal commas, the encoding of multiple-choice answers, and the
+    /// class names.
+    pub fn completed(&self, sample: &[Row], fields: &Fields) -> Self {
+        let mut format = self.clone();
+        if format.is_task || format.is_tokenized {
+            return format;
+        }
+        if !sample.is_empty() {
+            fields.complete(&mut format);
+        }
+        // A record can look like a tool call, but a task with its own metrics knows what it is.
+        let has_own_targets = format.task.is_some_and(TaskName::has_own_metrics);
+        format.tools = if has_own_targets || !format.question_fields.is_empty() {
+            None
+        } else {
+            ToolReader::detect(sample, &format)
+        };
+        if format.tools.is_some() {
+            return format;
+        }
+        let mut are_labels = false;
+        if format.options.context_fields {
+            format.parts = Parts::detect(sample, &fields.names, &format);
+            let in_lists = || {
+                format
+                    .task
+                    .and_then(|_| fields.list_labels.get(&format.answer_field))
+            };
+            let names = fields.labels.get(&format.answer_field).or_else(in_lists);
+            let names = names.cloned().unwrap_or_default();
+            // Single-character class names are choice letters, not labels.
+            are_labels = names.iter().any(|name| name.len() > 1);
+            // If the template lists the class numbers, the model should answer with a number.
+            let are_in_prompt =
+                (0..names.len()).all(|number| self.template.contains_word(&number.to_string()));
+            format.label_names = if are_in_prompt { Vec::new() } else { names };
+        }
+        if format.options.more_default_fields {
+            format.filter.extend(decisions::filter(sample, &format));
+        }
+        let reference = |row| text(&*field(row, &format.answer_field)?);
+        let references: Vec<String> = sample.iter().filter_map(reference).collect();
+        format.comma = CommaStyle::detect(references.iter().map(String::as_str));
+        if !has_own_targets
+            && format.answer_fields.is_empty()
+            // Features that are named like choices, such as `A` and `B`, are no choices.
+            && !format.question_fields.iter().any(|name| Choices::are_in(sample, name, format.options))
+        {
+            let by = Choices::named_by_as(sample, &format.answer_field, format.options);
+            // If the prompt template already shows the choices, keep the reference answers as the
+            // dataset has them. Answers that are indices are still converted, because an index
+            // means nothing to the model.
+            let mut shown = format.template.fields();
+            let shown = shown.any(|name| Choices::are_in(sample, name, format.options));
+            let by =
+                by.filter(|by| !are_labels && (!shown || matches!(by, ChoiceAnswer::Index(_))));
+            format.choice_answer = by;
+        }
+        format
+    }
+
+    /// Returns the format for function-calling rows, or `None` if the run has no tools or the rows
+    /// contain no tool calls.
+    pub fn for_tool_calls(
+        config: &RunConfig,
+        sample: &[Row],
+        fields: &Fields,
+    ) -> Result<Option<Self>, DataError> {
+        let Some(tools) = ToolReader::from_config(config)? else {
+            return Ok(None);
+        };
+        let (data, template) = (&config.data, PromptTemplate::field("question"));
+        let format = Self {
+            tools: Some(tools),
+            keep_row: rewards_need_rows(config),
+            ..Self::new(&data.question_field, &data.answer_field, template)
+        };
+        Ok(Some(format.completed(sample, fields)).filter(|format| format.tools.is_some()))
+    }
+
+    /// Whether it is an error if this row has no reference answer.
+    pub(crate) fn needs_answer_in(&self, row: &Row) -> bool {
+        let mut rewards = self.rewards.iter();
+        self.needs_answer || rewards.any(|reward| reward.needs_answer && reward.applies_to(row))
+    }
+
+    /// Returns the fields that the question is read from.
+    pub(crate) fn question_sources(&self) -> &[String] {
+        match self.question_fields[..] {
+            [] => std::slice::from_ref(&self.question_field),
+            _ => &self.question_fields,
+        }
+    }
+
+    /// Returns the fields that prompts, answers and filters use.
+    fn used(&self) -> impl Iterator<Item = &str> {
+        let templates = self.template.fields().chain(self.answer_template.fields());
+        self.question_sources()
+            .iter()
+            .map(String::as_str)
+            .chain([&*self.answer_field])
+            .chain(self.answer_fields.iter().map(String::as_str))
+            .chain(self.parts.fields().map(String::as_str))
+            .chain(self.filter.iter().map(Filter::field))
+            .chain(self.form_field.as_deref())
+            .chain(self.signature_from.as_deref())
+            // In templates, `question` and `answer` are placeholders rather than field names.
+            .chain(templates.filter(|name| !["question", "answer"].contains(name)))
+    }
+
+    /// Returns the fields that the config names explicitly, excluding the default names.
+    pub(crate) fn named(&self) -> impl Iterator<Item = &str> {
+        let contexts = self.context_fields.iter().flatten();
+        let named = self.used().chain(contexts.map(String::as_str));
+        named.filter(|name| !["question", "answer"].contains(name))
+    }
+
+    /// Returns the fields that have to be read. An empty list means all fields.
+    pub(crate) fn wanted(&self) -> Vec<String> {
+        if self.keep_row
+            || self.signature_from.is_some()
+            || self.is_tokenized
+            || self.choice_answer.is_some()
+            || self.tools.is_some()
+        {
+            return Vec::new();
+        }
+        let wanted = IDS.into_iter().chain(self.used());
+        wanted.map(str::to_owned).collect()
+    }
+
+    /// Returns the fields that are used in neither the prompt nor the reference answer.
+    pub(crate) fn unused_fields(&self, sample: &[Row], names: &[String]) -> Vec<String> {
+        if self.tools.is_some() {
+            return Vec::new();
+        }
+        let are_in_prompt = self.choice_answer.is_some() && self.template.has_question();
+        let choices = if are_in_prompt {
+            sample.iter().find_map(self.options.find_choices)
+        } else {
+            None
+        };
+        let used: Vec<&str> = self.used().collect();
+        let is_used = |name: &String| {
+            let within = |path: &&str| *path == name || path.split('.').next() == Some(name);
+            used.iter().any(within)
+                || IDS.contains(&name.as_str())
+                || choices
+                    .as_ref()
+                    .is_some_and(|own| own.fields.contains(name))
+        };
+        let others = names.iter().filter(|name| !is_used(name));
+        others.cloned().collect()
+    }
+}
+
+/// Names of the field that holds an example's id.
+pub(crate) const IDS: [&str; 3] = ["id", "ID", "Id"];

@@ -1,0 +1,91 @@
+//! Repairs unescaped backslashes in hand-written JSON. Without this, `"\frac{1}{2}"` would parse as
+//! a form feed followed by `rac{1}{2}`.
+
+use std::borrow::Cow;
+
+/// LaTeX commands that begin with `t`, `n` or `r`. In JSON, `\times` would parse as a tab followed
+/// by `imes`, but the author almost certainly meant the LaTeX command.
+const COMMANDS: &str = "\
+    theta times text textbf textit textrm texttt tfrac tilde triangle therefore tau neq nabla neg notin nmid rho right \
+    rightarrow rangle rceil rfloor";
+
+/// Escapes the literal backslashes in a JSON text. A backslash is literal if it doesn't start a
+/// valid JSON escape, if it starts a known LaTeX command, or if `\b` or `\f` is followed by a
+/// letter.
+pub(crate) fn escape_backslashes(text: &[u8]) -> Cow<'_, [u8]> {
+    let (mut out, mut copied, mut at) = (Vec::new(), 0, 0);
+    while let Some(next) = text[at..].iter().position(|byte| *byte == b'\\') {
+        let mark = at + next;
+        at = mark + 2;
+        let Some((letter, rest)) = text[mark + 1..].split_first() else {
+            break;
+        };
+        if *letter == b'\'' {
+            // `\'` is valid in Python and JavaScript but not in JSON, so drop the backslash.
+            out.extend_from_slice(&text[copied..mark]);
+            copied = mark + 1;
+        } else if is_literal_backslash(*letter, rest) {
+            out.extend_from_slice(&text[copied..=mark]);
+            copied = mark;
+        }
+    }
+    match copied {
+        0 => text.into(),
+        _ => {
+            out.extend_from_slice(&text[copied..]);
+            out.into()
+        }
+    }
+}
+
+/// Returns whether the backslash before `letter` is literal. `rest` is the text after `letter`.
+fn is_literal_backslash(letter: u8, rest: &[u8]) -> bool {
+    match letter {
+        b'"' | b'\\' | b'/' => false,
+        b'u' => rest.len() < 4 || !rest[..4].iter().all(u8::is_ascii_hexdigit),
+        b'b' | b'f' => rest.first().is_some_and(u8::is_ascii_alphabetic),
+        b'n' | b'r' | b't' => {
+            let is_letter = |byte: &&u8| byte.is_ascii_alphabetic();
+            let word = &rest[..rest.iter().take_while(is_letter).count()];
+            let mut commands = COMMANDS.split(' ').map(str::as_bytes);
+            commands.any(|command| command[0] == letter && command[1..] == *word)
+        }
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_backslashes_that_stand_for_themselves_are_doubled() {
+        for (text, fixed) in [
+            (
+                r#""\frac{1}{2} \theta \boxed{7}""#,
+                r#""\\frac{1}{2} \\theta \\boxed{7}""#,
+            ),
+            (
+                r#""\pi \right) \(x\) \underline{a}""#,
+                r#""\\pi \\right) \\(x\\) \\underline{a}""#,
+            ),
+            (r#""don\'t""#, r#""don't""#),
+        ] {
+            assert_eq!(
+                escape_backslashes(text.as_bytes()),
+                fixed.as_bytes(),
+                "{text}"
+            );
+        }
+        for correct in [
+            r#""a\tb \"c\" \\frac \u00e9 \n- one\r\ntext\f""#,
+            "{}",
+            r"\",
+        ] {
+            assert!(
+                matches!(escape_backslashes(correct.as_bytes()), Cow::Borrowed(_)),
+                "{correct}"
+            );
+        }
+    }
+}

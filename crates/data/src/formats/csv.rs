@@ -1,0 +1,359 @@
+//! Reads CSV and TSV files. `records` splits the text into cells, and `layout` finds the header
+//! row.
+
+mod layout;
+mod records;
+
+use std::io::BufRead as _;
+
+use csv::{ByteRecord, StringRecord};
+use serde_json::Value;
+
+use self::{layout::TableLayout, records::Records};
+use super::{
+    headings,
+    text::{Text, checked},
+    token_rows,
+};
+use crate::{
+    DataError,
+    rows::{RawRow, Row, Rows},
+    sources::source::{FileReading, extension},
+};
+
+/// Candidate column separators, in order of preference. Excel writes semicolons in locales with a
+/// decimal comma.
+pub(crate) const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+
+/// Number of leading rows that are searched for the header.
+pub(crate) const HEADER_SEARCH_ROWS: usize = 10;
+
+/// Markers that spreadsheets and pandas write for missing values.
+const NO_VALUES: [&[u8]; 8] = [
+    b"#N/A", b"#DIV/0!", b"#NAME?", b"#NULL!", b"#NUM!", b"#REF!", b"#VALUE!", b"NaN",
+];
+
+/// Reads a table row by row and skips empty rows. Rows are numbered from 1 as in a spreadsheet,
+/// including any lines above the header. `name` is used in error messages.
+pub(crate) fn rows(mut input: Text, name: &str, how: &FileReading) -> Result<Rows, DataError> {
+    let file = name.to_owned();
+    let unreadable = move |error| DataError::unreadable(&file, error);
+    let start = input.fill_buf().map_err(&unreadable)?;
+    let (separators, skipped) = match named_separator(start) {
+        Some((separator, length)) => (vec![separator], length),
+        None if ["tsv", "tab"].contains(&&*extension(name.as_ref())) || is_tabbed(start) => {
+            (vec![b'\t', b',', b';', b'|'], 0)
+        }
+        None => (SEPARATORS.to_vec(), 0),
+    };
+    let layout = TableLayout::detect(&start[skipped..], &separators, how.options);
+    input.consume(skipped);
+    if layout.has_headings {
+        how.warn(headings::warning(layout.above + 2, layout.above + 1));
+    }
+    let records = Records::new(input, layout.dialect, how.doubtful_line.clone());
+    let records = records.enumerate().skip(layout.first_data);
+    let rows = Box::new(records.filter_map(move |(index, record)| match record {
+        Ok((_, record)) if is_nothing(&record) || is_repeated(&layout.names, &record) => None,
+        Ok((_, record)) => {
+            let number = layout.above + index - layout.first + 1;
+            Some(Ok(RawRow::ready(
+                number,
+                row(&layout.names_for(&record), &record),
+            )))
+        }
+        Err(error) => Some(Err(unreadable(error))),
+    }));
+    if how.options.more_table_layouts {
+        return token_rows::rows(rows);
+    }
+    Ok(rows)
+}
+
+/// Returns whether a file looks like CSV or TSV, for files whose extension doesn't say so. The text
+/// must not be JSON, and either every line contains a tab or most lines have the same number of
+/// cells.
+pub(crate) fn is_table(start: &[u8]) -> bool {
+    let mut lines = start.split(|byte| *byte == b'\n').take(HEADER_SEARCH_ROWS);
+    let is_json = |line: &[u8]| matches!(line.trim_ascii().first(), Some(b'{' | b'['));
+    !lines.any(is_json) && (is_tabbed(start) || TableLayout::is_even(start))
+}
+
+/// Returns whether every non-empty line contains a tab.
+fn is_tabbed(start: &[u8]) -> bool {
+    let whole = start.iter().rposition(|byte| *byte == b'\n');
+    let lines = start[..whole.unwrap_or(start.len())].split(|byte| *byte == b'\n');
+    let mut lines = lines
+        .filter(|line| !line.trim_ascii().is_empty())
+        .peekable();
+    lines.peek().is_some() && lines.all(|line| line.contains(&b'\t'))
+}
+
+/// Parses Excel's `sep=;` line, and returns the separator and the length of the line.
+pub(crate) fn named_separator(start: &[u8]) -> Option<(u8, usize)> {
+    let line = start.split_inclusive(|byte| *byte == b'\n').next()?;
+    let rest = line.trim_ascii_end().strip_prefix(b"sep=")?;
+    Some((*rest.first()?, line.len()))
+}
+
+/// Returns whether a CSV row has no data. A Markdown code fence also counts as empty, because
+/// tables that are pasted from a chatbot often end with one.
+pub(crate) fn is_nothing(record: &ByteRecord) -> bool {
+    record.iter().all(|cell| cell.is_empty() || cell == b"```")
+}
+
+/// Returns whether a row is a repeated header (from concatenated files) or a Markdown header rule.
+fn is_repeated(names: &StringRecord, record: &ByteRecord) -> bool {
+    let is_line = |cell: &[u8]| cell.iter().all(|byte| b"-:".contains(byte));
+    names.as_byte_record() == record || record.iter().all(is_line)
+}
+
+pub(crate) fn row(header: &StringRecord, record: &ByteRecord) -> Result<Row, String> {
+    let is_beyond = record
+        .iter()
+        .skip(header.len())
+        .any(|cell| !cell.is_empty());
+    if is_beyond {
+        return Err(format!(
+            "the row has {} columns, but the header has {}; put double quotes around values that \
+             contain the separator",
+            record.len(),
+            header.len()
+        ));
+    }
+    let mut row = Row::with_capacity(header.len());
+    for (name, cell) in header.iter().zip(record) {
+        if !name.is_empty() && !row.contains_key(name) {
+            let value = if NO_VALUES.contains(&cell) {
+                Value::Null
+            } else {
+                Value::from(checked(cell)?)
+            };
+            row.insert(name.to_owned(), value);
+        }
+    }
+    Ok(row)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ReaderOptions, formats::text::utf8};
+
+    type Read = Vec<(usize, Result<String, String>)>;
+
+    fn read_as(text: &str, options: &'static ReaderOptions) -> Read {
+        let input = utf8(std::io::Cursor::new(text.to_owned().into_bytes())).unwrap();
+        let how = FileReading::new(options);
+        let rows = (options.read_table)(input, "p.csv", &how).unwrap();
+        rows.map(|row| {
+            let (line, row) = row.unwrap().parse();
+            (line, row.map(|row| Value::Object(row).to_string()))
+        })
+        .collect()
+    }
+
+    #[test]
+    fn group_headings_above_the_header_are_skipped() {
+        let text = "Details,,Values,\nid,question,answer,added\n1,What is 1 + 30?,31,2026-03-11\n";
+        let row = r#"{"id":"1","question":"What is 1 + 30?","answer":"31","added":"2026-03-11"}"#;
+        assert_eq!(
+            read_as(text, &ReaderOptions::DEFAULT),
+            [(3, Ok(row.to_owned()))]
+        );
+        assert_eq!(read_as(text, &crate::legacy::RELEASE_1425F176).len(), 2);
+        // pandas leaves the name of the index empty.
+        assert_eq!(
+            cells(",text,label\n0,Hello,question\n")[0],
+            ["text", "label"]
+        );
+    }
+
+    /// Reads a simple table and asserts that the current and the older reader agree.
+    fn read(text: &str) -> Read {
+        let today = read_as(text, &ReaderOptions::DEFAULT);
+        assert_eq!(
+            today,
+            read_as(text, &crate::legacy::RELEASE_BEA0253),
+            "{text}"
+        );
+        today
+    }
+
+    /// Returns the header followed by the cells of each row.
+    fn cells(text: &str) -> Vec<Vec<String>> {
+        let rows = read_as(text, &ReaderOptions::DEFAULT).into_iter();
+        let rows = rows.map(|(_, row)| crate::object(&row.unwrap()).unwrap());
+        let rows: Vec<Row> = rows.collect();
+        let names = rows[0].keys().cloned().collect();
+        let cell = |cell: &Value| cell.as_str().unwrap_or_default().to_owned();
+        let cells = rows.iter().map(|row| row.values().map(cell).collect());
+        [names].into_iter().chain(cells).collect()
+    }
+
+    #[test]
+    fn single_quotation_marks_count_where_they_enclose_cells() {
+        let quoted = "topic;text\nWeb;'a; b'\nSport;plain\nWeb;'it''s \"c\"; d'\nArt;'e; f'\n";
+        let texts = |table| {
+            cells(table)
+                .into_iter()
+                .map(|row| row[1].clone())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            texts(quoted),
+            ["text", "a; b", "plain", "it's \"c\"; d", "e; f"]
+        );
+        let apostrophes = "topic,text\nWeb,'Tis so\nArt,'90s music\nWeb,'em all\nArt,\"a, b\"\n";
+        assert_eq!(
+            texts(apostrophes),
+            ["text", "'Tis so", "'90s music", "'em all", "a, b"]
+        );
+    }
+
+    #[test]
+    fn a_table_is_read_however_its_program_writes_it() {
+        let row = |line, question: &str, answer: &str| {
+            let row = serde_json::json!({"question": question, "answer": answer});
+            (line, Ok(row.to_string()))
+        };
+        let plain = [row(2, "1, 2; 3?", "x"), row(3, "say \"so\"", "3,14")];
+        for text in [
+            "question,answer\n\"1, 2; 3?\",x\n\"say \"\"so\"\"\",\"3,14\"\n",
+            "question;answer\r\n\"1, 2; 3?\";x\r\nsay \"so\";3,14",
+            "question\tanswer\r1, 2; 3?\tx\rsay \"so\"\t3,14\r",
+            "question | answer\n1, 2; 3? | x\nsay \"so\" | 3,14\n | \n\n",
+            "question,answer,,\n\"1, 2; 3?\",x,,\n\"say \"\"so\"\"\",\"3,14\",,\n,,,\n",
+        ] {
+            assert_eq!(read(text), plain, "{text}");
+        }
+        assert_eq!(read("sep=;\nquestion;answer\na;b\n"), [row(2, "a", "b")]);
+        assert_eq!(read("question,answer\n\"two\nlines\",b\nc,d\n")[1].0, 3);
+        assert_eq!(read(""), []);
+        for above in [
+            "Our quiz,\n,\n",
+            "# Exported: 2024-03-25\n\n",
+            "```csv\n\r\n",
+        ] {
+            let table = format!("{above}question,answer\na,b\n```\n");
+            assert_eq!(read(&table), [row(4, "a", "b")], "{table}");
+        }
+        assert_eq!(read("question\na\nb,c\n")[0].0, 2);
+        let row = read("question,answer\na,#DIV/0!\n")[0].1.clone();
+        assert_eq!(row.unwrap(), r#"{"question":"a","answer":null}"#);
+        let error = read("question,answer\n1, 2 or 3?,3\n")[0].1.clone();
+        assert!(error.unwrap_err().contains("double quotes"));
+    }
+
+    #[test]
+    fn a_first_row_like_the_others_is_data() {
+        let table = |row: &dyn Fn(usize) -> String| (0..20).map(row).collect::<String>();
+        let labels = |n: usize| ["good", "bad"][n % 2];
+        let tabs = table(&|n| format!("{}\tIt was {n}, I think\n", labels(n)));
+        let dates = table(&|n| format!("\"{}\",\"2024-03-{:02}\",\"Number {n}\"\n", n * 7, n + 1));
+        let questions = table(&|n| format!("What is {n} + 1?,{}\n", n + 1));
+        for (text, names) in [
+            (&tabs, "column_1 column_2"),
+            (&dates, "column_1 column_2 column_3"),
+            (&questions, "column_1 column_2"),
+            (
+                &table(&|n| format!("Which is {n}?,{n},x,{}\n", ["A", "B"][n % 2])),
+                "question A B answer",
+            ),
+            (
+                &table(&|n| format!("we saw it rain on day {n}\tes regnete am Tag {n}\n")),
+                "column_1 column_2",
+            ),
+            (
+                &format!(
+                    "said,kind,is_new,good\n{}",
+                    table(&|n| format!("{n}x,{},{},{}\n", labels(n), n % 2, labels(n)))
+                ),
+                "said kind is_new good",
+            ),
+            (&format!("mark,said\n{questions}"), "mark said"),
+            (
+                &format!("Timestamp,When?,Who?\n{dates}"),
+                "Timestamp When? Who?",
+            ),
+            (&format!("0,1\n{questions}"), "0 1"),
+            (
+                &format!(
+                    "label,text\n{}",
+                    table(&|n| format!("{},It was {n}\n", labels(n)))
+                ),
+                "label text",
+            ),
+        ] {
+            let cells = cells(text);
+            assert_eq!(cells[0].join(" "), names, "{text}");
+            assert_eq!(cells.len(), 21, "{text}");
+        }
+        assert_eq!(read_as(&tabs, &ReaderOptions::DEFAULT)[0].0, 1);
+    }
+
+    #[test]
+    fn rows_of_a_tabbed_table_without_a_header_may_have_more_cells() {
+        let text = "It is one.\tIt's one.\nIt is two.\tIt's two.\n".repeat(2)
+            + "It is six.\tIt's six.\tSix.\n";
+        let text = format!("It is ten.\tIt's ten.\n{text}");
+        assert_eq!(cells(&text)[6], ["It is six.", "It's six.", "Six."]);
+        assert!(
+            read_as(&text, &crate::legacy::RELEASE_1BCA4A3C)[5]
+                .1
+                .is_err()
+        );
+    }
+
+    #[test]
+    fn quotation_marks_are_read_as_they_are_meant() {
+        for (row, text) in [
+            (
+                r#""She said \"great\" about it",x"#,
+                r#"She said "great" about it"#,
+            ),
+            (
+                r#""She said ""great"", twice", "x""#,
+                r#"She said "great", twice"#,
+            ),
+            (r#""A 5" pipe",x"#, r#"A 5" pipe"#),
+            (
+                r#""Great" film and "good" too,x"#,
+                r#""Great" film and "good" too"#,
+            ),
+            ("\"Two\nlines, and\nmore\",x", "Two\nlines, and\nmore"),
+            ("\"Not closed,x\nanother,x", "\"Not closed"),
+        ] {
+            let cells = cells(&format!("text, label\n{row}\nlast,x\n"));
+            assert_eq!(cells[1], [text, "x"], "{row}");
+            assert_eq!(cells.last().unwrap()[0], "last", "{row}");
+        }
+        let rows = (0..40).map(|n| {
+            let mark = if n % 20 == 5 { "\"" } else { "" };
+            format!("{mark}Film {n}\tgood{mark}\n")
+        });
+        let table = format!("text\tlabel\n{}", rows.collect::<String>());
+        assert_eq!(cells(&table).len(), 41);
+    }
+
+    #[test]
+    fn rows_that_explain_the_columns_are_no_data() {
+        for (explained, names) in [
+            (
+                "Start Date,What?\n\"{\"\"ImportId\"\":\"\"startDate\"\"}\",\"{\"\"ImportId\"\":\"\"Q1\"\"}\"\n",
+                "StartDate,Q1",
+            ),
+            (",Open-Ended Response\n", "StartDate,What?"),
+            ("---,:--\n", "question,answer"),
+        ] {
+            let cells = cells(&format!(
+                "{names}\n{explained}2024-03-01,a\n2024-03-02,b\n{names}\n"
+            ));
+            assert_eq!(
+                cells[1..],
+                [["2024-03-01", "a"], ["2024-03-02", "b"]],
+                "{explained}"
+            );
+        }
+    }
+}

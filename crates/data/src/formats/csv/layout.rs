@@ -1,0 +1,277 @@
+//! Detects a table's separator and header row. If the first row looks like data, the table has no
+//! header, and the columns are named by position.
+
+use std::{borrow::Cow, cmp::Reverse, collections::HashSet};
+
+use csv::{ByteRecord, StringRecord};
+use tina_reward::task::word_count;
+
+use super::{
+    HEADER_SEARCH_ROWS, SEPARATORS,
+    records::{Dialect, Records},
+};
+use crate::{
+    ReaderOptions,
+    examples::fields::{is_known, is_question},
+    formats::headings::names_below_headings,
+    looks::{is_address, is_date, mostly, recur},
+    rows::place_name,
+};
+
+/// Number of rows that are examined to detect a table's separator and header.
+const SAMPLE: usize = 100;
+/// Minimum number of rows after the first row that are needed to decide whether the first row is a
+/// header.
+const MIN_ROWS: usize = 3;
+/// Minimum number of rows that must split into equally many cells before the agreement is trusted
+/// not to be a coincidence.
+const MIN_CONSISTENT_ROWS: usize = 10;
+/// Minimum number of words for a cell to count as a sentence.
+const SENTENCE: usize = 6;
+/// A column's name has fewer words than this.
+const MAX_NAME_WORDS: usize = 5;
+
+/// The layout of a table, detected from the start of the file.
+pub(super) struct TableLayout {
+    pub(super) dialect: Dialect,
+    pub(super) names: StringRecord,
+    /// Index of the table's first row, after any title.
+    pub(super) first: usize,
+    /// Index of the first data row.
+    pub(super) first_data: usize,
+    /// Number of lines before the table.
+    pub(super) above: usize,
+    /// Whether the table's first row has group headings, and the names are in the second.
+    pub(super) has_headings: bool,
+    /// Whether a row may have more cells than the first one. Only a tab is safe to take for a
+    /// further separator, because text rarely contains one.
+    is_ragged: bool,
+}
+
+/// The start of a table, parsed with one candidate separator.
+struct CandidateSplit {
+    dialect: Dialect,
+    records: Vec<(usize, ByteRecord)>,
+    /// Index of the first row that has several cells or a known question column name. This skips
+    /// titles, which have one cell.
+    first: Option<usize>,
+    /// Number of non-empty cells in the first row.
+    cells: usize,
+    /// Whether most rows have as many cells as the first row.
+    is_even: bool,
+}
+
+impl TableLayout {
+    /// Returns whether some separator splits most lines into the same number of cells.
+    pub(super) fn is_even(start: &[u8]) -> bool {
+        let mut splits = SEPARATORS.iter().map(|one| CandidateSplit::by(start, *one));
+        splits.any(|split| split.is_even && split.records.len() >= MIN_CONSISTENT_ROWS)
+    }
+
+    /// Detects the layout. If several separators fit equally well, the first one wins.
+    pub(super) fn detect(start: &[u8], separators: &[u8], options: &ReaderOptions) -> Self {
+        let splits = separators
+            .iter()
+            .rev()
+            .map(|one| CandidateSplit::by(start, *one));
+        let best = splits.max_by_key(|split| {
+            let first = split.first.map(Reverse);
+            // Text has many commas, so a file that is known to have tabs is split at those.
+            let is_expected = options.more_table_layouts
+                && separators[0] == b'\t'
+                && split.dialect.separator == b'\t';
+            (split.is_even, first, is_expected, split.cells)
+        });
+        let split = best.unwrap_or_else(|| CandidateSplit::by(start, SEPARATORS[0]));
+        let first = split.first.unwrap_or(0);
+        let mut rows = split.records.into_iter().skip(first);
+        let (above, names) = rows.next().unwrap_or_default();
+        let mut names = StringRecord::from_byte_record_lossy(names);
+        let rest = rows.map(|(_, row)| StringRecord::from_byte_record_lossy(row));
+        let mut rest: Vec<StringRecord> = rest.collect();
+        let mut has_headings = false;
+        if options.csv_group_headings
+            && let Some(lower) = below_headings(&names, &rest)
+        {
+            names = lower;
+            rest.remove(0);
+            has_headings = true;
+        }
+        let lacks_header = split.first.is_some() && is_data(&names, &rest, options);
+        let (names, rows) = if lacks_header {
+            (by_place(&names, &rest), 0)
+        } else {
+            (names, 1 + explanations(&rest))
+        };
+        Self {
+            dialect: split.dialect,
+            names,
+            first,
+            first_data: first + usize::from(has_headings) + rows,
+            has_headings,
+            above,
+            is_ragged: lacks_header
+                && split.dialect.separator == b'\t'
+                && options.more_table_layouts,
+        }
+    }
+
+    /// Returns the names of a row's cells.
+    pub(super) fn names_for(&self, record: &ByteRecord) -> Cow<'_, StringRecord> {
+        if !self.is_ragged || record.len() <= self.names.len() {
+            return Cow::Borrowed(&self.names);
+        }
+        let mut names = self.names.clone();
+        names.extend((self.names.len()..record.len()).map(place_name));
+        Cow::Owned(names)
+    }
+}
+
+impl CandidateSplit {
+    fn by(start: &[u8], separator: u8) -> Self {
+        let dialect = Dialect::detect(start, separator);
+        let records = Records::new(start, dialect, Default::default());
+        let records = records
+            .take(HEADER_SEARCH_ROWS + SAMPLE)
+            .filter_map(Result::ok);
+        let records: Vec<(usize, ByteRecord)> = records.collect();
+        let filled = |record: &ByteRecord| record.iter().filter(|cell| !cell.is_empty()).count();
+        let is_name = |cell: &[u8]| std::str::from_utf8(cell).is_ok_and(is_question);
+        let mut firsts = records.iter().take(HEADER_SEARCH_ROWS);
+        let first = firsts.position(|(_, row)| filled(row) > 1 || row.iter().any(is_name));
+        let none = ByteRecord::new();
+        let names = first.map_or(&none, |first| &records[first].1);
+        let rest = first.map_or(&[][..], |first| &records[first + 1..]);
+        let cells = filled(names);
+        let is_like_first = |(_, row): &(usize, ByteRecord)| row.len() == names.len();
+        let is_even = cells > 1 && !rest.is_empty() && mostly(rest, is_like_first);
+        Self {
+            dialect,
+            first,
+            cells,
+            is_even,
+            records,
+        }
+    }
+}
+
+fn below_headings(first: &StringRecord, rest: &[StringRecord]) -> Option<StringRecord> {
+    let cells = |row: &StringRecord| row.iter().map(str::to_owned).collect();
+    let rows: Vec<Vec<String>> = [first].into_iter().chain(rest).map(cells).collect();
+    let rows: Vec<&[String]> = rows.iter().map(Vec::as_slice).collect();
+    names_below_headings(&rows).map(StringRecord::from)
+}
+
+/// Returns whether the first row is data rather than a header. It is data if some cell looks like
+/// the other values in its column and no cell looks like a column name.
+fn is_data(first: &StringRecord, rest: &[StringRecord], options: &ReaderOptions) -> bool {
+    // Concatenated files repeat the header.
+    let rest: Vec<&StringRecord> = rest.iter().filter(|row| *row != first).collect();
+    if rest.len() < MIN_ROWS {
+        return false;
+    }
+    let columns: Vec<(&str, Vec<&str>)> = first
+        .iter()
+        .enumerate()
+        .map(|(at, name)| {
+            let values = rest.iter().filter_map(|row| row.get(at));
+            (name, values.filter(|value| !value.is_empty()).collect())
+        })
+        .filter(|(name, values): &(&str, Vec<&str>)| !name.is_empty() && !values.is_empty())
+        .collect();
+    let labels = columns
+        .iter()
+        .filter(|(name, values)| is_label(name, values))
+        .count();
+    // A column may be named after one of its labels, but then the other names stand out.
+    let stands_out = |(name, values): &&(&str, Vec<&str>)| {
+        is_label(values[0], values) && !values.contains(name)
+            || is_one_of(name, values) == Some(false)
+    };
+    if labels > 0
+        && (!options.more_table_layouts || labels >= columns.iter().filter(stands_out).count())
+    {
+        return true;
+    }
+    // pandas writes `0,1,2` as the header of unnamed columns.
+    let is_place = |(at, name): (usize, &str)| [at, at + 1].iter().any(|at| at.to_string() == name);
+    let is_name = |(name, values): &(&str, Vec<&str>)| {
+        is_known(name) || is_one_of(name, values) == Some(false)
+    };
+    let is_value = |(name, values): &(&str, Vec<&str>)| {
+        is_one_of(name, values) == Some(true)
+            || options.more_table_layouts && is_as_long(name, values)
+    };
+    !first.iter().enumerate().all(is_place)
+        && !columns.iter().any(is_name)
+        && columns.iter().any(is_value)
+}
+
+/// Returns whether `text` is too long for a column's name, and about as long as the column's values.
+/// A survey's column is named by its question, which may be that long too.
+fn is_as_long(text: &str, values: &[&str]) -> bool {
+    let words = word_count(text);
+    let is_similar = |value: &&str| (words / 4..=4 * words).contains(&word_count(value));
+    // Chinese names of columns have up to five characters, which count as two words.
+    let is_long = words >= MAX_NAME_WORDS || words > 2 && !text.contains(' ');
+    is_long && !text.ends_with(['?', ':']) && mostly(values, is_similar)
+}
+
+/// Returns whether the column holds class labels and `text` is one of them.
+fn is_label(text: &str, values: &[&str]) -> bool {
+    let labels: HashSet<&&str> = values.iter().collect();
+    labels.contains(&text) && labels.len() > 1 && recur(labels.len(), values.len())
+}
+
+/// Returns whether `text` has the same type (number, date, address, question or sentence) as the
+/// column's values, or `None` if that can't be determined.
+fn is_one_of(text: &str, values: &[&str]) -> Option<bool> {
+    let is_number = |text: &str| text.parse::<f64>().is_ok();
+    let asks = |text: &str| text.ends_with(['?', '？', '؟']);
+    let is_sentence =
+        |text: &str| text.ends_with(['.', '!']) && text.split_whitespace().count() >= SENTENCE;
+    // A column's name has no full stop, so even a short sentence among sentences is a value.
+    let has_full_stop = |text: &str| text.ends_with(['.', '!', '。', '！']);
+    let is_short_sentence =
+        has_full_stop(text) && mostly(values, |value| has_full_stop(value) || asks(value));
+    let kinds: [&dyn Fn(&str) -> bool; 4] = [&is_number, &is_date, &is_address, &asks];
+    match kinds.iter().find(|is| mostly(values, |value| is(value))) {
+        Some(is) => Some(is(text)),
+        None if is_short_sentence => Some(true),
+        None => (is_sentence(text)
+            && mostly(values, |value| value.split_whitespace().count() >= SENTENCE))
+        .then_some(true),
+    }
+}
+
+/// Names the columns of a headerless table `column_1`, `column_2` and so on. Tables in MMLU's
+/// layout get the names `question`, `A`, `B`, …, `answer` instead.
+fn by_place(first: &StringRecord, rest: &[StringRecord]) -> StringRecord {
+    let count = first.len();
+    let letters: Vec<String> = ('A'..='J')
+        .map(String::from)
+        .take(count.saturating_sub(2))
+        .collect();
+    let is_letter = |row: &StringRecord| {
+        row.get(count - 1)
+            .is_some_and(|cell| letters.iter().any(|own| own == cell))
+    };
+    if letters.len() > 1 && mostly(rest, is_letter) {
+        let names = ["question"]
+            .into_iter()
+            .chain(letters.iter().map(String::as_str));
+        return names.chain(["answer"]).collect();
+    }
+    (0..count).map(place_name).collect::<Vec<_>>().into()
+}
+
+/// Counts the extra header rows that Qualtrics and SurveyMonkey write below the column names.
+fn explanations(rest: &[StringRecord]) -> usize {
+    let is_import = |row: &StringRecord| row.iter().any(|cell| cell.starts_with("{\"ImportId\""));
+    let is_kind = |cell: &str| ["Response", "Open-Ended Response"].contains(&cell);
+    let are_kinds = |row: &&StringRecord| row.get(0) == Some("") && row.iter().any(is_kind);
+    match rest.iter().take(2).position(is_import) {
+        Some(at) => at + 1,
+        None => usize::from(rest.first().is_some_and(|row| are_kinds(&row))),
+    }
+}

@@ -1,0 +1,116 @@
+//! Finds the header of a sheet, and gives every column a unique name.
+
+use std::io::Cursor;
+
+use super::sheet::SheetRow;
+use crate::{
+    DataError, ReaderOptions,
+    examples::fields::is_question,
+    formats::{csv, headings, headings::names_below_headings, text::utf8},
+    rows::{Row, place_name},
+    sources::source::FileReading,
+};
+
+/// Number of leading rows that are searched for the header.
+const HEADER_SEARCH_ROWS: usize = 10;
+/// Number of rows that are examined to tell a header from data.
+const SAMPLE: usize = 100;
+
+/// The CSV reader only sees the rows below any group headings.
+const WITHOUT_HEADINGS: ReaderOptions = ReaderOptions {
+    csv_group_headings: false,
+    ..ReaderOptions::DEFAULT
+};
+
+#[derive(Default)]
+pub(super) struct Header {
+    pub(super) names: Vec<String>,
+    /// Index of the table's first row, after any title.
+    first: usize,
+    /// Index of the first data row.
+    pub(super) first_data: usize,
+}
+
+impl Header {
+    pub(super) fn detect(rows: &[SheetRow]) -> Result<Self, DataError> {
+        if rows.is_empty() {
+            return Ok(Self::default());
+        }
+        let starts_table =
+            |row: &SheetRow| filled(row) > 1 || row.cells.iter().any(|cell| is_question(cell));
+        let mut candidates = rows.iter().take(HEADER_SEARCH_ROWS);
+        let mut first = candidates.position(starts_table).unwrap_or(0);
+        let mut names = rows[first].cells.clone();
+        let cells = rows[first..].iter().take(SAMPLE + 2);
+        let cells: Vec<&[String]> = cells.map(|row| &row.cells[..]).collect();
+        if let Some(lower) = names_below_headings(&cells) {
+            first += 1;
+            names = lower;
+        }
+        let mut first_data = first + 1;
+        if let Some((index, row)) = first_csv_row(&rows[first..])? {
+            first_data = first + index;
+            if index == 0 && row.len() == names.len() {
+                names = row.keys().cloned().collect();
+            }
+        }
+        Ok(Self {
+            names: unique(names),
+            first,
+            first_data,
+        })
+    }
+
+    /// Returns a warning if a row above the header is more than a title, because it may be data.
+    pub(super) fn warning(&self, rows: &[SheetRow]) -> Option<String> {
+        let skipped = rows[..self.first].iter().find(|row| filled(row) > 1)?;
+        Some(headings::warning(rows[self.first].number, skipped.number))
+    }
+}
+
+fn filled(row: &SheetRow) -> usize {
+    row.cells.iter().filter(|cell| !cell.is_empty()).count()
+}
+
+/// Returns the index and the fields of the first row that the CSV reader takes for data, so that a
+/// sheet and its CSV export agree on whether there is a header.
+///
+/// Only the layout is taken from that reader. It repairs quoting, which could alter cells.
+fn first_csv_row(rows: &[SheetRow]) -> Result<Option<(usize, Row)>, DataError> {
+    let plain = |cell: &String| {
+        let cell = cell.replace(['|', '\n', '\r', '\t'], " ");
+        cell.trim_start_matches(['"', '\'', ' ']).to_owned()
+    };
+    let mut text = "sep=|\n".to_owned();
+    for row in rows.iter().take(SAMPLE) {
+        text += &row.cells.iter().map(plain).collect::<Vec<_>>().join("|");
+        text.push('\n');
+    }
+    let name = "the sheet";
+    let input = utf8(Cursor::new(text)).map_err(|error| DataError::unreadable(name, error))?;
+    let Some(first) = csv::rows(input, name, &FileReading::new(&WITHOUT_HEADINGS))?.next() else {
+        return Ok(None);
+    };
+    let (number, row) = first?.parse();
+    Ok(Some((number - 1, row.unwrap_or_default())))
+}
+
+/// Names unnamed columns by position, and numbers repeated names, so that no column is lost.
+fn unique(names: Vec<String>) -> Vec<String> {
+    let mut unique: Vec<String> = Vec::new();
+    for (place, name) in names.iter().enumerate() {
+        let base = if name.is_empty() {
+            place_name(place)
+        } else {
+            name.clone()
+        };
+        let mut candidate = base.clone();
+        let mut count = 1;
+        while unique.contains(&candidate) || candidate != *name && names.contains(&candidate) {
+            count += 1;
+            candidate = format!("{base}_{count}");
+        }
+        unique.push(candidate);
+    }
+    unique
+}

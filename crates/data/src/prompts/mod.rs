@@ -1,0 +1,15 @@
+//! Converts examples to tokenized prompts, and stores them.
+//!
+//! - `render` applies the chat template and tokenizes, and `prompt_frame` undoes that.
+//!   `question_template` applies a run's prompt template at inference time.
+//! - `prompt_filter` deduplicates prompts and filters them by length.
+//! - `packed` stores them compactly, `cache` keeps them on disk between commands, and
+//!   `stored_prompts` in a run's journal.
+
+pub(crate) mod cache;
+pub(crate) mod packed;
+pub(crate) mod prompt_filter;
+pub(crate) mod prompt_frame;
+pub(crate) mod question_template;
+pub(crate) mod render;
+pub(crate) mod stored_prompts;

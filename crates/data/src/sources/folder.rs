@@ -1,0 +1,203 @@
+//! Expands a `data.source` path, which is a file, a directory or a glob pattern, to a list of
+//! files.
+
+use std::path::{Path, PathBuf};
+
+use super::source::{EXTENSIONS, extension};
+use crate::{
+    SourceFile,
+    formats::{conll, label_folders, paired, parallel, workbook},
+};
+
+/// Words in a file name that indicate a test or validation split.
+const TESTS: [&str; 6] = ["test", "tests", "validation", "valid", "val", "dev"];
+
+/// Extensions of dataset files, in groups. Only the first group that a folder has is read, because a
+/// workbook or a CoNLL file next to other dataset files is usually their original.
+const FORMAT_GROUPS: [&[&str]; 3] = [&EXTENSIONS, &conll::EXTENSIONS, &workbook::EXTENSIONS];
+
+/// Returns the files that a path refers to, sorted by name. A path that is neither a directory nor
+/// a pattern is returned unchanged, even if it doesn't exist.
+pub fn files(path: &Path) -> Result<Vec<SourceFile>, String> {
+    let text = path.to_string_lossy();
+    let saved = [
+        (&["dataset_dict.json"][..], "[\"train\"]"),
+        (&["state.json", "dataset_info.json"], ""),
+    ];
+    for (marks, split) in saved {
+        if marks.iter().all(|mark| path.join(mark).exists()) {
+            return Err(format!(
+                "datasets written by `save_to_disk` aren't supported. Convert it in Python: \
+                 datasets.load_from_disk(\"{text}\"){split}.to_parquet(\"train.parquet\")"
+            ));
+        }
+    }
+    let pattern = match path {
+        path if path.is_dir() => format!("{}/*", glob::Pattern::escape(&text)),
+        path if path.exists() || !text.contains(['*', '?', '[']) => {
+            return Ok(vec![SourceFile::Local(path.to_owned())]);
+        }
+        _ => text.into_owned(),
+    };
+    let found = glob::glob(&pattern).map_err(|error| format!("invalid glob pattern: {error}"))?;
+    let all: Vec<PathBuf> = found.filter_map(Result::ok).collect();
+    let files = dataset_files(&all);
+    if files.is_empty() {
+        let aligned = parallel::files(&all)?;
+        if !aligned.is_empty() {
+            return Ok(aligned);
+        }
+        if path.is_dir() {
+            let examples = paired::files(path)?;
+            if !examples.is_empty() {
+                return Ok(examples);
+            }
+            let texts = label_folders::files(path)?;
+            if !texts.is_empty() {
+                return Ok(texts);
+            }
+        }
+        let known = FORMAT_GROUPS.concat().join(", .");
+        let folders: Vec<String> = all
+            .iter()
+            .filter(|path| path.is_dir())
+            .map(|path| name(path))
+            .collect();
+        let more = if folders.is_empty() {
+            String::new()
+        } else {
+            format!("; its subfolders are {}", folders.join(", "))
+        };
+        return Err(format!("no dataset files (.{known}) were found{more}"));
+    }
+    let (tests, others): (Vec<&PathBuf>, Vec<&PathBuf>) =
+        files.iter().partition(|path| is_test(path));
+    if let (true, Some(test), Some(other)) = (path.is_dir(), tests.first(), others.first()) {
+        return Err(format!(
+            "the folder has both training and test files ({}, {}): specify the files to train on, e.g. {}",
+            name(other),
+            name(test),
+            other.display()
+        ));
+    }
+    Ok(files.into_iter().map(SourceFile::Local).collect())
+}
+
+fn dataset_files(paths: &[PathBuf]) -> Vec<PathBuf> {
+    for group in FORMAT_GROUPS {
+        let is_wanted =
+            |path: &&PathBuf| group.contains(&extension(path).as_str()) && is_rows(path);
+        let mut files: Vec<PathBuf> = paths.iter().filter(is_wanted).cloned().collect();
+        if !files.is_empty() {
+            files.sort();
+            return files;
+        }
+    }
+    Vec::new()
+}
+
+pub fn name(path: &Path) -> String {
+    path.file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned()
+}
+
+/// Returns whether the file has a dataset extension and is neither hidden nor Hugging Face
+/// metadata.
+pub fn is_rows(path: &Path) -> bool {
+    let extension = extension(path);
+    // Excel keeps a lock file named `~$book.xlsx` next to an open workbook.
+    let is_lock =
+        name(path).starts_with("~$") && workbook::EXTENSIONS.contains(&extension.as_str());
+    FORMAT_GROUPS
+        .iter()
+        .any(|group| group.contains(&extension.as_str()))
+        && !is_lock
+        && !name(path).starts_with(['.', '_'])
+        && !name(path).starts_with("dataset_info")
+        && path.is_file()
+}
+
+pub(crate) fn is_test(path: &Path) -> bool {
+    has_word(path, &TESTS)
+}
+
+pub(crate) fn is_training(path: &Path) -> bool {
+    has_word(path, &["train", "training"])
+}
+
+fn has_word(path: &Path, words: &[&str]) -> bool {
+    let name = name(path).to_lowercase();
+    name.split(|c: char| !c.is_alphabetic())
+        .any(|word| words.contains(&word))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dataset_saved_to_disk_says_how_to_write_it_anew() {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name: &str| std::fs::write(folder.path().join(name), "{}").unwrap();
+        write("state.json");
+        assert!(files(folder.path()).is_ok(), "a quiz about states");
+        write("dataset_info.json");
+        let error = files(folder.path()).unwrap_err();
+        assert!(
+            error.contains("load_from_disk") && error.contains(").to_parquet"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn workbooks_are_read_only_if_there_are_no_other_dataset_files() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("~$a.xlsx"), "").unwrap();
+        for name in ["a.xlsx", "b.conll", "c.csv"] {
+            let path = folder.path().join(name);
+            std::fs::write(&path, "").unwrap();
+            assert_eq!(files(folder.path()).unwrap(), [SourceFile::Local(path)]);
+        }
+    }
+
+    #[test]
+    fn a_folder_or_a_pattern_is_its_files() {
+        let folder = tempfile::tempdir().unwrap();
+        for name in [
+            "b.CSV",
+            "a.jsonl",
+            "README.md",
+            ".hidden.json",
+            "c[1].json",
+            "more/d.jsonl",
+        ] {
+            let path = folder.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+        }
+        let found = |pattern: &str| {
+            let files = files(&folder.path().join(pattern))?;
+            let names = files.iter().map(|file| match file {
+                SourceFile::Local(path) => name(path),
+                _ => String::new(),
+            });
+            Ok::<_, String>(names.collect::<Vec<String>>())
+        };
+        assert_eq!(found("").unwrap(), ["a.jsonl", "b.CSV", "c[1].json"]);
+        assert_eq!(found("*.json*").unwrap(), ["a.jsonl", "c[1].json"]);
+        assert_eq!(found("**/*.jsonl").unwrap(), ["a.jsonl", "d.jsonl"]);
+        assert_eq!(found("c[1].json").unwrap(), ["c[1].json"]);
+        assert_eq!(found("none.jsonl").unwrap(), ["none.jsonl"]);
+        let error = found("*.parquet").unwrap_err();
+        assert!(error.contains(".jsonl"), "{error}");
+        std::fs::write(folder.path().join("a-test.jsonl"), "").unwrap();
+        let error = found("").unwrap_err();
+        assert!(
+            error.contains("a-test.jsonl") && error.contains("to train on"),
+            "{error}"
+        );
+        assert_eq!(found("a*.jsonl").unwrap().len(), 2);
+    }
+}

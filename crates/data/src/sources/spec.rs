@@ -1,0 +1,249 @@
+//! Resolves the sources in a config. Keys that a source doesn't set are inherited from `[data]`.
+
+use std::sync::Arc;
+
+use tina_config::{Answers, BadRows, RunConfig, SourceSection};
+use tina_reward::{Reward, RewardKind};
+
+use crate::{
+    DataError, Example, Filter, PromptTemplate, ReaderOptions, RowFormat, RowReward, Source,
+    ToolReader, dataset::reward_scope, read_examples,
+};
+
+/// The settings of one source, with defaults inherited from `[data]`.
+#[derive(Clone, Debug)]
+pub(crate) struct SourceSpec {
+    pub(crate) source: Source,
+    pub(crate) format: RowFormat,
+    /// The prefix of example ids, if there are several sources.
+    pub(crate) prefix: Option<String>,
+    pub(crate) weight: Option<f64>,
+    pub(crate) system: Option<String>,
+    /// Maximum number of training examples, or 0 for no limit.
+    pub(crate) limit: usize,
+}
+
+/// The settings of all training and evaluation datasets in a config.
+pub(crate) struct Sources {
+    /// The training sources.
+    pub(crate) train: Vec<SourceSpec>,
+    /// The separate held-out source, if there is one.
+    pub(crate) held_out: Option<SourceSpec>,
+    /// The separate source of the SFT steps, if there is one.
+    pub(crate) sft: Option<SourceSpec>,
+}
+
+impl Sources {
+    pub(crate) fn from_config(
+        config: &RunConfig,
+        options: &'static ReaderOptions,
+    ) -> Result<Self, DataError> {
+        let data = &config.data;
+        let one = data
+            .source
+            .iter()
+            .map(|source| default_source_section(source));
+        let named = one.chain(data.sources.iter().cloned());
+        let train = named.map(|own| {
+            let spec = SourceSpec::new(config, options, &own)?;
+            let prefix = data.source.is_none().then(|| spec.source.name().to_owned());
+            Ok(SourceSpec { prefix, ..spec })
+        });
+        let held_out = match &data.held_out_source {
+            Some(source) => {
+                let mut spec = SourceSpec::new(config, options, &default_source_section(source))?;
+                spec.format.filter.clear();
+                spec.limit = 0;
+                Some(spec)
+            }
+            None => None,
+        };
+        Ok(Self {
+            train: train.collect::<Result<_, DataError>>()?,
+            held_out,
+            sft: SourceSpec::for_sft(config, options)?,
+        })
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &SourceSpec> {
+        self.train.iter().chain(&self.held_out).chain(&self.sft)
+    }
+}
+
+impl SourceSpec {
+    /// Returns the settings of `sft.source`, if any step trains on it.
+    fn for_sft(
+        config: &RunConfig,
+        options: &'static ReaderOptions,
+    ) -> Result<Option<Self>, DataError> {
+        let sft = &config.sft;
+        let (Some(source), 1..) = (&sft.source, sft.steps) else {
+            return Ok(None);
+        };
+        let own = SourceSection {
+            question_field: sft.question_field.clone(),
+            answer_field: sft.answer_field.clone(),
+            // The template of `[data]` would refer to other fields than the one that is named here.
+            answer_template: sft.answer_field.as_ref().map(|_| "{answer}".to_owned()),
+            filter: Some(Vec::new()),
+            answer: Some(Answers::Any),
+            limit: Some(0),
+            ..default_source_section(source)
+        };
+        let mut spec = Self::new(config, options, &own)?;
+        // No reward scores these examples, so they need an answer only as their target.
+        spec.format.rewards.clear();
+        spec.format.needs_answer = has_answers_as_targets(config);
+        spec.prefix = Some("sft".to_owned());
+        Ok(Some(spec))
+    }
+
+    fn new(
+        config: &RunConfig,
+        options: &'static ReaderOptions,
+        own: &SourceSection,
+    ) -> Result<Self, DataError> {
+        let data = &config.data;
+        let template = or(&own.prompt_template, &data.prompt_template);
+        let answer_template = or(&own.answer_template, &data.answer_template);
+        let filter = or(&own.filter, &data.filter).iter();
+        let context_fields = own.context_fields.as_ref().or(data.context_fields.as_ref());
+        let system = own.system_prompt.as_ref().or(data.system_prompt.as_ref());
+        let source: Source = own.source.parse()?;
+        // Rewards for single datasets also score the held-out source, which isn't part of the
+        // mixture.
+        let is_mixed = data.sources.contains(own);
+        let applies = |reward: &&Reward| !is_mixed || reward_scope::applies(reward, &source);
+        let rewards = config.reward.iter().filter(applies);
+        Ok(Self {
+            format: RowFormat {
+                question_field: or(&own.question_field, &data.question_field).clone(),
+                // A source that names its own question field doesn't inherit several.
+                question_fields: match own.question_field {
+                    Some(_) => Vec::new(),
+                    None => data.question_fields.clone(),
+                },
+                answer_field: or(&own.answer_field, &data.answer_field).clone(),
+                // A source that names its own answer field doesn't inherit several.
+                answer_fields: match own.answer_field {
+                    Some(_) => Vec::new(),
+                    None => data.answer_fields.clone(),
+                },
+                task: data.task,
+                merges_rows: data.deduplicate,
+                context_fields: context_fields.cloned(),
+                form_field: data.form_field.clone(),
+                signature_from: data.signature_from.clone(),
+                tools: ToolReader::from_config(config)?,
+                options,
+                is_chat: data.chat,
+                needs_answer: needs_answers(config) || !options.optional_answers,
+                rewards: rewards.map(RowReward::new).collect(),
+                template: PromptTemplate::parse(template)
+                    .map_err(|error| DataError::Other(format!("data.prompt_template: {error}")))?,
+                answer_template: PromptTemplate::parse(answer_template)
+                    .map_err(|error| DataError::Other(format!("data.answer_template: {error}")))?,
+                filter: filter
+                    .map(|text| Filter::parse(text))
+                    .collect::<Result<_, _>>()?,
+                answers: *or(&own.answer, &data.answer),
+                keep_row: rewards_need_rows(config)
+                    || config.has_environment()
+                    || config.sft.solution_field.is_some(),
+                is_task: config.has_environment(),
+                is_tokenized: data.tokenized,
+                ..RowFormat::default()
+            },
+            source,
+            prefix: None,
+            weight: own.weight,
+            system: system.cloned(),
+            limit: *or(&own.limit, &data.limit),
+        })
+    }
+}
+
+/// Returns a short name for each source. Files of the same name get their folder's name in front,
+/// and sources that are still alike get their number.
+pub(crate) fn distinct_names(specs: &[SourceSpec]) -> Vec<Arc<str>> {
+    let is_repeated =
+        |names: &[String], at: usize| names.iter().filter(|name| **name == names[at]).count() > 1;
+    let short: Vec<String> = specs
+        .iter()
+        .map(|spec| spec.source.name().to_owned())
+        .collect();
+    let mut longer = short.clone();
+    for (at, spec) in specs.iter().enumerate() {
+        if is_repeated(&short, at)
+            && let Some(folder) = spec.source.to_string().rsplit(['/', ':']).nth(1)
+        {
+            // A run adds the commit to the name of a repository on the Hub.
+            let folder = folder.split('@').next().unwrap_or(folder);
+            longer[at] = format!("{folder}/{}", short[at]);
+        }
+    }
+    let name = |at: usize| {
+        if is_repeated(&longer, at) {
+            format!("{} (data.sources.{at})", short[at]).into()
+        } else {
+            longer[at].as_str().into()
+        }
+    };
+    (0..specs.len()).map(name).collect()
+}
+
+/// Reads a dataset for evaluation in the same way as the config's own, but without its filters.
+pub fn read_for_evaluation(config: &RunConfig, source: &str) -> Result<Vec<Example>, DataError> {
+    let mut spec = SourceSpec::new(
+        config,
+        &ReaderOptions::DEFAULT,
+        &default_source_section(source),
+    )?;
+    spec.format.filter.clear();
+    Ok(read_examples(&spec.source, &spec.format, BadRows::Fail)?.examples)
+}
+
+/// Returns the source's own value, or else the value from `[data]`.
+pub(crate) fn or<'a, T>(own: &'a Option<T>, data: &'a T) -> &'a T {
+    own.as_ref().unwrap_or(data)
+}
+
+/// Returns whether any reward receives whole rows, or applies only to some of them.
+pub fn rewards_need_rows(config: &RunConfig) -> bool {
+    config.reward.iter().any(|reward| {
+        matches!(
+            reward.kind,
+            RewardKind::External(_) | RewardKind::Python(_) | RewardKind::Code(_)
+        ) || !reward.filter.is_empty()
+    })
+}
+
+/// Returns whether SFT or a `[data]` option needs reference answers.
+fn needs_answers(config: &RunConfig) -> bool {
+    has_answers_as_targets(config) && config.sft.source.is_none()
+        || config.data.answer != Answers::Any
+        || config.data.balance_labels
+}
+
+/// Returns whether the run has SFT steps that train on reference answers.
+fn has_answers_as_targets(config: &RunConfig) -> bool {
+    let has_other_targets = config.sft.solution_field.is_some() || config.data.tokenized;
+    config.is_offline_sft_step(1) && !has_other_targets
+}
+
+/// Creates a source section that inherits every setting from `[data]`.
+fn default_source_section(source: &str) -> SourceSection {
+    SourceSection {
+        source: source.to_owned(),
+        weight: None,
+        question_field: None,
+        answer_field: None,
+        context_fields: None,
+        prompt_template: None,
+        answer_template: None,
+        system_prompt: None,
+        filter: None,
+        answer: None,
+        limit: None,
+    }
+}

@@ -1,0 +1,82 @@
+//! Finds the adapters to evaluate: the base model, a step of the run, `best`, `latest`, or a folder.
+
+use std::path::Path;
+
+use tina_base::{Version, digest::sha256};
+use tina_config::RunConfig;
+use tina_coordinator::driver::{CoordinatorError, FixedPolicy, Weights, base_adapter};
+use tina_model::{
+    ADAPTER_WEIGHTS, Adapter, AdapterFolder, Device, LoraConfig, ModelConfig, ModelError,
+};
+use tina_run::open::{BASE, Run, RunAdapter, find_adapter};
+
+/// An adapter with the name that the user gave. The base model has no adapter.
+pub(super) type NamedAdapter = (String, Option<RunAdapter>);
+
+fn adapter_error(name: &str, message: &str) -> CoordinatorError {
+    CoordinatorError::Other(format!("adapter {name}: {message}"))
+}
+
+/// Finds the folders of the requested adapters. Those of the run can be named by step, `best` or
+/// `latest`.
+pub(super) fn find(
+    wanted: &[String],
+    config: &RunConfig,
+    run: Option<&Run>,
+) -> Result<Vec<NamedAdapter>, CoordinatorError> {
+    let mut found = Vec::new();
+    for name in wanted {
+        let adapter = (name != BASE).then(|| match run {
+            Some(run) => run.adapter(name),
+            None => find_adapter(name, &config.run_dir()),
+        });
+        let adapter = adapter.transpose();
+        let adapter = adapter.map_err(|error| adapter_error(name, &error.to_string()))?;
+        found.push((name.clone(), adapter));
+    }
+    Ok(found)
+}
+
+/// Returns the adapters in order, each with its display name. An adapter requested under two names
+/// is evaluated once and listed under both.
+pub(super) fn load(
+    adapters: &[NamedAdapter],
+    lora: &LoraConfig,
+    model: &ModelConfig,
+) -> Result<Vec<(String, FixedPolicy)>, CoordinatorError> {
+    let mut found: Vec<(String, FixedPolicy)> = Vec::new();
+    for (name, adapter) in adapters {
+        let bad = |message: String| adapter_error(name, &message);
+        let weights = match adapter {
+            None => base_adapter(lora, model).map(Weights::Bytes),
+            Some(adapter) => open(&adapter.folder, lora, model),
+        };
+        let weights = weights.map_err(|error| bad(error.to_string()))?;
+        let digest = sha256(&weights.read().map_err(bad)?);
+        let mut known = found.iter_mut();
+        match known.find(|(_, other)| other.version.digest == digest) {
+            Some((other, _)) if other == name => {}
+            Some((other, _)) => *other += &format!(" = {name}"),
+            None => {
+                let step = found.len() as u64;
+                let version = Version { step, digest };
+                found.push((name.clone(), FixedPolicy { version, weights }));
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Opens and validates an adapter directory. The adapter must match `lora`, because workers can only
+/// load that shape.
+fn open(folder: &Path, lora: &LoraConfig, model: &ModelConfig) -> Result<Weights, ModelError> {
+    let own = AdapterFolder::open(folder)?;
+    own.config.check_is_for(lora, model)?;
+    // Workers get the file itself only if they can read it. Any other is converted, or fails here.
+    if own.is_plain() && Adapter::from_safetensors(&own.weights, lora, model, &Device::Cpu).is_ok()
+    {
+        return Ok(Weights::File(folder.join(ADAPTER_WEIGHTS)));
+    }
+    let adapter = own.load(model, &Device::Cpu)?;
+    Ok(Weights::Bytes(adapter.to_safetensors()?.into()))
+}

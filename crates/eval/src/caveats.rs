@@ -1,0 +1,178 @@
+//! Finds what the figures of `tina eval` don't show about their examples.
+
+use tina_coordinator::driver::CoordinatorError;
+use tina_data::{Prompt, PromptFrame, PromptRenderer};
+use tina_results::{advice::caveats, summary::is_selected};
+use tina_run::{
+    journal::JournalReader,
+    open::{Run, overlap, overlap::EvaluatedPrompts},
+    provenance::{Provenance, prompt_settings},
+};
+
+use super::{
+    EvaluationOptions, PromptStyle, Subject,
+    suites::{self, Suite},
+};
+
+/// Returns the caveats of the adapters and the suites. `prompts` are those of all suites.
+pub(super) fn of_evaluation(
+    options: &EvaluationOptions,
+    subject: &Subject,
+    suites: &[Suite],
+    prompts: &[Prompt],
+) -> Result<Vec<String>, CoordinatorError> {
+    let mut adapters = Vec::new();
+    for (name, adapter) in &subject.adapters {
+        if let Some(adapter) = adapter
+            && let Some(found) =
+                Provenance::find(&adapter.folder).map_err(tina_run::open::RunError::from)?
+        {
+            adapters.push((name, found));
+        }
+    }
+    let mut found = Vec::new();
+    let evaluated = subject.model_digest.as_ref();
+    let evaluated = evaluated.or(subject.required_model_digest.as_ref());
+    for (name, adapter) in &adapters {
+        let trained = adapter.model_digest.as_ref();
+        if trained.zip(evaluated).is_some_and(|(was, is)| was != is) {
+            found.push(format!(
+                "The adapter {name} was trained on other base weights than those that it is evaluated with."
+            ));
+        }
+        if let Some(settings) = adapter.missing_prompt_settings(&prompt_settings(&subject.config)) {
+            found.push(format!(
+                "The adapter {name} was trained with {settings}, and is evaluated with other prompts."
+            ));
+        }
+    }
+    let run = subject.run.as_ref();
+    for suite in suites {
+        match (&suite.source, run.and_then(Run::journal)) {
+            (Some(source), _) => found.extend(cut_short(options, suite, source)),
+            (None, Some(journal)) => found.extend(selection(subject, journal)?),
+            (None, None) => {}
+        }
+        if !adapters.is_empty() {
+            let prompts = prompts_as_in_training(options, subject, suite, prompts);
+            found.extend(training_overlap(suite, prompts, run, &adapters));
+        }
+    }
+    Ok(found)
+}
+
+/// Returns a warning for each adapter from elsewhere that was trained with another chat template.
+pub(super) fn of_templates(
+    options: &EvaluationOptions,
+    subject: &Subject,
+    suites: &[Suite],
+) -> Result<Vec<String>, tina_run::open::RunError> {
+    let text = &subject.text;
+    let has_benchmark = suites.iter().any(|suite| suite.source.is_some());
+    let mut config = subject.config.clone();
+    let mut remedy = "";
+    if options.prompt == PromptStyle::Paper && has_benchmark && text.chat.is_some() {
+        config.data.chat_template = None;
+        remedy = " Benchmarks use that key only with `--prompt config`.";
+    }
+    let used = tina_run::open::chat_template(&config, text.chat.as_ref(), text)?;
+
+    let mut warnings = Vec::new();
+    let adapters = subject.adapters.iter().flat_map(|(_, adapter)| adapter);
+    for adapter in adapters.filter(|adapter| !adapter.is_own) {
+        let provenance = Provenance::find(&adapter.folder)?;
+        let warning =
+            tina_run::open::template_warning(&adapter.folder, provenance.as_ref(), used.as_deref());
+        warnings.extend(warning.map(|warning| warning + remedy));
+    }
+    Ok(warnings)
+}
+
+fn cut_short(options: &EvaluationOptions, suite: &Suite, source: &str) -> Option<String> {
+    let limit = options.limit?;
+    let one_more = limit.saturating_add(1);
+    let rows = suites::read(suite, source, &options.config, options.prompt, one_more);
+    // The rows up to the limit have been read before, so an error comes from a row after them.
+    let is_whole = rows.is_ok_and(|rows| rows.len() <= limit);
+    (!is_whole).then(|| {
+        format!(
+            "--limit stopped at row {limit} of {}. Its first rows may be easier or harder than the \
+             whole suite.",
+            suite.name
+        )
+    })
+}
+
+fn selection(
+    subject: &Subject,
+    journal: &JournalReader,
+) -> Result<Option<String>, CoordinatorError> {
+    let evals = journal.evals()?;
+    let is_best = |step| is_selected(&evals, step);
+    let mut adapters = subject.adapters.iter().flat_map(|(_, adapter)| adapter);
+    // An improved adapter has no step, and starts from the best one.
+    if !adapters.any(|adapter| adapter.is_own && adapter.step.is_none_or(is_best)) {
+        return Ok(None);
+    }
+    Ok(caveats::selection(&evals))
+}
+
+/// Returns a suite's prompts as the run would have rendered them, whichever prompt style the
+/// evaluation uses.
+fn prompts_as_in_training(
+    options: &EvaluationOptions,
+    subject: &Subject,
+    suite: &Suite,
+    all_prompts: &[Prompt],
+) -> Result<EvaluatedPrompts, CoordinatorError> {
+    let config = &options.config;
+    let mut text = subject.text.clone();
+    let renderer = PromptRenderer::new(config, &mut text)?;
+    let (name, texts): (String, Vec<String>) = match &suite.source {
+        None => {
+            let prefix = format!("{}/", suite.name);
+            let own = all_prompts.iter().filter(|one| one.id.starts_with(&prefix));
+            let texts = own.map(|prompt| prompt.text.clone());
+            (overlap::HELD_OUT.to_owned(), texts.collect())
+        }
+        Some(source) => {
+            let limit = options.limit.unwrap_or(usize::MAX);
+            let examples = suites::read(suite, source, config, PromptStyle::Config, limit)?;
+            let system = config.data.system_prompt.as_deref();
+            // A row that the run's chat template can't render can't have been trained on.
+            let rendered = examples
+                .iter()
+                .flat_map(|one| renderer.render_as(one, system));
+            let texts = rendered.map(|prompt| prompt.text);
+            (format!("prompts of {}", suite.name), texts.collect())
+        }
+    };
+    let frame = PromptFrame::new(config, &text);
+    Ok(EvaluatedPrompts::new(
+        &name,
+        &frame,
+        texts.iter().map(String::as_str),
+    ))
+}
+
+fn training_overlap(
+    suite: &Suite,
+    prompts: Result<EvaluatedPrompts, CoordinatorError>,
+    run: Option<&Run>,
+    adapters: &[(&String, Provenance)],
+) -> Vec<String> {
+    let prompts = match prompts {
+        Ok(prompts) => prompts,
+        Err(error) => {
+            return vec![format!(
+                "Whether the run trained on prompts of {} is unknown, because the suite can't be read \
+                 like the run's dataset: {error}",
+                suite.name
+            )];
+        }
+    };
+    let own = adapters.iter();
+    let own = own.filter_map(|(name, adapter)| prompts.caveat(name, adapter));
+    let inherited = run.and_then(|run| run.initial_adapter_caveat(&prompts));
+    own.chain(inherited).collect()
+}

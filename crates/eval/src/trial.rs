@@ -1,0 +1,317 @@
+//! Previews a run (`tina try`) by sampling the initial policy on a few training examples, as in step 1.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use tina_base::RoundId;
+use tina_config::{RunConfig, Shares};
+use tina_coordinator::{
+    StopRequests,
+    driver::{CoordinatorError, RunEvent, check_evaluation_gpus, run_unless_stopped},
+    initial_policy::{
+        initial_adapter::InitialAdapter,
+        measurement::{InitialPolicy, Measurement, ROUND, WorkerSettings},
+        pass_rates,
+        trial::{COMPLETIONS, EXAMPLES, measurement},
+    },
+    start::{
+        derive::{fill_unset, learning_rate},
+        inputs::{EarlierStart, Inputs},
+    },
+};
+use tina_data::{Dataset, Prompt, ReferenceReport};
+use tina_detect::TargetKind;
+use tina_model::{LoraConfig, TextModel};
+use tina_reply::ParsedReply;
+use tina_results::{
+    Completion,
+    statistics::{Estimate, Tally, mean_share, pass_at_1},
+};
+use tina_reward::ReferenceAnswer;
+use tina_scoring::test_check::{TestCheck, check_tests};
+use tokio::sync::{mpsc, watch};
+
+use super::{
+    advice::{Advice, ReferenceProfile, TrialMetrics, advise},
+    signal::{RL_STEP_GAIN, SFT_STEP_GAIN, ScoredCompletions, SignalForecast},
+};
+
+/// The number of reference answers that are tokenized to find the maximum length in tokens. The
+/// answers with the most bytes are chosen.
+const LONGEST: usize = 50;
+
+/// The number of initial RL steps for which the fraction of groups with a nonzero advantage is
+/// forecast.
+const FIRST_STEPS: u64 = 10;
+
+#[derive(Clone, Debug)]
+pub struct TrialOptions {
+    pub config: RunConfig,
+    /// Whether to start the local workers listed in the config.
+    pub launch: bool,
+}
+
+/// The initial policy's results, and the learning signal that a run can expect from them.
+#[derive(Clone, Debug, Serialize)]
+pub struct Trial {
+    #[serde(skip)]
+    pub problems: Vec<TrialExample>,
+    pub samples: u32,
+    pub right: Estimate,
+    /// The fraction of completions truncated at `sampling.max_tokens`.
+    pub truncated_share: f64,
+    pub max_tokens: u32,
+    /// The fraction of completions from which no answer could be extracted.
+    pub unreadable_share: f64,
+    /// The group size, `algorithm.completions_per_prompt`.
+    pub completions_per_prompt: u32,
+    /// The forecast fraction of groups with a nonzero advantage in the first ten RL steps. It is
+    /// `None` if `data.pass_rate` would filter out every example that was tried.
+    pub groups_with_signal: Option<Estimate>,
+    /// The number of SFT steps before RL starts.
+    pub warmup_steps: u64,
+    pub advice: Advice,
+    /// The check of the dataset's tests, if a reward runs code.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tests: Option<TestCheck>,
+}
+
+#[derive(Clone, Debug)]
+pub struct TrialExample {
+    /// The rendered prompt that the model received.
+    pub prompt: Arc<Prompt>,
+    pub answers: Vec<TrialCompletion>,
+}
+
+#[derive(Clone, Debug)]
+pub struct TrialCompletion {
+    pub completion: Arc<Completion>,
+    /// Whether an answer could be extracted from the completion.
+    pub readable: bool,
+}
+
+/// Samples the initial policy, unless the results are cached. Repeating a stopped command resumes it.
+/// `events` and `shutdown` work as in [`tina_coordinator::run()`].
+pub async fn try_out(
+    options: TrialOptions,
+    events: mpsc::UnboundedSender<RunEvent>,
+    mut shutdown: watch::Receiver<StopRequests>,
+) -> Result<Trial, CoordinatorError> {
+    let config = options.config;
+    // Cached results need no workers. If cached results may exist, postpone the GPU check until
+    // sampling turns out to be necessary.
+    if options.launch && !Measurement::may_be_stored(&config) {
+        check_evaluation_gpus(&config)?;
+    }
+    let notes = events.clone();
+    let load = move || Inputs::load(config, EarlierStart::default(), &notes);
+    let Inputs {
+        mut config,
+        text,
+        data,
+        record,
+    } = run_unless_stopped(&mut shutdown, load).await?;
+    if let Some(warning) = record.initial_template_warning(&config) {
+        let _ = events.send(RunEvent::Note(warning));
+    }
+    fill_unset(&mut config, &text, &data);
+    if let Some(message) = ReferenceReport::new(&config, &data, false).error_message() {
+        return Err(CoordinatorError::for_key("reward", &message));
+    }
+    let tests = tokio::select! {
+        tests = check_tests(&config, &data) => tests.map_err(|error| CoordinatorError::for_key("reward", &error.0))?,
+        // Sampling notices the request to stop, too.
+        Ok(_) = shutdown.wait_for(StopRequests::any) => None,
+    };
+    let adapter = InitialAdapter::find(&config, &text.config, None)?;
+    let policy = InitialPolicy {
+        run: &config,
+        text: &text,
+        adapter: adapter.as_ref(),
+        earlier_run: None,
+    };
+    let (measurement, _) = measurement(policy, &data);
+    if measurement.done()?.is_none() {
+        let problems = measurement.data.held_out_len();
+        let with = if adapter.is_some() {
+            " with the adapter of lora.init_from"
+        } else {
+            ""
+        };
+        let _ = events.send(RunEvent::Note(format!(
+            "sampling {}{with} on {problems} examples, {COMPLETIONS} completions each",
+            config.model.source
+        )));
+    }
+    let notify = |mut event| {
+        // The final report shows the evaluation results, so remove them from the status.
+        if let RunEvent::Status(status) = &mut event {
+            Arc::make_mut(status).evals.clear();
+        }
+        let _ = events.send(event);
+    };
+    let workers = WorkerSettings {
+        launch: options.launch,
+        run_follows: false,
+    };
+    let journal = measurement
+        .complete(&text, &workers, notify, &mut shutdown)
+        .await?;
+    let prompts = measurement.data.held_out(EXAMPLES);
+    let completions = journal.batch(RoundId::eval(ROUND))?;
+    Ok(Trial {
+        tests,
+        ..Trial::new(&config, &text, &data, &prompts, &completions)
+    })
+}
+
+impl Trial {
+    /// Summarizes the results. `prompts` is the subset of `data` that was sampled.
+    fn new(
+        config: &RunConfig,
+        text: &TextModel,
+        data: &Dataset,
+        prompts: &[Arc<Prompt>],
+        completions: &[Arc<Completion>],
+    ) -> Self {
+        let all: Vec<Arc<Prompt>> = data.train().collect();
+        let given = ReferenceProfile::from_prompts(&all);
+        let labels: Vec<ReferenceAnswer> = match &given.kind {
+            TargetKind::Label(labels) => labels
+                .iter()
+                .map(|label| ReferenceAnswer::read(label))
+                .collect(),
+            _ => Vec::new(),
+        };
+        let answer = |prompt: &Prompt, completion: &Arc<Completion>| TrialCompletion {
+            readable: is_readable(completion, prompt, config, &labels),
+            completion: completion.clone(),
+        };
+        let problem = |(prompt, number): (&Arc<Prompt>, u32)| {
+            let own = completions.iter();
+            let own = own.filter(|completion| completion.id().group.number() == number);
+            TrialExample {
+                answers: own.map(|completion| answer(prompt, completion)).collect(),
+                prompt: prompt.clone(),
+            }
+        };
+        let problems: Vec<TrialExample> = prompts.iter().zip(0..).map(problem).collect();
+        let share = |is: &dyn Fn(&TrialCompletion) -> bool| {
+            let all = problems.iter().flat_map(|problem| &problem.answers);
+            all.clone().filter(|answer| is(answer)).count() as f64 / all.count().max(1) as f64
+        };
+        let tallies = problems.iter().map(|problem| tally(&problem.answers));
+        let right = pass_at_1(&tallies.collect::<Vec<_>>());
+        let size = config.algorithm.completions_per_prompt;
+        let forecast = forecast(config, &problems);
+        let signal = |size| {
+            let chances = forecast
+                .as_ref()
+                .map(|one| one.signal_probabilities(size, 0.0));
+            chances.map_or(0.0, |chances| mean_share(&chances).mean)
+        };
+        let findings = TrialMetrics {
+            accuracy: right.mean,
+            truncated: share(&|one| one.completion.is_truncated() && !one.completion.correct),
+            unreadable: share(&|one| !one.readable),
+            signal: signal(size),
+            signal_if_doubled: signal(2 * size),
+            longest_reference: longest_reference(text, &all),
+            references: given,
+            verifier: config.eval_verifier(),
+            is_small: text.config.is_small(),
+        };
+        Self {
+            samples: COMPLETIONS,
+            right,
+            max_tokens: config.max_tokens(),
+            truncated_share: share(&|one| one.completion.is_truncated()),
+            unreadable_share: findings.unreadable,
+            completions_per_prompt: size,
+            warmup_steps: config.sft.steps,
+            groups_with_signal: forecast.map(|one| one.in_steps(size, &learned(config, text))),
+            advice: advise(config, &findings),
+            tests: None,
+            problems,
+        }
+    }
+}
+
+fn tally(answers: &[TrialCompletion]) -> Tally {
+    Tally::from_outcomes(answers.iter().map(|one| one.completion.correct))
+}
+
+/// Fits the signal forecast to the examples that `data.pass_rate` would keep, or returns `None` if
+/// it keeps none. Only the correctness reward counts, because others, such as a length penalty,
+/// vary in every group without teaching the task.
+fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForecast> {
+    let all = problems.iter().map(|problem| &*problem.answers);
+    let asked: Vec<&[TrialCompletion]> = match config.data.pass_rate {
+        None => all.collect(),
+        // The pass-rate filter selects examples by their first few completions, so fit the forecast
+        // only to the remaining completions to avoid selection bias.
+        Some(Shares([from, to])) => all
+            .map(|answers| answers.split_at(answers.len().min(pass_rates::SAMPLES as usize)))
+            .filter(|(first, _)| (from..=to).contains(&tally(first).accuracy()))
+            .map(|(_, others)| others)
+            .collect(),
+    };
+    let judged = |answers: &&[TrialCompletion]| {
+        let value = |one: &TrialCompletion| {
+            let reward = one.completion.rewards.get(config.eval_reward())?;
+            Some((one.completion.correct, reward.value?))
+        };
+        answers.iter().filter_map(value).collect()
+    };
+    let judged: Vec<ScoredCompletions> = asked.iter().map(judged).collect();
+    (!judged.is_empty()).then(|| SignalForecast::fit(&judged))
+}
+
+/// Estimates the cumulative increase in the log-odds of a correct answer before each of the first
+/// RL steps, including the effect of the preceding SFT steps.
+fn learned(config: &RunConfig, text: &TextModel) -> Vec<f64> {
+    let usual = learning_rate(text.config.hidden_size, &LoraConfig::from(&config.lora));
+    let by_examples = SFT_STEP_GAIN * config.sft.steps as f64 * config.sft_lr() / usual;
+    let by_rewards = RL_STEP_GAIN * config.learner.lr.unwrap_or(usual) / usual;
+    let steps = config.run.steps.saturating_sub(config.sft.steps);
+    (0..steps.clamp(1, FIRST_STEPS))
+        .map(|step| by_examples + by_rewards * step as f64)
+        .collect()
+}
+
+/// Whether an answer can be extracted from a completion. For classification, it must be one of the
+/// labels.
+fn is_readable(
+    completion: &Completion,
+    prompt: &Prompt,
+    config: &RunConfig,
+    labels: &[ReferenceAnswer],
+) -> bool {
+    if completion.correct {
+        return completion.judged;
+    }
+    let Some(judge) = config.eval_verifier() else {
+        return completion.judged;
+    };
+    let reply = ParsedReply::new(&completion.text, &prompt.text, config.reasoning_mode());
+    let explain = |reference| judge.verify(reference, &reply);
+    if labels.is_empty() {
+        return explain(&prompt.reference).answer.is_some();
+    }
+    let mut labels = labels.iter();
+    labels.any(|label| explain(label).outcome.reason().is_none())
+}
+
+fn longest_reference(text: &TextModel, prompts: &[Arc<Prompt>]) -> u32 {
+    let mut references: Vec<&str> = prompts
+        .iter()
+        .map(|prompt| prompt.reference.text())
+        .collect();
+    references.sort_by_key(|reference| std::cmp::Reverse(reference.len()));
+    let lengths = references.into_iter().take(LONGEST).map(|reference| {
+        text.tokenizer
+            .encode(reference)
+            .map_or(0, |tokens| tokens.len() as u32)
+    });
+    lengths.max().unwrap_or(0)
+}

@@ -1,0 +1,161 @@
+//! Finds an adapter by its name, and verifies that a step's folder still has that step's weights.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use tina_base::digest::sha256;
+use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, LoraConfig};
+
+use crate::{
+    folder::ADAPTERS,
+    open::{Run, RunError},
+    provenance::Provenance,
+};
+
+/// The adapter name that selects the unmodified base model.
+pub const BASE: &str = "base";
+
+#[derive(Clone, Debug)]
+pub struct RunAdapter {
+    /// The folder without symbolic links, so that it stays the same if the run trains on.
+    pub folder: PathBuf,
+    /// Whether the folder is one of the run's own.
+    pub is_own: bool,
+    /// The run's step that produced it. An improved adapter or one from elsewhere has none.
+    pub step: Option<u64>,
+}
+
+impl Run {
+    /// Finds an adapter by a step number, `best`, `latest`, `improved-N` or a path.
+    pub fn adapter(&self, name: &str) -> Result<RunAdapter, RunError> {
+        let adapter = find_adapter(name, &self.folder)?;
+        let (Some(journal), true) = (&self.journal, adapter.is_own) else {
+            return Ok(adapter);
+        };
+        let file = adapter.folder.join(ADAPTER_WEIGHTS);
+        let failed = |reason: String| RunError::Other(format!("{}: {reason}", file.display()));
+        let weights = fs::read(&file).map_err(|error| failed(error.to_string()))?;
+        if let Some(provenance) = Provenance::read(&adapter.folder, &weights)?
+            && provenance.run_id != journal.run_id()?
+        {
+            return Err(failed(format!(
+                "this adapter is from another run, {}; `tina up --resume` restores the run's own latest one",
+                provenance.run_id
+            )));
+        }
+        self.check_lora_config(&adapter.folder)?;
+        let Some(step) = adapter.step else {
+            return Ok(adapter);
+        };
+        let recorded = journal.adapter_digest(step)?;
+        if recorded.is_some_and(|recorded| recorded != sha256(&weights)) {
+            return Err(failed(format!(
+                "not a safetensors file with the adapter that step {step} saved; it is truncated or has been \
+                 replaced. Restore it, or use another step"
+            )));
+        }
+        Ok(adapter)
+    }
+
+    /// The weights' digest doesn't cover `lora_alpha`, which scales what they do.
+    fn check_lora_config(&self, folder: &Path) -> Result<(), RunError> {
+        let file = folder.join(ADAPTER_CONFIG);
+        let failed = |reason: String| RunError::Other(format!("{}: {reason}", file.display()));
+        let json = fs::read_to_string(&file).map_err(|error| failed(error.to_string()))?;
+        let found = LoraConfig::from_peft_json(&json).map_err(|error| failed(error.to_string()))?;
+        let trained = LoraConfig::from(&self.stored_config.lora);
+        let scale = |lora: &LoraConfig| (lora.rank, lora.alpha.to_bits(), lora.rslora);
+        if scale(&found) == scale(&trained) {
+            return Ok(());
+        }
+        Err(failed(format!(
+            "the run's config.toml has r = {}, lora_alpha = {} and use_rslora = {}, and this file doesn't. \
+             Restore them, and scale a copy of the adapter outside the run instead",
+            trained.rank, trained.alpha, trained.rslora
+        )))
+    }
+}
+
+/// Like [`Run::adapter`], without its check, for a run that may not exist.
+pub fn find_adapter(name: &str, run_dir: &Path) -> Result<RunAdapter, RunError> {
+    let folder = find_folder(name, run_dir).map_err(RunError::Other)?;
+    let folder = folder.canonicalize().unwrap_or(folder);
+    let own_adapters = run_dir.join(ADAPTERS).canonicalize();
+    let is_own = own_adapters.is_ok_and(|own| folder.parent() == Some(&own));
+    let mut step = None;
+    if is_own {
+        step = folder
+            .file_name()
+            .and_then(|name| name.to_str()?.parse().ok());
+    }
+    Ok(RunAdapter {
+        folder,
+        is_own,
+        step,
+    })
+}
+
+fn find_folder(name: &str, run: &Path) -> Result<PathBuf, String> {
+    let has_weights = |folder: &PathBuf| folder.join(ADAPTER_WEIGHTS).is_file();
+    let adapters = run.join(ADAPTERS);
+    let of_run = adapters.join(match name.parse::<u64>() {
+        Ok(step) => format!("{step:06}"),
+        Err(_) => name.to_owned(),
+    });
+    // Whoever opens a path explains what is missing there, or how to convert what it has.
+    let is_path = name.contains('/') || Path::new(name).join(ADAPTER_CONFIG).is_file();
+    if is_path && !has_weights(&of_run) {
+        return Ok(PathBuf::from(name));
+    }
+
+    let mut places = [of_run, PathBuf::from(name)].into_iter();
+    places.find(has_weights).ok_or_else(|| {
+        let run = run.display();
+        if !adapters.is_dir() {
+            return format!("there is no run {run}; runs are folders such as runs/NAME");
+        }
+        let kept = fs::read_dir(&adapters).into_iter().flatten().flatten();
+        let steps = kept.filter_map(|entry| entry.file_name().to_str()?.parse::<u64>().ok());
+        let mut steps: Vec<u64> = steps.collect();
+        steps.sort_unstable();
+        match &steps[..] {
+            [] => format!("{run} has no adapter yet: the first one is saved after step 1"),
+            steps if ["best", "latest"].contains(&name) => format!(
+                "{run} lacks the symbolic link {ADAPTERS}/{name}, as after `rsync -r`; copy the run again \
+                 with its links, or name one of the steps {steps:?} or an improved-N"
+            ),
+            steps => format!(
+                "{run} has no such adapter; the available ones are steps {steps:?}, \
+                best, latest and {BASE}"
+            ),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_adapter_error_lists_the_available_ones() {
+        let runs = tempfile::tempdir().unwrap();
+        let find = |name: &str, run: &str| find_folder(name, &runs.path().join(run));
+        let error = find("latest", "none").unwrap_err();
+        assert!(error.starts_with("there is no run "), "{error}");
+        fs::create_dir_all(runs.path().join("fresh/adapters")).unwrap();
+        let error = find("latest", "fresh").unwrap_err();
+        assert!(error.contains("has no adapter yet"), "{error}");
+        for step in ["000010", "000005"] {
+            let adapter = runs.path().join("done/adapters").join(step);
+            fs::create_dir_all(&adapter).unwrap();
+            fs::write(adapter.join(ADAPTER_WEIGHTS), "").unwrap();
+        }
+        assert!(find("5", "done").is_ok());
+        let error = find("7", "done").unwrap_err();
+        assert!(error.contains("steps [5, 10], best"), "{error}");
+        let error = find("best", "done").unwrap_err();
+        assert!(error.contains("lacks the symbolic link"), "{error}");
+    }
+}

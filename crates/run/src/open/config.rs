@@ -1,0 +1,82 @@
+//! Loads the config in a run's folder, which may have been moved or copied since it was written.
+
+use std::{fs, path::Path};
+
+use tina_base::RoundId;
+use tina_config::{ConfigError, ConfigReader, RunConfig, migrate_stored};
+
+use crate::folder::{CONFIG_FILE, JOURNAL_FILE};
+
+/// Parses a config, as [`RunConfig::parse`] does. `name` identifies the config in error messages,
+/// and relative paths are resolved against `folder`.
+pub fn parse_config(
+    text: &str,
+    name: &str,
+    folder: &Path,
+    sets: &[String],
+) -> Result<RunConfig, ConfigError> {
+    RunConfig::parse(text, name, folder, sets, check_config)
+}
+
+/// Adds the checks that depend on datasets and filters to those of `tina_config`.
+pub fn check_config(config: &RunConfig, reader: &mut ConfigReader) {
+    tina_data::check(config, reader);
+    let algorithm = &config.algorithm;
+    let most = u64::from(RoundId::GROUPS);
+    if u64::from(algorithm.prompts_per_step) * (u64::from(algorithm.max_resamples) + 1) >= most {
+        reader.error_at(
+            "algorithm.max_resamples",
+            format!("plus 1, times algorithm.prompts_per_step, must be less than {most}"),
+        );
+    }
+}
+
+/// Loads the config that the run in `run_dir` last started with, and applies overrides. Unlike
+/// [`crate::open::Run::open`], this doesn't read the journal, which a run on another machine may be writing.
+pub fn load_stored_config(run_dir: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
+    let path = run_dir.join(CONFIG_FILE);
+    let text = fs::read_to_string(&path).map_err(|source| ConfigError::Unreadable {
+        path: path.clone(),
+        source,
+    })?;
+    let name = path.display().to_string();
+    let config = parse_config(&migrate_stored(&text), &name, run_dir, sets)?;
+    Ok(located_in(run_dir, config, &[]))
+}
+
+/// If `path` is the config in a run's folder, makes `config` name that folder. Otherwise resuming or
+/// overwriting a copy would change the original. `sets` may still name another run.
+pub fn follow_moved_run(path: &Path, config: RunConfig, sets: &[String]) -> RunConfig {
+    if !path.ends_with(CONFIG_FILE) || !path.with_file_name(JOURNAL_FILE).exists() {
+        return config;
+    }
+    located_in(&path.with_file_name("."), config, sets)
+}
+
+fn located_in(run_dir: &Path, mut config: RunConfig, sets: &[String]) -> RunConfig {
+    if let Ok(run_dir) = run_dir.canonicalize()
+        && let (Some(parent), Some(name)) = (run_dir.parent(), run_dir.file_name())
+    {
+        if !is_set(sets, "run.dir") {
+            config.run.dir = parent.display().to_string();
+        }
+        if !is_set(sets, "run.name") {
+            config.run.name = name.to_string_lossy().into_owned();
+        }
+    }
+    config
+}
+
+pub(crate) fn is_set(sets: &[String], key: &str) -> bool {
+    let mut keys = sets.iter().filter_map(|set| set.split_once('='));
+    keys.any(|(name, _)| name.trim() == key)
+}
+
+/// Converts `--model` to an override. A relative path starts from the current folder, not the run's.
+pub(crate) fn model_override(source: &str) -> String {
+    let here = std::path::absolute(source)
+        .ok()
+        .filter(|path| path.exists());
+    let source = here.map_or(source.to_owned(), |path| path.display().to_string());
+    format!("model.source={source:?}")
+}

@@ -1,0 +1,90 @@
+//! Returns a run's dataset and its held-out examples, which don't follow later changes to the dataset.
+
+use std::sync::Arc;
+
+use tina_base::RoundId;
+use tina_data::{Dataset, ProgressCallback, Prompt, PromptRenderer, prompts_from_json};
+
+use crate::{
+    journal::{JournalError, JournalReader, PromptRow},
+    open::{Run, RunError, origin::damaged},
+};
+
+impl Run {
+    /// Reads the dataset as it is now, with the parsing rules of the release that started the run.
+    pub fn dataset(
+        &self,
+        renderer: &PromptRenderer<'_>,
+        note: &ProgressCallback<'_>,
+    ) -> Result<Dataset, RunError> {
+        let digest = self.journal().map(JournalReader::dataset_digest);
+        let digest = digest.transpose()?;
+        Ok(Dataset::read_again(
+            &self.config,
+            renderer,
+            note,
+            digest.as_deref(),
+        )?)
+    }
+
+    /// Returns the examples that the run held out. If the user's settings select others, they come
+    /// from the dataset, and the run may have trained on them.
+    pub fn held_out(
+        &self,
+        renderer: &PromptRenderer<'_>,
+        note: &ProgressCallback<'_>,
+    ) -> Result<Vec<Arc<Prompt>>, RunError> {
+        if let Some(stored) = self.stored_held_out()? {
+            return Ok(stored);
+        }
+        let data = self.dataset(renderer, note)?;
+        if self.has_own_split && self.has_other_held_out(&data)? {
+            return Err(self.error(
+                "the dataset or its prompts have changed, so its held-out examples are no longer the run's. \
+                 This run is from a release that didn't store them: restore the dataset, or evaluate on a \
+                 file with --suite",
+            ));
+        }
+        Ok(data.held_out(usize::MAX))
+    }
+
+    /// Returns `None` if the run stored none, or if the user's settings select others.
+    pub fn stored_held_out(&self) -> Result<Option<Vec<Arc<Prompt>>>, RunError> {
+        let (Some(journal), true) = (&self.journal, self.has_own_split) else {
+            return Ok(None);
+        };
+        let stored = journal.held_out()?.map(|json| prompts_from_json(&json));
+        stored.transpose().map_err(damaged)
+    }
+
+    /// Returns the prompts of the run's latest evaluation, which are the first held-out ones.
+    pub fn evaluated_prompts(&self) -> Result<Vec<PromptRow>, JournalError> {
+        let Some(journal) = &self.journal else {
+            return Ok(Vec::new());
+        };
+        match journal.evals()?.pop() {
+            Some(eval) => journal.prompts(RoundId::eval(eval.step)),
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Checks a run of an earlier release, which has only a digest and its evaluations' prompts.
+    fn has_other_held_out(&self, data: &Dataset) -> Result<bool, RunError> {
+        let Some(journal) = &self.journal else {
+            return Ok(false);
+        };
+        if journal.dataset_digest()? == data.digest() {
+            return Ok(false);
+        }
+        let evaluated = self.evaluated_prompts()?;
+        if evaluated.is_empty() {
+            // The digest is that of the examples that `data.pass_rate` kept, so it never matches.
+            return Ok(self.config.data.pass_rate.is_none());
+        }
+        let now = data.held_out(evaluated.len());
+        let now = now
+            .iter()
+            .map(|prompt| (&prompt.tokens, prompt.reference.text()));
+        Ok(!now.eq(evaluated.iter().map(|row| (&row.tokens, &*row.reference))))
+    }
+}

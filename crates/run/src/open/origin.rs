@@ -1,0 +1,250 @@
+//! What a run records about its inputs when it starts. The base model's digest is recorded later, when
+//! the learner has loaded the model.
+
+use std::{fmt, fs, path::Path};
+
+use serde::{Deserialize, Serialize};
+use tina_base::digest::{hex, sha256};
+use tina_config::RunConfig;
+use tina_data::{Dataset, prompts_to_json, read_chat_template};
+use tina_model_files::{ADAPTER_WEIGHTS, ChatTemplate, ModelSource, TextModel};
+
+use crate::{
+    folder::CHAT_TEMPLATE_FILE,
+    journal::{JournalError, JournalReader, JournalWrite},
+    open::{HubCommits, RunError, hub_commits::is_pinned, template_warning},
+    provenance::{Provenance, ProvenanceError},
+};
+
+/// The journal stores this as JSON with these field names.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Origin {
+    pub hub_commits: HubCommits,
+    /// The text of the config's or the model's chat template, without Tina's adaptations.
+    pub chat_template: Option<String>,
+    pub tokenizer_digest: String,
+    pub(crate) special_tokens: Vec<(String, String)>,
+    pub(crate) stop_token_ids: Vec<u32>,
+    /// The digests of the teacher's model and adapter, as far as this machine has their files.
+    pub teacher_digests: [Option<String>; 2],
+    /// The digest of the rows' other fields that rewards read, such as tests.
+    rows_digest: String,
+    /// What the adapter of `lora.init_from` was trained on. That adapter may be deleted later.
+    pub initial_adapter: Option<Provenance>,
+}
+
+impl Origin {
+    /// Returns `None` for a run that only earlier releases have trained.
+    pub fn read(journal: &JournalReader) -> Result<Option<Self>, RunError> {
+        let origin = journal.origin()?.map(|json| serde_json::from_str(&json));
+        origin.transpose().map_err(damaged)
+    }
+}
+
+pub(crate) fn damaged(error: impl std::fmt::Display) -> RunError {
+    RunError::Other(format!(
+        "the journal's record of the run's inputs is damaged ({error}); restore run.db from a copy"
+    ))
+}
+
+pub(crate) fn find_initial_adapter(
+    config: &RunConfig,
+) -> Result<Option<Provenance>, ProvenanceError> {
+    match &config.lora.init_from {
+        Some(folder) => Provenance::find(Path::new(folder)),
+        None => Ok(None),
+    }
+}
+
+/// Returns the text of the chat template that the config selects. `own` is the base model's.
+pub fn chat_template(
+    config: &RunConfig,
+    own: Option<&ChatTemplate>,
+    text: &TextModel,
+) -> Result<Option<String>, RunError> {
+    Ok(match &config.data.chat_template {
+        _ if !config.data.chat => None,
+        Some(path) => Some(read_chat_template(path, text)?.text().to_owned()),
+        None => own.map(|template| template.text().to_owned()),
+    })
+}
+
+/// Returns the digest of a model if this machine has weights that could have changed. Whoever loads the
+/// model reports why it can't be opened.
+pub fn local_model_digest(source: &str) -> Option<String> {
+    let source: ModelSource = source.parse().ok()?;
+    if is_pinned(&source) {
+        return None;
+    }
+    Some(tina_model_files::open(&source).ok()?.digest)
+}
+
+fn teacher_digests(config: &RunConfig) -> [Option<String>; 2] {
+    let teacher = &config.teacher;
+    let adapter = teacher.adapter.as_ref();
+    let weights = adapter.and_then(|folder| fs::read(Path::new(folder).join(ADAPTER_WEIGHTS)).ok());
+    [
+        teacher.source.as_deref().and_then(local_model_digest),
+        weights.map(|weights| hex(&sha256(&weights))),
+    ]
+}
+
+/// An input that the config only names by its location, and whose content has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangedInput {
+    ChatTemplate,
+    Tokenizer,
+    StopTokens,
+    Teacher,
+}
+
+impl fmt::Display for ChangedInput {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::ChatTemplate => "the chat template",
+            Self::Tokenizer => "the model's tokenizer",
+            Self::StopTokens => "the model's stop tokens",
+            Self::Teacher => "the weights of teacher.source or teacher.adapter",
+        })
+    }
+}
+
+/// Everything that a starting run stores for [`crate::open::Run`].
+#[derive(Debug)]
+pub struct RunRecord {
+    pub origin: Origin,
+    earlier: Option<Origin>,
+    held_out: String,
+}
+
+impl RunRecord {
+    /// Collects the record of a run. `own_template` is the base model's chat template, `text` has the
+    /// run's, and `earlier` is the origin of a run that is resumed.
+    pub fn new(
+        config: &RunConfig,
+        hub_commits: HubCommits,
+        own_template: Option<&ChatTemplate>,
+        text: &TextModel,
+        data: &Dataset,
+        earlier: Option<Origin>,
+    ) -> Result<Self, RunError> {
+        let initial_adapter = match &earlier {
+            Some(earlier) => earlier.initial_adapter.clone(),
+            None => match find_initial_adapter(config) {
+                // A damaged run's error recommends starting a new one from its adapter.
+                Err(ProvenanceError::Journal(_)) => None,
+                found => found?,
+            },
+        };
+        let origin = Origin {
+            hub_commits,
+            chat_template: chat_template(config, own_template, text)?,
+            tokenizer_digest: text.tokenizer.digest(),
+            special_tokens: text.special_tokens.clone(),
+            stop_token_ids: text.stop_token_ids.clone(),
+            teacher_digests: teacher_digests(config),
+            rows_digest: data.rows_digest(),
+            initial_adapter,
+        };
+        Ok(Self {
+            origin,
+            earlier,
+            held_out: prompts_to_json(&data.held_out(usize::MAX)).map_err(damaged)?,
+        })
+    }
+
+    /// Fails if the resumed run in `run_dir` would get another prompt format or teacher. The
+    /// dataset's digest doesn't cover stop tokens, nor the prompts of an environment.
+    pub fn check_resumed_inputs(&self, run_dir: &Path) -> Result<(), RunError> {
+        let inputs = self.changed_inputs();
+        let (Some(earlier), Some(first)) = (&self.earlier, inputs.first()) else {
+            return Ok(());
+        };
+        let detail = match first {
+            ChangedInput::ChatTemplate => {
+                let copy = run_dir.join(CHAT_TEMPLATE_FILE);
+                format!(" (the run's copy is {})", copy.display())
+            }
+            ChangedInput::StopTokens => format!(" (they were {:?})", earlier.stop_token_ids),
+            ChangedInput::Tokenizer | ChangedInput::Teacher => String::new(),
+        };
+        Err(RunError::Journal(JournalError::Changed {
+            message: format!(
+                "{}: this has changed since the run began: {first}{detail}. Restore it, or start a \
+                 new run",
+                run_dir.display()
+            ),
+            can_fork: !inputs.contains(&ChangedInput::Tokenizer),
+        }))
+    }
+
+    /// Lists the inputs that differ from those of the resumed or forked run.
+    pub fn changed_inputs(&self) -> Vec<ChangedInput> {
+        let Some(earlier) = &self.earlier else {
+            return Vec::new();
+        };
+        let now = &self.origin;
+        let mut changed = Vec::new();
+        if earlier.chat_template != now.chat_template {
+            changed.push(ChangedInput::ChatTemplate);
+        }
+        if earlier.tokenizer_digest != now.tokenizer_digest {
+            changed.push(ChangedInput::Tokenizer);
+        }
+        if earlier.stop_token_ids != now.stop_token_ids {
+            changed.push(ChangedInput::StopTokens);
+        }
+        let mut teachers = earlier.teacher_digests.iter().zip(&now.teacher_digests);
+        if teachers.any(|(was, is)| was.is_some() && is.is_some() && was != is) {
+            changed.push(ChangedInput::Teacher);
+        }
+        changed
+    }
+
+    /// Makes the current inputs those that the run began with, as they are for a new fork.
+    pub fn accept_changes(&mut self) {
+        self.earlier = Some(self.origin.clone());
+    }
+
+    /// Returns a warning if a resumed run's rewards get other rows, such as corrected tests.
+    pub fn changed_rows_warning(&self) -> Option<&'static str> {
+        let has_changed = self.earlier.as_ref()?.rows_digest != self.origin.rows_digest;
+        has_changed.then_some(
+            "fields of the dataset that rewards read have changed since the run was last started, so \
+             rewards from now on may not be comparable with earlier ones",
+        )
+    }
+
+    /// Returns a warning if a new run starts from an adapter that was trained with another tokenizer.
+    pub fn initial_tokenizer_warning(&self) -> Option<&'static str> {
+        let trained = self
+            .origin
+            .initial_adapter
+            .as_ref()?
+            .tokenizer_digest
+            .as_ref()?;
+        (self.earlier.is_none() && *trained != self.origin.tokenizer_digest).then_some(
+            "the adapter of lora.init_from was trained with another tokenizer than that of model.source, \
+             so what it has learned may be lost",
+        )
+    }
+
+    /// Returns a warning if a new run starts from an adapter that was trained with another template.
+    pub fn initial_template_warning(&self, config: &RunConfig) -> Option<String> {
+        if self.earlier.is_some() {
+            return None;
+        }
+        template_warning(
+            Path::new(config.lora.init_from.as_ref()?),
+            self.origin.initial_adapter.as_ref(),
+            self.origin.chat_template.as_deref(),
+        )
+    }
+
+    pub fn journal_write(&self) -> Result<JournalWrite, RunError> {
+        Ok(JournalWrite::Origin {
+            origin: serde_json::to_string(&self.origin).map_err(damaged)?,
+            held_out: self.held_out.clone(),
+        })
+    }
+}

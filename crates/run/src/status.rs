@@ -1,0 +1,87 @@
+//! Builds a run's status from its records and its folder.
+
+use std::path::Path;
+
+use tina_config::RunConfig;
+use tina_proto::v1;
+use tina_results::{
+    advice::{bottleneck::bottleneck, notes::notes},
+    measure::Measure,
+    summary::{TAIL, best_by, comparable},
+};
+
+use crate::{
+    adapters,
+    attempt::end_reason,
+    folder::{ADAPTERS, JOURNAL_FILE},
+    improvement::current_improvement,
+    journal::{Counters, JournalError, JournalReader},
+    messages,
+};
+
+/// Returns the best among the steps whose adapters are in the folder `adapters`, and
+/// `newest_step`, whose adapter may still be on its way there. A fork lacks the adapters that its
+/// parent had deleted.
+pub fn best_kept_step(evals: &[v1::EvalRecord], adapters: &Path, newest_step: u64) -> Option<u64> {
+    let evals = comparable(evals);
+    let kept = evals.iter().filter(|record| {
+        record.step == newest_step || adapters.join(adapters::name(record.step)).is_dir()
+    });
+    best_by(Measure::from_evals(evals), kept)
+}
+
+/// Fills in the status fields that derive from the config, the counters and the step and evaluation
+/// records.
+pub fn complete_report(
+    report: v1::RunStatus,
+    config: &RunConfig,
+    counters: &Counters,
+    tail: Vec<v1::StepRecord>,
+    evals: Vec<v1::EvalRecord>,
+) -> v1::RunStatus {
+    v1::RunStatus {
+        // A run that was extended may be resumed with its original number of steps.
+        steps: config.run.steps.max(report.step),
+        notes: notes(&tail, &evals, Some(config)),
+        bottleneck: bottleneck(&tail, config).unwrap_or_default(),
+        phases: Some(counters.phases),
+        tail,
+        evals,
+        elapsed_seconds: counters.elapsed_seconds,
+        learner_wait_seconds: counters.learner_wait_seconds,
+        rollout_wait_seconds: counters.rollout_wait_seconds,
+        coordinator_seconds: counters.coordinator_seconds,
+        cost_usd: counters.cost_usd(config),
+        tokens_sampled: counters.tokens_sampled,
+        tokens_trained: counters.tokens_trained,
+        ..report
+    }
+}
+
+/// Builds the status of a run from its directory and config, without asking its coordinator. Returns
+/// `None` if the run never started. The phase of a run in progress is left unspecified.
+pub fn status_from_folder(
+    run_dir: &Path,
+    config: &RunConfig,
+) -> Result<Option<v1::RunStatus>, JournalError> {
+    let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))? else {
+        return Ok(None);
+    };
+    let step = journal.steps_done()?;
+    let tail = journal.steps(step.saturating_sub(TAIL as u64))?;
+    let (counters, evals) = (journal.counters()?, journal.evals()?);
+    let report = v1::RunStatus {
+        run_id: journal.run_id()?,
+        run_dir: run_dir.display().to_string(),
+        step,
+        version: tail.last().and_then(|record| record.version.clone()),
+        warnings: messages::warnings(run_dir),
+        improvement: current_improvement(&run_dir.join(ADAPTERS)).unwrap_or_default(),
+        ..v1::RunStatus::default()
+    };
+    let mut report = complete_report(report, config, &counters, tail, evals);
+    if let Some(reason) = end_reason(run_dir, &journal, Some(config))? {
+        reason.apply_to(&mut report);
+    }
+    Ok(Some(report))
+}

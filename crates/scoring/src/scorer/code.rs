@@ -1,0 +1,191 @@
+//! Computes the `code` reward in a sandbox.
+
+use std::path::Path;
+
+use tina_base::digest::{hex, sha256};
+use tina_config::RunConfig;
+use tina_data::{read_tests, rows::Row};
+use tina_reward::{
+    Reward, RewardKind, RewardScore,
+    code::{Code, Isolation, Tests},
+};
+use tokio::sync::{OnceCell, Semaphore};
+
+use crate::{
+    programs::{ProgramFailed, ProgramResponse},
+    sandbox::{OpenError, RunError, Sandbox, TestResults, Until},
+};
+
+/// The SHA-256 of each released version of `unit_tests.py`, which `tina init` used to copy.
+const RELEASED_SCRIPTS: [&str; 2] = [
+    "813508bb6d931d80a892f98ec3f94408ca2bf4fcd0f0371a608322f2d16b89b4",
+    "dc7881d82ba605bf3b3b53ddc8d3bf757d4f1835a18b1ee3e6a1d8b1a4f53e83",
+];
+const CURRENT_SCRIPT: &[u8] = include_bytes!("../../../../examples/rewards/unit_tests.py");
+
+pub(crate) struct CodeScorer {
+    keys: Code,
+    /// Whether the config names `unit_tests.py`. It had no sandbox, so none is required for it.
+    replaces_script: bool,
+    sandbox: OnceCell<Result<Sandbox, ProgramFailed>>,
+    slots: Semaphore,
+}
+
+impl CodeScorer {
+    /// Returns the scorer of a `code` reward, or of a reward that names an unchanged `unit_tests.py`.
+    pub(crate) fn for_reward(reward: &Reward) -> Option<Self> {
+        let keys = match &reward.kind {
+            RewardKind::Code(keys) => keys.clone(),
+            RewardKind::External(program) => match &program.command[..] {
+                [interpreter, .., script] if is_unit_tests_script(Path::new(script)) => Code {
+                    partial: true,
+                    interpreter: interpreter.clone(),
+                    ..Code::default()
+                },
+                _ => return None,
+            },
+            _ => return None,
+        };
+        Some(Self {
+            replaces_script: !matches!(reward.kind, RewardKind::Code(_)),
+            slots: Semaphore::new(crate::sandbox::slots(&keys)),
+            sandbox: OnceCell::new(),
+            keys,
+        })
+    }
+
+    async fn sandbox(&self) -> Result<&Sandbox, ProgramFailed> {
+        let sandbox = self.sandbox.get_or_init(|| self.open()).await;
+        sandbox.as_ref().map_err(Clone::clone)
+    }
+
+    async fn open(&self) -> Result<Sandbox, ProgramFailed> {
+        let reason = match Sandbox::open(&self.keys).await {
+            Ok(sandbox) => return Ok(sandbox),
+            Err(reason) => reason,
+        };
+        let without_isolation = Code {
+            sandbox: Isolation::None,
+            ..self.keys.clone()
+        };
+        let unisolated = Sandbox::open(&without_isolation).await;
+        let unisolated = unisolated.map_err(|error| ProgramFailed(error.to_string()))?;
+        if self.replaces_script {
+            tracing::warn!("the model's code runs with your files and network, because {reason}");
+            return Ok(unisolated);
+        }
+
+        let advice = match reason {
+            OpenError::NoNamespaces(_) => crate::sandbox::namespace_advice(),
+            OpenError::NoBubblewrap => "On Linux, install the package bubblewrap (docs/code.md)",
+            OpenError::Interpreter(_) | OpenError::SelfTest(_) => {
+                "The interpreter works only outside the sandbox, so it may need files outside its \
+                 installation. Set interpreter to another Python (docs/code.md)"
+            }
+        };
+        Err(ProgramFailed(format!(
+            "the model's code can't be isolated: {reason}. {advice}. To let the code use your files and \
+             network instead, set sandbox = \"none\" in this [[reward]]"
+        )))
+    }
+
+    pub(crate) fn read_tests(&self, row: &Row) -> Result<Tests, String> {
+        read_tests(row, self.keys.tests_field.as_deref())
+    }
+
+    /// Runs the tests of a row. The inner error says why that tells nothing about the code.
+    pub(crate) async fn run(
+        &self,
+        blocks: &[String],
+        row: &Row,
+        until: Until,
+    ) -> Result<Result<TestResults, String>, ProgramFailed> {
+        let results = self.run_in_slot(blocks, row, until).await?;
+        Ok(results.map_err(|error| error.to_string()))
+    }
+
+    /// Like [`Self::run`], but the inner error also says whether the tests or the sandbox are at fault.
+    pub(crate) async fn run_in_slot(
+        &self,
+        blocks: &[String],
+        row: &Row,
+        until: Until,
+    ) -> Result<Result<TestResults, RunError>, ProgramFailed> {
+        let sandbox = self.sandbox().await?;
+        let _slot = self.slots.acquire().await;
+        Ok(match self.read_tests(row) {
+            Ok(tests) => sandbox.run(blocks, &tests, until).await,
+            Err(reason) => Err(RunError::Tests(reason)),
+        })
+    }
+
+    pub(super) async fn score(
+        &self,
+        blocks: &[String],
+        row: &Row,
+    ) -> Result<ProgramResponse, ProgramFailed> {
+        let scored = |reward: f64, reason: String| ProgramResponse {
+            reason: Some(reason),
+            ..RewardScore::Scored(reward).into()
+        };
+        if blocks.is_empty() {
+            return Ok(scored(0.0, "the completion has no code".to_owned()));
+        }
+        let until = if self.keys.partial {
+            Until::LastTest
+        } else {
+            Until::FirstFailure
+        };
+        Ok(match self.run_in_slot(blocks, row, until).await? {
+            Err(RunError::Tests(reason)) => RewardScore::Unscored(reason).into(),
+            Err(failure) => ProgramResponse::failure(failure.to_string()),
+            Ok(TestResults {
+                passed,
+                failed,
+                first_failure,
+            }) => match first_failure {
+                None => scored(1.0, format!("{passed} of {passed} tests pass")),
+                Some(failure) if self.keys.partial => {
+                    let all = passed + failed;
+                    scored(
+                        passed as f64 / all as f64,
+                        format!("{passed} of {all} tests pass; {failure}"),
+                    )
+                }
+                Some(failure) => scored(0.0, failure),
+            },
+        })
+    }
+}
+
+fn is_unit_tests_script(path: &Path) -> bool {
+    if path.file_name().is_none_or(|name| name != "unit_tests.py") {
+        return false;
+    }
+    let is_known = |text: Vec<u8>| {
+        text == CURRENT_SCRIPT || RELEASED_SCRIPTS.contains(&hex(&sha256(&text)).as_str())
+    };
+    std::fs::read(path).is_ok_and(is_known)
+}
+
+/// Checks that the code rewards of a config can run, so that a command fails before it loads a
+/// model. Returns notes for the user.
+pub async fn check_sandboxes(config: &RunConfig) -> Result<Vec<String>, String> {
+    let mut notes = Vec::new();
+    for (at, reward) in config.reward.iter().enumerate() {
+        let Some(scorer) = CodeScorer::for_reward(reward) else {
+            continue;
+        };
+        scorer
+            .sandbox()
+            .await
+            .map_err(|error| format!("reward.{at}: {error}"))?;
+        if scorer.replaces_script {
+            notes.push(format!(
+                "reward.{at}: unit_tests.py is replaced by the built-in reward, which corrects its errors; \
+                 to say so in the config, write kind = \"code\" and partial = true"
+            ));
+        }
+    }
+    Ok(notes)
+}

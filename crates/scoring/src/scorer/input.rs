@@ -1,0 +1,80 @@
+//! The data that reward programs and LLM judges receive about a completion.
+
+use serde_json::{Value, json};
+use tina_base::{GroupId, Purpose};
+use tina_data::object;
+use tina_reward::{CompletionTokens, CompletionView, llm_judge::JudgeTask};
+
+/// The text of a completion. Its two forms differ only if tags such as `<think>` are special tokens.
+#[derive(Debug)]
+pub struct DecodedCompletion {
+    /// The text with those tags, which built-in rewards score and the journal stores.
+    pub text: String,
+    /// The text without them, which reward programs receive, as they do from TRL.
+    pub program_text: String,
+}
+
+/// A completion to score, with the example that it responds to.
+#[derive(Debug)]
+pub struct CompletionToScore<'a> {
+    pub view: CompletionView<'a>,
+    /// See [`DecodedCompletion::program_text`].
+    pub program_text: &'a str,
+    /// The example's id. It is empty if the completion doesn't come from a dataset.
+    pub example_id: &'a str,
+    /// The example's dataset row as JSON.
+    pub row: Option<&'a str>,
+    /// The completion's group, which also identifies its step. Outside a run, the step is 0.
+    pub group: GroupId,
+}
+
+pub(super) struct ScoringInput {
+    /// The JSON request for reward programs.
+    pub(super) request: Value,
+    /// The prompt without special tokens.
+    prompt: String,
+    reference: String,
+    /// The completion without its reasoning, for judges and for the tests of code.
+    pub(super) answer: String,
+}
+
+impl ScoringInput {
+    /// `prompt` is the prompt without special tokens.
+    pub(super) fn new(completion: &CompletionToScore<'_>, prompt: String) -> Self {
+        let (view, round) = (&completion.view, completion.group.round());
+        let reference = view.reference.text();
+        let mut request = json!({
+            "completion": completion.program_text,
+            "gold": reference,
+            "prompt": view.reply.prompt(),
+            "tokens": view.tokens.count(),
+            "truncated": view.truncated,
+            "row": completion.row.and_then(|row| object(row).ok()),
+            "example": completion.example_id,
+            "group": completion.group.number(),
+            "step": round.step(),
+            "evaluation": round.purpose() == Purpose::Eval,
+        });
+        // The input of `tina reward` may have no token ids.
+        if let CompletionTokens::Ids(ids) = view.tokens {
+            request["token_ids"] = ids.into();
+        }
+        Self {
+            request,
+            prompt,
+            reference: reference.to_owned(),
+            answer: view
+                .reply
+                .answer_from_last_tags()
+                .unwrap_or_default()
+                .into_owned(),
+        }
+    }
+
+    pub(super) fn task(&self) -> JudgeTask<'_> {
+        JudgeTask {
+            prompt: &self.prompt,
+            reference: &self.reference,
+        }
+    }
+}
