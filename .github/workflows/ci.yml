@@ -1,4 +1,4 @@
-# Runs the same checks as `.ci/run` on a developer's machine: formatting, lints, tests and the quickstart.
+# Runs the same checks as `.ci/run` on a developer's machine: formatting, lints, rustdoc, tests and the quickstart.
 name: ci
 
 on:
