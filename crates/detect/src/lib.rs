@@ -41,7 +41,6 @@ pub use self::{
     error::{DetectError, Reading, Unsure},
     kind::TargetKind,
     locate::{Located, locate},
-    prompts::mentions_reply,
     rewards::RewardFile,
 };
 

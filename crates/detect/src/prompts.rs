@@ -2,21 +2,12 @@
 
 use serde_json::Value;
 use tina_data::{PromptTemplate, looks::mostly, rows::field};
+use tina_reply::turn::{REPLY_TOKENS, mentions_reply};
 
 use crate::{columns::Columns, table::Table};
 
 /// The text with which a base model begins another question after its answer.
 pub(crate) const NEXT_QUESTION: &str = "\nQuestion:";
-/// The texts with which chat templates begin the model's turn.
-const REPLY_TOKENS: [&str; 5] = [
-    "<|im_start|>assistant",
-    "<|start_header_id|>assistant",
-    "<start_of_turn>model",
-    "<|assistant|>",
-    "<｜Assistant｜>",
-];
-/// The same in the plain prompts of base models, such as those of DeepSeek-R1-Zero.
-const PLAIN_REPLY: &str = "Assistant:";
 
 /// How a question becomes the text that the model continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,11 +42,6 @@ impl PromptFormat {
 pub(crate) enum InstructionPlace {
     Start,
     End,
-}
-
-/// Whether a text marks the start of the model's turn.
-pub fn mentions_reply(text: &str) -> bool {
-    text.contains(PLAIN_REPLY) || REPLY_TOKENS.iter().any(|token| text.contains(token))
 }
 
 /// Whether the prompts have gone through a chat template, and can't be parsed back into messages:

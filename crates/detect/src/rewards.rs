@@ -6,9 +6,10 @@ use std::{
 };
 
 use regex::Regex;
+use tina_reply::turn::mentions_reply;
 use toml::Value;
 
-use crate::{Located, TargetKind, layouts::REASONING_GYM, prompts::mentions_reply};
+use crate::{Located, TargetKind, layouts::REASONING_GYM};
 
 const PLACEHOLDER: &str = include_str!("rewards/placeholder.py");
 const REASONING_GYM_REWARD: &str = include_str!("rewards/reasoning_gym_reward.py");

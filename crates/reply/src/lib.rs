@@ -5,6 +5,7 @@
 //! - [`ReplyStart`] says whether the prompt has already opened or closed the reasoning.
 //! - [`ThinkBlock`] is the reasoning at the start of a message that has no prompt, such as a target.
 //! - [`tags`] has the tags of reasoning, and [`calls`] the syntaxes of tool calls.
+//! - [`turn`] has the markers that begin the model's turn.
 //! - [`literal`] parses the JSON and Python literals in which models write arguments and answers.
 
 pub mod calls;
@@ -14,6 +15,7 @@ mod start;
 mod stream;
 pub mod tags;
 mod think_block;
+pub mod turn;
 
 pub use reply::ParsedReply;
 pub use start::{ReasoningMode, ReplyStart, prefilled_tags};

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use serde_json::json;
 use tina_config::RunConfig;
-use tina_detect::mentions_reply;
+use tina_reply::turn::mentions_reply;
 use tina_reward::{Python, RequestScope, Reward, RewardKind, RewardScore};
 use tokio::sync::OnceCell;
 
