@@ -1,12 +1,23 @@
-//! Sets the text of `tina --version`: the release and, in a git checkout, the commit.
+//! Sets the text of `tina --version`, which is the release and, in a git checkout, the commit. Also
+//! sets the digest by which the processes of a run recognize the same build.
 
-use std::{path::Path, process::Command};
+mod source_digest;
 
-fn main() {
-    println!("cargo::rerun-if-changed=build.rs");
+use std::{io, path::Path, process::Command};
+
+fn main() -> io::Result<()> {
     let release = env!("CARGO_PKG_VERSION");
     let version = commit().map_or(release.to_owned(), |commit| format!("{release} ({commit})"));
     println!("cargo::rustc-env=TINA_VERSION={version}");
+
+    let root = Path::new("..");
+    println!("cargo::rerun-if-changed=../Cargo.lock");
+    for folder in source_digest::sources(root)? {
+        println!("cargo::rerun-if-changed={}", folder.display());
+    }
+    let digest = source_digest::source_digest(root)?;
+    println!("cargo::rustc-env=TINA_SOURCE_DIGEST={digest}");
+    Ok(())
 }
 
 /// Returns the checked-out commit, or `None` outside a git checkout, such as in a source archive.

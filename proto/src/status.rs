@@ -1,6 +1,6 @@
 //! Values derived from a status report, which `tina status`, `/metrics` and the dashboard share.
 
-use crate::v1::{Phase, PhaseTimes, WorkerStatus};
+use crate::v1::{Phase, PhaseTimes, WorkerState, WorkerStatus};
 
 impl Phase {
     /// The phase in lower case, such as `sampling`.
@@ -41,10 +41,41 @@ impl std::ops::Add for PhaseTimes {
     }
 }
 
+impl WorkerState {
+    /// Every state that a worker can be in.
+    pub const ALL: [Self; 8] = [
+        Self::Loading,
+        Self::Syncing,
+        Self::Ready,
+        Self::Unresponsive,
+        Self::Failing,
+        Self::Refused,
+        Self::Left,
+        Self::Lost,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Unspecified => "unknown",
+            Self::Loading => "loading",
+            Self::Syncing => "syncing",
+            Self::Ready => "ready",
+            Self::Unresponsive => "unresponsive",
+            Self::Failing => "failing",
+            Self::Refused => "refused",
+            Self::Left => "left",
+            Self::Lost => "lost",
+        }
+    }
+}
+
 impl WorkerStatus {
-    /// Returns the name of the worker's state, such as `lost`, without the explanation that may
-    /// follow the name.
+    /// Returns the name of the worker's state, such as `lost`. The coordinator of an earlier release
+    /// sends only the text, which may include an explanation.
     pub fn state_name(&self) -> &str {
-        self.state.split(':').next().unwrap_or_default()
+        match self.state_code() {
+            WorkerState::Unspecified => &self.state,
+            state => state.name(),
+        }
     }
 }

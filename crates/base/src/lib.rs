@@ -1,18 +1,21 @@
 //! What nearly every crate needs, and no crate owns.
 //!
 //! - `ids` identifies policy versions, rounds, groups and samples.
-//! - [`digest`] computes SHA-256.
+//! - [`digest`] computes SHA-256, and [`build`] identifies this build.
 //! - [`device`] names devices, and finds their libraries. [`host`] names the machine, and
 //!   [`cache_folder`] its folder for downloads.
 //! - [`Role`] is a kind of participant in a cluster, and [`token`] reads its credential.
+//! - [`shell`] writes arguments and paths for commands that a user can copy.
 //! - [`threads`] runs blocking work, also in simulated time.
 
+pub mod build;
 mod cache;
 pub mod device;
 pub mod digest;
 pub mod host;
 mod ids;
 mod role;
+pub mod shell;
 pub mod threads;
 pub mod token;
 

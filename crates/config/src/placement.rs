@@ -12,6 +12,12 @@ pub(crate) const DEFAULT_SLOTS: u64 = 64;
 const MAX_DEFAULT_SLOTS: u64 = 256;
 
 impl RunConfig {
+    /// The number of slots that a worker which starts with `slots` may grow to, while its KV cache
+    /// has room.
+    pub fn max_slots(&self, slots: u32) -> u32 {
+        self.rollout.max_slots.unwrap_or(4 * slots).max(slots)
+    }
+
     /// Renames the devices as `model.backend` says, so that nothing else needs to know that key.
     pub(crate) fn apply_backend(&mut self) {
         if self.model.backend == Backend::Auto {

@@ -12,6 +12,12 @@ use super::{RewardAggregation, RunConfig};
 pub const ENVIRONMENT_REWARD: &str = "environment";
 
 impl RunConfig {
+    /// Whether a Python script computes some of the rewards, so that the run can't do without it.
+    pub fn has_caller_rewards(&self) -> bool {
+        let mut kinds = self.reward.iter().map(|reward| &reward.kind);
+        kinds.any(|kind| matches!(kind, RewardKind::Caller(_)))
+    }
+
     /// Chooses the task and the reward of a config that leaves them open, and passes the task to
     /// the rewards that measure it.
     pub(super) fn apply_task(&mut self) {

@@ -2,21 +2,8 @@
 
 use std::fmt::Write as _;
 
-use tina_proto::v1::{Phase, RunStatus, WorkerStatus};
+use tina_proto::v1::{Phase, RunStatus, WorkerState, WorkerStatus};
 use tina_results::unscored::{blank_step, is_unscored_eval};
-
-/// All worker states. Each state is always exported as a time series with the value 0 or 1, so that
-/// an alert rule can refer to a state that hasn't occurred yet.
-const WORKER_STATES: [&str; 8] = [
-    "loading",
-    "syncing",
-    "ready",
-    "unresponsive",
-    "failing",
-    "refused",
-    "left",
-    "lost",
-];
 
 pub(crate) fn text(status: &RunStatus) -> String {
     let mut out = Exposition::default();
@@ -163,10 +150,11 @@ fn add_workers(out: &mut Exposition, status: &RunStatus) {
         "worker_state",
         "1 for the worker's current state, 0 for the others.",
     );
+    // Every state is exported, so that an alert rule can refer to one that hasn't occurred yet.
     for worker in workers {
-        for state in WORKER_STATES {
-            let labels = [("worker", &*worker.worker_id), ("state", state)];
-            out.sample(&labels, f64::from(state == worker.state_name()));
+        for state in WorkerState::ALL {
+            let labels = [("worker", &*worker.worker_id), ("state", state.name())];
+            out.sample(&labels, f64::from(state == worker.state_code()));
         }
     }
 }
@@ -176,8 +164,8 @@ fn add_worker_load(out: &mut Exposition, workers: &[WorkerStatus]) {
         "worker_tokens_per_second",
         "The worker's tokens per busy second; 0 once it has gone.",
     );
-    out.per_worker(workers, |worker| match worker.state_name() {
-        "left" | "lost" => 0.0,
+    out.per_worker(workers, |worker| match worker.state_code() {
+        WorkerState::Left | WorkerState::Lost => 0.0,
         _ => worker.tokens_per_busy_second,
     });
     out.family(
@@ -314,6 +302,7 @@ mod tests {
             workers: vec![WorkerStatus {
                 worker_id: "w".into(),
                 state: "failing: out of memory".into(),
+                state_code: WorkerState::Failing.into(),
                 tokens_per_busy_second: 12.5,
                 idle_seconds: 4.0,
                 device: Some(tina_proto::v1::DeviceInfo {

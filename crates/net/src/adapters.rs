@@ -11,7 +11,13 @@ mod store;
 
 use std::{sync::Arc, time::Duration};
 
+use assembly::Assembly;
 use futures::{Stream, stream};
+pub use store::AdapterStore;
+use tina_proto::{
+    v1::{AdapterChunk, AdapterRequest, PolicyVersion, adapters_client::AdaptersClient},
+    version::BadDigest,
+};
 use tokio::time::timeout;
 use tonic::{Code, Request, Status, transport::Channel};
 use tracing::{debug, warn};
@@ -24,14 +30,6 @@ use crate::{
     },
     gpu_link::NcclTransport,
 };
-use tina_proto::{
-    v1::{AdapterChunk, AdapterRequest, PolicyVersion, adapters_client::AdaptersClient},
-    version::BadDigest,
-};
-
-pub use store::AdapterStore;
-
-use assembly::Assembly;
 
 /// The number of adapter bytes in one gRPC message.
 pub const CHUNK_BYTES: usize = 512 << 10;
@@ -55,8 +53,8 @@ pub enum TransportError {
         found: String,
     },
     /// A chunk is inconsistent with the earlier chunks.
-    #[error("adapter {version}: {reason}")]
-    BadChunk { version: String, reason: String },
+    #[error("adapter {version}: {source}")]
+    BadChunk { version: String, source: ChunkError },
     /// The peer rejected the request, and a retry would not help.
     #[error("adapter {version}: the peer refused the transfer: {status}")]
     Refused {
@@ -71,8 +69,22 @@ pub enum TransportError {
         attempts: u32,
         /// The number of bytes transferred so far.
         held: u64,
-        last: String,
+        last: Interruption,
     },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ChunkError {
+    #[error("received a chunk of another version")]
+    OtherVersion,
+    #[error("the adapter's declared size changed from {from} to {to} bytes during the transfer")]
+    SizeChanged { from: u64, to: u64 },
+    #[error("the size is {total} bytes, but must be 1 to {limit}")]
+    Size { total: u64, limit: u64 },
+    #[error("received a chunk at offset {found}, but expected offset {expected}")]
+    Offset { found: u64, expected: u64 },
+    #[error("received more than the declared {total} bytes")]
+    TooLong { total: u64 },
 }
 
 /// Sends and receives adapters in chunks, over the gRPC service `Adapters`.
@@ -86,10 +98,26 @@ pub struct GrpcTransport {
     chunk_deadline: Duration,
 }
 
+/// A temporary failure of a transfer.
+#[derive(Debug, thiserror::Error)]
+pub enum Interruption {
+    #[error("no {what} within {} s", deadline.as_secs_f64())]
+    TimedOut {
+        what: &'static str,
+        deadline: Duration,
+    },
+    #[error(transparent)]
+    Call(Box<Status>),
+    #[error("the stream ended early")]
+    EndedEarly,
+    #[error("the server received only {received} of {total} bytes")]
+    Incomplete { received: u64, total: usize },
+}
+
 /// The reason why a transfer attempt ended before the whole adapter was transferred.
 enum AttemptError {
     /// A temporary failure, such as a broken stream, after which a retry may succeed.
-    Transient(String),
+    Transient(Interruption),
     Permanent(TransportError),
 }
 
@@ -97,12 +125,11 @@ enum AttemptError {
 /// expected response, for use in the timeout error.
 async fn within<T>(
     deadline: Duration,
-    what: &str,
+    what: &'static str,
     version: &PolicyVersion,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, AttemptError> {
-    let silent =
-        |_| AttemptError::Transient(format!("no {what} within {} s", deadline.as_secs_f64()));
+    let silent = |_| AttemptError::Transient(Interruption::TimedOut { what, deadline });
     let answer = timeout(deadline, call).await.map_err(silent)?;
     answer.map_err(|status| match status.code() {
         Code::NotFound
@@ -116,7 +143,7 @@ async fn within<T>(
             version: version.short().to_string(),
             status: Box::new(status),
         }),
-        _ => AttemptError::Transient(status.to_string()),
+        _ => AttemptError::Transient(Interruption::Call(Box::new(status))),
     })
 }
 
@@ -197,7 +224,7 @@ impl GrpcTransport {
         while !assembly.is_complete() {
             let chunk = within(self.chunk_deadline, "chunk", &version, chunks.message())
                 .await?
-                .ok_or_else(|| AttemptError::Transient("the stream ended early".to_owned()))?;
+                .ok_or(AttemptError::Transient(Interruption::EndedEarly))?;
             assembly.push(chunk).map_err(AttemptError::Permanent)?;
         }
         Ok(())
@@ -250,7 +277,7 @@ impl GrpcTransport {
         match links.receive(link, bytes, &version.digest).await {
             Ok(bytes) => Ok(bytes),
             Err(why) => {
-                warn!(version = %version.short(), why, "NCCL weight sync failed; falling back to gRPC");
+                warn!(version = %version.short(), why = why.to_string(), "NCCL weight sync failed; falling back to gRPC");
                 self.fetch(version).await
             }
         }
@@ -270,10 +297,10 @@ impl GrpcTransport {
                 Ok(now) if now >= bytes.len() as u64 => return Ok(()),
                 Ok(now) => {
                     held = now;
-                    AttemptError::Transient(format!(
-                        "the server received only {now} of {} bytes",
-                        bytes.len()
-                    ))
+                    AttemptError::Transient(Interruption::Incomplete {
+                        received: now,
+                        total: bytes.len(),
+                    })
                 }
                 Err(broken) => broken,
             };

@@ -3,17 +3,16 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use tina_proto::v1::{
+    adapters_client::AdaptersClient, control_client::ControlClient,
+    learning_client::LearningClient, models_client::ModelsClient, ranks_client::RanksClient,
+    rollouts_client::RolloutsClient, status_client::StatusClient,
+};
 use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataValue},
     service::{Interceptor, interceptor::InterceptedService},
     transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity},
-};
-
-use tina_proto::v1::{
-    adapters_client::AdaptersClient, control_client::ControlClient,
-    learning_client::LearningClient, models_client::ModelsClient, ranks_client::RanksClient,
-    rollouts_client::RolloutsClient, status_client::StatusClient,
 };
 
 use crate::run_id;
@@ -56,7 +55,10 @@ pub struct ClientOptions {
 }
 
 /// Given the options of the first connection, returns the current ones, or why there are none.
-pub type Locator = Arc<dyn Fn(ClientOptions) -> Result<ClientOptions, String> + Send + Sync>;
+pub type Locator = Arc<dyn Fn(ClientOptions) -> Result<ClientOptions, LocateError> + Send + Sync>;
+
+/// Why a server's address is unknown at the moment. Its type depends on where the caller looks.
+pub type LocateError = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Clone)]
 pub struct ClientIdentity {
@@ -107,8 +109,12 @@ pub enum ClientError {
         url: String,
         source: tonic::transport::Error,
     },
-    #[error("{0}")]
-    Other(String),
+    #[error("coordinator address {url:?}: https requires the CA certificate (a PEM file)")]
+    NoCa { url: String },
+    #[error("no address was tried")]
+    NoAddress,
+    #[error("{what} is not a valid HTTP header value; use only printable ASCII")]
+    BadHeader { what: &'static str },
 }
 
 /// Returns the root cause of an error, because tonic's own message is only "transport error".
@@ -154,7 +160,7 @@ pub fn tls_remedy(error: &str) -> Option<&'static str> {
 
 impl ClientOptions {
     /// Returns the options for the next connection attempt. See [`ClientOptions::locator`].
-    pub fn current(&self) -> Result<Self, String> {
+    pub fn current(&self) -> Result<Self, LocateError> {
         match &self.locator {
             Some(locate) => locate(self.clone()),
             None => Ok(self.clone()),
@@ -177,10 +183,9 @@ impl ClientOptions {
             _ if self.identity.is_some() && !tls => Err(ClientError::NoTls {
                 url: self.url.clone(),
             }),
-            "https" if !tls => Err(ClientError::Other(format!(
-                "coordinator address {:?}: https requires the CA certificate (a PEM file)",
-                self.url
-            ))),
+            "https" if !tls => Err(ClientError::NoCa {
+                url: self.url.clone(),
+            }),
             "http" | "https" | "" => Ok(format!("{}://{rest}", if tls { "https" } else { "http" })),
             _ => Err(bad("its scheme is neither http nor https")),
         }
@@ -204,12 +209,8 @@ impl ClientOptions {
     }
 }
 
-fn header_value(what: &str, text: &str) -> Result<MetadataValue<Ascii>, ClientError> {
-    text.parse().map_err(|_| {
-        ClientError::Other(format!(
-            "{what} is not a valid HTTP header value; use only printable ASCII"
-        ))
-    })
+fn header_value(what: &'static str, text: &str) -> Result<MetadataValue<Ascii>, ClientError> {
+    text.parse().map_err(|_| ClientError::BadHeader { what })
 }
 
 /// Makes one connection attempt to each address, and returns the first that succeeds. Callers retry
@@ -227,7 +228,7 @@ pub async fn connect(options: &ClientOptions) -> Result<Channel, ClientError> {
         };
         attempts.push(async move { (at == 0, connect_to_url(&at_url).await) });
     }
-    let mut failure = ClientError::Other("no address was tried".to_owned());
+    let mut failure = ClientError::NoAddress;
     while let Some((is_first, outcome)) = attempts.next().await {
         match outcome {
             Ok(channel) => return Ok(channel),

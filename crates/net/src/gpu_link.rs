@@ -10,6 +10,7 @@
 //! thread with a timeout. After the first failure of any kind, the process disables NCCL and uses
 //! gRPC for all transfers.
 
+mod error;
 #[allow(unsafe_code, reason = "calls NCCL's C API")]
 mod nccl;
 #[allow(unsafe_code, reason = "loads NCCL's C API at run time")]
@@ -23,16 +24,14 @@ use std::{
     time::Duration,
 };
 
-use tina_base::{
-    device::DeviceName,
-    digest::{hex, sha256},
-};
+use tina_base::{device::DeviceName, digest::sha256};
 use tokio::{
     sync::{Mutex, oneshot},
     time::timeout,
 };
 use tracing::warn;
 
+pub use self::error::NcclError;
 use crate::adapters::MAX_ADAPTER_BYTES;
 
 /// The size of an `ncclUniqueId`.
@@ -55,17 +54,17 @@ pub enum Side {
 }
 
 /// The NCCL operations, behind a trait so that tests can mock them. Any call may block
-/// indefinitely. Errors are human-readable messages.
+/// indefinitely.
 pub trait NcclBackend {
     /// Creates an NCCL unique id of [`UNIQUE_ID_BYTES`] bytes for a new link.
-    fn get_unique_id(&mut self) -> Result<Vec<u8>, String>;
+    fn get_unique_id(&mut self) -> Result<Vec<u8>, NcclError>;
 
     /// Sends or receives one file over the two-rank communicator whose NCCL unique id is `link`.
     /// The communicator is created on first use, and reused afterwards.
-    fn transfer(&mut self, link: &[u8], side: Side, bytes: Vec<u8>) -> Result<Vec<u8>, String>;
+    fn transfer(&mut self, link: &[u8], side: Side, bytes: Vec<u8>) -> Result<Vec<u8>, NcclError>;
 }
 
-type Opened = Result<Box<dyn NcclBackend>, String>;
+type Opened = Result<Box<dyn NcclBackend>, NcclError>;
 type Open = Box<dyn FnOnce() -> Opened + Send>;
 type Job = Box<dyn FnOnce(&mut dyn NcclBackend) + Send>;
 
@@ -109,8 +108,8 @@ impl NcclTransport {
     /// Sends a file.
     ///
     /// # Errors
-    /// Returns a human-readable message. A failed transfer disables NCCL for this process.
-    pub async fn send(&self, link: &[u8], bytes: Vec<u8>) -> Result<(), String> {
+    /// A failed transfer disables NCCL for this process.
+    pub async fn send(&self, link: &[u8], bytes: Vec<u8>) -> Result<(), NcclError> {
         let link = link.to_vec();
         check(&link, bytes.len() as u64)?;
         self.run(move |backend| backend.transfer(&link, Side::Sends, bytes).map(drop))
@@ -120,21 +119,23 @@ impl NcclTransport {
     /// Receives a file of the given size, and checks it against the SHA-256 `digest`.
     ///
     /// # Errors
-    /// Returns a human-readable message. A failed transfer disables NCCL for this process.
-    pub async fn receive(&self, link: &[u8], bytes: u64, digest: &[u8]) -> Result<Vec<u8>, String> {
+    /// A failed transfer disables NCCL for this process.
+    pub async fn receive(
+        &self,
+        link: &[u8],
+        bytes: u64,
+        digest: &[u8],
+    ) -> Result<Vec<u8>, NcclError> {
         check(link, bytes)?;
         let (link, digest) = (link.to_vec(), digest.to_vec());
-        let length = usize::try_from(bytes).map_err(|error| error.to_string())?;
+        let length = usize::try_from(bytes).map_err(|_| NcclError::AdapterSize(bytes))?;
         self.run(move |backend| {
             let bytes = backend.transfer(&link, Side::Receives, vec![0; length])?;
             let found = sha256(&bytes);
             if found[..] == digest[..] {
                 Ok(bytes)
             } else {
-                Err(format!(
-                    "checksum mismatch: received SHA-256 {}",
-                    hex(&found)
-                ))
+                Err(NcclError::Checksum(found))
             }
         })
         .await
@@ -145,29 +146,29 @@ impl NcclTransport {
     /// may leave the thread stuck.
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut dyn NcclBackend) -> Result<T, String> + Send + 'static,
-    ) -> Result<T, String> {
+        work: impl FnOnce(&mut dyn NcclBackend) -> Result<T, NcclError> + Send + 'static,
+    ) -> Result<T, NcclError> {
         let mut thread = self.thread.lock().await;
         let jobs = match replace(&mut *thread, Thread::Off) {
             Thread::Unused(open) => start(open)?,
             Thread::Running(jobs) => jobs,
-            Thread::Off => {
-                return Err("NCCL weight sync is disabled in this process".to_owned());
-            }
+            Thread::Off => return Err(NcclError::Disabled),
         };
+
         let (answer, answered) = oneshot::channel();
         // If the thread has ended, the job and its reply channel are dropped, which is detected
         // below.
         let _ = jobs.send(Box::new(move |backend| drop(answer.send(work(backend)))));
         let outcome = match timeout(self.deadline, answered).await {
             Ok(Ok(outcome)) => outcome,
-            Ok(Err(_)) => Err("the NCCL thread exited".to_owned()),
-            Err(_) => Err(format!("NCCL timed out after {:?}", self.deadline)),
+            Ok(Err(_)) => Err(NcclError::ThreadExited),
+            Err(_) => Err(NcclError::TimedOut(self.deadline)),
         };
+
         match &outcome {
             Ok(_) => *thread = Thread::Running(jobs),
             Err(why) => warn!(
-                why,
+                why = why.to_string(),
                 "an NCCL operation failed; this process now uses gRPC for weight sync"
             ),
         }
@@ -176,38 +177,34 @@ impl NcclTransport {
 }
 
 /// Starts the NCCL thread. If `open` fails, the thread exits and its queued jobs are dropped.
-fn start(open: Open) -> Result<mpsc::Sender<Job>, String> {
+fn start(open: Open) -> Result<mpsc::Sender<Job>, NcclError> {
     let (jobs, inbox) = mpsc::channel::<Job>();
     std::thread::Builder::new()
         .name("gpu links".to_owned())
         .spawn(move || match open() {
             Ok(mut backend) => inbox.iter().for_each(|job| job(&mut *backend)),
-            Err(why) => warn!(why, "NCCL is unavailable; using gRPC for weight sync"),
+            Err(why) => warn!(
+                why = why.to_string(),
+                "NCCL is unavailable; using gRPC for weight sync"
+            ),
         })
-        .map_err(|error| error.to_string())?;
+        .map_err(NcclError::StartThread)?;
     Ok(jobs)
 }
 
-fn check(link: &[u8], bytes: u64) -> Result<(), String> {
+fn check(link: &[u8], bytes: u64) -> Result<(), NcclError> {
     if link.len() != UNIQUE_ID_BYTES {
-        return Err(format!(
-            "invalid NCCL unique id of {} bytes; expected 128 bytes",
-            link.len()
-        ));
+        return Err(NcclError::IdLength(link.len()));
     }
     if bytes == 0 || bytes > MAX_ADAPTER_BYTES {
-        return Err(format!(
-            "the adapter has {bytes} bytes, but must have 1 to {MAX_ADAPTER_BYTES}"
-        ));
+        return Err(NcclError::AdapterSize(bytes));
     }
     Ok(())
 }
 
 fn open(gpu: usize) -> Opened {
     if std::env::var_os(INTERFACE_VARIABLE).is_none() {
-        return Err(format!(
-            "{INTERFACE_VARIABLE} is not set; set it to lo, so that NCCL only listens on loopback"
-        ));
+        return Err(NcclError::NoInterface);
     }
     Ok(Box::new(nccl::Nccl::open(gpu)?))
 }

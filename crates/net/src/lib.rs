@@ -10,7 +10,7 @@
 //! - [`auth`]: authenticates callers and checks their roles. [`refusals`] reports those that are
 //!   turned away.
 //! - [`run_id`]: keeps a call for one run from reaching another.
-//! - [`tls`]: locates and reads certificates.
+//! - [`tls`]: locates and reads certificates, and [`certificates`] creates them.
 //! - [`adapters`]: weight sync over gRPC, which is chunked, size-limited, resumable and verified.
 //! - [`gpu_link`]: optional weight sync over NCCL between GPUs of one machine.
 //! - [`http`]: what the HTTP APIs share: authentication, body limits and errors.
@@ -20,6 +20,7 @@
 pub mod adapters;
 pub mod auth;
 pub mod backoff;
+pub mod certificates;
 pub mod client;
 mod device_info;
 pub mod gpu_link;

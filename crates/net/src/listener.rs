@@ -110,8 +110,8 @@ pub enum ListenError {
     },
     #[error("TLS can't be set up: {0:?}")]
     Tls(#[from] Error),
-    #[error("{0}")]
-    Other(String),
+    #[error("{address:?} isn't an IP address and a port, e.g. 127.0.0.1:7461")]
+    BadAddress { address: String },
 }
 
 /// A bound port. Incoming connections wait until [`Listener::serve`] is called.
@@ -128,11 +128,8 @@ impl Listener {
     /// Binds the port if the security settings allow it. Callers must then present `token`.
     pub async fn bind(options: &ListenOptions, token: Option<&str>) -> Result<Self, ListenError> {
         let address = options.address.parse::<SocketAddr>();
-        let address = address.map_err(|_| {
-            ListenError::Other(format!(
-                "{:?} isn't an IP address and a port, e.g. 127.0.0.1:7461",
-                options.address
-            ))
+        let address = address.map_err(|_| ListenError::BadAddress {
+            address: options.address.clone(),
         })?;
         let tls = options.tls.as_ref();
         let mutual = tls.is_some_and(|tls| tls.client_ca_pem.is_some());

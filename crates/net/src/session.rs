@@ -33,8 +33,8 @@ use crate::{
     adapters::GrpcTransport,
     backoff::{self, Backoff},
     client::{
-        AuthInterceptor, ClientError, ClientOptions, STREAM_OPEN_DEADLINE, connect, reason,
-        tls_remedy,
+        AuthInterceptor, ClientError, ClientOptions, LocateError, STREAM_OPEN_DEADLINE, connect,
+        reason, tls_remedy,
     },
 };
 
@@ -80,7 +80,7 @@ pub trait Role: Send + Sized {
     fn server(&self) -> String;
 
     /// Returns the current connection options. If this method fails, the client tries again later.
-    fn client(&self) -> Result<ClientOptions, String>;
+    fn client(&self) -> Result<ClientOptions, LocateError>;
 
     fn hello(&mut self) -> Self::Message;
 
@@ -298,7 +298,7 @@ impl<R: Role> Session<R> {
     async fn open(role: &mut R) -> Result<Self, End<R::Error>> {
         let server = role.server();
         let client = role.client().and_then(|client| client.current());
-        let client = client.map_err(End::Lost)?;
+        let client = client.map_err(|error| End::Lost(error.to_string()))?;
         let failed = |error: ClientError| End::Failed(SessionError::from(error).into());
         let auth = client.interceptor().map_err(failed)?;
         let channel = match connect(&client).await {

@@ -12,6 +12,25 @@ pub const LOGPROB_SLACK: f32 = 1e-3;
 /// The completions of one prompt, in the order of their samples.
 pub type Group = Vec<Arc<Completion>>;
 
+/// The defect of a completion. Its text continues the words "a completion".
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum InvalidCompletion {
+    #[error("of {tokens} tokens with {logprobs} log-probs")]
+    LogprobCount { tokens: usize, logprobs: usize },
+    #[error("with a log-prob of {0}")]
+    Logprob(f32),
+    #[error("that took {0} s")]
+    Duration(f64),
+    #[error("that doesn't say why it ended")]
+    NoFinishReason,
+    #[error("of {tokens} tokens with {sampled} in its episode")]
+    EpisodeTokens { tokens: usize, sampled: u64 },
+    #[error("that doesn't say which policy version sampled it")]
+    NoVersion,
+    #[error("whose tokens go back from policy version {from} to {to}")]
+    OlderVersion { from: u64, to: u64 },
+}
+
 /// A rollout: one sampled completion, or all model turns of an environment episode. It is validated
 /// on arrival, and scoring then adds its text and rewards.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,31 +58,29 @@ pub struct Completion {
 impl Completion {
     /// Checks what must hold in every run: each token has a log-prob and a policy version. The
     /// coordinator's `Limits::check_completion` checks the limits that depend on the config.
-    ///
-    /// # Errors
-    /// The error describes the defect as a continuation of "a completion ...".
-    pub fn new(wire: v1::Completion) -> Result<Self, String> {
+    pub fn new(wire: v1::Completion) -> Result<Self, InvalidCompletion> {
         let (tokens, logprobs) = (wire.tokens.len(), wire.logprobs.len());
         if logprobs != tokens {
-            return Err(format!("of {tokens} tokens with {logprobs} log-probs"));
+            return Err(InvalidCompletion::LogprobCount { tokens, logprobs });
         }
-        let wrong = |p: &&f32| !p.is_finite() || **p > LOGPROB_SLACK;
-        if let Some(p) = wire.logprobs.iter().find(wrong) {
-            return Err(format!("with a log-prob of {p}"));
+        let is_invalid = |p: &&f32| !p.is_finite() || **p > LOGPROB_SLACK;
+        if let Some(&logprob) = wire.logprobs.iter().find(is_invalid) {
+            return Err(InvalidCompletion::Logprob(logprob));
         }
         if !(wire.decode_seconds.is_finite() && wire.decode_seconds >= 0.0) {
-            return Err(format!("that took {} s", wire.decode_seconds));
+            return Err(InvalidCompletion::Duration(wire.decode_seconds));
         }
         if wire.finish_reason() == v1::FinishReason::Unspecified {
-            return Err("that doesn't say why it ended".to_owned());
+            return Err(InvalidCompletion::NoFinishReason);
         }
         if let Some(episode) = &wire.episode {
             let turns = episode.conversations.iter().flat_map(|one| &one.turns);
             let sampled: u64 = turns.map(|turn| u64::from(turn.sampled_tokens)).sum();
             if sampled != tokens as u64 {
-                return Err(format!("of {tokens} tokens with {sampled} in its episode"));
+                return Err(InvalidCompletion::EpisodeTokens { tokens, sampled });
             }
         }
+
         let id = SampleId {
             group: GroupId::from_wire(wire.group_id),
             index: wire.sample_index,
@@ -117,26 +134,23 @@ impl Completion {
 
 /// Returns the policy version of each span of tokens in a completion. Fails unless the spans' start
 /// positions increase and lie within the completion.
-fn versions(spans: &[v1::VersionSpan], tokens: usize) -> Result<Vec<Version>, String> {
-    let unknown = || "that doesn't say which policy version sampled it".to_owned();
+fn versions(spans: &[v1::VersionSpan], tokens: usize) -> Result<Vec<Version>, InvalidCompletion> {
     let starts = || spans.iter().map(|span| span.start);
     let ordered = starts().is_sorted_by(|one, next| one < next);
     if starts().next() != Some(0) || !ordered || starts().any(|start| start as usize >= tokens) {
-        return Err(unknown());
+        return Err(InvalidCompletion::NoVersion);
     }
     let version = |span: &v1::VersionSpan| span.version.as_ref()?.id();
     let versions: Option<Vec<Version>> = spans.iter().map(version).collect();
-    versions.ok_or_else(unknown)
+    versions.ok_or(InvalidCompletion::NoVersion)
 }
 
 /// Rejects versions that don't increase, because a worker never returns to an older adapter.
-fn only_newer(versions: Vec<Version>) -> Result<Vec<Version>, String> {
+fn only_newer(versions: Vec<Version>) -> Result<Vec<Version>, InvalidCompletion> {
     for pair in versions.windows(2) {
         let (from, to) = (pair[0].step, pair[1].step);
         if from >= to {
-            return Err(format!(
-                "whose tokens go back from policy version {from} to {to}"
-            ));
+            return Err(InvalidCompletion::OlderVersion { from, to });
         }
     }
     Ok(versions)

@@ -9,6 +9,7 @@
 //!   examples, and [`repeats`] merges the rows that repeat a question.
 //! - [`summary`] finds the best step and decides on early stopping. [`task_metrics`] formats the
 //!   metrics of the run's task.
+//! - [`words`] formats durations, counts, prices and intervals.
 //! - [`advice`] diagnoses problems, and [`forecast`] compares layouts of devices.
 
 pub mod advice;
@@ -26,9 +27,10 @@ pub mod statistics;
 pub mod summary;
 pub mod task_metrics;
 pub mod unscored;
+pub mod words;
 
 pub use comparison::{Comparison, NormalizedReward};
-pub use completion::{Completion, Group, LOGPROB_SLACK, RewardValue};
+pub use completion::{Completion, Group, InvalidCompletion, LOGPROB_SLACK, RewardValue};
 pub use progress::RoundProgress;
 pub use questions::questions;
 pub use restored::RestoredState;

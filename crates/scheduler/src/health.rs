@@ -9,6 +9,7 @@ use tina_proto::v1;
 use crate::{
     Command, Scheduler, StreamId,
     sample::{SampleRecord, SampleState},
+    worker_condition::WorkerCondition,
 };
 
 /// The number of different workers that must fail on the same sample for the run to fail. In a
@@ -65,12 +66,10 @@ impl Health {
     }
 
     /// The worker's state for status reports, if it keeps failing.
-    pub(super) fn failure_status(&self) -> Option<String> {
-        self.on_probation().then(|| {
-            format!(
-                "failing: {} samples in a row failed; the last error was: {}",
-                self.in_a_row, self.last_error
-            )
+    pub(super) fn failure_status(&self) -> Option<WorkerCondition<'_>> {
+        self.on_probation().then_some(WorkerCondition::Failing {
+            in_a_row: self.in_a_row,
+            last_error: &self.last_error,
         })
     }
 }
@@ -286,7 +285,13 @@ mod tests {
         // All of the worker's samples fail at once, which causes only one backoff.
         (0..50).for_each(|_| health.record_failure("out of memory", now));
         assert!(health.in_backoff(now) && health.in_backoff(now + BACKOFF / 2));
-        assert!(health.failure_status().unwrap().contains("out of memory"));
+        assert!(
+            health
+                .failure_status()
+                .unwrap()
+                .to_string()
+                .contains("out of memory")
+        );
         now += BACKOFF;
         assert!(!health.in_backoff(now) && health.on_probation());
         health.record_failure("no", now);

@@ -75,6 +75,7 @@ mod tests_pacing;
 mod tests_progress;
 mod timeline;
 mod types;
+mod worker_condition;
 mod workers;
 
 use std::{collections::VecDeque, time::Duration};
@@ -85,7 +86,6 @@ use tina_results::RestoredState;
 pub use self::{
     address::{Address, StreamId},
     episodes::{call_ids, episode_of},
-    membership::STATE_LEFT,
     types::{Assignment, Command, EvalDone, Event, PromptKey, SchedulerPlan, StepDone},
 };
 use self::{

@@ -2,10 +2,7 @@
 
 use tina_proto::v1;
 
-use crate::{Address, Command, Scheduler};
-
-/// The state shown in status reports for a worker that was shut down deliberately.
-pub const STATE_LEFT: &str = "left";
+use crate::{Address, Command, Scheduler, worker_condition::WorkerCondition};
 
 /// How a worker or the learner stopped being part of the run.
 #[derive(Clone, Debug)]
@@ -20,12 +17,11 @@ pub(super) enum Departure {
 }
 
 impl Departure {
-    /// The `state` of a departed worker in status reports.
-    pub(super) fn state(&self) -> String {
+    pub(super) fn condition(&self) -> WorkerCondition<'_> {
         match self {
-            Self::Left => STATE_LEFT.to_owned(),
-            Self::Lost(reason) => format!("lost: {reason}"),
-            Self::Refused(reason) => format!("refused: {reason}"),
+            Self::Left => WorkerCondition::Left,
+            Self::Lost(reason) => WorkerCondition::Lost(reason),
+            Self::Refused(reason) => WorkerCondition::Refused(reason),
         }
     }
 
@@ -130,6 +126,7 @@ mod tests {
         let commands = bench.send(Event::Lost(0, "closed".into()));
         assert!(announcements(commands).is_empty());
         assert_eq!(bench.status("w0").state, "left");
+        assert_eq!(bench.status("w0").state_code(), v1::WorkerState::Left);
 
         let commands = bench.send(Event::Lost(1, "the connection broke".into()));
         assert_eq!(
@@ -138,6 +135,7 @@ mod tests {
         );
         assert!(matches!(bench.commands[0], Command::Warn(_)));
         assert_eq!(bench.status("w1").state, "lost: the connection broke");
+        assert_eq!(bench.status("w1").state_code(), v1::WorkerState::Lost);
         assert_eq!(
             announcements(bench.send(Event::Left(LEARNER))),
             ["learner left"]

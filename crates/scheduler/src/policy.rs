@@ -31,6 +31,40 @@ pub(super) struct Probe {
     pub(super) numerics: String,
 }
 
+/// Why a worker's probe shows that it doesn't sample from the current policy.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WeightSyncError {
+    #[error(
+        "weight sync check failed: with adapter {version}, the worker's log-probs of the probe sequence are \
+         not finite"
+    )]
+    NotFinite { version: Version },
+    #[error(
+        "weight sync check failed: with adapter {version}, the worker's log-probs of the probe sequence {} \
+         those of {} (arithmetic {numerics} and {}); check that both use the same model files",
+        describe_difference(*difference), expected.whose, expected.numerics
+    )]
+    Mismatch {
+        version: Version,
+        /// The largest difference, or `None` if the log-probs can't be compared.
+        difference: Option<f32>,
+        numerics: String,
+        expected: Box<Probe>,
+    },
+    #[error(
+        "weight sync check failed: the worker's log-probs of the probe sequence haven't changed in {updates} \
+         updates, while the learner's moved by {change:.3} on average, so it uses a stale adapter or none"
+    )]
+    Stale { updates: u32, change: f32 },
+}
+
+fn describe_difference(difference: Option<f32>) -> String {
+    match difference {
+        Some(difference) => format!("differ by up to {difference:e} from"),
+        None => "can't be compared with".to_owned(),
+    }
+}
+
 impl Policy {
     /// Verifies a weight sync by comparing a worker's log-probs of the test sequence with the
     /// expected values, and returns the largest difference. If there are no expected values yet,
@@ -45,7 +79,7 @@ impl Policy {
         worker: &mut Worker,
         logprobs: &[f32],
         tolerance: f32,
-    ) -> Result<f32, String> {
+    ) -> Result<f32, WeightSyncError> {
         let difference = self.difference(worker, logprobs, tolerance)?;
         if let Some(probe) = &self.probe {
             worker.probe_history.record(&ProbeResult {
@@ -63,15 +97,12 @@ impl Policy {
         worker: &Worker,
         logprobs: &[f32],
         tolerance: f32,
-    ) -> Result<f32, String> {
+    ) -> Result<f32, WeightSyncError> {
         let numerics = worker.numerics();
-        let subject = format!(
-            "weight sync check failed: with adapter {}, the worker's log-probs of the probe sequence",
-            self.version
-        );
+        let version = self.version;
         let Some(probe) = &self.probe else {
             if logprobs.iter().any(|x| !x.is_finite()) {
-                return Err(format!("{subject} are not finite"));
+                return Err(WeightSyncError::NotFinite { version });
             }
             self.probe = Some(Probe {
                 whose: format!("worker {}", worker.id),
@@ -80,18 +111,19 @@ impl Policy {
             });
             return Ok(0.0);
         };
+
         let exact = numerics == probe.numerics && numerics.starts_with("cpu");
         let allowed = if exact { 0.0 } else { tolerance };
         let largest = differences(&probe.logprobs, logprobs).map(|all| all.fold(0.0, f32::max));
-        let mismatch = match largest {
-            Some(difference) if difference <= allowed => return Ok(difference),
-            Some(difference) => format!("differ by up to {difference:e} from"),
-            None => "can't be compared with".to_owned(),
-        };
-        Err(format!(
-            "{subject} {mismatch} those of {} (arithmetic {numerics} and {}); check that both use the same model files",
-            probe.whose, probe.numerics
-        ))
+        match largest {
+            Some(difference) if difference <= allowed => Ok(difference),
+            difference => Err(WeightSyncError::Mismatch {
+                version,
+                difference,
+                numerics: numerics.to_owned(),
+                expected: Box::new(probe.clone()),
+            }),
+        }
     }
 
     /// Measures how far a step moved the policy, as the mean absolute change in the log-probs of a

@@ -6,6 +6,8 @@
 
 use tina_proto::v1::StepMetrics;
 
+use crate::policy::WeightSyncError;
+
 /// Smaller steps may leave every rounded activation as it was.
 const MIN_LEARNING_RATE: f64 = 1e-8;
 /// Adam's epsilon shrinks the steps of smaller gradients.
@@ -41,7 +43,7 @@ pub(super) struct ProbeResult<'a> {
 impl ProbeHistory {
     /// # Errors
     /// Fails if the worker's probe has stayed the same through several updates that moved the learner's.
-    pub(super) fn record(&mut self, result: &ProbeResult<'_>) -> Result<(), String> {
+    pub(super) fn record(&mut self, result: &ProbeResult<'_>) -> Result<(), WeightSyncError> {
         if self.own != result.own || result.step < self.step {
             *self = Self {
                 own: result.own.to_vec(),
@@ -62,11 +64,10 @@ impl ProbeHistory {
         if self.ignored_updates < MAX_IGNORED_UPDATES || change < MIN_CHANGE {
             return Ok(());
         }
-        Err(format!(
-            "weight sync check failed: the worker's log-probs of the probe sequence haven't changed in {} \
-             updates, while the learner's moved by {change:.3} on average, so it uses a stale adapter or none",
-            self.ignored_updates
-        ))
+        Err(WeightSyncError::Stale {
+            updates: self.ignored_updates,
+            change,
+        })
     }
 }
 

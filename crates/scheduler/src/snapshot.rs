@@ -3,7 +3,9 @@
 use tina_base::Purpose;
 use tina_proto::v1;
 
-use crate::{RunOutcome, Scheduler, round::Round, workers::Worker};
+use crate::{
+    RunOutcome, Scheduler, round::Round, worker_condition::WorkerCondition, workers::Worker,
+};
 
 impl Scheduler {
     pub fn phase(&self) -> v1::Phase {
@@ -83,16 +85,16 @@ impl Scheduler {
 
     fn worker_statuses(&self) -> Vec<v1::WorkerStatus> {
         let open = self.workers.open.values();
-        let open = open.map(|worker| self.worker_status(worker, self.worker_state(worker)));
+        let open = open.map(|worker| self.worker_status(worker, self.worker_condition(worker)));
         let departed = self.workers.departed.values();
         let departed =
-            departed.map(|(worker, departure)| self.worker_status(worker, departure.state()));
+            departed.map(|(worker, departure)| self.worker_status(worker, departure.condition()));
         let mut all: Vec<v1::WorkerStatus> = open.chain(departed).collect();
         all.sort_by(|a, b| a.worker_id.cmp(&b.worker_id));
         all
     }
 
-    fn worker_status(&self, worker: &Worker, state: String) -> v1::WorkerStatus {
+    fn worker_status(&self, worker: &Worker, condition: WorkerCondition<'_>) -> v1::WorkerStatus {
         let usage = worker.activity.usage(self.now);
         v1::WorkerStatus {
             worker_id: worker.id.to_string(),
@@ -104,7 +106,8 @@ impl Scheduler {
             tokens_total: worker.heartbeat.tokens_total,
             version: worker.loaded.map(Into::into),
             seconds_since_heartbeat: (self.now - worker.last_seen).as_secs_f64(),
-            state,
+            state: condition.to_string(),
+            state_code: condition.state().into(),
             probe_diff_max: f64::from(worker.probe_diff),
             kv_bytes: worker.heartbeat.kv_bytes,
             kv_limit_bytes: worker.heartbeat.kv_limit_bytes,
@@ -119,27 +122,23 @@ impl Scheduler {
         }
     }
 
-    fn worker_state(&self, worker: &Worker) -> String {
+    fn worker_condition<'a>(&self, worker: &'a Worker) -> WorkerCondition<'a> {
         if let Some(reason) = &worker.refused {
-            format!("refused: {reason}")
+            WorkerCondition::Refused(reason)
         } else if worker.model_digest.is_none() {
-            "loading".into()
+            WorkerCondition::Loading
         } else if let Some(error) = &worker.load_error {
-            format!("syncing: {error}")
-        } else if let Some(trouble) = worker.health.failure_status() {
-            trouble
+            WorkerCondition::SyncFailed(error)
+        } else if let Some(failing) = worker.health.failure_status() {
+            failing
         } else if self.is_unresponsive(worker) {
-            "unresponsive: other workers get its samples".into()
+            WorkerCondition::Unresponsive
         } else if worker.loaded.is_some() && worker.loaded == self.policy() {
-            "ready".into()
+            WorkerCondition::Ready
         } else if worker.is_behind {
-            format!(
-                "syncing: fetching and loading an adapter takes it {:.1} s, longer than a step; it needs a \
-                 faster connection, a lower lora.rank or a higher algorithm.max_staleness",
-                worker.load_time.as_secs_f64()
-            )
+            WorkerCondition::SyncingSlowly(worker.load_time)
         } else {
-            "syncing".into()
+            WorkerCondition::Syncing
         }
     }
 
@@ -179,14 +178,15 @@ impl Scheduler {
         }
         let needs_worker = self.rounds.open.values().any(|round| !round.is_complete())
             || (self.is_between_rounds() && !self.is_synced() && !self.next_step_is_offline_sft());
-        let at_work =
-            |worker: &Worker| !worker.in_flight.is_empty() || self.worker_state(worker) == "ready";
+        let at_work = |worker: &Worker| {
+            !worker.in_flight.is_empty() || self.worker_condition(worker) == WorkerCondition::Ready
+        };
         if !needs_worker || self.workers.open.values().any(at_work) {
             return None;
         }
         let troubled = self.workers.open.values().find_map(|worker| {
             let known = worker.refused.clone().or(worker.load_error.clone());
-            let reason = known.or_else(|| worker.health.failure_status())?;
+            let reason = known.or_else(|| Some(worker.health.failure_status()?.to_string()))?;
             Some(format!("no worker can sample; {}: {reason}", worker.id))
         });
         let mut workers = self.workers.open.values();

@@ -445,7 +445,7 @@ impl Scheduler {
         let tolerance = self.plan.probe_tolerance;
         let difference = match policy.compare(worker, &loaded.probe_logprobs, tolerance) {
             Ok(difference) => difference,
-            Err(reason) => return self.refuse(stream, reason),
+            Err(error) => return self.refuse(stream, error.to_string()),
         };
         if worker.loaded.is_none() {
             self.out

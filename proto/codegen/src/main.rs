@@ -66,6 +66,7 @@ fn generate(folder: &Path) -> Result<(), Box<dyn Error>> {
         .field_attribute("EvalRecord.reward_range", "#[serde(skip)]")
         .field_attribute("EvalRecord.own_reward", "#[serde(skip)]")
         .field_attribute("RewardRecord.graded", "#[serde(skip)]")
+        .field_attribute("WorkerStatus.state_code", "#[serde(skip)]")
         .field_attribute("StepRecord.no_signal", "#[serde(skip)]")
         .field_attribute("StepRecord.timeline", "#[serde(skip)]");
     for message in REPORTED {

@@ -2852,8 +2852,7 @@ pub struct WorkerStatus {
     pub version: ::core::option::Option<PolicyVersion>,
     #[prost(double, tag = "9")]
     pub seconds_since_heartbeat: f64,
-    /// "loading", "syncing", "ready", "unresponsive", "failing", "refused", "left" (it was stopped properly) or "lost"
-    /// (it crashed or is unreachable). A colon and a reason may follow.
+    /// The name of `state_code` in lower case, such as "ready" or "lost". A colon and a reason may follow.
     #[prost(string, tag = "10")]
     pub state: ::prost::alloc::string::String,
     #[prost(double, tag = "11")]
@@ -2887,6 +2886,10 @@ pub struct WorkerStatus {
     /// The number of forward passes that the worker has run.
     #[prost(uint64, tag = "21")]
     pub passes_total: u64,
+    /// The state for programs to act on. Earlier releases leave it unspecified.
+    #[prost(enumeration = "WorkerState", tag = "22")]
+    #[serde(skip)]
+    pub state_code: i32,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3333,6 +3336,60 @@ impl Phase {
             "PHASE_DONE" => Some(Self::Done),
             "PHASE_FAILED" => Some(Self::Failed),
             "PHASE_STOPPED" => Some(Self::Stopped),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum WorkerState {
+    Unspecified = 0,
+    /// It is loading the base model.
+    Loading = 1,
+    /// It is fetching or loading the current adapter.
+    Syncing = 2,
+    Ready = 3,
+    /// It is connected, but other workers get its samples.
+    Unresponsive = 4,
+    /// Several of its samples in a row have failed.
+    Failing = 5,
+    /// It doesn't fit the run, for example because it has other weights.
+    Refused = 6,
+    /// It was stopped properly.
+    Left = 7,
+    /// It crashed or is unreachable.
+    Lost = 8,
+}
+impl WorkerState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "WORKER_STATE_UNSPECIFIED",
+            Self::Loading => "WORKER_STATE_LOADING",
+            Self::Syncing => "WORKER_STATE_SYNCING",
+            Self::Ready => "WORKER_STATE_READY",
+            Self::Unresponsive => "WORKER_STATE_UNRESPONSIVE",
+            Self::Failing => "WORKER_STATE_FAILING",
+            Self::Refused => "WORKER_STATE_REFUSED",
+            Self::Left => "WORKER_STATE_LEFT",
+            Self::Lost => "WORKER_STATE_LOST",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "WORKER_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "WORKER_STATE_LOADING" => Some(Self::Loading),
+            "WORKER_STATE_SYNCING" => Some(Self::Syncing),
+            "WORKER_STATE_READY" => Some(Self::Ready),
+            "WORKER_STATE_UNRESPONSIVE" => Some(Self::Unresponsive),
+            "WORKER_STATE_FAILING" => Some(Self::Failing),
+            "WORKER_STATE_REFUSED" => Some(Self::Refused),
+            "WORKER_STATE_LEFT" => Some(Self::Left),
+            "WORKER_STATE_LOST" => Some(Self::Lost),
             _ => None,
         }
     }

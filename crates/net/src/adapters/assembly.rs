@@ -6,7 +6,7 @@ use tina_proto::{
     version::BadDigest,
 };
 
-use super::TransportError;
+use super::{ChunkError, TransportError};
 
 /// Collects the bytes of one adapter in order. Memory grows with the received data, and never
 /// beyond the limit.
@@ -48,9 +48,9 @@ impl Assembly {
     pub(super) fn push(&mut self, chunk: AdapterChunk) -> Result<(), TransportError> {
         let total = self
             .fits(&chunk)
-            .map_err(|reason| TransportError::BadChunk {
+            .map_err(|source| TransportError::BadChunk {
                 version: self.version.short().to_string(),
-                reason,
+                source,
             })?;
         self.total = Some(total);
         self.hash.update(&chunk.data);
@@ -60,32 +60,35 @@ impl Assembly {
 
     /// Checks that the chunk is the next chunk of this adapter, and returns the adapter's total
     /// size.
-    fn fits(&self, chunk: &AdapterChunk) -> Result<u64, String> {
-        let (held, limit) = (self.held(), self.limit);
+    fn fits(&self, chunk: &AdapterChunk) -> Result<u64, ChunkError> {
         let named = chunk.version.as_ref();
         if named.is_some_and(|named| named.digest != self.version.digest) {
-            return Err("received a chunk of another version".to_owned());
+            return Err(ChunkError::OtherVersion);
         }
+
         let total = self.total.unwrap_or(chunk.total);
         if chunk.total != total {
-            return Err(format!(
-                "the adapter's declared size changed from {total} to {} bytes during the transfer",
-                chunk.total
-            ));
+            return Err(ChunkError::SizeChanged {
+                from: total,
+                to: chunk.total,
+            });
         }
-        if total == 0 || total > limit {
-            return Err(format!(
-                "the size is {total} bytes, but must be 1 to {limit}"
-            ));
+        if total == 0 || total > self.limit {
+            return Err(ChunkError::Size {
+                total,
+                limit: self.limit,
+            });
         }
+
+        let held = self.held();
         if chunk.offset != held {
-            return Err(format!(
-                "received a chunk at offset {}, but expected offset {held}",
-                chunk.offset
-            ));
+            return Err(ChunkError::Offset {
+                found: chunk.offset,
+                expected: held,
+            });
         }
         if chunk.data.len() as u64 > total - held {
-            return Err(format!("received more than the declared {total} bytes"));
+            return Err(ChunkError::TooLong { total });
         }
         Ok(total)
     }

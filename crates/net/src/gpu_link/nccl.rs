@@ -1,14 +1,14 @@
 //! The real [`NcclBackend`]: a two-rank communicator for each link, and one `ncclBroadcast` for
 //! each file. It has not been run on a real GPU yet.
 
-use std::{collections::VecDeque, ffi::c_void, fmt::Debug, sync::Arc};
+use std::{collections::VecDeque, ffi::c_void, sync::Arc};
 
 use cudarc::{
-    driver::{CudaContext, CudaStream, DevicePtrMut},
+    driver::{CudaContext, CudaStream, DevicePtrMut, DriverError},
     nccl::sys::{ncclComm_t, ncclDataType_t, ncclUniqueId},
 };
 
-use super::{NcclBackend, Side, UNIQUE_ID_BYTES, nccl_library::NcclLibrary};
+use super::{NcclBackend, NcclError, Side, UNIQUE_ID_BYTES, nccl_library::NcclLibrary};
 
 /// The maximum number of cached communicators. Each holds GPU memory, and the communicator of a
 /// process that has exited is never used again.
@@ -39,7 +39,7 @@ impl Drop for Communicator {
 impl Nccl {
     /// Opens NCCL on the GPU with index `ordinal`. Also makes that GPU the thread's current CUDA
     /// device, because NCCL uses the current device.
-    pub(super) fn open(ordinal: usize) -> Result<Self, String> {
+    pub(super) fn open(ordinal: usize) -> Result<Self, NcclError> {
         let library = Arc::new(NcclLibrary::open()?);
         let context = CudaContext::new(ordinal).map_err(cuda_error("creating the CUDA context"))?;
         let stream = context
@@ -52,7 +52,7 @@ impl Nccl {
         })
     }
 
-    fn init_communicator(&mut self, link: &[u8], side: Side) -> Result<Communicator, String> {
+    fn init_communicator(&mut self, link: &[u8], side: Side) -> Result<Communicator, NcclError> {
         if self.links.len() >= MAX_LINKS {
             self.links.pop_front();
         }
@@ -79,7 +79,7 @@ impl Nccl {
 }
 
 impl NcclBackend for Nccl {
-    fn get_unique_id(&mut self) -> Result<Vec<u8>, String> {
+    fn get_unique_id(&mut self) -> Result<Vec<u8>, NcclError> {
         let mut id = ncclUniqueId {
             internal: [0; UNIQUE_ID_BYTES],
         };
@@ -89,7 +89,12 @@ impl NcclBackend for Nccl {
         Ok(id.internal.iter().map(|&byte| byte as u8).collect())
     }
 
-    fn transfer(&mut self, link: &[u8], side: Side, mut bytes: Vec<u8>) -> Result<Vec<u8>, String> {
+    fn transfer(
+        &mut self,
+        link: &[u8],
+        side: Side,
+        mut bytes: Vec<u8>,
+    ) -> Result<Vec<u8>, NcclError> {
         let known = self.links.iter().position(|(name, _)| name == link);
         let communicator = match known.and_then(|at| self.links.remove(at)) {
             Some((_, communicator)) => communicator,
@@ -128,6 +133,6 @@ impl NcclBackend for Nccl {
     }
 }
 
-fn cuda_error<E: Debug>(what: &'static str) -> impl FnOnce(E) -> String {
-    move |error| format!("{what}: {error:?}")
+fn cuda_error(action: &'static str) -> impl FnOnce(DriverError) -> NcclError {
+    move |error| NcclError::Cuda { action, error }
 }

@@ -8,9 +8,11 @@ use std::{
 };
 
 use cudarc::nccl::sys::{cudaStream_t, ncclComm_t, ncclDataType_t, ncclResult_t, ncclUniqueId};
-use tina_base::device::{SEARCHED_PLACES, nvidia_libraries};
+use tina_base::device::nvidia_libraries;
 
-const NAME: &str = "libnccl.so.2";
+use super::NcclError;
+
+pub(super) const NAME: &str = "libnccl.so.2";
 
 /// Function pointers with the signatures declared in `nccl.h`.
 pub(super) struct NcclLibrary {
@@ -37,10 +39,10 @@ pub(super) struct NcclLibrary {
 
 impl NcclLibrary {
     /// Loads the library. It is never unloaded.
-    pub(super) fn open() -> Result<Self, String> {
-        let library = nvidia_libraries(&[NAME]).find_map(load).ok_or_else(|| {
-            format!("NCCL ({NAME}) was not found: run `pip install nvidia-nccl-cu12`. Tina has looked in {SEARCHED_PLACES}")
-        })?;
+    pub(super) fn open() -> Result<Self, NcclError> {
+        let library = nvidia_libraries(&[NAME])
+            .find_map(load)
+            .ok_or(NcclError::NoLibrary)?;
         let library = Box::leak(Box::new(library));
         // SAFETY: each field's type matches the function's declaration in `nccl.h`, and the library
         // is leaked, so the pointers stay valid.
@@ -55,15 +57,20 @@ impl NcclLibrary {
         }
     }
 
-    /// Converts an NCCL result code into an error message that starts with `what`.
-    pub(super) fn check(&self, result: ncclResult_t, what: &str) -> Result<(), String> {
+    /// Converts the result code of an NCCL function into an error.
+    pub(super) fn check(
+        &self,
+        result: ncclResult_t,
+        function: &'static str,
+    ) -> Result<(), NcclError> {
         if result == ncclResult_t::ncclSuccess {
             return Ok(());
         }
         // SAFETY: `ncclGetErrorString` returns a static, NUL-terminated string for every result
         // code.
         let text = unsafe { CStr::from_ptr((self.get_error_string)(result)) };
-        Err(format!("{what}: {}", text.to_string_lossy()))
+        let message = text.to_string_lossy().into_owned();
+        Err(NcclError::Call { function, message })
     }
 }
 
@@ -76,11 +83,11 @@ fn load(place: PathBuf) -> Option<libloading::Library> {
 /// # Safety
 /// `F` must be the function pointer type of the symbol `name`, and the pointer must not outlive
 /// `library`.
-unsafe fn find<F: Copy>(library: &libloading::Library, name: &str) -> Result<F, String> {
+unsafe fn find<F: Copy>(library: &libloading::Library, name: &'static str) -> Result<F, NcclError> {
     // SAFETY: `F` is the function pointer type of the symbol `name`, as this function's contract
     // requires.
     let function = unsafe { library.get::<F>(name) };
     function
         .map(|function| *function)
-        .map_err(|error| format!("the NCCL library {NAME} has no symbol {name}: {error}"))
+        .map_err(|source| NcclError::NoSymbol { name, source })
 }

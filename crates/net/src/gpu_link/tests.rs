@@ -22,12 +22,17 @@ struct End {
 }
 
 impl NcclBackend for End {
-    fn get_unique_id(&mut self) -> Result<Vec<u8>, String> {
+    fn get_unique_id(&mut self) -> Result<Vec<u8>, NcclError> {
         let name = self.wire.names.fetch_add(1, Ordering::SeqCst) as u8;
         Ok(vec![name; UNIQUE_ID_BYTES])
     }
 
-    fn transfer(&mut self, link: &[u8], side: Side, mut bytes: Vec<u8>) -> Result<Vec<u8>, String> {
+    fn transfer(
+        &mut self,
+        link: &[u8],
+        side: Side,
+        mut bytes: Vec<u8>,
+    ) -> Result<Vec<u8>, NcclError> {
         let mut sent = self.wire.sent.lock().unwrap();
         if side == Side::Sends {
             sent.push((link.to_vec(), bytes.clone()));
@@ -63,7 +68,7 @@ fn are_on(links: &NcclTransport) -> bool {
 
 const CONTENT: &[u8] = b"an adapter";
 
-async fn receive(links: &NcclTransport, link: &[u8]) -> Result<Vec<u8>, String> {
+async fn receive(links: &NcclTransport, link: &[u8]) -> Result<Vec<u8>, NcclError> {
     let bytes = CONTENT.len() as u64;
     links.receive(link, bytes, &sha256(CONTENT)).await
 }
@@ -95,6 +100,7 @@ async fn a_receive_timeout_disables_gpu_links() {
         receive(&worker, &link)
             .await
             .unwrap_err()
+            .to_string()
             .contains("timed out after")
     );
     // The transport stays disabled even though a transfer would now succeed.
@@ -106,6 +112,7 @@ async fn a_receive_timeout_disables_gpu_links() {
         receive(&worker, &link)
             .await
             .unwrap_err()
+            .to_string()
             .contains("is disabled")
     );
     assert!(!are_on(&worker) && worker.unique_id().await.is_empty());
@@ -121,6 +128,7 @@ async fn other_bytes_than_were_announced_are_not_believed() {
         receive(&worker, &link)
             .await
             .unwrap_err()
+            .to_string()
             .contains("SHA-256")
     );
 }

@@ -5,7 +5,6 @@ use std::fmt::Display;
 
 use tina_config::{CONFIG_FILE, RunConfig};
 use tina_proto::v1::{EvalRecord, StepRecord};
-use tina_reward::RewardKind;
 
 use crate::{
     advice::notes::has_completions,
@@ -70,9 +69,7 @@ impl Rescue<'_> {
     /// Returns the command that forks the run after `step`, with one changed setting.
     pub(crate) fn fork(&self, step: u64, setting: impl Display) -> String {
         // The reward functions of a Python script exist only in that script.
-        let mut rewards = self.config.reward.iter();
-        let is_scripted = rewards.any(|reward| matches!(reward.kind, RewardKind::Caller(_)));
-        if is_scripted || self.audience == Audience::Public {
+        if self.config.has_caller_rewards() || self.audience == Audience::Public {
             return format!("--set {setting}");
         }
 

@@ -4,7 +4,6 @@ use std::fmt;
 
 use tina_base::device::DeviceName;
 use tina_config::{RunConfig, WorkerSection};
-use tina_reward::RewardKind;
 
 use super::Forecast;
 
@@ -56,9 +55,8 @@ impl fmt::Display for Layout {
 
 /// Whether staleness may be suggested for a run.
 pub fn may_be_stale(config: &RunConfig) -> bool {
-    let mut kinds = config.reward.iter().map(|reward| &reward.kind);
     // A script chooses its staleness by its trainer class, and not by a config key.
-    let has_script = kinds.any(|kind| matches!(kind, RewardKind::Caller(_)));
+    let has_script = config.has_caller_rewards();
     let samples_nothing = config.is_offline_sft_step(config.run.steps.max(1));
     config.algorithm.logprob_temperature.is_none() && !has_script && !samples_nothing
 }

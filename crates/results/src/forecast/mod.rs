@@ -13,6 +13,8 @@ mod layouts;
 mod lengths;
 mod measured;
 
+use tina_config::RunConfig;
+
 pub(crate) use self::measured::MeasuredRun;
 pub use self::{
     layouts::{
@@ -21,7 +23,6 @@ pub use self::{
     },
     lengths::{Lengths, LogNormal},
 };
-use tina_config::RunConfig;
 
 /// The mean fraction of a scarce KV cache that is in use. A worker removes slots above 90 %, and
 /// adds them only below 60 %.
@@ -103,15 +104,14 @@ impl Cluster {
         let workers = &config.rollout.workers;
         let initial_slots = workers.iter().map(|worker| config.worker_slots(worker));
         let initial_slots = initial_slots.min().unwrap_or_else(|| config.slots());
-        // A worker adds slots while its KV cache has room.
-        let max_slots = config.rollout.max_slots.unwrap_or(4 * initial_slots);
+        let max_slots = config.max_slots(initial_slots);
         let pausing = workers.iter().filter(|one| config.trains_on(one.device));
         Self {
             workers: workers.len() as u32,
             ranks: config.learner.ranks,
             pausing_workers: pausing.count() as u32,
             staleness: config.algorithm.max_staleness,
-            slots: max_slots.max(initial_slots),
+            slots: max_slots,
             kv_tokens: f64::INFINITY,
         }
     }
