@@ -4,11 +4,11 @@
 use std::time::Instant;
 
 use tina_base::device::DeviceName;
-use tina_model::{Adapter, AdapterFolder, Distribution, PassShape};
+use tina_model::{Adapter, AdapterFolder, Distribution, PassShape, StepMemory};
 use tina_proto::v1::{LearnerReady, PolicyVersion, StepResult};
 use tina_trainer::{
     SavedTrainer, TrainError, Trainer,
-    memory::{StepMemory, step_limit},
+    memory::{estimate_step, step_limit},
 };
 use tracing::info;
 
@@ -229,7 +229,7 @@ impl LearnerRun {
         let rows = self.model.pass_tokens().max(longest);
         let shape = PassShape::at_most(rows, longest);
         let decoder = &self.model.decoder;
-        let memory = StepMemory::new(decoder, self.trainer.adapter(), &train.loss, &shape);
+        let memory = estimate_step(decoder, self.trainer.adapter(), &train.loss, &shape, 1);
         (memory, step_limit(decoder, train.memory))
     }
 

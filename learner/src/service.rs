@@ -24,10 +24,10 @@ use futures::{
 };
 use tina_base::{device::DeviceName, threads::run_blocking};
 use tina_config::RunConfig;
-use tina_model::{Device, OperationCounter};
+use tina_model::{Device, OperationCounter, Updates};
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
-    client::{AuthInterceptor, ClientOptions, learning_client},
+    client::{AuthInterceptor, ClientOptions, LocateError, learning_client},
     gpu_link::NcclTransport,
     listener::ListenOptions,
     session,
@@ -38,7 +38,7 @@ use tina_proto::v1::{
     LearnerStop, LearnerWelcome, PolicyVersion, RunSpec, StepResult, learner_command::Command,
     learner_message::Message,
 };
-use tina_trainer::{Progress, Updates};
+use tina_trainer::Progress;
 use tokio::{
     task::JoinHandle,
     time::{Instant, timeout},
@@ -441,7 +441,7 @@ impl Role for Learner {
         format!("the coordinator at {}", self.options.coordinator.url)
     }
 
-    fn client(&self) -> Result<ClientOptions, String> {
+    fn client(&self) -> Result<ClientOptions, LocateError> {
         Ok(self.options.coordinator.clone())
     }
 
@@ -449,7 +449,7 @@ impl Role for Learner {
         Message::Hello(LearnerHello {
             learner_id: self.options.learner_id.clone(),
             device: Some(host::device_info(self.options.device, String::new())),
-            version: tina_config::release(),
+            version: tina_base::build::build_id(),
             address: tina_base::host::address(),
         })
     }
@@ -572,7 +572,7 @@ async fn send_adapter(links: NcclTransport, receivers: Vec<Vec<u8>>, bytes: Arc<
     for link in receivers {
         if let Err(why) = links.send(&link, bytes.to_vec()).await {
             warn!(
-                why,
+                why = why.to_string(),
                 "GPU-to-GPU weight sync failed; the worker will download the adapter"
             );
         }

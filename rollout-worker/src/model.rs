@@ -5,11 +5,12 @@ use std::sync::Arc;
 use tina_base::{device::DeviceName, host, threads};
 use tina_config::{AdapterTransport, MAX_SLOTS, RunConfig, WorkerSection};
 use tina_grammar::GrammarCompiler;
-use tina_model::{Decoder, Device, LoadOptions, ModelError, ModelSource, OpenedModel};
+use tina_model::{
+    Decoder, Device, LoadOptions, ModelError, ModelSource, OpenedModel, gpu_plan::GpuPlan,
+};
 use tina_net::gpu_link::NcclTransport;
 use tina_proto::v1::{DeviceInfo, WorkerReady, WorkerWelcome};
 use tina_sampler::{Engine, EngineOptions, EngineThread};
-use tina_trainer::gpu_plan::GpuPlan;
 use tokio::runtime::Handle;
 use tracing::info;
 
@@ -188,7 +189,11 @@ fn kv_bytes(
         });
     }
 
-    let mut plan = GpuPlan::new(&config, decoder.config(), options.device, longest)?;
+    let mut plan = GpuPlan::new(
+        &config.gpu_workload(options.device),
+        decoder.config(),
+        longest,
+    )?;
     // An evaluation has the run's config, but starts no learner.
     let is_alone = plan.processes == 1 && options.colocated.is_none();
     if is_alone || !plan.splits_memory() {

@@ -90,7 +90,9 @@ async fn attempt(
     last_progress: &mut Instant,
 ) -> Result<ModelSource, AttemptError> {
     let unreachable = |error: ClientError| AttemptError::Transient(error.to_string());
-    let coordinator = coordinator.current().map_err(AttemptError::Transient)?;
+    let coordinator = coordinator
+        .current()
+        .map_err(|error| AttemptError::Transient(error.to_string()))?;
     let channel = connect(&coordinator).await.map_err(unreachable)?;
     let mut client = models_client(channel, coordinator.interceptor().map_err(unreachable)?);
     let manifest = within(DESCRIBE_DEADLINE, client.describe(ModelRequest {})).await?;

@@ -15,10 +15,10 @@ use futures::{
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
 use tina_base::{device::DeviceName, host};
-use tina_model::{Device, ModelError, ModelSource};
+use tina_model::{Device, ModelError, ModelSource, Updates};
 use tina_net::{
     adapters::MAX_ADAPTER_BYTES,
-    client::{AuthInterceptor, ClientOptions, rollouts_client},
+    client::{AuthInterceptor, ClientOptions, LocateError, rollouts_client},
     gpu_link::NcclTransport,
     session,
     session::{Commands, End, Exit, Messages, Role, Session, SessionError},
@@ -28,7 +28,6 @@ use tina_proto::v1::{
     worker_command::Command, worker_message::Message,
 };
 use tina_sampler::{EngineThread, Event, Gauges};
-use tina_trainer::Updates;
 use tokio::{
     sync::Notify,
     task::{JoinHandle, JoinSet},
@@ -116,7 +115,7 @@ pub async fn run(
     let hello = WorkerHello {
         worker_id: options.worker_id.clone(),
         device: Some(device_info(options.device, String::new())),
-        version: tina_config::release(),
+        version: tina_base::build::build_id(),
         address: host::address(),
         slots: options.slots.unwrap_or(0),
     };
@@ -289,7 +288,7 @@ impl Role for Worker {
         format!("the coordinator at {}", self.options.coordinator.url)
     }
 
-    fn client(&self) -> Result<ClientOptions, String> {
+    fn client(&self) -> Result<ClientOptions, LocateError> {
         Ok(self.options.coordinator.clone())
     }
 

@@ -16,6 +16,7 @@
 //!   forked run has changed. `inheritance`: those that a fork takes from its parent.
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
 //! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
+//!   `workload`: what they place on one GPU.
 //! - `programs`: the files of reward programs and environments. `release`: whether two roles run
 //!   the same build.
 //! - `wire`: conversions to the types of other crates. `grammar`: the constraint for constrained
@@ -24,6 +25,7 @@
 mod changes;
 mod check;
 mod derived;
+mod device_overrides;
 mod differences;
 mod escapes;
 mod files;
@@ -35,7 +37,6 @@ mod paths;
 mod placement;
 mod programs;
 mod reference;
-mod release;
 mod rewards;
 mod rules;
 mod sections;
@@ -43,17 +44,18 @@ mod sft_alias;
 #[cfg(test)]
 mod tests;
 mod wire;
+mod workload;
 
 use std::path::{Path, PathBuf};
 
 pub use changes::SettingChange;
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
+pub use device_overrides::overrides_with_device;
 pub use differences::differing_settings;
 use files::ConfigFiles;
 pub use inheritance::{KeysInFiles, keys_in_files, without_keys};
 pub use migration::migrate_stored;
 pub use reference::{SetKey, without_paths};
-pub use release::{check_release, release};
 pub use rewards::ENVIRONMENT_REWARD;
 pub use rules::{DEFAULT_ADDRESS, MAX_SLOTS, MAX_STOP_BYTES, MAX_STOPS, Shares};
 pub use sections::{

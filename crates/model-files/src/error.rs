@@ -50,6 +50,9 @@ pub enum ModelError {
     /// An argument is outside of the range that the model accepts.
     #[error("out of range: {0}")]
     OutOfRange(String),
+    /// A decoder was given data that another backend or model has made.
+    #[error("out of range: the KV cache, activations or gradients belong to another decoder")]
+    AnotherDecoder,
     /// A download from the Hugging Face Hub failed.
     #[error(transparent)]
     Hub(#[from] tina_hub::Error),

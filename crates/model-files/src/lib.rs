@@ -8,7 +8,8 @@
 //! - [`Tokenizer`] and [`ChatTemplate`] convert between messages, text and tokens.
 //! - [`weights`] loads tensors by name. [`gguf`] reads and writes llama.cpp's format, and
 //!   [`hf_folder`] writes a folder for `transformers`.
-//! - [`LoraConfig`] has the hyperparameters of a LoRA adapter.
+//! - [`LoraConfig`] has the hyperparameters of a LoRA adapter, and [`GpuWorkload`] describes what a
+//!   run places on a GPU.
 
 mod chat;
 pub mod config;
@@ -24,6 +25,7 @@ mod stored_as;
 pub mod tensors;
 mod tokenizer;
 pub mod weights;
+mod workload;
 
 use tina_kernels as kernels;
 
@@ -37,3 +39,4 @@ pub use sampling_defaults::SamplingDefaults;
 pub use source::{ModelSource, OpenedModel, TextModel, open, open_text};
 pub use stored_as::{ExportDtype, rounded};
 pub use tokenizer::{TextStream, Tokenizer, WordEncoder};
+pub use workload::GpuWorkload;

@@ -4,6 +4,10 @@
 //! The operations are whole passes, so that a backend can fuse whatever it likes. No method has a
 //! default, so that a new backend can't take another's path by accident. [`Decoder`] validates all
 //! arguments first.
+//!
+//! KV pages, activations and gradients reach a backend as `dyn Any`. Callers hold them apart from
+//! the decoder, whose device is chosen at run time, so only a run-time check can tell that they
+//! belong together. An enum would need the same checks, and would name every backend here.
 
 use std::{any::Any, fmt::Debug, ops::Range};
 
@@ -144,9 +148,19 @@ pub(crate) trait KvStorage: Any + Debug + Send + Sync {
     fn copy_state(&self, state: &DeviceData) -> Result<DeviceData>;
 }
 
-/// The error for data that another backend or model has made.
-pub(crate) fn another_decoder() -> ModelError {
-    ModelError::OutOfRange(
-        "the KV cache, activations or gradients belong to another decoder".into(),
-    )
+/// Returns a backend's own data as its concrete type, or fails if another backend has made it.
+/// Pass the contents of a box, because the box itself would also coerce to `dyn Any`.
+pub(crate) fn downcast_ref<T: Any>(data: &dyn Any) -> Result<&T> {
+    data.downcast_ref().ok_or(ModelError::AnotherDecoder)
+}
+
+/// Like [`downcast_ref`], for a mutable reference.
+pub(crate) fn downcast_mut<T: Any>(data: &mut dyn Any) -> Result<&mut T> {
+    data.downcast_mut().ok_or(ModelError::AnotherDecoder)
+}
+
+/// Like [`downcast_ref`], but takes the data out of its box.
+pub(crate) fn downcast<T: Any>(data: Box<dyn Any>) -> Result<T> {
+    let data = data.downcast().map_err(|_| ModelError::AnotherDecoder)?;
+    Ok(*data)
 }

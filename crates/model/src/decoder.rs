@@ -9,7 +9,7 @@ use std::sync::Mutex;
 
 use crate::{
     adapter::Adapter,
-    backend::{Backend, DeviceData, another_decoder},
+    backend::{Backend, DeviceData},
     device::Device,
     kernels::attention::PAGE,
     kernels::distribution::{NextToken, SampleSpec, Sampled},
@@ -271,7 +271,7 @@ impl Decoder {
         let mut rows = Vec::with_capacity(prompts.len());
         for (prompt, params) in prompts {
             rows.push((
-                prompt.last_logits().ok_or_else(another_decoder)?,
+                prompt.last_logits().ok_or(ModelError::AnotherDecoder)?,
                 params.clone(),
             ));
         }

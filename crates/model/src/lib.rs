@@ -10,6 +10,9 @@
 //! - [`Export`]: a model with its adapter merged in, for other programs. [`Retention`]: how much of
 //!   the adapter survives rounding.
 //! - [`Adapter`]: LoRA weights. [`Distribution`]: how tokens are sampled from logits.
+//! - [`PassMemory`], [`StepMemory`] and [`gpu_plan`]: the memory of a micro-batch, of a training
+//!   step, and of a whole run on one GPU.
+//! - [`Updates`]: tells a rollout worker when a learner in the same process needs the device.
 
 mod adapter;
 mod attention;
@@ -21,6 +24,7 @@ mod decoder;
 mod device;
 mod dropout;
 mod export;
+pub mod gpu_plan;
 mod gradients;
 mod kv;
 mod load;
@@ -32,8 +36,10 @@ mod real_model;
 mod retention;
 mod rotary;
 mod shared;
+mod step_memory;
 mod torch;
 mod training;
+mod updates;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -53,6 +59,7 @@ pub use memory::{PassMemory, PassShape, cpu_available};
 pub use packed_rows::{PackedRows, Target};
 pub use ranked::PositionLogProbs;
 pub use retention::Retention;
+pub use step_memory::{StepMemory, gpu_gradient_bytes, reduction_depth};
 pub use tina_base::device::DeviceName;
 pub use tina_kernels as kernels;
 pub use tina_kernels::{
@@ -64,8 +71,8 @@ pub use tina_kernels::{
 };
 pub use tina_model_files::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, ChatMessage, ChatRole, ChatTemplate, ChatToolCall, Dtype,
-    ExportDtype, LoraConfig, LoraModule, ModelConfig, ModelError, ModelSource, OpenedModel, Result,
-    SamplingDefaults, TextModel, TextStream, Tokenizer, WordEncoder,
+    ExportDtype, GpuWorkload, LoraConfig, LoraModule, ModelConfig, ModelError, ModelSource,
+    OpenedModel, Result, SamplingDefaults, TextModel, TextStream, Tokenizer, WordEncoder,
     config::{
         Activation, Architecture, Multipliers, QueryScaling, Recurrent, RopeScaling, RopeVariant,
         SlidingWindow, stop_token_ids,
@@ -81,6 +88,7 @@ pub use tina_model_files::{
 };
 pub use torch::torch_self_test;
 pub use training::{ForwardOptions, SavePolicy, SavedActivations};
+pub use updates::Updates;
 
 /// Locks a mutex even if it is poisoned. These mutexes guard only buffers, which stay valid after a
 /// panic.

@@ -11,10 +11,8 @@ use tina_model::{
     Adapter, Decoder, Device, Distribution, ForwardOptions, LoadOptions, ModelError, ModelSource,
     PackedRows, SamplingScratch, SavePolicy, each_row, kernels::thread_pool, open,
 };
+use tina_test_support::skip;
 
-/// The environment variable that makes the test fail instead of being skipped. CI sets it, because
-/// the Hub is reachable there.
-const NO_SKIP: &str = "TINA_NO_SKIP";
 /// The environment variable with the folder through which the test exchanges data with its
 /// single-threaded child process.
 const ONE_THREAD: &str = "TINA_TEST_ONE_THREAD";
@@ -44,8 +42,8 @@ impl Policy {
         let source: ModelSource = "hf:HuggingFaceTB/SmolLM2-135M-Instruct".parse().unwrap();
         let model = match open(&source) {
             Ok(model) => model,
-            Err(error @ ModelError::Hub(_)) if env::var_os(NO_SKIP).is_none() => {
-                println!("skipped: {error}");
+            Err(error @ ModelError::Hub(_)) => {
+                skip(error);
                 return None;
             }
             Err(error) => panic!("{error}"),

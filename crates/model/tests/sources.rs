@@ -5,17 +5,15 @@
 //! The child is this test binary, and `TINA_TEST_SOURCE` names what it opens.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
-use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
 
 use candle_core::{DType, Device, Tensor};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tina_hub::DatasetFile;
 use tina_model::{ChatMessage, ModelConfig, ModelError, ModelSource, open, open_text};
+use tina_test_support::http::{MockServer, Request, Response};
 
 /// A folder's files by name.
 type Files = BTreeMap<String, Vec<u8>>;
@@ -314,139 +312,103 @@ fn what_is_wrong_with_a_folder_is_said_by_file_and_tensor() {
 /// - the dataset `toy/model`: its file `a/rows.jsonl` contains the commit hash
 struct Hub {
     endpoint: String,
-    requests: Arc<Mutex<Vec<String>>>,
-    port: u16,
+    server: MockServer,
 }
 
 impl Hub {
     fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let requests = Arc::new(Mutex::new(Vec::new()));
-        let log = Arc::clone(&requests);
-        std::thread::spawn(move || {
-            for stream in listener.incoming() {
-                let log = Arc::clone(&log);
-                let Ok(stream) = stream else { continue };
-                let stop = std::thread::spawn(move || respond(&stream, &log));
-                if stop.join().unwrap_or(true) {
-                    return;
-                }
-            }
-        });
+        let server = MockServer::start(respond);
         Self {
-            endpoint: format!("http://127.0.0.1:{port}"),
-            requests,
-            port,
+            endpoint: server.url(),
+            server,
         }
     }
 
     /// Returns the requests that the mock Hub has received since the last call.
     fn requests(&self) -> Vec<String> {
-        std::mem::take(&mut *self.requests.lock().unwrap())
-    }
-
-    fn stop(&self) {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
-        stream.write_all(b"GET /stop HTTP/1.1\r\n\r\n").unwrap();
-        // Wait until the port is closed.
-        while TcpStream::connect(("127.0.0.1", self.port)).is_ok() {
-            std::thread::sleep(std::time::Duration::from_millis(5));
-        }
+        self.server
+            .take_requests()
+            .iter()
+            .map(Request::line)
+            .collect()
     }
 }
 
-/// Responds to one request. Returns true if the request tells the server to stop.
-fn respond(mut stream: &TcpStream, log: &Mutex<Vec<String>>) -> bool {
-    let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
-    let Some(request) = lines.next() else {
-        return false;
-    };
-    let headers: Vec<_> = lines
-        .take_while(|line| !line.is_empty())
-        .map(|line| line.to_lowercase())
-        .collect();
-    let header = |name: &str| headers.iter().find_map(|line| line.strip_prefix(name));
-    let token = header("authorization: bearer ") == Some("sesame");
-    let request = request.trim_end_matches(" HTTP/1.1").to_owned();
-    if request == "GET /stop" {
-        return true;
-    }
-    log.lock().unwrap().push(request.clone());
-    let (method, path) = request.split_once(' ').unwrap();
+fn has_token(request: &Request) -> bool {
+    request.header("Authorization") == Some("Bearer sesame")
+}
+
+fn respond(request: &Request) -> Response {
+    let path = &request.path;
     if let Some(path) = path.strip_prefix("/store") {
-        let from = header("range: bytes=").map(|range| range.trim_end_matches('-'));
-        store(stream, path, from.map(|from| from.parse().unwrap()), token);
-        return false;
+        return store(request, path);
     }
-    let (status, commit, body) = resource(path, token);
-    let mut body = body.unwrap_or_default();
-    let mut head = format!("X-Repo-Commit: {commit}\r\nConnection: close\r\n");
-    if path.ends_with(".safetensors") && status == "200 OK" {
+
+    let (status, commit, body) = resource(path, has_token(request));
+    let body = body.unwrap_or_default();
+    let response = if path.ends_with(".safetensors") && status == 200 {
         // Large files are redirected to a separate store, and their ETag is their SHA-256.
-        let (port, size) = (stream.local_addr().unwrap().port(), body.len());
+        let store = request
+            .header("Host")
+            .unwrap()
+            .replace("127.0.0.1", "localhost");
         let hash: String = digest(&SHA256, &body)
             .as_ref()
             .iter()
             .map(|byte| format!("{byte:02x}"))
             .collect();
-        head = format!(
-            "HTTP/1.1 302 Found\r\n{head}X-Linked-ETag: \"{hash}\"\r\nX-Linked-Size: {size}\r\n\
-             Location: http://localhost:{port}/store{path}\r\n"
-        );
-        body.clear();
-    } else if status.starts_with("307") {
-        let to = String::from_utf8(std::mem::take(&mut body)).unwrap();
-        head = format!("HTTP/1.1 {status}\r\n{head}Location: {to}\r\n");
+        Response::new(302)
+            .header("X-Linked-ETag", format!("\"{hash}\""))
+            .header("X-Linked-Size", body.len())
+            .header("Location", format!("http://{store}/store{path}"))
+    } else if status == 307 {
+        Response::new(status).header("Location", String::from_utf8(body).unwrap())
     } else {
         let tag = body
             .iter()
             .fold(7u64, |h, b| h.wrapping_mul(31) ^ u64::from(*b));
-        head = format!("HTTP/1.1 {status}\r\n{head}ETag: W/\"{tag:016x}\"\r\n");
-    }
-    let head = format!("{head}Content-Length: {}\r\n\r\n", body.len());
-    let _ = stream.write_all(head.as_bytes());
-    if method == "GET" {
-        let _ = stream.write_all(&body);
-    }
-    false
+        Response::new(status)
+            .header("ETag", format!("W/\"{tag:016x}\""))
+            .body(body)
+    };
+    response.header("X-Repo-Commit", commit)
 }
 
 /// Mocks the Hub's large-file store. It drops the connection half-way unless the request has a
 /// range, and rejects requests with a token. It corrupts the files of `toy/damaged`.
-fn store(mut stream: &TcpStream, path: &str, from: Option<usize>, token: bool) {
+fn store(request: &Request, path: &str) -> Response {
+    if has_token(request) {
+        return Response::new(400);
+    }
+
     let mut body = resource(path, true).2.unwrap();
     if path.contains("toy/damaged") {
         body[0] ^= 1;
     }
-    let (status, sent) = match from {
-        _ if token => ("400 Bad Request", &body[..0]),
-        Some(from) => ("206 Partial Content", &body[from..]),
-        None => ("200 OK", &body[..body.len() / 2]),
+
+    let Some(range) = request.header("Range") else {
+        return Response::new(200)
+            .disconnect_after(body.len() / 2)
+            .body(body);
     };
-    let size = body.len() - from.unwrap_or(0);
-    let head = format!("HTTP/1.1 {status}\r\nContent-Length: {size}\r\nConnection: close\r\n\r\n");
-    let _ = stream.write_all(head.as_bytes());
-    let _ = stream.write_all(sent);
+    let from = range.trim_start_matches("bytes=").trim_end_matches('-');
+    let from: usize = from.parse().unwrap();
+    Response::new(206).body(&body[from..])
 }
 
-fn resource(path: &str, token: bool) -> (&'static str, &'static str, Option<Vec<u8>>) {
+fn resource(path: &str, token: bool) -> (u16, &'static str, Option<Vec<u8>>) {
     let commit_of = |revision: &str| match revision {
         "main" | COMMIT => Some(COMMIT),
         "v2" | OTHER => Some(OTHER),
         _ => None,
     };
-    let not_found = ("404 Not Found", COMMIT, None);
+    let not_found = (404, COMMIT, None);
     if path.contains("toy/gated") && !token {
-        return ("401 Unauthorized", COMMIT, None);
+        return (401, COMMIT, None);
     }
     // This repository was renamed, so the Hub redirects.
     if let Some(rest) = path.strip_prefix("/toy/old/") {
-        return (
-            "307 Temporary Redirect",
-            COMMIT,
-            Some(format!("/toy/model/{rest}").into()),
-        );
+        return (307, COMMIT, Some(format!("/toy/model/{rest}").into()));
     }
     let revision = [
         "models/toy/model",
@@ -462,12 +424,12 @@ fn resource(path: &str, token: bool) -> (&'static str, &'static str, Option<Vec<
             return not_found;
         };
         let info = json!({"id": "toy/model", "sha": commit});
-        return ("200 OK", commit, Some(info.to_string().into()));
+        return (200, commit, Some(info.to_string().into()));
     }
     if let Some(rest) = path.strip_prefix("/datasets/toy/model/resolve/") {
         return match rest.split_once('/') {
-            Some((COMMIT, "a/rows.jsonl")) => ("200 OK", COMMIT, Some(COMMIT.into())),
-            Some((OTHER, "a/rows.jsonl")) => ("200 OK", OTHER, Some(OTHER.into())),
+            Some((COMMIT, "a/rows.jsonl")) => (200, COMMIT, Some(COMMIT.into())),
+            Some((OTHER, "a/rows.jsonl")) => (200, OTHER, Some(OTHER.into())),
             _ => not_found,
         };
     }
@@ -482,8 +444,8 @@ fn resource(path: &str, token: bool) -> (&'static str, &'static str, Option<Vec<
         return not_found;
     };
     match model(commit == OTHER).remove(name) {
-        Some(bytes) => ("200 OK", commit, Some(bytes)),
-        None => ("404 Not Found", commit, None),
+        Some(bytes) => (200, commit, Some(bytes)),
+        None => (404, commit, None),
     }
 }
 
@@ -609,7 +571,7 @@ fn a_repository_is_fetched_once_and_opens_from_the_cache_without_its_hub() {
         digest
     );
     assert_eq!(hub.requests(), [""; 0]);
-    hub.stop();
+    hub.server.stop();
     assert_eq!(
         open_elsewhere("hf:toy/model", &hub, cache, &[]).unwrap(),
         digest
@@ -720,7 +682,7 @@ fn a_datasets_file_is_fetched_once_and_beside_a_model_of_the_same_name() {
         "{error}"
     );
     assert_eq!(hub.requests(), [""; 0]);
-    hub.stop();
+    hub.server.stop();
     assert_eq!(fetch(main, &[]).unwrap(), COMMIT);
     let error = fetch("file hf:toy/model:c.jsonl", &[]).unwrap_err();
     assert!(error.contains("the Hub is unreachable"), "{error}");

@@ -60,9 +60,9 @@ fn explain(error: TrainError) -> HttpError {
         TrainError::InfiniteLoss(_)
         | TrainError::InfiniteGradient { .. }
         | TrainError::OutOfMemory { .. }
-        | TrainError::Model(ModelError::OutOfRange(_) | ModelError::Adapter(_)) => {
-            HttpError::bad_request(error.to_string())
-        }
+        | TrainError::Model(
+            ModelError::OutOfRange(_) | ModelError::AnotherDecoder | ModelError::Adapter(_),
+        ) => HttpError::bad_request(error.to_string()),
         _ => HttpError::internal(error),
     }
 }

@@ -33,18 +33,15 @@
 //! - [`Trainer`] (in `trainer`) trains on [`TrainingSequence`]s (in `sequence`).
 //! - [`loss`] has all losses, and [`advantage`] turns rewards into advantages.
 //! - `adamw` is the optimizer, and `moments` saves and loads its state.
-//! - [`Updates`] tells a rollout worker in the same process when to pause.
 //!
 //! These modules implement the forward and backward passes:
 //! - `micro_batch` does sequence packing with shared prefixes, and `pass` runs one micro-batch.
 //! - [`ranks`] distributes micro-batches over processes, and `tree` fixes the order of gradient
 //!   accumulation.
-//! - [`memory`] decides which layers use activation checkpointing, and [`gpu_plan`] estimates the
-//!   GPU memory of a whole run.
+//! - [`memory`] decides which layers use activation checkpointing.
 
 mod adamw;
 pub mod advantage;
-pub mod gpu_plan;
 pub mod loss;
 pub mod memory;
 mod micro_batch;
@@ -57,7 +54,6 @@ pub mod ranks;
 mod sequence;
 mod trainer;
 mod tree;
-mod updates;
 
 pub use self::{
     adamw::AdamW,
@@ -67,5 +63,4 @@ pub use self::{
     progress::Progress,
     sequence::{ConstrainedSpan, PerToken, SequenceLimits, TrainingSequence},
     trainer::{ForwardOutput, SavedTrainer, Snapshot, TrainError, Trainer, TrainerOptions},
-    updates::Updates,
 };

@@ -3,11 +3,11 @@
 
 use tina_config::MICRO_BATCH_TOKENS;
 use tina_model::{
-    Adapter, Decoder, Distribution, ForwardOptions, LoraConfig, ModelError, PackedRows, PassMemory,
-    PassShape, SavePolicy,
+    Adapter, Decoder, Distribution, ForwardOptions, LoraConfig, ModelError, PackedRows, PassShape,
+    SavePolicy, StepMemory, gpu_gradient_bytes, reduction_depth,
 };
 
-use crate::{loss::Loss, tree};
+use crate::loss::Loss;
 
 /// The overhead of the process in bytes: its code, its threads and memory that the allocator
 /// retains.
@@ -22,88 +22,35 @@ const ADAPTER_COPIES: usize = 13;
 
 /// The number of f32 buffers of the adapter's size that exist while micro-batches run: the old
 /// adapter, its two copies repacked for matmuls, two Adam moments, the serialized file, and one
-/// gradient. Partial gradient sums need additional memory ([`tree::depth`]).
+/// gradient. Partial gradient sums need additional memory ([`reduction_depth`]).
 const PASS_COPIES: usize = 7;
 
 /// A GPU's available memory is divided by this number to get the amount that is left free for small
 /// buffers.
 const LEFT_FREE: usize = 32;
 
-/// The memory that a training step needs on its device, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StepMemory {
-    /// The memory of the largest micro-batch.
-    pub pass: PassMemory,
-    /// The memory outside the micro-batches. On a CPU this is the process, the adapter, the
-    /// optimizer state and the gradients. On a GPU it is only the gradients.
-    pub overhead: usize,
-    /// Whether the reference model is also run, for the KL term.
-    pub base: bool,
-}
-
-impl StepMemory {
-    /// Estimates a step whose largest micro-batch has this `shape`.
-    pub fn new(decoder: &Decoder, adapter: &Adapter, loss: &Loss, shape: &PassShape) -> Self {
-        Self {
-            pass: decoder.pass_memory(shape, Some(adapter.config())),
-            overhead: 0,
-            base: loss.kl.in_loss(),
+/// Estimates a step of `passes` micro-batches, the largest of which has this `shape`.
+pub fn estimate_step(
+    decoder: &Decoder,
+    adapter: &Adapter,
+    loss: &Loss,
+    shape: &PassShape,
+    passes: usize,
+) -> StepMemory {
+    let pass = decoder.pass_memory(shape, Some(adapter.config()));
+    let parameters = adapter.parameter_count() as usize;
+    let overhead = match decoder.gpu_bytes() {
+        None => {
+            let copies = ADAPTER_COPIES.max(PASS_COPIES + reduction_depth(passes));
+            PROCESS + copies * parameters * size_of::<f32>()
         }
-        .with_passes(decoder, adapter, 1)
+        Some(_) => gpu_gradient_bytes(parameters, passes),
+    };
+    StepMemory {
+        pass,
+        overhead,
+        base: loss.kl.in_loss(),
     }
-
-    /// Adjusts the estimate for gradient accumulation over `passes` micro-batches.
-    #[must_use]
-    pub(crate) fn with_passes(self, decoder: &Decoder, adapter: &Adapter, passes: usize) -> Self {
-        let parameters = adapter.parameter_count() as usize;
-        let beside = match decoder.gpu_bytes() {
-            None => {
-                let copies = ADAPTER_COPIES.max(PASS_COPIES + tree::depth(passes));
-                PROCESS + copies * parameters * size_of::<f32>()
-            }
-            Some(_) => gpu_gradient_bytes(parameters, passes),
-        };
-        Self {
-            overhead: beside,
-            ..self
-        }
-    }
-
-    fn rest(&self) -> usize {
-        self.overhead + self.pass.without_activations()
-    }
-
-    /// Returns the peak memory of the process if the last `kept` layers keep their activations.
-    pub fn peak(&self, kept: usize) -> usize {
-        // The reference model's forward pass needs the working memory of one layer. If any layer
-        // uses activation checkpointing, that memory is already counted.
-        let base = self.base && kept >= self.pass.layers;
-        self.rest() + self.pass.activations(kept) + if base { self.pass.layer } else { 0 }
-    }
-
-    /// Returns the activation budget that keeps the process within `limit`. `None` means no limit.
-    pub fn for_activations(&self, limit: Option<usize>) -> usize {
-        let Some(limit) = limit else {
-            return usize::MAX;
-        };
-        let bytes = limit.saturating_sub(self.rest());
-        let all = self.pass.activations(self.pass.layers);
-        if self.base && bytes < all + self.pass.layer {
-            return bytes.min(all.saturating_sub(1));
-        }
-        bytes
-    }
-
-    /// Returns how many layers can keep their activations within `limit`. The others are
-    /// checkpointed.
-    pub fn layers_kept(&self, limit: Option<usize>) -> usize {
-        self.pass.layers_saved(self.for_activations(limit))
-    }
-}
-
-/// Returns the GPU memory for gradients: one for the running micro-batch, plus the partial sums.
-pub(crate) fn gpu_gradient_bytes(parameters: usize, passes: usize) -> usize {
-    (1 + tree::depth(passes)) * parameters * size_of::<f32>()
 }
 
 /// Returns the default memory limit on a CPU: the model's weights plus half of the available
@@ -187,42 +134,5 @@ pub(crate) struct TrainingBuffers<'a>(pub(crate) &'a Decoder);
 impl Drop for TrainingBuffers<'_> {
     fn drop(&mut self) {
         self.0.free_training_memory();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn memory(base: bool) -> StepMemory {
-        StepMemory {
-            pass: PassMemory {
-                weights: 1000,
-                layers: 4,
-                layer: 100,
-                input: 10,
-                working: 20,
-                vocabulary: 30,
-            },
-            overhead: 50,
-            base,
-        }
-    }
-
-    #[test]
-    fn the_layers_that_keep_activations_fit_the_memory_limit() {
-        for base in [false, true] {
-            let memory = memory(base);
-            assert_eq!(memory.layers_kept(None), 4);
-            assert_eq!(memory.layers_kept(Some(0)), 0);
-            let mut before = 0;
-            for limit in (memory.peak(0)..memory.peak(0) + 600).step_by(7) {
-                let kept = memory.layers_kept(Some(limit));
-                assert!(memory.peak(kept) <= limit, "{kept} layers in {limit}");
-                assert!(kept >= before, "less in {limit} than in a smaller limit");
-                before = kept;
-            }
-            assert_eq!(before, 4);
-        }
     }
 }

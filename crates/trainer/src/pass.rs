@@ -15,7 +15,7 @@ use tracing::warn;
 use crate::{
     TrainError, TrainingSequence,
     loss::{Loss, LossStats},
-    memory::StepMemory,
+    memory::estimate_step,
     micro_batch::MicroBatch,
 };
 
@@ -211,7 +211,7 @@ impl PassComputer<'_> {
         self.decoder.free_training_memory();
         let packed = PackedPass::new(pass, self.grammars, self.decoder)?;
         let shape = PassShape::for_rows(&packed.rows, packed.targets.len());
-        let memory = StepMemory::new(self.decoder, self.adapter, self.loss, &shape);
+        let memory = estimate_step(self.decoder, self.adapter, self.loss, &shape, 1);
         Ok(TrainError::OutOfMemory {
             tokens: packed.rows.len(),
             needed: (memory.peak(0) - memory.pass.weights) as f64 / 1e9,
@@ -251,11 +251,7 @@ impl PassComputer<'_> {
             targets: self.max_rows,
             ..shape
         };
-        let mut step = StepMemory::new(decoder, adapter, self.loss, &shape).with_passes(
-            decoder,
-            adapter,
-            self.passes,
-        );
+        let mut step = estimate_step(decoder, adapter, self.loss, &shape, self.passes);
         let largest = decoder.pass_memory(&largest_shape, Some(adapter.config()));
         step.pass = step.pass.after(&largest);
         let bytes = step.for_activations(self.memory);

@@ -72,11 +72,6 @@ impl Node {
     }
 }
 
-/// Returns the depth of the tree, which is also the peak number of partial sums held at once.
-pub(crate) fn depth(passes: usize) -> usize {
-    passes.max(1).next_power_of_two().ilog2() as usize
-}
-
 /// Computes the sum at a node. `leaf` returns a micro-batch's value, and `join` adds two values.
 pub(crate) fn fold<T, E>(
     node: Node,
@@ -172,6 +167,8 @@ fn covering_nodes(nodes: &[Node], passes: &[usize]) -> Vec<Node> {
 
 #[cfg(test)]
 mod tests {
+    use tina_model::reduction_depth;
+
     use std::{collections::BTreeMap, convert::Infallible};
 
     use super::*;
@@ -206,7 +203,7 @@ mod tests {
         );
         assert_eq!(Node::root(0), None);
         assert_eq!(
-            [0, 1, 2, 3, 4, 5, 64, 65].map(depth),
+            [0, 1, 2, 3, 4, 5, 64, 65].map(reduction_depth),
             [0, 0, 1, 2, 2, 3, 6, 7]
         );
     }
@@ -268,7 +265,10 @@ mod tests {
                         off.abs() <= 1.0 + count as f64 / 20.0,
                         "{count} {ranks}: {own:?}"
                     );
-                    assert!(own.len() <= 2 * depth(count), "{count} {ranks}: {own:?}");
+                    assert!(
+                        own.len() <= 2 * reduction_depth(count),
+                        "{count} {ranks}: {own:?}"
+                    );
                 }
                 if count.is_power_of_two() && ranks.is_power_of_two() {
                     assert!(shares.iter().all(|own| own.len() == 1), "{shares:?}");

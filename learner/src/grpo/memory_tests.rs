@@ -3,7 +3,7 @@
 use std::{process::Command, sync::Arc};
 
 use tina_model::{Dtype, LoadOptions, LoraModule, MapWeights, ModelConfig, PassShape};
-use tina_trainer::{Progress, TrainingSequence, memory::StepMemory};
+use tina_trainer::{Progress, TrainingSequence, memory::estimate_step};
 
 use crate::{
     LearnerModel, LearnerRun,
@@ -85,7 +85,7 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
     };
     let groups = (0..4).map(group).collect();
     let shape = PassShape::at_most(985, 104);
-    let memory = StepMemory::new(&decoder, run.trainer.adapter(), &settings.loss, &shape);
+    let memory = estimate_step(&decoder, run.trainer.adapter(), &settings.loss, &shape, 1);
     run.trainer.options.memory = Some(memory.peak(kept));
     let mut batch = Batch {
         version: run.version.clone(),

@@ -22,9 +22,9 @@ use futures::{
     future::{FutureExt as _, OptionFuture},
 };
 use tina_base::{device::DeviceName, threads::run_blocking};
-use tina_model::{Adapter, Decoder, Device, kernels::operations};
+use tina_model::{Adapter, Decoder, Device, Updates, kernels::operations};
 use tina_net::{
-    client::{AuthInterceptor, ClientOptions, ranks_client},
+    client::{AuthInterceptor, ClientOptions, LocateError, ranks_client},
     session,
     session::{Commands, Messages, Role, Session},
 };
@@ -33,7 +33,7 @@ use tina_proto::v1::{
     rank_message::Message,
 };
 use tina_trainer::{
-    TrainError, Updates,
+    TrainError,
     ranks::{AdapterRole, RankModel, RankReply},
 };
 use tokio::{sync::mpsc::Sender, task::JoinHandle};
@@ -139,7 +139,7 @@ impl Role for Rank {
         format!("rank 0 at {}", self.options.rank0)
     }
 
-    fn client(&self) -> Result<ClientOptions, String> {
+    fn client(&self) -> Result<ClientOptions, LocateError> {
         let url = match &self.options.rank0 {
             Rank0::At(url) => url.clone(),
             Rank0::In(file) => std::fs::read_to_string(file)
@@ -155,7 +155,7 @@ impl Role for Rank {
         Message::Hello(RankHello {
             rank_id: self.options.rank_id.clone(),
             device: Some(host::device_info(self.options.device, String::new())),
-            version: tina_config::release(),
+            version: tina_base::build::build_id(),
             address: tina_base::host::address(),
         })
     }

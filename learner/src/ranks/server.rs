@@ -146,7 +146,8 @@ impl RankServer {
 
     /// Admits a rank. An older connection of the same name is closed.
     fn admit(&self, hello: RankHello) -> Result<(RankId, Commands), Status> {
-        tina_config::check_release(&hello.version).map_err(Status::failed_precondition)?;
+        tina_base::build::check_build(&hello.version)
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let name = hello.rank_id;
         if !(1..=256).contains(&name.len()) {
             return Err(Status::invalid_argument(

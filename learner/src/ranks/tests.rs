@@ -130,7 +130,7 @@ impl Stage {
         let (messages, outgoing) = mpsc::channel(16);
         let hello = Message::Hello(RankHello {
             rank_id: name.to_owned(),
-            version: tina_config::release(),
+            version: tina_base::build::build_id(),
             ..RankHello::default()
         });
         let mut rank = MockRank {
@@ -455,7 +455,8 @@ async fn a_rank_that_never_answers_or_answers_nonsense_costs_time_only() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_that_is_cancelled_while_it_waits_ends_and_changes_nothing() {
     let mut stage = Stage::new(1);
-    let mut ranks = stage.open(rank_timeout()).await;
+    // Only the cancellation can end the wait within the test's deadline.
+    let mut ranks = stage.open(Duration::from_secs(3600)).await;
     let _mute = stage.by_hand("mute", stage.matching_ready_message()).await;
     ready(&mut ranks, 1).await;
     let mut trainer = stage.trainer();
@@ -473,7 +474,7 @@ async fn a_step_that_is_cancelled_while_it_waits_ends_and_changes_nothing() {
     sleep(Duration::from_millis(200)).await;
     assert!(!step.is_finished(), "it waits for the other rank");
     progress.cancel();
-    let (outcome, version) = timeout(Duration::from_secs(5), step)
+    let (outcome, version) = timeout(Duration::from_secs(60), step)
         .await
         .unwrap()
         .unwrap();

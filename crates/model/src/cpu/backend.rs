@@ -2,13 +2,13 @@
 
 use std::any::Any;
 
-use tina_model_files::{LoraConfig, ModelConfig, Result, weights::Weights};
+use tina_model_files::{LoraConfig, ModelConfig, ModelError, Result, weights::Weights};
 
 use super::{CpuActivations, CpuModel, kv::CpuPages, memory};
 use crate::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, KvCache,
     LoadOptions, NextToken, PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb,
-    backend::{Backend, DeviceData, KvStorage, another_decoder},
+    backend::{Backend, DeviceData, KvStorage, downcast, downcast_mut, downcast_ref},
     decoder::{PassResult, SamplingPass},
     gradients::LayerGradients,
     kernels::{attention::KvDtype, matmul, thread_pool},
@@ -81,7 +81,7 @@ impl Backend for CpuModel {
     ) -> Result<Vec<NextToken<'a>>> {
         let mut tokens = Vec::with_capacity(rows.len());
         for (logits, _) in rows {
-            let logits: &Vec<f32> = logits.downcast_ref().ok_or_else(another_decoder)?;
+            let logits: &Vec<f32> = downcast_ref(&***logits)?;
             tokens.push(NextToken::Logits(logits));
         }
         Ok(tokens)
@@ -108,7 +108,7 @@ impl Backend for CpuModel {
         let mut rows = PackedRows::new();
         rows.push_sequence(tokens);
         let saved = decoder.forward(&rows, adapter, &ForwardOptions::default())?;
-        let saved = saved.backend.downcast_ref().ok_or_else(another_decoder)?;
+        let saved = downcast_ref(saved.backend.as_ref())?;
         CpuModel::each_logits(self, saved, first, take);
         Ok(())
     }
@@ -136,7 +136,7 @@ impl Backend for CpuModel {
         allowed: &[AllowedTokens],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
-        let saved = saved.downcast_mut().ok_or_else(another_decoder)?;
+        let saved = downcast_mut(saved)?;
         CpuModel::log_probs(self, saved, targets, allowed, dist)
     }
 
@@ -148,8 +148,8 @@ impl Backend for CpuModel {
         gradient_filter: f32,
         gradients: &mut Gradients,
     ) -> Result<()> {
-        let mut saved: CpuActivations = *saved.downcast().map_err(|_| another_decoder())?;
-        let mut scored = saved.scored.take().ok_or_else(another_decoder)?;
+        let mut saved: CpuActivations = downcast(saved)?;
+        let mut scored = saved.scored.take().ok_or(ModelError::AnotherDecoder)?;
         let mut logprob_grads = logprob_grads.to_vec();
         if gradient_filter > 0.0 {
             scored.filter(&mut logprob_grads, gradient_filter);
@@ -159,7 +159,7 @@ impl Backend for CpuModel {
             .0
             .get_or_insert_with(|| Box::new(LayerGradients::zeros(adapter)));
         let sums: &mut dyn Any = &mut **sums;
-        let sums: &mut Vec<LayerGradients> = sums.downcast_mut().ok_or_else(another_decoder)?;
+        let sums: &mut Vec<LayerGradients> = downcast_mut(sums)?;
         CpuModel::backward(self, saved, &d, adapter, gradient_filter, sums)
     }
 

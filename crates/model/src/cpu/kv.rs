@@ -5,7 +5,7 @@ use std::ops::Range;
 use tina_model_files::Result;
 
 use crate::{
-    backend::{DeviceData, KvLayout, KvStorage, another_decoder},
+    backend::{DeviceData, KvLayout, KvStorage, downcast_ref},
     kernels::attention::{self, Heads, KvDtype, Pages},
     kv::{KvCache, PassStates, PendingPrefill, SlotPlan},
 };
@@ -79,7 +79,7 @@ impl KvStorage for CpuPages {
     }
 
     fn copy_state(&self, state: &DeviceData) -> Result<DeviceData> {
-        let values: &Vec<f32> = state.downcast_ref().ok_or_else(another_decoder)?;
+        let values: &Vec<f32> = downcast_ref(state.as_ref())?;
         Ok(Box::new(values.clone()))
     }
 }

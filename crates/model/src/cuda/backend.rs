@@ -2,7 +2,7 @@
 
 use std::{any::Any, sync::Arc};
 
-use tina_model_files::{LoraConfig, ModelConfig, Result, weights::Weights};
+use tina_model_files::{LoraConfig, ModelConfig, ModelError, Result, weights::Weights};
 
 use super::{
     CudaActivations, CudaAdapter, CudaGradients, CudaModel, CudaPages, Gpu, PassOutput, PassRows,
@@ -11,7 +11,7 @@ use super::{
 use crate::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, Gradients, KvCache, LoadOptions,
     NextToken, PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb,
-    backend::{Backend, DeviceData, KvStorage, another_decoder},
+    backend::{Backend, DeviceData, KvStorage, downcast, downcast_mut, downcast_ref},
     decoder::{PassResult, SamplingPass},
     kv::PassStates,
     kv::SlotPlan,
@@ -79,10 +79,7 @@ impl Backend for CudaModel {
     ) -> Result<Vec<NextToken<'a>>> {
         let mut on_gpu = Vec::with_capacity(rows.len());
         for (logits, params) in rows {
-            on_gpu.push((
-                logits.downcast_ref().ok_or_else(another_decoder)?,
-                params.clone(),
-            ));
+            on_gpu.push((downcast_ref(logits.as_ref())?, params.clone()));
         }
         Ok(self
             .sample(&on_gpu)?
@@ -142,7 +139,7 @@ impl Backend for CudaModel {
         allowed: &[AllowedTokens],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
-        let saved = saved.downcast_mut().ok_or_else(another_decoder)?;
+        let saved = downcast_mut(saved)?;
         CudaModel::log_probs(self, saved, targets, allowed, dist)
     }
 
@@ -154,8 +151,8 @@ impl Backend for CudaModel {
         _gradient_filter: f32,
         gradients: &mut Gradients,
     ) -> Result<()> {
-        let mut saved: CudaActivations = *saved.downcast().map_err(|_| another_decoder())?;
-        let scored = saved.scored.take().ok_or_else(another_decoder)?;
+        let mut saved: CudaActivations = downcast(saved)?;
+        let scored = saved.scored.take().ok_or(ModelError::AnotherDecoder)?;
         let found = CudaModel::backward(self, saved, &scored, logprob_grads, adapter)?;
         gradients.add(Gradients::new(found))
     }

@@ -10,11 +10,11 @@ use super::{
     growing::GrowingMemory,
 };
 use crate::{
-    backend::{DeviceData, KvLayout, KvStorage, another_decoder},
+    backend::{DeviceData, KvLayout, KvStorage, downcast_ref},
     kernels::attention::{Heads, NO_WINDOW, PAGE, Span},
     kv::{KvCache, PassStates, PendingPrefill, SlotPlan},
 };
-use tina_model_files::{ModelConfig, Result};
+use tina_model_files::{ModelConfig, ModelError, Result};
 
 /// The KV cache grows in steps of `1/GROWTH` of the GPU's total memory.
 const GROWTH: usize = 64;
@@ -144,7 +144,7 @@ impl KvStorage for CudaPages {
     }
 
     fn copy_position(&mut self, _from: (u32, usize), _to: (u32, usize)) -> Result<()> {
-        Err(another_decoder())
+        Err(ModelError::AnotherDecoder)
     }
 
     fn new_state(&self) -> Result<DeviceData> {
@@ -155,7 +155,7 @@ impl KvStorage for CudaPages {
     }
 
     fn copy_state(&self, state: &DeviceData) -> Result<DeviceData> {
-        let values: &Buffer<f32> = state.downcast_ref().ok_or_else(another_decoder)?;
+        let values: &Buffer<f32> = downcast_ref(state.as_ref())?;
         Ok(Box::new(values.part(0..values.len())?))
     }
 }

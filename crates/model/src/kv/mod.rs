@@ -30,7 +30,7 @@ pub use self::prompts::{PendingPrefill, shared_prefix_len};
 pub(crate) use self::state::PassStates;
 use self::state::SequenceState;
 use crate::{
-    backend::{DeviceData, KvLayout, KvStorage, another_decoder},
+    backend::{DeviceData, KvLayout, KvStorage, downcast_mut, downcast_ref},
     kernels::attention::{PAGE, PagePositions, Span},
     packed_rows::prefix_hashes,
 };
@@ -425,7 +425,7 @@ impl KvCache {
     /// Returns the backend's own memory.
     pub(crate) fn storage<T: KvStorage>(&self) -> Result<&T> {
         let pages: &dyn Any = &*self.pool.pages;
-        pages.downcast_ref().ok_or_else(another_decoder)
+        downcast_ref(pages)
     }
 
     /// Returns the backend's own memory, and the rows and page table of each prompt and decoding
@@ -437,7 +437,7 @@ impl KvCache {
         window: usize,
     ) -> Result<(&'a mut T, Vec<Span<'a>>)> {
         let pages: &mut dyn Any = &mut *self.pool.pages;
-        let pages = pages.downcast_mut().ok_or_else(another_decoder)?;
+        let pages = downcast_mut(pages)?;
         Ok((pages, spans(&self.slots, prompts, plan, window)))
     }
 }

@@ -11,7 +11,7 @@ use super::{TorchModel, memory, sampling::TorchPages, training::TorchGradients};
 use crate::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, KvCache,
     NextToken, PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb,
-    backend::{Backend, DeviceData, KvStorage, another_decoder},
+    backend::{Backend, DeviceData, KvStorage, downcast_ref},
     decoder::{PassResult, SamplingPass},
     kv::PassStates,
     memory::cpu_available,
@@ -82,7 +82,7 @@ impl Backend for TorchModel {
         let mut rows = PackedRows::new();
         rows.push_sequence(tokens);
         let saved = decoder.forward(&rows, adapter, &ForwardOptions::default())?;
-        let saved = saved.backend.downcast_ref().ok_or_else(another_decoder)?;
+        let saved = downcast_ref(saved.backend.as_ref())?;
         self.read_logits(saved, first, tokens.len(), take)
     }
 
@@ -107,12 +107,7 @@ impl Backend for TorchModel {
         allowed: &[AllowedTokens],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
-        self.score(
-            saved.downcast_ref().ok_or_else(another_decoder)?,
-            targets,
-            allowed,
-            dist,
-        )
+        self.score(downcast_ref(saved)?, targets, allowed, dist)
     }
 
     fn backward(
@@ -123,7 +118,7 @@ impl Backend for TorchModel {
         _gradient_filter: f32,
         gradients: &mut Gradients,
     ) -> Result<()> {
-        let saved: &Handle = saved.downcast_ref().ok_or_else(another_decoder)?;
+        let saved: &Handle = downcast_ref(saved.as_ref())?;
         let handle = self.process.handle();
         let arguments = json!({"id": handle.id, "saved": saved.id});
         self.process

@@ -6,13 +6,13 @@
 use std::{ops::Range, sync::Arc};
 
 use serde_json::{Value, json};
-use tina_model_files::{ModelConfig, Result};
+use tina_model_files::{ModelConfig, ModelError, Result};
 use tina_torch::{Handle, Reply};
 
 use super::{TorchModel, memory};
 use crate::{
     SampleSpec, Sampled,
-    backend::{DeviceData, KvLayout, KvStorage, another_decoder},
+    backend::{DeviceData, KvLayout, KvStorage, downcast_ref},
     decoder::{PassResult, SamplingPass},
     kernels::attention::PAGE,
     kv::{KvCache, PassStates},
@@ -82,7 +82,7 @@ impl KvStorage for TorchPages {
     fn copy(&mut self, _from: u32, _to: u32) {}
 
     fn copy_position(&mut self, _from: (u32, usize), _to: (u32, usize)) -> Result<()> {
-        Err(another_decoder())
+        Err(ModelError::AnotherDecoder)
     }
 
     fn new_state(&self) -> Result<DeviceData> {
@@ -93,7 +93,7 @@ impl KvStorage for TorchPages {
 
     /// Only the state of a prompt is ever copied.
     fn copy_state(&self, state: &DeviceData) -> Result<DeviceData> {
-        let prompt: &Sequence = state.downcast_ref().ok_or_else(another_decoder)?;
+        let prompt: &Sequence = downcast_ref(state.as_ref())?;
         Ok(Box::new(Sequence {
             own: Arc::new(self.engine.process.handle()),
             prompt: Arc::clone(&prompt.own),
@@ -114,7 +114,7 @@ impl TorchModel {
         let sequences: Vec<&Sequence> = states.values().collect();
         let (prompts, completions) = sequences
             .split_at_checked(pass.prompts.len())
-            .ok_or_else(another_decoder)?;
+            .ok_or(ModelError::AnotherDecoder)?;
         let mut texts = Vec::new();
         for ((prompt, rows), sequence) in pass.prompts.iter().zip(prompts) {
             if prompt.remaining() == *rows || pass.sampling_params.is_none() {
@@ -173,13 +173,8 @@ impl TorchModel {
         }
         let mut prompts = Vec::with_capacity(rows.len());
         for (prompt, _) in rows {
-            prompts.push(
-                prompt
-                    .downcast_ref::<Sequence>()
-                    .ok_or_else(another_decoder)?
-                    .own
-                    .id,
-            );
+            let prompt: &Sequence = downcast_ref(prompt.as_ref())?;
+            prompts.push(prompt.own.id);
         }
         let arguments =
             json!({"prompts": prompts, "sampling": sampling(rows.iter().map(|(_, spec)| spec))});

@@ -1,17 +1,13 @@
-//! Estimates a run's memory use on one GPU from its config and model shape. `tina check` shows the
+//! Estimates a run's memory use on one GPU from its workload and model shape. `tina check` shows the
 //! estimate, and workers use it to size their KV cache.
 //!
 //! In synchronous training, sampling and training alternate, so each can use all memory that the
 //! model leaves free. In pipelined training they split it, because a worker keeps its KV cache
 //! through an update, even if it pauses.
 
-use tina_base::device::DeviceName;
-use tina_config::RunConfig;
-use tina_model::{
-    Dtype, LoraConfig, ModelConfig, ModelError, PassMemory, PassShape, gpu_sampling_bytes,
-};
+use tina_model_files::{Dtype, GpuWorkload, ModelConfig, ModelError};
 
-use crate::memory::{StepMemory, gpu_gradient_bytes};
+use crate::{PassMemory, PassShape, StepMemory, gpu_gradient_bytes, gpu_sampling_bytes};
 
 /// The driver's overhead per process in bytes, for the CUDA context, the kernels and cuBLASLt. This
 /// is a guess that has not been measured on a GPU.
@@ -42,62 +38,45 @@ pub struct GpuPlan {
 }
 
 impl GpuPlan {
-    /// Plans the learner, ranks and workers that `config` places on `device`. `longest` is the maximum
-    /// length of a prompt plus its completion, in tokens.
+    /// Plans the memory of `workload`. `longest` is the maximum length of a prompt plus its
+    /// completion, in tokens.
     ///
     /// # Errors
     /// Fails if the GPU kernels don't support the model.
     pub fn new(
-        config: &RunConfig,
+        workload: &GpuWorkload,
         model: &ModelConfig,
-        device: DeviceName,
         longest: usize,
     ) -> Result<Self, ModelError> {
-        let all_workers = config.rollout.workers.iter();
-        let workers: Vec<_> = all_workers
-            .filter(|worker| worker.device == device)
-            .collect();
-        let learns = config.trains_on(device);
-        let mut colocated = config.colocated_workers().into_iter().flatten();
-        let shared = colocated.any(|index| config.rollout.workers[index].device == device);
-        let processes = workers.len() + usize::from(learns) - usize::from(shared);
-
-        let lora = LoraConfig::from(&config.lora);
+        let lora = &workload.lora;
         let parameters = lora.parameter_count(model);
-        let algorithm = &config.algorithm;
+
         // A sequence that exceeds the token budget gets a micro-batch of its own.
-        let rows = longest.max(config.micro_batch_tokens() as usize);
+        let rows = longest.max(workload.micro_batch_tokens);
         let shape = PassShape::at_most(rows, longest);
-        let pass = PassMemory::on_gpu(model, config.model.dtype, Some(&lora), &shape)?;
-        let samples =
-            algorithm.prompts_per_step as usize * algorithm.completions_per_prompt as usize;
-        let passes = (samples * longest).div_ceil(rows);
-        let learning = learns.then(|| StepMemory {
+        let pass = PassMemory::on_gpu(model, workload.dtype, Some(lora), &shape)?;
+        let passes = (workload.completions_per_step * longest).div_ceil(rows);
+        let learning = workload.trains.then(|| StepMemory {
             // The model's weights are already counted in `fixed`.
             pass: PassMemory { weights: 0, ..pass },
             overhead: gpu_gradient_bytes(parameters, passes),
-            base: algorithm.kl_beta > 0.0,
+            base: workload.runs_reference,
         });
 
-        let worker_slots = workers.iter().map(|worker| config.worker_slots(worker));
-        let slots = u64::from(worker_slots.max().unwrap_or(0));
-        let slots = slots.min(config.completions_in_flight()) as usize;
-        let sampling = gpu_sampling_bytes(model, &lora, slots, longest);
+        let sampling = gpu_sampling_bytes(model, lora, workload.slots, longest);
         // A teacher's adapter is assumed to have the size of the policy's.
-        let frozen_adapters = usize::from(config.has_reference_adapter())
-            + usize::from(config.teacher.adapter.is_some());
-        let frozen = usize::from(learns) * frozen_adapters * BF16 * parameters;
+        let frozen = usize::from(workload.trains) * workload.frozen_adapters * BF16 * parameters;
         Ok(Self {
-            fixed: processes * (CONTEXT + pass.weights)
-                + workers.len() * sampling
+            fixed: workload.processes * (CONTEXT + pass.weights)
+                + workload.workers * sampling
                 + ADAPTERS * parameters
                 + frozen,
             sequence: BF16 * longest * model.kv_elements_per_token(),
-            processes,
-            workers: workers.len(),
-            slots,
+            processes: workload.processes,
+            workers: workload.workers,
+            slots: workload.slots,
             learning,
-            is_synchronous: algorithm.max_staleness == 0,
+            is_synchronous: workload.is_synchronous,
         })
     }
 
@@ -148,7 +127,12 @@ impl GpuPlan {
     /// Returns how many maximum-length sequences a worker can sample concurrently on a GPU of
     /// `total` bytes.
     pub fn sequences(&self, total: usize) -> usize {
-        (self.kv_bytes(total) / self.sequence.max(1)).min(self.slots)
+        self.sequences_in_cache(self.kv_bytes(total))
+    }
+
+    /// Like [`Self::sequences`], for a KV cache of `bytes`.
+    pub fn sequences_in_cache(&self, bytes: usize) -> usize {
+        (bytes / self.sequence.max(1)).min(self.slots)
     }
 
     /// Returns the fraction of layers that need no activation checkpointing in the largest
@@ -179,6 +163,9 @@ impl GpuPlan {
 
 #[cfg(test)]
 mod tests {
+    use tina_base::device::DeviceName;
+    use tina_config::RunConfig;
+
     use super::*;
 
     const LONGEST: usize = 2200;
@@ -200,7 +187,8 @@ mod tests {
             lora.rank = 32
             {sets}"
         ));
-        GpuPlan::new(&config.unwrap(), &model, DeviceName::Cuda(0), LONGEST).unwrap()
+        let workload = config.unwrap().gpu_workload(DeviceName::Cuda(0));
+        GpuPlan::new(&workload, &model, LONGEST).unwrap()
     }
 
     const ONE_PROCESS: &str = "rollout.workers = [{ device = 'cuda:0' }]";

@@ -3,7 +3,7 @@
 //! The two share a device, so sampling pauses for that time. Alternating their passes would gain
 //! nothing, because each pass occupies the whole device, and it would delay the next policy version.
 
-use tina_model::OperationCounter;
+use tina_kernels::operations::OperationCounter;
 use tokio::sync::watch;
 
 /// The updates that one process computes. Clones share their state.
@@ -51,7 +51,7 @@ mod tests {
         let updates = Updates::default();
         let running = updates.clone().running();
         updates.run(|| {
-            updates.run(tina_model::kernels::operations::record);
+            updates.run(tina_kernels::operations::record);
             assert_eq!(*running.borrow(), 1);
         });
         assert_eq!(*running.borrow(), 0);

@@ -1,0 +1,28 @@
+//! Describes what a run places on one GPU. `tina-config` builds the description, and `tina-model`
+//! plans the GPU's memory from it, so neither of them depends on the other.
+
+use crate::{Dtype, LoraConfig};
+
+/// The roles that a run places on one GPU, with the settings that decide their memory use.
+#[derive(Clone, Debug)]
+pub struct GpuWorkload {
+    /// The data type of the base model's weights.
+    pub dtype: Dtype,
+    pub lora: LoraConfig,
+    /// The number of processes on the GPU. A learner rank and a worker may share a process.
+    pub processes: usize,
+    /// The number of rollout workers on the GPU.
+    pub workers: usize,
+    /// The number of sequences that a worker samples at a time.
+    pub slots: usize,
+    /// Whether the learner or one of its ranks is on the GPU.
+    pub trains: bool,
+    pub micro_batch_tokens: usize,
+    pub completions_per_step: usize,
+    /// The number of frozen adapters that the learner holds, for the reference and the teacher.
+    pub frozen_adapters: usize,
+    /// Whether the reference model is also run, for the KL term.
+    pub runs_reference: bool,
+    /// Whether sampling and training alternate, instead of being pipelined.
+    pub is_synchronous: bool,
+}
