@@ -1,4 +1,4 @@
-"""A running `tina drive` process. crates/scoring/src/caller.rs describes the protocol."""
+"""A running `tina drive` process. coordinator/src/driver/caller/mod.rs describes the protocol."""
 
 from __future__ import annotations
 

@@ -8,18 +8,19 @@ use std::{
     thread,
 };
 
-use serde_json::{Value, json};
 use tina_coordinator::{
-    CoordinatorOptions, RunEvent, StopRequests, load_config, load_config_before_resume,
-    load_resumed_config,
+    CoordinatorOptions, RunEvent, StopRequests,
+    caller::{
+        Caller, CallerEvent, CallerInput, CallerOptions, EventReceiver, EventSender, event_channel,
+    },
+    load_config, load_config_before_resume, load_resumed_config,
 };
 use tina_run::StopCause;
-use tina_scoring::caller::{Caller, CallerInput, CallerOptions};
 use tokio::sync::{mpsc, watch};
 
 use super::show::RunDashboard;
 use crate::{
-    Failure,
+    Failure, arguments,
     logging::{self, RunLog},
     shutdown::{self, Stopped},
 };
@@ -43,6 +44,14 @@ pub(crate) struct Args {
     episode_tokens: Option<u32>,
 }
 
+#[derive(Debug, thiserror::Error)]
+enum DriveError {
+    #[error("{}: {source}", .path.display())]
+    Batches { path: PathBuf, source: io::Error },
+    #[error("the run's latest state is not in run.store: {reason}")]
+    Unsaved { reason: String },
+}
+
 impl Args {
     fn caller_options(&self) -> Result<CallerOptions, Failure> {
         let mut options = CallerOptions {
@@ -50,7 +59,10 @@ impl Args {
             episode_tokens: self.episode_tokens,
         };
         if let Some(path) = &self.batches {
-            let text = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+            let text = fs::read(path).map_err(|source| DriveError::Batches {
+                path: path.clone(),
+                source,
+            })?;
             options.batches = Some(serde_json::from_slice(&text)?);
         }
         Ok(options)
@@ -58,16 +70,16 @@ impl Args {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let (to_caller, outgoing) = mpsc::unbounded_channel();
+    let (to_caller, outgoing) = event_channel();
     let writer = thread::spawn(move || write_events(outgoing));
     let outcome = drive(args, &to_caller).await;
-    // Background tasks may still hold senders, so a null marks the end.
-    let _ = to_caller.send(Value::Null);
+
+    to_caller.close();
     let _ = tokio::task::spawn_blocking(move || writer.join()).await;
     outcome
 }
 
-async fn drive(args: &Args, to_caller: &mpsc::UnboundedSender<Value>) -> Result<(), Failure> {
+async fn drive(args: &Args, to_caller: &EventSender) -> Result<(), Failure> {
     let config = if args.resume {
         let run_dir = load_config_before_resume(&args.config, &args.sets)?.run_dir();
         load_resumed_config(&args.config, &args.sets, &run_dir, |text| {
@@ -76,7 +88,7 @@ async fn drive(args: &Args, to_caller: &mpsc::UnboundedSender<Value>) -> Result<
     } else {
         load_config(&args.config, &args.sets)?
     };
-    crate::run::check_rewards(&config, &args.config).await?;
+    arguments::check_rewards(&config, &args.config).await?;
 
     if config.rollout.workers.is_empty() {
         let text = format!(
@@ -114,7 +126,7 @@ async fn drive(args: &Args, to_caller: &mpsc::UnboundedSender<Value>) -> Result<
     let _ = shown.await;
     match outcome {
         Ok(summary) => match summary.unsaved {
-            Some(why) => Err(format!("the run's latest state is not in run.store: {why}").into()),
+            Some(why) => Err(DriveError::Unsaved { reason: why }.into()),
             None if summary.stopped_early => Err(Stopped.into()),
             None => Ok(()),
         },
@@ -143,12 +155,12 @@ fn read_commands(input: &CallerInput) {
     }
 }
 
-/// Writes events until it receives a null. If the caller is gone, it returns early, so that the run
+/// Writes events until the run has ended. If the caller is gone, it returns early, so that the run
 /// can still stop in good order.
-fn write_events(mut events: mpsc::UnboundedReceiver<Value>) {
+fn write_events(mut events: EventReceiver) {
     let mut out = io::stdout().lock();
-    while let Some(event) = events.blocking_recv().filter(|event| !event.is_null()) {
-        if out.write_all(format!("{event}\n").as_bytes()).is_err() {
+    while let Some(event) = events.blocking_recv() {
+        if out.write_all(event.to_line().as_bytes()).is_err() {
             return;
         }
     }
@@ -159,7 +171,7 @@ async fn show(
     mut events: mpsc::UnboundedReceiver<RunEvent>,
     log: RunLog,
     dashboard: Option<RunDashboard>,
-    to_caller: mpsc::UnboundedSender<Value>,
+    to_caller: EventSender,
 ) {
     while let Some(event) = events.recv().await {
         match (event, &dashboard) {
@@ -185,6 +197,7 @@ async fn show(
     }
 }
 
-fn note(to_caller: &mpsc::UnboundedSender<Value>, text: &str) {
-    let _ = to_caller.send(json!({"event": "note", "text": text}));
+fn note(to_caller: &EventSender, text: &str) {
+    let text = text.to_owned();
+    to_caller.send(CallerEvent::Note { text });
 }

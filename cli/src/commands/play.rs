@@ -24,8 +24,7 @@ use tina_serve::{
 };
 use tokio::sync::mpsc;
 
-use super::report;
-use crate::{Failure, policy};
+use crate::{Failure, arguments, policy};
 
 /// Roll out episodes in an environment without training, and print their transcripts
 #[derive(Clone, Debug, clap::Args)]
@@ -42,6 +41,10 @@ pub(crate) struct Args {
     #[command(flatten)]
     compute: policy::Compute,
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("{} has no [environment]; see docs/environments.md", .0.display())]
+struct NoEnvironment(PathBuf);
 
 struct LoadedEnvironment {
     config: RunConfig,
@@ -60,16 +63,19 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let engine = Engines::new(Arc::new(served), false)
         .get(loaded.adapter)
         .await?;
+
     let (calls, mut requests) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         while let Some(call) = requests.recv().await {
             tokio::spawn(answer(engine.clone(), call));
         }
     });
+
     let section = &loaded.config.environment;
     let longest = section.max_tokens as usize;
     let environment = Environment::start(section, longest, format(), None, calls).await?;
     let params = format().sampling;
+
     let episodes = loaded.tasks.iter().enumerate().map(|(number, task)| {
         let key = sha256(&number.to_le_bytes());
         let row = task.row.as_deref().unwrap_or_default();
@@ -82,6 +88,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         };
         environment.play(spec)
     });
+
     let mut played = stream::iter(episodes).buffered(section.processes as usize);
     let mut tasks = loaded.tasks.iter().zip(1..);
     while let (Some(episode), Some((task, number))) = (played.next().await, tasks.next()) {
@@ -94,7 +101,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 
 /// Loads the config, its tasks and its model. This function blocks.
 fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
-    let folder = report::folder(&args.target);
+    let folder = arguments::run_folder(&args.target);
     let overrides = Overrides {
         model: None,
         sets: &args.sets,
@@ -106,14 +113,15 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
         None => (load_config(&args.target, &args.sets)?, args.target.clone()),
     };
     if !config.has_environment() {
-        let name = args.target.display();
-        return Err(format!("{name} has no [environment]; see docs/environments.md").into());
+        return Err(NoEnvironment(args.target.clone()).into());
     }
     config.check_programs_and_keys(&config_file)?;
+
     // Start no more environment processes than there are episodes, because the extra ones would be
     // idle.
     let episodes = u32::try_from(args.episodes).unwrap_or(u32::MAX);
     config.environment.processes = config.environment.processes.min(episodes.max(1));
+
     let compute = args.compute.as_in_run(&config);
     let open = || match &run {
         Some(run) => Ok(run.open_model(&super::data::print_note)?.model),
@@ -123,6 +131,7 @@ fn load(args: &Args) -> Result<LoadedEnvironment, Failure> {
     let renderer = PromptRenderer::new(&config, &mut text)?;
     let data = super::data::load(&config, &renderer)?;
     fill_unset(&mut config, &text, &data);
+
     let steps = (1..).map(|step| data.prompts_of_step(step));
     let tasks = steps.flatten().take(args.episodes).collect();
     let adapter = run.map(|run| run.adapter("latest")).transpose()?;
@@ -173,6 +182,7 @@ fn describe(played: &FinishedEpisode, tokenizer: &Tokenizer) -> Result<String, F
             text += &format!("{}\n{mark}> {}{end}\n", read.trim(), response.trim());
         }
     }
+
     text += &match (&played.response.verdict, &played.response.reason) {
         (RewardScore::Scored(reward), Some(reason)) => format!("reward {reward}: {reason}"),
         (RewardScore::Scored(reward), None) => format!("reward {reward}"),

@@ -7,26 +7,39 @@ use serde_json::Value;
 use tina_base::{GroupId, Purpose, RoundId, SampleId, threads::run_blocking};
 use tina_config::{ENVIRONMENT_REWARD, RunConfig};
 use tina_data::Prompt;
-use tina_model::Tokenizer;
+use tina_model::{ModelError, Tokenizer};
 use tina_proto::v1;
-use tina_results::{Completion, RewardValue};
+use tina_results::{Completion, InvalidCompletion, RewardValue};
 use tina_reward::RewardScore;
 use tina_run::folder::RunFolder;
 use tina_scheduler::{Assignment, Event, call_ids, episode_of};
 use tina_serve::ChatFormat;
 use tokio::{
     sync::mpsc::{self, UnboundedSender},
-    task::AbortHandle,
+    task::{AbortHandle, JoinError},
 };
 
 use super::{
     CoordinatorError, PreparedRun, RunEvent,
-    caller_episodes::{CallerEpisodes, Rollout},
+    caller::{CallerEpisodes, Rollout},
     event_loop::TaskResult,
     prompts,
     reporter::Reporter,
 };
-use crate::environment::{Environment, EpisodeSpec, FinishedEpisode, ModelCall};
+use crate::environment::{Environment, EnvironmentError, EpisodeSpec, FinishedEpisode, ModelCall};
+
+/// Why an episode hasn't become a completion. It ends the run.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EpisodeError {
+    #[error(transparent)]
+    Environment(#[from] EnvironmentError),
+    #[error(transparent)]
+    Decode(#[from] ModelError),
+    #[error("an episode produced an invalid completion {0}")]
+    InvalidCompletion(#[from] InvalidCompletion),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
 
 /// Who writes the prompts of an episode and scores it.
 enum Player {
@@ -62,6 +75,7 @@ impl Episodes {
         if !config.has_environment() {
             return Ok(None);
         }
+
         let format = ChatFormat {
             text: prepared.text.clone(),
             sampling: config.sampling_params(&prepared.text.stop_token_ids),
@@ -76,11 +90,11 @@ impl Episodes {
                 let _ = called.send(TaskResult::Called(call));
             }
         });
+
         let section = &config.environment;
         let longest = section.max_tokens as usize;
         let log = Some(folder.log(ENVIRONMENT_REWARD));
-        let started = Environment::start(section, longest, format, log, calls).await;
-        let environment = started.map_err(|error| CoordinatorError::Other(error.to_string()))?;
+        let environment = Environment::start(section, longest, format, log, calls).await?;
         let player = Player::Environment(Arc::new(environment));
         Ok(Some(Self::new(config.clone(), player, results)))
     }
@@ -152,6 +166,7 @@ impl Episodes {
                 return;
             }
         };
+
         let key = prompts::key(id.group, &task.tokens);
         let row = task.row.as_deref().map(serde_json::from_str::<Value>);
         let spec = EpisodeSpec {
@@ -164,12 +179,13 @@ impl Episodes {
             params,
             generation: self.generation,
         };
+
         let generation = self.generation;
         let results = self.results.clone();
         let playing = tokio::spawn(async move {
             let _ = results.send(match run_episode(environment, spec).await {
                 Ok(completion) => TaskResult::Played(generation, completion),
-                Err(reason) => TaskResult::Failed(reason),
+                Err(error) => TaskResult::Failed(error.to_string()),
             });
         });
         self.playing.insert(id, playing.abort_handle());
@@ -252,14 +268,9 @@ impl Episodes {
 async fn run_episode(
     environment: Arc<Environment>,
     spec: EpisodeSpec,
-) -> Result<Completion, String> {
-    let played = environment
-        .play(spec)
-        .await
-        .map_err(|error| error.to_string())?;
-    run_blocking(move || to_completion(played, environment.tokenizer()))
-        .await
-        .map_err(|error| error.to_string())?
+) -> Result<Completion, EpisodeError> {
+    let played = environment.play(spec).await?;
+    run_blocking(move || to_completion(played, environment.tokenizer())).await?
 }
 
 /// Derives a 31-bit seed, which the random number generator of any programming language accepts.
@@ -272,7 +283,7 @@ fn seed_of(key: &[u8]) -> u64 {
 pub(super) fn episode_text(
     completion: &v1::Completion,
     tokenizer: &Tokenizer,
-) -> Result<String, String> {
+) -> Result<String, ModelError> {
     let mut texts = Vec::new();
     let mut rest = &completion.tokens[..];
     let episode = completion.episode.iter();
@@ -280,7 +291,7 @@ pub(super) fn episode_text(
     for turn in conversations.flat_map(|conversation| &conversation.turns) {
         let (turn_tokens, remaining) = rest.split_at(turn.sampled_tokens as usize);
         let text = tina_chat::KeptMarkers::REASONING.decode(turn_tokens, tokenizer);
-        texts.push(text.map_err(|error| error.to_string())?);
+        texts.push(text?);
         rest = remaining;
     }
     Ok(texts.join("\n"))
@@ -288,10 +299,13 @@ pub(super) fn episode_text(
 
 /// Converts a finished episode to a completion with decoded text. The program's score and metrics
 /// become the completion's rewards.
-fn to_completion(played: FinishedEpisode, tokenizer: &Tokenizer) -> Result<Completion, String> {
+fn to_completion(
+    played: FinishedEpisode,
+    tokenizer: &Tokenizer,
+) -> Result<Completion, EpisodeError> {
     let text = episode_text(&played.completion, tokenizer)?;
-    let mut completion = Completion::new(played.completion)
-        .map_err(|what| format!("an episode produced an invalid completion {what}"))?;
+    let mut completion = Completion::new(played.completion)?;
+
     let (reward, reason) = match played.response.verdict {
         RewardScore::Scored(reward) => (Some(reward), None),
         RewardScore::Unscored(reason) => (None, Some(reason)),
@@ -301,6 +315,7 @@ fn to_completion(played: FinishedEpisode, tokenizer: &Tokenizer) -> Result<Compl
         .metrics
         .iter()
         .map(|(name, value)| reward_value(name, Some(*value), None));
+
     completion.text = text;
     completion.worker = played.worker;
     completion.judged = reward.is_some();

@@ -20,10 +20,13 @@ use std::{
 use serde_json::json;
 use tina_config::EnvironmentSection;
 use tina_model::Tokenizer;
-use tina_net::auth::new_secret;
+use tina_net::{
+    auth::{NoRandomSource, new_secret},
+    listener::ListenError,
+};
 use tina_proto::v1;
 use tina_scoring::programs::{
-    ProgramClock, ProgramFailed, ProgramPool, ProgramResponse, ProgramSpec,
+    ProgramClock, ProgramError, ProgramPool, ProgramResponse, ProgramSpec,
 };
 use tina_serve::ChatFormat;
 use tokio::sync::mpsc;
@@ -37,6 +40,18 @@ use self::{
 
 const MODEL: &str = "tina";
 const ANTHROPIC_KEY: &str = "ANTHROPIC_API_KEY";
+
+#[derive(Debug, thiserror::Error)]
+pub enum EnvironmentError {
+    #[error("can't start the local API server for the environment: {0}")]
+    Key(#[from] NoRandomSource),
+    #[error("can't start the local API server for the environment: {0}")]
+    Listen(#[from] ListenError),
+    #[error(transparent)]
+    Program(#[from] ProgramError),
+    #[error("internal error: an episode ended without having started")]
+    NotStarted,
+}
 
 /// An environment's processes and the HTTP server through which they call the model.
 pub struct Environment {
@@ -101,14 +116,8 @@ impl Environment {
         format: ChatFormat,
         log: Option<PathBuf>,
         calls: mpsc::UnboundedSender<ModelCall>,
-    ) -> Result<Self, ProgramFailed> {
-        let failed = |error: &dyn std::fmt::Display| {
-            ProgramFailed(format!(
-                "can't start the local API server for the environment: {error}"
-            ))
-        };
-        let key = new_secret().map_err(|error| failed(&error))?;
-        let server = Server::start(key).await.map_err(|error| failed(&error))?;
+    ) -> Result<Self, EnvironmentError> {
+        let server = Server::start(new_secret()?).await?;
         let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
         let programs = ProgramPool::start(ProgramSpec {
             wrapped: None,
@@ -146,7 +155,7 @@ impl Environment {
     }
 
     /// Runs one episode. Dropping the future cancels the episode.
-    pub async fn play(&self, spec: EpisodeSpec) -> Result<FinishedEpisode, ProgramFailed> {
+    pub async fn play(&self, spec: EpisodeSpec) -> Result<FinishedEpisode, EnvironmentError> {
         let session: Arc<Mutex<Option<Session>>> = Arc::default();
         let (own, server) = (Arc::clone(&session), Arc::clone(&self.server));
         let model = Arc::clone(&self.model);
@@ -168,15 +177,14 @@ impl Environment {
             *own.lock().unwrap_or_else(PoisonError::into_inner) = Some(begun);
             request
         };
+
         let answer = self
             .programs
             .request_with_clock(Box::new(request), clock)
             .await?;
         let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
         let played = session.take().map(|session| session.episode.end(answer));
-        played.ok_or_else(|| {
-            ProgramFailed("internal error: an episode ended without having started".to_owned())
-        })
+        played.ok_or(EnvironmentError::NotStarted)
     }
 }
 

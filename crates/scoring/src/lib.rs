@@ -1,15 +1,35 @@
 //! Runs a config's rewards on completions. `tina-reward` defines them as pure functions, and this
 //! crate adds what needs processes or the network.
 //!
-//! - [`scorer`] computes all rewards of a completion, a group or a step.
-//! - [`programs`] manages the user's processes for rewards and environments, and [`program_files`]
-//!   notices when their files change.
-//! - [`sandbox`] runs generated code on its tests, and [`test_check`] finds broken tests.
-//! - [`caller`] connects a run to the Python script that drives it and computes its rewards.
+//! - `scorer` has the [`Scorer`], which computes all rewards of a completion, a group or a step.
+//! - [`failures`] decides whether a missing score is final or due to an outage.
+//! - [`readiness`] checks that the rewards can run, before a model is loaded.
+//!
+//! A reward that isn't built in comes from one of these:
+//! - [`programs`] manages the user's processes for rewards and environments.
+//! - `judge` prompts an LLM judge.
+//! - `code` runs generated code on its tests in a [`sandbox`], and `test_check` finds broken tests.
+//! - `caller` is the interface to a Python script that drives the run and computes its rewards.
 
-pub mod caller;
-pub mod program_files;
+mod caller;
+mod code;
+mod error;
+pub mod failures;
+mod judge;
 pub mod programs;
+pub mod readiness;
 pub mod sandbox;
-pub mod scorer;
-pub mod test_check;
+mod scorer;
+mod test_check;
+
+pub use self::{
+    caller::{CallerError, CallerRewards, NeedsCaller, RewardCaller, StepRequest},
+    code::{SandboxCheckError, SandboxUnavailable},
+    error::ScoringError,
+    judge::{JudgeError, MissingKey, RequestError},
+    programs::ProgramDigests,
+    scorer::{
+        CompletionToScore, Controls, DecodedCompletion, PromptedCompletion, RewardTotal, Scorer,
+    },
+    test_check::{BrokenTests, TestCheck, TestCheckError, check_tests},
+};

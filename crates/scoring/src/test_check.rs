@@ -15,9 +15,9 @@ use tina_reply::ParsedReply;
 use tina_reward::code::{Cases, Tests, code_blocks, reference_solution};
 
 use crate::{
-    programs::ProgramFailed,
+    SandboxUnavailable,
+    code::CodeScorer,
     sandbox::{RunError, Until},
-    scorer::CodeScorer,
 };
 
 /// The most examples that are checked, which takes about a minute on two cores.
@@ -44,6 +44,16 @@ pub struct BrokenTests {
     pub problem: String,
 }
 
+/// Why the tests of a dataset keep a command from starting. The message names the config key.
+#[derive(Debug, thiserror::Error)]
+pub enum TestCheckError {
+    #[error("reward: {0}")]
+    Sandbox(#[from] SandboxUnavailable),
+    /// The run's only reward can score none of the sampled examples.
+    #[error("reward: {}", .0.warning())]
+    NothingRuns(TestCheck),
+}
+
 impl TestCheck {
     /// Reports tests that can't run, within seconds for a dataset of any size.
     ///
@@ -53,7 +63,7 @@ impl TestCheck {
         config: &RunConfig,
         data: &Dataset,
         note: impl Fn(String),
-    ) -> Result<(), ProgramFailed> {
+    ) -> Result<(), TestCheckError> {
         for reward in &config.reward {
             let Some(scorer) = CodeScorer::for_reward(reward) else {
                 continue;
@@ -70,7 +80,7 @@ impl TestCheck {
             // Tests that can't run end first, so those that were still running are probably fine.
             let scores_nothing = check.problems.len() == sampled && config.reward.len() == 1;
             if scores_nothing && !config.is_sft_only() {
-                return Err(ProgramFailed(check.warning()));
+                return Err(TestCheckError::NothingRuns(check));
             }
             note(check.warning());
         }
@@ -140,7 +150,7 @@ fn imported_packages(tests: &Tests) -> BTreeSet<String> {
 async fn find_unrunnable(
     scorer: &CodeScorer,
     sample: Vec<Arc<Prompt>>,
-) -> Result<TestCheck, ProgramFailed> {
+) -> Result<TestCheck, SandboxUnavailable> {
     let checks = stream::iter(sample).map(|prompt| check_runnable(scorer, prompt));
     let out_of_time = Box::pin(tokio::time::sleep(QUICK_RUNNING));
     let mut checks = checks
@@ -162,20 +172,21 @@ async fn find_unrunnable(
 async fn check_runnable(
     scorer: &CodeScorer,
     prompt: Arc<Prompt>,
-) -> Result<Option<BrokenTests>, ProgramFailed> {
+) -> Result<Option<BrokenTests>, SandboxUnavailable> {
     let row = row_of(&prompt);
     let problem = match scorer.read_tests(&row).map(|tests| tests.cases) {
         Err(problem) => problem,
         Ok(Cases::Stdin(_) | Cases::Calls(_)) => return Ok(None),
         Ok(Cases::Code(_)) => {
             let blocks = reference_blocks(&row).unwrap_or_default();
-            match scorer.run_in_slot(&blocks, &row, Until::LastTest).await? {
+            match scorer.run(&blocks, &row, Until::LastTest).await? {
                 Err(RunError::Tests(problem)) => problem,
                 _ => return Ok(None),
             }
         }
     };
     let example = prompt.id.clone();
+    let problem = problem.to_string();
     Ok(Some(BrokenTests { example, problem }))
 }
 
@@ -195,7 +206,7 @@ fn reference_blocks(row: &Row) -> Option<Vec<String>> {
 pub async fn check_tests(
     config: &RunConfig,
     data: &Dataset,
-) -> Result<Option<TestCheck>, ProgramFailed> {
+) -> Result<Option<TestCheck>, TestCheckError> {
     let mut check = None;
     for reward in &config.reward {
         let Some(scorer) = CodeScorer::for_reward(reward) else {
@@ -210,6 +221,7 @@ pub async fn check_tests(
                 prompts.push(check_example(&scorer, prompt));
             }
         }
+
         let results: Vec<TestCheck> = stream::iter(prompts)
             .buffered(PENDING_EXAMPLES)
             .try_collect()
@@ -227,11 +239,11 @@ pub async fn check_tests(
 async fn check_example(
     scorer: &CodeScorer,
     prompt: Arc<Prompt>,
-) -> Result<TestCheck, ProgramFailed> {
+) -> Result<TestCheck, SandboxUnavailable> {
     let row = row_of(&prompt);
     let solution = reference_blocks(&row);
     let mut problem = match scorer.run(&[], &row, Until::LastTest).await? {
-        Err(reason) => Some(reason),
+        Err(error) => Some(error.to_string()),
         Ok(empty) if empty.passed > 0 => Some(format!(
             "an empty solution passes {} of its tests",
             empty.passed
@@ -240,7 +252,10 @@ async fn check_example(
     };
     if let (None, Some(blocks)) = (&problem, &solution) {
         let results = scorer.run(blocks, &row, Until::FirstFailure).await?;
-        let failure = results.map_or_else(Some, |results| results.first_failure);
+        let failure = match results {
+            Ok(results) => results.first_failure,
+            Err(error) => Some(error.to_string()),
+        };
         problem = failure.map(|failure| format!("the reference solution fails: {failure}"));
     }
     let example = prompt.id.clone();

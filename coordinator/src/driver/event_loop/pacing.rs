@@ -1,19 +1,17 @@
 //! Executes the commands of the program that drives the run, and reports the results to it. The
-//! protocol is described in [`tina_scoring::caller`].
+//! protocol is described in [`crate::caller`].
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
 use tina_base::{RoundId, Version};
 use tina_data::Prompt;
 use tina_run::{EndReason, StopCause, adapters::AdapterChange};
 use tina_scheduler::{EvalDone, Event, StepDone};
-use tina_scoring::caller::{CallerCommand, describe_groups};
 use tokio::sync::oneshot;
 
 use super::{EventLoop, TaskResult};
 use crate::driver::{
-    caller_episodes::{CallerEpisodes, FinishedRollout},
+    caller::{CallerCommand, CallerEpisodes, CallerEvent, FinishedRollout, ScoredCompletion},
     episodes::Episodes,
 };
 
@@ -82,14 +80,14 @@ impl EventLoop {
         tokio::spawn(async move {
             // If writing fails, the run ends with that error.
             if saved.await.is_ok() {
-                caller.send(json!({"event": "adapter"}));
+                caller.send(CallerEvent::Adapter);
             }
         });
     }
 
     /// Sends an event to the caller. The status is published first, so that a callback that asks
     /// for it sees the same step.
-    pub(super) fn tell_caller(&mut self, event: Option<Value>) {
+    pub(super) fn tell_caller(&mut self, event: Option<CallerEvent>) {
         if let (Some(caller), Some(event)) = (&self.caller, event) {
             self.reporter.report_now(&self.scheduler);
             caller.send(event);
@@ -97,11 +95,15 @@ impl EventLoop {
     }
 
     pub(super) fn report_ready(&mut self, version: Version) {
-        self.tell_caller(Some(json!({"event": "ready", "step": version.step})));
+        self.tell_caller(Some(CallerEvent::Ready { step: version.step }));
     }
 
     /// Builds the event for a finished step, or returns `None` if there is no caller.
-    pub(super) fn step_event(&mut self, done: &StepDone, prompts: &[Arc<Prompt>]) -> Option<Value> {
+    pub(super) fn step_event(
+        &mut self,
+        done: &StepDone,
+        prompts: &[Arc<Prompt>],
+    ) -> Option<CallerEvent> {
         self.caller.as_ref()?;
         // An SFT step has no completions, so the examples are listed separately.
         let round = RoundId::train(done.record.step);
@@ -109,14 +111,14 @@ impl EventLoop {
         let numbers = 0..sft_batch.map_or(0, Vec::len) as u32;
         let examples = numbers.filter_map(|number| self.prompts.get(round.group(number)));
         let examples: Vec<String> = examples.map(|prompt| prompt.id.clone()).collect();
-        Some(json!({
-            "event": "step",
-            "step": done.record.step,
-            "seconds": done.record.seconds_total,
-            "learner": done.record.learner,
-            "examples": examples,
-            "completions": describe_groups(&done.groups, prompts),
-        }))
+
+        Some(CallerEvent::Step {
+            step: done.record.step,
+            seconds: done.record.seconds_total,
+            learner: done.record.learner.map(Box::new),
+            examples,
+            completions: ScoredCompletion::from_groups(&done.groups, prompts),
+        })
     }
 
     /// Builds the event for a finished evaluation, or returns `None` if there is no caller.
@@ -124,12 +126,11 @@ impl EventLoop {
         &self,
         done: &EvalDone,
         prompts: &[Arc<Prompt>],
-    ) -> Option<Value> {
+    ) -> Option<CallerEvent> {
         self.caller.as_ref()?;
-        Some(json!({
-            "event": "evaluation",
-            "step": done.version.step,
-            "completions": describe_groups(&done.groups, prompts),
-        }))
+        Some(CallerEvent::Evaluation {
+            step: done.version.step,
+            completions: ScoredCompletion::from_groups(&done.groups, prompts),
+        })
     }
 }

@@ -8,13 +8,22 @@ use tina_results::Completion;
 use tina_run::journal::{JournalError, JournalReader, PromptRow};
 use tina_scheduler::Event;
 use tina_scoring::{
-    programs::ProgramFailed,
-    scorer::{Action, Cause, Failure, FailureTracker, PromptedCompletion, RetryPolicy},
+    PromptedCompletion, ScoringError,
+    failures::{Action, Cause, Failure, FailureTracker, RetryPolicy},
 };
 use tokio::sync::watch;
 
 use super::{EventLoop, RunEnd, TaskResult};
 use crate::StopRequests;
+
+/// Why a run can't begin to score.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error(transparent)]
+    Rewards(#[from] ScoringError),
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+}
 
 /// The completions of a step or evaluation as the journal has them.
 struct StoredRound {
@@ -24,22 +33,23 @@ struct StoredRound {
 }
 
 impl StoredRound {
+    fn read(journal: &JournalReader, id: RoundId) -> Result<Self, JournalError> {
+        Ok(Self {
+            id,
+            completions: journal.batch(id)?,
+            prompts: journal.prompts(id)?,
+        })
+    }
+
     /// Reads the newest completions of a run that has done `steps` steps.
     fn read_newest(journal: &JournalReader, steps: u64) -> Result<Vec<Self>, JournalError> {
-        let read = |id| {
-            Ok(Self {
-                id,
-                completions: journal.batch(id)?,
-                prompts: journal.prompts(id)?,
-            })
-        };
-        let mut rounds = vec![read(RoundId::train(steps + 1))?];
+        let mut rounds = vec![Self::read(journal, RoundId::train(steps + 1))?];
         if steps > 0 {
-            rounds.push(read(RoundId::train(steps))?);
+            rounds.push(Self::read(journal, RoundId::train(steps))?);
         }
         // An evaluation may be large, so it is only read if there is nothing else.
         if rounds.iter().all(|round| round.completions.is_empty()) {
-            rounds.push(read(RoundId::eval(steps))?);
+            rounds.push(Self::read(journal, RoundId::eval(steps))?);
         }
         Ok(rounds)
     }
@@ -63,7 +73,7 @@ impl EventLoop {
     }
 
     /// Loads the Python rewards, and recalls which rewards have worked before a resume.
-    async fn load_rewards(&mut self) -> Result<(), ProgramFailed> {
+    async fn load_rewards(&mut self) -> Result<(), LoadError> {
         self.scorer.load_functions().await?;
         if self.scorer.scores_whole_steps() {
             self.scheduler.score_whole_rounds();
@@ -81,8 +91,7 @@ impl EventLoop {
             let steps = self.scheduler.steps_done();
             let journal = &self.shared.journal;
             let stored = journal.read(move |reader| StoredRound::read_newest(reader, steps));
-            let stored = stored.await;
-            for round in stored.map_err(|error| ProgramFailed(error.to_string()))? {
+            for round in stored.await? {
                 self.recall_scores(round);
             }
             self.controls.mark_outdated();

@@ -7,10 +7,39 @@ use tina_data::{
 };
 use tina_reward::RewardScore;
 
-use super::ProgramResponse;
+use super::error::{ProcessFailure, ResponseDefect};
 
 const MAX_METRICS: usize = 32;
 const MAX_REASON_CHARACTERS: usize = 1000;
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct ProgramResponse {
+    pub verdict: RewardScore,
+    pub reason: Option<String>,
+    pub metrics: Vec<(String, f64)>,
+    /// Whether the completion is unscored because of a failure, which a retry may overcome.
+    pub is_error: bool,
+}
+
+impl ProgramResponse {
+    pub fn failure(reason: String) -> Self {
+        Self {
+            is_error: true,
+            ..RewardScore::Unscored(reason).into()
+        }
+    }
+}
+
+impl From<RewardScore> for ProgramResponse {
+    fn from(verdict: RewardScore) -> Self {
+        Self {
+            verdict,
+            reason: None,
+            metrics: Vec::new(),
+            is_error: false,
+        }
+    }
+}
 
 /// Parses a response. Returns `None` if it belongs to an earlier request, and an error that
 /// describes the defect if it is invalid. `batch` is the number of completions in a request for a
@@ -19,12 +48,10 @@ pub(super) fn parse_response(
     line: &[u8],
     id: u64,
     batch: Option<usize>,
-) -> Result<Option<Vec<ProgramResponse>>, String> {
+) -> Result<Option<Vec<ProgramResponse>>, ProcessFailure> {
     let text = String::from_utf8_lossy(line);
-    let start: String = text.chars().take(100).collect();
-    let wrong = |what: &str| format!("{what}: {start:?}");
     let Ok(answer) = object(&text) else {
-        return Err(wrong("responded with a line that is not a JSON object"));
+        return Err(invalid(&text, ResponseDefect::NotAnObject));
     };
 
     let found = answer.get("id").and_then(Value::as_u64);
@@ -32,8 +59,7 @@ pub(super) fn parse_response(
         return Ok(None);
     }
     if found != Some(id) {
-        let what = format!("responded without the id of the request ({id})");
-        return Err(wrong(&what));
+        return Err(invalid(&text, ResponseDefect::WrongId { expected: id }));
     }
 
     let has = |field: &str| answer.get(field).is_some_and(|value| !value.is_null());
@@ -48,12 +74,17 @@ pub(super) fn parse_response(
     let Some(count) = batch else {
         let reason = parse_reason(answer.get("reason"));
         let response = parse_one(answer.get("reward"), reason, answer.get("metrics"));
-        let what = "responded without a number, true, false or null as its reward";
-        return Ok(Some(vec![response.ok_or_else(|| wrong(what))?]));
+        let response = response.ok_or_else(|| invalid(&text, ResponseDefect::NoReward))?;
+        return Ok(Some(vec![response]));
     };
-    let what = format!("responded without \"rewards\", a list of {count} numbers or nulls");
-    let responses = parse_batch(&answer, count).ok_or_else(|| wrong(&what))?;
+    let responses = parse_batch(&answer, count);
+    let responses = responses.ok_or_else(|| invalid(&text, ResponseDefect::NoRewards { count }))?;
     Ok(Some(responses))
+}
+
+fn invalid(line: &str, defect: ResponseDefect) -> ProcessFailure {
+    let start = line.chars().take(100).collect();
+    ProcessFailure::InvalidResponse { defect, start }
 }
 
 fn parse_batch(answer: &Row, count: usize) -> Option<Vec<ProgramResponse>> {

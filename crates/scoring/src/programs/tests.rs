@@ -1,29 +1,11 @@
-use std::{
-    path::Path,
-    process::{Command as Run, Stdio},
-    time::Instant,
-};
+use std::{fs::File, path::Path, time::Instant};
 
 use serde_json::json;
+use tina_reward::RewardScore;
+use tina_test_support::python_or_skip;
+use tokio::time::sleep;
 
 use super::*;
-
-/// Whether Python is installed. Without it the test prints that it is skipped.
-fn python() -> bool {
-    let found = Run::new("python3")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .status()
-        .is_ok_and(|status| status.success());
-    if !found {
-        assert!(
-            std::env::var_os("TINA_NO_SKIP").is_none(),
-            "there is no python3"
-        );
-        eprintln!("skipped: there is no python3");
-    }
-    found
-}
 
 fn start(command: &[&str], slots: u32, timeout_ms: u64) -> ProgramPool {
     ProgramPool::start(ProgramSpec {
@@ -55,12 +37,12 @@ fn ask(text: &str) -> Value {
     json!({ "completion": text, "gold": "1" })
 }
 
-async fn ask_for(program: &ProgramPool, request: Value) -> Result<RewardScore, ProgramFailed> {
-    let answer = program.request(Box::new(move |_| request.clone())).await?;
-    Ok(answer.verdict)
+async fn ask_for(program: &ProgramPool, request: Value) -> Result<RewardScore, String> {
+    let answer = program.request(Box::new(move |_| request.clone())).await;
+    Ok(answer.map_err(|error| error.to_string())?.verdict)
 }
 
-fn not_judged(verdict: Result<RewardScore, ProgramFailed>, word: &str) {
+fn not_judged(verdict: Result<RewardScore, String>, word: &str) {
     match verdict {
         Ok(RewardScore::Unscored(reason)) => assert!(reason.contains(word), "{reason}"),
         other => panic!("{word}: {other:?}"),
@@ -69,7 +51,7 @@ fn not_judged(verdict: Result<RewardScore, ProgramFailed>, word: &str) {
 
 #[tokio::test]
 async fn the_example_scores() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/rewards/length.py");
@@ -87,14 +69,16 @@ async fn the_example_scores() {
 
 #[tokio::test]
 async fn a_hung_program_is_killed_with_its_children_and_restarted() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
     let folder = tempfile::tempdir().expect("a folder");
     let alive = folder.path().join("alive");
-    // The child process keeps stdout open, and would create the file if it survived the timeout.
+    let lock = File::create(&alive).expect("a file");
+    // The child process keeps stdout open, and holds the file's lock for as long as it lives.
     let program = script(&format!(
-        "if text == 'hang': subprocess.Popen(['sh', '-c', 'sleep 4; touch {}']); time.sleep(60)",
+        "if text == 'hang': import fcntl; held = open('{}'); fcntl.flock(held, fcntl.LOCK_EX); \
+         subprocess.Popen(['sleep', '300'], stdin=held); time.sleep(60)",
         alive.display()
     ));
     assert_eq!(
@@ -108,13 +92,18 @@ async fn a_hung_program_is_killed_with_its_children_and_restarted() {
         ask_for(&program, ask("after")).await,
         Ok(RewardScore::Scored(5.0))
     );
-    sleep(Duration::from_secs(3)).await;
-    assert!(!alive.exists(), "what it started lived on");
+    while lock.try_lock().is_err() {
+        assert!(
+            began.elapsed() < Duration::from_secs(120),
+            "what it started lived on"
+        );
+        sleep(Duration::from_millis(10)).await;
+    }
 }
 
 #[tokio::test]
 async fn a_program_that_crashes_or_replies_invalidly_is_restarted() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
     let program = script(
@@ -141,7 +130,7 @@ async fn a_program_that_crashes_or_replies_invalidly_is_restarted() {
 
 #[tokio::test]
 async fn true_is_1_and_false_0() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
     let program = script("reward = text == 'right'");
@@ -160,10 +149,10 @@ async fn a_program_that_cannot_start_fails_with_the_reason() {
     let program = start(&["/nowhere/to/be/found"], 2, 1000);
     let error = ask_for(&program, ask("abc")).await.expect_err("given up");
     assert!(
-        error.0.contains("`/nowhere/to/be/found` can't be started"),
+        error.contains("`/nowhere/to/be/found` can't be started"),
         "{error}"
     );
-    assert!(error.0.contains("reward \"mine\""), "{error}");
+    assert!(error.contains("reward \"mine\""), "{error}");
 
     let folder = tempfile::tempdir().expect("a folder");
     let log = folder.path().join("reward-0.log");
@@ -181,7 +170,7 @@ async fn a_program_that_cannot_start_fails_with_the_reason() {
         variables: Vec::new(),
     });
     let error = ask_for(&program, ask("abc")).await.expect_err("given up");
-    assert!(error.0.contains("no such module"), "{error}");
+    assert!(error.contains("no such module"), "{error}");
 }
 
 #[tokio::test]
@@ -191,7 +180,7 @@ async fn a_program_that_always_crashes_fails_every_completion() {
         let asked = ["a", "b", "c"].map(|text| ask_for(&program, ask(text)));
         for verdict in futures::future::join_all(asked).await {
             let error = verdict.expect_err("given up");
-            assert!(error.0.contains("failed to respond"), "{error}");
+            assert!(error.contains("failed to respond"), "{error}");
         }
     }
 }
@@ -222,7 +211,7 @@ async fn a_program_may_start_slowly_up_to_the_start_timeout() {
     let silent = ProgramPool::start(spec("sleep 60", 100));
     let error = ask_for(&silent, ask("abc")).await.expect_err("given up");
     for words in ["reward \"mine\"", "failed to respond", "start_timeout_s"] {
-        assert!(error.0.contains(words), "{error}");
+        assert!(error.contains(words), "{error}");
     }
 }
 

@@ -6,6 +6,8 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
+use super::error::{InspectError, InterpreterError};
+
 const INSPECT: &str = include_str!("runner/inspect_interpreter.py");
 /// Isolated mode would also hide the user's site packages, so only the working folder is removed.
 const WITHOUT_WORKING_FOLDER: &str = "import sys; del sys.path[0]\n";
@@ -46,26 +48,31 @@ pub(crate) struct Interpreter {
     /// The absolute folders of `LD_LIBRARY_PATH`.
     pub(crate) library_path: Vec<PathBuf>,
     /// The shared libraries and time zones that the installation may need.
-    pub files: Vec<PathBuf>,
+    pub(crate) files: Vec<PathBuf>,
     /// The compiled modules of the runner, so that no sandbox has to compile them.
     #[serde(skip)]
     pub(crate) runner: Vec<u8>,
 }
 
 impl Interpreter {
-    pub(crate) async fn find(command: &str) -> Result<Self, String> {
-        let failed =
-            |reason: String| format!("the Python interpreter {command} can't be used: {reason}");
+    pub(crate) async fn find(command: &str) -> Result<Self, InterpreterError> {
+        Self::describe(command)
+            .await
+            .map_err(|source| InterpreterError {
+                command: command.to_owned(),
+                source,
+            })
+    }
+
+    async fn describe(command: &str) -> Result<Self, InspectError> {
         let output = timeout(TIMEOUT, inspect(command)).await;
-        let output = output.map_err(|_| failed("it doesn't respond".to_owned()))?;
-        let output = output.map_err(|error| failed(error.to_string()))?;
+        let output = output.map_err(|_| InspectError::Silent)??;
         let Some(end) = output.stdout.iter().position(|byte| *byte == b'\n') else {
-            return Err(failed(
-                String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-            ));
+            let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+            return Err(InspectError::NoOutput { stderr });
         };
-        let about: Self = serde_json::from_slice(&output.stdout[..end])
-            .map_err(|error| failed(error.to_string()))?;
+
+        let about: Self = serde_json::from_slice(&output.stdout[..end])?;
         Ok(Self {
             runner: output.stdout[end + 1..].to_vec(),
             ..about

@@ -7,7 +7,7 @@ use tina_reward::code::{Cases, Tests, same_output};
 use tokio::time::timeout;
 
 use crate::sandbox::{
-    RunError, TestResults, Until,
+    RunError, SessionError, TestResults, TestsError, Until,
     session::{Report, Session},
 };
 
@@ -17,8 +17,8 @@ const KILLED: &str = "it stopped the process that runs the tests";
 
 pub(crate) struct Job<'a> {
     pub(crate) blocks: &'a [String],
-    pub tests: &'a Tests,
-    pub until: Until,
+    pub(crate) tests: &'a Tests,
+    pub(crate) until: Until,
     /// The runner enforces the time limits. If it is silent for this long, the sandbox has failed.
     pub(crate) max_silence: Duration,
 }
@@ -58,24 +58,23 @@ impl Job<'_> {
                 })),
                 Report::Broken { reason } => broken = Some(reason),
                 Report::Crashed { reason } if has_started => crash = reason,
-                Report::Crashed { reason } => return Err(RunError::Sandbox(reason)),
+                Report::Crashed { reason } => return Err(SessionError::Crashed { reason }.into()),
                 Report::Ended { is_complete, .. } => break is_complete,
-                Report::Output { .. } => return Err(unexpected_report()),
+                Report::Output { .. } => return Err(SessionError::OutOfOrder.into()),
             }
         };
 
         if let Some(reason) = broken {
-            return Err(RunError::Tests(reason));
+            return Err(TestsError::Broken { reason }.into());
         }
         if !is_complete && !has_started {
-            return Err(RunError::Sandbox("the runner was killed".to_owned()));
+            return Err(SessionError::Killed.into());
         }
         if !is_complete {
             return Ok(results.cut_short(&crash));
         }
         if results.passed + results.failed == 0 {
-            let reason = "the tests have no assertion or test function that runs";
-            return Err(RunError::Tests(reason.to_owned()));
+            return Err(TestsError::NothingRuns.into());
         }
         Ok(results)
     }
@@ -95,8 +94,8 @@ impl Job<'_> {
                     timed_out,
                 } => (stdout, error, timed_out),
                 Report::Ended { .. } => return Ok(results.cut_short(KILLED)),
-                Report::Crashed { reason } => return Err(RunError::Sandbox(reason)),
-                _ => return Err(unexpected_report()),
+                Report::Crashed { reason } => return Err(SessionError::Crashed { reason }.into()),
+                _ => return Err(SessionError::OutOfOrder.into()),
             };
 
             let error = error.or_else(|| wrong_output(&printed, expected));
@@ -117,7 +116,7 @@ impl Job<'_> {
         session.queue(&Value::Null);
         match self.next_report(session).await? {
             Report::Ended { .. } => Ok(results),
-            _ => Err(unexpected_report()),
+            _ => Err(SessionError::OutOfOrder.into()),
         }
     }
 
@@ -127,10 +126,6 @@ impl Job<'_> {
             Err(_) => Err(RunError::Silent(self.max_silence)),
         }
     }
-}
-
-fn unexpected_report() -> RunError {
-    RunError::Sandbox("the runner's reports are out of order".to_owned())
 }
 
 fn wrong_output(printed: &str, expected: &str) -> Option<String> {

@@ -11,9 +11,12 @@
 //!   `proxies.py`). `remote.py` guards the tests' end of the connection (`peer.py`), so the solution
 //!   can neither read the expected results, nor change how they are compared.
 //! - The expected output of a program for standard input (`stdio.py`) never enters the sandbox.
+//!
+//! `error` tells the failures of a sandbox from those of a row's tests.
 
 mod apparmor;
 mod bubblewrap;
+mod error;
 mod interpreter;
 mod job;
 mod preload;
@@ -27,7 +30,10 @@ use std::{
 use serde_json::json;
 use tina_reward::code::{Cases, Code, Isolation, Tests};
 
-pub use self::apparmor::namespace_advice;
+pub use self::{
+    apparmor::namespace_advice,
+    error::{InterpreterError, OpenError, RunError, SelfTestError, SessionError, TestsError},
+};
 use self::{bubblewrap::Bubblewrap, interpreter::Interpreter, job::Job, session::Session};
 
 /// A sandbox has failed if it is silent for this long, and for `SILENT_FACTOR` times a test's limit.
@@ -38,18 +44,18 @@ const IDLE_PER_SLOT: usize = 4;
 
 /// Whether to go on after a test has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Until {
+pub(crate) enum Until {
     FirstFailure,
     LastTest,
 }
 
 /// The results of the tests that were run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TestResults {
-    pub passed: usize,
-    pub failed: usize,
+pub(crate) struct TestResults {
+    pub(crate) passed: usize,
+    pub(crate) failed: usize,
     /// Names the first test that failed, and says how.
-    pub first_failure: Option<String>,
+    pub(crate) first_failure: Option<String>,
 }
 
 impl TestResults {
@@ -68,31 +74,6 @@ impl TestResults {
             first_failure: Some(format!("the tests were cut short: {reason}")),
         }
     }
-}
-
-/// Why nothing is known about the code of a completion.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RunError {
-    /// The row's tests are at fault, so trying again is useless.
-    #[error("{0}")]
-    Tests(String),
-    #[error("the sandbox failed: {0}")]
-    Sandbox(String),
-    #[error("the sandbox failed: no result after {} s", .0.as_secs())]
-    Silent(Duration),
-}
-
-/// Why code can't be run as a reward's keys ask.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    #[error("{0}")]
-    Interpreter(String),
-    #[error("bubblewrap (bwrap) isn't installed")]
-    NoBubblewrap,
-    #[error("bubblewrap can't create a sandbox ({0})")]
-    NoNamespaces(String),
-    #[error("{0}")]
-    SelfTest(String),
 }
 
 #[derive(Debug)]
@@ -115,7 +96,7 @@ pub struct Sandbox {
 }
 
 /// Returns the number of completions that are tested at once.
-pub fn slots(keys: &Code) -> usize {
+pub(crate) fn slots(keys: &Code) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     keys.slots.map_or(cores, |slots| slots as usize)
 }
@@ -123,9 +104,8 @@ pub fn slots(keys: &Code) -> usize {
 impl Sandbox {
     /// Finds the interpreter, and tests solutions that are known to be correct.
     pub async fn open(keys: &Code) -> Result<Self, OpenError> {
-        let interpreter = Interpreter::find(&keys.interpreter).await;
         let mut sandbox = Self {
-            interpreter: interpreter.map_err(OpenError::Interpreter)?,
+            interpreter: Interpreter::find(&keys.interpreter).await?,
             bubblewrap: None,
             timeout_s: keys.timeout_s,
             memory_mb: keys.memory_mb,
@@ -154,18 +134,16 @@ impl Sandbox {
             .await;
         match results.map(|results| results.first_failure) {
             Ok(None) => Ok(()),
-            Ok(Some(failure)) => Err(OpenError::SelfTest(format!(
-                "a correct solution fails: {failure}"
-            ))),
-            Err(RunError::Sandbox(error)) if bubblewrap::is_refusal(&error) => {
-                Err(OpenError::NoNamespaces(error))
-            }
-            Err(error) => Err(OpenError::SelfTest(error.to_string())),
+            Ok(Some(first_failure)) => Err(SelfTestError::Failed { first_failure }.into()),
+            Err(RunError::Sandbox(SessionError::Ended {
+                last_error: Some(line),
+            })) if bubblewrap::is_refusal(&line) => Err(OpenError::NoNamespaces(line)),
+            Err(error) => Err(SelfTestError::Run(error).into()),
         }
     }
 
     /// Runs the tests on the code blocks of one completion.
-    pub async fn run(
+    pub(crate) async fn run(
         &self,
         blocks: &[String],
         tests: &Tests,
@@ -203,7 +181,7 @@ impl Sandbox {
             "module_path": self.interpreter.module_path,
         });
         Session::start(&self.interpreter, self.bubblewrap.as_ref(), &settings)
-            .map_err(|error| RunError::Sandbox(format!("it can't be started: {error}")))
+            .map_err(|error| SessionError::Start(error).into())
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<IdleSession>> {

@@ -11,7 +11,7 @@ use tokio::{
     process::{Child, ChildStdout, Command},
 };
 
-use crate::sandbox::{bubblewrap::Bubblewrap, interpreter::Interpreter};
+use crate::sandbox::{SessionError, bubblewrap::Bubblewrap, interpreter::Interpreter};
 
 const BOOTSTRAP: &str = include_str!("runner/bootstrap.py");
 /// A program may print 16 MiB, and JSON needs up to six bytes for each of them.
@@ -132,7 +132,7 @@ impl Session {
         self.queued.extend(text.bytes());
     }
 
-    pub(crate) async fn next_report(&mut self) -> Result<Report, String> {
+    pub(crate) async fn next_report(&mut self) -> Result<Report, SessionError> {
         let queued = std::mem::take(&mut self.queued);
         if let Some(stdin) = &mut self.child.stdin {
             // A runner that has stopped reading may still have reported why.
@@ -142,9 +142,10 @@ impl Session {
         let mut line = Vec::new();
         let mut limited = (&mut self.stdout).take(MAX_REPORT_BYTES);
         let read = limited.read_until(b'\n', &mut line).await;
-        read.map_err(|error| error.to_string())?;
+        read.map_err(SessionError::Read)?;
         let Ok(report) = serde_json::from_slice(&line) else {
-            return Err(self.last_error().await);
+            let last_error = self.last_error().await;
+            return Err(SessionError::Ended { last_error });
         };
 
         if let Report::Ended { is_reusable, .. } = report {
@@ -162,18 +163,14 @@ impl Session {
     }
 
     /// Ends the sandbox, and returns the last line of its error output.
-    async fn last_error(&mut self) -> String {
+    async fn last_error(&mut self) -> Option<String> {
         self.kill();
         let mut errors = Vec::new();
         if let Some(stderr) = self.child.stderr.take() {
             let _ = stderr.take(MAX_ERROR_BYTES).read_to_end(&mut errors).await;
         }
         let errors = String::from_utf8_lossy(&errors);
-        errors
-            .lines()
-            .last()
-            .unwrap_or("it ended without a result")
-            .to_owned()
+        errors.lines().last().map(str::to_owned)
     }
 
     fn kill(&self) {

@@ -39,8 +39,7 @@ async fn open(mut keys: Code) -> Option<Sandbox> {
     }
     let sandbox = Sandbox::open(&keys).await;
     if let Err(error) = &sandbox {
-        assert!(std::env::var_os("TINA_NO_SKIP").is_none(), "{error}");
-        eprintln!("skipped: {error}");
+        tina_test_support::skip(error);
     }
     sandbox.ok()
 }
@@ -250,26 +249,29 @@ async fn only_the_sandbox_keeps_code_from_files_and_listeners() {
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: bubblewrap")]
 async fn time_memory_processes_and_output_are_limited() {
-    let keys = Code {
-        timeout_s: 0.3,
+    let limits = |timeout_s| Code {
+        timeout_s,
         memory_mb: 256,
         ..Code::default()
     };
-    let Some(sandbox) = open(keys).await else {
+    let Some(sandbox) = open(limits(0.3)).await else {
         return;
     };
-    for (body, reason) in [
-        ("while True: pass", "more than 0.3 s"),
-        ("import time; time.sleep(1e6)", "more than 0.3 s"),
-        ("b' ' * (a << 29)", "MemoryError"),
-        ("import os; os.fork()", "PermissionError"),
+    // On a busy machine, the short time limit could be reached before the limit under test.
+    let patient = open(limits(60.0)).await.unwrap();
+    for (sandbox, body, reason) in [
+        (&sandbox, "while True: pass", "more than 0.3 s"),
+        (&sandbox, "import time; time.sleep(1e6)", "more than 0.3 s"),
+        (&patient, "b' ' * (a << 29)", "MemoryError"),
+        (&patient, "import os; os.fork()", "PermissionError"),
         (
+            &patient,
             "import os; os.truncate(os.open('x', os.O_CREAT | os.O_RDWR), 1 << 25)",
             "too large",
         ),
     ] {
         let code = format!("def add(a, b):\n    {body}\n    return a + b");
-        let failure = failure(&sandbox, &code, &assertions()).await;
+        let failure = failure(sandbox, &code, &assertions()).await;
         assert!(failure.contains(reason), "{body}: {failure}");
     }
     let row = json!({"tests": {"inputs": ["1"], "outputs": ["1"]}});

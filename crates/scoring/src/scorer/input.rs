@@ -1,8 +1,9 @@
 //! The data that reward programs and LLM judges receive about a completion.
 
 use serde_json::{Value, json};
-use tina_base::{GroupId, Purpose};
-use tina_data::object;
+use tina_base::{GroupId, Purpose, RoundId};
+use tina_data::{Prompt, object};
+use tina_model_files::Tokenizer;
 use tina_reward::{CompletionTokens, CompletionView, llm_judge::JudgeTask};
 
 /// The text of a completion. Its two forms differ only if tags such as `<think>` are special tokens.
@@ -31,6 +32,7 @@ pub struct CompletionToScore<'a> {
 pub(super) struct ScoringInput {
     /// The JSON request for reward programs.
     pub(super) request: Value,
+    pub(super) round: RoundId,
     /// The prompt without special tokens.
     prompt: String,
     reference: String,
@@ -59,8 +61,10 @@ impl ScoringInput {
         if let CompletionTokens::Ids(ids) = view.tokens {
             request["token_ids"] = ids.into();
         }
+
         Self {
             request,
+            round,
             prompt,
             reference: reference.to_owned(),
             answer: view
@@ -77,4 +81,10 @@ impl ScoringInput {
             reference: &self.reference,
         }
     }
+}
+
+/// Decodes a prompt without special tokens.
+pub(super) fn plain_prompt(tokenizer: &Tokenizer, prompt: Option<&Prompt>) -> String {
+    let text = |prompt: &Prompt| tokenizer.decode(&prompt.tokens, true).ok();
+    prompt.and_then(text).unwrap_or_default()
 }

@@ -4,11 +4,13 @@ use std::{path::PathBuf, time::Duration};
 
 use serde_json::json;
 use tina_config::RunConfig;
-use tina_reply::turn::mentions_reply;
 use tina_reward::{Python, RequestScope, Reward, RewardKind, RewardScore};
 use tokio::sync::OnceCell;
 
-use crate::programs::{ProgramFailed, ProgramPool, ProgramSpec};
+use crate::{
+    ScoringError,
+    programs::{ProgramPool, ProgramSpec},
+};
 
 /// The default of `start_timeout_s`.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,19 +59,22 @@ impl RewardProgram {
     }
 
     /// Waits until a `python` reward has imported its file, and learns its function's signature.
-    pub(super) async fn load(&self) -> Result<(), ProgramFailed> {
+    pub(super) async fn load(&self) -> Result<(), ScoringError> {
         self.scope.get_or_try_init(|| self.ask_for_scope()).await?;
         Ok(())
     }
 
-    async fn ask_for_scope(&self) -> Result<RequestScope, ProgramFailed> {
+    async fn ask_for_scope(&self) -> Result<RequestScope, ScoringError> {
         let request = Box::new(|_| json!({"describe": true}));
         let description = self.pool.request(request).await?;
         if description.is_error
             && let RewardScore::Unscored(reason) = description.verdict
         {
-            let (name, log) = (&self.name, self.pool.end_of_log());
-            return Err(ProgramFailed(format!("{name}: {reason}{log}")));
+            return Err(ScoringError::FunctionNotLoaded {
+                program: self.name.clone(),
+                reason,
+                end_of_log: self.pool.end_of_log(),
+            });
         }
         let takes_batch = description.metrics == [("takes_batch".to_owned(), 1.0)];
 
@@ -84,26 +89,6 @@ impl RewardProgram {
     pub(super) fn scores_whole_steps(&self) -> bool {
         self.scope.get() == Some(&RequestScope::Step)
     }
-}
-
-/// Warns of files from early versions of verl. Without the prompt, they give every completion their
-/// lowest score, and raise nothing.
-pub fn python_reward_notes(config: &RunConfig) -> Vec<String> {
-    let mut notes = Vec::new();
-    for (at, reward) in config.reward.iter().enumerate() {
-        let RewardKind::Python(python) = &reward.kind else {
-            continue;
-        };
-        let code = std::fs::read_to_string(&python.path).unwrap_or_default();
-        if !python.with_prompt && code.contains("solution_str") && mentions_reply(&code) {
-            notes.push(format!(
-                "reward.{at}: {} looks for the start of the model's turn, but solution_str is only the \
-                 completion. If the file expects the prompt before it, set with_prompt = true",
-                python.path
-            ));
-        }
-    }
-    notes
 }
 
 fn start_timeout(seconds: Option<f64>) -> Duration {

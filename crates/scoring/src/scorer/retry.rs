@@ -9,11 +9,14 @@ use std::{
 use futures::future::try_join_all;
 use tina_base::threads;
 use tina_data::Prompt;
-use tina_model::Tokenizer;
+use tina_model_files::Tokenizer;
 use tina_results::Completion;
 
-use super::{ExternalScorer, Failure, RetryPolicy, Scorer, input::ScoringInput};
-use crate::programs::ProgramFailed;
+use super::{Scorer, configured::ExternalScorer, input::ScoringInput};
+use crate::{
+    ScoringError,
+    failures::{Failure, RetryPolicy},
+};
 
 /// A scored completion with its prompt.
 #[derive(Clone, Debug)]
@@ -102,11 +105,10 @@ impl Scorer {
         tokenizer: Arc<Tokenizer>,
         held: Vec<PromptedCompletion>,
         rewards: &BTreeSet<usize>,
-    ) -> Result<Vec<Completion>, ProgramFailed> {
+    ) -> Result<Vec<Completion>, ScoringError> {
         let scorer = self.clone();
-        let mut pending = threads::run_blocking(move || scorer.with_inputs(&tokenizer, held))
-            .await
-            .map_err(|error| ProgramFailed(format!("scoring: {error}")))?;
+        let mut pending =
+            threads::run_blocking(move || scorer.with_inputs(&tokenizer, held)).await?;
 
         for &at in rewards {
             let rule = &self.rules[at];
@@ -158,7 +160,7 @@ impl Scorer {
         tokenizer: Arc<Tokenizer>,
         controls: &Controls,
         rewards: &BTreeSet<usize>,
-    ) -> Result<Result<(), Failure>, ProgramFailed> {
+    ) -> Result<Result<(), Failure>, ScoringError> {
         for &reward in rewards {
             let Some(control) = controls.0.get(&reward) else {
                 continue;

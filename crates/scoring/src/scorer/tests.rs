@@ -1,5 +1,8 @@
 use tina_base::{GroupId, RoundId};
 use tina_proto::v1;
+use tina_reply::ParsedReply;
+use tina_results::RewardValue;
+use tina_reward::{CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer};
 
 use super::*;
 

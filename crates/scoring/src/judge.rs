@@ -18,9 +18,10 @@ use serde_json::{Value, json};
 use tina_base::threads;
 use tina_hub::{OpenAiServer, ServerError};
 use tina_reward::llm_judge::{INSTRUCTIONS, JudgeTask, LlmJudge, Ranking, parse_judge_score};
-use tokio::sync::{Mutex, OnceCell, Semaphore};
-
-use crate::programs::ProgramFailed;
+use tokio::{
+    sync::{Mutex, OnceCell, Semaphore},
+    task::JoinError,
+};
 
 /// The number of failed requests that ends the run if the judge has never responded.
 const MAX_FAILED_STARTS: u32 = 3;
@@ -29,43 +30,85 @@ const MAX_CACHED_REPLIES: usize = 100_000;
 
 /// An LLM judge's score for one completion, and its cost.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct JudgeScore {
-    /// The score with the judge's reasoning, or the reason why the completion is unscored.
-    pub(super) verdict: Result<(f64, String), String>,
-    pub(super) usd: f64,
+pub(crate) struct JudgeScore {
+    pub(crate) value: Option<f64>,
+    /// The judge's reasoning, or the reason why the completion is unscored.
+    pub(crate) reason: String,
+    pub(crate) usd: f64,
     /// Whether a request failed, as opposed to a reply without a decision.
-    pub(super) is_error: bool,
+    pub(crate) is_error: bool,
 }
 
-/// The text of a judge's reply, or the reason why there is none.
-type JudgeReply = Result<String, String>;
+struct JudgeReply {
+    text: Result<String, RequestError>,
+    /// A cached reply costs nothing.
+    usd: f64,
+}
+
+/// A failure of an LLM judge that ends the run.
+#[derive(Debug, thiserror::Error)]
+pub enum JudgeError {
+    #[error(
+        "reward {reward:?}: {source}. The judge has no credit left; add credit, then continue with \
+         --resume"
+    )]
+    NoCredit {
+        reward: String,
+        source: RequestError,
+    },
+    #[error(
+        "reward {reward:?}: {source}. The judge has not responded to any request; check url, model \
+         and key_env. If it is slow, raise timeout_s or lower slots"
+    )]
+    NeverResponded {
+        reward: String,
+        source: RequestError,
+    },
+}
 
 /// The reason why a request to the judge failed.
-enum JudgeFailure {
-    /// The failure is temporary, so a later request may succeed.
-    Transient(String),
-    /// Later requests will fail too, because the URL, model or API key is wrong.
-    Config(String),
-    NoCredit(String),
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error(transparent)]
+    MissingKey(#[from] MissingKey),
+    #[error(transparent)]
+    Server(Box<ServerError>),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+    #[error("the judge's response has no text; if the judge reasons first, raise its max_tokens")]
+    NoText,
 }
 
-impl From<ServerError> for JudgeFailure {
-    fn from(error: ServerError) -> Self {
-        match error.status() {
-            _ if error.lacks_credit() => Self::NoCredit(error.to_string()),
-            _ if error.is_flagged() => Self::Transient(error.to_string()),
-            Some(401 | 403 | 404) => Self::Config(error.to_string()),
-            _ => Self::Transient(error.to_string()),
+/// The variable that `key_env` names isn't set.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{reason}")]
+pub struct MissingKey {
+    reason: String,
+}
+
+impl RequestError {
+    fn lacks_credit(&self) -> bool {
+        matches!(self, Self::Server(error) if error.lacks_credit())
+    }
+
+    /// Whether later requests will fail too, because the URL, model or API key is wrong.
+    fn is_due_to_config(&self) -> bool {
+        match self {
+            Self::MissingKey(_) => true,
+            Self::Server(error) => {
+                !error.is_flagged() && matches!(error.status(), Some(401 | 403 | 404))
+            }
+            Self::Task(_) | Self::NoText => false,
         }
     }
 }
 
-pub(super) struct JudgeClient {
+pub(crate) struct JudgeClient {
     /// The reward's name, for error messages.
     name: String,
     config: LlmJudge,
-    /// The client for the judge's server, or an error message if the API key is missing.
-    server: Result<Arc<OpenAiServer>, String>,
+    /// The client for the judge's server, or the error if the API key is missing.
+    server: Result<Arc<OpenAiServer>, MissingKey>,
     slots: Semaphore,
     /// Replies are cached by request, because completions of the same prompt are often identical.
     replies: Mutex<HashMap<String, Arc<OnceCell<String>>>>,
@@ -78,7 +121,7 @@ pub(super) struct JudgeClient {
 }
 
 impl JudgeClient {
-    pub(super) fn new(name: &str, config: &LlmJudge) -> Self {
+    pub(crate) fn new(name: &str, config: &LlmJudge) -> Self {
         let timeout = Duration::from_secs_f64(config.timeout_s);
         let server = OpenAiServer::new(
             &config.url,
@@ -88,7 +131,9 @@ impl JudgeClient {
         Self {
             name: name.to_owned(),
             config: config.clone(),
-            server: server.map(|server| Arc::new(server.with_timeout(timeout))),
+            server: server
+                .map(|server| Arc::new(server.with_timeout(timeout)))
+                .map_err(|reason| MissingKey { reason }),
             slots: Semaphore::new(config.slots as usize),
             replies: Mutex::default(),
             has_answered: AtomicBool::new(false),
@@ -99,16 +144,16 @@ impl JudgeClient {
     }
 
     /// Returns the total cost of all requests in dollars.
-    pub(super) fn usd(&self) -> f64 {
+    pub(crate) fn usd(&self) -> f64 {
         self.nano_usd.load(Relaxed) as f64 / 1e9
     }
 
-    pub(super) fn mark_working(&self) {
+    pub(crate) fn mark_working(&self) {
         self.has_worked_before.store(true, Relaxed);
     }
 
     /// Drops the cached replies about a completion, so that scoring it again reaches the server.
-    pub(super) async fn forget(&self, task: JudgeTask<'_>, completion: &str) {
+    pub(crate) async fn forget(&self, task: JudgeTask<'_>, completion: &str) {
         let mut replies = self.replies.lock().await;
         for criterion in &self.config.criteria {
             replies.remove(&task.question(completion, criterion));
@@ -119,23 +164,24 @@ impl JudgeClient {
     ///
     /// # Errors
     /// Fails if the judge is misconfigured or out of credit.
-    pub(super) async fn score(
+    pub(crate) async fn score(
         &self,
         task: JudgeTask<'_>,
         completion: &str,
-    ) -> Result<JudgeScore, ProgramFailed> {
+    ) -> Result<JudgeScore, JudgeError> {
         let criteria = &self.config.criteria;
         let questions = criteria.iter().map(|one| task.question(completion, one));
         let replies = try_join_all(questions.map(|question| self.cached_reply(question))).await?;
-        let is_error = replies.iter().any(|(reply, _)| reply.is_err());
+        let is_error = replies.iter().any(|reply| reply.text.is_err());
 
         let mut met = 0.0;
         let mut usd = 0.0;
         let mut reasons = Vec::new();
         let mut failure = None;
-        for (criterion, (reply, cost)) in criteria.iter().zip(replies) {
-            usd += cost;
-            match reply.and_then(|reply| parse_judge_score(&reply)) {
+        for (criterion, reply) in criteria.iter().zip(replies) {
+            usd += reply.usd;
+            let text = reply.text.map_err(|error| error.to_string());
+            match text.and_then(|text| parse_judge_score(&text)) {
                 Ok((is_met, reason)) => {
                     met += if is_met { criterion.weight } else { 0.0 };
                     let word = if is_met { "yes" } else { "no" };
@@ -144,13 +190,15 @@ impl JudgeClient {
                 Err(reason) => failure = Some(reason),
             }
         }
+
         let total_weight: f64 = criteria.iter().map(|criterion| criterion.weight).sum();
-        let verdict = match failure {
-            Some(reason) => Err(reason),
-            None => Ok((met / total_weight, reasons.join("\n"))),
+        let (value, reason) = match failure {
+            Some(reason) => (None, reason),
+            None => (Some(met / total_weight), reasons.join("\n")),
         };
         Ok(JudgeScore {
-            verdict,
+            value,
+            reason,
             usd,
             is_error,
         })
@@ -160,32 +208,35 @@ impl JudgeClient {
     ///
     /// # Errors
     /// Fails if the judge is misconfigured or out of credit.
-    pub(super) async fn rank(
+    pub(crate) async fn rank(
         &self,
         task: JudgeTask<'_>,
         completions: &[&str],
-    ) -> Result<Vec<JudgeScore>, ProgramFailed> {
+    ) -> Result<Vec<JudgeScore>, JudgeError> {
         let ranking = Ranking::new(completions);
         let mut is_error = false;
         let (read, usd) = match ranking.question(task, &self.config.criteria) {
             Some(question) => {
-                let (reply, usd) = self.cached_reply(question).await?;
-                is_error = reply.is_err();
-                (reply.and_then(|reply| ranking.read(&reply)), usd)
+                let reply = self.cached_reply(question).await?;
+                is_error = reply.text.is_err();
+                let text = reply.text.map_err(|error| error.to_string());
+                (text.and_then(|text| ranking.read(&text)), reply.usd)
             }
             None => {
                 let reason = "all completions are identical".to_owned();
                 (Ok((ranking.all_equal(), reason)), 0.0)
             }
         };
+
         let mut scores = Vec::with_capacity(completions.len());
         for index in 0..completions.len() {
-            let verdict = match &read {
-                Ok((values, reason)) => Ok((values[index], reason.clone())),
-                Err(reason) => Err(reason.clone()),
+            let (value, reason) = match &read {
+                Ok((values, reason)) => (Some(values[index]), reason),
+                Err(reason) => (None, reason),
             };
             scores.push(JudgeScore {
-                verdict,
+                value,
+                reason: reason.clone(),
                 usd: usd / completions.len() as f64,
                 is_error,
             });
@@ -193,73 +244,62 @@ impl JudgeClient {
         Ok(scores)
     }
 
-    /// Returns the judge's reply and its cost. A cached reply costs nothing.
-    async fn cached_reply(&self, question: String) -> Result<(JudgeReply, f64), ProgramFailed> {
+    async fn cached_reply(&self, question: String) -> Result<JudgeReply, JudgeError> {
         let mut replies = self.replies.lock().await;
         if replies.len() >= MAX_CACHED_REPLIES {
             replies.clear();
         }
         let remembered = replies.entry(question.clone()).or_default().clone();
         drop(replies);
+
         let mut usd = 0.0;
         let reply = remembered.get_or_try_init(async || {
             let (reply, price) = self.post(&question).await?;
             usd = price;
             Ok(reply)
         });
-        match reply.await {
-            Ok(reply) => Ok((Ok(reply.clone()), usd)),
-            Err(failure) => Ok((Err(self.failed(failure)?), usd)),
-        }
+        let text = match reply.await {
+            Ok(text) => Ok(text.clone()),
+            Err(error) => Err(self.tolerate(error)?),
+        };
+        Ok(JudgeReply { text, usd })
     }
 
-    /// Converts a failed request to the reason why its completion is unscored, or to a fatal error
-    /// if the judge is out of credit or appears to be misconfigured.
-    fn failed(&self, failure: JudgeFailure) -> Result<String, ProgramFailed> {
-        let is_config = matches!(failure, JudgeFailure::Config(_));
-        let reason = match failure {
-            JudgeFailure::Transient(reason) | JudgeFailure::Config(reason) => reason,
-            JudgeFailure::NoCredit(reason) => {
-                return Err(ProgramFailed(format!(
-                    "reward {:?}: {reason}. The judge has no credit left; add credit, then \
-                     continue with --resume",
-                    self.name
-                )));
-            }
-        };
-        if self.has_answered.load(Relaxed) {
-            return Ok(reason);
+    /// Returns the error of a request if it only leaves its completion unscored. Fails if the judge is
+    /// out of credit or appears to be misconfigured.
+    fn tolerate(&self, source: RequestError) -> Result<RequestError, JudgeError> {
+        let reward = self.name.clone();
+        if source.lacks_credit() {
+            return Err(JudgeError::NoCredit { reward, source });
         }
+        if self.has_answered.load(Relaxed) {
+            return Ok(source);
+        }
+
         let failures = self.failed_starts.fetch_add(1, Relaxed) + 1;
         let may_recover = failures < MAX_FAILED_STARTS || self.has_worked_before.load(Relaxed);
-        if !is_config && may_recover {
-            return Ok(reason);
+        if may_recover && !source.is_due_to_config() {
+            return Ok(source);
         }
-        Err(ProgramFailed(format!(
-            "reward {:?}: {reason}. The judge has not responded to any request; check url, model \
-             and key_env. If it is slow, raise timeout_s or lower slots",
-            self.name
-        )))
+        Err(JudgeError::NeverResponded { reward, source })
     }
 
     /// Sends one request and returns the reply and its cost.
-    async fn post(&self, question: &str) -> Result<(String, f64), JudgeFailure> {
+    async fn post(&self, question: &str) -> Result<(String, f64), RequestError> {
         let _slot = self.slots.acquire().await;
-        let server = self.server.clone().map_err(JudgeFailure::Config)?;
+        let server = self.server.clone()?;
         let messages = json!([
             {"role": "system", "content": INSTRUCTIONS},
             {"role": "user", "content": question},
         ]);
         let body =
             json!({"messages": messages, "max_tokens": self.config.max_tokens, "temperature": 0});
-        let response = threads::run_blocking(move || server.chat(body))
-            .await
-            .map_err(|error| JudgeFailure::Transient(error.to_string()))??;
+        let response = threads::run_blocking(move || server.chat(body)).await?;
+        let response = response.map_err(|error| RequestError::Server(error.into()))?;
         self.has_answered.store(true, Relaxed);
+
         let Some(content) = response["choices"][0]["message"]["content"].as_str() else {
-            return Err(JudgeFailure::Transient(
-                "the judge's response has no text; if the judge reasons first, raise its max_tokens".into(),
-            ));
+            return Err(RequestError::NoText);
         };
         let usd = self.price(&response["usage"]);
         self.nano_usd.fetch_add((usd * 1e9) as u64, Relaxed);

@@ -1,6 +1,6 @@
 //! Computes the `code` reward in a sandbox.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use tina_base::digest::{hex, sha256};
 use tina_config::RunConfig;
@@ -12,8 +12,8 @@ use tina_reward::{
 use tokio::sync::{OnceCell, Semaphore};
 
 use crate::{
-    programs::{ProgramFailed, ProgramResponse},
-    sandbox::{OpenError, RunError, Sandbox, TestResults, Until},
+    programs::ProgramResponse,
+    sandbox::{OpenError, RunError, Sandbox, TestResults, TestsError, Until},
 };
 
 /// The SHA-256 of each released version of `unit_tests.py`, which `tina init` used to copy.
@@ -21,13 +21,38 @@ const RELEASED_SCRIPTS: [&str; 2] = [
     "813508bb6d931d80a892f98ec3f94408ca2bf4fcd0f0371a608322f2d16b89b4",
     "dc7881d82ba605bf3b3b53ddc8d3bf757d4f1835a18b1ee3e6a1d8b1a4f53e83",
 ];
-const CURRENT_SCRIPT: &[u8] = include_bytes!("../../../../examples/rewards/unit_tests.py");
+const CURRENT_SCRIPT: &[u8] = include_bytes!("../../../examples/rewards/unit_tests.py");
+
+/// Why a `code` reward has no sandbox. Every completion that waits for it receives a clone.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum SandboxUnavailable {
+    /// The interpreter doesn't even work without isolation.
+    #[error(transparent)]
+    Unusable(Arc<OpenError>),
+    #[error(
+        "the model's code can't be isolated: {source}. {advice}. To let the code use your files and \
+         network instead, set sandbox = \"none\" in this [[reward]]"
+    )]
+    NoIsolation {
+        source: Arc<OpenError>,
+        advice: &'static str,
+    },
+}
+
+/// A `code` reward of a config has no sandbox.
+#[derive(Debug, thiserror::Error)]
+#[error("reward.{reward}: {source}")]
+pub struct SandboxCheckError {
+    /// The reward's position in the config.
+    reward: usize,
+    source: SandboxUnavailable,
+}
 
 pub(crate) struct CodeScorer {
     keys: Code,
     /// Whether the config names `unit_tests.py`. It had no sandbox, so none is required for it.
     replaces_script: bool,
-    sandbox: OnceCell<Result<Sandbox, ProgramFailed>>,
+    sandbox: OnceCell<Result<Sandbox, SandboxUnavailable>>,
     slots: Semaphore,
 }
 
@@ -54,22 +79,23 @@ impl CodeScorer {
         })
     }
 
-    async fn sandbox(&self) -> Result<&Sandbox, ProgramFailed> {
+    async fn sandbox(&self) -> Result<&Sandbox, SandboxUnavailable> {
         let sandbox = self.sandbox.get_or_init(|| self.open()).await;
         sandbox.as_ref().map_err(Clone::clone)
     }
 
-    async fn open(&self) -> Result<Sandbox, ProgramFailed> {
+    async fn open(&self) -> Result<Sandbox, SandboxUnavailable> {
         let reason = match Sandbox::open(&self.keys).await {
             Ok(sandbox) => return Ok(sandbox),
             Err(reason) => reason,
         };
+
         let without_isolation = Code {
             sandbox: Isolation::None,
             ..self.keys.clone()
         };
         let unisolated = Sandbox::open(&without_isolation).await;
-        let unisolated = unisolated.map_err(|error| ProgramFailed(error.to_string()))?;
+        let unisolated = unisolated.map_err(|error| SandboxUnavailable::Unusable(error.into()))?;
         if self.replaces_script {
             tracing::warn!("the model's code runs with your files and network, because {reason}");
             return Ok(unisolated);
@@ -83,14 +109,15 @@ impl CodeScorer {
                  installation. Set interpreter to another Python (docs/code.md)"
             }
         };
-        Err(ProgramFailed(format!(
-            "the model's code can't be isolated: {reason}. {advice}. To let the code use your files and \
-             network instead, set sandbox = \"none\" in this [[reward]]"
-        )))
+        Err(SandboxUnavailable::NoIsolation {
+            source: reason.into(),
+            advice,
+        })
     }
 
-    pub(crate) fn read_tests(&self, row: &Row) -> Result<Tests, String> {
+    pub(crate) fn read_tests(&self, row: &Row) -> Result<Tests, TestsError> {
         read_tests(row, self.keys.tests_field.as_deref())
+            .map_err(|reason| TestsError::Unreadable { reason })
     }
 
     /// Runs the tests of a row. The inner error says why that tells nothing about the code.
@@ -99,45 +126,31 @@ impl CodeScorer {
         blocks: &[String],
         row: &Row,
         until: Until,
-    ) -> Result<Result<TestResults, String>, ProgramFailed> {
-        let results = self.run_in_slot(blocks, row, until).await?;
-        Ok(results.map_err(|error| error.to_string()))
-    }
-
-    /// Like [`Self::run`], but the inner error also says whether the tests or the sandbox are at fault.
-    pub(crate) async fn run_in_slot(
-        &self,
-        blocks: &[String],
-        row: &Row,
-        until: Until,
-    ) -> Result<Result<TestResults, RunError>, ProgramFailed> {
+    ) -> Result<Result<TestResults, RunError>, SandboxUnavailable> {
         let sandbox = self.sandbox().await?;
         let _slot = self.slots.acquire().await;
         Ok(match self.read_tests(row) {
             Ok(tests) => sandbox.run(blocks, &tests, until).await,
-            Err(reason) => Err(RunError::Tests(reason)),
+            Err(error) => Err(error.into()),
         })
     }
 
-    pub(super) async fn score(
+    pub(crate) async fn score(
         &self,
         blocks: &[String],
         row: &Row,
-    ) -> Result<ProgramResponse, ProgramFailed> {
-        let scored = |reward: f64, reason: String| ProgramResponse {
-            reason: Some(reason),
-            ..RewardScore::Scored(reward).into()
-        };
+    ) -> Result<ProgramResponse, SandboxUnavailable> {
         if blocks.is_empty() {
             return Ok(scored(0.0, "the completion has no code".to_owned()));
         }
+
         let until = if self.keys.partial {
             Until::LastTest
         } else {
             Until::FirstFailure
         };
-        Ok(match self.run_in_slot(blocks, row, until).await? {
-            Err(RunError::Tests(reason)) => RewardScore::Unscored(reason).into(),
+        Ok(match self.run(blocks, row, until).await? {
+            Err(RunError::Tests(error)) => RewardScore::Unscored(error.to_string()).into(),
             Err(failure) => ProgramResponse::failure(failure.to_string()),
             Ok(TestResults {
                 passed,
@@ -158,6 +171,13 @@ impl CodeScorer {
     }
 }
 
+fn scored(reward: f64, reason: String) -> ProgramResponse {
+    ProgramResponse {
+        reason: Some(reason),
+        ..RewardScore::Scored(reward).into()
+    }
+}
+
 fn is_unit_tests_script(path: &Path) -> bool {
     if path.file_name().is_none_or(|name| name != "unit_tests.py") {
         return false;
@@ -170,7 +190,7 @@ fn is_unit_tests_script(path: &Path) -> bool {
 
 /// Checks that the code rewards of a config can run, so that a command fails before it loads a
 /// model. Returns notes for the user.
-pub async fn check_sandboxes(config: &RunConfig) -> Result<Vec<String>, String> {
+pub(crate) async fn check_sandboxes(config: &RunConfig) -> Result<Vec<String>, SandboxCheckError> {
     let mut notes = Vec::new();
     for (at, reward) in config.reward.iter().enumerate() {
         let Some(scorer) = CodeScorer::for_reward(reward) else {
@@ -179,7 +199,7 @@ pub async fn check_sandboxes(config: &RunConfig) -> Result<Vec<String>, String> 
         scorer
             .sandbox()
             .await
-            .map_err(|error| format!("reward.{at}: {error}"))?;
+            .map_err(|source| SandboxCheckError { reward: at, source })?;
         if scorer.replaces_script {
             notes.push(format!(
                 "reward.{at}: unit_tests.py is replaced by the built-in reward, which corrects its errors; \

@@ -1,47 +1,70 @@
 //! Samples the turns of episodes that the run's caller plays, such as a Python script with tools.
 //!
 //! The caller works on token ids, so nothing is rendered or parsed here. It plays one step or
-//! evaluation at a time. [`tina_scoring::caller`] describes the protocol.
+//! evaluation at a time.
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
 use tina_base::{Purpose, RoundId, SampleId};
 use tina_data::Prompt;
-use tina_model::Tokenizer;
+use tina_model::{ModelError, Tokenizer};
 use tina_proto::v1;
 use tina_results::Completion;
-use tina_scoring::{
-    caller::{Caller, CallerReply, EpisodeResults, TurnRequest},
-    scorer::Scorer,
-};
+use tina_scoring::{Scorer, ScoringError};
 use tokio::sync::{
     mpsc::{UnboundedReceiver, UnboundedSender},
     oneshot,
 };
 
-use super::{episodes::episode_text, event_loop::TaskResult, prompts};
-use crate::environment::{ModelCall, append_response};
+use super::{
+    Caller, CallerEvent, TurnResponse,
+    commands::{CallerReply, EpisodeResults, TurnRequest},
+};
+use crate::{
+    driver::{
+        episodes::{EpisodeError, episode_text},
+        event_loop::TaskResult,
+        prompts,
+    },
+    environment::{ModelCall, append_response},
+};
+
+/// Why a rollout can't be finished. It ends the run.
+#[derive(Debug, thiserror::Error)]
+enum RolloutError {
+    #[error("the caller must end a rollout with `episodes`")]
+    ExpectedEpisodes,
+    #[error("the caller's episode {0} doesn't exist")]
+    UnknownEpisode(usize),
+    #[error("the caller ended an episode that has no turn")]
+    NoTurn,
+    #[error(transparent)]
+    Decode(#[from] ModelError),
+    #[error(transparent)]
+    Episode(#[from] EpisodeError),
+    #[error(transparent)]
+    Rewards(#[from] ScoringError),
+}
 
 /// A step or evaluation whose episodes have to be played.
 #[derive(Debug)]
-pub(super) struct Rollout {
-    pub(super) round: RoundId,
-    pub(super) groups: u32,
-    pub(super) group_size: u32,
-    pub(super) params: v1::SamplingParams,
+pub(crate) struct Rollout {
+    pub(crate) round: RoundId,
+    pub(crate) groups: u32,
+    pub(crate) group_size: u32,
+    pub(crate) params: v1::SamplingParams,
     /// The number of times that the run had aborted all episodes when this rollout was requested.
-    pub(super) generation: u64,
+    pub(crate) generation: u64,
 }
 
 /// The scored episodes of a step or evaluation.
 #[derive(Debug)]
-pub(super) struct FinishedRollout {
-    pub(super) round: RoundId,
-    pub(super) generation: u64,
+pub(crate) struct FinishedRollout {
+    pub(crate) round: RoundId,
+    pub(crate) generation: u64,
     /// The first prompt of each group, which replaces the dataset's placeholder.
-    pub(super) prompts: Vec<Prompt>,
-    pub(super) episodes: Vec<Completion>,
+    pub(crate) prompts: Vec<Prompt>,
+    pub(crate) episodes: Vec<Completion>,
 }
 
 /// An episode's conversation so far.
@@ -66,7 +89,7 @@ impl Transcript {
         }
     }
 
-    fn into_completion(self, finish_reason: v1::FinishReason) -> Result<Completion, String> {
+    fn into_completion(self, finish_reason: v1::FinishReason) -> Result<Completion, EpisodeError> {
         let episode = v1::Episode {
             conversations: vec![v1::Conversation { turns: self.turns }],
             reason: String::new(),
@@ -78,49 +101,48 @@ impl Transcript {
             episode: Some(episode),
             ..self.responses
         };
-        let mut completion = Completion::new(wire)
-            .map_err(|what| format!("an episode produced an invalid completion {what}"))?;
+        let mut completion = Completion::new(wire)?;
         completion.worker = self.worker;
         Ok(completion)
     }
 }
 
 /// The background task that talks to the caller.
-pub(super) struct CallerEpisodes {
-    pub(super) caller: Caller,
-    pub(super) scorer: Scorer,
-    pub(super) tokenizer: Arc<Tokenizer>,
+pub(crate) struct CallerEpisodes {
+    pub(crate) caller: Caller,
+    pub(crate) scorer: Scorer,
+    pub(crate) tokenizer: Arc<Tokenizer>,
     /// The maximum length of a conversation.
-    pub(super) max_sequence_tokens: u32,
-    pub(super) results: UnboundedSender<TaskResult>,
+    pub(crate) max_sequence_tokens: u32,
+    pub(in crate::driver) results: UnboundedSender<TaskResult>,
 }
 
 impl CallerEpisodes {
-    pub(super) async fn run(self, mut rollouts: UnboundedReceiver<Rollout>) {
+    pub(crate) async fn run(self, mut rollouts: UnboundedReceiver<Rollout>) {
         while let Some(rollout) = rollouts.recv().await {
             match self.play(&rollout).await {
                 Ok(Some(finished)) => drop(self.results.send(TaskResult::RolledOut(finished))),
-                Ok(None) => self.caller.send(json!({"event": "cancelled"})),
-                Err(reason) => drop(self.results.send(TaskResult::Failed(reason))),
+                Ok(None) => self.caller.send(CallerEvent::Cancelled),
+                Err(error) => drop(self.results.send(TaskResult::Failed(error.to_string()))),
             }
         }
     }
 
     /// Returns `None` if the run was rolled back in the meantime.
-    async fn play(&self, rollout: &Rollout) -> Result<Option<FinishedRollout>, String> {
+    async fn play(&self, rollout: &Rollout) -> Result<Option<FinishedRollout>, RolloutError> {
         let mut transcripts = Vec::new();
         for number in 0..rollout.groups {
             let group = rollout.round.group(number);
             let ids = (0..rollout.group_size).map(|index| SampleId { group, index });
             transcripts.extend(ids.map(Transcript::new));
         }
-        let mut event = json!({
-            "event": "rollout",
-            "step": rollout.round.step(),
-            "evaluation": rollout.round.purpose() == Purpose::Eval,
-            "max_tokens": rollout.params.max_tokens,
-            "max_sequence_tokens": self.max_sequence_tokens,
-        });
+
+        let mut event = CallerEvent::Rollout {
+            step: rollout.round.step(),
+            evaluation: rollout.round.purpose() == Purpose::Eval,
+            max_tokens: rollout.params.max_tokens,
+            max_sequence_tokens: self.max_sequence_tokens,
+        };
         loop {
             match self.caller.request(event).await {
                 CallerReply::Generate { turns } => {
@@ -128,13 +150,13 @@ impl CallerEpisodes {
                     else {
                         return Ok(None);
                     };
-                    event = json!({"event": "generated", "responses": responses});
+                    event = CallerEvent::Generated { responses };
                 }
                 CallerReply::Episodes(results) => {
                     return self.finish(rollout, transcripts, &results).map(Some);
                 }
                 CallerReply::Rewards(_) => {
-                    return Err("the caller must end a rollout with `episodes`".to_owned());
+                    return Err(RolloutError::ExpectedEpisodes);
                 }
             }
         }
@@ -146,14 +168,11 @@ impl CallerEpisodes {
         rollout: &Rollout,
         transcripts: &mut [Transcript],
         turns: Vec<TurnRequest>,
-    ) -> Result<Option<Vec<Value>>, String> {
+    ) -> Result<Option<Vec<TurnResponse>>, RolloutError> {
         let mut answers = Vec::with_capacity(turns.len());
         for turn in &turns {
             let Some(transcript) = transcripts.get_mut(turn.episode) else {
-                return Err(format!(
-                    "the caller's episode {} doesn't exist",
-                    turn.episode
-                ));
+                return Err(RolloutError::UnknownEpisode(turn.episode));
             };
             transcript.tokens.extend(&turn.context);
             let (answer, answered) = oneshot::channel();
@@ -172,6 +191,7 @@ impl CallerEpisodes {
             let _ = self.results.send(TaskResult::Called(call));
             answers.push(answered);
         }
+
         let mut responses = Vec::with_capacity(turns.len());
         for (turn, answered) in turns.into_iter().zip(answers) {
             let Ok(response) = answered.await else {
@@ -186,12 +206,11 @@ impl CallerEpisodes {
             });
             append_response(&mut transcript.responses, response.wire());
             transcript.worker = response.worker.clone();
-            let text = self.tokenizer.decode(response.tokens(), true);
-            responses.push(json!({
-                "token_ids": response.tokens(),
-                "text": text.map_err(|error| error.to_string())?,
-                "truncated": response.is_truncated(),
-            }));
+            responses.push(TurnResponse {
+                token_ids: response.tokens().to_vec(),
+                text: self.tokenizer.decode(response.tokens(), true)?,
+                truncated: response.is_truncated(),
+            });
         }
         Ok(Some(responses))
     }
@@ -201,7 +220,7 @@ impl CallerEpisodes {
         rollout: &Rollout,
         transcripts: Vec<Transcript>,
         results: &EpisodeResults,
-    ) -> Result<FinishedRollout, String> {
+    ) -> Result<FinishedRollout, RolloutError> {
         let mut prompts = Vec::new();
         let mut episodes = Vec::new();
         for (transcript, is_truncated) in transcripts.into_iter().zip(&results.truncated) {
@@ -217,10 +236,9 @@ impl CallerEpisodes {
             episode.text = episode_text(episode.wire(), &self.tokenizer)?;
             episodes.push(episode);
         }
-        let scored = self
-            .scorer
-            .set_caller_rewards(&mut episodes, &results.scores);
-        scored.map_err(|error| error.to_string())?;
+
+        self.scorer
+            .set_caller_rewards(&mut episodes, &results.scores)?;
         Ok(FinishedRollout {
             round: rollout.round,
             generation: rollout.generation,
@@ -229,12 +247,11 @@ impl CallerEpisodes {
         })
     }
 
-    fn first_prompt(&self, transcript: &Transcript) -> Result<Prompt, String> {
+    fn first_prompt(&self, transcript: &Transcript) -> Result<Prompt, RolloutError> {
         let first_turn = transcript.turns.first();
-        let first_turn = first_turn.ok_or("the caller ended an episode that has no turn")?;
+        let first_turn = first_turn.ok_or(RolloutError::NoTurn)?;
         let tokens = first_turn.context_tokens.clone();
-        let text = self.tokenizer.decode(&tokens, false);
-        let text = text.map_err(|error| error.to_string())?;
+        let text = self.tokenizer.decode(&tokens, false)?;
         let id = transcript.id.group.number().to_string();
         Ok(prompts::without_row(id, text, tokens))
     }

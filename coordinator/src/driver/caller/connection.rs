@@ -1,0 +1,146 @@
+//! The channels between a run and the threads that read and write the caller's lines.
+
+use std::{future::pending, sync::Arc};
+
+use futures::future::BoxFuture;
+use tina_scoring::{CallerError, CallerRewards, RewardCaller, StepRequest};
+use tokio::sync::{Mutex, mpsc};
+
+use super::{
+    CallerEvent,
+    commands::{CallerCommand, CallerMessage, CallerReply},
+};
+
+/// What the caller decides in place of the config.
+#[derive(Clone, Debug, Default)]
+pub struct CallerOptions {
+    /// The ids of each step's rows. Without them, the run orders the rows itself.
+    pub batches: Option<Vec<Vec<u32>>>,
+    /// If this is set, the caller writes the prompts and runs the episodes, and the dataset's rows
+    /// are placeholders. The value limits the length of a conversation.
+    pub episode_tokens: Option<u32>,
+}
+
+#[derive(Debug)]
+enum Outgoing {
+    Event(CallerEvent),
+    /// Background tasks may still hold senders when the run ends, so the end is marked explicitly.
+    End,
+}
+
+#[derive(Clone, Debug)]
+pub struct EventSender(mpsc::UnboundedSender<Outgoing>);
+
+#[derive(Debug)]
+pub struct EventReceiver(mpsc::UnboundedReceiver<Outgoing>);
+
+/// Creates the queue of events for the caller.
+pub fn event_channel() -> (EventSender, EventReceiver) {
+    let (sender, receiver) = mpsc::unbounded_channel();
+    (EventSender(sender), EventReceiver(receiver))
+}
+
+impl EventSender {
+    pub fn send(&self, event: CallerEvent) {
+        // If the caller is gone, the run is being stopped.
+        let _ = self.0.send(Outgoing::Event(event));
+    }
+
+    /// Marks the end of the events, for all clones of this sender.
+    pub fn close(self) {
+        let _ = self.0.send(Outgoing::End);
+    }
+}
+
+impl EventReceiver {
+    /// Blocks until there is an event. Returns `None` at the end.
+    pub fn blocking_recv(&mut self) -> Option<CallerEvent> {
+        match self.0.blocking_recv()? {
+            Outgoing::Event(event) => Some(event),
+            Outgoing::End => None,
+        }
+    }
+}
+
+/// The run's end of the connection.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    events: EventSender,
+    commands: Arc<Mutex<mpsc::UnboundedReceiver<CallerCommand>>>,
+    replies: Arc<Mutex<mpsc::UnboundedReceiver<CallerReply>>>,
+    pub options: Arc<CallerOptions>,
+}
+
+/// Passes the caller's messages on to the run.
+#[derive(Debug)]
+pub struct CallerInput {
+    commands: mpsc::UnboundedSender<CallerCommand>,
+    replies: mpsc::UnboundedSender<CallerReply>,
+}
+
+impl CallerInput {
+    /// Delivers one line of JSON. A message that arrives after the run has ended has no effect.
+    pub fn deliver(&self, line: &str) -> Result<(), serde_json::Error> {
+        match serde_json::from_str(line)? {
+            CallerMessage::Reply(reply) => drop(self.replies.send(reply)),
+            CallerMessage::Command(command) => drop(self.commands.send(command)),
+        }
+        Ok(())
+    }
+}
+
+impl Caller {
+    /// Creates both ends of a connection. Events for the caller are sent to `events`.
+    pub fn new(events: EventSender, options: CallerOptions) -> (Self, CallerInput) {
+        let (commands, received_commands) = mpsc::unbounded_channel();
+        let (replies, received_replies) = mpsc::unbounded_channel();
+        let caller = Self {
+            events,
+            commands: Arc::new(Mutex::new(received_commands)),
+            replies: Arc::new(Mutex::new(received_replies)),
+            options: Arc::new(options),
+        };
+        (caller, CallerInput { commands, replies })
+    }
+
+    /// Returns the part of the connection that a scorer needs.
+    pub(crate) fn for_rewards(&self) -> Arc<dyn RewardCaller> {
+        Arc::new(self.clone())
+    }
+
+    pub(crate) fn send(&self, event: CallerEvent) {
+        self.events.send(event);
+    }
+
+    /// Waits for the next command. Returns `None` once the caller is gone.
+    pub(crate) async fn next_command(&self) -> Option<CallerCommand> {
+        self.commands.lock().await.recv().await
+    }
+
+    /// Sends an event and waits for the answer. If the caller is gone, this never returns, so that
+    /// the run ends as stopped and not as failed.
+    pub(super) async fn request(&self, event: CallerEvent) -> CallerReply {
+        // Holding the lock keeps a second request from being sent before this one is answered.
+        let mut replies = self.replies.lock().await;
+        self.send(event);
+        match replies.recv().await {
+            Some(reply) => reply,
+            None => pending().await,
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the caller must answer `score` with `rewards`")]
+struct ExpectedRewards;
+
+impl RewardCaller for Caller {
+    fn rewards(&self, request: StepRequest) -> BoxFuture<'_, Result<CallerRewards, CallerError>> {
+        Box::pin(async move {
+            match self.request(CallerEvent::Score(request)).await {
+                CallerReply::Rewards(scores) => Ok(scores),
+                _ => Err(ExpectedRewards.into()),
+            }
+        })
+    }
+}
