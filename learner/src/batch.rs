@@ -9,6 +9,10 @@ use tina_proto::v1::{
 use tina_sampler::sampling_distribution;
 use tina_trainer::{ConstrainedSpan, SequenceLimits, TrainingSequence};
 
+pub use self::error::{BatchError, InvalidSample};
+
+mod error;
+
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batch {
     /// The policy version that the training step starts from.
@@ -93,7 +97,7 @@ pub struct BatchAssembler {
     expected: u32,
     groups: Vec<Group>,
     held_out: Vec<Group>,
-    error: Option<String>,
+    error: Option<BatchError>,
 }
 
 impl BatchAssembler {
@@ -122,33 +126,30 @@ impl BatchAssembler {
         if self.error.is_some() {
             return;
         }
-        let mut place = format!("group {}", group.group_id);
         let is_held_out = group.held_out;
-        match self.check(group, &mut place) {
+        match self.check(group) {
             Ok(group) if is_held_out => self.held_out.push(group),
             Ok(group) => self.groups.push(group),
-            Err(reason) => self.error = Some(format!("{place}: {reason}")),
+            Err(error) => self.error = Some(error),
         }
     }
 
     /// Returns the complete batch, or the first validation error.
-    pub fn finish(self, end: &EndStep) -> Result<Batch, String> {
+    pub fn finish(self, end: &EndStep) -> Result<Batch, BatchError> {
         if let Some(error) = self.error {
             return Err(error);
         }
         let step = self.current.step.saturating_add(1);
         if end.step != step {
-            let found = end.step;
-            return Err(format!(
-                "EndStep is for step {found}; the batch is for step {step}"
-            ));
+            return Err(BatchError::OtherStep {
+                found: end.step,
+                expected: step,
+            });
         }
         let found = self.groups.len();
         let expected = self.expected;
         if found == 0 || found != expected as usize {
-            return Err(format!(
-                "{found} groups were received; BeginStep announced {expected}"
-            ));
+            return Err(BatchError::GroupCount { found, expected });
         }
         Ok(Batch {
             version: self.current,
@@ -157,24 +158,31 @@ impl BatchAssembler {
         })
     }
 
-    /// Validates a group. `place` is the location for error messages, and is updated to name the
-    /// sample that is being checked.
-    fn check(&self, group: TrainingGroup, place: &mut String) -> Result<Group, String> {
+    fn check(&self, group: TrainingGroup) -> Result<Group, BatchError> {
         let id = group.group_id;
-        let params = group.params.ok_or("its sampling parameters are missing")?;
+        let params = group.params.ok_or(BatchError::NoParams { group: id })?;
         let distribution = sampling_distribution(&params);
-        distribution.check().map_err(|error| error.to_string())?;
+        distribution
+            .check()
+            .map_err(|source| BatchError::Distribution { group: id, source })?;
+
         let mut prompt = TrainingSequence {
             distribution,
             ..TrainingSequence::new(group.prompt_tokens, [])
         };
         let mut samples = Vec::with_capacity(group.completions.len());
         for scored in group.completions {
-            *place = format!("group {id}");
-            let completion = scored.completion.ok_or("a completion is missing")?;
-            *place = format!("group {id}, sample {}", completion.sample_index);
+            let completion = scored
+                .completion
+                .ok_or(BatchError::NoCompletion { group: id })?;
+            let index = completion.sample_index;
             let reward = scored.judged.then_some(scored.reward);
-            samples.push(self.check_sample(&mut prompt, &params.form, completion, reward)?);
+            let sample = self.check_sample(&mut prompt, &params.form, completion, reward);
+            samples.push(sample.map_err(|source| BatchError::Sample {
+                group: id,
+                index,
+                source,
+            })?);
         }
         samples.sort_by_key(|sample| sample.index);
         Ok(Group { id, samples })
@@ -187,9 +195,9 @@ impl BatchAssembler {
         grammar: &str,
         completion: Completion,
         reward: Option<f64>,
-    ) -> Result<ScoredSample, String> {
+    ) -> Result<ScoredSample, InvalidSample> {
         if let Some(reward) = reward.filter(|reward| !reward.is_finite()) {
-            return Err(format!("its reward is {reward}"));
+            return Err(InvalidSample::Reward(reward));
         }
         let is_empty_episode = completion.tokens.is_empty() && completion.episode.is_some();
         let staleness = if is_empty_episode {
@@ -197,6 +205,7 @@ impl BatchAssembler {
         } else {
             self.staleness(&completion)?
         };
+
         let truncated = completion.finish_reason() == FinishReason::Length;
         let conversations = match completion.episode {
             Some(episode) => episode.conversations,
@@ -209,6 +218,7 @@ impl BatchAssembler {
                 }],
             }],
         };
+
         let mut sampled = SampledTokens {
             tokens: &completion.tokens,
             logprobs: &completion.logprobs,
@@ -218,11 +228,9 @@ impl BatchAssembler {
             sequences.push(self.sequence(conversation, prompt, &mut sampled)?);
         }
         if !sampled.tokens.is_empty() {
-            let count = sampled.tokens.len();
-            return Err(format!(
-                "{count} tokens belong to no conversation: the episode has more sampled tokens than its turns account for"
-            ));
+            return Err(InvalidSample::SurplusTokens(sampled.tokens.len()));
         }
+
         Ok(ScoredSample {
             index: completion.sample_index,
             staleness,
@@ -240,7 +248,7 @@ impl BatchAssembler {
         conversation: Conversation,
         prompt: &mut TrainingSequence,
         sampled: &mut SampledTokens<'_>,
-    ) -> Result<TrainingSequence, String> {
+    ) -> Result<TrainingSequence, InvalidSample> {
         let mut tokens = Vec::new();
         let mut is_target = Vec::new();
         let mut grammars = Vec::new();
@@ -250,9 +258,10 @@ impl BatchAssembler {
             let (turn_tokens, rest) = sampled
                 .tokens
                 .split_at_checked(count)
-                .ok_or("the episode has too few tokens for its turns")?;
+                .ok_or(InvalidSample::TooFewTokens)?;
             sampled.tokens = rest;
             sampled.logprobs = sampled.logprobs.get(count..).unwrap_or_default();
+
             if at > 0 {
                 is_target.resize(tokens.len() + turn.context_tokens.len(), false);
                 tokens.extend(turn.context_tokens);
@@ -269,11 +278,13 @@ impl BatchAssembler {
             tokens.extend(turn_tokens);
             is_target.resize(tokens.len(), true);
         }
+
         self.limits.check_prompt(&prompt.prompt)?;
         let trained = is_target.iter().filter(|flag| **flag).count();
         let logprobs = &remaining_logprobs[..trained.min(remaining_logprobs.len())];
         self.limits
             .check_completion(prompt.prompt.len(), &tokens, logprobs, trained)?;
+
         Ok(TrainingSequence {
             is_target: (trained < tokens.len()).then(|| is_target.into()),
             logprobs: logprobs.into(),
@@ -286,12 +297,13 @@ impl BatchAssembler {
     /// Returns the sum and the maximum of the tokens' staleness, in policy versions. Fails if a
     /// token was sampled by a version that is neither the current one nor listed in the
     /// coordinator's `BeginStep` message.
-    fn staleness(&self, completion: &Completion) -> Result<(u64, u64), String> {
+    fn staleness(&self, completion: &Completion) -> Result<(u64, u64), InvalidSample> {
         let spans = &completion.versions;
         let current = &self.current;
         if spans.first().is_none_or(|first| first.start != 0) {
-            return Err("no version is given for its first token".to_owned());
+            return Err(InvalidSample::NoVersion);
         }
+
         let next = spans.iter().skip(1).map(|span| u64::from(span.start));
         let ends = next.chain([completion.tokens.len() as u64]);
         let mut sum = 0;
@@ -299,13 +311,11 @@ impl BatchAssembler {
         for (span, end) in spans.iter().zip(ends) {
             let version = span.version.clone().unwrap_or_default();
             if version != *current && !self.known.contains(&version) {
-                return Err(format!(
-                    "sampled by version {} from token {} on, which was not announced; this learner \
-                     is at {}",
-                    version.short(),
-                    span.start,
-                    current.short()
-                ));
+                return Err(InvalidSample::UnannouncedVersion {
+                    version,
+                    start: span.start,
+                    current: current.clone(),
+                });
             }
             let age = current.step.saturating_sub(version.step);
             sum += age * end.saturating_sub(u64::from(span.start));
@@ -322,24 +332,21 @@ fn check_versions(
     announced: &[PolicyVersion],
     current: &PolicyVersion,
     history: &[PolicyVersion],
-) -> Result<(), String> {
+) -> Result<(), BatchError> {
     if requested != current {
-        return Err(format!(
-            "the step starts from version {}, but this learner is at {}",
-            requested.short(),
-            current.short()
-        ));
+        return Err(BatchError::OtherVersion {
+            requested: requested.clone(),
+            current: current.clone(),
+        });
     }
     for version in announced {
         let mut produced = history.iter().chain([current]);
         let conflicts = produced.any(|other| other.step == version.step && other != version);
         if version.step > current.step || conflicts {
-            return Err(format!(
-                "tokens of the batch were sampled by version {}, which this learner (now at {}) \
-                 never produced",
-                version.short(),
-                current.short()
-            ));
+            return Err(BatchError::UnknownVersion {
+                version: version.clone(),
+                current: current.clone(),
+            });
         }
     }
     Ok(())

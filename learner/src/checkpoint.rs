@@ -42,8 +42,21 @@ pub enum CheckpointError {
     #[error("checkpoint {}: {source}{}", path.display(), remedy(source))]
     Io { path: PathBuf, source: io::Error },
     /// The file's content differs from what was written.
-    #[error("checkpoint {}: {reason}", path.display())]
-    Damaged { path: PathBuf, reason: String },
+    #[error("checkpoint {}: {source}", path.display())]
+    Damaged { path: PathBuf, source: Damage },
+}
+
+/// Why a checkpoint's file can't be used.
+#[derive(Debug, thiserror::Error)]
+pub enum Damage {
+    #[error("its content does not match the digest in SHA256SUMS")]
+    Digest,
+    #[error("checkpoint format {0} is not supported by this version of Tina")]
+    Format(u32),
+    #[error(transparent)]
+    State(serde_json::Error),
+    #[error(transparent)]
+    StepResult(prost::DecodeError),
 }
 
 /// Returns advice to append to the message of an I/O error.
@@ -195,6 +208,7 @@ impl CheckpointStore {
                     continue;
                 }
             };
+
             let agrees = if step > resume.step {
                 checkpoint.parent.as_ref() == Some(resume)
             } else {
@@ -278,6 +292,7 @@ impl CheckpointStore {
         let json = serde_json::to_string_pretty(&state)
             .map_err(|error| io_error(folder)(error.into()))?
             + "\n";
+
         let result = checkpoint.result.as_ref().map(StepResult::encode_to_vec);
         let mut files: Vec<(&str, &[u8])> = vec![
             (ADAPTER, &checkpoint.adapter),
@@ -289,6 +304,7 @@ impl CheckpointStore {
         files.extend(reference.map(|reference| (REFERENCE, reference)));
         let sums: String = files.iter().map(|(name, bytes)| sum(name, bytes)).collect();
         files.push((SUMS, sums.as_bytes()));
+
         for (name, bytes) in files {
             let path = folder.join(name);
             fs::write(&path, bytes).map_err(io_error(&path))?;
@@ -308,18 +324,15 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
     let sums = read_file(folder, SUMS)?;
     let state_json = read_verified(folder, STATE, &sums)?;
     let state: CheckpointState = serde_json::from_slice(&state_json)
-        .map_err(|error| damaged(folder, STATE, error.to_string()))?;
+        .map_err(|error| damaged(folder, STATE, Damage::State(error)))?;
     if state.format != FORMAT {
-        let reason = format!(
-            "checkpoint format {} is not supported by this version of Tina",
-            state.format
-        );
-        return Err(damaged(folder, STATE, reason));
+        return Err(damaged(folder, STATE, Damage::Format(state.format)));
     }
+
     let result = if state.has_result {
         let bytes = read_verified(folder, RESULT, &sums)?;
         let decoded = StepResult::decode(bytes.as_slice());
-        Some(decoded.map_err(|error| damaged(folder, RESULT, error.to_string()))?)
+        Some(decoded.map_err(|error| damaged(folder, RESULT, Damage::StepResult(error)))?)
     } else {
         None
     };
@@ -328,6 +341,7 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
     } else {
         None
     };
+
     let adapter = read_verified(folder, ADAPTER, &sums)?;
     let parent_digest = state.parent_digest.as_deref().and_then(unhex);
     let parent = state.parent_step.zip(parent_digest);
@@ -351,8 +365,7 @@ fn read_verified(folder: &Path, name: &str, sums: &[u8]) -> Result<Vec<u8>, Chec
     if listed.lines().any(|line| line == expected.trim_end()) {
         return Ok(bytes);
     }
-    let reason = "its content does not match the digest in SHA256SUMS";
-    Err(damaged(folder, name, reason.to_owned()))
+    Err(damaged(folder, name, Damage::Digest))
 }
 
 fn read_file(folder: &Path, name: &str) -> Result<Vec<u8>, CheckpointError> {
@@ -360,10 +373,10 @@ fn read_file(folder: &Path, name: &str) -> Result<Vec<u8>, CheckpointError> {
     fs::read(&path).map_err(io_error(&path))
 }
 
-fn damaged(folder: &Path, name: &str, reason: String) -> CheckpointError {
+fn damaged(folder: &Path, name: &str, source: Damage) -> CheckpointError {
     CheckpointError::Damaged {
         path: folder.join(name),
-        reason,
+        source,
     }
 }
 

@@ -12,7 +12,7 @@
 //! - `service`: carries messages between the coordinator and the run
 //! - [`LearnerRun`]: wraps the trainer (`tina-trainer`), which implements losses, gradients and the
 //!   optimizer. `run` starts and resumes it from a [`LearnerModel`] and a [`checkpoint`], and
-//!   `grpo` implements the SFT and GRPO steps. `replay` repeats a recorded step with its own settings.
+//!   `step` trains on one batch, with SFT or GRPO. `replay` repeats a recorded step with its own settings.
 //! - [`batch`] validates an incoming batch, `objective` assigns advantages and loss weights, and
 //!   `grammars` handles completions from constrained decoding.
 //! - [`settings`] is the learner's view of the run's config, and [`schedule`] is the learning rate
@@ -22,7 +22,6 @@ pub mod batch;
 pub mod checkpoint;
 mod error;
 mod grammars;
-mod grpo;
 mod host;
 mod model;
 mod objective;
@@ -34,12 +33,13 @@ pub mod schedule;
 mod seed;
 mod service;
 pub mod settings;
+mod step;
 mod teacher;
 mod temperature;
 #[cfg(test)]
 mod testing;
 
-pub use error::LearnerError;
+pub use error::{Incompatibility, LearnerError};
 pub use model::LearnerModel;
 pub use run::LearnerRun;
 pub use service::{LearnerOptions, run};

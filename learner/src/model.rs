@@ -12,7 +12,7 @@ use tina_trainer::{SequenceLimits, TrainerOptions, memory::default_limit, ranks:
 use tracing::info;
 
 use crate::{
-    error::LearnerError,
+    error::{Incompatibility, LearnerError},
     ranks::{ConnectedRanks, RankIdentity},
     settings::Settings,
     teacher::Teacher,
@@ -42,11 +42,11 @@ impl LearnerModel {
         let model = tina_model::open(&settings.source)?;
         let config = &model.text.config;
         if settings.max_sequence_tokens > config.max_positions {
-            return Err(LearnerError::Incompatible(format!(
-                "sequences can have {} tokens, but the model's context length is {}; lower \
-                 sampling.max_tokens",
-                settings.max_sequence_tokens, config.max_positions
-            )));
+            return Err(Incompatibility::ContextLength {
+                tokens: settings.max_sequence_tokens,
+                context_length: config.max_positions,
+            }
+            .into());
         }
         let decoder = Decoder::load_shared(&model, device, settings.dtype)?;
         let seconds = started.elapsed().as_secs_f64();

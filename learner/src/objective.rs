@@ -49,6 +49,7 @@ impl Rewards {
         if kl.beta == 0.0 || !kl.in_reward {
             return Ok(rewards);
         }
+
         let sequences = scored_sequences(batch, 1.0);
         trainer.options.progress.begin(count_weighted(&sequences));
         let scored = sequences
@@ -56,6 +57,7 @@ impl Rewards {
             .filter(|sequence| !sequence.has_zero_weight());
         let tokens: usize = scored.map(TrainingSequence::target_count).sum();
         rewards.cost = trainer.log_probs(reference, &sequences)?;
+
         let mut base_logprobs = rewards.cost.logprobs.iter();
         let mut sum = 0.0;
         for (reward, sample) in rewards.by_group.iter_mut().flatten().zip(batch.samples()) {
@@ -181,6 +183,7 @@ pub(crate) fn weighted_sequences(
             }
         }
     }
+
     // A KL term or a teacher gives tokens a gradient even if their advantage is 0.
     let has_token_signal = settings.loss.kl.in_loss() || settings.teacher.is_some();
     let mut sequences = Vec::new();
@@ -237,6 +240,7 @@ pub(crate) fn logprob_mismatches(batch: &Batch, computed: &[Arc<[f32]>]) -> Vec<
     let groups = batch.groups.iter();
     let samples = groups.flat_map(|group| group.samples.iter().map(|sample| (group.id, sample)));
     let mut logprobs = computed.iter();
+
     for (group_id, sample) in samples {
         let sequences = sample.sequences.iter().zip(&mut logprobs);
         let pairs =
@@ -245,6 +249,7 @@ pub(crate) fn logprob_mismatches(batch: &Batch, computed: &[Arc<[f32]>]) -> Vec<
         let differences =
             pairs.map(|(sampled, learner)| ((learner - sampled) * 1000.0).round() as i16);
         let thousandths: Vec<u8> = differences.flat_map(i16::to_le_bytes).collect();
+
         let has_grammar = sample
             .sequences
             .iter()

@@ -71,14 +71,13 @@ impl LearnerRun {
             self.reference = Some(ReferenceAdapter::from_policy(&self.trainer)?);
         } else if self.reference.is_none() {
             // A fork has added the KL penalty to a run that had none.
-            let checkpoint = self.checkpoints.at(train.sft_steps).ok_or_else(|| {
-                LearnerError::Other(format!(
-                    "the KL penalty's reference model is the policy of step {}, whose checkpoint \
-                     is missing from {}; --resume rebuilds it",
-                    train.sft_steps,
-                    self.checkpoints.folder().display()
-                ))
-            })?;
+            let checkpoint =
+                self.checkpoints
+                    .at(train.sft_steps)
+                    .ok_or_else(|| LearnerError::NoReference {
+                        step: train.sft_steps,
+                        folder: self.checkpoints.folder().to_owned(),
+                    })?;
             let reference = ReferenceAdapter::from_file(checkpoint.adapter, &self.model)?;
             self.reference = Some(reference);
         }

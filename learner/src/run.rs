@@ -1,5 +1,5 @@
 //! Starts, resumes and checkpoints the training state of a run, which wraps a [`Trainer`]. The
-//! training steps are in [`crate::grpo`].
+//! training steps are in [`crate::step`].
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use tracing::info;
 
 use crate::{
     checkpoint::{Checkpoint, CheckpointStore, Retention},
-    error::LearnerError,
+    error::{Incompatibility, LearnerError},
     host,
     model::LearnerModel,
     reference::ReferenceAdapter,
@@ -78,6 +78,7 @@ impl LearnerRun {
             run.save()?;
             return Ok(run);
         };
+
         let train = &model.settings.train;
         let mut reasons = Vec::new();
         let mut newest = checkpoints.newest(resume, &mut reasons)?;
@@ -117,17 +118,13 @@ impl LearnerRun {
         resume: &PolicyVersion,
         reasons: &[String],
     ) -> Result<Self, LearnerError> {
-        let missing = match reasons {
-            [] => format!("{} has no checkpoint", checkpoints.folder().display()),
-            reasons => reasons.join("; "),
-        };
-        let mut run = Self::begin(model, checkpoints).map_err(|error| {
-            LearnerError::Other(format!(
-                "the run can't resume from any checkpoint: {missing}. Its initial adapter can't be made \
-                 again either: {error}. Restore that, or the run's checkpoints (--state-dir sets their \
-                 location)"
-            ))
-        })?;
+        let folder = checkpoints.folder().to_owned();
+        let mut run =
+            Self::begin(model, checkpoints).map_err(|error| LearnerError::CannotResume {
+                folder,
+                reasons: reasons.to_vec(),
+                source: Box::new(error),
+            })?;
         run.is_unconfirmed = run.version != *resume;
         Ok(run)
     }
@@ -141,8 +138,9 @@ impl LearnerRun {
             None => Adapter::init(&train.lora, decoder.config(), seed::adapter(train.seed))?,
             Some(folder) => AdapterFolder::open(folder)
                 .and_then(|given| given.load_for(&train.lora, decoder.config(), decoder.device()))
-                .map_err(|source| {
-                    LearnerError::Other(format!("lora.init_from, {}: {source}", folder.display()))
+                .map_err(|source| LearnerError::InitialAdapter {
+                    folder: folder.clone(),
+                    source: Box::new(source),
                 })?,
         };
         let trainer = Trainer::new(decoder.clone(), adapter, model.trainer_options())?;
@@ -158,11 +156,14 @@ impl LearnerRun {
         let version = checkpoint.version;
         let step = version.step;
         if checkpoint.model_digest != model.digest {
-            return Err(LearnerError::Incompatible(format!(
-                "the checkpoint of step {step} was made with model {}, but the loaded model is {}",
-                checkpoint.model_digest, model.digest
-            )));
+            return Err(Incompatibility::CheckpointModel {
+                step,
+                saved: checkpoint.model_digest,
+                loaded: model.digest,
+            }
+            .into());
         }
+
         let reference = match checkpoint.reference {
             Some(file) => Some(ReferenceAdapter::from_file(file, &model)?),
             None => None,
@@ -174,13 +175,13 @@ impl LearnerRun {
         };
         let trainer = match Trainer::load(model.decoder.clone(), &saved, model.trainer_options()) {
             Ok(trainer) => trainer,
-            Err(TrainError::Saved(reason)) => {
-                return Err(LearnerError::Incompatible(format!(
-                    "the checkpoint of step {step} has different parameters: {reason}"
-                )));
+            Err(TrainError::Saved(error)) => {
+                let source = Box::new(error);
+                return Err(Incompatibility::CheckpointParameters { step, source }.into());
             }
             Err(error) => return Err(error.into()),
         };
+
         info!(version = %version.short(), "restored from a checkpoint");
         Ok(Self {
             reference,
@@ -329,6 +330,7 @@ impl LearnerRun {
         if from_seed || self.is_unconfirmed || self.saved == version {
             return Ok(());
         }
+
         let started = Instant::now();
         let saved = self.trainer.save()?;
         let (updates, optimizer) = saved.optimiser.unwrap_or_default();
@@ -342,6 +344,7 @@ impl LearnerRun {
             reference: self.reference.as_ref().map(|one| one.file.clone()),
             result: self.result.clone(),
         })?;
+
         let train = &self.model.settings.train;
         let retention = Retention {
             count: train.learner.keep_checkpoints as usize,
@@ -351,6 +354,7 @@ impl LearnerRun {
         self.checkpoints
             .remove_after(step.max(self.recorded_step))?;
         self.checkpoints.thin(step, retention)?;
+
         self.saved = version;
         self.seconds_checkpoint = started.elapsed().as_secs_f64();
         Ok(())

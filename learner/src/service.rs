@@ -117,17 +117,19 @@ pub async fn run(
         task: None,
         saving: None,
         progress: Progress::default(),
-        activity: LearnerHeartbeat::default(),
+        activity: Activity::Starting,
         batch: None,
         replay_config: None,
         rejections: 0,
     };
+
     let ended = learner.work(shutdown.boxed()).await;
     let saved = learner.finish().await;
     // If the run isn't over, the other ranks wait for the next learner.
     if let (Some(listener), Ok(Exit::RunOver(_))) = (learner.listener.take(), &ended) {
         listener.close("the run has ended").await;
     }
+
     if matches!(ended, Ok(_) | Err(LearnerError::Stopped(_))) {
         saved?;
     }
@@ -156,9 +158,7 @@ struct Learner {
     /// The checkpoint that is being written, if there is one.
     saving: Option<JoinHandle<SaveResult>>,
     progress: Progress,
-    /// The status that is reported in heartbeats. The step's progress is added when a heartbeat is
-    /// sent.
-    activity: LearnerHeartbeat,
+    activity: Activity,
     /// The batch that is currently being received from the coordinator.
     batch: Option<BatchAssembler>,
     /// The config of that batch's step, if it is a recorded one.
@@ -175,8 +175,20 @@ const REJECTION_RETRIES: u32 = 4;
 /// only time, because its successor replays the steps since the last checkpoint.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-const LOADING: &str = "loading";
-const LEARNING: &str = "learning";
+/// What the learner is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Activity {
+    /// The coordinator has not said yet which model to load.
+    Starting,
+    Loading,
+    Learning {
+        step: u64,
+    },
+    /// The learner has finished `step`, and waits for the next batch.
+    Idle {
+        step: u64,
+    },
+}
 
 impl Learner {
     /// Serves the coordinator, reconnecting as needed, until the run is over. Returns the reason
@@ -195,7 +207,7 @@ impl Learner {
     async fn finish(&mut self) -> Result<(), LearnerError> {
         self.progress.cancel();
         // If the model is still loading, nothing is lost.
-        if self.activity.phase != LOADING
+        if self.activity != Activity::Loading
             && let Some(task) = self.task.take()
         {
             match wait_unless_hung(task, self.options.updates.operations()).await {
@@ -248,6 +260,7 @@ impl Learner {
         let spec = welcome.spec.unwrap_or_default();
         let resume = welcome.resume;
         let settings = Settings::from_spec(&spec)?;
+
         // The model of an earlier run is dropped before the next one is loaded, to free its memory.
         let reusable = self
             .run
@@ -255,9 +268,10 @@ impl Learner {
             .filter(|run| run.model.settings.is_reusable_for(&settings));
         let mut ranks = None;
         if reusable.is_none() {
-            self.set_activity(LOADING, 0);
+            self.activity = Activity::Loading;
             ranks = self.listen_for_ranks(&spec, &settings).await?;
         }
+
         let options = self.options.clone();
         self.task = Some(run_blocking(move || {
             let opened = match reusable {
@@ -298,6 +312,7 @@ impl Learner {
                 "a command arrived before the previous one had finished",
             ));
         };
+
         match command {
             Command::BeginStep(begin) if !begin.replay_config.is_empty() => {
                 let config = RunConfig::from_toml(&begin.replay_config);
@@ -323,6 +338,7 @@ impl Learner {
                 Some(Ok(batch)) => self.learn(batch),
                 Some(Err(error)) => {
                     let step = end.step;
+                    let error = error.to_string();
                     warn!(step, error, "refusing the batch");
                     let refused = BatchRefused { step, error };
                     session.send(Message::BatchRefused(refused)).await?;
@@ -341,7 +357,8 @@ impl Learner {
     }
 
     fn learn(&mut self, batch: Batch) {
-        self.set_activity(LEARNING, batch.version.step + 1);
+        let step = batch.version.step + 1;
+        self.activity = Activity::Learning { step };
         let progress = self.progress.clone();
         let updates = self.options.updates.clone();
         let replay_config = self.replay_config.take();
@@ -356,22 +373,23 @@ impl Learner {
         });
     }
 
-    fn set_activity(&mut self, phase: &str, step: u64) {
-        self.activity.phase = phase.to_owned();
-        self.activity.step = step;
-    }
-
     fn heartbeat(&self) -> Message {
-        let (done, total) = if self.activity.phase == LEARNING {
-            self.progress.done_of_total()
-        } else {
-            (0, 0)
+        let (phase, step) = match self.activity {
+            Activity::Starting => ("", 0),
+            Activity::Loading => ("loading", 0),
+            Activity::Learning { step } => ("learning", step),
+            Activity::Idle { step } => ("idle", step),
+        };
+        let (done, total) = match self.activity {
+            Activity::Learning { .. } => self.progress.done_of_total(),
+            _ => (0, 0),
         };
         Message::Heartbeat(LearnerHeartbeat {
+            phase: phase.to_owned(),
+            step,
             done,
             total,
             operations_total: self.options.updates.operations().total(),
-            ..self.activity.clone()
         })
     }
 }
@@ -404,6 +422,7 @@ fn load_run(
         None => Path::new(&settings.run_dir).join("checkpoints"),
     };
     let checkpoints = CheckpointStore::new(folder, &settings.run_id);
+
     let mut model = LearnerModel::load(settings, options.device)?;
     if let Some(ranks) = ranks {
         model.share_with(ranks);
@@ -473,6 +492,7 @@ impl Role for Learner {
         let mut heartbeats = session::heartbeats(first.heartbeat_ms);
         let mut welcome = Some(first);
         self.batch = None;
+
         // This future uploads the new adapter, and then yields the message to send to the
         // coordinator.
         let mut publishing: Option<BoxFuture<'static, Result<Message, End>>> = None;
@@ -485,6 +505,7 @@ impl Role for Learner {
             {
                 self.resume(welcome).await?;
             }
+
             tokio::select! {
                 biased;
                 _ = heartbeats.tick() => {
@@ -497,10 +518,11 @@ impl Role for Learner {
                     let (run, outcome) = computed.map_err(LearnerError::from)?;
                     self.run = run;
                     let message = outcome?;
+
                     if let (Some(run), None) = (&self.run, &welcome) {
                         let version = run.version.clone();
                         let bytes = run.trainer.adapter_file().map_err(LearnerError::from)?;
-                        self.set_activity("idle", version.step);
+                        self.activity = Activity::Idle { step: version.step };
                         publishing = Some(publish(session.adapters(), version, bytes, message).boxed());
                     }
                     if self.run.as_ref().is_some_and(LearnerRun::is_checkpoint_due) {
@@ -552,6 +574,7 @@ async fn publish(
         }
         Err(error) => return Err(LearnerError::from(error).into()),
     }
+
     match &mut message {
         Message::Ready(_) => info!(version = %version.short(), "ready"),
         Message::StepResult(StepResult {

@@ -89,20 +89,20 @@ impl Settings {
             ("max_sequence_tokens is 0", spec.max_sequence_tokens == 0),
         ];
         if let Some((reason, _)) = missing.into_iter().find(|(_, is_missing)| *is_missing) {
-            return Err(LearnerError::Other(format!(
-                "invalid run specification: {reason}"
-            )));
+            return Err(LearnerError::IncompleteSpec(reason));
         }
+
         let source = config
             .model
             .source
             .parse()
-            .map_err(|error| LearnerError::Other(format!("model.source: {error}")))?;
+            .map_err(LearnerError::ModelSource)?;
         let dtype = config.model.dtype;
         let loaded_with = RunSpec {
             config: config.loaded_with(Reload::Learner).join("\n"),
             ..spec.clone()
         };
+
         let mut train = TrainSettings::new(config, spec.probe_tokens.clone());
         if let Some(teacher) = &mut train.teacher {
             teacher.policy_prefix = spec.policy_beginning.clone();
@@ -135,11 +135,13 @@ impl TrainSettings {
         let RunConfig {
             algorithm, learner, ..
         } = config;
+
         let recipe = recipe(algorithm.loss);
         let usual_advantage = match algorithm.multi_objective_aggregation {
             RewardAggregation::SumThenNormalize => recipe.advantage,
             RewardAggregation::NormalizeThenSum => Advantage::Whitened,
         };
+
         Self {
             seed: config.run.seed,
             lora: LoraConfig::from(&config.lora),

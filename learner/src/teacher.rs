@@ -14,7 +14,11 @@ use tina_trainer::{
     ranks::{AdapterRole, RankAdapter},
 };
 
-use crate::{error::LearnerError, model::LearnerModel, objective::count_weighted};
+use crate::{
+    error::{Incompatibility, LearnerError},
+    model::LearnerModel,
+    objective::count_weighted,
+};
 
 /// Log-prob differences are clamped to this many nats. Otherwise a token that the teacher finds
 /// nearly impossible would dominate the gradient.
@@ -101,7 +105,7 @@ impl Teacher {
                 let name = section.model.as_deref();
                 let key = section.key_env.as_deref();
                 let server = OpenAiServer::new(url, name, key)
-                    .map_err(|error| LearnerError::Other(format!("teacher.key_env: {error}")))?;
+                    .map_err(|error| LearnerError::TeacherKey(error.into()))?;
                 Backend::Server(server)
             }
         };
@@ -129,14 +133,17 @@ impl Teacher {
                 Arc::new(Decoder::load_verified(&files, &options)?)
             }
         };
+
         let longest = model.settings.max_sequence_tokens + settings.teacher_prefix.len();
         let context_length = decoder.config().max_positions;
         if longest > context_length {
-            return Err(LearnerError::Incompatible(format!(
-                "sequences can have {longest} tokens, but the teacher's context length is \
-                 {context_length}; lower sampling.max_tokens, or shorten teacher.system_prompt"
-            )));
+            return Err(Incompatibility::TeacherContextLength {
+                tokens: longest,
+                context_length,
+            }
+            .into());
         }
+
         let adapter = match &section.adapter {
             Some(folder) => Some(load_adapter(Path::new(folder), &decoder)?),
             None => None,
@@ -164,6 +171,7 @@ impl Teacher {
             .map(|sequence| sequence.logprobs.clone())
             .collect();
         let mut cost = ForwardOutput::default();
+
         let teacher_logprobs = match &self.backend {
             Backend::BaseModel { adapter } => {
                 begin_progress(trainer, sequences);
@@ -187,6 +195,7 @@ impl Teacher {
                 server_logprobs(server, trainer, &inputs)?
             }
         };
+
         let mut sum = 0.0;
         let mut tokens = 0;
         let logprobs = teacher_logprobs.iter().zip(&policy_logprobs);
@@ -194,6 +203,7 @@ impl Teacher {
             if sequence.has_zero_weight() {
                 continue;
             }
+
             let group_advantage = sequence.advantage.same().unwrap_or_default();
             let weight = self.settings.section.weight;
             let mut advantages = Vec::with_capacity(teacher.len());
@@ -213,8 +223,9 @@ impl Teacher {
 fn load_adapter(path: &Path, decoder: &Decoder) -> Result<Adapter, LearnerError> {
     AdapterFolder::open(path)
         .and_then(|folder| folder.load(decoder.config(), decoder.device()))
-        .map_err(|error| {
-            LearnerError::Other(format!("teacher.adapter, {}: {error}", path.display()))
+        .map_err(|error| LearnerError::TeacherAdapter {
+            folder: path.to_owned(),
+            source: Box::new(error),
         })
 }
 
@@ -255,10 +266,12 @@ fn server_logprobs(
     let computed: Vec<usize> = (0..sequences.len())
         .filter(|index| !sequences[*index].has_zero_weight())
         .collect();
+
     for indices in computed.chunks(TEXTS_PER_REQUEST) {
         if trainer.options.progress.is_cancelled() {
             return Err(TrainError::Cancelled.into());
         }
+
         let texts: Vec<Vec<u32>> = indices
             .iter()
             .map(|index| &sequences[*index])
@@ -274,6 +287,7 @@ fn server_logprobs(
                 .filter_map(|(_, logprob)| logprob)
                 .collect();
         }
+
         trainer.options.progress.add(indices.len());
         // A colocated worker is paused meanwhile, and would otherwise be taken for stuck.
         operations::record();

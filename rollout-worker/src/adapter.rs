@@ -7,9 +7,13 @@
 use std::sync::Arc;
 
 use tina_model::{Adapter, Decoder, Distribution, ModelError};
-use tina_proto::v1::{AdapterLoaded, PolicyVersion};
+use tina_net::adapters::TransportError;
+use tina_proto::{
+    v1::{AdapterLoaded, PolicyVersion},
+    version::BadDigest,
+};
 use tina_sampler::PolicyAdapter;
-use tokio::time::Instant;
+use tokio::{task::JoinError, time::Instant};
 
 use crate::check::RunPlan;
 
@@ -31,6 +35,42 @@ pub(crate) struct ReadyAdapter {
     pub(crate) acknowledgement: AdapterLoaded,
 }
 
+/// Why an adapter can't be sampled with. The worker reports this, and keeps its current adapter.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AdapterError {
+    #[error(transparent)]
+    BadDigest(#[from] BadDigest),
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+    #[error("adapter {}: {source}", version.short())]
+    Model {
+        version: PolicyVersion,
+        source: Box<ModelError>,
+    },
+    #[error(
+        "adapter {}: a log-prob of the probe is {logprob}, but it must be finite (the probe is the test sequence that verifies weight sync)",
+        version.short()
+    )]
+    Probe {
+        version: PolicyVersion,
+        logprob: f32,
+    },
+    #[error("adapter {}: {source}", version.short())]
+    Thread {
+        version: PolicyVersion,
+        source: JoinError,
+    },
+}
+
+impl AdapterError {
+    pub(crate) fn model(version: &PolicyVersion, error: ModelError) -> Self {
+        Self::Model {
+            version: version.clone(),
+            source: Box::new(error),
+        }
+    }
+}
+
 impl AdapterLoader {
     /// Prepares an adapter from its safetensors file, whose SHA-256 was [verified during the
     /// transfer](tina_net::adapters::GrpcTransport::fetch). It fails if the bytes aren't a valid
@@ -39,10 +79,10 @@ impl AdapterLoader {
         &self,
         version: PolicyVersion,
         bytes: &[u8],
-    ) -> Result<ReadyAdapter, String> {
+    ) -> Result<ReadyAdapter, AdapterError> {
         let (lora, decoder) = (&self.plan.lora, &self.decoder);
         let adapter = Adapter::from_safetensors(bytes, lora, decoder.config(), decoder.device())
-            .map_err(|error| explain(&version, &error))?;
+            .map_err(|error| AdapterError::model(&version, error))?;
         self.prepare(version, adapter)
     }
 
@@ -52,34 +92,28 @@ impl AdapterLoader {
         &self,
         version: PolicyVersion,
         adapter: Adapter,
-    ) -> Result<ReadyAdapter, String> {
+    ) -> Result<ReadyAdapter, AdapterError> {
         let start = Instant::now();
         let decoder = &self.decoder;
         let probe_logprobs = decoder
             .sequence_log_probs(&self.plan.probe, Some(&adapter), &Distribution::FULL)
-            .map_err(|error| explain(&version, &error))?;
-        if let Some(bad) = probe_logprobs.iter().find(|logprob| !logprob.is_finite()) {
-            return Err(format!(
-                "adapter {}: a log-prob of the probe is {bad}, but it must be finite (the probe is the test sequence that verifies weight sync)",
-                version.short()
-            ));
+            .map_err(|error| AdapterError::model(&version, error))?;
+        if let Some(&logprob) = probe_logprobs.iter().find(|logprob| !logprob.is_finite()) {
+            return Err(AdapterError::Probe { version, logprob });
         }
+
         let acknowledgement = AdapterLoaded {
             version: Some(version.clone()),
             probe_logprobs,
             seconds: start.elapsed().as_secs_f64(),
             ..AdapterLoaded::default()
         };
-        let adapter = PolicyAdapter::new(version, adapter).map_err(|error| error.to_string())?;
+        let adapter = PolicyAdapter::new(version, adapter)?;
         Ok(ReadyAdapter {
             adapter,
             acknowledgement,
         })
     }
-}
-
-fn explain(version: &PolicyVersion, error: &ModelError) -> String {
-    format!("adapter {}: {error}", version.short())
 }
 
 #[cfg(test)]
@@ -92,11 +126,14 @@ mod tests {
         let (decoder, plan) = (decoder(), plan());
         let loader = AdapterLoader { decoder, plan };
         let named = PolicyVersion::from_bytes(1, b"nonsense");
-        let error = loader.load(named.clone(), b"nonsense").unwrap_err();
+        let error = loader
+            .load(named.clone(), b"nonsense")
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("safetensors"), "{error}");
         assert!(error.contains(&named.short().to_string()), "{error}");
         let (named, infinite) = adapter(f64::INFINITY);
-        let error = loader.load(named, &infinite).unwrap_err();
+        let error = loader.load(named, &infinite).unwrap_err().to_string();
         assert!(error.contains("not finite"), "{error}");
         let [one, other] = [0.1, -0.2].map(|shift| {
             let (version, bytes) = adapter(shift);

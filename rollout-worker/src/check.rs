@@ -2,13 +2,75 @@
 
 use std::sync::Arc;
 
-use tina_config::{AdapterSwap, MAX_STOP_BYTES, MAX_STOPS, Reload, RunConfig};
-use tina_model::{LoraConfig, ModelConfig};
-use tina_proto::v1::{RunSpec, Sample, SampleFailed, SamplingParams};
+use tina_config::{
+    AdapterSwap, ConfigError, MAX_SLOTS, MAX_STOP_BYTES, MAX_STOPS, Reload, RunConfig,
+};
+use tina_model::{LoraConfig, ModelConfig, kernels::distribution::OutOfRange};
+use tina_proto::{
+    v1::{RunSpec, Sample, SampleFailed, SamplingParams},
+    version::BadDigest,
+};
 use tina_sampler::{Request, sampling_distribution};
 
 /// The maximum number of completions that one message from the coordinator may request.
 const MAX_INDICES: usize = 4096;
+
+/// The coordinator's Welcome doesn't fit the model, or this build of Tina.
+#[derive(Debug, thiserror::Error)]
+pub enum SpecError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error("sequences of {tokens} tokens don't fit: the model supports 2 to {max} positions")]
+    SequenceLength { tokens: usize, max: usize },
+    #[error(
+        "a probe of {tokens} tokens is invalid: it must have 2 to {max} tokens (the probe is the test sequence that verifies weight sync)"
+    )]
+    ProbeLength { tokens: usize, max: usize },
+    #[error("probe: {0}")]
+    ProbeToken(#[source] OutsideVocabulary),
+    #[error(
+        "{0} slots are invalid: the number must be 1 to {MAX_SLOTS} (a slot is one concurrently sampled sequence)"
+    )]
+    Slots(u32),
+}
+
+/// A sampling request from the coordinator is invalid.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("{0} samples requested; the number must be 1 to {MAX_INDICES}")]
+    SampleCount(usize),
+    #[error(
+        "the prompt has {tokens} tokens; it must have 1 to {max} to leave room for a completion"
+    )]
+    PromptLength { tokens: usize, max: usize },
+    #[error("prompt: {0}")]
+    PromptToken(#[source] OutsideVocabulary),
+    #[error("the prompt key has {0} bytes, not 32")]
+    KeyLength(usize),
+    #[error("the sampling request has no policy version")]
+    NoVersion,
+    #[error(transparent)]
+    BadDigest(#[from] BadDigest),
+    #[error("no sampling parameters")]
+    NoParams,
+    #[error(transparent)]
+    Distribution(#[from] OutOfRange),
+    #[error("max_tokens {max_tokens} is invalid: it must be 1 to {max} in this run")]
+    MaxTokens { max_tokens: usize, max: usize },
+    #[error("more than {MAX_STOPS} stop tokens or stop strings")]
+    TooManyStops,
+    #[error("stop: {0}")]
+    StopToken(#[source] OutsideVocabulary),
+    #[error("a stop string must have 1 to {MAX_STOP_BYTES} bytes")]
+    StopLength,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("token id {token} is outside the vocabulary of {vocab_size}")]
+pub struct OutsideVocabulary {
+    token: u32,
+    vocab_size: usize,
+}
 
 /// The run specification from the coordinator's Welcome message, with its config parsed.
 #[derive(Clone, Debug)]
@@ -18,8 +80,8 @@ pub struct ParsedRunSpec {
 }
 
 impl ParsedRunSpec {
-    pub fn parse(spec: RunSpec) -> Result<Self, String> {
-        let config = RunConfig::from_toml(&spec.config).map_err(|error| error.to_string())?;
+    pub fn parse(spec: RunSpec) -> Result<Self, SpecError> {
+        let config = RunConfig::from_toml(&spec.config)?;
         Ok(Self { spec, config })
     }
 
@@ -48,23 +110,25 @@ pub struct RunPlan {
 
 /// Checks the coordinator's specification against the model. The error names the part that is
 /// wrong.
-pub fn run_plan(run: &ParsedRunSpec, model: &ModelConfig) -> Result<RunPlan, String> {
+pub fn run_plan(run: &ParsedRunSpec, model: &ModelConfig) -> Result<RunPlan, SpecError> {
     let ParsedRunSpec { spec, config } = run;
     let longest = spec.max_sequence_tokens as usize;
     if longest < 2 || longest > model.max_positions {
-        return Err(format!(
-            "sequences of {longest} tokens don't fit: the model supports 2 to {} positions",
-            model.max_positions
-        ));
+        return Err(SpecError::SequenceLength {
+            tokens: longest,
+            max: model.max_positions,
+        });
     }
+
     let probe = &spec.probe_tokens;
     if probe.len() < 2 || probe.len() > longest {
-        return Err(format!(
-            "a probe of {} tokens is invalid: it must have 2 to {longest} tokens (the probe is the test sequence that verifies weight sync)",
-            probe.len()
-        ));
+        return Err(SpecError::ProbeLength {
+            tokens: probe.len(),
+            max: longest,
+        });
     }
-    in_vocabulary(probe, model.vocab_size).map_err(|error| format!("probe: {error}"))?;
+    in_vocabulary(probe, model.vocab_size).map_err(SpecError::ProbeToken)?;
+
     Ok(RunPlan {
         seed: config.run.seed,
         lora: LoraConfig::from(&config.lora),
@@ -93,31 +157,27 @@ pub fn sample(sample: Sample, plan: &RunPlan) -> Result<(Arc<Request>, Vec<u32>)
     }
 }
 
-fn request(sample: Sample, plan: &RunPlan) -> Result<Request, String> {
+fn request(sample: Sample, plan: &RunPlan) -> Result<Request, RequestError> {
     let count = sample.sample_indices.len();
     if !(1..=MAX_INDICES).contains(&count) {
-        return Err(format!(
-            "{count} samples requested; the number must be 1 to {MAX_INDICES}"
-        ));
+        return Err(RequestError::SampleCount(count));
     }
+
     let prompt = sample.prompt_tokens;
-    let longest = plan.max_sequence_tokens - 1;
-    if !(1..=longest).contains(&prompt.len()) {
-        return Err(format!(
-            "the prompt has {} tokens; it must have 1 to {longest} to leave room for a completion",
-            prompt.len()
-        ));
+    let max = plan.max_sequence_tokens - 1;
+    let tokens = prompt.len();
+    if !(1..=max).contains(&tokens) {
+        return Err(RequestError::PromptLength { tokens, max });
     }
-    in_vocabulary(&prompt, plan.vocab_size).map_err(|error| format!("prompt: {error}"))?;
-    let key = sample.prompt_key;
-    let wrong_key = |key: Vec<u8>| format!("the prompt key has {} bytes, not 32", key.len());
-    let version = sample
-        .version
-        .ok_or("the sampling request has no policy version")?;
-    let digest = version.checked_digest();
-    digest.map_err(|error| error.to_string())?;
-    let params = sample.params.ok_or("no sampling parameters")?;
+    in_vocabulary(&prompt, plan.vocab_size).map_err(RequestError::PromptToken)?;
+
+    let version = sample.version.ok_or(RequestError::NoVersion)?;
+    version.checked_digest()?;
+    let params = sample.params.ok_or(RequestError::NoParams)?;
     check_params(&params, plan)?;
+
+    let key = sample.prompt_key;
+    let wrong_key = |key: Vec<u8>| RequestError::KeyLength(key.len());
     Ok(Request {
         id: sample.group_id,
         prompt,
@@ -128,34 +188,28 @@ fn request(sample: Sample, plan: &RunPlan) -> Result<Request, String> {
     })
 }
 
-fn check_params(params: &SamplingParams, plan: &RunPlan) -> Result<(), String> {
-    let distribution = sampling_distribution(params);
-    distribution.check().map_err(|error| error.to_string())?;
-    let (max_tokens, longest) = (params.max_tokens as usize, plan.max_sequence_tokens);
-    if !(1..=longest).contains(&max_tokens) {
-        return Err(format!(
-            "max_tokens {max_tokens} is invalid: it must be 1 to {longest} in this run"
-        ));
+fn check_params(params: &SamplingParams, plan: &RunPlan) -> Result<(), RequestError> {
+    sampling_distribution(params).check()?;
+    let max_tokens = params.max_tokens as usize;
+    let max = plan.max_sequence_tokens;
+    if !(1..=max).contains(&max_tokens) {
+        return Err(RequestError::MaxTokens { max_tokens, max });
     }
-    let (stop_tokens, stops) = (&params.stop_token_ids, &params.stop);
-    if stop_tokens.len() > MAX_STOPS || stops.len() > MAX_STOPS {
-        return Err(format!("more than {MAX_STOPS} stop tokens or stop strings"));
+
+    if params.stop_token_ids.len() > MAX_STOPS || params.stop.len() > MAX_STOPS {
+        return Err(RequestError::TooManyStops);
     }
-    in_vocabulary(stop_tokens, plan.vocab_size).map_err(|error| format!("stop: {error}"))?;
+    in_vocabulary(&params.stop_token_ids, plan.vocab_size).map_err(RequestError::StopToken)?;
     let fits = |stop: &String| (1..=MAX_STOP_BYTES).contains(&stop.len());
-    if !stops.iter().all(fits) {
-        return Err(format!(
-            "a stop string must have 1 to {MAX_STOP_BYTES} bytes"
-        ));
+    if !params.stop.iter().all(fits) {
+        return Err(RequestError::StopLength);
     }
     Ok(())
 }
 
-fn in_vocabulary(tokens: &[u32], vocab_size: usize) -> Result<(), String> {
+fn in_vocabulary(tokens: &[u32], vocab_size: usize) -> Result<(), OutsideVocabulary> {
     match tokens.iter().find(|&&token| token as usize >= vocab_size) {
-        Some(token) => Err(format!(
-            "token id {token} is outside the vocabulary of {vocab_size}"
-        )),
+        Some(&token) => Err(OutsideVocabulary { token, vocab_size }),
         None => Ok(()),
     }
 }

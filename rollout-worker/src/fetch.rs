@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use crate::{
-    adapter::{AdapterLoader, ReadyAdapter},
+    adapter::{AdapterError, AdapterLoader, ReadyAdapter},
     stored::StoredAdapters,
 };
 
@@ -33,7 +33,7 @@ pub(crate) struct AdapterFetch {
 }
 
 impl AdapterFetch {
-    pub(crate) async fn run(self) -> Result<ReadyAdapter, String> {
+    pub(crate) async fn run(self) -> Result<ReadyAdapter, AdapterError> {
         // A colocated learner already has the adapter in memory. That shortcut can't be used with an
         // NCCL link, because the sender would block without a receiver.
         if self.gpu_link.is_none()
@@ -45,8 +45,9 @@ impl AdapterFetch {
             })
             .await;
         }
+
         let started = Instant::now();
-        let bytes = self.download().await.map_err(|error| error.to_string())?;
+        let bytes = self.download().await?;
         let seconds = started.elapsed().as_secs_f64();
         info!(version = %self.version.short(), bytes = bytes.len(), seconds, "adapter fetched");
         prepare_in_background(self.version, move |version| {
@@ -74,9 +75,9 @@ impl AdapterFetch {
 /// Prepares an adapter on a blocking thread, while the engine keeps sampling with the old one.
 async fn prepare_in_background(
     version: PolicyVersion,
-    prepare: impl FnOnce(PolicyVersion) -> Result<ReadyAdapter, String> + Send + 'static,
-) -> Result<ReadyAdapter, String> {
+    prepare: impl FnOnce(PolicyVersion) -> Result<ReadyAdapter, AdapterError> + Send + 'static,
+) -> Result<ReadyAdapter, AdapterError> {
     let name = version.clone();
     let joined = threads::run_blocking(move || prepare(name)).await;
-    joined.map_err(|error| format!("adapter {}: {error}", version.short()))?
+    joined.map_err(|source| AdapterError::Thread { version, source })?
 }

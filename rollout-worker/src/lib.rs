@@ -10,10 +10,12 @@
 //! - `fetch` obtains new adapters, `stored` reads them from `run.store`, and `adapter` prepares
 //!   them while the engine keeps sampling.
 //! - `model` loads the base model, which `model_download` can copy from the coordinator.
-//! - `service`: carries the actions out.
+//!   `switch_check` tests that PyTorch decodes with the adapter that it is given.
+//! - `service`: carries the actions out. `error`: the errors that end the worker.
 
 mod adapter;
 pub mod check;
+mod error;
 mod fetch;
 mod model;
 mod model_download;
@@ -25,4 +27,7 @@ mod switch_check;
 #[cfg(test)]
 mod testing;
 
-pub use service::{WorkerError, WorkerOptions, run};
+pub use error::{EngineError, LocalModelError, ProtocolError, WorkerError};
+pub use model_download::DownloadError;
+pub use service::{WorkerOptions, run};
+pub use switch_check::SwitchFault;

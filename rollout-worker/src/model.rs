@@ -15,16 +15,21 @@ use tokio::runtime::Handle;
 use tracing::info;
 
 use crate::{
-    WorkerError, WorkerOptions,
+    EngineError, LocalModelError, WorkerError, WorkerOptions,
     adapter::AdapterLoader,
-    check::{self, ParsedRunSpec},
+    check::{self, ParsedRunSpec, SpecError},
     model_download::download,
-    service::engine_gone,
     state::LoadedModel,
     switch_check::check_adapter_switch,
 };
 
-pub(crate) type Loaded = Result<(LoadedModel, EngineThread, AdapterLoader), WorkerError>;
+/// An engine on its own thread, and the loader that prepares adapters for it.
+pub(crate) struct RunningEngine {
+    pub(crate) thread: EngineThread,
+    pub(crate) loader: AdapterLoader,
+}
+
+pub(crate) type Loaded = Result<(LoadedModel, RunningEngine), WorkerError>;
 
 pub(crate) async fn obtain_and_load(
     run: Arc<ParsedRunSpec>,
@@ -40,7 +45,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, WorkerError> + Send + 'static,
 ) -> Result<T, WorkerError> {
     let joined = threads::run_blocking(work).await;
-    joined.map_err(|error| engine_gone(&format!("loading the model: {error}")))?
+    joined.map_err(EngineError::LoadTask)?
 }
 
 async fn open(source: ModelSource) -> Result<OpenedModel, WorkerError> {
@@ -59,20 +64,27 @@ async fn obtain(
     if let Some(source) = &options.model {
         return open(source.clone()).await;
     }
-    let why = match open(config.model.source.parse()?).await {
+
+    let local = match open(config.model.source.parse()?).await {
         // The coordinator's own workers have the same files as it does.
         opened if options.is_supervised => return opened,
         Ok(model) if digest.is_empty() || model.digest == digest => return Ok(model),
-        Ok(_) => format!("{} has other weights on this machine", config.model.source),
-        Err(error) => error.to_string(),
+        Ok(_) => LocalModelError::OtherWeights {
+            name: config.model.source.clone(),
+        },
+        Err(error) => LocalModelError::Open(Box::new(error)),
     };
-    info!(why, "getting the model from the coordinator instead");
+
+    info!(
+        why = local.to_string(),
+        "getting the model from the coordinator instead"
+    );
     match download(&options.coordinator, options.give_up_after).await {
         Ok(source) => open(source).await,
-        Err(error) => Err(WorkerError::Other(format!(
-            "the model isn't on this machine ({why}), and can't be downloaded from the coordinator: \
-             {error}. A copy can be given with --model"
-        ))),
+        Err(error) => Err(WorkerError::ModelUnavailable {
+            local,
+            source: Box::new(error),
+        }),
     }
 }
 
@@ -87,7 +99,7 @@ fn load(
     let [slots, max_slots] = slots(options.slots, offer)?;
     let config = &run.config;
     info!(device = %options.device, "loading the model");
-    let plan = check::run_plan(&run, &model.text.config).map_err(WorkerError::Spec)?;
+    let plan = check::run_plan(&run, &model.text.config)?;
     let decoder = load_decoder(&model, config, options)?;
     // Tina's own backends compute sampling and training with the same code, and have self-tests.
     if matches!(options.device, DeviceName::Torch(_)) {
@@ -111,6 +123,7 @@ fn load(
         grammars: Some(Arc::new(GrammarCompiler::new(&text))),
         ..EngineOptions::new(Arc::new(text.tokenizer))
     };
+
     let wants_link = config.cluster.adapter_transport == AdapterTransport::Nccl
         && options.device.native_gpu().is_some();
     let ready = WorkerReady {
@@ -129,15 +142,19 @@ fn load(
             decoder.device_warning()
         },
     };
+
     let engine = Engine::new(Arc::clone(&decoder), engine_options)?;
     let updates = options.colocated.clone().unwrap_or_default();
-    let engine = EngineThread::start_with_pauses(engine, updates.running())
-        .map_err(|error| engine_gone(&error.to_string()))?;
+    let thread =
+        EngineThread::start_with_pauses(engine, updates.running()).map_err(EngineError::Spawn)?;
     let loader = AdapterLoader {
         decoder,
         plan: plan.clone(),
     };
-    Ok((LoadedModel { run, ready, plan }, engine, loader))
+    Ok((
+        LoadedModel { run, ready, plan },
+        RunningEngine { thread, loader },
+    ))
 }
 
 /// A colocated worker shares the learner's copy of the model.
@@ -169,6 +186,7 @@ fn kv_bytes(
     let (Some(_), Some(total)) = (options.device.native_gpu(), decoder.gpu_bytes()) else {
         return Ok(free.map(|bytes| bytes / 2));
     };
+
     let mut config = config.clone();
     if !options.is_supervised {
         // Whatever the config says, a worker that was started manually has a process of its own.
@@ -222,9 +240,7 @@ fn slots(own: Option<u32>, offer: &WorkerWelcome) -> Result<[u32; 2], WorkerErro
         (None, suggested) => suggested,
     };
     if !(1..=MAX_SLOTS).contains(&slots) {
-        return Err(WorkerError::Spec(format!(
-            "{slots} slots are invalid: the number must be 1 to {MAX_SLOTS} (a slot is one concurrently sampled sequence)"
-        )));
+        return Err(SpecError::Slots(slots).into());
     }
     // If the user set the number of concurrent sequences, the engine doesn't scale it
     // automatically.

@@ -11,17 +11,17 @@ use std::{
 };
 
 use tina_base::{
-    cache_folder,
+    NoCacheFolder, cache_folder,
     digest::{DIGEST_BYTES, Sha256, hex},
     threads,
 };
-use tina_model::{ModelSource, file_digest};
+use tina_model::{ModelError, ModelSource, file_digest};
 use tina_net::{
     backoff,
     backoff::Backoff,
     client::{
-        AuthChannel, CHUNK_DEADLINE, ClientError, ClientOptions, STREAM_OPEN_DEADLINE, connect,
-        models_client, reason,
+        AuthChannel, CHUNK_DEADLINE, ClientError, ClientOptions, LocateError, STREAM_OPEN_DEADLINE,
+        connect, models_client, reason,
     },
     session::is_refusal,
 };
@@ -29,6 +29,7 @@ use tina_proto::v1::{ModelFile, ModelFileRequest, ModelRequest, models_client::M
 use tokio::{
     fs,
     io::AsyncWriteExt as _,
+    task::JoinError,
     time::{Instant, sleep, timeout},
 };
 use tonic::Status;
@@ -40,28 +41,64 @@ const DESCRIBE_DEADLINE: Duration = Duration::from_secs(1800);
 const LOCK_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_FILES: usize = 1024;
 
-enum AttemptError {
-    /// The connection broke, so another attempt may succeed.
-    Transient(String),
-    Permanent(String),
+/// Why the model can't be downloaded from the coordinator.
+#[derive(Debug, thiserror::Error)]
+pub enum DownloadError {
+    /// The coordinator's current address is unknown.
+    #[error(transparent)]
+    Locate(LocateError),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("{}", reason(.0))]
+    Call(Box<Status>),
+    #[error("no response within {} s", .0.as_secs())]
+    Timeout(Duration),
+    #[error("{name} ended after {received} of {bytes} bytes")]
+    Truncated {
+        name: String,
+        received: u64,
+        bytes: u64,
+    },
+    #[error("its manifest lists {0} files")]
+    FileCount(usize),
+    #[error("its manifest has an invalid entry for {name:?}")]
+    InvalidEntry { name: String },
+    #[error(transparent)]
+    CacheFolder(#[from] NoCacheFolder),
+    #[error("{}: {source}; TINA_CACHE chooses another folder", path.display())]
+    Disk { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Hash(#[from] ModelError),
+    #[error(transparent)]
+    Thread(#[from] JoinError),
+    #[error(
+        "{name} has SHA-256 {} instead of {}, and was removed. Start this worker again; if that \
+         doesn't help, the file has changed on the coordinator's machine during the run",
+        hex(found),
+        hex(expected)
+    )]
+    WrongContent {
+        name: String,
+        found: Vec<u8>,
+        expected: Vec<u8>,
+    },
 }
 
-impl From<Status> for AttemptError {
-    fn from(status: Status) -> Self {
-        if is_refusal(status.code()) {
-            Self::Permanent(reason(&status))
-        } else {
-            Self::Transient(reason(&status))
+impl DownloadError {
+    /// Whether the connection broke, so that another attempt may succeed.
+    fn is_transient(&self) -> bool {
+        match self {
+            Self::Locate(_) | Self::Client(_) | Self::Timeout(_) | Self::Truncated { .. } => true,
+            Self::Call(status) => !is_refusal(status.code()),
+            _ => false,
         }
     }
 }
 
-fn disk_error(path: &Path) -> impl Fn(io::Error) -> AttemptError {
-    move |error| {
-        let path = path.display();
-        AttemptError::Permanent(format!(
-            "{path}: {error}; TINA_CACHE chooses another folder"
-        ))
+fn disk_error(path: &Path) -> impl Fn(io::Error) -> DownloadError {
+    move |source| DownloadError::Disk {
+        path: path.to_owned(),
+        source,
     }
 }
 
@@ -70,17 +107,20 @@ fn disk_error(path: &Path) -> impl Fn(io::Error) -> AttemptError {
 pub(crate) async fn download(
     coordinator: &ClientOptions,
     give_up_after: Duration,
-) -> Result<ModelSource, String> {
+) -> Result<ModelSource, DownloadError> {
     let mut backoff = Backoff::new(backoff::MAX_DELAY, Backoff::seed_for(&coordinator.url));
     let mut last_progress = Instant::now();
     loop {
         match attempt(coordinator, &mut last_progress).await {
             Ok(source) => return Ok(source),
-            Err(AttemptError::Transient(why)) if last_progress.elapsed() < give_up_after => {
-                warn!(why, "the model's download was interrupted; retrying");
+            Err(error) if error.is_transient() && last_progress.elapsed() < give_up_after => {
+                warn!(
+                    why = error.to_string(),
+                    "the model's download was interrupted; retrying"
+                );
                 sleep(backoff.next_wait()).await;
             }
-            Err(AttemptError::Transient(why) | AttemptError::Permanent(why)) => return Err(why),
+            Err(error) => return Err(error),
         }
     }
 }
@@ -88,22 +128,21 @@ pub(crate) async fn download(
 async fn attempt(
     coordinator: &ClientOptions,
     last_progress: &mut Instant,
-) -> Result<ModelSource, AttemptError> {
-    let unreachable = |error: ClientError| AttemptError::Transient(error.to_string());
-    let coordinator = coordinator
-        .current()
-        .map_err(|error| AttemptError::Transient(error.to_string()))?;
-    let channel = connect(&coordinator).await.map_err(unreachable)?;
-    let mut client = models_client(channel, coordinator.interceptor().map_err(unreachable)?);
+) -> Result<ModelSource, DownloadError> {
+    let coordinator = coordinator.current().map_err(DownloadError::Locate)?;
+    let channel = connect(&coordinator).await?;
+    let mut client = models_client(channel, coordinator.interceptor()?);
     let manifest = within(DESCRIBE_DEADLINE, client.describe(ModelRequest {})).await?;
     let files = manifest.into_inner().files;
-    check_manifest(&files).map_err(AttemptError::Permanent)?;
-    let cache = cache_folder().map_err(|error| AttemptError::Permanent(error.to_string()))?;
+    check_manifest(&files)?;
+
+    let cache = cache_folder()?;
     let folder = cache.join("coordinator-models").join(folder_name(&files));
     fs::create_dir_all(&folder)
         .await
         .map_err(disk_error(&folder))?;
     let _lock = lock(&folder.join(".lock")).await?;
+
     for file in &files {
         let path = folder.join(&file.name);
         // This removes a damaged file, which is then downloaded again.
@@ -119,6 +158,7 @@ async fn attempt(
             renamed.map_err(disk_error(&path))?;
         }
     }
+
     Ok(match &files[..] {
         [only] => ModelSource::Gguf(folder.join(&only.name)),
         _ => ModelSource::Folder(folder),
@@ -128,26 +168,23 @@ async fn attempt(
 async fn within<T>(
     deadline: Duration,
     call: impl Future<Output = Result<T, Status>>,
-) -> Result<T, AttemptError> {
+) -> Result<T, DownloadError> {
     match timeout(deadline, call).await {
-        Ok(reply) => Ok(reply?),
-        Err(_) => Err(AttemptError::Transient(format!(
-            "no response within {} s",
-            deadline.as_secs()
-        ))),
+        Ok(reply) => reply.map_err(|status| DownloadError::Call(Box::new(status))),
+        Err(_) => Err(DownloadError::Timeout(deadline)),
     }
 }
 
 /// Checks that the manifest's names stay inside the model's folder.
-fn check_manifest(files: &[ModelFile]) -> Result<(), String> {
+fn check_manifest(files: &[ModelFile]) -> Result<(), DownloadError> {
     if !(1..=MAX_FILES).contains(&files.len()) {
-        return Err(format!("its manifest lists {} files", files.len()));
+        return Err(DownloadError::FileCount(files.len()));
     }
     for ModelFile { name, digest, .. } in files {
         let is_forbidden = |c: char| c == '/' || c == '\\' || c.is_control();
         let is_plain = !name.is_empty() && !name.starts_with('.') && !name.contains(is_forbidden);
         if !is_plain || digest.len() != DIGEST_BYTES {
-            return Err(format!("its manifest has an invalid entry for {name:?}"));
+            return Err(DownloadError::InvalidEntry { name: name.clone() });
         }
     }
     Ok(())
@@ -165,7 +202,7 @@ fn folder_name(files: &[ModelFile]) -> String {
 }
 
 /// Waits until no other process downloads into the folder. The lock ends with the returned file.
-async fn lock(path: &Path) -> Result<File, AttemptError> {
+async fn lock(path: &Path) -> Result<File, DownloadError> {
     let file = File::create(path).map_err(disk_error(path))?;
     loop {
         match file.try_lock() {
@@ -182,11 +219,12 @@ async fn fetch(
     file: &ModelFile,
     partial: &Path,
     last_progress: &mut Instant,
-) -> Result<(), AttemptError> {
+) -> Result<(), DownloadError> {
     let mut options = fs::OpenOptions::new();
     let opened = options.create(true).append(true).open(partial).await;
     let mut out = opened.map_err(disk_error(partial))?;
     let mut offset = out.metadata().await.map_err(disk_error(partial))?.len();
+
     let name = file.name.clone();
     let request = ModelFileRequest { name, offset };
     let opened = within(STREAM_OPEN_DEADLINE, client.fetch(request)).await?;
@@ -202,32 +240,32 @@ async fn fetch(
         offset += chunk.data.len() as u64;
         *last_progress = Instant::now();
     }
+
     if offset < file.bytes {
-        let why = format!("{} ended after {offset} of {} bytes", file.name, file.bytes);
-        return Err(AttemptError::Transient(why));
+        return Err(DownloadError::Truncated {
+            name: file.name.clone(),
+            received: offset,
+            bytes: file.bytes,
+        });
     }
     out.sync_all().await.map_err(disk_error(partial))
 }
 
 /// Checks a downloaded file against the manifest, and removes it if it differs.
-async fn verify(file: &ModelFile, partial: &Path) -> Result<(), AttemptError> {
+async fn verify(file: &ModelFile, partial: &Path) -> Result<(), DownloadError> {
     let path = PathBuf::from(partial);
-    let hashed = threads::run_blocking(move || file_digest(&path)).await;
-    let hashed = hashed.map_err(|error| AttemptError::Permanent(error.to_string()))?;
-    let (_, digest) = hashed.map_err(|error| AttemptError::Permanent(error.to_string()))?;
+    let (_, digest) = threads::run_blocking(move || file_digest(&path)).await??;
     if digest == file.digest {
         return Ok(());
     }
     fs::remove_file(partial)
         .await
         .map_err(disk_error(partial))?;
-    Err(AttemptError::Permanent(format!(
-        "{} has SHA-256 {} instead of {}, and was removed. Start this worker again; if that \
-         doesn't help, the file has changed on the coordinator's machine during the run",
-        file.name,
-        hex(&digest),
-        hex(&file.digest)
-    )))
+    Err(DownloadError::WrongContent {
+        name: file.name.clone(),
+        found: digest,
+        expected: file.digest.clone(),
+    })
 }
 
 #[cfg(test)]
@@ -244,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_manifest_can_name_only_files_in_the_models_folder() {
-        assert_eq!(check_manifest(&[file("my model (Q4).gguf")]), Ok(()));
+        check_manifest(&[file("my model (Q4).gguf")]).unwrap();
         for name in ["", "..", "../x", "/etc/x", "a/b", ".lock", "a\nb"] {
             assert!(check_manifest(&[file(name)]).is_err(), "{name}");
         }

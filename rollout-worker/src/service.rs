@@ -15,31 +15,32 @@ use futures::{
     future::{BoxFuture, FutureExt as _, OptionFuture},
 };
 use tina_base::{device::DeviceName, host};
-use tina_model::{Device, ModelError, ModelSource, Updates};
+use tina_model::{Device, ModelSource, Updates};
 use tina_net::{
     adapters::MAX_ADAPTER_BYTES,
     client::{AuthInterceptor, ClientOptions, LocateError, rollouts_client},
     gpu_link::NcclTransport,
     session,
-    session::{Commands, End, Exit, Messages, Role, Session, SessionError},
+    session::{Commands, End, Exit, Messages, Role, Session},
 };
 use tina_proto::v1::{
     Goodbye, PolicyVersion, WorkerFailed, WorkerHeartbeat, WorkerHello, WorkerMessage,
     worker_command::Command, worker_message::Message,
 };
-use tina_sampler::{EngineThread, Event, Gauges};
+use tina_sampler::{Event, Gauges};
 use tokio::{
     sync::Notify,
-    task::{JoinHandle, JoinSet},
+    task::{JoinError, JoinHandle, JoinSet},
     time::Instant,
 };
 use tonic::{Status, transport::Channel};
 use tracing::{info, warn};
 
 use crate::{
-    adapter::{AdapterLoader, ReadyAdapter},
+    adapter::{AdapterError, ReadyAdapter},
+    error::{EngineError, WorkerError},
     fetch::AdapterFetch,
-    model::{Loaded, device_info, obtain_and_load},
+    model::{Loaded, RunningEngine, device_info, obtain_and_load},
     state::{Action, WorkerState},
     stored::StoredAdapters,
 };
@@ -81,28 +82,6 @@ impl WorkerOptions {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-pub enum WorkerError {
-    /// The coordinator is unreachable, or refuses this worker.
-    #[error(transparent)]
-    Session(#[from] SessionError),
-    /// The model or the device can't be used.
-    #[error(transparent)]
-    Model(#[from] ModelError),
-    /// The run specification from the coordinator is incompatible with the model or with this build
-    /// of Tina.
-    #[error("the run's specification: {0}")]
-    Spec(String),
-    /// The coordinator told this worker to stop before the run had finished. The string is the
-    /// reason.
-    #[error("the coordinator stopped this worker before the end of the run: {0}")]
-    Stopped(String),
-    #[error("the coordinator refuses this worker: {0}")]
-    Refused(String),
-    #[error("{0}")]
-    Other(String),
-}
-
 /// Runs a rollout worker. Returns `Ok` when the run is over or `shutdown` completes, and an error
 /// if the coordinator ends the worker earlier or if waiting would not help.
 pub async fn run(
@@ -112,6 +91,7 @@ pub async fn run(
     // Open the device before connecting, so that a missing GPU is reported at once. It stays open
     // until the end, because its driver may have to compile all kernels whenever it is opened.
     let _device = Device::open(options.device)?;
+
     let hello = WorkerHello {
         worker_id: options.worker_id.clone(),
         device: Some(device_info(options.device, String::new())),
@@ -129,9 +109,10 @@ pub async fn run(
         stored: None,
         last_heartbeat: (Instant::now(), 0),
     };
+
     let exit = worker.work(shutdown.boxed()).await?;
-    if let Some((engine, _)) = &worker.engine {
-        log_acceptance(engine.gauges());
+    if let Some(engine) = &worker.engine {
+        log_acceptance(engine.thread.gauges());
     }
     info!(reason = exit.reason(), "the worker exits");
     Ok(())
@@ -151,13 +132,16 @@ fn log_acceptance(gauges: &Gauges) {
     }
 }
 
+/// A policy version, with its adapter or the reason why that can't be used.
+type Fetched = (PolicyVersion, Result<ReadyAdapter, AdapterError>);
+
 struct Worker {
     options: WorkerOptions,
     state: WorkerState,
-    engine: Option<(EngineThread, AdapterLoader)>,
+    engine: Option<RunningEngine>,
     model_task: Option<JoinHandle<Loaded>>,
     /// The adapter that is being fetched, if there is one.
-    fetches: JoinSet<(PolicyVersion, Result<ReadyAdapter, String>)>,
+    fetches: JoinSet<Fetched>,
     links: NcclTransport,
     /// Access to `run.store`, for a worker on another machine than the coordinator's.
     stored: Option<Arc<StoredAdapters>>,
@@ -182,6 +166,7 @@ impl Worker {
                 // Drop the previous run's model first, to free its memory.
                 self.engine = None;
                 self.fetches = JoinSet::new();
+
                 let options = self.options.clone();
                 self.stored =
                     StoredAdapters::open(&run.config.run, &options.coordinator.url).map(Arc::new);
@@ -193,6 +178,7 @@ impl Worker {
                 bytes,
                 gpu_link,
             } => {
+                let engine = self.engine()?;
                 let max_bytes = if bytes == 0 { MAX_ADAPTER_BYTES } else { bytes };
                 let fetch = AdapterFetch {
                     version: version.clone(),
@@ -204,14 +190,14 @@ impl Worker {
                         .with_limit(max_bytes.min(MAX_ADAPTER_BYTES)),
                     links: self.links.clone(),
                     stored: self.stored.clone(),
-                    loader: self.engine()?.1.clone(),
-                    operations: self.engine()?.0.gauges().operations.clone(),
+                    loader: engine.loader.clone(),
+                    operations: engine.thread.gauges().operations.clone(),
                 };
                 self.fetches.spawn(async { (version, fetch.run().await) });
             }
             Action::Engine(command) => {
-                if !self.engine()?.0.send(command) {
-                    return Err(engine_gone("its thread ended").into());
+                if !self.engine()?.thread.send(command) {
+                    return Err(WorkerError::Engine(EngineError::ThreadEnded).into());
                 }
             }
             Action::Stop(stop) if stop.over => return Err(End::Stopped(stop.reason)),
@@ -221,29 +207,67 @@ impl Worker {
                 warn!("{}", WorkerError::Refused(reason));
             }
             Action::Refused(reason) => return Err(WorkerError::Refused(reason).into()),
-            Action::BadConfig(problem) => return Err(WorkerError::Spec(problem).into()),
-            Action::Fail(problem) => {
-                let url = &self.options.coordinator.url;
-                let problem = format!(
-                    "the coordinator at {url} breaks the protocol: {problem}; check that it runs the same version of Tina as this worker"
-                );
-                return Err(WorkerError::Other(problem).into());
+            Action::BadConfig(error) => return Err(WorkerError::Spec(error).into()),
+            Action::Fail(source) => {
+                let url = self.options.coordinator.url.clone();
+                return Err(WorkerError::Protocol { url, source }.into());
             }
         }
         Ok(())
     }
 
-    fn engine(&self) -> Result<&(EngineThread, AdapterLoader), WorkerError> {
-        self.engine
-            .as_ref()
-            .ok_or_else(|| engine_gone("it was never started"))
+    fn engine(&self) -> Result<&RunningEngine, WorkerError> {
+        Ok(self.engine.as_ref().ok_or(EngineError::NotStarted)?)
+    }
+
+    fn model_loaded(
+        &mut self,
+        joined: Result<Loaded, JoinError>,
+    ) -> Result<Vec<Action>, WorkerError> {
+        self.model_task = None;
+        let (model, engine) = joined.map_err(EngineError::LoadTask)??;
+        info!(
+            digest = model.ready.model_digest,
+            slots = model.ready.slots,
+            "model loaded"
+        );
+
+        self.engine = Some(engine);
+        self.last_heartbeat = (Instant::now(), 0);
+        Ok(self.state.model_loaded(model))
+    }
+
+    fn adapter_fetched(
+        &mut self,
+        joined: Result<Fetched, JoinError>,
+    ) -> Result<Vec<Action>, WorkerError> {
+        let (version, adapter) = joined.map_err(EngineError::FetchTask)?;
+        if adapter.is_err() {
+            // Loading an adapter may be the first call that finds the backend ended.
+            self.engine()?.loader.decoder.check_usable()?;
+        }
+
+        // The coordinator divides the next step by the speeds that it knows by then.
+        self.heartbeat();
+        Ok(self.state.fetched(version, adapter))
+    }
+
+    /// Handles the engine's next event, which is `None` if its thread has ended.
+    fn engine_event(&mut self, event: Option<Event>) -> Result<Vec<Action>, WorkerError> {
+        let event = event.ok_or(EngineError::ThreadEnded)?;
+        if let Event::Failed { .. } = event {
+            // If the backend itself has ended, only a new process can go on.
+            self.engine()?.loader.decoder.check_usable()?;
+        }
+        Ok(self.state.engine_event(event))
     }
 
     fn heartbeat(&mut self) {
-        let Some((engine, _)) = &self.engine else {
+        let Some(engine) = &self.engine else {
             return self.state.heartbeat(WorkerHeartbeat::default());
         };
-        let gauges = engine.gauges();
+
+        let gauges = engine.thread.gauges();
         let tokens_total = gauges.tokens.load(Ordering::Relaxed);
         let now = (Instant::now(), tokens_total);
         let (then, before) = std::mem::replace(&mut self.last_heartbeat, now);
@@ -265,7 +289,7 @@ impl Worker {
             passes_total: gauges.passes.load(Ordering::Relaxed),
             operations_total: gauges.operations.total() + update_operations,
             running: gauges.running(),
-            pass_cost: engine.pass_cost(),
+            pass_cost: engine.thread.pass_cost(),
             tokens_total,
             tokens_per_second: if seconds > 0.0 {
                 sampled / seconds
@@ -322,11 +346,13 @@ impl Role for Worker {
     async fn serve(&mut self, session: &mut Session<Self>) -> Result<Infallible, End<WorkerError>> {
         let outgoing = session.sender();
         let mut heartbeats = session::heartbeats(0);
+
         loop {
             let idle_after_cancel = self
                 .engine
                 .as_ref()
-                .map(|engine| engine.0.idle_after_cancel());
+                .map(|engine| engine.thread.idle_after_cancel());
+
             // Branches are polled in a fixed order, so that runs are reproducible. Rare events come
             // first, so that frequent ones can't starve them.
             let actions = tokio::select! {
@@ -341,25 +367,9 @@ impl Role for Worker {
                     Vec::new()
                 }
                 Some(loaded) = OptionFuture::from(self.model_task.as_mut()) => {
-                    self.model_task = None;
-                    let loaded = loaded.map_err(|e| engine_gone(&format!("loading the model: {e}")));
-                    let (model, engine, loader) = loaded??;
-                    info!(digest = model.ready.model_digest, slots = model.ready.slots, "model loaded");
-                    self.engine = Some((engine, loader));
-                    self.last_heartbeat = (Instant::now(), 0);
-                    self.state.model_loaded(model)
+                    self.model_loaded(loaded)?
                 }
-                Some(fetched) = self.fetches.join_next() => {
-                    let fetched = fetched.map_err(|e| engine_gone(&format!("fetching an adapter: {e}")));
-                    let (version, adapter) = fetched?;
-                    if adapter.is_err() {
-                        // Loading an adapter may be the first call that finds the backend ended.
-                        self.engine()?.1.decoder.check_usable().map_err(WorkerError::from)?;
-                    }
-                    // The coordinator divides the next step by the speeds that it knows by then.
-                    self.heartbeat();
-                    self.state.fetched(version, adapter)
-                }
+                Some(fetched) = self.fetches.join_next() => self.adapter_fetched(fetched)?,
                 command = session.next() => {
                     let command = command?;
                     if let Command::Welcome(welcome) = &command {
@@ -374,24 +384,16 @@ impl Role for Worker {
                     }
                     Vec::new()
                 }
-                Some(event) = OptionFuture::from(self.engine.as_mut().map(|engine| engine.0.event())) => {
-                    let event = event.ok_or_else(|| engine_gone("its thread ended"))?;
-                    if let Event::Failed { .. } = event {
-                        // If the backend itself has ended, only a new process can go on.
-                        self.engine()?.1.decoder.check_usable().map_err(WorkerError::from)?;
-                    }
-                    self.state.engine_event(event)
+                Some(event) = OptionFuture::from(self.engine.as_mut().map(|engine| engine.thread.event())) => {
+                    self.engine_event(event)?
                 }
             };
+
             for action in actions {
                 self.act(action, session)?;
             }
         }
     }
-}
-
-pub(crate) fn engine_gone(why: &str) -> WorkerError {
-    WorkerError::Other(format!("the sampling engine stopped unexpectedly: {why}"))
 }
 
 #[cfg(test)]

@@ -1,19 +1,21 @@
 //! A rollout worker's state machine, which does no I/O. Its inputs are commands, engine events and
 //! lost connections. Its outputs are messages and actions, which [`crate::service`] carries out.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use tina_config::AdapterSwap;
 use tina_proto::v1::{
-    AdapterLoaded, LoadAdapter, PolicyVersion, Sample, SampleFailed, WorkerHeartbeat, WorkerHello,
-    WorkerReady, WorkerStop, WorkerWelcome, worker_command::Command, worker_message::Message,
+    AdapterLoaded, Cancel, LoadAdapter, PolicyVersion, Sample, SampleFailed, WorkerHeartbeat,
+    WorkerHello, WorkerReady, WorkerStop, WorkerWelcome, worker_command::Command,
+    worker_message::Message,
 };
 use tina_sampler::{EngineCommand, Event};
 use tracing::{info, warn};
 
 use crate::{
-    adapter::ReadyAdapter,
-    check::{self, ParsedRunSpec, RunPlan},
+    adapter::{AdapterError, ReadyAdapter},
+    check::{self, ParsedRunSpec, RunPlan, SpecError},
+    error::ProtocolError,
     samples::Samples,
 };
 
@@ -43,12 +45,10 @@ pub(crate) enum Action {
     Stop(WorkerStop),
     /// The coordinator won't give this worker any work. The string is the reason.
     Refused(String),
-    /// Stop the worker with an error, because the coordinator violated the protocol. The string
-    /// describes the violation.
-    Fail(String),
-    /// Stop the worker with an error, because the run's config can't be parsed. The string is the
-    /// parse error.
-    BadConfig(String),
+    /// Stop the worker with an error, because the coordinator violated the protocol.
+    Fail(ProtocolError),
+    /// Stop the worker with an error, because the run's config can't be parsed.
+    BadConfig(SpecError),
 }
 
 /// A model that is ready to sample.
@@ -133,36 +133,40 @@ impl WorkerState {
             Command::Welcome(welcome) => self.welcome(welcome, &mut actions),
             Command::Stop(stop) => actions.push(Action::Stop(stop)),
             Command::Refused(refused) => actions.push(Action::Refused(refused.reason)),
-            _ if !self.welcomed => {
-                let problem = "it sent a command before its Welcome";
-                actions.push(Action::Fail(problem.to_owned()));
-            }
-            Command::Cancel(cancel) => {
-                let (id, indices) = (cancel.group_id, cancel.sample_indices);
-                self.cancel_pending(id, &indices);
-                self.samples.forget(id, &indices);
-                if matches!(self.model, ModelState::Ready(_)) {
-                    actions.push(Action::Engine(EngineCommand::Cancel { id, indices }));
-                }
-            }
+            _ if !self.welcomed => actions.push(Action::Fail(ProtocolError::CommandBeforeWelcome)),
+            Command::Cancel(cancel) => self.cancel(cancel, &mut actions),
             Command::CompletionAck(ack) => {
                 self.samples.forget(ack.group_id, &[ack.sample_index]);
             }
             command @ (Command::LoadAdapter(_) | Command::Sample(_)) => {
-                if self.pending.len() >= MAX_PENDING {
-                    actions.push(Action::Fail(format!(
-                        "it sent more than {MAX_PENDING} commands while an adapter was loading"
-                    )));
-                } else {
-                    if let Command::LoadAdapter(_) = command {
-                        self.skip_outdated_loads();
-                    }
-                    self.pending.push_back(command);
-                    self.run_pending(&mut actions);
-                }
+                self.enqueue(command, &mut actions);
             }
         }
         actions
+    }
+
+    fn cancel(&mut self, cancel: Cancel, actions: &mut Vec<Action>) {
+        let id = cancel.group_id;
+        let indices = cancel.sample_indices;
+        self.cancel_pending(id, &indices);
+        self.samples.forget(id, &indices);
+        if matches!(self.model, ModelState::Ready(_)) {
+            actions.push(Action::Engine(EngineCommand::Cancel { id, indices }));
+        }
+    }
+
+    /// Queues a command that may have to wait for the model or an adapter, and runs what can run.
+    fn enqueue(&mut self, command: Command, actions: &mut Vec<Action>) {
+        if self.pending.len() >= MAX_PENDING {
+            let error = ProtocolError::TooManyCommands { limit: MAX_PENDING };
+            return actions.push(Action::Fail(error));
+        }
+
+        if let Command::LoadAdapter(_) = command {
+            self.skip_outdated_loads();
+        }
+        self.pending.push_back(command);
+        self.run_pending(actions);
     }
 
     /// Drops the adapters that are still waiting for their turn, so that a worker which loads more
@@ -179,14 +183,14 @@ impl WorkerState {
 
     fn welcome(&mut self, mut offer: WorkerWelcome, actions: &mut Vec<Action>) {
         let Some(spec) = offer.spec.take() else {
-            let problem = "its Welcome has no run specification";
-            return actions.push(Action::Fail(problem.to_owned()));
+            return actions.push(Action::Fail(ProtocolError::NoSpec));
         };
         let run = match ParsedRunSpec::parse(spec) {
             Ok(run) => Arc::new(run),
-            Err(problem) => return actions.push(Action::BadConfig(problem)),
+            Err(error) => return actions.push(Action::BadConfig(error)),
         };
         self.welcomed = true;
+
         let known = match &self.model {
             ModelState::None => None,
             ModelState::Loading { run, .. } => Some(run),
@@ -196,6 +200,7 @@ impl WorkerState {
             self.announce();
             return;
         }
+
         // The worker has no model for this run yet. If a model is still loading for a previous run,
         // `model_loaded` deals with that when the load finishes.
         let under_way = matches!(self.model, ModelState::Loading { .. });
@@ -221,6 +226,7 @@ impl WorkerState {
                 offer: offer.clone(),
             }];
         }
+
         self.hello.device = model.ready.device.clone();
         self.model = ModelState::Ready(Box::new(model));
         let mut actions = Vec::new();
@@ -276,8 +282,9 @@ impl WorkerState {
     fn load_adapter(&mut self, load: LoadAdapter, actions: &mut Vec<Action>) {
         let version = load.version.unwrap_or_default();
         if let Err(error) = version.checked_digest() {
-            return self.adapter_failed(version, error.to_string());
+            return self.adapter_failed(version, &error.into());
         }
+
         // A step that changed nothing produces the same adapter under a new version, which needn't
         // be loaded again. An NCCL transfer is the exception, because the learner blocks until the
         // worker receives it.
@@ -293,6 +300,7 @@ impl WorkerState {
             let again = held.clone();
             return self.send(Message::AdapterLoaded(again));
         }
+
         let gpu_link = match &self.model {
             ModelState::Ready(model) if load.by_gpu_link => Some(model.ready.gpu_link.clone()),
             _ => None,
@@ -305,7 +313,8 @@ impl WorkerState {
         });
     }
 
-    fn adapter_failed(&mut self, version: PolicyVersion, error: String) {
+    fn adapter_failed(&mut self, version: PolicyVersion, error: &AdapterError) {
+        let error = error.to_string();
         warn!(version = %version.short(), error, "adapter not loaded");
         let failed = AdapterLoaded {
             version: Some(version),
@@ -319,7 +328,7 @@ impl WorkerState {
     pub(crate) fn fetched(
         &mut self,
         version: PolicyVersion,
-        fetched: Result<ReadyAdapter, String>,
+        fetched: Result<ReadyAdapter, AdapterError>,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
         if self.loading.as_ref() != Some(&version) {
@@ -336,7 +345,7 @@ impl WorkerState {
             }
             Err(error) => {
                 self.loading = None;
-                self.adapter_failed(version, error);
+                self.adapter_failed(version, &error);
                 self.run_pending(&mut actions);
             }
         }
@@ -404,7 +413,9 @@ impl WorkerState {
                 indices,
                 error,
             } => {
+                let error = error.to_string();
                 warn!(group_id = request.id, error, "sample failed");
+
                 self.samples.fail(&request, &indices);
                 self.send(Message::SampleFailed(SampleFailed {
                     group_id: request.id,
@@ -413,18 +424,25 @@ impl WorkerState {
                 }));
             }
             Event::AdapterLoaded { version, pause } => {
-                self.loading = None;
-                if let Some(mut loaded) = self.acknowledgement.take() {
-                    loaded.pause_seconds = pause.as_secs_f64();
-                    let (seconds, pause_ms) = (loaded.seconds, loaded.pause_seconds * 1e3);
-                    info!(version = %version.short(), seconds, pause_ms, "adapter loaded");
-                    self.held = Some(loaded.clone());
-                    self.send(Message::AdapterLoaded(loaded));
-                }
+                self.adapter_swapped(&version, pause);
                 self.run_pending(&mut actions);
             }
         }
         actions
+    }
+
+    /// Tells the coordinator that the engine now samples with the new adapter.
+    fn adapter_swapped(&mut self, version: &PolicyVersion, pause: Duration) {
+        self.loading = None;
+        let Some(mut loaded) = self.acknowledgement.take() else {
+            return;
+        };
+
+        loaded.pause_seconds = pause.as_secs_f64();
+        let pause_ms = loaded.pause_seconds * 1e3;
+        info!(version = %version.short(), seconds = loaded.seconds, pause_ms, "adapter loaded");
+        self.held = Some(loaded.clone());
+        self.send(Message::AdapterLoaded(loaded));
     }
 
     /// Queues a heartbeat, unless one still waits to be sent. `heartbeat` has the engine's load.
@@ -433,6 +451,7 @@ impl WorkerState {
         if self.outgoing.iter().any(is_heartbeat) {
             return;
         }
+
         let waiting: usize = self.pending.iter().map(samples_in).sum();
         heartbeat.queued = heartbeat.queued.saturating_add(waiting as u32);
         heartbeat.version = self.held.as_ref().and_then(|held| held.version.clone());

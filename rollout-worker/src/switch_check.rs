@@ -5,11 +5,24 @@
 
 use tina_model::{Adapter, Decoder, Distribution, KvCache, LoraConfig, ModelError};
 
+use crate::WorkerError;
+
 const TOKENS: usize = 9;
 /// The bounds of the random update are tried in turn, because its effect depends on the model.
 const STRENGTHS: [f32; 4] = [0.01, 0.04, 0.16, 0.64];
 /// This mean difference of log-probs is several times what rounding to bf16 causes.
 const CLEAR_EFFECT: f32 = 0.5;
+
+/// How decoding has failed the check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SwitchFault {
+    #[error("a strong test adapter has no effect")]
+    NoEffect,
+    #[error("decoding ignores a strong test adapter")]
+    Ignored,
+    #[error("decoding doesn't switch from one test adapter to another")]
+    NotSwitched,
+}
 
 /// An adapter, with the log-probs of a training pass.
 struct Candidate {
@@ -17,12 +30,26 @@ struct Candidate {
     logprobs: Vec<f32>,
 }
 
+impl Candidate {
+    /// Adds a random update of at most `bound` to `fresh`, and computes the log-probs of `tokens`.
+    fn new(
+        decoder: &Decoder,
+        fresh: &Adapter,
+        bound: f32,
+        tokens: &[u32],
+    ) -> Result<Self, ModelError> {
+        let adapter = fresh.with_random_update(bound, 0)?;
+        let logprobs = decoder.sequence_log_probs(tokens, Some(&adapter), &Distribution::FULL)?;
+        Ok(Self { adapter, logprobs })
+    }
+}
+
 /// Decodes with one strong adapter and then with its opposite, and compares both with a training pass.
 pub(crate) fn check_adapter_switch(
     decoder: &Decoder,
     lora: &LoraConfig,
     probe: &[u32],
-) -> Result<(), ModelError> {
+) -> Result<(), WorkerError> {
     let tokens: Vec<u32> = probe.iter().copied().cycle().take(TOKENS).collect();
     let base = decoder.sequence_log_probs(&tokens, None, &Distribution::FULL)?;
     let [first, second] = opposite_adapters(decoder, lora, &tokens)?;
@@ -31,10 +58,7 @@ pub(crate) fn check_adapter_switch(
     for (current, other) in [(&first, &second), (&second, &first)] {
         let decoded = decoded_log_probs(decoder, &mut cache, &tokens, &current.adapter)?;
         if let Some(fault) = find_fault(&decoded, &current.logprobs, &other.logprobs, &base) {
-            return Err(ModelError::Other(format!(
-                "weight sync check failed: {fault}, so this worker would sample with a wrong policy. Use \
-                 another device or other versions of PyTorch and transformers (docs/pytorch.md)"
-            )));
+            return Err(WorkerError::AdapterSwitch(fault));
         }
     }
     Ok(())
@@ -46,11 +70,7 @@ fn opposite_adapters(
     tokens: &[u32],
 ) -> Result<[Candidate; 2], ModelError> {
     let fresh = Adapter::init(lora, decoder.config(), 0)?;
-    let candidate = |bound: f32| {
-        let adapter = fresh.with_random_update(bound / lora.scale(), 0)?;
-        let logprobs = decoder.sequence_log_probs(tokens, Some(&adapter), &Distribution::FULL)?;
-        Ok::<_, ModelError>(Candidate { adapter, logprobs })
-    };
+    let candidate = |bound: f32| Candidate::new(decoder, &fresh, bound / lora.scale(), tokens);
 
     let mut pair = [candidate(STRENGTHS[0])?, candidate(-STRENGTHS[0])?];
     for strength in &STRENGTHS[1..] {
@@ -98,14 +118,14 @@ fn find_fault(
     expected: &[f32],
     other: &[f32],
     base: &[f32],
-) -> Option<&'static str> {
+) -> Option<SwitchFault> {
     let error = distance(decoded, expected);
     if expected == base {
-        Some("a strong test adapter has no effect")
+        Some(SwitchFault::NoEffect)
     } else if 2.0 * distance(decoded, base) < error {
-        Some("decoding ignores a strong test adapter")
+        Some(SwitchFault::Ignored)
     } else if 2.0 * distance(decoded, other) < error {
-        Some("decoding doesn't switch from one test adapter to another")
+        Some(SwitchFault::NotSwitched)
     } else {
         None
     }
@@ -128,11 +148,12 @@ mod tests {
         let fault = |decoded| find_fault(&rounded(decoded), &expected, &other, &base);
 
         assert_eq!(fault(expected), None);
-        assert!(fault(base).unwrap().contains("ignores"));
-        assert!(fault(other).unwrap().contains("doesn't switch"));
+        assert!(fault(base).unwrap().to_string().contains("ignores"));
+        assert!(fault(other).unwrap().to_string().contains("doesn't switch"));
         assert!(
             find_fault(&base, &base, &base, &base)
                 .unwrap()
+                .to_string()
                 .contains("no effect")
         );
     }

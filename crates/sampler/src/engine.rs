@@ -28,6 +28,7 @@ use tina_proto::v1::{PolicyVersion, RunningSample};
 
 use self::{pass::StartedSequence, prompts::PromptCache};
 use crate::{
+    SampleError,
     request::{Event, PolicyAdapter, Request},
     scheduler::{BatchScheduler, SchedulingMode, SlotLimit},
     seed::Uniforms,
@@ -169,8 +170,9 @@ pub struct Engine {
 
 /// Why a sample can't start.
 enum StartError {
+    /// The prompt has no KV cache. If memory was short, a later attempt may succeed.
     Prompt(ModelError),
-    Grammar(String),
+    Grammar(SampleError),
 }
 
 impl Engine {
@@ -189,13 +191,16 @@ impl Engine {
         } else {
             SchedulingMode::Throughput
         };
+
         let gauges = Gauges::default();
         let kv_limit = options.kv_bytes.unwrap_or_default() as u64;
         gauges.slots.store(limit.slots as u32, Ordering::Relaxed);
         gauges.kv_limit.store(kv_limit, Ordering::Relaxed);
+
         // The paged KV cache allocates memory on demand, so unused slots cost nothing.
         let mut cache = decoder.new_cache(limit.max_slots, options.max_sequence_tokens)?;
         cache.grow_for_conversations(options.kv_bytes.unwrap_or_default() / CONVERSATION_SHARE);
+
         Ok(Self {
             drafter: drafts::new_drafter(&decoder, &options, cache.supports_prefix_caching()),
             cache,
@@ -245,23 +250,22 @@ impl Engine {
     }
 
     /// Queues completions if the request accepts the loaded policy version.
-    fn queue(&mut self, request: &Arc<Request>, indices: &[u32]) -> Result<(), String> {
+    fn queue(&mut self, request: &Arc<Request>, indices: &[u32]) -> Result<(), SampleError> {
         let held = self.adapter.version();
         if let Some(wanted) = &request.version
             && wanted.digest != held.digest
             && (self.options.swap == AdapterSwap::Drain || !request.accepts(held))
         {
-            let loaded = match self.adapter.weights() {
-                Some(_) => held.short().to_string(),
-                None => "no adapter yet".to_owned(),
-            };
-            return Err(format!(
-                "policy version {} was requested for sampling, but the engine has {loaded}",
-                wanted.short()
-            ));
+            let wanted = wanted.clone();
+            return Err(match self.adapter.weights() {
+                Some(_) => SampleError::OtherVersion {
+                    wanted,
+                    loaded: held.clone(),
+                },
+                None => SampleError::NoAdapter { wanted },
+            });
         }
-        let added = self.scheduler.add(request, indices);
-        added.map_err(|error| error.to_string())
+        Ok(self.scheduler.add(request, indices)?)
     }
 
     /// Cancels the given completions of request `id`, or all its completions if `indices` is empty.
@@ -295,6 +299,7 @@ impl Engine {
         self.scheduler.fill_slots();
         self.recover_from_shortage();
         self.preempt();
+
         let mut tokens = self.start_sequences();
         tokens += self.gauges().operations.count(|| self.pass());
         // The forward pass may have finished the prefill of some prompts.
@@ -302,6 +307,7 @@ impl Engine {
         if tokens > 0 {
             self.shortages = 0;
         }
+
         let kv = self.kv_usage();
         self.scheduler.adjust_slots(kv.held, kv.sequences.len());
         self.free_idle_memory();
@@ -357,6 +363,7 @@ impl Engine {
                 .all(|sample| sample.request.accepts(next.version())),
         });
         let Some(next) = next else { return };
+
         let start = Instant::now();
         if next.digest() != self.adapter.digest() {
             // Cached prompts are stale now, so new completions must prefill with the new adapter.
@@ -366,6 +373,7 @@ impl Engine {
                 (0..self.sequences.len()).for_each(|slot| self.cache.release(slot));
             }
         }
+
         let version = next.version().clone();
         drop_on_other_thread(mem::replace(&mut self.adapter, next));
         self.events.push(Event::AdapterLoaded {
@@ -383,11 +391,13 @@ impl Engine {
         if waiting.is_empty() {
             return 0;
         }
+
         // If nothing is decoding, all prompts are prefilled first, so that their completions decode
         // as one batch.
         let prompts_first = !self.options.low_latency
             && self.sequences.iter().all(Option::is_none)
             && !self.prompts.pending.is_empty();
+
         let mut kv = self.kv_usage();
         let mut started = Vec::new();
         for slot in waiting {
@@ -403,21 +413,20 @@ impl Engine {
                 Ok(Some(prompt)) => started.push(StartedSequence { slot, prompt }),
                 Ok(None) => {}
                 Err(StartError::Prompt(error)) if self.back_off(&error) => return 0,
-                Err(error) => {
-                    let message = self.describe(slot, error);
-                    self.fail_sample(slot, message);
-                }
+                Err(StartError::Prompt(error)) => self.fail_prompt(slot, error),
+                Err(StartError::Grammar(error)) => self.fail_sample(slot, error),
             }
             kv.sequences.extend(self.cached_sequence(slot));
         }
+
         self.first_tokens(&started)
     }
 
-    fn describe(&self, slot: usize, error: StartError) -> String {
-        match (error, &self.scheduler.slots()[slot]) {
-            (StartError::Prompt(error), Some(sample)) => prompt_error(&sample.request, &error),
-            (StartError::Prompt(error), None) => error.to_string(),
-            (StartError::Grammar(message), _) => message,
+    fn fail_prompt(&mut self, slot: usize, error: ModelError) {
+        if let Some(sample) = &self.scheduler.slots()[slot] {
+            let group = sample.request.id;
+            let source = Arc::new(error);
+            self.fail_sample(slot, SampleError::Prompt { group, source });
         }
     }
 
@@ -445,6 +454,7 @@ impl Engine {
         };
         let request = &sample.request;
         let index = sample.index;
+
         let computed = self
             .prompts
             .get_or_queue(request, &self.decoder, &mut self.cache)
@@ -452,6 +462,7 @@ impl Engine {
         let Some(prompt) = computed else {
             return Ok(None);
         };
+
         self.cache
             .attach(slot, prompt)
             .map_err(StartError::Prompt)?;
@@ -459,22 +470,11 @@ impl Engine {
             // The sequence is resuming after preemption, so it already has its first token.
             return Ok(None);
         }
+
         let key = &request.prompt_key;
         let uniforms = Uniforms::new(self.options.seed, key, index, self.adapter.digest());
-        let longest = self.options.max_sequence_tokens;
-        let mut sequence = Sequence::new(Arc::clone(request), index, uniforms, longest);
-        if let Some(grammar) = Grammar::from_wire(&request.params.form) {
-            let Some(compiler) = &self.options.grammars else {
-                return Err(StartError::Grammar(
-                    "this engine doesn't support constrained decoding".to_owned(),
-                ));
-            };
-            sequence = compiler
-                .start(&grammar, &request.prompt)
-                .and_then(|state| sequence.with_grammar(state))
-                .map_err(|error| StartError::Grammar(format!("constrained decoding: {error}")))?;
-        }
-        self.sequences[slot] = Some(sequence);
+        let sequence = new_sequence(request, index, uniforms, &self.options);
+        self.sequences[slot] = Some(sequence.map_err(StartError::Grammar)?);
         Ok(Some(prompt.clone()))
     }
 
@@ -490,6 +490,7 @@ impl Engine {
                 tokens,
             });
         }
+
         let Some(sequence) = self.sequences[slot].take_if(|sequence| sequence.has_ended()) else {
             return;
         };
@@ -500,6 +501,7 @@ impl Engine {
             self.cache.finish(slot, &completion.tokens);
         }
         self.free_slot(slot, request.id);
+
         self.events.push(match outcome {
             Ok(completion) => Event::Completed {
                 request,
@@ -515,7 +517,7 @@ impl Engine {
 
     /// Reports an error for the completion in `slot`, which has either not started decoding or has
     /// been preempted.
-    fn fail_sample(&mut self, slot: usize, error: String) {
+    fn fail_sample(&mut self, slot: usize, error: SampleError) {
         let Some(sample) = self.scheduler.slots()[slot].clone() else {
             return;
         };
@@ -537,8 +539,23 @@ impl Engine {
     }
 }
 
-fn prompt_error(request: &Request, error: &ModelError) -> String {
-    format!("prompt of group {}: {error}", request.id)
+/// Creates completion `index` of a request, constrained by the request's grammar if it has one.
+fn new_sequence(
+    request: &Arc<Request>,
+    index: u32,
+    uniforms: Uniforms,
+    options: &EngineOptions,
+) -> Result<Sequence, SampleError> {
+    let longest = options.max_sequence_tokens;
+    let sequence = Sequence::new(Arc::clone(request), index, uniforms, longest);
+    let Some(grammar) = Grammar::from_wire(&request.params.form) else {
+        return Ok(sequence);
+    };
+    let Some(compiler) = &options.grammars else {
+        return Err(SampleError::NoGrammarCompiler);
+    };
+    let state = compiler.start(&grammar, &request.prompt)?;
+    Ok(sequence.with_grammar(state)?)
 }
 
 /// Frees an adapter on another thread, because freeing a large adapter takes milliseconds and would

@@ -13,11 +13,12 @@
 //! - [`stop`]: finds stop strings in the text as tokens come.
 //! - [`speculation`]: drafts tokens from a table of n-grams.
 //! - `sequence`: tracks one completion's tokens, log-probs and finish reason.
-//! - `request`: the inputs and outputs of an engine.
+//! - `request`: the inputs and outputs of an engine. `error`: why a completion has failed.
 //! - `engine`: carries out the scheduler's decisions on a `Decoder` and its KV cache.
 //! - `thread`: runs an engine on its own thread, and `pass_meter` measures its speed.
 
 mod engine;
+mod error;
 mod pass_meter;
 mod request;
 mod scheduler;
@@ -30,6 +31,8 @@ mod testing;
 mod thread;
 
 pub use engine::{Engine, EngineOptions, Gauges};
+pub use error::SampleError;
 pub use pass_meter::PassMeter;
 pub use request::{Event, PolicyAdapter, Request, sampling_distribution};
+pub use scheduler::QueueFull;
 pub use thread::{EngineCommand, EngineThread};

@@ -9,6 +9,8 @@ use tina_proto::{
     version::BadDigest,
 };
 
+use crate::SampleError;
+
 use crate::seed::PROMPT_KEY_BYTES;
 
 /// A prompt and its sampling parameters. All its completions share the prompt's KV cache.
@@ -70,7 +72,7 @@ pub enum Event {
     Failed {
         request: Arc<Request>,
         indices: Vec<u32>,
-        error: String,
+        error: SampleError,
     },
     /// The engine has switched to a new adapter, and samples all later tokens with it.
     AdapterLoaded {

@@ -84,7 +84,7 @@ pub(crate) struct PassPlan {
 #[error(
     "the sampling queue is full: {waiting} samples are waiting, and the limit is {MAX_WAITING}"
 )]
-pub(crate) struct QueueFull {
+pub struct QueueFull {
     waiting: usize,
 }
 
@@ -224,6 +224,7 @@ impl BatchScheduler {
                 (PREFILL_ROWS * waiting / running).max(MIN_PROMPT_ROWS)
             }
         };
+
         let mut batch = PassPlan::default();
         for sequence in recomputing {
             let rows = sequence.uncached.min(chunk);
@@ -232,11 +233,13 @@ impl BatchScheduler {
                 batch.sequences.push((sequence.slot, rows));
             }
         }
+
         // Decoding sequences come last, because a GPU uses a different attention kernel for the
         // single tokens at the end of a batch.
         for sequence in decoding {
             batch.sequences.push((sequence.slot, 1));
         }
+
         batch.prompts = match self.mode {
             SchedulingMode::LowLatency => share_rows(prompts, chunk),
             SchedulingMode::Throughput => first_come_first_served(prompts, chunk),

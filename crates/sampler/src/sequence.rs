@@ -7,6 +7,7 @@ use tina_model::{AllowedTokens, NextToken, SampleSpec, SamplingScratch};
 use tina_proto::v1::{Completion, FinishReason, PolicyVersion, RunningSample, VersionSpan};
 
 use crate::{
+    SampleError,
     request::{Request, sampling_distribution},
     seed::Uniforms,
     speculation::DraftContext,
@@ -34,7 +35,7 @@ pub(crate) struct Sequence {
     /// The number of tokens at which the completion ends.
     max_tokens: usize,
     started: Instant,
-    end: Option<Result<FinishReason, String>>,
+    end: Option<Result<FinishReason, SampleError>>,
 }
 
 impl Sequence {
@@ -122,7 +123,7 @@ impl Sequence {
     }
 
     /// Ends the sequence with an error.
-    pub(crate) fn fail(&mut self, error: String) {
+    pub(crate) fn fail(&mut self, error: SampleError) {
         self.end = Some(Err(error));
     }
 
@@ -189,14 +190,13 @@ impl Sequence {
         let sampled = next.token(&self.sampling_input, scratch);
         self.sampling_input.uniform = self.uniforms.next_uniform();
         if !sampled.logprob.is_finite() {
-            let at = self.tokens.len();
-            self.fail(format!(
-                "token {at} got log-prob {}: the model's logits are not finite; \
-                 was the adapter trained with too high a learning rate?",
-                sampled.logprob
-            ));
+            self.fail(SampleError::NotFinite {
+                position: self.tokens.len(),
+                logprob: sampled.logprob,
+            });
             return;
         }
+
         let span = self.versions.last().and_then(|span| span.version.as_ref());
         if span.is_none_or(|last| last.digest != version.digest) {
             // Several training steps may have produced identical weights under different policy
@@ -211,6 +211,7 @@ impl Sequence {
                 version: Some(requested.unwrap_or(version).clone()),
             });
         }
+
         self.tokens.push(sampled.token);
         self.draft_context.push(sampled.token);
         self.logprobs.push(sampled.logprob);
@@ -223,26 +224,23 @@ impl Sequence {
         &mut self,
         token: u32,
         decode: &dyn TokenText,
-    ) -> Result<Option<FinishReason>, String> {
+    ) -> Result<Option<FinishReason>, SampleError> {
         if self.request.params.stop_token_ids.contains(&token) {
             return Ok(Some(FinishReason::Stop));
         }
-        let is_complete = self.advance_grammar(token);
-        if is_complete.map_err(|error| format!("constrained decoding: {error}"))? {
+        if self.advance_grammar(token)? {
             return Ok(Some(FinishReason::Stop));
         }
         let reached = self.stop_scan.reached(&self.tokens, decode);
-        if reached.map_err(|error| format!("looking for stop strings: {error}"))? {
+        if reached.map_err(|error| SampleError::StopScan(Box::new(error)))? {
             return Ok(Some(FinishReason::Stop));
         }
         Ok((self.tokens.len() >= self.max_tokens).then_some(FinishReason::Length))
     }
 
     /// Returns the completion, or an error if it failed or has not ended.
-    pub(crate) fn into_completion(self) -> Result<Completion, String> {
-        let reason = self
-            .end
-            .unwrap_or_else(|| Err("the completion has not ended".to_owned()))?;
+    pub(crate) fn into_completion(self) -> Result<Completion, SampleError> {
+        let reason = self.end.unwrap_or(Err(SampleError::Unfinished))?;
         Ok(Completion {
             group_id: self.request.id,
             sample_index: self.index,
@@ -259,6 +257,7 @@ impl Sequence {
 
 #[cfg(test)]
 mod tests {
+    use tina_model::ModelError;
     use tina_proto::v1::{PolicyVersion, SamplingParams};
 
     use super::*;
@@ -267,7 +266,7 @@ mod tests {
     struct Letters;
 
     impl TokenText for Letters {
-        fn text(&self, tokens: &[u32]) -> Result<String, String> {
+        fn text(&self, tokens: &[u32]) -> Result<String, ModelError> {
             Ok(tokens
                 .iter()
                 .map(|&token| char::from(b'a' + token as u8))
@@ -384,7 +383,7 @@ mod tests {
         let next = NextToken::Logits(&[f32::NAN; 8]);
         sequence.extend(next, &version, &Letters, &mut SamplingScratch::default());
         assert!(sequence.has_ended());
-        let error = sequence.into_completion().unwrap_err();
+        let error = sequence.into_completion().unwrap_err().to_string();
         assert!(error.contains("not finite"), "{error}");
     }
 }

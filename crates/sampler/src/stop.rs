@@ -3,17 +3,18 @@
 //! A stop string may begin in one token and end in another, and the bytes of a character may be
 //! spread over several tokens.
 
+use tina_model::ModelError;
+
 /// Decodes tokens to text. The tokenizer implements this trait, and so do mocks in tests.
 pub trait TokenText: Send + Sync {
     /// The text of these tokens, including special tokens. Bytes of incomplete characters become
     /// U+FFFD.
-    fn text(&self, tokens: &[u32]) -> Result<String, String>;
+    fn text(&self, tokens: &[u32]) -> Result<String, ModelError>;
 }
 
 impl TokenText for tina_model::Tokenizer {
-    fn text(&self, tokens: &[u32]) -> Result<String, String> {
+    fn text(&self, tokens: &[u32]) -> Result<String, ModelError> {
         self.decode(tokens, false)
-            .map_err(|error| error.to_string())
     }
 }
 
@@ -46,7 +47,7 @@ impl StopScan {
 
     /// Whether the text contains a stop string. `tokens` are all tokens of the completion so far.
     /// Call this after each token.
-    pub fn reached(&mut self, tokens: &[u32], decode: &dyn TokenText) -> Result<bool, String> {
+    pub fn reached(&mut self, tokens: &[u32], decode: &dyn TokenText) -> Result<bool, ModelError> {
         if self.stops.is_empty() {
             return Ok(false);
         }
@@ -105,7 +106,7 @@ mod tests {
     struct Pieces(Vec<&'static [u8]>);
 
     impl TokenText for Pieces {
-        fn text(&self, tokens: &[u32]) -> Result<String, String> {
+        fn text(&self, tokens: &[u32]) -> Result<String, ModelError> {
             let bytes: Vec<u8> = tokens
                 .iter()
                 .flat_map(|&token| self.0[token as usize].iter().copied())
@@ -210,8 +211,8 @@ mod tests {
     fn a_tokenizer_that_fails_is_reported() {
         struct Broken;
         impl TokenText for Broken {
-            fn text(&self, _: &[u32]) -> Result<String, String> {
-                Err("no such token".to_owned())
+            fn text(&self, _: &[u32]) -> Result<String, ModelError> {
+                Err(ModelError::Tokenizer("no such token".to_owned()))
             }
         }
         assert!(

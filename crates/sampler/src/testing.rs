@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use tina_gpu_emulator::has_gpu;
-use tina_model::{Adapter, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig};
+use tina_model::{
+    Adapter, Decoder, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig, ModelError,
+};
 
 use crate::{EngineOptions, PolicyAdapter, stop::TokenText};
 
@@ -14,7 +16,7 @@ pub(crate) const LONGEST: usize = 64;
 pub(crate) struct Letters;
 
 impl TokenText for Letters {
-    fn text(&self, tokens: &[u32]) -> Result<String, String> {
+    fn text(&self, tokens: &[u32]) -> Result<String, ModelError> {
         Ok(tokens
             .iter()
             .map(|&token| char::from(b'a' + (token % 26) as u8))

@@ -123,6 +123,7 @@ impl EngineThread {
                 });
             }
         }
+
         Ok(Self {
             commands,
             events,

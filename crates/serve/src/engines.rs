@@ -273,7 +273,7 @@ fn forward_event(event: Event, in_flight: &mut HashMap<u64, InFlight>) {
             indices,
             error,
         } => {
-            let failed = |index| (index, SampleEvent::Failed(error.clone()));
+            let failed = |index| (index, SampleEvent::Failed(error.to_string()));
             (request.id, indices.into_iter().map(failed).collect())
         }
         Event::AdapterLoaded { .. } => return,

@@ -69,6 +69,7 @@ impl Moments {
         let lr = adamw.lr;
         let beta1 = adamw.beta1;
         let beta2 = adamw.beta2;
+
         self.updates += 1;
         let correction1 = 1.0 - beta1.powf(self.updates as f64);
         let correction2 = (1.0 - beta2.powf(self.updates as f64)).sqrt();
@@ -81,6 +82,7 @@ impl Moments {
             step_size: (lr / correction1) as f32,
             weight_decay_factor: (1.0 - lr * adamw.weight_decay) as f32,
         };
+
         let values = |tensor: &Tensor| tensor.flatten_all()?.to_vec1::<f32>();
         let mut updated = Vec::with_capacity(parameters.len());
         for (index, (parameter, gradient)) in parameters.iter().zip(gradients).enumerate() {
@@ -89,6 +91,7 @@ impl Moments {
             let mut first = values(&self.first[index])?;
             let mut second = values(&self.second[index])?;
             update.run(&gradient_values, &mut new, &mut first, &mut second);
+
             let tensor = |values| Tensor::from_vec(values, parameter.dims(), parameter.device());
             updated.push(tensor(new)?);
             self.first[index] = tensor(first)?;

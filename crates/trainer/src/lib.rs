@@ -33,6 +33,7 @@
 //! - [`Trainer`] (in `trainer`) trains on [`TrainingSequence`]s (in `sequence`).
 //! - [`loss`] has all losses, and [`advantage`] turns rewards into advantages.
 //! - `adamw` is the optimizer, and `moments` saves and loads its state.
+//! - `error` has [`TrainError`] and the errors that it wraps.
 //!
 //! These modules implement the forward and backward passes:
 //! - `micro_batch` does sequence packing with shared prefixes, and `pass` runs one micro-batch.
@@ -42,6 +43,7 @@
 
 mod adamw;
 pub mod advantage;
+mod error;
 pub mod loss;
 pub mod memory;
 mod micro_batch;
@@ -57,10 +59,11 @@ mod tree;
 
 pub use self::{
     adamw::AdamW,
+    error::{OptimizerStateError, SequenceError, TrainError, UnknownToken},
     loss::Loss,
     muon::Muon,
     optimizer::Optimizer,
     progress::Progress,
     sequence::{ConstrainedSpan, PerToken, SequenceLimits, TrainingSequence},
-    trainer::{ForwardOutput, SavedTrainer, Snapshot, TrainError, Trainer, TrainerOptions},
+    trainer::{ForwardOutput, SavedTrainer, Snapshot, Trainer, TrainerOptions},
 };

@@ -83,12 +83,14 @@ pub(crate) fn groups(sequences: &[TrainingSequence], sharing: PrefixSharing) -> 
             .filter(|index| !sequences[*index].has_zero_weight())
             .map(|index| (index, sequences[index].rows_after(shared)))
             .collect();
+
         let prefix: Vec<u32> = sequences[first].text().take(shared).collect();
         let pairs = previous_prefix.iter().zip(&prefix);
         let overlap = pairs.take_while(|(a, b)| a == b).count();
         if !rows.is_empty() {
             previous_prefix = prefix;
         }
+
         let known = match sharing {
             PrefixSharing::WithinGroups => 0,
             PrefixSharing::AcrossGroups => overlap,
@@ -121,12 +123,14 @@ fn first_group(sequences: &[TrainingSequence]) -> (usize, usize) {
         let count = 1 + same_prompt.count();
         return (count, first.prompt.len());
     }
+
     let text: Vec<u32> = first.text().collect();
     let mut count = 1;
     let mut shared = text.len();
     for next in candidates {
         let pairs = text[..shared].iter().zip(next.text());
         let common = pairs.take_while(|(a, b)| **a == *b).count();
+
         // The second sequence of a group determines the length of the shared prefix. A later
         // sequence joins the group only if it shortens that prefix by at most a quarter.
         let least = match count {
@@ -191,6 +195,7 @@ pub(crate) fn pack_sequences(groups: &[GroupShape], budget: usize) -> Vec<MicroB
         }
         open.parts.push(part);
     }
+
     if !open.parts.is_empty() {
         passes.push(open);
     }

@@ -5,18 +5,18 @@ use std::collections::HashMap;
 
 use candle_core::{DType, Device, Tensor};
 
-use crate::adamw::Moments;
+use crate::{OptimizerStateError, adamw::Moments};
 
 impl Moments {
     /// Serializes the moments deterministically.
-    pub(crate) fn to_safetensors(&self, names: &[String]) -> Result<Vec<u8>, String> {
+    pub(crate) fn to_safetensors(&self, names: &[String]) -> Result<Vec<u8>, OptimizerStateError> {
         let mut named = Vec::with_capacity(2 * names.len());
         for (prefix, tensors) in [("first", &self.first), ("second", &self.second)] {
             for (name, tensor) in names.iter().zip(tensors) {
                 named.push((format!("{prefix}.{name}"), tensor));
             }
         }
-        safetensors::serialize(named, None).map_err(|error| error.to_string())
+        Ok(safetensors::serialize(named, None)?)
     }
 
     /// Reads a file of moments for these parameters. An error names the moment that is missing or
@@ -26,9 +26,9 @@ impl Moments {
         updates: u64,
         names: &[String],
         parameters: &[Tensor],
-    ) -> Result<Self, String> {
+    ) -> Result<Self, OptimizerStateError> {
         let mut file = candle_core::safetensors::load_buffer(bytes, &Device::Cpu)
-            .map_err(|error| format!("the optimizer state can't be read: {error}"))?;
+            .map_err(|error| OptimizerStateError::Read(Box::new(error)))?;
         Ok(Self {
             updates,
             first: take_moment(&mut file, "first", names, parameters)?,
@@ -43,20 +43,20 @@ fn take_moment(
     prefix: &str,
     names: &[String],
     parameters: &[Tensor],
-) -> Result<Vec<Tensor>, String> {
+) -> Result<Vec<Tensor>, OptimizerStateError> {
     let mut tensors = Vec::with_capacity(names.len());
     for (name, parameter) in names.iter().zip(parameters) {
         let key = format!("{prefix}.{name}");
-        let tensor = file
-            .remove(&key)
-            .ok_or_else(|| format!("{key} is missing"))?;
+        let Some(tensor) = file.remove(&key) else {
+            return Err(OptimizerStateError::Missing { key });
+        };
         if tensor.dims() != parameter.dims() || tensor.dtype() != DType::F32 {
-            return Err(format!(
-                "{key} is {:?} {:?}, expected F32 {:?}",
-                tensor.dtype(),
-                tensor.dims(),
-                parameter.dims()
-            ));
+            return Err(OptimizerStateError::Mismatch {
+                key,
+                dtype: tensor.dtype(),
+                shape: tensor.dims().to_vec(),
+                expected: parameter.dims().to_vec(),
+            });
         }
         tensors.push(tensor);
     }
@@ -100,12 +100,14 @@ mod tests {
         }
         let misfit = [tensor(&[1.0]), tensor(&[0.1])];
         let error = Moments::from_safetensors(&bytes, 3, &names, &misfit).unwrap_err();
+        let error = error.to_string();
         assert!(
             error.contains("first.b") && error.contains("[2]"),
             "{error}"
         );
         let other = vec!["b".to_owned(), "c".to_owned()];
         let error = Moments::from_safetensors(&bytes, 3, &other, &first).unwrap_err();
+        let error = error.to_string();
         assert!(error.contains("first.c is missing"), "{error}");
     }
 }

@@ -41,6 +41,7 @@ impl Muon {
         moments.updates += 1;
         let beta = self.momentum as f32;
         let decay = (1.0 - self.lr * self.weight_decay) as f32;
+
         let values = |tensor: &Tensor| tensor.flatten_all()?.to_vec1::<f32>();
         let mut updated = Vec::with_capacity(parameters.len());
         for (index, (parameter, gradient)) in parameters.iter().zip(gradients).enumerate() {
@@ -51,17 +52,20 @@ impl Muon {
                 *momentum = beta * *momentum + (1.0 - beta) * gradient;
                 *direction = beta * *momentum + (1.0 - beta) * gradient;
             }
+
             let (rows, columns) = parameter.dims2()?;
             let direction = if rows >= columns {
                 orthogonalize(&direction, columns)
             } else {
                 transpose(&orthogonalize(&transpose(&direction, columns), rows), rows)
             };
+
             let step_size = (self.lr * UPDATE_RMS * (rows.max(columns) as f64).sqrt()) as f32;
             let mut new = values(parameter)?;
             for (value, direction) in new.iter_mut().zip(direction) {
                 *value = *value * decay - step_size * direction;
             }
+
             let tensor = |values| Tensor::from_vec(values, parameter.dims(), parameter.device());
             updated.push(tensor(new)?);
             moments.first[index] = tensor(momentum)?;

@@ -276,6 +276,7 @@ impl PassComputer<'_> {
         let started = Instant::now();
         let mut outcome = PassOutcome::default();
         let rows = packed.rows.len() as u64;
+
         let has_base_logprobs = pass
             .sequences()
             .all(|sequence| sequence.base_logprobs.is_some());
@@ -285,6 +286,7 @@ impl PassComputer<'_> {
             outcome.base_logprobs = Some(packed.log_probs(&base_scores));
             outcome.rows += rows;
         }
+
         let dropout = self.dropout;
         let options = ForwardOptions {
             save: keep,
@@ -316,6 +318,7 @@ impl PassComputer<'_> {
                 logprob_grads[*at] += grad;
             }
         }
+
         outcome.seconds_forward = started.elapsed().as_secs_f64();
         Ok((tape, logprob_grads, outcome))
     }
@@ -375,6 +378,7 @@ impl PackedPass {
                 .flat_map(|group| rows.push_with_shared_prefix(&group.inputs(), group.shared))
                 .collect()
         };
+
         let mut packed = Self {
             rows,
             targets: Vec::new(),
@@ -386,6 +390,7 @@ impl PackedPass {
             .sequences()
             .any(|sequence| !sequence.grammars.is_empty());
         let mut known = HashMap::new();
+
         for (number, (sequence, sequence_rows)) in pass.sequences().zip(&rows_of_texts).enumerate()
         {
             let allowed = if has_grammars {
@@ -393,6 +398,7 @@ impl PackedPass {
             } else {
                 Vec::new()
             };
+
             // Constrained sequences don't share targets, because different grammars give the same
             // token different probabilities.
             let grammar = (!sequence.grammars.is_empty()).then_some(number);

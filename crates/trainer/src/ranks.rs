@@ -36,10 +36,12 @@ pub use crate::{
 };
 
 mod computation;
+mod error;
 mod job;
 
 pub(crate) use computation::PassRunner;
 pub use computation::{Computation, LossSettings, RankModel};
+pub use error::{JobError, MicroBatchError, ReplyError};
 pub use job::{NodeSum, RankJob, RankReply};
 
 /// How often a step that waits for ranks checks whether it was cancelled.
@@ -148,6 +150,7 @@ pub(crate) fn compute(
     let Some(root) = Node::root(passes.len()) else {
         return Ok((Gradients::default(), Vec::new()));
     };
+
     let mut gathering = Reduction {
         runner,
         passes,
@@ -170,21 +173,19 @@ pub(crate) fn compute(
     // If the step ends early, other ranks must stop working on it.
     gathering.dismiss_all("the step was cancelled");
     gathered?;
+
     let sum = fold_from(
         root,
         &mut |node| gathering.gradients.remove(&node),
-        &mut |pass| Err(missing_pass(pass)),
+        &mut |pass| Err(TrainError::MissingMicroBatch(pass)),
         &mut join,
     )?;
+
     let mut outcomes = Vec::with_capacity(passes.len());
     for (pass, outcome) in gathering.outcomes.into_iter().enumerate() {
-        outcomes.push(outcome.ok_or_else(|| missing_pass(pass))?);
+        outcomes.push(outcome.ok_or(TrainError::MissingMicroBatch(pass))?);
     }
     Ok((sum, outcomes))
-}
-
-fn missing_pass(pass: usize) -> TrainError {
-    TrainError::Other(format!("no rank computed micro-batch {pass}"))
 }
 
 fn count_sequences(passes: &[Pass]) -> usize {
@@ -220,12 +221,14 @@ impl Reduction<'_> {
                 assigned.extend(&nodes);
                 self.assign(rank, nodes);
             }
+
             let started = Instant::now();
             for node in own {
                 let sum = fold(node, &mut |pass| self.compute_locally(pass), &mut join)?;
                 self.gradients.insert(node, sum);
             }
             self.wait(started.elapsed())?;
+
             assigned.retain(|node| !self.gradients.contains_key(node));
             missing = assigned;
             if !missing.is_empty() {
@@ -282,6 +285,7 @@ impl Reduction<'_> {
             if self.progress.is_cancelled() {
                 return Err(TrainError::Cancelled);
             }
+
             let Some(ranks) = &mut self.ranks else {
                 return Ok(());
             };
@@ -315,6 +319,7 @@ impl Reduction<'_> {
                 }
             }
         }
+
         if self.ranks.is_some() {
             let waited_seconds = began.elapsed().as_secs_f64();
             let own_seconds = local_time.as_secs_f64();
@@ -341,25 +346,28 @@ impl Reduction<'_> {
             }
             RankReply::Sum(sum) => sum,
         };
+
         let passes = sum.node.passes();
         let found = if nodes.remove(&sum.node) {
             let parameters = self.runner.gradient_count();
             let computation = &self.runner.computation;
             sum.values(&self.passes[passes.clone()], parameters, computation)
         } else {
-            Err("it sent a result that was not requested".to_owned())
+            Err(ReplyError::NotRequested)
         };
         let values = match found {
             Ok(values) => values,
-            Err(why) => {
-                self.dismiss(rank, &why);
+            Err(error) => {
+                self.dismiss(rank, &error.to_string());
                 return Ok(());
             }
         };
+
         *counted = counted.saturating_sub(count_sequences(&self.passes[passes.clone()]));
         if nodes.is_empty() {
             self.assigned.remove(&rank);
         }
+
         let gradients = self.runner.gradients_from_values(&values)?;
         self.gradients.insert(sum.node, gradients);
         let places = &mut self.outcomes[passes];

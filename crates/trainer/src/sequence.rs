@@ -5,6 +5,8 @@ use std::{ops::Range, sync::Arc};
 use tina_grammar::{Grammar, GrammarCompiler, GrammarError};
 use tina_model::{AllowedTokens, Distribution, Target};
 
+use crate::{SequenceError, UnknownToken};
+
 /// The largest log-prob that is accepted as valid. It is slightly above 0 to allow for rounding
 /// errors.
 const MAX_LOGPROB: f32 = 1e-3;
@@ -127,10 +129,11 @@ impl TrainingSequence {
     }
 
     /// Checks that the lengths and options of the fields are consistent.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), SequenceError> {
         if self.prompt.is_empty() && self.targets.is_none() {
-            return Err("the sequence needs a prompt: without a prompt there is nothing to predict its first token from".into());
+            return Err(SequenceError::NoPrompt);
         }
+
         let tokens = self.tokens.len();
         let targets = self.target_count();
         let fits = match &self.is_target {
@@ -138,20 +141,19 @@ impl TrainingSequence {
             None => tokens > 0 && targets.is_multiple_of(tokens),
         };
         if !fits || targets == 0 {
-            return Err(format!("{targets} targets for {tokens} tokens"));
+            return Err(SequenceError::TargetCount { targets, tokens });
         }
+
         if !self.grammars.is_empty() && self.targets.is_some() {
-            return Err("explicit targets can't be combined with a grammar".into());
+            return Err(SequenceError::TargetsWithGrammar);
         }
         let is_outside = |range: &Range<usize>| range.start > range.end || range.end > tokens;
         if self.grammars.iter().any(|span| is_outside(&span.tokens)) {
-            return Err(format!(
-                "a constrained span lies outside the sequence's {tokens} tokens"
-            ));
+            return Err(SequenceError::SpanOutside { tokens });
         }
 
         let logprobs = Some(self.logprobs.len()).filter(|count| *count > 0);
-        for (what, found) in [
+        for (field, found) in [
             ("advantages", self.advantage.value_count()),
             ("weights", self.weight.value_count()),
             ("log-probs", logprobs),
@@ -160,9 +162,11 @@ impl TrainingSequence {
             ("base_logprobs", length(&self.base_logprobs)),
         ] {
             if let Some(found) = found.filter(|found| *found != targets) {
-                return Err(format!(
-                    "{found} {what} for {targets} tokens to predict; give one value per token"
-                ));
+                return Err(SequenceError::ValueCount {
+                    field,
+                    found,
+                    targets,
+                });
             }
         }
         Ok(())
@@ -262,12 +266,12 @@ pub struct SequenceLimits {
 
 impl SequenceLimits {
     /// Validates a prompt.
-    pub fn check_prompt(&self, prompt: &[u32]) -> Result<(), String> {
+    pub fn check_prompt(&self, prompt: &[u32]) -> Result<(), SequenceError> {
         if prompt.is_empty() {
-            return Err("its prompt is empty".to_owned());
+            return Err(SequenceError::EmptyPrompt);
         }
         self.check_tokens(prompt)
-            .map_err(|problem| format!("prompt: {problem}"))
+            .map_err(SequenceError::PromptToken)
     }
 
     /// Validates a completion. `prompt` is the prompt's length, and `trained` is the number of
@@ -278,15 +282,18 @@ impl SequenceLimits {
         tokens: &[u32],
         logprobs: &[f32],
         trained: usize,
-    ) -> Result<(), String> {
+    ) -> Result<(), SequenceError> {
         self.check_completion_tokens(prompt, tokens)?;
         if logprobs.len() != trained {
             let found = logprobs.len();
-            return Err(format!("{trained} tokens, but {found} log-probs"));
+            return Err(SequenceError::LogProbCount { trained, found });
         }
         let is_invalid = |p: &f32| !p.is_finite() || *p > MAX_LOGPROB;
         match logprobs.iter().position(is_invalid) {
-            Some(at) => Err(format!("the log-prob of token {at} is {}", logprobs[at])),
+            Some(at) => Err(SequenceError::LogProb {
+                at,
+                value: logprobs[at],
+            }),
             None => Ok(()),
         }
     }
@@ -296,28 +303,27 @@ impl SequenceLimits {
         &self,
         prompt: usize,
         tokens: &[u32],
-    ) -> Result<(), String> {
+    ) -> Result<(), SequenceError> {
         let count = tokens.len();
         let max = self.max_sequence_tokens;
         if count == 0 {
-            return Err("it has no tokens".to_owned());
+            return Err(SequenceError::NoTokens);
         }
         if prompt + count > max {
-            let all = prompt + count;
-            return Err(format!(
-                "prompt and completion have {all} tokens; the run's limit is {max}"
-            ));
+            let tokens = prompt + count;
+            return Err(SequenceError::TooLong { tokens, max });
         }
-        self.check_tokens(tokens)
+        Ok(self.check_tokens(tokens)?)
     }
 
-    fn check_tokens(&self, tokens: &[u32]) -> Result<(), String> {
+    fn check_tokens(&self, tokens: &[u32]) -> Result<(), UnknownToken> {
         let vocab = self.vocab_size;
         match tokens.iter().position(|token| *token as usize >= vocab) {
-            Some(at) => Err(format!(
-                "token {at} is {}; the vocabulary has {vocab}",
-                tokens[at]
-            )),
+            Some(at) => Err(UnknownToken {
+                at,
+                token: tokens[at],
+                vocab,
+            }),
             None => Ok(()),
         }
     }

@@ -3,11 +3,11 @@
 use std::sync::{Arc, OnceLock};
 
 use candle_core::Tensor;
-use tina_grammar::{GrammarCompiler, GrammarError};
-use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig, ModelError};
+use tina_grammar::GrammarCompiler;
+use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig};
 
 use crate::{
-    Loss, Optimizer, Progress, TrainingSequence,
+    Loss, Optimizer, Progress, TrainError, TrainingSequence,
     adamw::{Moments, clip_scale, global_norm, zeros_like},
     loss::LossStats,
     memory::TrainingBuffers,
@@ -18,55 +18,6 @@ use crate::{
         SharedRanks,
     },
 };
-
-#[derive(Debug, thiserror::Error)]
-pub enum TrainError {
-    #[error(transparent)]
-    Model(#[from] ModelError),
-    #[error(transparent)]
-    Tensor(#[from] candle_core::Error),
-    /// A sequence has inconsistent fields.
-    #[error("sequences[{index}]: {problem}")]
-    Sequence { index: usize, problem: String },
-    /// The loss has a non-finite derivative, so no gradient was accumulated. The payload is the
-    /// output of the forward pass.
-    #[error(
-        "the loss of {} tokens has no finite derivative; check their logprobs, advantages and weights",
-        .0.stats.infinite
-    )]
-    InfiniteLoss(Box<ForwardOutput>),
-    /// The gradient is infinite or NaN. It is discarded, and the adapter is unchanged.
-    #[error(
-        "the gradient norm is {norm}: the gradient was discarded, and the weights are unchanged"
-    )]
-    InfiniteGradient { norm: f64 },
-    /// The GPU has too little memory for even one sequence. `needed` is the minimum, and both sizes
-    /// are in GB.
-    #[error(
-        "the GPU has {free:.2} GB free, but training on a sequence of {tokens} tokens needs {needed:.2} GB"
-    )]
-    OutOfMemory {
-        tokens: usize,
-        needed: f64,
-        free: f64,
-    },
-    /// The saved state doesn't match the model.
-    #[error("{0}")]
-    Saved(String),
-    /// A completion doesn't match the grammar that constrained it.
-    #[error("constrained decoding: {0}")]
-    Grammar(#[from] GrammarError),
-    /// [`TrainerOptions::grammars`] is missing.
-    #[error(
-        "sequences have grammars, but the trainer has no options.grammars; set that option to a grammar compiler"
-    )]
-    NoGrammarCompiler,
-    /// The computation was stopped by [`Progress::cancel`].
-    #[error("the step was cancelled")]
-    Cancelled,
-    #[error("{0}")]
-    Other(String),
-}
 
 /// The options of a trainer. The defaults suit most uses.
 #[derive(Clone, Debug)]
@@ -192,8 +143,7 @@ impl Trainer {
         let moments = match &saved.optimiser {
             None => Moments::new(&parameters)?,
             Some((updates, bytes)) => {
-                Moments::from_safetensors(bytes, *updates, &names, &parameters)
-                    .map_err(TrainError::Saved)?
+                Moments::from_safetensors(bytes, *updates, &names, &parameters)?
             }
         };
         let trainer = Self::with(decoder, adapter, moments, options);
@@ -223,7 +173,7 @@ impl Trainer {
         Ok(SavedTrainer {
             adapter: self.adapter_file()?,
             lora: adapter.config().clone(),
-            optimiser: Some((moments.updates, file.map_err(TrainError::Saved)?)),
+            optimiser: Some((moments.updates, file?)),
         })
     }
 
@@ -301,6 +251,7 @@ impl Trainer {
         let Some(accumulated) = self.gradients.take() else {
             return Ok(0.0);
         };
+
         let adapter = &self.weights.adapter;
         let parameters = adapter.parameters();
         let gradients = match accumulated.into_tensors(adapter)? {
@@ -312,6 +263,7 @@ impl Trainer {
         if !norm.is_finite() {
             return Err(TrainError::InfiniteGradient { norm });
         }
+
         let scale = clip_scale(norm, optimizer.max_grad_norm());
         let mut moments = self.weights.moments.clone();
         let updated = match &optimizer {
@@ -469,12 +421,14 @@ impl ForwardOutput {
             logprobs: vec![nothing.clone(); sequences.len()],
             ..Self::default()
         };
+
         for (micro_batch, outcome) in cuts.iter().zip(outcomes) {
             output.stats.add(&outcome.stats);
             output.entropy += outcome.entropy;
             output.rows += outcome.rows;
             output.seconds_forward += outcome.seconds_forward;
             output.seconds_backward += outcome.seconds_backward;
+
             let mut first = 0;
             for index in micro_batch.sequences() {
                 let range = first..first + sequences[index].target_count();

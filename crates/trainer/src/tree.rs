@@ -110,6 +110,7 @@ pub(crate) fn fold_from<T, E>(
 pub(crate) fn share(nodes: &[Node], costs: &[usize], ranks: usize) -> Vec<Vec<Node>> {
     /// A split point may deviate from perfect balance by `1/TOLERANCE` of one rank's cost.
     const TOLERANCE: usize = 20;
+
     let passes: Vec<usize> = nodes.iter().flat_map(|node| node.passes()).collect();
     let mut before = vec![0];
     for pass in &passes {
@@ -117,6 +118,7 @@ pub(crate) fn share(nodes: &[Node], costs: &[usize], ranks: usize) -> Vec<Vec<No
         before.push(sum + costs.get(*pass).copied().unwrap_or(1).max(1));
     }
     let total = before[passes.len()];
+
     let shares = ranks.min(passes.len()).max(1);
     let mut cuts = vec![0];
     for rank in 1..shares {
@@ -137,6 +139,7 @@ pub(crate) fn share(nodes: &[Node], costs: &[usize], ranks: usize) -> Vec<Vec<No
         cuts.push(cut.unwrap_or(low));
     }
     cuts.push(passes.len());
+
     cuts.windows(2)
         .map(|cut| covering_nodes(nodes, &passes[cut[0]..cut[1]]))
         .collect()

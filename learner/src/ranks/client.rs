@@ -68,6 +68,14 @@ impl fmt::Display for Rank0 {
     }
 }
 
+/// The file with rank 0's address can't be read, as is usual until rank 0 has started.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {source}", file.display())]
+struct AddressFileError {
+    file: PathBuf,
+    source: std::io::Error,
+}
+
 #[derive(Clone, Debug)]
 pub struct RankOptions {
     pub rank0: Rank0,
@@ -142,8 +150,12 @@ impl Role for Rank {
     fn client(&self) -> Result<ClientOptions, LocateError> {
         let url = match &self.options.rank0 {
             Rank0::At(url) => url.clone(),
-            Rank0::In(file) => std::fs::read_to_string(file)
-                .map_err(|error| format!("{}: {error}", file.display()))?,
+            Rank0::In(file) => {
+                std::fs::read_to_string(file).map_err(|source| AddressFileError {
+                    file: file.clone(),
+                    source,
+                })?
+            }
         };
         Ok(ClientOptions {
             url,
@@ -196,6 +208,7 @@ impl Role for Rank {
                     continue;
                 }
             };
+
             let model = self.model.clone();
             let outgoing = session.sender();
             match command {
@@ -208,7 +221,7 @@ impl Role for Rank {
                     }));
                 }
                 Command::Frame(frame) => {
-                    if let Some(job) = frames.push(&frame).map_err(End::Lost)? {
+                    if let Some(job) = frames.push(&frame).map_err(invalid_job)? {
                         let adapters = Arc::clone(&adapters);
                         let updates = updates.clone();
                         // The previous job's replies have all been sent, so its task can be
@@ -278,6 +291,11 @@ impl ReceivedAdapters {
     }
 }
 
+/// An invalid job ends the connection, but not the rank, which connects again.
+fn invalid_job(error: impl std::error::Error) -> End {
+    End::Lost(error.to_string())
+}
+
 /// Computes a job and sends the replies. This blocks.
 fn work(
     cached_model: &Mutex<Option<Arc<LearnerModel>>>,
@@ -291,9 +309,9 @@ fn work(
         .unwrap_or_else(PoisonError::into_inner)
         .clone();
     let model = loaded.ok_or_else(|| End::lost("a job arrived before the model was loaded"))?;
-    let SentJob { adapter, job } = decode(encoded_job).map_err(End::Lost)?;
+    let SentJob { adapter, job } = decode(encoded_job).map_err(invalid_job)?;
     // A teacher's prompts and the sequences of a replayed step may exceed the run's length limit.
-    job.check(&model.context_limits()).map_err(End::Lost)?;
+    job.check(&model.context_limits()).map_err(invalid_job)?;
 
     let mut adapters = cached_adapters
         .lock()

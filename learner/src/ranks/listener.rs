@@ -59,6 +59,7 @@ impl RankListener {
     ) -> Result<(Self, ConnectedRanks), ListenError> {
         let mut listener = Listener::bind(options, token).await?;
         listener.restrict_to_run(&spec.run_id);
+
         let others = config.ranks.saturating_sub(1) as usize;
         let (sender, events) = mpsc::channel();
         let ranks = RankServer::new(spec.clone(), others, sender);
@@ -68,6 +69,7 @@ impl RankListener {
             .max_concurrent_streams(16)
             .add_service(AuthGate::new(service, admission));
         info!(address = %listener.address(), others, "listening for other ranks");
+
         let connected = ConnectedRanks {
             server: ranks.clone(),
             events,

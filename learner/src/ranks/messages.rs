@@ -64,15 +64,22 @@ const FRAME_BYTES: usize = 1 << 20;
 /// for a job's micro-batches.
 const MAX_MESSAGE_BYTES: u64 = 2 * MAX_ADAPTER_BYTES;
 
+/// A job or a reply can't be read from its frames.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MessageError {
+    #[error("a message exceeds {MAX_MESSAGE_BYTES} bytes")]
+    TooLarge,
+    #[error("can't decode a message ({0}): use the same build for all ranks")]
+    Decode(#[from] rmp_serde::decode::Error),
+}
+
 pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
     // Encoding only fails for types that MessagePack lacks, and jobs and replies contain none.
     rmp_serde::to_vec(message).unwrap_or_default()
 }
 
-pub(super) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, String> {
-    rmp_serde::from_slice(bytes).map_err(|error| {
-        format!("can't decode a message ({error}): use the same build for all ranks")
-    })
+pub(super) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, MessageError> {
+    Ok(rmp_serde::from_slice(bytes)?)
 }
 
 /// Cuts an encoded message into frames.
@@ -93,9 +100,9 @@ pub(super) struct FrameReader {
 
 impl FrameReader {
     /// Adds a frame. Returns the whole message if this frame was its last, and `None` otherwise.
-    pub(super) fn push(&mut self, frame: &RankFrame) -> Result<Option<Vec<u8>>, String> {
+    pub(super) fn push(&mut self, frame: &RankFrame) -> Result<Option<Vec<u8>>, MessageError> {
         if (self.message.len() + frame.data.len()) as u64 > MAX_MESSAGE_BYTES {
-            return Err(format!("a message exceeds {MAX_MESSAGE_BYTES} bytes"));
+            return Err(MessageError::TooLarge);
         }
         self.message.extend_from_slice(&frame.data);
         Ok(frame.is_last.then(|| std::mem::take(&mut self.message)))
@@ -143,9 +150,9 @@ mod tests {
         assert_eq!(frames.len(), 3);
         let mut reader = FrameReader::default();
         for _ in 0..2 {
-            assert_eq!(reader.push(&frames[0]), Ok(None));
-            assert_eq!(reader.push(&frames[1]), Ok(None));
-            assert_eq!(reader.push(&frames[2]), Ok(Some(message.clone())));
+            assert_eq!(reader.push(&frames[0]).unwrap(), None);
+            assert_eq!(reader.push(&frames[1]).unwrap(), None);
+            assert_eq!(reader.push(&frames[2]).unwrap(), Some(message.clone()));
         }
     }
 }

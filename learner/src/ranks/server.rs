@@ -11,7 +11,7 @@ use std::{
 };
 
 use tina_proto::v1::{
-    RankCommand, RankHello, RankMessage, RankReady, RankStop, RankWelcome, RunSpec,
+    RankCommand, RankFrame, RankHello, RankMessage, RankReady, RankStop, RankWelcome, RunSpec,
     rank_command::Command, rank_message::Message, ranks_server::Ranks,
 };
 use tina_trainer::ranks::{AdapterRole, RankAdapter, RankEvent, RankId, RankReply};
@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 pub(crate) use self::pool::ConnectedRanks;
-use super::messages::{FrameReader, decode};
+use super::messages::{FrameReader, MessageError, decode};
 
 mod pool;
 
@@ -54,6 +54,28 @@ impl RankIdentity {
         }
         None
     }
+}
+
+/// Why rank 0 stops reading a rank's messages.
+#[derive(Debug, thiserror::Error)]
+enum Disconnect {
+    #[error("it closed its stream")]
+    Closed,
+    #[error("{}", tina_net::client::reason(.0))]
+    Transport(Box<Status>),
+    /// The rank has reported an error, whose text this is.
+    #[error("{0}")]
+    Failed(String),
+    #[error(transparent)]
+    Message(#[from] MessageError),
+    #[error("it sent an unexpected message")]
+    UnexpectedMessage,
+    #[error("it sent Ready twice")]
+    ReadyTwice,
+    #[error("it sent a reply without having a job")]
+    ReplyWithoutJob,
+    #[error("it was already disconnected")]
+    AlreadyGone,
 }
 
 /// The gRPC service that tracks all connected ranks. Clones share the same state.
@@ -154,6 +176,7 @@ impl RankServer {
                 "a rank's name must have 1 to 256 bytes",
             ));
         }
+
         let mut members = self.members();
         if let Some(reason) = &members.closed {
             return Err(Status::unavailable(reason.clone()));
@@ -172,6 +195,7 @@ impl RankServer {
             }
             None => {}
         }
+
         members.last_id += 1;
         let rank = RankId(members.last_id);
         info!(rank = name, address = hello.address, "a rank has joined");
@@ -195,27 +219,37 @@ impl RankServer {
         let why = loop {
             let message = match messages.message().await {
                 Ok(Some(message)) => message.message,
-                Ok(None) => break "it closed its stream".to_owned(),
-                Err(status) => break tina_net::client::reason(&status),
+                Ok(None) => break Disconnect::Closed,
+                Err(status) => break Disconnect::Transport(Box::new(status)),
             };
             let taken = match message {
                 Some(Message::Ready(ready)) => self.ready(rank, ready),
-                Some(Message::Failed(failed)) => Err(failed.error),
-                Some(Message::Frame(frame)) => frames.push(&frame).and_then(|whole| match whole {
-                    Some(answer) => self.forward_reply(rank, decode(&answer)?),
-                    None => self.forward_progress(rank),
-                }),
+                Some(Message::Failed(failed)) => Err(Disconnect::Failed(failed.error)),
+                Some(Message::Frame(frame)) => self.receive_frame(rank, &mut frames, &frame),
                 Some(Message::Progress(_)) => self.forward_progress(rank),
-                _ => Err("it sent an unexpected message".to_owned()),
+                _ => Err(Disconnect::UnexpectedMessage),
             };
             if let Err(reason) = taken {
                 break reason;
             }
         };
-        self.lose(rank, &why);
+        self.lose(rank, &why.to_string());
     }
 
-    fn ready(&self, rank: RankId, ready: RankReady) -> Result<(), String> {
+    /// Adds a frame to the rank's current reply, and forwards the reply if it is complete.
+    fn receive_frame(
+        &self,
+        rank: RankId,
+        frames: &mut FrameReader,
+        frame: &RankFrame,
+    ) -> Result<(), Disconnect> {
+        match frames.push(frame)? {
+            Some(reply) => self.forward_reply(rank, decode(&reply)?),
+            None => self.forward_progress(rank),
+        }
+    }
+
+    fn ready(&self, rank: RankId, ready: RankReady) -> Result<(), Disconnect> {
         let identity = RankIdentity {
             model_digest: ready.model_digest,
             numerics: ready.device.unwrap_or_default().numerics,
@@ -224,26 +258,26 @@ impl RankServer {
         let member = members
             .by_id
             .get_mut(&rank)
-            .ok_or("it was already disconnected")?;
+            .ok_or(Disconnect::AlreadyGone)?;
         let name = &member.name;
         let numerics = &identity.numerics;
         info!(rank = name, numerics, "a rank is ready");
         match member.ready.replace(identity) {
-            Some(_) => Err("it sent Ready twice".to_owned()),
+            Some(_) => Err(Disconnect::ReadyTwice),
             None => Ok(()),
         }
     }
 
     /// Forwards a reply to the running step, which validates it.
-    fn forward_reply(&self, rank: RankId, answer: RankReply) -> Result<(), String> {
+    fn forward_reply(&self, rank: RankId, answer: RankReply) -> Result<(), Disconnect> {
         let mut members = self.members();
         let member = members
             .by_id
             .get_mut(&rank)
-            .ok_or("it was already disconnected")?;
+            .ok_or(Disconnect::AlreadyGone)?;
         // Unrequested replies are rejected, because they would pile up between steps.
         if member.sums_due == 0 {
-            return Err("it sent a reply without having a job".to_owned());
+            return Err(Disconnect::ReplyWithoutJob);
         }
         member.sums_due -= usize::from(matches!(answer, RankReply::Sum(_)));
         let _ = self.events.send(RankEvent::Answered(rank, answer));
@@ -251,12 +285,9 @@ impl RankServer {
     }
 
     /// Tells the running step that a rank is still computing or sending its results.
-    fn forward_progress(&self, rank: RankId) -> Result<(), String> {
+    fn forward_progress(&self, rank: RankId) -> Result<(), Disconnect> {
         let members = self.members();
-        let member = members
-            .by_id
-            .get(&rank)
-            .ok_or("it was already disconnected")?;
+        let member = members.by_id.get(&rank).ok_or(Disconnect::AlreadyGone)?;
         // A report may arrive just after the job's last reply.
         if member.sums_due > 0 {
             let _ = self.events.send(RankEvent::Progressed);

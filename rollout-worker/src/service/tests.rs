@@ -30,6 +30,8 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Streaming, transport::Server};
 
+use tina_net::session::SessionError;
+
 use super::*;
 use crate::testing;
 
@@ -515,5 +517,30 @@ async fn a_worker_gives_up_on_a_coordinator_that_stays_away() {
         "{error}"
     );
     assert!(error.to_string().contains(&url), "{error}");
-    assert!(start.elapsed() >= give_up_after && start.elapsed() < Duration::from_secs(5));
+    assert!(start.elapsed() >= give_up_after);
+}
+
+/// The coordinator is never found, so no socket is opened, and only virtual time passes.
+#[tokio::test(start_paused = true)]
+async fn a_worker_gives_up_as_soon_as_its_timeout_is_over() {
+    let client = ClientOptions {
+        locator: Some(Arc::new(|_| Err("the run has no address".into()))),
+        ..ClientOptions::default()
+    };
+    let give_up_after = Duration::from_millis(300);
+    let options = WorkerOptions {
+        give_up_after,
+        ..WorkerOptions::new(client, "w")
+    };
+
+    let start = tokio::time::Instant::now();
+    let error = run(options, std::future::pending()).await.unwrap_err();
+    let waited = start.elapsed();
+    assert!(
+        matches!(error, WorkerError::Session(SessionError::Away { .. })),
+        "{error}"
+    );
+    // Tokio rounds each timer up to a whole millisecond.
+    let latest = give_up_after + Duration::from_millis(10);
+    assert!((give_up_after..latest).contains(&waited), "{waited:?}");
 }

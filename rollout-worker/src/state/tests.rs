@@ -12,6 +12,11 @@ use crate::{
     testing,
 };
 
+fn fetch_error() -> AdapterError {
+    let error = tina_model::ModelError::Adapter("it is gone".to_owned());
+    AdapterError::model(&PolicyVersion::default(), error)
+}
+
 fn spec(run_id: &str) -> RunSpec {
     RunSpec {
         run_id: run_id.to_owned(),
@@ -149,7 +154,8 @@ fn done(actions: Vec<Action>) -> Vec<String> {
         }
         Action::Stop(stop) => format!("stop {}", stop.reason),
         Action::Refused(reason) => format!("refused {reason}"),
-        Action::Fail(problem) | Action::BadConfig(problem) => format!("fail {problem}"),
+        Action::Fail(error) => format!("fail {error}"),
+        Action::BadConfig(error) => format!("fail {error}"),
     };
     actions.into_iter().map(told).collect()
 }
@@ -252,7 +258,7 @@ fn where_adapters_are_swapped_under_way_only_samples_of_the_new_one_wait() {
     );
     // If the adapter can't be fetched, the waiting sample is still passed to the engine, which
     // reports the error.
-    let gone = state.fetched(version(2, "after"), Err("gone".to_owned()));
+    let gone = state.fetched(version(2, "after"), Err(fetch_error()));
     assert_eq!(done(gone), ["sample 2[0, 1]"]);
 }
 
@@ -281,13 +287,13 @@ fn an_adapter_that_cannot_be_fetched_is_told_and_work_goes_on() {
     let mut state = ready();
     state.command(load(1, "next"));
     state.command(sample(1, &[0]));
-    let failed = state.fetched(version(1, "next"), Err("gone".to_owned()));
+    let failed = state.fetched(version(1, "next"), Err(fetch_error()));
     assert_eq!(done(failed), ["sample 1[0]"]);
     assert_eq!(sent_messages(&mut state), ["loaded 1 failed"]);
     // The same adapter may be asked for again.
     assert_eq!(done(state.command(load(1, "next"))), ["fetch 1"]);
     let nameless = Command::LoadAdapter(LoadAdapter::default());
-    state.fetched(version(1, "next"), Err("gone".to_owned()));
+    state.fetched(version(1, "next"), Err(fetch_error()));
     assert!(state.command(nameless).is_empty());
     assert_eq!(
         sent_messages(&mut state),
@@ -452,6 +458,6 @@ fn a_worker_that_loads_slowly_skips_to_the_newest_adapter() {
     for (step, content) in [(2, "two"), (3, "three")] {
         assert!(done(state.command(load(step, content))).is_empty());
     }
-    let actions = state.fetched(version(1, "one"), Err("it is gone".to_owned()));
+    let actions = state.fetched(version(1, "one"), Err(fetch_error()));
     assert_eq!(done(actions), ["fetch 3"]);
 }

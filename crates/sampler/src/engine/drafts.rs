@@ -50,6 +50,7 @@ impl Engine {
                 drafting.push((index, sequence));
             }
         }
+
         let drafts = drafter.draft(&requests, prompt_rows + batch.tokens());
         let mut checked = vec![Vec::new(); batch.rows.len()];
         for ((index, sequence), draft) in drafting.into_iter().zip(drafts) {
@@ -66,6 +67,7 @@ impl Engine {
         if pages > 0 && !self.has_spare_pages(pages) {
             return;
         }
+
         for (row, draft) in batch.rows.iter_mut().zip(checked) {
             for (token, next_input) in draft {
                 row.tokens.push(token);
@@ -81,15 +83,18 @@ impl Engine {
         if self.drafter.is_none() {
             return Vec::new();
         }
-        let before = |slot: usize| {
-            let sequence = self.sequences[slot].as_ref()?;
-            Some(SequenceBefore {
-                slot,
-                tokens: sequence.tokens(),
-                context: *sequence.draft_context(),
-            })
-        };
-        slots.filter_map(before).collect()
+        slots
+            .filter_map(|slot| self.sequence_before(slot))
+            .collect()
+    }
+
+    fn sequence_before(&self, slot: usize) -> Option<SequenceBefore> {
+        let sequence = self.sequences[slot].as_ref()?;
+        Some(SequenceBefore {
+            slot,
+            tokens: sequence.tokens(),
+            context: *sequence.draft_context(),
+        })
     }
 
     /// Teaches the drafter the tokens that these sequences have got since.

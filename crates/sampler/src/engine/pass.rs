@@ -1,13 +1,16 @@
 //! One forward pass, which decodes at least one token for every running sequence and prefills a chunk of
 //! prompts (chunked prefill).
 
-use std::{sync::atomic::Ordering, time::Instant};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Instant,
+};
 
 use tina_model::{KvCache, ModelError, NextToken, PromptKv, each_row};
 use tina_proto::v1::PolicyVersion;
 
-use super::{Engine, prompt_error, prompts::same_prompt, rows::BatchRows};
-use crate::{scheduler::PassPlan, sequence::Sequence, stop::TokenText};
+use super::{Engine, prompts::same_prompt, rows::BatchRows};
+use crate::{SampleError, scheduler::PassPlan, sequence::Sequence, stop::TokenText};
 
 /// A sequence that was just attached to its prefilled prompt, and needs its first token.
 pub(super) struct StartedSequence {
@@ -37,6 +40,7 @@ fn extend<'a>(
     for prediction in predictions {
         by_slot[prediction.slot] = Some(prediction);
     }
+
     let mut complete = Vec::new();
     for (sequence, prediction) in sequences.iter_mut().zip(by_slot) {
         if let Some(sequence) = sequence
@@ -46,6 +50,7 @@ fn extend<'a>(
             complete.push((sequence, prediction, 0));
         }
     }
+
     each_row(&mut complete, |(sequence, prediction, sampled), scratch| {
         for (position, next) in prediction.next.iter().enumerate() {
             sequence.extend(*next, version, tokenizer, scratch);
@@ -71,7 +76,7 @@ impl Engine {
             Ok(tokens) => tokens,
             Err(error) if self.back_off(&error) => return 0,
             Err(error) if batch.prompts.is_empty() => {
-                self.fail_sequences(batch.sequences.iter().map(|(slot, _)| *slot), &error);
+                self.fail_sequences(batch.sequences.iter().map(|(slot, _)| *slot), error);
                 0
             }
             Err(_) => {
@@ -127,6 +132,7 @@ impl Engine {
                 prompts.push((&mut prompt.rows, *rows));
             }
         }
+
         let rows = &batch.rows;
         let slots: Vec<_> = rows.iter().map(|row| (row.slot, &row.tokens[..])).collect();
         let inputs: Vec<_> = rows.iter().map(|row| &row.sampling_inputs[..]).collect();
@@ -138,6 +144,7 @@ impl Engine {
             self.adapter.weights(),
             &mut self.logits,
         )?;
+
         let mut next_by_row = Vec::with_capacity(rows.len());
         let mut rest = &next[..];
         for inputs in inputs {
@@ -157,6 +164,7 @@ impl Engine {
                 self.cache.copy_new_tokens(rows[row].slot, slot)?;
             }
         }
+
         let predictions = batch.sequences.iter().map(|&(slot, row)| SlotPrediction {
             slot,
             draft: rows[row].draft(),
@@ -180,6 +188,7 @@ impl Engine {
         if started.is_empty() {
             return 0;
         }
+
         let slots = || started.iter().map(|sequence| sequence.slot);
         let mut inputs = Vec::with_capacity(started.len());
         for StartedSequence { slot, prompt } in started {
@@ -187,6 +196,7 @@ impl Engine {
                 inputs.push((prompt, sequence.sampling_input()));
             }
         }
+
         let before = self.sequences_before(slots());
         let tokens = match self.decoder.first_tokens(&inputs) {
             Ok(first) => {
@@ -209,10 +219,11 @@ impl Engine {
             }
             Err(error) if self.back_off(&error) => return 0,
             Err(error) => {
-                self.fail_sequences(slots(), &error);
+                self.fail_sequences(slots(), error);
                 0
             }
         };
+
         self.learn_new_tokens(&before);
         for slot in slots() {
             self.report(slot);
@@ -220,10 +231,11 @@ impl Engine {
         tokens
     }
 
-    fn fail_sequences(&mut self, slots: impl Iterator<Item = usize>, error: &ModelError) {
+    fn fail_sequences(&mut self, slots: impl Iterator<Item = usize>, error: ModelError) {
+        let error = Arc::new(error);
         for slot in slots {
             if let Some(sequence) = &mut self.sequences[slot] {
-                sequence.fail(format!("decoding: {error}"));
+                sequence.fail(SampleError::Decoding(Arc::clone(&error)));
             }
         }
     }
@@ -239,13 +251,16 @@ impl Engine {
             let Err(error) = self.run(&alone) else {
                 continue;
             };
+
+            let error = Arc::new(error);
             let request = self.prompts.pending.remove(which).request;
             for slot in 0..self.sequences.len() {
                 let sample = self.scheduler.slots()[slot].as_ref();
                 let affected = sample.is_some_and(|s| same_prompt(&s.request, &request));
                 if affected && self.waits_for_prompt(slot) {
-                    let message = prompt_error(&request, &error);
-                    self.fail_sample(slot, message);
+                    let group = request.id;
+                    let source = Arc::clone(&error);
+                    self.fail_sample(slot, SampleError::Prompt { group, source });
                 }
             }
         }

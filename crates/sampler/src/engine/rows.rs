@@ -46,16 +46,19 @@ impl BatchRows {
         };
         let mut row_by_text = HashMap::new();
         let can_share = decoder.supports_branches() && cache.supports_prefix_caching();
+
         for &(slot, count) in &plan.sequences {
             let Some(sequence) = &sequences[slot] else {
                 continue;
             };
+
             let uncached = sequence.uncached(cache.len(slot));
             let is_decoding = uncached.len() == 1;
             let mut row = batch.rows.len();
             if can_share && is_decoding && cache.is_current(slot) {
                 row = *row_by_text.entry(sequence.text()).or_insert(row);
             }
+
             if row == batch.rows.len() {
                 batch.rows.push(BatchRow {
                     slot,

@@ -16,7 +16,7 @@ use tina_proto::v1::{Completion, FinishReason, PolicyVersion, SamplingParams};
 use super::*;
 use crate::testing::{LONGEST, Letters, VOCAB, adapter, decoder, options};
 
-struct Bench {
+struct EngineFixture {
     engine: Engine,
     version: PolicyVersion,
     events: Vec<Event>,
@@ -28,19 +28,19 @@ fn prompt_of(id: u64, tokens: u32) -> Vec<u32> {
     (0..tokens).map(token).collect()
 }
 
-impl Bench {
+impl EngineFixture {
     fn new(decoder: &Arc<Decoder>, slots: usize) -> Self {
         Self::with(decoder, options(slots))
     }
 
     fn with(decoder: &Arc<Decoder>, options: EngineOptions) -> Self {
-        let mut bench = Self {
+        let mut fixture = Self {
             engine: Engine::new(Arc::clone(decoder), options).unwrap(),
             version: PolicyVersion::default(),
             events: Vec::new(),
         };
-        bench.load(0.05);
-        bench
+        fixture.load(0.05);
+        fixture
     }
 
     fn load(&mut self, shift: f64) {
@@ -126,7 +126,7 @@ fn params(max_tokens: u32) -> SamplingParams {
 #[test]
 pub(super) fn a_sample_is_the_same_alone_and_in_any_company_slot_and_order() {
     let decoder = decoder();
-    let mut all = Bench::new(&decoder, 16);
+    let mut all = EngineFixture::new(&decoder, 16);
     for group in 0..4 {
         all.sample(group, &[0, 1, 2, 3], params(20));
     }
@@ -137,19 +137,19 @@ pub(super) fn a_sample_is_the_same_alone_and_in_any_company_slot_and_order() {
     // The completions must not change with a smaller batch, with the reverse order, or when a group
     // is submitted in several calls.
     for slots in [1, 3, 5] {
-        let mut bench = Bench::new(&decoder, slots);
+        let mut fixture = EngineFixture::new(&decoder, slots);
         for index in [3, 1, 0, 2] {
             for group in (0..4).rev() {
-                bench.sample(group, &[index], params(20));
-                bench.step();
+                fixture.sample(group, &[index], params(20));
+                fixture.step();
             }
         }
-        assert_eq!(bench.completions(), expected, "{slots} slots");
+        assert_eq!(fixture.completions(), expected, "{slots} slots");
     }
     // A completion must also be identical when it is the only one in the batch.
-    let mut bench = Bench::new(&decoder, 2);
-    bench.sample(2, &[3], params(20));
-    assert_eq!(bench.completions()[&(2, 3)], expected[&(2, 3)]);
+    let mut fixture = EngineFixture::new(&decoder, 2);
+    fixture.sample(2, &[3], params(20));
+    assert_eq!(fixture.completions()[&(2, 3)], expected[&(2, 3)]);
 }
 
 /// Allows sequences of up to 800 tokens, which is longer than a prefill chunk.
@@ -164,7 +164,7 @@ fn long(slots: usize) -> EngineOptions {
 pub(super) fn completions_are_the_same_whenever_prompts_come_long_or_short() {
     let decoder = decoder();
     let prompts = [5, 300, 9, 700, 40, 16, 650];
-    let mut all = Bench::with(&decoder, long(32));
+    let mut all = EngineFixture::with(&decoder, long(32));
     for (group, tokens) in (0..).zip(prompts) {
         all.sample_of(group, tokens, &[0, 1, 2]);
     }
@@ -175,17 +175,17 @@ pub(super) fn completions_are_the_same_whenever_prompts_come_long_or_short() {
             low_latency,
             ..long(slots)
         };
-        let mut bench = Bench::with(&decoder, options);
+        let mut fixture = EngineFixture::with(&decoder, options);
         for index in [2, 0, 1] {
             for (group, tokens) in (0..).zip(prompts) {
-                bench.sample_of(group, tokens, &[index]);
+                fixture.sample_of(group, tokens, &[index]);
                 for _ in 0..steps {
-                    bench.step();
+                    fixture.step();
                 }
             }
         }
         assert_eq!(
-            bench.completions(),
+            fixture.completions(),
             expected,
             "{slots} slots, {steps} steps, low latency: {low_latency}"
         );
@@ -195,24 +195,24 @@ pub(super) fn completions_are_the_same_whenever_prompts_come_long_or_short() {
 #[test]
 pub(super) fn what_decodes_gets_a_token_a_step_however_long_the_prompts_that_come() {
     let decoder = decoder();
-    let mut bench = Bench::with(&decoder, long(4));
+    let mut fixture = EngineFixture::with(&decoder, long(4));
     let endless = SamplingParams {
         stop_token_ids: vec![],
         ..params(40)
     };
-    bench.sample(9, &[0], endless);
-    bench.step();
+    fixture.sample(9, &[0], endless);
+    fixture.step();
     for group in 0..3 {
-        bench.sample_of(group, 700, &[0]);
+        fixture.sample_of(group, 700, &[0]);
     }
-    let gauges = bench.engine.gauges();
+    let gauges = fixture.engine.gauges();
     let read = || {
         let tokens = gauges.tokens.load(Ordering::Relaxed);
         (tokens, gauges.prompt_tokens.load(Ordering::Relaxed))
     };
     let (mut before, mut steps) = (read(), 0);
-    while bench.engine.sequences[3].is_none() {
-        bench.step();
+    while fixture.engine.sequences[3].is_none() {
+        fixture.step();
         let now = read();
         assert!(now.0 > before.0, "the running sequence waits");
         let rows = now.1 - before.1;
@@ -225,25 +225,25 @@ pub(super) fn what_decodes_gets_a_token_a_step_however_long_the_prompts_that_com
 #[test]
 pub(super) fn prompts_that_begin_alike_compute_that_beginning_once() {
     let decoder = decoder();
-    let submit_request = |bench: &mut Bench, id: u64| {
+    let submit_request = |fixture: &mut EngineFixture, id: u64| {
         let own = [id as u32, 7, 9];
         let request = Request {
             prompt: (0..37).map(|i| i * i % 39).chain(own).collect(),
-            ..bench.request(id, params(20))
+            ..fixture.request(id, params(20))
         };
-        bench.submit(request, &[0, 1]);
+        fixture.submit(request, &[0, 1]);
     };
     let mut expected = Completions::new();
     for group in 0..6 {
-        let mut alone = Bench::new(&decoder, 2);
+        let mut alone = EngineFixture::new(&decoder, 2);
         submit_request(&mut alone, group);
         expected.extend(alone.completions());
     }
     // With four slots, some prompts are prefilled concurrently and others later.
-    let mut bench = Bench::new(&decoder, 4);
-    let computed = bench.engine.gauges();
-    (0..6).for_each(|group| submit_request(&mut bench, group));
-    assert_eq!(bench.completions(), expected);
+    let mut fixture = EngineFixture::new(&decoder, 4);
+    let computed = fixture.engine.gauges();
+    (0..6).for_each(|group| submit_request(&mut fixture, group));
+    assert_eq!(fixture.completions(), expected);
     let computed = computed.prompt_tokens.load(Ordering::Relaxed);
     let (least, max) = (40 + 5 * 3, 3 * (40 + 3));
     assert!((least..=max).contains(&computed), "{computed}");
@@ -252,62 +252,63 @@ pub(super) fn prompts_that_begin_alike_compute_that_beginning_once() {
 #[test]
 pub(super) fn a_prompt_can_be_cancelled_half_way_and_asked_for_again() {
     let decoder = decoder();
-    let mut plain = Bench::with(&decoder, long(4));
+    let mut plain = EngineFixture::with(&decoder, long(4));
     plain.sample_of(1, 700, &[0, 1]);
     plain.sample(2, &[0], params(20));
     let expected = plain.completions();
-    let mut bench = Bench::with(&decoder, long(5));
-    bench.sample(2, &[0], params(20));
-    bench.step();
-    bench.sample_of(1, 700, &[0, 1, 2]);
-    bench.sample_of(3, 500, &[0]);
-    bench.step();
+    let mut fixture = EngineFixture::with(&decoder, long(5));
+    fixture.sample(2, &[0], params(20));
+    fixture.step();
+    fixture.sample_of(1, 700, &[0, 1, 2]);
+    fixture.sample_of(3, 500, &[0]);
+    fixture.step();
     // Cancel one of the samples that wait for a prompt, then all samples that wait for another.
-    bench.engine.cancel(1, &[2]);
-    assert_eq!(bench.engine.prompts.pending.len(), 2);
-    bench.engine.cancel(3, &[]);
-    assert_eq!(bench.engine.prompts.pending.len(), 1);
-    assert!(bench.engine.prompts.pending[0].rows.remaining() < 700);
-    bench.engine.cancel(1, &[]);
-    assert!(bench.engine.prompts.pending.is_empty());
-    bench.sample_of(1, 700, &[0, 1]);
-    assert_eq!(bench.completions(), expected);
-    assert!(bench.engine.prompts.is_empty());
+    fixture.engine.cancel(1, &[2]);
+    assert_eq!(fixture.engine.prompts.pending.len(), 2);
+    fixture.engine.cancel(3, &[]);
+    assert_eq!(fixture.engine.prompts.pending.len(), 1);
+    assert!(fixture.engine.prompts.pending[0].rows.remaining() < 700);
+    fixture.engine.cancel(1, &[]);
+    assert!(fixture.engine.prompts.pending.is_empty());
+    fixture.sample_of(1, 700, &[0, 1]);
+    assert_eq!(fixture.completions(), expected);
+    assert!(fixture.engine.prompts.is_empty());
 }
 
 #[test]
 pub(super) fn a_prompt_that_cannot_be_computed_fails_alone() {
     let decoder = decoder();
-    let mut plain = Bench::new(&decoder, 8);
+    let mut plain = EngineFixture::new(&decoder, 8);
     plain.sample(1, &[0, 1], params(20));
     let expected = plain.completions();
-    let mut bench = Bench::new(&decoder, 8);
+    let mut fixture = EngineFixture::new(&decoder, 8);
     let bad = Request {
         prompt: vec![1, VOCAB as u32],
-        ..bench.request(2, params(20))
+        ..fixture.request(2, params(20))
     };
-    bench.submit(bad, &[0, 1]);
-    bench.sample(1, &[0, 1], params(20));
-    bench.step();
-    for event in bench.events.drain(..2) {
+    fixture.submit(bad, &[0, 1]);
+    fixture.sample(1, &[0, 1], params(20));
+    fixture.step();
+    for event in fixture.events.drain(..2) {
         let Event::Failed { request, error, .. } = event else {
             panic!("{event:?}")
         };
         assert_eq!(request.id, 2);
+        let error = error.to_string();
         assert!(error.contains("prompt of group 2"), "{error}");
         assert!(error.contains("token id 40"), "{error}");
     }
-    assert_eq!(bench.completions(), expected);
+    assert_eq!(fixture.completions(), expected);
 }
 
 #[test]
 pub(super) fn recorded_log_probs_are_those_of_the_whole_sequence_to_the_last_bit() {
     let decoder = decoder();
-    let mut bench = Bench::new(&decoder, 3);
-    bench.sample(1, &[0, 1, 2, 3], params(20));
-    let prompt = bench.request(1, params(20)).prompt;
+    let mut fixture = EngineFixture::new(&decoder, 3);
+    fixture.sample(1, &[0, 1, 2, 3], params(20));
+    let prompt = fixture.request(1, params(20)).prompt;
     let adapter = adapter(1, 0.05);
-    for (tokens, bits) in bench.completions().values() {
+    for (tokens, bits) in fixture.completions().values() {
         let whole = [&prompt[..], tokens].concat();
         let again = decoder
             .sequence_log_probs(&whole, adapter.weights(), &Distribution::FULL)
@@ -327,13 +328,13 @@ fn completions_that_begin_alike_are_the_same_as_alone() {
         temperature: 0.1,
         ..params(40)
     };
-    let mut bench = Bench::new(&decoder, 12);
-    bench.sample(1, &Vec::from_iter(0..12), params.clone());
-    let together = bench.completions();
+    let mut fixture = EngineFixture::new(&decoder, 12);
+    fixture.sample(1, &Vec::from_iter(0..12), params.clone());
+    let together = fixture.completions();
     let mut alone = Completions::new();
     for index in 0..12 {
-        bench.sample(1, &[index], params.clone());
-        alone.extend(bench.completions());
+        fixture.sample(1, &[index], params.clone());
+        alone.extend(fixture.completions());
     }
     assert_eq!(together, alone);
     // Some completions must start with identical tokens, so that they share a batch row, and must
@@ -349,8 +350,8 @@ fn completions_that_begin_alike_are_the_same_as_alone() {
 #[test]
 pub(super) fn the_adapter_that_is_loaded_decides_what_is_sampled() {
     let decoder = decoder();
-    let mut bench = Bench::new(&decoder, 4);
-    bench.sample(
+    let mut fixture = EngineFixture::new(&decoder, 4);
+    fixture.sample(
         1,
         &[0],
         SamplingParams {
@@ -358,9 +359,9 @@ pub(super) fn the_adapter_that_is_loaded_decides_what_is_sampled() {
             ..params(20)
         },
     );
-    let before = bench.completions();
-    bench.load(-0.2);
-    bench.sample(
+    let before = fixture.completions();
+    fixture.load(-0.2);
+    fixture.sample(
         1,
         &[0],
         SamplingParams {
@@ -368,66 +369,67 @@ pub(super) fn the_adapter_that_is_loaded_decides_what_is_sampled() {
             ..params(20)
         },
     );
-    assert_ne!(bench.completions(), before);
+    assert_ne!(fixture.completions(), before);
 }
 
 #[test]
 pub(super) fn a_version_that_is_not_held_is_refused_and_named() {
     let decoder = decoder();
-    let mut bench = Bench::new(&decoder, 2);
-    let (request, old) = (bench.request(1, params(5)), bench.version.clone());
-    bench.load(0.1);
-    bench.submit(request, &[4]);
-    bench.finish();
+    let mut fixture = EngineFixture::new(&decoder, 2);
+    let (request, old) = (fixture.request(1, params(5)), fixture.version.clone());
+    fixture.load(0.1);
+    fixture.submit(request, &[4]);
+    fixture.finish();
     let [
         Event::Failed {
             request,
             indices,
             error,
         },
-    ] = &bench.events[..]
+    ] = &fixture.events[..]
     else {
-        panic!("{:?}", bench.events)
+        panic!("{:?}", fixture.events)
     };
     assert_eq!((request.id, &indices[..]), (1, &[4][..]));
+    let error = error.to_string();
     assert!(error.contains(&old.short().to_string()), "{error}");
-    let held = &bench.version.digest_hex()[..8];
+    let held = &fixture.version.digest_hex()[..8];
     assert!(error.contains(held), "{error}");
 }
 
 #[test]
 pub(super) fn samples_under_way_end_under_the_old_adapter() {
     let decoder = decoder();
-    let mut plain = Bench::new(&decoder, 2);
+    let mut plain = EngineFixture::new(&decoder, 2);
     plain.sample(1, &[0, 1, 2], params(20));
     let expected = plain.completions();
-    let mut bench = Bench::new(&decoder, 2);
-    bench.sample(1, &[0, 1, 2], params(20));
-    bench.step();
-    bench.engine.load_adapter(adapter(1, -0.2));
-    bench.finish();
+    let mut fixture = EngineFixture::new(&decoder, 2);
+    fixture.sample(1, &[0, 1, 2], params(20));
+    fixture.step();
+    fixture.engine.load_adapter(adapter(1, -0.2));
+    fixture.finish();
     assert!(
-        matches!(bench.events.pop(), Some(Event::AdapterLoaded { .. })),
+        matches!(fixture.events.pop(), Some(Event::AdapterLoaded { .. })),
         "the load comes last"
     );
-    assert_eq!(bench.completions(), expected);
+    assert_eq!(fixture.completions(), expected);
 }
 
 #[test]
 pub(super) fn never_more_than_the_slots_are_decoded_and_the_rest_waits() {
     let decoder = decoder();
-    let mut bench = Bench::new(&decoder, 3);
-    bench.sample(1, &[0, 1, 2, 3, 4, 5, 6], params(6));
-    let gauges = bench.engine.gauges();
+    let mut fixture = EngineFixture::new(&decoder, 3);
+    fixture.sample(1, &[0, 1, 2, 3, 4, 5, 6], params(6));
+    let gauges = fixture.engine.gauges();
     let mut max = 0;
-    while !bench.engine.is_idle() {
-        bench.step();
+    while !fixture.engine.is_idle() {
+        fixture.step();
         let used = gauges.slots_used.load(Ordering::Relaxed);
         max = max.max(used);
         assert!(used <= 3);
     }
     assert_eq!(max, 3);
-    let tokens: usize = bench
+    let tokens: usize = fixture
         .completions()
         .values()
         .map(|(tokens, _)| tokens.len())
@@ -438,33 +440,33 @@ pub(super) fn never_more_than_the_slots_are_decoded_and_the_rest_waits() {
 #[test]
 pub(super) fn cancelled_samples_leave_their_slots_and_disturb_nobody() {
     let decoder = decoder();
-    let mut plain = Bench::new(&decoder, 8);
+    let mut plain = EngineFixture::new(&decoder, 8);
     plain.sample(1, &[0, 1], params(20));
     plain.sample(2, &[0, 1], params(20));
     let mut expected = plain.completions();
     expected.retain(|(group, index), _| *group == 2 || *index == 1);
-    let mut bench = Bench::new(&decoder, 2);
-    bench.sample(1, &[0, 1], params(20));
-    bench.sample(2, &[0, 1], params(20));
-    bench.sample(3, &[0, 1], params(20));
-    bench.step();
-    bench.engine.cancel(1, &[0]);
-    bench.engine.cancel(3, &[]);
-    assert_eq!(bench.completions(), expected);
-    assert!(bench.engine.prompts.is_empty());
+    let mut fixture = EngineFixture::new(&decoder, 2);
+    fixture.sample(1, &[0, 1], params(20));
+    fixture.sample(2, &[0, 1], params(20));
+    fixture.sample(3, &[0, 1], params(20));
+    fixture.step();
+    fixture.engine.cancel(1, &[0]);
+    fixture.engine.cancel(3, &[]);
+    assert_eq!(fixture.completions(), expected);
+    assert!(fixture.engine.prompts.is_empty());
 }
 
 #[test]
 pub(super) fn stop_tokens_stop_strings_and_limits_end_completions() {
     let decoder = decoder();
-    let mut bench = Bench::new(&decoder, 4);
+    let mut fixture = EngineFixture::new(&decoder, 4);
     let free = SamplingParams {
         stop_token_ids: vec![],
         ..params(LONGEST as u32)
     };
-    bench.sample(1, &[0], free.clone());
-    let (tokens, _) = bench.completions()[&(1, 0)].clone();
-    let prompt = bench.request(1, free.clone()).prompt.len();
+    fixture.sample(1, &[0], free.clone());
+    let (tokens, _) = fixture.completions()[&(1, 0)].clone();
+    let prompt = fixture.request(1, free.clone()).prompt.len();
     assert_eq!(tokens.len(), LONGEST - prompt, "the sequence limit");
     // Test each stop condition at a token that is known to be sampled.
     let third = SamplingParams {
@@ -487,9 +489,9 @@ pub(super) fn stop_tokens_stop_strings_and_limits_end_completions() {
         (string, first_end, FinishReason::Stop),
         (limit, 4, FinishReason::Length),
     ] {
-        bench.sample(1, &[0], params);
-        bench.finish();
-        let Some(Event::Completed { completion, .. }) = bench.events.pop() else {
+        fixture.sample(1, &[0], params);
+        fixture.finish();
+        let Some(Event::Completed { completion, .. }) = fixture.events.pop() else {
             panic!("no completion")
         };
         assert_eq!(completion.tokens, tokens[..length]);
@@ -504,18 +506,18 @@ fn tokens_are_reported_as_they_come_and_the_model_needs_no_adapter() {
         ..params(20)
     };
     let decoder = decoder();
-    let mut bench = Bench::new(&decoder, 3);
+    let mut fixture = EngineFixture::new(&decoder, 3);
     // This adapter is a no-op, so it must match the base model.
-    bench.load(0.0);
-    bench.sample(1, &[0], greedy());
-    let expected = bench.completions();
+    fixture.load(0.0);
+    fixture.sample(1, &[0], greedy());
+    let expected = fixture.completions();
 
     let mut engine = Engine::new(decoder, options(3))
         .unwrap()
         .with_token_events();
     let request = Request {
         version: None,
-        ..bench.request(1, greedy())
+        ..fixture.request(1, greedy())
     };
     engine.submit(&Arc::new(request), &[0]);
     let mut reported = Vec::new();

@@ -79,16 +79,19 @@ impl Drafter {
         }
     }
 
+    /// Returns the acceptance rate above which one more row pays, in a pass of `rows` rows. A row pays
+    /// if its chance of being useful exceeds its cost relative to the average row.
+    fn acceptance_threshold(&self, useful_rows: f64, rows: usize) -> f64 {
+        let now = self.roofline.time(rows);
+        let next = self.roofline.time(rows + 1);
+        (useful_rows * (next - now) / now).max(MIN_ACCEPTANCE)
+    }
+
     /// Returns a draft for each sequence, such that the pass is expected to make the most progress
     /// per second. `rows` is the size of the pass without drafts.
     pub fn draft(&self, sequences: &[DraftRequest<'_>], rows: usize) -> Vec<Vec<u32>> {
-        // A row pays if its chance of being useful exceeds its cost relative to the average row.
-        let threshold = |useful_rows: f64, rows: usize| {
-            let (now, next) = (self.roofline.time(rows), self.roofline.time(rows + 1));
-            (useful_rows * (next - now) / now).max(MIN_ACCEPTANCE)
-        };
         let mut candidates = Vec::new();
-        let lowest = threshold(rows as f64, rows);
+        let lowest = self.acceptance_threshold(rows as f64, rows);
         for (sequence, request) in sequences.iter().enumerate() {
             self.add_candidates(sequence, request, lowest, &mut candidates);
         }
@@ -98,7 +101,7 @@ impl Drafter {
         let mut drafts = vec![Vec::new(); sequences.len()];
         let mut useful_rows = rows as f64;
         for (rows, candidate) in (rows..).zip(candidates) {
-            if candidate.acceptance <= threshold(useful_rows, rows) {
+            if candidate.acceptance <= self.acceptance_threshold(useful_rows, rows) {
                 break;
             }
             useful_rows += candidate.acceptance;

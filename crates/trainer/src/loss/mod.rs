@@ -297,16 +297,12 @@ impl Loss {
         }
     }
 
-    /// Validates the hyperparameters of a loss that was received from another process.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        let is_valid = self.clip.low <= self.clip.high
+    /// Returns whether the hyperparameters are in range, for a loss from another process.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.clip.low <= self.clip.high
             && self.kl.beta >= 0.0
             && self.importance.is_none_or(|weights| weights.cap >= 1.0)
-            && !matches!(self.objective, Objective::Quadratic { beta } if beta.is_nan());
-        if !is_valid {
-            return Err(format!("a hyperparameter is out of range in {self:?}"));
-        }
-        Ok(())
+            && !matches!(self.objective, Objective::Quadratic { beta } if beta.is_nan())
     }
 
     /// Adds a sequence to `stats`, and returns the derivative of the loss with respect to each of
@@ -344,11 +340,13 @@ impl Loss {
                 (start, Some(weights))
             }
         };
+
         let diffs = differences(new, old);
         let sequence_diff = match self.objective {
             Objective::SequenceClipped => gspo::mean(&diffs, sequence.ratio_mask.as_deref()),
             _ => 0.0,
         };
+
         let mut logprob_grads = Vec::with_capacity(new.len());
         for (token, &logprob) in new.iter().enumerate() {
             let weight = sequence.weight.at(token);
@@ -356,9 +354,11 @@ impl Loss {
                 logprob_grads.push(0.0);
                 continue;
             }
+
             let p = f64::from(logprob);
             stats.tokens += 1;
             stats.compare(p, f64::from(sampled[token]));
+
             let advantage = sequence.advantage.at(token);
             let (term, clipped) = self.objective(advantage, diffs[token], sequence_diff, p);
             stats.clipped += u64::from(clipped);
@@ -366,6 +366,7 @@ impl Loss {
             let kl = base.map_or(Term::ZERO, |base| {
                 kl::estimate(self.kl.estimator, f64::from(base[token]), p)
             });
+
             stats.kl += kl.value;
             stats.loss += weight * (correction * term.value + self.kl.beta * kl.value);
             let grad = (weight * (correction * term.grad + self.kl.beta * kl.grad)) as f32;

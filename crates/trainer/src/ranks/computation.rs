@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tina_grammar::GrammarCompiler;
 use tina_model::{Adapter, Decoder, Dropout, Gradients};
 
-use super::AdapterRole;
+use super::{AdapterRole, JobError};
 use crate::{
     Loss, TrainError,
     memory::step_limit,
@@ -45,18 +45,19 @@ impl LossSettings {
         }
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), JobError> {
         for (name, value) in [
             ("dropout", self.dropout),
             ("gradient filter", self.gradient_filter),
         ] {
             if !(0.0..1.0).contains(&value) {
-                return Err(format!(
-                    "the {name} is {value}; it must be at least 0 and below 1"
-                ));
+                return Err(JobError::Fraction { name, value });
             }
         }
-        self.loss.check()
+        if !self.loss.is_valid() {
+            return Err(JobError::Loss(Box::new(self.loss)));
+        }
+        Ok(())
     }
 }
 
@@ -81,7 +82,7 @@ impl Computation {
     }
 
     /// Validates settings that were received from another process.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), JobError> {
         match self {
             Self::Gradient(settings) | Self::Loss(settings) => settings.check(),
             Self::LogProbs(_) => Ok(()),
@@ -169,9 +170,7 @@ impl<'a> PassRunner<'a> {
 
     fn computer<'s>(&'s self, settings: &'s LossSettings) -> Result<PassComputer<'s>, TrainError> {
         let Some(adapter) = self.model.adapter else {
-            return Err(TrainError::Other(
-                "the loss can't be computed without the policy's adapter".to_owned(),
-            ));
+            return Err(TrainError::NoPolicyAdapter);
         };
         let dropout = Dropout {
             p: settings.dropout,

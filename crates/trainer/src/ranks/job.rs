@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Computation, PassRunner, RankModel, join};
+use super::{Computation, JobError, MicroBatchError, PassRunner, RankModel, ReplyError, join};
 use crate::{
     SequenceLimits, TrainError, TrainingSequence,
     memory::TrainingBuffers,
@@ -47,21 +47,22 @@ pub struct NodeSum {
 
 impl RankJob {
     /// Validates a job that was received from rank 0.
-    pub fn check(&self, limits: &SequenceLimits) -> Result<(), String> {
+    pub fn check(&self, limits: &SequenceLimits) -> Result<(), JobError> {
         self.computation.check()?;
-        let root = Node::root(self.all_passes).ok_or("the job has no micro-batches")?;
+        let root = Node::root(self.all_passes).ok_or(JobError::Empty)?;
         for node in &self.nodes {
             let is_complete = || node.passes().all(|pass| self.passes.contains_key(&pass));
             if !node.is_below(root) || !is_complete() {
-                return Err(format!(
-                    "the job's reduction tree node {node:?} is incomplete, or invalid for {} micro-batches",
-                    self.all_passes
-                ));
+                return Err(JobError::Node {
+                    node: *node,
+                    passes: self.all_passes,
+                });
             }
         }
-        for (number, pass) in &self.passes {
+
+        for (&number, pass) in &self.passes {
             let checked = pass.check(limits);
-            checked.map_err(|problem| format!("micro-batch {number}: {problem}"))?;
+            checked.map_err(|source| JobError::MicroBatch { number, source })?;
         }
         Ok(())
     }
@@ -76,6 +77,7 @@ impl RankJob {
         let _buffers = TrainingBuffers(model.decoder);
         let own_passes = self.passes.values();
         let runner = PassRunner::new(self.computation, model, own_passes, self.all_passes);
+
         for &node in &self.nodes {
             let mut outcomes = Vec::new();
             let sum = fold(
@@ -88,6 +90,7 @@ impl RankJob {
                 },
                 &mut join,
             )?;
+
             let values = sum.to_values()?;
             let bytes: Vec<[u8; 4]> = values.into_iter().map(f32::to_le_bytes).collect();
             send_reply(RankReply::Sum(NodeSum {
@@ -102,21 +105,21 @@ impl RankJob {
 
 impl Pass {
     /// Validates a micro-batch that was received from another process.
-    fn check(&self, limits: &SequenceLimits) -> Result<(), String> {
+    fn check(&self, limits: &SequenceLimits) -> Result<(), MicroBatchError> {
         if self.groups.is_empty() || self.has_explicit_targets() {
-            return Err("it is empty, or has sequences with explicit targets".to_owned());
+            return Err(MicroBatchError::Unsupported);
         }
-        let distribution = self.distribution().check();
-        distribution.map_err(|error| error.to_string())?;
+        self.distribution().check()?;
+
         for group in &self.groups {
-            let first = group.sequences.first().ok_or("it has an empty group")?;
+            let first = group.sequences.first().ok_or(MicroBatchError::EmptyGroup)?;
             limits.check_prompt(&first.prompt)?;
             if group.shared != first.prompt.len() {
-                return Err("a group's shared prefix is not its prompt".to_owned());
+                return Err(MicroBatchError::SharedPrefix);
             }
             for sequence in &group.sequences {
                 if sequence.prompt != first.prompt {
-                    return Err("a group has several prompts".to_owned());
+                    return Err(MicroBatchError::SeveralPrompts);
                 }
                 check_sequence(sequence, limits)?;
             }
@@ -125,7 +128,10 @@ impl Pass {
     }
 }
 
-fn check_sequence(sequence: &TrainingSequence, limits: &SequenceLimits) -> Result<(), String> {
+fn check_sequence(
+    sequence: &TrainingSequence,
+    limits: &SequenceLimits,
+) -> Result<(), MicroBatchError> {
     sequence.check()?;
     limits.check_completion_tokens(sequence.prompt.len(), &sequence.tokens)?;
 
@@ -136,7 +142,7 @@ fn check_sequence(sequence: &TrainingSequence, limits: &SequenceLimits) -> Resul
         sequence.base_logprobs.as_ref(),
     ];
     if !lists.into_iter().flatten().all(|list| are_log_probs(list)) {
-        return Err("a log-prob is positive or NaN".to_owned());
+        return Err(MicroBatchError::LogProb);
     }
     Ok(())
 }
@@ -155,19 +161,17 @@ impl NodeSum {
         passes: &[Pass],
         parameters: usize,
         computation: &Computation,
-    ) -> Result<Vec<f32>, String> {
+    ) -> Result<Vec<f32>, ReplyError> {
         let mut pairs = self.outcomes.iter().zip(passes);
         if self.outcomes.len() != passes.len()
             || !pairs.all(|(outcome, pass)| outcome.matches_pass(pass, computation))
         {
-            return Err("the results don't match the assigned micro-batches".to_owned());
+            return Err(ReplyError::OtherMicroBatches);
         }
         let (values, rest) = self.gradient.as_chunks::<4>();
         if values.len() != parameters || !rest.is_empty() {
-            let found = self.gradient.len();
-            return Err(format!(
-                "received {found} bytes for a gradient of {parameters} values"
-            ));
+            let bytes = self.gradient.len();
+            return Err(ReplyError::GradientSize { bytes, parameters });
         }
         Ok(values.iter().map(|v| f32::from_le_bytes(*v)).collect())
     }

@@ -30,15 +30,15 @@ pub(super) fn a_completion_is_one_of_the_choices_and_their_probabilities_add_up_
         grammars: Some(Arc::new(GrammarCompiler::new(&text))),
         ..options(8)
     };
-    let mut bench = Bench::with(&decoder, options);
+    let mut fixture = EngineFixture::with(&decoder, options);
     let grammar = Grammar::choices(&["b", "cd"]).unwrap();
     let params = SamplingParams {
         form: Grammar::to_wire(Some(grammar)),
         ..params(20)
     };
-    bench.sample(1, &(0..24).collect::<Vec<_>>(), params);
+    fixture.sample(1, &(0..24).collect::<Vec<_>>(), params);
     let mut found = BTreeMap::new();
-    for (tokens, logprobs) in bench.completions().into_values() {
+    for (tokens, logprobs) in fixture.completions().into_values() {
         let probabilities: Vec<f32> = logprobs.iter().map(|p| f32::from_bits(*p).exp()).collect();
         found.insert(
             text.tokenizer.decode(&tokens, false).unwrap(),
@@ -56,14 +56,14 @@ pub(super) fn a_completion_is_one_of_the_choices_and_their_probabilities_add_up_
 
 #[test]
 fn without_a_compiler_a_grammar_is_refused() {
-    let mut bench = Bench::new(&decoder(), 2);
+    let mut fixture = EngineFixture::new(&decoder(), 2);
     let params = SamplingParams {
         form: "\"a\"".to_owned(),
         ..params(5)
     };
-    bench.sample(1, &[0], params);
-    bench.finish();
+    fixture.sample(1, &[0], params);
+    fixture.finish();
     assert!(
-        matches!(&bench.events[..], [Event::Failed { error, .. }] if error.contains("constrained decoding"))
+        matches!(&fixture.events[..], [Event::Failed { error, .. }] if error.to_string().contains("constrained decoding"))
     );
 }

@@ -1,6 +1,6 @@
 //! Tests in-flight weight updates, which swap the adapter between two decoding steps.
 
-use tina_model::{AllowedTokens, SampleSpec, SamplingScratch};
+use tina_model::{AllowedTokens, OperationCounter, SampleSpec, SamplingScratch};
 use tina_proto::v1::VersionSpan;
 
 use super::*;
@@ -20,7 +20,7 @@ pub(super) fn endless(tokens: u32) -> SamplingParams {
     }
 }
 
-impl Bench {
+impl EngineFixture {
     /// Passes a new adapter to the engine, and returns its version.
     fn offer(&mut self, step: u64, shift: f64) -> PolicyVersion {
         let adapter = adapter(step, shift);
@@ -43,7 +43,7 @@ impl Bench {
     }
 
     /// Drains the events, and returns the completions and failures by group and index.
-    fn outcomes(&mut self) -> BTreeMap<(u64, u32), Result<Completion, String>> {
+    fn outcomes(&mut self) -> BTreeMap<(u64, u32), Result<Completion, SampleError>> {
         let outcome = |event| match event {
             Event::Completed { completion: c, .. } => Some(((c.group_id, c.sample_index), Ok(c))),
             Event::Failed {
@@ -52,10 +52,7 @@ impl Bench {
                 error,
             } => Some(((request.id, indices[0]), Err(error))),
             Event::Tokens { .. } => unreachable!("tokens are not reported"),
-            Event::AdapterLoaded { pause, .. } => {
-                assert!(pause.as_millis() < 20, "{pause:?}");
-                None
-            }
+            Event::AdapterLoaded { .. } => None,
         };
         self.events.drain(..).filter_map(outcome).collect()
     }
@@ -115,25 +112,25 @@ fn recorded(completion: &Completion, range: std::ops::Range<usize>) -> (Vec<u32>
 pub(super) fn an_adapter_is_taken_between_two_steps_and_each_token_says_which_sampled_it() {
     let decoder = decoder();
     for swap in [AdapterSwap::Keep, AdapterSwap::Recompute] {
-        let mut bench = Bench::with(&decoder, swapping(4, swap));
-        let old = bench.version.clone();
+        let mut fixture = EngineFixture::with(&decoder, swapping(4, swap));
+        let old = fixture.version.clone();
         // Start two samples of one group and one of another, three steps apart.
-        bench.sample(1, &[0], endless(40));
-        (0..3).for_each(|_| bench.step());
-        bench.sample(2, &[0], endless(40));
-        (0..3).for_each(|_| bench.step());
-        bench.sample(1, &[1], endless(40));
-        (0..3).for_each(|_| bench.step());
-        let at: Vec<usize> = (bench.engine.sequences.iter().flatten())
+        fixture.sample(1, &[0], endless(40));
+        (0..3).for_each(|_| fixture.step());
+        fixture.sample(2, &[0], endless(40));
+        (0..3).for_each(|_| fixture.step());
+        fixture.sample(1, &[1], endless(40));
+        (0..3).for_each(|_| fixture.step());
+        let at: Vec<usize> = (fixture.engine.sequences.iter().flatten())
             .map(|sequence| sequence.uncached(0).len())
             .collect();
         assert_eq!(at.len(), 3);
-        let new = bench.offer(2, -0.2);
-        bench.step();
-        assert!(bench.holds(&new), "{swap:?}");
-        bench.finish();
-        let prompts = [1, 2].map(|group| bench.request(group, params(1)).prompt);
-        let outcomes = bench.outcomes();
+        let new = fixture.offer(2, -0.2);
+        fixture.step();
+        assert!(fixture.holds(&new), "{swap:?}");
+        fixture.finish();
+        let prompts = [1, 2].map(|group| fixture.request(group, params(1)).prompt);
+        let outcomes = fixture.outcomes();
         for (name, at) in [(1, 0), (2, 0), (1, 1)].into_iter().zip(at) {
             let completion = outcomes[&name].as_ref().unwrap();
             let expected = [(0, old.clone()), (at as u32, new.clone())];
@@ -150,20 +147,38 @@ pub(super) fn an_adapter_is_taken_between_two_steps_and_each_token_says_which_sa
     }
 }
 
+/// Decoding pauses during the swap, so recomputing the KV cache must be left to the following steps.
+#[test]
+fn the_swap_itself_runs_no_kernel() {
+    let decoder = decoder();
+    for swap in [AdapterSwap::Keep, AdapterSwap::Recompute] {
+        let mut fixture = EngineFixture::with(&decoder, swapping(4, swap));
+        fixture.sample(1, &[0], endless(40));
+        (0..3).for_each(|_| fixture.step());
+        let next = adapter(2, -0.2);
+        let new = next.version().clone();
+
+        let operations = OperationCounter::default();
+        operations.count(|| fixture.engine.load_adapter(next));
+        assert!(fixture.holds(&new), "{swap:?}");
+        assert_eq!(operations.total(), 0, "{swap:?}");
+    }
+}
+
 #[test]
 pub(super) fn caches_are_computed_anew_in_chunks_beside_what_begins_meanwhile() {
     let decoder = decoder();
-    let mut bench = Bench::with(&decoder, swapping(8, AdapterSwap::Recompute));
+    let mut fixture = EngineFixture::with(&decoder, swapping(8, AdapterSwap::Recompute));
     for (group, tokens) in [(1, 700), (2, 300), (3, 5)] {
-        bench.sample_of(group, tokens, &[0, 1]);
+        fixture.sample_of(group, tokens, &[0, 1]);
     }
-    (0..12).for_each(|_| bench.step());
-    let begun = bench.engine.sequences.iter().flatten().count();
-    let new = bench.offer(2, -0.2);
-    bench.step();
-    bench.submit_request(4, &new, false, 10);
-    bench.finish();
-    let outcomes = bench.outcomes();
+    (0..12).for_each(|_| fixture.step());
+    let begun = fixture.engine.sequences.iter().flatten().count();
+    let new = fixture.offer(2, -0.2);
+    fixture.step();
+    fixture.submit_request(4, &new, false, 10);
+    fixture.finish();
+    let outcomes = fixture.outcomes();
     assert_eq!(outcomes.len(), 7);
     let mut swapped = 0;
     for ((group, _), completion) in &outcomes {
@@ -173,7 +188,7 @@ pub(super) fn caches_are_computed_anew_in_chunks_beside_what_begins_meanwhile() 
             continue; // The completion finished before the swap.
         }
         let prompt: Vec<u32> = match group {
-            4 => bench.request(4, params(1)).prompt,
+            4 => fixture.request(4, params(1)).prompt,
             _ => {
                 let tokens = [700, 300, 5][*group as usize - 1];
                 prompt_of(*group, tokens)
@@ -194,7 +209,7 @@ pub(super) fn caches_are_computed_anew_in_chunks_beside_what_begins_meanwhile() 
 pub(super) fn what_begins_after_a_swap_begins_with_a_prompt_of_the_new_adapter() {
     let decoder = decoder();
     for swap in [AdapterSwap::Keep, AdapterSwap::Recompute] {
-        let mut fresh = Bench::with(&decoder, swapping(4, swap));
+        let mut fresh = EngineFixture::with(&decoder, swapping(4, swap));
         let new = fresh.offer(2, -0.2);
         fresh.step();
         fresh.outcomes();
@@ -203,16 +218,16 @@ pub(super) fn what_begins_after_a_swap_begins_with_a_prompt_of_the_new_adapter()
         fresh.finish();
         let expected = fresh.outcomes().remove(&(1, 1)).unwrap().unwrap();
 
-        let mut bench = Bench::with(&decoder, swapping(2, swap));
-        bench.sample(1, &[0], endless(20));
-        bench.sample(2, &[0], endless(20));
+        let mut fixture = EngineFixture::with(&decoder, swapping(2, swap));
+        fixture.sample(1, &[0], endless(20));
+        fixture.sample(2, &[0], endless(20));
         // This completion requests the old policy version, but only starts running after the new
         // adapter is loaded.
-        bench.sample(1, &[1], endless(20));
-        (0..4).for_each(|_| bench.step());
-        bench.offer(2, -0.2);
-        bench.finish();
-        let found = bench.outcomes().remove(&(1, 1)).unwrap().unwrap();
+        fixture.sample(1, &[1], endless(20));
+        (0..4).for_each(|_| fixture.step());
+        fixture.offer(2, -0.2);
+        fixture.finish();
+        let found = fixture.outcomes().remove(&(1, 1)).unwrap().unwrap();
         assert_eq!(spans(&found), [(0, new.clone())]);
         assert_eq!(found.tokens, expected.tokens, "{swap:?}");
         assert_eq!(found.logprobs, expected.logprobs, "{swap:?}");
@@ -222,22 +237,22 @@ pub(super) fn what_begins_after_a_swap_begins_with_a_prompt_of_the_new_adapter()
 #[test]
 pub(super) fn exact_samples_end_under_their_version_and_a_new_adapter_waits_for_them() {
     let decoder = decoder();
-    let mut bench = Bench::with(&decoder, swapping(3, AdapterSwap::Keep));
-    let old = bench.version.clone();
-    bench.submit_request(1, &old, true, 12);
-    bench.submit_request(2, &old, false, 30);
-    bench.step();
-    let new = bench.offer(2, -0.2);
+    let mut fixture = EngineFixture::with(&decoder, swapping(3, AdapterSwap::Keep));
+    let old = fixture.version.clone();
+    fixture.submit_request(1, &old, true, 12);
+    fixture.submit_request(2, &old, false, 30);
+    fixture.step();
+    let new = fixture.offer(2, -0.2);
     // While the new adapter is pending, requests for the old version are still accepted.
-    bench.submit_request(3, &old, true, 20);
-    while bench.engine.scheduler.has_request(1) || bench.engine.scheduler.has_request(3) {
-        assert!(bench.holds(&old));
-        bench.step();
+    fixture.submit_request(3, &old, true, 20);
+    while fixture.engine.scheduler.has_request(1) || fixture.engine.scheduler.has_request(3) {
+        assert!(fixture.holds(&old));
+        fixture.step();
     }
-    bench.step();
-    assert!(bench.holds(&new));
-    bench.finish();
-    let outcomes = bench.outcomes();
+    fixture.step();
+    assert!(fixture.holds(&new));
+    fixture.finish();
+    let outcomes = fixture.outcomes();
     let of = |group| spans(outcomes[&(group, 0)].as_ref().unwrap());
     assert_eq!(
         (of(1), of(3)),
@@ -250,43 +265,43 @@ pub(super) fn exact_samples_end_under_their_version_and_a_new_adapter_waits_for_
 #[test]
 pub(super) fn a_cancelled_exact_sample_holds_no_adapter_up() {
     let decoder = decoder();
-    let mut bench = Bench::with(&decoder, swapping(2, AdapterSwap::Recompute));
-    let old = bench.version.clone();
-    bench.submit_request(1, &old, true, 50);
-    bench.submit_request(2, &old, false, 20);
-    bench.step();
-    let new = bench.offer(2, -0.2);
-    bench.step();
-    assert!(bench.holds(&old));
-    bench.engine.cancel(1, &[]);
-    bench.step();
-    assert!(bench.holds(&new));
+    let mut fixture = EngineFixture::with(&decoder, swapping(2, AdapterSwap::Recompute));
+    let old = fixture.version.clone();
+    fixture.submit_request(1, &old, true, 50);
+    fixture.submit_request(2, &old, false, 20);
+    fixture.step();
+    let new = fixture.offer(2, -0.2);
+    fixture.step();
+    assert!(fixture.holds(&old));
+    fixture.engine.cancel(1, &[]);
+    fixture.step();
+    assert!(fixture.holds(&new));
     // Cancelling a sequence while its KV cache is being recomputed leaks nothing.
-    bench.engine.cancel(2, &[0]);
-    assert!(bench.engine.is_idle() && bench.engine.prompts.is_empty());
+    fixture.engine.cancel(2, &[0]);
+    assert!(fixture.engine.is_idle() && fixture.engine.prompts.is_empty());
 }
 
 #[test]
 pub(super) fn an_older_version_will_do_unless_it_must_be_exact_and_a_newer_one_is_refused() {
     let decoder = decoder();
     for swap in [AdapterSwap::Drain, AdapterSwap::Keep] {
-        let mut bench = Bench::with(&decoder, swapping(4, swap));
-        let old = bench.version.clone();
-        let new = bench.offer(5, -0.2);
-        bench.step();
-        bench.submit_request(1, &old, false, 5);
-        bench.submit_request(2, &old, true, 5);
-        bench.submit_request(3, &PolicyVersion::from_bytes(6, b"to come"), false, 5);
-        bench.submit_request(4, &new, true, 5);
-        bench.finish();
-        let outcomes = bench.outcomes();
+        let mut fixture = EngineFixture::with(&decoder, swapping(4, swap));
+        let old = fixture.version.clone();
+        let new = fixture.offer(5, -0.2);
+        fixture.step();
+        fixture.submit_request(1, &old, false, 5);
+        fixture.submit_request(2, &old, true, 5);
+        fixture.submit_request(3, &PolicyVersion::from_bytes(6, b"to come"), false, 5);
+        fixture.submit_request(4, &new, true, 5);
+        fixture.finish();
+        let outcomes = fixture.outcomes();
         let taken = outcomes[&(1, 0)].as_ref();
         assert_eq!(taken.is_ok(), swap == AdapterSwap::Keep);
         if let Ok(completion) = taken {
             assert_eq!(spans(completion), [(0, new.clone())]);
         }
         for group in [2, 3] {
-            let error = outcomes[&(group, 0)].as_ref().unwrap_err();
+            let error = outcomes[&(group, 0)].as_ref().unwrap_err().to_string();
             assert!(error.contains(&new.short().to_string()), "{error}");
         }
         assert_eq!(spans(outcomes[&(4, 0)].as_ref().unwrap()), [(0, new)]);
@@ -296,19 +311,19 @@ pub(super) fn an_older_version_will_do_unless_it_must_be_exact_and_a_newer_one_i
 #[test]
 pub(super) fn an_adapter_under_another_name_changes_nothing_but_the_name() {
     let decoder = decoder();
-    let mut bench = Bench::with(&decoder, swapping(4, AdapterSwap::Keep));
-    let old = bench.version.clone();
+    let mut fixture = EngineFixture::with(&decoder, swapping(4, AdapterSwap::Keep));
+    let old = fixture.version.clone();
     let renamed = PolicyVersion {
         step: 3,
         ..old.clone()
     };
-    bench.submit_request(1, &old, false, 5);
-    bench.step();
-    bench.engine.rename_adapter(renamed.clone());
+    fixture.submit_request(1, &old, false, 5);
+    fixture.step();
+    fixture.engine.rename_adapter(renamed.clone());
     let earlier = PolicyVersion::from_bytes(2, b"gone by");
-    bench.submit_request(2, &earlier, false, 5);
-    bench.finish();
-    let outcomes = bench.outcomes();
+    fixture.submit_request(2, &earlier, false, 5);
+    fixture.finish();
+    let outcomes = fixture.outcomes();
     let of = |group| spans(outcomes[&(group, 0)].as_ref().unwrap());
     assert_eq!((of(1), of(2)), (vec![(0, old)], vec![(0, renamed)]));
 }

@@ -59,7 +59,7 @@ fn an_invalid_job_is_rejected() {
     let refused = |spoil: fn(&mut RankJob)| {
         let mut job = job();
         spoil(&mut job);
-        job.check(&LIMITS).unwrap_err()
+        job.check(&LIMITS).unwrap_err().to_string()
     };
     assert!(refused(|job| job.all_passes = 0).contains("no micro-batches"));
     assert!(refused(|job| job.nodes[0].end = 3).contains("for 3 micro-batches"));
@@ -74,7 +74,7 @@ fn settings_that_are_out_of_range_are_rejected() {
         spoil(&mut settings);
         let mut job = job();
         job.computation = Computation::Gradient(settings);
-        job.check(&LIMITS).unwrap_err()
+        job.check(&LIMITS).unwrap_err().to_string()
     };
     assert!(refused(|settings| settings.dropout = 1.0).contains("dropout"));
     assert!(refused(|settings| settings.gradient_filter = f32::NAN).contains("gradient filter"));
@@ -87,7 +87,7 @@ fn an_invalid_micro_batch_is_rejected() {
     let refused = |spoil: fn(&mut TrainingSequence)| {
         let mut pass = pass();
         spoil(&mut pass.groups[0].sequences[1]);
-        pass.check(&LIMITS).unwrap_err()
+        pass.check(&LIMITS).unwrap_err().to_string()
     };
     assert!(refused(|one| one.prompt = [1, 3].into()).contains("several prompts"));
     assert!(refused(|one| one.tokens = [10].into()).contains("vocabulary"));
@@ -102,11 +102,29 @@ fn an_invalid_micro_batch_is_rejected() {
     assert!(refused(|one| one.start_logprobs = Some([-1.0; 2].into())).contains("start_logprobs"));
     let mut strange = pass();
     strange.groups[1].shared = usize::MAX;
-    assert!(strange.check(&LIMITS).unwrap_err().contains("prefix"));
+    assert!(
+        strange
+            .check(&LIMITS)
+            .unwrap_err()
+            .to_string()
+            .contains("prefix")
+    );
     strange.groups[1].sequences.clear();
-    assert!(strange.check(&LIMITS).unwrap_err().contains("empty group"));
+    assert!(
+        strange
+            .check(&LIMITS)
+            .unwrap_err()
+            .to_string()
+            .contains("empty group")
+    );
     strange.groups[0].sequences[0].distribution.temperature = f32::NAN;
-    assert!(strange.check(&LIMITS).unwrap_err().contains("temperature"));
+    assert!(
+        strange
+            .check(&LIMITS)
+            .unwrap_err()
+            .to_string()
+            .contains("temperature")
+    );
 }
 
 fn outcome() -> PassOutcome {
@@ -147,7 +165,9 @@ fn a_gradient_sum_that_does_not_match_its_job_is_rejected() {
     let refused = |spoil: fn(&mut NodeSum)| {
         let mut sum = sum();
         spoil(&mut sum);
-        sum.values(&[pass()], 3, &gradient_with_kl()).unwrap_err()
+        sum.values(&[pass()], 3, &gradient_with_kl())
+            .unwrap_err()
+            .to_string()
     };
     assert!(refused(|sum| sum.gradient.truncate(11)).contains("11 bytes"));
     assert!(refused(|sum| sum.outcomes.clear()).contains("don't match"));
@@ -169,7 +189,7 @@ fn the_reply_to_a_forward_pass_has_only_log_probs() {
         spoil(&mut sum);
         sum.values(&[pass()], 0, &computation)
     };
-    assert_eq!(check(|_| {}), Ok(Vec::new()));
+    assert!(check(|_| {}).unwrap().is_empty());
     assert!(check(|sum| sum.gradient = vec![0; 4]).is_err());
     assert!(check(|sum| sum.outcomes[0].logprobs.truncate(2)).is_err());
     assert!(check(|sum| sum.outcomes[0].logprobs[0] = 1.0).is_err());

@@ -74,10 +74,12 @@ impl LearnerRun {
         } else {
             self.grpo_step(batch, before)?
         };
+
         let bytes = self.trainer.adapter_file()?;
         let version = PolicyVersion::from_bytes(self.version.step + 1, &bytes);
         self.share_adapter(&version);
         self.probe_logprobs = self.probe()?;
+
         let metrics = StepMetrics {
             held_out_loss: self.held_out_loss(batch)?,
             seconds_total: started.elapsed().as_secs_f64(),
@@ -94,6 +96,7 @@ impl LearnerRun {
             probe_logprobs: self.probe_logprobs.clone(),
             apart: outcome.logprob_mismatch,
         };
+
         self.version = version;
         self.is_unconfirmed = false;
         // A replayed batch has the recorded version, which is the one that later batches refer to.
@@ -246,6 +249,7 @@ impl LearnerRun {
             }
             updates.push(update);
         }
+
         self.skipped = 0;
         metrics.completions_trained = completions as u32;
         add_means(metrics, &updates);
@@ -319,10 +323,11 @@ impl LearnerRun {
         let step = self.version.step + 1;
         self.skipped += 1;
         if self.skipped >= MAX_SKIPPED {
-            return Err(LearnerError::Other(format!(
-                "step {step}: the gradient norm is {norm}, and was not finite for {MAX_SKIPPED} \
-                 steps in a row; lower learner.lr, or set learner.max_grad_norm if it is 0"
-            )));
+            return Err(LearnerError::Diverged {
+                step,
+                norm,
+                skipped: MAX_SKIPPED,
+            });
         }
         warn!(step, norm, "the gradient is not finite: skipping the step");
         self.trainer.restore(before.clone());

@@ -117,7 +117,7 @@ fn check(cases: &[&str]) {
         let child = Command::new(std::env::current_exe().unwrap())
             .args([
                 "--exact",
-                "grpo::memory_tests::child_process_measures_one_case",
+                "step::memory_tests::child_process_measures_one_case",
                 "--ignored",
                 "--nocapture",
             ])
