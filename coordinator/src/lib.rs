@@ -2,28 +2,35 @@
 //! to the learner, and records everything in a journal from which a run can be resumed.
 //!
 //! - [`run()`] in `training` executes a training run. `start` loads and checks its config and inputs,
-//!   and [`initial_policy`] measures the policy that it starts from.
-//! - [`driver`] is the event loop. It executes the decisions of [`tina_scheduler`], has
-//!   [`tina_scoring`] compute rewards, and reports progress as [`RunEvent`]s. `tina-eval` uses it too.
+//!   and `initial_policy` measures the policy that it starts from.
+//! - [`evaluation`] executes a run without a learner, for `tina-eval`.
+//! - `driver` is the event loop of both. It executes the decisions of [`tina_scheduler`], has
+//!   [`tina_scoring`] compute rewards, and reports progress as [`RunEvent`]s. [`caller`] lets a Python
+//!   script drive it.
 //! - [`services`] has the gRPC services, and `supervise` restarts local processes.
 //! - [`environment`] serves the model calls of multi-turn episodes.
 //! - [`metrics`] computes the records of steps and evaluations, and `replay` finds the prompts of a
 //!   recorded step.
+//! - `store` copies the run to `run.store`, and `trackers` sends its metrics to TensorBoard and W&B.
+//! - [`error`] lists what can fail, and [`StopRequests`] counts the user's requests to stop.
 
-pub mod driver;
+mod driver;
 pub mod environment;
-pub mod initial_policy;
+pub mod error;
+pub mod evaluation;
+mod initial_policy;
 pub mod metrics;
 mod replay;
 pub mod services;
-pub mod start;
+mod start;
 mod stop_requests;
+mod store;
 mod supervise;
+mod trackers;
 mod training;
 
-pub use driver::{
-    CoordinatorError, Interruption, RunEvent, RunSummary, missing_tracker_warning, restore,
-};
+pub use driver::{RunEvent, RunSummary, caller};
+pub use error::{CoordinatorError, Interruption};
 pub use start::{
     check::{
         explain_config, load_config, load_config_before_resume, load_forked_config,
@@ -34,4 +41,6 @@ pub use start::{
     weight_type::widest_that_fits,
 };
 pub use stop_requests::StopRequests;
+pub use store::restore;
+pub use trackers::missing_tracker_warning;
 pub use training::{CoordinatorOptions, run};

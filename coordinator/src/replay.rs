@@ -19,7 +19,7 @@ const OF_EXAMPLES: [&str; 4] = [
 
 /// Something that a recorded step needs, and that the run's current config no longer gives.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum MissingInput {
+pub enum MissingInput {
     Examples,
     Teacher,
     Seed,

@@ -20,17 +20,18 @@ use tina_run::{
     open::overlap::{EvaluatedPrompts, HELD_OUT},
     settings_history::Stage,
 };
-use tina_scoring::{caller::Caller, test_check::TestCheck};
+use tina_scoring::TestCheck;
 use tokio::{
     sync::{mpsc, watch},
     time::Instant,
 };
 
 use crate::{
-    StopRequests,
+    CoordinatorError, RunEvent, RunSummary, StopRequests,
+    caller::Caller,
     driver::{
-        CoordinatorError, PreparedRun, RunEvent, RunSummary, check_backends, check_training_gpus,
-        claim_store, drive, run_unless_stopped,
+        PreparedRun, RunMode, Training, drive,
+        launch::{check_backends, check_training_gpus},
     },
     initial_policy::{
         initial_adapter::InitialAdapter, measurement::InitialPolicy, pass_rates,
@@ -45,6 +46,8 @@ use crate::{
         inputs::{EarlierStart, Inputs, check_weights},
         overwrite, weight_type,
     },
+    stop_requests::run_unless_stopped,
+    store,
 };
 
 #[derive(Clone, Debug)]
@@ -79,7 +82,7 @@ pub fn run(
     Box::pin(async move {
         let started = Instant::now();
         let folder = claim_folder(&options)?;
-        let saver = claim_store(&options, &folder).await?;
+        let saver = store::claim(&options, &folder).await?;
         // Check that the port is available before the slow loading starts. Release the port again,
         // because clients that connect would otherwise hang until loading finishes.
         drop(Services::bind(&options.config.cluster).await?);
@@ -91,9 +94,7 @@ pub fn run(
             Parent::open(source, &earlier)?.check_settings(&inputs)?;
         }
 
-        TestCheck::before_training(&inputs.config, &inputs.data, note)
-            .await
-            .map_err(|error| CoordinatorError::for_key("reward", &error.0))?;
+        TestCheck::before_training(&inputs.config, &inputs.data, note).await?;
         let filtering = filter_examples(&options, &earlier, &mut inputs, &events, &mut shutdown);
         let measured = filtering.await?;
         describe_data(&inputs.config, &inputs.data, note)?;
@@ -122,18 +123,16 @@ pub fn run(
             config: Arc::new(inputs.config),
             text: inputs.text,
             data: inputs.data,
-            sft_schedule: examples,
-            fixed_policies: Vec::new(),
             discard_previous: !options.resume,
-            keep_workers: false,
-            saver,
             launch: options.launch,
-            caller: options.caller,
-            earlier_programs: earlier.programs,
-            history,
-            record: Some(inputs.record),
-            stop_after: options.stop_after,
-            required_model_digest: None,
+            mode: RunMode::Training(Box::new(Training {
+                sft_schedule: examples,
+                record: inputs.record,
+                history,
+                saver,
+                caller: options.caller,
+                stop_after: options.stop_after,
+            })),
         };
         let mut summary = drive(prepared, folder, started, events, shutdown).await?;
         summary
@@ -396,7 +395,7 @@ pub(crate) fn describe_data(
         Some(message) if config.is_sft_only() => {
             note(format!("evaluations will say little, because {message}"))
         }
-        Some(message) => return Err(CoordinatorError::for_key("reward", &message)),
+        Some(report) => return Err(CoordinatorError::UnusableReferences { report }),
         None => {}
     }
     for row in data.report().first_bad() {

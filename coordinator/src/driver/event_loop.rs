@@ -7,6 +7,7 @@
 //!
 //! If a Python script drives the run, `pacing` handles its commands. `ending` handles those of an
 //! operator, and knows why the run ends. `replay` sends recorded steps to the learner again.
+//! `setup` starts the components of a training run or an evaluation.
 //!
 //! The loop never blocks on anything else. Scoring, journal writes and file I/O run on other
 //! threads, which send a [`TaskResult`] when they are done.
@@ -16,8 +17,9 @@ mod execute;
 mod pacing;
 mod replay;
 mod scoring;
+mod setup;
 
-use std::{collections::VecDeque, mem::take, sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use tina_base::{RoundId, Version};
 use tina_config::RunConfig;
@@ -26,18 +28,13 @@ use tina_model::Tokenizer;
 use tina_proto::v1::{self, worker_command};
 use tina_results::{Completion, Group};
 use tina_run::{
-    EndReason,
-    adapters::AdapterChange,
-    folder::RunFolder,
-    improvement::current_improvement,
-    journal::{JournalWrite, ResumeState},
+    EndReason, adapters::AdapterChange, folder::RunFolder, journal::JournalWrite,
     settings_history::SettingsHistory,
 };
 use tina_scheduler::{Event, Scheduler, StreamId};
 use tina_scoring::{
-    caller::{Caller, CallerCommand},
-    program_files::ProgramDigests,
-    scorer::{Controls, Failure, FailureTracker, Scorer},
+    Controls, Scorer,
+    failures::{Failure, FailureTracker},
 };
 use tokio::{
     sync::{
@@ -48,24 +45,24 @@ use tokio::{
 };
 
 use self::ending::EndCauses;
+pub(super) use self::setup::Channels;
 use super::{
-    CoordinatorError, Interruption, PreparedRun, RunEvent, RunSummary,
-    caller_episodes::FinishedRollout,
+    RunEvent, RunSummary,
+    caller::{Caller, CallerCommand, FinishedRollout},
     episodes::Episodes,
     plan,
     policies::Policies,
     prompts::Prompts,
-    records,
     reporter::Reporter,
     roles::Roles,
-    store_uploader::{StoreUploader, UploadTask},
-    trackers::{TrackerTasks, Trackers},
 };
 use crate::{
-    StopRequests,
+    CoordinatorError, Interruption, StopRequests,
     environment::ModelCall,
     services::{Inbound, Shared},
+    store::StoreUploader,
     supervise::ProcessExit,
+    trackers::TrackerTasks,
 };
 
 const TICK: Duration = Duration::from_millis(100);
@@ -146,99 +143,6 @@ pub(super) struct EventLoop {
 }
 
 impl EventLoop {
-    pub(super) async fn new(
-        prepared: PreparedRun,
-        folder: &RunFolder,
-        mut resumed: ResumeState,
-        shared: Arc<Shared>,
-        status: watch::Sender<Arc<v1::RunStatus>>,
-        events: UnboundedSender<RunEvent>,
-        results: UnboundedSender<TaskResult>,
-        started: Instant,
-    ) -> Result<Self, CoordinatorError> {
-        let episodes = Episodes::in_environment(&prepared, folder, results.clone()).await?;
-        let plan = plan::plan(&prepared, folder, &resumed);
-        let mut adapters = None;
-        let done = resumed.tail.last().map_or(0, |record| record.step);
-        if prepared.trains() {
-            let (journal, results) = (&shared.journal, results.clone());
-            let opened = records::open_adapters(&prepared, folder, journal, &resumed, results);
-            adapters = Some(opened.await?);
-        }
-        let (trackers, tracker_tasks) =
-            Trackers::start(&prepared, folder, &shared.journal, &events);
-        let initial_model_digest =
-            records::initial_adapter(&prepared).and_then(|initial| initial.model_digest.clone());
-        let warnings = records::warnings(&prepared);
-        let uploader = prepared.saver.map(|saver| {
-            StoreUploader::start(UploadTask {
-                saver,
-                folder: folder.path().into(),
-                run_id: shared.spec.run_id.clone(),
-                journal: shared.journal.clone(),
-                events: events.clone(),
-                results: results.clone(),
-            })
-        });
-        let config = prepared.config;
-        let journal = shared.journal.clone();
-        let write = move |prompts| journal.write(JournalWrite::Prompts(prompts));
-        let scorer = Scorer::start(&config, Some(&folder.logs()), prepared.caller.clone());
-        let mut event_loop = Self {
-            scheduler: Scheduler::new(plan, take(&mut resumed.restored)),
-            settings: prepared.history.settings,
-            pending: VecDeque::new(),
-            roles: Roles::new(prepared.keep_workers),
-            policies: Policies::new(shared.adapters.clone(), adapters, prepared.fixed_policies),
-            initial_model_digest,
-            frame: PromptFrame::new(&config, &prepared.text),
-            improvement: current_improvement(&folder.adapters()).map(|name| (name, done)),
-            prompts: Prompts::new(&config, prepared.data, &prepared.text.stop_token_ids, write),
-            sft_schedule: prepared.sft_schedule,
-            episodes,
-            caller: prepared.caller,
-            scorer: scorer.clone(),
-            failures: FailureTracker::default(),
-            controls: Controls::default(),
-            in_training: (0, Vec::new()),
-            tokenizer: Arc::new(prepared.text.tokenizer),
-            unscored: Vec::new(),
-            uploader,
-            tracker_tasks,
-            reporter: Reporter::new(
-                config.clone(),
-                shared.clone(),
-                status,
-                events,
-                trackers,
-                resumed,
-                started,
-                scorer,
-            ),
-            config,
-            shared,
-            results,
-            causes: EndCauses::default(),
-            outcome: None,
-        };
-        event_loop.record_programs(&prepared.earlier_programs);
-        for warning in warnings {
-            event_loop.reporter.warn(warning);
-        }
-        event_loop.listen_to_caller();
-        event_loop.start_caller_episodes();
-        Ok(event_loop)
-    }
-
-    /// Stores the digests of the reward programs' files, and warns about those that have changed.
-    fn record_programs(&mut self, earlier: &ProgramDigests) {
-        let digests = ProgramDigests::compute(&self.config);
-        for warning in digests.warnings(earlier) {
-            self.reporter.warn(warning);
-        }
-        self.write(JournalWrite::ProgramDigests(digests.to_json()));
-    }
-
     pub(super) async fn run(
         &mut self,
         arrivals: &mut Receiver<Inbound>,
@@ -350,7 +254,7 @@ impl EventLoop {
             spec: Some(self.shared.spec.clone()),
             slots,
             heartbeat_ms: self.shared.heartbeat_ms,
-            max_slots: rollout.max_slots.unwrap_or(4 * slots).max(slots),
+            max_slots: self.config.max_slots(slots),
             kv_memory_mb: rollout.kv_memory_mb.unwrap_or(0),
             model_digest: self.scheduler.model_digest().unwrap_or_default().to_owned(),
         }
@@ -449,8 +353,8 @@ impl EventLoop {
     fn adopt_policy(&mut self, version: Version) -> bool {
         match self.policies.adopt(version) {
             Ok(is_new) => is_new,
-            Err(reason) => {
-                self.fail(reason);
+            Err(error) => {
+                self.fail(error.to_string());
                 false
             }
         }

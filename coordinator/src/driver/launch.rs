@@ -6,17 +6,43 @@ use std::path::PathBuf;
 
 use tina_base::{Role, device::DeviceName};
 use tina_config::RunConfig;
-use tina_model::{Device, ModelConfig};
+use tina_model::{Device, ModelConfig, ModelError};
 use tina_net::{auth::role_token, tls::read_pem};
 use tina_run::folder::{FolderError, RunFolder};
 
 use super::{CoordinatorError, PreparedRun};
 use crate::{services::ServiceError, supervise::ProcessSpec};
 
-impl PreparedRun {
-    pub(super) fn launches(&self) -> bool {
-        self.launch && self.config.cluster.launch
+/// A device of the config that can't run a local process.
+#[derive(Debug, thiserror::Error)]
+pub enum DeviceError {
+    #[error("{key}: {device} is not available: {reason}.{}", alternatives(.device, .cpu_options))]
+    Unavailable {
+        key: String,
+        device: DeviceName,
+        reason: String,
+        /// The command-line options for running without a GPU.
+        cpu_options: String,
+    },
+    #[error("model.source: {0}")]
+    UnsupportedModel(#[source] ModelError),
+}
+
+/// Suggests what to use instead of an unavailable device, one line for each way.
+fn alternatives(device: &DeviceName, cpu_options: &str) -> String {
+    let mut lines = String::new();
+    if device.native_gpu().is_some() {
+        lines += &format!(
+            "\nTo try PyTorch instead, use `--device {}`.",
+            device.with_torch()
+        );
     }
+    if device.is_gpu() {
+        lines += &format!(
+            "\nTo run without a GPU, use `{cpu_options}`, and remove any `--set` that names a GPU."
+        );
+    }
+    lines
 }
 
 /// Returns the id of a worker that the run starts locally.
@@ -157,7 +183,7 @@ impl Launch<'_> {
 
 /// Fails if a GPU that a local training process needs is unavailable. Without this check, the
 /// process would crash and be restarted repeatedly.
-pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), CoordinatorError> {
+pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), DeviceError> {
     if !config.cluster.launch {
         return Ok(());
     }
@@ -180,15 +206,24 @@ pub(crate) fn check_training_gpus(config: &RunConfig) -> Result<(), CoordinatorE
     check_workers(config, &cpu_options)
 }
 
-/// Like [`check_training_gpus`], but for an evaluation, which starts only rollout workers.
-pub fn check_evaluation_gpus(config: &RunConfig) -> Result<(), CoordinatorError> {
+/// Fails if a GPU that a local rollout worker needs is unavailable. An evaluation has no learner.
+pub fn check_evaluation_gpus(config: &RunConfig) -> Result<(), DeviceError> {
     if !config.cluster.launch {
         return Ok(());
     }
     check_workers(config, "--device cpu")
 }
 
-fn check_workers(config: &RunConfig, cpu_options: &str) -> Result<(), CoordinatorError> {
+/// Fails if an evaluation's local workers lack their GPUs, or their backends don't support the model.
+pub fn check_evaluation_devices(
+    config: &RunConfig,
+    model: &ModelConfig,
+) -> Result<(), DeviceError> {
+    check_evaluation_gpus(config)?;
+    check_backends(config, model, &[])
+}
+
+fn check_workers(config: &RunConfig, cpu_options: &str) -> Result<(), DeviceError> {
     for (index, worker) in config.rollout.workers.iter().enumerate() {
         let key = format!("rollout.workers.{index}.device");
         check_gpu(&key, worker.device, cpu_options)?;
@@ -198,11 +233,11 @@ fn check_workers(config: &RunConfig, cpu_options: &str) -> Result<(), Coordinato
 
 /// Fails if the config starts a process on one of these devices, and its backend doesn't support the
 /// model.
-pub fn check_backends(
+pub(crate) fn check_backends(
     config: &RunConfig,
     model: &ModelConfig,
     learner_devices: &[DeviceName],
-) -> Result<(), CoordinatorError> {
+) -> Result<(), DeviceError> {
     if !config.cluster.launch {
         return Ok(());
     }
@@ -210,20 +245,16 @@ pub fn check_backends(
     let checked = workers
         .chain(learner_devices)
         .try_for_each(|device| Device::check_model(*device, model));
-    checked.map_err(|error| CoordinatorError::for_key("model.source", &error.to_string()))
+    checked.map_err(DeviceError::UnsupportedModel)
 }
 
 /// Fails if the GPU `device` is unavailable. `cpu_options` are the command-line options that the
 /// error suggests for running without a GPU.
-fn check_gpu(key: &str, device: DeviceName, cpu_options: &str) -> Result<(), CoordinatorError> {
-    Device::check(device).map_err(|reason| {
-        let mut message = format!("{device} is not available: {reason}.");
-        if device.native_gpu().is_some() {
-            message += &format!("\nTo try PyTorch instead, use `--device {}`.", device.with_torch());
-        }
-        if device.is_gpu() {
-            message += &format!("\nTo run without a GPU, use `{cpu_options}`, and remove any `--set` that names a GPU.");
-        }
-        CoordinatorError::for_key(key, &message)
+fn check_gpu(key: &str, device: DeviceName, cpu_options: &str) -> Result<(), DeviceError> {
+    Device::check(device).map_err(|reason| DeviceError::Unavailable {
+        key: key.to_owned(),
+        device,
+        reason,
+        cpu_options: cpu_options.to_owned(),
     })
 }

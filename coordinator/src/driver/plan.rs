@@ -14,9 +14,9 @@ use tina_results::Comparison;
 use tina_reward::RewardKind;
 use tina_run::{folder::RunFolder, journal::ResumeState};
 use tina_scheduler::SchedulerPlan;
-use tina_scoring::scorer::needs_caller;
+use tina_scoring::NeedsCaller;
 
-use super::{CoordinatorError, PreparedRun, launch::worker_id};
+use super::{PreparedRun, launch::worker_id};
 use crate::{metrics::mean, services::Limits};
 
 /// The maximum length of the probe, a short token sequence whose log-probs the workers and the
@@ -33,6 +33,47 @@ const TYPICAL_PROMPTS: usize = 16;
 
 /// How late a second missed heartbeat may be before a worker counts as unresponsive.
 const HEARTBEAT_SLACK: Duration = Duration::from_millis(250);
+
+/// A config value that doesn't fit the model, the dataset or the way in which the run was started.
+#[derive(Debug, thiserror::Error)]
+pub enum PlanError {
+    #[error(
+        "sampling.stop_token_ids: token id {id} is outside the model's vocabulary of {vocabulary} tokens"
+    )]
+    UnknownStopToken { id: u32, vocabulary: usize },
+    #[error(
+        "sampling.stop_token_ids: there are {0} stop tokens, including the model's own; the maximum is {MAX_STOPS}"
+    )]
+    TooManyStopTokens(usize),
+    #[error(
+        "data.require_reasoning: constrained decoding doesn't let this model reason, because <think> isn't \
+         one of its tokens; end the chat template's generation prompt with <think>, or set this key to false"
+    )]
+    ReasoningForbidden,
+    #[error("environment.max_tokens: is more than the model's context of {context} tokens")]
+    EpisodeTooLong { context: usize },
+    #[error(
+        "sampling.max_tokens: the longest prompt ({prompt} tokens) and a completion of {completion} tokens exceed the \
+         model's context of {context} tokens; lower this value, or skip long prompts with \
+         data.max_prompt_tokens"
+    )]
+    SequenceTooLong {
+        prompt: usize,
+        completion: u32,
+        context: usize,
+    },
+    #[error("reward: {0}")]
+    NoCaller(#[from] NeedsCaller),
+    #[error(
+        "{key}: the run has already reached this limit, at step {step} after {hours:.2} hours; set it higher to \
+         continue"
+    )]
+    LimitReached {
+        key: &'static str,
+        step: u64,
+        hours: f64,
+    },
+}
 
 /// Whether a list of choices or a schema excludes the reasoning without which no answer counts. A
 /// regular expression may spell out the tags itself.
@@ -51,84 +92,72 @@ fn constraint_forbids_reasoning(prepared: &PreparedRun) -> bool {
 
 /// Returns the run's maximum sequence length in tokens. Fails early on settings that the workers
 /// and the learner would only reject after loading the model.
-pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, CoordinatorError> {
+pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, PlanError> {
     let config = &prepared.config;
     let text = &prepared.text;
     let vocabulary = text.config.vocab_size;
     let positions = text.config.max_positions;
-    let unfit = |key, message: String| Err(CoordinatorError::for_key(key, &message));
+
     let stops = config.sampling_params(&text.stop_token_ids).stop_token_ids;
     if let Some(id) = stops.iter().find(|&&id| id as usize >= vocabulary) {
-        let message =
-            format!("token id {id} is outside the model's vocabulary of {vocabulary} tokens");
-        return unfit("sampling.stop_token_ids", message);
+        return Err(PlanError::UnknownStopToken {
+            id: *id,
+            vocabulary,
+        });
     }
     if stops.len() > MAX_STOPS {
-        let message = format!(
-            "there are {} stop tokens, including the model's own; the maximum is {MAX_STOPS}",
-            stops.len()
-        );
-        return unfit("sampling.stop_token_ids", message);
+        return Err(PlanError::TooManyStopTokens(stops.len()));
     }
     if constraint_forbids_reasoning(prepared) {
-        let message = "constrained decoding doesn't let this model reason, because <think> isn't one of its tokens; \
-                       end the chat template's generation prompt with <think>, or set this key to false";
-        return unfit("data.require_reasoning", message.to_owned());
+        return Err(PlanError::ReasoningForbidden);
     }
+
     if config.has_environment() {
         let longest = config.environment.max_tokens;
         if longest as usize > positions {
-            let message = format!("is more than the model's context of {positions} tokens");
-            return unfit("environment.max_tokens", message);
+            return Err(PlanError::EpisodeTooLong { context: positions });
         }
         return Ok(longest);
     }
     if let Some(longest) = prepared.caller_episode_tokens() {
         return Ok(longest.min(u32::try_from(positions).unwrap_or(u32::MAX)));
     }
+
     let prompt = prepared.data.longest_prompt();
     let completion = config.max_completion_tokens();
     let longest = prompt.saturating_add(completion as usize);
     match u32::try_from(longest) {
         Ok(tokens) if longest <= positions => Ok(tokens),
-        _ => {
-            let message = format!(
-                "the longest prompt ({prompt} tokens) and a completion of {completion} tokens exceed the \
-                 model's context of {positions} tokens; lower this value, or skip long prompts with \
-                 data.max_prompt_tokens"
-            );
-            unfit("sampling.max_tokens", message)
-        }
+        _ => Err(PlanError::SequenceTooLong {
+            prompt,
+            completion,
+            context: positions,
+        }),
     }
 }
 
 /// Refuses rewards that are Python functions, unless their script is driving the run.
-pub(super) fn check_caller(prepared: &PreparedRun) -> Result<(), CoordinatorError> {
+pub(super) fn check_caller(prepared: &PreparedRun) -> Result<(), PlanError> {
     let mut rewards = prepared.config.reward.iter();
     match rewards.find(|reward| matches!(reward.kind, RewardKind::Caller(_))) {
-        Some(reward) if prepared.caller.is_none() => Err(CoordinatorError::for_key(
-            "reward",
-            &needs_caller(&reward.name),
-        )),
+        Some(reward) if prepared.caller().is_none() => Err(PlanError::NoCaller(NeedsCaller {
+            reward: reward.name.clone(),
+        })),
         _ => Ok(()),
     }
 }
 
 /// Refuses to resume a run that has already reached its time or cost limit.
-pub(super) fn check_time(
-    config: &RunConfig,
-    resumed: &ResumeState,
-) -> Result<(), CoordinatorError> {
+pub(super) fn check_time(config: &RunConfig, resumed: &ResumeState) -> Result<(), PlanError> {
     let done = resumed.tail.last().map_or(0, |record| record.step);
     let gone = resumed.counters.elapsed_seconds;
     match resumed.counters.time_limit(config) {
         Some((limit, key)) if gone >= limit && done < config.run.steps => {
-            let message = format!(
-                "the run has already reached this limit, at step {done} after {:.2} hours; set it higher to \
-                 continue",
-                gone / 3600.0
-            );
-            Err(CoordinatorError::for_key(key, &message))
+            Err(PlanError::LimitReached {
+                key,
+                step: done,
+                hours: gone / 3600.0,
+            })
         }
         _ => Ok(()),
     }
@@ -184,16 +213,15 @@ pub(super) fn plan(
     let config = &prepared.config;
     let seconds = |value: f64| Duration::try_from_secs_f64(value).unwrap_or(Duration::MAX / 4);
     let cluster = &config.cluster;
-    let fixed = prepared.fixed_policies.iter();
+    let fixed = prepared.fixed_policies().iter();
+    let training = prepared.training();
+    let stop_after = training.and_then(|training| training.stop_after);
     let mut learner_gpus = config.learner_devices();
     learner_gpus.retain(|device| device.is_gpu());
     SchedulerPlan {
-        steps: config
-            .run
-            .steps
-            .min(prepared.stop_after.unwrap_or(u64::MAX)),
+        steps: config.run.steps.min(stop_after.unwrap_or(u64::MAX)),
         sft_steps: config.sft.steps,
-        offline_sft_steps: prepared.sft_schedule.steps.len() as u64,
+        offline_sft_steps: training.map_or(0, |training| training.sft_schedule.steps.len() as u64),
         groups_per_step: config.algorithm.prompts_per_step,
         samples_per_group: config.algorithm.completions_per_prompt,
         prompt_tokens: prefill_tokens(&first_prompts(prepared)),
@@ -210,10 +238,10 @@ pub(super) fn plan(
         },
         eval_every: config.eval.every,
         // A script would get an evaluation that it hasn't asked for.
-        eval_on_resume: prepared.caller.is_none()
+        eval_on_resume: prepared.caller().is_none()
             && resumed.evals.last().is_some_and(|eval| eval.superseded),
         may_end_after_eval: prepared.trains() && config.eval.patience > 0,
-        is_paced: prepared.caller.is_some(),
+        is_paced: prepared.caller().is_some(),
         scores_whole_rounds: config.scores_whole_steps(),
         // Without a learner the policy never changes, so no rollout can be off-policy.
         max_staleness: if prepared.trains() {

@@ -1,6 +1,6 @@
 //! The adapters of a run's policy versions.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{fs, io, path::PathBuf, sync::Arc};
 
 use tina_base::{Version, digest::sha256};
 use tina_model::{Adapter, LoraConfig, ModelConfig, ModelError};
@@ -20,6 +20,34 @@ pub struct FixedPolicy {
     pub weights: Weights,
 }
 
+/// The adapters of one evaluation. There is at least one, because the scheduler would otherwise wait
+/// for a learner.
+#[derive(Clone, Debug)]
+pub struct FixedPolicies(Vec<FixedPolicy>);
+
+impl FixedPolicies {
+    /// Returns `None` if `policies` is empty.
+    pub fn new(policies: Vec<FixedPolicy>) -> Option<Self> {
+        (!policies.is_empty()).then_some(Self(policies))
+    }
+
+    pub(crate) fn single(policy: FixedPolicy) -> Self {
+        Self(vec![policy])
+    }
+
+    pub(super) fn as_slice(&self) -> &[FixedPolicy] {
+        &self.0
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum WeightsError {
+    #[error("{path}: can't be read: {source}")]
+    Unreadable { path: PathBuf, source: io::Error },
+    #[error("the adapter {0} has changed since the evaluation started; restore the original file")]
+    Changed(Version),
+}
+
 /// An adapter's weights. There may be many large adapters, so files stay on disk until they are
 /// needed.
 #[derive(Clone, Debug)]
@@ -30,12 +58,17 @@ pub enum Weights {
 }
 
 impl Weights {
-    pub fn read(&self) -> Result<Arc<[u8]>, String> {
+    pub fn read(&self) -> Result<Arc<[u8]>, WeightsError> {
         match self {
             Self::Bytes(bytes) => Ok(bytes.clone()),
-            Self::File(path) => std::fs::read(path)
-                .map(Into::into)
-                .map_err(|error| format!("{}: can't be read: {error}", path.display())),
+            Self::File(path) => {
+                fs::read(path)
+                    .map(Into::into)
+                    .map_err(|source| WeightsError::Unreadable {
+                        path: path.clone(),
+                        source,
+                    })
+            }
         }
     }
 }
@@ -60,15 +93,20 @@ pub(super) struct Policies {
 }
 
 impl Policies {
-    pub(super) fn new(
-        memory: Arc<AdapterStore>,
-        folder: Option<AdapterDir>,
-        fixed: Vec<FixedPolicy>,
-    ) -> Self {
+    pub(super) fn for_training(memory: Arc<AdapterStore>, folder: AdapterDir) -> Self {
         Self {
             memory,
-            folder,
-            fixed,
+            folder: Some(folder),
+            fixed: Vec::new(),
+            current: None,
+        }
+    }
+
+    pub(super) fn for_evaluation(memory: Arc<AdapterStore>, fixed: FixedPolicies) -> Self {
+        Self {
+            memory,
+            folder: None,
+            fixed: fixed.0,
             current: None,
         }
     }
@@ -79,17 +117,14 @@ impl Policies {
 
     /// Pins the adapter of a new policy version in memory. In a standalone evaluation, the adapter
     /// is first read from disk. Returns false if `version` is already the current version.
-    pub(super) fn adopt(&mut self, version: Version) -> Result<bool, String> {
+    pub(super) fn adopt(&mut self, version: Version) -> Result<bool, WeightsError> {
         if self.current.replace(version) == Some(version) {
             return Ok(false);
         }
         if let Some(policy) = self.fixed.iter().find(|policy| policy.version == version) {
             let bytes = policy.weights.read()?;
             if sha256(&bytes) != version.digest {
-                return Err(format!(
-                    "the adapter {version} has changed since the evaluation started; restore the \
-                     original file"
-                ));
+                return Err(WeightsError::Changed(version));
             }
             self.memory.put(version.into(), bytes);
         }

@@ -23,16 +23,17 @@ use tina_run::{
     status::{best_kept_step, complete_report},
 };
 use tina_scheduler::{EvalDone, Scheduler, StepDone};
-use tina_scoring::scorer::Scorer;
+use tina_scoring::Scorer;
 use tokio::{
     sync::{mpsc::UnboundedSender, watch},
     time::Instant,
 };
 
-use super::{RunEvent, RunSummary, trackers::Trackers};
+use super::{RunEvent, RunSummary};
 use crate::{
     metrics::{add_evaluation, eval_record, step_record},
     services::Shared,
+    trackers::Trackers,
 };
 
 /// How often the status is reported while phase and step stay the same.

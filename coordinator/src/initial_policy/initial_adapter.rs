@@ -4,12 +4,12 @@ use std::{path::PathBuf, sync::Arc};
 
 use tina_base::digest::{Digest, sha256};
 use tina_config::{FrozenPolicy, RunConfig};
-use tina_model::{AdapterFolder, Device, LoraConfig, ModelConfig, ModelError};
+use tina_model::{AdapterFolder, Device, LoraConfig, ModelConfig};
 
-use crate::driver::CoordinatorError;
+use crate::start::given_adapters::UnusableAdapter;
 
 #[derive(Clone, Debug)]
-pub struct InitialAdapter {
+pub(crate) struct InitialAdapter {
     folder: PathBuf,
     lora: LoraConfig,
     /// The digest of the adapter as the learner serializes it, which is that of policy version 0.
@@ -19,11 +19,11 @@ pub struct InitialAdapter {
 impl InitialAdapter {
     /// Returns `None` if the run measures the base model. `recorded` is the digest of version 0 if
     /// the run has already started. The folder may then be gone, or hold a later adapter.
-    pub fn find(
+    pub(crate) fn find(
         config: &RunConfig,
         model: &ModelConfig,
         recorded: Option<Digest>,
-    ) -> Result<Option<Self>, CoordinatorError> {
+    ) -> Result<Option<Self>, UnusableAdapter> {
         let (Some(folder), FrozenPolicy::Initial) =
             (&config.lora.init_from, config.data.pass_rate_policy)
         else {
@@ -40,16 +40,12 @@ impl InitialAdapter {
         Ok(Some(adapter))
     }
 
-    pub(super) fn read(&self, model: &ModelConfig) -> Result<Arc<[u8]>, CoordinatorError> {
-        let read = || -> Result<Vec<u8>, ModelError> {
-            let folder = AdapterFolder::open(&self.folder)?;
-            let adapter = folder.load_for(&self.lora, model, &Device::Cpu)?;
-            adapter.to_safetensors()
-        };
-        read().map(Into::into).map_err(|error| {
-            let message = format!("{}: {error}", self.folder.display());
-            CoordinatorError::for_key("lora.init_from", &message)
-        })
+    pub(super) fn read(&self, model: &ModelConfig) -> Result<Arc<[u8]>, UnusableAdapter> {
+        AdapterFolder::open(&self.folder)
+            .and_then(|folder| folder.load_for(&self.lora, model, &Device::Cpu))
+            .and_then(|adapter| adapter.to_safetensors())
+            .map(Into::into)
+            .map_err(|error| UnusableAdapter::new("lora.init_from", &self.folder, error))
     }
 
     /// Describes everything about the adapter that affects its completions.

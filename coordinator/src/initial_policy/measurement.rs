@@ -22,14 +22,14 @@ use tina_base::{
     digest::{hex, sha256},
 };
 use tina_config::RunConfig;
-use tina_data::{Dataset, SftSchedule};
+use tina_data::Dataset;
 use tina_model::{LoraConfig, LoraModule, TextModel};
 use tina_reward::Reward;
 use tina_run::{
-    folder::{FolderError, JOURNAL_FILE, PASS_RATES, RunFolder},
+    folder::{FolderError, JOURNAL_FILE, PASS_RATES},
     journal::JournalReader,
 };
-use tina_scoring::program_files::ProgramDigests;
+use tina_scoring::ProgramDigests;
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep},
@@ -38,48 +38,38 @@ use toml::Table;
 
 use super::initial_adapter::InitialAdapter;
 use crate::{
-    StopRequests,
-    driver::{
-        CoordinatorError, FixedPolicy, PreparedRun, RunEvent, Weights, base_adapter,
-        check_backends, check_evaluation_gpus, drive,
+    CoordinatorError, RunEvent, StopRequests,
+    error::model_error,
+    evaluation::{
+        EvaluationFolder, EvaluationRun, FixedPolicies, FixedPolicy, Weights, WorkerSettings,
+        base_adapter, check_evaluation_devices,
     },
-    start::history::RunHistory,
 };
 
 /// The step under which the results are stored. Only the initial policy is evaluated, which
 /// is that of step 0.
-pub const ROUND: u64 = 0;
+pub(crate) const ROUND: u64 = 0;
 
 /// The file in a measurement's folder that is locked by the process whose turn it is to sample.
 const TURN_LOCK: &str = "turn.lock";
 const TURN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Settings for the rollout workers that sample before training.
-#[derive(Clone, Debug)]
-pub struct WorkerSettings {
-    /// Whether to start the local workers listed in the config.
-    pub launch: bool,
-    /// Whether a training run follows on the same address. If so, manually started workers wait for
-    /// that run instead of exiting.
-    pub run_follows: bool,
-}
-
 /// The policy that a run starts from.
 #[derive(Clone, Copy)]
-pub struct InitialPolicy<'a> {
-    pub run: &'a RunConfig,
-    pub text: &'a TextModel,
-    pub adapter: Option<&'a InitialAdapter>,
+pub(crate) struct InitialPolicy<'a> {
+    pub(crate) run: &'a RunConfig,
+    pub(crate) text: &'a TextModel,
+    pub(crate) adapter: Option<&'a InitialAdapter>,
     /// The folder of the run that is resumed or forked, whose results must be kept.
-    pub earlier_run: Option<&'a Path>,
+    pub(crate) earlier_run: Option<&'a Path>,
 }
 
 /// Samples several completions per example from the initial policy and stores them.
-pub struct Measurement {
+pub(crate) struct Measurement {
     config: RunConfig,
     fingerprint: String,
     adapter: Option<InitialAdapter>,
-    pub data: Dataset,
+    pub(crate) data: Dataset,
     /// The run's own copy of the results database, which is uploaded to `run.store` with the run.
     copy: PathBuf,
     is_resumed: bool,
@@ -88,13 +78,13 @@ pub struct Measurement {
 impl Measurement {
     /// Whether cached results may exist for `run`. A definite answer would require loading the
     /// model and the dataset.
-    pub fn may_be_stored(run: &RunConfig) -> bool {
+    pub(crate) fn may_be_stored(run: &RunConfig) -> bool {
         Path::new(&run.run.dir).join(PASS_RATES).exists()
     }
 
     /// Prepares to sample `samples` completions per example of `data`, with the training sampling
     /// parameters of the run, and to score them with `rewards`.
-    pub fn new(
+    pub(crate) fn new(
         policy: InitialPolicy<'_>,
         data: Dataset,
         samples: u32,
@@ -136,17 +126,17 @@ impl Measurement {
         self.config.run_dir().join(JOURNAL_FILE)
     }
 
-    pub fn has_own_copy(&self) -> bool {
+    pub(crate) fn has_own_copy(&self) -> bool {
         self.is_resumed && self.copy.exists()
     }
 
     /// Whether any results exist, in the shared cache or in the run directory.
-    pub fn is_begun(&self) -> bool {
+    pub(crate) fn is_begun(&self) -> bool {
         self.has_own_copy() || self.journal().exists()
     }
 
     /// Returns the results database if all completions have been sampled.
-    pub fn done(&self) -> Result<Option<JournalReader>, CoordinatorError> {
+    pub(crate) fn done(&self) -> Result<Option<JournalReader>, CoordinatorError> {
         let path = if self.has_own_copy() {
             self.copy.clone()
         } else {
@@ -160,7 +150,7 @@ impl Measurement {
 
     /// Samples the missing completions and returns the results database. Partial results are kept
     /// if the user interrupts sampling. `notify` receives progress events.
-    pub async fn complete(
+    pub(crate) async fn complete(
         &self,
         text: &TextModel,
         workers: &WorkerSettings,
@@ -174,62 +164,24 @@ impl Measurement {
         if let Some(cached) = self.cached()? {
             return Ok(cached);
         }
+
         if workers.launch {
-            check_evaluation_gpus(&self.config)?;
-            check_backends(&self.config, &text.config, &[])?;
+            check_evaluation_devices(&self.config, &text.config)?;
         }
-        let policy = self.policy(text)?;
-        let begun = self.journal().exists();
-        let folder = RunFolder::claim(&self.config, begun, false)?;
-        let prepared = PreparedRun {
-            fixed_policies: vec![policy],
+        let evaluation = EvaluationRun {
+            policies: FixedPolicies::single(self.policy(text)?),
             config: Arc::new(self.config.clone()),
             fingerprint: self.fingerprint.clone(),
             text: text.clone(),
             data: self.data.clone(),
-            sft_schedule: SftSchedule::default(),
-            discard_previous: !begun,
-            keep_workers: workers.run_follows,
-            saver: None,
-            caller: None,
-            earlier_programs: ProgramDigests::default(),
-            history: RunHistory::default(),
-            record: None,
-            stop_after: None,
+            workers: *workers,
             required_model_digest: None,
-            launch: workers.launch,
         };
-        let (events, mut heard) = mpsc::unbounded_channel();
-        let (stop, stops) = watch::channel(StopRequests::default());
-        let meanwhile = async {
-            let stopping = async {
-                if let Ok(requests) = shutdown.wait_for(StopRequests::any).await {
-                    stop.send_replace(requests.immediate()); // Partial results are kept.
-                }
-                pending::<()>().await;
-            };
-            let telling = async {
-                while let Some(event) = heard.recv().await {
-                    notify(event);
-                }
-            };
-            tokio::join!(stopping, telling);
-        };
-        let outcome = tokio::select! {
-            biased;
-            outcome = drive(prepared, folder, Instant::now(), events, stops) => outcome,
-            () = meanwhile => Err(CoordinatorError::NotStarted),
-        };
-        outcome.map_err(|error| match error {
-            CoordinatorError::Interrupted(_) => CoordinatorError::NotStarted,
-            error => error,
-        })?;
-        self.done()?.ok_or_else(|| {
-            let journal = self.journal();
-            CoordinatorError::Other(format!(
-                "{}: the journal contains no pass rates",
-                journal.display()
-            ))
+        let folder = EvaluationFolder::claim(&self.config)?;
+        sample_until_stopped(evaluation, folder, &notify, shutdown).await?;
+
+        self.done()?.ok_or_else(|| CoordinatorError::NoPassRates {
+            journal: self.journal(),
         })
     }
 
@@ -284,7 +236,7 @@ impl Measurement {
             (adapter.read(&text.config)?, adapter.digest)
         } else {
             let bytes = base_adapter(&LoraConfig::from(&self.config.lora), &text.config);
-            let bytes = bytes.map_err(crate::driver::model_error(&self.config))?;
+            let bytes = bytes.map_err(model_error(&self.config))?;
             let digest = sha256(&bytes);
             (bytes, digest)
         };
@@ -325,6 +277,43 @@ impl Measurement {
             },
             name: self.copy.file_name().unwrap_or_default().to_owned(),
         }
+    }
+}
+
+/// Runs `evaluation` and passes its events to `notify`. The first request to stop ends it at once,
+/// because the completions so far are kept.
+async fn sample_until_stopped(
+    evaluation: EvaluationRun,
+    folder: EvaluationFolder,
+    notify: &impl Fn(RunEvent),
+    shutdown: &mut watch::Receiver<StopRequests>,
+) -> Result<(), CoordinatorError> {
+    let (events, mut heard) = mpsc::unbounded_channel();
+    let (stop, stops) = watch::channel(StopRequests::default());
+    let meanwhile = async {
+        let stopping = async {
+            if let Ok(requests) = shutdown.wait_for(StopRequests::any).await {
+                stop.send_replace(requests.immediate());
+            }
+            pending::<()>().await;
+        };
+        let telling = async {
+            while let Some(event) = heard.recv().await {
+                notify(event);
+            }
+        };
+        tokio::join!(stopping, telling);
+    };
+
+    let outcome = tokio::select! {
+        biased;
+        outcome = evaluation.run(folder, Instant::now(), events, stops) => outcome,
+        () = meanwhile => Err(CoordinatorError::NotStarted),
+    };
+    match outcome {
+        Ok(_) => Ok(()),
+        Err(CoordinatorError::Interrupted(_)) => Err(CoordinatorError::NotStarted),
+        Err(error) => Err(error),
     }
 }
 

@@ -14,13 +14,10 @@ use tokio::{
 };
 
 use super::{
-    measurement::{InitialPolicy, Measurement, ROUND, ResultsCopy, WorkerSettings},
+    measurement::{InitialPolicy, Measurement, ROUND, ResultsCopy},
     trial,
 };
-use crate::{
-    StopRequests,
-    driver::{CoordinatorError, RunEvent},
-};
+use crate::{CoordinatorError, RunEvent, StopRequests, evaluation::WorkerSettings};
 
 /// The number of completions per example. With fewer, intermediate pass rates would too often look
 /// like 0 or 1.

@@ -1,17 +1,121 @@
 //! The few examples that `tina try` samples. A later measurement of all examples reuses their results.
 
-use tina_data::Dataset;
+use std::sync::Arc;
 
-use super::measurement::{InitialPolicy, Measurement};
+use tina_base::RoundId;
+use tina_config::RunConfig;
+use tina_data::{Dataset, Prompt};
+use tina_model::TextModel;
+use tina_results::Completion;
+use tokio::sync::{mpsc, watch};
+
+use super::{
+    initial_adapter::InitialAdapter,
+    measurement::{InitialPolicy, Measurement, ROUND},
+};
+use crate::{
+    CoordinatorError, RunEvent, StopRequests,
+    evaluation::{WorkerSettings, check_evaluation_gpus, run_unless_stopped},
+    start::{
+        derive::fill_unset,
+        inputs::{EarlierStart, Inputs},
+    },
+};
 
 /// The number of examples that `tina try` samples, each `COMPLETIONS` times. A sample of this size
 /// is quick, and estimates fractions such as accuracy to within 15 percentage points.
-pub const EXAMPLES: usize = 50;
+const EXAMPLES: usize = 50;
+/// The number of completions that `tina try` samples for each example.
 pub const COMPLETIONS: u32 = 8;
+
+/// The config and the inputs that a new training run would start with.
+pub struct TrialInputs {
+    /// The config, with the defaults that are derived from the model.
+    pub config: RunConfig,
+    pub text: TextModel,
+    pub data: Dataset,
+    workers: WorkerSettings,
+}
+
+/// The sampled examples and their scored completions. A group's number is the index of its prompt.
+pub struct TrialSamples {
+    pub prompts: Vec<Arc<Prompt>>,
+    pub completions: Vec<Arc<Completion>>,
+}
+
+impl TrialInputs {
+    pub async fn load(
+        config: RunConfig,
+        workers: WorkerSettings,
+        events: &mpsc::UnboundedSender<RunEvent>,
+        shutdown: &mut watch::Receiver<StopRequests>,
+    ) -> Result<Self, CoordinatorError> {
+        // Cached results need no workers. If cached results may exist, postpone the GPU check until
+        // sampling turns out to be necessary.
+        if workers.launch && !Measurement::may_be_stored(&config) {
+            check_evaluation_gpus(&config)?;
+        }
+
+        let notes = events.clone();
+        let load = move || Inputs::load(config, EarlierStart::default(), &notes);
+        let Inputs {
+            mut config,
+            text,
+            data,
+            record,
+        } = run_unless_stopped(shutdown, load).await?;
+        if let Some(warning) = record.initial_template_warning(&config) {
+            let _ = events.send(RunEvent::Note(warning));
+        }
+        fill_unset(&mut config, &text, &data);
+        Ok(Self {
+            config,
+            text,
+            data,
+            workers,
+        })
+    }
+
+    /// Samples the initial policy, unless the results are cached. `notify` receives progress events.
+    pub async fn sample(
+        &self,
+        notify: impl Fn(RunEvent),
+        shutdown: &mut watch::Receiver<StopRequests>,
+    ) -> Result<TrialSamples, CoordinatorError> {
+        let adapter = InitialAdapter::find(&self.config, &self.text.config, None)?;
+        let policy = InitialPolicy {
+            run: &self.config,
+            text: &self.text,
+            adapter: adapter.as_ref(),
+            earlier_run: None,
+        };
+        let (measurement, _) = measurement(policy, &self.data);
+        if measurement.done()?.is_none() {
+            let examples = measurement.data.held_out_len();
+            let with = if adapter.is_some() {
+                " with the adapter of lora.init_from"
+            } else {
+                ""
+            };
+            notify(RunEvent::Note(format!(
+                "sampling {}{with} on {examples} examples, {COMPLETIONS} completions each",
+                self.config.model.source
+            )));
+        }
+
+        let journal = measurement
+            .complete(&self.text, &self.workers, notify, shutdown)
+            .await?;
+        Ok(TrialSamples {
+            prompts: measurement.data.held_out(EXAMPLES),
+            completions: journal.batch(RoundId::eval(ROUND))?,
+        })
+    }
+}
 
 /// Splits the training set for `tina try`. Returns an evaluation of the first few
 /// examples, and a dataset of the remaining examples.
-pub fn measurement(policy: InitialPolicy<'_>, data: &Dataset) -> (Measurement, Dataset) {
+pub(super) fn measurement(policy: InitialPolicy<'_>, data: &Dataset) -> (Measurement, Dataset) {
     let (first, others) = data.split_to_evaluate(EXAMPLES);
     let rewards = policy.run.reward.clone();
     (

@@ -1,14 +1,64 @@
-//! Validates incoming messages against the run's config before any of their content is stored. Each
-//! error explains why the message is invalid.
+//! Validates incoming messages against the run's config before any of their content is stored.
 
-use tina_base::{GroupId, Purpose, RoundId};
-use tina_config::check_release;
+use tina_base::{
+    GroupId, Purpose, RoundId,
+    build::{OtherBuild, check_build},
+};
 use tina_net::gpu_link;
 use tina_proto::v1;
-use tina_results::{Completion, LOGPROB_SLACK};
+use tina_results::{Completion, InvalidCompletion, LOGPROB_SLACK};
 
 const MAX_SLOTS: u32 = 1 << 16;
 const MAX_NAME: usize = 256;
+
+/// Why a message from a worker or the learner is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum MessageError {
+    #[error("a second Hello")]
+    SecondHello,
+    #[error("the worker or learner needs a name of 1 to {MAX_NAME} printable bytes")]
+    InvalidName,
+    #[error(transparent)]
+    OtherBuild(#[from] OtherBuild),
+    #[error("the message has no valid policy version")]
+    NoPolicyVersion,
+    #[error("announced an adapter that it did not publish")]
+    UnpublishedAdapter,
+    #[error("the worker reported {0} failed samples for one group, which exceeds the group size")]
+    TooManyFailures(usize),
+    #[error("the worker offers {0} slots (concurrent sequences), but the maximum is {MAX_SLOTS}")]
+    TooManySlots(u32),
+    #[error("the NCCL id has an invalid length of {0} bytes")]
+    NcclIdLength(usize),
+    #[error("the step result has log-probs for completions that are not in the step")]
+    ForeignLogprobs,
+    #[error("weight sync check: a log-prob of the probe is {0}")]
+    ProbeLogprob(f32),
+    #[error(
+        "received {count} log-probs for the probe sequence that verifies weight sync, but expected at most {max}"
+    )]
+    ProbeLength { count: usize, max: u32 },
+    #[error("a {what} of {bytes} bytes is too long")]
+    TextTooLong { what: &'static str, bytes: usize },
+    #[error("the reported {what} is {value}, but must be finite and not negative")]
+    InvalidAmount { what: &'static str, value: f64 },
+    #[error("the step's {what} is {value}")]
+    NonFiniteMetric { what: &'static str, value: f64 },
+}
+
+/// Why a completion is invalid. The message completes the sentence "it sent a completion ...".
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CompletionError {
+    #[error("for a sample that the run doesn't have")]
+    UnknownSample,
+    #[error("of {count} tokens, but the length must be 1 to {max}")]
+    Length { count: usize, max: u32 },
+    #[error("with token {token}, the vocabulary has {vocab_size}")]
+    UnknownToken { token: u32, vocab_size: u32 },
+    /// The completion's fields contradict each other, whatever the config.
+    #[error(transparent)]
+    Malformed(#[from] InvalidCompletion),
+}
 
 #[derive(Clone, Debug)]
 pub struct Limits {
@@ -43,11 +93,11 @@ impl Limits {
     }
 
     /// Validates a completion against the run's limits. The resulting [`Completion`] is not
-    /// validated again. The error completes the sentence "it sent a completion ...".
+    /// validated again.
     pub(super) fn check_completion(
         &self,
         completion: v1::Completion,
-    ) -> Result<Completion, String> {
+    ) -> Result<Completion, CompletionError> {
         let group = GroupId::from_wire(completion.group_id);
         let (groups, samples, longest) = match group.round().purpose() {
             Purpose::Train => (self.groups, self.samples, self.train_tokens),
@@ -55,41 +105,42 @@ impl Limits {
         };
         let tokens = &completion.tokens;
         if group.number() >= groups || completion.sample_index >= samples {
-            return Err("for a sample that the run doesn't have".to_owned());
+            return Err(CompletionError::UnknownSample);
         }
         if tokens.is_empty() || tokens.len() > longest as usize {
-            let count = tokens.len();
-            return Err(format!(
-                "of {count} tokens, but the length must be 1 to {longest}"
-            ));
+            return Err(CompletionError::Length {
+                count: tokens.len(),
+                max: longest,
+            });
         }
         if let Some(token) = tokens.iter().find(|token| **token >= self.vocab_size) {
-            let size = self.vocab_size;
-            return Err(format!("with token {token}, the vocabulary has {size}"));
+            return Err(CompletionError::UnknownToken {
+                token: *token,
+                vocab_size: self.vocab_size,
+            });
         }
+
         // Only the coordinator assembles episodes. A worker samples individual calls.
         Completion::new(v1::Completion {
             episode: None,
             ..completion
         })
+        .map_err(CompletionError::Malformed)
     }
 
-    pub(super) fn check_failed(&self, failed: &v1::SampleFailed) -> Result<(), String> {
+    pub(super) fn check_failed(&self, failed: &v1::SampleFailed) -> Result<(), MessageError> {
         let count = failed.sample_indices.len();
         let most = self.samples.max(self.eval_samples).max(1);
-        ensure(count <= most as usize, || {
-            format!(
-                "the worker reported {count} failed samples for one group, which exceeds the group size"
-            )
-        })
+        ensure(count <= most as usize, MessageError::TooManyFailures(count))
     }
 
-    pub(super) fn check_ready(ready: &v1::WorkerReady) -> Result<(), String> {
+    pub(super) fn check_ready(ready: &v1::WorkerReady) -> Result<(), MessageError> {
         check_slots(ready.slots)?;
         let link = ready.gpu_link.len();
-        ensure(matches!(link, 0 | gpu_link::UNIQUE_ID_BYTES), || {
-            format!("the NCCL id has an invalid length of {link} bytes")
-        })?;
+        ensure(
+            matches!(link, 0 | gpu_link::UNIQUE_ID_BYTES),
+            MessageError::NcclIdLength(link),
+        )?;
         check_text("model digest", &ready.model_digest)?;
         check_device(ready.device.as_ref())
     }
@@ -97,12 +148,12 @@ impl Limits {
     /// Validates a worker's report that it has loaded an adapter. Non-finite log-probs are accepted
     /// here, so that the scheduler can reject the worker and show the reason in the worker's
     /// status.
-    pub(super) fn check_loaded(&self, loaded: &v1::AdapterLoaded) -> Result<(), String> {
+    pub(super) fn check_loaded(&self, loaded: &v1::AdapterLoaded) -> Result<(), MessageError> {
         self.check_probe_length(&loaded.probe_logprobs)?;
         check_amounts(&[("seconds", loaded.seconds), ("pause", loaded.pause_seconds)])
     }
 
-    pub(super) fn check_heartbeat(beat: &v1::WorkerHeartbeat) -> Result<(), String> {
+    pub(super) fn check_heartbeat(beat: &v1::WorkerHeartbeat) -> Result<(), MessageError> {
         check_slots(beat.slots)?;
         check_slots(u32::try_from(beat.running.len()).unwrap_or(u32::MAX))?;
         let cost = beat.pass_cost.unwrap_or_default();
@@ -113,7 +164,7 @@ impl Limits {
         ])
     }
 
-    pub(super) fn check_learner_ready(&self, ready: &v1::LearnerReady) -> Result<(), String> {
+    pub(super) fn check_learner_ready(&self, ready: &v1::LearnerReady) -> Result<(), MessageError> {
         check_text("model digest", &ready.model_digest)?;
         check_device(ready.device.as_ref())?;
         self.check_probe(&ready.probe_logprobs)?;
@@ -123,53 +174,45 @@ impl Limits {
         missed.map_or(Ok(()), |result| self.check_step(result))
     }
 
-    pub(super) fn check_result(&self, result: &v1::StepResult) -> Result<(), String> {
+    pub(super) fn check_result(&self, result: &v1::StepResult) -> Result<(), MessageError> {
         self.check_probe(&result.probe_logprobs)?;
         self.check_step(result)
     }
 
     /// Validates a step result, except for the log-probs that verify weight sync.
-    fn check_step(&self, result: &v1::StepResult) -> Result<(), String> {
+    fn check_step(&self, result: &v1::StepResult) -> Result<(), MessageError> {
         let step = result.version.as_ref().map_or(0, |version| version.step);
         let fine = |one: &v1::LogprobsApart| {
             GroupId::from_wire(one.group_id).round() == RoundId::train(step)
                 && one.thousandths.len() / 2 <= self.sample_tokens as usize
         };
-        ensure(result.apart.iter().all(fine), || {
-            "the step result has log-probs for completions that are not in the step".to_owned()
-        })?;
+        ensure(result.apart.iter().all(fine), MessageError::ForeignLogprobs)?;
         result.metrics.as_ref().map_or(Ok(()), check_metrics)
     }
 
-    fn check_probe(&self, logprobs: &[f32]) -> Result<(), String> {
+    fn check_probe(&self, logprobs: &[f32]) -> Result<(), MessageError> {
         self.check_probe_length(logprobs)?;
         let wrong = |p: &&f32| !p.is_finite() || **p > LOGPROB_SLACK;
         let found = logprobs.iter().find(wrong);
-        found.map_or(Ok(()), |p| {
-            Err(format!("weight sync check: a log-prob of the probe is {p}"))
-        })
+        found.map_or(Ok(()), |p| Err(MessageError::ProbeLogprob(*p)))
     }
 
-    fn check_probe_length(&self, logprobs: &[f32]) -> Result<(), String> {
-        let (count, most) = (logprobs.len(), self.probe_logprobs);
-        ensure(count <= most as usize, || {
-            format!(
-                "received {count} log-probs for the probe sequence that verifies weight sync, but expected at most {most}"
-            )
-        })
-    }
-}
-
-fn ensure(is_fine: bool, error: impl FnOnce() -> String) -> Result<(), String> {
-    if is_fine { Ok(()) } else { Err(error()) }
-}
-
-fn check_slots(slots: u32) -> Result<(), String> {
-    ensure(slots <= MAX_SLOTS, || {
-        format!(
-            "the worker offers {slots} slots (concurrent sequences), but the maximum is {MAX_SLOTS}"
+    fn check_probe_length(&self, logprobs: &[f32]) -> Result<(), MessageError> {
+        let count = logprobs.len();
+        let max = self.probe_logprobs;
+        ensure(
+            count <= max as usize,
+            MessageError::ProbeLength { count, max },
         )
-    })
+    }
+}
+
+fn ensure(is_fine: bool, error: MessageError) -> Result<(), MessageError> {
+    if is_fine { Ok(()) } else { Err(error) }
+}
+
+fn check_slots(slots: u32) -> Result<(), MessageError> {
+    ensure(slots <= MAX_SLOTS, MessageError::TooManySlots(slots))
 }
 
 /// Validates the Hello message of a worker or learner.
@@ -177,22 +220,22 @@ pub(super) fn check_hello(
     name: &str,
     version: &str,
     device: Option<&v1::DeviceInfo>,
-) -> Result<(), String> {
+) -> Result<(), MessageError> {
     let is_printable = !name.is_empty() && !name.chars().any(char::is_control);
-    ensure(is_printable && name.len() <= MAX_NAME, || {
-        format!("the worker or learner needs a name of 1 to {MAX_NAME} printable bytes")
-    })?;
-    check_release(version)?;
+    ensure(
+        is_printable && name.len() <= MAX_NAME,
+        MessageError::InvalidName,
+    )?;
+    check_build(version)?;
     check_device(device)
 }
 
-fn check_text(what: &str, text: &str) -> Result<(), String> {
-    ensure(text.len() <= MAX_NAME, || {
-        format!("a {what} of {} bytes is too long", text.len())
-    })
+fn check_text(what: &'static str, text: &str) -> Result<(), MessageError> {
+    let bytes = text.len();
+    ensure(bytes <= MAX_NAME, MessageError::TextTooLong { what, bytes })
 }
 
-fn check_device(device: Option<&v1::DeviceInfo>) -> Result<(), String> {
+fn check_device(device: Option<&v1::DeviceInfo>) -> Result<(), MessageError> {
     let Some(device) = device else { return Ok(()) };
     check_text("device", &device.device)?;
     check_text("device's name", &device.name)?;
@@ -200,20 +243,23 @@ fn check_device(device: Option<&v1::DeviceInfo>) -> Result<(), String> {
 }
 
 /// Checks that counts and durations are finite and not negative.
-fn check_amounts(amounts: &[(&str, f64)]) -> Result<(), String> {
-    let wrong = |(_, value): &&(&str, f64)| !(value.is_finite() && *value >= 0.0);
-    let found = amounts.iter().find(wrong);
-    found.map_or(Ok(()), |(what, value)| {
-        Err(format!(
-            "the reported {what} is {value}, but must be finite and not negative"
-        ))
-    })
+fn check_amounts(amounts: &[(&'static str, f64)]) -> Result<(), MessageError> {
+    for &(what, value) in amounts {
+        ensure(
+            value.is_finite() && value >= 0.0,
+            MessageError::InvalidAmount { what, value },
+        )?;
+    }
+    Ok(())
 }
 
-fn check_metrics(m: &v1::StepMetrics) -> Result<(), String> {
+fn check_metrics(m: &v1::StepMetrics) -> Result<(), MessageError> {
     let signed = [("loss", m.loss), ("KL", m.kl), ("entropy", m.entropy)];
-    if let Some((what, value)) = signed.iter().find(|(_, value)| !value.is_finite()) {
-        return Err(format!("the step's {what} is {value}"));
+    for (what, value) in signed {
+        ensure(
+            value.is_finite(),
+            MessageError::NonFiniteMetric { what, value },
+        )?;
     }
     check_amounts(&[
         ("gradient norm", m.grad_norm),
@@ -238,7 +284,7 @@ fn check_metrics(m: &v1::StepMetrics) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use tina_config::release;
+    use tina_base::build::build_id;
     use tina_proto::v1::worker_message;
     use tina_scheduler::Event;
 
@@ -325,7 +371,7 @@ mod tests {
         for (spoil, message) in cases {
             let mut spoilt = completion();
             spoil(&mut spoilt);
-            let error = limits().check_completion(spoilt).unwrap_err();
+            let error = limits().check_completion(spoilt).unwrap_err().to_string();
             assert!(error.contains(message), "{error}");
         }
         let mut eval = completion();
@@ -381,7 +427,7 @@ mod tests {
             }),
             ..Default::default()
         };
-        assert_eq!(limits().check_result(&result()), Ok(()));
+        limits().check_result(&result()).unwrap();
         type Spoil = fn(&mut v1::StepResult);
         fn metrics(result: &mut v1::StepResult) -> &mut v1::StepMetrics {
             result.metrics.as_mut().unwrap()
@@ -400,7 +446,7 @@ mod tests {
         for (spoil, words) in cases {
             let mut spoilt = result();
             spoil(&mut spoilt);
-            let error = limits().check_result(&spoilt).unwrap_err();
+            let error = limits().check_result(&spoilt).unwrap_err().to_string();
             assert!(error.contains(words), "{error}");
         }
         let ready = v1::LearnerReady {
@@ -418,15 +464,15 @@ mod tests {
                 ..Default::default()
             })
         };
-        let check = |name: String| check_hello("w", &release(), device(name).as_ref());
-        assert_eq!(check("a GPU".into()), Ok(()));
-        let error = check("x".repeat(300)).unwrap_err();
+        let check = |name: String| check_hello("w", &build_id(), device(name).as_ref());
+        check("a GPU".into()).unwrap();
+        let error = check("x".repeat(300)).unwrap_err().to_string();
         assert!(error.contains("device's name of 300 bytes"), "{error}");
         let beat = v1::WorkerHeartbeat {
             tokens_per_second: f64::NAN,
             ..Default::default()
         };
-        let error = Limits::check_heartbeat(&beat).unwrap_err();
+        let error = Limits::check_heartbeat(&beat).unwrap_err().to_string();
         assert!(error.contains("throughput is NaN"), "{error}");
         let loaded = v1::AdapterLoaded {
             probe_logprobs: vec![0.0; 4],

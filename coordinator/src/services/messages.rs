@@ -3,10 +3,11 @@
 //! An invalid message closes its stream, except that an invalid completion only counts as a failed
 //! sample.
 
+use tina_base::Version;
 use tina_proto::v1::{self, learner_message, worker_message};
 use tina_scheduler::{Event, StreamId};
 
-use super::Limits;
+use super::{Limits, MessageError};
 
 /// The maximum length of an error message in bytes.
 const MAX_TEXT: usize = 2048;
@@ -17,10 +18,10 @@ impl Limits {
         &self,
         stream: StreamId,
         message: worker_message::Message,
-    ) -> Result<Event, String> {
+    ) -> Result<Event, MessageError> {
         use worker_message::Message;
         Ok(match message {
-            Message::Hello(_) => return Err("a second Hello".to_owned()),
+            Message::Hello(_) => return Err(MessageError::SecondHello),
             Message::Ready(mut ready) => {
                 shorten(&mut ready.warning);
                 Self::check_ready(&ready)?;
@@ -69,22 +70,26 @@ impl Limits {
         &self,
         stream: StreamId,
         message: learner_message::Message,
-    ) -> Result<Event, String> {
+    ) -> Result<Event, MessageError> {
         use learner_message::Message;
-        let version = |version: &Option<v1::PolicyVersion>| {
-            let version = version.as_ref().and_then(v1::PolicyVersion::id);
-            version.ok_or_else(|| "the message has no valid policy version".to_owned())
-        };
         Ok(match message {
-            Message::Hello(_) => return Err("a second Hello".to_owned()),
+            Message::Hello(_) => return Err(MessageError::SecondHello),
             Message::Ready(mut ready) => {
                 shorten(&mut ready.warning);
                 self.check_learner_ready(&ready)?;
-                Event::LearnerReady(stream, version(&ready.version)?, Box::new(ready))
+                Event::LearnerReady(
+                    stream,
+                    policy_version(ready.version.as_ref())?,
+                    Box::new(ready),
+                )
             }
             Message::StepResult(result) => {
                 self.check_result(&result)?;
-                Event::StepResult(stream, version(&result.version)?, Box::new(result))
+                Event::StepResult(
+                    stream,
+                    policy_version(result.version.as_ref())?,
+                    Box::new(result),
+                )
             }
             Message::Heartbeat(mut heartbeat) => {
                 shorten(&mut heartbeat.phase);
@@ -101,6 +106,11 @@ impl Limits {
             }
         })
     }
+}
+
+fn policy_version(wire: Option<&v1::PolicyVersion>) -> Result<Version, MessageError> {
+    let version = wire.and_then(v1::PolicyVersion::id);
+    version.ok_or(MessageError::NoPolicyVersion)
 }
 
 /// Truncates a message to a readable length.

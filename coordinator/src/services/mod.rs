@@ -20,7 +20,10 @@ use std::{
 };
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tina_base::token::{TokenError, read_token};
+use tina_base::{
+    Role,
+    token::{TokenError, read_token},
+};
 use tina_config::{ClusterSection, DEFAULT_ADDRESS};
 use tina_net::{
     adapters::AdapterStore,
@@ -53,7 +56,7 @@ use tonic_health::{
 };
 
 pub use self::{
-    limits::Limits,
+    limits::{Limits, MessageError},
     models::ModelFiles,
     status::Order,
     streams::{Inbound, Outbox},
@@ -69,8 +72,12 @@ pub enum ServiceError {
     Pem(#[from] PemError),
     #[error("gRPC server reflection can't be set up: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
-    #[error("{0}")]
-    Other(String),
+    #[error(
+        "the coordinator's token (cluster.token_file or TINA_TOKEN) is a token for the \
+         role {0}, but the coordinator needs the shared secret from which role tokens \
+         are derived"
+    )]
+    RoleToken(Role),
 }
 
 #[derive(Debug)]
@@ -133,11 +140,7 @@ impl Services {
     async fn bind_port(cluster: &ClusterSection, port: PortChoice) -> Result<Self, ServiceError> {
         let secret = read_token(cluster.token_file.as_deref().map(Path::new))?;
         if let Some(role) = secret.as_deref().and_then(role_of_token) {
-            return Err(ServiceError::Other(format!(
-                "the coordinator's token (cluster.token_file or TINA_TOKEN) is a token for the \
-                 role {role}, but the coordinator needs the shared secret from which role tokens \
-                 are derived"
-            )));
+            return Err(ServiceError::RoleToken(role));
         }
         let options = ListenOptions {
             address: cluster.listen.clone(),

@@ -23,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Order, Service, Shared, limits::check_hello};
+use super::{MessageError, Order, Service, Shared, limits::check_hello};
 
 /// The capacity of a worker's command queue.
 const WORKER_OUTBOX: usize = 4096;
@@ -191,7 +191,7 @@ async fn read_worker(
         return Err(Status::failed_precondition(reason));
     };
     let name = shown(&hello.worker_id);
-    let bad = |what: String| Status::invalid_argument(format!("worker {name}: {what}"));
+    let bad = |what: MessageError| Status::invalid_argument(format!("worker {name}: {what}"));
     check_hello(&hello.worker_id, &hello.version, hello.device.as_ref())
         .map_err(bad)
         .inspect_err(|status| shared.refusals.refused(peer, status.message()))?;
@@ -225,7 +225,7 @@ async fn read_learner(
         return Err(Status::failed_precondition(reason));
     };
     let name = shown(&hello.learner_id);
-    let bad = |what: String| Status::invalid_argument(format!("learner {name}: {what}"));
+    let bad = |what: MessageError| Status::invalid_argument(format!("learner {name}: {what}"));
     check_hello(&hello.learner_id, &hello.version, hello.device.as_ref())
         .map_err(bad)
         .inspect_err(|status| shared.refusals.refused(peer, status.message()))?;
@@ -241,7 +241,7 @@ async fn read_learner(
         if let Event::LearnerReady(_, version, _) | Event::StepResult(_, version, _) = &event
             && shared.adapters.get(&version.digest).is_none()
         {
-            return Err(bad("announced an adapter that it did not publish".into()));
+            return Err(bad(MessageError::UnpublishedAdapter));
         }
         shared.send(Inbound::Event(event)).await?;
     }

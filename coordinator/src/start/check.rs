@@ -14,7 +14,7 @@ use tina_run::{
     settings_history::SettingsHistory,
 };
 
-use crate::driver::CoordinatorError;
+use crate::CoordinatorError;
 
 /// Reads a config file with overrides (`section.key=value`), as [`RunConfig::load`] does.
 pub fn load_config(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {

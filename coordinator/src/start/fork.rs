@@ -1,7 +1,7 @@
 //! Checks that a config can continue another run from one of its steps, and finds what it changes.
 //! Nothing is written until all checks have passed.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fmt};
 
 use tina_base::RoundId;
 use tina_config::{ExampleSource, RunConfig, SettingChange};
@@ -15,13 +15,97 @@ use tina_run::{
     open::ChangedInput,
     provenance::PromptHash,
 };
-use tina_scoring::program_files::ProgramDigests;
+use tina_scoring::ProgramDigests;
 
 use crate::{
-    driver::CoordinatorError,
+    CoordinatorError,
     replay::{MissingInput, RecordedStep},
     start::inputs::{EarlierStart, Inputs},
 };
+
+/// A config that can't continue the run and step of `--from`.
+#[derive(Debug, thiserror::Error)]
+#[error("--from {parent}: {source}")]
+pub struct ForkError {
+    parent: ForkSource,
+    source: ForkRefusal,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ForkRefusal {
+    #[error("that isn't the folder of a run of `tina up`")]
+    NotTrainingRun,
+    #[error(
+        "a fork continues its parent's adapter and optimiser, so these can't change:\n  {}\n\
+         Restore the old values, or start a new run",
+        list_changes(.settings, .input.as_ref())
+    )]
+    FixedSettings {
+        settings: Vec<SettingChange>,
+        input: Option<ChangedInput>,
+    },
+    #[error(
+        "step {step} was {was} (sft.steps = {sft_steps}), and this config would make it {is}. Restore \
+         the keys of [sft], or fork from before that step"
+    )]
+    OtherStepKind {
+        step: u64,
+        sft_steps: u64,
+        was: StepKind,
+        is: StepKind,
+    },
+    #[error(
+        "run.steps is {steps}, but it counts the inherited steps too; set it above {inherited}"
+    )]
+    TooFewSteps { steps: u64, inherited: u64 },
+    #[error("the inherited steps took {hours:.2} hours, which count towards {key}; set it higher")]
+    TimeLimit { hours: f64, key: &'static str },
+    #[error(
+        "step {step} has no checkpoint, and rebuilding it needs {missing}, which this config \
+         changes. Fork from a step with a checkpoint ({checkpoints:?}), or first fork without \
+         that change and with --set run.steps={step}, and then fork that run"
+    )]
+    CannotReplay {
+        step: u64,
+        missing: MissingInput,
+        checkpoints: Vec<u64>,
+    },
+}
+
+fn list_changes(settings: &[SettingChange], input: Option<&ChangedInput>) -> String {
+    let mut lines: Vec<String> = settings.iter().map(ToString::to_string).collect();
+    lines.extend(input.map(ToString::to_string));
+    lines.join("\n  ")
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StepKind {
+    Rl,
+    SftOnCompletions,
+    SftOnDataset,
+}
+
+impl StepKind {
+    fn new(config: &RunConfig, step: u64) -> Self {
+        if step > config.sft.steps {
+            Self::Rl
+        } else if config.sft.from == ExampleSource::Own {
+            Self::SftOnCompletions
+        } else {
+            Self::SftOnDataset
+        }
+    }
+}
+
+impl fmt::Display for StepKind {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::Rl => "an RL step",
+            Self::SftOnCompletions => "an SFT step on the model's own completions",
+            Self::SftOnDataset => "an SFT step on the dataset's answers",
+        })
+    }
+}
 
 pub(crate) struct Fork {
     pub(crate) source: ForkSource,
@@ -50,10 +134,7 @@ impl<'a> Parent<'a> {
         let journal = source.open_journal()?;
         let is_training_run = journal.steps(0)?.len() as u64 == journal.steps_done()?;
         let (Some(latest), true) = (earlier.settings.latest(), is_training_run) else {
-            return Err(refusal(
-                source,
-                "that isn't the folder of a run of `tina up`",
-            ));
+            return Err(refusal(source, ForkRefusal::NotTrainingRun));
         };
         Ok(Self {
             source,
@@ -68,32 +149,26 @@ impl<'a> Parent<'a> {
         let config = &inputs.config;
         let mut fixed = SettingChange::between(self.latest, config);
         fixed.retain(|change| is_fixed(change, self.latest, config));
-        let mut lines: Vec<String> = fixed.iter().map(ToString::to_string).collect();
-        if inputs
-            .record
-            .changed_inputs()
-            .contains(&ChangedInput::Tokenizer)
-        {
-            lines.push(ChangedInput::Tokenizer.to_string());
-        }
-        if !lines.is_empty() {
-            return Err(self.refusal(&format!(
-                "a fork continues its parent's adapter and optimiser, so these can't change:\n  {}\n\
-                 Restore the old values, or start a new run",
-                lines.join("\n  ")
-            )));
+        let mut changed_inputs = inputs.record.changed_inputs().into_iter();
+        let input = changed_inputs.find(|input| *input == ChangedInput::Tokenizer);
+        if !fixed.is_empty() || input.is_some() {
+            return Err(self.refusal(ForkRefusal::FixedSettings {
+                settings: fixed,
+                input,
+            }));
         }
 
         for step in 1..=self.source.step {
-            let was = self.config_of(step);
-            if step_kind(was, step) != step_kind(config, step) {
-                return Err(self.refusal(&format!(
-                    "step {step} was {} (sft.steps = {}), and this config would make it {}. Restore \
-                     the keys of [sft], or fork from before that step",
-                    step_kind(was, step),
-                    was.sft.steps,
-                    step_kind(config, step)
-                )));
+            let earlier = self.config_of(step);
+            let was = StepKind::new(earlier, step);
+            let is = StepKind::new(config, step);
+            if was != is {
+                return Err(self.refusal(ForkRefusal::OtherStepKind {
+                    step,
+                    sft_steps: earlier.sft.steps,
+                    was,
+                    is,
+                }));
             }
         }
         Ok(())
@@ -104,19 +179,17 @@ impl<'a> Parent<'a> {
         let config = &inputs.config;
         let step = self.source.step;
         if config.run.steps < step {
-            let steps = config.run.steps;
-            return Err(self.refusal(&format!(
-                "run.steps is {steps}, but it counts the inherited steps too; set it above {step}"
-            )));
+            return Err(self.refusal(ForkRefusal::TooFewSteps {
+                steps: config.run.steps,
+                inherited: step,
+            }));
         }
         let used = self.journal.counters_after(step)?;
         if let Some((limit, key)) = used.time_limit(config)
             && used.elapsed_seconds >= limit
         {
             let hours = used.elapsed_seconds / 3600.0;
-            return Err(self.refusal(&format!(
-                "the inherited steps took {hours:.2} hours, which count towards {key}; set it higher"
-            )));
+            return Err(self.refusal(ForkRefusal::TimeLimit { hours, key }));
         }
 
         let parent_id = self.journal.run_id()?;
@@ -162,11 +235,11 @@ impl<'a> Parent<'a> {
     fn check_replay(&self, inputs: &Inputs, checkpoints: &[u64]) -> Result<u64, CoordinatorError> {
         let last = self.source.step;
         let cannot_rebuild = |missing: MissingInput| {
-            self.refusal(&format!(
-                "step {last} has no checkpoint, and rebuilding it needs {missing}, which this config \
-                 changes. Fork from a step with a checkpoint ({checkpoints:?}), or first fork without \
-                 that change and with --set run.steps={last}, and then fork that run"
-            ))
+            self.refusal(ForkRefusal::CannotReplay {
+                step: last,
+                missing,
+                checkpoints: checkpoints.to_vec(),
+            })
         };
 
         let nearest = checkpoints.iter().rfind(|step| **step <= last).copied();
@@ -255,7 +328,7 @@ impl<'a> Parent<'a> {
         self.earlier.settings.config_of(step).unwrap_or(self.latest)
     }
 
-    fn refusal(&self, reason: &str) -> CoordinatorError {
+    fn refusal(&self, reason: ForkRefusal) -> CoordinatorError {
         refusal(self.source, reason)
     }
 }
@@ -282,8 +355,9 @@ impl Fork {
     }
 }
 
-fn refusal(source: &ForkSource, reason: &str) -> CoordinatorError {
-    CoordinatorError::Other(format!("--from {source}: {reason}"))
+fn refusal(parent: &ForkSource, source: ForkRefusal) -> CoordinatorError {
+    let parent = parent.clone();
+    ForkError { parent, source }.into()
 }
 
 fn evaluates_penalty(config: &RunConfig) -> bool {
@@ -298,14 +372,4 @@ fn is_fixed(change: &SettingChange, was: &RunConfig, is: &RunConfig) -> bool {
         return is_on_hub(was) && is_on_hub(is);
     }
     !SettingChange::is_allowed_in_forks(&change.key)
-}
-
-fn step_kind(config: &RunConfig, step: u64) -> &'static str {
-    if step > config.sft.steps {
-        "an RL step"
-    } else if config.sft.from == ExampleSource::Own {
-        "an SFT step on the model's own completions"
-    } else {
-        "an SFT step on the dataset's answers"
-    }
 }

@@ -1,19 +1,38 @@
 //! Validates the adapters that a config names, before anything is sampled or overwritten. The learner
 //! would refuse them too, but only after `data.pass_rate` has been measured and the model loaded.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use tina_config::RunConfig;
 use tina_model::{AdapterFolder, Device, LoraConfig, ModelConfig, ModelError};
 
-use crate::{driver::CoordinatorError, start::inputs::EarlierStart};
+use crate::start::inputs::EarlierStart;
+
+/// An adapter that a config key names, and that can't be loaded for the model.
+#[derive(Debug, thiserror::Error)]
+#[error("{key}: {path}: {source}")]
+pub struct UnusableAdapter {
+    key: &'static str,
+    path: PathBuf,
+    source: Box<ModelError>,
+}
+
+impl UnusableAdapter {
+    pub(crate) fn new(key: &'static str, path: impl Into<PathBuf>, source: ModelError) -> Self {
+        Self {
+            key,
+            path: path.into(),
+            source: Box::new(source),
+        }
+    }
+}
 
 /// The learner must be on this machine, because the paths are those of its machine.
 pub(crate) fn check(
     config: &RunConfig,
     model: &ModelConfig,
     earlier: &EarlierStart,
-) -> Result<(), CoordinatorError> {
+) -> Result<(), UnusableAdapter> {
     // A run that has started has its initial adapter in a checkpoint, and the folder may be gone.
     if let Some(path) = &config.lora.init_from
         && earlier.initial_adapter.is_none()
@@ -21,12 +40,12 @@ pub(crate) fn check(
         let lora = LoraConfig::from(&config.lora);
         AdapterFolder::open(Path::new(path))
             .and_then(|folder| folder.load_for(&lora, model, &Device::Cpu))
-            .map_err(|error| unusable("lora.init_from", path, &error))?;
+            .map_err(|error| UnusableAdapter::new("lora.init_from", path, error))?;
     }
 
     if let Some(path) = &config.teacher.adapter {
         check_teacher(Path::new(path), config, model)
-            .map_err(|error| unusable("teacher.adapter", path, &error))?;
+            .map_err(|error| UnusableAdapter::new("teacher.adapter", path, error))?;
     }
     Ok(())
 }
@@ -38,8 +57,4 @@ fn check_teacher(path: &Path, config: &RunConfig, policy: &ModelConfig) -> Resul
     };
     AdapterFolder::open(path)?.load(model, &Device::Cpu)?;
     Ok(())
-}
-
-fn unusable(key: &str, path: &str, error: &ModelError) -> CoordinatorError {
-    CoordinatorError::for_key(key, &format!("{path}: {error}"))
 }

@@ -9,18 +9,17 @@ use tina_run::{
     open::RunRecord,
     settings_history::{SettingsHistory, Stage},
 };
-use tina_scoring::program_files::ProgramDigests;
+use tina_scoring::ProgramDigests;
 
 use crate::{
     initial_policy::measurement::ResultsCopy,
     start::{fork::Fork, inputs::EarlierStart},
 };
 
-/// What a training run stores when it starts. An evaluation has the default.
-#[derive(Default)]
-pub struct RunHistory {
+/// What a training run stores when it starts.
+pub(crate) struct RunHistory {
     /// This includes the config of the present start.
-    pub settings: SettingsHistory,
+    pub(crate) settings: SettingsHistory,
     /// Whether the evaluations so far can't be compared with the coming ones.
     pub(crate) supersedes_evaluations: bool,
     /// The step that is evaluated anew for that reason, unless evaluations are turned off.
@@ -30,6 +29,10 @@ pub struct RunHistory {
     /// This is only set for the start that creates the fork.
     pub(crate) fork: Option<Fork>,
     pub(crate) pass_rates: Vec<ResultsCopy>,
+    /// The files of the reward programs at the present start.
+    pub(crate) programs: ProgramDigests,
+    /// A warning for each of those files that has changed since the run was last started.
+    pub(crate) program_warnings: Vec<String>,
 }
 
 impl RunHistory {
@@ -69,6 +72,8 @@ impl RunHistory {
             step_before_edit: is_edited.then_some(earlier.steps_done),
             fork,
             pass_rates,
+            program_warnings: programs.warnings(&earlier.programs),
+            programs,
         }
     }
 

@@ -15,24 +15,46 @@ use tina_run::{
     open::{HubCommits, Origin, RunRecord, local_model_digest},
     settings_history::{SettingsHistory, Stage, StageDigests},
 };
-use tina_scoring::program_files::ProgramDigests;
+use tina_scoring::ProgramDigests;
 use tokio::sync::mpsc;
 
-use crate::{
-    driver::{CoordinatorError, RunEvent, model_error},
-    start::teacher,
-};
+use crate::{CoordinatorError, RunEvent, error::model_error, start::teacher};
+
+/// A resumed run's base model is not the one that it was trained on. The fields `found` and
+/// `recorded` are digests.
+#[derive(Debug, thiserror::Error)]
+pub enum ChangedModel {
+    #[error(
+        "model.source: {is} has other weights or another config.json than {was}, which the run was trained on (digest \
+         {found:.12} instead of {recorded:.12}). Name a revision that has the same files, or start a new run"
+    )]
+    Revision {
+        was: String,
+        is: String,
+        found: String,
+        recorded: String,
+    },
+    #[error(
+        "model.source: {name} is not the base model that the run began with: its weights or its config.json \
+         differ (digest {found:.12} instead of {recorded:.12}). Restore the model's files, or start a new run"
+    )]
+    Files {
+        name: String,
+        found: String,
+        recorded: String,
+    },
+}
 
 /// What a resumed run, or the parent of a fork, was started with. A new run has the default.
 #[derive(Clone, Default)]
-pub struct EarlierStart {
+pub(crate) struct EarlierStart {
     pub(crate) weight_type: Option<Dtype>,
-    pub initial_adapter: Option<Digest>,
-    pub programs: ProgramDigests,
-    pub model_digest: Option<String>,
+    pub(crate) initial_adapter: Option<Digest>,
+    pub(crate) programs: ProgramDigests,
+    pub(crate) model_digest: Option<String>,
     dataset_digest: Option<String>,
     origin: Option<Origin>,
-    pub settings: SettingsHistory,
+    pub(crate) settings: SettingsHistory,
     /// The steps that the run continues from.
     pub(crate) steps_done: u64,
     /// The steps among them that another run has trained.
@@ -44,7 +66,7 @@ pub struct EarlierStart {
 }
 
 impl EarlierStart {
-    pub fn read(path: &Path) -> Result<Self, CoordinatorError> {
+    pub(crate) fn read(path: &Path) -> Result<Self, CoordinatorError> {
         match JournalReader::open(path)? {
             Some(journal) => Self::from_journal(&journal, &path.with_file_name("")),
             None => Ok(Self::default()),
@@ -111,20 +133,22 @@ impl EarlierStart {
         if found == *recorded {
             return Ok(());
         }
-        let message = format!(
-            "{is} has other weights or another config.json than {was}, which the run was trained on (digest \
-             {found:.12} instead of {recorded:.12}). Name a revision that has the same files, or start a new run"
-        );
-        Err(CoordinatorError::for_key("model.source", &message))
+        let changed = ChangedModel::Revision {
+            was: was.clone(),
+            is: is.clone(),
+            found,
+            recorded: recorded.clone(),
+        };
+        Err(changed.into())
     }
 }
 
-pub struct Inputs {
+pub(crate) struct Inputs {
     /// The config, with its sources on the Hub pinned to commits.
-    pub config: RunConfig,
-    pub text: TextModel,
-    pub data: Dataset,
-    pub record: RunRecord,
+    pub(crate) config: RunConfig,
+    pub(crate) text: TextModel,
+    pub(crate) data: Dataset,
+    pub(crate) record: RunRecord,
 }
 
 impl Inputs {
@@ -142,7 +166,7 @@ impl Inputs {
     }
 
     /// This function blocks.
-    pub fn load(
+    pub(crate) fn load(
         mut config: RunConfig,
         earlier: EarlierStart,
         events: &mpsc::UnboundedSender<RunEvent>,
@@ -171,15 +195,14 @@ impl Inputs {
 
 /// Fails if a resumed run has other weights. The learner would refuse them too, but by then the
 /// run's `config.toml` would name them.
-pub(crate) fn check_weights(config: &RunConfig, recorded: &str) -> Result<(), CoordinatorError> {
+pub(crate) fn check_weights(config: &RunConfig, recorded: &str) -> Result<(), ChangedModel> {
     let Some(found) = local_model_digest(&config.model.source).filter(|found| found != recorded)
     else {
         return Ok(());
     };
-    let message = format!(
-        "{} is not the base model that the run began with: its weights or its config.json differ (digest \
-         {found:.12} instead of {recorded:.12}). Restore the model's files, or start a new run",
-        config.model.source
-    );
-    Err(CoordinatorError::for_key("model.source", &message))
+    Err(ChangedModel::Files {
+        name: config.model.source.clone(),
+        found,
+        recorded: recorded.to_owned(),
+    })
 }

@@ -9,11 +9,11 @@
 //! - `preflight` makes these checks without starting.
 
 pub(crate) mod check;
-pub mod derive;
+pub(crate) mod derive;
 pub(crate) mod fork;
 pub(crate) mod given_adapters;
-pub mod history;
-pub mod inputs;
+pub(crate) mod history;
+pub(crate) mod inputs;
 pub(crate) mod overwrite;
 pub(crate) mod preflight;
 pub(crate) mod teacher;

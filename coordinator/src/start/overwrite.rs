@@ -13,15 +13,29 @@ use tina_proto::v1;
 use tina_run::{folder::RunFolder, fork::ForkSource, journal::Journal};
 use tokio::{sync::watch, task::JoinHandle};
 
-use crate::driver::{CoordinatorError, PreparedRun, RunSummary, store_uploader};
+use crate::{CoordinatorError, RunSummary, driver::PreparedRun, store};
+
+/// Starting the run would delete something that it needs.
+#[derive(Debug, thiserror::Error)]
+pub enum OverwriteError {
+    #[error(
+        "--from {parent}: the fork would replace its parent in {folder}; give it another run.name"
+    )]
+    Parent { parent: ForkSource, folder: PathBuf },
+    #[error(
+        "{key}: {path} belongs to the run that --overwrite would delete; give the new run another run.name, \
+         or copy the adapter elsewhere first"
+    )]
+    Adapter { key: &'static str, path: PathBuf },
+}
 
 /// Removes what a previous run left in the folder, unless the new run resumes it.
 pub(crate) fn make_room(new_run: &PreparedRun, folder: &RunFolder) -> Result<(), CoordinatorError> {
     if !new_run.discard_previous {
         return Ok(());
     }
-    if new_run.trains() {
-        store_uploader::note_overwritten_run(new_run.saver.as_ref(), folder)?;
+    if let Some(training) = new_run.training() {
+        store::note_overwritten_run(training.saver.as_ref(), folder)?;
         return Ok(folder.set_run_aside()?);
     }
     Ok(folder.clear()?)
@@ -104,10 +118,7 @@ fn mention_overwritten_run(mut error: CoordinatorError, folder: &RunFolder) -> C
 }
 
 /// Fails if starting a fork in `folder` would delete its parent.
-pub(crate) fn check_parent(
-    source: &ForkSource,
-    folder: &RunFolder,
-) -> Result<(), CoordinatorError> {
+pub(crate) fn check_parent(source: &ForkSource, folder: &RunFolder) -> Result<(), OverwriteError> {
     let is_same = source
         .folder
         .canonicalize()
@@ -115,14 +126,14 @@ pub(crate) fn check_parent(
     if !is_same && !folder.clear_would_delete(&source.folder) {
         return Ok(());
     }
-    Err(CoordinatorError::Other(format!(
-        "--from {source}: the fork would replace its parent in {}; give it another run.name",
-        folder.path().display()
-    )))
+    Err(OverwriteError::Parent {
+        parent: source.clone(),
+        folder: folder.path().to_owned(),
+    })
 }
 
 /// Fails if the new run needs an adapter that overwriting would delete.
-pub(crate) fn check(config: &RunConfig, folder: &RunFolder) -> Result<(), CoordinatorError> {
+pub(crate) fn check(config: &RunConfig, folder: &RunFolder) -> Result<(), OverwriteError> {
     let adapters = [
         ("lora.init_from", &config.lora.init_from),
         ("teacher.adapter", &config.teacher.adapter),
@@ -131,11 +142,10 @@ pub(crate) fn check(config: &RunConfig, folder: &RunFolder) -> Result<(), Coordi
         if let Some(path) = path
             && folder.clear_would_delete(Path::new(path))
         {
-            let message = format!(
-                "{path} belongs to the run that --overwrite would delete; give the new run another run.name, \
-                 or copy the adapter elsewhere first"
-            );
-            return Err(CoordinatorError::for_key(key, &message));
+            return Err(OverwriteError::Adapter {
+                key,
+                path: path.into(),
+            });
         }
     }
     Ok(())

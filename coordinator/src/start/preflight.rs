@@ -16,12 +16,12 @@ use tina_run::{
     journal::JournalReader,
     open::{HubCommits, Origin, local_model_digest},
 };
-use tina_scoring::program_files::ProgramDigests;
+use tina_scoring::ProgramDigests;
 use tokio::sync::mpsc;
 
 use crate::{
     CoordinatorError,
-    driver::{check_backends, check_training_gpus},
+    driver::launch::{check_backends, check_training_gpus},
     initial_policy::{initial_adapter::InitialAdapter, measurement::InitialPolicy, pass_rates},
     start::{
         given_adapters,

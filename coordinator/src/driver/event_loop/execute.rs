@@ -13,7 +13,7 @@ use tina_run::{EndReason, adapters::AdapterChange, journal::JournalWrite};
 use tina_scheduler::{Assignment, Command, EvalDone, Event, StepDone, StreamId};
 
 use super::{EventLoop, RunEnd, RunEvent, TaskResult};
-use crate::driver::{batch::StepBatch, records::prompt_hash};
+use crate::driver::{batch::StepBatch, provenance::prompt_hash};
 
 impl EventLoop {
     /// Executes a scheduler command. Any events that it causes are added to `pending`.

@@ -6,7 +6,6 @@ use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use tina_base::digest::sha256;
 use tina_config::RunConfig;
-use tina_coordinator::driver::CoordinatorError;
 use tina_data::{
     DataError, Example, Fields, PromptTemplate, RowFormat, Source, SourceFile, first_rows,
     input_text, read_example, rewards_need_rows,
@@ -14,7 +13,7 @@ use tina_data::{
 };
 use tina_reward::task::TaskName;
 
-use super::suite_error;
+use crate::EvalError;
 
 /// The name of the suite that consists of the run's held-out examples.
 pub const HELD_OUT: &str = "held-out";
@@ -59,6 +58,69 @@ const CHOICE_PROMPT: &str = "Answer the following multiple choice question. The 
     response should be of the following format: 'Answer: $LETTER' (without quotes) where LETTER is \
     one of ABCD. Think step by step before answering.\n\n";
 
+/// Why a suite can't be found or read.
+#[derive(Debug, thiserror::Error)]
+pub enum SuiteError {
+    #[error(
+        "the suite was not found locally. Use --download to fetch {dataset}, or --suite-dir DIR for a \
+         directory with {name}.jsonl or {name}.parquet"
+    )]
+    NotDownloaded { name: String, dataset: String },
+    #[error(
+        "there is no such file; suites are {}, {HELD_OUT} (the run's own), or a .jsonl or .parquet file",
+        SUITES.map(|(name, ..)| name).join(", ")
+    )]
+    Unknown,
+    #[error("the suite is listed twice; remove the duplicate")]
+    ListedTwice,
+    #[error("the suite has no examples; for the held-out suite, check data.held_out")]
+    NoExamples,
+    #[error("the dataset {dataset} has no examples")]
+    EmptyDataset { dataset: String },
+    /// `data.prompt_template` can't be parsed.
+    #[error("{reason}")]
+    Template { reason: String },
+    #[error("{file}:{line}: {source}")]
+    Row {
+        file: String,
+        line: usize,
+        source: RowError,
+    },
+}
+
+impl SuiteError {
+    pub(super) fn in_suite(self, name: &str) -> EvalError {
+        EvalError::Suite {
+            name: name.to_owned(),
+            source: Box::new(self),
+        }
+    }
+}
+
+/// Why a row of a suite isn't an example.
+#[derive(Debug, thiserror::Error)]
+pub enum RowError {
+    #[error(
+        "no field for the {what}: the row has {}; expected the field named by data.{what}_field, or one of {}",
+        .present.join(", "),
+        .usual.join(", ")
+    )]
+    MissingField {
+        what: &'static str,
+        present: Vec<String>,
+        usual: &'static [&'static str],
+    },
+    /// The dataset reader has rejected the row.
+    #[error("{reason}")]
+    Invalid { reason: String },
+}
+
+impl RowError {
+    fn invalid(reason: String) -> Self {
+        Self::Invalid { reason }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PromptStyle {
     /// Uses the user prompt of the paper's evaluation, without a system message.
@@ -91,7 +153,7 @@ pub(super) fn find(
     wanted: &str,
     folder: Option<&Path>,
     download: bool,
-) -> Result<Suite, CoordinatorError> {
+) -> Result<Suite, EvalError> {
     let suite = |name: &str, source: String| Suite {
         name: name.to_owned(),
         source: Some(source),
@@ -111,25 +173,18 @@ pub(super) fn find(
     }
     let known = SUITES.iter().find(|(name, ..)| *name == wanted);
     let source = known.map(|(_, dataset, split)| on_hub(dataset, split));
-    let missing = |message: String| suite_error(wanted, &message);
     match source {
         Some(source) if download => Ok(suite(wanted, source)),
-        Some(source) => Err(missing(format!(
-            "the suite was not found locally. Use --download to fetch {source}, or --suite-dir DIR for a \
-             directory with {wanted}.jsonl or {wanted}.parquet"
-        ))),
+        Some(dataset) => Err(SuiteError::NotDownloaded {
+            name: wanted.to_owned(),
+            dataset,
+        }
+        .in_suite(wanted)),
         None if Path::new(wanted).is_file() => {
             let stem = Path::new(wanted).file_stem().unwrap_or_default();
             Ok(suite(&stem.to_string_lossy(), wanted.to_owned()))
         }
-        None => {
-            let names: Vec<&str> = SUITES.iter().map(|(name, ..)| *name).collect();
-            Err(missing(format!(
-                "there is no such file; suites are {}, {HELD_OUT} (the run's own), or a .jsonl or \
-                 .parquet file",
-                names.join(", ")
-            )))
-        }
+        None => Err(SuiteError::Unknown.in_suite(wanted)),
     }
 }
 
@@ -139,8 +194,7 @@ pub(super) fn read(
     config: &RunConfig,
     style: PromptStyle,
     limit: usize,
-) -> Result<Vec<Example>, CoordinatorError> {
-    let bad = |message: String| suite_error(&suite.name, &message);
+) -> Result<Vec<Example>, EvalError> {
     // A named benchmark has fixed fields. With the config's, AIME would be scored against its
     // worked solutions whenever the training set's answers are in `solution`.
     let mut config = config.clone();
@@ -162,7 +216,8 @@ pub(super) fn read(
     }
     let template = match style {
         PromptStyle::Paper => PromptTemplate::field("question"),
-        PromptStyle::Config => PromptTemplate::parse(&config.data.prompt_template).map_err(&bad)?,
+        PromptStyle::Config => PromptTemplate::parse(&config.data.prompt_template)
+            .map_err(|reason| SuiteError::Template { reason }.in_suite(&suite.name))?,
     };
     let files = source.parse::<Source>()?.files()?;
     let reader = SuiteReader::new(&files, config, style, template)?;
@@ -170,12 +225,18 @@ pub(super) fn read(
     for file in files {
         for row in file.rows(&[])?.take(limit - examples.len()) {
             let (line, row) = row?.parse();
-            let example = row.and_then(|row| reader.example(row, line));
-            examples.push(example.map_err(|error| bad(format!("{file}:{line}: {error}")))?);
+            let example = row
+                .map_err(RowError::invalid)
+                .and_then(|row| reader.example(row, line));
+            examples.push(example.map_err(|source| {
+                let file = file.to_string();
+                SuiteError::Row { file, line, source }.in_suite(&suite.name)
+            })?);
         }
     }
     if examples.is_empty() {
-        return Err(bad(format!("the dataset {source} has no examples")));
+        let dataset = source.to_owned();
+        return Err(SuiteError::EmptyDataset { dataset }.in_suite(&suite.name));
     }
     Ok(examples)
 }
@@ -243,9 +304,9 @@ impl<'a> SuiteReader<'a> {
         own.completed(&self.sample, &self.fields)
     }
 
-    fn example(&self, mut row: Row, line: usize) -> Result<Example, String> {
+    fn example(&self, mut row: Row, line: usize) -> Result<Example, RowError> {
         if self.has_calls {
-            return read_example(&row, None, line, &self.format);
+            return read_example(&row, None, line, &self.format).map_err(RowError::invalid);
         }
         let [question, answer] = field_names(&row, self.config, &self.fields)?;
         let mut format = self.format_of(question, answer);
@@ -261,7 +322,7 @@ impl<'a> SuiteReader<'a> {
             // The question now includes its choices, so they must not be added again.
             (has_choices, format.choice_answer) = (true, None);
         }
-        let mut example = read_example(&row, None, line, &format)?;
+        let mut example = read_example(&row, None, line, &format).map_err(RowError::invalid)?;
         if let Some(id) = IDS.iter().find_map(|name| value(&row, name)) {
             example.id = id;
         }
@@ -287,31 +348,19 @@ fn field_names<'a>(
     row: &Row,
     config: &'a RunConfig,
     fields: &'a Fields,
-) -> Result<[&'a str; 2], String> {
-    let find = |what: &str, own: &'a str, usual: &[&'a str], found: &'a Option<String>| {
-        let mut all = std::iter::once(own).chain(usual.iter().copied());
-        let is_filled = |name: &&str| value(row, name).is_some_and(|text| !text.trim().is_empty());
-        all.find(is_filled).or(found.as_deref()).ok_or_else(|| {
-            let names: Vec<&str> = row.keys().map(String::as_str).collect();
-            format!(
-                "no field for the {what}: the row has {}; expected the field named by \
-                 data.{what}_field, or one of {}",
-                names.join(", "),
-                usual.join(", ")
-            )
-        })
-    };
+) -> Result<[&'a str; 2], RowError> {
     let data = &config.data;
     // With a task, an input may also be a list of tokens or sentences.
     let input = input_text(row, &data.question_field).unwrap_or_default();
     let question = if data.task.is_some() && !input.trim().is_empty() {
         &data.question_field
     } else {
-        find(
+        find_field(
+            row,
             "question",
             &data.question_field,
             &QUESTIONS,
-            &fields.question,
+            fields.question.as_deref(),
         )?
     };
     // A reward that gets the row can use a list or an object, such as tests.
@@ -320,8 +369,34 @@ fn field_names<'a>(
     if is_structured && rewards_need_rows(config) {
         return Ok([question, &data.answer_field]);
     }
-    let answer = find("answer", &data.answer_field, &ANSWERS, &fields.answer)?;
+    let answer = find_field(
+        row,
+        "answer",
+        &data.answer_field,
+        &ANSWERS,
+        fields.answer.as_deref(),
+    )?;
     Ok([question, answer])
+}
+
+/// Returns the first of the `configured` and the `usual` fields that the row fills, or else the
+/// `inferred` one. `what` says what the field is for.
+fn find_field<'a>(
+    row: &Row,
+    what: &'static str,
+    configured: &'a str,
+    usual: &'static [&'static str],
+    inferred: Option<&'a str>,
+) -> Result<&'a str, RowError> {
+    let mut all = std::iter::once(configured).chain(usual.iter().copied());
+    let is_filled = |name: &&str| value(row, name).is_some_and(|text| !text.trim().is_empty());
+    all.find(is_filled)
+        .or(inferred)
+        .ok_or_else(|| RowError::MissingField {
+            what,
+            present: row.keys().cloned().collect(),
+            usual,
+        })
 }
 
 /// Returns the question with lettered choices, and the letter of the correct one. The correct
@@ -362,12 +437,12 @@ mod tests {
         text: &str,
         config: &RunConfig,
         style: PromptStyle,
-    ) -> Result<Vec<Example>, String> {
+    ) -> Result<Vec<Example>, EvalError> {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("own.jsonl"), text).unwrap();
         let suite = find("own", Some(folder.path()), false).unwrap();
         let source = suite.source.clone().unwrap();
-        read(&suite, &source, config, style, 100).map_err(|error| error.to_string())
+        read(&suite, &source, config, style, 100)
     }
 
     #[test]
@@ -449,6 +524,7 @@ mod tests {
         assert_eq!(examples[0].prompt, "Say: 2?");
 
         let error = read_text("{\"x\": 1}\n", &own, PromptStyle::Paper).unwrap_err();
+        let error = error.to_string();
         assert!(
             error.contains("own.jsonl:1") && error.contains("data.question_field"),
             "{error}"

@@ -1,6 +1,5 @@
 //! Finds what the figures of `tina eval` don't show about their examples.
 
-use tina_coordinator::driver::CoordinatorError;
 use tina_data::{Prompt, PromptFrame, PromptRenderer};
 use tina_results::{advice::caveats, summary::is_selected};
 use tina_run::{
@@ -10,9 +9,11 @@ use tina_run::{
 };
 
 use super::{
-    EvaluationOptions, PromptStyle, Subject,
+    EvaluationOptions, PromptStyle,
+    subject::Subject,
     suites::{self, Suite},
 };
+use crate::EvalError;
 
 /// Returns the caveats of the adapters and the suites. `prompts` are those of all suites.
 pub(super) fn of_evaluation(
@@ -20,7 +21,7 @@ pub(super) fn of_evaluation(
     subject: &Subject,
     suites: &[Suite],
     prompts: &[Prompt],
-) -> Result<Vec<String>, CoordinatorError> {
+) -> Result<Vec<String>, EvalError> {
     let mut adapters = Vec::new();
     for (name, adapter) in &subject.adapters {
         if let Some(adapter) = adapter
@@ -103,10 +104,7 @@ fn cut_short(options: &EvaluationOptions, suite: &Suite, source: &str) -> Option
     })
 }
 
-fn selection(
-    subject: &Subject,
-    journal: &JournalReader,
-) -> Result<Option<String>, CoordinatorError> {
+fn selection(subject: &Subject, journal: &JournalReader) -> Result<Option<String>, EvalError> {
     let evals = journal.evals()?;
     let is_best = |step| is_selected(&evals, step);
     let mut adapters = subject.adapters.iter().flat_map(|(_, adapter)| adapter);
@@ -124,7 +122,7 @@ fn prompts_as_in_training(
     subject: &Subject,
     suite: &Suite,
     all_prompts: &[Prompt],
-) -> Result<EvaluatedPrompts, CoordinatorError> {
+) -> Result<EvaluatedPrompts, EvalError> {
     let config = &options.config;
     let mut text = subject.text.clone();
     let renderer = PromptRenderer::new(config, &mut text)?;
@@ -157,7 +155,7 @@ fn prompts_as_in_training(
 
 fn training_overlap(
     suite: &Suite,
-    prompts: Result<EvaluatedPrompts, CoordinatorError>,
+    prompts: Result<EvaluatedPrompts, EvalError>,
     run: Option<&Run>,
     adapters: &[(&String, Provenance)],
 ) -> Vec<String> {

@@ -1,25 +1,22 @@
 //! Previews a run (`tina try`) by sampling the initial policy on a few training examples, as in step 1.
+//!
+//! `signal` forecasts the fraction of groups with a nonzero advantage, and `advice` recommends a
+//! config change.
+
+mod advice;
+mod signal;
 
 use std::sync::Arc;
 
 use serde::Serialize;
-use tina_base::RoundId;
 use tina_config::{RunConfig, Shares};
 use tina_coordinator::{
-    StopRequests,
-    driver::{CoordinatorError, RunEvent, check_evaluation_gpus, run_unless_stopped},
-    initial_policy::{
-        initial_adapter::InitialAdapter,
-        measurement::{InitialPolicy, Measurement, ROUND, WorkerSettings},
-        pass_rates,
-        trial::{COMPLETIONS, EXAMPLES, measurement},
-    },
-    start::{
-        derive::{fill_unset, learning_rate},
-        inputs::{EarlierStart, Inputs},
+    CoordinatorError, RunEvent, StopRequests,
+    evaluation::{
+        PASS_RATE_SAMPLES, TRIAL_SAMPLES, TrialInputs, TrialSamples, WorkerSettings, learning_rate,
     },
 };
-use tina_data::{Dataset, Prompt, ReferenceReport};
+use tina_data::{Prompt, ReferenceReport};
 use tina_detect::TargetKind;
 use tina_model::{LoraConfig, TextModel};
 use tina_reply::ParsedReply;
@@ -28,13 +25,15 @@ use tina_results::{
     statistics::{Estimate, Tally, mean_share, pass_at_1},
 };
 use tina_reward::ReferenceAnswer;
-use tina_scoring::test_check::{TestCheck, check_tests};
+use tina_scoring::{TestCheck, check_tests};
 use tokio::sync::{mpsc, watch};
 
-use super::{
-    advice::{Advice, ReferenceProfile, TrialMetrics, advise},
+pub use self::advice::Advice;
+use self::{
+    advice::{ReferenceProfile, TrialMetrics, advise},
     signal::{RL_STEP_GAIN, SFT_STEP_GAIN, ScoredCompletions, SignalForecast},
 };
+use crate::EvalError;
 
 /// The number of reference answers that are tokenized to find the maximum length in tokens. The
 /// answers with the most bytes are chosen.
@@ -96,93 +95,52 @@ pub async fn try_out(
     options: TrialOptions,
     events: mpsc::UnboundedSender<RunEvent>,
     mut shutdown: watch::Receiver<StopRequests>,
-) -> Result<Trial, CoordinatorError> {
-    let config = options.config;
-    // Cached results need no workers. If cached results may exist, postpone the GPU check until
-    // sampling turns out to be necessary.
-    if options.launch && !Measurement::may_be_stored(&config) {
-        check_evaluation_gpus(&config)?;
-    }
-    let notes = events.clone();
-    let load = move || Inputs::load(config, EarlierStart::default(), &notes);
-    let Inputs {
-        mut config,
-        text,
-        data,
-        record,
-    } = run_unless_stopped(&mut shutdown, load).await?;
-    if let Some(warning) = record.initial_template_warning(&config) {
-        let _ = events.send(RunEvent::Note(warning));
-    }
-    fill_unset(&mut config, &text, &data);
-    if let Some(message) = ReferenceReport::new(&config, &data, false).error_message() {
-        return Err(CoordinatorError::for_key("reward", &message));
-    }
-    let tests = tokio::select! {
-        tests = check_tests(&config, &data) => tests.map_err(|error| CoordinatorError::for_key("reward", &error.0))?,
-        // Sampling notices the request to stop, too.
-        Ok(_) = shutdown.wait_for(StopRequests::any) => None,
-    };
-    let adapter = InitialAdapter::find(&config, &text.config, None)?;
-    let policy = InitialPolicy {
-        run: &config,
-        text: &text,
-        adapter: adapter.as_ref(),
-        earlier_run: None,
-    };
-    let (measurement, _) = measurement(policy, &data);
-    if measurement.done()?.is_none() {
-        let problems = measurement.data.held_out_len();
-        let with = if adapter.is_some() {
-            " with the adapter of lora.init_from"
-        } else {
-            ""
-        };
-        let _ = events.send(RunEvent::Note(format!(
-            "sampling {}{with} on {problems} examples, {COMPLETIONS} completions each",
-            config.model.source
-        )));
-    }
-    let notify = |mut event| {
-        // The final report shows the evaluation results, so remove them from the status.
-        if let RunEvent::Status(status) = &mut event {
-            Arc::make_mut(status).evals.clear();
-        }
-        let _ = events.send(event);
-    };
+) -> Result<Trial, EvalError> {
     let workers = WorkerSettings {
         launch: options.launch,
         run_follows: false,
     };
-    let journal = measurement
-        .complete(&text, &workers, notify, &mut shutdown)
-        .await?;
-    let prompts = measurement.data.held_out(EXAMPLES);
-    let completions = journal.batch(RoundId::eval(ROUND))?;
+    let inputs = TrialInputs::load(options.config, workers, &events, &mut shutdown).await?;
+
+    // A run of this config would fail at the same checks, so the errors are the coordinator's.
+    if let Some(report) = ReferenceReport::new(&inputs.config, &inputs.data, false).error_message()
+    {
+        return Err(CoordinatorError::UnusableReferences { report }.into());
+    }
+    let tests = tokio::select! {
+        tests = check_tests(&inputs.config, &inputs.data) => tests.map_err(CoordinatorError::Tests)?,
+        // Sampling notices the request to stop, too.
+        Ok(_) = shutdown.wait_for(StopRequests::any) => None,
+    };
+
+    let notify = |event| drop(events.send(without_evaluations(event)));
+    let samples = inputs.sample(notify, &mut shutdown).await?;
     Ok(Trial {
         tests,
-        ..Trial::new(&config, &text, &data, &prompts, &completions)
+        ..Trial::new(&inputs, &samples)
     })
 }
 
+/// Removes the evaluation results from a status, because the final report shows them.
+fn without_evaluations(mut event: RunEvent) -> RunEvent {
+    if let RunEvent::Status(status) = &mut event {
+        Arc::make_mut(status).evals.clear();
+    }
+    event
+}
+
 impl Trial {
-    /// Summarizes the results. `prompts` is the subset of `data` that was sampled.
-    fn new(
-        config: &RunConfig,
-        text: &TextModel,
-        data: &Dataset,
-        prompts: &[Arc<Prompt>],
-        completions: &[Arc<Completion>],
-    ) -> Self {
+    fn new(inputs: &TrialInputs, samples: &TrialSamples) -> Self {
+        let TrialInputs {
+            config, text, data, ..
+        } = inputs;
+        let TrialSamples {
+            prompts,
+            completions,
+        } = samples;
         let all: Vec<Arc<Prompt>> = data.train().collect();
         let given = ReferenceProfile::from_prompts(&all);
-        let labels: Vec<ReferenceAnswer> = match &given.kind {
-            TargetKind::Label(labels) => labels
-                .iter()
-                .map(|label| ReferenceAnswer::read(label))
-                .collect(),
-            _ => Vec::new(),
-        };
+        let labels = labels(&given.kind);
         let answer = |prompt: &Prompt, completion: &Arc<Completion>| TrialCompletion {
             readable: is_readable(completion, prompt, config, &labels),
             completion: completion.clone(),
@@ -196,6 +154,7 @@ impl Trial {
             }
         };
         let problems: Vec<TrialExample> = prompts.iter().zip(0..).map(problem).collect();
+
         let share = |is: &dyn Fn(&TrialCompletion) -> bool| {
             let all = problems.iter().flat_map(|problem| &problem.answers);
             all.clone().filter(|answer| is(answer)).count() as f64 / all.count().max(1) as f64
@@ -210,6 +169,7 @@ impl Trial {
                 .map(|one| one.signal_probabilities(size, 0.0));
             chances.map_or(0.0, |chances| mean_share(&chances).mean)
         };
+
         let findings = TrialMetrics {
             accuracy: right.mean,
             truncated: share(&|one| one.completion.is_truncated() && !one.completion.correct),
@@ -222,7 +182,7 @@ impl Trial {
             is_small: text.config.is_small(),
         };
         Self {
-            samples: COMPLETIONS,
+            samples: TRIAL_SAMPLES,
             right,
             max_tokens: config.max_tokens(),
             truncated_share: share(&|one| one.completion.is_truncated()),
@@ -234,6 +194,17 @@ impl Trial {
             tests: None,
             problems,
         }
+    }
+}
+
+/// Returns the labels of a classification task. Other tasks have none.
+fn labels(kind: &TargetKind) -> Vec<ReferenceAnswer> {
+    match kind {
+        TargetKind::Label(labels) => labels
+            .iter()
+            .map(|label| ReferenceAnswer::read(label))
+            .collect(),
+        _ => Vec::new(),
     }
 }
 
@@ -251,7 +222,7 @@ fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForec
         // The pass-rate filter selects examples by their first few completions, so fit the forecast
         // only to the remaining completions to avoid selection bias.
         Some(Shares([from, to])) => all
-            .map(|answers| answers.split_at(answers.len().min(pass_rates::SAMPLES as usize)))
+            .map(|answers| answers.split_at(answers.len().min(PASS_RATE_SAMPLES as usize)))
             .filter(|(first, _)| (from..=to).contains(&tally(first).accuracy()))
             .map(|(_, others)| others)
             .collect(),

@@ -28,8 +28,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{CoordinatorError, RunEvent, event_loop::TaskResult};
-use crate::CoordinatorOptions;
+use crate::{CoordinatorError, CoordinatorOptions, RunEvent};
 
 /// The delay before a failed upload is retried, and the maximum pause between two uploads.
 const RETRY: Duration = Duration::from_secs(30);
@@ -74,14 +73,10 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
             if overwritten_id(&folder).as_ref() == Some(&state.run_id) {
                 return Ok(());
             }
-            let message = format!(
-                "{} and {} have different runs with this name. Use --overwrite to replace both \
-                 with a new run, or another run.name to keep them. To resume the stored run, move \
-                 the local directory elsewhere",
-                store.place(),
-                folder.display()
-            );
-            return Err(CoordinatorError::for_key("run.store", &message));
+            return Err(CoordinatorError::OtherStoredRun {
+                store: store.place().to_owned(),
+                folder,
+            });
         }
         let steps = here.steps_done()?;
         if steps > state.step
@@ -208,7 +203,7 @@ fn forget_overwritten_run(folder: &Path) {
 
 /// Uploads a run to `run.store` in the background.
 #[derive(Debug)]
-pub(super) struct StoreUploader {
+pub(crate) struct StoreUploader {
     changed: Arc<Notify>,
     end: CancellationToken,
     task: JoinHandle<Option<String>>,
@@ -216,7 +211,7 @@ pub(super) struct StoreUploader {
 
 impl StoreUploader {
     /// Uploads the current state, and a new snapshot after each call to [`StoreUploader::save`].
-    pub(super) fn start(mut upload: UploadTask) -> Self {
+    pub(crate) fn start(mut upload: UploadTask) -> Self {
         let changed = Arc::new(Notify::new());
         let end = CancellationToken::new();
         changed.notify_one();
@@ -226,12 +221,12 @@ impl StoreUploader {
         Self { changed, end, task }
     }
 
-    pub(super) fn save(&self) {
+    pub(crate) fn save(&self) {
         self.changed.notify_one();
     }
 
     /// Uploads the final snapshot, unless `at_once` is set. Returns the error if that upload fails.
-    pub(super) async fn close(self, at_once: bool) -> Option<String> {
+    pub(crate) async fn close(self, at_once: bool) -> Option<String> {
         if at_once {
             self.task.abort();
             return None;
@@ -244,13 +239,14 @@ impl StoreUploader {
 
 /// The state of a [`StoreUploader`]'s background task: the run to upload and the channels for
 /// reporting errors.
-pub(super) struct UploadTask {
-    pub(super) saver: SnapshotWriter,
-    pub(super) folder: Arc<Path>,
-    pub(super) run_id: String,
-    pub(super) journal: Journal,
-    pub(super) events: UnboundedSender<RunEvent>,
-    pub(super) results: UnboundedSender<TaskResult>,
+pub(crate) struct UploadTask {
+    pub(crate) saver: SnapshotWriter,
+    pub(crate) folder: Arc<Path>,
+    pub(crate) run_id: String,
+    pub(crate) journal: Journal,
+    pub(crate) events: UnboundedSender<RunEvent>,
+    /// This is called if another machine has taken the run over, which must end it here.
+    pub(crate) on_takeover: Box<dyn Fn(&CoordinatorError) + Send + Sync>,
 }
 
 impl UploadTask {
@@ -278,7 +274,7 @@ impl UploadTask {
             let is_last = end.is_cancelled();
             let error = match self.save().await {
                 Err(error @ CoordinatorError::Store(StoreError::Taken { .. })) => {
-                    let _ = self.results.send(TaskResult::Failed(error.to_string()));
+                    (self.on_takeover)(&error);
                     return Some(error.to_string());
                 }
                 saved => saved.err().map(|error| error.to_string()),
@@ -319,8 +315,7 @@ impl UploadTask {
         let folder = self.folder.clone();
         let stage = self.folder.join(STAGING);
         let place = stage.clone();
-        let staged = threads::run_blocking(move || take_snapshot(&folder, &place)).await;
-        let steps = staged.map_err(|error| CoordinatorError::Other(error.to_string()))??;
+        let steps = threads::run_blocking(move || take_snapshot(&folder, &place)).await??;
         let saved = self.saver.save(&stage, &self.run_id, steps).await;
         let _ = fs::remove_dir_all(&stage); // The next snapshot retries the cleanup.
         saved?;

@@ -38,8 +38,7 @@ use tokio::{
 };
 
 use self::follower::{Change, Follower};
-use super::{CoordinatorError, PreparedRun, RunEvent, RunSummary};
-use crate::StopRequests;
+use crate::{CoordinatorError, RunEvent, RunSummary, StopRequests};
 
 /// How long a run that has ended waits for its trackers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -111,26 +110,26 @@ pub fn missing_tracker_warning(config: &RunConfig) -> Option<String> {
 
 /// The event loop's link to the trackers. No method waits.
 #[derive(Debug, Default)]
-pub(super) struct Trackers {
+pub(crate) struct Trackers {
     changes: Vec<UnboundedSender<Change>>,
     warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl Trackers {
     /// Starts the trackers of a training run. A standalone evaluation has none.
-    pub(super) fn start(
-        prepared: &PreparedRun,
+    pub(crate) fn start(
+        config: &Arc<RunConfig>,
         folder: &RunFolder,
         journal: &Journal,
         events: &UnboundedSender<RunEvent>,
     ) -> (Self, Option<TrackerTasks>) {
         let mut trackers = Self::default();
-        if !prepared.trains() || prepared.config.run.trackers.is_empty() {
+        if config.run.trackers.is_empty() {
             return (trackers, None);
         }
 
         let run = Arc::new(TrackedRun {
-            config: prepared.config.clone(),
+            config: config.clone(),
             folder: folder.path().to_owned(),
             journal: journal.clone(),
             events: events.clone(),
@@ -138,7 +137,7 @@ impl Trackers {
         });
         let (outcome, _) = watch::channel(None);
         let mut tasks = Vec::new();
-        for &tracker in &prepared.config.run.trackers {
+        for &tracker in &config.run.trackers {
             if tasks.iter().any(|(started, _)| *started == tracker) {
                 continue;
             }
@@ -162,12 +161,12 @@ impl Trackers {
     }
 
     /// Call this after a step or an evaluation was given to the journal.
-    pub(super) fn recorded(&self) {
+    pub(crate) fn recorded(&self) {
         self.send(Change::Recorded);
     }
 
     /// Call this after a rollback to `step` was given to the journal.
-    pub(super) fn rolled_back(&self, step: u64) {
+    pub(crate) fn rolled_back(&self, step: u64) {
         self.send(Change::RolledBack(step));
     }
 
@@ -177,7 +176,7 @@ impl Trackers {
         }
     }
 
-    pub(super) fn take_warnings(&self) -> Vec<String> {
+    pub(crate) fn take_warnings(&self) -> Vec<String> {
         take_all(&self.warnings)
     }
 }
@@ -185,7 +184,7 @@ impl Trackers {
 /// The trackers' tasks. They outlive the event loop, so that a slow tracker delays neither the
 /// workers' exit nor the last upload to `run.store`.
 #[derive(Debug)]
-pub(super) struct TrackerTasks {
+pub(crate) struct TrackerTasks {
     run: Arc<TrackedRun>,
     outcome: watch::Sender<Option<Outcome>>,
     tasks: Vec<(Tracker, JoinHandle<()>)>,
@@ -193,7 +192,7 @@ pub(super) struct TrackerTasks {
 
 impl TrackerTasks {
     /// Gives the trackers a limited time to log the rest. A further stop request ends the wait.
-    pub(super) async fn close(
+    pub(crate) async fn close(
         mut self,
         summary: &Result<RunSummary, CoordinatorError>,
         mut shutdown: watch::Receiver<StopRequests>,

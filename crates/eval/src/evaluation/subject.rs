@@ -1,7 +1,7 @@
 //! Opens what an evaluation measures: the run, its adapters and its base model.
 
 use tina_config::RunConfig;
-use tina_coordinator::driver::{CoordinatorError, model_error};
+use tina_coordinator::error::model_error;
 use tina_data::ProgressCallback;
 use tina_model::{ModelSource, TextModel};
 use tina_run::open::{Overrides, Run};
@@ -10,6 +10,7 @@ use super::{
     EvaluationOptions,
     adapters::{self, NamedAdapter},
 };
+use crate::EvalError;
 
 pub(super) struct Subject {
     /// A config that names no existing run has none.
@@ -27,7 +28,7 @@ impl Subject {
     pub(super) fn open(
         options: &EvaluationOptions,
         note: &ProgressCallback<'_>,
-    ) -> Result<Self, CoordinatorError> {
+    ) -> Result<Self, EvalError> {
         let run = match &options.run {
             Some(given) => {
                 let overrides = Overrides {

@@ -4,17 +4,33 @@ use std::path::Path;
 
 use tina_base::{Version, digest::sha256};
 use tina_config::RunConfig;
-use tina_coordinator::driver::{CoordinatorError, FixedPolicy, Weights, base_adapter};
+use tina_coordinator::evaluation::{FixedPolicy, Weights, WeightsError, base_adapter};
 use tina_model::{
     ADAPTER_WEIGHTS, Adapter, AdapterFolder, Device, LoraConfig, ModelConfig, ModelError,
 };
-use tina_run::open::{BASE, Run, RunAdapter, find_adapter};
+use tina_run::open::{BASE, Run, RunAdapter, RunError, find_adapter};
+
+use crate::EvalError;
 
 /// An adapter with the name that the user gave. The base model has no adapter.
 pub(super) type NamedAdapter = (String, Option<RunAdapter>);
 
-fn adapter_error(name: &str, message: &str) -> CoordinatorError {
-    CoordinatorError::Other(format!("adapter {name}: {message}"))
+/// Why an adapter can't be evaluated.
+#[derive(Debug, thiserror::Error)]
+pub enum AdapterError {
+    #[error(transparent)]
+    Lookup(#[from] RunError),
+    #[error(transparent)]
+    Model(#[from] ModelError),
+    #[error(transparent)]
+    Weights(#[from] WeightsError),
+}
+
+fn adapter_error(name: &str, source: impl Into<AdapterError>) -> EvalError {
+    EvalError::Adapter {
+        name: name.to_owned(),
+        source: Box::new(source.into()),
+    }
 }
 
 /// Finds the folders of the requested adapters. Those of the run can be named by step, `best` or
@@ -23,7 +39,7 @@ pub(super) fn find(
     wanted: &[String],
     config: &RunConfig,
     run: Option<&Run>,
-) -> Result<Vec<NamedAdapter>, CoordinatorError> {
+) -> Result<Vec<NamedAdapter>, EvalError> {
     let mut found = Vec::new();
     for name in wanted {
         let adapter = (name != BASE).then(|| match run {
@@ -31,7 +47,7 @@ pub(super) fn find(
             None => find_adapter(name, &config.run_dir()),
         });
         let adapter = adapter.transpose();
-        let adapter = adapter.map_err(|error| adapter_error(name, &error.to_string()))?;
+        let adapter = adapter.map_err(|error| adapter_error(name, error))?;
         found.push((name.clone(), adapter));
     }
     Ok(found)
@@ -43,16 +59,17 @@ pub(super) fn load(
     adapters: &[NamedAdapter],
     lora: &LoraConfig,
     model: &ModelConfig,
-) -> Result<Vec<(String, FixedPolicy)>, CoordinatorError> {
+) -> Result<Vec<(String, FixedPolicy)>, EvalError> {
     let mut found: Vec<(String, FixedPolicy)> = Vec::new();
     for (name, adapter) in adapters {
-        let bad = |message: String| adapter_error(name, &message);
         let weights = match adapter {
             None => base_adapter(lora, model).map(Weights::Bytes),
             Some(adapter) => open(&adapter.folder, lora, model),
         };
-        let weights = weights.map_err(|error| bad(error.to_string()))?;
-        let digest = sha256(&weights.read().map_err(bad)?);
+        let weights = weights.map_err(|error| adapter_error(name, error))?;
+        let bytes = weights.read().map_err(|error| adapter_error(name, error))?;
+        let digest = sha256(&bytes);
+
         let mut known = found.iter_mut();
         match known.find(|(_, other)| other.version.digest == digest) {
             Some((other, _)) if other == name => {}

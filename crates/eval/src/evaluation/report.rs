@@ -5,9 +5,8 @@ use std::{path::Path, sync::Arc};
 use serde::Serialize;
 use tina_base::digest::{Digest, hex};
 use tina_config::RunConfig;
-use tina_coordinator::{
-    driver::CoordinatorError,
-    metrics::{by_source, find_repeats, labels_of, mean, task_metrics, unscored_share},
+use tina_coordinator::metrics::{
+    by_source, find_repeats, labels_of, mean, task_metrics, unscored_share,
 };
 use tina_data::Prompt;
 use tina_proto::v1;
@@ -28,9 +27,13 @@ use tina_run::{
 };
 
 use super::{
-    PromptStyle, REPORT_JSON, REPORT_MARKDOWN,
+    PromptStyle,
     majority::{self, Ballot, MajorityAtK, Vote},
 };
+
+/// The file names of the report in the evaluation directory.
+const REPORT_JSON: &str = "report.json";
+const REPORT_MARKDOWN: &str = "report.md";
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct SuiteReport {
@@ -451,7 +454,7 @@ impl SuiteResults {
     }
 }
 
-pub(super) fn write(folder: &Path, report: &EvaluationReport) -> Result<(), CoordinatorError> {
+pub(super) fn write(folder: &Path, report: &EvaluationReport) -> Result<(), FolderError> {
     let json = serde_json::to_string_pretty(report).unwrap_or_default();
     for (name, text) in [
         (REPORT_JSON, json + "\n"),

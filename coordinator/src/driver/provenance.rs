@@ -7,31 +7,35 @@ use tina_base::{
     digest::{hex, sha256},
     threads,
 };
+use tina_config::RunConfig;
 use tina_data::PromptFrame;
-use tina_model::{LoraConfig, ModelSource};
+use tina_model::{LoraConfig, ModelSource, TextModel};
 use tina_results::summary::former_best_step;
 use tina_run::{
     adapters::{AdapterDir, AdapterMetadata, RetentionPolicy},
     folder::{CHAT_TEMPLATE_FILE, DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
     fork,
     journal::{Journal, JournalError, JournalReader, ResumeState, RunHeader},
-    provenance::{PromptHash, Provenance, TrainingHistory, prompt_settings},
+    open::Origin,
+    provenance::{PromptHash, TrainingHistory, prompt_settings},
     status::best_kept_step,
 };
 use tokio::sync::mpsc;
 
-use super::{CoordinatorError, PreparedRun, event_loop::TaskResult, model_error};
+use super::{PreparedRun, Training, event_loop::TaskResult};
+use crate::{CoordinatorError, error::model_error};
 
 /// Gives a training run the pass rates that it was filtered by, and a fork its parent's history.
 pub(super) async fn inherit(
     prepared: &PreparedRun,
+    training: &Training,
     folder: &RunFolder,
 ) -> Result<(), CoordinatorError> {
-    let history = &prepared.history;
+    let history = &training.history;
     for copy in &history.pass_rates {
         copy.write(folder.path())?;
     }
-    let (Some(fork), Some(record)) = (&history.fork, &prepared.record) else {
+    let Some(fork) = &history.fork else {
         return Ok(());
     };
 
@@ -41,36 +45,34 @@ pub(super) async fn inherit(
         dataset_digest: prepared.data.digest(),
     };
     let mut writes = history.journal_writes();
-    writes.push(record.journal_write()?);
+    writes.push(training.record.journal_write()?);
     let (source, point) = (fork.source.clone(), fork.point.clone());
     let path = folder.path().to_owned();
     let creating =
         threads::run_blocking(move || fork::create(&source, &point, &header, writes, &path));
-    let created = creating.await;
-    Ok(created.map_err(|error| CoordinatorError::Other(error.to_string()))??)
+    Ok(creating.await??)
 }
 
 /// Writes the record of a training run. It is complete before `config.toml` is written, so whoever
 /// can open a new run also finds its prompt format.
 pub(super) async fn write(
     prepared: &PreparedRun,
+    training: &Training,
     folder: &RunFolder,
     journal: &Journal,
     resumed: &mut ResumeState,
 ) -> Result<(), CoordinatorError> {
-    let Some(record) = &prepared.record else {
-        return Ok(());
-    };
+    let record = &training.record;
     // A script renders its own prompts, and may change them between steps.
-    if prepared.caller.is_none() {
+    if training.caller.is_none() {
         record.check_resumed_inputs(folder.path())?;
     }
     journal.write(record.journal_write()?);
-    for write in prepared.history.journal_writes() {
+    for write in training.history.journal_writes() {
         journal.write(write);
     }
     journal.flush().await?;
-    if prepared.history.changes_records() {
+    if training.history.changes_records() {
         *resumed = journal.read(JournalReader::resume).await?;
     }
 
@@ -87,22 +89,16 @@ pub(super) async fn write(
     Ok(())
 }
 
-pub(super) fn initial_adapter(prepared: &PreparedRun) -> Option<&Provenance> {
-    prepared.record.as_ref()?.origin.initial_adapter.as_ref()
-}
-
 /// Returns the warnings about inputs that differ from those of earlier training.
-pub(super) fn warnings(prepared: &PreparedRun) -> Vec<String> {
-    let Some(record) = &prepared.record else {
-        return Vec::new();
-    };
+pub(super) fn warnings(config: &RunConfig, training: &Training) -> Vec<String> {
+    let record = &training.record;
     let mut warnings = Vec::from_iter(record.initial_tokenizer_warning().map(str::to_owned));
-    warnings.extend(record.initial_template_warning(&prepared.config));
+    warnings.extend(record.initial_template_warning(config));
     // A script's run has its own note about changed rows.
-    if prepared.caller.is_none() {
+    if training.caller.is_none() {
         warnings.extend(record.changed_rows_warning().map(str::to_owned));
     }
-    let history = &prepared.history;
+    let history = &training.history;
     warnings.extend(history.fork.as_ref().and_then(|fork| fork.warning.clone()));
     if history.supersedes_evaluations {
         warnings.push(
@@ -120,24 +116,27 @@ pub(super) fn prompt_hash(frame: &PromptFrame, prompt: &str) -> PromptHash {
 
 /// Opens the adapter directory. A fatal write error is reported to `results`.
 pub(super) async fn open_adapters(
-    prepared: &PreparedRun,
+    config: &RunConfig,
+    text: &TextModel,
+    origin: &Origin,
     folder: &RunFolder,
     journal: &Journal,
     resumed: &ResumeState,
     results: mpsc::UnboundedSender<TaskResult>,
 ) -> Result<AdapterDir, CoordinatorError> {
-    let config = &prepared.config;
     let source: ModelSource = config.model.source.parse().map_err(model_error(config))?;
-    let frame = PromptFrame::new(config, &prepared.text);
-    let inherited = initial_adapter(prepared).map(|initial| initial.prompts.clone());
-    let record = prepared.record.as_ref();
-    let template = record.and_then(|record| record.origin.chat_template.as_ref());
+    let frame = PromptFrame::new(config, text);
+    let inherited = origin
+        .initial_adapter
+        .as_ref()
+        .map(|initial| initial.prompts.clone());
+    let template = origin.chat_template.as_ref();
     let metadata = AdapterMetadata {
-        peft_config: LoraConfig::from(&config.lora).peft_json(&source, &prepared.text.config),
+        peft_config: LoraConfig::from(&config.lora).peft_json(&source, &text.config),
         history: TrainingHistory {
             run_id: resumed.run_id.clone(),
             model_digest: resumed.restored.model_digest.clone(),
-            tokenizer_digest: record.map(|record| record.origin.tokenizer_digest.clone()),
+            tokenizer_digest: Some(origin.tokenizer_digest.clone()),
             chat_template_sha256: template.map(|text| hex(&sha256(text.as_bytes()))),
             prompt_settings: prompt_settings(config),
             inherited: inherited.unwrap_or_default(),
@@ -146,6 +145,7 @@ pub(super) async fn open_adapters(
                 .await?,
         },
     };
+
     let keep = RetentionPolicy {
         every: config.run.keep_every,
         last: config.run.keep_last,

@@ -1,0 +1,220 @@
+//! Builds the event loop, and starts the components that the run's mode needs.
+
+use std::{collections::VecDeque, mem::take, sync::Arc};
+
+use tina_config::RunConfig;
+use tina_data::{PromptFrame, SftSchedule};
+use tina_model::TextModel;
+use tina_proto::v1;
+use tina_remote_store::SnapshotWriter;
+use tina_run::{
+    folder::RunFolder,
+    improvement::current_improvement,
+    journal::{JournalWrite, ResumeState},
+    settings_history::SettingsHistory,
+};
+use tina_scheduler::Scheduler;
+use tina_scoring::{Controls, ProgramDigests, Scorer, failures::FailureTracker};
+use tokio::{
+    sync::{mpsc::UnboundedSender, watch},
+    time::Instant,
+};
+
+use super::{EventLoop, TaskResult, ending::EndCauses};
+use crate::{
+    CoordinatorError, RunEvent,
+    driver::{
+        Evaluation, PreparedRun, RunMode, Training, caller::Caller, episodes::Episodes, plan,
+        policies::Policies, prompts::Prompts, provenance, reporter::Reporter, roles::Roles,
+    },
+    services::Shared,
+    store::{StoreUploader, UploadTask},
+    trackers::{TrackerTasks, Trackers},
+};
+
+/// The event loop's links to the gRPC services, to the user and to its background tasks.
+pub(in crate::driver) struct Channels {
+    pub(in crate::driver) shared: Arc<Shared>,
+    pub(in crate::driver) status: watch::Sender<Arc<v1::RunStatus>>,
+    pub(in crate::driver) events: UnboundedSender<RunEvent>,
+    pub(in crate::driver) results: UnboundedSender<TaskResult>,
+}
+
+/// The parts of the event loop that depend on the run's mode.
+struct ModeParts {
+    roles: Roles,
+    policies: Policies,
+    programs: ProgramDigests,
+    training: TrainingParts,
+}
+
+/// What only training needs. The defaults do nothing, so an evaluation runs the same loop with them.
+#[derive(Default)]
+struct TrainingParts {
+    settings: SettingsHistory,
+    sft_schedule: SftSchedule,
+    caller: Option<Caller>,
+    initial_model_digest: Option<String>,
+    uploader: Option<StoreUploader>,
+    trackers: Trackers,
+    tracker_tasks: Option<TrackerTasks>,
+    program_warnings: Vec<String>,
+    input_warnings: Vec<String>,
+}
+
+impl ModeParts {
+    async fn start(
+        mode: RunMode,
+        config: &Arc<RunConfig>,
+        text: &TextModel,
+        folder: &RunFolder,
+        resumed: &ResumeState,
+        channels: &Channels,
+    ) -> Result<Self, CoordinatorError> {
+        match mode {
+            RunMode::Training(training) => {
+                Self::for_training(*training, config, text, folder, resumed, channels).await
+            }
+            RunMode::Evaluation(evaluation) => {
+                Ok(Self::for_evaluation(evaluation, config, channels))
+            }
+        }
+    }
+
+    async fn for_training(
+        training: Training,
+        config: &Arc<RunConfig>,
+        text: &TextModel,
+        folder: &RunFolder,
+        resumed: &ResumeState,
+        channels: &Channels,
+    ) -> Result<Self, CoordinatorError> {
+        let journal = &channels.shared.journal;
+        let origin = &training.record.origin;
+        let results = channels.results.clone();
+        let adapters =
+            provenance::open_adapters(config, text, origin, folder, journal, resumed, results)
+                .await?;
+        let (trackers, tracker_tasks) = Trackers::start(config, folder, journal, &channels.events);
+
+        let initial_adapter = origin.initial_adapter.as_ref();
+        let input_warnings = provenance::warnings(config, &training);
+        Ok(Self {
+            roles: Roles::default(),
+            policies: Policies::for_training(channels.shared.adapters.clone(), adapters),
+            programs: training.history.programs,
+            training: TrainingParts {
+                settings: training.history.settings,
+                sft_schedule: training.sft_schedule,
+                caller: training.caller,
+                initial_model_digest: initial_adapter.and_then(|one| one.model_digest.clone()),
+                uploader: training
+                    .saver
+                    .map(|saver| start_uploader(saver, folder, channels)),
+                trackers,
+                tracker_tasks,
+                program_warnings: training.history.program_warnings,
+                input_warnings,
+            },
+        })
+    }
+
+    fn for_evaluation(evaluation: Evaluation, config: &RunConfig, channels: &Channels) -> Self {
+        let memory = channels.shared.adapters.clone();
+        Self {
+            roles: Roles::new(evaluation.keep_workers),
+            policies: Policies::for_evaluation(memory, evaluation.policies),
+            programs: ProgramDigests::compute(config),
+            training: TrainingParts::default(),
+        }
+    }
+}
+
+fn start_uploader(saver: SnapshotWriter, folder: &RunFolder, channels: &Channels) -> StoreUploader {
+    let results = channels.results.clone();
+    StoreUploader::start(UploadTask {
+        saver,
+        folder: folder.path().into(),
+        run_id: channels.shared.spec.run_id.clone(),
+        journal: channels.shared.journal.clone(),
+        events: channels.events.clone(),
+        on_takeover: Box::new(move |error| {
+            drop(results.send(TaskResult::Failed(error.to_string())))
+        }),
+    })
+}
+
+impl EventLoop {
+    pub(in crate::driver) async fn new(
+        prepared: PreparedRun,
+        folder: &RunFolder,
+        mut resumed: ResumeState,
+        channels: Channels,
+        started: Instant,
+    ) -> Result<Self, CoordinatorError> {
+        let episodes =
+            Episodes::in_environment(&prepared, folder, channels.results.clone()).await?;
+        let plan = plan::plan(&prepared, folder, &resumed);
+        let done = resumed.tail.last().map_or(0, |record| record.step);
+        let config = prepared.config;
+        let text = prepared.text;
+        let starting = ModeParts::start(prepared.mode, &config, &text, folder, &resumed, &channels);
+        let parts = starting.await?;
+
+        let training = parts.training;
+        let journal = channels.shared.journal.clone();
+        let write = move |prompts| journal.write(JournalWrite::Prompts(prompts));
+        let caller_rewards = training.caller.as_ref().map(Caller::for_rewards);
+        let scorer = Scorer::start(&config, Some(&folder.logs()), caller_rewards);
+        let mut event_loop = Self {
+            scheduler: Scheduler::new(plan, take(&mut resumed.restored)),
+            settings: training.settings,
+            pending: VecDeque::new(),
+            roles: parts.roles,
+            policies: parts.policies,
+            initial_model_digest: training.initial_model_digest,
+            frame: PromptFrame::new(&config, &text),
+            improvement: current_improvement(&folder.adapters()).map(|name| (name, done)),
+            prompts: Prompts::new(&config, prepared.data, &text.stop_token_ids, write),
+            sft_schedule: training.sft_schedule,
+            episodes,
+            caller: training.caller,
+            scorer: scorer.clone(),
+            failures: FailureTracker::default(),
+            controls: Controls::default(),
+            in_training: (0, Vec::new()),
+            tokenizer: Arc::new(text.tokenizer),
+            unscored: Vec::new(),
+            uploader: training.uploader,
+            tracker_tasks: training.tracker_tasks,
+            reporter: Reporter::new(
+                config.clone(),
+                channels.shared.clone(),
+                channels.status,
+                channels.events,
+                training.trackers,
+                resumed,
+                started,
+                scorer,
+            ),
+            config,
+            shared: channels.shared,
+            results: channels.results,
+            causes: EndCauses::default(),
+            outcome: None,
+        };
+
+        event_loop.warn_all(training.program_warnings);
+        event_loop.write(JournalWrite::ProgramDigests(parts.programs.to_json()));
+        event_loop.warn_all(training.input_warnings);
+        event_loop.listen_to_caller();
+        event_loop.start_caller_episodes();
+        Ok(event_loop)
+    }
+
+    fn warn_all(&mut self, warnings: Vec<String>) {
+        for warning in warnings {
+            self.reporter.warn(warning);
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Errors that prevent an evaluation or a trial from starting or finishing.
+
+use std::path::PathBuf;
+
+use tina_coordinator::{CoordinatorError, error::DeviceError};
+use tina_data::DataError;
+use tina_run::{folder::FolderError, journal::JournalError, open::RunError};
+
+pub use crate::evaluation::{
+    adapters::AdapterError,
+    options::OptionError,
+    suites::{RowError, SuiteError},
+};
+
+#[derive(Debug, thiserror::Error)]
+pub enum EvalError {
+    #[error(transparent)]
+    Option(#[from] OptionError),
+    #[error("suite {name}: {source}")]
+    Suite {
+        name: String,
+        source: Box<SuiteError>,
+    },
+    #[error("adapter {name}: {source}")]
+    Adapter {
+        name: String,
+        source: Box<AdapterError>,
+    },
+    #[error(
+        "{folder} contains another evaluation, with other settings:\n{}\nRestore them to continue it, or use another \
+         folder (--out)",
+        .differences.join("\n")
+    )]
+    OtherEvaluation {
+        folder: PathBuf,
+        differences: Vec<String>,
+    },
+    #[error(transparent)]
+    Coordinator(#[from] CoordinatorError),
+    #[error(transparent)]
+    Device(#[from] DeviceError),
+    #[error(transparent)]
+    Data(#[from] DataError),
+    #[error(transparent)]
+    Folder(#[from] FolderError),
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+    #[error(transparent)]
+    Run(#[from] RunError),
+}
+
+impl EvalError {
+    /// Whether the work ended only because the user stopped it.
+    pub fn is_stop(&self) -> bool {
+        matches!(self, Self::Coordinator(error) if error.is_stop())
+    }
+}

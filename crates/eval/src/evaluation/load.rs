@@ -1,0 +1,210 @@
+//! Loads and validates everything about an evaluation that doesn't need a worker.
+
+use std::{path::Path, sync::Arc};
+
+use tina_config::RunConfig;
+use tina_coordinator::evaluation::{EvaluationRun, FixedPolicies, FixedPolicy, WorkerSettings};
+use tina_data::{Dataset, ProgressCallback};
+use tina_model::{LoraConfig, TextModel};
+use tina_results::{measure::Measure, summary::comparable};
+use tina_reward::{Accuracy, Reward, RewardKind};
+use tina_run::open::Run;
+use tina_scoring::ProgramDigests;
+
+use super::{
+    EvaluationOptions, SuiteExamples, adapters, caveats,
+    options::OptionError,
+    prompts::SuitePrompts,
+    report::EvaluationSpec,
+    stored,
+    subject::Subject,
+    suites::{self, Suite, SuiteError},
+    table,
+};
+use crate::EvalError;
+
+pub(super) struct LoadedEvaluation {
+    pub(super) run: EvaluationRun,
+    pub(super) spec: EvaluationSpec,
+    pub(super) examples: Vec<SuiteExamples>,
+    pub(super) model_digest: Option<String>,
+}
+
+/// This function blocks.
+pub(super) fn load(
+    mut options: EvaluationOptions,
+    note: &ProgressCallback<'_>,
+) -> Result<LoadedEvaluation, EvalError> {
+    let suites = find_suites(&options)?;
+    let subject = Subject::open(&options, note)?;
+    options.config = subject.config.clone();
+    let options = &options;
+    let stored_run = subject.run.as_ref();
+    let mut text = subject.text.clone();
+    let lora = LoraConfig::from(&options.config.lora);
+    let adapters = adapters::load(&subject.adapters, &lora, &text.config)?;
+    let (names, policies): (Vec<String>, Vec<FixedPolicy>) = adapters.into_iter().unzip();
+
+    let rendered = SuitePrompts::render(options, stored_run, &suites, &mut text, note)?;
+    let prompts = &rendered.prompts;
+    let mut caveats = caveats::of_templates(options, &subject, &suites)?;
+    for warning in &caveats {
+        note(format!("warning: {warning}"));
+    }
+    caveats.extend(caveats::of_evaluation(options, &subject, &suites, prompts)?);
+
+    let data = Dataset::to_evaluate(prompts);
+    let sizes = rendered.sizes;
+    note(describe(options, &data, &sizes, &names));
+    let max_tokens = fit_into_context(options.max_tokens, &text, &data, note)?;
+    let fingerprint = stored::fingerprint(options, max_tokens, names.iter().zip(&policies), &sizes);
+    let settings = format!("{fingerprint}{}", data.digest());
+    let folder = stored::folder(options, &sizes, &settings, subject.model_digest.as_deref());
+    let mut config = config(options, max_tokens, &folder, &data);
+    config.run.steps = names.len().saturating_sub(1) as u64;
+    let config = Arc::new(config);
+
+    let spec = EvaluationSpec {
+        config: config.clone(),
+        prompt: options.prompt,
+        names,
+        digests: policies.iter().map(|one| one.version.digest).collect(),
+        caveats,
+        run_measure: run_measure(options, stored_run)?,
+        suites: sizes,
+        prompts: data.held_out(usize::MAX),
+    };
+    let run = EvaluationRun {
+        config,
+        fingerprint,
+        text,
+        data,
+        policies: FixedPolicies::new(policies).ok_or(OptionError::NoAdapter)?,
+        workers: WorkerSettings {
+            launch: options.launch,
+            run_follows: false,
+        },
+        required_model_digest: subject.required_model_digest,
+    };
+    Ok(LoadedEvaluation {
+        run,
+        spec,
+        examples: rendered.examples,
+        model_digest: subject.model_digest,
+    })
+}
+
+fn find_suites(options: &EvaluationOptions) -> Result<Vec<Suite>, EvalError> {
+    let mut found: Vec<Suite> = Vec::new();
+    for wanted in &options.suites {
+        let suite = suites::find(wanted, options.suite_dir.as_deref(), options.download)?;
+        if found.iter().any(|other| other.name == suite.name) {
+            return Err(SuiteError::ListedTwice.in_suite(&suite.name));
+        }
+        found.push(suite);
+    }
+    Ok(found)
+}
+
+/// Tells the user how much is going to be sampled, and for which adapters.
+fn describe(
+    options: &EvaluationOptions,
+    data: &Dataset,
+    suites: &[(String, usize)],
+    adapters: &[String],
+) -> String {
+    let counts = suites.iter().map(|(name, count)| format!("{name} {count}"));
+    format!(
+        "{} examples ({}), {} each, for {}",
+        data.held_out_len(),
+        counts.collect::<Vec<_>>().join(", "),
+        table::completions(options.samples),
+        adapters.join(", "),
+    )
+}
+
+/// Returns the measure of the run's own evaluations, if they have the rewards of this one.
+fn run_measure(options: &EvaluationOptions, run: Option<&Run>) -> Result<Measure, EvalError> {
+    let Some(journal) = run.and_then(Run::journal) else {
+        return Ok(Measure::default());
+    };
+    let earlier = ProgramDigests::from_json(&journal.program_digests()?);
+    let programs = ProgramDigests::compute(&options.config);
+    let mut sets = options.run.iter().flat_map(|given| &given.sets);
+    let is_overridden = sets.any(|set| set.starts_with("reward") || set.starts_with("eval.reward"));
+    if !options.own_rewards
+        || is_overridden
+        || programs.has_other_eval_program(&earlier, &options.config)
+    {
+        return Ok(Measure::default());
+    }
+    Ok(Measure::from_evals(comparable(&journal.evals()?)))
+}
+
+/// Lowers the completion limit `wanted` to what the model's context leaves after the longest prompt.
+fn fit_into_context(
+    wanted: u32,
+    text: &TextModel,
+    data: &Dataset,
+    note: &ProgressCallback<'_>,
+) -> Result<u32, OptionError> {
+    let room = text.config.max_positions;
+    let longest = data.longest_prompt();
+    let left = u32::try_from(room.saturating_sub(longest)).unwrap_or(u32::MAX);
+    if left == 0 {
+        return Err(OptionError::PromptTooLong {
+            prompt: longest,
+            context: room,
+        });
+    }
+    let max_tokens = wanted.min(left);
+    if max_tokens < wanted {
+        note(format!(
+            "completions end after {max_tokens} tokens instead of {wanted}: the model's context is \
+             {room} tokens, and the longest prompt takes {longest}"
+        ));
+    }
+    Ok(max_tokens)
+}
+
+/// Returns the run's config with the evaluation's directory, sampling parameters and verifier.
+fn config(
+    options: &EvaluationOptions,
+    max_tokens: u32,
+    folder: &Path,
+    data: &Dataset,
+) -> RunConfig {
+    let mut config = options.config.clone();
+    let text = |part: Option<&Path>| part.map_or_else(String::new, |p| p.display().to_string());
+    config.run.dir = text(folder.parent());
+    config.run.name = text(folder.file_name().map(Path::new));
+    // The time and cost limits apply to training only.
+    (config.run.max_hours, config.cost.budget_usd) = (None, None);
+
+    config.sampling.max_tokens = Some(max_tokens);
+    // Each prompt carries its own grammar, so clear the global constraints.
+    config.sampling.choices.clear();
+    (config.sampling.regex, config.sampling.schema) = (None, None);
+    config.sampling.top_k = 0;
+    config.sampling.min_p = 0.0;
+    let eval = &mut config.eval;
+    eval.problems = Some(data.held_out(usize::MAX).len());
+    eval.samples = options.samples;
+    eval.temperature = options.temperature;
+    eval.top_p = Some(options.top_p);
+    eval.max_tokens = Some(max_tokens);
+    (eval.before, eval.after, eval.every) = (true, true, 1);
+    if options.own_rewards {
+        return config;
+    }
+    config.environment.command.clear();
+    config.data.task = None;
+    let judge = Reward::from(RewardKind::Accuracy(Accuracy {
+        judge: None,
+        after: Vec::new(),
+        compat: None,
+    }));
+    eval.reward = Some(judge.name.clone());
+    config.reward = vec![judge];
+    config
+}
