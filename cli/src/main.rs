@@ -1,45 +1,39 @@
 //! The `tina` binary. It parses the command line and dispatches to a subcommand.
 //!
-//! - `commands` has one module per subcommand.
-//! - `help`, `progress`, `words` and `status_text` format terminal output.
-//! - `run` implements the subcommands `up` and `coordinator`.
-//! - `remote_workers` opens a run to other machines, and `join_file` carries their credentials.
-//! - `policy` loads a model for `sample`, `serve` and `logprobs`.
-//! - `target` finds the coordinator for `status` and `control`.
-//! - `allocator`, `connection`, `shutdown` and `logging` are shared by several commands.
+//! - `commands` has one module per subcommand. `terminal` and `status_text` format their output.
+//! - `arguments` finds the run that an argument names, `policy` loads a model, and `lines` reads
+//!   JSON Lines.
+//! - `cluster` connects the processes of a run.
+//! - `allocator`, `invocation`, `logging` and `shutdown` concern this process as a whole.
 
 mod allocator;
+mod arguments;
+mod cluster;
 mod commands;
-mod connection;
-mod example;
-mod help;
-mod join_file;
+mod invocation;
 mod lines;
 mod logging;
 mod policy;
-mod progress;
-mod remote_workers;
-mod run;
 mod shutdown;
 mod status_text;
-mod target;
-mod words;
+mod terminal;
 
 use std::{pin::Pin, process::ExitCode};
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use tracing::Level;
 
-use commands::{
-    certs, check, completions, control, data, doctor, drive, eval, export, improve, init, learner,
-    learner_rank, logprobs, play,
-    report::{self, RunCommand},
-    reward, rollout_worker, sample, serve, show, status, sweep, tinker, token, tokenize, trace,
-    try_config, verify,
+use self::{
+    commands::{
+        certs, check, completions, control, coordinator, data, doctor, drive, eval, export,
+        improve, init, learner, learner_rank, logprobs, play, reward, rollout_worker, run, sample,
+        serve, show, status, sweep, tinker, token, tokenize, try_config,
+        up::{self, RunArgs},
+        verify,
+    },
+    shutdown::Stopped,
+    terminal::help,
 };
-use run::RunArgs;
-
-use shutdown::Stopped;
 
 /// The error of a failed command. It is printed with its chain of causes.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -80,7 +74,7 @@ enum Command {
     Status(status::Args),
     Control(control::Args),
     #[command(subcommand)]
-    Run(report::RunCommand),
+    Run(run::RunCommand),
     Play(play::Args),
     Sample(sample::Args),
     Serve(serve::Args),
@@ -105,6 +99,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    tina_base::build::set_source_digest(env!("TINA_SOURCE_DIGEST"));
     shutdown::exit_on_broken_pipe();
     let arguments = help::with_grouped_commands(Cli::command()).get_matches();
     let Cli { command } = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
@@ -137,8 +132,8 @@ fn execute(command: Command) -> Result<(), Failure> {
         _ => logging::warnings_to_stderr(),
     }
     match command {
-        Command::Up(args) => block_on(run::run(&args, true)),
-        Command::Coordinator(args) => block_on(run::run(&args, false)),
+        Command::Up(args) => block_on(up::run(&args)),
+        Command::Coordinator(args) => block_on(coordinator::run(&args)),
         Command::Drive(args) => block_on(drive::run(&args)),
         Command::Sweep(args) => block_on(sweep::run(&args)),
         Command::Try(args) => block_on(try_config::run(&args)),
@@ -161,8 +156,7 @@ fn execute(command: Command) -> Result<(), Failure> {
         Command::Certs(args) => certs::run(&args),
         Command::Token(args) => token::run(&args),
         Command::Completions(args) => completions::run(&args),
-        Command::Run(RunCommand::Report(args)) => report::run(&args),
-        Command::Run(RunCommand::Trace(args)) => trace::run(&args),
+        Command::Run(command) => run::run(&command),
         Command::Data(args) => data::run(&args),
         Command::Verify(args) => verify::run(&args),
         Command::Sample(args) => sample::run(&args),

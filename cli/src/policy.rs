@@ -1,18 +1,15 @@
 //! Loads a model and an optional adapter for `sample`, `serve` and `logprobs`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use tina_base::device::DeviceName;
 use tina_config::RunConfig;
 use tina_model::{
     Adapter, AdapterFolder, Decoder, Device, Dtype, LoadOptions, OpenedModel, TextModel,
 };
-use tina_run::open::{ModelChoice, Overrides, Run};
+use tina_run::open::{ModelChoice, Run};
 
-use crate::{
-    Failure,
-    commands::{data::print_note, report},
-};
+use crate::{Failure, arguments::open_run, commands::data::print_note};
 
 /// Arguments that select a model, an adapter and a device.
 #[derive(Clone, Debug, clap::Args)]
@@ -87,12 +84,6 @@ impl Compute {
         let decoder = Decoder::load_verified(&model, &options)?;
         Ok((model.text, decoder, adapter))
     }
-}
-
-/// Opens the run that a command's argument names. `model` is the value of `--model`.
-pub(crate) fn open_run(argument: &Path, model: Option<&str>) -> Result<Run, Failure> {
-    let overrides = Overrides { model, sets: &[] };
-    Ok(Run::open(&report::folder(argument), overrides)?)
 }
 
 /// Opens a run's verified base model, with the prompt format of training.

@@ -1,8 +1,8 @@
 //! `tina certs`: creates a certificate authority and TLS certificates for a multi-node cluster.
 
-mod certificates;
-
 use std::path::{Path, PathBuf};
+
+use tina_net::certificates::{self, CertificateOptions};
 
 use crate::Failure;
 
@@ -26,7 +26,7 @@ pub(crate) struct Args {
 /// Creates the certificates for `--join-file`. Nobody renews them, so they last as long as
 /// possible, and the key that could sign more of them is discarded.
 pub(crate) fn create_for_cluster(folder: &Path, hosts: Vec<String>) -> Result<(), Failure> {
-    certificates::make_certificates(&Args {
+    certificates::make_certificates(&CertificateOptions {
         out: folder.to_owned(),
         hosts,
         days: certificates::MAX_DAYS,
@@ -35,9 +35,15 @@ pub(crate) fn create_for_cluster(folder: &Path, hosts: Vec<String>) -> Result<()
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    for file in certificates::make_certificates(args)? {
+    let options = CertificateOptions {
+        out: args.out.clone(),
+        hosts: args.hosts.clone(),
+        days: args.days,
+    };
+    for file in certificates::make_certificates(&options)? {
         println!("{}", file.display());
     }
+
     let folder = args.out.display();
     println!(
         "\nAdd this to [cluster] in the coordinator's config:\n\

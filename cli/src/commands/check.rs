@@ -1,29 +1,17 @@
 //! `tina check`: prints the resolved config with the origin of each key, or all of its errors. It
-//! also estimates whether the run fits in GPU memory (`fit`) and how long it takes (`forecast`),
-//! and compares the `layouts` of its GPUs. `disk` estimates the size of the run's folder.
-
-mod datasheets;
-mod disk;
-mod fit;
-mod forecast;
-mod layouts;
+//! also prints the run's GPU memory, time and disk use, as [`tina_eval::estimate`] estimates them.
 
 use std::path::{Path, PathBuf};
 
 use tina_config::RunConfig;
 use tina_coordinator::{explain_config, load_config, missing_tracker_warning};
-use tina_model::{Device, DeviceName};
-use tina_results::advice::notes::percent;
-use tina_trainer::gpu_plan::CONTEXT;
-
-use self::{
-    datasheets::GpuKind,
-    disk::DiskUse,
-    fit::{GpuRun, gpus},
-    forecast::{GpuForecast, Lengths, assumed_distribution},
-    layouts::Comparison,
+use tina_eval::estimate::{
+    DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, Lengths, assumed_distribution, gpus,
 };
-use crate::{Failure, words};
+use tina_model::{Device, DeviceName, gpu_plan::CONTEXT};
+use tina_results::{advice::notes::percent, words};
+
+use crate::Failure;
 
 /// The size of the square matrices in the GPU benchmark, large enough to saturate a big GPU.
 const BENCHMARK_MATRIX_SIZE: usize = 4096;
@@ -69,7 +57,7 @@ impl Args {
             completion: self.completion_tokens.unwrap_or(longest),
         };
         let distribution = assumed_distribution(&config, self.completion_tokens);
-        GpuRun::open(config, lengths, distribution)
+        Ok(GpuRun::open(config, lengths, distribution)?)
     }
 }
 
@@ -221,7 +209,7 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
     let cards = args.cards.unwrap_or(devices.len() as u32);
     let mut as_given = opened;
     as_given.config = given;
-    let comparison = Comparison::new(&as_given, cards, bytes, speed)?;
+    let comparison = LayoutComparison::new(&as_given, cards, bytes, speed)?;
     let noun = if cards == 1 { "GPU" } else { "GPUs" };
     println!("\nLayouts for {cards} {noun}:\n{}", comparison.to_text());
     Ok(())

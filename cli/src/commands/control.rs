@@ -4,7 +4,7 @@ use tina_base::Role;
 use tina_net::client::{call, control_client, reason};
 use tina_proto::v1::ControlRequest;
 
-use crate::{Failure, target::Target};
+use crate::{Failure, cluster::target::Target};
 
 /// Pause, resume or stop a run
 #[derive(Debug, clap::Args)]

@@ -1,25 +1,26 @@
 //! `tina eval`: evaluates adapters on benchmarks or held-out examples, with confidence intervals.
 
-mod against;
-
 use std::{
     path::PathBuf,
     sync::{Arc, OnceLock},
 };
 
-use tina_base::device::DeviceName;
-use tina_config::RunConfig;
+use tina_base::{device::DeviceName, shell};
+use tina_config::{RunConfig, overrides_with_device};
 use tina_coordinator::load_config;
+use tina_data::synthetic::Price;
 use tina_eval::{
-    EvaluationOptions, EvaluationResult, HELD_OUT, PromptStyle, RunArgument, evaluate,
+    EvaluationOptions, EvaluationResult, HELD_OUT, PromptStyle, RunArgument,
+    baseline::{self, Baseline, BaselineOptions, SuiteComparison},
+    evaluate,
 };
 use tina_run::open::{BASE, Overrides, Run};
 
-use self::against::{AgainstArgs, Baseline};
-use super::report;
+use super::data::print_note;
 use crate::{
-    Failure, run,
+    Failure, arguments, invocation,
     shutdown::{self, Stopped},
+    terminal::run_display::RunDisplay,
 };
 
 /// How examples are turned into prompts.
@@ -106,10 +107,43 @@ pub(crate) struct Args {
     against: AgainstArgs,
 }
 
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Comparison with another model")]
+struct AgainstArgs {
+    /// URL of an OpenAI-compatible API whose model is evaluated on the same examples
+    #[arg(long, value_name = "URL")]
+    against: Option<String>,
+    /// Model name, if the API serves several
+    #[arg(long, value_name = "NAME", requires = "against")]
+    against_model: Option<String>,
+    /// Environment variable that holds the API key
+    #[arg(long, value_name = "VARIABLE", requires = "against")]
+    against_key_env: Option<String>,
+    /// Price in dollars per million input and output tokens, e.g. 0.15,0.6
+    #[arg(long, value_name = "INPUT,OUTPUT", requires = "against")]
+    against_price: Option<Price>,
+    /// Token limit of its replies, including any reasoning [default: that of the adapters, and at
+    /// least 2048]
+    #[arg(long, value_name = "N", requires = "against", value_parser = clap::value_parser!(u32).range(1..))]
+    against_max_tokens: Option<u32>,
+}
+
+impl AgainstArgs {
+    fn options(&self) -> Option<BaselineOptions> {
+        Some(BaselineOptions {
+            url: self.against.clone()?,
+            model: self.against_model.clone(),
+            key_env: self.against_key_env.clone(),
+            price: self.against_price,
+            max_tokens: self.against_max_tokens,
+        })
+    }
+}
+
 /// Returns the config of the argument, and the run if the argument is one.
 fn load(args: &Args) -> Result<(RunConfig, Option<RunArgument>), Failure> {
-    let folder = report::folder(&args.config);
-    let sets = run::overrides(args.device, &args.sets);
+    let folder = arguments::run_folder(&args.config);
+    let sets = overrides_with_device(args.device, &args.sets);
     let model = args.model.clone();
     if !Run::exists(&folder) && !args.config.is_dir() {
         if model.is_some() {
@@ -209,20 +243,25 @@ fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
 async fn evaluate_baseline(
     baseline: Baseline,
     evaluated: EvaluationResult,
-) -> Result<Vec<against::SuiteComparison>, Failure> {
+) -> Result<Vec<SuiteComparison>, Failure> {
     eprintln!("evaluating the remote model (--against)");
+    let task = tokio::task::spawn_blocking(move || baseline.evaluate(&evaluated, &print_note));
     tokio::select! {
-        results = tokio::task::spawn_blocking(move || baseline.evaluate(&evaluated)) => Ok(results??),
+        results = task => Ok(results??),
         () = shutdown::requested(None) => Err(Stopped.into()),
     }
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let mut options = options(args)?;
-    let baseline = Baseline::from_args(&args.against, &options.config, options.own_rewards)?;
+    let remote = args.against.options();
+    let baseline = remote
+        .map(|remote| Baseline::new(&remote, &options))
+        .transpose()?;
     options.keeps_examples = baseline.is_some();
+
     let planned = Arc::new(OnceLock::new());
-    let view = run::RunDisplay::for_evaluation(args.json, planned.clone(), options.launch);
+    let view = RunDisplay::for_evaluation(args.json, planned.clone(), options.launch);
     let plan = |plan| drop(planned.set(plan));
     let evaluated = view.during(|events, stops| evaluate(options, plan, events, stops));
     let evaluated = match evaluated.await {
@@ -232,9 +271,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         }
         outcome => outcome?,
     };
+
     if !args.json {
         println!("\n{}", evaluated.report.markdown());
-        let folder = run::shortest(&evaluated.folder);
+        let folder = shell::short_path(&evaluated.folder);
         println!("Report: {}/report.md", folder.display());
     }
     let mut json = serde_json::to_value(&evaluated.report)?;
@@ -243,7 +283,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     {
         let results = evaluate_baseline(baseline, evaluated.clone()).await?;
         if !args.json {
-            println!("\n{}", against::table(&evaluated.report, &results));
+            println!("\n{}", baseline::table(&evaluated.report, &results));
         }
         json["against"] = serde_json::to_value(results)?;
     }
@@ -251,7 +291,10 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         println!("{json}");
     }
     if evaluated.stopped_early {
-        eprintln!("Stopped early. Continue with: {}", run::same_command());
+        eprintln!(
+            "Stopped early. Continue with: {}",
+            invocation::same_command()
+        );
         return Err(Stopped.into());
     }
     Ok(())

@@ -1,47 +1,17 @@
-//! `tina export`: exports a run's model for other inference engines.
-//!
-//! - `target` writes to a temporary folder, so that a failed export leaves no partial output.
-//! - `prompt` puts the run's prompt into the chat template, and checks it against `examples`.
-//! - `card` writes the model card, and `modelfile` writes Ollama's Modelfile.
-//! - `report` says which step was exported, and what rounding has kept of its update.
+//! `tina export`: exports a run's model for other inference engines, with [`tina_export`].
 
-mod card;
-mod examples;
-mod modelfile;
-mod prompt;
-mod report;
-mod target;
-
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::PathBuf;
 
 use clap::ValueEnum;
-use tina_config::RunConfig;
-use tina_data::{PromptFrame, PromptRenderer};
-use tina_model::{
-    ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, CHAT_TEMPLATE, Export, ExportDtype,
-    ModelSource, SamplingDefaults, TextModel,
+use serde_json::{Value, json};
+use tina_base::shell;
+use tina_export::{
+    ExportInput, ExportOptions, ExportReport, HubRepository, MergedWeights, Visibility,
 };
-use tina_run::{
-    folder::ADAPTERS,
-    journal::JournalReader,
-    open::{
-        BASE, BaseModel, ModelChoice, Run,
-        overlap::{EvaluatedPrompts, HELD_OUT},
-    },
-    provenance::{PROVENANCE_FILE, Provenance},
-};
+use tina_model::{ADAPTER_CONFIG, ExportDtype};
 
-use self::{
-    card::ModelCard,
-    prompt::ExportPrompt,
-    report::{ExportReport, MergedWeights},
-    target::ExportTarget,
-};
 use super::data::print_note;
-use crate::{Failure, policy};
+use crate::{Failure, arguments};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum ExportFormat {
@@ -98,390 +68,113 @@ pub(crate) struct Args {
     json: bool,
 }
 
-pub(crate) fn run(args: &Args) -> Result<(), Failure> {
-    if let Some(repo) = &args.push
-        && !matches!(tina_hub::repository_name(repo), Ok((_, None)))
-    {
-        return Err(format!("--push {repo}: the Hugging Face repository must be ORG/NAME").into());
+impl Args {
+    fn options(&self) -> ExportOptions {
+        let input = if self.run.join(ADAPTER_CONFIG).is_file() {
+            ExportInput::Adapter(self.run.clone())
+        } else {
+            ExportInput::Run {
+                folder: arguments::run_folder(&self.run),
+                adapter: self.adapter.clone(),
+            }
+        };
+        ExportOptions {
+            input,
+            to: self.to.clone(),
+            model: self.model.clone(),
+            format: match self.format {
+                ExportFormat::Merged => tina_export::ExportFormat::Merged,
+                ExportFormat::Peft => tina_export::ExportFormat::Peft,
+            },
+            dtype: self.dtype,
+            keep_history: self.keep_history,
+            check_prompts: !self.no_prompt_check,
+            overwrite: self.force,
+        }
     }
-    let run = ExportSource::open(args)?;
-    run.check_destination(&args.to)?;
-    check_same_format(args)?;
-    let target = ExportTarget::new(&args.to, args.force)?;
-    let gguf = target.is_gguf();
-    if args.format == ExportFormat::Peft && (gguf || run.adapter.is_none()) {
-        return Err("--format peft exports an adapter to a folder: --to must be a folder, and --adapter can't be base. \
-                    llama.cpp's convert_lora_to_gguf.py converts that folder to GGUF"
-            .into());
+
+    fn repository(&self) -> Result<Option<HubRepository>, Failure> {
+        let Some(name) = &self.push else {
+            return Ok(None);
+        };
+        let visibility = if self.private {
+            Visibility::Private
+        } else {
+            Visibility::Public
+        };
+        Ok(Some(HubRepository::new(name, visibility)?))
     }
-    let form = match (args.format, gguf) {
-        (ExportFormat::Peft, _) => card::ExportKind::Adapter,
-        (_, true) => card::ExportKind::Gguf,
-        _ => card::ExportKind::Folder,
-    };
-    let written = match (args.format, &run.adapter) {
-        (ExportFormat::Peft, Some(folder)) => run.write_adapter(args, folder, &target)?,
-        _ => run.write_merged(args, &target)?,
-    };
-    if !args.no_prompt_check
-        && let Some(model) = &written.model
-    {
-        written.prompt.check(model)?;
-    }
-    let stop_ids = written
-        .model
-        .as_ref()
-        .map(|model| &model.stop_token_ids[..]);
-    let card = ModelCard {
-        config: &run.described_config(),
-        journal: run.evaluated_run(&written).and_then(Run::journal),
-        step: run.step,
-        is_on_other_model: written.is_on_other_model,
-        overlap: written.overlap.clone(),
-        form,
-        merged: written.merged,
-        name: target.name(),
-        prompt: &written.prompt,
-        has_template: run.config.data.chat && written.model.is_some(),
-        sampling: evaluation_sampling(&run.config, stop_ids.unwrap_or_default()),
-        has_sampling_defaults: run.has_evaluations(),
-    };
-    fs::write(target.staging_path("README.md"), card.text()?)?;
-    publish(args, &run, target, written.merged)
 }
 
-/// Moves the export to its destination, reports it, and uploads it if `--push` asks for that.
-fn publish(
-    args: &Args,
-    run: &ExportSource,
-    target: ExportTarget,
-    merged: Option<MergedWeights>,
-) -> Result<(), Failure> {
-    let journal = run.run.as_ref().and_then(Run::journal);
-    let steps_done = journal.map(JournalReader::steps_done).transpose()?;
-    let mut files = target.publish()?;
-    let mut report = ExportReport {
-        adapter: match run.run {
-            Some(_) => args.adapter.clone(),
-            None => args.run.display().to_string(),
-        },
-        step: run.step,
-        steps_done,
-        merged,
-        files: files
-            .iter()
-            .map(|(_, path)| crate::run::shortest(path))
-            .collect(),
-        url: None,
-    };
+pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+    let repository = args.repository()?;
+    let options = args.options();
+    let report = tina_export::export(&options, &print_note)?;
+
+    let files: Vec<PathBuf> = report
+        .files
+        .iter()
+        .map(|(_, path)| shell::short_path(path))
+        .collect();
     if !args.json {
-        for file in &report.files {
+        for file in &files {
             println!("{}", file.display());
         }
     }
-    report.print_summary();
+    print_summary(&options.input, &report);
 
-    if let Some(repo) = &args.push {
-        let summary = format!("{} by tina export", run.config.run.name);
-        // The prompts' hashes would let anyone test whether a text was in the training set.
-        files.retain(|(name, _)| name != PROVENANCE_FILE);
-        report.url = Some(tina_hub::upload(repo, &files, args.private, &summary)?);
-    }
-
+    let url = repository
+        .map(|repository| repository.upload(&report))
+        .transpose()?;
     if args.json {
-        println!("{}", report.to_json());
-    } else if let Some(url) = &report.url {
+        println!("{}", to_json(&report, &files, url.as_deref()));
+    } else if let Some(url) = url {
         println!("{url}");
     }
     Ok(())
 }
 
-/// Fails if the folder would end up with both a model and an adapter, which programs would combine.
-fn check_same_format(args: &Args) -> Result<(), Failure> {
-    let (file, what) = match args.format {
-        ExportFormat::Merged => (ADAPTER_CONFIG, "an adapter"),
-        ExportFormat::Peft => ("config.json", "a model"),
+/// Prints to stderr, because scripts read the list of files from stdout.
+fn print_summary(input: &ExportInput, report: &ExportReport) {
+    let mut line = format!("exported {}", subject(input, report));
+    if let Some(merged) = report.merged {
+        line += &format!(" in {}", merged.dtype);
+    }
+    if let Some(measurement) = report.merged.and_then(MergedWeights::measurement) {
+        line += &format!(": {measurement}");
+    }
+    eprintln!("{line}");
+
+    if let Some(warning) = report.merged.and_then(MergedWeights::warning) {
+        eprintln!("warning: {warning}");
+    }
+}
+
+fn subject(input: &ExportInput, report: &ExportReport) -> String {
+    let adapter = match input {
+        ExportInput::Run { adapter, .. } => adapter.clone(),
+        ExportInput::Adapter(folder) => folder.display().to_string(),
     };
-    if !args.to.join(file).exists() {
-        return Ok(());
-    }
-    let to = args.to.display();
-    Err(
-        format!("--to {to}: this folder has {what}, which would stay; export to another folder")
-            .into(),
-    )
-}
-
-/// The run and the adapter to export.
-struct ExportSource {
-    config: RunConfig,
-    run: Option<Run>,
-    /// The adapter's folder, or `None` to export the base model.
-    adapter: Option<PathBuf>,
-    /// The run's step that produced the adapter, or 0 for the base model.
-    step: Option<u64>,
-}
-
-impl ExportSource {
-    fn open(args: &Args) -> Result<Self, Failure> {
-        if args.run.join(ADAPTER_CONFIG).is_file() {
-            return Self::from_adapter(&args.run, args.model.as_deref());
-        }
-        let run = policy::open_run(&args.run, args.model.as_deref())?;
-        let (mut adapter, mut step) = (None, Some(0));
-        if args.adapter != BASE {
-            let found = run.adapter(&args.adapter)?;
-            if !found.is_own {
-                let folder = found.folder.display();
-                return Err(format!(
-                    "--adapter {folder} is not one of this run's; export it with `tina export {folder}`"
-                )
-                .into());
-            }
-            (adapter, step) = (Some(found.folder), found.step);
-        }
-        Ok(Self {
-            config: run.config().clone(),
-            run: Some(run),
-            adapter,
-            step,
-        })
-    }
-
-    /// Opens an adapter folder that doesn't belong to a run, and so has no training config or run
-    /// history.
-    fn from_adapter(folder: &Path, model: Option<&str>) -> Result<Self, Failure> {
-        let folder = folder.canonicalize()?;
-        let adapter = AdapterFolder::open(&folder)?;
-        let name = folder.file_name().unwrap_or_default().to_string_lossy();
-        let model = model.map_or_else(|| adapter.base_model(), |model| Ok(model.to_owned()))?;
-        let mut config = RunConfig::for_adapter(&name, &model, &adapter.config)?;
-        if let Ok(text) = tina_model::open_text(&model.parse()?) {
-            adapter.load(&text.config, &tina_model::Device::Cpu)?;
-            let has_foreign_template = Provenance::find(&folder)?.is_none()
-                && tina_model::SavedTemplate::find(&folder)?.is_some();
-            // Without any chat template, the adapter must have been trained on raw prompts.
-            config.data.chat = text.chat.is_some() || has_foreign_template;
-        }
-        Ok(Self {
-            config,
-            run: None,
-            step: name.parse().ok(),
-            adapter: Some(folder.clone()),
-        })
-    }
-
-    /// Fails if the export would replace something that it is made from, which `--force` doesn't allow.
-    fn check_destination(&self, to: &Path) -> Result<(), Failure> {
-        let Ok(destination) = to.canonicalize() else {
-            return Ok(());
-        };
-        let is_destination =
-            |path: &Path| path.canonicalize().is_ok_and(|path| path == destination);
-        let stored = self.run.iter().map(Run::stored_config);
-        let mut models = stored
-            .chain([&self.config])
-            .map(|config| &config.model.source);
-        let is_in_a_run = destination
-            .ancestors()
-            .any(|folder| folder.ends_with(ADAPTERS) && folder.parent().is_some_and(Run::exists));
-        let own_adapters = self
-            .run
-            .as_ref()
-            .map(|run| run.folder().join(ADAPTERS).canonicalize());
-        let what = if models.any(|source| is_destination(Path::new(source))) {
-            "the base model, which the adapter needs"
-        } else if self.adapter.as_deref().is_some_and(is_destination)
-            || is_in_a_run
-            || own_adapters.is_some_and(|own| own.is_ok_and(|own| destination.starts_with(own)))
-        {
-            "a trained adapter's own folder"
-        } else {
-            return Ok(());
-        };
-        Err(format!(
-            "--to {}: this is {what}; export to another place",
-            to.display()
-        )
-        .into())
-    }
-
-    /// Returns the config for the model card, which names the user's chat template, not the run's copy.
-    fn described_config(&self) -> RunConfig {
-        let mut config = self.config.clone();
-        if let Some(run) = &self.run {
-            let template = &run.stored_config().data.chat_template;
-            config.data.chat_template.clone_from(template);
-        }
-        config
-    }
-
-    /// Returns the run, unless its results don't apply because the base model is another one.
-    fn evaluated_run(&self, written: &Written) -> Option<&Run> {
-        if written.is_on_other_model {
-            return None;
-        }
-        self.run.as_ref()
-    }
-
-    fn open_model(&self, args: &Args) -> Result<BaseModel, Failure> {
-        if let Some(run) = &self.run {
-            return Ok(run.open_model(&print_note)?);
-        }
-        Ok(self.model_choice(args).open_for_adapter(&print_note)?)
-    }
-
-    /// Describes the base model of an adapter without a run.
-    fn model_choice<'a>(&'a self, args: &'a Args) -> ModelChoice<'a> {
-        ModelChoice {
-            trained: &args.run,
-            source: &self.config.model.source,
-            is_named: args.model.is_some(),
-        }
-    }
-
-    /// Returns the caveat if the adapter of `lora.init_from` was trained on held-out examples.
-    fn overlap(&self, model: Option<&TextModel>) -> Result<Option<String>, Failure> {
-        let Some(run) = &self.run else {
-            return Ok(None);
-        };
-        let frame = model.map(|model| PromptFrame::new(&self.config, model));
-        let rows = run.evaluated_prompts()?;
-        let texts = rows.iter().map(|row| &*row.text);
-        let prompts = EvaluatedPrompts::new(HELD_OUT, &frame.unwrap_or_default(), texts);
-        Ok(run.initial_adapter_caveat(&prompts))
-    }
-
-    /// Whether the export's files get the sampling parameters of the run's evaluations. An adapter
-    /// without a run has none, and neither has a run that a Python script controlled.
-    fn has_evaluations(&self) -> bool {
-        self.run.as_ref().and_then(Run::journal).is_some() && !self.config.data.tokenized
-    }
-
-    fn prompt(&self, args: &Args, model: Option<&mut TextModel>) -> Result<ExportPrompt, Failure> {
-        let mut prompt = ExportPrompt::read(&self.config, self.run.as_ref(), model)?;
-        if args.keep_history {
-            prompt.carried.drops_history = false;
-        }
-        Ok(prompt)
-    }
-
-    /// Copies the adapter, and writes the chat template beside it if the base model is available.
-    fn write_adapter(
-        &self,
-        args: &Args,
-        folder: &Path,
-        target: &ExportTarget,
-    ) -> Result<Written, Failure> {
-        for name in [ADAPTER_CONFIG, ADAPTER_WEIGHTS] {
-            fs::copy(folder.join(name), target.staging_path(name))?;
-        }
-        if let Some(provenance) = Provenance::find(folder)? {
-            let json = provenance.into_json(&fs::read(folder.join(ADAPTER_WEIGHTS))?)?;
-            fs::write(target.staging_path(PROVENANCE_FILE), json)?;
-        }
-        let open = || -> Result<TextModel, Failure> {
-            let model = match &self.run {
-                Some(run) => run.open_text(&print_note)?,
-                None => {
-                    let mut text = tina_model::open_text(&self.config.model.source.parse()?)?;
-                    self.model_choice(args)
-                        .apply_prompt_format(&mut text, &print_note)?;
-                    text
-                }
-            };
-            PromptRenderer::new(&self.config, &mut model.clone())?;
-            Ok(model)
-        };
-        let mut model = match open() {
-            Ok(model) => Some(model),
-            Err(error) => {
-                eprintln!("warning: the adapter is exported without its chat template: {error}");
-                None
-            }
-        };
-        let prompt = self.prompt(args, model.as_mut())?;
-        let overlap = self.overlap(model.as_ref())?;
-        if let Some(model) = &mut model {
-            prompt.install(model)?;
-            if self.config.data.chat
-                && let Some(chat) = &model.chat
-            {
-                fs::write(target.staging_path(CHAT_TEMPLATE), chat.text())?;
-            }
-        }
-        Ok(Written {
-            prompt,
-            model,
-            merged: None,
-            is_on_other_model: false,
-            overlap,
-        })
-    }
-
-    /// Writes the merged model and the files that accompany it.
-    fn write_merged(&self, args: &Args, target: &ExportTarget) -> Result<Written, Failure> {
-        let folder = self.adapter.as_deref();
-        let adapter = folder.map(AdapterFolder::open).transpose()?;
-        let source: ModelSource = self.config.model.source.parse()?;
-        let base = self.open_model(args)?;
-        let mut export = Export::new(base.model, &source, adapter.as_ref(), args.dtype)?;
-        let text: &mut TextModel = export.text_mut();
-        let prompt = self.prompt(args, Some(text))?;
-        let overlap = self.overlap(Some(text))?;
-        let sampling = evaluation_sampling(&self.config, &text.stop_token_ids);
-        let name = target.name();
-        if target.is_gguf() {
-            let modelfile = modelfile::text(text, &self.config, &prompt.carried, &name);
-            fs::write(
-                target.staging_path(&target.companion_name("Modelfile")),
-                modelfile,
-            )?;
-        }
-        prompt.install(text)?;
-        if self.has_evaluations() {
-            export.set_sampling_defaults(sampling);
-        }
-        let path = if target.is_gguf() {
-            export.write_gguf(&target.staging_path(&name), &self.config.run.name)?;
-            ModelSource::Gguf(target.staging_path(&name))
-        } else {
-            export.write_folder(&target.staging_path(""))?;
-            ModelSource::Folder(target.staging_path(""))
-        };
-
-        let written = tina_model::open(&path)?;
-        Ok(Written {
-            prompt,
-            merged: Some(MergedWeights::measure(&export, written.weights.as_ref())?),
-            model: Some(written.text),
-            is_on_other_model: base.is_different,
-            overlap,
-        })
+    match (report.step, report.steps_done) {
+        (Some(0), _) => "the base model".to_owned(),
+        (Some(step), Some(done)) => format!("step {step} of {done} (--adapter {adapter})"),
+        (Some(step), None) => format!("step {step} ({adapter})"),
+        (None, _) => format!("the adapter {adapter}"),
     }
 }
 
-/// What an export has written to its staging folder.
-struct Written {
-    prompt: ExportPrompt,
-    /// The tokenizer and the chat template as other programs will find them, or `None` if the base
-    /// model of an adapter isn't available.
-    model: Option<TextModel>,
-    merged: Option<MergedWeights>,
-    /// Whether `--model` named another base model than the one that was trained on.
-    is_on_other_model: bool,
-    /// The caveat about held-out examples that an earlier stage was trained on.
-    overlap: Option<String>,
-}
-
-fn evaluation_sampling(config: &RunConfig, model_stop_ids: &[u32]) -> SamplingDefaults {
-    let params = config.eval_sampling_params(model_stop_ids);
-    SamplingDefaults {
-        temperature: params.temperature,
-        top_p: params.top_p,
-        top_k: params.top_k,
-        min_p: params.min_p,
-        max_tokens: params.max_tokens,
-        stop_token_ids: params.stop_token_ids,
-    }
+fn to_json(report: &ExportReport, files: &[PathBuf], url: Option<&str>) -> Value {
+    let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
+    let retention = report.merged.and_then(|merged| merged.retention);
+    let suggested_dtype = report.merged.and_then(|merged| merged.suggested_dtype);
+    json!({
+        "files": files,
+        "step": report.step,
+        "dtype": report.merged.map(|merged| merged.dtype.to_string()),
+        "update_kept": retention.map(|retention| retention.kept),
+        "rounding_noise": retention.map(|retention| retention.noise),
+        "lossy": report.merged.is_some_and(MergedWeights::is_lossy),
+        "suggested_dtype": suggested_dtype.map(|dtype| dtype.to_string()),
+        "url": url,
+    })
 }

@@ -7,8 +7,14 @@ use tina_learner::LearnerOptions;
 use tina_net::listener::{ListenOptions, ServerTls};
 use tina_rollout_worker::WorkerOptions;
 
-use super::colocation::{self, Shutdown};
-use crate::{Failure, connection, shutdown};
+use crate::{
+    Failure,
+    cluster::{
+        colocation::{self, Shutdown},
+        connection,
+    },
+    shutdown,
+};
 
 /// Join a run as its learner, from any machine
 #[derive(Debug, clap::Args)]

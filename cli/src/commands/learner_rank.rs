@@ -9,10 +9,12 @@ use tina_net::client::ClientOptions;
 use tina_rollout_worker::WorkerOptions;
 use tina_run::attempt;
 
-use super::colocation::{self, Shutdown};
 use crate::{
     Failure,
-    connection::{Credentials, Reconnect},
+    cluster::{
+        colocation::{self, Shutdown},
+        connection::{Credentials, Reconnect},
+    },
     shutdown,
 };
 
@@ -64,7 +66,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     if let (None, Some(run)) = (&args.run_id, args.run.clone()) {
         // A learner that was killed leaves its address in the folder.
         client.locator = Some(Arc::new(move |options| {
-            let run_id = attempt::run_id(&run).map_err(|error| error.to_string())?;
+            let run_id = attempt::run_id(&run)?;
             Ok(ClientOptions { run_id, ..options })
         }));
     }

@@ -1,10 +1,11 @@
-//! Each subcommand has one module here.
+//! Each subcommand has one module here, with the subcommand's name. That of `tina try` is
+//! `try_config`, because `try` is a keyword.
 
 pub(crate) mod certs;
 pub(crate) mod check;
-mod colocation;
 pub(crate) mod completions;
 pub(crate) mod control;
+pub(crate) mod coordinator;
 pub(crate) mod data;
 pub(crate) mod doctor;
 pub(crate) mod drive;
@@ -16,9 +17,9 @@ pub(crate) mod learner;
 pub(crate) mod learner_rank;
 pub(crate) mod logprobs;
 pub(crate) mod play;
-pub(crate) mod report;
 pub(crate) mod reward;
 pub(crate) mod rollout_worker;
+pub(crate) mod run;
 pub(crate) mod sample;
 pub(crate) mod serve;
 pub(crate) mod show;
@@ -27,8 +28,8 @@ pub(crate) mod sweep;
 pub(crate) mod tinker;
 pub(crate) mod token;
 pub(crate) mod tokenize;
-pub(crate) mod trace;
 pub(crate) mod try_config;
+pub(crate) mod up;
 pub(crate) mod verify;
 
 /// Returns the id of a manually started process, such as a rollout worker. Unless one is given, it

@@ -16,9 +16,9 @@ use tina_results::RewardValue;
 use tina_reward::{
     CompletionTokens, CompletionView, OutcomeCache, ReferenceAnswer, Reward, llm_judge::JudgeTask,
 };
-use tina_scoring::scorer::{CompletionToScore, Scorer};
+use tina_scoring::{CompletionToScore, Scorer};
 
-use crate::{Failure, lines};
+use crate::{Failure, arguments, lines};
 
 /// Score completions with a config's rewards, without a run: reads JSON lines, prints each reward's
 /// value
@@ -51,7 +51,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         )
         .into());
     }
-    crate::run::check_rewards(&config, &args.config).await?;
+    arguments::check_rewards(&config, &args.config).await?;
     config.fill_token_limits();
     let scorer = Scorer::start(&config, None, None);
     let mut tokenizer = None;

@@ -8,7 +8,11 @@ use tina_model::ModelSource;
 use tina_net::client::ClientOptions;
 use tina_rollout_worker::{WorkerError, WorkerOptions};
 
-use crate::{Failure, connection::Join, join_file::JoinFile, shutdown};
+use crate::{
+    Failure,
+    cluster::{connection::Join, join_file::JoinFile},
+    shutdown,
+};
 
 /// Join a run as a rollout worker, from any machine
 #[derive(Debug, clap::Args)]
@@ -55,7 +59,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 }
 
 /// Converts a worker's error, so that a requested stop exits as [`shutdown::Stopped`].
-pub(super) fn failure(error: WorkerError) -> Failure {
+pub(crate) fn failure(error: WorkerError) -> Failure {
     match error {
         WorkerError::Stopped(_) => {
             eprintln!("{error}");

@@ -4,13 +4,13 @@ use std::{path::Path, sync::Arc};
 
 use clap::ValueEnum;
 use serde_json::json;
+use tina_base::shell;
 use tina_dashboard::{ModelApi, Runs};
 use tina_data::QuestionTemplate;
-use tina_run::{RunIdentity, open::Run};
+use tina_run::{RunIdentity, open::Run, usage_example::UsageExample};
 use tina_serve::{ChatFormat, Feedback, FollowedRun, ServedModel, UserPromptTemplate};
 
-use super::report;
-use crate::{Failure, connection::Port, example::UsageExample, policy, shutdown, words};
+use crate::{Failure, arguments, cluster::connection::Port, policy, shutdown};
 
 /// Selects the user messages to which the run's prompt template is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -61,7 +61,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     let (options, token) = args.port.options(&args.listen)?;
     let mut args = args.clone();
     // As in other commands, a run can be given by its name.
-    let folder = report::folder(Path::new(&args.served));
+    let folder = arguments::run_folder(Path::new(&args.served));
     args.served = folder.display().to_string();
     let load_args = args.clone();
     let (served, usage) = tokio::task::spawn_blocking(move || load(&load_args)).await??;
@@ -78,7 +78,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
     }
     if let Some(usage) = usage {
         let token = token.map(|_| format!(" --oauth2-bearer \"{}\"", args.port.token_for_shells()));
-        let (path, body) = (usage.path, words::quoted(&usage.body.to_string()));
+        let (path, body) = (usage.path, shell::quoted(&usage.body.to_string()));
         println!("{}", usage.rule);
         println!(
             "curl{} {url}{path} --json {body}",
@@ -177,7 +177,7 @@ fn load(args: &Args) -> Result<(ServedModel, Option<Usage>), Failure> {
         keeps_conversations: args.keep_conversations,
         compute: compute.clone(),
     };
-    let run = policy::open_run(Path::new(name), args.model.as_deref())?;
+    let run = arguments::open_run(Path::new(name), args.model.as_deref())?;
     let served = loader.load(&run)?;
     let usage = Usage::new(&run, &served);
     Ok((served, Some(usage)))
@@ -251,7 +251,7 @@ impl RunLoader {
                 // `--model` said where the model of the replaced run was.
                 loader.model = None;
             }
-            loader.load(&policy::open_run(&folder, loader.model.as_deref())?)
+            loader.load(&arguments::open_run(&folder, loader.model.as_deref())?)
         };
         FollowedRun {
             folder: run.folder().to_owned(),

@@ -7,14 +7,15 @@ use std::{
     sync::Arc,
 };
 
+use tina_base::shell;
 use tina_config::RunConfig;
 use tina_dashboard::{ModelApi, Runs, serve, serve_with_routes};
 use tina_net::listener::{ListenOptions, ServerTls};
 use tina_proto::v1::RunStatus;
 use tokio::sync::watch;
 
-use super::{report, serve::RunLoader};
-use crate::{Failure, connection, policy, shutdown, words};
+use super::serve::RunLoader;
+use crate::{Failure, arguments, cluster::connection, policy, shutdown};
 
 /// Serve the dashboard: curves, completions, configs and logs of runs; chat with their models and
 /// give feedback
@@ -34,12 +35,12 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let runs = Runs::open(&report::folder(&args.runs))?.with_api(ModelApi::ByRun);
+    let runs = Runs::open(&arguments::run_folder(&args.runs))?.with_api(ModelApi::ByRun);
     let (options, token) = args.port.options(&args.listen)?;
     let (known, loader) = (runs.clone(), RunLoader::with_defaults(args.compute.clone()));
     let load = move |name: &str| {
         let folder = known.folder_of(name).map_err(|error| error.to_string())?;
-        let loaded = policy::open_run(&folder, None).and_then(|run| loader.load(&run));
+        let loaded = arguments::open_run(&folder, None).and_then(|run| loader.load(&run));
         loaded.map_err(|error| error.to_string())
     };
     let models = |admission| tina_serve::lazy_model_router(load, admission);
@@ -108,7 +109,7 @@ impl RunDashboard {
         let Some(file) = &self.token_file else {
             return String::new();
         };
-        let file = words::argument(file);
+        let file = shell::argument(file);
         format!("\n  its token: tina token --role reader --token-file {file}")
     }
 

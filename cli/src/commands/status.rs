@@ -17,9 +17,9 @@ use tina_run::{
 
 use crate::{
     Failure,
+    cluster::target::{Coordinator, Target, Unreachable},
     shutdown::Stopped,
     status_text,
-    target::{Coordinator, Target, Unreachable},
 };
 
 /// Show the state of a run, or how it ended; or list the runs in a folder

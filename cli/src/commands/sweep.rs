@@ -1,22 +1,21 @@
-//! `tina sweep`: trains a run for each combination of settings and seeds, and compares them.
-//!
-//! `plan` expands and validates the members, and `queue` runs them as `tina up` on the devices. `results`
-//! reads their journals, and `report` makes the table. `changes` finds what would make members
-//! incomparable. `tina_sweep` makes all other decisions.
+//! `tina sweep`: trains a run for each combination of settings and seeds with [`tina_sweep`], and
+//! prints the `table` that compares them.
 
-mod changes;
-mod plan;
-mod queue;
-mod report;
-mod results;
+mod table;
 
 use std::path::PathBuf;
 
-use tina_base::device::DeviceName;
-use tina_sweep::{grid::Axis, halving::next_jobs};
+use tina_base::{device::DeviceName, shell};
+use tina_coordinator::StopRequests;
+use tina_results::words;
+use tina_sweep::{Plan, SweepOptions, grid::Axis};
+use tokio::sync::watch;
 
-use self::{plan::Plan, queue::Queue, report::Report, results::Results};
-use crate::{Failure, run, shutdown::Stopped, words};
+use super::data::print_note;
+use crate::{
+    Failure, invocation,
+    shutdown::{self, Stopped},
+};
 
 /// Compare settings and seeds: train every combination, and print one table
 ///
@@ -51,40 +50,49 @@ pub(crate) struct Args {
     json: bool,
 }
 
+impl Args {
+    fn options(&self) -> SweepOptions {
+        SweepOptions {
+            configs: self.configs.clone(),
+            vary: self.vary.clone(),
+            sets: self.sets.clone(),
+            halving: self.halving,
+            devices: self.devices.clone(),
+            name: self.name.clone(),
+        }
+    }
+}
+
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let plan = Plan::new(args).await?;
-    let shown = run::shortest(&plan.folder);
+    let plan = Plan::new(&args.options(), &print_note).await?;
+    let shown = shell::short_path(plan.folder());
     eprintln!(
         "{}: {} of {}, {} at a time; `{} show {}` has their curves",
         shown.display(),
-        words::count(plan.members().count() as u64, "run"),
-        words::count(plan.settings.len() as u64, "setting"),
-        plan.devices.len(),
-        run::program(),
+        words::count(plan.run_count() as u64, "run"),
+        words::count(plan.setting_count() as u64, "setting"),
+        plan.parallel_runs(),
+        invocation::program(),
         shown.display()
     );
 
-    let mut results = Results::read(&plan)?;
-    let queue = Queue::new(&plan);
-    while !queue.is_stopping() {
-        let jobs = next_jobs(&results.progress(), plan.first_rung);
-        if jobs.is_empty() {
-            break;
-        }
-        queue.run(jobs, &mut results).await?;
-    }
-
-    let report = Report::new(&plan, &results)?;
+    let (requests, stops) = watch::channel(StopRequests::default());
+    tokio::spawn(shutdown::count_requests(None, requests));
+    let report = tina_sweep::run(&plan, stops.clone(), &print_note).await?;
     if args.json {
         println!("{}", serde_json::to_string(&report)?);
     } else {
-        print!("\n{}", report.text());
+        print!("\n{}", table::text(&report));
     }
-    if queue.is_stopping() {
-        eprintln!("Stopped early. Continue with: {}", run::same_command());
+
+    if stops.borrow().any() {
+        eprintln!(
+            "Stopped early. Continue with: {}",
+            invocation::same_command()
+        );
         return Err(Stopped.into());
     }
-    match results.failures() {
+    match report.failures() {
         0 => Ok(()),
         count => {
             let runs = words::count(count as u64, "run");

@@ -10,7 +10,7 @@ use tina_tinker::TinkerOptions;
 
 use crate::{
     Failure,
-    connection::Port,
+    cluster::connection::Port,
     policy::{Compute, plain_model},
     shutdown,
 };

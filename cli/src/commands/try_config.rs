@@ -5,14 +5,15 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use serde::Serialize;
 use tina_base::device::DeviceName;
+use tina_config::overrides_with_device;
 use tina_coordinator::load_config;
 use tina_detect::instruction::capitalized;
 use tina_eval::{Advice, Trial, TrialCompletion, TrialOptions, try_out};
 use tina_results::{Completion, RewardValue, questions, statistics::Estimate};
 use tina_reward::calls::display_reference;
-use tina_scoring::test_check::TestCheck;
+use tina_scoring::TestCheck;
 
-use crate::{Failure, run, shutdown::Stopped};
+use crate::{Failure, arguments, invocation, shutdown::Stopped, terminal::run_display::RunDisplay};
 
 /// The number of example completions that `tina try` prints.
 const SHOWN: usize = 5;
@@ -82,7 +83,7 @@ struct ShownCompletion {
 }
 
 pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
-    let sets = run::overrides(args.device, &args.sets);
+    let sets = overrides_with_device(args.device, &args.sets);
     let config = load_config(&args.config, &sets)?;
     if config.has_environment() {
         let name = args.config.display();
@@ -92,14 +93,17 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         )
         .into());
     }
-    crate::run::check_rewards(&config, &args.config).await?;
+    arguments::check_rewards(&config, &args.config).await?;
     let launch = config.cluster.launch;
-    let view = run::RunDisplay::for_evaluation(args.json, Default::default(), launch);
+    let view = RunDisplay::for_evaluation(args.json, Default::default(), launch);
     let options = TrialOptions { config, launch };
     let tried = view.during(|events, stops| try_out(options, events, stops));
     let trial = match tried.await {
         Err(error) if error.is_stop() => {
-            eprintln!("Stopped early. Continue with: {}", run::same_command());
+            eprintln!(
+                "Stopped early. Continue with: {}",
+                invocation::same_command()
+            );
             return Err(Stopped.into());
         }
         outcome => outcome?,

@@ -16,7 +16,7 @@
 //!   forked run has changed. `inheritance`: those that a fork takes from its parent.
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
 //! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
-//!   `workload`: what they place on one GPU.
+//!   `workload`: what they place on one GPU. `device_overrides`: the keys that `--device` sets.
 //! - `programs`: the files of reward programs and environments. `release`: whether two roles run
 //!   the same build.
 //! - `wire`: conversions to the types of other crates. `grammar`: the constraint for constrained

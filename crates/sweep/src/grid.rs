@@ -13,6 +13,32 @@ const MAX_MEMBERS: usize = 1000;
 /// A longer value is shortened in a member's name.
 const MAX_NAME_PART: usize = 24;
 
+/// Why a text is not an [`Axis`].
+#[derive(Debug, thiserror::Error)]
+pub enum AxisError {
+    #[error("`{0}`: expected KEY=VALUE,VALUE, such as learner.lr=3e-5,1e-4")]
+    Syntax(String),
+    #[error("{0} can't be varied, because the sweep sets it")]
+    Reserved(String),
+    #[error("`{0}` has an empty value; put no space after a comma, and write empty text as \"\"")]
+    EmptyValue(String),
+    #[error("`{text}` has the value {value} twice")]
+    RepeatedValue { text: String, value: String },
+}
+
+/// Why axes can't be expanded into members.
+#[derive(Debug, thiserror::Error)]
+pub enum GridError {
+    #[error("{0} is varied twice; list all of its values in one place")]
+    RepeatedKey(String),
+    #[error("a sweep can have at most {MAX_MEMBERS} runs; vary fewer values at once")]
+    TooManyMembers,
+    #[error(
+        "two runs would be named {0}; list each value once, and give configs different file names"
+    )]
+    SameName(String),
+}
+
 /// A key and its values, as `--set` would take them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Axis {
@@ -21,25 +47,24 @@ pub struct Axis {
 }
 
 impl FromStr for Axis {
-    type Err = String;
+    type Err = AxisError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, AxisError> {
         let Some((key, values)) = text.split_once('=') else {
-            return Err(format!(
-                "`{text}`: expected KEY=VALUE,VALUE, such as learner.lr=3e-5,1e-4"
-            ));
+            return Err(AxisError::Syntax(text.to_owned()));
         };
         let (key, values) = (key.trim(), split_values(values));
         if RESERVED.contains(&key) {
-            return Err(format!("{key} can't be varied, because the sweep sets it"));
+            return Err(AxisError::Reserved(key.to_owned()));
         }
         if values.contains(&"") {
-            return Err(format!(
-                "`{text}` has an empty value; put no space after a comma, and write empty text as \"\""
-            ));
+            return Err(AxisError::EmptyValue(text.to_owned()));
         }
         if let Some(twice) = values.iter().duplicates().next() {
-            return Err(format!("`{text}` has the value {twice} twice"));
+            return Err(AxisError::RepeatedValue {
+                text: text.to_owned(),
+                value: (*twice).to_owned(),
+            });
         }
         Ok(Self {
             key: key.to_owned(),
@@ -98,18 +123,15 @@ pub struct Member {
 }
 
 /// Returns every combination of a config and the axes' values, in the order in which they were given.
-pub fn expand(configs: &[PathBuf], axes: &[Axis]) -> Result<Vec<Setting>, String> {
+pub fn expand(configs: &[PathBuf], axes: &[Axis]) -> Result<Vec<Setting>, GridError> {
     if let Some(key) = axes.iter().map(|axis| &axis.key).duplicates().next() {
-        return Err(format!(
-            "{key} is varied twice; list all of its values in one place"
-        ));
+        return Err(GridError::RepeatedKey(key.clone()));
     }
     let sizes = axes.iter().map(|axis| axis.values.len());
     if sizes.fold(configs.len(), usize::saturating_mul) > MAX_MEMBERS {
-        return Err(format!(
-            "a sweep can have at most {MAX_MEMBERS} runs; vary fewer values at once"
-        ));
+        return Err(GridError::TooManyMembers);
     }
+
     let (seeds, others): (Vec<&Axis>, Vec<&Axis>) = axes.iter().partition(|axis| axis.key == SEED);
     let mut settings = Vec::new();
     for config in configs {
@@ -132,6 +154,7 @@ pub fn expand(configs: &[PathBuf], axes: &[Axis]) -> Result<Vec<Setting>, String
             });
         }
     }
+
     let members = settings.iter().flat_map(|setting| &setting.members);
     // Some file systems ignore case.
     if let Some(name) = members
@@ -139,9 +162,7 @@ pub fn expand(configs: &[PathBuf], axes: &[Axis]) -> Result<Vec<Setting>, String
         .duplicates()
         .next()
     {
-        return Err(format!(
-            "two runs would be named {name}; list each value once, and give configs different file names"
-        ));
+        return Err(GridError::SameName(name));
     }
     Ok(settings)
 }
@@ -193,9 +214,11 @@ fn name_part(value: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::error::Error;
+
     use super::*;
 
-    fn names(configs: &[&str], axes: &[&str]) -> Result<Vec<Vec<String>>, String> {
+    fn names(configs: &[&str], axes: &[&str]) -> Result<Vec<Vec<String>>, Box<dyn Error>> {
         let axes: Vec<Axis> = axes.iter().map(|axis| axis.parse()).try_collect()?;
         let settings = expand(&configs.iter().map(PathBuf::from).collect_vec(), &axes)?;
         let names = |setting: Setting| setting.members.into_iter().map(|one| one.name).collect();
@@ -252,12 +275,13 @@ mod tests {
             (&["a=1", "a=2"], "varied twice"),
             (&["run.name=a,b"], "the sweep sets it"),
         ] {
-            let error = names(&["c.toml"], axes).unwrap_err();
+            let error = names(&["c.toml"], axes).unwrap_err().to_string();
             assert!(error.contains(words), "{error}");
         }
         assert!(
             names(&["a/c.toml", "b/c.toml"], &[])
                 .unwrap_err()
+                .to_string()
                 .contains("file names")
         );
     }

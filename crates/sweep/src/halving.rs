@@ -29,7 +29,7 @@ pub struct Progress {
     pub has_failed: bool,
 }
 
-/// A rung, as the number of times that a run's steps are divided by [`FACTOR`] for it. The last rung is 0.
+/// A rung, as the number of times that a run's steps are divided by `FACTOR` for it. The last rung is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rung(pub u32);
 

@@ -15,7 +15,7 @@ use tina_reward::{
     calls::{ExpectedCall, parse_completion_calls, score_tool_calls},
 };
 use tina_sampler::{Engine, EngineOptions, Event, PolicyAdapter, Request};
-use tina_scoring::scorer::{CompletionToScore, DecodedCompletion, Scorer};
+use tina_scoring::{CompletionToScore, DecodedCompletion, Scorer};
 use tina_serve::{ChatFormat, Correction};
 use tina_trainer::{AdamW, Loss, Trainer, TrainerOptions, TrainingSequence};
 

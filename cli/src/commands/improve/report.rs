@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 use tina_reward::calls::display_reference;
 
-use super::{count_satisfied, held_out::HeldOut, improver::TokenizedCorrection};
+use super::{held_out::HeldOut, improver::TokenizedCorrection, rounds::count_satisfied};
 
 /// The maximum number of characters of a question or an answer that are shown in the terminal.
 const SHOWN: usize = 100;

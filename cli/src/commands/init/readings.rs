@@ -3,10 +3,11 @@
 
 use std::io::{self, BufRead, IsTerminal as _};
 
+use tina_base::shell::argument;
 use tina_detect::{DetectError, Reading, Request};
 
 use super::{Args, MODEL};
-use crate::{Failure, words::argument};
+use crate::Failure;
 
 /// Calls `detect` until it is sure, each time with the reading that the user has chosen.
 pub(super) fn decide<T>(

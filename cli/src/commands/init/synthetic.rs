@@ -13,9 +13,10 @@ use tina_data::{
     synthetic::{GenerationTask, Price, SyntheticDataGenerator},
 };
 use tina_hub::OpenAiServer;
+use tina_results::words;
 
 use super::{Args, readings};
-use crate::{Failure, run::same_command, words};
+use crate::{Failure, invocation::same_command};
 
 /// The options of the synthetic data generator.
 #[derive(Clone, Debug, clap::Args)]

@@ -1,11 +1,11 @@
 //! Lists the runs in a folder.
 
 use tina_dashboard::{RunListEntry, Runs};
-use tina_results::measure::format_rewards;
+use tina_results::{measure::format_rewards, words};
 use tina_run::EndReason;
 
 use super::Format;
-use crate::{Failure, status_text::shorten, words};
+use crate::{Failure, status_text::shorten};
 
 /// Unrelated runs differ in more settings than fit into a line. `--json` has all of them.
 const MAX_LISTED_SETTINGS: usize = 4;

@@ -11,8 +11,8 @@ use tonic::Request;
 use super::{Format, NotStarted, Source, find, show};
 use crate::{
     Failure,
-    progress::Progress,
-    target::{Coordinator, Target},
+    cluster::target::{Coordinator, Target},
+    terminal::progress::Progress,
 };
 
 /// How often the folder of a run is read while its coordinator can't be reached.

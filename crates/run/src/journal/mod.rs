@@ -39,6 +39,7 @@ use serde::{Deserialize, Serialize};
 use tina_base::{GroupId, Version, threads, threads::BlockingWorker};
 use tina_config::RunConfig;
 use tina_proto::v1;
+pub use tina_proto::v1::EvalRecord;
 use tina_results::{Completion, RestoredState};
 use tokio::sync::{mpsc, oneshot};
 

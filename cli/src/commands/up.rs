@@ -1,0 +1,239 @@
+//! `tina up`: trains a run, and shows its progress in the terminal.
+
+mod fork;
+mod summary;
+
+use std::path::PathBuf;
+
+use tina_base::{Role, device::DeviceName};
+use tina_config::{RunConfig, keys_in_files, overrides_with_device};
+use tina_coordinator::{
+    CoordinatorError, CoordinatorOptions, load_config, load_config_before_resume,
+    load_forked_config, load_resumed_config,
+};
+use tina_results::words;
+use tina_run::{
+    folder::{CONFIG_FILE, JOURNAL_FILE},
+    fork::ForkSource,
+    journal::JournalReader,
+};
+
+use self::fork::ForkArgument;
+use crate::{
+    Failure, arguments,
+    cluster::{join_file::JoinFile, remote_workers},
+    invocation, logging,
+    shutdown::Stopped,
+    terminal::{progress::Progress, run_display::RunDisplay},
+};
+
+/// The arguments of `tina up` and `tina coordinator`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RunArgs {
+    /// Config file of the run, or `quickstart` for the built-in example
+    config: PathBuf,
+    /// Override a config key: section.key=value, e.g. learner.lr=1e-5 or reward.0.weight=2
+    #[arg(long = "set", value_name = "KEY=VALUE")]
+    sets: Vec<String>,
+    /// Train and sample on this device: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps. Sets learner.device and rollout.workers
+    #[arg(long)]
+    device: Option<DeviceName>,
+    /// Resume the existing run of this name
+    #[arg(long)]
+    resume: bool,
+    /// Resume the run of this name, or start it if there is none; for jobs that are restarted automatically
+    #[arg(long, conflicts_with = "resume")]
+    resume_or_start: bool,
+    /// Fork a run: start from its adapter, optimiser state and position in the data after STEP, with this
+    /// config's settings. If the config has that run's name, the fork is named RUN-from-STEP
+    #[arg(long, value_name = "RUN@STEP")]
+    from: Option<ForkArgument>,
+    /// Replace the existing run of this name, if there is one. It is deleted once the new run has completed a step
+    #[arg(long, conflicts_with_all = ["resume", "resume_or_start"])]
+    overwrite: bool,
+    /// Let workers on other machines join, and write the file that they need (`tina rollout-worker
+    /// --join FILE`), and one for an operator. Listens beyond loopback, and creates a token and certificates if the config has none
+    #[arg(long, value_name = "FILE")]
+    join_file: Option<PathBuf>,
+    /// Evaluate and end after this step. The learning rate follows the whole run's schedule, so --resume gives
+    /// the same adapter as one uninterrupted run
+    #[arg(long, value_name = "STEP", value_parser = clap::value_parser!(u64).range(1..))]
+    stop_after: Option<u64>,
+    /// Print only one JSON object, at the end
+    #[arg(long)]
+    json: bool,
+    /// Exit when the parent process with this id exits
+    #[arg(long, value_name = "PID", hide = true)]
+    exit_with_parent: Option<u32>,
+}
+
+/// The processes of a run that a command starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Processes {
+    /// The coordinator, which starts the learner and the rollout workers.
+    All,
+    CoordinatorOnly,
+}
+
+impl RunArgs {
+    /// Returns the config overrides of `--device`, `--set` and `--join-file`, in that order.
+    fn sets(&self) -> Result<Vec<String>, Failure> {
+        let mut sets = overrides_with_device(self.device, &self.sets);
+        if let Some(path) = &self.join_file {
+            JoinFile::check_destination(path)?;
+            let config = load_config_before_resume(&self.config, &sets)?;
+            let earlier_file = (self.resume || self.resume_or_start).then_some(path.as_path());
+            sets.extend(remote_workers::overrides(&config, earlier_file)?);
+            // The file is written once the port is known. Missing credentials are reported now.
+            JoinFile::new(
+                &load_config_before_resume(&self.config, &sets)?,
+                Role::Worker,
+                0,
+            )?;
+        }
+        Ok(sets)
+    }
+}
+
+/// Returns the saved config of the run that is being resumed, with the values that the run started
+/// with. Returns `None` for a new run.
+async fn find_stored(
+    args: &RunArgs,
+    sets: &[String],
+    config: &RunConfig,
+    progress: &Progress,
+) -> Result<Option<RunConfig>, Failure> {
+    if !args.resume && !args.resume_or_start {
+        return Ok(None);
+    }
+    let say = |text: &str| progress.print_line(text);
+    tina_coordinator::restore(config, say).await?;
+    let run_dir = config.run_dir();
+    if !args.resume && JournalReader::open(&run_dir.join(JOURNAL_FILE))?.is_none() {
+        return Ok(None);
+    }
+    let config = load_resumed_config(&args.config, sets, &run_dir, say)?;
+    Ok(Some(config))
+}
+
+/// Loads the config of the run, and finds out whether it is new, resumed or forked.
+async fn coordinator_options(
+    args: &RunArgs,
+    processes: Processes,
+    progress: &Progress,
+) -> Result<CoordinatorOptions, Failure> {
+    let mut sets = args.sets()?;
+    let mut source: Option<ForkSource> = None;
+    if let Some(from) = &args.from {
+        let config = load_config_before_resume(&args.config, &sets)?;
+        let located = source.insert(from.locate(&config));
+        if let Some(name) = fork::name_override(located, &config) {
+            progress.print_line(&format!("the fork needs a name of its own: {name}"));
+            sets.push(name);
+        }
+    }
+    let may_continue = args.resume || args.resume_or_start || source.is_some();
+    let config = if may_continue {
+        load_config_before_resume(&args.config, &sets)?
+    } else {
+        load_config(&args.config, &sets)?
+    };
+    arguments::check_rewards(&config, &args.config).await?;
+
+    let say = |text: &str| progress.print_line(text);
+    let stored = find_stored(args, &sets, &config, progress).await?;
+    let resume = stored.is_some();
+    let config = match (stored, &source) {
+        (Some(stored), Some(source)) => {
+            fork::check_resumed(source, &stored)?;
+            stored
+        }
+        (Some(stored), None) => stored,
+        (None, Some(source)) => {
+            fork::restore_parent(source, &config, say).await?;
+            load_forked_config(&args.config, &sets, source, say)?
+        }
+        (None, None) if may_continue => load_config(&args.config, &sets)?,
+        (None, None) => config,
+    };
+    // The config in a run's folder has every key, and so doesn't show which ones the user has set.
+    let is_stored =
+        args.config.ends_with(CONFIG_FILE) && args.config.with_file_name(JOURNAL_FILE).exists();
+    Ok(CoordinatorOptions {
+        config,
+        keys_in_files: (!is_stored).then(|| keys_in_files(&args.config)),
+        resume,
+        fork: if resume { None } else { source },
+        overwrite: args.overwrite,
+        launch: processes == Processes::All,
+        caller: None,
+        stop_after: args.stop_after,
+    })
+}
+
+pub(crate) async fn run(args: &RunArgs) -> Result<(), Failure> {
+    train(args, Processes::All).await
+}
+
+/// Runs the coordinator until the run ends.
+pub(super) async fn train(args: &RunArgs, processes: Processes) -> Result<(), Failure> {
+    let log = logging::to_run_log();
+    let progress = Progress::new(args.json);
+    let options = coordinator_options(args, processes, &progress).await?;
+    let config = options.config.clone();
+    progress.print_line(&describe_run(&config));
+    if !config.sweep.vary.is_empty() {
+        eprintln!(
+            "note: this is one run with the config's own values; `tina sweep` trains those of sweep.vary"
+        );
+    }
+
+    let view = RunDisplay::for_training(progress, log, &options, args.join_file.clone())?;
+    let view = view.with_parent(args.exit_with_parent);
+    let run = view.during(|events, stops| tina_coordinator::run(options, events, stops));
+    match run.await {
+        Ok(summary) => summary::finish(&summary, &config, args),
+        Err(error) => {
+            match error {
+                CoordinatorError::Failed { steps: 1.., .. } => {
+                    eprintln!(
+                        "After fixing the error below, resume with: {}",
+                        invocation::resume_command()
+                    );
+                }
+                CoordinatorError::Interrupted(_) => {
+                    eprintln!("Resume with: {}", invocation::resume_command())
+                }
+                _ => {}
+            }
+            if error.is_stop() {
+                eprintln!("{error}");
+                return Err(Stopped.into());
+            }
+            if error.is_solved_by_fork()
+                && let Some(command) = fork::command_for_changes(&config)
+            {
+                let advice = "To keep its progress and continue with these changes, fork it";
+                return Err(format!("{error}\n{advice}:\n  {command}").into());
+            }
+            Err(error.into())
+        }
+    }
+}
+
+fn describe_run(config: &RunConfig) -> String {
+    let length = match (config.run.steps, config.data.epochs) {
+        (0, Some(epochs)) => format!("data.epochs = {epochs}"),
+        (steps, Some(epochs)) => {
+            format!("{} at most, data.epochs = {epochs}", words::steps(steps))
+        }
+        (steps, None) => words::steps(steps),
+    };
+    format!(
+        "run {}: {length}, {} x {} each, {}",
+        config.run.name,
+        words::count(config.algorithm.prompts_per_step.into(), "prompt"),
+        words::count(config.algorithm.completions_per_prompt.into(), "completion"),
+        config.model.source,
+    )
+}

@@ -1,0 +1,249 @@
+//! Prints the result of a run that has ended, as text and as JSON.
+
+use std::io::{self, IsTerminal as _};
+
+use serde_json::{Value, json};
+use tina_base::shell;
+use tina_config::RunConfig;
+use tina_coordinator::RunSummary;
+use tina_proto::v1::TaskMetric;
+use tina_results::{
+    answers::{labels_text, sources_text},
+    measure::Measure,
+    statistics::Estimate,
+    summary::{accuracy_of, reward_of},
+    task_metrics, words,
+};
+use tina_run::{EndReason, folder::JOURNAL_FILE, journal::JournalReader};
+
+use super::RunArgs;
+use crate::{Failure, invocation, shutdown::Stopped};
+
+/// Prints the summary of a run that finished or was stopped.
+pub(super) fn finish(
+    summary: &RunSummary,
+    config: &RunConfig,
+    args: &RunArgs,
+) -> Result<(), Failure> {
+    let json = args.json;
+    if let Some(why) = &summary.unsaved {
+        eprintln!(
+            "The run's latest state is only on this machine, not in run.store: {why}\n\
+             When that is fixed, save it with: {}",
+            invocation::resume_command()
+        );
+    }
+    if !json {
+        print_summary(summary, config, args.stop_after);
+    } else if summary.stopped_early {
+        eprintln!(
+            "Stopped early: {}. Resume with: {}",
+            summary.end,
+            invocation::resume_command()
+        );
+    }
+    // Scripts get the JSON summary even without --json, because their standard output isn't a
+    // terminal.
+    if json || !io::stdout().is_terminal() {
+        println!("{}", report(summary, config));
+    }
+    if summary.stopped_early {
+        return Err(Stopped.into());
+    }
+    Ok(())
+}
+
+/// Builds the JSON summary that is the last line of output.
+fn report(summary: &RunSummary, config: &RunConfig) -> Value {
+    let mean = |result: Option<Estimate>| result.map(|result| result.mean);
+    let interval = |result: Option<Estimate>| result.map(|result| [result.low, result.high]);
+    let adapter = summary.adapter.as_ref().map(|path| path.display());
+    let by_name = |metrics: &[TaskMetric]| {
+        let entries = metrics
+            .iter()
+            .map(|metric| (metric.name.clone(), metric.value));
+        (!metrics.is_empty()).then(|| entries.collect::<Value>())
+    };
+    let mut report = json!({
+        "accuracy_before": mean(summary.accuracy_before),
+        "accuracy_before_interval": interval(summary.accuracy_before),
+        "accuracy_after_sft": mean(summary.after_sft.as_ref().map(accuracy_of)),
+        "accuracy_after": mean(summary.accuracy_after),
+        "accuracy_after_interval": interval(summary.accuracy_after),
+        "reward_before": mean(summary.reward_before),
+        "reward_after": mean(summary.reward_after),
+        "eval_reward": config.eval.reward,
+        "labels": summary.labels,
+        "sources": summary.sources,
+        "metrics_before": by_name(&summary.metrics_before),
+        "metrics_after": by_name(&summary.metrics_after),
+        "held_out_loss": summary.held_out_loss,
+        "caveats": summary.caveats,
+        "steps": summary.steps,
+        "seconds": (summary.seconds * 10.0).round() / 10.0,
+        "tokens": summary.tokens,
+        "cost_usd": (summary.cost_usd * 1e6).round() / 1e6,
+        "end": summary.end.to_wire(),
+        "adapter": adapter.map(|path| path.to_string()),
+    });
+    // Omit empty optional fields, because only some runs have partial credit, labels, a task or SFT.
+    let is_empty = |value: &Value| value.is_null() || value == &json!([]);
+    let optional = [
+        "accuracy_after_sft",
+        "reward_before",
+        "reward_after",
+        "labels",
+        "sources",
+        "metrics_before",
+        "metrics_after",
+        "held_out_loss",
+        "caveats",
+    ];
+    if let Value::Object(fields) = &mut report {
+        fields.retain(|name, value| !optional.contains(&&**name) || !is_empty(value));
+    }
+    report
+}
+
+/// Prints the human-readable summary of a run, and commands to try next.
+fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u64>) {
+    println!();
+    if summary.end != EndReason::Finished {
+        println!("{}", summary.end.sentence());
+    }
+    if summary.stopped_early {
+        println!(
+            "Stopped after step {} of {}; everything is saved. Resume with:\n  {}",
+            summary.steps,
+            summary.planned_steps,
+            invocation::resume_command()
+        );
+    } else {
+        println!(
+            "{} in {}, {} tokens sampled{}",
+            words::steps(summary.steps),
+            words::clock(summary.seconds),
+            summary.tokens,
+            words::cost(", ", summary.cost_usd)
+        );
+        if let Some(step) = stop_after.filter(|step| *step < summary.planned_steps) {
+            let planned = summary.planned_steps;
+            println!("--stop-after {step}: --resume without it trains all {planned} steps.");
+        }
+        if summary.eval_examples > 0 {
+            let measure = run_measure(summary);
+            print_results(summary, config, measure);
+            print_caveats(summary, measure);
+        }
+        if let Some(loss) = summary.held_out_loss {
+            println!("Held-out loss: {loss:.3}");
+        }
+    }
+    let Some(adapter) = &summary.adapter else {
+        return;
+    };
+    let source = config.data.source.as_deref().unwrap_or_default();
+    let question = if source.starts_with("arithmetic:") {
+        "What is 17 + 5?"
+    } else {
+        "your question"
+    };
+    let (adapter, run) = (
+        shell::short_path(adapter),
+        shell::short_path(&summary.run_dir),
+    );
+    let (tina, adapter, run) = (invocation::program(), adapter.display(), run.display());
+    println!(
+        "The adapter, in PEFT's format: {adapter}\n\
+         View the run in a browser:\n  {tina} show {run}\n\
+         Chat with the trained model:\n  {tina} sample --run {run} \"{question}\"\n\
+         Serve it, for a browser and via the OpenAI API:\n  {tina} serve {run}\n\
+         Export it for llama.cpp and Ollama (or to a folder, for transformers):\n  {tina} export {run} --to model.gguf"
+    );
+}
+
+/// A run whose journal can't be read any more still gets its summary.
+fn run_measure(summary: &RunSummary) -> Measure {
+    let journal = JournalReader::open(&summary.run_dir.join(JOURNAL_FILE));
+    match journal.ok().flatten().map(|journal| journal.evals()) {
+        Some(Ok(evals)) => Measure::for_run(&evals),
+        _ => Measure::default(),
+    }
+}
+
+fn print_caveats(summary: &RunSummary, measure: Measure) {
+    for caveat in &summary.caveats {
+        println!("{caveat}");
+    }
+    if let Some(best) = &summary.earlier_best {
+        let result = words::result(best, measure);
+        println!(
+            "`tina export` takes the best adapter by default, which is that of step {}: {result}. \
+             That figure is optimistic, because it selected the adapter.",
+            best.step
+        );
+    }
+}
+
+/// Prints the results on the held-out examples before and after training.
+fn print_results(summary: &RunSummary, config: &RunConfig, measure: Measure) {
+    let by_reward = config
+        .doubtful_eval_reward()
+        .map(|name| format!(" (by the reward {name:?})"));
+    let by_reward = by_reward.unwrap_or_default();
+    let after_sft = summary.after_sft.as_ref();
+    let print = |what: &str,
+                 results: [Option<Estimate>; 2],
+                 between: Option<Estimate>,
+                 words: fn(Estimate) -> String| {
+        let [before, after] = results.map(|one| one.map_or("not measured".to_owned(), words));
+        let after = match between {
+            Some(between) => format!("{} after SFT, {after} after RL", words(between)),
+            None => format!("{after} after"),
+        };
+        let problems = summary.eval_examples;
+        println!(
+            "{what}{by_reward} on {problems} held-out examples: {before} before training, {after}"
+        );
+    };
+    let accuracies = [summary.accuracy_before, summary.accuracy_after];
+    if measure.is_graded() {
+        let rewards = [summary.reward_before, summary.reward_after];
+        print(
+            "Mean reward",
+            rewards,
+            after_sft.and_then(reward_of),
+            words::number,
+        );
+    }
+    let has_correct = summary.accuracy_after.is_some_and(|after| after.mean > 0.0);
+    if !measure.is_graded() || measure.has_accuracy() && has_correct {
+        print(
+            "Accuracy",
+            accuracies,
+            after_sft.map(accuracy_of),
+            words::percent,
+        );
+    }
+    for after in task_metrics::overall(&summary.metrics_after) {
+        let before = summary
+            .metrics_before
+            .iter()
+            .find(|one| one.name == after.name);
+        let before = before.map_or("not measured".to_owned(), task_metrics::value_text);
+        let (title, after) = (
+            task_metrics::title(&after.name),
+            task_metrics::value_text(after),
+        );
+        println!("{title}: {before} before training, {after} after");
+    }
+    if !measure.has_accuracy() {
+        return;
+    }
+    if let Some(sources) = sources_text(&summary.sources) {
+        println!("Accuracy per dataset: {sources}");
+    }
+    if let Some(labels) = labels_text(&summary.labels) {
+        println!("Correct per label: {labels}");
+    }
+}

@@ -1,0 +1,10 @@
+//! What several commands show in the terminal.
+//!
+//! - [`run_display`] follows the events of a run, [`progress`] prints them with a progress bar, and
+//!   [`records`] formats the lines of steps and evaluations.
+//! - [`help`] groups the commands of `tina --help`.
+
+pub(crate) mod help;
+pub(crate) mod progress;
+pub(crate) mod records;
+pub(crate) mod run_display;

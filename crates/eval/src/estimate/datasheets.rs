@@ -1,0 +1,114 @@
+//! Datasheet figures of the GPUs that `--gpu` knows by name.
+
+use std::str::FromStr;
+
+use tina_model::GpuSpeed;
+
+#[derive(Clone, Copy, Debug)]
+pub struct GpuKind {
+    /// The GPU's model name, or `None` if only its memory size is known.
+    pub name: Option<&'static str>,
+    /// The memory size in bytes.
+    pub memory: f64,
+    pub speed: Option<GpuSpeed>,
+}
+
+/// Each row has the name, memory in GB, bandwidth in TB/s, and dense bf16 TFLOP/s with f32
+/// accumulation.
+const KINDS: [(&str, f64, f64, f64); 19] = [
+    ("RTX 3070", 8.0, 0.448, 40.6),
+    ("RTX 4060", 8.0, 0.272, 30.2),
+    ("RTX 5060", 8.0, 0.448, 38.4),
+    ("RTX 3060", 12.0, 0.360, 25.5),
+    ("RTX 4070", 12.0, 0.504, 58.3),
+    ("RTX 5070", 12.0, 0.672, 61.7),
+    ("RTX 4080", 16.0, 0.717, 97.5),
+    ("RTX 5070 Ti", 16.0, 0.896, 87.9),
+    ("RTX 5080", 16.0, 0.960, 112.6),
+    ("RTX 3090", 24.0, 0.936, 71.0),
+    ("RTX 4090", 24.0, 1.008, 165.2),
+    ("A10", 24.0, 0.600, 125.0),
+    ("L4", 24.0, 0.300, 121.0),
+    ("RTX 5090", 32.0, 1.792, 209.5),
+    ("A6000", 48.0, 0.768, 154.8),
+    ("L40S", 48.0, 0.864, 362.0),
+    ("A100", 80.0, 2.039, 312.0),
+    ("H100", 80.0, 3.35, 989.0),
+    ("H200", 141.0, 4.8, 989.0),
+];
+
+/// A text is neither the name of a known GPU nor a memory size.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected a size such as 12GB, or one of {}", KINDS.map(|kind| kind.0).join(", "))]
+pub struct UnknownGpu;
+
+impl GpuKind {
+    /// Creates a GPU description from only a memory size in GB. The GPU's speed is unknown.
+    pub(super) fn from_size(gb: f64) -> Self {
+        Self {
+            name: None,
+            memory: gb * 1e9,
+            speed: None,
+        }
+    }
+}
+
+impl FromStr for GpuKind {
+    type Err = UnknownGpu;
+
+    /// Parses `RTX 3060`, `rtx3060`, `3060` or a size such as `12GB`.
+    fn from_str(text: &str) -> Result<Self, UnknownGpu> {
+        let wanted = short(text);
+        let known = KINDS.into_iter().find(|kind| short(kind.0) == wanted);
+        if let Some((name, memory, bandwidth, flops)) = known {
+            return Ok(Self {
+                name: Some(name),
+                speed: Some(GpuSpeed {
+                    bandwidth: bandwidth * 1e12,
+                    flops: flops * 1e12,
+                }),
+                ..Self::from_size(memory)
+            });
+        }
+
+        let size = wanted.strip_suffix("gb").and_then(|gb| gb.parse().ok());
+        let size = size.filter(|gb| (1.0..=1000.0).contains(gb));
+        size.map(Self::from_size).ok_or(UnknownGpu)
+    }
+}
+
+/// Normalizes a GPU name by removing case, spaces and brand prefixes.
+fn short(name: &str) -> String {
+    let mut name = name.to_lowercase().replace(' ', "");
+    for maker in ["nvidia", "geforce", "rtx"] {
+        name = name.trim_start_matches(maker).to_owned();
+    }
+    name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cards_are_known_by_name_and_by_size() {
+        let memory = |text: &str| text.parse::<GpuKind>().map(|kind| kind.memory / 1e9);
+        for (text, gb) in [
+            ("RTX 3060", 12.0),
+            ("rtx3060", 12.0),
+            ("NVIDIA GeForce RTX 5070 Ti", 16.0),
+            ("3090", 24.0),
+            ("h100", 80.0),
+            ("12GB", 12.0),
+            ("7.5 gb", 7.5),
+        ] {
+            assert_eq!(memory(text), Ok(gb), "{text}");
+        }
+        for text in ["", "RTX", "GTX 1080", "12", "0GB", "-8GB", "nanGB", "1e9GB"] {
+            assert!(
+                memory(text).unwrap_err().to_string().contains("12GB"),
+                "{text}"
+            );
+        }
+    }
+}

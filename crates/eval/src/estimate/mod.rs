@@ -1,0 +1,21 @@
+//! Estimates what a run needs from its config and its model's architecture, without loading weights.
+//! `tina check` prints these estimates.
+//!
+//! - `fit` says whether a [`GpuRun`] fits in GPU memory, and which settings would make it fit.
+//! - `forecast` derives the time of a step from a GPU's speed, which `datasheets` knows by name.
+//! - `layouts` compares the ways to place the learner and the workers on several GPUs.
+//! - `disk` estimates the size of the run's folder.
+
+mod datasheets;
+mod disk;
+mod fit;
+mod forecast;
+mod layouts;
+
+pub use self::{
+    datasheets::{GpuKind, UnknownGpu},
+    disk::DiskUse,
+    fit::{GpuRun, gpus},
+    forecast::{GpuForecast, Lengths, assumed_distribution},
+    layouts::LayoutComparison,
+};
