@@ -20,9 +20,8 @@ use tina_net::{
     gpu_link::INTERFACE_VARIABLE,
     tls::{CA_VARIABLE, CERT_VARIABLE, KEY_VARIABLE},
 };
-use tina_proto::v1::RunStatus;
+use tina_proto::v1::{RunStatus, WorkerState};
 use tina_run::logs::{last_lines, open_log};
-use tina_scheduler::STATE_LEFT;
 use tokio::{
     process::{Child, Command},
     sync::{mpsc, watch},
@@ -205,7 +204,7 @@ fn describe(status: ExitStatus, out_of_memory: bool) -> String {
 /// worker isn't restarted.
 fn has_left(status: &RunStatus, worker_id: &str) -> bool {
     let mut workers = status.workers.iter();
-    workers.any(|worker| worker.worker_id == worker_id && worker.state == STATE_LEFT)
+    workers.any(|worker| worker.worker_id == worker_id && worker.state_code() == WorkerState::Left)
 }
 
 fn done(status: &RunStatus) -> u64 {
@@ -357,7 +356,10 @@ mod tests {
         {
             sleep(Duration::from_millis(20)).await;
         }
-        let began = Instant::now();
+
+        // In virtual time, only the supervisor's own timeouts count, and not the machine's load.
+        tokio::time::pause();
+        let began = tokio::time::Instant::now();
         supervisor.end(true).await;
         assert!(began.elapsed() < GRACE);
     }

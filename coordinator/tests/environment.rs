@@ -1,6 +1,6 @@
 //! Tests well-behaved and faulty environment programs against a mock model.
 
-use std::{path::Path, process::Command, sync::Arc};
+use std::{path::Path, sync::Arc};
 
 use serde_json::{Value, json};
 use tina_config::EnvironmentSection;
@@ -10,6 +10,7 @@ use tina_proto::v1::{self, FinishReason, SamplingParams};
 use tina_results::Completion;
 use tina_reward::RewardScore;
 use tina_serve::ChatFormat;
+use tina_test_support::python_or_skip;
 use tokio::sync::mpsc;
 
 use crate::support;
@@ -114,12 +115,11 @@ def twice(e):
     print(json.dumps({"id": e["id"], "reward": 0.25, "reason": ask(e, "hi")}), flush=True)
     return 1, ""
 def late(e):
-    global noted
-    said = ask(e, "hi")
-    print(json.dumps({"id": e["id"], "reward": 1, "reason": said}), flush=True)
-    time.sleep(0.2)
-    noted = ask(e, "late")
+    global over
+    over = e
+    return 1, ask(e, "hi")
 def what_was_noted(e):
+    noted = ask(over, "late")
     return 1, ask(e, "hi") and noted
 for line in sys.stdin:
     episode = json.loads(line)
@@ -127,19 +127,6 @@ for line in sys.stdin:
     if found:
         print(json.dumps({"id": episode["id"], "reward": found[0], "reason": found[1], "metrics": {"seed": episode["seed"]}}), flush=True)
 "#;
-
-fn python() -> bool {
-    let found = Command::new("python3").arg("--version").output();
-    let found = found.is_ok_and(|output| output.status.success());
-    if !found {
-        assert!(
-            std::env::var_os("TINA_NO_SKIP").is_none(),
-            "there is no python3"
-        );
-        eprintln!("skipped: there is no python3");
-    }
-    found
-}
 
 fn text_model(folder: &Path) -> TextModel {
     let path = support::model(folder);
@@ -193,13 +180,13 @@ fn answer(call: ModelCall, by: &Tokenizer) {
     let _ = call.answer.send(Completion::new(completion).unwrap());
 }
 
-struct Bench {
+struct EnvironmentFixture {
     environment: Environment,
     text: TextModel,
     _folder: tempfile::TempDir,
 }
 
-impl Bench {
+impl EnvironmentFixture {
     async fn new() -> Self {
         Self::with_concurrent_calls(1).await
     }
@@ -293,15 +280,15 @@ impl Bench {
 
 #[tokio::test]
 async fn an_episode_is_what_the_model_read_and_sampled() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
-    let bench = Bench::new().await;
-    let played = bench.play(json!({"play": "two_turns"})).await;
+    let fixture = EnvironmentFixture::new().await;
+    let played = fixture.play(json!({"play": "two_turns"})).await;
     assert_eq!(played.response.verdict, RewardScore::Scored(0.5));
     assert_eq!(played.response.metrics, [("seed".to_owned(), 7.0)]);
     let second = played.response.reason.unwrap();
-    let found = bench.read(&played.completion);
+    let found = fixture.read(&played.completion);
     let first = &found[0]["user hi<e>assistant [".len()..][..2];
     assert_eq!(
         found,
@@ -310,28 +297,28 @@ async fn an_episode_is_what_the_model_read_and_sampled() {
         )]
     );
     // Repeat the request with the base URL from the environment variables, and then with streaming.
-    let played = bench.play(json!({"play": "by_variables"})).await;
+    let played = fixture.play(json!({"play": "by_variables"})).await;
     assert_eq!(played.response.reason.as_deref(), Some(first));
     let stream = json!({"play": "one_turn", "fields": {"stream": true, "temperature": 0.1}});
-    let played = bench.play(stream).await;
+    let played = fixture.play(stream).await;
     let events = played.response.reason.unwrap();
     assert!(events.ends_with("data: [DONE]\n\n"), "{events}");
 }
 
 #[tokio::test]
 async fn tool_calls_and_results_form_one_conversation_with_the_sampled_tokens() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
-    let bench = Bench::new().await;
-    let first = bench.play(json!({"play": "with_a_tool"})).await;
+    let fixture = EnvironmentFixture::new().await;
+    let first = fixture.play(json!({"play": "with_a_tool"})).await;
     assert_eq!(first.response.reason.as_deref(), Some(r#"find{"a":1}"#));
     let expected = format!("find<e>user W<e>assistant [{CALL}<e>]tool 1<e>assistant [{CALL}<e>]");
-    assert_eq!(bench.read(&first.completion), [expected]);
+    assert_eq!(fixture.read(&first.completion), [expected]);
     // The OpenAI Responses API and the Anthropic Messages API must give the same training sequence
     // as chat completions.
     for play in ["by_responses", "by_messages"] {
-        let played = bench.play(json!({ "play": play })).await;
+        let played = fixture.play(json!({ "play": play })).await;
         assert_eq!(played.response, first.response, "{play}");
         assert_eq!(played.completion, first.completion, "{play}");
     }
@@ -339,26 +326,28 @@ async fn tool_calls_and_results_form_one_conversation_with_the_sampled_tokens() 
 
 #[tokio::test]
 async fn a_request_whose_client_hung_up_is_answered_once_when_it_comes_again() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
     // The model waits for two calls, so the first is still pending when its client disconnects.
-    let bench = Bench::with_concurrent_calls(2).await;
-    let played = bench.play(json!({"play": "hangs_up"})).await;
+    let fixture = EnvironmentFixture::with_concurrent_calls(2).await;
+    let played = fixture.play(json!({"play": "hangs_up"})).await;
     assert_eq!(played.response.verdict, RewardScore::Scored(1.0));
-    assert_eq!(bench.read(&played.completion).len(), 2);
+    assert_eq!(fixture.read(&played.completion).len(), 2);
 }
 
 #[tokio::test]
 async fn programs_don_t_ask_a_proxy_for_the_model() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
-    let bench = Bench::new().await;
+    let fixture = EnvironmentFixture::new().await;
     let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     proxy.set_nonblocking(true).unwrap();
     let url = format!("http://{}", proxy.local_addr().unwrap());
-    let played = bench.play(json!({"play": "by_proxy", "proxy": url})).await;
+    let played = fixture
+        .play(json!({"play": "by_proxy", "proxy": url}))
+        .await;
     assert_eq!(played.response.verdict, RewardScore::Scored(1.0));
     assert_eq!(played.response.reason.map(|said| said.len()), Some(2));
     assert!(proxy.accept().is_err(), "the proxy was contacted");
@@ -366,14 +355,14 @@ async fn programs_don_t_ask_a_proxy_for_the_model() {
 
 #[tokio::test]
 async fn repeated_and_parallel_calls_are_one_turn_each_in_an_order_that_always_is_the_same() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
-    let bench = Bench::new().await;
-    let played = bench.play(json!({"play": "again"})).await;
+    let fixture = EnvironmentFixture::new().await;
+    let played = fixture.play(json!({"play": "again"})).await;
     let said = played.response.reason.unwrap();
     assert_eq!(
-        (&said[..2], bench.read(&played.completion).len()),
+        (&said[..2], fixture.read(&played.completion).len()),
         (&said[2..4], 2)
     );
     assert_ne!(
@@ -381,11 +370,11 @@ async fn repeated_and_parallel_calls_are_one_turn_each_in_an_order_that_always_i
         said[4..],
         "a new request must be sampled independently"
     );
-    let first = bench.play(json!({"play": "eight"})).await;
-    assert_eq!(bench.read(&first.completion).len(), 8);
-    let other = Bench::with_concurrent_calls(8).await;
-    for bench in [&bench, &other, &bench, &other] {
-        let next = bench.play(json!({"play": "eight"})).await;
+    let first = fixture.play(json!({"play": "eight"})).await;
+    assert_eq!(fixture.read(&first.completion).len(), 8);
+    let other = EnvironmentFixture::with_concurrent_calls(8).await;
+    for fixture in [&fixture, &other, &fixture, &other] {
+        let next = fixture.play(json!({"play": "eight"})).await;
         assert_eq!(
             (&next.completion, &next.response),
             (&first.completion, &first.response)
@@ -395,12 +384,12 @@ async fn repeated_and_parallel_calls_are_one_turn_each_in_an_order_that_always_i
 
 #[tokio::test]
 async fn what_is_beyond_the_limits_is_refused_and_the_program_still_gives_its_reward() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
-    let bench = Bench::new().await;
+    let fixture = EnvironmentFixture::new().await;
     for play in ["long", "many"] {
-        let played = bench.play(json!({ "play": play })).await;
+        let played = fixture.play(json!({ "play": play })).await;
         let refused = played.response.reason.as_deref();
         assert_eq!(refused, Some("400 episode_limit false"), "{play}");
         assert_eq!(played.completion.finish_reason(), FinishReason::Length);
@@ -409,10 +398,10 @@ async fn what_is_beyond_the_limits_is_refused_and_the_program_still_gives_its_re
 
 #[tokio::test]
 async fn programs_that_misbehave_cost_one_episode() {
-    if !python() {
+    if !python_or_skip() {
         return;
     }
-    let bench = Bench::new().await;
+    let fixture = EnvironmentFixture::new().await;
     for (play, reason) in [
         ("never", "never called the model"),
         ("null", "no idea"),
@@ -422,18 +411,18 @@ async fn programs_that_misbehave_cost_one_episode() {
     ] {
         // Run a successful episode first, so that the following failure is blamed on the episode
         // and not on a program that can't start.
-        assert_eq!(bench.verdict("two_turns").await.0, Ok(0.5));
-        let (verdict, _) = bench.verdict(play).await;
+        assert_eq!(fixture.verdict("two_turns").await.0, Ok(0.5));
+        let (verdict, _) = fixture.verdict(play).await;
         let found = verdict.expect_err(play);
         assert!(found.contains(reason), "{play}: {found}");
     }
     assert_eq!(
-        bench.verdict("twice").await.0,
+        fixture.verdict("twice").await.0,
         Ok(0.25),
         "the first answer counts"
     );
-    assert_eq!(bench.verdict("late").await.0, Ok(1.0));
-    let (_, noted) = bench.verdict("what_was_noted").await;
+    assert_eq!(fixture.verdict("late").await.0, Ok(1.0));
+    let (_, noted) = fixture.verdict("what_was_noted").await;
     assert_eq!(noted, "409 episode_over false");
 }
 

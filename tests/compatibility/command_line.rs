@@ -1,7 +1,7 @@
 //! Checks that commands, arguments and flags stay compatible, by parsing each command's `--help`.
 
 use super::interface::Interface;
-use crate::support::tina;
+use crate::fixtures::tina;
 
 /// Flag values that `--help` mentions only in prose, so they can't be parsed from it.
 const TOLD: [(&str, &[&str]); 2] = [

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::{interface::Interface, server::Server};
-use crate::support::Bench;
+use crate::fixtures::Bench;
 
 #[test]
 fn the_openai_api_stays() {

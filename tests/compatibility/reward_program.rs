@@ -6,7 +6,7 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::{interface::Interface, run::finish};
-use crate::support::Bench;
+use crate::fixtures::Bench;
 
 const CONFIG: &str = "
 [run]

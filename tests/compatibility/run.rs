@@ -12,7 +12,7 @@ use serde_json::Value;
 use tina_proto::v1::Phase;
 
 use super::{interface::Interface, server::Server};
-use crate::support::{Bench, PATIENCE, tina};
+use crate::fixtures::{Bench, PATIENCE, tina};
 
 const TEXTS: &str = r#"
 {"text": "say 1"}

@@ -11,7 +11,7 @@ use std::{
 use serde_json::Value;
 
 use super::interface::Interface;
-use crate::support::{Bench, PATIENCE, tina};
+use crate::fixtures::{Bench, PATIENCE, tina};
 
 /// A `tina` process that serves HTTP. The process is killed when this value is dropped.
 pub(crate) struct Server {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tina_tinker::wire::ForwardBackwardRequest;
 
 use super::{interface::Interface, server::Server};
-use crate::support::Bench;
+use crate::fixtures::Bench;
 
 /// Requests that were recorded from the Tinker SDK.
 const RECORDED: &str = include_str!("../tinker/train_and_sample.jsonl");

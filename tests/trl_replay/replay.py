@@ -5,7 +5,7 @@ rewards. After every step, their advantages, losses, gradients and adapters must
 given a slightly wrong loss, which the comparison must notice.
 
 With --record, the model is the tiny one of tests/stored, and TRL's values are written to recorded.json for
-tests/trl_replay.rs, which needs no Python.
+tests/trl_replay/mod.rs, which needs no Python.
 """
 
 import argparse

@@ -2,7 +2,7 @@
 //!
 //! `profile` describes the columns, and `names` and `languages` read their names. `targets` scores
 //! them, `roles` chooses among them, and `companions` adds those that go with the chosen ones.
-//! `features` handles tables without a text. `tests/corpus/` measures the weights.
+//! `features` handles tables without a text. `tests/data/corpus/` measures the weights.
 
 mod companions;
 mod features;

@@ -327,28 +327,33 @@ fn status_error(url: &str, status: u16, body: &Value, retry_after: Option<Durati
 
 #[cfg(test)]
 mod tests {
-    use std::{io::Write as _, net::TcpListener};
+    use tina_test_support::http::{MockServer, Request, Response};
 
     use super::*;
-    use crate::upload::tests::{Request, read};
 
-    /// Starts a mock server that sends these responses in order. Joining its thread returns the
-    /// requests that it received.
-    fn serve(answers: Vec<(u16, Value)>) -> (String, thread::JoinHandle<Vec<Request>>) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let response = move |(status, body): (u16, Value)| {
-            let (mut stream, _) = listener.accept().unwrap();
-            let request = read(&stream).unwrap();
-            let (size, body) = (body.to_string().len(), body.to_string());
-            let head = format!(
-                "HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {size}\r\n\r\n"
-            );
-            stream.write_all((head + &body).as_bytes()).unwrap();
-            request
-        };
-        let served = thread::spawn(|| answers.into_iter().map(response).collect());
-        (url, served)
+    /// A mock server that expects one request for each of its responses.
+    struct Served {
+        server: MockServer,
+        expected: usize,
+    }
+
+    impl Served {
+        /// Asserts that no request was missing or superfluous, and returns them.
+        fn finish(self) -> Vec<Request> {
+            let requests = self.server.requests();
+            assert_eq!(requests.len(), self.expected, "{requests:?}");
+            requests
+        }
+    }
+
+    /// Starts a mock server that sends these responses in order, and returns it with its URL.
+    fn serve(responses: Vec<(u16, Value)>) -> (String, Served) {
+        let expected = responses.len();
+        let server = MockServer::start(move |request| {
+            let (status, body) = &responses[request.index];
+            Response::new(*status).json(body)
+        });
+        (server.url(), Served { server, expected })
     }
 
     fn server(url: &str) -> OpenAiServer {
@@ -377,9 +382,9 @@ mod tests {
         let scored = server(&url).score(&[vec![1, 2], vec![3, 4]]).unwrap();
         let second: Vec<_> = scored.iter().map(|text| text.logprobs[1]).collect();
         assert_eq!(second, [Some(-0.25), Some(-0.5)]);
-        let requests = served.join().unwrap();
+        let requests = served.finish();
         let body = requests[1].json();
-        assert_eq!(requests[1].line, "POST /v1/completions");
+        assert_eq!(requests[1].line(), "POST /v1/completions");
         assert_eq!(
             (&body["model"], &body["prompt"]),
             (&json!("large"), &json!([[1, 2], [3, 4]]))
@@ -398,7 +403,7 @@ mod tests {
                 error.ends_with("/v1/completions returned status 400: too long"),
                 "{error}"
             );
-            served.join().unwrap();
+            served.finish();
         }
     }
 
@@ -408,7 +413,7 @@ mod tests {
         let (url, served) = serve(vec![(429, spent)]);
         let error = server(&url).score(&[vec![1, 2]]).unwrap_err();
         assert!(error.lacks_credit(), "{error}");
-        served.join().unwrap();
+        served.finish();
     }
 
     #[test]
@@ -432,7 +437,7 @@ mod tests {
             error.to_string().ends_with("404: no such provider"),
             "{error}"
         );
-        served.join().unwrap();
+        served.finish();
     }
 
     #[test]
@@ -448,7 +453,7 @@ mod tests {
         let hurried = server(&url).with_timeout(Duration::ZERO);
         let error = hurried.score(&[vec![1, 2]]).unwrap_err();
         assert_eq!(error.status(), Some(503));
-        served.join().unwrap();
+        served.finish();
     }
 
     #[test]
@@ -465,7 +470,7 @@ mod tests {
                 .unwrap_err()
                 .to_string();
             assert!(error.contains("no prompt log-probs"), "{error}");
-            served.join().unwrap();
+            served.finish();
         }
     }
 

@@ -2,12 +2,15 @@
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader, Write as _},
-    net::TcpListener,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::Duration,
 };
+
+use tina_test_support::http::{MockServer, Response};
 
 use super::*;
 
@@ -28,43 +31,32 @@ struct Hub {
 impl Hub {
     /// Starts a mock Hub. For each request, `response` is called with the string `METHOD PATH` and
     /// the number of identical earlier requests.
-    fn start(response: impl Fn(&str, usize) -> MockResponse + Send + 'static) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    fn start(response: impl Fn(&str, usize) -> MockResponse + Send + Sync + 'static) -> Self {
         let requests = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&requests);
-        thread::spawn(move || {
-            for stream in listener.incoming() {
-                let mut stream = stream.unwrap();
-                let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
-                let Some(line) = lines.next() else { continue };
-                let headers = lines.take_while(|line| !line.is_empty());
-                // Read all headers, or the client would see a connection reset.
-                let headers: Vec<String> = headers.map(|line| line.to_lowercase()).collect();
-                let has_token = headers.iter().any(|line| line.starts_with("authorization"));
-                let line = line.trim_end_matches(" HTTP/1.1").to_owned();
-                let line = line + if has_token { " with a token" } else { "" };
-                let before = seen
-                    .lock()
-                    .unwrap()
-                    .iter()
-                    .filter(|one| **one == line)
-                    .count();
-                let (status, headers, body) = response(&line, before);
-                seen.lock().unwrap().push(line.clone());
-                let (size, sent) = (
-                    body.len(),
-                    if line.starts_with("HEAD") { "" } else { &body },
-                );
-                let _ = write!(
-                    stream,
-                    "HTTP/1.1 {status} -\r\n{headers}Content-Length: {size}\r\nConnection: close\r\n\r\n{sent}"
-                );
+        let server = MockServer::start(move |request| {
+            let mut line = request.line();
+            if request.header("Authorization").is_some() {
+                line += " with a token";
             }
+
+            let mut seen = seen.lock().unwrap();
+            let before = seen.iter().filter(|one| **one == line).count();
+            seen.push(line.clone());
+            drop(seen);
+
+            let (status, headers, body) = response(&line, before);
+            let mut response = Response::new(status).body(body);
+            for header in headers.lines() {
+                let (name, value) = header.split_once(": ").unwrap();
+                response = response.header(name, value);
+            }
+            response
         });
+
         let cache = tempfile::tempdir().unwrap();
         let environment = Environment {
-            endpoint,
+            endpoint: server.url(),
             token: None,
             cache: Some(cache.path().to_owned()),
             offline: false,
@@ -201,7 +193,13 @@ fn what_is_public_is_fetched_with_an_old_token_too() {
 
 #[test]
 fn a_slow_hub_is_waited_for_as_long_as_the_user_allows() {
-    let mut hub = Hub::start(|_, _| {
+    // A Hub that hangs outlasts the short timeout, however late a busy machine runs the client.
+    let hangs = Arc::new(AtomicBool::new(true));
+    let hangs_now = Arc::clone(&hangs);
+    let mut hub = Hub::start(move |_, _| {
+        if hangs_now.load(Ordering::SeqCst) {
+            thread::sleep(Duration::from_secs(120));
+        }
         thread::sleep(Duration::from_millis(400));
         commit(SHA1)
     });
@@ -209,9 +207,13 @@ fn a_slow_hub_is_waited_for_as_long_as_the_user_allows() {
     hub.environment.timeout = short;
     let error = hub.open().err().unwrap().to_string();
     assert!(error.contains("the Hub is unreachable"), "{error}");
+
+    hangs.store(false, Ordering::SeqCst);
     hub.environment.timeout = long;
     assert!(!hub.open().unwrap().is_hub_unavailable.get());
+
     // Now that the commit is cached, optional files are skipped instead of timing out.
+    hangs.store(true, Ordering::SeqCst);
     hub.environment.timeout = short;
     let repository = hub.open().unwrap();
     assert!(repository.is_hub_unavailable.get());

@@ -340,4 +340,4 @@ impl Client {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

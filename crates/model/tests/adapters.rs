@@ -11,14 +11,14 @@ use super::export::{log_probs, write_adapter, write_model};
 type Tensors = HashMap<String, Tensor>;
 
 /// A test fixture with a tiny model and an ordinary LoRA adapter for it.
-struct Bench {
+struct AdapterFixture {
     folder: tempfile::TempDir,
     source: ModelSource,
     tensors: Tensors,
     config: Value,
 }
 
-impl Bench {
+impl AdapterFixture {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let model = folder.path().join("model");
@@ -63,23 +63,23 @@ fn load(path: &Path) -> Tensors {
 
 #[test]
 fn names_and_patterns_of_other_programs_are_understood() {
-    let bench = Bench::new();
-    let plain = bench
-        .log_probs_with(&bench.tensors, "revision", json!(null))
+    let fixture = AdapterFixture::new();
+    let plain = fixture
+        .log_probs_with(&fixture.tensors, "revision", json!(null))
         .unwrap();
-    let named = bench.tensors.iter();
+    let named = fixture.tensors.iter();
     let named =
         named.map(|(name, tensor)| (name.replace(".weight", ".default.weight"), tensor.clone()));
     assert_eq!(
-        bench
+        fixture
             .log_probs_with(&named.collect(), "revision", json!(null))
             .unwrap(),
         plain
     );
     let pattern = json!("(?:.*?(?:language|text).*?(?:self_attn|mlp).*?(?:q_proj|k_proj))");
     assert_eq!(
-        bench
-            .log_probs_with(&bench.tensors, "target_modules", pattern)
+        fixture
+            .log_probs_with(&fixture.tensors, "target_modules", pattern)
             .unwrap(),
         plain
     );
@@ -87,10 +87,10 @@ fn names_and_patterns_of_other_programs_are_understood() {
 
 #[test]
 fn some_layers_may_have_no_adapter() {
-    let bench = Bench::new();
+    let fixture = AdapterFixture::new();
     let is_second = |name: &str| name.contains("layers.1.");
     let (mut second, mut zeroed) = (Tensors::new(), Tensors::new());
-    for (name, tensor) in &bench.tensors {
+    for (name, tensor) in &fixture.tensors {
         if is_second(name) {
             second.insert(name.clone(), tensor.clone());
         }
@@ -101,16 +101,16 @@ fn some_layers_may_have_no_adapter() {
         };
         zeroed.insert(name.clone(), own);
     }
-    let expected = bench
+    let expected = fixture
         .log_probs_with(&zeroed, "revision", json!(null))
         .unwrap();
     assert_eq!(
-        bench
+        fixture
             .log_probs_with(&second, "layers_to_transform", json!([1]))
             .unwrap(),
         expected
     );
-    let error = bench
+    let error = fixture
         .log_probs_with(&second, "layers_to_transform", json!(null))
         .unwrap_err();
     assert!(
@@ -121,19 +121,19 @@ fn some_layers_may_have_no_adapter() {
 
 #[test]
 fn embeddings_beside_an_adapter_must_be_the_base_models() {
-    let bench = Bench::new();
-    let plain = bench
-        .log_probs_with(&bench.tensors, "revision", json!(null))
+    let fixture = AdapterFixture::new();
+    let plain = fixture
+        .log_probs_with(&fixture.tensors, "revision", json!(null))
         .unwrap();
-    let model = load(&bench.folder.path().join("model/model.safetensors"));
+    let model = load(&fixture.folder.path().join("model/model.safetensors"));
     let embedding = &model["model.embed_tokens.weight"];
     let with = |embedding: Tensor| {
-        let mut tensors = bench.tensors.clone();
+        let mut tensors = fixture.tensors.clone();
         tensors.insert(
             "base_model.model.model.embed_tokens.weight".to_owned(),
             embedding,
         );
-        bench.log_probs_with(&tensors, "revision", json!(null))
+        fixture.log_probs_with(&tensors, "revision", json!(null))
     };
     assert_eq!(with(embedding.clone()).unwrap(), plain);
     assert_eq!(
@@ -154,8 +154,8 @@ fn embeddings_beside_an_adapter_must_be_the_base_models() {
 
 #[test]
 fn a_folder_without_an_adapter_says_where_it_is_or_how_to_make_it() {
-    let bench = Bench::new();
-    let folder = bench.folder.path();
+    let fixture = AdapterFixture::new();
+    let folder = fixture.folder.path();
     let refused = |folder: &Path| AdapterFolder::open(folder).unwrap_err().to_string();
     let error = refused(folder);
     assert!(error.ends_with("/adapter"), "{error}");

@@ -109,13 +109,8 @@ fn failed(error: Error) -> HttpError {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        io::{BufRead as _, BufReader, Write as _},
-        net::TcpListener,
-        thread,
-    };
-
     use object_store::{ObjectStoreExt as _, aws::AmazonS3Builder, path::Path};
+    use tina_test_support::http::{MockServer, Response};
 
     use super::*;
 
@@ -130,24 +125,14 @@ mod tests {
     /// returns a redirect without a `Location` header.
     #[tokio::test]
     async fn a_wrong_region_is_named() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        thread::spawn(move || {
-            for stream in listener.incoming() {
-                let mut stream = stream.unwrap();
-                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-                lines.take_while(|line| !line.is_empty()).for_each(drop);
-                let response = "HTTP/1.1 301 Moved Permanently\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
-                let _ = stream.write_all(response.as_bytes());
-            }
-        });
+        let server = MockServer::start(|_| Response::new(301));
         let store = AmazonS3Builder::new()
             .with_http_connector(Http)
             .with_bucket_name("mine")
             .with_region("us-east-1")
             .with_access_key_id("id")
             .with_secret_access_key("secret")
-            .with_endpoint(endpoint)
+            .with_endpoint(server.url())
             .with_allow_http(true)
             .build()
             .unwrap();

@@ -7,19 +7,20 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use tina_test_support::python_or_skip;
 
 const TABLE: &str = "CREATE TABLE head (name VARCHAR, state VARCHAR, age INTEGER)";
 const OLDER: &str = "SELECT name FROM head WHERE age > 56";
 
-/// Scores pairs of reference answer and completion. Returns `None` if python3 is not installed.
-fn rewards(asked: &[(&str, &str)]) -> Option<Vec<Value>> {
+/// Scores pairs of reference answer and completion.
+fn rewards(asked: &[(&str, &str)]) -> Vec<Value> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/rewards/sql.py");
     let mut program = Command::new("python3")
         .arg(path)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .ok()?;
+        .unwrap();
     let mut input = program.stdin.take().unwrap();
     for (id, (reference, completion)) in asked.iter().enumerate() {
         let row = json!({ "context": TABLE });
@@ -30,11 +31,14 @@ fn rewards(asked: &[(&str, &str)]) -> Option<Vec<Value>> {
     let output = program.wait_with_output().unwrap();
     let answers = String::from_utf8(output.stdout).unwrap();
     let reward = |line: &str| serde_json::from_str::<Value>(line).unwrap()["reward"].clone();
-    Some(answers.lines().map(reward).collect())
+    answers.lines().map(reward).collect()
 }
 
 #[test]
 fn queries_are_correct_that_give_the_same_rows() {
+    if !python_or_skip() {
+        return;
+    }
     let asked = [
         (
             OLDER,
@@ -56,14 +60,7 @@ fn queries_are_correct_that_give_the_same_rows() {
         .iter()
         .map(|(reference, said, _)| (*reference, *said))
         .collect();
-    let Some(rewards) = rewards(&texts) else {
-        assert!(
-            std::env::var_os("TINA_NO_SKIP").is_none(),
-            "there is no python3"
-        );
-        println!("there is no python3: skipped");
-        return;
-    };
+    let rewards = rewards(&texts);
     let expected: Vec<_> = asked.into_iter().map(|(.., reward)| reward).collect();
     assert_eq!(rewards, expected);
 }

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
     use crate::{
         Address, Event, StreamId,
-        tests::{Bench, LEARNER, address, plan, version},
+        tests::{LEARNER, SchedulerFixture, address, plan, version},
     };
 
     fn device(device: &str) -> Option<v1::DeviceInfo> {
@@ -80,12 +80,12 @@ mod tests {
         })
     }
 
-    fn worker_joins(bench: &mut Bench, stream: StreamId, address: Address, on: &str) {
+    fn worker_joins(fixture: &mut SchedulerFixture, stream: StreamId, address: Address, on: &str) {
         let hello = v1::WorkerHello {
             worker_id: format!("w{stream}"),
             ..Default::default()
         };
-        bench.send(Event::WorkerHello {
+        fixture.send(Event::WorkerHello {
             stream,
             address,
             hello,
@@ -97,35 +97,35 @@ mod tests {
             gpu_link: vec![stream as u8],
             ..Default::default()
         };
-        bench.send(Event::WorkerReady(stream, ready));
+        fixture.send(Event::WorkerReady(stream, ready));
     }
 
     /// Connects workers 1, 2, ... on these devices, and a learner on cuda:0 that has loaded its
     /// model.
-    fn ready(devices: &[(&str, &str)]) -> Bench {
-        let mut bench = Bench::new(plan());
+    fn ready(devices: &[(&str, &str)]) -> SchedulerFixture {
+        let mut fixture = SchedulerFixture::new(plan());
         for (stream, (host, on)) in (1..).zip(devices) {
-            worker_joins(&mut bench, stream, address(host, "10.0.0.1:4711"), on);
+            worker_joins(&mut fixture, stream, address(host, "10.0.0.1:4711"), on);
         }
         let hello = v1::LearnerHello::default();
         let own = address("a:17", "10.0.0.1:4712");
-        bench.send(Event::LearnerHello(LEARNER, own, hello));
+        fixture.send(Event::LearnerHello(LEARNER, own, hello));
         let ready = Box::new(v1::LearnerReady {
             device: device("cuda:0"),
             ..Default::default()
         });
-        bench.send(Event::LearnerReady(LEARNER, version(0), ready));
-        bench
+        fixture.send(Event::LearnerReady(LEARNER, version(0), ready));
+        fixture
     }
 
     /// Returns the NCCL ids to which the learner is told to send its adapter, and the workers that
     /// are told to expect the adapter.
-    fn sent(bench: &Bench) -> (Vec<Vec<u8>>, Vec<StreamId>) {
-        let links = bench.commands.iter().find_map(|command| match command {
+    fn sent(fixture: &SchedulerFixture) -> (Vec<Vec<u8>>, Vec<StreamId>) {
+        let links = fixture.commands.iter().find_map(|command| match command {
             Command::SendAdapter(LEARNER, _, links) => Some(links.clone()),
             _ => None,
         });
-        let told = bench.commands.iter().filter_map(|command| match command {
+        let told = fixture.commands.iter().filter_map(|command| match command {
             Command::LoadAdapter {
                 stream,
                 by_gpu_link: true,
@@ -138,41 +138,45 @@ mod tests {
 
     #[test]
     fn the_learner_sends_to_other_gpus_of_its_machine_and_each_worker_is_told() {
-        let bench = ready(&[
+        let fixture = ready(&[
             ("a:1", "cuda:1"),
             ("a:2", "cpu"),
             ("a:3", "cuda"),
             ("b:4", "cuda:2"),
             ("a:5", "cuda:3"),
         ]);
-        assert_eq!(sent(&bench), (vec![vec![1], vec![5]], vec![1, 5]));
+        assert_eq!(sent(&fixture), (vec![vec![1], vec![5]], vec![1, 5]));
         let is_load = |command: &&Command| matches!(command, Command::LoadAdapter { .. });
-        let before = bench
+        let before = fixture
             .commands
             .iter()
             .take_while(|command| !is_load(command));
         let sends = |command: &Command| matches!(command, Command::SendAdapter(..));
-        assert!(before.last().is_some_and(sends), "{:?}", bench.commands);
-        assert_eq!(bench.commands.iter().filter(is_load).count(), 5);
+        assert!(before.last().is_some_and(sends), "{:?}", fixture.commands);
+        assert_eq!(fixture.commands.iter().filter(is_load).count(), 5);
     }
 
     #[test]
     fn a_learner_that_trains_or_is_gone_sends_nothing() {
-        let mut bench = ready(&[("a:1", "cuda:1")]);
-        worker_joins(&mut bench, 2, address("a:2", "10.0.0.1:4713"), "cuda:2");
-        assert_eq!(sent(&bench).1, [2], "it is idle");
+        let mut fixture = ready(&[("a:1", "cuda:1")]);
+        worker_joins(&mut fixture, 2, address("a:2", "10.0.0.1:4713"), "cuda:2");
+        assert_eq!(sent(&fixture).1, [2], "it is idle");
         for busy in [true, false] {
             if busy {
-                bench.scheduler.learner.as_mut().unwrap().busy = true;
+                fixture.scheduler.learner.as_mut().unwrap().busy = true;
             } else {
-                bench.send(Event::Lost(LEARNER, String::new()));
+                fixture.send(Event::Lost(LEARNER, String::new()));
             }
             let stream = 3 + u64::from(busy);
             let own = address("a:3", "10.0.0.1:4714");
-            worker_joins(&mut bench, stream, own, "cuda:3");
+            worker_joins(&mut fixture, stream, own, "cuda:3");
             let is_told = |command: &Command| matches!(command, Command::LoadAdapter { stream: own, .. } if *own == stream);
-            assert!(bench.commands.iter().any(is_told), "{:?}", bench.commands);
-            assert_eq!(sent(&bench), (Vec::new(), Vec::new()), "busy: {busy}");
+            assert!(
+                fixture.commands.iter().any(is_told),
+                "{:?}",
+                fixture.commands
+            );
+            assert_eq!(sent(&fixture), (Vec::new(), Vec::new()), "busy: {busy}");
         }
     }
 }

@@ -170,22 +170,27 @@ mod tests {
 
     use super::*;
     use crate::{
-        tests::{Bench, completion, completion_event, plan, samples_for, version},
+        tests::{SchedulerFixture, completion, completion_event, plan, samples_for, version},
         types::Event,
     };
 
-    fn fail(bench: &mut Bench, stream: StreamId, index: u32) -> Vec<Command> {
+    fn fail(fixture: &mut SchedulerFixture, stream: StreamId, index: u32) -> Vec<Command> {
         let failed = v1::SampleFailed {
             group_id: RoundId::train(1).group(0).to_wire(),
             sample_indices: vec![index],
             error: "no".into(),
         };
-        bench.send(Event::SampleFailed(stream, failed)).to_vec()
+        fixture.send(Event::SampleFailed(stream, failed)).to_vec()
     }
 
-    fn bring(bench: &mut Bench, stream: StreamId, group: u32, index: u32) -> Vec<Command> {
+    fn bring(
+        fixture: &mut SchedulerFixture,
+        stream: StreamId,
+        group: u32,
+        index: u32,
+    ) -> Vec<Command> {
         let completion = completion(group, index, version(0));
-        bench.send(completion_event(stream, completion)).to_vec()
+        fixture.send(completion_event(stream, completion)).to_vec()
     }
 
     fn is_taken(commands: &[Command]) -> bool {
@@ -194,12 +199,12 @@ mod tests {
 
     #[test]
     fn a_completion_requested_before_a_reconnect_is_accepted() {
-        let mut bench = Bench::with_workers(&[4, 8]);
+        let mut fixture = SchedulerFixture::with_workers(&[4, 8]);
         let reason = "broken".to_owned();
-        bench.send(Event::Lost(0, reason));
-        assert_eq!(samples_for(&bench.commands, 1), 4, "others get them");
-        bench.worker_joins_as("w0", 7, 4, "cpu-x");
-        let commands = bring(&mut bench, 7, 1, 3);
+        fixture.send(Event::Lost(0, reason));
+        assert_eq!(samples_for(&fixture.commands, 1), 4, "others get them");
+        fixture.worker_joins_as("w0", 7, 4, "cpu-x");
+        let commands = bring(&mut fixture, 7, 1, 3);
         assert!(is_taken(&commands), "{commands:?}");
         let other = |c: &Command| matches!(c, Command::Cancel(1, ..));
         assert!(commands.iter().any(other), "{commands:?}");
@@ -207,57 +212,57 @@ mod tests {
 
     #[test]
     fn one_worker_alone_does_not_end_the_run_while_another_may_come_back() {
-        let mut bench = Bench::with_workers(&[1, 8]);
-        bench.scheduler.plan.start_timeout = Duration::from_secs(600);
-        bench.send(Event::Lost(1, "cut off".into()));
+        let mut fixture = SchedulerFixture::with_workers(&[1, 8]);
+        fixture.scheduler.plan.start_timeout = Duration::from_secs(600);
+        fixture.send(Event::Lost(1, "cut off".into()));
         let mut commands = Vec::new();
         for _ in 0..40 {
-            commands.extend(fail(&mut bench, 0, 0));
-            commands.extend(bench.beats(3, &[0], |second| second));
+            commands.extend(fail(&mut fixture, 0, 0));
+            commands.extend(fixture.beats(3, &[0], |second| second));
         }
-        assert_eq!(Bench::failure(&commands), None);
-        let status = bench.status("w0");
+        assert_eq!(SchedulerFixture::failure(&commands), None);
+        let status = fixture.status("w0");
         assert!(status.state.starts_with("failing"), "{status:?}");
         // Each backoff is longer than the previous one.
         assert!((9..20).contains(&status.failures), "{status:?}");
-        bench.worker_joins_as("w1", 2, 8, "cpu-x");
-        let commands = bench.loads(2, version(0), &[-1.0, -2.0]).to_vec();
+        fixture.worker_joins_as("w1", 2, 8, "cpu-x");
+        let commands = fixture.loads(2, version(0), &[-1.0, -2.0]).to_vec();
         assert!(samples_for(&commands, 2) > 0, "{commands:?}");
     }
 
     #[test]
     fn a_worker_that_is_alone_ends_the_run_when_it_fails_at_a_sample_three_times() {
-        let mut bench = Bench::with_workers(&[8]);
-        bench.now += 2 * plan().worker_timeout;
+        let mut fixture = SchedulerFixture::with_workers(&[8]);
+        fixture.now += 2 * plan().worker_timeout;
         for _ in 0..2 {
-            let commands = fail(&mut bench, 0, 0);
-            assert_eq!(Bench::failure(&commands), None);
+            let commands = fail(&mut fixture, 0, 0);
+            assert_eq!(SchedulerFixture::failure(&commands), None);
             assert_eq!(samples_for(&commands, 0), 1);
             // The worker's completions may have been invalid, so it must drop them before it
             // retries.
             assert!(matches!(commands[0], Command::Cancel(0, ..)));
         }
-        let commands = fail(&mut bench, 0, 0);
-        let reason = Bench::failure(&commands).unwrap();
+        let commands = fail(&mut fixture, 0, 0);
+        let reason = SchedulerFixture::failure(&commands).unwrap();
         assert!(reason.contains("sample 0 of group 0") && reason.contains("worker w0: no"));
     }
 
     #[test]
     fn three_workers_that_fail_at_one_sample_end_the_run() {
-        let mut bench = Bench::with_workers(&[8, 8, 8, 8]);
+        let mut fixture = SchedulerFixture::with_workers(&[8, 8, 8, 8]);
         let mut commands = Vec::new();
         for _ in 0..3 {
-            let mut asked = bench.scheduler.workers.open.values();
+            let mut asked = fixture.scheduler.workers.open.values();
             let id = SampleId {
                 group: RoundId::train(1).group(0),
                 index: 0,
             };
             let stream = asked.find(|w| w.in_flight.contains(&id));
             let stream = stream.unwrap().stream;
-            commands = fail(&mut bench, stream, 0);
+            commands = fail(&mut fixture, stream, 0);
         }
         assert!(
-            Bench::failure(&commands)
+            SchedulerFixture::failure(&commands)
                 .unwrap()
                 .contains("failed 3 times")
         );
@@ -265,11 +270,11 @@ mod tests {
 
     #[test]
     fn samples_of_a_worker_that_reports_progress_without_results_are_duplicated() {
-        let mut bench = Bench::with_workers(&[4, 8]);
-        bench.beats(1, &[0, 1], |second| second);
+        let mut fixture = SchedulerFixture::with_workers(&[4, 8]);
+        fixture.beats(1, &[0, 1], |second| second);
         let mut duplicated = 0;
         for index in 0..4 {
-            let commands = bring(&mut bench, 1, 1, index);
+            let commands = bring(&mut fixture, 1, 1, index);
             assert!(is_taken(&commands));
             duplicated += samples_for(&commands, 1);
         }

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
     use crate::{
         Event,
-        tests::{Bench, LEARNER, plan, version},
+        tests::{LEARNER, SchedulerFixture, plan, version},
     };
 
     fn announcements(commands: &[Command]) -> Vec<&str> {
@@ -90,8 +90,8 @@ mod tests {
 
     #[test]
     fn a_join_is_announced_with_device_and_process() {
-        let mut bench = Bench::new(plan());
-        let commands = bench.send(Event::WorkerHello {
+        let mut fixture = SchedulerFixture::new(plan());
+        let commands = fixture.send(Event::WorkerHello {
             stream: 0,
             address: Address {
                 process: "node-2:4711".into(),
@@ -115,39 +115,39 @@ mod tests {
 
     #[test]
     fn a_departure_differs_from_a_loss_and_is_announced_once() {
-        let mut bench = Bench::with_workers(&[4, 4]);
-        let commands = bench.send(Event::Left(0));
+        let mut fixture = SchedulerFixture::with_workers(&[4, 4]);
+        let commands = fixture.send(Event::Left(0));
         assert_eq!(
             announcements(commands),
             ["worker w0 left; 1 worker connected"]
         );
         // A worker's stream always closes after its Goodbye message, so the scheduler gets both
         // events.
-        let commands = bench.send(Event::Lost(0, "closed".into()));
+        let commands = fixture.send(Event::Lost(0, "closed".into()));
         assert!(announcements(commands).is_empty());
-        assert_eq!(bench.status("w0").state, "left");
-        assert_eq!(bench.status("w0").state_code(), v1::WorkerState::Left);
+        assert_eq!(fixture.status("w0").state, "left");
+        assert_eq!(fixture.status("w0").state_code(), v1::WorkerState::Left);
 
-        let commands = bench.send(Event::Lost(1, "the connection broke".into()));
+        let commands = fixture.send(Event::Lost(1, "the connection broke".into()));
         assert_eq!(
             announcements(commands),
             ["worker w1 was lost: the connection broke; 0 workers connected"]
         );
-        assert!(matches!(bench.commands[0], Command::Warn(_)));
-        assert_eq!(bench.status("w1").state, "lost: the connection broke");
-        assert_eq!(bench.status("w1").state_code(), v1::WorkerState::Lost);
+        assert!(matches!(fixture.commands[0], Command::Warn(_)));
+        assert_eq!(fixture.status("w1").state, "lost: the connection broke");
+        assert_eq!(fixture.status("w1").state_code(), v1::WorkerState::Lost);
         assert_eq!(
-            announcements(bench.send(Event::Left(LEARNER))),
+            announcements(fixture.send(Event::Left(LEARNER))),
             ["learner left"]
         );
     }
 
     #[test]
     fn the_samples_of_a_worker_that_left_go_to_another() {
-        let mut bench = Bench::with_workers(&[8]);
-        bench.worker_joins(1, 8, "cpu-x");
-        bench.send(Event::Left(0));
-        bench.loads(1, version(0), &[-1.0, -2.0]);
-        assert_eq!(bench.status("w1").slots_used, 8);
+        let mut fixture = SchedulerFixture::with_workers(&[8]);
+        fixture.worker_joins(1, 8, "cpu-x");
+        fixture.send(Event::Left(0));
+        fixture.loads(1, version(0), &[-1.0, -2.0]);
+        assert_eq!(fixture.status("w1").slots_used, 8);
     }
 }

@@ -58,7 +58,7 @@ pub(super) fn plan() -> SchedulerPlan {
 }
 
 /// A test fixture that holds a scheduler and the commands that it issued most recently.
-pub(super) struct Bench {
+pub(super) struct SchedulerFixture {
     pub(super) scheduler: Scheduler,
     pub(super) now: Duration,
     pub(super) commands: Vec<Command>,
@@ -66,7 +66,7 @@ pub(super) struct Bench {
 
 pub(super) const LEARNER: StreamId = 1000;
 
-impl Bench {
+impl SchedulerFixture {
     pub(super) fn new(plan: SchedulerPlan) -> Self {
         let scheduler = Scheduler::new(plan, RestoredState::default());
         Self {
@@ -229,17 +229,21 @@ impl Bench {
     /// Connects the workers in order, and then the learner. All of them report the same numerics
     /// and have loaded the model.
     pub(super) fn with_workers(slots: &[u32]) -> Self {
-        let mut bench = Self::new(plan());
+        let mut fixture = Self::new(plan());
         for (stream, &slots) in slots.iter().enumerate() {
-            bench.worker_joins(stream as StreamId, slots, "cpu-x");
+            fixture.worker_joins(stream as StreamId, slots, "cpu-x");
         }
-        bench.learner_joins();
+        fixture.learner_joins();
         let mut commands = Vec::new();
         for stream in 0..slots.len() {
-            commands.extend_from_slice(bench.loads(stream as StreamId, version(0), &[-1.0, -2.0]));
+            commands.extend_from_slice(fixture.loads(
+                stream as StreamId,
+                version(0),
+                &[-1.0, -2.0],
+            ));
         }
-        bench.commands = commands;
-        bench
+        fixture.commands = commands;
+        fixture
     }
 
     /// Lists the latest assignments, each as the worker's stream, the group number and the number
@@ -310,7 +314,7 @@ pub(super) fn scored(completion: v1::Completion) -> Arc<Completion> {
 #[test]
 fn groups_stay_whole_where_they_fit_and_spread_over_workers() {
     assert_eq!(
-        Bench::with_workers(&[4, 4]).handed(),
+        SchedulerFixture::with_workers(&[4, 4]).handed(),
         [(0, 0, 4), (1, 1, 4)]
     );
 }
@@ -318,15 +322,15 @@ fn groups_stay_whole_where_they_fit_and_spread_over_workers() {
 #[test]
 fn a_group_is_split_rather_than_leaving_slots_free() {
     assert_eq!(
-        Bench::with_workers(&[3, 2]).handed(),
+        SchedulerFixture::with_workers(&[3, 2]).handed(),
         [(0, 0, 3), (1, 0, 1), (1, 1, 1)]
     );
 }
 
 #[test]
 fn assignments_follow_the_slot_count_in_heartbeats() {
-    let mut bench = Bench::with_workers(&[3]);
-    assert_eq!(bench.handed(), [(0, 0, 3)]);
+    let mut fixture = SchedulerFixture::with_workers(&[3]);
+    assert_eq!(fixture.handed(), [(0, 0, 3)]);
     let beat = |slots| {
         Event::WorkerHeartbeat(
             0,
@@ -336,81 +340,85 @@ fn assignments_follow_the_slot_count_in_heartbeats() {
             },
         )
     };
-    bench.send(beat(5));
-    assert_eq!(bench.handed(), [(0, 0, 1), (0, 1, 1)]);
-    assert_eq!(bench.status("w0").slots, 5);
+    fixture.send(beat(5));
+    assert_eq!(fixture.handed(), [(0, 0, 1), (0, 1, 1)]);
+    assert_eq!(fixture.status("w0").slots, 5);
     // Five samples are in flight. After one ends, the other four still exceed the worker's new
     // capacity of two.
-    bench.send(beat(2));
-    assert_eq!(bench.handed(), []);
+    fixture.send(beat(2));
+    assert_eq!(fixture.handed(), []);
     let completion = completion(0, 0, version(0));
-    bench.send(completion_event(0, completion));
-    assert_eq!(bench.handed(), []);
+    fixture.send(completion_event(0, completion));
+    assert_eq!(fixture.handed(), []);
     // A heartbeat that reports 0 slots leaves the worker's capacity unchanged.
-    bench.send(beat(0));
-    assert_eq!(bench.status("w0").slots, 2);
+    fixture.send(beat(0));
+    assert_eq!(fixture.status("w0").slots, 2);
 }
 
 #[test]
 fn what_was_in_flight_at_a_silent_worker_goes_to_another() {
-    let mut bench = Bench::with_workers(&[4, 8]);
-    bench.now += Duration::from_secs(4);
+    let mut fixture = SchedulerFixture::with_workers(&[4, 8]);
+    fixture.now += Duration::from_secs(4);
     let heartbeat = v1::WorkerHeartbeat::default();
-    bench.send(Event::WorkerHeartbeat(1, heartbeat));
-    bench.send(Event::LearnerHeartbeat(LEARNER, Default::default()));
-    bench.wait(2);
+    fixture.send(Event::WorkerHeartbeat(1, heartbeat));
+    fixture.send(Event::LearnerHeartbeat(LEARNER, Default::default()));
+    fixture.wait(2);
     let closed = |command: &Command| matches!(command, Command::Close(0, ..));
-    assert!(bench.commands.iter().any(closed), "{:?}", bench.commands);
-    let again: usize = bench
+    assert!(
+        fixture.commands.iter().any(closed),
+        "{:?}",
+        fixture.commands
+    );
+    let again: usize = fixture
         .handed()
         .iter()
         .map(|(stream, _, count)| *stream as usize * count)
         .sum();
-    assert_eq!(again, 4, "{:?}", bench.handed());
-    assert!(bench.status("w0").state.starts_with("lost"));
+    assert_eq!(again, 4, "{:?}", fixture.handed());
+    assert!(fixture.status("w0").state.starts_with("lost"));
 }
 
 #[test]
 fn a_completion_of_another_version_is_refused_and_sampled_again() {
-    let mut bench = Bench::with_workers(&[8]);
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
     let completion = completion(0, 0, version(7));
-    bench.send(completion_event(0, completion));
+    fixture.send(completion_event(0, completion));
     assert!(
-        bench
+        fixture
             .commands
             .iter()
             .any(|c| matches!(c, Command::Cancel(..)))
     );
     assert!(
-        !bench
+        !fixture
             .commands
             .iter()
             .any(|c| matches!(c, Command::Score(..) | Command::Ack(..)))
     );
-    assert_eq!(bench.handed(), [(0, 0, 1)]);
+    assert_eq!(fixture.handed(), [(0, 0, 1)]);
 }
 
 #[test]
 fn a_failed_sample_is_tried_elsewhere_and_when_all_failed_twice_the_run_ends() {
-    let mut bench = Bench::with_workers(&[8, 8]);
-    bench.now += 2 * plan().worker_timeout;
+    let mut fixture = SchedulerFixture::with_workers(&[8, 8]);
+    fixture.now += 2 * plan().worker_timeout;
     let failed = v1::SampleFailed {
         group_id: RoundId::train(1).group(0).to_wire(),
         sample_indices: vec![2],
         error: "out of memory".into(),
     };
-    bench.send(Event::SampleFailed(0, failed.clone()));
-    assert_eq!(bench.handed(), [(1, 0, 1)]);
-    bench.send(Event::SampleFailed(1, failed.clone()));
-    let [(stream, 0, 1)] = bench.handed()[..] else {
-        panic!("{:?}", bench.commands)
+    fixture.send(Event::SampleFailed(0, failed.clone()));
+    assert_eq!(fixture.handed(), [(1, 0, 1)]);
+    fixture.send(Event::SampleFailed(1, failed.clone()));
+    let [(stream, 0, 1)] = fixture.handed()[..] else {
+        panic!("{:?}", fixture.commands)
     };
-    bench.send(Event::SampleFailed(stream, failed.clone()));
+    fixture.send(Event::SampleFailed(stream, failed.clone()));
     let stream = 1 - stream;
-    assert_eq!(bench.handed(), [(stream, 0, 1)]);
-    bench.send(Event::SampleFailed(stream, failed));
-    let Some(Command::Fail(reason)) = bench.commands.last() else {
-        panic!("{:?}", bench.commands)
+    assert_eq!(fixture.handed(), [(stream, 0, 1)]);
+    fixture.send(Event::SampleFailed(stream, failed));
+    let Some(Command::Fail(reason)) = fixture.commands.last() else {
+        panic!("{:?}", fixture.commands)
     };
     assert!(
         reason.contains("sample 2 of group 0") && reason.contains("out of memory"),
@@ -420,27 +428,27 @@ fn a_failed_sample_is_tried_elsewhere_and_when_all_failed_twice_the_run_ends() {
 
 #[test]
 fn one_differing_bit_of_a_probe_refuses_a_worker_of_the_same_arithmetic() {
-    let mut bench = Bench::new(plan());
-    bench.worker_joins(0, 4, "cpu-x");
-    bench.worker_joins(1, 4, "cuda-bf16");
-    bench.worker_joins(2, 4, "cuda-bf16");
-    bench.learner_joins();
-    bench.loads(0, version(0), &[-1.0, (-2.0f32).next_up()]);
+    let mut fixture = SchedulerFixture::new(plan());
+    fixture.worker_joins(0, 4, "cpu-x");
+    fixture.worker_joins(1, 4, "cuda-bf16");
+    fixture.worker_joins(2, 4, "cuda-bf16");
+    fixture.learner_joins();
+    fixture.loads(0, version(0), &[-1.0, (-2.0f32).next_up()]);
     assert!(
-        bench.status("w0").state.starts_with("refused"),
+        fixture.status("w0").state.starts_with("refused"),
         "{:?}",
-        bench.status("w0")
+        fixture.status("w0")
     );
-    bench.loads(1, version(0), &[-1.0, -2.05]);
-    assert_eq!(bench.status("w1").state, "ready");
-    assert!((bench.status("w1").probe_diff_max - 0.05).abs() < 1e-6);
-    bench.loads(2, version(0), &[-1.0, -2.5]);
-    assert!(bench.status("w2").state.starts_with("refused"));
+    fixture.loads(1, version(0), &[-1.0, -2.05]);
+    assert_eq!(fixture.status("w1").state, "ready");
+    assert!((fixture.status("w1").probe_diff_max - 0.05).abs() < 1e-6);
+    fixture.loads(2, version(0), &[-1.0, -2.5]);
+    assert!(fixture.status("w2").state.starts_with("refused"));
 }
 
 #[test]
 fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
-    let mut bench = Bench::new(SchedulerPlan {
+    let mut fixture = SchedulerFixture::new(SchedulerPlan {
         steps: 1,
         eval_examples: 2,
         eval_samples: 3,
@@ -450,39 +458,39 @@ fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
         fixed_policies: vec![version(0), version(1)],
         ..plan()
     });
-    bench.worker_joins(0, 8, "cpu-x");
+    fixture.worker_joins(0, 8, "cpu-x");
     let asked = |c: &Command| matches!(c, Command::LoadAdapter { stream: 0, version: v, .. } if *v == version(0));
-    assert!(bench.commands.iter().any(asked), "needs no learner");
-    bench.worker_joins(1, 8, "cpu-x");
-    bench.worker_joins(2, 8, "cpu-x");
-    bench.loads(0, version(0), &[f32::NAN, -2.0]);
-    assert!(bench.status("w0").state.contains("not finite"));
-    bench.loads(1, version(0), &[-1.0, -2.0]);
-    assert_eq!(bench.handed(), [(1, 0, 3)]);
-    bench.loads(2, version(0), &[-1.0, (-2.0f32).next_up()]);
+    assert!(fixture.commands.iter().any(asked), "needs no learner");
+    fixture.worker_joins(1, 8, "cpu-x");
+    fixture.worker_joins(2, 8, "cpu-x");
+    fixture.loads(0, version(0), &[f32::NAN, -2.0]);
+    assert!(fixture.status("w0").state.contains("not finite"));
+    fixture.loads(1, version(0), &[-1.0, -2.0]);
+    assert_eq!(fixture.handed(), [(1, 0, 3)]);
+    fixture.loads(2, version(0), &[-1.0, (-2.0f32).next_up()]);
     assert!(
-        bench.status("w2").state.contains("worker w1"),
+        fixture.status("w2").state.contains("worker w1"),
         "{:?}",
-        bench.status("w2")
+        fixture.status("w2")
     );
-    assert_eq!(bench.handed(), [(1, 1, 3)]);
+    assert_eq!(fixture.handed(), [(1, 1, 3)]);
 
     let hello = v1::LearnerHello::default();
-    let commands = bench.send(Event::LearnerHello(LEARNER, Address::default(), hello));
+    let commands = fixture.send(Event::LearnerHello(LEARNER, Address::default(), hello));
     assert!(matches!(commands, [Command::Stop(LEARNER, ..)]));
 
     for (place, of) in [version(0), version(1)].into_iter().enumerate() {
         if place == 1 {
-            bench.loads(1, of, &[-3.0]);
+            fixture.loads(1, of, &[-3.0]);
         }
         let mut commands = Vec::new();
         for (group, index) in (0..6).map(|n| (n / 3, n % 3)) {
             let mut completion = completion(group, index, of);
             completion.group_id = RoundId::eval(place as u64).group(group).to_wire();
-            bench.send(completion_event(1, completion.clone()));
+            fixture.send(completion_event(1, completion.clone()));
             let scored = scored(completion);
-            bench.send(Event::Scored(scored.clone()));
-            commands = bench.send(Event::Recorded(vec![scored])).to_vec();
+            fixture.send(Event::Scored(scored.clone()));
+            commands = fixture.send(Event::Recorded(vec![scored])).to_vec();
         }
         let done = commands.iter().find_map(|command| match command {
             Command::RecordEval(done) => Some(done),
@@ -506,28 +514,28 @@ fn fixed_policies_are_evaluated_in_turn_by_workers_that_agree() {
 #[test]
 fn nothing_begins_after_an_evaluation_that_may_be_the_last() {
     for is_last in [false, true] {
-        let mut bench = Bench::new(SchedulerPlan {
+        let mut fixture = SchedulerFixture::new(SchedulerPlan {
             eval_examples: 1,
             eval_before: true,
             eval_after: true,
             may_end_after_eval: true,
             ..plan()
         });
-        bench.worker_joins(0, 8, "cpu-x");
-        bench.learner_joins();
-        bench.loads(0, version(0), &[-1.0, -2.0]);
+        fixture.worker_joins(0, 8, "cpu-x");
+        fixture.learner_joins();
+        fixture.loads(0, version(0), &[-1.0, -2.0]);
         let mut answer = completion(0, 0, version(0));
         answer.group_id = RoundId::eval(0).group(0).to_wire();
-        bench.send(completion_event(0, answer.clone()));
+        fixture.send(completion_event(0, answer.clone()));
         let scored = scored(answer);
-        bench.send(Event::Scored(scored.clone()));
-        let commands = bench.send(Event::Recorded(vec![scored]));
+        fixture.send(Event::Scored(scored.clone()));
+        let commands = fixture.send(Event::Recorded(vec![scored]));
         let is_recorded = |c: &Command| matches!(c, Command::RecordEval(_));
         assert!(commands.iter().any(is_recorded), "{commands:?}");
         let begins = |c: &Command| matches!(c, Command::Sample(..));
         assert!(!commands.iter().any(begins), "{commands:?}");
-        assert!(!bench.wait(1).iter().any(begins));
-        let commands = bench.send(Event::Evaluated { is_last });
+        assert!(!fixture.wait(1).iter().any(begins));
+        let commands = fixture.send(Event::Evaluated { is_last });
         assert_eq!(commands.iter().any(begins), !is_last, "{commands:?}");
         let ends = |c: &Command| {
             matches!(
@@ -543,79 +551,82 @@ fn nothing_begins_after_an_evaluation_that_may_be_the_last() {
 
 #[test]
 fn a_worker_that_does_not_acknowledge_in_time_is_left_out_until_it_does() {
-    let mut bench = Bench::new(plan());
-    bench.worker_joins(0, 4, "cpu-x");
-    bench.worker_joins(1, 4, "cpu-x");
-    bench.learner_joins();
-    bench.loads(0, version(0), &[-1.0, -2.0]);
-    assert_eq!(bench.handed(), [(0, 0, 4)]);
-    bench.wait(3);
+    let mut fixture = SchedulerFixture::new(plan());
+    fixture.worker_joins(0, 4, "cpu-x");
+    fixture.worker_joins(1, 4, "cpu-x");
+    fixture.learner_joins();
+    fixture.loads(0, version(0), &[-1.0, -2.0]);
+    assert_eq!(fixture.handed(), [(0, 0, 4)]);
+    fixture.wait(3);
     let asked = |c: &Command| matches!(c, Command::LoadAdapter { stream: 1, .. });
-    assert!(bench.commands.iter().any(asked), "not asked again");
-    bench.loads(1, version(0), &[-1.0, -2.0]);
-    assert_eq!(bench.handed(), [(1, 1, 4)]);
+    assert!(fixture.commands.iter().any(asked), "not asked again");
+    fixture.loads(1, version(0), &[-1.0, -2.0]);
+    assert_eq!(fixture.handed(), [(1, 1, 4)]);
 }
 
 #[test]
 fn a_pause_holds_the_next_step_and_not_this_one() {
-    let mut bench = Bench::with_workers(&[8]);
-    bench.send(Event::Pause);
-    bench.samples_are_done();
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
+    fixture.send(Event::Pause);
+    fixture.samples_are_done();
     assert!(
-        bench
+        fixture
             .commands
             .iter()
             .any(|c| matches!(c, Command::SendBatch(..)))
     );
-    bench.step_is_learned(1);
-    bench.loads(0, version(1), &[-1.0, -2.0]);
-    assert!(bench.handed().is_empty());
-    assert_eq!(bench.scheduler.phase(), v1::Phase::Paused);
-    bench.send(Event::Resume);
-    assert_eq!(bench.handed().len(), 2);
+    fixture.step_is_learned(1);
+    fixture.loads(0, version(1), &[-1.0, -2.0]);
+    assert!(fixture.handed().is_empty());
+    assert_eq!(fixture.scheduler.phase(), v1::Phase::Paused);
+    fixture.send(Event::Resume);
+    assert_eq!(fixture.handed().len(), 2);
 }
 
 #[test]
 fn a_pause_is_not_counted_as_waiting_and_is_named_once() {
-    let mut bench = Bench::with_workers(&[8]);
-    bench.send(Event::Pause);
-    bench.samples_are_done();
-    bench.step_is_learned(1);
-    bench.loads(0, version(1), &[-1.0, -2.0]);
-    let before = bench.scheduler.waits();
-    bench.beats(5, &[0], |_| 0);
-    assert_eq!(bench.scheduler.phase(), v1::Phase::Paused);
-    assert_eq!(bench.scheduler.waits(), before);
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
+    fixture.send(Event::Pause);
+    fixture.samples_are_done();
+    fixture.step_is_learned(1);
+    fixture.loads(0, version(1), &[-1.0, -2.0]);
+    let before = fixture.scheduler.waits();
+    fixture.beats(5, &[0], |_| 0);
+    assert_eq!(fixture.scheduler.phase(), v1::Phase::Paused);
+    assert_eq!(fixture.scheduler.waits(), before);
     assert_eq!(
-        bench.scheduler.message(),
+        fixture.scheduler.message(),
         "`tina control resume` continues the run"
     );
 
-    bench.send(Event::Resume);
-    bench.beats(5, &[0], |second| second);
-    assert!(bench.scheduler.waits().0 > before.0);
+    fixture.send(Event::Resume);
+    fixture.beats(5, &[0], |second| second);
+    assert!(fixture.scheduler.waits().0 > before.0);
 }
 
 #[test]
 fn a_run_without_workers_in_mid_step_ends_after_the_start_timeout_and_not_before() {
-    let mut bench = Bench::with_workers(&[8]);
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
     let lost = |stream| Event::Lost(stream, "gone".into());
-    bench.send(lost(0));
-    assert_eq!(Bench::failure(&bench.beats(55, &[], |_| 0)), None);
-    bench.worker_joins(1, 8, "cpu-x");
-    bench.loads(1, version(0), &[-1.0, -2.0]);
+    fixture.send(lost(0));
     assert_eq!(
-        Bench::failure(&bench.beats(10, &[1], |second| second)),
+        SchedulerFixture::failure(&fixture.beats(55, &[], |_| 0)),
         None
     );
-    bench.send(lost(1));
+    fixture.worker_joins(1, 8, "cpu-x");
+    fixture.loads(1, version(0), &[-1.0, -2.0]);
     assert_eq!(
-        Bench::failure(&bench.beats(55, &[], |_| 0)),
+        SchedulerFixture::failure(&fixture.beats(10, &[1], |second| second)),
+        None
+    );
+    fixture.send(lost(1));
+    assert_eq!(
+        SchedulerFixture::failure(&fixture.beats(55, &[], |_| 0)),
         None,
         "waits anew"
     );
-    let commands = bench.beats(10, &[], |_| 0);
-    let reason = Bench::failure(&commands).unwrap();
+    let commands = fixture.beats(10, &[], |_| 0);
+    let reason = SchedulerFixture::failure(&commands).unwrap();
     assert!(
         reason.contains("start_timeout_s") && reason.contains("waiting for a rollout worker"),
         "{reason}"
@@ -624,31 +635,37 @@ fn a_run_without_workers_in_mid_step_ends_after_the_start_timeout_and_not_before
 
 #[test]
 fn a_pause_lets_a_run_wait_for_its_workers() {
-    let mut bench = Bench::with_workers(&[8]);
-    bench.send(Event::Pause);
-    assert_eq!(Bench::failure(&bench.beats(100, &[], |_| 0)), None);
-    bench.send(Event::Resume);
-    assert_eq!(Bench::failure(&bench.beats(55, &[], |_| 0)), None);
-    assert!(Bench::failure(&bench.beats(10, &[], |_| 0)).is_some());
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
+    fixture.send(Event::Pause);
+    assert_eq!(
+        SchedulerFixture::failure(&fixture.beats(100, &[], |_| 0)),
+        None
+    );
+    fixture.send(Event::Resume);
+    assert_eq!(
+        SchedulerFixture::failure(&fixture.beats(55, &[], |_| 0)),
+        None
+    );
+    assert!(SchedulerFixture::failure(&fixture.beats(10, &[], |_| 0)).is_some());
 }
 
 #[test]
 fn when_all_launched_workers_are_refused_the_run_ends_at_once_with_the_reasons() {
     for (launched, ends) in [(0, false), (1, true), (2, false)] {
-        let mut bench = Bench::new(SchedulerPlan {
+        let mut fixture = SchedulerFixture::new(SchedulerPlan {
             launched_workers: launched,
             ..plan()
         });
-        bench.worker_joins(0, 4, "cpu-x");
-        bench.learner_joins();
-        bench.loads(0, version(0), &[-1.0]);
-        let commands = bench.beats(1, &[0], |_| 0);
+        fixture.worker_joins(0, 4, "cpu-x");
+        fixture.learner_joins();
+        fixture.loads(0, version(0), &[-1.0]);
+        let commands = fixture.beats(1, &[0], |_| 0);
         assert_eq!(
-            Bench::failure(&commands).is_some(),
+            SchedulerFixture::failure(&commands).is_some(),
             ends,
             "{launched}: {commands:?}"
         );
-        if let Some(reason) = Bench::failure(&commands) {
+        if let Some(reason) = SchedulerFixture::failure(&commands) {
             assert!(reason.contains("w0: weight sync check failed"), "{reason}");
         }
     }
@@ -656,49 +673,49 @@ fn when_all_launched_workers_are_refused_the_run_ends_at_once_with_the_reasons()
 
 #[test]
 fn a_worker_that_lives_and_makes_no_tokens_is_told_to_end_and_others_get_its_samples() {
-    let mut bench = Bench::with_workers(&[4, 4]);
+    let mut fixture = SchedulerFixture::with_workers(&[4, 4]);
     let told = |commands: &[Command], who: StreamId| {
         let stop = |c: &Command| matches!(c, Command::Stop(stream, ..) if *stream == who);
         commands.iter().any(stop)
     };
-    let commands = bench.beats(100, &[0, 1], |second| second);
+    let commands = fixture.beats(100, &[0, 1], |second| second);
     assert!(
         !told(&commands, 0) && !told(&commands, 1),
         "slow is not stuck"
     );
-    let mut bench = Bench::with_workers(&[4, 4]);
-    assert!(!told(&bench.beats(29, &[0, 1], |_| 0), 0));
+    let mut fixture = SchedulerFixture::with_workers(&[4, 4]);
+    assert!(!told(&fixture.beats(29, &[0, 1], |_| 0), 0));
     let mut again = 0;
     for index in 0..4 {
         let completion = completion(1, index, version(0));
-        let commands = bench.send(completion_event(1, completion));
+        let commands = fixture.send(completion_event(1, completion));
         again += samples_for(commands, 1);
     }
-    let commands = bench.beats(3, &[0, 1], |_| 0);
+    let commands = fixture.beats(3, &[0, 1], |_| 0);
     assert!(told(&commands, 0) && !told(&commands, 1), "{commands:?}");
     assert_eq!(again + samples_for(&commands, 1), 4);
-    assert!(bench.status("w0").state.contains("progress_timeout_s"));
+    assert!(fixture.status("w0").state.contains("progress_timeout_s"));
 }
 
 #[test]
 fn a_worker_that_never_answers_to_an_adapter_is_told_to_end() {
-    let mut bench = Bench::new(plan());
-    bench.worker_joins(0, 4, "cpu-x");
-    bench.learner_joins();
+    let mut fixture = SchedulerFixture::new(plan());
+    fixture.worker_joins(0, 4, "cpu-x");
+    fixture.learner_joins();
     let stop = |c: &Command| matches!(c, Command::Stop(0, ..));
-    assert!(!bench.beats(29, &[0], |_| 0).iter().any(stop));
-    assert!(bench.beats(3, &[0], |_| 0).iter().any(stop));
+    assert!(!fixture.beats(29, &[0], |_| 0).iter().any(stop));
+    assert!(fixture.beats(3, &[0], |_| 0).iter().any(stop));
 }
 
 #[test]
 fn a_second_worker_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew() {
-    let mut bench = Bench::new(plan());
+    let mut fixture = SchedulerFixture::new(plan());
     let mut closed = |stream: StreamId, process: &str, peer: &str| {
         let hello = v1::WorkerHello {
             worker_id: "w".into(),
             ..Default::default()
         };
-        let commands = bench.send(Event::WorkerHello {
+        let commands = fixture.send(Event::WorkerHello {
             stream,
             address: address(process, peer),
             hello,
@@ -708,7 +725,7 @@ fn a_second_worker_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew(
             Command::Close(stream, ..) => Some(*stream),
             _ => None,
         });
-        bench.wait(4);
+        fixture.wait(4);
         closed
     };
     assert_eq!(closed(0, "here:1", "10.0.0.1:5000"), None);
@@ -720,17 +737,17 @@ fn a_second_worker_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew(
 
 #[test]
 fn workers_wait_only_while_the_learner_computes() {
-    let mut bench = Bench::new(plan());
-    bench.worker_joins(0, 64, "cpu-x");
-    bench.learner_joins();
-    bench.loads(0, version(0), &[-1.0, -2.0]);
+    let mut fixture = SchedulerFixture::new(plan());
+    fixture.worker_joins(0, 64, "cpu-x");
+    fixture.learner_joins();
+    fixture.loads(0, version(0), &[-1.0, -2.0]);
     // A worker that is generating eight samples has plenty of spare capacity, but doesn't count as
     // idle.
-    bench.wait(2);
-    bench.samples_are_done();
-    bench.wait(3);
+    fixture.wait(2);
+    fixture.samples_are_done();
+    fixture.wait(3);
     assert_eq!(
-        bench.scheduler.waits(),
+        fixture.scheduler.waits(),
         (Duration::from_secs(2), Duration::from_secs(3))
     );
 }

@@ -21,7 +21,7 @@ fn ahead(max_staleness: u64) -> SchedulerPlan {
     }
 }
 
-impl Bench {
+impl SchedulerFixture {
     /// Worker 0 sends the samples of a step, with these versions and rewards.
     fn step_is_sampled(&mut self, step: u64, number: u32, of: &[Version], rewards: [f64; 2]) {
         for (index, reward) in rewards.into_iter().enumerate() {
@@ -68,11 +68,11 @@ impl Bench {
     }
 
     fn one_worker(plan: SchedulerPlan) -> Self {
-        let mut bench = Self::new(plan);
-        bench.worker_joins(0, 16, "cpu-x");
-        bench.learner_joins();
-        bench.loads(0, version(0), &[-1.0, -2.0]);
-        bench
+        let mut fixture = Self::new(plan);
+        fixture.worker_joins(0, 16, "cpu-x");
+        fixture.learner_joins();
+        fixture.loads(0, version(0), &[-1.0, -2.0]);
+        fixture
     }
 
     fn batch_sent(&self) -> Option<u64> {
@@ -90,110 +90,110 @@ fn as_many_steps_are_sampled_ahead_as_the_staleness_allows() {
         (1, vec![1, 2], vec![3]),
         (3, vec![1, 2, 3, 4], vec![5]),
     ] {
-        let mut bench = Bench::one_worker(ahead(staleness));
-        assert_eq!(bench.steps_handed(), first);
-        bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
-        assert_eq!(bench.batch_sent(), Some(1));
+        let mut fixture = SchedulerFixture::one_worker(ahead(staleness));
+        assert_eq!(fixture.steps_handed(), first);
+        fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+        assert_eq!(fixture.batch_sent(), Some(1));
         assert!(
-            bench.steps_handed().is_empty(),
+            fixture.steps_handed().is_empty(),
             "no more before the step is learned"
         );
-        bench.step_is_learned(1);
+        fixture.step_is_learned(1);
         if staleness > 0 {
-            bench.loads(0, version(1), &[-1.0, -2.0]);
-            assert_eq!(bench.steps_handed(), then);
+            fixture.loads(0, version(1), &[-1.0, -2.0]);
+            assert_eq!(fixture.steps_handed(), then);
         }
     }
 }
 
 #[test]
 fn rl_is_sampled_only_once_sft_has_ended() {
-    let mut bench = Bench::one_worker(SchedulerPlan {
+    let mut fixture = SchedulerFixture::one_worker(SchedulerPlan {
         sft_steps: 2,
         ..ahead(3)
     });
-    assert_eq!(bench.steps_handed(), [1, 2]);
+    assert_eq!(fixture.steps_handed(), [1, 2]);
     for step in [1, 2] {
-        bench.step_is_sampled(step, 0, &[version(0)], [0.0, 1.0]);
-        bench.step_is_learned(step);
-        assert!(bench.steps_handed().is_empty(), "after step {step}");
+        fixture.step_is_sampled(step, 0, &[version(0)], [0.0, 1.0]);
+        fixture.step_is_learned(step);
+        assert!(fixture.steps_handed().is_empty(), "after step {step}");
     }
 
     // A worker that still holds an adapter from the middle of SFT gets nothing.
-    bench.loads(0, version(1), &[-1.0, -2.0]);
-    assert!(bench.steps_handed().is_empty());
-    bench.loads(0, version(2), &[-1.0, -2.0]);
-    assert_eq!(bench.steps_handed(), [3, 4, 5, 6]);
+    fixture.loads(0, version(1), &[-1.0, -2.0]);
+    assert!(fixture.steps_handed().is_empty());
+    fixture.loads(0, version(2), &[-1.0, -2.0]);
+    assert_eq!(fixture.steps_handed(), [3, 4, 5, 6]);
 }
 
 #[test]
 fn workers_load_no_adapter_during_sft_on_existing_targets() {
-    let mut bench = Bench::new(SchedulerPlan {
+    let mut fixture = SchedulerFixture::new(SchedulerPlan {
         sft_steps: 3,
         offline_sft_steps: 3,
         ..ahead(4)
     });
     let is_load = |command: &Command| matches!(command, Command::LoadAdapter { .. });
-    bench.worker_joins(0, 16, "cpu-x");
-    bench.learner_joins();
+    fixture.worker_joins(0, 16, "cpu-x");
+    fixture.learner_joins();
     for step in 1..3 {
-        assert_eq!(bench.batch_sent(), Some(step));
-        assert!(!bench.commands.iter().any(is_load), "before step {step}");
-        bench.step_is_learned(step);
+        assert_eq!(fixture.batch_sent(), Some(step));
+        assert!(!fixture.commands.iter().any(is_load), "before step {step}");
+        fixture.step_is_learned(step);
     }
-    bench.step_is_learned(3);
-    bench.loads(0, version(3), &[-1.0, -2.0]);
-    assert_eq!(bench.steps_handed(), [4, 5, 6]);
+    fixture.step_is_learned(3);
+    fixture.loads(0, version(3), &[-1.0, -2.0]);
+    assert_eq!(fixture.steps_handed(), [4, 5, 6]);
 }
 
 #[test]
 fn batches_are_learned_in_order_whichever_is_sampled_first() {
-    let mut bench = Bench::one_worker(ahead(2));
-    bench.step_is_sampled(2, 0, &[version(0)], [0.0, 1.0]);
-    assert_eq!(bench.batch_sent(), None);
-    bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
-    assert_eq!(bench.batch_sent(), Some(1));
-    bench.step_is_learned(1);
-    assert_eq!(bench.batch_sent(), Some(2));
+    let mut fixture = SchedulerFixture::one_worker(ahead(2));
+    fixture.step_is_sampled(2, 0, &[version(0)], [0.0, 1.0]);
+    assert_eq!(fixture.batch_sent(), None);
+    fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+    assert_eq!(fixture.batch_sent(), Some(1));
+    fixture.step_is_learned(1);
+    assert_eq!(fixture.batch_sent(), Some(2));
 }
 
 #[test]
 fn a_completion_over_several_versions_counts_when_all_are_recent_enough() {
-    let mut bench = Bench::one_worker(ahead(1));
-    bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
-    bench.step_is_learned(1);
-    bench.step_is_sampled(2, 0, &[version(0), version(1)], [0.0, 1.0]);
-    assert_eq!(bench.batch_sent(), Some(2));
-    bench.step_is_learned(2);
+    let mut fixture = SchedulerFixture::one_worker(ahead(1));
+    fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+    fixture.step_is_learned(1);
+    fixture.step_is_sampled(2, 0, &[version(0), version(1)], [0.0, 1.0]);
+    assert_eq!(fixture.batch_sent(), Some(2));
+    fixture.step_is_learned(2);
     // Step 4 accepts only completions of version 2 and later.
-    let refused = |bench: &Bench| {
+    let refused = |fixture: &SchedulerFixture| {
         let cancels = |c: &Command| matches!(c, Command::Cancel(..));
-        bench.commands.iter().any(cancels)
+        fixture.commands.iter().any(cancels)
     };
     let mut late = completion(0, 0, version(1));
     late.group_id = RoundId::train(4).group(0).to_wire();
-    bench.send(completion_event(0, late.clone()));
-    assert!(refused(&bench), "{:?}", bench.commands);
+    fixture.send(completion_event(0, late.clone()));
+    assert!(refused(&fixture), "{:?}", fixture.commands);
     late.versions[0].version = Some(version(9).into());
-    bench.send(completion_event(0, late));
-    assert!(refused(&bench), "a version that nobody made");
+    fixture.send(completion_event(0, late));
+    assert!(refused(&fixture), "a version that nobody made");
 }
 
 #[test]
 fn a_worker_that_is_behind_samples_what_its_version_may_and_a_draining_one_nothing() {
     for (drain, steps) in [(false, vec![3]), (true, vec![])] {
-        let mut bench = Bench::one_worker(SchedulerPlan { drain, ..ahead(1) });
-        bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
-        bench.step_is_learned(1);
+        let mut fixture = SchedulerFixture::one_worker(SchedulerPlan { drain, ..ahead(1) });
+        fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+        fixture.step_is_learned(1);
         let asked =
             |c: &Command| matches!(c, Command::LoadAdapter { version, .. } if version.step == 1);
-        assert!(bench.commands.iter().any(asked));
+        assert!(fixture.commands.iter().any(asked));
         // The worker holds version 0, which is recent enough for step 2 but not for step 3.
-        assert!(bench.steps_handed().is_empty());
-        bench.loads(0, version(1), &[-1.0, -2.0]);
-        assert_eq!(bench.steps_handed(), [3]);
-        bench.step_is_sampled(2, 0, &[version(0)], [0.0, 1.0]);
-        bench.step_is_learned(2);
+        assert!(fixture.steps_handed().is_empty());
+        fixture.loads(0, version(1), &[-1.0, -2.0]);
+        assert_eq!(fixture.steps_handed(), [3]);
+        fixture.step_is_sampled(2, 0, &[version(0)], [0.0, 1.0]);
+        fixture.step_is_learned(2);
         let mut others = completion(0, 0, version(1));
         others.group_id = RoundId::train(3).group(0).to_wire();
         let failed = v1::SampleFailed {
@@ -201,34 +201,38 @@ fn a_worker_that_is_behind_samples_what_its_version_may_and_a_draining_one_nothi
             sample_indices: vec![0],
             error: "no".into(),
         };
-        bench.send(Event::SampleFailed(0, failed));
-        assert_eq!(bench.steps_handed(), steps, "drain: {drain}");
+        fixture.send(Event::SampleFailed(0, failed));
+        assert_eq!(fixture.steps_handed(), steps, "drain: {drain}");
     }
 }
 
 #[test]
 fn an_evaluation_comes_first_and_holds_the_learner_but_not_the_sampling_ahead() {
-    let mut bench = Bench::one_worker(SchedulerPlan {
+    let mut fixture = SchedulerFixture::one_worker(SchedulerPlan {
         eval_examples: 1,
         eval_samples: 2,
         eval_every: 1,
         ..ahead(1)
     });
-    bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
-    bench.step_is_sampled(2, 0, &[version(0)], [0.0, 1.0]);
-    bench.step_is_learned(1);
-    assert_eq!(bench.batch_sent(), None, "an evaluation is due");
-    bench.loads(0, version(1), &[-1.0, -2.0]);
+    fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+    fixture.step_is_sampled(2, 0, &[version(0)], [0.0, 1.0]);
+    fixture.step_is_learned(1);
+    assert_eq!(fixture.batch_sent(), None, "an evaluation is due");
+    fixture.loads(0, version(1), &[-1.0, -2.0]);
     let eval = RoundId::eval(1).group(0);
     let exact = |c: &Command| matches!(c, Command::Sample(_, Assignment { group, exact: true, .. }) if *group == eval);
-    assert!(bench.commands.iter().any(exact), "{:?}", bench.commands);
-    assert!(bench.steps_handed().contains(&3), "{:?}", bench.commands);
+    assert!(fixture.commands.iter().any(exact), "{:?}", fixture.commands);
+    assert!(
+        fixture.steps_handed().contains(&3),
+        "{:?}",
+        fixture.commands
+    );
     for index in 0..2 {
         let mut completion = completion(0, index, version(1));
         completion.group_id = eval.to_wire();
-        bench.completes(0, completion, 1.0);
+        fixture.completes(0, completion, 1.0);
     }
-    assert_eq!(bench.batch_sent(), Some(2));
+    assert_eq!(fixture.batch_sent(), Some(2));
 }
 
 #[test]
@@ -248,22 +252,22 @@ fn what_the_journal_holds_of_steps_ahead_is_taken_and_what_is_too_old_is_sampled
         model_digest: Some("m".into()),
         ..Default::default()
     };
-    let mut bench = Bench::new(ahead(1));
-    bench.scheduler = Scheduler::new(ahead(1), restored);
-    bench.worker_joins(0, 16, "cpu-x");
-    bench.learner_joins_with(v1::LearnerReady {
+    let mut fixture = SchedulerFixture::new(ahead(1));
+    fixture.scheduler = Scheduler::new(ahead(1), restored);
+    fixture.worker_joins(0, 16, "cpu-x");
+    fixture.learner_joins_with(v1::LearnerReady {
         version: Some(version(3).into()),
         probe_logprobs: vec![-1.0, -2.0],
         ..Default::default()
     });
-    bench.loads(0, version(3), &[-1.0, -2.0]);
-    assert_eq!(bench.steps_handed(), [4, 5]);
-    assert_eq!(samples_for(&bench.commands, 0), 2);
+    fixture.loads(0, version(3), &[-1.0, -2.0]);
+    assert_eq!(fixture.steps_handed(), [4, 5]);
+    assert_eq!(samples_for(&fixture.commands, 0), 2);
     let mut missing = completion(0, 0, version(3));
     missing.group_id = RoundId::train(4).group(0).to_wire();
-    bench.completes(0, missing, 1.0);
-    bench.step_is_learned(4);
-    let outdated = bench.commands.iter().find_map(|command| match command {
+    fixture.completes(0, missing, 1.0);
+    fixture.step_is_learned(4);
+    let outdated = fixture.commands.iter().find_map(|command| match command {
         Command::RecordStep(done) => Some(done.record.groups_outdated),
         _ => None,
     });
@@ -272,75 +276,84 @@ fn what_the_journal_holds_of_steps_ahead_is_taken_and_what_is_too_old_is_sampled
 
 #[test]
 fn samples_of_a_stalled_worker_are_given_to_a_busy_one_and_the_first_result_counts() {
-    let mut bench = Bench::with_workers(&[8, 8]);
-    let mut commands = bench.beats(10, &[0, 1], |_| 0);
+    let mut fixture = SchedulerFixture::with_workers(&[8, 8]);
+    let mut commands = fixture.beats(10, &[0, 1], |_| 0);
     // Only worker 1 makes progress.
-    bench.completes(1, completion(1, 0, version(0)), 1.0);
-    commands.extend(bench.beats(9, &[0, 1], |_| 0));
+    fixture.completes(1, completion(1, 0, version(0)), 1.0);
+    commands.extend(fixture.beats(9, &[0, 1], |_| 0));
     assert_eq!(samples_for(&commands, 1), 0, "slow is not stalled");
-    let commands = bench.beats(3, &[0, 1], |_| 0);
+    let commands = fixture.beats(3, &[0, 1], |_| 0);
     assert_eq!(samples_for(&commands, 1), 4, "{commands:?}");
-    let commands = bench.beats(3, &[0, 1], |_| 0);
+    let commands = fixture.beats(3, &[0, 1], |_| 0);
     assert_eq!(samples_for(&commands, 1), 0, "once is enough");
-    bench.send(completion_event(1, completion(0, 0, version(0))));
+    fixture.send(completion_event(1, completion(0, 0, version(0))));
     let cancelled = |c: &Command| matches!(c, Command::Cancel(0, ..));
-    assert!(bench.commands.iter().any(cancelled), "{:?}", bench.commands);
+    assert!(
+        fixture.commands.iter().any(cancelled),
+        "{:?}",
+        fixture.commands
+    );
     let scores = |c: &&Command| matches!(c, Command::Score(..));
-    assert_eq!(bench.commands.iter().filter(scores).count(), 1);
-    bench.send(completion_event(0, completion(0, 0, version(0))));
+    assert_eq!(fixture.commands.iter().filter(scores).count(), 1);
+    fixture.send(completion_event(0, completion(0, 0, version(0))));
     assert_eq!(
-        bench.commands.iter().filter(scores).count(),
+        fixture.commands.iter().filter(scores).count(),
         0,
         "trained twice"
     );
     // The first worker is lost, and the second worker keeps generating its duplicates of the first
     // worker's samples.
     let reason = "gone".to_owned();
-    bench.send(Event::Lost(0, reason));
-    assert_eq!(samples_for(&bench.commands, 1), 0, "{:?}", bench.commands);
+    fixture.send(Event::Lost(0, reason));
+    assert_eq!(
+        samples_for(&fixture.commands, 1),
+        0,
+        "{:?}",
+        fixture.commands
+    );
 }
 
 /// After a rollback, a worker may still send a completion for a dynamic sampling replacement group
 /// that the repeated step doesn't need. The scheduler must cancel that completion.
 #[test]
 fn a_replacement_that_a_step_did_not_need_is_not_acknowledged() {
-    let mut bench = Bench::one_worker(SchedulerPlan {
+    let mut fixture = SchedulerFixture::one_worker(SchedulerPlan {
         max_resamples: 2,
         ..ahead(0)
     });
-    bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
-    assert!(bench.batch_sent().is_some());
-    let recorded = bench.send(completion_event(0, completion(0, 0, version(0))));
+    fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+    assert!(fixture.batch_sent().is_some());
+    let recorded = fixture.send(completion_event(0, completion(0, 0, version(0))));
     assert!(matches!(recorded, [Command::Ack(..)]), "{recorded:?}");
-    let unknown = bench.send(completion_event(0, completion(1, 0, version(0))));
+    let unknown = fixture.send(completion_event(0, completion(1, 0, version(0))));
     assert!(matches!(unknown, [Command::Cancel(..)]), "{unknown:?}");
 }
 
 #[test]
 fn a_group_with_equal_rewards_is_resampled_at_most_max_resamples_times() {
-    let mut bench = Bench::one_worker(SchedulerPlan {
+    let mut fixture = SchedulerFixture::one_worker(SchedulerPlan {
         max_resamples: 2,
         ..ahead(0)
     });
-    bench.step_is_sampled(1, 0, &[version(0)], [1.0, 1.0]);
-    assert_eq!(bench.batch_sent(), None);
-    assert_eq!(samples_for(&bench.commands, 0), 2);
+    fixture.step_is_sampled(1, 0, &[version(0)], [1.0, 1.0]);
+    assert_eq!(fixture.batch_sent(), None);
+    assert_eq!(samples_for(&fixture.commands, 0), 2);
     // The completion is sent again after a reconnect, and is already in the journal.
-    bench.send(completion_event(0, completion(0, 0, version(0))));
+    fixture.send(completion_event(0, completion(0, 0, version(0))));
     assert!(
-        matches!(bench.commands[..], [Command::Ack(..)]),
+        matches!(fixture.commands[..], [Command::Ack(..)]),
         "{:?}",
-        bench.commands
+        fixture.commands
     );
     // The replaced group had two samples, so a third can't be in the journal.
-    let unknown = bench.send(completion_event(0, completion(0, 2, version(0))));
+    let unknown = fixture.send(completion_event(0, completion(0, 2, version(0))));
     assert!(matches!(unknown, [Command::Cancel(..)]), "{unknown:?}");
-    bench.step_is_sampled(1, 1, &[version(0)], [0.0, 0.0]);
-    assert_eq!(samples_for(&bench.commands, 0), 2);
-    bench.step_is_sampled(1, 2, &[version(0)], [1.0, 1.0]);
-    assert_eq!(bench.batch_sent(), Some(1), "the last stays as it is");
-    bench.step_is_learned(1);
-    let done = bench.commands.iter().find_map(|command| match command {
+    fixture.step_is_sampled(1, 1, &[version(0)], [0.0, 0.0]);
+    assert_eq!(samples_for(&fixture.commands, 0), 2);
+    fixture.step_is_sampled(1, 2, &[version(0)], [1.0, 1.0]);
+    assert_eq!(fixture.batch_sent(), Some(1), "the last stays as it is");
+    fixture.step_is_learned(1);
+    let done = fixture.commands.iter().find_map(|command| match command {
         Command::RecordStep(done) => {
             Some((done.record.groups_resampled, done.record.tokens_sampled))
         }
@@ -351,7 +364,7 @@ fn a_group_with_equal_rewards_is_resampled_at_most_max_resamples_times() {
 
 #[test]
 fn resampling_uses_the_same_reward_comparison_as_the_learner() {
-    let mut bench = Bench::one_worker(SchedulerPlan {
+    let mut fixture = SchedulerFixture::one_worker(SchedulerPlan {
         max_resamples: 1,
         comparison: Comparison::EachReward(
             [tina_results::NormalizedReward {
@@ -362,19 +375,19 @@ fn resampling_uses_the_same_reward_comparison_as_the_learner() {
         ),
         ..ahead(0)
     });
-    bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
-    assert_eq!(bench.batch_sent(), None, "the only reward has no weight");
-    assert_eq!(samples_for(&bench.commands, 0), 2);
+    fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+    assert_eq!(fixture.batch_sent(), None, "the only reward has no weight");
+    assert_eq!(samples_for(&fixture.commands, 0), 2);
 }
 
 #[test]
 fn a_stop_ends_the_run_with_the_step_under_way_though_others_are_sampled_ahead() {
-    let mut bench = Bench::one_worker(ahead(2));
-    bench.step_is_sampled(2, 0, &[version(0)], [0.0, 1.0]);
-    bench.send(Event::Stop);
-    bench.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
-    assert_eq!(bench.batch_sent(), Some(1));
-    bench.step_is_learned(1);
+    let mut fixture = SchedulerFixture::one_worker(ahead(2));
+    fixture.step_is_sampled(2, 0, &[version(0)], [0.0, 1.0]);
+    fixture.send(Event::Stop);
+    fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+    assert_eq!(fixture.batch_sent(), Some(1));
+    fixture.step_is_learned(1);
     let over = |c: &Command| {
         matches!(
             c,
@@ -383,6 +396,6 @@ fn a_stop_ends_the_run_with_the_step_under_way_though_others_are_sampled_ahead()
             }
         )
     };
-    assert!(bench.commands.iter().any(over), "{:?}", bench.commands);
-    assert_eq!(bench.batch_sent(), None);
+    assert!(fixture.commands.iter().any(over), "{:?}", fixture.commands);
+    assert_eq!(fixture.batch_sent(), None);
 }

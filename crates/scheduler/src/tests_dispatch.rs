@@ -6,7 +6,7 @@ use super::{tests::*, *};
 
 const PROBE: [f32; 2] = [-1.0, -2.0];
 
-fn reports_speed(bench: &mut Bench, stream: StreamId, row_seconds: f64) {
+fn reports_speed(fixture: &mut SchedulerFixture, stream: StreamId, row_seconds: f64) {
     let heartbeat = v1::WorkerHeartbeat {
         pass_cost: Some(v1::PassCost {
             fixed_seconds: 0.0,
@@ -14,43 +14,43 @@ fn reports_speed(bench: &mut Bench, stream: StreamId, row_seconds: f64) {
         }),
         ..Default::default()
     };
-    bench.send(Event::WorkerHeartbeat(stream, heartbeat));
+    fixture.send(Event::WorkerHeartbeat(stream, heartbeat));
 }
 
 /// Connects workers with these times per row and a learner. No worker has loaded the adapter yet.
-fn connected(row_seconds: &[f64]) -> Bench {
-    let mut bench = Bench::new(SchedulerPlan {
+fn connected(row_seconds: &[f64]) -> SchedulerFixture {
+    let mut fixture = SchedulerFixture::new(SchedulerPlan {
         silence_timeout: Duration::from_secs(2),
         ..plan()
     });
     for (stream, &seconds) in (0..).zip(row_seconds) {
-        bench.worker_joins(stream, 8, "cpu-x");
-        reports_speed(&mut bench, stream, seconds);
+        fixture.worker_joins(stream, 8, "cpu-x");
+        reports_speed(&mut fixture, stream, seconds);
     }
-    bench.learner_joins();
-    bench
+    fixture.learner_joins();
+    fixture
 }
 
 /// Lets a worker load the first adapter, and returns how many samples it gets.
-fn loads(bench: &mut Bench, stream: StreamId) -> usize {
-    samples_for(bench.loads(stream, version(0), &PROBE), stream)
+fn loads(fixture: &mut SchedulerFixture, stream: StreamId) -> usize {
+    samples_for(fixture.loads(stream, version(0), &PROBE), stream)
 }
 
 /// Lets a worker load the first adapter, and returns how many samples it gets that aren't duplicates.
-fn own_samples(bench: &mut Bench, stream: StreamId) -> usize {
-    loads(bench, stream);
-    bench.scheduler.workers.open[&stream].own_samples()
+fn own_samples(fixture: &mut SchedulerFixture, stream: StreamId) -> usize {
+    loads(fixture, stream);
+    fixture.scheduler.workers.open[&stream].own_samples()
 }
 
 /// Lets a worker finish all samples of a group of step 1, and returns the resulting commands.
-fn finishes(bench: &mut Bench, stream: StreamId, group: u32) -> Vec<Command> {
+fn finishes(fixture: &mut SchedulerFixture, stream: StreamId, group: u32) -> Vec<Command> {
     let mut commands = Vec::new();
     for index in 0..4 {
         let completion = completion(group, index, version(0));
-        commands.extend_from_slice(bench.send(completion_event(stream, completion.clone())));
+        commands.extend_from_slice(fixture.send(completion_event(stream, completion.clone())));
         let scored = scored(completion);
-        bench.send(Event::Scored(scored.clone()));
-        commands.extend_from_slice(bench.send(Event::Recorded(vec![scored])));
+        fixture.send(Event::Scored(scored.clone()));
+        commands.extend_from_slice(fixture.send(Event::Recorded(vec![scored])));
     }
     commands
 }
@@ -65,44 +65,50 @@ fn cancelled(commands: &[Command], who: StreamId) -> usize {
 
 #[test]
 fn shares_follow_the_speeds_whichever_worker_is_first() {
-    let mut bench = connected(&[0.03, 0.01]);
-    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [2, 6]);
-    let mut bench = connected(&[0.03, 0.01]);
-    assert_eq!([loads(&mut bench, 1), loads(&mut bench, 0)], [6, 2]);
+    let mut fixture = connected(&[0.03, 0.01]);
+    assert_eq!([loads(&mut fixture, 0), loads(&mut fixture, 1)], [2, 6]);
+    let mut fixture = connected(&[0.03, 0.01]);
+    assert_eq!([loads(&mut fixture, 1), loads(&mut fixture, 0)], [6, 2]);
 }
 
 #[test]
 fn a_much_slower_worker_gets_no_sample_that_it_would_finish_only_just_in_time() {
     // The fast worker alone needs 8 units of time for the step. One sample takes the other 7 or 6.
-    let mut bench = connected(&[0.01, 0.07]);
-    assert_eq!([loads(&mut bench, 0), own_samples(&mut bench, 1)], [8, 0]);
-    let mut bench = connected(&[0.01, 0.06]);
-    assert_eq!([loads(&mut bench, 0), own_samples(&mut bench, 1)], [7, 1]);
+    let mut fixture = connected(&[0.01, 0.07]);
+    assert_eq!(
+        [loads(&mut fixture, 0), own_samples(&mut fixture, 1)],
+        [8, 0]
+    );
+    let mut fixture = connected(&[0.01, 0.06]);
+    assert_eq!(
+        [loads(&mut fixture, 0), own_samples(&mut fixture, 1)],
+        [7, 1]
+    );
 }
 
 #[test]
 fn a_share_is_kept_only_briefly_for_a_worker_that_is_loading() {
-    let mut bench = connected(&[0.01, 0.01]);
-    assert_eq!(loads(&mut bench, 0), 4);
-    bench.now += Duration::from_millis(300);
-    assert_eq!(samples_for(bench.send(Event::Tick), 0), 4);
+    let mut fixture = connected(&[0.01, 0.01]);
+    assert_eq!(loads(&mut fixture, 0), 4);
+    fixture.now += Duration::from_millis(300);
+    assert_eq!(samples_for(fixture.send(Event::Tick), 0), 4);
 }
 
 #[test]
 fn the_shorter_a_step_is_the_sooner_a_kept_share_is_given_up() {
     for (row_seconds, released) in [(0.01, 0), (0.000_1, 4)] {
-        let mut bench = connected(&[row_seconds; 2]);
-        assert_eq!(loads(&mut bench, 0), 4);
-        bench.now += Duration::from_millis(50);
-        assert_eq!(samples_for(bench.send(Event::Tick), 0), released);
+        let mut fixture = connected(&[row_seconds; 2]);
+        assert_eq!(loads(&mut fixture, 0), 4);
+        fixture.now += Duration::from_millis(50);
+        assert_eq!(samples_for(fixture.send(Event::Tick), 0), released);
     }
 }
 
 #[test]
 fn a_slow_probe_overrules_a_speed_that_was_measured_on_few_passes() {
     for (passes_total, expected) in [(2, 0), (1000, 4)] {
-        let mut bench = connected(&[0.01, 0.01]);
-        let slow = bench.scheduler.workers.open.get_mut(&1).unwrap();
+        let mut fixture = connected(&[0.01, 0.01]);
+        let slow = fixture.scheduler.workers.open.get_mut(&1).unwrap();
         slow.heartbeat.passes_total = passes_total;
         for (stream, seconds) in [(0, 0.02), (1, 0.2)] {
             let loaded = v1::AdapterLoaded {
@@ -111,28 +117,28 @@ fn a_slow_probe_overrules_a_speed_that_was_measured_on_few_passes() {
                 seconds,
                 ..Default::default()
             };
-            bench.send(Event::AdapterLoaded(stream, loaded));
+            fixture.send(Event::AdapterLoaded(stream, loaded));
         }
-        assert_eq!(bench.scheduler.workers.open[&1].own_samples(), expected);
+        assert_eq!(fixture.scheduler.workers.open[&1].own_samples(), expected);
     }
 }
 
 #[test]
 fn no_share_is_kept_for_a_worker_that_still_loads_an_earlier_adapter() {
-    let mut bench = connected(&[0.01, 0.01]);
-    loads(&mut bench, 0);
-    bench.wait(1);
-    bench.samples_are_done();
-    bench.step_is_learned(1);
-    assert_eq!(samples_for(bench.loads(0, version(1), &PROBE), 0), 8);
+    let mut fixture = connected(&[0.01, 0.01]);
+    loads(&mut fixture, 0);
+    fixture.wait(1);
+    fixture.samples_are_done();
+    fixture.step_is_learned(1);
+    assert_eq!(samples_for(fixture.loads(0, version(1), &PROBE), 0), 8);
 }
 
 #[test]
 fn an_idle_worker_duplicates_outstanding_samples_and_the_first_result_wins() {
-    let mut bench = connected(&[0.01, 0.01]);
-    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
-    assert_eq!(samples_for(&finishes(&mut bench, 0, 0), 0), 4);
-    let commands = finishes(&mut bench, 0, 1);
+    let mut fixture = connected(&[0.01, 0.01]);
+    assert_eq!([loads(&mut fixture, 0), loads(&mut fixture, 1)], [4, 4]);
+    assert_eq!(samples_for(&finishes(&mut fixture, 0, 0), 0), 4);
+    let commands = finishes(&mut fixture, 0, 1);
     assert_eq!(cancelled(&commands, 1), 4);
     let is_batch = |command: &Command| matches!(command, Command::SendBatch(..));
     assert!(commands.iter().any(is_batch), "{commands:?}");
@@ -140,63 +146,63 @@ fn an_idle_worker_duplicates_outstanding_samples_and_the_first_result_wins() {
 
 #[test]
 fn a_slow_workers_duplicate_doesnt_keep_a_fast_worker_from_helping() {
-    let mut bench = connected(&[0.01, 0.01, 1.0, 1.0]);
-    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
-    assert_eq!([loads(&mut bench, 2), loads(&mut bench, 3)], [4, 4]);
-    assert_eq!(samples_for(&finishes(&mut bench, 0, 0), 0), 4);
+    let mut fixture = connected(&[0.01, 0.01, 1.0, 1.0]);
+    assert_eq!([loads(&mut fixture, 0), loads(&mut fixture, 1)], [4, 4]);
+    assert_eq!([loads(&mut fixture, 2), loads(&mut fixture, 3)], [4, 4]);
+    assert_eq!(samples_for(&finishes(&mut fixture, 0, 0), 0), 4);
 }
 
 #[test]
 fn a_slow_worker_gets_help_with_duplicates_whose_original_is_lost() {
-    let mut bench = connected(&[0.01, 0.01, 1.0]);
-    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
-    assert_eq!(loads(&mut bench, 2), 4);
+    let mut fixture = connected(&[0.01, 0.01, 1.0]);
+    assert_eq!([loads(&mut fixture, 0), loads(&mut fixture, 1)], [4, 4]);
+    assert_eq!(loads(&mut fixture, 2), 4);
     // Worker 2 has duplicated the samples of worker 0, so they don't become pending again.
-    let commands = bench.send(Event::Lost(0, "gone".into()));
+    let commands = fixture.send(Event::Lost(0, "gone".into()));
     assert_eq!(samples_for(commands, 1), 0);
-    assert_eq!(samples_for(&finishes(&mut bench, 1, 1), 1), 4);
+    assert_eq!(samples_for(&finishes(&mut fixture, 1, 1), 1), 4);
 }
 
 #[test]
 fn duplicates_give_way_to_a_workers_own_samples() {
-    let mut bench = Bench::new(SchedulerPlan {
+    let mut fixture = SchedulerFixture::new(SchedulerPlan {
         max_resamples: 1,
         ..plan()
     });
-    bench.worker_joins(0, 4, "cpu-x");
-    bench.worker_joins(1, 4, "cpu-x");
-    bench.learner_joins();
-    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
+    fixture.worker_joins(0, 4, "cpu-x");
+    fixture.worker_joins(1, 4, "cpu-x");
+    fixture.learner_joins();
+    assert_eq!([loads(&mut fixture, 0), loads(&mut fixture, 1)], [4, 4]);
     // All rewards of group 0 are equal, so a new group replaces it once they are in the journal.
-    let commands = finishes(&mut bench, 0, 0);
+    let commands = finishes(&mut fixture, 0, 0);
     assert_eq!(cancelled(&commands, 0), 4);
-    assert_eq!(bench.handed(), [(0, 2, 4)]);
+    assert_eq!(fixture.handed(), [(0, 2, 4)]);
 }
 
 #[test]
 fn the_samples_of_a_silent_worker_are_duplicated_on_a_busy_one() {
-    let mut bench = connected(&[0.01, 0.01]);
-    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
-    assert_eq!(samples_for(&bench.beats(2, &[0], |second| second), 0), 0);
-    assert_eq!(samples_for(bench.wait(1), 0), 4);
-    assert_eq!(bench.status("w1").state_name(), "unresponsive");
-    reports_speed(&mut bench, 1, 0.01);
-    assert_eq!(bench.status("w1").state, "ready");
+    let mut fixture = connected(&[0.01, 0.01]);
+    assert_eq!([loads(&mut fixture, 0), loads(&mut fixture, 1)], [4, 4]);
+    assert_eq!(samples_for(&fixture.beats(2, &[0], |second| second), 0), 0);
+    assert_eq!(samples_for(fixture.wait(1), 0), 4);
+    assert_eq!(fixture.status("w1").state_name(), "unresponsive");
+    reports_speed(&mut fixture, 1, 0.01);
+    assert_eq!(fixture.status("w1").state, "ready");
 }
 
 #[test]
 fn a_step_records_its_phases_and_each_workers_time() {
-    let mut bench = connected(&[0.01, 0.01]);
-    bench.now += Duration::from_secs(1);
-    loads(&mut bench, 0);
-    loads(&mut bench, 1);
-    bench.beats(1, &[0, 1], |_| 40);
-    finishes(&mut bench, 0, 0);
-    bench.beats(2, &[0, 1], |_| 90);
-    finishes(&mut bench, 1, 1);
-    bench.beats(4, &[0, 1], |_| 90);
-    bench.step_is_learned(1);
-    let record = bench.commands.iter().find_map(|command| match command {
+    let mut fixture = connected(&[0.01, 0.01]);
+    fixture.now += Duration::from_secs(1);
+    loads(&mut fixture, 0);
+    loads(&mut fixture, 1);
+    fixture.beats(1, &[0, 1], |_| 40);
+    finishes(&mut fixture, 0, 0);
+    fixture.beats(2, &[0, 1], |_| 90);
+    finishes(&mut fixture, 1, 1);
+    fixture.beats(4, &[0, 1], |_| 90);
+    fixture.step_is_learned(1);
+    let record = fixture.commands.iter().find_map(|command| match command {
         Command::RecordStep(done) => Some(done.record.clone()),
         _ => None,
     });
@@ -210,7 +216,7 @@ fn a_step_records_its_phases_and_each_workers_time() {
     assert_eq!(record.phases, Some(expected));
     let own = &record.activity[0];
     assert_eq!((own.busy_seconds, own.idle_seconds), (3.0, 5.0));
-    assert_eq!(bench.status("w0").tokens_per_busy_second, 30.0);
+    assert_eq!(fixture.status("w0").tokens_per_busy_second, 30.0);
     let timeline = record.timeline.unwrap();
     let spans = |worker: &str| -> Vec<(SpanKind, f64, f64)> {
         let own = timeline.spans.iter().filter(|one| one.worker_id == worker);
@@ -228,51 +234,55 @@ fn a_step_records_its_phases_and_each_workers_time() {
 
 #[test]
 fn waiting_for_the_first_worker_is_not_part_of_the_first_step() {
-    let mut bench = connected(&[]);
-    bench.beats(40, &[], |_| 0);
-    bench.worker_joins(0, 8, "cpu-x");
-    bench.now += Duration::from_secs(1);
-    loads(&mut bench, 0);
-    bench.samples_are_done();
-    bench.step_is_learned(1);
-    let Command::RecordStep(done) = &bench.commands[0] else {
-        panic!("{:?}", bench.commands)
+    let mut fixture = connected(&[]);
+    fixture.beats(40, &[], |_| 0);
+    fixture.worker_joins(0, 8, "cpu-x");
+    fixture.now += Duration::from_secs(1);
+    loads(&mut fixture, 0);
+    fixture.samples_are_done();
+    fixture.step_is_learned(1);
+    let Command::RecordStep(done) = &fixture.commands[0] else {
+        panic!("{:?}", fixture.commands)
     };
     assert_eq!(done.record.seconds_total, 1.0);
-    assert_eq!(bench.scheduler.phase_times().wait, 40.0);
+    assert_eq!(fixture.scheduler.phase_times().wait, 40.0);
 }
 
 #[test]
 fn the_learner_waits_until_a_worker_on_its_gpu_has_dropped_cancelled_samples() {
-    let mut bench = connected(&[0.01, 0.01]);
-    bench.scheduler.plan.learner_gpus = vec![tina_base::device::DeviceName::Cuda(0)];
-    let on_gpu = bench.scheduler.workers.open.get_mut(&1).unwrap();
+    let mut fixture = connected(&[0.01, 0.01]);
+    fixture.scheduler.plan.learner_gpus = vec![tina_base::device::DeviceName::Cuda(0)];
+    let on_gpu = fixture.scheduler.workers.open.get_mut(&1).unwrap();
     on_gpu.device.as_mut().unwrap().device = "cuda:0".to_owned();
-    assert_eq!([loads(&mut bench, 0), loads(&mut bench, 1)], [4, 4]);
-    finishes(&mut bench, 0, 0);
+    assert_eq!([loads(&mut fixture, 0), loads(&mut fixture, 1)], [4, 4]);
+    finishes(&mut fixture, 0, 0);
     let is_batch = |command: &Command| matches!(command, Command::SendBatch(..));
-    assert!(!finishes(&mut bench, 0, 1).iter().any(is_batch));
-    reports_speed(&mut bench, 1, 0.01);
-    assert!(bench.commands.iter().any(is_batch), "{:?}", bench.commands);
+    assert!(!finishes(&mut fixture, 0, 1).iter().any(is_batch));
+    reports_speed(&mut fixture, 1, 0.01);
+    assert!(
+        fixture.commands.iter().any(is_batch),
+        "{:?}",
+        fixture.commands
+    );
 }
 
 #[test]
 fn an_adapter_that_arrives_late_is_used_if_the_staleness_allows_it() {
     for max_staleness in [0, 1] {
-        let mut bench = Bench::new(SchedulerPlan {
+        let mut fixture = SchedulerFixture::new(SchedulerPlan {
             max_staleness,
             drain: false,
             ..plan()
         });
-        bench.worker_joins(0, 4, "cpu-x");
-        bench.worker_joins(1, 8, "cpu-x");
-        bench.learner_joins();
-        loads(&mut bench, 0);
-        bench.samples_are_done();
-        bench.step_is_learned(1);
-        bench.now += Duration::from_secs(2);
-        let samples = loads(&mut bench, 1);
-        let state = bench.status("w1").state;
+        fixture.worker_joins(0, 4, "cpu-x");
+        fixture.worker_joins(1, 8, "cpu-x");
+        fixture.learner_joins();
+        loads(&mut fixture, 0);
+        fixture.samples_are_done();
+        fixture.step_is_learned(1);
+        fixture.now += Duration::from_secs(2);
+        let samples = loads(&mut fixture, 1);
+        let state = fixture.status("w1").state;
         if max_staleness == 0 {
             assert_eq!(samples, 0);
             assert!(

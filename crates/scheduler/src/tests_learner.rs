@@ -15,11 +15,11 @@ fn a_missed_step_result_is_adopted_with_the_learners_current_probe() {
         model_digest: Some(MODEL.into()),
         ..Default::default()
     };
-    let mut bench = Bench::new(plan);
-    bench.scheduler = Scheduler::new(bench.scheduler.plan.clone(), restored);
-    bench.worker_joins(0, 4, "cpu-x");
+    let mut fixture = SchedulerFixture::new(plan);
+    fixture.scheduler = Scheduler::new(fixture.scheduler.plan.clone(), restored);
+    fixture.worker_joins(0, 4, "cpu-x");
     let of = Some(version(1).into());
-    bench.learner_joins_with(v1::LearnerReady {
+    fixture.learner_joins_with(v1::LearnerReady {
         version: of.clone(),
         probe_logprobs: vec![-1.0, -2.0],
         last_result: Some(v1::StepResult {
@@ -29,69 +29,69 @@ fn a_missed_step_result_is_adopted_with_the_learners_current_probe() {
         }),
         ..Default::default()
     });
-    assert_eq!(bench.scheduler.steps_done(), 1, "{:?}", bench.commands);
-    bench.loads(0, version(1), &[-1.0, -2.0]);
-    assert_eq!(bench.status("w0").state, "ready");
+    assert_eq!(fixture.scheduler.steps_done(), 1, "{:?}", fixture.commands);
+    fixture.loads(0, version(1), &[-1.0, -2.0]);
+    assert_eq!(fixture.status("w0").state, "ready");
 }
 
 #[test]
 fn a_run_whose_learner_does_not_come_back_ends_after_the_start_timeout() {
-    let mut bench = Bench::with_workers(&[8]);
-    bench.samples_are_done();
-    bench.send(Event::Lost(LEARNER, "gone".into()));
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
+    fixture.samples_are_done();
+    fixture.send(Event::Lost(LEARNER, "gone".into()));
     assert_eq!(
-        Bench::failure(&bench.beats(55, &[0], |second| second)),
+        SchedulerFixture::failure(&fixture.beats(55, &[0], |second| second)),
         None
     );
-    let commands = bench.beats(10, &[0], |second| second);
-    let reason = Bench::failure(&commands).unwrap();
+    let commands = fixture.beats(10, &[0], |second| second);
+    let reason = SchedulerFixture::failure(&commands).unwrap();
     assert!(reason.contains("waiting for a learner"), "{reason}");
 }
 
 #[test]
 fn a_learner_that_lives_and_does_not_get_on_with_its_batch_is_told_to_end() {
     let stop = |c: &Command| matches!(c, Command::Stop(LEARNER, ..));
-    let mut bench = Bench::with_workers(&[8]);
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
     assert!(
-        !bench
+        !fixture
             .beats(50, &[0], |second| second * u64::from(second < 2))
             .iter()
             .any(stop)
     );
-    let mut bench = Bench::with_workers(&[8]);
-    bench.samples_are_done();
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
+    fixture.samples_are_done();
     assert!(
-        !bench.beats(100, &[0], |second| second).iter().any(stop),
+        !fixture.beats(100, &[0], |second| second).iter().any(stop),
         "slow is not stuck"
     );
-    assert!(!bench.beats(29, &[0], |_| 0).iter().any(stop));
-    assert!(bench.beats(3, &[0], |_| 0).iter().any(stop));
-    assert!(bench.scheduler.snapshot().message.contains("learner"));
+    assert!(!fixture.beats(29, &[0], |_| 0).iter().any(stop));
+    assert!(fixture.beats(3, &[0], |_| 0).iter().any(stop));
+    assert!(fixture.scheduler.snapshot().message.contains("learner"));
 }
 
 #[test]
 fn a_batch_that_the_learner_refuses_ends_the_run_with_its_reason() {
-    let mut bench = Bench::with_workers(&[8]);
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
     let error = "I don't like it".to_owned();
     let refused = Event::BatchRefused(LEARNER, v1::BatchRefused { step: 1, error });
-    let reason = Bench::failure(bench.send(refused)).unwrap();
+    let reason = SchedulerFixture::failure(fixture.send(refused)).unwrap();
     assert!(reason.contains("step 1: I don't like it"), "{reason}");
 }
 
 #[test]
 fn a_second_learner_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew() {
-    let mut bench = Bench::new(plan());
+    let mut fixture = SchedulerFixture::new(plan());
     let mut closed = |stream: StreamId, process: &str, peer: &str| {
         let hello = v1::LearnerHello {
             learner_id: "l".into(),
             ..Default::default()
         };
-        let commands = bench.send(Event::LearnerHello(stream, address(process, peer), hello));
+        let commands = fixture.send(Event::LearnerHello(stream, address(process, peer), hello));
         let closed = commands.iter().find_map(|command| match command {
             Command::Close(stream, ..) => Some(*stream),
             _ => None,
         });
-        bench.wait(4);
+        fixture.wait(4);
         closed
     };
     assert_eq!(closed(0, "here:1", "10.0.0.1:5000"), None);
@@ -104,40 +104,40 @@ fn a_second_learner_of_the_same_id_is_turned_away_and_the_first_may_dial_in_anew
 /// A run of three steps is resumed, and the learner's newest checkpoint is from step 0.
 #[test]
 fn a_learner_may_repeat_steps_for_longer_than_a_run_may_take_to_begin() {
-    let mut bench = Bench::new(plan());
+    let mut fixture = SchedulerFixture::new(plan());
     let restored = RestoredState {
         versions: (0..=3).map(version).collect(),
         model_digest: Some(MODEL.into()),
         ..RestoredState::default()
     };
     let plan = SchedulerPlan { steps: 5, ..plan() };
-    bench.scheduler = Scheduler::new(plan, restored);
-    bench.worker_joins(0, 8, "cpu-x");
-    bench.learner_joins();
+    fixture.scheduler = Scheduler::new(plan, restored);
+    fixture.worker_joins(0, 8, "cpu-x");
+    fixture.learner_joins();
     for step in 1..=3 {
         let replay = |command: &Command| match command {
             Command::ReplayBatch(_, version) => Some(version.step),
             _ => None,
         };
-        assert_eq!(bench.commands.iter().find_map(replay), Some(step - 1));
-        let commands = bench.beats(50, &[0], |second| second);
+        assert_eq!(fixture.commands.iter().find_map(replay), Some(step - 1));
+        let commands = fixture.beats(50, &[0], |second| second);
         assert_eq!(
-            Bench::failure(&commands),
+            SchedulerFixture::failure(&commands),
             None,
             "while step {step} is repeated"
         );
-        bench.step_is_learned(step);
+        fixture.step_is_learned(step);
     }
     // After the replay, the workers get the full timeout to load the adapter.
-    let idle = bench.beats(25, &[0], |_| 0);
-    assert_eq!(Bench::failure(&idle), None);
-    bench.loads(0, version(3), &[-1.0, -2.0]);
-    assert_eq!(bench.handed().len(), 2);
+    let idle = fixture.beats(25, &[0], |_| 0);
+    assert_eq!(SchedulerFixture::failure(&idle), None);
+    fixture.loads(0, version(3), &[-1.0, -2.0]);
+    assert_eq!(fixture.handed().len(), 2);
 }
 
 /// Resumes a run of three steps with a learner that holds step 0. The journal has other digests than
 /// the learner computes from `first_other_step` on.
-fn resume_with_other_adapters(first_other_step: u64) -> Bench {
+fn resume_with_other_adapters(first_other_step: u64) -> SchedulerFixture {
     let recorded = |step| Version {
         digest: if step < first_other_step {
             version(step).digest
@@ -151,54 +151,54 @@ fn resume_with_other_adapters(first_other_step: u64) -> Bench {
         model_digest: Some(MODEL.into()),
         ..RestoredState::default()
     };
-    let mut bench = Bench::new(plan());
-    bench.scheduler = Scheduler::new(SchedulerPlan { steps: 5, ..plan() }, restored);
-    bench.learner_joins();
-    bench
+    let mut fixture = SchedulerFixture::new(plan());
+    fixture.scheduler = Scheduler::new(SchedulerPlan { steps: 5, ..plan() }, restored);
+    fixture.learner_joins();
+    fixture
 }
 
 #[test]
 fn a_replay_with_other_arithmetic_discards_no_step() {
-    let mut bench = resume_with_other_adapters(1);
-    let rolled_back = |bench: &Bench| {
-        bench.commands.iter().find_map(|command| match command {
+    let mut fixture = resume_with_other_adapters(1);
+    let rolled_back = |fixture: &SchedulerFixture| {
+        fixture.commands.iter().find_map(|command| match command {
             Command::Rollback(version) => Some(*version),
             _ => None,
         })
     };
     for step in 1..=2 {
-        bench.step_is_learned(step);
-        assert_eq!(rolled_back(&bench), None);
+        fixture.step_is_learned(step);
+        assert_eq!(rolled_back(&fixture), None);
     }
-    bench.step_is_learned(3);
-    assert_eq!(rolled_back(&bench), Some(version(3)));
-    assert_eq!(bench.scheduler.steps_done(), 3);
+    fixture.step_is_learned(3);
+    assert_eq!(rolled_back(&fixture), Some(version(3)));
+    assert_eq!(fixture.scheduler.steps_done(), 3);
 }
 
 #[test]
 fn nothing_is_replayed_on_another_initial_adapter() {
-    let bench = resume_with_other_adapters(0);
-    let reason = Bench::failure(&bench.commands).unwrap();
+    let fixture = resume_with_other_adapters(0);
+    let reason = SchedulerFixture::failure(&fixture.commands).unwrap();
     assert!(reason.contains("initial adapter"), "{reason}");
 }
 
 #[test]
 fn steps_that_learn_from_given_answers_need_no_worker() {
-    let mut bench = Bench::new(SchedulerPlan {
+    let mut fixture = SchedulerFixture::new(SchedulerPlan {
         offline_sft_steps: 1,
         eval_after: false,
         ..plan()
     });
-    bench.learner_joins();
+    fixture.learner_joins();
     let sent = |commands: &[Command]| {
         commands
             .iter()
             .any(|command| matches!(command, Command::SendBatch(_, _, groups) if groups.is_empty()))
     };
-    assert!(sent(&bench.commands), "{:?}", bench.commands);
-    bench.step_is_learned(1);
-    assert_eq!(bench.scheduler.steps_done(), 1);
-    assert!(!sent(&bench.commands), "the second step needs samples");
+    assert!(sent(&fixture.commands), "{:?}", fixture.commands);
+    fixture.step_is_learned(1);
+    assert_eq!(fixture.scheduler.steps_done(), 1);
+    assert!(!sent(&fixture.commands), "the second step needs samples");
 }
 
 /// Resumes a run with two completed steps, and returns the commands of 100 seconds without a
@@ -209,11 +209,11 @@ fn resume_without_learner(plan: SchedulerPlan) -> Vec<Command> {
         model_digest: Some(MODEL.into()),
         ..RestoredState::default()
     };
-    let mut bench = Bench::new(plan.clone());
-    bench.scheduler = Scheduler::new(plan, restored);
+    let mut fixture = SchedulerFixture::new(plan.clone());
+    fixture.scheduler = Scheduler::new(plan, restored);
     // Processes that are still running need this time to reconnect and be told to exit.
-    assert!(bench.wait(4).is_empty());
-    bench.wait(96).to_vec()
+    assert!(fixture.wait(4).is_empty());
+    fixture.wait(96).to_vec()
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn a_resumed_run_ends_without_a_learner_only_if_all_its_results_are_on_disk() {
         with_evaluation_left,
     ] {
         let commands = resume_without_learner(plan);
-        let reason = Bench::failure(&commands).unwrap();
+        let reason = SchedulerFixture::failure(&commands).unwrap();
         assert!(reason.contains("waiting for a learner"), "{reason}");
     }
 }

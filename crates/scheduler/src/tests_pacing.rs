@@ -5,62 +5,62 @@ use tina_results::RestoredState;
 
 use super::{
     Command, Event, Scheduler, SchedulerPlan,
-    tests::{Bench, completion, completion_event, plan, scored, version},
+    tests::{SchedulerFixture, completion, completion_event, plan, scored, version},
 };
 
-fn start(mut bench: Bench) -> Bench {
-    bench.worker_joins(0, 16, "cpu-x");
-    bench.learner_joins();
-    bench.loads(0, version(0), &[-1.0, -2.0]);
-    bench
+fn start(mut fixture: SchedulerFixture) -> SchedulerFixture {
+    fixture.worker_joins(0, 16, "cpu-x");
+    fixture.learner_joins();
+    fixture.loads(0, version(0), &[-1.0, -2.0]);
+    fixture
 }
 
-fn paced(plan: SchedulerPlan) -> Bench {
-    start(Bench::new(SchedulerPlan {
+fn paced(plan: SchedulerPlan) -> SchedulerFixture {
+    start(SchedulerFixture::new(SchedulerPlan {
         is_paced: true,
         ..plan
     }))
 }
 
 /// Returns whether the run ended early, or `None` if it goes on.
-fn ending(bench: &Bench) -> Option<bool> {
-    bench.commands.iter().find_map(|command| match command {
+fn ending(fixture: &SchedulerFixture) -> Option<bool> {
+    fixture.commands.iter().find_map(|command| match command {
         Command::Finish { stopped_early } => Some(*stopped_early),
         _ => None,
     })
 }
 
-fn sends_batch(bench: &Bench) -> bool {
-    let mut commands = bench.commands.iter();
+fn sends_batch(fixture: &SchedulerFixture) -> bool {
+    let mut commands = fixture.commands.iter();
     commands.any(|command| matches!(command, Command::SendBatch(..)))
 }
 
 #[test]
 fn a_paced_run_waits_before_each_step_and_after_the_last() {
-    let mut bench = paced(SchedulerPlan {
+    let mut fixture = paced(SchedulerPlan {
         steps: 1,
         eval_examples: 1,
         ..plan()
     });
-    assert!(bench.handed().is_empty());
-    bench.send(Event::TrainUntil(1));
-    assert_eq!(bench.handed(), [(0, 0, 4), (0, 1, 4)]);
-    bench.samples_are_done();
-    bench.step_is_learned(1);
-    bench.loads(0, version(1), &[-1.0, -2.0]);
-    assert_eq!((ending(&bench), bench.handed().len()), (None, 0));
+    assert!(fixture.handed().is_empty());
+    fixture.send(Event::TrainUntil(1));
+    assert_eq!(fixture.handed(), [(0, 0, 4), (0, 1, 4)]);
+    fixture.samples_are_done();
+    fixture.step_is_learned(1);
+    fixture.loads(0, version(1), &[-1.0, -2.0]);
+    assert_eq!((ending(&fixture), fixture.handed().len()), (None, 0));
 
     let evaluates = |command: &Command| matches!(command, Command::Sample(_, one) if one.group.round().purpose() == Purpose::Eval);
-    assert!(bench.send(Event::Evaluate).iter().any(evaluates));
+    assert!(fixture.send(Event::Evaluate).iter().any(evaluates));
     let mut answer = completion(0, 0, version(1));
     answer.group_id = RoundId::eval(1).group(0).to_wire();
-    bench.send(completion_event(0, answer.clone()));
+    fixture.send(completion_event(0, answer.clone()));
     let answer = scored(answer);
-    bench.send(Event::Scored(answer.clone()));
-    bench.send(Event::Recorded(vec![answer]));
-    assert_eq!(ending(&bench), None);
-    bench.send(Event::Stop);
-    assert_eq!(ending(&bench), Some(false));
+    fixture.send(Event::Scored(answer.clone()));
+    fixture.send(Event::Recorded(vec![answer]));
+    assert_eq!(ending(&fixture), None);
+    fixture.send(Event::Stop);
+    assert_eq!(ending(&fixture), Some(false));
 }
 
 #[test]
@@ -81,15 +81,15 @@ fn a_stop_abandons_sampling_but_waits_for_the_learner() {
 
 #[test]
 fn asynchronous_sampling_runs_ahead_of_the_caller_and_training_does_not() {
-    let mut bench = paced(SchedulerPlan {
+    let mut fixture = paced(SchedulerPlan {
         max_staleness: 1,
         ..plan()
     });
-    assert_eq!(bench.handed(), [(0, 0, 4), (0, 1, 4)]);
-    bench.samples_are_done();
-    assert!(!sends_batch(&bench));
-    bench.send(Event::TrainUntil(1));
-    assert!(sends_batch(&bench));
+    assert_eq!(fixture.handed(), [(0, 0, 4), (0, 1, 4)]);
+    fixture.samples_are_done();
+    assert!(!sends_batch(&fixture));
+    fixture.send(Event::TrainUntil(1));
+    assert!(sends_batch(&fixture));
 }
 
 #[test]
@@ -103,15 +103,15 @@ fn a_whole_step_is_scored_in_order_even_if_a_part_of_it_was_stored() {
         completions: vec![scored(completion(0, 0, version(0)))],
         ..RestoredState::default()
     };
-    let mut bench = Bench::new(plan.clone());
-    bench.scheduler = Scheduler::new(plan, restored);
-    let mut bench = start(bench);
-    assert_eq!(bench.handed(), [(0, 0, 4), (0, 1, 4)]);
+    let mut fixture = SchedulerFixture::new(plan.clone());
+    fixture.scheduler = Scheduler::new(plan, restored);
+    let mut fixture = start(fixture);
+    assert_eq!(fixture.handed(), [(0, 0, 4), (0, 1, 4)]);
 
     let in_order: Vec<(u32, u32)> = (0..8).map(|at| (at / 4, at % 4)).collect();
     let mut batches = Vec::new();
     for &(group, index) in in_order.iter().rev() {
-        for command in bench.send(completion_event(0, completion(group, index, version(0)))) {
+        for command in fixture.send(completion_event(0, completion(group, index, version(0)))) {
             assert!(!matches!(command, Command::Score(_)));
             if let Command::ScoreRound(batch) = command {
                 let ids = batch

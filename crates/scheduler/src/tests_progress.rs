@@ -5,7 +5,7 @@ use tina_proto::v1;
 
 use crate::{
     Address, Command, Event, StreamId,
-    tests::{Bench, LEARNER, completion, completion_event, version},
+    tests::{LEARNER, SchedulerFixture, completion, completion_event, version},
 };
 
 #[derive(Clone, Copy)]
@@ -16,7 +16,7 @@ enum Computation {
 
 /// Lets worker 0 and the learner send heartbeats for 100 s, without finishing a token or a
 /// micro-batch. Returns the first reason for which a process or the run was ended.
-fn compute(bench: &mut Bench, computation: Computation) -> Option<String> {
+fn compute(fixture: &mut SchedulerFixture, computation: Computation) -> Option<String> {
     for second in 1..=100 {
         let operations_total = match computation {
             Computation::Slow => second,
@@ -30,10 +30,10 @@ fn compute(bench: &mut Bench, computation: Computation) -> Option<String> {
             operations_total,
             ..Default::default()
         };
-        bench.send(Event::WorkerHeartbeat(0, worker));
-        bench.send(Event::LearnerHeartbeat(LEARNER, learner));
+        fixture.send(Event::WorkerHeartbeat(0, worker));
+        fixture.send(Event::LearnerHeartbeat(LEARNER, learner));
 
-        for command in bench.wait(1) {
+        for command in fixture.wait(1) {
             if let Command::Stop(_, reason) | Command::Fail(reason) = command {
                 return Some(reason.clone());
             }
@@ -44,40 +44,40 @@ fn compute(bench: &mut Bench, computation: Computation) -> Option<String> {
 
 #[test]
 fn a_worker_in_a_long_prefill_is_ended_only_if_it_hangs() {
-    let mut bench = Bench::with_workers(&[8]);
-    assert_eq!(compute(&mut bench, Computation::Slow), None);
-    assert_eq!(bench.status("w0").state, "ready");
-    let reason = compute(&mut bench, Computation::Hung).unwrap();
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
+    assert_eq!(compute(&mut fixture, Computation::Slow), None);
+    assert_eq!(fixture.status("w0").state, "ready");
+    let reason = compute(&mut fixture, Computation::Hung).unwrap();
     assert!(reason.contains("8 samples in flight"), "{reason}");
 }
 
 #[test]
 fn a_learner_in_a_long_pass_is_ended_only_if_it_hangs() {
-    let mut bench = Bench::with_workers(&[8]);
-    bench.samples_are_done();
-    assert_eq!(compute(&mut bench, Computation::Slow), None);
-    let reason = compute(&mut bench, Computation::Hung).unwrap();
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
+    fixture.samples_are_done();
+    assert_eq!(compute(&mut fixture, Computation::Slow), None);
+    let reason = compute(&mut fixture, Computation::Hung).unwrap();
     assert!(reason.contains("no progress with its batch"), "{reason}");
 }
 
 #[test]
 fn a_learner_that_reconnects_during_a_long_step_may_finish_it() {
-    let mut bench = Bench::with_workers(&[8]);
-    bench.samples_are_done();
-    bench.send(Event::Lost(LEARNER, "the connection broke".into()));
-    bench.send(Event::LearnerHello(
+    let mut fixture = SchedulerFixture::with_workers(&[8]);
+    fixture.samples_are_done();
+    fixture.send(Event::Lost(LEARNER, "the connection broke".into()));
+    fixture.send(Event::LearnerHello(
         LEARNER,
         Address::default(),
         v1::LearnerHello::default(),
     ));
 
-    assert_eq!(compute(&mut bench, Computation::Slow), None);
-    let reason = compute(&mut bench, Computation::Hung).unwrap();
+    assert_eq!(compute(&mut fixture, Computation::Slow), None);
+    let reason = compute(&mut fixture, Computation::Hung).unwrap();
     assert!(reason.contains("start_timeout_s"), "{reason}");
 }
 
 /// Reports that all eight samples of step 1 have `tokens` tokens.
-fn report(bench: &mut Bench, worker: StreamId, tokens: u32) -> v1::RunStatus {
+fn report(fixture: &mut SchedulerFixture, worker: StreamId, tokens: u32) -> v1::RunStatus {
     let running = (0..8).map(|number| v1::RunningSample {
         group_id: RoundId::train(1).group(number / 4).to_wire(),
         sample_index: number % 4,
@@ -91,38 +91,38 @@ fn report(bench: &mut Bench, worker: StreamId, tokens: u32) -> v1::RunStatus {
         }),
         ..Default::default()
     };
-    bench.send(Event::WorkerHeartbeat(worker, heartbeat));
-    bench.scheduler.snapshot()
+    fixture.send(Event::WorkerHeartbeat(worker, heartbeat));
+    fixture.scheduler.snapshot()
 }
 
 #[test]
 fn the_status_has_the_tokens_and_the_time_left_before_any_completion_ends() {
-    let mut bench = Bench::with_workers(&[4]);
-    assert_eq!(bench.scheduler.snapshot().phase_remaining_seconds, 0.0);
+    let mut fixture = SchedulerFixture::with_workers(&[4]);
+    assert_eq!(fixture.scheduler.snapshot().phase_remaining_seconds, 0.0);
 
-    let status = report(&mut bench, 0, 100);
+    let status = report(&mut fixture, 0, 100);
     assert_eq!(status.phase_done, 0);
     assert_eq!(status.phase_tokens, 400);
     assert_eq!(status.tokens_in_flight, 400);
     // A pass takes 2 s. The running samples need 900 more passes, and the waiting ones 1,000.
     assert_eq!(status.phase_remaining_seconds, 3800.0);
 
-    bench.send(Event::Lost(0, "killed".into()));
-    assert_eq!(bench.scheduler.snapshot().phase_tokens, 0);
+    fixture.send(Event::Lost(0, "killed".into()));
+    assert_eq!(fixture.scheduler.snapshot().phase_tokens, 0);
 }
 
 #[test]
 fn duplicated_and_finished_samples_count_once() {
-    let mut bench = Bench::with_workers(&[4, 8]);
-    bench.beats(1, &[0, 1], |second| second);
+    let mut fixture = SchedulerFixture::with_workers(&[4, 8]);
+    fixture.beats(1, &[0, 1], |second| second);
     let mut finished = 0;
     for index in 0..4 {
         let completion = completion(1, index, version(0));
         finished += completion.tokens.len() as u64;
-        bench.send(completion_event(1, completion));
+        fixture.send(completion_event(1, completion));
     }
 
-    report(&mut bench, 0, 100);
-    assert_eq!(report(&mut bench, 1, 30).phase_tokens, finished + 400);
-    assert_eq!(report(&mut bench, 1, 200).phase_tokens, finished + 800);
+    report(&mut fixture, 0, 100);
+    assert_eq!(report(&mut fixture, 1, 30).phase_tokens, finished + 400);
+    assert_eq!(report(&mut fixture, 1, 200).phase_tokens, finished + 800);
 }

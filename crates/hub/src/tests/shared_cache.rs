@@ -7,7 +7,7 @@ const WEIGHTS: &str = "model.safetensors";
 
 /// Starts a Hub whose main branch is `SHA1` at the first request, and `PUSHED` from then on.
 /// `pushed` responds for the files of that commit. The old commit is downloaded into the cache.
-fn after_push(pushed: impl Fn(&str) -> MockResponse + Send + 'static) -> Hub {
+fn after_push(pushed: impl Fn(&str) -> MockResponse + Send + Sync + 'static) -> Hub {
     let hub = Hub::start(move |line, before| {
         let name = line.rsplit('/').next().unwrap();
         match (name, before) {

@@ -1,107 +1,29 @@
 //! Tests uploads against a mock of the Hub and its LFS storage on loopback.
 
-use std::{
-    io::{BufRead, BufReader, Write as _},
-    net::{TcpListener, TcpStream},
-    sync::{Arc, Mutex},
-};
+use tina_test_support::http::{MockServer, Request, Response};
 
 use super::*;
 
-/// A request that the mock server received. `line` has its method and path.
-#[derive(Clone, Debug)]
-pub(crate) struct Request {
-    pub(crate) line: String,
-    pub(crate) token: Option<String>,
-    kind: String,
-    body: Vec<u8>,
-}
-
-impl Request {
-    pub(crate) fn json(&self) -> Value {
-        serde_json::from_slice(&self.body).unwrap()
-    }
-}
-
-type Log = Arc<Mutex<Vec<Request>>>;
-
 /// Starts a mock Hub. `known` says whether the repository and its LFS files already exist.
-fn hub(known: bool) -> (String, Log) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let log = Log::default();
-    let (hub, seen) = (endpoint.clone(), log.clone());
-    std::thread::spawn(move || {
-        for stream in listener.incoming() {
-            let stream = stream.unwrap();
-            if let Some(request) = read(&stream) {
-                let earlier = seen.lock().unwrap().len();
-                let (status, headers, body) = response(&hub, known, &request, earlier);
-                seen.lock().unwrap().push(request);
-                let head = format!(
-                    "HTTP/1.1 {status}\r\n{headers}Content-Length: {}\r\nConnection: close\r\n\r\n",
-                    body.len()
-                );
-                let _ = (&stream).write_all((head + &body).as_bytes());
-            }
-        }
-    });
-    (endpoint, log)
+fn hub(known: bool) -> (String, MockServer) {
+    let server = MockServer::start(move |request| response(known, request));
+    (server.url(), server)
 }
 
-pub(crate) fn read(stream: &TcpStream) -> Option<Request> {
-    let mut reader = BufReader::new(stream);
-    let mut line = String::new();
-    let (mut token, mut kind, mut size) = (None, String::new(), 0);
-    reader
-        .read_line(&mut line)
-        .ok()
-        .filter(|count| *count > 0)?;
-    loop {
-        let mut header = String::new();
-        reader.read_line(&mut header).ok()?;
-        let Some((name, value)) = header.trim().split_once(": ") else {
-            break;
-        };
-        match name.to_lowercase().as_str() {
-            "authorization" => token = Some(value.to_owned()),
-            "content-type" => kind = value.to_owned(),
-            "content-length" => size = value.parse().unwrap(),
-            // The Hub's LFS storage doesn't accept chunked transfer encoding.
-            "transfer-encoding" => panic!("{value}"),
-            _ => {}
-        }
-    }
-    let mut body = vec![0; size];
-    reader.read_exact(&mut body).ok()?;
-    let line = line.trim().trim_end_matches(" HTTP/1.1").to_owned();
-    Some(Request {
-        line,
-        token,
-        kind,
-        body,
-    })
-}
+fn response(known: bool, request: &Request) -> Response {
+    // The Hub's LFS storage doesn't accept chunked transfer encoding.
+    assert_eq!(request.header("Transfer-Encoding"), None);
 
-fn response(
-    hub: &str,
-    known: bool,
-    request: &Request,
-    earlier: usize,
-) -> (&'static str, String, String) {
-    let fine = |json: Value| ("200 OK", String::new(), json.to_string());
-    match request.line.as_str() {
-        _ if request.token.as_deref() == Some("Bearer expired") => {
-            ("401 Unauthorized", String::new(), String::new())
-        }
+    let hub = format!("http://{}", request.header("Host").unwrap());
+    let fine = |json: Value| Response::new(200).json(&json);
+    match request.line().as_str() {
+        _ if request.header("Authorization") == Some("Bearer expired") => Response::new(401),
         "GET /api/models/acme/tiny" => fine(json!({"private": true})),
         "GET /api/models/acme/public" => fine(json!({"private": false})),
-        "POST /api/repos/create" if known => ("409 Conflict", String::new(), String::new()),
+        "POST /api/repos/create" if known => Response::new(409),
         "POST /api/repos/create" => fine(json!({"url": format!("{hub}/acme/tiny")})),
         // Fail once, to test the retry.
-        "POST /api/models/acme/tiny/preupload/main" if earlier == 1 => {
-            ("503 Service Unavailable", String::new(), String::new())
-        }
+        "POST /api/models/acme/tiny/preupload/main" if request.index == 1 => Response::new(503),
         "POST /api/models/acme/tiny/preupload/main" => {
             let mode = |file: &Value| {
                 let large = file["path"].as_str().unwrap().ends_with(".safetensors");
@@ -147,14 +69,12 @@ fn response(
         }
         "POST /api/models/acme/tiny/commit/main" => fine(json!({"commitOid": "0123"})),
         "POST /api/models/acme/other/preupload/main" => {
-            let why = "X-Error-Message: you are no member of acme\r\n".to_owned();
-            ("403 Forbidden", why, String::new())
+            Response::new(403).header("X-Error-Message", "you are no member of acme")
         }
         line if line.starts_with("PUT /") => {
-            let etag = format!("ETag: \"{}\"\r\n", request.body.len());
-            ("200 OK", etag, String::new())
+            Response::new(200).header("ETag", format!("\"{}\"", request.body.len()))
         }
-        _ => ("200 OK", String::new(), String::new()),
+        _ => Response::new(200),
     }
 }
 
@@ -188,13 +108,13 @@ fn client(endpoint: &str, repo: &str, token: Option<&str>) -> Client {
 #[test]
 fn files_are_stored_and_named_by_one_commit() {
     let folder = tempfile::tempdir().unwrap();
-    let (endpoint, log) = hub(false);
+    let (endpoint, server) = hub(false);
     let client = client(&endpoint, "acme/tiny", Some("sesame"));
     let page = upload_by(&client, &files(folder.path()), true, "From a test").unwrap();
     assert_eq!(page, format!("{endpoint}/acme/tiny"));
 
-    let log = log.lock().unwrap().clone();
-    let lines: Vec<&str> = log.iter().map(|request| request.line.as_str()).collect();
+    let log = server.requests();
+    let lines: Vec<String> = log.iter().map(Request::line).collect();
     assert_eq!(
         lines,
         [
@@ -215,9 +135,9 @@ fn files_are_stored_and_named_by_one_commit() {
     for request in &log {
         let stored = ["PUT", "POST /complete"]
             .iter()
-            .any(|to| request.line.starts_with(to));
+            .any(|to| request.line().starts_with(to));
         let token = (!stored).then_some("Bearer sesame");
-        assert_eq!(request.token.as_deref(), token, "{}", request.line);
+        assert_eq!(request.header("Authorization"), token, "{}", request.line());
     }
     assert_eq!(log[0].json()["visibility"], "private");
     assert_eq!(log[2].json()["files"][1]["sample"], "YWJj");
@@ -229,7 +149,7 @@ fn files_are_stored_and_named_by_one_commit() {
         json!({"partNumber": 3, "etag": "\"500\""})
     );
 
-    assert_eq!(log[11].kind, "application/x-ndjson");
+    assert_eq!(log[11].header("Content-Type"), Some("application/x-ndjson"));
     let commit = String::from_utf8(log[11].body.clone()).unwrap();
     let commit: Vec<Value> = commit
         .lines()
@@ -252,24 +172,24 @@ fn files_are_stored_and_named_by_one_commit() {
 #[test]
 fn what_the_hub_has_is_not_sent_again() {
     let folder = tempfile::tempdir().unwrap();
-    let (endpoint, log) = hub(true);
+    let (endpoint, server) = hub(true);
     let client = client(&endpoint, "acme/tiny", Some("sesame"));
     upload_by(&client, &files(folder.path()), false, "Again").unwrap();
-    let log = log.lock().unwrap();
+    let log = server.requests();
     // The request must not set a visibility, because an organisation may default to private
     // repositories.
     assert_eq!(log[0].json().get("visibility"), None);
     assert!(
-        log.iter().all(|request| !request.line.starts_with("PUT")),
+        log.iter().all(|request| !request.line().starts_with("PUT")),
         "{log:?}"
     );
-    assert!(log.last().unwrap().line.ends_with("/commit/main"));
+    assert!(log.last().unwrap().line().ends_with("/commit/main"));
 }
 
 #[test]
 fn an_upload_without_write_access_explains_the_fix() {
     let folder = tempfile::tempdir().unwrap();
-    let (endpoint, log) = hub(false);
+    let (endpoint, server) = hub(false);
     let upload = |repo: &str, token| {
         let error = upload_by(
             &client(&endpoint, repo, token),
@@ -284,7 +204,7 @@ fn an_upload_without_write_access_explains_the_fix() {
         error.starts_with("hf:acme/tiny: ") && error.contains("set HF_TOKEN"),
         "{error}"
     );
-    assert!(log.lock().unwrap().is_empty());
+    assert!(server.requests().is_empty());
     let error = upload("acme/other", Some("sesame"));
     assert!(error.contains("has no write access"), "{error}");
     assert!(error.contains("you are no member of acme"), "{error}");
@@ -293,14 +213,14 @@ fn an_upload_without_write_access_explains_the_fix() {
 #[test]
 fn a_private_upload_goes_only_to_a_private_repository() {
     let folder = tempfile::tempdir().unwrap();
-    let (endpoint, log) = hub(true);
+    let (endpoint, server) = hub(true);
     let upload = |repo| {
         let client = client(&endpoint, repo, Some("sesame"));
         upload_by(&client, &files(folder.path()), true, "From a test")
     };
     let error = upload("acme/public").unwrap_err().to_string();
     assert!(error.contains("is public"), "{error}");
-    let last = log.lock().unwrap().last().unwrap().line.clone();
+    let last = server.requests().last().unwrap().line();
     assert_eq!(last, "GET /api/models/acme/public");
     upload("acme/tiny").unwrap();
 }

@@ -170,6 +170,8 @@ fn run(command: &mut Command, scratch: &Path, deadline: Duration) -> Result<Stri
 
 #[cfg(test)]
 mod tests {
+    use tina_test_support::python_or_skip;
+
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
@@ -212,22 +214,9 @@ with zipfile.ZipFile(sys.argv[1] + '/toy-1-py3-none-any.whl', 'w', zipfile.ZIP_D
             .collect()
     }
 
-    fn is_python_missing() -> bool {
-        let found = Command::new("python3").arg("--version").output();
-        let is_missing = !found.is_ok_and(|found| found.status.success());
-        if is_missing {
-            assert!(
-                std::env::var_os("TINA_NO_SKIP").is_none(),
-                "there is no python3"
-            );
-            eprintln!("skipped: there is no python3");
-        }
-        is_missing
-    }
-
     #[test]
     fn a_package_is_fetched_once_even_by_two_at_once() {
-        if is_python_missing() {
+        if !python_or_skip() {
             return;
         }
         let folder = tempfile::tempdir().unwrap();
@@ -254,7 +243,7 @@ with zipfile.ZipFile(sys.argv[1] + '/toy-1-py3-none-any.whl', 'w', zipfile.ZIP_D
 
     #[test]
     fn what_cannot_be_fetched_is_said_with_what_to_do() {
-        if is_python_missing() {
+        if !python_or_skip() {
             return;
         }
         let folder = tempfile::tempdir().unwrap();

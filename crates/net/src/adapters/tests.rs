@@ -178,7 +178,8 @@ async fn a_fetch_that_falls_silent_is_asked_anew_from_the_bytes_that_arrived() {
         .await
         .unwrap();
     store.silences_left.store(1, Ordering::SeqCst);
-    transport.chunk_deadline = Duration::from_millis(500);
+    // The chunks before the silence must arrive in time, even on a busy machine.
+    transport.chunk_deadline = Duration::from_secs(5);
     let fetched = timeout(Duration::from_secs(60), transport.fetch(&version));
     assert_eq!(fetched.await.unwrap().unwrap(), bytes);
     let offsets = store.offsets.lock().unwrap();

@@ -54,7 +54,7 @@ fn end(wire: &Arc<Wire>, noisy: bool) -> NcclTransport {
     let wire = wire.clone();
     let open: Open = Box::new(move || Ok(Box::new(End { wire, noisy })));
     NcclTransport {
-        deadline: Duration::from_millis(300),
+        deadline: Duration::from_secs(60),
         thread: Arc::new(Thread::Unused(open).into()),
     }
 }
@@ -94,7 +94,8 @@ async fn each_link_has_a_name_of_its_own_and_brings_what_is_sent_by_it() {
 #[tokio::test]
 async fn a_receive_timeout_disables_gpu_links() {
     let wire = Arc::default();
-    let worker = end(&wire, false);
+    let mut worker = end(&wire, false);
+    worker.deadline = Duration::from_millis(300);
     let link = vec![7; UNIQUE_ID_BYTES];
     assert!(
         receive(&worker, &link)

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     Address, Command, Event, SchedulerPlan, StepDone, StreamId,
-    tests::{Bench, LEARNER, MODEL, completion_event, plan, scored, version},
+    tests::{LEARNER, MODEL, SchedulerFixture, completion_event, plan, scored, version},
 };
 
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ pub(super) struct FinishedStep {
 
 struct Cluster<'a> {
     case: &'a Case,
-    bench: Bench,
+    fixture: SchedulerFixture,
     processes: Vec<Process>,
     is_training: bool,
     queue: BinaryHeap<Reverse<(Duration, Happening)>>,
@@ -75,7 +75,7 @@ pub(super) fn run(case: &Case, steps: usize) -> Vec<FinishedStep> {
     };
     let mut cluster = Cluster {
         case,
-        bench: Bench::new(scheduler_plan(case)),
+        fixture: SchedulerFixture::new(scheduler_plan(case)),
         processes: case.sampling_gpus().map(process).collect(),
         is_training: false,
         queue: BinaryHeap::new(),
@@ -92,7 +92,7 @@ pub(super) fn run(case: &Case, steps: usize) -> Vec<FinishedStep> {
         let last_step = cluster.steps.last().map(|step| step.seconds_since_start);
         let stuck_for = time.as_secs_f64() - last_step.unwrap_or(0.0);
         assert!(stuck_for < 3600.0, "the run is stuck: {case:?}");
-        cluster.bench.now = time;
+        cluster.fixture.now = time;
         cluster.happen(happening);
     }
     cluster.steps.truncate(steps);
@@ -141,7 +141,7 @@ fn lengths_of(groups: &[Group]) -> Vec<Vec<usize>> {
 
 impl Cluster<'_> {
     fn later(&mut self, delay: Duration, happening: Happening) {
-        let time = self.bench.now + delay;
+        let time = self.fixture.now + delay;
         self.queue.push(Reverse((time, happening)));
     }
 
@@ -189,8 +189,8 @@ impl Cluster<'_> {
             let Some(event) = self.events.pop_front() else {
                 break;
             };
-            self.bench.send(event);
-            for command in take(&mut self.bench.commands) {
+            self.fixture.send(event);
+            for command in take(&mut self.fixture.commands) {
                 self.execute(command);
             }
         }
@@ -233,7 +233,7 @@ impl Cluster<'_> {
                 self.later(HEARTBEAT, Happening::Heartbeats);
                 (0..self.processes.len()).for_each(|at| self.heartbeat(at));
                 let heartbeat = v1::LearnerHeartbeat {
-                    operations_total: self.bench.now.as_secs(),
+                    operations_total: self.fixture.now.as_secs(),
                     ..Default::default()
                 };
                 let event = Event::LearnerHeartbeat(LEARNER, heartbeat);
@@ -362,7 +362,7 @@ impl Cluster<'_> {
         metrics.tokens_trained = tokens as u64;
         metrics.tokens_forwarded = (tokens + done.groups.len() * self.case.prompt_tokens) as u64;
         self.steps.push(FinishedStep {
-            seconds_since_start: self.bench.now.as_secs_f64(),
+            seconds_since_start: self.fixture.now.as_secs_f64(),
             record,
         });
     }

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     Command, Event, SchedulerPlan, StreamId,
-    tests::{Bench, LEARNER, completion, completion_event, plan, scored, version},
+    tests::{LEARNER, SchedulerFixture, completion, completion_event, plan, scored, version},
 };
 
 const TICK: Duration = Duration::from_millis(100);
@@ -62,7 +62,7 @@ enum Happening {
 
 struct Cluster<'a> {
     scenario: Scenario<'a>,
-    bench: Bench,
+    fixture: SchedulerFixture,
     rng: ChaCha8Rng,
     workers: Vec<Worker>,
     queue: BinaryHeap<Reverse<(Duration, Happening)>>,
@@ -71,7 +71,7 @@ struct Cluster<'a> {
 
 /// Runs all steps of a scenario, and returns their records.
 pub(super) fn run(scenario: Scenario<'_>) -> Vec<v1::StepRecord> {
-    let mut bench = Bench::new(SchedulerPlan {
+    let mut fixture = SchedulerFixture::new(SchedulerPlan {
         steps: scenario.lengths.len() as u64,
         groups_per_step: (scenario.lengths[0].len() / GROUP_SIZE) as u32,
         samples_per_group: GROUP_SIZE as u32,
@@ -83,9 +83,9 @@ pub(super) fn run(scenario: Scenario<'_>) -> Vec<v1::StepRecord> {
         ..plan()
     });
     for (stream, device) in (0..).zip(scenario.devices) {
-        bench.worker_joins(stream, device.slots as u32, "cpu-x");
+        fixture.worker_joins(stream, device.slots as u32, "cpu-x");
     }
-    bench.learner_joins_with(v1::LearnerReady {
+    fixture.learner_joins_with(v1::LearnerReady {
         version: Some(version(0).into()),
         probe_logprobs: PROBE_LOGPROBS.to_vec(),
         ..Default::default()
@@ -95,7 +95,7 @@ pub(super) fn run(scenario: Scenario<'_>) -> Vec<v1::StepRecord> {
     let workers = devices.map(|(seed, &device)| Worker::new(device, seed));
     let mut cluster = Cluster {
         scenario,
-        bench,
+        fixture,
         rng: ChaCha8Rng::seed_from_u64(scenario.seed),
         workers: workers.collect(),
         queue: BinaryHeap::new(),
@@ -113,7 +113,7 @@ pub(super) fn run(scenario: Scenario<'_>) -> Vec<v1::StepRecord> {
 
     while cluster.records.len() < scenario.lengths.len() {
         let Reverse((time, happening)) = cluster.queue.pop().unwrap();
-        cluster.bench.now = time;
+        cluster.fixture.now = time;
         cluster.happen(happening);
     }
     cluster.records
@@ -122,7 +122,7 @@ pub(super) fn run(scenario: Scenario<'_>) -> Vec<v1::StepRecord> {
 impl Cluster<'_> {
     fn later(&mut self, delay: Duration, happening: Happening) {
         self.queue
-            .push(Reverse((self.bench.now + delay, happening)));
+            .push(Reverse((self.fixture.now + delay, happening)));
     }
 
     /// Returns when a worker finishes a computation that takes `seconds` if it isn't suspended.
@@ -151,7 +151,7 @@ impl Cluster<'_> {
     }
 
     fn send(&mut self, event: Event) {
-        self.bench.send(event);
+        self.fixture.send(event);
         self.execute_commands();
     }
 
@@ -168,7 +168,7 @@ impl Cluster<'_> {
                 self.send(Event::StepResult(LEARNER, version(step), result));
             }
             Happening::Heartbeat(at) => {
-                let next = self.finish(at, self.bench.now + HEARTBEAT, 0.0);
+                let next = self.finish(at, self.fixture.now + HEARTBEAT, 0.0);
                 self.queue.push(Reverse((next, happening)));
                 self.heartbeat(at);
             }
@@ -195,15 +195,15 @@ impl Cluster<'_> {
     }
 
     fn execute_commands(&mut self) {
-        let mut commands: VecDeque<Command> = self.bench.commands.drain(..).collect();
+        let mut commands: VecDeque<Command> = self.fixture.commands.drain(..).collect();
         let mut asked = Vec::new();
         while let Some(command) = commands.pop_front() {
             if let Command::Sample(stream, _) = command {
                 asked.push(stream as usize);
             }
             if let Some(event) = self.execute(command) {
-                self.bench.send(event);
-                commands.extend(self.bench.commands.drain(..));
+                self.fixture.send(event);
+                commands.extend(self.fixture.commands.drain(..));
             }
         }
         asked.into_iter().for_each(|at| self.start_pass(at));
@@ -254,7 +254,7 @@ impl Cluster<'_> {
         worker.loading = worker.next_load.take();
 
         let fetch_seconds = self.scenario.fetch_probes * self.pass_seconds(at, PROBE_ROWS);
-        let fetched = self.finish(at, self.bench.now, fetch_seconds);
+        let fetched = self.finish(at, self.fixture.now, fetch_seconds);
         let probe_seconds = self.pass_seconds(at, PROBE_ROWS);
         let loaded = self.finish(at, fetched, probe_seconds);
         self.workers[at].probe_seconds = (loaded - fetched).as_secs_f64();
@@ -285,7 +285,7 @@ impl Cluster<'_> {
         }
         let rows = worker.schedule(self.scenario.prompt_tokens, self.scenario.common_tokens);
         // A suspended worker doesn't see the request, so its meter misses that wait.
-        let started = self.finish(at, self.bench.now, 0.0);
+        let started = self.finish(at, self.fixture.now, 0.0);
         self.workers[at].pass = Some(Pass { rows, started });
 
         let seconds = self.pass_seconds(at, rows);
@@ -297,7 +297,7 @@ impl Cluster<'_> {
         let worker = &mut self.workers[at];
         if let (Measurement::Metered { .. }, Some(pass)) = (self.scenario.measurement, &worker.pass)
         {
-            let seconds = (self.bench.now - pass.started).as_secs_f64();
+            let seconds = (self.fixture.now - pass.started).as_secs_f64();
             worker.meter.record(pass.rows as u64, 0, seconds);
             worker.reported_cost = worker.meter.cost();
         }

@@ -36,26 +36,26 @@ fn sample_drawn(
     options: EngineOptions,
     seed: u64,
 ) -> (Vec<Completions>, Arc<Gauges>) {
-    let mut bench = Bench::with(decoder, options);
-    bench.engine.token_events = true;
+    let mut fixture = EngineFixture::with(decoder, options);
+    fixture.engine.token_events = true;
     let mut rounds = Vec::new();
     for shift in [0.05, 0.051] {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
-        bench.load(shift);
+        fixture.load(shift);
         for id in 0..3 {
             let indices: Vec<u32> = (0..random.random_range(1..5)).collect();
-            bench.sample(id, &indices, draw_params(&mut random));
+            fixture.sample(id, &indices, draw_params(&mut random));
         }
-        bench.finish();
+        fixture.finish();
         let mut streamed: BTreeMap<(u64, u32), Vec<u32>> = BTreeMap::new();
-        bench.events.retain(|event| match event {
+        fixture.events.retain(|event| match event {
             Event::Tokens { id, index, tokens } => {
                 streamed.entry((*id, *index)).or_default().extend(tokens);
                 false
             }
             _ => true,
         });
-        let completions = bench.completions();
+        let completions = fixture.completions();
         assert!(
             completions
                 .iter()
@@ -63,7 +63,7 @@ fn sample_drawn(
         );
         rounds.push(completions);
     }
-    (rounds, bench.engine.gauges())
+    (rounds, fixture.engine.gauges())
 }
 
 #[test]
@@ -71,10 +71,10 @@ pub(super) fn drafts_change_no_token_and_no_log_prob() {
     let decoder = decoder();
     let grammars = Arc::new(GrammarCompiler::new(&letters(&decoder)));
     let page = {
-        let mut bench = Bench::new(&decoder, 1);
-        bench.sample(0, &[0], params(2));
-        bench.finish();
-        bench.engine.cache.pages_held().1
+        let mut fixture = EngineFixture::new(&decoder, 1);
+        fixture.sample(0, &[0], params(2));
+        fixture.finish();
+        fixture.engine.cache.pages_held().1
     };
     // The emulated GPU is slow.
     let seeds = if tina_gpu_emulator::has_gpu() { 3 } else { 150 };
@@ -116,20 +116,20 @@ fn an_adapter_swap_between_drafts_gives_each_token_the_log_prob_of_its_version()
         stop_token_ids: Vec::new(),
         ..params(50)
     };
-    let mut bench = Bench::with(&decoder, options);
-    bench.sample(1, &[0], greedy.clone());
-    bench.completions();
-    bench.sample(1, &[0, 1], greedy.clone());
+    let mut fixture = EngineFixture::with(&decoder, options);
+    fixture.sample(1, &[0], greedy.clone());
+    fixture.completions();
+    fixture.sample(1, &[0, 1], greedy.clone());
     for _ in 0..4 {
-        bench.step();
+        fixture.step();
     }
     let adapters = [adapter(1, 0.05), adapter(2, 0.06)];
-    bench.engine.load_adapter(adapters[1].clone());
-    bench.finish();
+    fixture.engine.load_adapter(adapters[1].clone());
+    fixture.finish();
 
-    let prompt = bench.request(1, greedy.clone()).prompt;
+    let prompt = fixture.request(1, greedy.clone()).prompt;
     let mut checked = 0;
-    for event in &bench.events {
+    for event in &fixture.events {
         let Event::Completed { completion, .. } = event else {
             continue;
         };

@@ -71,13 +71,13 @@ fn an_idle_engine_leaves_a_shared_gpu_to_the_learner() -> Result<(), String> {
             shares_gpu: true,
             ..long(7)
         };
-        let mut bench = Bench::with(&decoder, options);
+        let mut fixture = EngineFixture::with(&decoder, options);
         let mut step = || {
             let free = decoder.available_bytes().unwrap();
-            (0..7).for_each(|group| bench.sample_of(group, 150, &[0]));
-            bench.step();
+            (0..7).for_each(|group| fixture.sample_of(group, 150, &[0]));
+            fixture.step();
             assert!(decoder.available_bytes().unwrap() < free);
-            (bench.completions(), decoder.available_bytes().unwrap())
+            (fixture.completions(), decoder.available_bytes().unwrap())
         };
         // The first batch also allocates the buffers for forward passes.
         let first = step();
@@ -102,19 +102,19 @@ fn slow_sequences_make_do_with_the_memory_that_is_left_until_there_is_more() -> 
             kv_bytes: Some(100 << 20),
             ..long(10)
         };
-        let mut bench = Bench::with(&decoder, options);
+        let mut fixture = EngineFixture::with(&decoder, options);
         // Each prompt needs 41 of the 256 available pages. The closure returns the peak number of
         // decoding sequences.
         let mut sample = |first: u64| {
             for group in first..first + 10 {
-                bench.sample_of(group, 650, &[0]);
+                fixture.sample_of(group, 650, &[0]);
             }
             let mut max = 0;
-            while !bench.engine.is_idle() {
-                bench.step();
-                max = max.max(bench.engine.kv_usage().sequences.len());
+            while !fixture.engine.is_idle() {
+                fixture.step();
+                max = max.max(fixture.engine.kv_usage().sequences.len());
             }
-            assert_eq!(bench.completions().len(), 10);
+            assert_eq!(fixture.completions().len(), 10);
             max
         };
         let few = sample(0);
@@ -134,11 +134,11 @@ fn slow_sampling_recovers_from_any_failed_allocation() -> Result<(), String> {
     with_gpu_of(128, || {
         let sample = |successes: usize| {
             // A new decoder has none of its buffers yet.
-            let mut bench = Bench::new(&decoder(), 4);
+            let mut fixture = EngineFixture::new(&decoder(), 4);
             fail_allocation(successes).unwrap();
-            bench.sample(1, &[0, 1], params(3));
-            bench.sample(2, &[0], params(3));
-            let completions = bench.completions();
+            fixture.sample(1, &[0, 1], params(3));
+            fixture.sample(2, &[0], params(3));
+            let completions = fixture.completions();
             (completions, fail_allocation(usize::MAX).unwrap())
         };
         let (expected, _) = sample(usize::MAX);

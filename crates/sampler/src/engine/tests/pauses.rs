@@ -13,10 +13,10 @@ async fn a_paused_engine_loads_adapters_and_goes_on_with_its_kv_cache() {
         ..options(4)
     };
     let started = || {
-        let mut bench = Bench::with(&decoder, keep());
-        bench.sample_of(1, 9, &[0]);
-        (0..3).for_each(|_| bench.step());
-        bench
+        let mut fixture = EngineFixture::with(&decoder, keep());
+        fixture.sample_of(1, 9, &[0]);
+        (0..3).for_each(|_| fixture.step());
+        fixture
     };
 
     let mut unpaused = started();

@@ -1,0 +1,7 @@
+//! Clusters of real processes: training, and how workers and learner ranks join and leave.
+
+mod joining;
+mod learner_ranks;
+mod membership;
+mod pipelining;
+mod training;

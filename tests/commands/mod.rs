@@ -1,0 +1,11 @@
+//! The commands other than `tina up`. `sequences` runs all of them in random orders.
+
+mod eval;
+mod export;
+mod foreign_adapters;
+mod improve;
+mod init;
+mod monitoring;
+mod reward;
+mod sequences;
+mod sweep;

@@ -1,0 +1,396 @@
+//! Tests the GPU's self-test and `tina doctor` on emulated GPUs whose kernels are spoiled on purpose.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::TcpListener,
+    path::Path,
+    process::{Command, Output},
+};
+
+use serde_json::{Value, json};
+use tina_gpu_emulator::MACHINE_CODE_PREFIX;
+
+use crate::fixtures::{Bench, FOR_GPUS, on_two_gpus, tina};
+
+const PTX: &str = include_str!("../../crates/model/src/cuda/kernels.ptx");
+const SPOIL: &str = "TINA_GPU_EMULATOR_SPOIL";
+const DEFECTS: [&str; 3] = ["index", "term", "sign"];
+const ON_GPU: [&str; 4] = ["--device", "cuda:0", "--set", "run.steps=1"];
+
+fn bench() -> Bench {
+    let bench = Bench::new();
+    bench.write_model(FOR_GPUS);
+    bench
+}
+
+fn checks(output: &Output) -> Vec<Value> {
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(report["ok"], output.status.success(), "{report}");
+    report["checks"].as_array().unwrap().clone()
+}
+
+/// Returns the status and the text of the self-test of cuda:0.
+fn self_test(
+    mut program: Command,
+    bench: &Bench,
+    dtype: &str,
+    environment: &[(&str, &str)],
+) -> (String, String) {
+    program.args([
+        "doctor", "--json", "--device", "cuda:0", "--dtype", dtype, "--model",
+    ]);
+    let output = program
+        .arg(bench.path("model"))
+        .envs(environment.iter().copied())
+        .output()
+        .unwrap();
+    let result = checks(&output).pop().unwrap();
+    assert_eq!(result["name"], "cuda:0 self-test", "{result}");
+    let text = |key: &str| result[key].as_str().unwrap().to_owned();
+    (text("status"), text("detail"))
+}
+
+/// Returns the kernels in a log of the emulator.
+fn logged_kernels(log: &Path) -> BTreeSet<String> {
+    let log = fs::read_to_string(log).unwrap();
+    let names = log.lines().filter_map(|line| line.split('\t').next());
+    let name = |name: &str| {
+        if name.starts_with("cublasLt") {
+            "cuBLASLt".to_owned()
+        } else {
+            name.to_owned()
+        }
+    };
+    // Processes share the log, so a line can be torn.
+    let is_kernel = |name: &String| name == "cuBLASLt" || PTX.contains(&format!(".entry {name}("));
+    names.map(name).filter(is_kernel).collect()
+}
+
+/// Returns what went wrong if the self-test misses a defect, or blames other kernels.
+fn miss(bench: &Bench, dtype: &str, kernel: &str, defect: &str) -> Option<String> {
+    let spoil = format!("{kernel}:{defect}");
+    let (status, detail) = self_test(tina(), bench, dtype, &[(SPOIL, &spoil)]);
+    println!("{spoil}: {detail}");
+    let is_named = status == "failed" && detail.contains(&format!("`{kernel}`"));
+    (!is_named).then(|| format!("{spoil}: {detail}"))
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_defect_in_any_kernel_of_a_run_is_noticed_and_named() {
+    let bench = bench();
+    let log = bench.path("kernels.log");
+    let environment = [
+        ("TINA_GPU", "no-self-test"),
+        ("TINA_GPU_EMULATOR_LOG", log.to_str().unwrap()),
+    ];
+    let everything = [
+        "--set",
+        "lora.dropout=0.1",
+        "--set",
+        "learner.micro_batch_tokens=32",
+        "--set",
+        "algorithm.kl_beta=0.01",
+    ];
+    bench
+        .up_with("all", &[&ON_GPU[..], &everything].concat(), &environment)
+        .finish()
+        .summary();
+    let kernels = logged_kernels(&log);
+    assert!(kernels.len() >= 20, "{kernels:?}");
+    let cases = kernels.iter().zip(DEFECTS.iter().cycle());
+    let misses: Vec<_> = cases
+        .filter_map(|(kernel, defect)| miss(&bench, "auto", kernel, defect))
+        .collect();
+    assert!(misses.is_empty(), "{misses:#?}");
+}
+
+/// Only GGUF files have 4-bit embeddings, and `tina doctor` doesn't read a model's weights.
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_defect_in_the_4_bit_embedding_is_noticed_and_named() {
+    let bench = bench();
+    for defect in DEFECTS {
+        assert_eq!(miss(&bench, "q8_0", "embed_4", defect), None);
+    }
+}
+
+/// Changes to `config.json`, each with a weight type. Together they need every kernel.
+fn families() -> Vec<(Value, &'static str)> {
+    let grouped = json!({ "num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 64 });
+    let gemma = json!({
+        "model_type": "gemma3_text", "head_dim": 256, "hidden_act": "gelu_pytorch_tanh",
+        "layer_types": ["sliding_attention", "full_attention"], "sliding_window": 24,
+    });
+    let delta_net = json!({
+        "model_type": "qwen3_5_text", "head_dim": 64, "layer_types": ["linear_attention", "full_attention"],
+        "partial_rotary_factor": 0.25, "linear_num_key_heads": 1, "linear_num_value_heads": 4,
+    });
+    let convolution = json!({
+        "model_type": "lfm2", "layer_types": ["conv", "full_attention"], "block_auto_adjust_ff_dim": false,
+    });
+    vec![
+        (grouped, "bf16"),
+        (json!({}), "q8_0"),
+        (json!({}), "q4_0"),
+        (json!({ "model_type": "qwen3", "head_dim": 128 }), "bf16"),
+        (gemma, "bf16"),
+        (delta_net, "bf16"),
+        (convolution, "bf16"),
+    ]
+}
+
+fn bench_of_family(changes: &Value) -> Bench {
+    let bench = bench();
+    let path = bench.path("model/config.json");
+    let mut config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    for (key, value) in changes.as_object().unwrap() {
+        config[key] = value.clone();
+    }
+    fs::write(path, config.to_string()).unwrap();
+    bench
+}
+
+#[test]
+#[ignore = "takes minutes; .ci/nightly runs it"]
+fn every_defect_in_every_kernel_is_noticed_and_named() {
+    let mut tested = BTreeSet::new();
+    let mut misses = Vec::new();
+    for (changes, dtype) in families() {
+        let bench = bench_of_family(&changes);
+        let log = bench.path("kernels.log");
+        self_test(
+            tina(),
+            &bench,
+            dtype,
+            &[("TINA_GPU_EMULATOR_LOG", log.to_str().unwrap())],
+        );
+        for kernel in logged_kernels(&log) {
+            if tested.insert(kernel.clone()) {
+                misses.extend(
+                    DEFECTS
+                        .iter()
+                        .filter_map(|defect| miss(&bench, dtype, &kernel, defect)),
+                );
+            }
+        }
+    }
+    assert!(misses.is_empty(), "{misses:#?}");
+    let all = PTX
+        .split(".entry ")
+        .skip(1)
+        .map(|entry| entry.split_once('(').unwrap().0);
+    let untested: Vec<_> = all.filter(|kernel| !tested.contains(*kernel)).collect();
+    assert!(untested.is_empty(), "{untested:?}");
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_healthy_gpu_passes_with_room_to_spare_however_it_rounds() {
+    for (seed, (changes, dtype)) in families().into_iter().enumerate() {
+        let bench = bench_of_family(&changes);
+        let rounding = [("TINA_GPU_EMULATOR_ROUNDING", &*seed.to_string())];
+        let (status, detail) = self_test(tina(), &bench, dtype, &rounding);
+        println!("{dtype} {detail}");
+        assert_eq!(status, "ok", "{detail}");
+        let (_, rest) = detail.split_once("errors of up to ").unwrap();
+        let percent: u32 = rest.split(' ').next().unwrap().parse().unwrap();
+        assert!(percent <= 50, "{detail}");
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn no_step_is_trained_on_a_gpu_whose_gradient_is_wrong() {
+    let bench = bench();
+    let ended = bench
+        .up_with("wrong", &ON_GPU, &[(SPOIL, "silu_back:sign")])
+        .finish();
+    assert_eq!(ended.status, Some(1), "{}", ended.stderr);
+    for words in [
+        "fails its self-test: the gradient",
+        "`silu_back`",
+        "tina doctor",
+    ] {
+        assert!(ended.stderr.contains(words), "{}", ended.stderr);
+    }
+    assert!(bench.steps("wrong").is_empty());
+}
+
+/// The self-test is off, so that the fault happens in the run, where cuBLASLt is the first to see it.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_kernel_fault_is_not_reported_as_full_memory() {
+    let bench = bench();
+    let output = tina()
+        .args([
+            "sample",
+            "--device",
+            "cuda:0",
+            "--max-tokens",
+            "4",
+            "--model",
+        ])
+        .args([bench.path("model"), "say 3".into()])
+        .envs([("TINA_GPU", "no-self-test"), (SPOIL, "rms_norm:crash")])
+        .output()
+        .unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(
+        error.contains("A kernel has crashed") && !error.contains("out of memory"),
+        "{error}"
+    );
+    let (_, detail) = self_test(tina(), &bench, "auto", &[(SPOIL, "rms_norm:crash")]);
+    assert!(detail.contains("the kernel `rms_norm` crashed"), "{detail}");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_worker_whose_graphs_are_wrong_goes_on_without_them_and_says_so() {
+    let bench = bench();
+    let worker = [
+        "--set",
+        "rollout.workers=[{device=\"cuda:1\"}]",
+        "--set",
+        "run.steps=1",
+    ];
+    let ended = bench
+        .up_with("graphs", &worker, &[(SPOIL, "join:sign:graph")])
+        .finish();
+    ended.summary();
+    let said = fs::read_to_string(bench.path("runs/graphs/logs/coordinator.log")).unwrap();
+    assert!(
+        said.contains("replayed decoding differs") && said.contains("plain launches"),
+        "{said}"
+    );
+    assert!(bench.steps("graphs")[0].learner.unwrap().logprob_diff_mean < 0.05);
+
+    let forced = [(SPOIL, "join:sign:graph"), ("TINA_GPU", "no-graphs")];
+    let (status, detail) = self_test(tina(), &bench, "auto", &forced);
+    assert!(
+        status == "ok" && detail.contains("without CUDA graphs"),
+        "{detail}"
+    );
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn wrong_machine_code_is_replaced_by_ptx() {
+    // The program looks for machine code beside its own path, so it is installed like a release.
+    let prefix = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (program, shared) = (
+        prefix.path().join("bin/tina"),
+        prefix.path().join("share/tina"),
+    );
+    fs::create_dir_all(prefix.path().join("bin")).unwrap();
+    fs::create_dir_all(&shared).unwrap();
+    fs::hard_link(env!("CARGO_BIN_EXE_tina"), &program).unwrap();
+    let hash = &PTX.lines().next().unwrap().rsplit(' ').next().unwrap()[..16];
+    let cubin = shared.join(format!("kernels-{hash}-sm_86.cubin"));
+    fs::write(cubin, format!("{MACHINE_CODE_PREFIX}{PTX}\0")).unwrap();
+    let bench = bench();
+    let run = |environment: &[(&str, &str)]| {
+        self_test(
+            on_two_gpus(Command::new(&program)),
+            &bench,
+            "auto",
+            environment,
+        )
+    };
+
+    let (status, detail) = run(&[]);
+    assert!(
+        status == "ok" && detail.contains("precompiled kernels, with CUDA graphs"),
+        "{detail}"
+    );
+    let spoil = (SPOIL, "silu:index:machine-code");
+    let (status, detail) = run(&[spoil]);
+    assert!(
+        status == "warning" && detail.contains("PTX, with CUDA graphs"),
+        "{detail}"
+    );
+    let (status, detail) = run(&[spoil, ("TINA_GPU", "ptx")]);
+    assert!(
+        status == "ok" && detail.contains("PTX, with CUDA graphs"),
+        "{detail}"
+    );
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_defect_that_only_large_matrices_have_is_found_in_the_loaded_model() {
+    let bench = Bench::new();
+    bench.write_model([384, 64, 6, 1]);
+    let output = tina()
+        .args([
+            "sample",
+            "--device",
+            "cuda:0",
+            "--max-tokens",
+            "1",
+            "--model",
+        ])
+        .args([bench.path("model"), "say 3".into()])
+        .env(SPOIL, "cuBLASLt:sign:wide")
+        .output()
+        .unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert!(
+        error.contains("although a small model gave correct results"),
+        "{error}"
+    );
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_the_doctor_checks_everything_and_tells_no_secrets() {
+    let bench = bench();
+    // The port belongs to this test, and is closed again, so the Hub can't be reached.
+    let port = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
+    let doctor = |more: &[&str]| {
+        tina()
+            .args(["doctor", "--model", bench.path("model").to_str().unwrap()])
+            .args(more)
+            .env("HF_ENDPOINT", format!("http://me:hunter2@127.0.0.1:{port}"))
+            .env("HF_TOKEN", "hf_hunter2")
+            .env_remove("HF_HUB_OFFLINE")
+            .output()
+            .unwrap()
+    };
+    let checks = checks(&doctor(&["--json"]));
+    let status_of = |name: &str| {
+        checks
+            .iter()
+            .find(|check| check["name"] == name)
+            .map(|check| check["status"].clone())
+    };
+    for name in [
+        "cuda:0",
+        "cuda:0 self-test",
+        "cuda:1",
+        "cuda:1 self-test",
+        "transfer",
+    ] {
+        assert_eq!(status_of(name), Some("ok".into()), "{name}: {checks:?}");
+    }
+    assert_eq!(status_of("Hub"), Some("warning".into()));
+    assert!(
+        ["CPU", "memory", "disk"]
+            .iter()
+            .all(|name| status_of(name).is_some())
+    );
+
+    let report = String::from_utf8(doctor(&[]).stdout).unwrap();
+    assert!(
+        report.contains("cuBLASLt 13.0.0") && report.contains("with a token"),
+        "{report}"
+    );
+    for secret in ["hunter2", "127.0.0.1", bench.path("").to_str().unwrap()] {
+        assert!(!report.contains(secret), "{report}");
+    }
+}

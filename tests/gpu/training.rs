@@ -1,0 +1,124 @@
+//! Trains on emulated GPUs.
+
+use crate::fixtures::{Bench, tina};
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_a_worker_with_a_gpu_samples_for_a_learner_without() {
+    let bench = Bench::new();
+    let mut up = bench.up_on_gpu("gpu", &["--set", "run.steps=2"]);
+    let status = up.wait_for_step(1);
+    let difference = status.workers[0].probe_diff_max;
+    assert!(difference > 0.0 && difference < 0.05, "{difference}");
+    assert_eq!(up.finish().summary()["steps"], 2);
+    for step in bench.steps("gpu") {
+        let difference = step.learner.unwrap().logprob_diff_max;
+        assert!(difference < 0.1, "{difference}");
+    }
+    bench.assert_no_gpu_faults();
+}
+
+/// Trains with the learner and a worker on one GPU, and then on two GPUs as in
+/// `deploy/two-gpus.toml`. Neither an extra worker nor killing processes, at up to 40 of the steps,
+/// may change the adapter. `TINA_GPU_STEPS` sets the number of steps: the default is 4, and
+/// `.ci/nightly` uses more.
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
+    let steps: u64 = std::env::var("TINA_GPU_STEPS").map_or(4, |steps| steps.parse().unwrap());
+    let stops = (1..steps).step_by(steps.div_ceil(40) as usize);
+    let bench = Bench::new();
+    let steps = format!("run.steps={steps}");
+    let learner = [
+        &steps,
+        "eval.problems=0",
+        "learner.device=cuda:0",
+        // A low learning rate keeps the gradient nonzero until the last step.
+        "learner.lr=1e-4",
+        "sampling.max_tokens=4",
+        // Each of the three workers gets one group.
+        "algorithm.prompts_per_step=3",
+        "algorithm.completions_per_prompt=4",
+        "rollout.slots=4",
+        "rollout.max_slots=4",
+    ];
+    let learner = learner.map(|set| ["--set", set]).concat();
+    let mut up = bench.up_on_gpu("one", &learner);
+    for step in stops.clone() {
+        assert_eq!(up.wait_for_step(step).workers[0].probe_diff_max, 0.0);
+    }
+    up.finish().summary();
+    let learned = bench.steps("one").into_iter();
+    let learned: Vec<_> = learned.map(|step| step.learner.unwrap()).collect();
+    assert!(learned.iter().all(|step| step.logprob_diff_max == 0.0));
+    let last = learned.iter().rev().take(4);
+    assert!(last.map(|step| step.tokens_trained).sum::<u64>() > 0);
+
+    let workers = "rollout.workers=[{device='cuda:0'}, {device='cuda:1'}]";
+    let two = [&learner[..], &["--set", workers]].concat();
+    let mut up = bench.up_on_gpu("two", &two);
+    let address = up.address();
+    let _joined = bench.join_by(tina(), &address, "rollout-worker", "cuda:1");
+    up.wait_for("three workers", |status| status.workers.len() == 3);
+    for (step, role) in stops.zip(["rollout-worker", "learner", "coordinator"].iter().cycle()) {
+        up.wait_for_step(step);
+        if *role == "coordinator" {
+            up.kill_coordinator();
+            up = bench.up_on_gpu("two", &[&two[..], &["--resume"]].concat());
+        } else {
+            up.kill(role);
+        }
+    }
+    up.finish().summary();
+    assert_eq!(bench.samplers("two"), 3);
+    assert!(bench.final_adapter("two") == bench.final_adapter("one"));
+    bench.assert_no_gpu_faults();
+}
+
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_on_gpus_muon_trains_and_resumes_to_the_same_bytes() {
+    let bench = Bench::new();
+    let sets = [
+        "eval.problems=0",
+        "learner.device=cuda:0",
+        "learner.optimizer=muon",
+        "learner.lr=1e-4",
+        "learner.schedule_steps=3",
+        "sampling.max_tokens=4",
+        "algorithm.prompts_per_step=3",
+        "algorithm.completions_per_prompt=4",
+    ];
+    let sets = sets.map(|set| ["--set", set]).concat();
+    for (name, steps) in [("whole", "run.steps=3"), ("resumed", "run.steps=2")] {
+        let options = [&sets[..], &["--set", steps]].concat();
+        bench.up_on_gpu(name, &options).finish().summary();
+    }
+    assert!(bench.final_adapter("resumed") != bench.final_adapter("whole"));
+    let options = [&sets[..], &["--set", "run.steps=3", "--resume"]].concat();
+    bench.up_on_gpu("resumed", &options).finish().summary();
+    assert!(bench.final_adapter("resumed") == bench.final_adapter("whole"));
+    bench.assert_no_gpu_faults();
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn on_gpus_a_model_with_four_bits_a_weight_learns() {
+    let bench = Bench::new();
+    let sets = [
+        "run.steps=2",
+        "eval.problems=0",
+        "model.dtype=q4_0",
+        "learner.device=cuda:0",
+        "sampling.max_tokens=4",
+        "algorithm.prompts_per_step=3",
+        "algorithm.completions_per_prompt=4",
+    ];
+    let sets = sets.map(|set| ["--set", set]).concat();
+    bench.up_on_gpu("four-bits", &sets).finish().summary();
+    let steps = bench.steps("four-bits").into_iter();
+    let learned: Vec<_> = steps.map(|step| step.learner.unwrap()).collect();
+    assert!(learned.iter().all(|step| step.logprob_diff_max == 0.0));
+    assert!(learned.iter().any(|step| step.tokens_trained > 0));
+    bench.assert_no_gpu_faults();
+}

@@ -1,0 +1,9 @@
+//! Each kind of reward in a run, including environments, and what happens when one fails.
+
+mod code;
+mod environments;
+mod failures;
+mod graded;
+mod judge;
+mod programs;
+mod python;

@@ -1,0 +1,412 @@
+//! Tests that this release can open the files that earlier releases wrote. `tests/stored/` has one
+//! folder per recorded release. Its `record.py` created them on another machine, so the paths inside the
+//! files don't exist here.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{BufRead as _, BufReader},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use serde_json::Value;
+use tina_base::digest::sha256;
+use tina_data::{Dataset, PromptRenderer, legacy};
+use tina_model::ModelSource;
+
+use crate::fixtures::{Bench, tina};
+
+/// The commits whose files were recorded. a161531 precedes the first release, and has journal version 3.
+/// No files were recorded for the releases 344026d and bea0253. They wrote the same format versions as 1bca4a3c.
+const RELEASES: [&str; 5] = ["a161531", "b4f79bc", "1bca4a3c", "1425f176", "1c886022"];
+/// The releases that had `run.store` and the Tinker API.
+const WITH_STORES: [&str; 4] = ["b4f79bc", "1bca4a3c", "1425f176", "1c886022"];
+/// The releases whose runs have copies of their chat template and held-out examples.
+const WITH_RECORDS: [&str; 1] = ["1c886022"];
+
+/// A temporary copy of the files that an earlier release wrote.
+struct Stored(tempfile::TempDir);
+
+impl Stored {
+    fn of(release: &str) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let stored = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/stored");
+        let copied = Command::new("cp")
+            .args(["-R", "-P"])
+            .arg(format!("{stored}/{release}/."))
+            .arg(folder.path())
+            .status();
+        assert!(copied.unwrap().success());
+        Self(folder)
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = tina();
+        command.current_dir(self.0.path()).args(arguments);
+        command
+    }
+
+    /// Runs a command, asserts that it succeeds, and returns its output.
+    fn run(&self, arguments: &[&str]) -> String {
+        let done = self.command(arguments).output().unwrap();
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.success(), "{arguments:?}: {said}");
+        String::from_utf8(done.stdout).unwrap()
+    }
+
+    /// The last line that a command prints, as JSON.
+    fn json(&self, arguments: &[&str]) -> Value {
+        let printed = self.run(arguments);
+        serde_json::from_str(printed.lines().last().unwrap()).unwrap()
+    }
+
+    /// Starts a server, and stops it as soon as it has printed its address.
+    fn serve(&self, arguments: &[&str]) {
+        let server = self.command(arguments).stdout(Stdio::piped()).spawn();
+        let mut server = server.unwrap();
+        let lines = BufReader::new(server.stdout.take().unwrap()).lines();
+        let serves = lines
+            .map_while(Result::ok)
+            .any(|line| line.contains("http://"));
+        server.kill().unwrap();
+        server.wait().unwrap();
+        assert!(serves, "{arguments:?}");
+    }
+
+    /// Returns the hash of each file's content, keyed by path.
+    fn files(&self) -> BTreeMap<PathBuf, [u8; 32]> {
+        let (mut files, mut folders) = (BTreeMap::new(), vec![self.0.path().to_owned()]);
+        while let Some(folder) = folders.pop() {
+            for entry in fs::read_dir(folder).unwrap() {
+                let path = entry.unwrap().path();
+                if path.is_symlink() {
+                    continue;
+                }
+                if path.is_dir() {
+                    folders.push(path);
+                } else {
+                    let digest = sha256(&fs::read(&path).unwrap());
+                    files.insert(path, digest);
+                }
+            }
+        }
+        files
+    }
+}
+
+#[test]
+fn commands_that_read_a_run_open_those_of_every_release_and_leave_them_as_they_are() {
+    for release in RELEASES {
+        let stored = Stored::of(release);
+        let out = tempfile::tempdir().unwrap();
+        let text = out.path().join("text.jsonl");
+        fs::write(&text, "{\"text\": \"say 3\"}\n").unwrap();
+        let before = stored.files();
+        let page = stored.json(&["run", "report", "runs/ended", "--json"]);
+        assert_eq!(
+            (&page["state"], &page["done"]),
+            (&"finished".into(), &4.into())
+        );
+        assert_eq!(page["steps"].as_array().unwrap().len(), 4, "{release}");
+        let of_run = ["--run", "runs/ended", "--model", "model"];
+        stored.run(&[&["sample"], &of_run[..], &["--max-tokens", "2", "say 3"]].concat());
+        stored.run(&[&["logprobs"], &of_run[..], &[text.to_str().unwrap()]].concat());
+        let merged = out.path().join("merged");
+        let to = ["--to", merged.to_str().unwrap(), "--model", "model"];
+        stored.run(&[&["export", "runs/ended"], &to[..]].concat());
+        stored.serve(&[
+            "serve",
+            "runs/ended",
+            "--model",
+            "model",
+            "--listen",
+            "127.0.0.1:0",
+        ]);
+        stored.serve(&["show", "runs/ended", "--listen", "127.0.0.1:0"]);
+        assert!(stored.files() == before, "{release}: files have changed");
+    }
+}
+
+#[test]
+fn a_run_of_every_release_gets_the_checks_that_its_journal_allows() {
+    for release in RELEASES {
+        let stored = Stored::of(release);
+        let path = |name: &str| stored.0.path().join(name);
+        // This puts the run's inputs where its config expects them.
+        let config = fs::read_to_string(path("runs/ended/config.toml")).unwrap();
+        let mut config: toml::Table = config.parse().unwrap();
+        config["model"]["source"] = path("model").to_str().unwrap().into();
+        config["data"]["source"] = path("problems.jsonl").to_str().unwrap().into();
+        fs::write(path("runs/ended/config.toml"), config.to_string()).unwrap();
+        let assert_refused = |arguments: &[&str], words: &str| {
+            let said = stored.command(arguments).output().unwrap().stderr;
+            let said = String::from_utf8_lossy(&said);
+            assert!(said.contains(words), "{release}: {said}");
+        };
+        stored.run(&["eval", "ended"]);
+        let seen = stored.json(&[
+            "eval",
+            "ended",
+            "--adapter",
+            "4",
+            "--suite",
+            "problems.jsonl",
+            "--json",
+        ]);
+        assert!(
+            seen["caveats"]
+                .to_string()
+                .contains("trained on 8 of the 12"),
+            "{seen}"
+        );
+
+        let file = path("model/tokenizer_config.json");
+        let template = fs::read_to_string(&file).unwrap();
+        fs::write(&file, template.replace("endfor %}", "endfor %}stop")).unwrap();
+        let export = ["export", "ended", "--to", "unchecked"];
+        if WITH_RECORDS.contains(&release) {
+            stored.run(&export);
+        } else {
+            assert_refused(&export, r#"and the export has "stop"#);
+            assert!(!path("unchecked").exists());
+            stored.run(&[&export[..], &["--no-prompt-check"]].concat());
+        }
+        fs::write(&file, template).unwrap();
+
+        let rows = fs::read_to_string(path("problems.jsonl")).unwrap();
+        fs::write(path("problems.jsonl"), rows.replace("say", "write") + &rows).unwrap();
+        if WITH_RECORDS.contains(&release) {
+            stored.run(&["eval", "ended"]);
+        } else {
+            let words = "held-out examples are no longer the run's";
+            assert_refused(&["eval", "ended"], words);
+        }
+        let mut weights = fs::read(path("model/model.safetensors")).unwrap();
+        let last = weights.len() - 4;
+        weights[last] ^= 1;
+        fs::write(path("model/model.safetensors"), weights).unwrap();
+        assert_refused(&["export", "ended", "--to", "out"], "is not the base model");
+    }
+}
+
+#[test]
+fn an_evaluation_of_every_release_is_told_again_without_sampling() {
+    for release in RELEASES {
+        let stored = Stored::of(release);
+        let evaluations = fs::read_dir(stored.0.path().join("runs/ended/evals")).unwrap();
+        let folder = evaluations.flatten().next().unwrap().path();
+        let report = || fs::read_to_string(folder.join("report.json")).unwrap();
+        let seconds = |report: &str| {
+            let report: Value = serde_json::from_str(report).unwrap();
+            report["adapters"][0]["seconds"].clone()
+        };
+        let before = seconds(&report());
+        let options = [
+            "--suite",
+            "held-out",
+            "--adapter",
+            "base,latest",
+            "--max-tokens",
+            "8",
+        ];
+        let out = ["--out", folder.to_str().unwrap(), "--json"];
+        stored.run(&[&["eval", "run.toml"], &options[..], &out].concat());
+        assert_eq!(seconds(&report()), before, "{release}");
+    }
+}
+
+#[test]
+fn a_run_that_was_killed_under_any_release_is_resumed_to_its_end() {
+    for release in RELEASES {
+        let stored = Stored::of(release);
+        let steps = |run: &Path| {
+            let journal = rusqlite::Connection::open(run.join("run.db")).unwrap();
+            let mut select = journal
+                .prepare("SELECT digest FROM steps ORDER BY step LIMIT 6")
+                .unwrap();
+            let digests = select.query_map([], |row| row.get::<_, Vec<u8>>(0));
+            digests.unwrap().map(Result::unwrap).collect::<Vec<_>>()
+        };
+        let run = stored.0.path().join("runs/killed");
+        let before = steps(&run);
+        // The number of steps was set on the original command line. Resuming must work without
+        // passing it again.
+        let killed = [
+            "up",
+            "run.toml",
+            "--resume",
+            "--json",
+            "--set",
+            "run.name=killed",
+        ];
+        assert_eq!(stored.json(&killed)["steps"], 12, "{release}");
+        assert_eq!(steps(&run), before, "{release}");
+    }
+}
+
+/// These runs only have checkpoints of their last two steps, so step 2 is rebuilt from the journal.
+#[test]
+fn a_run_of_every_release_is_forked_and_stays_as_it_is() {
+    for release in RELEASES {
+        let stored = Stored::of(release);
+        let before = stored.files();
+        let rewards = |run: &str| {
+            let mut report = stored.json(&["run", "report", run, "--json"]);
+            let steps = report["steps"].as_array_mut().unwrap().iter_mut();
+            Vec::from_iter(steps.map(|step| step["reward_mean"].take()))
+        };
+
+        for step in [2, 4] {
+            let from = format!("ended@{step}");
+            let changes = ["--set", "learner.lr=1e-4", "--set", "run.steps=6"];
+            let up = ["up", "run.toml", "--json", "--from", &from];
+            assert_eq!(stored.json(&[&up[..], &changes].concat())["steps"], 6);
+            let fork = format!("runs/ended-from-{step}");
+            assert!(rewards("runs/ended")[0].is_number());
+            assert_eq!(
+                rewards(&fork)[..step],
+                rewards("runs/ended")[..step],
+                "{release}"
+            );
+            stored.run(&["export", &fork, "--to", &format!("merged-{step}")]);
+        }
+        let mut after = stored.files();
+        after.retain(|path, _| before.contains_key(path));
+        assert!(after == before, "{release}: files have changed");
+    }
+}
+
+#[test]
+fn an_edit_of_an_older_runs_config_does_not_change_its_history() {
+    let stored = Stored::of("1c886022");
+    let file = stored.0.path().join("runs/ended/config.toml");
+    let mut config: toml::Table = fs::read_to_string(&file).unwrap().parse().unwrap();
+    config["learner"]["lr"] = 0.5.into();
+    fs::write(file, config.to_string()).unwrap();
+    let printed = stored.run(&[
+        "up",
+        "run.toml",
+        "--from",
+        "ended@2",
+        "--set",
+        "learner.lr=0.5",
+    ]);
+    assert!(
+        printed.contains("learner.lr: was 0.001, is 0.5"),
+        "{printed}"
+    );
+}
+
+#[test]
+fn a_run_goes_on_from_the_store_of_a_release() {
+    for release in WITH_STORES {
+        let stored = Stored::of(release);
+        let store = format!("run.store={}/store", stored.0.path().display());
+        let resume = [
+            "up",
+            "run.toml",
+            "--resume",
+            "--json",
+            "--set",
+            "run.name=stored",
+        ];
+        let more = ["--set", &store, "--set", "run.steps=6"];
+        let ended = stored.json(&[&resume[..], &more].concat());
+        assert_eq!(ended["steps"], 6);
+        assert!(ended["tokens"].as_u64() > Some(310), "{ended}");
+    }
+}
+
+#[test]
+fn a_checkpoint_of_the_tinker_api_is_opened() {
+    for release in WITH_STORES {
+        let stored = Stored::of(release);
+        let runs = fs::read_dir(stored.0.path().join("runs/tinker")).unwrap();
+        let run = runs.flatten().next().unwrap().path();
+        let page = stored.json(&["run", "report", run.to_str().unwrap(), "--json"]);
+        assert!(page["done"].as_u64() > Some(0), "{page}");
+        let checkpoint = run.join("weights/ck1");
+        let checkpoint = checkpoint.to_str().unwrap();
+        stored.run(&["export", checkpoint, "--to", "merged", "--model", "model"]);
+        stored.run(&[
+            "sample",
+            "--adapter",
+            checkpoint,
+            "--model",
+            "model",
+            "--max-tokens",
+            "2",
+            "say 3",
+        ]);
+    }
+}
+
+#[test]
+fn an_improvement_of_a_release_is_used_survives_a_resume_and_can_be_undone() {
+    check_improvement(&Stored::of("1bca4a3c"));
+    check_improvement(&Stored::of("1425f176"));
+    check_improvement(&Stored::of("1c886022"));
+}
+
+fn check_improvement(stored: &Stored) {
+    let answer = || {
+        let of_run = ["sample", "--run", "runs/improved", "--model", "model"];
+        let greedy = ["--temperature", "0", "--max-tokens", "8", "say 99"];
+        stored
+            .run(&[&of_run[..], &greedy].concat())
+            .trim()
+            .to_owned()
+    };
+    let improvement = || stored.json(&["status", "runs/improved", "--json"])["improvement"].take();
+    assert_eq!(answer(), "a");
+
+    let modules = "lora.target_modules=['v_proj', 'up_proj', 'down_proj']";
+    stored.run(&[
+        "up",
+        "run.toml",
+        "--resume",
+        "--set",
+        "run.name=improved",
+        "--set",
+        modules,
+    ]);
+    assert_eq!((answer(), improvement()), ("a".into(), "improved-1".into()));
+    stored.run(&["improve", "runs/improved", "--undo", "--model", "model"]);
+    assert_ne!(answer(), "a");
+    assert_eq!(improvement(), "");
+}
+
+/// Newer releases put more dataset columns into the prompt, such as `context`. A resumed run must
+/// keep the prompts that it started with.
+#[test]
+fn a_run_goes_on_with_the_questions_that_it_began_with() {
+    let bench = Bench::new();
+    let rows = (0..20).map(|n| {
+        format!("{{\"context\": \"There are {n} birds.\", \"question\": \"How many, and {n} more?\", \"answer\": {n}}}\n")
+    });
+    fs::write(bench.path("birds.jsonl"), rows.collect::<String>()).unwrap();
+    let text = "[run]\nname = \"t\"\n[model]\nsource = \"model\"\n[data]\nsource = \"birds.jsonl\"\nheld_out = 5\n\
+                [[reward]]\nkind = \"numeric\"\n";
+    let config = tina_run::open::parse_config(text, "t.toml", &bench.path(""), &[]).unwrap();
+    let source: ModelSource = config.model.source.parse().unwrap();
+    let mut model = tina_model::open_text(&source).unwrap();
+    let renderer = PromptRenderer::new(&config, &mut model).unwrap();
+    let earlier = Dataset::read(&config, &renderer, &legacy::RELEASE_344026D, &|_| {});
+    let earlier = earlier.unwrap().digest();
+    let again = |begun_with| {
+        let data = Dataset::read_again(&config, &renderer, &|_| {}, begun_with).unwrap();
+        // `tina eval --against` sends these held-out examples to another model, so their prompts
+        // must match too.
+        let problems = data
+            .examples_of(&data.held_out(1), &config, &renderer)
+            .unwrap();
+        let has_context = data.held_out(1)[0].text.contains("birds");
+        assert_eq!(problems[0].0.prompt.contains("birds"), has_context);
+        (data.digest(), has_context)
+    };
+    let (today, has_context) = again(None);
+    assert!(today != earlier && has_context);
+    assert_eq!(again(Some(&earlier)), (earlier.clone(), false));
+    assert_eq!(again(Some(&today)), (today.clone(), true));
+}

@@ -1,0 +1,11 @@
+//! The life of a run: its folder, resuming, forking, stopping, and where it is stored and reported.
+
+mod changed_inputs;
+mod earlier_releases;
+mod early_stopping;
+mod folder;
+mod fork;
+mod long_runs;
+mod remote_store;
+mod resume;
+mod trackers;

@@ -1,0 +1,88 @@
+//! Tests on-policy distillation (`[teacher]`), with a server that computes the teacher's log-probs.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::fixtures::{Bench, Server};
+
+/// Settings for a four-step run that uses only distillation.
+const SHORT: [&str; 6] = [
+    "--set",
+    "run.steps=4",
+    "--set",
+    "eval.problems=0",
+    "--set",
+    "reward=[{kind=\"regex\", pattern=\"x\", weight=0.0}]",
+];
+
+/// Serves the model in this folder, and returns the server and its `teacher.url` setting.
+fn serve(bench: &Bench, folder: &str) -> (Server, String) {
+    let server = Server::start(bench, &["serve", folder]);
+    let key = format!("teacher.url=\"http://{}/v1\"", server.address);
+    (server, key)
+}
+
+/// Returns a test folder with a second model in `teacher`.
+fn bench_with_teacher() -> Bench {
+    let bench = Bench::new();
+    bench.write_model([64, 48, 4, 2]);
+    fs::rename(bench.path("model"), bench.path("teacher")).unwrap();
+    bench.write_model([32, 48, 4, 2]);
+    bench
+}
+
+#[test]
+fn a_teacher_behind_a_server_gives_the_bytes_of_one_that_the_learner_loads() {
+    let bench = bench_with_teacher();
+    let (_server, url) = serve(&bench, "teacher");
+    for (name, key) in [("loaded", "teacher.source=\"teacher\""), ("asked", &url)] {
+        let run = bench.up(name, &[&SHORT[..], &["--set", key]].concat());
+        run.finish().summary();
+        let records = bench.steps(name);
+        let learner = records[0].learner.unwrap();
+        assert!(learner.teacher_kl > 0.0 && learner.grad_norm > 0.0);
+    }
+    assert!(bench.final_adapter("loaded") == bench.final_adapter("asked"));
+}
+
+#[test]
+fn a_server_s_log_probs_are_compared_at_the_same_temperature() {
+    let bench = Bench::new();
+    let (_server, url) = serve(&bench, "model");
+    // The model is its own teacher, so the loss would be nonzero only if the two were compared at
+    // different temperatures.
+    let cool = ["--set", &url, "--set", "sampling.temperature=0.5"];
+    bench
+        .up("same", &[&SHORT[..], &cool].concat())
+        .finish()
+        .summary();
+    for record in bench.steps("same") {
+        let learner = record.learner.unwrap();
+        assert_eq!((learner.teacher_kl, learner.grad_norm), (0.0, 0.0));
+        assert!(learner.tokens_trained > 0);
+    }
+}
+
+#[test]
+fn a_server_with_another_vocabulary_is_refused_before_the_run() {
+    let bench = bench_with_teacher();
+    let file = bench.path("teacher/tokenizer.json");
+    let mut tokenizer: Value = serde_json::from_str(&fs::read_to_string(&file).unwrap()).unwrap();
+    for (_, id) in tokenizer["model"]["vocab"].as_object_mut().unwrap() {
+        let number = id.as_u64().unwrap();
+        *id = if number > 2 {
+            (100 - number).into()
+        } else {
+            number.into()
+        };
+    }
+    fs::write(&file, tokenizer.to_string()).unwrap();
+    let (_server, url) = serve(&bench, "teacher");
+    let ended = bench
+        .up("other", &[&SHORT[..], &["--set", &url]].concat())
+        .finish();
+    assert_eq!(ended.status, Some(1), "{}", ended.stderr);
+    let said = "teacher.url: the teacher has a different vocabulary";
+    assert!(ended.stderr.contains(said), "{}", ended.stderr);
+}

@@ -1,0 +1,196 @@
+//! Runs the binary with scripted reasoning models.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::{
+    recipes,
+    scripted::{END, Scripted, TagTokens, Template},
+    write_run,
+};
+use crate::fixtures::{Bench, tina};
+
+const CORRECT: [&str; 5] = [
+    "<think>",
+    "\nLet me subtract.\n",
+    "</think>",
+    "\n\n\\boxed{4}",
+    END,
+];
+const CALL: &str = "<tool_call>\n{\"name\": \"add\", \"arguments\": {\"a\": 1}}\n</tool_call>";
+
+fn problem() -> Value {
+    json!({"problem": "9 - 5?", "answer": "4"})
+}
+
+#[test]
+fn built_in_rewards_see_special_think_tokens_and_programs_do_not() {
+    let bench = Bench::new();
+    let program = "def compute_score(data_source, solution_str, ground_truth, extra_info=None):\n    \
+                   return float('think>' not in solution_str)\n";
+    fs::write(bench.path("plain.py"), program).unwrap();
+    let rewards = "reward = [{kind = 'accuracy'}, {kind = 'format', weight = 2.0}, \
+                   {kind = 'python', path = 'plain.py', weight = 4.0}]";
+    write_run(&bench, &[problem()], rewards);
+
+    let endless = ["<think>", "\nMaybe \\boxed{4}.", " Wait.", " Wait."];
+    for (name, template, script, reward) in [
+        ("opened", Template::Opened, &CORRECT[1..], 7.0),
+        ("endless", Template::Switchable, &endless[..], 4.0),
+    ] {
+        Scripted::new(template, TagTokens::Special).write(&bench, script);
+        bench.up(name, &[]).finish().summary();
+        assert_eq!(bench.steps(name)[0].reward_mean, reward, "{name}");
+    }
+}
+
+const AGENT: &str = r#"
+import json, sys
+from urllib.request import Request, urlopen
+for line in sys.stdin:
+    episode = json.loads(line)
+    body = {"messages": [{"role": "user", "content": "?"}], "tools": [{"type": "function", "function": {"name": "add"}}]}
+    headers = {"Content-Type": "application/json", "Authorization": "Bearer " + episode["api_key"]}
+    reply = json.load(urlopen(Request(episode["base_url"] + "/chat/completions", json.dumps(body).encode(), headers)))
+    choice = reply["choices"][0]
+    is_text = choice["finish_reason"] == "length" and "tool_calls" not in choice["message"]
+    print(json.dumps({"id": episode["id"], "reward": is_text * episode["sample"]}), flush=True)
+"#;
+
+#[test]
+fn an_episode_that_is_cut_off_in_its_reasoning_is_truncated_and_calls_no_tool() {
+    let bench = Bench::new();
+    let script = ["I could write\n", CALL, " Wait.", " Wait."];
+    Scripted::new(Template::Opened, TagTokens::Added).write(&bench, &script);
+    fs::write(bench.path("agent.py"), AGENT).unwrap();
+    let more = "algorithm.mask_truncated = true\nenvironment.command = ['python3', 'agent.py']";
+    write_run(&bench, &[problem()], more);
+
+    bench.up("agent", &[]).finish().summary();
+    let step = &bench.steps("agent")[0];
+    assert_eq!(step.reward_mean, 0.5);
+    assert_eq!(step.truncated_share, 1.0);
+    assert_eq!(step.learner.unwrap().tokens_trained, 0);
+}
+
+#[test]
+fn init_keeps_thinking_on_and_sft_trains_every_reply_with_its_reasoning() {
+    let bench = Bench::new();
+    Scripted::new(Template::Switchable, TagTokens::Added).write(&bench, &CORRECT);
+    let row = |number| {
+        let question = json!({"role": "user", "content": format!("What is {number} + 0?")});
+        let reply = |thought: String| json!({"role": "assistant", "content": format!("\\boxed{{{number}}}"), "reasoning_content": thought});
+        json!({"messages": [question, reply("a".repeat(300)), question, reply("b".repeat(20))]})
+    };
+    write_run(&bench, &(10..50).map(row).collect::<Vec<_>>(), "");
+
+    let init = bench.run(&["init", "rows.jsonl", "--model", "model"]);
+    assert_eq!(init.status, Some(0), "{}", init.stderr);
+    let config = fs::read_to_string(bench.path("rows.toml")).unwrap();
+    assert!(
+        config.contains("task = \"reasoning\"") && !config.contains("enable_thinking"),
+        "{config}"
+    );
+
+    fs::write(bench.path("run.toml"), config).unwrap();
+    let sets = [
+        "run.steps=1",
+        "sft.steps=1",
+        "algorithm.prompts_per_step=1",
+        "cluster.listen=127.0.0.1:0",
+        "cluster.page_port=0",
+    ];
+    bench
+        .up("sft", &sets.map(|set| ["--set", set]).concat())
+        .finish()
+        .summary();
+    // Besides its reasoning, a reply has two tags, four newlines, ten characters and the end of turn.
+    assert_eq!(
+        bench.steps("sft")[0].learner.unwrap().tokens_trained,
+        320 + 2 * 17
+    );
+}
+
+#[test]
+fn a_constraint_that_excludes_required_reasoning_is_refused() {
+    let bench = Bench::new();
+    write_run(
+        &bench,
+        &[problem()],
+        "sampling.choices = ['4']\ndata.require_reasoning = true\nreward = [{kind = 'accuracy'}]",
+    );
+    let ended = bench.up("constrained", &[]).finish();
+    assert_eq!(ended.status, Some(1));
+    assert!(
+        ended.stderr.contains("doesn't let this model reason"),
+        "{}",
+        ended.stderr
+    );
+}
+
+#[test]
+fn a_dropped_prefill_is_reported() {
+    let bench = Bench::new();
+    let prompt = json!([{"role": "user", "content": "9 - 5?"}, {"role": "assistant", "content": "In steps: <think>"}]);
+    write_run(
+        &bench,
+        &[json!({"prompt": prompt, "answer": "4"})],
+        "reward = [{kind = 'accuracy'}]",
+    );
+    let shown = bench.run(&["data", "run.toml"]).stdout;
+    assert!(
+        shown.contains("dropped from the prompts, such as \"In steps: <think>\""),
+        "{shown}"
+    );
+}
+
+#[test]
+fn the_recipes_pay_nothing_for_a_guess_in_a_thought_without_its_tag() {
+    let bench = Bench::new();
+    let line = json!({"gold": "$4$", "completion": "Maybe the answer is 4. Wait", "tokens": 3584});
+    fs::write(bench.path("line.jsonl"), line.to_string()).unwrap();
+    for (name, reward) in [("open_rs2.toml", 0.0), ("open_rs3.toml", -1.0)] {
+        let recipe = recipes()[0].with_file_name(name);
+        let input = fs::File::open(bench.path("line.jsonl")).unwrap();
+        let output = tina()
+            .arg("reward")
+            .arg(recipe)
+            .stdin(input)
+            .output()
+            .unwrap();
+        let scored: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(scored["reward"], reward, "{name}");
+        assert_eq!(scored["correct"], false);
+    }
+}
+
+#[test]
+#[ignore = "starts a cluster for each recipe"]
+fn slow_every_recipe_takes_a_step() {
+    let bench = Bench::new();
+    Scripted::new(Template::Opened, TagTokens::Added).write(&bench, &CORRECT);
+    // The row has the fields of every recipe's dataset.
+    let row = |number| {
+        let question = format!("{} - {number}?", number + 4);
+        json!({"problem": question, "prompt": question, "question": question, "messages": [{"content": question}],
+               "answer": "4", "solution": "So it is $\\boxed{4}$.", "verification_info": {"answer": {"value": "4"}}})
+    };
+    write_run(&bench, &(0..10).map(row).collect::<Vec<_>>(), "");
+
+    for recipe in recipes() {
+        let config = format!(
+            "extends = {recipe:?}\nrun.steps = 1\nmodel.source = 'model'\n\
+             data = {{source = 'rows.jsonl', held_out = 2, max_prompt_tokens = 1024}}\n\
+             cluster = {{listen = '127.0.0.1:0', page_port = 0}}"
+        );
+        fs::write(bench.path("run.toml"), config).unwrap();
+        let name = recipe.file_stem().unwrap().to_str().unwrap();
+        let summary = bench.up(name, &["--device", "cpu"]).finish().summary();
+        assert_eq!(summary["accuracy_after"], 1.0, "{name}");
+        assert!(
+            bench.steps(name)[0].learner.unwrap().tokens_trained > 0,
+            "{name}"
+        );
+    }
+}

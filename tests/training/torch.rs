@@ -1,0 +1,299 @@
+//! Tests runs on the PyTorch backend. Those that need PyTorch are ignored by default; `.ci/torch`
+//! runs them.
+
+use std::{fs, process::Command};
+
+use serde_json::{Value, json};
+use tina_proto::v1::Phase;
+
+use crate::fixtures::{Bench, signal, tina};
+
+const ON_TORCH: [&str; 2] = ["--device", "torch:cpu"];
+const KILLED: &str = "the PyTorch process has ended: it was killed";
+
+/// Changes entries of the model's `config.json`.
+fn edit_model(bench: &Bench, changes: &Value) {
+    let path = bench.path("model/config.json");
+    let mut config: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    config
+        .as_object_mut()
+        .unwrap()
+        .extend(changes.as_object().unwrap().clone());
+    fs::write(path, config.to_string()).unwrap();
+}
+
+/// Helium has the tensors of Llama, but Tina doesn't know it.
+fn bench_with_unknown_family() -> Bench {
+    let bench = Bench::new();
+    edit_model(&bench, &json!({"model_type": "helium", "head_dim": 8}));
+    bench
+}
+
+fn up(bench: &Bench, device: &str) -> Command {
+    let mut command = tina();
+    command.current_dir(bench.path("")).args([
+        "up",
+        "run.toml",
+        "--set=run.name=refused",
+        "--device",
+        device,
+    ]);
+    command
+}
+
+fn error_of(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{error}");
+    error
+}
+
+fn output_of(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn kill_child_of(process: u32) {
+    let threads = fs::read_dir(format!("/proc/{process}/task")).unwrap();
+    let lists = threads.map(|thread| {
+        fs::read_to_string(thread.unwrap().path().join("children")).unwrap_or_default()
+    });
+    signal(lists.collect::<String>().trim().parse().unwrap(), "KILL");
+}
+
+fn final_weights(bench: &Bench, run: &str) -> Vec<f32> {
+    let tensors =
+        candle_core::safetensors::load_buffer(&bench.final_adapter(run), &candle_core::Device::Cpu)
+            .unwrap();
+    let sorted: std::collections::BTreeMap<_, _> = tensors
+        .into_iter()
+        .filter(|(name, _)| name.contains("lora_B"))
+        .collect();
+    sorted
+        .values()
+        .flat_map(|tensor| tensor.flatten_all().unwrap().to_vec1::<f32>().unwrap())
+        .collect()
+}
+
+#[test]
+fn without_pytorch_each_refusal_says_how_to_get_it() {
+    let bench = bench_with_unknown_family();
+    for device in ["cpu", "torch:cpu"] {
+        let error = error_of(up(&bench, device).env("TINA_PYTHON", bench.path("no-python")));
+        assert!(
+            error.contains("torch:cpu") && error.contains("pip install torch"),
+            "{error}"
+        );
+    }
+}
+
+/// The random numbers of sampling depend on the adapter's hash, which any rounding changes. So only
+/// the first step can be compared.
+#[test]
+#[ignore = "needs PyTorch"]
+fn a_mixed_cluster_takes_the_native_step_and_resumes_on_either_backend() {
+    let bench = Bench::new();
+    let one_step = ["--set=run.steps=1", "--set=learner.eps=1e-4"];
+    bench.up("native", &one_step).finish().summary();
+    let workers = "--set=rollout.workers=[{device='torch:cpu'}, {device='cpu'}]";
+    bench
+        .up("mixed", &[&ON_TORCH[..], &one_step, &[workers]].concat())
+        .finish()
+        .summary();
+    let (expected, found) = (
+        final_weights(&bench, "native"),
+        final_weights(&bench, "mixed"),
+    );
+    let largest = expected
+        .iter()
+        .fold(0f32, |largest, value| largest.max(value.abs()));
+    assert!(
+        largest > 0.0
+            && expected
+                .iter()
+                .zip(found)
+                .all(|(a, b)| (a - b).abs() < 0.01 * largest)
+    );
+
+    for (run, device) in [("native", "torch:cpu"), ("mixed", "cpu")] {
+        let before = bench.final_adapter(run);
+        let options = [
+            one_step[1],
+            "--set=run.steps=3",
+            "--resume",
+            "--device",
+            device,
+        ];
+        assert_eq!(bench.up(run, &options).finish().summary()["steps"], 3);
+        assert_ne!(bench.final_adapter(run), before);
+    }
+}
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn native_and_pytorch_workers_sample_for_one_learner() {
+    let bench = Bench::new();
+    let workers = "--set=rollout.workers=[{device='cpu'}, {device='torch:cpu'}]";
+    let mut run = bench.up("both", &[workers, "--set=run.steps=100000"]);
+    run.wait_for("both workers to sample", |status| {
+        status
+            .workers
+            .iter()
+            .filter(|worker| worker.tokens_total > 0)
+            .count()
+            == 2
+    });
+    let step = run.status().unwrap().step;
+    run.wait_for_step(step + 2);
+    run.signal("INT");
+    run.finish().summary_of_stopped();
+}
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn a_worker_whose_pytorch_process_dies_says_why_and_is_restarted() {
+    let bench = Bench::new();
+    let mut run = bench.up(
+        "worker",
+        &[
+            "--set=rollout.workers=[{device='torch:cpu'}]",
+            "--set=run.steps=100000",
+        ],
+    );
+    run.wait_for_step(1);
+    kill_child_of(run.pids("rollout-worker")[0]);
+    let step = run.status().unwrap().step;
+    run.wait_for_step(step + 3);
+
+    // While the learner is held up, the worker is idle. Its next call loads the new adapter.
+    let learner = run.pids("learner")[0];
+    signal(learner, "STOP");
+    let waiting = run.wait_for("a batch", |status| status.phase() == Phase::Learning);
+    kill_child_of(run.pids("rollout-worker")[0]);
+    signal(learner, "CONT");
+    run.wait_for_step(waiting.step + 3);
+    run.signal("INT");
+    run.finish().summary_of_stopped();
+    let warnings = tina_run::messages::warnings(&bench.path("runs/worker")).join("\n");
+    assert!(warnings.contains(KILLED), "{warnings}");
+}
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn a_run_whose_learner_loses_its_pytorch_process_says_why_and_resumes() {
+    let bench = Bench::new();
+    let mut run = bench.up(
+        "learner",
+        &["--set=learner.device=torch:cpu", "--set=run.steps=100000"],
+    );
+    run.wait_for_step(1);
+    kill_child_of(run.pids("learner")[0]);
+    let ended = run.finish();
+    assert!(ended.stderr.contains(KILLED), "{}", ended.stderr);
+    let steps = bench.steps("learner").len() + 2;
+    let resumed = bench.up(
+        "learner",
+        &["--resume", &format!("--set=run.steps={steps}")],
+    );
+    assert_eq!(resumed.finish().summary()["steps"], steps);
+}
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn an_unknown_family_is_trained_evaluated_and_exported_with_pytorch() {
+    let bench = bench_with_unknown_family();
+    let error = error_of(&mut up(&bench, "cpu"));
+    assert!(
+        error.contains("`helium`") && error.contains("--device torch:cpu"),
+        "{error}"
+    );
+    let short = [&ON_TORCH[..], &["--set=run.steps=2"]].concat();
+    bench.up("first", &short).finish().summary();
+    assert!(
+        final_weights(&bench, "first")
+            .iter()
+            .any(|weight| *weight != 0.0)
+    );
+
+    let run = bench.path("runs/first");
+    output_of(
+        tina()
+            .args(["eval", "--adapter=base,latest", "--max-tokens=4"])
+            .arg(&run),
+    );
+    output_of(
+        tina()
+            .args(["sample", "--max-tokens=4", "say 1", "--run"])
+            .arg(&run)
+            .args(ON_TORCH),
+    );
+    let export = |format: &[&str]| {
+        let mut command = tina();
+        command
+            .arg("export")
+            .arg(&run)
+            .args(["--adapter=latest", "--force", "--to"])
+            .arg(bench.path("out"))
+            .args(format);
+        command
+    };
+    assert!(error_of(&mut export(&[])).contains("--format peft"));
+    output_of(&mut export(&["--format", "peft"]));
+    let initial = format!("--set=lora.init_from={}", bench.path("out").display());
+    bench
+        .up("second", &[&short[..], &[&initial]].concat())
+        .finish()
+        .summary();
+}
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn the_code_of_a_model_runs_only_if_the_user_allows_it() {
+    let bench = Bench::new();
+    let classes = json!({"AutoConfig": "own.Config", "AutoModelForCausalLM": "own.Model"});
+    edit_model(&bench, &json!({"model_type": "own", "auto_map": classes}));
+    let mark = bench.path("has-run");
+    let code = format!(
+        "import transformers\nopen({mark:?}, 'w').close()\n\
+         class Config(transformers.LlamaConfig):\n    model_type = 'own'\n\
+         class Model(transformers.LlamaForCausalLM):\n    config_class = Config\n"
+    );
+    fs::write(bench.path("model/own.py"), code).unwrap();
+    let modules = bench.path("modules").display().to_string();
+    let error = error_of(up(&bench, "torch:cpu").env("HF_MODULES_CACHE", &modules));
+    assert!(
+        error.contains("TINA_TRUST_REMOTE_CODE=1") && !mark.exists(),
+        "{error}"
+    );
+
+    let environment = [
+        ("TINA_TRUST_REMOTE_CODE", "1"),
+        ("HF_MODULES_CACHE", &modules),
+    ];
+    bench
+        .up_with(
+            "trusted",
+            &[&ON_TORCH[..], &["--set=run.steps=1"]].concat(),
+            &environment,
+        )
+        .finish()
+        .summary();
+    assert!(mark.exists());
+}
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn the_doctor_tests_pytorch_and_a_missing_device_is_named() {
+    let report = output_of(tina().arg("doctor").args(ON_TORCH));
+    assert!(report.contains("torch-cpu-f32: passed"), "{report}");
+    let error = error_of(&mut up(&Bench::new(), "torch:cuda:99"));
+    assert!(
+        error.contains("finds no device cuda:99 here, only torch:cpu"),
+        "{error}"
+    );
+}
