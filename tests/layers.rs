@@ -1,49 +1,101 @@
-//! Checks that the dependencies between crates follow the layers of docs/architecture.md.
+//! Checks that the dependencies between crates follow docs/architecture.md.
 
-use std::process::Command;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::Command,
+};
 
 use serde_json::Value;
 
-const CORE: [&str; 6] = [
-    "coordinator",
-    "scheduler",
-    "rollout-worker",
-    "sampler",
-    "learner",
-    "trainer",
-];
-const FRONTENDS: [&str; 6] = [
-    "tina",
-    "serve",
-    "tinker",
-    "dashboard",
-    "http",
-    "synthetic-data",
-];
-const DEVELOPER_TOOLS: [&str; 2] = ["bench", "fuzz"];
-/// The dependencies that may violate the layering. The coordinator needs the HTTP and serving
-/// crates, because it serves the chat API through which RL environments call the model.
-const EXCEPTIONS: [(&str, &str); 2] = [("coordinator", "http"), ("coordinator", "serve")];
-
 /// The architectural layers, from lowest to highest. A crate may depend on its own layer and on
 /// lower ones.
-#[derive(Debug, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 enum Layer {
+    Base,
     Library,
     Core,
     Frontend,
     DeveloperTool,
 }
 
-fn layer(name: &str) -> Layer {
-    if DEVELOPER_TOOLS.contains(&name) {
-        Layer::DeveloperTool
-    } else if FRONTENDS.contains(&name) {
-        Layer::Frontend
-    } else if CORE.contains(&name) {
-        Layer::Core
-    } else {
-        Layer::Library
+/// Every crate is listed, so that adding one is a decision.
+const LAYERS: [(Layer, &str); 5] = [
+    (Layer::Base, "base config-schema"),
+    (
+        Layer::Library,
+        "chat config data detect grammar http-client kernels model model-files net proto remote-store \
+         reply results reward run scoring torch verifier",
+    ),
+    (
+        Layer::Core,
+        "coordinator scheduler rollout-worker sampler learner trainer",
+    ),
+    (
+        Layer::Frontend,
+        "tina eval export sweep serve tinker dashboard",
+    ),
+    (
+        Layer::DeveloperTool,
+        "bench fuzz gpu-emulator proto-codegen test-support",
+    ),
+];
+
+/// The coordinator serves the chat API through which RL environments call the model.
+const EXCEPTIONS: [(&str, &str); 1] = [("coordinator", "serve")];
+
+/// Each crate must not depend on the other crates in its row, not even through a third one.
+const UNREACHABLE: [(&str, &str); 11] = [
+    // Computing needs no connection between processes.
+    ("config", "net"),
+    ("data", "net"),
+    ("run", "net"),
+    ("scoring", "net"),
+    ("sampler", "net"),
+    ("trainer", "net"),
+    // The scheduler is a pure state machine.
+    ("scheduler", "net run rusqlite"),
+    // A conversation doesn't depend on how it is scored.
+    ("chat", "reward"),
+    // The three services only meet over gRPC.
+    ("rollout-worker", "trainer learner coordinator"),
+    ("learner", "rollout-worker coordinator"),
+    ("coordinator", "rollout-worker learner"),
+];
+
+/// These get the gRPC messages through the config, but have no use for them themselves.
+const WITHOUT_PROTO: [&str; 2] = ["data", "sweep"];
+
+/// The normal dependencies of each crate of the workspace, by their names without `tina-`.
+struct Workspace(BTreeMap<String, Vec<Value>>);
+
+impl Workspace {
+    fn read() -> Self {
+        let output = Command::new(env!("CARGO"))
+            .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
+            .output()
+            .unwrap();
+        let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
+
+        let mut crates = BTreeMap::new();
+        for package in metadata["packages"].as_array().unwrap() {
+            let mut dependencies = package["dependencies"].as_array().unwrap().clone();
+            dependencies.retain(|dependency| dependency["kind"].is_null());
+            crates.insert(short_name(package).to_owned(), dependencies);
+        }
+        Self(crates)
+    }
+
+    /// Returns what `name` depends on, directly or through other crates of the workspace.
+    fn reachable(&self, name: &str) -> BTreeSet<&str> {
+        let mut found = BTreeSet::new();
+        let mut pending: Vec<&Value> = self.0[name].iter().collect();
+        while let Some(dependency) = pending.pop() {
+            let used = short_name(dependency);
+            if found.insert(used) && is_in_workspace(dependency) {
+                pending.extend(&self.0[used]);
+            }
+        }
+        found
     }
 }
 
@@ -52,35 +104,71 @@ fn short_name(package: &Value) -> &str {
     name.trim_start_matches("tina-")
 }
 
+fn is_in_workspace(dependency: &Value) -> bool {
+    dependency["path"].is_string()
+}
+
+fn layers() -> BTreeMap<&'static str, Layer> {
+    let mut layers = BTreeMap::new();
+    for (layer, names) in LAYERS {
+        layers.extend(names.split_whitespace().map(|name| (name, layer)));
+    }
+    layers
+}
+
 #[test]
 fn no_crate_depends_on_a_higher_layer() {
-    let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
-        .output()
-        .unwrap();
-    let metadata: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let packages = metadata["packages"].as_array().unwrap();
-    for &listed in CORE.iter().chain(&FRONTENDS).chain(&DEVELOPER_TOOLS) {
-        assert!(
-            packages.iter().any(|package| short_name(package) == listed),
-            "there is no crate {listed}"
-        );
-    }
-    for package in packages {
-        let name = short_name(package);
-        for dependency in package["dependencies"].as_array().unwrap() {
-            let in_workspace = dependency["path"].is_string();
-            let is_normal = dependency["kind"].is_null();
+    let workspace = Workspace::read();
+    let layers = layers();
+    assert_eq!(
+        workspace.0.keys().collect::<Vec<_>>(),
+        layers.keys().collect::<Vec<_>>(),
+        "LAYERS must list the crates of the workspace"
+    );
+
+    for (name, dependencies) in &workspace.0 {
+        for dependency in dependencies {
             let used = short_name(dependency);
-            if !in_workspace || !is_normal || EXCEPTIONS.contains(&(name, used)) {
+            if !is_in_workspace(dependency) || EXCEPTIONS.contains(&(name, used)) {
                 continue;
             }
+            let own_layer = layers[name.as_str()];
             assert!(
-                layer(used) <= layer(name),
-                "{name} ({:?}) depends on {used} ({:?})",
-                layer(name),
-                layer(used)
+                layers[used] <= own_layer,
+                "{name} ({own_layer:?}) depends on {used} ({:?})",
+                layers[used]
             );
         }
     }
+}
+
+#[test]
+fn no_crate_depends_on_what_its_job_doesnt_need() {
+    let workspace = Workspace::read();
+    let needed_by_cli = workspace.reachable("tina");
+    for (name, forbidden) in UNREACHABLE {
+        let reachable = workspace.reachable(name);
+        for other in forbidden.split_whitespace() {
+            assert!(needed_by_cli.contains(other), "there is no crate {other}");
+            assert!(!reachable.contains(other), "{name} depends on {other}");
+        }
+    }
+
+    for name in WITHOUT_PROTO {
+        let mut direct = workspace.0[name].iter().map(short_name);
+        assert!(!direct.any(|used| used == "proto"), "{name} uses proto");
+    }
+}
+
+#[test]
+fn the_product_cant_pause_its_clock() {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--offline", "--package=tina", "--edges=normal"])
+        .args(["--invert=tokio", "--depth=0", "--format={f}"])
+        .output()
+        .unwrap();
+    let features = String::from_utf8(output.stdout).unwrap();
+
+    assert!(features.contains("rt-multi-thread"), "{features}");
+    assert!(!features.contains("test-util"), "{features}");
 }

@@ -169,7 +169,7 @@ async fn learner(coordinator: &ClientOptions, process: &str) -> Result<(Vec<Mark
     send(M::Hello(LearnerHello {
         learner_id: "simulated".to_owned(),
         device: device(),
-        version: tina_config::release(),
+        version: tina_base::build::build_id(),
         address: String::new(),
     }))
     .await;
@@ -231,7 +231,7 @@ async fn worker(mut client: RolloutsClient<AuthChannel>, number: usize) -> Resul
     send(M::Hello(WorkerHello {
         worker_id: format!("simulated-{number}"),
         device: device(),
-        version: tina_config::release(),
+        version: tina_base::build::build_id(),
         address: String::new(),
         slots: SLOTS,
     }))

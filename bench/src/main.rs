@@ -43,6 +43,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    tina_base::build::set_source_digest(env!("TINA_SOURCE_DIGEST"));
     let done = match Cli::parse().command {
         Command::Cpu(args) => cpu::run(&args),
         Command::Side(side) => side::run(&side),

@@ -3,17 +3,17 @@
 use std::{collections::BTreeMap, path::Path};
 
 use serde_json::Value;
-use tina_proto::v1;
+use tina_proto::v1::{self, WorkerState};
 use tina_results::{
     advice::notes::percent,
     answers::labels_text,
-    measure,
-    measure::{Measure, format_rewards},
+    measure::{self, Measure, format_rewards},
     summary::best_step,
     unscored::{blank_eval, blank_step, has_reward},
+    words,
 };
 
-use crate::words;
+use crate::terminal::records;
 
 /// These limits keep the status on one screen, however long the run and however large its cluster.
 const MAX_WORKERS: usize = 8;
@@ -34,9 +34,9 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
         state(status),
         status.step,
         status.steps,
-        words::version(status.version.as_ref()),
+        records::version(status.version.as_ref()),
     ));
-    let remaining = words::time_left(", ", status.remaining_seconds);
+    let remaining = records::time_left(", ", status.remaining_seconds);
     lines.push(format!(
         "{} elapsed{remaining}{}, {} tokens sampled, {} trained on",
         words::clock(status.elapsed_seconds),
@@ -84,7 +84,7 @@ fn state(status: &v1::RunStatus) -> String {
     match (&status.end, status.phase()) {
         (Some(end), _) => end.state.clone(),
         (None, v1::Phase::Unspecified) => "running".to_owned(),
-        (None, _) => words::phase_progress(status),
+        (None, _) => records::phase_progress(status),
     }
 }
 
@@ -199,10 +199,10 @@ fn add_workers(lines: &mut Vec<String>, status: &v1::RunStatus) {
 /// Orders the workers for a table that has no room for all: those in trouble come first, and those
 /// that are gone last, because spot machines leave many of them behind.
 fn urgency(worker: &v1::WorkerStatus) -> u8 {
-    match worker.state_name() {
-        "refused" | "failing" | "unresponsive" => 0,
-        "lost" => 2,
-        "left" => 3,
+    match worker.state_code() {
+        WorkerState::Refused | WorkerState::Failing | WorkerState::Unresponsive => 0,
+        WorkerState::Lost => 2,
+        WorkerState::Left => 3,
         _ => 1,
     }
 }
@@ -248,7 +248,7 @@ fn add_learner(lines: &mut Vec<String>, status: &v1::RunStatus) {
             learner.phase,
             device.device,
             device.name,
-            words::version(learner.version.as_ref()),
+            records::version(learner.version.as_ref()),
             learner.trainable_parameters,
             learner.model_parameters,
             learner.seconds_since_heartbeat,
@@ -265,15 +265,15 @@ fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
         let [from, to] = format_rewards([first.reward_mean, last.reward_mean]);
         lines.push(format!(
             "reward {} {from} (step {}) to {to} (step {})",
-            words::curve(&rewards),
+            records::curve(&rewards),
             first.step,
             last.step
         ));
     }
     if let Some(last) = status.tail.last() {
-        lines.push(words::step(last, status.steps, 0.0));
-        lines.push(words::step_timing(last));
-        lines.extend(last.learner.as_ref().map(words::log_prob_difference));
+        lines.push(records::step(last, status.steps, 0.0));
+        lines.push(records::step_timing(last));
+        lines.extend(last.learner.as_ref().map(records::log_prob_difference));
     }
     add_evaluations(lines, measure::current(&status.evals));
     let labels = status.evals.last().map(|eval| &*eval.labels);
@@ -291,7 +291,7 @@ fn add_evaluations(lines: &mut Vec<String>, evals: &[v1::EvalRecord]) {
     let mut shown = 0;
     for (at, eval) in evals.iter().enumerate() {
         if at == 0 || at + 1 == evals.len() || Some(eval.step) == best {
-            lines.push(words::evaluation(eval, measure));
+            lines.push(records::evaluation(eval, measure));
             shown += 1;
         }
     }
@@ -325,7 +325,7 @@ pub(crate) fn to_json(status: &v1::RunStatus) -> serde_json::Result<Value> {
     shown.tail.iter_mut().for_each(blank_step);
     shown.evals.iter_mut().for_each(blank_eval);
     let mut json = serde_json::to_value(shown)?;
-    json["phase"] = words::phase(status).into();
+    json["phase"] = records::phase(status).into();
     for (at, step) in status.tail.iter().enumerate() {
         // A step that trained on no tokens has no log-prob mismatch metrics, and reporting them as
         // 0 would be misleading.
@@ -380,6 +380,7 @@ mod tests {
                 v1::WorkerStatus {
                     worker_id: "w0".into(),
                     state: "ready".into(),
+                    state_code: WorkerState::Ready.into(),
                     slots: 64,
                     slots_used: 12,
                     tokens_per_busy_second: 2100.0,
@@ -397,6 +398,7 @@ mod tests {
                 v1::WorkerStatus {
                     worker_id: "w1".into(),
                     state: "lost: the connection broke".into(),
+                    state_code: WorkerState::Lost.into(),
                     ..Default::default()
                 },
             ],
@@ -438,6 +440,12 @@ mod tests {
                 250.. => "ready".into(),
                 _ => "lost: the connection broke".into(),
             },
+            state_code: match number {
+                299 => WorkerState::Refused,
+                250.. => WorkerState::Ready,
+                _ => WorkerState::Lost,
+            }
+            .into(),
             ..Default::default()
         };
         let status = v1::RunStatus {

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 
 use tina_base::device::DeviceName;
 use tina_config::RunConfig;
-use tina_model::{BlockFormat, Dtype, ModelConfig, gpu_memory};
-use tina_trainer::gpu_plan::{CONTEXT, GpuPlan};
+use tina_model::{
+    BlockFormat, Dtype, ModelConfig, gpu_memory,
+    gpu_plan::{CONTEXT, GpuPlan},
+};
 
 /// The weight dtypes for GPUs, from the highest precision to the lowest.
 const TYPES: [Dtype; 3] = [
@@ -74,7 +76,7 @@ pub fn widest_that_fits(
         let mut config = config.clone();
         config.model.dtype = dtype;
         gpus.iter().all(|(device, bytes)| {
-            GpuPlan::new(&config, model, *device, longest).is_ok_and(|plan| {
+            GpuPlan::new(&config.gpu_workload(*device), model, longest).is_ok_and(|plan| {
                 plan.min_gpu_bytes() <= *bytes
                     && plan.sequences(*bytes) >= sequences.min(plan.slots)
             })
