@@ -1,6 +1,6 @@
 //! The `tina` binary. It parses the command line and dispatches to a subcommand.
 //!
-//! - `commands` has one module per subcommand. `terminal` and `status_text` format their output.
+//! - `commands` has one module per subcommand. `terminal` formats their output.
 //! - `arguments` finds the run that an argument names, `policy` loads a model, and `lines` reads
 //!   JSON Lines.
 //! - `cluster` connects the processes of a run.
@@ -15,7 +15,6 @@ mod lines;
 mod logging;
 mod policy;
 mod shutdown;
-mod status_text;
 mod terminal;
 
 use std::{pin::Pin, process::ExitCode};

@@ -13,6 +13,7 @@ use crate::{Failure, arguments::open_run, commands::data::print_note};
 
 /// Arguments that select a model, an adapter and a device.
 #[derive(Clone, Debug, clap::Args)]
+#[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 pub(crate) struct PolicyArgs {
     /// Model: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a .gguf file [default: the model of the run
     /// or of the adapter]

@@ -3,7 +3,7 @@
 //!
 //! A [`Target`] is a function that accepts arbitrary bytes, together with valid seed inputs.
 //! - [`files`]: models, tokenizers and adapters.
-//! - [`texts`]: configs, datasets, chat templates and completions.
+//! - [`mod@texts`]: configs, datasets, chat templates and completions.
 //! - [`wire`]: the messages of every gRPC stream, including their effect on the scheduler.
 //! - [`ranks`]: messages between the learner's data-parallel ranks.
 //! - [`tinker`]: requests to the Tinker API.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use tina_config::ConfigError;
-use tina_hub::ServerError;
+use tina_http_client::openai::ServerError;
 use tina_model::ModelError;
 use tina_net::{
     adapters::TransportError,
@@ -54,7 +54,7 @@ pub enum LearnerError {
         source: Box<ModelError>,
     },
     #[error("teacher.key_env: {0}")]
-    TeacherKey(#[source] Box<dyn std::error::Error + Send + Sync>),
+    TeacherKey(#[source] tina_http_client::openai::MissingKey),
     #[error("teacher.source: {0}")]
     TeacherSource(ModelError),
     #[error("the run is incompatible with the model: {0}")]

@@ -1,7 +1,7 @@
 //! Data-parallel training: several processes (ranks) compute the passes of a step together.
 //!
 //! 1. Rank 0 is the learner that the coordinator talks to. It owns the adapter, the optimizer and
-//!    the checkpoints, and listens on its own port ([`RankListener`], service `Ranks`).
+//!    the checkpoints, and listens on its own port (`RankListener`, service `Ranks`).
 //! 2. The other ranks connect there and load the frozen model.
 //! 3. For each pass over the batch they receive some micro-batches, and the adapter to use if they
 //!    lack it. They return log-probs, and gradient sums if there is a backward pass.

@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc};
 
 use tina_base::device::DeviceName;
 use tina_config::TeacherSection;
-use tina_hub::OpenAiServer;
+use tina_http_client::openai::OpenAiServer;
 use tina_model::{
     Adapter, AdapterFolder, Decoder, Device, Distribution, LoadOptions, kernels::operations,
 };
@@ -104,8 +104,7 @@ impl Teacher {
             Some(url) => {
                 let name = section.model.as_deref();
                 let key = section.key_env.as_deref();
-                let server = OpenAiServer::new(url, name, key)
-                    .map_err(|error| LearnerError::TeacherKey(error.into()))?;
+                let server = OpenAiServer::new(url, name, key).map_err(LearnerError::TeacherKey)?;
                 Backend::Server(server)
             }
         };

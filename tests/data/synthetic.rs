@@ -267,7 +267,7 @@ fn a_web_page_and_a_rate_limit_are_described_plainly() {
     let said = &ended.stderr;
     assert_eq!(ended.status, Some(0), "{said}");
     assert!(
-        said.matches("Slow down").count() == 1 && !said.contains("tina_hub"),
+        said.matches("Slow down").count() == 1 && !said.contains("tina_http_client"),
         "{said}"
     );
 }

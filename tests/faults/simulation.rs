@@ -80,7 +80,7 @@ fn a_complete_run_resumes_and_ends_without_workers_or_a_learner() {
 
 /// The same seed must produce the same events and network writes in the same order.
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/nightly runs it"]
 fn slow_a_seed_replays_exactly() {
     for seed in number("TINA_SIMULATION_SEED").map_or(0..3, |seed| seed..seed + 1) {
         let [first, second] = [0, 1].map(|_| {

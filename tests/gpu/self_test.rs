@@ -77,7 +77,7 @@ fn miss(bench: &Bench, dtype: &str, kernel: &str, defect: &str) -> Option<String
 }
 
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/nightly runs it"]
 fn slow_a_defect_in_any_kernel_of_a_run_is_noticed_and_named() {
     let bench = bench();
     let log = bench.path("kernels.log");
@@ -108,7 +108,7 @@ fn slow_a_defect_in_any_kernel_of_a_run_is_noticed_and_named() {
 
 /// Only GGUF files have 4-bit embeddings, and `tina doctor` doesn't read a model's weights.
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/nightly runs it"]
 fn slow_a_defect_in_the_4_bit_embedding_is_noticed_and_named() {
     let bench = bench();
     for defect in DEFECTS {

@@ -76,7 +76,7 @@ fn slow_on_gpus_neither_workers_nor_deaths_change_a_byte() {
 }
 
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "slow; .ci/nightly runs it"]
 fn slow_on_gpus_muon_trains_and_resumes_to_the_same_bytes() {
     let bench = Bench::new();
     let sets = [

@@ -29,6 +29,7 @@ const MODEL: &str = "hf:HuggingFaceTB/SmolLM2-135M-Instruct";
 
 /// Create a commented config for a dataset, and show three prompts as the model will see them
 #[derive(Clone, Debug, clap::Args)]
+#[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 pub(crate) struct Args {
     /// The dataset, in any format that data.source accepts
     #[arg(value_name = "DATASET")]

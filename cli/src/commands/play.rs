@@ -28,6 +28,7 @@ use crate::{Failure, arguments, policy};
 
 /// Roll out episodes in an environment without training, and print their transcripts
 #[derive(Clone, Debug, clap::Args)]
+#[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 pub(crate) struct Args {
     /// Config file with an [environment]; or folder of a run, to use its latest adapter
     #[arg(value_name = "CONFIG|RUN")]

@@ -26,6 +26,7 @@ enum TemplateMode {
 /// Serve a run's model, during or after training, or any other model: an inference server with
 /// OpenAI- and Anthropic-compatible APIs
 #[derive(Clone, Debug, clap::Args)]
+#[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 pub(crate) struct Args {
     /// Folder of a run, e.g. runs/NAME; or a model: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a
     /// .gguf file

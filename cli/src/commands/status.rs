@@ -1,6 +1,7 @@
 //! `tina status`: prints a run's progress and the state of its cluster.
 
 mod list;
+pub(crate) mod text;
 mod watch;
 
 use std::path::{Path, PathBuf};
@@ -19,7 +20,6 @@ use crate::{
     Failure,
     cluster::target::{Coordinator, Target, Unreachable},
     shutdown::Stopped,
-    status_text,
 };
 
 /// Show the state of a run, or how it ended; or list the runs in a folder
@@ -129,8 +129,8 @@ fn read_folder(folder: &Path) -> Result<RunStatus, Failure> {
 
 fn show(status: &RunStatus, format: Format) -> Result<(), Failure> {
     match format {
-        Format::Json => println!("{}", status_text::to_json(status)?),
-        Format::Text => print!("{}", status_text::to_text(status)),
+        Format::Json => println!("{}", text::to_json(status)?),
+        Format::Text => print!("{}", text::to_text(status)),
     }
     Ok(())
 }

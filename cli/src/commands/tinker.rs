@@ -17,6 +17,7 @@ use crate::{
 
 /// Serve a model via the Tinker API, for your own training loops
 #[derive(Debug, clap::Args)]
+#[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 pub(crate) struct Args {
     /// Model: hf:ORG/NAME[@REV], wheel:PACKAGE==VERSION, a folder or a .gguf file
     model: String,

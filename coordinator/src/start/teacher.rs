@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use tina_config::{RunConfig, TeacherSection};
-use tina_hub::{OpenAiServer, ServerError};
+use tina_http_client::openai::{MissingKey, OpenAiServer, ServerError};
 use tina_model::{ChatMessage, ModelError, ModelSource, TextModel};
 
 /// The number of tokens, spread evenly over the vocabulary, that are compared with a teacher
@@ -25,8 +25,8 @@ pub enum TeacherError {
          chat models"
     )]
     StopTokens,
-    #[error("teacher.key_env: {reason}")]
-    ApiKey { reason: String },
+    #[error("teacher.key_env: {0}")]
+    ApiKey(#[source] MissingKey),
     #[error("teacher.url: {0}")]
     Server(#[source] Box<ServerError>),
     #[error("teacher.url: {OTHER_VOCABULARY}")]
@@ -64,7 +64,7 @@ pub(crate) fn check(config: &RunConfig, text: &TextModel) -> Result<(), TeacherE
 /// expose the stop tokens, so they can't be checked.
 fn check_server(url: &str, teacher: &TeacherSection, text: &TextModel) -> Result<(), TeacherError> {
     let server = OpenAiServer::new(url, teacher.model.as_deref(), teacher.key_env.as_deref());
-    let server = server.map_err(|reason| TeacherError::ApiKey { reason })?;
+    let server = server.map_err(TeacherError::ApiKey)?;
 
     let vocabulary = text.config.vocab_size;
     let tokens = (0..vocabulary as u32).step_by(vocabulary.div_ceil(COMPARED_TOKENS));

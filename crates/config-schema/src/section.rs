@@ -43,7 +43,7 @@ pub struct SectionInfo {
     pub keys: Vec<KeyInfo>,
 }
 
-/// A config table that is represented by a struct. [`section!`](crate::section) implements this.
+/// A config table that is represented by a struct. [`section!`](crate::section!) implements this.
 pub trait Section: Sized {
     const KEYS: &'static [&'static str];
 

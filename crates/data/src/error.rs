@@ -31,7 +31,7 @@ impl fmt::Display for BadRow {
 #[derive(Debug, thiserror::Error)]
 pub enum DataError {
     #[error(transparent)]
-    Hub(#[from] tina_hub::Error),
+    Hub(#[from] tina_http_client::hub::Error),
     #[error("{file}: can't be read")]
     Unreadable {
         file: String,

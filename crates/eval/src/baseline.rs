@@ -8,7 +8,7 @@ use tina_data::{
     synthetic::{Price, RemoteFinish, RemoteModel, RemotePrompt, RemoteReply},
 };
 use tina_detect::TargetKind;
-use tina_hub::OpenAiServer;
+use tina_http_client::openai::{MissingKey, OpenAiServer};
 use tina_reply::{ParsedReply, ReasoningMode};
 use tina_results::{
     measure::Measure,
@@ -51,7 +51,7 @@ pub enum BaselineError {
     )]
     NoVerifier,
     #[error("--against-key-env: {0}")]
-    Key(String),
+    Key(#[source] MissingKey),
     /// The file of cached replies can't be opened.
     #[error("{0}")]
     Cache(String),

@@ -62,7 +62,7 @@ pub enum ExportError {
     #[error(transparent)]
     Data(#[from] DataError),
     #[error(transparent)]
-    Hub(#[from] tina_hub::Error),
+    Hub(#[from] tina_http_client::hub::Error),
     #[error(transparent)]
     Journal(#[from] JournalError),
     #[error(transparent)]

@@ -22,7 +22,7 @@ pub struct HubRepository {
 impl HubRepository {
     /// Fails unless `name` is `ORG/NAME`. This doesn't use the network.
     pub fn new(name: &str, visibility: Visibility) -> Result<Self, ExportError> {
-        if !matches!(tina_hub::repository_name(name), Ok((_, None))) {
+        if !matches!(tina_http_client::hub::repository_name(name), Ok((_, None))) {
             return Err(ExportError::RepositoryName(name.to_owned()));
         }
         Ok(Self {
@@ -39,6 +39,8 @@ impl HubRepository {
 
         let summary = format!("{} by tina export", export.name);
         let is_private = self.visibility == Visibility::Private;
-        Ok(tina_hub::upload(&self.name, &files, is_private, &summary)?)
+        Ok(tina_http_client::hub::upload(
+            &self.name, &files, is_private, &summary,
+        )?)
     }
 }

@@ -1,7 +1,7 @@
 //! Vectorized math functions: exp, dot products and sums, computed in 16 SIMD lanes.
 //!
 //! The standard library's `exp` isn't used, because it doesn't vectorize, and its rounding may
-//! differ between [`SimdLevel`](super::Level)s.
+//! differ between [`SimdLevel`](crate::SimdLevel)s.
 
 use super::dispatch;
 

@@ -55,7 +55,7 @@ pub enum ModelError {
     AnotherDecoder,
     /// A download from the Hugging Face Hub failed.
     #[error(transparent)]
-    Hub(#[from] tina_hub::Error),
+    Hub(#[from] tina_http_client::hub::Error),
     #[error("GPU: {}{}", .0, self.gpu_remedy())]
     Gpu(#[from] DriverError),
     #[error("GPU: cuBLASLt: {}{}", .0, self.gpu_remedy())]
@@ -80,7 +80,8 @@ impl ModelError {
     /// On WSL2 the driver reports OOM as "not ready". cuBLASLt reports "execution failed" if there
     /// is no memory for a lazily loaded kernel.
     pub fn is_out_of_memory(&self) -> bool {
-        use {CUresult::*, cublasStatus_t::*};
+        use CUresult::*;
+        use cublasStatus_t::*;
         matches!(
             self,
             Self::Gpu(DriverError(CUDA_ERROR_OUT_OF_MEMORY | CUDA_ERROR_NOT_READY))

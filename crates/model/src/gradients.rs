@@ -73,7 +73,7 @@ impl Gradients {
 /// The LoRA gradients of one layer, in host memory and in the layout of Tina's own kernels.
 #[derive(Debug, Default)]
 pub(crate) struct LayerGradients {
-    /// The gradients of A and B for each module, in the order of [`LoraModule::ALL`].
+    /// The gradients of A and B for each module, in the order of [`crate::LoraModule::ALL`].
     pub(crate) pairs: [Option<PairGradient>; 7],
 }
 

@@ -4,14 +4,12 @@
 //! The Hub client is configured by environment variables, so each download runs in a child process.
 //! The child is this test binary, and `TINA_TEST_SOURCE` names what it opens.
 
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::process::Command;
+use std::{collections::BTreeMap, path::Path, process::Command};
 
 use candle_core::{DType, Device, Tensor};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use tina_hub::DatasetFile;
+use tina_http_client::hub::DatasetFile;
 use tina_model::{ChatMessage, ModelConfig, ModelError, ModelSource, open, open_text};
 use tina_test_support::http::{MockServer, Request, Response};
 

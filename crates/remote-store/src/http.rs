@@ -38,7 +38,7 @@ struct Client {
 
 impl Client {
     fn new(options: &ClientOptions) -> Self {
-        let agent = tina_hub::agent();
+        let agent = tina_http_client::agent();
         let wanted = options.get_config_value(&ClientConfigKey::ConnectTimeout);
         let wanted = wanted.and_then(|text| humantime::parse_duration(&text).ok());
         Self {

@@ -16,7 +16,7 @@ use std::{
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 use tina_base::threads;
-use tina_hub::{OpenAiServer, ServerError};
+use tina_http_client::openai::{MissingKey, OpenAiServer, ServerError};
 use tina_reward::llm_judge::{INSTRUCTIONS, JudgeTask, LlmJudge, Ranking, parse_judge_score};
 use tokio::{
     sync::{Mutex, OnceCell, Semaphore},
@@ -79,13 +79,6 @@ pub enum RequestError {
     NoText,
 }
 
-/// The variable that `key_env` names isn't set.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{reason}")]
-pub struct MissingKey {
-    reason: String,
-}
-
 impl RequestError {
     fn lacks_credit(&self) -> bool {
         matches!(self, Self::Server(error) if error.lacks_credit())
@@ -131,9 +124,7 @@ impl JudgeClient {
         Self {
             name: name.to_owned(),
             config: config.clone(),
-            server: server
-                .map(|server| Arc::new(server.with_timeout(timeout)))
-                .map_err(|reason| MissingKey { reason }),
+            server: server.map(|server| Arc::new(server.with_timeout(timeout))),
             slots: Semaphore::new(config.slots as usize),
             replies: Mutex::default(),
             has_answered: AtomicBool::new(false),

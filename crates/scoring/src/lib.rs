@@ -26,7 +26,7 @@ pub use self::{
     caller::{CallerError, CallerRewards, NeedsCaller, RewardCaller, StepRequest},
     code::{SandboxCheckError, SandboxUnavailable},
     error::ScoringError,
-    judge::{JudgeError, MissingKey, RequestError},
+    judge::{JudgeError, RequestError},
     programs::ProgramDigests,
     scorer::{
         CompletionToScore, Controls, DecodedCompletion, PromptedCompletion, RewardTotal, Scorer,

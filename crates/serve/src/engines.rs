@@ -359,7 +359,7 @@ impl EngineHandle {
     }
 
     /// Returns each token's log-prob and the top log-probs at each position
-    /// ([`tina_model::Decoder::ranked`]). Only one sequence is scored at a time.
+    /// ([`tina_model::Decoder::top_log_probs`]). Only one sequence is scored at a time.
     pub async fn ranked(
         &self,
         tokens: Vec<u32>,

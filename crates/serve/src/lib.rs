@@ -3,7 +3,7 @@
 //!
 //! The modules, starting with those that do no I/O:
 //! - [`ApiError`] is an error in OpenAI's format.
-//! - `request` validates a request into a [`request::GenerationRequest`], and `messages` applies
+//! - `request` validates a request into a `request::GenerationRequest`, and `messages` applies
 //!   the chat template.
 //! - `grammar` builds the grammar for constrained decoding.
 //! - `choice` decodes tokens incrementally. `reply` and `logprobs` write OpenAI responses,

@@ -4,7 +4,7 @@
 //! The trainer sees the other ranks as a [`RankPool`], which the learner implements over the
 //! network.
 //!
-//! 1. The nodes of the reduction tree ([`crate::tree`]) are divided among this rank and the idle
+//! 1. The nodes of the reduction tree (`crate::tree`) are divided among this rank and the idle
 //!    ones.
 //! 2. This rank computes the micro-batches assigned to it, then waits for the other ranks.
 //! 3. The nodes of ranks that were lost or timed out are reassigned until all sums have arrived.

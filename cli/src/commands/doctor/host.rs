@@ -95,7 +95,7 @@ pub(super) async fn sandbox() -> Finding {
 }
 
 fn hub() -> Finding {
-    let hub = tina_hub::reachability(PUBLIC_MODEL);
+    let hub = tina_http_client::hub::reachability(PUBLIC_MODEL);
     let server = if hub.is_mirror {
         "a mirror (HF_ENDPOINT)"
     } else {

@@ -21,6 +21,7 @@ use crate::Failure;
 ///
 /// The report contains no tokens, host names or paths, so it can be pasted into a bug report. The exit status is 1 if a check fails.
 #[derive(Debug, clap::Args)]
+#[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
 pub(crate) struct Args {
     /// Test the GPU kernels that this model needs: hf:ORG/NAME[@REV], a folder or a .gguf file [default: those of
     /// the quickstart's model and the paper's]

@@ -12,7 +12,7 @@ use tina_data::{
     ToolList,
     synthetic::{GenerationTask, Price, SyntheticDataGenerator},
 };
-use tina_hub::OpenAiServer;
+use tina_http_client::openai::OpenAiServer;
 use tina_results::words;
 
 use super::{Args, readings};

@@ -5,7 +5,7 @@ use tina_results::{measure::format_rewards, words};
 use tina_run::EndReason;
 
 use super::Format;
-use crate::{Failure, status_text::shorten};
+use crate::{Failure, commands::status::text::shorten};
 
 /// Unrelated runs differ in more settings than fit into a line. `--json` has all of them.
 const MAX_LISTED_SETTINGS: usize = 4;

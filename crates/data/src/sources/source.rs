@@ -16,7 +16,7 @@ use std::{
 use encoding_rs::Encoding;
 use flate2::read::MultiGzDecoder;
 use tina_config::scheme;
-use tina_hub::DatasetFile;
+use tina_http_client::hub::DatasetFile;
 
 use super::arithmetic;
 use crate::{
@@ -357,7 +357,7 @@ fn text_rows(
 ) -> Result<Rows, DataError> {
     let has_ending =
         format != DatasetFormat::Json || EXTENSIONS.iter().any(|end| name.ends_with(end));
-    let is_repository = !has_ending && tina_hub::repository_name(name).is_ok();
+    let is_repository = !has_ending && tina_http_client::hub::repository_name(name).is_ok();
     let mut input = open_text(path, name, how).map_err(|source| match source.kind() {
         ErrorKind::NotFound if is_repository => DataError::source(
             name,

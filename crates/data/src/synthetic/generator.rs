@@ -14,7 +14,7 @@ use std::{
 };
 
 use serde_json::Value;
-use tina_hub::OpenAiServer;
+use tina_http_client::openai::OpenAiServer;
 
 use crate::synthetic::{
     GenerationTask, RemoteFinish, RemoteModel, RemoteReply,

@@ -12,7 +12,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tina_base::digest::{hex, sha256};
-use tina_hub::{OpenAiServer, ServerError};
+use tina_http_client::openai::{OpenAiServer, ServerError};
 use tina_model_files::{ChatMessage, ChatRole};
 
 use crate::{Example, synthetic::lines::LineFile};

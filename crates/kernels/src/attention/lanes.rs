@@ -1,6 +1,6 @@
 //! A SIMD vector of sixteen floats: one AVX-512 register, two AVX2 registers, or a plain array.
 //!
-//! The attention kernels are written once over [`Lanes`] and compiled for each [`SimdLevel`](crate::Level). Every operation
+//! The attention kernels are written once over [`Lanes`] and compiled for each [`SimdLevel`](crate::SimdLevel). Every operation
 //! is one that IEEE 754 rounds exactly, so the levels agree to the last bit.
 
 use half::{f16, slice::HalfFloatSliceExt as _};

@@ -162,7 +162,7 @@ impl TensorNames {
     }
 
     /// Rewrites the part of a tensor name before `layers`, `embed_tokens`, `norm` or `lm_head` to
-    /// the standard prefix of this architecture. See [`without_prefix`].
+    /// the standard prefix of this architecture. See `without_prefix`.
     pub fn with_usual_prefix(&self, stored: &str) -> String {
         match without_prefix(stored) {
             Some(rest) => format!("{}{rest}", self.body),
@@ -174,7 +174,7 @@ impl TensorNames {
     }
 
     /// Rewrites the prefix of a tensor name in a PEFT adapter to the standard prefix of this
-    /// architecture. See [`without_prefix`].
+    /// architecture. See `without_prefix`.
     pub fn with_usual_peft_prefix(&self, stored: &str) -> String {
         let rest = stored.strip_prefix(PEFT).and_then(without_prefix);
         rest.map_or(stored.to_owned(), |rest| {

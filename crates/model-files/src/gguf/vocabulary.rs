@@ -1,4 +1,4 @@
-//! Writes the tokenizer's metadata that [`super::tokenizer`] reads.
+//! Writes the tokenizer's metadata that [`mod@super::tokenizer`] reads.
 
 use candle_core::quantized::gguf_file::Value;
 use itertools::Itertools as _;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use tina_hub::{Repository, is_plain};
+use tina_http_client::hub::{Repository, is_plain};
 
 use super::{
     DownloadScope,

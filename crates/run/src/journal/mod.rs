@@ -209,7 +209,7 @@ pub fn switch_dataset(path: &Path, fingerprint: &str, digest: &str) -> Result<bo
 
 impl Journal {
     /// Opens the journal at `path`, or creates one for a new run with the id `run_id`. `report` is
-    /// called after each transaction. `fingerprint` comes from [`fingerprint`], and `problems` is
+    /// called after each transaction. `fingerprint` comes from [`fingerprint()`], and `problems` is
     /// the dataset's digest.
     ///
     /// # Errors

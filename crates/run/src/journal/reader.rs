@@ -127,7 +127,7 @@ impl JournalReader {
     }
 
     /// Returns the settings that determine the run's results, as they were when the run started.
-    /// See [`fingerprint`](super::fingerprint).
+    /// See [`fingerprint()`].
     pub fn config(&self) -> Result<String> {
         let stored = self.meta("config")?.unwrap_or_default();
         Ok(fingerprint::from_stored(&stored))

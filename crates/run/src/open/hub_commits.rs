@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use tina_config::RunConfig;
 use tina_data::Source;
-use tina_hub::{Repository, RepositoryKind, is_commit_gone};
+use tina_http_client::hub::{Repository, RepositoryKind, is_commit_gone};
 use tina_model_files::ModelSource;
 
 use crate::{journal::is_same_on_hub, open::RunError};
@@ -125,7 +125,7 @@ fn with_revision(source: &str, revision: &str) -> String {
 
 /// Whether the source names a commit on the Hub, whose files can't change.
 pub(crate) fn is_pinned(source: &ModelSource) -> bool {
-    matches!(source, ModelSource::Hub { revision: Some(revision), .. } if tina_hub::is_commit(revision))
+    matches!(source, ModelSource::Hub { revision: Some(revision), .. } if tina_http_client::hub::is_commit(revision))
 }
 
 #[cfg(test)]

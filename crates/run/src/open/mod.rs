@@ -50,7 +50,7 @@ pub enum RunError {
     #[error(transparent)]
     Data(#[from] DataError),
     #[error(transparent)]
-    Hub(#[from] tina_hub::Error),
+    Hub(#[from] tina_http_client::hub::Error),
     #[error(transparent)]
     Provenance(#[from] ProvenanceError),
     /// The message includes the remedy.

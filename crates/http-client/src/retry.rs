@@ -5,7 +5,7 @@ use std::{thread, time::Duration};
 use tracing::warn;
 use ureq::http::HeaderMap;
 
-use crate::client::{HubError, text};
+use crate::request::{RequestError, text};
 
 const RETRIES: u32 = 2;
 /// The maximum number of retries when the Hub's response says how long to wait. It is higher than
@@ -19,8 +19,8 @@ pub(super) const MAX_RETRY_WAIT: Duration = Duration::from_secs(300);
 /// `max_retry_wait`.
 pub(super) fn retried<T>(
     max_retry_wait: Duration,
-    mut request: impl FnMut() -> Result<T, HubError>,
-) -> Result<T, HubError> {
+    mut request: impl FnMut() -> Result<T, RequestError>,
+) -> Result<T, RequestError> {
     let mut failures = 0;
     loop {
         let error = match request() {
@@ -37,7 +37,11 @@ pub(super) fn retried<T>(
 
 /// Returns the delay after `failures` consecutive failures. Returns `None` if the retries are used
 /// up or the delay would exceed `max_retry_wait`.
-pub(super) fn pause(error: &HubError, failures: u32, max_retry_wait: Duration) -> Option<Duration> {
+pub(super) fn pause(
+    error: &RequestError,
+    failures: u32,
+    max_retry_wait: Duration,
+) -> Option<Duration> {
     let Some(requested) = error.retry_after() else {
         let pause = Duration::from_millis(300) * failures;
         return (failures <= RETRIES && pause <= max_retry_wait).then_some(pause);
@@ -71,7 +75,7 @@ mod tests {
 
     #[test]
     fn nobody_waits_for_longer_than_allowed() {
-        let busy = |seconds| HubError::Status {
+        let busy = |seconds| RequestError::Status {
             url: String::new(),
             status: 429,
             detail: String::new(),

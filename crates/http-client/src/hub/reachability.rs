@@ -1,8 +1,8 @@
 //! Checks whether the Hub answers, for `tina doctor`.
 
 use crate::{
-    client::{Client, HubError},
-    environment::Environment,
+    hub::{client::Client, environment::Environment},
+    request::RequestError,
 };
 
 /// How the Hub can be reached from this machine. It contains no token, URL or path, so that users
@@ -35,20 +35,22 @@ pub fn reachability(repo: &str) -> Reachability {
 }
 
 /// A mirror's URL may contain a password, so the error's own message can't be used.
-fn without_url(error: &HubError) -> String {
+fn without_url(error: &RequestError) -> String {
     match error {
-        HubError::Status { status: 401, .. } => {
+        RequestError::Status { status: 401, .. } => {
             "it rejects the token (status 401); check HF_TOKEN".into()
         }
-        HubError::Status { status, .. } => format!("it answers with status {status}"),
-        HubError::Request { .. } => "HF_ENDPOINT is not a valid URL".into(),
-        HubError::Network {
+        RequestError::Status { status, .. } => format!("it answers with status {status}"),
+        RequestError::Request { .. } => "HF_ENDPOINT is not a valid URL".into(),
+        RequestError::Network {
             source: ureq::Error::Io(error),
             ..
         } => format!("it can't be reached: {}", error.kind()),
-        HubError::Network { .. } => "it can't be reached; check the network and HTTPS_PROXY".into(),
-        HubError::NoFile { .. } | HubError::BadResponse { .. } | HubError::Disk { .. } => {
-            "it doesn't answer as the Hub does".into()
+        RequestError::Network { .. } => {
+            "it can't be reached; check the network and HTTPS_PROXY".into()
         }
+        RequestError::NoFile { .. }
+        | RequestError::BadResponse { .. }
+        | RequestError::Disk { .. } => "it doesn't answer as the Hub does".into(),
     }
 }

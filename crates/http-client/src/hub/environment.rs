@@ -7,21 +7,21 @@ use std::{
     time::Duration,
 };
 
-use crate::client::READ_TIMEOUT;
+use crate::request::READ_TIMEOUT;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Environment {
-    pub(super) endpoint: String,
-    pub(super) token: Option<String>,
+pub(crate) struct Environment {
+    pub(crate) endpoint: String,
+    pub(crate) token: Option<String>,
     /// The cache directory, or `None` if no environment variable determines it.
-    pub(super) cache: Option<PathBuf>,
-    pub(super) offline: bool,
+    pub(crate) cache: Option<PathBuf>,
+    pub(crate) offline: bool,
     /// How long to wait for a response. Caching proxies that first fetch a large file need minutes.
-    pub(super) timeout: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl Environment {
-    pub(super) fn from_process() -> Self {
+    pub(crate) fn from_process() -> Self {
         Self::read(&|name| std::env::var_os(name))
     }
 

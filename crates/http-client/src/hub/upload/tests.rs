@@ -100,7 +100,7 @@ fn client(endpoint: &str, repo: &str, token: Option<&str>) -> Client {
         token: token.map(str::to_owned),
         cache: None,
         offline: false,
-        timeout: crate::client::READ_TIMEOUT,
+        timeout: crate::request::READ_TIMEOUT,
     };
     Client::new(&environment, "models", repo)
 }

@@ -223,7 +223,7 @@ fn a_slow_hub_is_waited_for_as_long_as_the_user_allows() {
 #[test]
 fn a_full_disk_is_not_taken_for_an_answer_of_the_hub() {
     let hub = Hub::start(|_, _| commit(SHA1));
-    let error = HubError::Disk {
+    let error = RequestError::Disk {
         url: String::new(),
         source: std::io::ErrorKind::StorageFull.into(),
     };

@@ -2,7 +2,7 @@
 
 use std::{fmt, path::PathBuf, str::FromStr};
 
-use crate::{
+use crate::hub::{
     Downloaded, Error, Repository, Result, environment::Environment, is_plain, repository_name,
 };
 

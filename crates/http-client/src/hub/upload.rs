@@ -20,10 +20,13 @@ use tracing::info;
 use ureq::SendBody;
 
 use crate::{
-    Error, Result,
-    cache::sha256,
-    client::{Client, HubError, body_text, check, text},
-    environment::Environment,
+    hub::{
+        Error, Result,
+        cache::sha256,
+        client::{Client, check},
+        environment::Environment,
+    },
+    request::{RequestError, body_text, text},
     retry::{MAX_RETRY_WAIT, retried},
 };
 
@@ -61,7 +64,7 @@ fn upload_by(
              login`",
         ));
     }
-    let explain = |error: HubError| {
+    let explain = |error: RequestError| {
         let advice = match error.status() {
             Some(401) => {
                 "the Hub rejected the token, which may have expired: log in again with `hf auth \
@@ -168,7 +171,7 @@ struct Action {
 
 impl Client {
     /// Creates the repository unless it exists, and returns whether it is new.
-    fn create(&self, private: bool) -> Result<bool, HubError> {
+    fn create(&self, private: bool) -> Result<bool, RequestError> {
         let (organization, name) = self.repo.split_once('/').unwrap_or(("", &self.repo));
         let mut repo = json!({"name": name, "organization": organization, "type": "model"});
         if private {
@@ -189,7 +192,7 @@ impl Client {
         }
     }
 
-    fn choose_large(&self, files: &mut [LocalFile]) -> Result<(), HubError> {
+    fn choose_large(&self, files: &mut [LocalFile]) -> Result<(), RequestError> {
         #[derive(Deserialize)]
         struct PreuploadResponse {
             files: Vec<Mode>,
@@ -215,7 +218,7 @@ impl Client {
     }
 
     /// Uploads the large files to Git LFS storage.
-    fn store(&self, files: &mut [LocalFile]) -> Result<(), HubError> {
+    fn store(&self, files: &mut [LocalFile]) -> Result<(), RequestError> {
         #[derive(Deserialize)]
         struct Batch {
             objects: Vec<Object>,
@@ -236,8 +239,9 @@ impl Client {
         for file in files.iter_mut().filter(|file| file.large) {
             let is_its = |object: &&Object| object.oid == file.sha256;
             let object = batch.objects.iter().find(is_its);
-            let refused =
-                |message: &str| HubError::bad_response(&url, format!("{}: {message}", file.name));
+            let refused = |message: &str| {
+                RequestError::bad_response(&url, format!("{}: {message}", file.name))
+            };
             let object =
                 object.ok_or_else(|| refused("the file is missing from the Git LFS response"))?;
             if let Some(error) = &object.error {
@@ -257,7 +261,7 @@ impl Client {
     }
 
     /// Uploads a file in one request, or as a multipart upload if the server requests it.
-    fn send_large(&self, file: &mut LocalFile, upload: &Action) -> Result<(), HubError> {
+    fn send_large(&self, file: &mut LocalFile, upload: &Action) -> Result<(), RequestError> {
         let chunk = match upload.header.get("chunk_size") {
             None => return self.put(&upload.href, file, 0, file.size).map(|_| ()),
             Some(Value::String(size)) => size.parse().ok(),
@@ -275,7 +279,7 @@ impl Client {
                 parts.len(),
                 file.name
             );
-            return Err(HubError::bad_response(&upload.href, message));
+            return Err(RequestError::bad_response(&upload.href, message));
         };
         let mut done = Vec::with_capacity(parts.len());
         for (at, url) in parts.values().enumerate() {
@@ -295,8 +299,8 @@ impl Client {
         file: &mut LocalFile,
         from: u64,
         size: u64,
-    ) -> Result<String, HubError> {
-        let disk = HubError::disk(url);
+    ) -> Result<String, RequestError> {
+        let disk = RequestError::disk(url);
         // The URL is presigned, and the storage server must not see the token.
         let response = retried(MAX_RETRY_WAIT, || {
             let contents = &mut file.contents;
@@ -304,7 +308,7 @@ impl Client {
             let mut part = contents.take(size);
             let request = self.agent.put(url).header("content-length", size);
             let response = request.send(SendBody::from_reader(&mut part));
-            let response = response.map_err(|error| HubError::new(url, error))?;
+            let response = response.map_err(|error| RequestError::new(url, error))?;
             check(url, &response)?;
             Ok(response)
         })?;
@@ -312,14 +316,19 @@ impl Client {
         Ok(etag.unwrap_or_default().to_owned())
     }
 
-    fn commit_files(&self, lines: &[u8]) -> Result<(), HubError> {
+    fn commit_files(&self, lines: &[u8]) -> Result<(), RequestError> {
         let url = format!("{}/api/models/{}/commit/main", self.endpoint, self.repo);
         self.post::<Value>(&url, LINES, lines).map(|_| ())
     }
 
     /// Posts a body and parses the JSON response. The token is sent only to the Hub's own URLs. An
     /// empty response is parsed as `null`.
-    fn post<T: DeserializeOwned>(&self, url: &str, kind: &str, body: &[u8]) -> Result<T, HubError> {
+    fn post<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        kind: &str,
+        body: &[u8],
+    ) -> Result<T, RequestError> {
         retried(MAX_RETRY_WAIT, || {
             let mut request = self.agent.post(url).header("content-type", kind);
             if kind == LFS {
@@ -329,12 +338,12 @@ impl Client {
                 request = self.with_token(request);
             }
             let response = request.send(body);
-            let response = response.map_err(|error| HubError::new(url, error))?;
+            let response = response.map_err(|error| RequestError::new(url, error))?;
             check(url, &response)?;
             let text = body_text(url, response)?;
             let is_empty = text.trim().is_empty();
             let text = if is_empty { "null" } else { &text };
-            serde_json::from_str(text).map_err(|error| HubError::bad_response(url, error))
+            serde_json::from_str(text).map_err(|error| RequestError::bad_response(url, error))
         })
     }
 }

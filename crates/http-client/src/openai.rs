@@ -16,7 +16,7 @@ use tracing::{debug, warn};
 use ureq::{Agent, http::Uri};
 
 use crate::{
-    client::{HubError, READ_TIMEOUT, agent_with, body_text},
+    request::{READ_TIMEOUT, RequestError, agent_with, body_text},
     retry::retry_after,
 };
 
@@ -53,7 +53,7 @@ const OPTIONAL_FIELDS: [(&str, &str); 4] = [
 /// The error for a failed request to an OpenAI-compatible server. Its message includes the URL.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub struct ServerError(#[from] HubError);
+pub struct ServerError(#[from] RequestError);
 
 impl ServerError {
     /// The HTTP status, if the server rejected the request.
@@ -62,7 +62,7 @@ impl ServerError {
     }
 
     pub fn is_timeout(&self) -> bool {
-        let HubError::Network { source, .. } = &self.0 else {
+        let RequestError::Network { source, .. } = &self.0 else {
             return false;
         };
         let timed_out = |error: &std::io::Error| error.kind() == std::io::ErrorKind::TimedOut;
@@ -72,7 +72,7 @@ impl ServerError {
 
     /// Whether the server has answered, but not in the API's format.
     pub fn is_malformed(&self) -> bool {
-        matches!(self.0, HubError::BadResponse { .. })
+        matches!(self.0, RequestError::BadResponse { .. })
     }
 
     /// Whether the account is out of credit, so that all further requests will fail.
@@ -82,7 +82,7 @@ impl ServerError {
 
     /// Whether the provider's moderation has refused this prompt. Other prompts may still work.
     pub fn is_flagged(&self) -> bool {
-        let HubError::Status { status, detail, .. } = &self.0 else {
+        let RequestError::Status { status, detail, .. } = &self.0 else {
             return false;
         };
         matches!(status, 400 | 403) && FLAGGED.iter().any(|word| detail.contains(word))
@@ -129,15 +129,24 @@ pub struct ScoredText {
     pub logprobs: Vec<Option<f32>>,
 }
 
+/// The environment variable that should hold the API key isn't set.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("the environment variable {variable} isn't set")]
+pub struct MissingKey {
+    variable: String,
+}
+
 impl OpenAiServer {
     /// Creates a client for the server at `url`, whose `/v1` suffix is optional. `key_env` is the
     /// name of the environment variable that holds the API key.
-    pub fn new(url: &str, model: Option<&str>, key_env: Option<&str>) -> Result<Self, String> {
+    pub fn new(url: &str, model: Option<&str>, key_env: Option<&str>) -> Result<Self, MissingKey> {
         let url = url.trim_end_matches('/');
         let has_path = url.parse::<Uri>().is_ok_and(|uri| uri.path() != "/");
         let key = key_env.map(|name| {
             let key = env::var(name).ok().filter(|key| !key.is_empty());
-            key.ok_or_else(|| format!("the environment variable {name} isn't set"))
+            key.ok_or_else(|| MissingKey {
+                variable: name.to_owned(),
+            })
         });
         Ok(Self {
             base: format!("{url}{}", if has_path { "" } else { "/v1" }),
@@ -216,7 +225,7 @@ impl OpenAiServer {
 
     /// Warns about a retry, unless it has done so recently. A rate limit makes all concurrent
     /// requests fail in the same way.
-    fn report_retry(&self, error: &HubError, wait: Duration) {
+    fn report_retry(&self, error: &RequestError, wait: Duration) {
         let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
         if warned.is_some_and(|warned| warned.elapsed() < WARNING_INTERVAL) {
             debug!("{error}; retrying in {wait:?}");
@@ -226,14 +235,14 @@ impl OpenAiServer {
         warn!("{error}; retrying in {wait:?}");
     }
 
-    fn post(&self, url: &str, body: &str) -> Result<Value, HubError> {
+    fn post(&self, url: &str, body: &str) -> Result<Value, RequestError> {
         let mut request = self.agent.post(url);
         request = request.header("content-type", "application/json");
         if let Some(key) = &self.key {
             request = request.header("authorization", format!("Bearer {key}"));
         }
         let response = request.send(body);
-        let response = response.map_err(|error| HubError::new(url, error))?;
+        let response = response.map_err(|error| RequestError::new(url, error))?;
         let status = response.status();
         let retry_after = retry_after(status.as_u16(), response.headers());
         let text = body_text(url, response)?;
@@ -244,7 +253,7 @@ impl OpenAiServer {
         }
         let value = value.map_err(|error| {
             let start: String = text.trim().chars().take(SHOWN_OF_RESPONSE).collect();
-            HubError::bad_response(url, format!("not JSON ({error}); it begins {start:?}"))
+            RequestError::bad_response(url, format!("not JSON ({error}); it begins {start:?}"))
         })?;
         // A gateway sends status 200 before its provider replies, so it reports later failures in
         // the body.
@@ -290,7 +299,7 @@ impl OpenAiServer {
             logprobs.is_some_and(|all| all.iter().all(Option::is_some))
         };
         if choices.len() != texts.len() || !choices.iter().zip(texts).all(is_whole) {
-            return Err(ServerError(HubError::bad_response(
+            return Err(ServerError(RequestError::bad_response(
                 &self.base,
                 "the server returns no prompt log-probs (`echo` with `logprobs`); vLLM, SGLang \
                  and `tina serve` do",
@@ -301,7 +310,12 @@ impl OpenAiServer {
 }
 
 /// Builds the error for a response, with the status that its cause has at most providers.
-fn status_error(url: &str, status: u16, body: &Value, retry_after: Option<Duration>) -> HubError {
+fn status_error(
+    url: &str,
+    status: u16,
+    body: &Value,
+    retry_after: Option<Duration>,
+) -> RequestError {
     let mut places = ["/error/message", "/message", "/detail", "/error"].iter();
     let detail = places.find_map(|place| body.pointer(place)?.as_str());
     // When an account runs out of credit, OpenAI returns status 429, the same as for rate limits,
@@ -317,7 +331,7 @@ fn status_error(url: &str, status: u16, body: &Value, retry_after: Option<Durati
     } else {
         status
     };
-    HubError::Status {
+    RequestError::Status {
         url: url.to_owned(),
         status,
         detail: detail.map_or_else(String::new, |detail| format!(": {detail}")),
@@ -485,6 +499,6 @@ mod tests {
             assert_eq!(server(url).base, base);
         }
         let error = OpenAiServer::new("http://h", None, Some("TINA_NO_SUCH_KEY")).unwrap_err();
-        assert!(error.contains("TINA_NO_SUCH_KEY"), "{error}");
+        assert!(error.to_string().contains("TINA_NO_SUCH_KEY"), "{error}");
     }
 }

@@ -3,17 +3,19 @@
 //! `.no_exist/` records files that a commit doesn't have. Pending references are Tina's own. They are
 //! kept under `.locks/`, which `huggingface_hub` doesn't scan.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
-use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, Read, Seek, Write as _};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::{
+    fs::{self, File, OpenOptions, TryLockError},
+    hash::{BuildHasher as _, RandomState},
+    io::{self, Read, Seek, Write as _},
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use crate::{Error, Result, client::FileMetadata, environment::Environment, is_commit};
+use crate::hub::{Error, Result, client::FileMetadata, environment::Environment, is_commit};
 
 /// A partial download counts as abandoned if its file hasn't been written to for this long. An
 /// active download writes more often, even when it is rate limited.
@@ -23,30 +25,30 @@ const MAX_IN_GIT: u64 = 10 << 20;
 const PENDING_REFS: &str = "tina-pending-refs";
 
 /// The directory of one repository in the Hugging Face cache.
-pub(super) struct Cache {
-    pub(super) root: PathBuf,
+pub(crate) struct Cache {
+    pub(crate) root: PathBuf,
     /// The name of the repository's directory in the cache, for example `models--ORG--NAME`.
     name: String,
 }
 
 /// A commit that a revision has resolved to, and whose files may not be cached yet.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PendingRef {
+pub(crate) struct PendingRef {
     revision: String,
-    pub(super) commit: String,
+    pub(crate) commit: String,
     /// The text that `refs/` had at that time.
     replaces: Option<String>,
 }
 
 impl PendingRef {
     /// Returns `None` also if another program has left a damaged reference.
-    pub(super) fn earlier_commit(&self) -> Option<&str> {
+    pub(crate) fn earlier_commit(&self) -> Option<&str> {
         self.replaces.as_deref().filter(|text| is_commit(text))
     }
 }
 
 impl Cache {
-    pub(super) fn new(environment: &Environment, kind: &str, repo: &str) -> Result<Self> {
+    pub(crate) fn new(environment: &Environment, kind: &str, repo: &str) -> Result<Self> {
         let unset = "none of HF_HUB_CACHE, HF_HOME and HOME is set; set HF_HOME";
         let root = environment.cache.clone();
         Ok(Self {
@@ -60,12 +62,12 @@ impl Cache {
     }
 
     /// The path at which a commit's file is cached. The file may not exist yet.
-    pub(super) fn file(&self, commit: &str, name: &str) -> PathBuf {
+    pub(crate) fn file(&self, commit: &str, name: &str) -> PathBuf {
         self.at("snapshots").join(commit).join(name)
     }
 
     /// Lists the cached files of a commit, with their folders.
-    pub(super) fn file_names(&self, commit: &str) -> Vec<String> {
+    pub(crate) fn file_names(&self, commit: &str) -> Vec<String> {
         let mut names = Vec::new();
         let mut folders = vec![String::new()];
         while let Some(folder) = folders.pop() {
@@ -82,12 +84,12 @@ impl Cache {
         names
     }
 
-    pub(super) fn has_blob(&self, etag: &str) -> bool {
+    pub(crate) fn has_blob(&self, etag: &str) -> bool {
         self.at("blobs").join(etag).exists()
     }
 
     /// The commit that `refs/` has for a revision.
-    pub(super) fn commit(&self, revision: &str) -> Option<String> {
+    pub(crate) fn commit(&self, revision: &str) -> Option<String> {
         let text = fs::read_to_string(self.at("refs").join(revision)).ok()?;
         Some(text.trim().to_owned())
     }
@@ -101,11 +103,11 @@ impl Cache {
         self.locks().join(PENDING_REFS).join(name)
     }
 
-    pub(super) fn pending_ref(&self, revision: &str) -> Option<PendingRef> {
+    pub(crate) fn pending_ref(&self, revision: &str) -> Option<PendingRef> {
         self.read_pending_ref(&self.pending_path(revision))
     }
 
-    pub(super) fn pending_refs(&self) -> Vec<PendingRef> {
+    pub(crate) fn pending_refs(&self) -> Vec<PendingRef> {
         let files = entries(&self.locks().join(PENDING_REFS));
         files
             .filter_map(|file| self.read_pending_ref(&file.path()))
@@ -121,7 +123,7 @@ impl Cache {
 
     /// Notes that a revision has resolved to `commit`. Nothing is written if that is known already,
     /// because the cache may be read-only.
-    pub(super) fn save_pending_ref(&self, revision: &str, commit: &str) -> Result<()> {
+    pub(crate) fn save_pending_ref(&self, revision: &str, commit: &str) -> Result<()> {
         let path = self.pending_path(revision);
         let pending = PendingRef {
             revision: revision.to_owned(),
@@ -143,7 +145,7 @@ impl Cache {
     }
 
     /// Moves the revision in `refs/`, unless it has resolved to yet another commit meanwhile.
-    pub(super) fn apply_pending_ref(&self, pending: &PendingRef) -> Result<()> {
+    pub(crate) fn apply_pending_ref(&self, pending: &PendingRef) -> Result<()> {
         if self.pending_ref(&pending.revision).as_ref() != Some(pending) {
             return Ok(());
         }
@@ -155,13 +157,13 @@ impl Cache {
     }
 
     /// Whether the cache has recorded that the file `name` doesn't exist in `commit`.
-    pub(super) fn is_absent(&self, commit: &str, name: &str) -> bool {
+    pub(crate) fn is_absent(&self, commit: &str, name: &str) -> bool {
         self.at(".no_exist").join(commit).join(name).exists()
     }
 
     /// Records in the cache that the file `name` doesn't exist in `commit`. Write errors are
     /// ignored, because they only cause another request to the Hub later.
-    pub(super) fn mark_absent(&self, commit: &str, name: &str) {
+    pub(crate) fn mark_absent(&self, commit: &str, name: &str) {
         let path = self.at(".no_exist").join(commit).join(name);
         let _ = with_folder(&path).map(|()| fs::write(&path, ""));
     }
@@ -171,7 +173,7 @@ impl Cache {
     ///
     /// A file lock makes other processes wait. Locks don't work across machines on every file
     /// system, so correctness doesn't depend on the lock: each process writes to its own file.
-    pub(super) fn fill(
+    pub(crate) fn fill(
         &self,
         found: &FileMetadata,
         download: impl FnOnce(&mut File) -> Result<()>,
@@ -237,7 +239,7 @@ impl Cache {
     }
 
     /// Links a blob into a commit's snapshot under the file's name.
-    pub(super) fn link(&self, commit: &str, name: &str, etag: &str) -> Result<()> {
+    pub(crate) fn link(&self, commit: &str, name: &str, etag: &str) -> Result<()> {
         let path = self.file(commit, name);
         with_folder(&path)?;
         let up = "../".repeat(2 + name.matches('/').count());
@@ -345,7 +347,7 @@ fn with_folder(path: &Path) -> Result<()> {
     fs::create_dir_all(folder).map_err(Error::io(folder))
 }
 
-pub(super) fn sha256(file: &mut File) -> io::Result<String> {
+pub(crate) fn sha256(file: &mut File) -> io::Result<String> {
     finish(Context::new(&SHA256), file)
 }
 

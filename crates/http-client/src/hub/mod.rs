@@ -7,8 +7,6 @@
 //! tools (`environment`), and both share the cache. A revision is first resolved to its commit, and
 //! all files are taken from that commit. So files of two commits are never mixed, even if somebody
 //! pushes meanwhile. The cached revision moves to a new commit only after the download (`refs`).
-//!
-//! [`OpenAiServer`] is a client for OpenAI-compatible servers, built on the same HTTP client.
 
 use std::{
     cell::Cell,
@@ -19,23 +17,20 @@ use tracing::{info, warn};
 
 use self::{
     cache::Cache,
-    client::{Client, FileMetadata, HubError},
+    client::{Client, FileMetadata},
     environment::Environment,
 };
+use crate::request::RequestError;
 
 mod cache;
 mod client;
 mod dataset;
 mod environment;
-mod openai;
 mod reachability;
 mod refs;
-mod retry;
 mod upload;
 
-pub use client::agent;
 pub use dataset::DatasetFile;
-pub use openai::{OpenAiServer, ScoredText, ServerError};
 pub use reachability::{Reachability, reachability};
 pub use refs::Downloaded;
 pub use upload::upload;
@@ -157,7 +152,8 @@ impl Repository {
         };
         // An unknown revision or an invalid endpoint is a mistake that the user has to fix, so
         // report it instead of falling back to the cache.
-        let is_mistake = error.status() == Some(404) || matches!(error, HubError::Request { .. });
+        let is_mistake =
+            error.status() == Some(404) || matches!(error, RequestError::Request { .. });
         match cached {
             Some(commit) if !is_mistake => {
                 warn!(source = self.place, %error, "the request to the Hub failed, using the cache");
@@ -222,7 +218,7 @@ impl Repository {
         }
         let found = match response {
             Ok(found) => found,
-            Err(HubError::NoFile { is_definite, .. }) => {
+            Err(RequestError::NoFile { is_definite, .. }) => {
                 if is_definite {
                     self.cache.mark_absent(&self.commit, name);
                 }
@@ -277,25 +273,25 @@ impl Repository {
     }
 
     /// Adds advice for the user to an HTTP error.
-    fn explain(&self, error: &HubError) -> Error {
+    fn explain(&self, error: &RequestError) -> Error {
         let advice = match error {
-            HubError::Status { status: 401, .. } => {
+            RequestError::Status { status: 401, .. } => {
                 "authentication is required (401): there is no such repository, or it is private \
                  or gated. Check the name, log in again with `hf auth login`, or set HF_TOKEN to a \
                  token with read access"
             }
-            HubError::Status { status: 403, .. } => {
+            RequestError::Status { status: 403, .. } => {
                 "the token has no read access (403): accept the terms on the repository's page, \
                  or set HF_TOKEN to another token"
             }
-            HubError::Status { status: 404, .. } => {
+            RequestError::Status { status: 404, .. } => {
                 "there is no such repository or revision (404): check the repository name and the revision"
             }
-            HubError::Status { status: 429, .. } => {
+            RequestError::Status { status: 429, .. } => {
                 "too many requests (429): wait a while, or set HF_TOKEN"
             }
-            HubError::Request { .. } => "HF_ENDPOINT or HF_TOKEN is malformed",
-            HubError::Disk { .. } => {
+            RequestError::Request { .. } => "HF_ENDPOINT or HF_TOKEN is malformed",
+            RequestError::Disk { .. } => {
                 "can't write to the cache: free some disk space, or set HF_HOME to a folder on \
                  another disk"
             }
@@ -319,7 +315,7 @@ impl Repository {
 }
 
 /// Like [`Client::find`], and tries again without the token if that is rejected.
-fn find(client: &Client, commit: &str, name: &str) -> Result<FileMetadata, HubError> {
+fn find(client: &Client, commit: &str, name: &str) -> Result<FileMetadata, RequestError> {
     let response = client.find(commit, name);
     match without_rejected_token(client, &response) {
         Some(anonymous) => anonymous.find(commit, name),
@@ -353,8 +349,12 @@ pub fn is_commit_gone(kind: RepositoryKind, repo: &str, commit: &str) -> bool {
 
 /// Returns a client without the token if the response rejected it, because the Hub refuses an
 /// expired token even for public repositories.
-fn without_rejected_token<T>(client: &Client, response: &Result<T, HubError>) -> Option<Client> {
-    if client.token.is_none() || !matches!(response, Err(HubError::Status { status: 401, .. })) {
+fn without_rejected_token<T>(
+    client: &Client,
+    response: &Result<T, RequestError>,
+) -> Option<Client> {
+    if client.token.is_none() || !matches!(response, Err(RequestError::Status { status: 401, .. }))
+    {
         return None;
     }
     warn!("the Hub rejected the token (from HF_TOKEN or `hf auth login`), retrying without it");

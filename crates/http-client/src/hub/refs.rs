@@ -6,7 +6,10 @@
 
 use tracing::warn;
 
-use crate::{Repository, Result, cache::PendingRef, client::HubError, is_commit, is_plain};
+use crate::{
+    hub::{Repository, Result, cache::PendingRef, is_commit, is_plain},
+    request::RequestError,
+};
 
 /// Each file that is carried over to a new snapshot costs a request.
 const MAX_CARRIED_FILES: usize = 64;
@@ -65,13 +68,13 @@ impl Repository {
 
         let mut client = self.client.without_retries();
         let mut response = client.find(&self.commit, name);
-        if let Some(anonymous) = crate::without_rejected_token(&client, &response) {
+        if let Some(anonymous) = crate::hub::without_rejected_token(&client, &response) {
             client = anonymous;
             response = client.find(&self.commit, name);
         }
         let found = match response {
             Ok(found) => found,
-            Err(HubError::NoFile { .. }) => return Ok(false),
+            Err(RequestError::NoFile { .. }) => return Ok(false),
             Err(error) => return Err(self.explain(&error)),
         };
         let is_small = found.size.is_some_and(|size| size <= MAX_CARRIED_BYTES);
@@ -83,7 +86,7 @@ impl Repository {
     }
 
     /// Returns the cached commit that this one is about to replace.
-    pub(super) fn replaced_commit(&self) -> Option<String> {
+    pub(crate) fn replaced_commit(&self) -> Option<String> {
         let pending = self.cache.pending_refs();
         let own = pending
             .iter()
@@ -93,7 +96,7 @@ impl Repository {
 
     /// Returns the commit that a revision has without the Hub. A pending commit only counts if the
     /// cached one lacks `file`.
-    pub(super) fn cached_commit(&self, revision: &str, file: &str) -> Option<String> {
+    pub(crate) fn cached_commit(&self, revision: &str, file: &str) -> Option<String> {
         let pending = self.cache.pending_ref(revision);
         let mut commits = Vec::from_iter(self.cache.commit(revision));
         commits.extend(pending.map(|pending| pending.commit));
