@@ -11,9 +11,9 @@ fn main() -> io::Result<()> {
     println!("cargo::rustc-env=TINA_VERSION={version}");
 
     let root = Path::new("..");
-    println!("cargo::rerun-if-changed=../Cargo.lock");
-    for folder in source_digest::sources(root)? {
-        println!("cargo::rerun-if-changed={}", folder.display());
+    // Cargo watches files and not folders, so that Python's bytecode in them causes no rebuild.
+    for file in source_digest::source_files(root)? {
+        println!("cargo::rerun-if-changed={}", file.display());
     }
     let digest = source_digest::source_digest(root)?;
     println!("cargo::rustc-env=TINA_SOURCE_DIGEST={digest}");

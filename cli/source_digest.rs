@@ -8,36 +8,37 @@ use std::{
 
 /// The crates of the product that are not in `crates/`.
 const TOP_LEVEL_CRATES: [&str; 5] = ["cli", "coordinator", "learner", "proto", "rollout-worker"];
-/// The kinds of file that are compiled or included. Editors' backups and bytecode don't count.
+/// The kinds of file that hold code. Editors' backups and bytecode don't count.
 const EXTENSIONS: [&str; 4] = ["rs", "ptx", "py", "sql"];
 
-/// Returns the folders of the workspace at `root` that decide what a process computes.
-pub(crate) fn sources(root: &Path) -> io::Result<Vec<PathBuf>> {
+/// Returns the files of the workspace at `root` that decide what a process computes.
+pub(crate) fn source_files(root: &Path) -> io::Result<Vec<PathBuf>> {
     let mut crates = entries(&root.join("crates"))?;
     crates.extend(TOP_LEVEL_CRATES.map(|name| root.join(name)));
 
-    let mut sources: Vec<_> = crates.iter().map(|folder| folder.join("src")).collect();
-    sources.retain(|folder| folder.is_dir());
-    Ok(sources)
+    let mut files = vec![root.join("Cargo.lock")];
+    for folder in crates {
+        add_code(folder.join("src"), &mut files)?;
+    }
+    Ok(files)
 }
 
 pub(crate) fn source_digest(root: &Path) -> io::Result<String> {
     let mut hasher = crc32fast::Hasher::new();
-    for folder in sources(root)? {
-        add_folder(&folder, &mut hasher)?;
+    for file in source_files(root)? {
+        hasher.update(&fs::read(file)?);
     }
-    hasher.update(&fs::read(root.join("Cargo.lock"))?);
     Ok(format!("{:08x}", hasher.finalize()))
 }
 
-fn add_folder(folder: &Path, hasher: &mut crc32fast::Hasher) -> io::Result<()> {
-    for path in entries(folder)? {
-        let extension = path.extension().unwrap_or_default();
-        if path.is_dir() {
-            add_folder(&path, hasher)?;
-        } else if EXTENSIONS.iter().any(|known| extension == *known) {
-            hasher.update(&fs::read(&path)?);
+fn add_code(path: PathBuf, files: &mut Vec<PathBuf>) -> io::Result<()> {
+    let extension = path.extension().unwrap_or_default();
+    if path.is_dir() {
+        for entry in entries(&path)? {
+            add_code(entry, files)?;
         }
+    } else if EXTENSIONS.iter().any(|known| extension == *known) {
+        files.push(path);
     }
     Ok(())
 }

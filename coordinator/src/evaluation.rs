@@ -1,7 +1,8 @@
 //! Runs without a learner, which sample and score given adapters. They use the same workers and
 //! journal as training, so they resume after a crash.
 //!
-//! This module and [`crate::metrics`] are what `tina-eval` builds on:
+//! `tina-eval` builds on [`crate::metrics`], [`crate::widest_that_fits`],
+//! [`crate::error::model_error`] and this module:
 //! - [`EvaluationRun`] evaluates [`FixedPolicies`] in an [`EvaluationFolder`], for `tina eval`.
 //! - [`TrialInputs`] samples a run's initial policy on a few training examples, for `tina try`.
 

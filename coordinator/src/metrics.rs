@@ -15,8 +15,7 @@ use tina_results::{
     measure::{Measure, is_graded_value, restate},
     outcome::Outcome,
     repeats::Repeats,
-    statistics,
-    statistics::{Estimate, Tally},
+    statistics::{self, Estimate, Tally},
     summary::since_last_change,
     unscored::short_reason,
 };
@@ -44,6 +43,7 @@ pub(crate) fn step_record(
 ) -> v1::StepRecord {
     let since = |of: fn(&Counters) -> f64| (of(now) - of(before)).max(0.0);
     let all = || done.groups.iter().flatten();
+
     // The reward statistics exclude unscored completions.
     let judged = || all().filter(|scored| scored.judged);
     let rewards = || judged().map(|scored| scored.reward);
@@ -53,15 +53,18 @@ pub(crate) fn step_record(
         .iter()
         .zip(&done.groups)
         .map(|(prompt, group)| (&*prompt.text, &prompt.reference, &**group));
+
     // After a resume, some completions were sampled before the restart, and the measured sampling
     // time omits them. Use their recorded decode time as a lower bound.
     let decoded = all()
         .filter(|scored| scored.wire().episode.is_none())
         .map(|scored| scored.wire().decode_seconds);
     let seconds_sample = decoded.fold(done.record.seconds_sample, f64::max);
+
     let comparison = Comparison::new(config);
     let is_alike = |group: &Group| !comparison.has_nonzero_advantage(group);
     let lengths = all().map(|scored| scored.tokens().len() as u32);
+
     v1::StepRecord {
         seconds_sample,
         reward_mean,

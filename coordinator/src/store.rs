@@ -18,8 +18,7 @@ use tina_run::{
         STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
     },
     improvement::{current_improvement, is_improvement},
-    journal,
-    journal::{Journal, JournalReader},
+    journal::{self, Journal, JournalReader},
 };
 use tokio::{
     sync::{Notify, mpsc::UnboundedSender},
@@ -64,6 +63,7 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
         Err(StoreError::Store { .. }) if folder.join(JOURNAL_FILE).exists() => return Ok(()),
         Err(error) => return Err(error.into()),
     };
+
     let _lock = folder
         .is_dir()
         .then(|| lock(&folder, LockHolder::Coordinator))
@@ -85,12 +85,14 @@ pub async fn restore(config: &RunConfig, notify: impl Fn(&str)) -> Result<(), Co
             return Ok(());
         }
     }
+
     let place = store.place();
     let step = state.step;
     let megabytes = state.bytes().div_ceil(1_000_000);
     notify(&format!(
         "restoring the run's state of step {step} from {place}: {megabytes} MB"
     ));
+
     let name = config.run.name.as_str();
     let back = folder.with_file_name(format!(".{name}.restoring"));
     store.restore(&state, &back).await?;
@@ -246,7 +248,7 @@ pub(crate) struct UploadTask {
     pub(crate) journal: Journal,
     pub(crate) events: UnboundedSender<RunEvent>,
     /// This is called if another machine has taken the run over, which must end it here.
-    pub(crate) on_takeover: Box<dyn Fn(&CoordinatorError) + Send + Sync>,
+    pub(crate) on_takeover: Box<dyn Fn(CoordinatorError) + Send + Sync>,
 }
 
 impl UploadTask {
@@ -254,6 +256,7 @@ impl UploadTask {
         let mut failing = false;
         let mut pause = Duration::ZERO;
         let mut checkpoints = BTreeSet::new();
+
         loop {
             let wanted = async {
                 sleep(pause).await;
@@ -274,8 +277,9 @@ impl UploadTask {
             let is_last = end.is_cancelled();
             let error = match self.save().await {
                 Err(error @ CoordinatorError::Store(StoreError::Taken { .. })) => {
-                    (self.on_takeover)(&error);
-                    return Some(error.to_string());
+                    let message = error.to_string();
+                    (self.on_takeover)(error);
+                    return Some(message);
                 }
                 saved => saved.err().map(|error| error.to_string()),
             };

@@ -7,7 +7,7 @@
 use std::{
     io::Write as _,
     os::unix::process::ExitStatusExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
     sync::Arc,
     time::{Duration, Instant},
@@ -211,13 +211,26 @@ fn done(status: &RunStatus) -> u64 {
     status.step + status.evals.len() as u64
 }
 
+/// Returns the file to start for `exe`. If that was this process's binary and a new build has replaced
+/// it, the run would refuse the new one, so this returns Linux's link to the old one.
+fn original_executable(exe: &Path) -> &Path {
+    let own = Path::new("/proc/self/exe");
+    let mut replaced = exe.as_os_str().to_owned();
+    replaced.push(" (deleted)");
+    match std::fs::read_link(own) {
+        Ok(target) if target == replaced => own,
+        _ => exe,
+    }
+}
+
 fn spawn(role: &ProcessSpec) -> std::io::Result<Child> {
     if let Some(folder) = role.log.parent() {
         std::fs::create_dir_all(folder)?;
     }
     let log = open_log(&role.log)?;
-    let mut command = Command::new(&role.exe);
+    let mut command = Command::new(original_executable(&role.exe));
     command
+        .arg0(&role.exe)
         .args(&role.args)
         .args(["--exit-with-parent", &std::process::id().to_string()])
         .stdin(Stdio::null())
@@ -305,7 +318,7 @@ mod tests {
         watch::channel(Arc::default()).1
     }
 
-    fn shell(folder: &std::path::Path, script: &str) -> ProcessSpec {
+    fn shell(folder: &Path, script: &str) -> ProcessSpec {
         ProcessSpec {
             name: "role".into(),
             exe: "/bin/sh".into(),

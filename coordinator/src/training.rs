@@ -15,8 +15,7 @@ use tina_model::TextModel;
 use tina_run::{
     folder::{JOURNAL_FILE, RunFolder},
     fork::ForkSource,
-    journal,
-    journal::JournalReader,
+    journal::{self, JournalReader},
     open::overlap::{EvaluatedPrompts, HELD_OUT},
     settings_history::Stage,
 };
@@ -34,8 +33,9 @@ use crate::{
         launch::{check_backends, check_training_gpus},
     },
     initial_policy::{
-        initial_adapter::InitialAdapter, measurement::InitialPolicy, pass_rates,
-        pass_rates::PassRates,
+        initial_adapter::InitialAdapter,
+        measurement::InitialPolicy,
+        pass_rates::{self, PassRates},
     },
     services::Services,
     start::{
@@ -382,6 +382,7 @@ pub(crate) fn describe_data(
     if config.sft.source.is_some() && config.sft.steps == 0 {
         note("sft.source isn't used, because sft.steps is 0".to_owned());
     }
+
     if let Some(name) = config.doubtful_eval_reward()
         && config.eval_examples() > 0
     {
@@ -390,6 +391,7 @@ pub(crate) fn describe_data(
              doesn't check the answer, set eval.reward to a reward that does"
         ));
     }
+
     match ReferenceReport::new(config, data, false).error_message() {
         // SFT trains without rewards, so only its evaluations are affected.
         Some(message) if config.is_sft_only() => {
@@ -398,6 +400,7 @@ pub(crate) fn describe_data(
         Some(report) => return Err(CoordinatorError::UnusableReferences { report }),
         None => {}
     }
+
     for row in data.report().first_bad() {
         note(format!("skipped: {row}"));
     }

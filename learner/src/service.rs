@@ -30,8 +30,7 @@ use tina_net::{
     client::{AuthInterceptor, ClientOptions, LocateError, learning_client},
     gpu_link::NcclTransport,
     listener::ListenOptions,
-    session,
-    session::{Commands, Exit, Messages, Role, Session, SessionError},
+    session::{self, Commands, Exit, Messages, Role, Session, SessionError},
 };
 use tina_proto::v1::{
     BatchRefused, Goodbye, LearnerFailed, LearnerHeartbeat, LearnerHello, LearnerMessage,

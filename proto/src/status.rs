@@ -70,12 +70,36 @@ impl WorkerState {
 }
 
 impl WorkerStatus {
-    /// Returns the name of the worker's state, such as `lost`. The coordinator of an earlier release
-    /// sends only the text, which may include an explanation.
-    pub fn state_name(&self) -> &str {
-        match self.state_code() {
-            WorkerState::Unspecified => &self.state,
-            state => state.name(),
+    /// Returns the worker's state, also from the coordinator of an earlier release, which sends only
+    /// the text.
+    pub fn current_state(&self) -> WorkerState {
+        if self.state_code() != WorkerState::Unspecified {
+            return self.state_code();
+        }
+        let mut states = WorkerState::ALL.into_iter();
+        let named = states.find(|state| self.state.starts_with(state.name()));
+        named.unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_is_known_with_or_without_its_code() {
+        for state in WorkerState::ALL {
+            let earlier = WorkerStatus {
+                state: format!("{}: a reason", state.name()),
+                ..WorkerStatus::default()
+            };
+            assert_eq!(earlier.current_state(), state);
+
+            let current = WorkerStatus {
+                state_code: state.into(),
+                ..WorkerStatus::default()
+            };
+            assert_eq!(current.current_state(), state);
         }
     }
 }

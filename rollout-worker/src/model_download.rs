@@ -17,8 +17,7 @@ use tina_base::{
 };
 use tina_model::{ModelError, ModelSource, file_digest};
 use tina_net::{
-    backoff,
-    backoff::Backoff,
+    backoff::{self, Backoff},
     client::{
         AuthChannel, CHUNK_DEADLINE, ClientError, ClientOptions, LocateError, STREAM_OPEN_DEADLINE,
         connect, models_client, reason,

@@ -20,8 +20,7 @@ use tina_net::{
     adapters::MAX_ADAPTER_BYTES,
     client::{AuthInterceptor, ClientOptions, LocateError, rollouts_client},
     gpu_link::NcclTransport,
-    session,
-    session::{Commands, End, Exit, Messages, Role, Session},
+    session::{self, Commands, End, Exit, Messages, Role, Session},
 };
 use tina_proto::v1::{
     Goodbye, PolicyVersion, WorkerFailed, WorkerHeartbeat, WorkerHello, WorkerMessage,

@@ -3,7 +3,7 @@
 #[path = "../../cli/source_digest.rs"]
 mod source_digest;
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command};
 
 use tina_net::client::ClientOptions;
 use tina_rollout_worker::WorkerOptions;
@@ -29,6 +29,31 @@ fn a_worker_of_another_build_is_refused() {
     let error = ended.unwrap_err().to_string();
     assert!(error.contains("with the same build"), "{error}");
     assert!(error.contains(env!("TINA_SOURCE_DIGEST")), "{error}");
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/self/exe")]
+fn a_restarted_process_keeps_its_build_when_the_binary_is_replaced() {
+    let bench = Bench::new();
+    // A hard link needs a folder on the binary's file system.
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let binary = folder.path().join("tina");
+    fs::hard_link(env!("CARGO_BIN_EXE_tina"), &binary).unwrap();
+    let mut command = Command::new(&binary);
+    command.current_dir(bench.path(""));
+    command.args(["up", "run.toml", "--set", "run.name=rebuilt"]);
+    command.args(["--set", "run.steps=1000000"]);
+    let mut up = Bench::launch(command, bench.path("runs/rebuilt"));
+    up.wait_for_step(1);
+
+    fs::remove_file(&binary).unwrap();
+    fs::write(&binary, "another build").unwrap();
+    up.kill("learner");
+
+    let step = up.wait_for_step(1).step;
+    up.wait_for_step(step + 3);
+    up.signal("INT");
+    up.finish();
 }
 
 fn write(root: &Path, name: &str, text: &str) {

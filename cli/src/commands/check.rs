@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use tina_config::RunConfig;
 use tina_coordinator::{explain_config, load_config, missing_tracker_warning};
 use tina_eval::estimate::{
-    DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, Lengths, assumed_distribution, gpus,
+    AssumedLengths, DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, assumed_distribution,
+    gpus,
 };
 use tina_model::{Device, DeviceName, gpu_plan::CONTEXT};
 use tina_results::{advice::notes::percent, words};
@@ -52,7 +53,7 @@ pub(crate) struct Args {
 impl Args {
     fn gpu_run(&self, config: RunConfig) -> Result<GpuRun, Failure> {
         let longest = config.max_tokens() as usize;
-        let lengths = Lengths {
+        let lengths = AssumedLengths {
             prompt: self.prompt_tokens,
             completion: self.completion_tokens.unwrap_or(longest),
         };
@@ -112,7 +113,7 @@ fn print_disk_use(config: &RunConfig, args: &Args) -> Result<(), Failure> {
     } else {
         config.max_tokens()
     };
-    let lengths = Lengths {
+    let lengths = AssumedLengths {
         prompt: args.prompt_tokens,
         completion: args.completion_tokens.unwrap_or(longest as usize),
     };
@@ -132,7 +133,7 @@ fn memory(config: RunConfig, args: &Args) -> Result<String, Failure> {
     let mut lines = Vec::new();
     for device in gpus(&run.config) {
         let found = match Device::open(device).ok().and_then(|gpu| gpu_bytes(&gpu)) {
-            Some(bytes) => format!("{device}  {}", run.verdict(device, bytes)?),
+            Some(bytes) => format!("{device}  {}", run.describe_fit(device, bytes)?),
             None => run.table(device)?,
         };
         lines.extend(found.lines().map(|line| format!("# {line}")));
@@ -172,7 +173,7 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
     }
     let opened = args.gpu_run(config)?;
     let bytes = kind.memory as usize;
-    let run = opened.on_gpus_of(bytes);
+    let run = opened.with_resolved_dtype(bytes);
     let name = match kind.name {
         Some(name) => name.to_owned(),
         None => format!("{:.0} GB", kind.memory / 1e9),
@@ -183,7 +184,7 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
     );
     let devices = gpus(&run.config);
     for &device in &devices {
-        println!("{device}   {}", run.verdict(device, kind.memory)?);
+        println!("{device}   {}", run.describe_fit(device, kind.memory)?);
     }
     let Some(speed) = kind.speed else {
         if args.cards.is_some() {

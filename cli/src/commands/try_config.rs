@@ -109,7 +109,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
         outcome => outcome?,
     };
     let report = TrialReport {
-        problems: trial.problems.len(),
+        problems: trial.examples.len(),
         mean_rewards: means(values(&trial).filter_map(named_value)),
         mean_metrics: means(values(&trial).flat_map(RewardValue::named_metrics)),
         unscored: unscored(&trial),
@@ -146,7 +146,7 @@ fn metrics(completion: &Completion) -> BTreeMap<String, f64> {
 
 /// Iterates over the rewards of all completions, except those for other examples.
 fn values(trial: &Trial) -> impl Iterator<Item = &RewardValue> {
-    let answers = trial.problems.iter().flat_map(|example| &example.answers);
+    let answers = trial.examples.iter().flat_map(|example| &example.answers);
     let rewards = answers.flat_map(|answer| &answer.completion.rewards);
     rewards.filter(|reward| !reward.is_inapplicable)
 }
@@ -202,9 +202,9 @@ fn reward_text(name: &str, value: Option<f64>) -> String {
 /// Picks completions of different examples to show: up to two correct ones, one truncated one, and
 /// then incorrect ones.
 fn answers(trial: &Trial) -> Vec<ShownCompletion> {
-    let prompts = trial.problems.iter().map(|one| &*one.prompt.text);
+    let prompts = trial.examples.iter().map(|one| &*one.prompt.text);
     let questions = questions(&prompts.collect::<Vec<_>>());
-    let mut left: Vec<_> = trial.problems.iter().zip(questions).collect();
+    let mut left: Vec<_> = trial.examples.iter().zip(questions).collect();
     let mut shown = Vec::new();
     let mut take = |count: usize, fits: &dyn Fn(&TrialCompletion) -> bool| {
         for _ in 0..count.min(SHOWN - shown.len()) {

@@ -154,6 +154,7 @@ fn sft_completion(
             .iter()
             .flat_map(|sequence| &sequence.target),
     );
+
     let is_episode = !example.masked.is_empty() || !example.separate.is_empty();
     let completion = v1::Completion {
         group_id: group.to_wire(),

@@ -185,7 +185,7 @@ impl Episodes {
         let playing = tokio::spawn(async move {
             let _ = results.send(match run_episode(environment, spec).await {
                 Ok(completion) => TaskResult::Played(generation, completion),
-                Err(error) => TaskResult::Failed(error.to_string()),
+                Err(error) => TaskResult::Failed(error.into()),
             });
         });
         self.playing.insert(id, playing.abort_handle());

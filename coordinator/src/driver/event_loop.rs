@@ -93,7 +93,8 @@ pub(super) enum TaskResult {
     Ranked(StreamId, Version, Vec<Group>),
     /// A command from the program that drives the run.
     Command(CallerCommand),
-    Failed(String),
+    /// A task has failed, which ends the run.
+    Failed(Box<dyn std::error::Error + Send + Sync>),
 }
 
 #[derive(Debug)]
@@ -153,12 +154,14 @@ impl EventLoop {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut watched = true;
+
         // The loop still has to see a request to stop, so this gets a copy of the receiver.
         self.prepare_scoring(shutdown.clone()).await;
         if self.has_stopped_improving() {
             self.scheduler.end_here();
         }
         self.end_if_solved();
+
         while self.outcome.is_none() {
             // The polling order is fixed to keep runs reproducible. Rare events come first so that
             // they can't be starved.
@@ -200,6 +203,7 @@ impl EventLoop {
                 }
             });
         }
+
         self.outcome.take().unwrap_or(RunEnd::Interrupted)
     }
 
@@ -294,7 +298,7 @@ impl EventLoop {
                 self.train(stream, version, groups);
             }
             TaskResult::Command(command) => self.obey_caller(command),
-            TaskResult::Failed(reason) => self.fail(reason),
+            TaskResult::Failed(error) => self.fail(error.to_string()),
         }
         self.handle_pending();
     }
@@ -374,6 +378,7 @@ impl EventLoop {
             // Don't wait for the workers and the learner. A resumed run restarts them.
             self.stop_roles(&outcome);
         }
+
         let counters = self.reporter.counters(&self.scheduler);
         self.shared.journal.write(JournalWrite::Counters(counters));
         let flushed = self.shared.journal.flush().await;
@@ -382,13 +387,16 @@ impl EventLoop {
         if let (Some(why), RunEnd::Finished { .. }) = (failure, &outcome) {
             outcome = RunEnd::Failed(why);
         }
+
         // A limit that ends a pause ends the run as it would have after a step.
         if let RunEnd::Finished { stopped_early } = &mut outcome {
             *stopped_early = matches!(reason, EndReason::Stopped(_));
         }
+
         // Stop the workers and the learner only once everything is on disk. Stopped processes don't
         // reconnect, and a coordinator that dies before writing its last records needs them again.
         self.stop_roles(&outcome);
+
         let steps = self.scheduler.steps_done();
         match outcome {
             RunEnd::Finished { .. } => {
@@ -423,10 +431,11 @@ impl EventLoop {
     }
 }
 
-/// Returns the first failure among the queued results, and discards the results before it.
+/// Returns the message of the first failure among the queued results, and discards the results
+/// before it.
 pub(super) fn first_failure(results: &mut UnboundedReceiver<TaskResult>) -> Option<String> {
     std::iter::from_fn(|| results.try_recv().ok()).find_map(|result| match result {
-        TaskResult::Failed(why) => Some(why),
+        TaskResult::Failed(error) => Some(error.to_string()),
         _ => None,
     })
 }

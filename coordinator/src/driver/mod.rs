@@ -51,7 +51,7 @@ pub use self::events::{RunEvent, RunSummary};
 use self::{
     end_record::EndRecord,
     event_loop::{Channels, EventLoop, TaskResult},
-    shutdown::{Server, Shutdown},
+    shutdown::{GrpcTask, Shutdown},
 };
 pub(crate) use self::{
     prepared::{Evaluation, PreparedRun, RunMode, Training},
@@ -60,7 +60,10 @@ pub(crate) use self::{
 use crate::{
     CoordinatorError, StopRequests,
     services::{Inbound, ModelFiles, ServiceError, Services, Shared},
-    start::{overwrite, overwrite::OverwrittenRun, teacher::PromptPrefixes},
+    start::{
+        overwrite::{self, OverwrittenRun},
+        teacher::PromptPrefixes,
+    },
     supervise::{ProcessSpec, Supervisor},
 };
 
@@ -142,7 +145,7 @@ async fn serve(
     services: Services,
     shared: &Arc<Shared>,
     events: &mpsc::UnboundedSender<RunEvent>,
-) -> Result<(Server, Vec<ProcessSpec>), CoordinatorError> {
+) -> Result<(GrpcTask, Vec<ProcessSpec>), CoordinatorError> {
     let address = services.listener.address();
     let url = services.listener.local_url();
     let secret = services.secret.as_deref();
@@ -153,7 +156,7 @@ async fn serve(
     let task = services.serve(shared.clone(), stop.clone()).await?;
     let run_dir = folder.path().to_owned();
     let _ = events.send(RunEvent::Bound { address, run_dir });
-    Ok((Server { task, stop }, processes))
+    Ok((GrpcTask { task, stop }, processes))
 }
 
 /// Prepares the folder of a new, forked or resumed run, and records this start in it.
@@ -254,7 +257,7 @@ fn open_journal(
         move |written| {
             let _ = results.send(match written {
                 Ok((samples, took)) => TaskResult::Recorded(samples, took),
-                Err(error) => TaskResult::Failed(error.to_string()),
+                Err(error) => TaskResult::Failed(error.into()),
             });
         },
     );

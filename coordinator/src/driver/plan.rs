@@ -218,6 +218,7 @@ pub(super) fn plan(
     let stop_after = training.and_then(|training| training.stop_after);
     let mut learner_gpus = config.learner_devices();
     learner_gpus.retain(|device| device.is_gpu());
+
     SchedulerPlan {
         steps: config.run.steps.min(stop_after.unwrap_or(u64::MAX)),
         sft_steps: config.sft.steps,

@@ -151,7 +151,7 @@ pub(super) async fn open_adapters(
         last: config.run.keep_last,
         former_best: former_best_step(&resumed.evals),
     };
-    let failed = move |error| drop(results.send(TaskResult::Failed(error)));
+    let failed = move |error: String| drop(results.send(TaskResult::Failed(error.into())));
     let path = folder.adapters();
     let newest = resumed.tail.last().map_or(0, |record| record.step);
     let best = best_kept_step(&resumed.evals, &path, newest);

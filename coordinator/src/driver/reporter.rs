@@ -328,9 +328,11 @@ impl Reporter {
         for warning in self.trackers.take_warnings() {
             self.warn(warning);
         }
+
         let phase = scheduler.phase();
         let step = scheduler.steps_done();
         self.reported = (Instant::now(), phase, step);
+
         let mut counters = self.counters(scheduler);
         if self.counted.elapsed() > COUNT {
             self.counted = Instant::now();
@@ -338,6 +340,7 @@ impl Reporter {
         }
         let snapshot = scheduler.snapshot();
         counters.tokens_sampled += scheduler.unrecorded_tokens() + snapshot.tokens_in_flight;
+
         let elapsed = counters.elapsed_seconds;
         let remaining = match phase {
             // The run ends after this step, without an evaluation.
@@ -347,6 +350,7 @@ impl Reporter {
         };
         let limit = counters.time_limit(&self.config);
         let left = limit.map_or(f64::INFINITY, |(limit, _)| limit - elapsed);
+
         let mut partial = v1::RunStatus {
             run_id: self.shared.spec.run_id.clone(),
             run_dir: self.shared.spec.run_dir.clone(),
@@ -360,6 +364,7 @@ impl Reporter {
             // Clients take these phases for the last word, so they come only with their reason.
             partial.phase = Phase::Stopping.into();
         }
+
         let report = Arc::new(complete_report(
             partial,
             &self.config,
@@ -389,6 +394,7 @@ impl Reporter {
         let earlier_best = self.best_step().filter(|best| *best != steps);
         let end_of_sft = self.config.end_of_sft().unwrap_or(0);
         let shown = [0, end_of_sft, earlier_best.unwrap_or(steps), steps];
+
         RunSummary {
             caveats: caveats::of_steps(&self.evals, &shown),
             earlier_best: earlier_best.and_then(evaluation).cloned(),

@@ -20,12 +20,12 @@ use crate::{
 };
 
 /// The task of the gRPC server, which ends when `stop` is cancelled.
-pub(super) struct Server {
+pub(super) struct GrpcTask {
     pub(super) task: JoinHandle<Result<(), tonic::transport::Error>>,
     pub(super) stop: CancellationToken,
 }
 
-impl Server {
+impl GrpcTask {
     /// Waits up to a second for the server to stop. All clients already have the final status, so a
     /// stream that stays open must not delay the shutdown.
     async fn close(mut self) {
@@ -39,7 +39,7 @@ pub(super) struct Shutdown {
     pub(super) supervisor: Supervisor,
     pub(super) event_loop: EventLoop,
     pub(super) overwritten: OverwrittenRun,
-    pub(super) server: Server,
+    pub(super) server: GrpcTask,
     pub(super) arrivals: mpsc::Receiver<Inbound>,
     pub(super) record: EndRecord,
     pub(super) journal: Journal,

@@ -148,6 +148,7 @@ impl CallTree {
         let mut children = self.children();
         let roots = self.take_children(&mut children, self.0.len()).into_iter();
         let mut open: VecDeque<(usize, Vec<u32>)> = roots.map(|root| (root, Vec::new())).collect();
+
         while let Some((first, before)) = open.pop_front() {
             let (mut turns, mut said) = (Vec::new(), before.clone());
             let mut next = Some(first);
@@ -170,6 +171,7 @@ impl CallTree {
             }
             conversations.push(Conversation { turns });
         }
+
         all.episode = Some(v1::Episode {
             conversations,
             reason: String::new(),

@@ -15,7 +15,7 @@ use tina_base::{
     digest::{Digest, Sha256, sha256},
     threads::run_blocking,
 };
-use tina_proto::{v1, v1::SamplingParams};
+use tina_proto::v1::{self, SamplingParams};
 use tina_results::Completion;
 use tina_reward::RewardScore;
 use tina_scoring::programs::{ProgramClock, ProgramResponse};
@@ -214,6 +214,7 @@ impl Episode {
                 reply
             })
         };
+
         let mut waiting = WaitingClient {
             episode: self,
             key,
@@ -224,6 +225,7 @@ impl Episode {
         let reply = reply.map_err(|_| over())?.clone();
         waiting.is_answered = true;
         let reply = reply.ok_or_else(over)??;
+
         self.state().calls.deliver(reply.call_index);
         Ok(reply.response)
     }
@@ -322,6 +324,7 @@ impl Episode {
             prompt = Some(found);
             Ok(tokens)
         })?;
+
         let prompt = prompt.ok_or_else(|| ApiError::internal("a request without a prompt"))?;
         let prompt_key = state.new_prompt_key(&self.spec.key, request.prompt());
         Ok(AdmittedRequest {

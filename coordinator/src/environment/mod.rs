@@ -130,6 +130,7 @@ impl Environment {
             log,
             variables: variables(&server),
         });
+
         Ok(Self {
             programs,
             server: Arc::new(server),

@@ -95,6 +95,7 @@ impl Measurement {
         let settings = short_hash(&format!("{fingerprint}{}", data.digest()));
         config.run.dir = format!("{}/{PASS_RATES}", run.run.dir);
         config.run.name.clone_from(&settings);
+
         // Earlier releases named the results after the settings alone, and their runs have no copy.
         let is_resumed = policy.earlier_run.is_some();
         let is_of_earlier_release = is_resumed && config.run_dir().exists();
@@ -102,6 +103,7 @@ impl Measurement {
             let content = content_digests(&config, policy.text, &data);
             config.run.name = short_hash(&format!("{settings}{content}"));
         }
+
         let run_dir = run.run_dir();
         let copies = policy.earlier_run.unwrap_or(&run_dir).join(PASS_RATES);
         let mut copy = copies.join(format!("{settings}.db"));
@@ -112,6 +114,7 @@ impl Measurement {
         {
             copy = renamed;
         }
+
         Self {
             copy,
             is_resumed,

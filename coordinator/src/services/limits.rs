@@ -131,16 +131,18 @@ impl Limits {
     pub(super) fn check_failed(&self, failed: &v1::SampleFailed) -> Result<(), MessageError> {
         let count = failed.sample_indices.len();
         let most = self.samples.max(self.eval_samples).max(1);
-        ensure(count <= most as usize, MessageError::TooManyFailures(count))
+        if count > most as usize {
+            return Err(MessageError::TooManyFailures(count));
+        }
+        Ok(())
     }
 
     pub(super) fn check_ready(ready: &v1::WorkerReady) -> Result<(), MessageError> {
         check_slots(ready.slots)?;
         let link = ready.gpu_link.len();
-        ensure(
-            matches!(link, 0 | gpu_link::UNIQUE_ID_BYTES),
-            MessageError::NcclIdLength(link),
-        )?;
+        if !matches!(link, 0 | gpu_link::UNIQUE_ID_BYTES) {
+            return Err(MessageError::NcclIdLength(link));
+        }
         check_text("model digest", &ready.model_digest)?;
         check_device(ready.device.as_ref())
     }
@@ -186,7 +188,9 @@ impl Limits {
             GroupId::from_wire(one.group_id).round() == RoundId::train(step)
                 && one.thousandths.len() / 2 <= self.sample_tokens as usize
         };
-        ensure(result.apart.iter().all(fine), MessageError::ForeignLogprobs)?;
+        if !result.apart.iter().all(fine) {
+            return Err(MessageError::ForeignLogprobs);
+        }
         result.metrics.as_ref().map_or(Ok(()), check_metrics)
     }
 
@@ -200,19 +204,18 @@ impl Limits {
     fn check_probe_length(&self, logprobs: &[f32]) -> Result<(), MessageError> {
         let count = logprobs.len();
         let max = self.probe_logprobs;
-        ensure(
-            count <= max as usize,
-            MessageError::ProbeLength { count, max },
-        )
+        if count > max as usize {
+            return Err(MessageError::ProbeLength { count, max });
+        }
+        Ok(())
     }
 }
 
-fn ensure(is_fine: bool, error: MessageError) -> Result<(), MessageError> {
-    if is_fine { Ok(()) } else { Err(error) }
-}
-
 fn check_slots(slots: u32) -> Result<(), MessageError> {
-    ensure(slots <= MAX_SLOTS, MessageError::TooManySlots(slots))
+    if slots > MAX_SLOTS {
+        return Err(MessageError::TooManySlots(slots));
+    }
+    Ok(())
 }
 
 /// Validates the Hello message of a worker or learner.
@@ -222,17 +225,19 @@ pub(super) fn check_hello(
     device: Option<&v1::DeviceInfo>,
 ) -> Result<(), MessageError> {
     let is_printable = !name.is_empty() && !name.chars().any(char::is_control);
-    ensure(
-        is_printable && name.len() <= MAX_NAME,
-        MessageError::InvalidName,
-    )?;
+    if !is_printable || name.len() > MAX_NAME {
+        return Err(MessageError::InvalidName);
+    }
     check_build(version)?;
     check_device(device)
 }
 
 fn check_text(what: &'static str, text: &str) -> Result<(), MessageError> {
     let bytes = text.len();
-    ensure(bytes <= MAX_NAME, MessageError::TextTooLong { what, bytes })
+    if bytes > MAX_NAME {
+        return Err(MessageError::TextTooLong { what, bytes });
+    }
+    Ok(())
 }
 
 fn check_device(device: Option<&v1::DeviceInfo>) -> Result<(), MessageError> {
@@ -245,10 +250,9 @@ fn check_device(device: Option<&v1::DeviceInfo>) -> Result<(), MessageError> {
 /// Checks that counts and durations are finite and not negative.
 fn check_amounts(amounts: &[(&'static str, f64)]) -> Result<(), MessageError> {
     for &(what, value) in amounts {
-        ensure(
-            value.is_finite() && value >= 0.0,
-            MessageError::InvalidAmount { what, value },
-        )?;
+        if !value.is_finite() || value < 0.0 {
+            return Err(MessageError::InvalidAmount { what, value });
+        }
     }
     Ok(())
 }
@@ -256,10 +260,9 @@ fn check_amounts(amounts: &[(&'static str, f64)]) -> Result<(), MessageError> {
 fn check_metrics(m: &v1::StepMetrics) -> Result<(), MessageError> {
     let signed = [("loss", m.loss), ("KL", m.kl), ("entropy", m.entropy)];
     for (what, value) in signed {
-        ensure(
-            value.is_finite(),
-            MessageError::NonFiniteMetric { what, value },
-        )?;
+        if !value.is_finite() {
+            return Err(MessageError::NonFiniteMetric { what, value });
+        }
     }
     check_amounts(&[
         ("gradient norm", m.grad_norm),

@@ -195,9 +195,11 @@ async fn read_worker(
     check_hello(&hello.worker_id, &hello.version, hello.device.as_ref())
         .map_err(bad)
         .inspect_err(|status| shared.refusals.refused(peer, status.message()))?;
+
     let address = address(&hello.address, peer);
     let opened = Inbound::Worker(stream, address, hello, outbox);
     shared.send(opened).await?;
+
     while let Some(message) = messages.message().await? {
         let Some(message) = message.message else {
             continue;
@@ -229,9 +231,11 @@ async fn read_learner(
     check_hello(&hello.learner_id, &hello.version, hello.device.as_ref())
         .map_err(bad)
         .inspect_err(|status| shared.refusals.refused(peer, status.message()))?;
+
     let address = address(&hello.address, peer);
     let opened = Inbound::Learner(stream, address, hello, outbox);
     shared.send(opened).await?;
+
     while let Some(message) = messages.message().await? {
         let Some(message) = message.message else {
             continue;

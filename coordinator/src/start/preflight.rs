@@ -12,8 +12,7 @@ use tina_data::{Dataset, PromptFrame};
 use tina_model::{AdapterFolder, Device, LoraConfig, TextModel};
 use tina_run::{
     folder::JOURNAL_FILE,
-    journal,
-    journal::JournalReader,
+    journal::{self, JournalReader},
     open::{HubCommits, Origin, local_model_digest},
 };
 use tina_scoring::ProgramDigests;

@@ -36,6 +36,7 @@ pub(crate) fn select_quantization(
         config.model.dtype = dtype;
         return None;
     }
+
     let workers = config.rollout.workers.iter().map(|worker| worker.device);
     let devices: BTreeSet<DeviceName> = workers.chain([config.learner.device]).collect();
     // PyTorch doesn't compute with quantized weights.
@@ -45,6 +46,7 @@ pub(crate) fn select_quantization(
     {
         return None;
     }
+
     let gpus = devices.into_iter().filter_map(|device| {
         let memory = gpu_memory(device)?;
         // Count the CUDA context's memory as available, because the memory estimate already
@@ -56,6 +58,7 @@ pub(crate) fn select_quantization(
     if chosen == Dtype::Bf16 {
         return None;
     }
+
     config.model.dtype = chosen;
     Some(format!(
         "model.dtype = {}: the GPU has too little free memory for this run with bf16 weights, so \

@@ -116,7 +116,7 @@ pub(crate) struct Trackers {
 }
 
 impl Trackers {
-    /// Starts the trackers of a training run. A standalone evaluation has none.
+    /// Starts the trackers of a training run.
     pub(crate) fn start(
         config: &Arc<RunConfig>,
         folder: &RunFolder,

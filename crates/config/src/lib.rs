@@ -17,8 +17,7 @@
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
 //! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
 //!   `workload`: what they place on one GPU. `device_overrides`: the keys that `--device` sets.
-//! - `programs`: the files of reward programs and environments. `release`: whether two roles run
-//!   the same build.
+//! - `programs`: the files of reward programs and environments.
 //! - `wire`: conversions to the types of other crates. `grammar`: the constraint for constrained
 //!   decoding.
 
@@ -55,6 +54,7 @@ pub use differences::differing_settings;
 use files::ConfigFiles;
 pub use inheritance::{KeysInFiles, keys_in_files, without_keys};
 pub use migration::migrate_stored;
+pub use programs::MissingProgramOrKey;
 pub use reference::{SetKey, without_paths};
 pub use rewards::ENVIRONMENT_REWARD;
 pub use rules::{DEFAULT_ADDRESS, MAX_SLOTS, MAX_STOP_BYTES, MAX_STOPS, Shares};

@@ -13,6 +13,31 @@ use super::{RunConfig, expand_home};
 /// File extensions that identify a command's first argument as a script.
 const SCRIPTS: [&str; 9] = ["py", "js", "mjs", "ts", "sh", "rb", "pl", "lua", "jl"];
 
+/// A program or an API key that the config names, and that isn't there.
+#[derive(Debug, thiserror::Error)]
+pub enum MissingProgramOrKey {
+    #[error("reward.{reward}.key_env: the environment variable {variable} isn't set")]
+    Key { reward: usize, variable: String },
+    #[error("{key}: there is no {file} in {}", searched_folders(.current_folder, .config_folder))]
+    Program {
+        key: String,
+        file: String,
+        current_folder: PathBuf,
+        config_folder: PathBuf,
+    },
+}
+
+fn searched_folders(current: &Path, config: &Path) -> String {
+    if current == config {
+        return current.display().to_string();
+    }
+    format!(
+        "{}, where tina is started, nor in {}, where the config is",
+        current.display(),
+        config.display()
+    )
+}
+
 /// Returns the command line of each external reward or environment program, with the config key
 /// that sets it. That of a `python` reward is only its file.
 pub(super) fn commands(config: &mut RunConfig) -> impl Iterator<Item = (String, &mut [String])> {
@@ -76,15 +101,16 @@ impl RunConfig {
     /// Checks that the programs of rewards and environments exist, in the current folder or next to
     /// `config_file`, and that the API keys of LLM judges are set. Call this only from commands
     /// that are about to run those programs or judges.
-    pub fn check_programs_and_keys(&self, config_file: &Path) -> Result<(), String> {
+    pub fn check_programs_and_keys(&self, config_file: &Path) -> Result<(), MissingProgramOrKey> {
         for (at, reward) in self.reward.iter().enumerate() {
             if let RewardKind::LlmJudge(judge) = &reward.kind
                 && let Some(name) = &judge.key_env
                 && std::env::var_os(name).is_none_or(|key| key.is_empty())
             {
-                return Err(format!(
-                    "reward.{at}.key_env: the environment variable {name} isn't set"
-                ));
+                return Err(MissingProgramOrKey::Key {
+                    reward: at,
+                    variable: name.clone(),
+                });
             }
         }
         let here = std::env::current_dir().unwrap_or_default();
@@ -100,13 +126,12 @@ impl RunConfig {
             let Some(file) = file else {
                 continue;
             };
-            let mut problem = format!("{key}: there is no {file} in {}", here.display());
-            if here != beside {
-                let beside = beside.display();
-                problem +=
-                    &format!(", where tina is started, nor in {beside}, where the config is");
-            }
-            return Err(problem);
+            return Err(MissingProgramOrKey::Program {
+                key,
+                file: file.to_owned(),
+                current_folder: here,
+                config_folder: beside.to_owned(),
+            });
         }
         Ok(())
     }

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use serde::Serialize;
 use tina_base::{GroupId, RoundId};
 use tina_results::{
-    measure,
-    measure::Measure,
+    measure::{self, Measure},
     outcome::Outcome,
     statistics::{Estimate, Tally, difference},
 };

@@ -15,7 +15,7 @@ use super::{
     Choices, DataError, Dataset, Fields, ProgressCallback, PromptRenderer, ReaderOptions,
     RowFormat, SourceFile, rows::Row,
 };
-use crate::examples::{
+use crate::conversion::{
     choices::{COLUMNS, ChoiceSyntax, LISTS, columns, labelled},
     fields::first_rows_as,
 };

@@ -3,7 +3,7 @@
 //!
 //! 1. `sources` finds the files that a config names.
 //! 2. `formats` reads their rows.
-//! 3. `examples` converts each row to an [`Example`].
+//! 3. `conversion` converts each row to an [`Example`].
 //! 4. `prompts` renders and tokenizes it, with a [`PromptRenderer`].
 //! 5. `dataset` splits off the held-out set, and selects the prompts of each step.
 //!    [`Dataset::prompts_of_step`] depends only on the seed and the step.
@@ -11,10 +11,10 @@
 //! `diagnostics` reports mistakes. [`ReaderOptions`] switch parsing rules, and [`legacy`] has the
 //! options of earlier releases. [`synthetic`] has a larger model write a dataset.
 
+mod conversion;
 mod dataset;
 mod diagnostics;
 mod error;
-mod examples;
 mod formats;
 pub mod legacy;
 mod options;
@@ -22,6 +22,20 @@ mod prompts;
 mod sources;
 pub mod synthetic;
 
+pub use conversion::{
+    choices::{Choices, shows_choices},
+    code::{read_tests, signature_line},
+    example::{Example, read_example, read_raw_target},
+    fields::{Fields, FirstRows, first_rows, first_rows_up_to},
+    filter::Filter,
+    format::RowFormat,
+    parts::Parts,
+    speakers::dialogue_messages,
+    target::{input_text, parsed, tokens},
+    template::PromptTemplate,
+    tools::{ToolChat, ToolList, ToolReader},
+    traces::Traces,
+};
 pub use dataset::{
     batch_sizes::EarlierSteps,
     reward_scope::{RewardScope, RowReward},
@@ -37,20 +51,6 @@ pub use diagnostics::{
     report::{DataReport, SourceReport, first_names},
 };
 pub use error::{BadRow, DataError};
-pub use examples::{
-    choices::{Choices, shows_choices},
-    code::{read_tests, signature_line},
-    example::{Example, read_example, read_raw_target},
-    fields::{Fields, FirstRows, first_rows, first_rows_up_to},
-    filter::Filter,
-    format::RowFormat,
-    parts::Parts,
-    speakers::dialogue_messages,
-    target::{input_text, parsed, tokens},
-    template::PromptTemplate,
-    tools::{ToolChat, ToolList, ToolReader},
-    traces::Traces,
-};
 pub use formats::{
     explode::can_explode,
     label_folders::{LabelledFile, entries, is_documentation},

@@ -10,7 +10,7 @@ use super::{
     rows::{Row, Rows},
 };
 use crate::{
-    examples::conversation,
+    conversion::conversation,
     formats::{csv, text::Text},
     sources::source::FileReading,
 };

@@ -320,6 +320,7 @@ pub fn table(report: &EvaluationReport, others: &[SuiteComparison]) -> String {
         "| model | suite |{title} accuracy (95 % interval) | ms per answer | cost per 1,000 answers |\n\
          | --- | --- |{rule} --- | --- | --- |\n"
     );
+
     let own = report.adapters.iter().flat_map(|adapter| {
         adapter.suites.iter().map(|suite| {
             let answers = (suite.problems * report.samples as usize).max(1) as f64;
@@ -349,6 +350,7 @@ pub fn table(report: &EvaluationReport, others: &[SuiteComparison]) -> String {
             row.ms_per_answer
         );
     }
+
     for remark in others.iter().flat_map(SuiteComparison::remarks) {
         let _ = writeln!(table, "\n{remark}");
     }

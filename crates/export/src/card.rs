@@ -261,6 +261,7 @@ impl ModelCard<'_> {
             1.0 => reward.name.clone(),
             weight => format!("{} (weight {weight})", reward.name),
         });
+
         let mut rows = vec![
             ("base model", without_directory(&config.model.source)),
             ("dataset", sources.join(", ")),
@@ -275,6 +276,7 @@ impl ModelCard<'_> {
         if let Some(journal) = self.journal {
             rows.extend(self.result_rows(journal, caveats)?);
         }
+
         let adapter = match (self.step, self.journal) {
             (Some(step @ 1..), _) => format!("from step {step}"),
             (None, Some(_)) => "modified after the run, for example by `tina improve`".to_owned(),

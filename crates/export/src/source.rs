@@ -52,13 +52,15 @@ impl<'a> ExportSource<'a> {
         };
         let run = Run::open(folder, overrides)?;
 
-        let (mut adapter, mut step) = (None, Some(0));
+        let mut adapter = None;
+        let mut step = Some(0);
         if name != BASE {
             let found = run.adapter(name)?;
             if !found.is_own {
                 return Err(ExportError::ForeignAdapter(found.folder));
             }
-            (adapter, step) = (Some(found.folder), found.step);
+            adapter = Some(found.folder);
+            step = found.step;
         }
         Ok(Self {
             options,

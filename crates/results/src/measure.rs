@@ -15,8 +15,7 @@ use tina_proto::v1::{EvalRecord, MeanReward, RewardRange};
 use crate::{
     advice::notes::percent,
     outcome::Outcome,
-    statistics,
-    statistics::Estimate,
+    statistics::{self, Estimate},
     summary::{accuracy_of, comparable, reward_of},
 };
 

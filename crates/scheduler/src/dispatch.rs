@@ -4,6 +4,13 @@
 //! samples. A worker's share is the number of samples that it can finish by then, and it gets as
 //! many of them as it has free slots. The others stay pending, and the shares are computed again
 //! as completions arrive. `duplicates` covers the cases in which the forecast is wrong.
+//!
+//! - `forecast` predicts when a worker will finish, from what `speed` has measured.
+//! - `duplicates` gives outstanding samples to idle workers.
+
+pub(crate) mod duplicates;
+pub(crate) mod forecast;
+pub(crate) mod speed;
 
 use std::{
     cmp::Reverse,
@@ -15,9 +22,10 @@ use tina_base::{GroupId, RoundId, SampleId, Version};
 use tina_proto::v1::SpanKind;
 
 use crate::{
-    Assignment, Command, Scheduler, StreamId, episode_of,
-    forecast::{Outlook, Workload, earliest_finish},
-    round::{AllowedVersions, Round},
+    Assignment, Command, Scheduler, StreamId,
+    dispatch::forecast::{Outlook, Workload, earliest_finish},
+    episode_of,
+    rounds::round::{AllowedVersions, Round},
     workers::Worker,
 };
 

@@ -15,11 +15,13 @@ use tina_proto::v1;
 use crate::{
     Address, Command, Scheduler, StepDone, StreamId,
     direct::device_name,
-    membership::{Departure, describe_join},
     policy::{Policy, Probe},
-    probe_history::is_clear_update,
-    round::Round,
-    workers::Worker,
+    rounds::round::Round,
+    workers::{
+        Worker,
+        membership::{Departure, describe_join},
+        probe_history::is_clear_update,
+    },
 };
 
 #[derive(Debug, Default)]

@@ -8,74 +8,41 @@
 //! 2. They sample the step's groups. Each completion is scored, journaled, and only then acknowledged.
 //! 3. The learner gets the batch, in a fixed order. Its result is the next policy version.
 //!
-//! Modules that own state, which [`Scheduler`] puts together:
-//! - `workers`: the connected workers and their samples. `health`: workers that fail.
-//! - `rounds`: tracks which rounds (the sampling for one step or evaluation) are in progress or
-//!   done. `round` holds one round, and `sample` one of its samples.
-//! - `learner`: the learner and its batch; resuming and replaying.
-//! - `policy`: the policy version to sample with, and the log-prob check that verifies weight sync.
-//!   `probe_history` extends that check to workers with other numerics.
-//! - `timeline`: where the time goes. `activity` measures one worker, and `lane` holds spans.
-//!
-//! Modules that act on it:
-//! - `dispatch` assigns samples to workers by the `forecast`, whose inputs come from `speed`.
-//!   `duplicates` gives outstanding samples to idle workers.
-//! - `arrivals` handles completions. `episodes`: multi-turn rollouts in an environment.
-//! - `direct` schedules weight sync over NCCL. `fixed_policies` replaces the learner in a
-//!   standalone evaluation.
+//! [`Scheduler`] puts these modules together:
+//! - `workers` tracks the connected workers: their samples, failures, departures and use of time.
+//! - `rounds` tracks the sampling for each step and evaluation, and handles arriving completions.
+//! - `dispatch` assigns samples to workers, by their measured speed.
+//! - `learner` has the learner and its batch, resuming and replaying. `fixed_policies` replaces it in
+//!   a standalone evaluation.
+//! - `policy` has the policy version to sample with, and the log-prob check that verifies weight sync.
+//!   `direct` schedules weight sync over NCCL.
 //! - `pacing` lets a caller, such as a Python script, request each step and evaluation.
-//! - `deadlines` enforces timeouts. `snapshot` builds status reports. `membership` announces joins
-//!   and departures.
-//! - `sampling_progress` estimates the time left for a round from its `length_distribution`.
+//! - `deadlines` enforces timeouts, `timeline` records where the time goes, and `snapshot` builds
+//!   status reports.
 //!
 //! `types` defines the scheduler's settings, events and commands. `address` identifies a worker's
 //! or learner's process.
 
-mod activity;
 mod address;
-mod arrivals;
 mod deadlines;
 mod direct;
 mod dispatch;
-mod duplicates;
-mod episodes;
 mod fixed_policies;
-mod forecast;
-mod health;
-mod lane;
 #[cfg(test)]
 mod layout_simulation;
 mod learner;
-mod length_distribution;
-mod membership;
 mod pacing;
 mod policy;
-mod probe_history;
-mod round;
 mod rounds;
-mod sample;
-mod sampling_progress;
 #[cfg(test)]
 mod simulation;
 mod snapshot;
-mod speed;
 #[cfg(test)]
 mod speed_simulation;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod tests_ahead;
-#[cfg(test)]
-mod tests_dispatch;
-#[cfg(test)]
-mod tests_learner;
-#[cfg(test)]
-mod tests_pacing;
-#[cfg(test)]
-mod tests_progress;
 mod timeline;
 mod types;
-mod worker_condition;
 mod workers;
 
 use std::{collections::VecDeque, time::Duration};
@@ -85,17 +52,15 @@ use tina_results::RestoredState;
 
 pub use self::{
     address::{Address, StreamId},
-    episodes::{call_ids, episode_of},
+    rounds::episodes::{call_ids, episode_of},
     types::{Assignment, Command, EvalDone, Event, PromptKey, SchedulerPlan, StepDone},
 };
 use self::{
     learner::{Batch, Learner},
-    membership::Departure,
     policy::Policy,
-    round::Round,
-    rounds::{History, Rounds},
+    rounds::{History, Rounds, round::Round},
     timeline::Timeline,
-    workers::{Worker, Workers},
+    workers::{Worker, Workers, membership::Departure},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]

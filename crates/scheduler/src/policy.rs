@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tina_base::Version;
 
-use super::{probe_history::ProbeResult, workers::Worker};
+use super::workers::Worker;
+use crate::workers::probe_history::ProbeResult;
 
 /// The adapter that workers have to sample with, and the log-probs that they must compute with it.
 #[derive(Clone, Debug)]

@@ -10,6 +10,17 @@
 //!
 //! An evaluation leaves the pipeline full: the steps in flight are sampled along with it, in the same
 //! passes. The learner waits, because a worker can't sample with two adapters at once.
+//!
+//! - `round` holds one round, and `sample` one of its samples.
+//! - `arrivals` handles completions, and `episodes` multi-turn rollouts.
+//! - `sampling_progress` estimates the time left from a `length_distribution`.
+
+pub(crate) mod arrivals;
+pub(crate) mod episodes;
+pub(crate) mod length_distribution;
+pub(crate) mod round;
+pub(crate) mod sample;
+pub(crate) mod sampling_progress;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,10 +33,12 @@ use tina_results::Completion;
 
 use crate::{
     Command, EvalDone, Scheduler, SchedulerPlan, StreamId,
-    forecast::Lengths,
+    dispatch::forecast::Lengths,
     learner::Batch,
-    length_distribution::LengthHistogram,
-    round::{AllowedVersions, Round, RoundShape},
+    rounds::{
+        length_distribution::LengthHistogram,
+        round::{AllowedVersions, Round, RoundShape},
+    },
 };
 
 #[derive(Debug, Default)]

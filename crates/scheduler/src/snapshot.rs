@@ -4,7 +4,9 @@ use tina_base::Purpose;
 use tina_proto::v1;
 
 use crate::{
-    RunOutcome, Scheduler, round::Round, worker_condition::WorkerCondition, workers::Worker,
+    RunOutcome, Scheduler,
+    rounds::round::Round,
+    workers::{Worker, condition::WorkerCondition},
 };
 
 impl Scheduler {

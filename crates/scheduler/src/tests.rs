@@ -1,5 +1,11 @@
 //! Tests the scheduler in individual scenarios. `simulation` combines them at random.
 
+mod ahead;
+mod dispatch;
+mod learner;
+mod pacing;
+mod progress;
+
 use std::sync::Arc;
 
 use tina_base::RoundId;

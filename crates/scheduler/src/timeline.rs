@@ -1,5 +1,7 @@
 //! Records where the time goes: the seconds of each phase, and the timeline of each step.
 
+pub(crate) mod lane;
+
 use std::{mem::take, time::Duration};
 
 use tina_base::{Purpose, device::DeviceName};
@@ -8,9 +10,9 @@ use tina_proto::v1::{self, PhaseTimes, SpanKind};
 use crate::{
     Scheduler,
     direct::device_name,
-    lane::{Lane, Span},
     learner::Learner,
-    round::Round,
+    rounds::round::Round,
+    timeline::lane::{Lane, Span},
     workers::Worker,
 };
 

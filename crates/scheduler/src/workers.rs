@@ -3,6 +3,16 @@
 //!
 //! A worker says Hello, loads the model, loads every new policy version, and samples what it is assigned.
 //! This module never decides what is sampled (`dispatch`), nor whether a completion counts (`arrivals`).
+//!
+//! - `health` handles workers that fail, and `probe_history` those that ignore updates.
+//! - `membership` announces joins and departures, and `condition` is a worker's state in reports.
+//! - `activity` measures how a worker spends its time.
+
+pub(crate) mod activity;
+pub(crate) mod condition;
+pub(crate) mod health;
+pub(crate) mod membership;
+pub(crate) mod probe_history;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,11 +25,13 @@ use tina_proto::v1::{self, SpanKind};
 
 use crate::{
     Address, Command, Scheduler, StreamId,
-    activity::Activity,
-    health::Health,
-    membership::{Departure, describe_join},
-    probe_history::ProbeHistory,
-    speed::{Speed, cost_from_probe},
+    dispatch::speed::{Speed, cost_from_probe},
+    workers::{
+        activity::Activity,
+        health::Health,
+        membership::{Departure, describe_join},
+        probe_history::ProbeHistory,
+    },
 };
 
 /// The number of failed attempts to load an adapter after which a worker is left unused until the

@@ -13,7 +13,7 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use crate::{
     programs::ProgramResponse,
-    sandbox::{OpenError, RunError, Sandbox, TestResults, TestsError, Until},
+    sandbox::{ExecutionError, OpenError, Sandbox, TestResults, TestsError, Until},
 };
 
 /// The SHA-256 of each released version of `unit_tests.py`, which `tina init` used to copy.
@@ -126,7 +126,7 @@ impl CodeScorer {
         blocks: &[String],
         row: &Row,
         until: Until,
-    ) -> Result<Result<TestResults, RunError>, SandboxUnavailable> {
+    ) -> Result<Result<TestResults, ExecutionError>, SandboxUnavailable> {
         let sandbox = self.sandbox().await?;
         let _slot = self.slots.acquire().await;
         Ok(match self.read_tests(row) {
@@ -150,7 +150,7 @@ impl CodeScorer {
             Until::FirstFailure
         };
         Ok(match self.run(blocks, row, until).await? {
-            Err(RunError::Tests(error)) => RewardScore::Unscored(error.to_string()).into(),
+            Err(ExecutionError::Tests(error)) => RewardScore::Unscored(error.to_string()).into(),
             Err(failure) => ProgramResponse::failure(failure.to_string()),
             Ok(TestResults {
                 passed,

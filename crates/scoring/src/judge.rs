@@ -40,7 +40,7 @@ pub(crate) struct JudgeScore {
 }
 
 struct JudgeReply {
-    text: Result<String, RequestError>,
+    text: Result<String, JudgeRequestError>,
     /// A cached reply costs nothing.
     usd: f64,
 }
@@ -54,7 +54,7 @@ pub enum JudgeError {
     )]
     NoCredit {
         reward: String,
-        source: RequestError,
+        source: JudgeRequestError,
     },
     #[error(
         "reward {reward:?}: {source}. The judge has not responded to any request; check url, model \
@@ -62,13 +62,13 @@ pub enum JudgeError {
     )]
     NeverResponded {
         reward: String,
-        source: RequestError,
+        source: JudgeRequestError,
     },
 }
 
 /// The reason why a request to the judge failed.
 #[derive(Debug, thiserror::Error)]
-pub enum RequestError {
+pub enum JudgeRequestError {
     #[error(transparent)]
     MissingKey(#[from] MissingKey),
     #[error(transparent)]
@@ -79,7 +79,7 @@ pub enum RequestError {
     NoText,
 }
 
-impl RequestError {
+impl JudgeRequestError {
     fn lacks_credit(&self) -> bool {
         matches!(self, Self::Server(error) if error.lacks_credit())
     }
@@ -258,7 +258,7 @@ impl JudgeClient {
 
     /// Returns the error of a request if it only leaves its completion unscored. Fails if the judge is
     /// out of credit or appears to be misconfigured.
-    fn tolerate(&self, source: RequestError) -> Result<RequestError, JudgeError> {
+    fn tolerate(&self, source: JudgeRequestError) -> Result<JudgeRequestError, JudgeError> {
         let reward = self.name.clone();
         if source.lacks_credit() {
             return Err(JudgeError::NoCredit { reward, source });
@@ -276,7 +276,7 @@ impl JudgeClient {
     }
 
     /// Sends one request and returns the reply and its cost.
-    async fn post(&self, question: &str) -> Result<(String, f64), RequestError> {
+    async fn post(&self, question: &str) -> Result<(String, f64), JudgeRequestError> {
         let _slot = self.slots.acquire().await;
         let server = self.server.clone()?;
         let messages = json!([
@@ -286,11 +286,11 @@ impl JudgeClient {
         let body =
             json!({"messages": messages, "max_tokens": self.config.max_tokens, "temperature": 0});
         let response = threads::run_blocking(move || server.chat(body)).await?;
-        let response = response.map_err(|error| RequestError::Server(error.into()))?;
+        let response = response.map_err(|error| JudgeRequestError::Server(error.into()))?;
         self.has_answered.store(true, Relaxed);
 
         let Some(content) = response["choices"][0]["message"]["content"].as_str() else {
-            return Err(RequestError::NoText);
+            return Err(JudgeRequestError::NoText);
         };
         let usd = self.price(&response["usage"]);
         self.nano_usd.fetch_add((usd * 1e9) as u64, Relaxed);

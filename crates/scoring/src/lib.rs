@@ -26,7 +26,7 @@ pub use self::{
     caller::{CallerError, CallerRewards, NeedsCaller, RewardCaller, StepRequest},
     code::{SandboxCheckError, SandboxUnavailable},
     error::ScoringError,
-    judge::{JudgeError, RequestError},
+    judge::{JudgeError, JudgeRequestError},
     programs::ProgramDigests,
     scorer::{
         CompletionToScore, Controls, DecodedCompletion, PromptedCompletion, RewardTotal, Scorer,

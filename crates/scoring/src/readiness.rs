@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tina_config::RunConfig;
+use tina_config::{MissingProgramOrKey, RunConfig};
 use tina_reply::turn::mentions_reply;
 use tina_reward::RewardKind;
 
@@ -11,17 +11,15 @@ use crate::{SandboxCheckError, code::check_sandboxes};
 /// What the rewards lack. Each message names the config key and the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum NotReady {
-    #[error("{0}")]
-    ProgramOrKey(String),
+    #[error(transparent)]
+    ProgramOrKey(#[from] MissingProgramOrKey),
     #[error(transparent)]
     Sandbox(#[from] SandboxCheckError),
 }
 
 /// Checks the programs, API keys and sandboxes of the config in `file`, and returns notes for the user.
 pub async fn check_rewards(config: &RunConfig, file: &Path) -> Result<Vec<String>, NotReady> {
-    config
-        .check_programs_and_keys(file)
-        .map_err(NotReady::ProgramOrKey)?;
+    config.check_programs_and_keys(file)?;
 
     let mut notes = check_sandboxes(config).await?;
     notes.extend(python_reward_notes(config));

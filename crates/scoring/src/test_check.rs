@@ -17,7 +17,7 @@ use tina_reward::code::{Cases, Tests, code_blocks, reference_solution};
 use crate::{
     SandboxUnavailable,
     code::CodeScorer,
-    sandbox::{RunError, Until},
+    sandbox::{ExecutionError, Until},
 };
 
 /// The most examples that are checked, which takes about a minute on two cores.
@@ -180,7 +180,7 @@ async fn check_runnable(
         Ok(Cases::Code(_)) => {
             let blocks = reference_blocks(&row).unwrap_or_default();
             match scorer.run(&blocks, &row, Until::LastTest).await? {
-                Err(RunError::Tests(problem)) => problem,
+                Err(ExecutionError::Tests(problem)) => problem,
                 _ => return Ok(None),
             }
         }

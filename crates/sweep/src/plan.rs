@@ -273,6 +273,7 @@ fn devices(
         }
         return Ok(options.devices.iter().copied().map(Some).collect());
     }
+
     let device = base.learner.device;
     let gpus = match device.hardware() {
         tina_base::device::Hardware::Cuda(_) if !has_own_layout => Gpu::count().unwrap_or(0),
@@ -281,6 +282,7 @@ fn devices(
     if gpus == 0 {
         return Ok(vec![None]);
     }
+
     let mut first = DeviceName::Cuda(0);
     if device.native_gpu().is_none() {
         first = first.with_torch();

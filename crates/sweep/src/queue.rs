@@ -57,6 +57,7 @@ impl<'a> Queue<'a> {
         let mut waiting = VecDeque::from(jobs);
         let mut free: VecDeque<_> = self.plan.devices.iter().copied().collect();
         let mut running = FuturesUnordered::new();
+
         loop {
             while !self.is_stopping()
                 && !waiting.is_empty()

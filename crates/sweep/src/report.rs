@@ -132,6 +132,7 @@ impl<'a> Standing<'a> {
         };
         let runs: Vec<RunReport> = self.members().map(run).collect();
         let scores = || runs.iter().filter_map(|run| run.score);
+
         let is_unscored = |result: &MemberResult| {
             let step = result.progress.evaluated_step(self.rung);
             step.is_some_and(|step| result.is_unscored(step))

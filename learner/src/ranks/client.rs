@@ -25,8 +25,7 @@ use tina_base::{device::DeviceName, threads::run_blocking};
 use tina_model::{Adapter, Decoder, Device, Updates, kernels::operations};
 use tina_net::{
     client::{AuthInterceptor, ClientOptions, LocateError, ranks_client},
-    session,
-    session::{Commands, Messages, Role, Session},
+    session::{self, Commands, Messages, Role, Session},
 };
 use tina_proto::v1::{
     RankFailed, RankHello, RankMessage, RankProgress, RankReady, rank_command::Command,

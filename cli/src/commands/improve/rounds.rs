@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 use tina_config::RunConfig;
 use tina_data::{Dataset, Prompt, PromptFrame, PromptRenderer, QuestionTemplate};
-use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter, AdapterFolder, Decoder};
+use tina_model::{ADAPTER_CONFIG, ADAPTER_WEIGHTS, Adapter, AdapterFolder, Decoder, OpenedModel};
 use tina_run::{
     corrections::count_corrections,
     folder::{ADAPTERS, CORRECTIONS_FILE},
@@ -53,17 +53,10 @@ pub(super) fn load(args: &Args, opened: &Run) -> Result<LoadedRun, Failure> {
     progress.set("loading the model");
     let best = opened.adapter("best")?.folder;
     let lora = AdapterFolder::open(&best)?;
-    let open = || {
-        let base = opened.open_model(&data::print_note)?;
-        if base.is_different {
-            return Err("the improved adapter stays in the run, so --model must be the run's own base model".into());
-        }
-        Ok(base.model)
-    };
+    let compute = args.compute.as_in_run(config);
+    let is_for_training = true;
     let (mut text, decoder, adapter) =
-        args.compute
-            .as_in_run(config)
-            .load(open, Some(&lora), true)?;
+        compute.load(|| open_own_model(opened), Some(&lora), is_for_training)?;
 
     let renderer = PromptRenderer::new(config, &mut text)?;
     Ok(LoadedRun {
@@ -78,6 +71,17 @@ pub(super) fn load(args: &Args, opened: &Run) -> Result<LoadedRun, Failure> {
         adapter: adapter
             .ok_or("the run has no adapter to improve; train one first with `tina up`")?,
     })
+}
+
+fn open_own_model(run: &Run) -> Result<OpenedModel, Failure> {
+    let base = run.open_model(&data::print_note)?;
+    if base.is_different {
+        return Err(
+            "the improved adapter stays in the run, so --model must be the run's own base model"
+                .into(),
+        );
+    }
+    Ok(base.model)
 }
 
 pub(super) async fn improve(args: &Args, loaded: LoadedRun) -> Result<ImprovementReport, Failure> {
@@ -138,6 +142,29 @@ struct RoundResult {
     weights: Option<Arc<[u8]>>,
 }
 
+/// How far the training has come at the start of a round.
+struct RoundPosition {
+    round: u32,
+    rounds: u32,
+    satisfied: usize,
+    corrections: usize,
+}
+
+impl RoundPosition {
+    fn describe(&self, activity: &str) -> String {
+        format!(
+            "round {} of at most {}: {activity}; {} of {} corrections satisfied so far",
+            self.round, self.rounds, self.satisfied, self.corrections
+        )
+    }
+}
+
+fn print_progress(args: &Args, text: &str) {
+    if !args.json {
+        eprintln!("{text}");
+    }
+}
+
 /// Alternates training and evaluation for up to `--rounds` rounds. Among the rounds that keep the
 /// held-out accuracy, returns the one that satisfies the most corrections. If no round keeps it,
 /// returns the last round. `first` holds the model's responses from before training.
@@ -147,19 +174,17 @@ async fn train(
     first: &[CheckedResponse],
     progress: &ImproveProgress,
 ) -> Result<RoundResult, Failure> {
-    let say = |text: String| {
-        if !args.json {
-            eprintln!("{text}");
-        }
-    };
     let before = improver.evaluate_held_out().await?;
     let unchanged = HeldOut::new(&before, &before);
     let mut best_satisfied = count_satisfied(first);
-    say(format!(
-        "before: {best_satisfied} of {} corrections satisfied, {}",
-        first.len(),
-        unchanged.result()
-    ));
+    print_progress(
+        args,
+        &format!(
+            "before: {best_satisfied} of {} corrections satisfied, {}",
+            first.len(),
+            unchanged.result()
+        ),
+    );
     let mut chosen = RoundResult {
         answers: first.to_vec(),
         held_out: unchanged,
@@ -170,21 +195,25 @@ async fn train(
         if best_satisfied == first.len() {
             break;
         }
-        let show = |activity: &str| {
-            let (rounds, all) = (args.rounds, first.len());
-            progress.set(&format!(
-                "round {round} of at most {rounds}: {activity}; {best_satisfied} of {all} corrections satisfied so far"
-            ));
+        let position = RoundPosition {
+            round,
+            rounds: args.rounds,
+            satisfied: best_satisfied,
+            corrections: first.len(),
         };
+        let show = |activity: &str| progress.set(&position.describe(activity));
         improver.train_round(show).await?;
         show("evaluating");
         let answers = improver.answer_corrections()?;
         let held_out = HeldOut::new(&before, &improver.evaluate_held_out().await?);
-        say(format!(
-            "round {round}: {} corrections satisfied, {}",
-            count_satisfied(&answers),
-            held_out.result()
-        ));
+        print_progress(
+            args,
+            &format!(
+                "round {round}: {} corrections satisfied, {}",
+                count_satisfied(&answers),
+                held_out.result()
+            ),
+        );
 
         let has_passed =
             count_satisfied(&answers) > best_satisfied && held_out.lost <= args.tolerance;

@@ -123,7 +123,7 @@ impl CallerEpisodes {
             match self.play(&rollout).await {
                 Ok(Some(finished)) => drop(self.results.send(TaskResult::RolledOut(finished))),
                 Ok(None) => self.caller.send(CallerEvent::Cancelled),
-                Err(error) => drop(self.results.send(TaskResult::Failed(error.to_string()))),
+                Err(error) => drop(self.results.send(TaskResult::Failed(error.into()))),
             }
         }
     }

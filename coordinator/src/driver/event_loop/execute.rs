@@ -150,11 +150,13 @@ impl EventLoop {
             (step, groups) if step == done.record.step => groups,
             _ => self.apply_group_rewards(done.groups),
         };
+
         let prompts = self.prompts.for_groups(&done.groups);
         let event = self.step_event(&done, &prompts);
         self.reporter.record_step(done, &prompts, &self.scheduler);
         self.tell_caller(event);
         self.save_run();
+
         match self.reporter.without_signal() {
             Some((NoSignal::Solved, text)) => {
                 self.scheduler.end_here();
@@ -265,7 +267,7 @@ impl EventLoop {
             let checked = ranked.and_then(|groups| scorer.check_rankings(&groups).map(|()| groups));
             let _ = results.send(match checked {
                 Ok(ranked) => TaskResult::Ranked(stream, version, ranked),
-                Err(error) => TaskResult::Failed(error.to_string()),
+                Err(error) => TaskResult::Failed(error.into()),
             });
         });
     }

@@ -44,7 +44,7 @@ impl EventLoop {
             let stored = journal.read(move |reader| StoredBatch::read(reader, held));
             let _ = results.send(match stored.await {
                 Ok(batch) => TaskResult::Replay(stream, batch),
-                Err(error) => TaskResult::Failed(error.to_string()),
+                Err(error) => TaskResult::Failed(error.into()),
             });
         });
     }

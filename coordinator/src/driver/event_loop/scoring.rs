@@ -169,7 +169,7 @@ impl EventLoop {
         tokio::spawn(async move {
             let done = |all, took| drop(results.send(TaskResult::Scored(all, took)));
             if let Err(error) = scorer.score(tokenizer, unscored, done).await {
-                let _ = results.send(TaskResult::Failed(error.to_string()));
+                let _ = results.send(TaskResult::Failed(error.into()));
             }
         });
     }
@@ -250,7 +250,7 @@ impl EventLoop {
         tokio::spawn(async move {
             let _ = results.send(match scorer.retry(tokenizer, held, &rewards).await {
                 Ok(scored) => TaskResult::Scored(scored, Duration::ZERO),
-                Err(error) => TaskResult::Failed(error.to_string()),
+                Err(error) => TaskResult::Failed(error.into()),
             });
         });
     }
@@ -263,7 +263,7 @@ impl EventLoop {
         tokio::spawn(async move {
             let _ = results.send(match scorer.probe(tokenizer, &controls, &rewards).await {
                 Ok(result) => TaskResult::Probed(round, result),
-                Err(error) => TaskResult::Failed(error.to_string()),
+                Err(error) => TaskResult::Failed(error.into()),
             });
         });
     }

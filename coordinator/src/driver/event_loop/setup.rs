@@ -138,9 +138,7 @@ fn start_uploader(saver: SnapshotWriter, folder: &RunFolder, channels: &Channels
         run_id: channels.shared.spec.run_id.clone(),
         journal: channels.shared.journal.clone(),
         events: channels.events.clone(),
-        on_takeover: Box::new(move |error| {
-            drop(results.send(TaskResult::Failed(error.to_string())))
-        }),
+        on_takeover: Box::new(move |error| drop(results.send(TaskResult::Failed(error.into())))),
     })
 }
 

@@ -14,7 +14,7 @@ use tina_reward::ReferenceAnswer;
 pub use self::reply_format::{ReplyFormat, reference_message};
 use crate::{
     DataError, Dataset, Prompt,
-    examples::{tokenized::TokenizedRow, traces::reasoning_of},
+    conversion::{tokenized::TokenizedRow, traces::reasoning_of},
     object, rows,
 };
 

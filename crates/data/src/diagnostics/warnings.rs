@@ -7,7 +7,10 @@ use tina_reward::{ReferenceAnswer, ReferenceAnswerKind, task::TaskName};
 
 use crate::{
     Example, Filter, RowFormat,
-    examples::{conversation::last_answer, decisions, decisions::DECISION},
+    conversion::{
+        conversation::last_answer,
+        decisions::{self, DECISION},
+    },
     looks::{MAX_LABELS, are_classes, is_address, is_date, label_key, mostly},
     rows::{Row, field, shown, text},
 };

@@ -60,7 +60,7 @@ fn explode(mut row: Row, name: &str) -> Result<Vec<Row>, String> {
         }
     };
     // The items would otherwise all have the id of their parent.
-    for id in crate::examples::format::IDS {
+    for id in crate::conversion::format::IDS {
         row.shift_remove(id);
     }
     let with_item = |item: Value| {

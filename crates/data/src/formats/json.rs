@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     DataError, ReaderOptions,
-    examples::{conversation::is_turn, fields::is_question},
+    conversion::{conversation::is_turn, fields::is_question},
     formats::object::{exact, object_of_line},
     rows::{RawRow, Rows, are_cells, from_lines},
     sources::source::FileReading,

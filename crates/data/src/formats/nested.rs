@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::{
     Fields, ReaderOptions,
-    examples::{conversation::is_turn, fields::normalize_name},
+    conversion::{conversation::is_turn, fields::normalize_name},
     rows::Row,
 };
 

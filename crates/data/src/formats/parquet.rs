@@ -18,7 +18,7 @@ use serde_json::{Number, Value};
 
 use crate::{
     DataError, ReaderOptions,
-    examples::format::IDS,
+    conversion::format::IDS,
     rows::{RawRow, Row, Rows},
     sources::source::FileReading,
 };

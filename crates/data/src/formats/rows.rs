@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     DataError, ReaderOptions,
-    examples::conversation::last_answer,
+    conversion::conversation::last_answer,
     formats::object::{cell, exact, object_of_line},
 };
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::{
     ReaderOptions,
-    examples::{conversation::is_turn, fields::is_question},
+    conversion::{conversation::is_turn, fields::is_question},
     rows::{Row, Rows, numbered},
 };
 

@@ -4,7 +4,7 @@
 use super::conll::is_tag;
 use crate::{
     DataError,
-    examples::fields::normalize_name,
+    conversion::fields::normalize_name,
     looks::mostly,
     rows::{RawRow, Row, Rows, text},
 };

@@ -8,7 +8,7 @@ use csv::{ByteRecord, ReaderBuilder, StringRecord, Trim};
 
 use crate::{
     DataError,
-    examples::fields::is_question,
+    conversion::fields::is_question,
     formats::{
         csv::{HEADER_SEARCH_ROWS, SEPARATORS, is_nothing, named_separator, row},
         text::Text,

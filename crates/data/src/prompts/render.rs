@@ -20,7 +20,7 @@ use tina_reward::task::TaskName;
 
 use crate::{
     DataError, Example, Prompt,
-    examples::{
+    conversion::{
         tools::{ToolChat, ToolList},
         traces::{EarlierReply, Traces, reasoning_of},
     },

@@ -9,13 +9,13 @@ use tina_reward::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
 use super::{arithmetic, source::FileReading};
 use crate::{
     BadRow, DataError, Example, Fields, Parts, RowFormat, Source, SourceFile, SourceReport,
-    diagnostics::{warnings, warnings::LabelCounts},
-    error::list_bad_rows,
-    examples::{
+    conversion::{
         choices::{is_letter, shows_choices},
         example::read_example,
         target,
     },
+    diagnostics::warnings::{self, LabelCounts},
+    error::list_bad_rows,
     legacy,
     rows::{RawRow, Row, field, numbered},
 };

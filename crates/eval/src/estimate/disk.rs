@@ -6,7 +6,7 @@ use tina_config::RunConfig;
 use tina_model::{DeviceName, LoraConfig, ModelConfig};
 use tina_results::words;
 
-use super::forecast::Lengths;
+use super::forecast::AssumedLengths;
 
 /// The steps that are assumed if they depend on the dataset, which `tina check` doesn't read.
 const ASSUMED_STEPS: u64 = 1000;
@@ -29,11 +29,11 @@ pub struct DiskUse {
     checkpoints: f64,
     journal: f64,
     steps: u64,
-    lengths: Lengths,
+    lengths: AssumedLengths,
 }
 
 impl DiskUse {
-    pub fn new(config: &RunConfig, model: &ModelConfig, lengths: Lengths) -> Self {
+    pub fn new(config: &RunConfig, model: &ModelConfig, lengths: AssumedLengths) -> Self {
         let steps = if steps_depend_on_dataset(config) {
             ASSUMED_STEPS
         } else {
@@ -116,11 +116,11 @@ fn kept_checkpoints(config: &RunConfig, steps: u64) -> u64 {
     written.min(kept) + u64::from(config.lora.init_from.is_some())
 }
 
-fn prompt_bytes(lengths: Lengths) -> f64 {
+fn prompt_bytes(lengths: AssumedLengths) -> f64 {
     ROW_BYTES + lengths.prompt as f64 * PROMPT_TOKEN_BYTES
 }
 
-fn training_bytes(config: &RunConfig, steps: u64, lengths: Lengths) -> f64 {
+fn training_bytes(config: &RunConfig, steps: u64, lengths: AssumedLengths) -> f64 {
     let algorithm = &config.algorithm;
     let has_mismatch = config.lora.dropout > 0.0
         || algorithm.max_staleness > 0
@@ -141,7 +141,7 @@ fn training_bytes(config: &RunConfig, steps: u64, lengths: Lengths) -> f64 {
     f64::from(algorithm.prompts_per_step) * per_prompt + steps as f64 * STEP_BYTES
 }
 
-fn evaluation_bytes(config: &RunConfig, steps: u64, lengths: Lengths) -> f64 {
+fn evaluation_bytes(config: &RunConfig, steps: u64, lengths: AssumedLengths) -> f64 {
     let eval = &config.eval;
     let periodic = steps.saturating_sub(1).checked_div(eval.every).unwrap_or(0);
     let evaluations = periodic + u64::from(eval.before) + u64::from(eval.after);

@@ -9,7 +9,7 @@ use tina_model::{
 };
 use tina_results::forecast::{Cluster, LogNormal};
 
-use super::forecast::{GpuForecast, Lengths, kv_bytes_per_token};
+use super::forecast::{AssumedLengths, GpuForecast, kv_bytes_per_token};
 
 /// Common GPU memory sizes, in GB.
 const SIZES: [f64; 9] = [6.0, 8.0, 12.0, 16.0, 24.0, 32.0, 48.0, 80.0, 141.0];
@@ -25,7 +25,7 @@ pub struct GpuRun {
     pub model: ModelConfig,
     /// The teacher model for distillation, if the learner loads one.
     teacher: Option<ModelConfig>,
-    pub lengths: Lengths,
+    pub lengths: AssumedLengths,
     /// The completion lengths that the time is estimated for.
     pub distribution: LogNormal,
 }
@@ -50,7 +50,7 @@ impl GpuRun {
     /// Reads the configs of the run's models, without loading their weights.
     pub fn open(
         config: RunConfig,
-        lengths: Lengths,
+        lengths: AssumedLengths,
         distribution: LogNormal,
     ) -> Result<Self, ModelError> {
         let model = read_architecture(&config.model.source)?;
@@ -67,7 +67,7 @@ impl GpuRun {
 
     /// Resolves `model.dtype = "auto"` for GPUs with `total` bytes. If no dtype fits, the smallest
     /// quantization is used.
-    pub fn on_gpus_of(&self, total: usize) -> Self {
+    pub fn with_resolved_dtype(&self, total: usize) -> Self {
         let mut run = self.clone();
         if run.config.model.dtype == Dtype::Auto {
             let devices = gpus(&self.config);
@@ -130,9 +130,9 @@ impl GpuRun {
 
     /// Describes how the learner and rollout workers on `device` fit in `total` bytes of GPU
     /// memory, or which config changes would make them fit.
-    pub fn verdict(&self, device: DeviceName, total: f64) -> Result<String, ModelError> {
+    pub fn describe_fit(&self, device: DeviceName, total: f64) -> Result<String, ModelError> {
         let bytes = total as usize;
-        let run = self.on_gpus_of(bytes);
+        let run = self.with_resolved_dtype(bytes);
         let plan = run.plan(device)?;
         if plan.min_gpu_bytes() <= bytes {
             return Ok(format!("fits: {}", run.fits(&plan, bytes)));
@@ -161,6 +161,7 @@ impl GpuRun {
             |run| run.config.algorithm.max_staleness = 0,
             |run| run.config.lora.rank = run.config.lora.rank.min(SMALL_RANK),
         ];
+
         let mut tokens = self.lengths.completion;
         loop {
             for dtype in [self.config.model.dtype, Dtype::Blocks(BlockFormat::Q4_0)] {
@@ -204,11 +205,11 @@ impl GpuRun {
     /// size, one line per size. The list ends at the first size where memory neither limits the
     /// decode batch nor requires activation checkpointing.
     pub fn table(&self, device: DeviceName) -> Result<String, ModelError> {
-        let least = self.on_gpus_of(0).plan(device)?.min_gpu_bytes() as f64;
+        let least = self.with_resolved_dtype(0).plan(device)?.min_gpu_bytes() as f64;
         let mut lines = format!("{device} needs at least {:.1} GB:", least / 1e9);
         for gb in SIZES.into_iter().filter(|gb| gb * 1e9 >= least) {
             let bytes = (gb * 1e9) as usize;
-            let run = self.on_gpus_of(bytes);
+            let run = self.with_resolved_dtype(bytes);
             let plan = run.plan(device)?;
             lines += &format!("\n  {gb:>3} GB  {}", run.fits(&plan, bytes));
             if plan.sequences(bytes) >= plan.slots
@@ -265,7 +266,7 @@ pub(super) mod tests {
             "max_position_embeddings": 131_072, "rms_norm_eps": 1e-6, "tie_word_embeddings": true,
         });
         let config = parse_config(CONFIG, "run.toml", Path::new("/"), sets).unwrap();
-        let lengths = Lengths {
+        let lengths = AssumedLengths {
             prompt: 200,
             completion: config.max_tokens() as usize,
         };
@@ -305,16 +306,19 @@ pub(super) mod tests {
                 format!("rollout.share_model={}", staleness == 0),
                 format!("sampling.max_tokens={tokens}"),
             ];
-            let verdict =
-                |sets: &[String]| run(sets).verdict(DeviceName::Cuda(0), gb * 1e9).unwrap();
-            let refused = verdict(&sets);
+            let describe = |sets: &[String]| {
+                run(sets)
+                    .describe_fit(DeviceName::Cuda(0), gb * 1e9)
+                    .unwrap()
+            };
+            let refused = describe(&sets);
             assert!(refused.starts_with("doesn't fit"), "{refused}");
             let (_, keys) = refused.split_once("fits with").unwrap();
             let keys = keys.split("--set").skip(1);
             sets.extend(keys.map(|key| key.trim().to_owned()));
-            assert!(verdict(&sets).starts_with("fits"), "{refused}");
+            assert!(describe(&sets).starts_with("fits"), "{refused}");
         }
-        let tiny = run(&[]).verdict(DeviceName::Cuda(0), 1.5e9).unwrap();
+        let tiny = run(&[]).describe_fit(DeviceName::Cuda(0), 1.5e9).unwrap();
         assert!(tiny.ends_with("use a smaller model"), "{tiny}");
     }
 }

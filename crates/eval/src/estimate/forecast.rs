@@ -3,9 +3,8 @@
 
 use tina_config::RunConfig;
 use tina_model::{GpuSpeed, LoraConfig, ModelConfig, PassMemory, PassShape};
-use tina_results::{
-    forecast,
-    forecast::{Cluster, Forecast, LogNormal, SamplingCost, StepWork, TrainingCost},
+use tina_results::forecast::{
+    self, Cluster, Forecast, LogNormal, SamplingCost, StepWork, TrainingCost,
 };
 
 use super::fit::GpuRun;
@@ -24,7 +23,7 @@ const LENGTH_SIGMA: f64 = 0.7;
 
 /// The lengths of prompts and completions that memory and disk use are estimated for, in tokens.
 #[derive(Clone, Copy, Debug)]
-pub struct Lengths {
+pub struct AssumedLengths {
     pub prompt: usize,
     pub completion: usize,
 }

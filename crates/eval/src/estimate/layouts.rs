@@ -48,7 +48,7 @@ impl LayoutComparison {
         for &layout in &layouts {
             let mut placed = run.clone();
             placed.config = layout.apply(&run.config, &devices);
-            let placed = placed.on_gpus_of(bytes);
+            let placed = placed.with_resolved_dtype(bytes);
             if let Some(estimate) = placed.forecast(bytes, speed)? {
                 candidates.push(Candidate {
                     layout,

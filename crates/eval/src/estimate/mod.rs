@@ -16,6 +16,6 @@ pub use self::{
     datasheets::{GpuKind, UnknownGpu},
     disk::DiskUse,
     fit::{GpuRun, gpus},
-    forecast::{GpuForecast, Lengths, assumed_distribution},
+    forecast::{AssumedLengths, GpuForecast, assumed_distribution},
     layouts::LayoutComparison,
 };

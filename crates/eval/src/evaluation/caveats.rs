@@ -4,7 +4,10 @@ use tina_data::{Prompt, PromptFrame, PromptRenderer};
 use tina_results::{advice::caveats, summary::is_selected};
 use tina_run::{
     journal::JournalReader,
-    open::{Run, overlap, overlap::EvaluatedPrompts},
+    open::{
+        Run,
+        overlap::{self, EvaluatedPrompts},
+    },
     provenance::{Provenance, prompt_settings},
 };
 
@@ -31,6 +34,7 @@ pub(super) fn of_evaluation(
             adapters.push((name, found));
         }
     }
+
     let mut found = Vec::new();
     let evaluated = subject.model_digest.as_ref();
     let evaluated = evaluated.or(subject.required_model_digest.as_ref());
@@ -47,6 +51,7 @@ pub(super) fn of_evaluation(
             ));
         }
     }
+
     let run = subject.run.as_ref();
     for suite in suites {
         match (&suite.source, run.and_then(Run::journal)) {
@@ -126,6 +131,7 @@ fn prompts_as_in_training(
     let config = &options.config;
     let mut text = subject.text.clone();
     let renderer = PromptRenderer::new(config, &mut text)?;
+
     let (name, texts): (String, Vec<String>) = match &suite.source {
         None => {
             let prefix = format!("{}/", suite.name);
@@ -145,6 +151,7 @@ fn prompts_as_in_training(
             (format!("prompts of {}", suite.name), texts.collect())
         }
     };
+
     let frame = PromptFrame::new(config, &text);
     Ok(EvaluatedPrompts::new(
         &name,

@@ -199,12 +199,12 @@ fn config(
     }
     config.environment.command.clear();
     config.data.task = None;
-    let judge = Reward::from(RewardKind::Accuracy(Accuracy {
+    let verifier = Reward::from(RewardKind::Accuracy(Accuracy {
         judge: None,
         after: Vec::new(),
         compat: None,
     }));
-    eval.reward = Some(judge.name.clone());
-    config.reward = vec![judge];
+    eval.reward = Some(verifier.name.clone());
+    config.reward = vec![verifier];
     config
 }

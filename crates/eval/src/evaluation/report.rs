@@ -15,8 +15,7 @@ use tina_results::{
     measure::{Measure, format_rewards},
     outcome::{Outcome, deciding_reward},
     repeats::Repeats,
-    statistics,
-    statistics::{Estimate, Tally, Verdict},
+    statistics::{self, Estimate, Tally, Verdict},
     unscored::short_reason,
 };
 use tina_reward::{Verifier, task::Output};
@@ -432,6 +431,7 @@ impl SuiteResults {
         let truncated = self.answers().filter(|answer| answer.truncated);
         let seconds = seconds_per_token * tokens as f64;
         let outcomes = outcomes(config, std::slice::from_ref(self));
+
         SuiteReport {
             suite: self.name.clone(),
             problems: tallies.len(),

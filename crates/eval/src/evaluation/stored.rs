@@ -43,6 +43,7 @@ pub(super) fn fingerprint<'a>(
         ("top_p", options.top_p.into()),
         ("max_tokens", max_tokens.into()),
     ];
+
     let rewards = run.reward.iter().map(|reward| {
         let keys = reward.entries().into_iter();
         Value::Table(keys.map(|(key, value)| (key.to_owned(), value)).collect())
@@ -50,6 +51,7 @@ pub(super) fn fingerprint<'a>(
     let rewards = ("rewards", Value::Array(rewards.collect()));
     // The key is left out by default, so that stored evaluations keep their fingerprints.
     let reasoning = ("require_reasoning", Value::from(true));
+
     let table: Table = all
         .into_iter()
         .chain(options.own_rewards.then_some(rewards))
@@ -70,27 +72,34 @@ pub(super) fn folder(
     if let Some(out) = &options.out {
         return out.clone();
     }
+
     let names: Vec<&str> = suites.iter().map(|(name, _)| name.as_str()).collect();
-    let plain = |c: char| match c {
-        '+' | '-' | '_' | '.' => c,
-        c if c.is_alphanumeric() => c,
-        _ => '-',
-    };
     let names: String = names
         .join("+")
         .chars()
         .take(NAME_LENGTH)
-        .map(plain)
+        .map(file_name_char)
         .collect();
-    let folder_for = |settings: &str| {
-        let hash = hex(&sha256(settings.as_bytes())[..4]);
-        let name = format!("{names}-k{}-{hash}", options.samples);
-        options.config.run_dir().join(EVALUATIONS).join(name)
-    };
-    let usual = folder_for(settings);
+
     // The settings have the locations of the model and of programs, whose files may have changed since.
+    let usual = hashed_folder(options, &names, settings);
     let changed = changed_content(options, &usual, model_digest);
-    folder_for(&format!("{settings}{changed}"))
+    hashed_folder(options, &names, &format!("{settings}{changed}"))
+}
+
+/// Replaces a character that doesn't belong in a file name with a hyphen.
+fn file_name_char(c: char) -> char {
+    match c {
+        '+' | '-' | '_' | '.' => c,
+        c if c.is_alphanumeric() => c,
+        _ => '-',
+    }
+}
+
+fn hashed_folder(options: &EvaluationOptions, suite_names: &str, settings: &str) -> PathBuf {
+    let hash = hex(&sha256(settings.as_bytes())[..4]);
+    let name = format!("{suite_names}-k{}-{hash}", options.samples);
+    options.config.run_dir().join(EVALUATIONS).join(name)
 }
 
 /// Counts the adapters that an earlier attempt has finished. Fails if the directory contains a

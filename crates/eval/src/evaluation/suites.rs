@@ -159,18 +159,21 @@ pub(super) fn find(
         source: Some(source),
     };
     let shown = |path: PathBuf| path.display().to_string();
+
     if wanted == HELD_OUT {
         return Ok(Suite {
             name: wanted.to_owned(),
             source: None,
         });
     }
+
     let in_folder = folder.into_iter().flat_map(|folder| {
         ["jsonl", "parquet"].map(|extension| folder.join(format!("{wanted}.{extension}")))
     });
     if let Some(path) = in_folder.into_iter().find(|path| path.is_file()) {
         return Ok(suite(wanted, shown(path)));
     }
+
     let known = SUITES.iter().find(|(name, ..)| *name == wanted);
     let source = known.map(|(_, dataset, split)| on_hub(dataset, split));
     match source {
@@ -204,6 +207,7 @@ pub(super) fn read(
         config.data.answer_field = ANSWERS[0].to_owned();
     }
     let config = &config;
+
     // Such inputs and targets can't be told from a benchmark's fields, so the file must be like the run's.
     let data = &config.data;
     let is_own_format =
@@ -214,11 +218,13 @@ pub(super) fn read(
         examples.truncate(limit);
         return Ok(examples);
     }
+
     let template = match style {
         PromptStyle::Paper => PromptTemplate::field("question"),
         PromptStyle::Config => PromptTemplate::parse(&config.data.prompt_template)
             .map_err(|reason| SuiteError::Template { reason }.in_suite(&suite.name))?,
     };
+
     let files = source.parse::<Source>()?.files()?;
     let reader = SuiteReader::new(&files, config, style, template)?;
     let mut examples = Vec::new();
@@ -234,6 +240,7 @@ pub(super) fn read(
             })?);
         }
     }
+
     if examples.is_empty() {
         let dataset = source.to_owned();
         return Err(SuiteError::EmptyDataset { dataset }.in_suite(&suite.name));
@@ -266,6 +273,7 @@ impl<'a> SuiteReader<'a> {
         let fields = Fields::from_rows(&sample).with_labels(files);
         let of_calls = RowFormat::for_tool_calls(config, &sample, &fields)?;
         let has_calls = of_calls.is_some();
+
         let first = sample.first();
         let first = first.and_then(|row| field_names(row, config, &fields).ok());
         let [question, answer] = first.unwrap_or(["question", "answer"]);
@@ -273,6 +281,7 @@ impl<'a> SuiteReader<'a> {
         bare.keep_row = rewards_need_rows(config);
         bare.signature_from.clone_from(&config.data.signature_from);
         bare.task = config.data.task.filter(|task| !task.has_own_metrics());
+
         // A test set with the run's columns must give the model the context that it was trained with.
         let is_present = |name: &String| sample.iter().any(|row| field(row, name).is_some());
         if style == PromptStyle::Config
@@ -281,6 +290,7 @@ impl<'a> SuiteReader<'a> {
         {
             bare.context_fields.clone_from(&config.data.context_fields);
         }
+
         let format = of_calls.unwrap_or_else(|| bare.completed(&sample, &fields));
         Ok(Self {
             config,
@@ -308,6 +318,7 @@ impl<'a> SuiteReader<'a> {
         if self.has_calls {
             return read_example(&row, None, line, &self.format).map_err(RowError::invalid);
         }
+
         let [question, answer] = field_names(&row, self.config, &self.fields)?;
         let mut format = self.format_of(question, answer);
         let mut has_choices = format.choice_answer.is_some();
@@ -322,6 +333,7 @@ impl<'a> SuiteReader<'a> {
             // The question now includes its choices, so they must not be added again.
             (has_choices, format.choice_answer) = (true, None);
         }
+
         let mut example = read_example(&row, None, line, &format).map_err(RowError::invalid)?;
         if let Some(id) = IDS.iter().find_map(|name| value(&row, name)) {
             example.id = id;
@@ -363,12 +375,14 @@ fn field_names<'a>(
             fields.question.as_deref(),
         )?
     };
+
     // A reward that gets the row can use a list or an object, such as tests.
     let is_structured =
         field(row, &data.answer_field).is_some_and(|value| value.is_array() || value.is_object());
     if is_structured && rewards_need_rows(config) {
         return Ok([question, &data.answer_field]);
     }
+
     let answer = find_field(
         row,
         "answer",

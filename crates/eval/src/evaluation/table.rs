@@ -28,6 +28,7 @@ impl EvaluationReport {
             self.seed,
             self.reward,
         );
+
         text += &results(self);
         for caveat in &self.caveats {
             text += &format!("\n{caveat}\n");
@@ -38,6 +39,7 @@ impl EvaluationReport {
             text += &sources(self);
         }
         text += &metrics(self);
+
         let suites = self.adapters.iter().flat_map(|adapter| {
             let name = &adapter.adapter;
             adapter.suites.iter().map(move |suite| (name, suite))
@@ -258,6 +260,7 @@ fn metrics(report: &EvaluationReport) -> String {
             columns.push(&suite.metrics);
         }
     }
+
     let mut names: Vec<&String> = Vec::new();
     for metric in columns.iter().copied().flatten() {
         if !names.contains(&&metric.name) {
@@ -267,6 +270,7 @@ fn metrics(report: &EvaluationReport) -> String {
     if names.is_empty() {
         return String::new();
     }
+
     let row = |name: &&String| {
         let cells = columns.iter().map(|metrics| {
             let found = metrics.iter().find(|metric| metric.name == **name);

@@ -124,6 +124,7 @@ pub(super) fn advise(config: &RunConfig, found: &TrialMetrics) -> Advice {
     if found.signal >= MANY {
         return Advice::fine("enough groups have a nonzero advantage for RL to make progress");
     }
+
     if found.truncated >= MANY {
         let value = (2 * config.max_tokens()).to_string();
         let cut_off = percent(found.truncated);
@@ -133,6 +134,7 @@ pub(super) fn advise(config: &RunConfig, found: &TrialMetrics) -> Advice {
         );
         return Advice::change("sampling.max_tokens", value, reason);
     }
+
     let group = config.algorithm.completions_per_prompt;
     if found.signal_if_doubled >= found.signal + 0.1 && group < LARGEST_GROUP {
         let reason = format!(
@@ -144,6 +146,7 @@ pub(super) fn advise(config: &RunConfig, found: &TrialMetrics) -> Advice {
         let value = (2 * group).to_string();
         return Advice::change("algorithm.completions_per_prompt", value, reason);
     }
+
     let reason = "the model almost never samples a correct answer, so nearly all groups have zero \
         advantage. Use a larger model or easier examples (data.source)";
     Advice::change("model.source", None, reason.to_owned())
@@ -159,6 +162,7 @@ fn advise_on_answers(config: &RunConfig, found: &TrialMetrics) -> Option<Advice>
         );
         return Some(Advice::change("data.source", None, reason));
     }
+
     let is_rarely_correct = found.accuracy < 0.5;
     let learns_from_them = is_rarely_correct && found.references.suits_sft();
     // The comparison is `>=` because the stop token needs one more position.
@@ -173,10 +177,12 @@ fn advise_on_answers(config: &RunConfig, found: &TrialMetrics) -> Option<Advice>
     if learns_from_them {
         return Some(advise_on_sft(config, found));
     }
+
     let is_unclear = found.unreadable >= MANY || is_rarely_correct;
     if !is_unclear || has_instruction(config, found.verifier) {
         return None;
     }
+
     let reason = format!(
         "{}, and the prompt doesn't specify the answer format",
         low_accuracy_text(found)

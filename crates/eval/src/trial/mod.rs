@@ -54,7 +54,7 @@ pub struct TrialOptions {
 #[derive(Clone, Debug, Serialize)]
 pub struct Trial {
     #[serde(skip)]
-    pub problems: Vec<TrialExample>,
+    pub examples: Vec<TrialExample>,
     pub samples: u32,
     pub right: Estimate,
     /// The fraction of completions truncated at `sampling.max_tokens`.
@@ -134,35 +134,15 @@ impl Trial {
         let TrialInputs {
             config, text, data, ..
         } = inputs;
-        let TrialSamples {
-            prompts,
-            completions,
-        } = samples;
         let all: Vec<Arc<Prompt>> = data.train().collect();
         let given = ReferenceProfile::from_prompts(&all);
         let labels = labels(&given.kind);
-        let answer = |prompt: &Prompt, completion: &Arc<Completion>| TrialCompletion {
-            readable: is_readable(completion, prompt, config, &labels),
-            completion: completion.clone(),
-        };
-        let problem = |(prompt, number): (&Arc<Prompt>, u32)| {
-            let own = completions.iter();
-            let own = own.filter(|completion| completion.id().group.number() == number);
-            TrialExample {
-                answers: own.map(|completion| answer(prompt, completion)).collect(),
-                prompt: prompt.clone(),
-            }
-        };
-        let problems: Vec<TrialExample> = prompts.iter().zip(0..).map(problem).collect();
+        let examples = examples(config, samples, &labels);
 
-        let share = |is: &dyn Fn(&TrialCompletion) -> bool| {
-            let all = problems.iter().flat_map(|problem| &problem.answers);
-            all.clone().filter(|answer| is(answer)).count() as f64 / all.count().max(1) as f64
-        };
-        let tallies = problems.iter().map(|problem| tally(&problem.answers));
+        let tallies = examples.iter().map(|example| tally(&example.answers));
         let right = pass_at_1(&tallies.collect::<Vec<_>>());
         let size = config.algorithm.completions_per_prompt;
-        let forecast = forecast(config, &problems);
+        let forecast = forecast(config, &examples);
         let signal = |size| {
             let chances = forecast
                 .as_ref()
@@ -172,8 +152,10 @@ impl Trial {
 
         let findings = TrialMetrics {
             accuracy: right.mean,
-            truncated: share(&|one| one.completion.is_truncated() && !one.completion.correct),
-            unreadable: share(&|one| !one.readable),
+            truncated: share(&examples, |one| {
+                one.completion.is_truncated() && !one.completion.correct
+            }),
+            unreadable: share(&examples, |one| !one.readable),
             signal: signal(size),
             signal_if_doubled: signal(2 * size),
             longest_reference: longest_reference(text, &all),
@@ -185,16 +167,48 @@ impl Trial {
             samples: TRIAL_SAMPLES,
             right,
             max_tokens: config.max_tokens(),
-            truncated_share: share(&|one| one.completion.is_truncated()),
+            truncated_share: share(&examples, |one| one.completion.is_truncated()),
             unreadable_share: findings.unreadable,
             completions_per_prompt: size,
             warmup_steps: config.sft.steps,
             groups_with_signal: forecast.map(|one| one.in_steps(size, &learned(config, text))),
             advice: advise(config, &findings),
             tests: None,
-            problems,
+            examples,
         }
     }
+}
+
+/// Groups the sampled completions by their prompts.
+fn examples(
+    config: &RunConfig,
+    samples: &TrialSamples,
+    labels: &[ReferenceAnswer],
+) -> Vec<TrialExample> {
+    let mut examples = Vec::new();
+    for (prompt, number) in samples.prompts.iter().zip(0_u32..) {
+        let answers = samples
+            .completions
+            .iter()
+            .filter(|completion| completion.id().group.number() == number)
+            .map(|completion| TrialCompletion {
+                readable: is_readable(completion, prompt, config, labels),
+                completion: completion.clone(),
+            })
+            .collect();
+        examples.push(TrialExample {
+            answers,
+            prompt: prompt.clone(),
+        });
+    }
+    examples
+}
+
+/// Returns the fraction of all completions that satisfy `predicate`.
+fn share(examples: &[TrialExample], predicate: impl Fn(&TrialCompletion) -> bool) -> f64 {
+    let all = examples.iter().flat_map(|example| &example.answers);
+    let count = all.clone().filter(|answer| predicate(answer)).count();
+    count as f64 / all.count().max(1) as f64
 }
 
 /// Returns the labels of a classification task. Other tasks have none.
@@ -215,9 +229,9 @@ fn tally(answers: &[TrialCompletion]) -> Tally {
 /// Fits the signal forecast to the examples that `data.pass_rate` would keep, or returns `None` if
 /// it keeps none. Only the correctness reward counts, because others, such as a length penalty,
 /// vary in every group without teaching the task.
-fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForecast> {
-    let all = problems.iter().map(|problem| &*problem.answers);
-    let asked: Vec<&[TrialCompletion]> = match config.data.pass_rate {
+fn forecast(config: &RunConfig, examples: &[TrialExample]) -> Option<SignalForecast> {
+    let all = examples.iter().map(|example| &*example.answers);
+    let kept: Vec<&[TrialCompletion]> = match config.data.pass_rate {
         None => all.collect(),
         // The pass-rate filter selects examples by their first few completions, so fit the forecast
         // only to the remaining completions to avoid selection bias.
@@ -227,15 +241,21 @@ fn forecast(config: &RunConfig, problems: &[TrialExample]) -> Option<SignalForec
             .map(|(_, others)| others)
             .collect(),
     };
-    let judged = |answers: &&[TrialCompletion]| {
-        let value = |one: &TrialCompletion| {
+
+    let scored: Vec<ScoredCompletions> =
+        kept.iter().map(|answers| scored(config, answers)).collect();
+    (!scored.is_empty()).then(|| SignalForecast::fit(&scored))
+}
+
+/// Returns the correctness and the reward of each answer that the evaluation's reward has scored.
+fn scored(config: &RunConfig, answers: &[TrialCompletion]) -> ScoredCompletions {
+    answers
+        .iter()
+        .filter_map(|one| {
             let reward = one.completion.rewards.get(config.eval_reward())?;
             Some((one.completion.correct, reward.value?))
-        };
-        answers.iter().filter_map(value).collect()
-    };
-    let judged: Vec<ScoredCompletions> = asked.iter().map(judged).collect();
-    (!judged.is_empty()).then(|| SignalForecast::fit(&judged))
+        })
+        .collect()
 }
 
 /// Estimates the cumulative increase in the log-odds of a correct answer before each of the first

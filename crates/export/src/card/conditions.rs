@@ -71,6 +71,7 @@ pub(super) fn earlier_settings(
             }
         }
     }
+
     let intro = "The steps before a fork were trained with other settings:";
     Ok(section("Earlier settings", intro, &lines))
 }

@@ -30,6 +30,7 @@ impl ModelCard<'_> {
                 "The model was trained in the environment `{program}`. Prompt it in the same way."
             ));
         }
+
         let carried = &self.prompt.carried;
         let parts = [
             ("the instruction", !carried.instruction.is_empty()),
@@ -58,6 +59,7 @@ impl ModelCard<'_> {
                     .to_owned(),
             );
         }
+
         if self.is_of_training() {
             remarks.push(self.sampling_remark());
         }
@@ -138,6 +140,7 @@ impl ModelCard<'_> {
         let mut lines = Vec::new();
         let mut arguments = Map::new();
         let import = "from transformers import AutoModelForCausalLM, AutoTokenizer\n".to_owned();
+
         if self.form == ExportKind::Adapter {
             if self.repository().is_none() {
                 text = format!(
@@ -159,6 +162,7 @@ impl ModelCard<'_> {
             lines.push(import);
             lines.extend(load(&place, None));
         }
+
         // The base model's own sampling defaults apply, unless the export has replaced them.
         if self.form == ExportKind::Adapter || !self.has_sampling_defaults {
             arguments = self.sampling.generation_config();
@@ -170,6 +174,7 @@ impl ModelCard<'_> {
                 json!(self.config.sampling.stop)
             );
         }
+
         lines.push(self.python_inputs());
         lines.push(format!("answer = model.generate(**inputs{arguments})"));
         lines.push("print(tokenizer.decode(answer[0, inputs[\"input_ids\"].shape[1] :], skip_special_tokens=True))".to_owned());

@@ -66,12 +66,14 @@ fn from_renderings(text: &str, with_system: &str, instruction: &[String]) -> Opt
     }
     let [start, call, arguments, next_call, ..] = parts;
     let [.., result, next_result, answer, user] = parts;
+
     // Ollama recognizes tool calls by a prefix, such as `<tool_call>`, that it reads from the
     // template's source. The prefix must therefore be text that needs no escaping.
     let (earlier_assistant, call) = call.split_at(shared_lines(call, rest));
     if call.is_empty() || call.contains("{{") {
         return None;
     }
+
     // The last turn may start with more than earlier ones, such as an empty thought.
     let [earlier_assistant, opening] =
         [earlier_assistant, &rest[earlier_assistant.len()..]].map(literal);
@@ -81,6 +83,7 @@ fn from_renderings(text: &str, with_system: &str, instruction: &[String]) -> Opt
     let message = user_message(instruction);
     let [arguments, next_call, result, next_result, answer, user] =
         [arguments, next_call, result, next_result, answer, user].map(literal);
+
     Some(format!(
         "{{{{ if .Tools }}}}{{{{ end }}}}\
          {{{{ if .System }}}}{before_system}{{{{ .System }}}}{after_system}{{{{ else }}}}{start}{{{{ end }}}}\

@@ -4,7 +4,10 @@ use std::{borrow::Cow, collections::BTreeMap, fs::File, io::BufWriter, path::Pat
 
 use candle_core::{
     DType, Device, Tensor,
-    quantized::{GgmlDType, QStorage, QTensor, gguf_file, gguf_file::Value},
+    quantized::{
+        GgmlDType, QStorage, QTensor,
+        gguf_file::{self, Value},
+    },
 };
 
 use super::{

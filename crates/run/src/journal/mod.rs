@@ -36,7 +36,10 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use tina_base::{GroupId, Version, threads, threads::BlockingWorker};
+use tina_base::{
+    GroupId, Version,
+    threads::{self, BlockingWorker},
+};
 use tina_config::RunConfig;
 use tina_proto::v1;
 pub use tina_proto::v1::EvalRecord;

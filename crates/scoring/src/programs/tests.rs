@@ -76,15 +76,19 @@ async fn a_hung_program_is_killed_with_its_children_and_restarted() {
     let alive = folder.path().join("alive");
     let lock = File::create(&alive).expect("a file");
     // The child process keeps stdout open, and holds the file's lock for as long as it lives.
+    // It starts before the first response, so the timeout can't come before the lock is taken.
     let program = script(&format!(
-        "if text == 'hang': import fcntl; held = open('{}'); fcntl.flock(held, fcntl.LOCK_EX); \
-         subprocess.Popen(['sleep', '300'], stdin=held); time.sleep(60)",
+        "if text == 'abc': import fcntl; held = open('{}'); fcntl.flock(held, fcntl.LOCK_EX); \
+         subprocess.Popen(['sleep', '300'], stdin=held)\n    \
+         if text == 'hang': time.sleep(60)",
         alive.display()
     ));
     assert_eq!(
         ask_for(&program, ask("abc")).await,
         Ok(RewardScore::Scored(3.0))
     );
+    assert!(lock.try_lock().is_err(), "nothing holds the lock");
+
     let began = Instant::now();
     not_judged(ask_for(&program, ask("hang")).await, "more than 2 s");
     assert!(began.elapsed() < Duration::from_secs(20));

@@ -42,12 +42,12 @@ pub enum SelfTestError {
     #[error("a correct solution fails: {first_failure}")]
     Failed { first_failure: String },
     #[error(transparent)]
-    Run(RunError),
+    Run(ExecutionError),
 }
 
 /// Why nothing is known about the code of a completion.
 #[derive(Debug, thiserror::Error)]
-pub enum RunError {
+pub enum ExecutionError {
     /// The row's tests are at fault, so trying again is useless.
     #[error(transparent)]
     Tests(#[from] TestsError),

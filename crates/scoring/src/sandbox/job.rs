@@ -7,7 +7,7 @@ use tina_reward::code::{Cases, Tests, same_output};
 use tokio::time::timeout;
 
 use crate::sandbox::{
-    RunError, SessionError, TestResults, TestsError, Until,
+    ExecutionError, SessionError, TestResults, TestsError, Until,
     session::{Report, Session},
 };
 
@@ -24,7 +24,7 @@ pub(crate) struct Job<'a> {
 }
 
 impl Job<'_> {
-    pub(crate) async fn run(&self, session: &mut Session) -> Result<TestResults, RunError> {
+    pub(crate) async fn run(&self, session: &mut Session) -> Result<TestResults, ExecutionError> {
         let tests = self.tests;
         session.begin(&json!({
             "blocks": self.blocks,
@@ -44,7 +44,7 @@ impl Job<'_> {
         self.collect_results(session).await
     }
 
-    async fn collect_results(&self, session: &mut Session) -> Result<TestResults, RunError> {
+    async fn collect_results(&self, session: &mut Session) -> Result<TestResults, ExecutionError> {
         let mut results = TestResults::default();
         let mut has_started = false;
         let mut broken = None;
@@ -83,7 +83,7 @@ impl Job<'_> {
         &self,
         session: &mut Session,
         cases: &[(String, String)],
-    ) -> Result<TestResults, RunError> {
+    ) -> Result<TestResults, ExecutionError> {
         let mut results = TestResults::default();
         for (number, (input, expected)) in (1..).zip(cases) {
             session.queue(&Value::from(input.as_str()));
@@ -120,10 +120,10 @@ impl Job<'_> {
         }
     }
 
-    async fn next_report(&self, session: &mut Session) -> Result<Report, RunError> {
+    async fn next_report(&self, session: &mut Session) -> Result<Report, ExecutionError> {
         match timeout(self.max_silence, session.next_report()).await {
-            Ok(report) => report.map_err(RunError::Sandbox),
-            Err(_) => Err(RunError::Silent(self.max_silence)),
+            Ok(report) => report.map_err(ExecutionError::Sandbox),
+            Err(_) => Err(ExecutionError::Silent(self.max_silence)),
         }
     }
 }

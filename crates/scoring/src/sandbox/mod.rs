@@ -32,7 +32,7 @@ use tina_reward::code::{Cases, Code, Isolation, Tests};
 
 pub use self::{
     apparmor::namespace_advice,
-    error::{InterpreterError, OpenError, RunError, SelfTestError, SessionError, TestsError},
+    error::{ExecutionError, InterpreterError, OpenError, SelfTestError, SessionError, TestsError},
 };
 use self::{bubblewrap::Bubblewrap, interpreter::Interpreter, job::Job, session::Session};
 
@@ -135,7 +135,7 @@ impl Sandbox {
         match results.map(|results| results.first_failure) {
             Ok(None) => Ok(()),
             Ok(Some(first_failure)) => Err(SelfTestError::Failed { first_failure }.into()),
-            Err(RunError::Sandbox(SessionError::Ended {
+            Err(ExecutionError::Sandbox(SessionError::Ended {
                 last_error: Some(line),
             })) if bubblewrap::is_refusal(&line) => Err(OpenError::NoNamespaces(line)),
             Err(error) => Err(SelfTestError::Run(error).into()),
@@ -148,7 +148,7 @@ impl Sandbox {
         blocks: &[String],
         tests: &Tests,
         until: Until,
-    ) -> Result<TestResults, RunError> {
+    ) -> Result<TestResults, ExecutionError> {
         let job = Job {
             blocks,
             tests,
@@ -160,7 +160,7 @@ impl Sandbox {
         if let Some(mut session) = self.take_idle(&preloaded) {
             let results = job.run(&mut session).await;
             // A sandbox may have been killed while it was idle.
-            if !matches!(results, Err(RunError::Sandbox(_))) {
+            if !matches!(results, Err(ExecutionError::Sandbox(_))) {
                 self.keep(IdleSession { preloaded, session });
                 return results;
             }
@@ -172,7 +172,7 @@ impl Sandbox {
         results
     }
 
-    fn start(&self, preloaded: &[&str]) -> Result<Session, RunError> {
+    fn start(&self, preloaded: &[&str]) -> Result<Session, ExecutionError> {
         let settings = json!({
             "preloaded": preloaded,
             "timeout_s": self.timeout_s,

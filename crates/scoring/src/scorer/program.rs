@@ -50,6 +50,7 @@ impl RewardProgram {
             }
             _ => return None,
         };
+
         Some(Self {
             name: spec.name.clone(),
             pool: ProgramPool::start(spec),
@@ -118,6 +119,7 @@ fn python_spec(
         CALL_FUNCTION,
         &keys.to_string(),
     ];
+
     ProgramSpec {
         name,
         command: command.map(str::to_owned).into(),

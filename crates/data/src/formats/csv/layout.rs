@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     ReaderOptions,
-    examples::fields::{is_known, is_question},
+    conversion::fields::{is_known, is_question},
     formats::headings::names_below_headings,
     looks::{is_address, is_date, mostly, recur},
     rows::place_name,

@@ -5,8 +5,12 @@ use std::io::Cursor;
 use super::sheet::SheetRow;
 use crate::{
     DataError, ReaderOptions,
-    examples::fields::is_question,
-    formats::{csv, headings, headings::names_below_headings, text::utf8},
+    conversion::fields::is_question,
+    formats::{
+        csv,
+        headings::{self, names_below_headings},
+        text::utf8,
+    },
     rows::{Row, place_name},
     sources::source::FileReading,
 };

@@ -1,6 +1,10 @@
 //! Compares two answers by their kinds: numbers, sets, relations, matrices.
 
-use super::{Comparer, Expr, Relation, Result, line, matrix::has_matrix, shape, shape::equation};
+use super::{
+    Comparer, Expr, Relation, Result, line,
+    matrix::has_matrix,
+    shape::{self, equation},
+};
 
 impl Comparer<'_> {
     /// Returns whether two answers of any kind are equivalent.

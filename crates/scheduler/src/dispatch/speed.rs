@@ -7,8 +7,8 @@ use tina_proto::v1::{self, PassCost};
 
 use crate::{
     Scheduler,
-    forecast::{Lengths, Outlook, Workload, earliest_finish},
-    round::Round,
+    dispatch::forecast::{Lengths, Outlook, Workload, earliest_finish},
+    rounds::round::Round,
     workers::Worker,
 };
 
@@ -39,7 +39,7 @@ const MAX_LOAD_GRACE_SECONDS: f64 = 0.25;
 
 /// The measurements of one worker, with which those of the others are compared.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Speed {
+pub(crate) struct Speed {
     cost: PassCost,
     probe_cost: Option<PassCost>,
     slots: usize,
@@ -57,7 +57,7 @@ fn probe_slowdown(worker: &Worker, fastest: &Speed) -> Option<f64> {
 }
 
 /// Estimates the cost of a pass from the time that a worker took for the probe.
-pub(super) fn cost_from_probe(loaded: &v1::AdapterLoaded) -> PassCost {
+pub(crate) fn cost_from_probe(loaded: &v1::AdapterLoaded) -> PassCost {
     let row_seconds = loaded.seconds / (ASSUMED_FIXED_ROWS + loaded.probe_logprobs.len() as f64);
     PassCost {
         fixed_seconds: ASSUMED_FIXED_ROWS * row_seconds,
@@ -75,7 +75,7 @@ fn safety_margin(relative_speed: f64) -> f64 {
 
 impl Scheduler {
     /// Describes the samples of a round, assuming that they are like those of the last round.
-    pub(super) fn workload(&self, round: &Round) -> Workload {
+    pub(crate) fn workload(&self, round: &Round) -> Workload {
         Workload::new(
             self.rounds.lengths,
             self.plan.prompt_tokens,
@@ -84,7 +84,7 @@ impl Scheduler {
     }
 
     /// Returns the lengths of a finished round, from which the next ones are forecast.
-    pub(super) fn measure_lengths(&self, round: &Round) -> Lengths {
+    pub(crate) fn measure_lengths(&self, round: &Round) -> Lengths {
         // Only CPUs share rows between completions. A batch of episodes has whole conversations,
         // whereas the lengths are those of single model calls.
         let is_cpu = |worker: &Worker| worker.numerics().starts_with("cpu");
@@ -95,13 +95,13 @@ impl Scheduler {
     }
 
     /// Whether a worker has missed heartbeats, or has stopped making progress on its samples.
-    pub(super) fn is_unresponsive(&self, worker: &Worker) -> bool {
+    pub(crate) fn is_unresponsive(&self, worker: &Worker) -> bool {
         let is_silent = self.now > worker.last_seen + self.plan.silence_timeout;
         let is_stalled = self.now > worker.progress + self.plan.stall_timeout;
         is_silent || (is_stalled && !worker.in_flight.is_empty())
     }
 
-    pub(super) fn pass_cost(&self, worker: &Worker) -> PassCost {
+    pub(crate) fn pass_cost(&self, worker: &Worker) -> PassCost {
         // A worker that hasn't been measured is assumed to be like the others.
         let measured = worker.heartbeat.pass_cost.or(worker.probe_cost);
         let cost = measured
@@ -114,12 +114,12 @@ impl Scheduler {
     }
 
     /// Returns the seconds in which a worker decodes one token of a single sequence.
-    pub(super) fn token_seconds(&self, worker: &Worker) -> f64 {
+    pub(crate) fn token_seconds(&self, worker: &Worker) -> f64 {
         token_seconds(self.pass_cost(worker))
     }
 
     /// Finds the fastest worker that responds, with which [`Scheduler::outlook`] compares the others.
-    pub(super) fn find_fastest(&mut self) {
+    pub(crate) fn find_fastest(&mut self) {
         let workers = self.workers.usable();
         let responsive = workers.filter(|worker| !self.is_unresponsive(worker));
         let speeds = responsive.map(|worker| Speed {
@@ -149,7 +149,7 @@ impl Scheduler {
     }
 
     /// Returns the outlook of a worker that can sample at once.
-    pub(super) fn outlook(&self, worker: &Worker) -> Outlook {
+    pub(crate) fn outlook(&self, worker: &Worker) -> Outlook {
         let cost = self.expected_cost(worker);
         let fastest = self.workers.fastest.map_or(cost, |speed| speed.cost);
         let margin = safety_margin(token_seconds(fastest) / token_seconds(cost));
@@ -177,7 +177,7 @@ impl Scheduler {
     }
 
     /// Returns a worker's outlook for a round, or `None` if the round can't count on the worker.
-    pub(super) fn outlook_for(&self, worker: &Worker, round: &Round) -> Option<Outlook> {
+    pub(crate) fn outlook_for(&self, worker: &Worker, round: &Round) -> Option<Outlook> {
         if !worker.is_usable() || worker.health.in_backoff(self.now) || self.is_unresponsive(worker)
         {
             return None;
@@ -234,7 +234,7 @@ impl Scheduler {
 
     /// Predicts the time to sample a round with one more worker like the fastest, as a fraction of
     /// the time with the present workers.
-    pub(super) fn sampling_with_extra_worker(&self, round: &Round) -> Option<f64> {
+    pub(crate) fn sampling_with_extra_worker(&self, round: &Round) -> Option<f64> {
         let workload = self.workload(round);
         let samples = round.total();
         if samples == 0 {

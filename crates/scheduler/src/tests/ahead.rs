@@ -6,7 +6,7 @@ use tina_base::RoundId;
 use tina_proto::v1;
 use tina_results::{Comparison, Completion, RewardValue};
 
-use super::{tests::*, types::*, *};
+use crate::{tests::*, types::*, *};
 
 /// A plan with one prompt and two completions per step, in which workers load adapters while they
 /// sample.

@@ -19,14 +19,15 @@ use std::sync::Arc;
 use tina_base::{Purpose, RoundId, SampleId};
 use tina_results::{Completion, RoundProgress};
 
-use super::{Scheduler, address::StreamId, round::RoundShape, sample::SampleState, types::Command};
+use super::{round::RoundShape, sample::SampleState};
+use crate::{Scheduler, address::StreamId, types::Command};
 
 impl Scheduler {
     /// Accepts a completion if it is still needed and was sampled by an allowed policy version. The
     /// sender need not be the worker that currently has the assignment: the same sample id and
     /// version always give the same tokens, and the request may date from before a reconnect or a
     /// coordinator crash.
-    pub(super) fn completion(&mut self, stream: StreamId, mut completion: Completion) {
+    pub(crate) fn completion(&mut self, stream: StreamId, mut completion: Completion) {
         let (id, now) = (completion.id(), self.now);
         if self.plan.episodes && !self.answers_open_call(&completion) {
             return self.discard_answer(stream, id);
@@ -174,7 +175,7 @@ impl Scheduler {
         })
     }
 
-    pub(super) fn scored(&mut self, scored: Arc<Completion>) {
+    pub(crate) fn scored(&mut self, scored: Arc<Completion>) {
         if self.plan.episodes {
             self.end_episode(scored.id());
         }
@@ -186,7 +187,7 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn recorded(&mut self, all: &[Arc<Completion>]) {
+    pub(crate) fn recorded(&mut self, all: &[Arc<Completion>]) {
         for scored in all {
             let id = scored.id();
             let Some(round) = self.rounds.for_group(id.group) else {

@@ -9,26 +9,26 @@ use tina_proto::v1::SpanKind;
 const MAX_SPANS: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Span {
-    pub(super) kind: SpanKind,
-    pub(super) start: Duration,
-    pub(super) end: Duration,
+pub(crate) struct Span {
+    pub(crate) kind: SpanKind,
+    pub(crate) start: Duration,
+    pub(crate) end: Duration,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Lane {
+pub(crate) struct Lane {
     /// The current activity, and when it began.
     open: Option<(SpanKind, Duration)>,
     spans: Vec<Span>,
 }
 
 impl Lane {
-    pub(super) fn current(&self) -> Option<SpanKind> {
+    pub(crate) fn current(&self) -> Option<SpanKind> {
         self.open.map(|(kind, _)| kind)
     }
 
     /// Records the activity from `now` on. `None` means that the lane is idle.
-    pub(super) fn set(&mut self, kind: Option<SpanKind>, now: Duration) {
+    pub(crate) fn set(&mut self, kind: Option<SpanKind>, now: Duration) {
         if kind == self.current() {
             return;
         }
@@ -56,7 +56,7 @@ impl Lane {
     }
 
     /// Removes and returns the spans so far. The current activity is cut at `now`, and continues.
-    pub(super) fn take(&mut self, now: Duration) -> Vec<Span> {
+    pub(crate) fn take(&mut self, now: Duration) -> Vec<Span> {
         let current = self.current();
         self.set(None, now);
         self.set(current, now);

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 
 use tina_base::{GroupId, SampleId};
 
-use crate::{Scheduler, StreamId, length_distribution::LengthDistribution, round::Round};
+use crate::{
+    Scheduler, StreamId,
+    rounds::{length_distribution::LengthDistribution, round::Round},
+};
 
 /// A sample that a worker has been given and hasn't finished.
 #[derive(Clone, Copy)]
@@ -16,15 +19,15 @@ struct Unfinished {
 
 /// The fields are those of `RunStatus`.
 #[derive(Default)]
-pub(super) struct SamplingProgress {
-    pub(super) phase_tokens: u64,
-    pub(super) phase_remaining_seconds: f64,
-    pub(super) tokens_in_flight: u64,
+pub(crate) struct SamplingProgress {
+    pub(crate) phase_tokens: u64,
+    pub(crate) phase_remaining_seconds: f64,
+    pub(crate) tokens_in_flight: u64,
 }
 
 impl Scheduler {
     /// `current` is the round that the status shows as its phase.
-    pub(super) fn sampling_progress(&self, current: Option<&Round>) -> SamplingProgress {
+    pub(crate) fn sampling_progress(&self, current: Option<&Round>) -> SamplingProgress {
         let mut progress = SamplingProgress::default();
         if self.over.is_some() {
             return progress;

@@ -3,7 +3,7 @@
 
 use tina_proto::v1;
 
-use super::{tests::*, types::*, *};
+use crate::{tests::*, types::*, *};
 
 #[test]
 fn a_missed_step_result_is_adopted_with_the_learners_current_probe() {

@@ -8,20 +8,20 @@ use std::collections::BTreeMap;
 
 /// Counts finished completions by their number of tokens.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LengthHistogram(BTreeMap<u32, usize>);
+pub(crate) struct LengthHistogram(BTreeMap<u32, usize>);
 
 impl LengthHistogram {
-    pub(super) fn add(&mut self, tokens: u32) {
+    pub(crate) fn add(&mut self, tokens: u32) {
         *self.0.entry(tokens).or_default() += 1;
     }
 
-    pub(super) fn merge(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         for (&tokens, count) in &other.0 {
             *self.0.entry(tokens).or_default() += count;
         }
     }
 
-    pub(super) fn total_tokens(&self) -> u64 {
+    pub(crate) fn total_tokens(&self) -> u64 {
         self.0
             .iter()
             .map(|(&tokens, &count)| u64::from(tokens) * count as u64)
@@ -38,13 +38,13 @@ struct Ending {
     mean_tokens: f64,
 }
 
-pub(super) struct LengthDistribution {
+pub(crate) struct LengthDistribution {
     /// These are sorted by length, and the last one is at the token limit.
     endings: Vec<Ending>,
 }
 
 impl LengthDistribution {
-    pub(super) fn new(
+    pub(crate) fn new(
         finished: &LengthHistogram,
         mut unfinished: Vec<u32>,
         max_tokens: u32,
@@ -83,13 +83,13 @@ impl LengthDistribution {
     }
 
     /// Returns the expected number of further tokens of a completion that has `tokens` so far.
-    pub(super) fn mean_remaining(&self, tokens: u32) -> f64 {
+    pub(crate) fn mean_remaining(&self, tokens: u32) -> f64 {
         let next = self.endings_after(tokens).first();
         next.map_or(0.0, |ending| ending.mean_tokens - f64::from(tokens))
     }
 
     /// Returns the expected number of further tokens of the longest of `count` such completions.
-    pub(super) fn longest_remaining(&self, tokens: u32, count: usize) -> f64 {
+    pub(crate) fn longest_remaining(&self, tokens: u32, count: usize) -> f64 {
         let mut remaining = 0.0;
         let mut survival = 1.0_f64;
         let mut reached = tokens;

@@ -3,7 +3,7 @@
 use tina_base::{Purpose, RoundId};
 use tina_results::RestoredState;
 
-use super::{
+use crate::{
     Command, Event, Scheduler, SchedulerPlan,
     tests::{SchedulerFixture, completion, completion_event, plan, scored, version},
 };

@@ -17,7 +17,7 @@ const FASTER: f64 = 1.25;
 const MAX_FAILURES: u32 = 2;
 
 impl Scheduler {
-    pub(super) fn duplicate_outstanding(&mut self) {
+    pub(crate) fn duplicate_outstanding(&mut self) {
         let Some(round) = self.rounds.open.values().next() else {
             return;
         };
@@ -137,7 +137,7 @@ impl Scheduler {
 
     /// Takes away the duplicates that a worker started while it was idle, because it now has better
     /// things to do. It keeps those that no responsive worker has.
-    pub(super) fn cancel_duplicates(&mut self, stream: StreamId) {
+    pub(crate) fn cancel_duplicates(&mut self, stream: StreamId) {
         let worker = self.workers.open.get(&stream);
         let Some(worker) = worker.filter(|worker| worker.is_duplicating()) else {
             return;

@@ -7,8 +7,7 @@ use serde_json::Value;
 
 use super::{
     conversation::{Conversation, last_answer},
-    decisions,
-    decisions::DECISION,
+    decisions::{self, DECISION},
     parts::{INPUT, is_instruction},
     tools,
 };

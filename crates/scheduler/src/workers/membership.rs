@@ -2,11 +2,11 @@
 
 use tina_proto::v1;
 
-use crate::{Address, Command, Scheduler, worker_condition::WorkerCondition};
+use crate::{Address, Command, Scheduler, workers::condition::WorkerCondition};
 
 /// How a worker or the learner stopped being part of the run.
 #[derive(Clone, Debug)]
-pub(super) enum Departure {
+pub(crate) enum Departure {
     /// The process was asked to exit, and sent a Goodbye message before disconnecting.
     Left,
     /// The process crashed, became unreachable or was disconnected. The string describes what
@@ -17,7 +17,7 @@ pub(super) enum Departure {
 }
 
 impl Departure {
-    pub(super) fn condition(&self) -> WorkerCondition<'_> {
+    pub(crate) fn condition(&self) -> WorkerCondition<'_> {
         match self {
             Self::Left => WorkerCondition::Left,
             Self::Lost(reason) => WorkerCondition::Lost(reason),
@@ -27,7 +27,7 @@ impl Departure {
 
     /// Describes the departure for a log message. The text follows the name of the worker or
     /// learner.
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match self {
             Self::Left | Self::Refused(_) => "left".to_owned(),
             Self::Lost(reason) => format!("was lost: {reason}"),
@@ -36,7 +36,7 @@ impl Departure {
 
     /// Returns the command that shows `line`. A loss is a warning, so that it is still visible
     /// after the run.
-    pub(super) fn announce(&self, line: String) -> Command {
+    pub(crate) fn announce(&self, line: String) -> Command {
         match self {
             Self::Lost(_) => Command::Warn(line),
             Self::Left | Self::Refused(_) => Command::Announce(line),
@@ -46,7 +46,7 @@ impl Departure {
 
 /// Describes a newly connected worker or learner for a log message, such as `joined (cuda:1, HOST
 /// pid 123)`. The text follows the name of the worker or learner.
-pub(super) fn describe_join(device: Option<&v1::DeviceInfo>, address: &Address) -> String {
+pub(crate) fn describe_join(device: Option<&v1::DeviceInfo>, address: &Address) -> String {
     let device = device.map_or("unknown device", |info| &info.device);
     let process = match address.process.rsplit_once(':') {
         Some((host, pid)) => format!("{host} pid {pid}"),
@@ -58,7 +58,7 @@ pub(super) fn describe_join(device: Option<&v1::DeviceInfo>, address: &Address) 
 impl Scheduler {
     /// Describes that a worker joined, left or was lost. Update the list of workers first, because
     /// the text includes the number of workers.
-    pub(super) fn describe_worker(&self, id: &str, change: &str) -> String {
+    pub(crate) fn describe_worker(&self, id: &str, change: &str) -> String {
         let connected = match self.workers.open.len() {
             1 => "1 worker".to_owned(),
             count => format!("{count} workers"),
@@ -66,7 +66,7 @@ impl Scheduler {
         format!("worker {id} {change}; {connected} connected")
     }
 
-    pub(super) fn announce_worker_departure(&mut self, id: &str, departure: &Departure) {
+    pub(crate) fn announce_worker_departure(&mut self, id: &str, departure: &Departure) {
         let line = self.describe_worker(id, &departure.describe());
         self.out.push(departure.announce(line));
     }

@@ -2,7 +2,7 @@
 
 use tina_proto::v1::{self, SpanKind};
 
-use super::{tests::*, *};
+use crate::{tests::*, *};
 
 const PROBE: [f32; 2] = [-1.0, -2.0];
 
@@ -185,7 +185,7 @@ fn the_samples_of_a_silent_worker_are_duplicated_on_a_busy_one() {
     assert_eq!([loads(&mut fixture, 0), loads(&mut fixture, 1)], [4, 4]);
     assert_eq!(samples_for(&fixture.beats(2, &[0], |second| second), 0), 0);
     assert_eq!(samples_for(fixture.wait(1), 0), 4);
-    assert_eq!(fixture.status("w1").state_name(), "unresponsive");
+    assert_eq!(fixture.status("w1").state_code().name(), "unresponsive");
     reports_speed(&mut fixture, 1, 0.01);
     assert_eq!(fixture.status("w1").state, "ready");
 }

@@ -16,7 +16,7 @@ use tina_results::Completion;
 
 use crate::{Command, PromptKey, Scheduler, StreamId};
 
-pub(super) fn is_call(id: SampleId) -> bool {
+pub(crate) fn is_call(id: SampleId) -> bool {
     id.group.call() > 0
 }
 
@@ -31,7 +31,7 @@ pub fn call_ids(episode: SampleId) -> impl Iterator<Item = SampleId> {
 
 impl Scheduler {
     /// Starts all pending episodes of the steps and evaluations that are being sampled.
-    pub(super) fn begin_episodes(&mut self) {
+    pub(crate) fn begin_episodes(&mut self) {
         if self.plan.episodes {
             let rounds = self.rounds.open.values_mut();
             let begun = rounds.flat_map(|round| round.begin_episodes());
@@ -39,7 +39,7 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn called(&mut self, call: SampleId, prompt: PromptKey) {
+    pub(crate) fn called(&mut self, call: SampleId, prompt: PromptKey) {
         if let Some(round) = self.rounds.for_group(call.group) {
             round.begin_call(call, prompt);
         }
@@ -47,7 +47,7 @@ impl Scheduler {
 
     /// Whether a completion is the response to a model call that is still waiting. Call ids are
     /// reused, so the completion could instead belong to an earlier call with the same id.
-    pub(super) fn answers_open_call(&self, answer: &Completion) -> bool {
+    pub(crate) fn answers_open_call(&self, answer: &Completion) -> bool {
         let call = answer.id();
         let round = self.rounds.open.get(&call.group.round());
         let open = round.and_then(|round| round.sample(call));
@@ -57,7 +57,7 @@ impl Scheduler {
     /// Tells a worker to drop its response to a model call that has already finished. Nothing is
     /// sent if the worker is sampling a later call that reuses the id, because the command would
     /// cancel the later call.
-    pub(super) fn discard_answer(&mut self, stream: StreamId, call: SampleId) {
+    pub(crate) fn discard_answer(&mut self, stream: StreamId, call: SampleId) {
         let worker = self.workers.open.get(&stream);
         if !worker.is_some_and(|worker| worker.in_flight.contains(&call)) {
             self.out.push(Command::cancel(stream, call));
@@ -65,7 +65,7 @@ impl Scheduler {
     }
 
     /// Ends an episode, and cancels any of its calls that workers are still sampling.
-    pub(super) fn end_episode(&mut self, episode: SampleId) {
+    pub(crate) fn end_episode(&mut self, episode: SampleId) {
         let Some(round) = self.rounds.for_group(episode.group) else {
             return;
         };

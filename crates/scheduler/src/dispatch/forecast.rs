@@ -24,7 +24,7 @@ const BISECTIONS: u32 = 32;
 
 /// The lengths of the completions of one step or evaluation, in tokens.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Lengths {
+pub(crate) struct Lengths {
     count: u64,
     total: u64,
     longest: u64,
@@ -35,7 +35,7 @@ pub(super) struct Lengths {
 
 impl Lengths {
     /// Describes completions whose lengths are evenly spread up to a limit.
-    pub(super) fn up_to(max_tokens: u32) -> Self {
+    pub(crate) fn up_to(max_tokens: u32) -> Self {
         let mut lengths = Self::default();
         lengths.add(1);
         lengths.add(max_tokens as usize);
@@ -43,7 +43,7 @@ impl Lengths {
     }
 
     /// Measures the shared prefixes of the completions in each group.
-    pub(super) fn with_shared_prefixes(self, groups: &[Group]) -> Self {
+    pub(crate) fn with_shared_prefixes(self, groups: &[Group]) -> Self {
         let mut shared = 0;
         let mut pairs = 0;
         for group in groups {
@@ -62,31 +62,31 @@ impl Lengths {
         }
     }
 
-    pub(super) fn add(&mut self, tokens: usize) {
+    pub(crate) fn add(&mut self, tokens: usize) {
         self.count += 1;
         self.total += tokens as u64;
         self.longest = self.longest.max(tokens as u64);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.count == 0
     }
 }
 
 /// The work that a sample is expected to take.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Workload {
+pub(crate) struct Workload {
     mean_tokens: f64,
     longest_tokens: f64,
     /// The rows of a sample: its own tokens, and its part of those that its piece shares.
     rows: f64,
     /// How many samples of a group go to the same worker. Long completions of one prompt tend to be
     /// long together, so spreading them over the workers evens out the load.
-    pub(super) piece: usize,
+    pub(crate) piece: usize,
 }
 
 impl Workload {
-    pub(super) fn new(lengths: Lengths, prompt_tokens: f64, group_size: u32) -> Self {
+    pub(crate) fn new(lengths: Lengths, prompt_tokens: f64, group_size: u32) -> Self {
         let (mean_tokens, longest_tokens) = if lengths.is_empty() {
             (ASSUMED_MEAN_TOKENS, ASSUMED_LONGEST_TOKENS)
         } else {
@@ -108,18 +108,18 @@ impl Workload {
 
 /// What the forecast knows about one worker.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Outlook {
-    pub(super) cost: PassCost,
-    pub(super) slots: usize,
+pub(crate) struct Outlook {
+    pub(crate) cost: PassCost,
+    pub(crate) slots: usize,
     /// The number of samples that the worker already has.
-    pub(super) held: usize,
+    pub(crate) held: usize,
     /// The seconds that the worker loses, because it is still loading the adapter or tends to stall.
-    pub(super) delay: f64,
+    pub(crate) delay: f64,
 }
 
 impl Outlook {
     /// Returns the seconds in which the worker is expected to finish its samples and `extra` more.
-    pub(super) fn finish(&self, extra: usize, workload: &Workload) -> f64 {
+    pub(crate) fn finish(&self, extra: usize, workload: &Workload) -> f64 {
         let samples = self.held + extra;
         let queued = samples.saturating_sub(self.slots);
         self.latency(workload)
@@ -129,7 +129,7 @@ impl Outlook {
 
     /// Returns how many more samples the worker is expected to finish within `seconds`. This is the
     /// inverse of [`Outlook::finish`].
-    pub(super) fn share(&self, seconds: f64, workload: &Workload) -> usize {
+    pub(crate) fn share(&self, seconds: f64, workload: &Workload) -> usize {
         let budget = seconds - self.latency(workload);
         let per_sample = self.sample_seconds(workload);
         let slots = self.slots as f64;
@@ -161,7 +161,7 @@ impl Outlook {
 /// Returns the shortest time in which the workers are expected to finish `samples` more samples,
 /// or `None` if there are no workers. Giving each worker its [share](Outlook::share) of that time
 /// is the same as giving each sample in turn to the worker that would finish it first.
-pub(super) fn earliest_finish(
+pub(crate) fn earliest_finish(
     workers: &[Outlook],
     samples: usize,
     workload: &Workload,

@@ -4,34 +4,34 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tina_proto::v1::{SpanKind, WorkerHeartbeat};
 
-use crate::lane::Lane;
+use crate::timeline::lane::Lane;
 
 /// A fuller KV cache may have preempted samples, which are reported as running but take no memory.
 const MAX_KV_SHARE: f64 = 0.8;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Usage {
+pub(crate) struct Usage {
     /// The time in which the worker had samples.
-    pub(super) busy: Duration,
+    pub(crate) busy: Duration,
     /// The time in which it had loaded the model, but had no samples.
-    pub(super) idle: Duration,
-    pub(super) tokens: u64,
+    pub(crate) idle: Duration,
+    pub(crate) tokens: u64,
 }
 
 /// What a worker's heartbeats since the previous step say about its batches.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Batching {
-    pub(super) passes: u64,
+pub(crate) struct Batching {
+    pub(crate) passes: u64,
     /// The lowest fixed cost that was reported. A worker's own fit counts reading the KV cache as
     /// fixed, so it is closest to the truth while sequences are short.
-    pub(super) fixed_pass_seconds: Option<f64>,
-    pub(super) kv_limit_tokens: u64,
+    pub(crate) fixed_pass_seconds: Option<f64>,
+    pub(crate) kv_limit_tokens: u64,
     /// The size of the KV cache from which `kv_limit_tokens` was extrapolated.
     kv_bytes: u64,
 }
 
 impl Batching {
-    pub(super) fn observe(
+    pub(crate) fn observe(
         &mut self,
         before: &WorkerHeartbeat,
         beat: &WorkerHeartbeat,
@@ -61,10 +61,10 @@ impl Batching {
 
 /// A worker's lanes and totals. They survive a reconnect.
 #[derive(Debug, Default)]
-pub(super) struct Activity {
-    pub(super) sampling: Lane,
-    pub(super) loading: Lane,
-    pub(super) batching: Batching,
+pub(crate) struct Activity {
+    pub(crate) sampling: Lane,
+    pub(crate) loading: Lane,
+    pub(crate) batching: Batching,
     total: Usage,
     /// The time up to which `total` has been accumulated, or `None` while the worker is away.
     counted_until: Option<Duration>,
@@ -74,27 +74,27 @@ pub(super) struct Activity {
 }
 
 impl Activity {
-    pub(super) fn arrive(&mut self, now: Duration) {
+    pub(crate) fn arrive(&mut self, now: Duration) {
         self.counted_until.get_or_insert(now);
     }
 
-    pub(super) fn depart(&mut self, now: Duration) {
+    pub(crate) fn depart(&mut self, now: Duration) {
         self.set_sampling(None, now);
         self.loading.set(None, now);
         self.counted_until = None;
     }
 
-    pub(super) fn set_sampling(&mut self, kind: Option<SpanKind>, now: Duration) {
+    pub(crate) fn set_sampling(&mut self, kind: Option<SpanKind>, now: Duration) {
         self.total = self.usage(now);
         self.counted_until = self.counted_until.map(|_| now);
         self.sampling.set(kind, now);
     }
 
-    pub(super) fn add_tokens(&mut self, tokens: u64) {
+    pub(crate) fn add_tokens(&mut self, tokens: u64) {
         self.total.tokens = self.total.tokens.saturating_add(tokens);
     }
 
-    pub(super) fn usage(&self, now: Duration) -> Usage {
+    pub(crate) fn usage(&self, now: Duration) -> Usage {
         let mut usage = self.total;
         let passed = now - self.counted_until.unwrap_or(now);
         if self.sampling.current().is_some() {
@@ -106,7 +106,7 @@ impl Activity {
     }
 
     /// Returns the worker's speed since the start of the last step in which it was busy.
-    pub(super) fn tokens_per_busy_second(&self, now: Duration) -> f64 {
+    pub(crate) fn tokens_per_busy_second(&self, now: Duration) -> f64 {
         let (total, before) = (self.usage(now), self.before_last_work);
         let busy = total.busy - before.busy;
         if busy.is_zero() {
@@ -116,7 +116,7 @@ impl Activity {
     }
 
     /// Returns the usage since the previous call.
-    pub(super) fn end_step(&mut self, now: Duration) -> Usage {
+    pub(crate) fn end_step(&mut self, now: Duration) -> Usage {
         let total = self.usage(now);
         let before = std::mem::replace(&mut self.at_last_step, total);
         if total.busy > before.busy {

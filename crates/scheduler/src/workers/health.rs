@@ -8,8 +8,8 @@ use tina_proto::v1;
 
 use crate::{
     Command, Scheduler, StreamId,
-    sample::{SampleRecord, SampleState},
-    worker_condition::WorkerCondition,
+    rounds::sample::{SampleRecord, SampleState},
+    workers::condition::WorkerCondition,
 };
 
 /// The number of different workers that must fail on the same sample for the run to fail. In a
@@ -28,14 +28,14 @@ const TRIES: u32 = 2;
 
 /// A worker's failure history, which survives reconnects.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Health {
+pub(crate) struct Health {
     /// The number of failed samples since the worker's last completion.
     in_a_row: u32,
     last_error: String,
     backoffs: u32,
     backoff_until: Duration,
     /// The total number of failed samples.
-    pub(super) failures: u32,
+    pub(crate) failures: u32,
 }
 
 impl Health {
@@ -52,21 +52,21 @@ impl Health {
         }
     }
 
-    pub(super) fn record_success(&mut self) {
+    pub(crate) fn record_success(&mut self) {
         (self.in_a_row, self.backoffs, self.backoff_until) = (0, 0, Duration::ZERO);
     }
 
-    pub(super) fn in_backoff(&self, now: Duration) -> bool {
+    pub(crate) fn in_backoff(&self, now: Duration) -> bool {
         now < self.backoff_until
     }
 
     /// Whether the worker has failed so often in a row that it gets only one sample at a time.
-    pub(super) fn on_probation(&self) -> bool {
+    pub(crate) fn on_probation(&self) -> bool {
         self.in_a_row >= FAILURES
     }
 
     /// The worker's state for status reports, if it keeps failing.
-    pub(super) fn failure_status(&self) -> Option<WorkerCondition<'_>> {
+    pub(crate) fn failure_status(&self) -> Option<WorkerCondition<'_>> {
         self.on_probation().then_some(WorkerCondition::Failing {
             in_a_row: self.in_a_row,
             last_error: &self.last_error,
@@ -76,7 +76,7 @@ impl Health {
 
 impl Scheduler {
     /// Handles samples that a worker failed to generate, or whose completions were invalid.
-    pub(super) fn samples_failed(&mut self, stream: StreamId, failed: &v1::SampleFailed) {
+    pub(crate) fn samples_failed(&mut self, stream: StreamId, failed: &v1::SampleFailed) {
         let group = GroupId::from_wire(failed.group_id);
         let indices = &failed.sample_indices;
         if !indices.is_empty() {
@@ -99,7 +99,7 @@ impl Scheduler {
 
     /// Records a worker's failure on a sample, and makes the sample available to other workers. The
     /// run fails if no worker is left to try the sample.
-    pub(super) fn note_failure(&mut self, stream: StreamId, id: SampleId, error: &str) {
+    pub(crate) fn note_failure(&mut self, stream: StreamId, id: SampleId, error: &str) {
         let (worker, round) = (
             self.workers.open.get_mut(&stream),
             self.rounds.for_group(id.group),

@@ -6,7 +6,7 @@ use tina_model_files::{ChatMessage, ChatRole, ChatToolCall};
 use tina_reply::calls::ParsedToolCall;
 
 use super::{ToolList, parse_if_string, parts, schema};
-use crate::{ReaderOptions, examples::traces::read_reasoning};
+use crate::{ReaderOptions, conversion::traces::read_reasoning};
 
 /// The JSON keys that may hold a chat message's role. The next constant lists the keys for its
 /// content.

@@ -17,13 +17,13 @@ const MIN_CHANGE: f32 = 0.01;
 const MAX_IGNORED_UPDATES: u32 = 2;
 
 /// Whether a step has moved the weights far enough to change any worker's probe.
-pub(super) fn is_clear_update(metrics: &StepMetrics) -> bool {
+pub(crate) fn is_clear_update(metrics: &StepMetrics) -> bool {
     !metrics.skipped && metrics.lr >= MIN_LEARNING_RATE && metrics.grad_norm >= MIN_GRAD_NORM
 }
 
 /// A worker's probe when it last changed, and the learner's at that time.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ProbeHistory {
+pub(crate) struct ProbeHistory {
     own: Vec<f32>,
     expected: Vec<f32>,
     /// The newest step that has been counted. A worker may acknowledge a version twice.
@@ -32,18 +32,18 @@ pub(super) struct ProbeHistory {
 }
 
 /// A worker's result for the probe with one policy version.
-pub(super) struct ProbeResult<'a> {
-    pub(super) step: u64,
-    pub(super) own: &'a [f32],
-    pub(super) expected: &'a [f32],
+pub(crate) struct ProbeResult<'a> {
+    pub(crate) step: u64,
+    pub(crate) own: &'a [f32],
+    pub(crate) expected: &'a [f32],
     /// See [`is_clear_update`].
-    pub(super) follows_clear_update: bool,
+    pub(crate) follows_clear_update: bool,
 }
 
 impl ProbeHistory {
     /// # Errors
     /// Fails if the worker's probe has stayed the same through several updates that moved the learner's.
-    pub(super) fn record(&mut self, result: &ProbeResult<'_>) -> Result<(), WeightSyncError> {
+    pub(crate) fn record(&mut self, result: &ProbeResult<'_>) -> Result<(), WeightSyncError> {
         if self.own != result.own || result.step < self.step {
             *self = Self {
                 own: result.own.to_vec(),

@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tina_results::Completion;
 
-use super::{address::StreamId, types::PromptKey};
+use crate::{address::StreamId, types::PromptKey};
 
 #[derive(Debug, Default)]
-pub(super) enum SampleState {
+pub(crate) enum SampleState {
     /// The sample is waiting for a worker, or the episode for an environment process.
     #[default]
     Pending,
@@ -22,14 +22,14 @@ pub(super) enum SampleState {
 
 impl SampleState {
     /// Returns the workers that are currently generating the sample.
-    pub(super) fn workers(&self) -> &[StreamId] {
+    pub(crate) fn workers(&self) -> &[StreamId] {
         match self {
             Self::InFlight(workers) => workers,
             _ => &[],
         }
     }
 
-    pub(super) fn done(&self) -> Option<&Arc<Completion>> {
+    pub(crate) fn done(&self) -> Option<&Arc<Completion>> {
         match self {
             Self::Done(scored) => Some(scored),
             _ => None,
@@ -38,21 +38,21 @@ impl SampleState {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct SampleRecord {
-    pub(super) state: SampleState,
-    pub(super) scored: Option<Arc<Completion>>,
+pub(crate) struct SampleRecord {
+    pub(crate) state: SampleState,
+    pub(crate) scored: Option<Arc<Completion>>,
     /// The workers to acknowledge once the completion is in the journal.
-    pub(super) waiting: Vec<StreamId>,
-    pub(super) failures: BTreeMap<Arc<str>, Failure>,
+    pub(crate) waiting: Vec<StreamId>,
+    pub(crate) failures: BTreeMap<Arc<str>, Failure>,
     /// The hash of the prompt. The hash is only set for a model call of an episode.
-    pub(super) prompt: PromptKey,
+    pub(crate) prompt: PromptKey,
     /// The worker that served the episode's last call. It may still have the conversation in its
     /// prefix cache.
-    pub(super) last_worker: Option<StreamId>,
+    pub(crate) last_worker: Option<StreamId>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Failure {
-    pub(super) times: u32,
-    pub(super) error: String,
+pub(crate) struct Failure {
+    pub(crate) times: u32,
+    pub(crate) error: String,
 }

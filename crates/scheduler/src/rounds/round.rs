@@ -14,14 +14,16 @@ use tina_results::{Comparison, Completion, Group};
 
 use crate::{
     PromptKey, SchedulerPlan, StreamId,
-    episodes::{episode_of, is_call},
-    forecast::Lengths,
-    length_distribution::LengthHistogram,
-    sample::{SampleRecord, SampleState},
+    dispatch::forecast::Lengths,
+    rounds::{
+        episodes::{episode_of, is_call},
+        length_distribution::LengthHistogram,
+        sample::{SampleRecord, SampleState},
+    },
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AllowedVersions {
+pub(crate) enum AllowedVersions {
     /// Completions must come from exactly the given policy version, as in evaluations and
     /// synchronous, on-policy training.
     Exactly(Version),
@@ -32,12 +34,12 @@ pub(super) enum AllowedVersions {
 impl AllowedVersions {
     /// Whether every version that sampled the completion is allowed. `history` holds the version of
     /// each finished step.
-    pub(super) fn admits(self, completion: &Completion, history: &[Version]) -> bool {
+    pub(crate) fn admits(self, completion: &Completion, history: &[Version]) -> bool {
         let mut versions = completion.versions().iter();
         versions.all(|&version| self.allows(version, history))
     }
 
-    pub(super) fn allows(self, version: Version, history: &[Version]) -> bool {
+    pub(crate) fn allows(self, version: Version, history: &[Version]) -> bool {
         match self {
             Self::Exactly(exact) => version == exact,
             Self::Since(oldest) => {
@@ -57,16 +59,16 @@ impl fmt::Display for AllowedVersions {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct RoundShape {
-    pub(super) groups: u32,
-    pub(super) per_group: u32,
+pub(crate) struct RoundShape {
+    pub(crate) groups: u32,
+    pub(crate) per_group: u32,
     /// How many times dynamic sampling may replace a group whose rewards are all equal.
-    pub(super) max_resamples: u32,
-    pub(super) comparison: Comparison,
+    pub(crate) max_resamples: u32,
+    pub(crate) comparison: Comparison,
 }
 
 impl RoundShape {
-    pub(super) fn new(plan: &SchedulerPlan, id: RoundId) -> Self {
+    pub(crate) fn new(plan: &SchedulerPlan, id: RoundId) -> Self {
         match id.purpose() {
             Purpose::Eval => Self {
                 groups: plan.eval_examples,
@@ -94,21 +96,21 @@ impl RoundShape {
 /// group, the new group keeps the place and gets the next unused number for it. With 8 groups per
 /// step, place 3 holds group 3, then group 11, then group 19.
 #[derive(Debug)]
-pub(super) struct Round {
-    pub(super) id: RoundId,
-    pub(super) allowed_versions: AllowedVersions,
-    pub(super) opened: Duration,
-    pub(super) last_arrival: Duration,
+pub(crate) struct Round {
+    pub(crate) id: RoundId,
+    pub(crate) allowed_versions: AllowedVersions,
+    pub(crate) opened: Duration,
+    pub(crate) last_arrival: Duration,
     /// The lengths of the completions that workers have sent so far.
-    pub(super) lengths: Lengths,
+    pub(crate) lengths: Lengths,
     /// Unlike `lengths`, this includes the completions that were restored from the journal.
-    pub(super) histogram: LengthHistogram,
+    pub(crate) histogram: LengthHistogram,
     /// The seconds in which the workers could finish the pending samples, at the last forecast.
-    pub(super) expected_finish: Option<f64>,
+    pub(crate) expected_finish: Option<f64>,
     /// When the last completion of this step or evaluation was written to the run's database.
-    pub(super) completed: Option<Duration>,
-    pub(super) tokens: u64,
-    pub(super) resampled: u32,
+    pub(crate) completed: Option<Duration>,
+    pub(crate) tokens: u64,
+    pub(crate) resampled: u32,
     /// The batch positions of the groups that had completions discarded as too stale.
     outdated: BTreeSet<u32>,
     shape: RoundShape,
@@ -124,14 +126,14 @@ pub(super) struct Round {
     /// The completions that wait for the rest of the batch, because a reward function scores them
     /// all together.
     unscored: Vec<Completion>,
-    pub(super) in_flight: usize,
+    pub(crate) in_flight: usize,
     /// The number of samples that have arrived, but aren't in the journal yet.
     arrived: usize,
-    pub(super) done: usize,
+    pub(crate) done: usize,
 }
 
 impl Round {
-    pub(super) fn new(
+    pub(crate) fn new(
         id: RoundId,
         admits: AllowedVersions,
         shape: RoundShape,
@@ -166,7 +168,7 @@ impl Round {
     }
 
     /// The number of samples or model calls that wait for a worker.
-    pub(super) fn unassigned(&self) -> usize {
+    pub(crate) fn unassigned(&self) -> usize {
         self.pending.len()
     }
 
@@ -197,7 +199,7 @@ impl Round {
 
     /// Whether a sample belongs to a group that dynamic sampling replaced. Such samples are in the
     /// journal.
-    pub(super) fn was_replaced(&self, id: SampleId) -> bool {
+    pub(crate) fn was_replaced(&self, id: SampleId) -> bool {
         let is_replaced = |(place, resamples)| resamples < self.resamples(place);
         id.index < self.shape.per_group && self.place_of(id.group).is_some_and(is_replaced)
     }
@@ -209,7 +211,7 @@ impl Round {
 
     /// Looks up the record of a sample or of an episode's model call. Returns `None` if the id is
     /// not currently part of this step or evaluation.
-    pub(super) fn sample(&self, id: SampleId) -> Option<&SampleRecord> {
+    pub(crate) fn sample(&self, id: SampleId) -> Option<&SampleRecord> {
         if is_call(id) {
             return self.calls.get(&id);
         }
@@ -224,7 +226,7 @@ impl Round {
         self.samples.get_mut(at)
     }
 
-    pub(super) fn state(&self, id: SampleId) -> Option<&SampleState> {
+    pub(crate) fn state(&self, id: SampleId) -> Option<&SampleState> {
         Some(&self.sample(id)?.state)
     }
 
@@ -255,7 +257,7 @@ impl Round {
     }
 
     /// Returns the episodes that haven't started, and marks them as running.
-    pub(super) fn begin_episodes(&mut self) -> Vec<SampleId> {
+    pub(crate) fn begin_episodes(&mut self) -> Vec<SampleId> {
         self.has_episodes = true;
         let pending = self.pending.iter().copied();
         let episodes: Vec<SampleId> = pending.filter(|&id| !is_call(id)).collect();
@@ -266,7 +268,7 @@ impl Round {
     }
 
     /// Adds a model call, if its episode is running.
-    pub(super) fn begin_call(&mut self, call: SampleId, prompt: PromptKey) {
+    pub(crate) fn begin_call(&mut self, call: SampleId, prompt: PromptKey) {
         if matches!(self.state(episode_of(call)), Some(SampleState::Playing)) {
             let record = SampleRecord {
                 prompt,
@@ -279,7 +281,7 @@ impl Round {
 
     /// Ends an episode's model call, which the worker on `stream` has answered. Returns the workers
     /// that were sampling the call.
-    pub(super) fn answer_call(&mut self, call: SampleId, stream: StreamId) -> Vec<StreamId> {
+    pub(crate) fn answer_call(&mut self, call: SampleId, stream: StreamId) -> Vec<StreamId> {
         if let Some(episode) = self.sample_mut(episode_of(call)) {
             episode.last_worker = Some(stream);
         }
@@ -287,7 +289,7 @@ impl Round {
     }
 
     /// Ends an episode's model call, and returns the workers that were sampling it.
-    pub(super) fn end_call(&mut self, call: SampleId) -> Vec<StreamId> {
+    pub(crate) fn end_call(&mut self, call: SampleId) -> Vec<StreamId> {
         self.pending.remove(&call);
         let ended = self.calls.remove(&call);
         ended.map_or_else(Vec::new, |ended| ended.state.workers().to_vec())
@@ -295,7 +297,7 @@ impl Round {
 
     /// Marks a sample as arrived, or an episode as ended; it then waits to be scored and journaled.
     /// Returns the workers that were sampling it.
-    pub(super) fn end_sampling(&mut self, id: SampleId, now: Duration) -> Vec<StreamId> {
+    pub(crate) fn end_sampling(&mut self, id: SampleId, now: Duration) -> Vec<StreamId> {
         let at = match self.state(id) {
             Some(SampleState::InFlight(at)) => at.clone(),
             Some(SampleState::Pending | SampleState::Playing) => Vec::new(),
@@ -306,7 +308,7 @@ impl Round {
         at
     }
 
-    pub(super) fn send(&mut self, id: SampleId, stream: StreamId) {
+    pub(crate) fn send(&mut self, id: SampleId, stream: StreamId) {
         match self.sample_mut(id).map(|sample| &mut sample.state) {
             Some(SampleState::InFlight(at)) => at.push(stream),
             _ => self.set(id, SampleState::InFlight(vec![stream])),
@@ -314,7 +316,7 @@ impl Round {
     }
 
     /// Takes a sample away from a worker. If no other worker has it, it becomes pending again.
-    pub(super) fn take_from(&mut self, id: SampleId, stream: StreamId) {
+    pub(crate) fn take_from(&mut self, id: SampleId, stream: StreamId) {
         let Some(sample) = self.sample_mut(id) else {
             return;
         };
@@ -328,7 +330,7 @@ impl Round {
 
     /// Registers the worker on `stream` to be acknowledged once the sample's completion is stored
     /// in the run's database.
-    pub(super) fn wait_for(&mut self, id: SampleId, stream: StreamId) {
+    pub(crate) fn wait_for(&mut self, id: SampleId, stream: StreamId) {
         if let Some(sample) = self.sample_mut(id)
             && !sample.waiting.contains(&stream)
         {
@@ -338,7 +340,7 @@ impl Round {
 
     /// Holds a completion back until the whole batch has arrived. The last call returns the batch,
     /// ordered by group and sample.
-    pub(super) fn collect(&mut self, completion: Completion) -> Option<Vec<Completion>> {
+    pub(crate) fn collect(&mut self, completion: Completion) -> Option<Vec<Completion>> {
         self.unscored.push(completion);
         if self.unscored.len() < self.samples.len() {
             return None;
@@ -348,7 +350,7 @@ impl Round {
     }
 
     /// Stores a completion's rewards. Returns false if the sample wasn't waiting for them.
-    pub(super) fn scored(&mut self, scored: &Arc<Completion>) -> bool {
+    pub(crate) fn scored(&mut self, scored: &Arc<Completion>) -> bool {
         match self.sample_mut(scored.id()) {
             Some(sample)
                 if matches!(sample.state, SampleState::Arrived) && sample.scored.is_none() =>
@@ -362,7 +364,7 @@ impl Round {
 
     /// Records that a completion is now stored in the run's database. Returns the workers that are
     /// waiting for an acknowledgement.
-    pub(super) fn recorded(&mut self, scored: &Arc<Completion>, now: Duration) -> Vec<StreamId> {
+    pub(crate) fn recorded(&mut self, scored: &Arc<Completion>, now: Duration) -> Vec<StreamId> {
         let id = scored.id();
         let Some(sample) = self.sample_mut(id) else {
             return Vec::new();
@@ -381,7 +383,7 @@ impl Round {
     /// original group must be restored before its replacement. A completion whose policy version is
     /// no longer allowed is sampled again. Returns false if the completion belongs to another step
     /// or evaluation.
-    pub(super) fn restore(
+    pub(crate) fn restore(
         &mut self,
         scored: &Arc<Completion>,
         history: &[Version],
@@ -436,7 +438,7 @@ impl Round {
         group.is_some_and(|group| !self.shape.comparison.has_nonzero_advantage(&group))
     }
 
-    pub(super) fn fail(&mut self, id: SampleId, worker: &Arc<str>, error: &str) {
+    pub(crate) fn fail(&mut self, id: SampleId, worker: &Arc<str>, error: &str) {
         if let Some(sample) = self.sample_mut(id) {
             let failure = sample.failures.entry(worker.clone()).or_default();
             failure.times = failure.times.saturating_add(1);
@@ -445,26 +447,26 @@ impl Round {
     }
 
     /// How often a worker has failed on this sample or call.
-    pub(super) fn failures(&self, id: SampleId, worker: &str) -> u32 {
+    pub(crate) fn failures(&self, id: SampleId, worker: &str) -> u32 {
         let failure = self.sample(id).and_then(|one| one.failures.get(worker));
         failure.map_or(0, |failure| failure.times)
     }
 
     /// The workers that are sampling this sample or call.
-    pub(super) fn workers_of_sample(&self, id: SampleId) -> &[StreamId] {
+    pub(crate) fn workers_of_sample(&self, id: SampleId) -> &[StreamId] {
         self.state(id).map_or(&[], SampleState::workers)
     }
 
     /// The workers that are sampling any sample of this group, and so have its prompt in their KV
     /// cache.
-    pub(super) fn workers_of_group(&self, group: GroupId) -> impl Iterator<Item = StreamId> {
+    pub(crate) fn workers_of_group(&self, group: GroupId) -> impl Iterator<Item = StreamId> {
         let ids = self.shape.samples(group);
         ids.flat_map(|id| self.workers_of_sample(id)).copied()
     }
 
     /// Returns the first group after `last` that has unassigned samples, together with the indices
     /// of those samples.
-    pub(super) fn next_pending(&self, last: Option<GroupId>) -> Option<(GroupId, Vec<u32>)> {
+    pub(crate) fn next_pending(&self, last: Option<GroupId>) -> Option<(GroupId, Vec<u32>)> {
         let end = |group| SampleId {
             group,
             index: u32::MAX,
@@ -475,44 +477,44 @@ impl Round {
         Some((first.group, samples.map(|id| id.index).collect()))
     }
 
-    pub(super) fn has_pending(&self) -> bool {
+    pub(crate) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    pub(super) fn pending_count(&self) -> usize {
+    pub(crate) fn pending_count(&self) -> usize {
         self.pending.len()
     }
 
     /// Whether a sample or a model call has yet to arrive from a worker.
-    pub(super) fn needs_workers(&self) -> bool {
+    pub(crate) fn needs_workers(&self) -> bool {
         let is_sampling = self.in_flight > 0 && !self.has_episodes;
         is_sampling || self.has_pending() || !self.calls.is_empty()
     }
 
     /// Whether completions are being scored or written to the journal.
-    pub(super) fn is_scoring(&self) -> bool {
+    pub(crate) fn is_scoring(&self) -> bool {
         self.arrived > self.unscored.len()
     }
 
-    pub(super) fn group_size(&self) -> u32 {
+    pub(crate) fn group_size(&self) -> u32 {
         self.shape.per_group
     }
 
-    pub(super) fn total(&self) -> usize {
+    pub(crate) fn total(&self) -> usize {
         self.samples.len()
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.done == self.samples.len()
     }
 
     /// The number of groups with completions that were discarded as too stale.
-    pub(super) fn outdated(&self) -> u32 {
+    pub(crate) fn outdated(&self) -> u32 {
         self.outdated.len() as u32
     }
 
     /// How many groups have samples to assign, and how many are complete.
-    pub(super) fn group_counts(&self) -> (u32, u32) {
+    pub(crate) fn group_counts(&self) -> (u32, u32) {
         let waiting = self.pending.iter().map(|id| id.group.with_call(0));
         let mut waiting: Vec<GroupId> = waiting.collect();
         waiting.dedup();
@@ -522,7 +524,7 @@ impl Round {
     }
 
     /// Returns all groups and their completions in order. Sampling must have finished.
-    pub(super) fn batch(&self) -> Vec<Group> {
+    pub(crate) fn batch(&self) -> Vec<Group> {
         let group = |place| self.completions(place).flatten().cloned().collect();
         (0..self.shape.groups).map(group).collect()
     }
