@@ -1,11 +1,11 @@
 //! `tina check`: prints the resolved config with the origin of each key, or all of its errors. It
-//! also prints the run's GPU memory, time and disk use, as [`tina_eval::estimate`] estimates them.
+//! also prints the run's GPU memory, time and disk use, as [`tina_eval::resources`] estimates them.
 
 use std::path::{Path, PathBuf};
 
 use tina_config::RunConfig;
 use tina_coordinator::{explain_config, load_config, missing_tracker_warning};
-use tina_eval::estimate::{
+use tina_eval::resources::{
     AssumedLengths, DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, assumed_distribution,
     gpus,
 };

@@ -7,12 +7,12 @@
 //!   forecasts the learning signal, and gives [`Advice`] on the config.
 //! - [`error`] lists why those two can fail.
 //! - [`baseline`] is `tina eval --against`: it evaluates a remote model on the same examples.
-//! - [`estimate`] is for `tina check`: the GPU memory, time and disk space that a run needs.
+//! - [`resources`] is for `tina check`: the GPU memory, time and disk space that a run needs.
 
 pub mod baseline;
 pub mod error;
-pub mod estimate;
 mod evaluation;
+pub mod resources;
 mod trial;
 
 pub use self::{
