@@ -266,7 +266,7 @@ async fn time_memory_processes_and_output_are_limited() {
         (&patient, "import os; os.fork()", "PermissionError"),
         (
             &patient,
-            "import os; os.truncate(os.open('x', os.O_CREAT | os.O_RDWR), 1 << 25)",
+            "import os; os.truncate(os.open('large.bin', os.O_CREAT | os.O_RDWR), 1 << 25)",
             "too large",
         ),
     ] {
