@@ -6,9 +6,12 @@ mod source_digest;
 use std::{io, path::Path, process::Command};
 
 fn main() -> io::Result<()> {
-    let release = env!("CARGO_PKG_VERSION");
-    let version = commit().map_or(release.to_owned(), |commit| format!("{release} ({commit})"));
-    println!("cargo::rustc-env=TINA_VERSION={version}");
+    // `tina-bench` shares this script for the digest, and shouldn't be rebuilt after every commit.
+    if env!("CARGO_PKG_NAME") == "tina" {
+        let release = env!("CARGO_PKG_VERSION");
+        let version = commit().map_or(release.to_owned(), |commit| format!("{release} ({commit})"));
+        println!("cargo::rustc-env=TINA_VERSION={version}");
+    }
 
     let root = Path::new("..");
     // Cargo watches files and not folders, so that Python's bytecode in them causes no rebuild.
