@@ -215,11 +215,20 @@ fn done(status: &RunStatus) -> u64 {
 /// it, the run would refuse the new one, so this returns Linux's link to the old one.
 fn original_executable(exe: &Path) -> &Path {
     let own = Path::new("/proc/self/exe");
-    let mut replaced = exe.as_os_str().to_owned();
-    replaced.push(" (deleted)");
-    match std::fs::read_link(own) {
-        Ok(target) if target == replaced => own,
-        _ => exe,
+    let target = std::fs::read_link(own).unwrap_or_default();
+    let Some(former) = target
+        .to_str()
+        .and_then(|path| path.strip_suffix(" (deleted)"))
+    else {
+        return exe;
+    };
+
+    // `exe` has the suffix too if the binary was replaced before the launch, such as while pass rates
+    // were measured.
+    if exe == Path::new(former) || exe == target {
+        own
+    } else {
+        exe
     }
 }
 

@@ -3,13 +3,18 @@
 #[path = "../../cli/source_digest.rs"]
 mod source_digest;
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
+use tempfile::TempDir;
 use tina_net::client::ClientOptions;
 use tina_rollout_worker::WorkerOptions;
 
 use self::source_digest::source_digest;
-use crate::fixtures::Bench;
+use crate::fixtures::{Bench, Up};
 
 /// This test executable is such a build: it has the binary's version, messages and config keys, but
 /// not its digest.
@@ -33,17 +38,29 @@ fn a_worker_of_another_build_is_refused() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/self/exe")]
+fn a_run_starts_its_processes_although_its_binary_is_already_gone() {
+    let bench = Bench::new();
+    let (_folder, binary) = link_binary();
+    // The shell keeps the binary open, so that it can start it after deleting it.
+    let mut command = Command::new("sh");
+    command.args([
+        "-c",
+        r#"exec 3<"$0" && rm "$0" && exec /proc/self/fd/3 "$@""#,
+    ]);
+    command.arg(&binary);
+
+    let mut up = start_endless_run(&bench, command);
+    up.wait_for_step(1);
+    up.signal("INT");
+    up.finish();
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/self/exe")]
 fn a_restarted_process_keeps_its_build_when_the_binary_is_replaced() {
     let bench = Bench::new();
-    // A hard link needs a folder on the binary's file system.
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let binary = folder.path().join("tina");
-    fs::hard_link(env!("CARGO_BIN_EXE_tina"), &binary).unwrap();
-    let mut command = Command::new(&binary);
-    command.current_dir(bench.path(""));
-    command.args(["up", "run.toml", "--set", "run.name=rebuilt"]);
-    command.args(["--set", "run.steps=1000000"]);
-    let mut up = Bench::launch(command, bench.path("runs/rebuilt"));
+    let (_folder, binary) = link_binary();
+    let mut up = start_endless_run(&bench, Command::new(&binary));
     up.wait_for_step(1);
 
     fs::remove_file(&binary).unwrap();
@@ -54,6 +71,22 @@ fn a_restarted_process_keeps_its_build_when_the_binary_is_replaced() {
     up.wait_for_step(step + 3);
     up.signal("INT");
     up.finish();
+}
+
+/// Gives the binary a second name, which a test may delete or replace.
+fn link_binary() -> (TempDir, PathBuf) {
+    // A hard link needs a folder on the binary's file system.
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let binary = folder.path().join("tina");
+    fs::hard_link(env!("CARGO_BIN_EXE_tina"), &binary).unwrap();
+    (folder, binary)
+}
+
+fn start_endless_run(bench: &Bench, mut tina: Command) -> Up {
+    tina.current_dir(bench.path(""));
+    tina.args(["up", "run.toml", "--set", "run.name=rebuilt"]);
+    tina.args(["--set", "run.steps=1000000"]);
+    Bench::launch(tina, bench.path("runs/rebuilt"))
 }
 
 fn write(root: &Path, name: &str, text: &str) {
