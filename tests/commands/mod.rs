@@ -1,5 +1,6 @@
 //! The commands other than `tina up`. `sequences` runs all of them in random orders.
 
+mod check;
 mod eval;
 mod export;
 mod foreign_adapters;

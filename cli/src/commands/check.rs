@@ -83,6 +83,9 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
             if let Some(warning) = missing_tracker_warning(&config) {
                 eprintln!("warning: {warning}");
             }
+            if let Some(warning) = config.kl_penalty_warning() {
+                eprintln!("warning: {warning}");
+            }
             if let Err(error) = print_disk_use(&config, args) {
                 let reason = error.to_string().replace('\n', " ");
                 println!("\n# Disk use can't be estimated: {reason}");

@@ -89,11 +89,12 @@ pub(super) async fn write(
     Ok(())
 }
 
-/// Returns the warnings about inputs that differ from those of earlier training.
+/// Returns the warnings about the config, and about inputs that differ from those of earlier training.
 pub(super) fn warnings(config: &RunConfig, training: &Training) -> Vec<String> {
     let record = &training.record;
     let mut warnings = Vec::from_iter(record.initial_tokenizer_warning().map(str::to_owned));
     warnings.extend(record.initial_template_warning(config));
+    warnings.extend(config.kl_penalty_warning().map(str::to_owned));
     // A script's run has its own note about changed rows.
     if training.caller.is_none() {
         warnings.extend(record.changed_rows_warning().map(str::to_owned));

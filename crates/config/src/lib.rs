@@ -14,6 +14,7 @@
 //!   releases. `reference`: the documentation of all keys.
 //! - `differences`: the settings that tell several runs apart. `changes`: those that a resumed or
 //!   forked run has changed. `inheritance`: those that a fork takes from its parent.
+//! - `warnings`: settings that are valid, but have no useful effect.
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
 //! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
 //!   `workload`: what they place on one GPU. `device_overrides`: the keys that `--device` sets.
@@ -42,6 +43,7 @@ mod sections;
 mod sft_alias;
 #[cfg(test)]
 mod tests;
+mod warnings;
 mod wire;
 mod workload;
 

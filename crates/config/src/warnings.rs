@@ -1,0 +1,23 @@
+//! Warnings about settings that are valid, but don't do what their names suggest.
+
+use crate::{KlEstimator, KlIn, RunConfig};
+
+impl RunConfig {
+    /// Returns a warning if the KL penalty can't keep the policy near the reference model.
+    ///
+    /// The gradient of `k1` is that of the sampled token's log-prob, whose expectation under the
+    /// policy is zero. The combination is still accepted, because earlier releases accepted it.
+    pub fn kl_penalty_warning(&self) -> Option<&'static str> {
+        let algorithm = &self.algorithm;
+        let is_k1_in_loss =
+            algorithm.kl_estimator == KlEstimator::K1 && algorithm.kl_in == KlIn::Loss;
+        if algorithm.kl_beta == 0.0 || !is_k1_in_loss {
+            return None;
+        }
+
+        Some(
+            "algorithm.kl_estimator = \"k1\" has an expected gradient of 0 in the loss, so the KL \
+             penalty only adds noise; use \"k2\" or \"k3\", or set algorithm.kl_in = \"reward\"",
+        )
+    }
+}
