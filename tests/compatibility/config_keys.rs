@@ -54,7 +54,12 @@ fn add_key(config: &mut Interface, key: &str, takes: &str, unit: &str, range: &s
         ("a list of \"", "a list of its values"),
     ];
     let list = lists.iter().find(|(words, _)| takes.starts_with(words));
-    // The recorded releases call the same type a whole number.
+    // The recorded releases call the same type a whole number, and always add its lower bound.
+    let takes = if takes == "an integer" {
+        "an integer, 0 or more"
+    } else {
+        takes
+    };
     let mut kind = takes
         .replace("an integer", "a whole number")
         .replace("list of integer", "list of whole number");

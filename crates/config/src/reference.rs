@@ -209,8 +209,13 @@ fn describe(text: &mut String, header: &str, info: &SectionInfo) {
             None if key.required => "required".to_owned(),
             None => "unset".to_owned(),
         };
-        let cells = [&key.kind, &default, key.unit, &key.range, &key.doc]
-            .map(|cell| cell.replace('|', "\\|"));
+        // A key's own range replaces that of its type, which would contradict it.
+        let kind = match key.kind.strip_suffix(", 0 or more") {
+            Some(bare) if !key.range.is_empty() => bare,
+            _ => &key.kind,
+        };
+        let cells =
+            [kind, &default, key.unit, &key.range, &key.doc].map(|cell| cell.replace('|', "\\|"));
         let _ = writeln!(text, "| `{}` | {} |", key.name, cells.join(" | "));
     }
     text.push('\n');

@@ -211,10 +211,10 @@ section! {
 section! {
     /// The dataset for training and evaluation.
     DataSection {
-        /// `arithmetic:TASK` (built in; tasks: add1, add2, addmix, sub2, mul21, add3); a file (JSON, CSV, TSV,
-        /// Parquet), a folder, or a pattern such as `part-*.jsonl`, relative to the config file; or a file of a
-        /// dataset on the Hugging Face hub, `hf:ORG/NAME[@REV]:PATH`. `{00..09}` in a name stands for a range of
-        /// files.
+        /// `arithmetic:TASK` (built in; tasks: add1, add2, addmix, sub2, mul21, add3); a file (JSON, CSV, Parquet
+        /// or another format of `docs/data.md`), a folder, or a pattern such as `part-*.jsonl`, relative to the
+        /// config file; or a file of a dataset on the Hugging Face hub, `hf:ORG/NAME[@REV]:PATH`. `{00..09}` in a
+        /// name stands for a range of files.
         source: Option<String> = None;
         /// A mixture of datasets instead of data.source. Each is a `[[data.sources]]` table with
         /// `source` and an optional sampling `weight` (without weights, an epoch contains every
@@ -320,7 +320,8 @@ section! {
         /// Minimum length of a prompt. Shorter ones are skipped and counted.
         #[unit = "tokens"]
         min_prompt_tokens: u32 = 0;
-        /// Maximum length of a prompt. Longer ones are skipped and counted. 0: no limit.
+        /// Maximum length of a prompt. Longer ones are skipped and counted. 0: the model's context
+        /// length.
         #[unit = "tokens"]
         max_prompt_tokens: u32 = 512;
         /// Maximum length of a reference answer. Examples with a longer one are skipped and
@@ -644,8 +645,8 @@ section! {
     #[reload = Learner]
     SftSection {
         /// Number of supervised fine-tuning steps at the start of the run. 0: none. Set it to
-        /// run.steps for SFT only. Before GRPO, keep it small: a model that has had much SFT
-        /// explores less.
+        /// run.steps for SFT only. If RL follows on the same examples, keep it small, because a
+        /// model that has memorised their answers gives no learning signal.
         #[unit = "steps"]
         steps: u64 = 0;
         /// Source of the SFT targets. `answers`: each prompt's reference answer
@@ -762,8 +763,7 @@ section! {
         /// step doesn't change the adapter. false: the first step has 1 / (warmup_steps + 1) of lr.
         warmup_from_zero: bool = false;
         /// Length of the learning-rate schedule, including the warm-up. It starts after the SFT
-        /// steps, which have their own schedule. Unset: the rest of run.steps (the paper: twice
-        /// that).
+        /// steps, which have their own schedule. Unset: the rest of run.steps.
         #[resume = may_change]
         #[unit = "steps"]
         #[range = 1..]

@@ -33,7 +33,7 @@ section! {
         #[range = 1..=256]
         slots: u32 = 1;
         /// Time limit for one completion. A process that exceeds it is killed and restarted, and
-        /// the completion is unscored. A request for a whole step gets this much per completion.
+        /// the request has failed. A request for a whole step gets this much per completion.
         #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]

@@ -68,7 +68,7 @@ section! {
         #[range = 1..=1024]
         slots: u32 = 8;
         /// Time limit for one response of the judge, including retries. After a timeout the
-        /// completion is unscored.
+        /// request has failed.
         #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
