@@ -3,7 +3,7 @@
 //! - `cpu`: inference and training on this machine's CPU, compared with other frameworks
 //!   and with the processor's `peak`.
 //! - `side`: a single measurement of Tina, without other frameworks. The modules `decode`, `text`,
-//!   `replay`, `turns` and `train` implement the workloads.
+//!   `turns` and `train` implement the workloads.
 //! - `gpu`: inference and training on a GPU.
 //! - `cluster`: a coordinator under load from many simulated workers.
 
@@ -12,7 +12,6 @@ mod cpu;
 mod decode;
 mod gpu;
 mod peak;
-mod replay;
 mod side;
 mod text;
 mod train;

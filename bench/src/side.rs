@@ -16,7 +16,6 @@ use crate::{
     Result,
     decode::{self, Sampling},
     peak::TokenWork,
-    replay::{self, Replay},
     text::{self, Prompts},
     train::{self, Training},
     turns::{self, Conversations},
@@ -41,8 +40,6 @@ pub(crate) enum Side {
         #[command(flatten)]
         model: ModelArgs,
     },
-    /// Count the forward passes that speculative decoding saves on a run's completions
-    Replay(Replay),
     /// Measure multi-turn conversations, with and without prefix caching across turns
     Turns {
         #[command(flatten)]
@@ -86,7 +83,6 @@ pub(crate) fn run(side: &Side) -> Result<()> {
             decode::measure(&BenchModel::load(model, false)?, sampling)
         }
         Side::Text { prompts, model } => text::measure(&BenchModel::load(model, false)?, prompts),
-        Side::Replay(replay) => replay::measure(replay),
         Side::Turns {
             conversations,
             model,

@@ -182,7 +182,7 @@ fn unequal_workers_sample_nearly_as_fast_as_an_ideal_cluster() {
 }
 
 #[test]
-#[ignore = "takes minutes; bench/figures/measure.py dispatch runs it"]
+#[ignore = "takes minutes; docs/performance.md has the command"]
 fn print_the_table_of_the_docs() {
     for device in [CPU, GPU] {
         for (count, speeds) in [
