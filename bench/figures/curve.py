@@ -58,7 +58,7 @@ def write_chart(
         level = y(reference[0])
         parts.append(line([(LEFT, level), (RIGHT, level)], "#555", 'stroke-dasharray="5 4"'))
         parts.append(text(LEFT + 4, level - 5, reference[1]))
-    for index, (one, colour) in enumerate(zip(series, COLOURS, strict=True)):
+    for index, (one, colour) in enumerate(zip(series, COLOURS[: len(series)], strict=True)):
         parts.append(line([(x(step), y(accuracy)) for step, accuracy in one.points], colour, 'stroke-width="2"'))
         parts.append(text(RIGHT + 8, TOP + 30 + 18 * index, one.name, colour=colour))
     head = f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{HEIGHT}" font-family="sans-serif" font-size="13">'

@@ -1,0 +1,135 @@
+"""Measures the long run of examples/gsm8k for docs/paper.md, and draws its curve."""
+
+import json
+import sqlite3
+import statistics
+import subprocess
+import sys
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from curve import Series, write_chart
+from experiments import EXAMPLES, ROOT, Experiment, percent, set_options, table
+from gsm8k import paired_gain
+
+CONFIG = "gsm8k/train.toml"
+RUN = "gsm8k-360m"
+CHECKOUT = "grade-school-math"
+OTHER_SOURCE = "svamp.jsonl"
+DATASETS = (CHECKOUT, OTHER_SOURCE)
+SFT_STEPS = 720
+# This is far above the limit of training, so that every policy has room to finish.
+MAX_TOKENS = 512
+PROMPT_SELECTION_PROBLEMS = 200
+OTHER_SOURCE_PROBLEMS = 500
+FEW_SHOT_EXAMPLES = 4
+
+
+@dataclass
+class Policy:
+    """An adapter of the run, with the config keys that change its prompt."""
+
+    name: str
+    adapter: str
+    prompt_keys: dict[str, str]
+
+
+@dataclass
+class Evaluation:
+    """The score and the length of each greedy completion, in the order of the problems."""
+
+    scores: list[float]
+    lengths: list[int]
+
+    def accuracy(self) -> float:
+        return statistics.fmean(self.scores)
+
+
+def write_data(experiment: Experiment) -> None:
+    script = EXAMPLES / "gsm8k/make_data.py"
+    subprocess.run([sys.executable, script, experiment.data / CHECKOUT, "--out", experiment.folder], check=True)
+
+
+def train(experiment: Experiment) -> dict[str, Any]:
+    files = {"sft.source": "train", "data.source": "train", "data.held_out_source": "validation"}
+    return experiment.train(CONFIG, RUN, {key: experiment.folder / f"{name}.jsonl" for key, name in files.items()})
+
+
+def evaluate(experiment: Experiment, policy: Policy, suite: Path, limit: int | None = None) -> Evaluation:
+    out = experiment.folder / "evals" / f"{suite.stem}-{policy.name}"
+    options = ["--suite", str(suite), "--max-tokens", str(MAX_TOKENS), "--out", str(out)]
+    if limit is not None:
+        options += ["--limit", str(limit)]
+    # A JSON string is also a TOML string, so the prompts keep their line breaks and backslashes.
+    options += set_options({key: json.dumps(text, ensure_ascii=False) for key, text in policy.prompt_keys.items()})
+    experiment.evaluate(RUN, [policy.adapter], options)
+
+    # The policies have different prompts, so `tina eval` can't pair their answers itself.
+    with closing(sqlite3.connect(out / "run.db")) as journal:
+        rows = journal.execute("SELECT correct, length(tokens) / 4 FROM completions ORDER BY group_id").fetchall()
+    return Evaluation([float(correct) for correct, _ in rows], [length for _, length in rows])
+
+
+def base_policies(experiment: Experiment) -> list[Policy]:
+    """Returns the base model with each of the prompts that are tried."""
+    lines = (experiment.folder / "train.jsonl").read_bytes().splitlines()[:FEW_SHOT_EXAMPLES]
+    examples = [f"Question: {row['problem']}\nAnswer:\n{row['solution']}" for row in map(json.loads, lines)]
+    boxed = "{question} Let's think step by step and output the final answer within \\boxed{{}}."
+    few_shot = {"data.system_prompt": "\n\n".join(examples), "data.prompt_template": "Question: {question}\nAnswer:"}
+    return [
+        Policy("plain", "base", {}),
+        Policy("step-by-step", "base", {"data.prompt_template": "{question}\nSolve this step by step."}),
+        Policy("boxed", "base", {"data.prompt_template": boxed}),
+        Policy("few-shot", "base", few_shot),
+    ]
+
+
+def best_base_policy(experiment: Experiment) -> Policy:
+    """Chooses the base model's prompt on validation problems."""
+    validation = experiment.folder / "validation.jsonl"
+    policies = base_policies(experiment)
+    accuracies = [evaluate(experiment, one, validation, PROMPT_SELECTION_PROBLEMS).accuracy() for one in policies]
+    return policies[accuracies.index(max(accuracies))]
+
+
+def draw_curve(report: dict[str, Any]) -> None:
+    points = [(evaluation["step"], evaluation["accuracy"]) for evaluation in report["evals"]]
+    path = ROOT / "docs/page/gsm8k.svg"
+    write_chart(path, "validation accuracy", [Series("seed 42", points)], 0.4, (SFT_STEPS, "SFT", "GRPO"))
+
+
+def cost_cells(report: dict[str, Any], last_step: int) -> list[str]:
+    """Returns the hours and the cost of the run up to the end of a step, including earlier evaluations."""
+    cost = next(step["cost_usd"] for step in report["steps"] if step["step"] == last_step)
+    usd_per_hour = report["cost_usd"] / (report["seconds"] / 3600)
+    return [f"{cost / usd_per_hour:.1f}", f"${cost:.2f}"]
+
+
+def measure(experiment: Experiment) -> str:
+    write_data(experiment)
+    report = train(experiment)
+    draw_curve(report)
+
+    base = best_base_policy(experiment)
+    policies = [base, Policy("sft", str(SFT_STEPS), {}), Policy("grpo", "latest", {})]
+    test = [evaluate(experiment, policy, experiment.folder / "test.jsonl") for policy in policies]
+    other = [evaluate(experiment, policy, experiment.data / OTHER_SOURCE, OTHER_SOURCE_PROBLEMS) for policy in policies]
+
+    names = [f"base, {base.name} prompt", "after SFT", "after GRPO"]
+    costs = [["", ""], cost_cells(report, SFT_STEPS), cost_cells(report, report["done"])]
+    rows = []
+    for stage, name in enumerate(names):
+        row = [name, *costs[stage]]
+        for evaluations in (test, other):
+            gain = paired_gain(evaluations[stage - 1].scores, evaluations[stage].scores) if stage > 0 else ""
+            row += [percent(evaluations[stage].accuracy()), gain]
+        lengths = test[stage].lengths
+        truncated = statistics.fmean(length >= MAX_TOKENS for length in lengths)
+        rows.append([*row, f"{statistics.fmean(lengths):.0f}", percent(truncated)])
+
+    test_gain, other_gain = (paired_gain(one[0].scores, one[-1].scores) for one in (test, other))
+    rows.append(["both stages", "", "", "", test_gain, "", other_gain, "", ""])
+    head = ["Model", "Hours", "Cost", "GSM8K", "GSM8K's gain", "SVAMP", "SVAMP's gain", "Tokens", "Truncated"]
+    return table(head, rows)
