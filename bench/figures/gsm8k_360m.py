@@ -1,6 +1,7 @@
 """Measures the long run of examples/gsm8k for docs/paper.md, and draws its curve."""
 
 import json
+import re
 import sqlite3
 import statistics
 import subprocess
@@ -25,6 +26,7 @@ MAX_TOKENS = 512
 PROMPT_SELECTION_PROBLEMS = 200
 OTHER_SOURCE_PROBLEMS = 500
 FEW_SHOT_EXAMPLES = 4
+NUMBER = re.compile(r"(?:(?<![\w)])-)?\d+(?:,\d{3})*(?:\.\d+)?")
 
 
 @dataclass
@@ -57,6 +59,12 @@ def train(experiment: Experiment) -> dict[str, Any]:
     return experiment.train(CONFIG, RUN, {key: experiment.folder / f"{name}.jsonl" for key, name in files.items()})
 
 
+def ends_with_reference(completion: str, reference: str) -> bool:
+    """Returns whether the completion's last number is the reference answer."""
+    numbers = NUMBER.findall(completion)
+    return bool(numbers) and float(numbers[-1].replace(",", "")) == float(reference)
+
+
 def evaluate(experiment: Experiment, policy: Policy, suite: Path, limit: int | None = None) -> Evaluation:
     out = experiment.folder / "evals" / f"{suite.stem}-{policy.name}"
     options = ["--suite", str(suite), "--max-tokens", str(MAX_TOKENS), "--out", str(out)]
@@ -67,17 +75,26 @@ def evaluate(experiment: Experiment, policy: Policy, suite: Path, limit: int | N
     experiment.evaluate(RUN, [policy.adapter], options)
 
     # The policies have different prompts, so `tina eval` can't pair their answers itself.
+    select = """SELECT c.correct, c.text, p.gold, length(c.tokens) / 4
+                FROM completions c JOIN prompts p USING (group_id) ORDER BY group_id"""
     with closing(sqlite3.connect(out / "run.db")) as journal:
-        rows = journal.execute("SELECT correct, length(tokens) / 4 FROM completions ORDER BY group_id").fetchall()
-    return Evaluation([float(correct) for correct, _ in rows], [length for _, length in rows])
+        rows = journal.execute(select).fetchall()
+
+    # The verifier misses some correct answers in prose, which would lower only the base model's accuracy.
+    scores, lengths = [], []
+    for is_verified, text, reference, length in rows:
+        is_finished = length < MAX_TOKENS
+        scores.append(float(is_verified or (is_finished and ends_with_reference(text, reference))))
+        lengths.append(length)
+    return Evaluation(scores, lengths)
 
 
 def base_policies(experiment: Experiment) -> list[Policy]:
     """Returns the base model with each of the prompts that are tried."""
     lines = (experiment.folder / "train.jsonl").read_bytes().splitlines()[:FEW_SHOT_EXAMPLES]
-    examples = [f"Question: {row['problem']}\nAnswer:\n{row['solution']}" for row in map(json.loads, lines)]
+    examples = [f"Question: {row['problem']}\nSolution:\n{row['solution']}" for row in map(json.loads, lines)]
     boxed = "{question} Let's think step by step and output the final answer within \\boxed{{}}."
-    few_shot = {"data.system_prompt": "\n\n".join(examples), "data.prompt_template": "Question: {question}\nAnswer:"}
+    few_shot = {"data.system_prompt": "\n\n".join(examples), "data.prompt_template": "Question: {question}\nSolution:"}
     return [
         Policy("plain", "base", {}),
         Policy("step-by-step", "base", {"data.prompt_template": "{question}\nSolve this step by step."}),
