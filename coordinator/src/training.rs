@@ -193,10 +193,16 @@ fn derived_rates(
     complete: &RunConfig,
 ) -> DerivedRates {
     if options.resume && earlier.settings.latest().is_some() {
-        earlier.settings.derived_rates()
-    } else {
-        DerivedRates::between(&options.config, complete)
+        return earlier.settings.derived_rates();
     }
+
+    let mut derived = DerivedRates::between(&options.config, complete);
+    // The config in a run's folder sets the derived rates too, which doesn't make them the user's own.
+    let is_stored_config = options.keys_in_files.is_none();
+    if options.fork.is_some() && is_stored_config {
+        derived.add_unchanged(&earlier.settings, complete);
+    }
+    derived
 }
 
 fn plan_fork(

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, fs};
 
 use tina_base::RoundId;
+use tina_config::RunConfig;
 use tina_run::journal::JournalReader;
 
 use crate::fixtures::Bench;
@@ -174,4 +175,16 @@ fn a_fork_derives_the_rates_again_that_its_parent_derived() {
 
     fork("same", "runs/sft@1", "sft.steps=1");
     assert!(bench.final_adapter("same") == bench.final_adapter("sft"));
+
+    // A fork after SFT stores the rate that SFT had, and not twice its own.
+    assert_eq!(fork("late", "runs/sft@1", "learner.lr=4e-3"), [2e-3, 4e-3]);
+    let stored = fs::read_to_string(bench.path("runs/late/config.toml")).unwrap();
+    assert_eq!(RunConfig::from_toml(&stored).unwrap().sft_lr(), 2e-3);
+
+    // The rates also stay derived in a fork that is started with its parent's stored config.
+    let from = ["--from=runs/sft@1", "--set=run.name=stored", "--json"];
+    bench
+        .run(&[&["up", "runs/sft/config.toml"], &from[..]].concat())
+        .summary();
+    assert_eq!(fork("again", "runs/stored@0", "sft.steps=0"), [1e-3, 1e-3]);
 }

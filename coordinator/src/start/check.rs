@@ -73,7 +73,14 @@ pub fn load_forked_config(
     let derived = history.derived_rates();
     let not_inherited = in_parent.difference(&in_fork).chain(derived.keys());
     let stored = without_keys(&stored, not_inherited);
-    let config = RunConfig::load_resumed(path, sets, &stored, check_config)?;
+    let mut config = RunConfig::load_resumed(path, sets, &stored, check_config)?;
+
+    // An unset `sft.lr` would follow the fork's own `learner.lr`, and misstate the inherited steps.
+    let inherits_all_sft = (1..=source.step).contains(&config.sft.steps);
+    if inherits_all_sft && derived.has_sft_lr() && config.learner.lr.is_some() {
+        let of_parent = history.latest().and_then(|parent| parent.sft.lr);
+        config.sft.lr = config.sft.lr.or(of_parent);
+    }
 
     if let Ok(alone) = RunConfig::load_before_resume(path, sets, check_config) {
         let chosen = config.keys().into_iter().filter(|key| key.changed);

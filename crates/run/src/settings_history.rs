@@ -44,8 +44,25 @@ impl DerivedRates {
         Self(keys)
     }
 
+    /// Adds the rates that the last start of `history` derived, if `config` still has their values.
+    pub fn add_unchanged(&mut self, history: &SettingsHistory, config: &RunConfig) {
+        let Some(last) = history.stages.last() else {
+            return;
+        };
+        if last.derived_rates.has_learner_lr() && last.config.learner.lr == config.learner.lr {
+            self.0.insert(Self::RL.to_owned());
+        }
+        if last.derived_rates.has_sft_lr() && last.config.sft.lr == config.sft.lr {
+            self.0.insert(Self::SFT.to_owned());
+        }
+    }
+
     pub fn keys(&self) -> &BTreeSet<String> {
         &self.0
+    }
+
+    pub fn has_sft_lr(&self) -> bool {
+        self.0.contains(Self::SFT)
     }
 
     pub fn has_learner_lr(&self) -> bool {
