@@ -93,7 +93,7 @@ def base_policies(experiment: Experiment) -> list[Policy]:
     """Returns the base model with each of the prompts that are tried."""
     lines = (experiment.folder / "train.jsonl").read_bytes().splitlines()[:FEW_SHOT_EXAMPLES]
     examples = [f"Question: {row['problem']}\nSolution:\n{row['solution']}" for row in map(json.loads, lines)]
-    boxed = "{question} Let's think step by step and output the final answer within \\boxed{{}}."
+    boxed = "{question} Work through this in steps, and put the final answer in \\boxed{{}}."
     few_shot = {"data.system_prompt": "\n\n".join(examples), "data.prompt_template": "Question: {question}\nSolution:"}
     return [
         Policy("plain", "base", {}),
