@@ -645,8 +645,8 @@ section! {
     #[reload = Learner]
     SftSection {
         /// Number of supervised fine-tuning steps at the start of the run. 0: none. Set it to
-        /// run.steps for SFT only. If RL follows on the same examples, keep it small, because a
-        /// model that has memorised their answers gives no learning signal.
+        /// run.steps for SFT only. If RL follows on the same examples, avoid many epochs, because
+        /// a model that has memorised their answers gives no learning signal.
         #[unit = "steps"]
         steps: u64 = 0;
         /// Source of the SFT targets. `answers`: each prompt's reference answer
