@@ -18,14 +18,12 @@ from gsm8k import paired_gain
 CONFIG = "gsm8k/train.toml"
 RUN = "gsm8k-360m"
 CHECKOUT = "grade-school-math"
-OTHER_SOURCE = "svamp.jsonl"
-DATASETS = (CHECKOUT, OTHER_SOURCE)
 SFT_STEPS = 720
 # This is far above the limit of training, so that every policy has room to finish.
 MAX_TOKENS = 512
 PROMPT_SELECTION_PROBLEMS = 200
-OTHER_SOURCE_PROBLEMS = 500
 FEW_SHOT_EXAMPLES = 4
+ACCURACY_HEAD = ["Model", "Accuracy", "Gain over base", "Gain over SFT", "Tokens", "Truncated"]
 NUMBER = re.compile(r"(?:(?<![\w)])-)?\d+(?:,\d{3})*(?:\.\d+)?")
 
 
@@ -124,29 +122,31 @@ def cost_cells(report: dict[str, Any], last_step: int) -> list[str]:
     return [f"{cost / usd_per_hour:.1f}", f"${cost:.2f}"]
 
 
+def compared_policies(experiment: Experiment) -> list[Policy]:
+    return [best_base_policy(experiment), Policy("sft", str(SFT_STEPS), {}), Policy("grpo", "latest", {})]
+
+
+def accuracy_rows(policies: list[Policy], evaluations: list[Evaluation]) -> list[list[str]]:
+    """Returns a row for each policy, with its gains over the base model and over SFT."""
+    base, sft, grpo = (evaluation.scores for evaluation in evaluations)
+    names = [f"base, {policies[0].name} prompt", "after SFT", "after GRPO"]
+    gains = [["", ""], [paired_gain(base, sft), ""], [paired_gain(base, grpo), paired_gain(sft, grpo)]]
+
+    rows = []
+    for name, evaluation, gain_cells in zip(names, evaluations, gains, strict=True):
+        mean_length = f"{statistics.fmean(evaluation.lengths):.0f}"
+        truncated = statistics.fmean(length >= MAX_TOKENS for length in evaluation.lengths)
+        rows.append([name, percent(evaluation.accuracy()), *gain_cells, mean_length, percent(truncated)])
+    return rows
+
+
 def measure(experiment: Experiment) -> str:
     write_data(experiment)
     report = train(experiment)
     draw_curve(report)
 
-    base = best_base_policy(experiment)
-    policies = [base, Policy("sft", str(SFT_STEPS), {}), Policy("grpo", "latest", {})]
-    test = [evaluate(experiment, policy, experiment.folder / "test.jsonl") for policy in policies]
-    other = [evaluate(experiment, policy, experiment.data / OTHER_SOURCE, OTHER_SOURCE_PROBLEMS) for policy in policies]
-
-    names = [f"base, {base.name} prompt", "after SFT", "after GRPO"]
+    policies = compared_policies(experiment)
+    evaluations = [evaluate(experiment, policy, experiment.folder / "test.jsonl") for policy in policies]
     costs = [["", ""], cost_cells(report, SFT_STEPS), cost_cells(report, report["done"])]
-    rows = []
-    for stage, name in enumerate(names):
-        row = [name, *costs[stage]]
-        for evaluations in (test, other):
-            gain = paired_gain(evaluations[stage - 1].scores, evaluations[stage].scores) if stage > 0 else ""
-            row += [percent(evaluations[stage].accuracy()), gain]
-        lengths = test[stage].lengths
-        truncated = statistics.fmean(length >= MAX_TOKENS for length in lengths)
-        rows.append([*row, f"{statistics.fmean(lengths):.0f}", percent(truncated)])
-
-    test_gain, other_gain = (paired_gain(one[0].scores, one[-1].scores) for one in (test, other))
-    rows.append(["both stages", "", "", "", test_gain, "", other_gain, "", ""])
-    head = ["Model", "Hours", "Cost", "GSM8K", "GSM8K's gain", "SVAMP", "SVAMP's gain", "Tokens", "Truncated"]
-    return table(head, rows)
+    rows = [row + cost for row, cost in zip(accuracy_rows(policies, evaluations), costs, strict=True)]
+    return table([*ACCURACY_HEAD, "Hours", "Cost"], rows)

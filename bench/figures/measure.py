@@ -22,6 +22,7 @@ import code_reward
 import dips
 import gradient_filter
 import gsm8k
+import gsm8k_360m
 import gym_tasks
 import layouts
 import letters
@@ -98,6 +99,7 @@ TABLES = {
     "ranks": Table("docs/paper.md", ablations.measure_ranks, ("asdiv.jsonl",)),
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
+    "gsm8k_360m": Table("docs/paper.md", gsm8k_360m.measure, (gsm8k_360m.CHECKOUT,)),
 }
 
 

@@ -126,20 +126,45 @@ def word_problems_row(docs: Path) -> list[str]:
     ]
 
 
+def accuracy_after(accuracy: str, gain: str) -> str:
+    """Formats an accuracy, and says if the 95 % interval of its gain includes zero."""
+    _, low, high = numbers(gain)
+    if low <= 0 <= high:
+        return f"{percent(accuracy)}, within noise"
+    return percent(accuracy)
+
+
+def gsm8k_360m_row(docs: Path) -> list[str]:
+    table = read_table(docs / "paper.md", "gsm8k_360m")
+    row = table.row("after GRPO")
+    return [
+        "[GSM8K](docs/paper.md#gsm8k-with-the-360m-model), after SFT",
+        "360M",
+        percent(table.row("after SFT")["Accuracy"]),
+        accuracy_after(row["Accuracy"], row["Gain over SFT"]),
+        "1",
+        f"{row['Hours']} h with SFT",
+        table.machine,
+    ]
+
+
+def gsm8k_sft_sentence(docs: Path) -> str:
+    table = read_table(docs / "paper.md", "gsm8k_360m")
+    row = table.row("after SFT")
+    before, after = percent(table.row("base")["Accuracy"]), percent(row["Accuracy"])
+    return f"On GSM8K, SFT takes the 360M model from {before} to {after}, for {row['Cost']}."
+
+
 def gsm8k_row(docs: Path) -> list[str]:
     page = docs / "paper.md"
     table = read_table(page, "gsm8k")
     # At the training's own token limit, shorter answers look like a gain.
     row = max(table.rows, key=lambda row: int(row["Token limit"]))
-    after = percent(row["After"])
-    _, low, high = numbers(row["Gain"])
-    if low <= 0 <= high:
-        after += ", within noise"
     return [
         "[GSM8K](docs/paper.md#gsm8k-with-the-17b-model)",
         "1.7B",
         percent(row["Before"]),
-        after,
+        accuracy_after(row["After"], row["Gain"]),
         "1",
         duration(minutes_of_run(page, "examples/gsm8k.toml")),
         table.machine,
@@ -176,10 +201,17 @@ def markdown_table(head: list[str], rows: list[list[str]]) -> str:
 
 def grpo_block(docs: Path) -> str:
     head = ["Task", "Model", "Before GRPO", "After", "Seeds", "Time", "Hardware"]
-    rows = [long_sums_row(docs), quickstart_row(docs), word_problems_row(docs), gsm8k_row(docs), letters_row(docs)]
+    rows = [
+        long_sums_row(docs),
+        quickstart_row(docs),
+        word_problems_row(docs),
+        gsm8k_360m_row(docs),
+        gsm8k_row(docs),
+        letters_row(docs),
+    ]
     further_sft = read_table(docs / "paper.md", "letters").row("mean")["Further SFT instead"]
     control = f"On counting letters, further SFT instead of GRPO reaches {percent(further_sft)}."
-    return f"{markdown_table(head, rows)}\n\n{control}"
+    return f"{markdown_table(head, rows)}\n\n{gsm8k_sft_sentence(docs)} {control}"
 
 
 def trl_block(docs: Path) -> str:
