@@ -7,7 +7,7 @@ import statistics
 import subprocess
 import sys
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +18,12 @@ from gsm8k import paired_gain
 CONFIG = "gsm8k/train.toml"
 RUN = "gsm8k-360m"
 CHECKOUT = "grade-school-math"
+SVAMP = "svamp.jsonl"
 SFT_STEPS = 720
 # This is far above the limit of training, so that every policy has room to finish.
 MAX_TOKENS = 512
 PROMPT_SELECTION_PROBLEMS = 200
+SVAMP_PROBLEMS = 500
 FEW_SHOT_EXAMPLES = 4
 ACCURACY_HEAD = ["Model", "Accuracy", "Gain over base", "Gain over SFT", "Tokens", "Truncated"]
 NUMBER = re.compile(r"(?:(?<![\w)])-)?\d+(?:,\d{3})*(?:\.\d+)?")
@@ -150,3 +152,15 @@ def measure(experiment: Experiment) -> str:
     costs = [["", ""], cost_cells(report, SFT_STEPS), cost_cells(report, report["done"])]
     rows = [row + cost for row, cost in zip(accuracy_rows(policies, evaluations), costs, strict=True)]
     return table([*ACCURACY_HEAD, "Hours", "Cost"], rows)
+
+
+def measure_svamp(experiment: Experiment) -> str:
+    """Evaluates the run of `measure` on word problems from another source."""
+    experiment = replace(experiment, folder=experiment.folder.with_name("gsm8k_360m"))
+    experiment.folder.mkdir(exist_ok=True)
+    write_data(experiment)
+    train(experiment)
+
+    policies = compared_policies(experiment)
+    evaluations = [evaluate(experiment, policy, experiment.data / SVAMP, SVAMP_PROBLEMS) for policy in policies]
+    return table(ACCURACY_HEAD, accuracy_rows(policies, evaluations))

@@ -100,6 +100,7 @@ TABLES = {
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
     "gsm8k_360m": Table("docs/paper.md", gsm8k_360m.measure, (gsm8k_360m.CHECKOUT,)),
+    "svamp": Table("docs/paper.md", gsm8k_360m.measure_svamp, (gsm8k_360m.CHECKOUT, gsm8k_360m.SVAMP)),
 }
 
 

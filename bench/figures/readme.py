@@ -155,6 +155,12 @@ def gsm8k_sft_sentence(docs: Path) -> str:
     return f"On GSM8K, SFT takes the 360M model from {before} to {after}, for {row['Cost']}."
 
 
+def svamp_sentence(docs: Path) -> str:
+    table = read_table(docs / "paper.md", "svamp")
+    base, sft, grpo = (percent(table.row(label)["Accuracy"]) for label in ("base", "after SFT", "after GRPO"))
+    return f"On SVAMP, the same run goes from {base} to {sft} after SFT, and to {grpo} after GRPO."
+
+
 def gsm8k_row(docs: Path) -> list[str]:
     page = docs / "paper.md"
     table = read_table(page, "gsm8k")
@@ -211,7 +217,7 @@ def grpo_block(docs: Path) -> str:
     ]
     further_sft = read_table(docs / "paper.md", "letters").row("mean")["Further SFT instead"]
     control = f"On counting letters, further SFT instead of GRPO reaches {percent(further_sft)}."
-    return f"{markdown_table(head, rows)}\n\n{gsm8k_sft_sentence(docs)} {control}"
+    return f"{markdown_table(head, rows)}\n\n{gsm8k_sft_sentence(docs)} {svamp_sentence(docs)} {control}"
 
 
 def trl_block(docs: Path) -> str:
