@@ -1,4 +1,4 @@
-"""Trains with `tina init` and `tina up` alone on public datasets, for docs/results.md."""
+"""Trains with `tina init` and `tina up` on public datasets, for docs/results.md."""
 
 import json
 import statistics
@@ -42,6 +42,7 @@ BANKING_INTENTS = {
     b"transactions",
     b"transfer",
 }
+LONG_RUN_SETTINGS: dict[str, object] = {"sft.gradient_filter": 0.002, "eval.patience": 0}
 HEAD = ["Task", "Steps", "Minutes", "Before (%)", "After (%)", "By seed (%)", "Test examples"]
 DATASETS = tuple(file for task in TASKS for file in (task.train, task.test, task.tools) if file)
 
@@ -68,23 +69,24 @@ def split(experiment: Experiment, task: Task) -> tuple[Path, list[Path]]:
     return train, parts
 
 
-def train_minutes(experiment: Experiment, task: Task, train: Path, seed: int) -> float:
+def train_minutes(experiment: Experiment, task: Task, train: Path, seed: int, settings: dict[str, object]) -> float:
     """Returns the wall time of both commands. An interrupted run starts again, so that all of it is timed."""
     name = f"{task.name}-{seed}"
     record = experiment.folder / f"{name}.minutes"
     if not record.exists():
         init = experiment.init(train, f"{name}.toml", task.tools, task.minutes)
-        up = experiment.timed("up", f"{name}.toml", "--overwrite", *set_options({"run.name": name, "run.seed": seed}))
+        options = set_options({"run.name": name, "run.seed": seed, **settings})
+        up = experiment.timed("up", f"{name}.toml", "--overwrite", *options)
         record.write_text(json.dumps((init.seconds + up.seconds) / 60))
     return float(record.read_text())
 
 
-def row(experiment: Experiment, task: Task) -> list[str]:
+def row(experiment: Experiment, task: Task, settings: dict[str, object]) -> list[str]:
     train, tests = split(experiment, task)
     minutes, reports, suites = [], [], []
     for seed, test in zip(task.seeds, tests, strict=True):
         name = f"{task.name}-{seed}"
-        minutes.append(train_minutes(experiment, task, train, seed))
+        minutes.append(train_minutes(experiment, task, train, seed, settings))
         reports.append(experiment.report(name))
         options = ["--suite", str(test), "--prompt", "config", "--temperature", "0"]
         suites.append(experiment.evaluate(name, ["latest"], options)["adapters"][0]["suites"][0])
@@ -101,15 +103,15 @@ def row(experiment: Experiment, task: Task) -> list[str]:
 
 
 def measure(experiment: Experiment) -> str:
-    return table(HEAD, [row(experiment, task) for task in TASKS])
+    return table(HEAD, [row(experiment, task, LONG_RUN_SETTINGS) for task in TASKS])
 
 
 def measure_budget(experiment: Experiment) -> str:
-    return table(HEAD, [row(experiment, BUDGET_TASK)])
+    return table(HEAD, [row(experiment, BUDGET_TASK, LONG_RUN_SETTINGS)])
 
 
 def measure_tool_calls_budget(experiment: Experiment) -> str:
-    return table(HEAD, [row(experiment, TOOL_CALLS_BUDGET_TASK)])
+    return table(HEAD, [row(experiment, TOOL_CALLS_BUDGET_TASK, LONG_RUN_SETTINGS)])
 
 
 def banking_rows(experiment: Experiment, file: str) -> str:
@@ -123,4 +125,4 @@ def banking_rows(experiment: Experiment, file: str) -> str:
 def measure_small_datasets(experiment: Experiment) -> str:
     train, test = banking_rows(experiment, "intents150.csv"), banking_rows(experiment, "intents150_test.csv")
     banking = Task("banking", "eight banking intents of CLINC150", train, [2, 3, 4], test)
-    return table(HEAD, [row(experiment, banking), row(experiment, RECEIPTS)])
+    return table(HEAD, [row(experiment, banking, {}), row(experiment, RECEIPTS, {})])

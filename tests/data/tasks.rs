@@ -226,7 +226,9 @@ fn a_time_budget_becomes_a_number_of_steps_in_the_config() {
     // Without a budget, this dataset gets fewer than 50 steps.
     assert!(steps > 100, "{shown}");
     // The run is no longer short, so it gets the recipe for long ones.
+    assert!(config.contains("\nramp_steps = 8\n"), "{config}");
+    // Gradient filtering may cost accuracy, so neither recipe turns it on.
     assert!(!short.contains("\ngradient_filter"), "{short}");
-    assert!(config.contains("\ngradient_filter = 0.002\n"), "{config}");
+    assert!(!config.contains("\ngradient_filter"), "{config}");
     assert!(!bench.path("runs").exists());
 }

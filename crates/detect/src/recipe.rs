@@ -4,7 +4,7 @@
 /// A run on up to this many examples is short.
 const SHORT_RUN_EXAMPLES: usize = 1_200;
 const SHORT_RUN_WARMUP_STEPS: usize = 4;
-const FILTERED_WARMUP_STEPS: usize = 8;
+const LONG_RUN_WARMUP_STEPS: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recipe {
@@ -12,9 +12,8 @@ pub(crate) enum Recipe {
     Defaults,
     /// AdamW gets a short memory and a warm-up, and a small model gets a low rank.
     Short,
-    /// This adds gradient filtering to [`Self::Short`]. The filter pays off in a long run, where the
-    /// model soon predicts most of the target tokens.
-    Filtered,
+    /// This is like [`Self::Short`], with larger batches and a longer warm-up.
+    Long,
 }
 
 impl Recipe {
@@ -31,7 +30,7 @@ impl Recipe {
         let wanted = match self {
             Self::Defaults => 0,
             Self::Short => SHORT_RUN_WARMUP_STEPS,
-            Self::Filtered => FILTERED_WARMUP_STEPS,
+            Self::Long => LONG_RUN_WARMUP_STEPS,
         };
         wanted.min(steps / 4)
     }

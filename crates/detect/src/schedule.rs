@@ -40,8 +40,6 @@ const LONG_QUESTION_TOKENS: usize = 100;
 const HELD_OUT: RangeInclusive<usize> = 100..=200;
 /// The bounds on the number of evaluations, including those before and after training.
 const EVALUATIONS: RangeInclusive<usize> = 2..=9;
-/// Gradient filtering speeds up training but not evaluations, so such a run has fewer of them.
-const FILTERED_EVALUATIONS: usize = 4;
 /// The time to evaluate an example and compute its loss, relative to the time to train on it.
 const EVALUATION_COST: f64 = 0.7;
 /// The share of a time budget that evaluations may take.
@@ -98,10 +96,7 @@ impl Schedule {
     pub(crate) fn fit_to(&mut self, budget: f64) {
         let evaluation = EVALUATION_COST * self.held_out as f64 / self.prompts_per_step as f64;
         let affordable = (EVALUATION_SHARE * budget / evaluation) as usize;
-        let mut evaluations = clamp(affordable, EVALUATIONS);
-        if self.recipe == Recipe::Filtered {
-            evaluations = evaluations.min(FILTERED_EVALUATIONS);
-        }
+        let evaluations = clamp(affordable, EVALUATIONS);
         let steps = ((budget - evaluations as f64 * evaluation) as usize).max(1);
         self.warmup_steps = self.warmup_steps.min(steps / 4);
         self.eval_every = steps.div_ceil(evaluations - 1);
@@ -123,12 +118,12 @@ impl DatasetStats<'_> {
         }
     }
 
-    /// Returns the recipe for a long run. Gradient filtering is limited to tasks like those on which
+    /// Returns the recipe for a long run. [`Recipe::Long`] is limited to tasks like those on which
     /// its accuracy was measured, and to models near the size of SmolLM2-135M.
     fn long_recipe(&self) -> Recipe {
         let has_labels_or_calls = matches!(self.kind, TargetKind::Label(_) | TargetKind::Calls);
         if self.is_small_model && has_labels_or_calls {
-            Recipe::Filtered
+            Recipe::Long
         } else {
             Recipe::Defaults
         }
@@ -182,10 +177,7 @@ impl DatasetStats<'_> {
         // % as much as training on it, so evaluation takes 20 % as long as training.
         let answered = examples / 2;
         let held_out = clamp(answered / EVALUATIONS.end(), HELD_OUT).min(max_held_out);
-        let evaluations = match recipe {
-            Recipe::Filtered => FILTERED_EVALUATIONS,
-            Recipe::Defaults | Recipe::Short => clamp(answered / held_out.max(1), EVALUATIONS),
-        };
+        let evaluations = clamp(answered / held_out.max(1), EVALUATIONS);
         Schedule {
             steps,
             prompts_per_step,
@@ -275,12 +267,12 @@ mod tests {
     };
 
     #[test]
-    fn only_long_runs_of_small_models_on_labels_or_tool_calls_filter_gradients() {
-        let filtered = TOOL_CALLS.schedule();
-        assert_eq!(filtered.recipe, Recipe::Filtered);
+    fn only_small_models_on_labels_or_tool_calls_get_the_recipe_for_long_runs() {
+        let long = TOOL_CALLS.schedule();
+        assert_eq!(long.recipe, Recipe::Long);
         assert_eq!(
-            [filtered.steps, filtered.eval_every, filtered.warmup_steps],
-            [200, 67, 8]
+            [long.steps, long.eval_every, long.warmup_steps],
+            [200, 25, 8]
         );
         let short = DatasetStats {
             count: 400,
@@ -300,11 +292,11 @@ mod tests {
     }
 
     #[test]
-    fn a_larger_budget_buys_steps_and_no_more_evaluations_if_gradients_are_filtered() {
+    fn a_large_budget_buys_steps_and_at_most_nine_evaluations() {
         let mut schedule = TOOL_CALLS.schedule();
         schedule.fit_to(1_000.0);
-        // Each of the four evaluations takes as long as 4.375 steps.
-        assert_eq!([schedule.steps, schedule.eval_every], [982, 328]);
+        // Each of the nine evaluations takes as long as 4.375 steps.
+        assert_eq!([schedule.steps, schedule.eval_every], [960, 120]);
     }
 
     #[test]

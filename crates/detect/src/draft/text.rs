@@ -158,13 +158,8 @@ impl Draft {
         if self.all_turns {
             more += "# Every assistant message of a conversation is trained on, not only the last.\nall_turns = true\n";
         }
-        more += if schedule.recipe == Recipe::Filtered {
-            "# On a CPU, the backward pass skips tokens with tiny gradients (docs/performance.md). 0 gives the exact gradient.\n\
-             gradient_filter = 0.002\n"
-        } else {
-            "# Uncomment this for faster steps on a CPU, with an approximate gradient (docs/performance.md).\n\
-             # gradient_filter = 0.002\n"
-        };
+        more += "# Uncomment this for faster steps on a CPU, which may cost accuracy (docs/algorithms.md).\n\
+                 # gradient_filter = 0.002\n";
         let learner = self.sft_learner(schedule.recipe);
         format!(
             "[algorithm]\nprompts_per_step = {prompts}\n\n{learner}\
