@@ -61,10 +61,21 @@ def settings_of(experiment: Experiment, task: str) -> dict[str, object]:
     }
 
 
+def settings_for_test_set(experiment: Experiment, task: str) -> dict[str, object]:
+    return {"data.held_out_source": experiment.folder / task / "test.jsonl", "data.held_out": 200}
+
+
+def write_data(experiment: Experiment, task: str) -> None:
+    if not (experiment.folder / task / "train.jsonl").exists():
+        script = EXAMPLES / "reasoning_gym/make_data.py"
+        subprocess.run([experiment.python, script, task, experiment.folder / task], check=True)
+
+
 def base_accuracy(experiment: Experiment, task: str) -> float | None:
     """Returns None for a task that has too few distinct questions."""
-    command = [experiment.python, EXAMPLES / "reasoning_gym/make_data.py", task, experiment.folder / task]
-    if not (experiment.folder / task / "train.jsonl").exists() and subprocess.run(command, check=False).returncode:
+    try:
+        write_data(experiment, task)
+    except subprocess.CalledProcessError:
         return None
     # Only a run scores with the config's own reward, so this is the evaluation before the smallest possible run.
     smallest = {"run.steps": 1, "algorithm.prompts_per_step": 1, "eval.after": "false"}
@@ -97,8 +108,7 @@ def majority_accuracy(experiment: Experiment, task: str) -> float:
 
 def table_row(experiment: Experiment, task: str) -> list[str]:
     run = experiment.train(CONFIG, task, settings_of(experiment, task))
-    test_set: dict[str, object] = {"data.held_out_source": experiment.folder / task / "test.jsonl"}
-    options = set_options(test_set | {"data.held_out": 200})
+    options = set_options(settings_for_test_set(experiment, task))
     report: dict[str, Any] = experiment.evaluate(task, ["base", "latest"], options)
     before, after = (adapter["suites"][0]["pass_at_1"]["value"] for adapter in report["adapters"])
     gain = "{:+.1f} ({:+.1f} to {:+.1f})".format(*(100 * report["changes"][0][key] for key in ("value", "low", "high")))

@@ -40,6 +40,7 @@ import sft_runs
 import speculation
 import tasks
 import throughput
+import token_limit
 import torch_race
 import trl_race
 import trl_replay
@@ -69,6 +70,7 @@ TABLES = {
     "quantization": Table("docs/ablations.md", quantization.measure, (quantization.DATASET,)),
     "verifier": Table("docs/ablations.md", verifier.measure, (verifier.FOLDER,)),
     "word_problems": Table("docs/results.md", word_problems.measure, (word_problems.DATASET,)),
+    "token_limit": Table("docs/results.md", token_limit.measure, (word_problems.DATASET,)),
     "small_datasets": Table(
         "docs/results.md",
         sft_runs.measure_small_datasets,
@@ -102,6 +104,16 @@ TABLES = {
     "gsm8k_360m": Table("docs/paper.md", gsm8k_360m.measure, (gsm8k_360m.CHECKOUT,)),
     "svamp": Table("docs/paper.md", gsm8k_360m.measure_svamp, (gsm8k_360m.CHECKOUT, gsm8k_360m.SVAMP)),
 }
+TABLES_THAT_NEED_PYTHON = {
+    "code_reward",
+    "gym_tasks",
+    "linear_classifier",
+    "tasks",
+    "token_limit",
+    "torch_race",
+    "trl_race",
+    "trl_race_sft",
+}
 
 
 def machine() -> str:
@@ -129,8 +141,7 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
         found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
     if "throughput" in names and not shutil.which(options.llama):
         found.append(f"{options.llama} is missing; --llama names it")
-    need_python = {"trl_race", "trl_race_sft", "torch_race", "tasks", "linear_classifier", "gym_tasks", "code_reward"}
-    if need_python & set(names) and not options.python.is_file():
+    if TABLES_THAT_NEED_PYTHON & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")
     for name in filter(TABLES.__contains__, names):
         if start_mark(name) not in (ROOT / TABLES[name].page).read_text("utf-8"):

@@ -4,6 +4,7 @@ import statistics
 
 from experiments import Experiment, percent, table
 
+CONFIG = "../deploy/quickstart.toml"
 SEEDS = [1, 2, 3]
 OPTIMIZERS: dict[str, dict[str, object]] = {
     "AdamW, betas 0.9 and 0.999 (default)": {},
@@ -15,10 +16,7 @@ OPTIMIZERS: dict[str, dict[str, object]] = {
 def measure(experiment: Experiment) -> str:
     rows = []
     for number, (description, settings) in enumerate(OPTIMIZERS.items()):
-        reports = [
-            experiment.train("../deploy/quickstart.toml", f"{number}-{seed}", settings | {"run.seed": seed})
-            for seed in SEEDS
-        ]
+        reports = [experiment.train(CONFIG, f"{number}-{seed}", settings | {"run.seed": seed}) for seed in SEEDS]
         seconds = statistics.fmean(sum(step["seconds_total"] for step in report["steps"]) for report in reports)
         before = statistics.fmean(report["evals"][0]["accuracy"] for report in reports)
         after = [report["evals"][-1]["accuracy"] for report in reports]

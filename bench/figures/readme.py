@@ -98,13 +98,18 @@ def long_sums_row(docs: Path) -> list[str]:
     ]
 
 
+def base_accuracy(docs: Path, task: str) -> str:
+    """Returns the base model's accuracy with room to finish, which a run's own token limit would understate."""
+    return percent(read_table(docs / "results.md", "token_limit").row(task)["Accuracy (%)"])
+
+
 def quickstart_row(docs: Path) -> list[str]:
     table = read_table(docs / "results.md", "quickstart")
     row = table.row("AdamW, betas 0.9 and 0.999")
     return [
         "[Addition](docs/results.md#the-quickstart) (the quickstart)",
         "135M",
-        percent(row["Before (%)"]),
+        base_accuracy(docs, "addition"),
         percent(row["After (%)"]),
         seed_count(row),
         duration(float(row["Training (s)"]) / 60),
@@ -118,7 +123,7 @@ def word_problems_row(docs: Path) -> list[str]:
     return [
         "[Math word problems](docs/results.md#grpo-on-math-word-problems) (ASDiv)",
         "360M",
-        percent(row["Before (%)"]),
+        base_accuracy(docs, "ASDiv, 100 steps"),
         percent(row["After (%)"]),
         "1",
         duration(float(row["Minutes"])),

@@ -28,9 +28,12 @@ def test_the_readme_is_up_to_date():
 def test_a_new_measurement_changes_only_its_row(checkout):
     before = readme.render(checkout).splitlines()
     table = (
-        "| Dataset | Minutes | Before (%) | After (%) |\n|---|--:|--:|--:|\n| ASDiv | 12.4 | 1.5 (1 to 2) | **3.0** |"
+        "| Dataset | Minutes | Before (%) | After (%) |\n|---|--:|--:|--:|\n| ASDiv | 12.4 | 0.5 | **3.0** (2 to 4) |"
     )
     replace_measurement(checkout / "docs/results.md", "word_problems", table)
+    addition = readme.base_accuracy(checkout / "docs", "addition")
+    baselines = f"| Task | Accuracy (%) |\n|---|--:|\n| addition | {addition} |\n| ASDiv, 100 steps | 1.5 |"
+    replace_measurement(checkout / "docs/results.md", "token_limit", baselines)
     readme.update(checkout)
     after = (checkout / "README.md").read_text("utf-8").splitlines()
     [changed] = [new for old, new in zip(before, after, strict=True) if old != new]

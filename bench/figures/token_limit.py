@@ -1,0 +1,57 @@
+"""Evaluates the base models with room to finish, on the problems of the GRPO runs that show a gain."""
+
+import statistics
+from typing import Any
+
+import ablations
+import gym_tasks
+import quickstart
+import word_problems
+from experiments import Experiment, percent, table
+
+MAX_TOKENS = 200
+GYM_TASKS = ["number_sequence", "chain_sum"]
+# Only a run scores with its config's own reward, so each figure is the evaluation before the smallest possible run.
+SMALLEST_RUN: dict[str, object] = {
+    "run.steps": 1,
+    "algorithm.prompts_per_step": 1,
+    "learner.warmup_steps": 0,
+    "eval.max_tokens": MAX_TOKENS,
+    "eval.before": "true",
+    "eval.after": "false",
+}
+
+
+def evaluate_base(experiment: Experiment, config: str, name: str, settings: dict[str, object]) -> dict[str, Any]:
+    evaluation: dict[str, Any] = experiment.train(config, name, settings | SMALLEST_RUN)["evals"][0]
+    return evaluation
+
+
+def row(description: str, evaluations: list[dict[str, Any]]) -> list[str]:
+    def mean(key: str) -> float:
+        return statistics.fmean(evaluation[key] for evaluation in evaluations)
+
+    length = f"{mean('completion_tokens_mean'):.0f}"
+    return [description, percent(mean("accuracy")), length, percent(mean("truncated_share"))]
+
+
+def measure(experiment: Experiment) -> str:
+    addition = [
+        evaluate_base(experiment, quickstart.CONFIG, f"addition-{seed}", {"run.seed": seed})
+        for seed in quickstart.SEEDS
+    ]
+    rows = [row("addition (the quickstart)", addition)]
+
+    splits: dict[str, dict[str, object]] = {
+        "ASDiv, 100 steps": {"data.source": experiment.data / word_problems.DATASET},
+        "ASDiv, the split of the shorter runs": ablations.common_settings(experiment),
+    }
+    for number, (description, settings) in enumerate(splits.items()):
+        rows.append(row(description, [evaluate_base(experiment, ablations.CONFIG, f"asdiv-{number}", settings)]))
+
+    for task in GYM_TASKS:
+        gym_tasks.write_data(experiment, task)
+        settings = gym_tasks.settings_of(experiment, task) | gym_tasks.settings_for_test_set(experiment, task)
+        rows.append(row(f"`{task}`", [evaluate_base(experiment, gym_tasks.CONFIG, task, settings)]))
+
+    return table(["Task", "Accuracy (%)", "Tokens per answer", "Truncated (%)"], rows)
