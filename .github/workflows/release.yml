@@ -29,7 +29,9 @@ jobs:
           persist-credentials: false
       - name: Check that the tag matches the version
         if: github.ref_type == 'tag'
-        run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+        run: |
+          grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+          grep -qxF "version: ${GITHUB_REF_NAME#v}" deploy/kubernetes/chart/Chart.yaml
       - uses: actions/setup-python@v6
         with:
           python-version: "3.12"

@@ -163,7 +163,8 @@ def gsm8k_sft_sentence(docs: Path) -> str:
 def svamp_sentence(docs: Path) -> str:
     table = read_table(docs / "paper.md", "svamp")
     base, sft, grpo = (percent(table.row(label)["Accuracy"]) for label in ("base", "after SFT", "after GRPO"))
-    return f"On SVAMP, the same run goes from {base} to {sft} after SFT, and to {grpo} after GRPO."
+    link = "[SVAMP](docs/paper.md#word-problems-from-another-source)"
+    return f"That run's accuracy on {link} changes from {base} to {sft} with SFT, and to {grpo} with GRPO."
 
 
 def gsm8k_row(docs: Path) -> list[str]:

@@ -1,6 +1,8 @@
 """Trains with `tina init` and `tina up` on public datasets, for docs/results.md."""
 
 import json
+import math
+import re
 import statistics
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,17 +21,26 @@ class Task:
     tools: str | None = None
     # The time budget that `tina init` is given.
     minutes: int | None = None
+    # Whether the run has `filtered_settings` instead of the defaults.
+    is_filtered: bool = False
 
 
+CLINC = Task("clinc", "150 intents (CLINC150)", "intents150.csv", [2], "intents150_test.csv")
 SNIPS = Task(
-    "snips", "tool calls (SNIPS)", "assistant_train.jsonl", [2], "assistant_test.jsonl", "assistant_tools.json"
+    "snips",
+    "tool calls (SNIPS)",
+    "assistant_train.jsonl",
+    [2],
+    "assistant_test.jsonl",
+    "assistant_tools.json",
+    is_filtered=True,
 )
 TASKS = [
-    Task("spam", "spam detection (SMS Spam Collection)", "sms_spam.tsv", [2]),
-    Task("clinc", "150 intents (CLINC150)", "intents150.csv", [2, 3, 4], "intents150_test.csv"),
+    Task("spam", "spam detection (SMS Spam Collection)", "sms_spam.tsv", [2], is_filtered=True),
+    replace(CLINC, seeds=[2, 3, 4], is_filtered=True),
     SNIPS,
 ]
-BUDGET_TASK = Task("clinc", "CLINC150, `--minutes 20`", "intents150.csv", [2], "intents150_test.csv", minutes=20)
+BUDGET_TASK = replace(CLINC, description="CLINC150, `--minutes 20`", minutes=20, is_filtered=True)
 TOOL_CALLS_BUDGET_TASK = replace(SNIPS, description="SNIPS, `--minutes 100`", minutes=100)
 RECEIPTS = Task("receipts", "the total of a scanned receipt (SROIE)", "receipts.jsonl", [2])
 BANKING_INTENTS = {
@@ -42,7 +53,6 @@ BANKING_INTENTS = {
     b"transactions",
     b"transfer",
 }
-LONG_RUN_SETTINGS: dict[str, object] = {"sft.gradient_filter": 0.002, "eval.patience": 0}
 HEAD = ["Task", "Steps", "Minutes", "Before (%)", "After (%)", "By seed (%)", "Test examples"]
 DATASETS = tuple(file for task in TASKS for file in (task.train, task.test, task.tools) if file)
 
@@ -69,24 +79,32 @@ def split(experiment: Experiment, task: Task) -> tuple[Path, list[Path]]:
     return train, parts
 
 
-def train_minutes(experiment: Experiment, task: Task, train: Path, seed: int, settings: dict[str, object]) -> float:
+def filtered_settings(config: Path) -> dict[str, object]:
+    """Turns on gradient filtering, with four evaluations. These are too few for `eval.patience` to end the run."""
+    steps = re.findall(r"^steps = (\d+)", config.read_text("utf-8"), re.MULTILINE)[0]
+    return {"sft.gradient_filter": 0.002, "eval.every": math.ceil(int(steps) / 3)}
+
+
+def train_minutes(experiment: Experiment, task: Task, train: Path, seed: int) -> float:
     """Returns the wall time of both commands. An interrupted run starts again, so that all of it is timed."""
     name = f"{task.name}-{seed}"
     record = experiment.folder / f"{name}.minutes"
     if not record.exists():
         init = experiment.init(train, f"{name}.toml", task.tools, task.minutes)
-        options = set_options({"run.name": name, "run.seed": seed, **settings})
-        up = experiment.timed("up", f"{name}.toml", "--overwrite", *options)
+        settings: dict[str, object] = {"run.name": name, "run.seed": seed}
+        if task.is_filtered:
+            settings |= filtered_settings(experiment.folder / f"{name}.toml")
+        up = experiment.timed("up", f"{name}.toml", "--overwrite", *set_options(settings))
         record.write_text(json.dumps((init.seconds + up.seconds) / 60))
     return float(record.read_text())
 
 
-def row(experiment: Experiment, task: Task, settings: dict[str, object]) -> list[str]:
+def row(experiment: Experiment, task: Task) -> list[str]:
     train, tests = split(experiment, task)
     minutes, reports, suites = [], [], []
     for seed, test in zip(task.seeds, tests, strict=True):
         name = f"{task.name}-{seed}"
-        minutes.append(train_minutes(experiment, task, train, seed, settings))
+        minutes.append(train_minutes(experiment, task, train, seed))
         reports.append(experiment.report(name))
         options = ["--suite", str(test), "--prompt", "config", "--temperature", "0"]
         suites.append(experiment.evaluate(name, ["latest"], options)["adapters"][0]["suites"][0])
@@ -103,15 +121,19 @@ def row(experiment: Experiment, task: Task, settings: dict[str, object]) -> list
 
 
 def measure(experiment: Experiment) -> str:
-    return table(HEAD, [row(experiment, task, LONG_RUN_SETTINGS) for task in TASKS])
+    return table(HEAD, [row(experiment, task) for task in TASKS])
+
+
+def measure_defaults(experiment: Experiment) -> str:
+    return table(HEAD, [row(experiment, CLINC)])
 
 
 def measure_budget(experiment: Experiment) -> str:
-    return table(HEAD, [row(experiment, BUDGET_TASK, LONG_RUN_SETTINGS)])
+    return table(HEAD, [row(experiment, BUDGET_TASK)])
 
 
 def measure_tool_calls_budget(experiment: Experiment) -> str:
-    return table(HEAD, [row(experiment, TOOL_CALLS_BUDGET_TASK, LONG_RUN_SETTINGS)])
+    return table(HEAD, [row(experiment, TOOL_CALLS_BUDGET_TASK)])
 
 
 def banking_rows(experiment: Experiment, file: str) -> str:
@@ -125,4 +147,4 @@ def banking_rows(experiment: Experiment, file: str) -> str:
 def measure_small_datasets(experiment: Experiment) -> str:
     train, test = banking_rows(experiment, "intents150.csv"), banking_rows(experiment, "intents150_test.csv")
     banking = Task("banking", "eight banking intents of CLINC150", train, [2, 3, 4], test)
-    return table(HEAD, [row(experiment, banking, {}), row(experiment, RECEIPTS, {})])
+    return table(HEAD, [row(experiment, banking), row(experiment, RECEIPTS)])

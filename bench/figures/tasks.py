@@ -29,7 +29,7 @@ HEAD = ["Task and dataset", "Steps", "Minutes", "Test examples", "Metric", "Befo
 
 def rows(experiment: Experiment, dataset: Dataset) -> list[list[str]]:
     task = Task(dataset.name, dataset.description, f"{dataset.name}_train.jsonl", [SEED])
-    minutes = train_minutes(experiment, task, experiment.data / task.train, SEED, {})
+    minutes = train_minutes(experiment, task, experiment.data / task.train, SEED)
     run = f"{dataset.name}-{SEED}"
     report = experiment.report(run)
     options = ["--suite", str(experiment.data / f"{dataset.name}_test.jsonl")]
