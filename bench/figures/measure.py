@@ -83,7 +83,6 @@ TABLES = {
     "gradient_filter": Table("docs/ablations.md", gradient_filter.measure, (gradient_filter.DATASET,)),
     "tasks": Table("docs/results.md", tasks.measure, tasks.DATASETS),
     "recipe": Table("docs/ablations.md", recipe.measure, recipe.DATASETS),
-    "sft_defaults": Table("docs/results.md", sft_runs.measure_defaults, ("intents150.csv", "intents150_test.csv")),
     "sft_budget": Table("docs/results.md", sft_runs.measure_budget, ("intents150.csv", "intents150_test.csv")),
     "sft": Table("docs/results.md", sft_runs.measure, sft_runs.DATASETS),
     "tool_calls_budget": Table(

@@ -25,7 +25,7 @@ class Task:
     is_filtered: bool = False
 
 
-CLINC = Task("clinc", "150 intents (CLINC150)", "intents150.csv", [2], "intents150_test.csv")
+CLINC = Task("clinc", "150 intents (CLINC150)", "intents150.csv", [2, 3, 4], "intents150_test.csv", is_filtered=True)
 SNIPS = Task(
     "snips",
     "tool calls (SNIPS)",
@@ -37,10 +37,10 @@ SNIPS = Task(
 )
 TASKS = [
     Task("spam", "spam detection (SMS Spam Collection)", "sms_spam.tsv", [2], is_filtered=True),
-    replace(CLINC, seeds=[2, 3, 4], is_filtered=True),
+    CLINC,
     SNIPS,
 ]
-BUDGET_TASK = replace(CLINC, description="CLINC150, `--minutes 20`", minutes=20, is_filtered=True)
+BUDGET_TASK = replace(CLINC, description="CLINC150, `--minutes 20`", seeds=[2], minutes=20)
 TOOL_CALLS_BUDGET_TASK = replace(SNIPS, description="SNIPS, `--minutes 100`", minutes=100)
 RECEIPTS = Task("receipts", "the total of a scanned receipt (SROIE)", "receipts.jsonl", [2])
 BANKING_INTENTS = {
@@ -122,10 +122,6 @@ def row(experiment: Experiment, task: Task) -> list[str]:
 
 def measure(experiment: Experiment) -> str:
     return table(HEAD, [row(experiment, task) for task in TASKS])
-
-
-def measure_defaults(experiment: Experiment) -> str:
-    return table(HEAD, [row(experiment, CLINC)])
 
 
 def measure_budget(experiment: Experiment) -> str:
