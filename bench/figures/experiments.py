@@ -107,6 +107,18 @@ class Experiment:
             self.json_of("up", str(EXAMPLES / config), "--resume-or-start", *options)
         return self.report(name)
 
+    def evaluate_base(self, config: str, name: str, settings: dict[str, object]) -> dict[str, Any]:
+        """Returns the evaluation before the smallest possible run. Only a run scores with its config's own reward."""
+        smallest: dict[str, object] = {
+            "run.steps": 1,
+            "algorithm.prompts_per_step": 1,
+            "learner.warmup_steps": 0,
+            "eval.before": "true",
+            "eval.after": "false",
+        }
+        evaluation: dict[str, Any] = self.train(config, name, settings | smallest)["evals"][0]
+        return evaluation
+
     def sweep(
         self, configs: list[str], name: str, vary: dict[str, Sequence[object]], settings: dict[str, object]
     ) -> dict[str, dict[str, Any]]:

@@ -77,10 +77,7 @@ def base_accuracy(experiment: Experiment, task: str) -> float | None:
         write_data(experiment, task)
     except subprocess.CalledProcessError:
         return None
-    # Only a run scores with the config's own reward, so this is the evaluation before the smallest possible run.
-    smallest = {"run.steps": 1, "algorithm.prompts_per_step": 1, "eval.after": "false"}
-    report = experiment.train(CONFIG, f"{task}-base", settings_of(experiment, task) | smallest)
-    return float(report["evals"][0]["accuracy"])
+    return float(experiment.evaluate_base(CONFIG, f"{task}-base", settings_of(experiment, task))["accuracy"])
 
 
 def choose_tasks(experiment: Experiment) -> list[str]:

@@ -11,20 +11,10 @@ from experiments import Experiment, percent, table
 
 MAX_TOKENS = 200
 GYM_TASKS = ["number_sequence", "chain_sum"]
-# Only a run scores with its config's own reward, so each figure is the evaluation before the smallest possible run.
-SMALLEST_RUN: dict[str, object] = {
-    "run.steps": 1,
-    "algorithm.prompts_per_step": 1,
-    "learner.warmup_steps": 0,
-    "eval.max_tokens": MAX_TOKENS,
-    "eval.before": "true",
-    "eval.after": "false",
-}
 
 
 def evaluate_base(experiment: Experiment, config: str, name: str, settings: dict[str, object]) -> dict[str, Any]:
-    evaluation: dict[str, Any] = experiment.train(config, name, settings | SMALLEST_RUN)["evals"][0]
-    return evaluation
+    return experiment.evaluate_base(config, name, settings | {"eval.max_tokens": MAX_TOKENS})
 
 
 def row(description: str, evaluations: list[dict[str, Any]]) -> list[str]:
