@@ -9,6 +9,7 @@ use super::{
     dtype::{KvDtype, KvElement, elements},
     lanes::{LANES, Lanes, dispatch_simd},
     pages::PageLayout,
+    prefill,
     tile::{self, Factors, by_rows},
     with_scratch,
 };
@@ -43,8 +44,14 @@ impl Span<'_> {
     }
 }
 
-/// The number of consecutive query positions that one thread pool task computes.
-const BLOCK: usize = 32;
+/// The number of rows that one thread pool task computes, rounded up to whole tokens. Each token
+/// contributes one row for every query head that shares the KV head.
+const TASK_ROWS: usize = 192;
+
+/// A task gains from copying keys and values, as [`prefill`] does, if it has at least this many rows
+/// and keys. Fewer keys stay in the cache anyway.
+const MIN_PREFILL_ROWS: usize = 24;
+const MIN_PREFILL_KEYS: usize = 192;
 
 /// The row stride of the attention scores, in floats. The stride is one SIMD register longer than a
 /// row of `CHUNK` scores, so that consecutive rows map to different CPU cache sets.
@@ -54,13 +61,13 @@ const STRIDE: usize = CHUNK + LANES;
 const ROWS: usize = 6;
 
 /// The inputs and outputs that all parallel tasks of one attention forward pass share.
-struct ForwardContext<'a> {
-    q: &'a [f32],
-    heads: Heads,
-    shape: PageLayout,
-    pages: &'a Pages,
-    layer: usize,
-    spans: &'a [Span<'a>],
+pub(super) struct ForwardContext<'a> {
+    pub(super) q: &'a [f32],
+    pub(super) heads: Heads,
+    pub(super) shape: PageLayout,
+    pub(super) pages: &'a Pages,
+    pub(super) layer: usize,
+    pub(super) spans: &'a [Span<'a>],
     out: Shared<'a, f32>,
     stats: Option<Shared<'a, f32>>,
     /// The partial results of tasks that each process a single chunk of keys, as in flash decoding.
@@ -69,11 +76,27 @@ struct ForwardContext<'a> {
     parts: Shared<'a, f32>,
 }
 
+impl ForwardContext<'_> {
+    fn is_prefill(&self, task: &Task) -> bool {
+        let rows = task.rows.len() * self.heads.group_size();
+        let keys = self.spans[task.span].first + task.rows.end;
+        task.part.is_none() && rows >= MIN_PREFILL_ROWS && keys >= MIN_PREFILL_KEYS
+    }
+
+    /// Returns the row in q and out, and the query head, of a task's row `r`.
+    #[inline(always)]
+    pub(super) fn row_and_head(&self, task: &Task, r: usize) -> (usize, usize) {
+        let group_size = self.heads.group_size();
+        let row = self.spans[task.span].start + task.rows.start + r / group_size;
+        (row, task.key_head * group_size + r % group_size)
+    }
+}
+
 /// The work of one thread pool task: consecutive query rows of one sequence, for one KV head.
-struct Task {
-    span: usize,
-    rows: Range<usize>,
-    key_head: usize,
+pub(super) struct Task {
+    pub(super) span: usize,
+    pub(super) rows: Range<usize>,
+    pub(super) key_head: usize,
     /// Set if the task processes only one chunk of keys. Holds the chunk's index and the index in
     /// `parts` at which the task stores its partial result.
     part: Option<(usize, usize)>,
@@ -140,7 +163,13 @@ pub(super) fn attend_at(
     };
     let room = ROWS * (STRIDE + 3 * shape.padded);
     thread_pool::for_each(tasks.len(), |i| {
-        with_scratch(room, |scratch| block(level, &call, &tasks[i], scratch));
+        // Later rows attend to more keys. Their tasks run first, so that the threads end together.
+        let task = &tasks[tasks.len() - 1 - i];
+        if call.is_prefill(task) {
+            prefill::compute(level, &call, task);
+        } else {
+            with_scratch(room, |scratch| block(level, &call, task, scratch));
+        }
     });
     if parts > 0 {
         join(level, &call, &tasks);
@@ -150,15 +179,16 @@ pub(super) fn attend_at(
 /// Splits the query rows into thread pool tasks. Also returns the number of tasks that process only
 /// one chunk of keys, and so produce a partial result.
 fn split_tasks(spans: &[Span<'_>], heads: Heads) -> (Vec<Task>, usize) {
-    let blocks: usize = spans.iter().map(|s| s.len.div_ceil(BLOCK)).sum();
+    let tokens = TASK_ROWS.div_ceil(heads.group_size());
+    let blocks: usize = spans.iter().map(|s| s.len.div_ceil(tokens)).sum();
     // In a small decoding batch, the chunks of a long sequence are split across threads, as in
     // flash decoding.
     let few = blocks * heads.keys < 4 * thread_pool::threads();
     let (mut tasks, mut parts) = (Vec::with_capacity(blocks * heads.keys), 0);
     for (i, span) in spans.iter().enumerate() {
         let chunks = span.chunks();
-        for from in (0..span.len).step_by(BLOCK) {
-            let rows = from..span.len.min(from + BLOCK);
+        for from in (0..span.len).step_by(tokens) {
+            let rows = from..span.len.min(from + tokens);
             for key_head in 0..heads.keys {
                 let task = |part| Task {
                     span: i,
@@ -291,8 +321,7 @@ fn write_row(call: &ForwardContext<'_>, task: &Task, r: usize, max: f32, sum: f3
         (part[0], part[1]) = (max, sum);
         part[2..].copy_from_slice(values);
     } else {
-        let row = call.spans[task.span].start + task.rows.start + r / share;
-        let head = task.key_head * share + r % share;
+        let (row, head) = call.row_and_head(task, r);
         finish(call, row, head, max, sum, values);
     }
 }
@@ -463,7 +492,7 @@ unsafe fn softmax<V: Lanes>(scores: *mut f32, n: usize, hidden: usize) -> (f32, 
 /// # Safety
 /// Both `values` have `padded` floats.
 #[inline(always)]
-unsafe fn combine<V: Lanes>(
+pub(super) unsafe fn combine<V: Lanes>(
     max: f32,
     sum: f32,
     values: *mut f32,
@@ -487,7 +516,14 @@ unsafe fn combine<V: Lanes>(
 /// Writes the attention output of one row and head: the weighted sum of values divided by the
 /// softmax denominator.
 #[inline(always)]
-fn finish(call: &ForwardContext<'_>, row: usize, head: usize, max: f32, sum: f32, values: &[f32]) {
+pub(super) fn finish(
+    call: &ForwardContext<'_>,
+    row: usize,
+    head: usize,
+    max: f32,
+    sum: f32,
+    values: &[f32],
+) {
     let width = call.shape.width;
     let inverse = 1.0 / sum;
     let at = row * call.heads.query_row() + head * width;

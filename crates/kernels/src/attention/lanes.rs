@@ -74,6 +74,19 @@ pub(crate) trait Lanes: Copy {
         let _ = at;
     }
 
+    /// Does the same as [`Lanes::prefetch`] for the first-level cache.
+    #[inline(always)]
+    fn prefetch_to_l1(at: *const f32) {
+        #[cfg(target_arch = "x86_64")]
+        // SAFETY: a prefetch never faults, so any address is allowed.
+        unsafe {
+            use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+            _mm_prefetch::<_MM_HINT_T0>(at.cast());
+        }
+        #[cfg(not(target_arch = "x86_64"))]
+        let _ = at;
+    }
+
     #[inline(always)]
     fn array(self) -> [f32; LANES] {
         let mut lanes = [0f32; LANES];
@@ -461,9 +474,12 @@ mod x86 {
         }
         #[inline(always)]
         fn first(self, n: usize, other: f32) -> Self {
-            let lanes = self.array();
-            let kept: [f32; LANES] = std::array::from_fn(|i| if i < n { lanes[i] } else { other });
-            unsafe { Self::load(kept.as_ptr()) }
+            let f = |x, first_lane: i32| unsafe {
+                let count = _mm256_set1_epi32(n.min(LANES) as i32 - first_lane);
+                let kept = _mm256_cmpgt_epi32(count, _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7));
+                _mm256_blendv_ps(_mm256_set1_ps(other), x, _mm256_castsi256_ps(kept))
+            };
+            Self(f(self.0, 0), f(self.1, 8))
         }
     }
 }

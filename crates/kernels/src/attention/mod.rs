@@ -18,7 +18,8 @@
 //!
 //! - `pages`: the layout of a page, and memory for pages; `dtype`: the type of its values
 //! - [`attend()`]: attention over cached pages; [`forward()`]: the forward pass for training
-//! - [`backward()`]: the backward pass
+//! - `prefill`: the forward pass for many rows of a sequence; `panels`: its matmuls
+//! - [`backward()`]: the backward pass; `strip`: its arithmetic, with the same matmuls
 //! - `pass`: pages for the segments of a pass, and strips of their keys
 //! - `tile`, `lanes`: the innermost loops, written once for all SIMD levels
 
@@ -27,7 +28,10 @@ mod dtype;
 mod forward;
 pub(super) mod lanes;
 mod pages;
+mod panels;
 mod pass;
+mod prefill;
+mod strip;
 #[cfg(test)]
 mod tests;
 mod tile;

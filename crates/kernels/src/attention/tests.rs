@@ -3,7 +3,7 @@ use super::{backward::backward_at, forward::attend_at, pass::forward_at, *};
 use crate::{SimdLevel, simd_level};
 
 /// The head configurations and sliding windows to test.
-const SHAPES: [(Heads, usize); 8] = [
+const SHAPES: [(Heads, usize); 9] = [
     (shape(4, 2, 8), NO_WINDOW),
     (shape(9, 3, 64), NO_WINDOW),
     (shape(4, 4, 16), NO_WINDOW),
@@ -12,6 +12,7 @@ const SHAPES: [(Heads, usize); 8] = [
     (shape(3, 1, 20), NO_WINDOW),
     (shape(4, 2, 8), 19),
     (shape(5, 1, 24), 515),
+    (shape(2, 1, 16), 70),
 ];
 
 const LENGTHS: [usize; 8] = [1, 15, 16, 17, 31, 33, 100, 600];
@@ -336,23 +337,26 @@ fn levels_give_the_same_bits() {
 #[test]
 fn what_stands_beyond_a_sequence_is_never_looked_at() {
     let heads = shape(4, 2, 24);
-    let x = inputs(heads, 21, NO_WINDOW);
-    let want = bits(&x.forward(heads, &[own(0, 21)]));
-    let mut pages = Pages::new(heads, KvDtype::F32, 1, 2);
-    let table: Vec<u32> = pages.grow().collect();
-    let poison = vec![f32::NAN; 32 * heads.key_row()];
-    pages.write(0, &table, 0, &poison, &poison);
-    pages.write(0, &table, 0, &x.k, &x.v);
-    let mut out = vec![0.0; x.q.len()];
-    let span = Span {
-        start: 0,
-        len: 21,
-        first: 0,
-        table: &table,
-        window: NO_WINDOW,
-    };
-    attend_at(simd_level(), &pages, 0, &[span], &x.q, &mut out, None);
-    assert_eq!(bits(&out), want);
+    // The longer sequence takes the path that copies blocks of keys and values.
+    for len in [21, 261] {
+        let x = inputs(heads, len, NO_WINDOW);
+        let want = bits(&x.forward(heads, &[own(0, len)]));
+        let mut pages = Pages::new(heads, KvDtype::F32, 1, 32);
+        let table: Vec<u32> = pages.grow().collect();
+        let poison = vec![f32::NAN; 32 * PAGE * heads.key_row()];
+        pages.write(0, &table, 0, &poison, &poison);
+        pages.write(0, &table, 0, &x.k, &x.v);
+        let mut out = vec![0.0; x.q.len()];
+        let span = Span {
+            start: 0,
+            len,
+            first: 0,
+            table: &table,
+            window: NO_WINDOW,
+        };
+        attend_at(simd_level(), &pages, 0, &[span], &x.q, &mut out, None);
+        assert_eq!(bits(&out), want);
+    }
 }
 
 #[test]
@@ -488,6 +492,28 @@ fn compare_gradients_with_f64(has_gradient: fn(usize) -> bool) {
                 assert_eq!(bits(a), bits(b), "{heads:?} {how:?}");
             }
         }
+    }
+}
+
+#[test]
+fn gradients_of_a_branch_whose_window_has_left_its_prefix_equal_those_in_f64() {
+    // The branch leaves the first segment after 10 tokens, and its window soon contains none of
+    // them. Heads of this width fill more than one panel.
+    let heads = shape(2, 1, 80);
+    let branch = Segment {
+        start: 300,
+        len: 250,
+        prefix: vec![(0, 10)],
+    };
+    let segments = [own(0, 300), branch];
+    let x = inputs(heads, 550, 20);
+    let probe = wave(x.q.len(), 0.9);
+
+    let got = gradients(&x, heads, &segments, &probe, (simd_level(), 1));
+    let want = naive_gradients(&x, heads, &segments, &probe);
+    for (got, want) in got.iter().flatten().zip(want.iter().flatten()) {
+        let error = (f64::from(*got) - want).abs();
+        assert!(error < 2e-5 * (1.0 + want.abs()), "{got} against {want}");
     }
 }
 

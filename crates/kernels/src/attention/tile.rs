@@ -1,4 +1,7 @@
 //! The loops that keep a tile of results in registers. Attention spends most of its time here.
+//!
+//! Arrays of vectors are filled by plain loops. The compiler doesn't always inline `array::from_fn`,
+//! which would then call a function for every vector instruction.
 
 use super::{
     dtype::KvElement,
@@ -22,8 +25,11 @@ pub(super) unsafe fn scores<V: Lanes, T: KvElement, const R: usize, const P: usi
 ) {
     let mut acc = [[V::splat(0.0); P]; R];
     for d in 0..width {
-        // SAFETY: each group of keys is `[width][16]`, and d is less than `width`.
-        let k: [V; P] = std::array::from_fn(|p| unsafe { T::load(keys[p].add(d * LANES)) });
+        let mut k = [V::splat(0.0); P];
+        for p in 0..P {
+            // SAFETY: each group of keys is `[width][16]`, and d is less than `width`.
+            k[p] = unsafe { T::load(keys[p].add(d * LANES)) };
+        }
         for key in keys {
             V::prefetch(key.wrapping_add((width + d) * LANES).cast());
         }
@@ -133,9 +139,11 @@ pub(super) unsafe fn sum_rows<V: Lanes, T: KvElement, const R: usize, const C: u
                 V::prefetch(rows.wrapping_add(ahead + l * stride + c * LANES).cast());
             }
         }
-        // SAFETY: `rows` has n rows of 16 C floats, `stride` apart.
-        let row: [V; C] =
-            std::array::from_fn(|c| unsafe { T::load(rows.add(l * stride + c * LANES)) });
+        let mut row = [V::splat(0.0); C];
+        for c in 0..C {
+            // SAFETY: `rows` has n rows of 16 C floats, `stride` apart.
+            row[c] = unsafe { T::load(rows.add(l * stride + c * LANES)) };
+        }
         for r in 0..R {
             // SAFETY: `factors` is valid for R results by n rows.
             let f = V::splat(unsafe { *factors.at.add(r * factors.row + l * factors.step) });
@@ -155,10 +163,14 @@ pub(super) unsafe fn load<V: Lanes, const R: usize, const C: usize>(
     at: *const f32,
     stride: usize,
 ) -> [[V; C]; R] {
-    std::array::from_fn(|r| {
-        // SAFETY: `at` is valid for reading R rows of 16 C floats, `stride` apart.
-        std::array::from_fn(|c| unsafe { V::load(at.add(r * stride + c * LANES)) })
-    })
+    let mut tile = [[V::splat(0.0); C]; R];
+    for r in 0..R {
+        for c in 0..C {
+            // SAFETY: `at` is valid for reading R rows of 16 C floats, `stride` apart.
+            tile[r][c] = unsafe { V::load(at.add(r * stride + c * LANES)) };
+        }
+    }
+    tile
 }
 
 /// Stores rows in the layout that [`load`] reads.
