@@ -2,8 +2,15 @@
 
 use std::sync::OnceLock;
 
-/// This environment variable limits the kernels to the instructions of an older processor.
+use crate::matmul::has_amx_instructions;
+
+/// This environment variable limits the kernels to the instructions of an older processor, or
+/// switches on a [`MatrixUnit`](crate::matmul::MatrixUnit).
 pub const LEVEL_VARIABLE: &str = "TINA_CPU";
+
+/// The values of [`LEVEL_VARIABLE`] that select a matrix unit. Other kernels use the fastest level.
+pub(crate) const AMX: &str = "amx";
+pub(crate) const AMX_EMULATED: &str = "amx-emulated";
 
 /// The SIMD instruction set that the kernels use. Each level includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,10 +60,18 @@ pub fn simd_level() -> SimdLevel {
 /// Returns the SIMD level to use, or an error if the environment variable [`LEVEL_VARIABLE`] has an
 /// unsupported value. Programs call this function at startup.
 pub fn check_simd_level() -> Result<SimdLevel, UnsupportedSimdLevel> {
-    match std::env::var_os(LEVEL_VARIABLE) {
-        Some(wanted) if !wanted.is_empty() => named(&wanted.to_string_lossy(), highest()),
-        _ => Ok(best_simd_level()),
+    let wanted = std::env::var_os(LEVEL_VARIABLE).unwrap_or_default();
+    let wanted = wanted.to_string_lossy();
+    if ["", AMX, AMX_EMULATED].contains(&&*wanted) {
+        return Ok(best_simd_level());
     }
+
+    named(&wanted, highest()).map_err(|mut error| {
+        if has_amx_instructions() {
+            error.known += &format!(", {AMX}");
+        }
+        error
+    })
 }
 
 fn named(wanted: &str, highest: SimdLevel) -> Result<SimdLevel, UnsupportedSimdLevel> {

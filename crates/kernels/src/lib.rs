@@ -23,8 +23,8 @@
 //!
 //! Vectorized loops are compiled three times (AVX-512, AVX2 + FMA, the target's baseline), and
 //! [`simd_level()`] chooses one at run time. All three give bit-identical results, with one
-//! exception that [`numerics`] reports: hardware bf16 dot products round differently from fused
-//! multiply-adds.
+//! exception that [`numerics`] reports: hardware bf16 dot products, including those of AMX, round
+//! differently from fused multiply-adds.
 
 #![allow(
     unsafe_code,

@@ -98,6 +98,11 @@ impl<'a, T> Shared<'a, T> {
         }
     }
 
+    /// The address of the first element, for prefetching.
+    pub(crate) fn as_ptr(&self) -> *const T {
+        self.start
+    }
+
     /// Returns a mutable slice of `len` elements, starting at index `from`.
     ///
     /// # Safety

@@ -2,7 +2,10 @@
 
 use std::env::consts::{ARCH, OS};
 
-use tina_model::kernels::{simd_level, thread_pool};
+use tina_model::kernels::{
+    matmul::{self, MatrixUnit},
+    simd_level, thread_pool,
+};
 use tina_reward::code::Code;
 use tina_scoring::sandbox::{OpenError, Sandbox};
 
@@ -41,6 +44,15 @@ fn cpu() -> Finding {
     if is_x86_feature_detected!("avx512vnni") || is_x86_feature_detected!("avxvnni") {
         detail += "; has VNNI";
     }
+    if let Some(fallback) = matmul::amx_fallback() {
+        return Finding::new("CPU", Status::Warning, format!("{detail}. {fallback}"));
+    }
+    detail += match matmul::matrix_unit() {
+        Some(MatrixUnit::Amx(_)) => "; bf16 matmuls use AMX, which passed its self-test",
+        Some(MatrixUnit::Emulated) => "; bf16 matmuls use an emulation of AMX",
+        None if matmul::has_amx_instructions() => "; has AMX, which TINA_CPU=amx switches on",
+        None => "",
+    };
     if level == "portable" && ARCH == "x86_64" {
         return Finding::new(
             "CPU",

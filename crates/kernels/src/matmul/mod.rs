@@ -9,9 +9,11 @@
 //! - `tile`: the division of a matmul into tasks, blocks and tiles
 //! - `kernel`: the float microkernels for all SIMD levels; `integer` and `int8`: the quantized
 //!   ones; `activations`: the quantization of x for them
+//! - `amx`: the same matmuls on Intel's matrix unit, with their own tasks and order of summation
 //! - `lora_gradient`: the gradient of a LoRA factor, `uᵀ · x`
 
 mod activations;
+mod amx;
 mod int8;
 mod integer;
 mod kernel;
@@ -35,6 +37,7 @@ use self::{
     tile::{Finish, Job, Kind},
 };
 pub use self::{
+    amx::{AmxUnavailable, MatrixUnit, TiledRows, amx_fallback, has_amx_instructions, matrix_unit},
     lora_gradient::lora_gradient,
     packed::{FrozenMatrix, Packed, WeightFormat},
 };
@@ -49,6 +52,8 @@ use super::{
 pub enum MatmulInput<'a> {
     F32(&'a [f32]),
     Bf16(&'a [bf16]),
+    /// Only weights in [`WeightFormat::Amx`] can be multiplied by this layout.
+    Tiles(&'a TiledRows),
 }
 
 impl MatmulInput<'_> {
@@ -56,6 +61,7 @@ impl MatmulInput<'_> {
         match self {
             Self::F32(x) => x.len(),
             Self::Bf16(x) => x.len(),
+            Self::Tiles(x) => x.rows() * x.inner(),
         }
     }
 }
@@ -87,6 +93,7 @@ pub enum Addend<'a> {
 }
 
 /// The fused operations after a matmul, in this order: `x · W + bias + lora_hidden · B + add`.
+/// AMX sums the same terms in another fixed order.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Epilogue<'a> {
     /// The bias, `[N]`.
@@ -105,13 +112,19 @@ pub fn numerics(format: WeightFormat) -> &'static str {
         WeightFormat::Bf16 => "bf16-dot",
         WeightFormat::Blocks => "int16",
         WeightFormat::Int8 => "int8",
+        WeightFormat::Amx => match amx::unit_in_use() {
+            MatrixUnit::Amx(_) => "bf16-amx",
+            MatrixUnit::Emulated => "bf16-amx-emulated",
+        },
     }
 }
 
-/// Returns the weight format with the fastest matmuls on this machine. The format may be less
-/// precise than f32.
+/// Returns the weight format with the fastest matmuls on this machine, or that of the selected
+/// [`matrix_unit`]. The format may be less precise than f32.
 pub fn fastest_format() -> WeightFormat {
-    if simd_level() == SimdLevel::Avx512Bf16 {
+    if matrix_unit().is_some() {
+        WeightFormat::Amx
+    } else if simd_level() == SimdLevel::Avx512Bf16 {
         WeightFormat::Bf16
     } else {
         WeightFormat::Blocks
@@ -120,7 +133,7 @@ pub fn fastest_format() -> WeightFormat {
 
 /// Whether this machine multiplies [`WeightFormat::Int8`] faster than [`fastest_format`].
 pub fn has_fast_int8() -> bool {
-    int8::is_supported(simd_level())
+    matrix_unit().is_none() && int8::is_supported(simd_level())
 }
 
 /// Computes `out = x · W + bias + lora_hidden · B + add`, with x `[rows, K]` and out `[rows, N]`,
@@ -154,6 +167,20 @@ fn matmul_at(
 /// When the length of a slice doesn't fit the shapes.
 pub fn matmul_scaled(x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
     matmul_scaled_at(simd_level(), x, w, out, scale);
+}
+
+/// Does the same as [`matmul_scaled`] on the matrix unit. W keeps 16 of its 24 significant bits.
+///
+/// # Panics
+/// When the shapes of x, w and out don't fit.
+pub fn matmul_scaled_tiles(x: &TiledRows, w: &Packed, out: &mut [f32], scale: f32) {
+    assert!(
+        x.inner() == w.inner() && out.len() == x.rows() * w.columns(),
+        "matmul: x or out has the wrong length"
+    );
+    if !out.is_empty() {
+        amx::multiply_factor(amx::unit_in_use(), x, w, out, scale);
+    }
 }
 
 fn matmul_scaled_at(level: SimdLevel, x: &[f32], w: &Packed, out: &mut [f32], scale: f32) {
@@ -204,6 +231,8 @@ fn multiply(
         unsafe { tile::run(&job) }
     };
     match (kind, x) {
+        (Kind::Amx, _) => amx::multiply(amx::unit_in_use(), x, w, out, finish),
+        (_, MatmulInput::Tiles(_)) => unreachable!("matmul: only AMX weights accept a tiled x"),
         (Kind::F32, MatmulInput::F32(x)) => go(x.as_ptr().cast()),
         (Kind::Dot, MatmulInput::Bf16(x)) => go(x.as_ptr().cast()),
         (Kind::Dot, MatmulInput::F32(x)) => ROUNDED.with_borrow_mut(|scratch| {

@@ -7,6 +7,8 @@
 
 use std::ops::Deref;
 
+use half::bf16;
+
 use super::{
     quantised::{self, Width},
     tile::Kind,
@@ -49,6 +51,9 @@ pub enum WeightFormat {
     /// Weights and activations are both quantized to 8 bits in blocks (W8A8), and sums over a block
     /// are exact.
     Int8,
+    /// Weights and activations are rounded to bf16 and multiplied by a
+    /// [`MatrixUnit`](super::MatrixUnit), which accumulates in f32.
+    Amx,
 }
 
 impl From<WeightFormat> for Kind {
@@ -58,6 +63,7 @@ impl From<WeightFormat> for Kind {
             WeightFormat::Bf16 => Self::Dot,
             WeightFormat::Blocks => Self::Blocks(Width::Sixteen),
             WeightFormat::Int8 => Self::Blocks(Width::Byte),
+            WeightFormat::Amx => Self::Amx,
         }
     }
 }
@@ -171,7 +177,7 @@ impl FrozenMatrix {
                     *out = f32::from_bits(line.0[lane]);
                 }
             }
-            Kind::Dot => {
+            Kind::Dot | Kind::Amx => {
                 for (out, line) in out.chunks_mut(2).zip(lines) {
                     out.copy_from_slice(&widen_pair(line.0[lane])[..out.len()]);
                 }
@@ -205,9 +211,13 @@ impl FrozenMatrix {
         self.lines.as_ptr().cast()
     }
 
+    pub(super) fn lines(&self) -> &[Line] {
+        &self.lines
+    }
+
     /// Returns the packed data of one panel (16 columns), or an empty slice if the index is past
     /// the last panel.
-    fn panel(&self, panel: usize) -> &[Line] {
+    pub(super) fn panel(&self, panel: usize) -> &[Line] {
         let size = self.kind.lines(self.inner);
         let lines = self.lines.get(panel * size..(panel + 1) * size);
         lines.unwrap_or_default()
@@ -224,7 +234,7 @@ impl FrozenMatrix {
                     *row = line.0.map(f32::from_bits);
                 }
             }
-            Kind::Dot => {
+            Kind::Dot | Kind::Amx => {
                 let lines = lines.iter().skip(part * LANES / 2);
                 for (rows, line) in out.as_chunks_mut::<2>().0.iter_mut().zip(lines) {
                     for (lane, pair) in line.0.into_iter().enumerate() {
@@ -246,9 +256,15 @@ fn lines_of(kind: Kind, inner: usize, columns: usize) -> usize {
     columns.div_ceil(LANES) * kind.lines(inner)
 }
 
-/// Converts two bf16 weights to f32. The first is in the lower half.
+/// Joins two bf16 values into a word. The first is in the lower half.
 #[inline(always)]
-fn widen_pair(pair: u32) -> [f32; 2] {
+pub(super) fn pair(first: bf16, second: bf16) -> u32 {
+    u32::from(first.to_bits()) | u32::from(second.to_bits()) << 16
+}
+
+/// Converts the two values of a [`pair`] to f32.
+#[inline(always)]
+pub(super) fn widen_pair(pair: u32) -> [f32; 2] {
     [pair << 16, pair & 0xffff_0000].map(f32::from_bits)
 }
 
@@ -261,11 +277,10 @@ fn write(kind: Kind, tile: &Tile, lines: &mut [Line]) {
                 line.0 = row.map(f32::to_bits);
             }
         }
-        Kind::Dot => {
-            let bits = |weight: f32| u32::from(round(weight).to_bits());
+        Kind::Dot | Kind::Amx => {
             for (line, [first, second]) in lines.iter_mut().zip(tile.as_chunks::<2>().0) {
-                for ((pair, first), second) in line.0.iter_mut().zip(first).zip(second) {
-                    *pair = bits(*first) | bits(*second) << 16;
+                for ((word, first), second) in line.0.iter_mut().zip(first).zip(second) {
+                    *word = pair(round(*first), round(*second));
                 }
             }
         }

@@ -1,7 +1,7 @@
 use super::{super::levels, lora_gradient::gradient_at, *};
 use crate::blocks::{BLOCK, Bits, Blocks};
 
-fn values(n: usize, seed: u32) -> Vec<f32> {
+pub(super) fn values(n: usize, seed: u32) -> Vec<f32> {
     let mut state = seed.wrapping_mul(2_654_435_761).max(1);
     (0..n)
         .map(|_| {
@@ -17,7 +17,7 @@ fn coarse(values: &[f32]) -> Vec<f32> {
     values.iter().map(|v| bf16::from_f32(*v).to_f32()).collect()
 }
 
-fn bits(values: &[f32]) -> Vec<u32> {
+pub(super) fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|v| v.to_bits()).collect()
 }
 
@@ -104,7 +104,7 @@ impl Extras {
 fn matmuls_equal_f64_at_every_level_for_both_packings() {
     for ((m, k, n), format) in SHAPES.iter().flat_map(|s| FORMATS.map(|f| (*s, f))) {
         let (mut x, mut w) = (values(m * k, 1), values(k * n, 2));
-        if format == WeightFormat::Bf16 {
+        if matches!(format, WeightFormat::Bf16 | WeightFormat::Amx) {
             (x, w) = (coarse(&x), coarse(&w));
         }
         let w_t: Vec<f32> = (0..n * k).map(|i| w[(i % k) * n + i / k]).collect();
@@ -126,6 +126,8 @@ fn matmuls_equal_f64_at_every_level_for_both_packings() {
                 let error = (f64::from(out[r * n + c]) - want - extras.at(r, c)).abs();
                 let tolerance = match format {
                     WeightFormat::F32 | WeightFormat::Bf16 => 1e-4,
+                    // The LoRA term's input is rounded to bf16, too.
+                    WeightFormat::Amx => 2e-3,
                     WeightFormat::Blocks => 5e-3,
                     // The error of one product has a standard deviation of 5e-4.
                     WeightFormat::Int8 => 3e-3 * (k as f64).sqrt(),
@@ -149,11 +151,12 @@ fn matmuls_equal_f64_at_every_level_for_both_packings() {
     }
 }
 
-const FORMATS: [WeightFormat; 4] = [
+const FORMATS: [WeightFormat; 5] = [
     WeightFormat::F32,
     WeightFormat::Bf16,
     WeightFormat::Blocks,
     WeightFormat::Int8,
+    WeightFormat::Amx,
 ];
 
 /// The SIMD levels of this machine that support a weight format.

@@ -9,7 +9,7 @@ use std::{mem::MaybeUninit, ops::Range};
 use super::{
     Epilogue,
     activations::RowBlock,
-    int8, kernel,
+    amx, int8, kernel,
     quantised::{Width, block_lines},
 };
 use crate::{SimdLevel, blocks::BLOCK, math::LANES, thread_pool};
@@ -41,6 +41,9 @@ pub(super) enum Kind {
     Dot,
     /// x and w are block-quantized integers.
     Blocks(Width),
+    /// x and w are bf16, and [`amx`] multiplies them instead of this module. w has the layout of
+    /// `Dot`, padded to whole tiles.
+    Amx,
 }
 
 impl Kind {
@@ -54,6 +57,7 @@ impl Kind {
         match self {
             Self::F32 => k,
             Self::Dot => k.div_ceil(2),
+            Self::Amx => amx::lines_in_panel(k),
             Self::Blocks(bits) => k.div_ceil(BLOCK) * block_lines(bits),
         }
     }
@@ -163,22 +167,26 @@ fn width(job: &Job<'_>, left: usize) -> usize {
         .unwrap_or(1)
 }
 
+/// Returns the number of tasks to aim for. With enough work each thread gets eight, so that all
+/// threads finish at about the same time.
+pub(super) fn task_count(rows: usize, inner: usize, columns: usize) -> usize {
+    let threads = thread_pool::threads();
+    match rows.max(8) * inner * columns / TASK {
+        0 | 1 => 1,
+        tasks => tasks.next_multiple_of(threads).min(8 * threads),
+    }
+}
+
 /// Runs the matmul on the thread pool.
 ///
 /// # Safety
 /// The pointers are valid for the shapes, and no other thread uses out.
 pub(super) unsafe fn run(job: &Job<'_>) {
-    // Each task is a block of rows by a range of panels. With enough work each thread gets eight
-    // tasks, so that all threads finish at about the same time. The result doesn't depend on which
-    // thread runs a task.
+    // Each task is a block of rows by a range of panels. The result doesn't depend on which thread
+    // runs a task.
     let panels = job.columns.div_ceil(LANES);
     let unit = width(job, panels);
-    let threads = thread_pool::threads();
-    let tasks = job.rows.max(8) * job.inner * job.columns / TASK;
-    let tasks = match tasks {
-        0 | 1 => 1,
-        _ => tasks.next_multiple_of(threads).min(8 * threads),
-    };
+    let tasks = task_count(job.rows, job.inner, job.columns);
     let row_blocks = job
         .rows
         .div_ceil(BLOCK_ROWS)

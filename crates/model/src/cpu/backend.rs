@@ -48,7 +48,7 @@ impl Backend for CpuModel {
     }
 
     fn warnings(&self) -> Vec<String> {
-        Vec::new()
+        matmul::amx_fallback().into_iter().collect()
     }
 
     fn check_usable(&self) -> Result<()> {

@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 use half::bf16;
 
 use super::{
-    linear_backward::SelectedRows, mlp_backward::SelectedMlpRows, sampled_rows::ReusedRows,
+    OperandBuffer, linear_backward::SelectedRows, mlp_backward::SelectedMlpRows,
+    sampled_rows::ReusedRows,
 };
 use crate::kernels::matmul::FrozenMatrix;
 use crate::lock;
@@ -121,8 +122,7 @@ pub(crate) struct BackwardBuffers {
 /// The buffers that all linear layers share.
 #[derive(Debug, Default)]
 pub(crate) struct Scratch {
-    /// The input of a matmul, rounded to bf16.
-    pub(crate) half: Vec<bf16>,
+    pub(crate) operand: OperandBuffer,
     /// The gradient of the LoRA hidden activations, s dY B, `[rows, rank]`.
     pub(crate) lora_hidden_grad: Vec<f32>,
     /// A weight transposed for the backward matmul, if the model doesn't keep a transposed copy.

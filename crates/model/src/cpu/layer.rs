@@ -73,8 +73,9 @@ impl LayerForward<'_> {
         w: &mut Workspace,
     ) -> Result<()> {
         use LoraModule::{Down, Gate, O, Up};
-        let (model, norms, half) = (self.model, &self.layer.norms, &mut w.scratch.half);
-        let x = model.normed(&norms.input, &a.input, &mut w.normed, half);
+        let (model, norms, buffer) = (self.model, &self.layer.norms, &mut w.scratch.operand);
+        let input_width = |module: LoraModule| self.layer.linears[module as usize].forward.inner();
+        let x = model.normed(&norms.input, &a.input, &mut w.normed, buffer);
         let heads = &mut w.inner;
         match &self.layer.mixer {
             CpuMixer::Attention(attention) => self.attention(attention, x, a, attend, heads)?,
@@ -82,7 +83,7 @@ impl LayerForward<'_> {
             CpuMixer::Convolution(kernel) => self.gated_convolution(kernel, x, a, attend)?,
         }
         let (lora_hidden, [mixer_result, mlp_result]) = (&mut a.lora_hidden, &mut a.results);
-        let x = model.operand(&a.attn_output, half);
+        let x = model.operand(&a.attn_output, input_width(O), buffer);
         self.linear_onto(
             O,
             x,
@@ -96,14 +97,14 @@ impl LayerForward<'_> {
             &norms.post_attention,
             &a.post_attn_residual,
             &mut w.normed,
-            half,
+            buffer,
         );
         self.linear(Gate, x, lora_hidden, Addend::Nothing, &mut a.gate)?;
         self.linear(Up, x, lora_hidden, Addend::Nothing, &mut a.up)?;
         resize_buffer(&mut w.inner, a.gate.len());
-        let rounded = model.rounded(a.gate.len(), half);
+        let rounded = buffer.bf16_rows(model.format, a.gate.len());
         rows::gate_mul(model.activation, &a.gate, &a.up, &mut w.inner, rounded);
-        let x = model.as_operand(&w.inner, half);
+        let x = buffer.finish(model.format, &w.inner, input_width(Down));
         self.linear_onto(Down, x, lora_hidden, &a.post_attn_residual, mlp_result, out)
     }
 
@@ -149,7 +150,7 @@ impl LayerForward<'_> {
             && let Some(pair) = lora.pair(module)
         {
             let hidden = &mut lora_hidden[module as usize];
-            lora.project_down(module, pair, x.wide, hidden)?;
+            lora.project_down(module, pair, x, hidden)?;
             let (stride, b) = (pair.rank(), &pair.packed()?.b);
             then.lora = Some(LoraTerm {
                 lora_hidden: hidden,

@@ -115,7 +115,7 @@ impl LayerBackward<'_> {
         let inner = linear.forward.inner();
         resize_buffer(d_x, x.len());
         let w = linear.for_gradients(&mut scratch.weight);
-        let operand = self.model.operand(d, &mut scratch.half);
+        let operand = self.model.operand(d, w.inner(), &mut scratch.operand);
         let then = Epilogue {
             add,
             ..Epilogue::default()
@@ -128,7 +128,7 @@ impl LayerBackward<'_> {
         let (rank, packed) = (pair.rank(), pair.packed_backward()?);
         let u = &mut scratch.lora_hidden_grad;
         resize_buffer(u, x.len() / inner * rank);
-        matmul_scaled(d, &packed.b, u, self.lora.scale);
+        operand.multiply_by(&packed.b, u, self.lora.scale);
         lora_gradient(lora_hidden, rank, d, 1.0, &mut sums.b);
         match mask {
             None => {

@@ -56,7 +56,7 @@ pub(super) fn pass_memory(
     let widest = hidden.max(inner).max(q).max(v);
     let (vocab, targets) = (config.vocab_size, shape.targets);
     let kept = CpuModel::probability_bytes(model.format, targets, vocab).unwrap_or(0);
-    let slice = CpuModel::SLICE.min(targets) * vocab;
+    let slice = model.logit_rows().min(targets) * vocab;
     working += converted_bytes(model.format, rows * widest, slice, kept);
     if lora.is_some_and(|lora| lora.dropout > 0.0) {
         working += 3 * rows * widest * F32;
@@ -89,6 +89,9 @@ fn converted_bytes(format: WeightFormat, rows: usize, logits: usize, kept: usize
         // Saved probabilities are already bf16, so the logits need no conversion.
         WeightFormat::Bf16 if kept > 0 => BF16 * rows,
         WeightFormat::Bf16 => BF16 * rows.max(logits),
+        // Saved probabilities are tiled in a buffer of their own.
+        WeightFormat::Amx if kept > 0 => BF16 * (rows + logits),
+        WeightFormat::Amx => BF16 * rows.max(logits),
         // Inputs are quantized in blocks, and saved probabilities are converted to f32 first.
         WeightFormat::Blocks | WeightFormat::Int8 => {
             let levels = rows.max(logits).div_ceil(BLOCK) * (BLOCK * BF16 + 3 * F32);

@@ -9,12 +9,12 @@
 //! - `training`: training passes with activation checkpointing; `vocabulary`: log-probs and their
 //!   gradient
 //! - `buffers`: activation and scratch buffers, which are allocated once
+//! - `operand`: the conversion of matmul inputs
 //! - `mixers`: attention and the recurrent layers; `kv`: the pages of the KV cache
 //! - `backend`: the implementation of the trait; `load`: packs the weights; `memory`: its estimates
 //!
-//! A row is the activation vector of one token. `wide` rows are f32, and `half` rows are the same
-//! values rounded to bf16 for matmuls with bf16 weights. `lora_hidden` is the LoRA down-projection
-//! x Aᵀ.
+//! A row is the activation vector of one token. `wide` rows are f32. `lora_hidden` is the LoRA
+//! down-projection x Aᵀ.
 
 mod backend;
 pub(crate) mod backward;
@@ -26,6 +26,7 @@ mod load;
 mod memory;
 mod mixers;
 mod mlp_backward;
+mod operand;
 mod sampled_rows;
 mod sampling;
 mod training;
@@ -33,16 +34,13 @@ mod vocabulary;
 
 use std::sync::{Arc, Mutex};
 
-use half::bf16;
-
 use crate::{
     adapter::{Adapter, LayerPairs, LoraPair},
     attention::Attention,
     dropout::{DropMask, Dropout},
     kernels::{
         attention::{Heads, KvDtype},
-        bf16::to_bf16,
-        matmul::{Epilogue, FrozenMatrix, MatmulInput, WeightFormat, matmul, matmul_scaled},
+        matmul::{Epilogue, FrozenMatrix, WeightFormat, matmul, matmul_scaled},
         memory::resize_buffer,
         row_selection::RowSelection,
         rows,
@@ -57,6 +55,7 @@ pub(crate) use backend::{load, prepare_adapter};
 pub(crate) use buffers::{ActivationPool, Activations, Scratch, Workspace};
 pub(crate) use layer::Attend;
 use mixers::{CpuConvolution, CpuMixer};
+pub(crate) use operand::{Operand, OperandBuffer};
 pub(crate) use sampled_rows::SampledRows;
 pub(crate) use training::CpuActivations;
 
@@ -212,24 +211,17 @@ impl<'a> LayerLora<'a> {
         &self,
         module: LoraModule,
         pair: &LoraPair,
-        x: &[f32],
+        x: Operand<'_>,
         lora_hidden: &mut Vec<f32>,
     ) -> Result<()> {
         let a = &pair.packed()?.a;
-        resize_buffer(lora_hidden, x.len() / a.inner() * a.columns());
+        resize_buffer(lora_hidden, x.wide.len() / a.inner() * a.columns());
         match self.mask(module) {
-            None => matmul_scaled(x, a, lora_hidden, self.scale),
-            Some(mask) => matmul_scaled(&mask.apply(x, a.inner()), a, lora_hidden, self.scale),
+            None => x.multiply_by(a, lora_hidden, self.scale),
+            Some(mask) => matmul_scaled(&mask.apply(x.wide, a.inner()), a, lora_hidden, self.scale),
         }
         Ok(())
     }
-}
-
-/// The input of a matmul, both in f32 and in the dtype that the kernel reads.
-#[derive(Clone, Copy)]
-pub(crate) struct Operand<'a> {
-    wide: &'a [f32],
-    pub(crate) rows: MatmulInput<'a>,
 }
 
 impl CpuModel {
@@ -263,7 +255,9 @@ impl CpuModel {
     pub(crate) fn kv_dtype(&self) -> KvDtype {
         match self.format {
             WeightFormat::F32 => KvDtype::F32,
-            WeightFormat::Bf16 | WeightFormat::Blocks | WeightFormat::Int8 => KvDtype::F16,
+            WeightFormat::Bf16 | WeightFormat::Blocks | WeightFormat::Int8 | WeightFormat::Amx => {
+                KvDtype::F16
+            }
         }
     }
 
@@ -279,29 +273,14 @@ impl CpuModel {
         }
     }
 
-    /// Resizes `half` to `n` values and returns it, or returns `None` if matmuls don't read bf16.
-    fn rounded<'a>(&self, n: usize, half: &'a mut Vec<bf16>) -> Option<&'a mut [bf16]> {
-        (self.format == WeightFormat::Bf16).then(|| {
-            resize_buffer(half, n);
-            &mut half[..]
-        })
-    }
-
-    /// Builds a matmul input from f32 rows (`wide`) and their bf16 copy (`half`). If matmuls read
-    /// bf16, `half` must already be filled.
-    fn as_operand<'a>(&self, wide: &'a [f32], half: &'a [bf16]) -> Operand<'a> {
-        let rows = match self.format {
-            WeightFormat::F32 | WeightFormat::Blocks | WeightFormat::Int8 => MatmulInput::F32(wide),
-            WeightFormat::Bf16 => MatmulInput::Bf16(half),
-        };
-        Operand { wide, rows }
-    }
-
-    pub(crate) fn operand<'a>(&self, wide: &'a [f32], half: &'a mut Vec<bf16>) -> Operand<'a> {
-        if let Some(half) = self.rounded(wide.len(), half) {
-            to_bf16(wide, half);
-        }
-        self.as_operand(wide, half)
+    /// Converts `wide`, `[rows, width]`, to a matmul input.
+    pub(crate) fn operand<'a>(
+        &self,
+        wide: &'a [f32],
+        width: usize,
+        buffer: &'a mut OperandBuffer,
+    ) -> Operand<'a> {
+        buffer.convert(self.format, wide, width)
     }
 
     /// Applies RMSNorm to x, `[rows, hidden]`, and returns the result as a matmul input.
@@ -310,12 +289,12 @@ impl CpuModel {
         norm: &RmsNorm,
         x: &[f32],
         wide: &'a mut Vec<f32>,
-        half: &'a mut Vec<bf16>,
+        buffer: &'a mut OperandBuffer,
     ) -> Operand<'a> {
         resize_buffer(wide, x.len());
-        let rounded = self.rounded(x.len(), half);
+        let rounded = buffer.bf16_rows(self.format, x.len());
         rows::rms_norm(x, &norm.weight, norm.eps, wide, rounded);
-        self.as_operand(wide, half)
+        buffer.finish(self.format, wide, norm.weight.len())
     }
 
     /// Applies RoPE in place to all heads of x, `[rows, heads * width]`. A `sign` of −1 applies the
@@ -328,8 +307,10 @@ impl CpuModel {
 
     /// Computes the logits `[rows, vocab]` from hidden states after the final norm, `[rows,
     /// hidden]`.
-    pub(crate) fn logits(&self, hidden: &[f32], half: &mut Vec<bf16>, logits: &mut Vec<f32>) {
-        self.output().project(self.operand(hidden, half), logits);
+    pub(crate) fn logits(&self, hidden: &[f32], buffer: &mut OperandBuffer, logits: &mut Vec<f32>) {
+        let lm_head = self.output();
+        let x = self.operand(hidden, lm_head.forward.inner(), buffer);
+        lm_head.project(x, logits);
     }
 
     /// Calls `f` with a workspace that no other thread uses at the same time.

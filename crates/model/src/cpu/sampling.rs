@@ -150,7 +150,7 @@ impl CpuModel {
                 mem::swap(&mut layer.input, &mut next);
             }
             self.norm.run(&layer.input, &mut w.normed);
-            self.logits(&w.normed, &mut w.scratch.half, &mut w.logits);
+            self.logits(&w.normed, &mut w.scratch.operand, &mut w.logits);
             w.next = next;
             if stored.is_none() {
                 w.layer = layer;

@@ -31,8 +31,15 @@ struct TargetRow<'a> {
 
 impl CpuModel {
     /// The number of rows whose logits are computed at a time. With vocabularies of about 50,000
-    /// tokens they fit into the processor's cache.
-    pub(crate) const SLICE: usize = 64;
+    /// tokens, 64 rows fit into the processor's cache. AMX would multiply so few rows faster than
+    /// the LM head can be read from memory.
+    pub(crate) fn logit_rows(&self) -> usize {
+        if self.format == WeightFormat::Amx {
+            128
+        } else {
+            64
+        }
+    }
 
     /// The size in bytes of the probabilities that a pass saves, or `None` if they are recomputed.
     pub(crate) fn probability_bytes(
@@ -54,8 +61,8 @@ impl CpuModel {
     ) {
         let rows = &saved.hidden[first * self.hidden()..];
         self.with_workspace(|w| {
-            for slice in rows.chunks(Self::SLICE * self.hidden()) {
-                self.logits(slice, &mut w.scratch.half, &mut w.logits);
+            for slice in rows.chunks(self.logit_rows() * self.hidden()) {
+                self.logits(slice, &mut w.scratch.operand, &mut w.logits);
                 take(&w.logits);
             }
         });
@@ -84,9 +91,9 @@ impl CpuModel {
                 .iter_mut()
                 .flat_map(|all| all.chunks_exact_mut(vocab));
             let mut next_allowed = allowed.iter();
-            for slice in targets.chunks(Self::SLICE) {
+            for slice in targets.chunks(self.logit_rows()) {
                 self.gather(&saved.hidden, rows_of(slice), &mut w.normed);
-                self.logits(&w.normed, &mut w.scratch.half, &mut w.logits);
+                self.logits(&w.normed, &mut w.scratch.operand, &mut w.logits);
                 let rows = w.logits.chunks_exact_mut(vocab).zip(slice);
                 let rows = rows.map(|(logits, target)| TargetRow {
                     target: *target,
@@ -139,6 +146,7 @@ impl CpuModel {
     ) -> Vec<f32> {
         let width = self.hidden();
         let vocab = self.output().forward.columns();
+        let logit_rows = self.logit_rows();
         let mut sum = vec![0f32; hidden.len()];
         let ScoredTargets {
             targets,
@@ -151,12 +159,12 @@ impl CpuModel {
         self.with_workspace(|w| {
             let _hot = thread_pool::keep_awake();
             let w_out = self.output().for_gradients(&mut w.scratch.weight);
-            for (i, slice) in targets.chunks(Self::SLICE).enumerate() {
-                let logprob_grads = &logprob_grads[i * Self::SLICE..][..slice.len()];
+            for (i, slice) in targets.chunks(logit_rows).enumerate() {
+                let logprob_grads = &logprob_grads[i * logit_rows..][..slice.len()];
                 resize_buffer(&mut w.next, slice.len() * width);
                 if let Some(saved_probs) = &saved_probs {
-                    let others = &saved_probs[i * Self::SLICE * vocab..][..slice.len() * vocab];
-                    let complements = &complements[i * Self::SLICE..][..slice.len()];
+                    let others = &saved_probs[i * logit_rows * vocab..][..slice.len() * vocab];
+                    let complements = &complements[i * logit_rows..][..slice.len()];
                     matmul(
                         MatmulInput::Bf16(others),
                         w_out,
@@ -177,9 +185,9 @@ impl CpuModel {
                     }
                 } else {
                     self.gather(hidden, rows_of(slice), &mut w.normed);
-                    self.logits(&w.normed, &mut w.scratch.half, &mut w.logits);
+                    self.logits(&w.normed, &mut w.scratch.operand, &mut w.logits);
                     let rows = w.logits.chunks_exact_mut(vocab);
-                    for (logits, allowed) in rows.zip(allowed.iter().skip(i * Self::SLICE)) {
+                    for (logits, allowed) in rows.zip(allowed.iter().skip(i * logit_rows)) {
                         allowed.mask_logits(logits);
                     }
                     let rows = w.logits.chunks_exact_mut(vocab).zip(slice);
@@ -187,7 +195,7 @@ impl CpuModel {
                     each_row(&mut rows, |((logits, target), grad), scratch| {
                         dist.log_prob_gradient(logits, target.token, **grad, scratch);
                     });
-                    let d = self.operand(&w.logits, &mut w.scratch.half);
+                    let d = self.operand(&w.logits, vocab, &mut w.scratch.operand);
                     matmul(d.rows, w_out, &mut w.next, Epilogue::default());
                 }
                 for (target, d) in slice.iter().zip(w.next.chunks_exact(width)) {

@@ -133,7 +133,9 @@ impl LayerBackward<'_> {
             (&net.gates, &*d_inputs, Addend::Out),
         ] {
             let weight = linear.for_gradients(&mut w.scratch.weight);
-            let d = self.model.operand(d, &mut w.scratch.half);
+            let d = self
+                .model
+                .operand(d, weight.inner(), &mut w.scratch.operand);
             let then = Epilogue {
                 add,
                 ..Epilogue::default()
