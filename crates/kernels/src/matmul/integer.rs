@@ -63,6 +63,11 @@ pub(super) trait Integers: Lanes {
     /// Treats each word as two 16-bit integers, and computes `sum + x[0] * w[0] + x[1] * w[1]`.
     /// With `VNNI` this takes one instruction, which only newer processors have.
     fn dot<const VNNI: bool>(x: Self::Words, w: Self::Words, sum: Self::Words) -> Self::Words;
+    /// Does the same as [`dot`](Self::dot) with a sum of zero, which saves the addition.
+    #[inline(always)]
+    fn first_dot(x: Self::Words, w: Self::Words) -> Self::Words {
+        Self::dot::<false>(x, w, Self::zero())
+    }
     fn floats(sum: Self::Words) -> Self;
     /// # Safety
     /// `at` must be aligned, and valid for writing.
@@ -178,16 +183,38 @@ impl<V: Integers, L: Levels, const VNNI: bool> BlockDots<V, L> for Pairs<VNNI> {
         blocks: [*const f32; P],
     ) -> [[V::Words; P]; H] {
         let mut dots = [[V::zero(); P]; H];
-        for four in 0..PAIRS / 4 {
-            // SAFETY: this function has the contract of `step`, and `four` is below 4.
-            unsafe {
-                step::<V, L, H, P, VNNI, 0>(x, blocks, four, &mut dots);
-                step::<V, L, H, P, VNNI, 1>(x, blocks, four, &mut dots);
-                step::<V, L, H, P, VNNI, 2>(x, blocks, four, &mut dots);
-                step::<V, L, H, P, VNNI, 3>(x, blocks, four, &mut dots);
+        // Without VNNI the first step needs no addition, so it is compiled apart from the loop.
+        let peeled = usize::from(!VNNI);
+        // SAFETY: this function has the contract of `four_steps`, and `four` is below 4.
+        unsafe {
+            if !VNNI {
+                four_steps::<V, L, H, P, VNNI>(x, blocks, 0, &mut dots);
+            }
+            for four in peeled..PAIRS / 4 {
+                four_steps::<V, L, H, P, VNNI>(x, blocks, four, &mut dots);
             }
         }
         dots
+    }
+}
+
+/// Adds the products of the four pairs from number `4*four` on to `dots`.
+///
+/// # Safety
+/// As [`BlockDots::dots`], and `four` must be below 4.
+#[inline(always)]
+unsafe fn four_steps<V: Integers, L: Levels, const H: usize, const P: usize, const VNNI: bool>(
+    x: *const RowBlock,
+    blocks: [*const f32; P],
+    four: usize,
+    dots: &mut [[V::Words; P]; H],
+) {
+    // SAFETY: this function has the contract of `step`.
+    unsafe {
+        step::<V, L, H, P, VNNI, 0>(x, blocks, four, dots);
+        step::<V, L, H, P, VNNI, 1>(x, blocks, four, dots);
+        step::<V, L, H, P, VNNI, 2>(x, blocks, four, dots);
+        step::<V, L, H, P, VNNI, 3>(x, blocks, four, dots);
     }
 }
 
@@ -218,7 +245,11 @@ unsafe fn step<
         // SAFETY: there are `H` blocks at x, and each starts with its 16 pairs.
         let x = unsafe { V::spread(x.add(r).cast::<u32>().add(4 * four + PLACE)) };
         for p in 0..P {
-            dots[r][p] = V::dot::<VNNI>(x, w[p], dots[r][p]);
+            dots[r][p] = if !VNNI && four == 0 && PLACE == 0 {
+                V::first_dot(x, w[p])
+            } else {
+                V::dot::<VNNI>(x, w[p], dots[r][p])
+            };
         }
     }
 }

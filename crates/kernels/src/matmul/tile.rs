@@ -52,6 +52,11 @@ impl Kind {
         if self == Self::F32 { 4 } else { 2 }
     }
 
+    /// The length of a slice of K.
+    fn slice(self) -> usize {
+        BLOCK_BYTES / self.size()
+    }
+
     /// The number of cache lines that hold the first `k` rows of a panel.
     pub(super) fn lines(self, k: usize) -> usize {
         match self {
@@ -220,7 +225,7 @@ unsafe fn rectangle(job: &Job<'_>, rows: Range<usize>, panels: Range<usize>) {
     let mut panel = panels.start;
     while panel < panels.end {
         let width = width(job, panels.end - panel);
-        let block_k = BLOCK_BYTES / job.kind.size();
+        let block_k = job.kind.slice();
         for k0 in (0..job.inner).step_by(block_k) {
             let run = KSlice {
                 rows: rows.clone(),
@@ -246,6 +251,49 @@ struct KSlice {
 }
 
 impl KSlice {
+    /// Returns what a tile prefetches: an offset in w, and the number of cache lines for each step
+    /// along K. The tiles share the weights that are multiplied next, so that the first tile to use
+    /// them doesn't stall.
+    fn prefetch(&self, job: &Job<'_>, tile: usize, tiles: usize) -> (usize, usize) {
+        let (width, panel) = (self.width, job.kind.panel(job.inner));
+        if self.k.len() < job.inner {
+            return self.prefetch_next_slice(job, tile, tiles);
+        }
+
+        let share = (width * panel / LANES).div_ceil(tiles);
+        let lines = match job.kind {
+            // With a single tile, an integer kernel of one panel prefetches on its own.
+            Kind::Blocks(_) if width == 1 && tiles == 1 => 0,
+            Kind::Blocks(_) => share.div_ceil(job.inner.div_ceil(BLOCK)),
+            _ if self.rows.len() >= 4 => width.div_ceil(tiles).min(MAX_LINES),
+            // With few rows, relying on the hardware prefetcher is faster.
+            _ => 0,
+        };
+        ((self.panel + width) * panel + tile * share * LANES, lines)
+    }
+
+    /// Does the same as [`Self::prefetch`] if K has several slices. The next slice is a separate
+    /// range in each panel, so each tile prefetches a part of one panel.
+    fn prefetch_next_slice(&self, job: &Job<'_>, tile: usize, tiles: usize) -> (usize, usize) {
+        let parts = tiles / self.width;
+        if parts < 2 || tile >= parts * self.width || !matches!(job.kind, Kind::Blocks(_)) {
+            return (0, 0);
+        }
+
+        let (first_panel, k) = if self.k.end < job.inner {
+            (self.panel, self.k.end)
+        } else {
+            (self.panel + self.width, 0)
+        };
+        let share = job
+            .kind
+            .lines(job.kind.slice().min(job.inner - k))
+            .div_ceil(parts);
+        let panel = (first_panel + tile % self.width) * job.kind.panel(job.inner);
+        let offset = panel + job.kind.panel(k) + tile / self.width * share * LANES;
+        (offset, share.div_ceil(self.k.len().div_ceil(BLOCK)))
+    }
+
     /// # Safety
     /// The slice must lie inside the job, whose pointers must be valid. No other thread may use
     /// these outputs, and `room` must fit the partial sums.
@@ -253,17 +301,6 @@ impl KSlice {
         let width = self.width;
         let tiles = self.rows.len().div_ceil(job.height);
         let panel = job.kind.panel(job.inner);
-        // Each tile prefetches a fraction of the next weight panels, so that the first tile to use
-        // those panels doesn't stall. With few rows, relying on the hardware prefetcher is faster.
-        let share = (width * panel / LANES).div_ceil(tiles);
-        let fetch_lines = match job.kind {
-            _ if self.k.len() < job.inner => 0,
-            // With a single tile, an integer kernel of one panel prefetches on its own.
-            Kind::Blocks(_) if width == 1 && tiles == 1 => 0,
-            Kind::Blocks(_) => share.div_ceil(job.inner.div_ceil(BLOCK)),
-            _ if self.rows.len() >= 4 => width.div_ceil(tiles).min(MAX_LINES),
-            _ => 0,
-        };
         // SAFETY: the panels and this slice of K lie inside w.
         let w = unsafe { job.w.add(self.panel * panel + job.kind.panel(self.k.start)) };
         let partial = room.cast::<f32>();
@@ -282,7 +319,7 @@ impl KSlice {
                 ),
             };
             let column = self.panel * LANES;
-            let fetch = (self.panel + width) * panel + tile * share * LANES;
+            let (fetch, fetch_lines) = self.prefetch(job, tile, tiles);
             // SAFETY: the rows, the panels and this slice of K lie inside x, w and out, `room` fits
             // the partial sums, and the processor supports `job.level`.
             unsafe {

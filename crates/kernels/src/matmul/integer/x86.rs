@@ -61,6 +61,10 @@ impl Integers for Avx512 {
         unsafe { wide_dot(x, w, sum) }
     }
     #[inline(always)]
+    fn first_dot(x: __m512i, w: __m512i) -> __m512i {
+        unsafe { _mm512_madd_epi16(x, w) }
+    }
+    #[inline(always)]
     fn floats(sum: __m512i) -> Self {
         Self(unsafe { _mm512_cvtepi32_ps(sum) })
     }
@@ -194,6 +198,10 @@ impl Integers for Avx2 {
             return [f(x[0], w[0], sum[0]), f(x[1], w[1], sum[1])];
         }
         unsafe { [dot(x[0], w[0], sum[0]), dot(x[1], w[1], sum[1])] }
+    }
+    #[inline(always)]
+    fn first_dot(x: Self::Words, w: Self::Words) -> Self::Words {
+        unsafe { [_mm256_madd_epi16(x[0], w[0]), _mm256_madd_epi16(x[1], w[1])] }
     }
     #[inline(always)]
     fn floats(sum: Self::Words) -> Self {
