@@ -9,7 +9,7 @@
 //! the decoder, whose device is chosen at run time, so only a run-time check can tell that they
 //! belong together. An enum would need the same checks, and would name every backend here.
 
-use std::{any::Any, fmt::Debug, ops::Range};
+use std::{any::Any, fmt::Debug, ops::Range, time::Duration};
 
 use tina_model_files::{LoraConfig, ModelConfig, ModelError, Result};
 
@@ -18,7 +18,7 @@ use crate::{
     PackedRows, PassMemory, PassShape, SampleSpec, Target, TokenLogProb,
     decoder::{PassResult, SamplingPass},
     kv::PassStates,
-    training::LayersToSave,
+    training::{LayersToSave, PredictGrads},
 };
 
 /// Data that only the backend which made it can read, such as a row of logits on a GPU.
@@ -75,14 +75,19 @@ pub(crate) trait Backend: Any + Debug + Send + Sync {
         dropout: Option<Dropout>,
         keep: Option<LayersToSave>,
     ) -> Result<Box<dyn Any + Send>>;
-    /// See [`Decoder::constrained_log_probs`].
+    /// See [`Decoder::log_probs_before_backward`].
     fn log_probs(
         &self,
         saved: &mut dyn Any,
         targets: &[Target],
         allowed: &[AllowedTokens],
         dist: &Distribution,
+        predict: Option<PredictGrads<'_>>,
     ) -> Result<Vec<TokenLogProb>>;
+    /// See [`Decoder::early_backward_time`].
+    fn early_backward_time(&self, _saved: &dyn Any) -> Duration {
+        Duration::ZERO
+    }
     /// See [`Decoder::filtered_backward`].
     fn backward(
         &self,

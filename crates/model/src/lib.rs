@@ -87,7 +87,7 @@ pub use tina_model_files::{
     },
 };
 pub use torch::torch_self_test;
-pub use training::{ForwardOptions, SavePolicy, SavedActivations};
+pub use training::{ForwardOptions, PredictGrads, SavePolicy, SavedActivations};
 pub use updates::Updates;
 
 /// Locks a mutex even if it is poisoned. These mutexes guard only buffers, which stay valid after a

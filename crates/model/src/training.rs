@@ -1,7 +1,7 @@
 //! Training passes. The forward pass over packed sequences returns [`SavedActivations`], from which
 //! the log-probs of targets are computed. The backward pass then gives the adapter's gradients.
 
-use std::any::Any;
+use std::{any::Any, time::Duration};
 
 use crate::{
     adapter::Adapter,
@@ -49,6 +49,10 @@ pub(crate) struct LayersToSave {
     /// The size of one layer's activations in bytes, without its input.
     pub(crate) bytes: usize,
 }
+
+/// Given the results for the first targets of a pass, predicts the derivative of the loss with
+/// respect to the log-prob of every target. It must return one value for each target of the pass.
+pub type PredictGrads<'a> = &'a dyn Fn(&[TokenLogProb]) -> Vec<f32>;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ForwardOptions {
@@ -127,6 +131,20 @@ impl Decoder {
         allowed: &[AllowedTokens],
         dist: &Distribution,
     ) -> Result<Vec<TokenLogProb>> {
+        self.log_probs_before_backward(saved, targets, allowed, dist, None)
+    }
+
+    /// Like [`Decoder::constrained_log_probs`]. With `predict`, the CPU backend can backpropagate
+    /// through the LM head while it has the logits, instead of computing them a second time. A
+    /// wrong prediction only costs time: the gradient is bit-identical with any prediction or none.
+    pub fn log_probs_before_backward(
+        &self,
+        saved: &mut SavedActivations,
+        targets: &[Target],
+        allowed: &[AllowedTokens],
+        dist: &Distribution,
+        predict: Option<PredictGrads<'_>>,
+    ) -> Result<Vec<TokenLogProb>> {
         if let Some(target) = targets.iter().find(|t| t.row as usize >= saved.rows) {
             return Err(ModelError::OutOfRange(format!(
                 "a target refers to row {}, but the pass has {} rows",
@@ -137,9 +155,14 @@ impl Decoder {
         self.check_tokens(&tokens, &[])?;
         let found = self
             .backend
-            .log_probs(&mut *saved.backend, targets, allowed, dist)?;
+            .log_probs(&mut *saved.backend, targets, allowed, dist, predict)?;
         saved.targets = Some(targets.len());
         Ok(found)
+    }
+
+    /// The part of the last [`Decoder::log_probs_before_backward`] that belongs to the backward pass.
+    pub fn early_backward_time(&self, saved: &SavedActivations) -> Duration {
+        self.backend.early_backward_time(&*saved.backend)
     }
 
     /// Creates empty gradients for one step.

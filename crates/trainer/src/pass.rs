@@ -8,13 +8,13 @@ use std::{collections::HashMap, time::Instant};
 use tina_grammar::GrammarCompiler;
 use tina_model::{
     Adapter, AllowedTokens, Decoder, Distribution, Dropout, ForwardOptions, Gradients, PackedRows,
-    PassShape, SavePolicy, SavedActivations, Target, TokenLogProb,
+    PassShape, PredictGrads, SavePolicy, SavedActivations, Target, TokenLogProb,
 };
 use tracing::warn;
 
 use crate::{
     TrainError, TrainingSequence,
-    loss::{Loss, LossStats},
+    loss::{Loss, LossStats, Objective},
     memory::estimate_step,
     micro_batch::MicroBatch,
 };
@@ -232,7 +232,7 @@ impl PassComputer<'_> {
             self.gradient_filter,
             &mut gradients,
         )?;
-        outcome.seconds_backward = started.elapsed().as_secs_f64();
+        outcome.seconds_backward += started.elapsed().as_secs_f64();
         Ok((gradients, outcome))
     }
 
@@ -281,46 +281,89 @@ impl PassComputer<'_> {
             .sequences()
             .all(|sequence| sequence.base_logprobs.is_some());
         if self.loss.kl.in_loss() && !has_base_logprobs {
-            let (_, base_scores) =
-                packed.forward(self.decoder, None, &ForwardOptions::default())?;
+            let base_scores = packed.score(self.decoder, None)?;
             outcome.base_logprobs = Some(packed.log_probs(&base_scores));
             outcome.rows += rows;
         }
 
-        let dropout = self.dropout;
         let options = ForwardOptions {
             save: keep,
-            dropout,
+            dropout: self.dropout,
         };
-        let (tape, scored) = packed.forward(self.decoder, Some(self.adapter), &options)?;
+        let base = outcome.base_logprobs.as_deref();
+        // Log-probs that aren't known yet are filled with 0. They don't affect the gradients of
+        // earlier tokens.
+        let predict = |so_far: &[TokenLogProb]| {
+            let mut scored = so_far.to_vec();
+            scored.resize(packed.targets.len(), TokenLogProb::default());
+            let logprobs = packed.log_probs(&scored);
+            self.logprob_grads(pass, packed, &logprobs, base, &mut LossStats::default())
+        };
+        let predict = self
+            .can_predict_grads(pass)
+            .then_some(&predict as PredictGrads<'_>);
+        let mut tape = (self.decoder).forward(&packed.rows, Some(self.adapter), &options)?;
+        let scored = self.decoder.log_probs_before_backward(
+            &mut tape,
+            &packed.targets,
+            &packed.allowed,
+            &packed.distribution,
+            predict,
+        )?;
+
         outcome.rows += rows;
         let entropies = packed.places.iter().map(|at| scored[*at].entropy);
         outcome.entropy = entropies.map(f64::from).sum();
         outcome.logprobs = packed.log_probs(&scored);
+        let logprob_grads =
+            self.logprob_grads(pass, packed, &outcome.logprobs, base, &mut outcome.stats);
 
-        let mut logprob_grads = vec![0.0; scored.len()];
+        outcome.seconds_backward = self.decoder.early_backward_time(&tape).as_secs_f64();
+        outcome.seconds_forward = started.elapsed().as_secs_f64() - outcome.seconds_backward;
+        Ok((tape, logprob_grads, outcome))
+    }
+
+    /// Whether a target's gradient is usually known as soon as its log-prob is. Gradient filtering
+    /// compares all targets, and GSPO's ratio depends on the whole sequence unless it is 1.
+    fn can_predict_grads(&self, pass: &Pass) -> bool {
+        let is_first_update = pass
+            .sequences()
+            .all(|sequence| sequence.start_logprobs.is_none());
+        let ratios_are_one = self.loss.is_on_policy && is_first_update;
+        self.gradient_filter == 0.0
+            && (self.loss.objective != Objective::SequenceClipped || ratios_are_one)
+    }
+
+    /// Returns the derivative of the loss with respect to the log-prob of each packed target.
+    /// `logprobs` and `base_logprobs` list the targets of one sequence after another. Without the
+    /// latter, the sequences' own are used.
+    fn logprob_grads(
+        &self,
+        pass: &Pass,
+        packed: &PackedPass,
+        logprobs: &[f32],
+        base_logprobs: Option<&[f32]>,
+        stats: &mut LossStats,
+    ) -> Vec<f32> {
+        let mut logprob_grads = vec![0.0; packed.targets.len()];
         let mut first = 0;
         for sequence in pass.sequences() {
             let range = first..first + sequence.target_count();
             first = range.end;
             let base = if !self.loss.kl.in_loss() {
                 None
-            } else if let Some(computed) = &outcome.base_logprobs {
+            } else if let Some(computed) = base_logprobs {
                 Some(&computed[range.clone()])
             } else {
                 sequence.base_logprobs.as_deref()
             };
-            let new = &outcome.logprobs[range.clone()];
-            let derivatives = self
-                .loss
-                .logprob_grads(sequence, new, base, &mut outcome.stats);
+            let new = &logprobs[range.clone()];
+            let derivatives = self.loss.logprob_grads(sequence, new, base, stats);
             for (at, grad) in packed.places[range].iter().zip(derivatives) {
                 logprob_grads[*at] += grad;
             }
         }
-
-        outcome.seconds_forward = started.elapsed().as_secs_f64();
-        Ok((tape, logprob_grads, outcome))
+        logprob_grads
     }
 }
 
@@ -338,8 +381,7 @@ pub(crate) fn log_probs(
 ) -> Result<PassOutcome, TrainError> {
     let started = Instant::now();
     let packed = PackedPass::new(pass, grammars, decoder)?;
-    let (tape, scored) = packed.forward(decoder, adapter, &ForwardOptions::default())?;
-    drop(tape);
+    let scored = packed.score(decoder, adapter)?;
     Ok(PassOutcome {
         logprobs: packed.log_probs(&scored),
         rows: packed.rows.len() as u64,
@@ -420,20 +462,20 @@ impl PackedPass {
         self.places.iter().map(|at| scored[*at].logprob).collect()
     }
 
-    fn forward(
+    /// Runs a forward pass that no backward pass follows, and returns each target's result.
+    fn score(
         &self,
         decoder: &Decoder,
         adapter: Option<&Adapter>,
-        options: &ForwardOptions,
-    ) -> Result<(SavedActivations, Vec<TokenLogProb>), TrainError> {
-        let mut tape = decoder.forward(&self.rows, adapter, options)?;
+    ) -> Result<Vec<TokenLogProb>, TrainError> {
+        let mut tape = decoder.forward(&self.rows, adapter, &ForwardOptions::default())?;
         let scored = decoder.constrained_log_probs(
             &mut tape,
             &self.targets,
             &self.allowed,
             &self.distribution,
         )?;
-        Ok((tape, scored))
+        Ok(scored)
     }
 }
 

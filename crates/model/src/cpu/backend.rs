@@ -1,6 +1,6 @@
 //! The CPU as a [`Backend`].
 
-use std::any::Any;
+use std::{any::Any, time::Duration};
 
 use tina_model_files::{LoraConfig, ModelConfig, ModelError, Result, weights::Weights};
 
@@ -11,12 +11,17 @@ use crate::{
     backend::{Backend, DeviceData, KvStorage, downcast, downcast_mut, downcast_ref},
     decoder::{PassResult, SamplingPass},
     gradients::LayerGradients,
-    kernels::{attention::KvDtype, matmul, thread_pool},
+    kernels::{
+        LEVEL_VARIABLE,
+        attention::KvDtype,
+        matmul::{self, WeightFormat},
+        thread_pool,
+    },
     kv::PassStates,
     load::Loader,
     lock,
     memory::cpu_available,
-    training::LayersToSave,
+    training::{LayersToSave, PredictGrads},
 };
 
 pub(crate) fn load(
@@ -25,7 +30,12 @@ pub(crate) fn load(
     options: &LoadOptions,
 ) -> Result<Box<dyn Backend>> {
     config.check_native()?;
-    Ok(Box::new(Loader::new(config, weights, options).cpu_model()?))
+    let model = Loader::new(config, weights, options).cpu_model()?;
+    // Further learner ranks and commands such as `tina serve` have no coordinator to tell.
+    for warning in model.warnings() {
+        tracing::warn!("{warning}");
+    }
+    Ok(Box::new(model))
 }
 
 /// Packs the adapter's matrices for the matmuls of the forward pass.
@@ -48,6 +58,13 @@ impl Backend for CpuModel {
     }
 
     fn warnings(&self) -> Vec<String> {
+        if matmul::matrix_unit().is_some() && self.format != WeightFormat::Amx {
+            return vec![format!(
+                "{LEVEL_VARIABLE} selects AMX, which needs weights in bf16, but this model computes in {}; \
+                 set model.dtype = \"bf16\" to use AMX",
+                matmul::numerics(self.format)
+            )];
+        }
         matmul::amx_fallback().into_iter().collect()
     }
 
@@ -135,9 +152,16 @@ impl Backend for CpuModel {
         targets: &[Target],
         allowed: &[AllowedTokens],
         dist: &Distribution,
+        predict: Option<PredictGrads<'_>>,
     ) -> Result<Vec<TokenLogProb>> {
         let saved = downcast_mut(saved)?;
-        CpuModel::log_probs(self, saved, targets, allowed, dist)
+        CpuModel::log_probs(self, saved, targets, allowed, dist, predict)
+    }
+
+    fn early_backward_time(&self, saved: &dyn Any) -> Duration {
+        let saved = saved.downcast_ref::<CpuActivations>();
+        let scored = saved.and_then(|saved| saved.scored.as_ref());
+        scored.map_or(Duration::ZERO, |scored| scored.early_time)
     }
 
     fn backward(

@@ -90,8 +90,7 @@ fn converted_bytes(format: WeightFormat, rows: usize, logits: usize, kept: usize
         WeightFormat::Bf16 if kept > 0 => BF16 * rows,
         WeightFormat::Bf16 => BF16 * rows.max(logits),
         // Saved probabilities are tiled in a buffer of their own.
-        WeightFormat::Amx if kept > 0 => BF16 * (rows + logits),
-        WeightFormat::Amx => BF16 * rows.max(logits),
+        WeightFormat::Amx => BF16 * (rows.max(logits) + logits),
         // Inputs are quantized in blocks, and saved probabilities are converted to f32 first.
         WeightFormat::Blocks | WeightFormat::Int8 => {
             let levels = rows.max(logits).div_ceil(BLOCK) * (BLOCK * BF16 + 3 * F32);

@@ -1,7 +1,7 @@
 //! Training passes on a CPU: the forward pass over packed sequences saves activations, and the
 //! backward pass recomputes those of layers with activation checkpointing.
 
-use std::{mem, ops::Range, sync::Arc};
+use std::{mem, ops::Range, sync::Arc, time::Duration};
 
 use half::bf16;
 
@@ -59,6 +59,19 @@ pub(crate) struct ScoredTargets {
     pub(super) saved_probs: Option<Vec<bf16>>,
     /// For each target token, 1 − p, where p is the token's probability.
     pub(super) complements: Vec<f32>,
+    /// The backward pass through the LM head, if it was already run with predicted gradients.
+    pub(crate) early: Option<EarlyBackward>,
+    /// The time spent on that, even if the prediction turned out to be wrong.
+    pub(super) early_time: Duration,
+}
+
+/// The result of backpropagating through the LM head during the forward pass.
+#[derive(Debug)]
+pub(crate) struct EarlyBackward {
+    /// The predicted gradients of the log-probs, from which `d_hidden` was computed.
+    pub(super) logprob_grads: Vec<f32>,
+    /// The gradient of the final hidden states, `[rows, hidden]`.
+    pub(super) d_hidden: Vec<f32>,
 }
 
 impl ScoredTargets {
@@ -70,6 +83,7 @@ impl ScoredTargets {
             .map(|(grad, complement)| (grad * complement).powi(2))
             .collect();
         let selection = RowSelection::from_squared_norms(&norms, tolerance);
+        self.early = None;
         selection.retain(logprob_grads);
         selection.retain(&mut self.targets);
         selection.retain(&mut self.allowed);

@@ -1,23 +1,35 @@
 //! Log-probs over the vocabulary and their gradient. They are computed in chunks of rows, so the
-//! logits of a whole pass are never in memory at once. If a backward pass follows, the
-//! probabilities are saved in bf16.
+//! logits of a whole pass are never in memory at once.
+//!
+//! If a backward pass follows, the probabilities are saved in bf16. If they are too large for that,
+//! or the model computes in f32, each chunk is backpropagated at once with predicted gradients of its
+//! log-probs. Only if the prediction is missing or wrong are the logits computed again.
+
+use std::{
+    mem,
+    ops::Range,
+    time::{Duration, Instant},
+};
 
 use half::bf16;
 
-use super::{CpuActivations, CpuModel, resize_buffer, training::ScoredTargets};
+use super::{
+    CpuActivations, CpuModel, Workspace, resize_buffer,
+    training::{EarlyBackward, ScoredTargets},
+};
 use crate::{
     kernels::distribution::{AllowedTokens, Distribution, TokenLogProb, each_row},
     kernels::{
         elementwise,
-        matmul::{Epilogue, MatmulInput, WeightFormat, matmul},
+        matmul::{Epilogue, FrozenMatrix, MatmulInput, WeightFormat, matmul},
         thread_pool,
     },
     packed_rows::Target,
+    training::PredictGrads,
 };
 use tina_model_files::Result;
 
-/// The size limit for softmax probabilities that are saved for the backward pass. Larger ones are
-/// recomputed instead.
+/// The size limit for softmax probabilities that are saved for the backward pass.
 const MAX_SAVED_BYTES: usize = 256 << 20;
 
 /// The logits that predict one target token, and the values computed from them.
@@ -29,10 +41,27 @@ struct TargetRow<'a> {
     found: TokenLogProb,
 }
 
+/// The targets whose logits are computed together.
+#[derive(Clone, Copy)]
+struct Chunk<'a> {
+    /// The index of the chunk's first target among all targets of the pass.
+    first: usize,
+    targets: &'a [Target],
+    /// The allowed tokens of each target, or an empty list if all are allowed.
+    allowed: &'a [AllowedTokens],
+}
+
+impl Chunk<'_> {
+    /// Selects this chunk's part of a list that has `width` values for each target of the pass.
+    fn range(&self, width: usize) -> Range<usize> {
+        self.first * width..(self.first + self.targets.len()) * width
+    }
+}
+
 impl CpuModel {
     /// The number of rows whose logits are computed at a time. With vocabularies of about 50,000
-    /// tokens, 64 rows fit into the processor's cache. AMX would multiply so few rows faster than
-    /// the LM head can be read from memory.
+    /// tokens, 64 rows fit into the processor's cache. AMX gets twice as many, because it would
+    /// multiply 64 rows faster than the LM head can be read from memory.
     pub(crate) fn logit_rows(&self) -> usize {
         if self.format == WeightFormat::Amx {
             128
@@ -41,7 +70,7 @@ impl CpuModel {
         }
     }
 
-    /// The size in bytes of the probabilities that a pass saves, or `None` if they are recomputed.
+    /// The size in bytes of the probabilities that a pass saves, or `None` if it saves none.
     pub(crate) fn probability_bytes(
         format: WeightFormat,
         targets: usize,
@@ -68,6 +97,28 @@ impl CpuModel {
         });
     }
 
+    fn chunks<'a>(
+        &self,
+        targets: &'a [Target],
+        allowed: &'a [AllowedTokens],
+    ) -> impl Iterator<Item = Chunk<'a>> + use<'a> {
+        let size = self.logit_rows();
+        targets
+            .chunks(size)
+            .enumerate()
+            .map(move |(index, targets)| Chunk {
+                first: index * size,
+                targets,
+                allowed: allowed.chunks(size).nth(index).unwrap_or_default(),
+            })
+    }
+
+    /// Computes the logits of a chunk into `w.logits`, before any constraint is applied.
+    fn chunk_logits(&self, hidden: &[f32], chunk: Chunk<'_>, w: &mut Workspace) {
+        self.gather(hidden, rows_of(chunk.targets), &mut w.normed);
+        self.logits(&w.normed, &mut w.scratch.operand, &mut w.logits);
+    }
+
     /// Computes the log-prob of each target and the entropy at its row, and records in `saved` what
     /// the backward pass needs.
     pub(crate) fn log_probs(
@@ -76,48 +127,54 @@ impl CpuModel {
         targets: &[Target],
         allowed: &[AllowedTokens],
         dist: &Distribution,
+        predict: Option<PredictGrads<'_>>,
     ) -> Result<Vec<TokenLogProb>> {
         let vocab = self.output().forward.columns();
-        let should_save = saved.requires_grad
-            && Self::probability_bytes(self.format, targets.len(), vocab).is_some();
+        let fits = Self::probability_bytes(self.format, targets.len(), vocab).is_some();
         let mut found = Vec::with_capacity(targets.len());
-        let saved_probs = self.with_workspace(|w| {
+        let mut saved_probs = None;
+        let mut early = None;
+        let mut early_time = Duration::ZERO;
+
+        self.with_workspace(|w| {
             let _hot = thread_pool::keep_awake();
-            let mut saved_probs = should_save.then(|| std::mem::take(&mut w.probabilities));
-            if let Some(saved_probs) = &mut saved_probs {
-                resize_buffer(saved_probs, targets.len() * vocab);
-            }
-            let mut saved_rows = saved_probs
-                .iter_mut()
-                .flat_map(|all| all.chunks_exact_mut(vocab));
-            let mut next_allowed = allowed.iter();
-            for slice in targets.chunks(self.logit_rows()) {
-                self.gather(&saved.hidden, rows_of(slice), &mut w.normed);
-                self.logits(&w.normed, &mut w.scratch.operand, &mut w.logits);
-                let rows = w.logits.chunks_exact_mut(vocab).zip(slice);
-                let rows = rows.map(|(logits, target)| TargetRow {
-                    target: *target,
-                    allowed: next_allowed.next(),
-                    logits,
-                    probabilities: saved_rows.next(),
-                    found: TokenLogProb::default(),
+            let mut transposed = w.scratch.weight.take();
+            let mut w_out = None;
+            if saved.requires_grad && fits {
+                let buffer = saved_probs.insert(mem::take(&mut w.probabilities));
+                resize_buffer(buffer, targets.len() * vocab);
+            } else if saved.requires_grad && predict.is_some() {
+                w_out = Some(self.output().for_gradients(&mut transposed));
+                early = Some(EarlyBackward {
+                    logprob_grads: Vec::new(),
+                    d_hidden: vec![0.0; saved.hidden.len()],
                 });
-                let mut rows: Vec<TargetRow<'_>> = rows.collect();
-                each_row(&mut rows, |row, scratch| {
-                    let token = row.target.token;
-                    if let Some(allowed) = row.allowed {
-                        allowed.mask_logits(row.logits);
-                    }
-                    row.found = dist.log_prob(row.logits, token, scratch);
-                    if let Some(out) = &mut row.probabilities {
-                        dist.probabilities(scratch, out);
-                        out[token as usize] = bf16::ZERO;
-                    }
-                });
-                found.extend(rows.iter().map(|row| row.found));
             }
-            saved_probs
+
+            for chunk in self.chunks(targets, allowed) {
+                self.chunk_logits(&saved.hidden, chunk, w);
+                let probabilities = saved_probs.as_mut().map(|all| &mut all[chunk.range(vocab)]);
+                found.extend(score_chunk(chunk, dist, &mut w.logits, probabilities));
+
+                if let (Some(so_far), Some(predict), Some(w_out)) = (&mut early, predict, w_out) {
+                    let started = Instant::now();
+                    let predicted = predict(&found);
+                    if same_bits(&predicted[..chunk.first], &so_far.logprob_grads) {
+                        let grads = &predicted[chunk.range(1)];
+                        self.logits_backward(chunk, dist, grads, w_out, w);
+                        self.add_to_rows(chunk, &w.next, &mut so_far.d_hidden);
+                        so_far.logprob_grads.extend(grads);
+                    } else {
+                        // The loss makes a token's gradient depend on later tokens, as a sequence's
+                        // importance weight does.
+                        early = None;
+                    }
+                    early_time += started.elapsed();
+                }
+            }
+            w.scratch.weight = transposed;
         });
+
         let complement = |token: &TokenLogProb| -f64::from(token.logprob).exp_m1() as f32;
         if saved.requires_grad {
             saved.scored = Some(ScoredTargets {
@@ -126,6 +183,8 @@ impl CpuModel {
                 dist: *dist,
                 saved_probs,
                 complements: found.iter().map(complement).collect(),
+                early,
+                early_time,
             });
         }
         Ok(found)
@@ -133,81 +192,113 @@ impl CpuModel {
 
     /// Computes the gradient of Σ logprob_grads\[i\] · log_prob(targets\[i\]) with respect to the
     /// hidden states, `[rows, hidden]`, for the targets of the last [`CpuModel::log_probs`].
+    pub(crate) fn log_probs_backward(
+        &self,
+        hidden: &[f32],
+        mut scored: ScoredTargets,
+        logprob_grads: &[f32],
+    ) -> Vec<f32> {
+        if let Some(early) = scored.early.take()
+            && same_bits(&early.logprob_grads, logprob_grads)
+        {
+            return early.d_hidden;
+        }
+
+        let vocab = self.output().forward.columns();
+        let mut d_hidden = vec![0f32; hidden.len()];
+        self.with_workspace(|w| {
+            let _hot = thread_pool::keep_awake();
+            let mut transposed = w.scratch.weight.take();
+            let w_out = self.output().for_gradients(&mut transposed);
+            for chunk in self.chunks(&scored.targets, &scored.allowed) {
+                let grads = &logprob_grads[chunk.range(1)];
+                if let Some(saved_probs) = &scored.saved_probs {
+                    let others = &saved_probs[chunk.range(vocab)];
+                    self.probabilities_backward(chunk, &scored, others, grads, w_out, w);
+                } else {
+                    self.chunk_logits(hidden, chunk, w);
+                    for (logits, allowed) in w.logits.chunks_exact_mut(vocab).zip(chunk.allowed) {
+                        allowed.mask_logits(logits);
+                    }
+                    self.logits_backward(chunk, &scored.dist, grads, w_out, w);
+                }
+                self.add_to_rows(chunk, &w.next, &mut d_hidden);
+            }
+
+            w.scratch.weight = transposed;
+            if let Some(saved_probs) = scored.saved_probs.take() {
+                w.probabilities = saved_probs;
+            }
+        });
+        d_hidden
+    }
+
+    /// Writes the gradient of each target's hidden state to `w.next`, from the masked logits in
+    /// `w.logits`. `w_out` is the LM head, packed for the backward pass.
+    fn logits_backward(
+        &self,
+        chunk: Chunk<'_>,
+        dist: &Distribution,
+        grads: &[f32],
+        w_out: &FrozenMatrix,
+        w: &mut Workspace,
+    ) {
+        let vocab = w_out.inner();
+        let rows = w.logits.chunks_exact_mut(vocab).zip(chunk.targets);
+        let mut rows: Vec<_> = rows.zip(grads).collect();
+        each_row(&mut rows, |((logits, target), grad), scratch| {
+            dist.log_prob_gradient(logits, target.token, **grad, scratch);
+        });
+
+        resize_buffer(&mut w.next, chunk.targets.len() * self.hidden());
+        let d = self.operand(&w.logits, vocab, &mut w.scratch.operand);
+        matmul(d.rows, w_out, &mut w.next, Epilogue::default());
+    }
+
+    /// Does the same as [`Self::logits_backward`], from the saved probabilities of the other tokens.
     ///
     /// For one target token, the gradient is `grad / T · (W[token] − p W)`, where T is the
     /// temperature, W the LM head and p the softmax probabilities. The target's own term is
     /// computed separately as `(1 − p[token]) W[token]`, because bf16 would lose the difference
     /// when the target's probability is close to 1.
-    pub(crate) fn log_probs_backward(
+    fn probabilities_backward(
         &self,
-        hidden: &[f32],
-        scored: ScoredTargets,
-        logprob_grads: &[f32],
-    ) -> Vec<f32> {
+        chunk: Chunk<'_>,
+        scored: &ScoredTargets,
+        others: &[bf16],
+        grads: &[f32],
+        w_out: &FrozenMatrix,
+        w: &mut Workspace,
+    ) {
         let width = self.hidden();
-        let vocab = self.output().forward.columns();
-        let logit_rows = self.logit_rows();
-        let mut sum = vec![0f32; hidden.len()];
-        let ScoredTargets {
-            targets,
-            allowed,
-            dist,
-            saved_probs,
-            complements,
-        } = scored;
-        let inverse_temperature = 1.0 / dist.scored().temperature;
-        self.with_workspace(|w| {
-            let _hot = thread_pool::keep_awake();
-            let w_out = self.output().for_gradients(&mut w.scratch.weight);
-            for (i, slice) in targets.chunks(logit_rows).enumerate() {
-                let logprob_grads = &logprob_grads[i * logit_rows..][..slice.len()];
-                resize_buffer(&mut w.next, slice.len() * width);
-                if let Some(saved_probs) = &saved_probs {
-                    let others = &saved_probs[i * logit_rows * vocab..][..slice.len() * vocab];
-                    let complements = &complements[i * logit_rows..][..slice.len()];
-                    matmul(
-                        MatmulInput::Bf16(others),
-                        w_out,
-                        &mut w.next,
-                        Epilogue::default(),
-                    );
-                    let own: Vec<u32> = slice.iter().map(|t| t.token).collect();
-                    self.output().gather(&own, &mut w.normed);
-                    let means = w.next.chunks_exact_mut(width);
-                    let rows = means.zip(w.normed.chunks_exact(width));
-                    for (((mean, own), grad), complement) in
-                        rows.zip(logprob_grads).zip(complements)
-                    {
-                        let grad = grad * inverse_temperature;
-                        for (mean, own) in mean.iter_mut().zip(own) {
-                            *mean = grad * (complement * own - *mean);
-                        }
-                    }
-                } else {
-                    self.gather(hidden, rows_of(slice), &mut w.normed);
-                    self.logits(&w.normed, &mut w.scratch.operand, &mut w.logits);
-                    let rows = w.logits.chunks_exact_mut(vocab);
-                    for (logits, allowed) in rows.zip(allowed.iter().skip(i * logit_rows)) {
-                        allowed.mask_logits(logits);
-                    }
-                    let rows = w.logits.chunks_exact_mut(vocab).zip(slice);
-                    let mut rows: Vec<_> = rows.zip(logprob_grads).collect();
-                    each_row(&mut rows, |((logits, target), grad), scratch| {
-                        dist.log_prob_gradient(logits, target.token, **grad, scratch);
-                    });
-                    let d = self.operand(&w.logits, vocab, &mut w.scratch.operand);
-                    matmul(d.rows, w_out, &mut w.next, Epilogue::default());
-                }
-                for (target, d) in slice.iter().zip(w.next.chunks_exact(width)) {
-                    let at = target.row as usize * width;
-                    elementwise::add(&mut sum[at..at + width], d);
-                }
+        resize_buffer(&mut w.next, chunk.targets.len() * width);
+        matmul(
+            MatmulInput::Bf16(others),
+            w_out,
+            &mut w.next,
+            Epilogue::default(),
+        );
+
+        let own: Vec<u32> = chunk.targets.iter().map(|target| target.token).collect();
+        self.output().gather(&own, &mut w.normed);
+        let inverse_temperature = 1.0 / scored.dist.scored().temperature;
+        let complements = &scored.complements[chunk.range(1)];
+        let means = w.next.chunks_exact_mut(width);
+        let rows = means.zip(w.normed.chunks_exact(width));
+        for (((mean, own), grad), complement) in rows.zip(grads).zip(complements) {
+            let grad = grad * inverse_temperature;
+            for (mean, own) in mean.iter_mut().zip(own) {
+                *mean = grad * (complement * own - *mean);
             }
-            if let Some(saved_probs) = saved_probs {
-                w.probabilities = saved_probs;
-            }
-        });
-        sum
+        }
+    }
+
+    /// Adds the gradient of each target's hidden state to its row of `d_hidden`.
+    fn add_to_rows(&self, chunk: Chunk<'_>, d_targets: &[f32], d_hidden: &mut [f32]) {
+        let width = self.hidden();
+        for (row, d) in rows_of(chunk.targets).zip(d_targets.chunks_exact(width)) {
+            elementwise::add(&mut d_hidden[row * width..][..width], d);
+        }
     }
 
     /// The model's hidden size.
@@ -226,6 +317,46 @@ impl CpuModel {
         out.clear();
         rows.for_each(|row| out.extend_from_slice(&hidden[row * width..][..width]));
     }
+}
+
+/// Masks a chunk's logits in place, and returns the result for each target. `probabilities` receives
+/// those of all tokens other than the target.
+fn score_chunk(
+    chunk: Chunk<'_>,
+    dist: &Distribution,
+    logits: &mut [f32],
+    probabilities: Option<&mut [bf16]>,
+) -> Vec<TokenLogProb> {
+    let vocab = logits.len() / chunk.targets.len();
+    let mut probabilities = probabilities.unwrap_or_default().chunks_exact_mut(vocab);
+    let mut allowed = chunk.allowed.iter();
+    let rows = logits.chunks_exact_mut(vocab).zip(chunk.targets);
+    let rows = rows.map(|(logits, target)| TargetRow {
+        target: *target,
+        allowed: allowed.next(),
+        logits,
+        probabilities: probabilities.next(),
+        found: TokenLogProb::default(),
+    });
+    let mut rows: Vec<TargetRow<'_>> = rows.collect();
+
+    each_row(&mut rows, |row, scratch| {
+        let token = row.target.token;
+        if let Some(allowed) = row.allowed {
+            allowed.mask_logits(row.logits);
+        }
+        row.found = dist.log_prob(row.logits, token, scratch);
+        if let Some(out) = &mut row.probabilities {
+            dist.probabilities(scratch, out);
+            out[token as usize] = bf16::ZERO;
+        }
+    });
+    rows.iter().map(|row| row.found).collect()
+}
+
+fn same_bits(a: &[f32], b: &[f32]) -> bool {
+    let bits = |value: &f32| value.to_bits();
+    a.iter().map(bits).eq(b.iter().map(bits))
 }
 
 fn rows_of(targets: &[Target]) -> impl Iterator<Item = usize> {

@@ -16,7 +16,7 @@ use crate::{
     kv::PassStates,
     kv::SlotPlan,
     load::Loader,
-    training::LayersToSave,
+    training::{LayersToSave, PredictGrads},
 };
 
 /// The number of tokens whose logits are computed together when a whole sequence is scored.
@@ -138,6 +138,7 @@ impl Backend for CudaModel {
         targets: &[Target],
         allowed: &[AllowedTokens],
         dist: &Distribution,
+        _: Option<PredictGrads<'_>>,
     ) -> Result<Vec<TokenLogProb>> {
         let saved = downcast_mut(saved)?;
         CudaModel::log_probs(self, saved, targets, allowed, dist)

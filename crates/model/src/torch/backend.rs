@@ -15,7 +15,7 @@ use crate::{
     decoder::{PassResult, SamplingPass},
     kv::PassStates,
     memory::cpu_available,
-    training::LayersToSave,
+    training::{LayersToSave, PredictGrads},
 };
 
 impl Backend for TorchModel {
@@ -106,6 +106,7 @@ impl Backend for TorchModel {
         targets: &[Target],
         allowed: &[AllowedTokens],
         dist: &Distribution,
+        _: Option<PredictGrads<'_>>,
     ) -> Result<Vec<TokenLogProb>> {
         self.score(downcast_ref(saved)?, targets, allowed, dist)
     }

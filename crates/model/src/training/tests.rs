@@ -615,6 +615,48 @@ fn gradients_in_bf16_and_w8a8_are_those_of_f64_also_where_the_policy_is_sure() {
 }
 
 #[test]
+fn predicted_gradients_never_change_the_result() {
+    let config = config("qwen2");
+    let weights = MapWeights::random(&config, 9).unwrap();
+    // A model in f32 never saves its probabilities, as if they were too large.
+    let decoder = load(&config, &weights, Dtype::F32);
+    let adapter = Adapter::random(3, &config, 2).unwrap();
+    let (rows, targets, _) = rows();
+    let targets = targets.repeat(15);
+    let grads: Vec<f32> = (0..targets.len()).map(|i| (i as f32).cos()).collect();
+    let allowed = vec![AllowedTokens::default(); targets.len()];
+
+    // Returns whether the LM head was backpropagated in the forward pass, and the gradient.
+    let run = |predict: Option<PredictGrads<'_>>| {
+        let options = ForwardOptions {
+            save: SavePolicy::ALL,
+            dropout: None,
+        };
+        let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
+        decoder
+            .log_probs_before_backward(&mut saved, &targets, &allowed, &Distribution::FULL, predict)
+            .unwrap();
+        let activations: &CpuActivations = saved.backend.downcast_ref().unwrap();
+        let is_early = activations.scored.as_ref().unwrap().early.is_some();
+        let mut sums = decoder.gradients();
+        decoder
+            .backward(saved, &grads, &adapter, &mut sums)
+            .unwrap();
+        let tensors = sums.into_tensors(&adapter).unwrap().unwrap();
+        let flat = |t: &Tensor| t.flatten_all().unwrap().to_vec1::<f32>().unwrap();
+        (is_early, tensors.iter().flat_map(flat).collect::<Vec<_>>())
+    };
+
+    let (is_early, expected) = run(None);
+    assert!(!is_early);
+    assert_eq!(run(Some(&|_| grads.clone())), (true, expected.clone()));
+    let wrong = vec![1.0; targets.len()];
+    assert_eq!(run(Some(&|_| wrong.clone())), (true, expected.clone()));
+    let changing = |so_far: &[TokenLogProb]| vec![so_far.len() as f32; targets.len()];
+    assert_eq!(run(Some(&changing)), (false, expected));
+}
+
+#[test]
 fn backward_fails_without_saved_activations() {
     let config = config("llama");
     let weights = MapWeights::random(&config, 9).unwrap();
