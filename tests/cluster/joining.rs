@@ -191,7 +191,9 @@ fn this_machine_reads_the_status_without_credentials_and_can_do_no_more() {
         "{}",
         stop.stderr
     );
-    drop(up);
+    // Killing the run would leave its processes writing to the folder that is removed below.
+    up.signal("TERM");
+    up.finish();
 
     // A user who has set a token wants it to be required.
     fs::write(bench.path("token"), bench.run(&["token", "--new"]).stdout).unwrap();
