@@ -1,5 +1,6 @@
 //! Clusters of real processes: training, and how workers and learner ranks join and leave.
 
+mod amx;
 mod builds;
 mod joining;
 mod learner_ranks;
