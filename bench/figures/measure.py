@@ -23,6 +23,7 @@ import dips
 import gradient_filter
 import gsm8k
 import gsm8k_360m
+import gsm8k_race
 import gym_tasks
 import layouts
 import letters
@@ -30,6 +31,7 @@ import long_sums
 import long_sums_controls
 import mbpp
 import models
+import paper_shape
 import pipelining
 import quantization
 import quickstart
@@ -77,6 +79,8 @@ TABLES = {
         ("intents150.csv", "intents150_test.csv", "receipts.jsonl"),
     ),
     "trl_replay": Table("docs/paper.md", trl_replay.measure),
+    "paper_shape": Table("docs/performance.md", paper_shape.measure),
+    "gsm8k_race": Table("docs/performance.md", gsm8k_race.measure, (gsm8k_race.DATASET,)),
     "trl_race": Table("docs/performance.md", trl_race.measure),
     "trl_race_sft": Table("docs/performance.md", trl_race.measure_sft, (gradient_filter.DATASET,)),
     "torch_race": Table("docs/performance.md", torch_race.measure),
@@ -106,8 +110,10 @@ TABLES = {
 }
 TABLES_THAT_NEED_PYTHON = {
     "code_reward",
+    "gsm8k_race",
     "gym_tasks",
     "linear_classifier",
+    "paper_shape",
     "tasks",
     "token_limit",
     "torch_race",
@@ -139,7 +145,7 @@ def problems(names: list[str], options: argparse.Namespace) -> list[str]:
     found = [f"there is no table {name}; the tables are {', '.join(TABLES)}" for name in names if name not in TABLES]
     if not options.tina.is_file():
         found.append(f"{options.tina} is missing; run cargo build --release -p tina -p tina-bench")
-    if "throughput" in names and not shutil.which(options.llama):
+    if {"throughput", "paper_shape"} & set(names) and not shutil.which(options.llama):
         found.append(f"{options.llama} is missing; --llama names it")
     if TABLES_THAT_NEED_PYTHON & set(names) and not options.python.is_file():
         found.append(f"{options.python} is missing; --python names a Python with bench/peers/requirements.txt")

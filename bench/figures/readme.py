@@ -10,6 +10,13 @@ from pathlib import Path
 
 from experiments import ROOT
 
+# The start of a row's label, and its table.
+RACES = [
+    ("GRPO on GSM8K, 360M, with a", "gsm8k_race"),
+    ("GRPO on GSM8K, 360M, without", "gsm8k_race"),
+    ("GRPO", "trl_race"),
+    ("SFT", "trl_race_sft"),
+]
 NUMBER = re.compile(r"[+-]?\d+(?:\.\d+)?")
 
 
@@ -228,9 +235,9 @@ def grpo_block(docs: Path) -> str:
 
 def trl_block(docs: Path) -> str:
     rows = []
-    for method, name in (("GRPO", "trl_race"), ("SFT", "trl_race_sft")):
+    for label, name in RACES:
         table = read_table(docs / "performance.md", name)
-        row = table.row(method)
+        row = table.row(label)
         rows.append([row["Task"], row["Tina"], row["TRL"], row["Speedup"], table.machine])
     return markdown_table(["Task", "Tina", "TRL", "Speedup", "Hardware"], rows)
 

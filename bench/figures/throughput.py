@@ -2,11 +2,12 @@
 
 import re
 from dataclasses import dataclass
-from pathlib import Path
 
 from experiments import Experiment, table
 
 RUNS = "2"
+# Q8_0 is usually faster for a single sequence, and F16 can be for batches.
+LLAMA_DTYPES = ("q8_0", "f16")
 # The title of each workload in the output of `tina-bench cpu`, with its description and its unit.
 WORKLOADS = [
     ("64 x 64+64, tokens/s: prefill", "prefill, 64 prompts of 64 tokens", "tokens/s"),
@@ -25,9 +26,12 @@ class Result:
     mebibytes: str
     share_of_peak: str | None
 
+    def amount(self, unit: str) -> str:
+        return f"{self.value:,.{1 if unit == 's' else 0}f} {unit}"
+
     def text(self, unit: str) -> str:
         share = f" ({self.share_of_peak} %)" if self.share_of_peak else ""
-        return f"{self.value:,.{1 if unit == 's' else 0}f} {unit}{share}"
+        return self.amount(unit) + share
 
 
 def results(output: str) -> dict[tuple[str, str], Result]:
@@ -41,32 +45,54 @@ def results(output: str) -> dict[tuple[str, str], Result]:
     return found
 
 
-def export_q8_0(experiment: Experiment) -> Path:
-    """Exports the quickstart's base model for llama.cpp."""
-    experiment.train("../deploy/quickstart.toml", "export", {"run.steps": 1, "eval.problems": 0})
-    gguf = experiment.folder / "Q8_0.gguf"
-    experiment.timed("export", "runs/export", "--adapter", "base", "--to", str(gguf), "--dtype", "q8_0", "--force")
-    return gguf
+def peaks_sentence(output: str) -> str:
+    peaks = ", ".join(f"{rate} in `{name}`" for name, rate in re.findall(r"^  (\S+) +(\d+)$", output, re.MULTILINE))
+    return f"The processor's peak, in billion multiply-adds per second, is {peaks}."
+
+
+def llama_options(experiment: Experiment, settings: dict[str, object]) -> list[str]:
+    """Exports the base model of the quickstart with these settings, and returns the options that time llama.cpp on it."""
+    smallest: dict[str, object] = {"run.steps": 1, "algorithm.prompts_per_step": 1, "eval.problems": 0}
+    experiment.train("../deploy/quickstart.toml", "export", smallest | settings)
+    ggufs = {dtype: str(experiment.folder / f"{dtype.upper()}.gguf") for dtype in LLAMA_DTYPES}
+    for dtype, gguf in ggufs.items():
+        experiment.timed("export", "runs/export", "--adapter", "base", "--to", gguf, "--dtype", dtype, "--force")
+    return ["--llama", str(experiment.llama), "--gguf", ",".join(ggufs.values())]
+
+
+def results_of(output: str, title: str) -> dict[str, Result]:
+    """Returns the results of one workload by program."""
+    return {name: result for (workload, name), result in results(output).items() if workload == title}
+
+
+def fastest(peers: dict[str, Result], unit: str) -> str:
+    if unit == "tokens/s":
+        return max(peers, key=lambda name: peers[name].value)
+    return min(peers, key=lambda name: peers[name].value)
+
+
+def peer_cells(ours: Result, peers: dict[str, Result], unit: str) -> list[str]:
+    """Returns the cells for a peer's best result, with its setting, and for Tina's speedup over it."""
+    if not peers:
+        return ["", ""]
+    name = fastest(peers, unit)
+    best = peers[name]
+    speedup = ours.value / best.value if unit == "tokens/s" else best.value / ours.value
+    setting = re.sub(r"/fa-(\w+)", r", `-fa \1`", name.removeprefix("torch/"))
+    return [f"{best.amount(unit)} ({setting})", f"**{speedup:.2f}**"]
 
 
 def measure(experiment: Experiment) -> str:
-    gguf = export_q8_0(experiment)
-    output = experiment.bench("cpu", "--runs", RUNS, "--llama", str(experiment.llama), "--gguf", str(gguf))
-    default = results(output)
+    output = experiment.bench("cpu", "--runs", RUNS, *llama_options(experiment, {}))
     w8a8 = results(experiment.bench("cpu", "--runs", RUNS, "--set", "model.dtype=w8a8"))
     rows = []
     for title, description, unit in WORKLOADS:
-        ours = default[title, "tina"]
-        peers = [result for (workload, name), result in default.items() if workload == title and gguf.stem in name]
-        llama = max(peers, key=lambda result: result.value, default=None)
-        compared = ["", "", ours.mebibytes]
-        if llama:
-            ratio = f"**{ours.value / llama.value:.2f}**"
-            compared = [f"{llama.value:,.0f} {unit}", ratio, f"{ours.mebibytes}, {llama.mebibytes}"]
-        rows.append([description, ours.text(unit), w8a8[title, "tina"].text(unit), *compared])
+        peers = results_of(output, title)
+        ours = peers.pop("tina")
+        memory = f"{ours.mebibytes}, {peers[fastest(peers, unit)].mebibytes}" if peers else ours.mebibytes
+        rows.append([description, ours.text(unit), w8a8[title, "tina"].text(unit), *peer_cells(ours, peers, unit), memory])
     head = ["Workload", "Tina", "Tina, `w8a8`", "llama.cpp", "Tina / llama.cpp", "MiB (Tina, llama.cpp)"]
-    peaks = ", ".join(f"{rate} in `{name}`" for name, rate in re.findall(r"^  (\S+) +(\d+)$", output, re.MULTILINE))
-    return f"{table(head, rows)}\n\nThe processor's peak, in billion multiply-adds per second, is {peaks}."
+    return f"{table(head, rows)}\n\n{peaks_sentence(output)}"
 
 
 def measure_coordinator(experiment: Experiment) -> str:

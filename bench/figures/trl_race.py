@@ -35,6 +35,17 @@ class Result:
         return f"{self.minutes:.2f} min, {100 * self.accuracy:.0f} %"
 
 
+def race_output(experiment: Experiment, name: str, config: str, settings: dict[str, object], options: list[str]) -> str:
+    """Returns what race.py prints with these options. A finished race isn't run again."""
+    record = experiment.folder / f"{name}.txt"
+    if not record.exists():
+        command = [sys.executable, str(ROOT / "bench/race/race.py"), config, *set_options(settings), *options]
+        command += ["--tina", str(experiment.tina), "--python", str(experiment.python), "--out", str(experiment.folder)]
+        command += ["--preload", "libtcmalloc_minimal.so.4"]
+        record.write_bytes(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+    return record.read_text()
+
+
 def race(
     experiment: Experiment,
     name: str,
@@ -44,14 +55,8 @@ def race(
     seed: int = 1,
 ) -> list[Result]:
     """Returns the results of Tina and of TRL. Both follow `settings`, and TRL also gets `trl_options`."""
-    record = experiment.folder / f"{name}.txt"
-    if not record.exists():
-        command = [sys.executable, str(ROOT / "bench/race/race.py"), config, *set_options(settings)]
-        command += ["--tina", str(experiment.tina), "--python", str(experiment.python), "--out", str(experiment.folder)]
-        command += ["--preload", "libtcmalloc_minimal.so.4", "--seeds", str(seed)]
-        command += ["--every", str(settings["run.steps"]), "--trl", json.dumps(trl_options)]
-        record.write_bytes(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
-    ends = re.findall(r"([\d.]+) min (\d+)%$", record.read_text(), re.MULTILINE)
+    options = ["--seeds", str(seed), "--every", str(settings["run.steps"]), "--trl", json.dumps(trl_options)]
+    ends = re.findall(r"([\d.]+) min (\d+)%$", race_output(experiment, name, config, settings, options), re.MULTILINE)
     return [Result(float(minutes), int(accuracy) / 100) for minutes, accuracy in ends]
 
 

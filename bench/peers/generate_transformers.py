@@ -48,9 +48,20 @@ def sample(model, prompt, new):
     return began, clock.ticks
 
 
-model = common.load(args.model)
-sample(model, min(args.prompt, 8), min(args.new, 4))
-began, ticks = sample(model, args.prompt, args.new)
-prefill = args.sequences * args.prompt / (ticks[0] - began)
-decode = args.sequences * (args.new - 1) / (ticks[-1] - ticks[0])
-print(json.dumps({"prefill": prefill, "decode": decode}))
+def measure(dtype: str) -> dict[str, float]:
+    """Returns the throughput of prefill and of decoding in this type."""
+    model = common.load(args.model, dtype)
+    sample(model, min(args.prompt, 8), min(args.new, 4))
+    began, ticks = sample(model, args.prompt, args.new)
+    prefill = args.sequences * args.prompt / (ticks[0] - began)
+    decode = args.sequences * (args.new - 1) / (ticks[-1] - ticks[0])
+    return {"prefill": prefill, "decode": decode}
+
+
+# Decoding is bound by memory, so it may be faster in bf16 where prefill isn't.
+candidates = {common.fastest_dtype(args.sequences * args.prompt), common.fastest_dtype(args.sequences)}
+rates = {dtype: measure(dtype) for dtype in sorted(candidates)}
+report: dict[str, object] = {}
+for figure in ("prefill", "decode"):
+    report[figure], report[f"{figure}_dtype"] = max((rate[figure], dtype) for dtype, rate in rates.items())
+print(json.dumps(report))

@@ -63,10 +63,11 @@ lora = LoraConfig(
     task_type="CAUSAL_LM",
     target_modules=[f"{name}_proj" for name in ("q", "k", "v", "o", "gate", "up", "down")],
 )
+dtype = common.fastest_dtype(args.sequences * (args.prompt + args.completion))
 # The adapter in the weights' type: in f32 it would cost conversions.
-model = get_peft_model(common.load(args.model), lora, autocast_adapter_dtype=False).train()
+model = get_peft_model(common.load(args.model, dtype), lora, autocast_adapter_dtype=False).train()
 optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-6)
 step(model, optimizer, min(args.warm_up, args.sequences))
 began = time.perf_counter()
 step(model, optimizer, args.sequences)
-print(json.dumps({"seconds": time.perf_counter() - began}))
+print(json.dumps({"seconds": time.perf_counter() - began, "seconds_dtype": dtype}))

@@ -15,8 +15,8 @@ import subprocess
 from pathlib import Path
 from statistics import mean
 
-# Minutes and accuracy.
-Curve = list[tuple[float, float]]
+# Minutes and accuracy. A run without evaluations has one point, without an accuracy.
+Curve = list[tuple[float, float | None]]
 
 parser = argparse.ArgumentParser(
     description=__doc__, formatter_class=argparse.RawTextHelpFormatter
@@ -47,7 +47,8 @@ def train(seed: int, name: str, *last: str) -> Path:
 def initial_adapter(seed: int) -> Path:
     """The adapter of a seed, after a step that is too small to change it."""
     tiny = ("run.steps=1", "warmup.steps=0", "learner.lr=1e-20", "eval.every=0")
-    return train(seed, "initial", *tiny) / "adapters/000001"
+    smallest = ("algorithm.prompts_per_step=1", "algorithm.completions_per_prompt=2")
+    return train(seed, "initial", *tiny, *smallest) / "adapters/000001"
 
 
 def with_tina(seed: int) -> tuple[Path, Curve]:
@@ -60,6 +61,8 @@ def with_tina(seed: int) -> tuple[Path, Curve]:
     ends = {0: 0.0}
     for step in found["steps"]:
         ends[step["step"]] = ends[step["step"] - 1] + step["seconds_total"] / 60
+    if not found["evals"]:
+        return run, [(max(ends.values()), None)]
     return run, [(ends[one["step"]], one["accuracy"]) for one in found["evals"]]
 
 
@@ -79,10 +82,15 @@ def until_goal(curve: Curve, name: str) -> float:
     """Minutes until the first evaluation that reaches the goal, or of all steps if there is none."""
     if args.goal is None:
         return curve[-1][0]
-    reached = [minutes for minutes, accuracy in curve if accuracy >= args.goal]
+    reached = [minutes for minutes, accuracy in curve if (accuracy or 0) >= args.goal]
     if not reached:
         raise SystemExit(f"{name} hasn't reached {args.goal:.0%}")
     return reached[0]
+
+
+def point(minutes: float, accuracy: float | None) -> str:
+    """One point of a curve, as text."""
+    return f"{minutes:.2f} min" if accuracy is None else f"{minutes:.2f} min {accuracy:.0%}"
 
 
 def spread(values: list[float], digits: int) -> str:
@@ -96,7 +104,7 @@ for seed in args.seeds:
     folder, tina = with_tina(seed)
     curves = {"Tina": tina, "TRL": with_trl(folder, initial_adapter(seed))}
     for program, curve in curves.items():
-        points = ", ".join(f"{end:.2f} min {accuracy:.0%}" for end, accuracy in curve)
+        points = ", ".join(point(end, accuracy) for end, accuracy in curve)
         print(f"seed {seed}, {program}: {points}", flush=True)
     for program, curve in curves.items():
         minutes[program].append(until_goal(curve, program))

@@ -89,7 +89,7 @@ class Evaluation(TrainerCallback):
         self.steps = 0
 
     def report(self, model: Any) -> float:
-        """Prints and returns the accuracy of the model."""
+        """Prints and returns the accuracy of the model. Without held-out problems, it prints null and returns 0."""
         was_training = model.training
         model.eval()
         right = 0.0
@@ -106,10 +106,10 @@ class Evaluation(TrainerCallback):
             )
             right += sum(score(texts, answers, [one["gold"] for one in part]))
         model.train(was_training)
-        accuracy = right / len(self.problems)
+        accuracy = right / len(self.problems) if self.problems else None
         line = {"step": self.steps, "minutes": self.seconds / 60, "accuracy": accuracy}
         print(json.dumps(line), flush=True)
-        return accuracy
+        return accuracy or 0.0
 
     def on_step_begin(self, _args: Any, _state: Any, _control: Any, **_: Any) -> None:
         """Starts the clock, which also counts sampling."""

@@ -2,6 +2,7 @@
 //! take turns, and each measurement runs in a fresh process.
 
 use std::{
+    collections::BTreeSet,
     ffi::OsStr,
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -14,10 +15,10 @@ use tina_model::kernels::{self, matmul::WeightFormat};
 
 use crate::{Result, peak, peak_mib, side::ModelArgs};
 
-/// The inference workloads: batch size, prompt tokens and generated tokens.
-const SAMPLING: [[usize; 3]; 4] = [[64, 64, 64], [16, 64, 64], [1, 64, 64], [1, 4032, 64]];
-/// The group sizes of the training workloads: how many sequences share a prompt.
-const GROUPS: [usize; 2] = [1, 8];
+/// The length of a completion in the paper.
+const PAPER_TOKENS: usize = 3584;
+/// The tokens of a prompt in the training workloads.
+const PROMPT: usize = 64;
 /// The allocator with which PyTorch is fastest on a CPU. The dynamic loader skips it if it is not
 /// installed.
 const ALLOCATOR: &str = "libtcmalloc_minimal.so.4";
@@ -35,6 +36,9 @@ pub(crate) struct Args {
     /// Measure only this workload (default: both)
     #[arg(long, value_enum)]
     only: Option<Workload>,
+    /// The lengths of the sequences
+    #[arg(long, value_enum, default_value_t = Lengths::Short)]
+    lengths: Lengths,
     /// The model that transformers and PEFT load, which should match Tina's: a Hub name or a folder
     #[arg(long, value_name = "MODEL")]
     peer_model: Option<PathBuf>,
@@ -59,6 +63,32 @@ enum Workload {
     Train,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Lengths {
+    /// Batches with completions of 64 tokens, and one long prompt
+    Short,
+    /// One sequence of the paper's 3,584 tokens, and one batch of short ones
+    Paper,
+}
+
+impl Lengths {
+    /// The inference workloads: batch size, prompt tokens and generated tokens.
+    fn sampling(self) -> &'static [[usize; 3]] {
+        match self {
+            Self::Short => &[[64, 64, 64], [16, 64, 64], [1, 64, 64], [1, 4032, 64]],
+            Self::Paper => &[[32, 64, 16], [1, PAPER_TOKENS, 16]],
+        }
+    }
+
+    /// The training workloads: sequences, how many of them share a prompt, and completion tokens.
+    fn training(self) -> &'static [[usize; 3]] {
+        match self {
+            Self::Short => &[[64, 1, 64], [64, 8, 64]],
+            Self::Paper => &[[1, 1, PAPER_TOKENS]],
+        }
+    }
+}
+
 type Contender = (String, Command);
 
 /// The processor's multiply-adds per second, by the name of the arithmetic.
@@ -66,10 +96,10 @@ type Peaks = Vec<(&'static str, f64)>;
 
 /// Measures and prints the peak of each arithmetic that the processor has.
 fn measure_peaks() -> Peaks {
-    use WeightFormat::{Bf16, Blocks, F32, Int8};
+    use WeightFormat::{Amx, Bf16, Blocks, F32, Int8};
     println!("the processor's peak, billion multiply-adds per second");
     let mut peaks = Peaks::new();
-    for format in [F32, Bf16, Blocks, Int8] {
+    for format in [F32, Bf16, Blocks, Int8, Amx] {
         if let Some(rate) = peak::multiply_adds_per_second(format) {
             let name = kernels::numerics(format);
             println!("  {name:<32} {:>8.0}", rate / 1e9);
@@ -90,7 +120,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     kernels::check_simd_level()?;
     let peaks = measure_peaks();
     if args.only != Some(Workload::Train) {
-        for [sequences, prompt, new] in SAMPLING {
+        for &[sequences, prompt, new] in args.lengths.sampling() {
             let shape = [("sequences", sequences), ("prompt", prompt), ("new", new)];
             let mut sides = args.sides("decode", "generate_transformers.py", &shape)?;
             sides.extend(args.llama(sequences, prompt, new)?);
@@ -99,17 +129,25 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         }
     }
     if args.only != Some(Workload::Decode) {
-        for group in GROUPS {
+        for &[sequences, group, completion] in args.lengths.training() {
             let shape = [
-                ("sequences", 64),
+                ("sequences", sequences),
                 ("group", group),
-                ("prompt", 64),
-                ("completion", 64),
+                ("prompt", PROMPT),
+                ("completion", completion),
                 ("warm-up", 16),
             ];
             let sides = args.sides("train", "train_step_peft.py", &shape)?;
-            let name = format!("training step, 64 x 64+64, group size {group}");
+            let name =
+                format!("training step, {sequences} x {PROMPT}+{completion}, group size {group}");
             args.compare(&name, sides, &["seconds"], &peaks)?;
+        }
+        if args.lengths == Lengths::Paper {
+            let mut ours = Command::new(std::env::current_exe()?);
+            ours.args(["side", "attention", "--tokens", &PAPER_TOKENS.to_string()]);
+            let sides = vec![("tina".to_owned(), ours)];
+            let name = format!("attention, {PAPER_TOKENS} tokens");
+            args.compare(&name, sides, &["milliseconds"], &peaks)?;
         }
     }
     Ok(())
@@ -134,7 +172,7 @@ impl Args {
             let mut peer = Command::new(&self.python);
             peer.arg(Path::new("bench/peers").join(script)).args(&shape);
             peer.arg("--model").arg(model).env("LD_PRELOAD", ALLOCATOR);
-            sides.push(("torch bf16".to_owned(), peer));
+            sides.push(("torch".to_owned(), peer));
         }
         Ok(sides)
     }
@@ -194,6 +232,7 @@ impl Args {
                     "seconds" => value / ours,
                     _ => ours / value,
                 };
+                let who = with_dtypes(who, measurements, figure);
                 let memory = median(measurements, "peak_mib");
                 let share = our_share.map_or(String::new(), |share| {
                     format!(" {:>4.0} % of peak", 100.0 * share / ratio)
@@ -203,6 +242,17 @@ impl Args {
         }
         Ok(())
     }
+}
+
+/// Appends the types that a framework chose for a figure to its name, as in `torch/f32`.
+fn with_dtypes(name: &str, measurements: &[Value], figure: &str) -> String {
+    let key = format!("{figure}_dtype");
+    let dtypes: BTreeSet<&str> = measurements
+        .iter()
+        .filter_map(|one| one[&key].as_str())
+        .collect();
+    let parts: Vec<&str> = [name].into_iter().chain(dtypes).collect();
+    parts.join("/")
 }
 
 /// Runs a program to completion and returns the last JSON object that it printed, with its peak

@@ -2,11 +2,12 @@
 //!
 //! - `cpu`: inference and training on this machine's CPU, compared with other frameworks
 //!   and with the processor's `peak`.
-//! - `side`: a single measurement of Tina, without other frameworks. The modules `decode`, `text`,
-//!   `turns` and `train` implement the workloads.
+//! - `side`: a single measurement of Tina, without other frameworks. The modules `attention`,
+//!   `decode`, `text`, `turns` and `train` implement the workloads.
 //! - `gpu`: inference and training on a GPU.
 //! - `cluster`: a coordinator under load from many simulated workers.
 
+mod attention;
 mod cluster;
 mod cpu;
 mod decode;

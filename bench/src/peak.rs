@@ -40,7 +40,11 @@ fn instructions(_: WeightFormat) -> Option<Loop> {
 #[cfg(target_arch = "x86_64")]
 #[allow(unsafe_code, reason = "the peak is a loop of machine instructions")]
 fn instructions(format: WeightFormat) -> Option<Loop> {
-    use tina_model::kernels::{SimdLevel, simd_level};
+    use tina_model::kernels::{
+        SimdLevel,
+        matmul::{MatrixUnit, matrix_unit},
+        simd_level,
+    };
 
     /// Repeats the instructions for each of the registers 0 to 11, for which `\i` stands.
     macro_rules! repeat {
@@ -63,6 +67,10 @@ fn instructions(format: WeightFormat) -> Option<Loop> {
                 );
             }
         };
+    }
+    if format == WeightFormat::Amx {
+        let has_amx = matches!(matrix_unit(), Some(MatrixUnit::Amx(_)));
+        return has_amx.then_some((multiply_tiles, 16 * 16 * 32 / AMX_SLOWDOWN));
     }
     let level = simd_level();
     if level == SimdLevel::Portable {
@@ -100,6 +108,41 @@ fn instructions(format: WeightFormat) -> Option<Loop> {
             16,
         ),
     })
+}
+
+/// An AMX instruction takes about this many times as long as a vector instruction, so its loop runs
+/// fewer iterations.
+#[cfg(target_arch = "x86_64")]
+const AMX_SLOWDOWN: u64 = 32;
+
+/// Multiplies tiles of zeros, with [`SUMS`] instructions in each iteration.
+#[cfg(target_arch = "x86_64")]
+#[allow(unsafe_code, reason = "the peak is a loop of machine instructions")]
+fn multiply_tiles(iterations: u64) {
+    // Palette 1 has eight tiles, and each gets 16 rows of 64 bytes.
+    let mut config = [0u8; 64];
+    config[0] = 1;
+    for tile in 0..8 {
+        config[16 + 2 * tile] = 64;
+        config[48 + tile] = 16;
+    }
+    // SAFETY: this loop is chosen only if AMX can be used, and it releases the tiles afterwards.
+    unsafe {
+        std::arch::asm!(
+            "ldtilecfg [rdx]",
+            "2:",
+            ".irp i,0,1,2,3,4,5,0,1,2,3,4,5",
+            r"tdpbf16ps tmm\i, tmm6, tmm7",
+            ".endr",
+            "dec rcx",
+            "jnz 2b",
+            "tilerelease",
+            in("rdx") config.as_ptr(),
+            inout("rcx") iterations / AMX_SLOWDOWN => _,
+            clobber_abi("C"),
+            options(readonly, nostack)
+        );
+    }
 }
 
 /// The multiply-adds with weights that one token takes. Attention's own products aren't counted.

@@ -13,7 +13,7 @@ use tina_proto::v1::SamplingParams;
 use tina_sampler::Request;
 
 use crate::{
-    Result,
+    Result, attention,
     decode::{self, Sampling},
     peak::TokenWork,
     text::{self, Prompts},
@@ -26,6 +26,12 @@ const PROBE_TOKENS: usize = 8;
 /// The workload to measure.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Side {
+    /// Measure one layer's attention, forward and backward, with the heads of the paper's model
+    Attention {
+        /// Tokens in the sequence
+        #[arg(long)]
+        tokens: usize,
+    },
     /// Measure prefill and decoding with the rollout worker's inference engine
     Decode {
         #[command(flatten)]
@@ -78,7 +84,11 @@ pub(crate) struct BenchModel {
 
 pub(crate) fn run(side: &Side) -> Result<()> {
     kernels::check_simd_level()?;
+    if let Some(fallback) = kernels::matmul::amx_fallback() {
+        eprintln!("warning: {fallback}");
+    }
     let report = match side {
+        Side::Attention { tokens } => Ok(attention::measure(*tokens)),
         Side::Decode { sampling, model } => {
             decode::measure(&BenchModel::load(model, false)?, sampling)
         }
