@@ -13,7 +13,6 @@ from experiments import ROOT
 # The start of a row's label, and its table.
 RACES = [
     ("GRPO on GSM8K, 360M, with a", "gsm8k_race"),
-    ("GRPO on GSM8K, 360M, without", "gsm8k_race"),
     ("GRPO", "trl_race"),
     ("SFT", "trl_race_sft"),
 ]
