@@ -160,15 +160,30 @@ fn no_crate_depends_on_what_its_job_doesnt_need() {
     }
 }
 
-#[test]
-fn the_product_cant_pause_its_clock() {
+/// Returns a line for each package that cargo would build, with its version and features.
+fn package_builds(selection: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--offline", "--package=tina", "--edges=normal"])
-        .args(["--invert=tokio", "--depth=0", "--format={f}"])
+        .args(["tree", "--offline", "--prefix=none", "--format={p} {f}"])
+        .args(selection)
         .output()
         .unwrap();
-    let features = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{output:?}");
 
-    assert!(features.contains("rt-multi-thread"), "{features}");
-    assert!(!features.contains("test-util"), "{features}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    text.lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
+}
+
+#[test]
+fn the_tests_reuse_every_dependency_of_the_binary() {
+    let binary = package_builds(&["--package=tina", "--edges=normal,build"]);
+    let tests = package_builds(&["--workspace", "--edges=normal,build,dev"]);
+    assert!(binary.iter().any(|line| line.starts_with("tokio ")));
+
+    let compiled_twice: Vec<_> = binary.difference(&tests).collect();
+    assert!(
+        compiled_twice.is_empty(),
+        "the tests need more features of {compiled_twice:?}: enable them for the binary too"
+    );
 }

@@ -380,6 +380,7 @@ mod tests {
         }
 
         // In virtual time, only the supervisor's own timeouts count, and not the machine's load.
+        #[allow(clippy::disallowed_methods, reason = "a test may pause the clock")]
         tokio::time::pause();
         let began = tokio::time::Instant::now();
         supervisor.end(true).await;
