@@ -1,4 +1,5 @@
 # Runs the same checks as `.ci/run` on a developer's machine: formatting, lints, rustdoc, tests and the quickstart.
+# On Linux, each part of the gate is a job.
 name: ci
 
 on:
@@ -14,7 +15,12 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  check:
+  linux:
+    name: ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [lints, tests, slow, python]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
@@ -36,7 +42,7 @@ jobs:
             ~/.cargo/registry
             target/debug
             target/tools
-          key: ${{ runner.os }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/deny') }}
+          key: ${{ runner.os }}-${{ matrix.part }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/deny') }}
       # Ubuntu's AppArmor policy keeps bubblewrap from creating user namespaces.
       - name: Install bubblewrap
         run: |
@@ -44,7 +50,8 @@ jobs:
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # Without cargo-deny, `.ci/run` would skip the checks of licences and advisories.
       - run: .ci/deny --install
-      - run: .ci/run
+        if: matrix.part == 'lints'
+      - run: .ci/run ${{ matrix.part }}
 
   # `.ci/run` names the steps that it skips here, and `cargo test` the tests.
   macos:
