@@ -20,10 +20,15 @@ ARCHITECTURES = ["sm_80", "sm_86", "sm_89", "sm_90", "sm_100", "sm_120"]
 # must leave on their way for its next turn: the levels and scales of four tiles.
 FEWEST_AT_WAITS, FEWEST_AHEAD = 4, 8
 # With too few registers attention of decoding reads its values one after the other, and waits over 40 times.
-MOST_WAITS = {"attend_128": 33}
+MOST_WAITS = {"decode_attention_128": 33}
 # A warp has too few registers for heads of 256 values. To divide such a head between blocks would cost more than these
 # bytes do, since each block would compute all scores.
-MOST_SPILLED = {"prefill_256": 900, "attend_256": 150, "attend_keys_back_256": 650, "attend_queries_back_256": 8}
+MOST_SPILLED = {
+    "flash_attention_256": 900,
+    "decode_attention_256": 150,
+    "attention_backward_dkv_256": 650,
+    "attention_backward_dq_256": 8,
+}
 
 
 @dataclass(frozen=True)
@@ -107,11 +112,11 @@ def check(architecture: str) -> list[str]:
     for part in said.split("Compiling entry function '")[1:]:
         name = part.partition("'")[0]
         spilled = figure(part, "bytes spill stores") + figure(part, "bytes spill loads")
-        is_product = name.startswith("multiply")
+        is_product = name.startswith("quantized_matmul")
         loads = count_loads(product_loop(listings[name]), turns=2) if is_product else count_loads(listings[name])
         waits, fewest = len(loads.at_waits), min(loads.at_waits, default=0)
         figures = [figure(part, "registers"), figure(part, "bytes smem"), spilled, waits, fewest, loads.at_end]
-        print(f"{name:24} {architecture:6}", *(f"{number:9}" for number in figures))
+        print(f"{name:30} {architecture:6}", *(f"{number:9}" for number in figures))
         if spilled > MOST_SPILLED.get(name, 0):
             faults.append(f"{name} spills {spilled} bytes on {architecture}")
         if is_product and fewest < FEWEST_AT_WAITS:
@@ -125,7 +130,7 @@ def check(architecture: str) -> list[str]:
 
 def report(architectures: list[str]) -> None:
     columns = ["registers", "shared", "spilled", "waits", "fewest", "ahead"]
-    print(f"{'kernel':31}", *(f"{column:>9}" for column in columns))
+    print(f"{'kernel':37}", *(f"{column:>9}" for column in columns))
     faults = [fault for architecture in architectures for fault in check(architecture)]
     if faults:
         sys.exit("\n".join(faults))

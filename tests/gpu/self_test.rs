@@ -112,7 +112,7 @@ fn slow_a_defect_in_any_kernel_of_a_run_is_noticed_and_named() {
 fn slow_a_defect_in_the_4_bit_embedding_is_noticed_and_named() {
     let bench = bench();
     for defect in DEFECTS {
-        assert_eq!(miss(&bench, "q8_0", "embed_4", defect), None);
+        assert_eq!(miss(&bench, "q8_0", "embedding_q4", defect), None);
     }
 }
 
@@ -205,12 +205,12 @@ fn slow_a_healthy_gpu_passes_with_room_to_spare_however_it_rounds() {
 fn no_step_is_trained_on_a_gpu_whose_gradient_is_wrong() {
     let bench = bench();
     let ended = bench
-        .up_with("wrong", &ON_GPU, &[(SPOIL, "silu_back:sign")])
+        .up_with("wrong", &ON_GPU, &[(SPOIL, "silu_and_mul_backward:sign")])
         .finish();
     assert_eq!(ended.status, Some(1), "{}", ended.stderr);
     for words in [
         "fails its self-test: the gradient",
-        "`silu_back`",
+        "`silu_and_mul_backward`",
         "tina doctor",
     ] {
         assert!(ended.stderr.contains(words), "{}", ended.stderr);
@@ -256,7 +256,11 @@ fn a_worker_whose_graphs_are_wrong_goes_on_without_them_and_says_so() {
         "run.steps=1",
     ];
     let ended = bench
-        .up_with("graphs", &worker, &[(SPOIL, "join:sign:graph")])
+        .up_with(
+            "graphs",
+            &worker,
+            &[(SPOIL, "merge_attention_splits:sign:graph")],
+        )
         .finish();
     ended.summary();
     let said = fs::read_to_string(bench.path("runs/graphs/logs/coordinator.log")).unwrap();
@@ -266,7 +270,10 @@ fn a_worker_whose_graphs_are_wrong_goes_on_without_them_and_says_so() {
     );
     assert!(bench.steps("graphs")[0].learner.unwrap().logprob_diff_mean < 0.05);
 
-    let forced = [(SPOIL, "join:sign:graph"), ("TINA_GPU", "no-graphs")];
+    let forced = [
+        (SPOIL, "merge_attention_splits:sign:graph"),
+        ("TINA_GPU", "no-graphs"),
+    ];
     let (status, detail) = self_test(tina(), &bench, "auto", &forced);
     assert!(
         status == "ok" && detail.contains("without CUDA graphs"),
@@ -304,7 +311,7 @@ fn wrong_machine_code_is_replaced_by_ptx() {
         status == "ok" && detail.contains("precompiled kernels, with CUDA graphs"),
         "{detail}"
     );
-    let spoil = (SPOIL, "silu:index:machine-code");
+    let spoil = (SPOIL, "silu_and_mul:index:machine-code");
     let (status, detail) = run(&[spoil]);
     assert!(
         status == "warning" && detail.contains("PTX, with CUDA graphs"),

@@ -111,8 +111,10 @@ fn a_long_sequence_that_decodes_during_a_prefill_is_read_by_many_blocks() -> Res
             let launches = launched().unwrap().split_off(before);
             let (prompts, rest): (Vec<_>, Vec<_>) = launches
                 .into_iter()
-                .partition(|(name, _)| name.contains("prefill"));
-            let decoding = rest.iter().filter(|(name, _)| name.contains("attend"));
+                .partition(|(name, _)| name.contains("flash_attention"));
+            let decoding = rest
+                .iter()
+                .filter(|(name, _)| name.contains("decode_attention"));
             let operations = prompts.iter().map(|(_, counts)| counts.operations);
             (operations.sum::<u64>(), decoding.count())
         };

@@ -1,6 +1,6 @@
 //! Makes a kernel compute wrong results on purpose, to test that Tina's self-test notices.
 //!
-//! `TINA_GPU_EMULATOR_SPOIL=KERNEL:DEFECT[:SCOPE]` selects the defect, for example `silu:sign`. It
+//! `TINA_GPU_EMULATOR_SPOIL=KERNEL:DEFECT[:SCOPE]` selects the defect, for example `rms_norm:sign`. It
 //! strikes only some of the instructions that it could, so most of the kernel's output stays right.
 
 use std::sync::LazyLock;
@@ -13,7 +13,7 @@ pub(crate) const MATMUL: &str = "cuBLASLt";
 /// so that unrolled loops don't make it strike the same instruction every time.
 const PERIOD: u32 = 7;
 /// This kernel has a single load, in which all lanes read the same word, so `Index` can't strike it.
-const ONLY_SHARED_LOADS: &str = "forbid";
+const ONLY_SHARED_LOADS: &str = "apply_token_bitmask";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Defect {

@@ -52,7 +52,7 @@ impl CudaModel {
         let mut back = Backward {
             pass: self.pass(&saved, Some(&on_gpu), &mut state.matmuls),
             saved: &saved,
-            at: saved.work.back,
+            at: saved.work.backward,
             gradients: &gradients.values,
             scale: adapter.config().scale(),
         };
@@ -73,51 +73,61 @@ impl CudaModel {
 }
 
 impl Backward<'_, '_> {
-    /// Backpropagates through one layer. The buffers `d` (f32) and `half` (bf16) hold the gradient
+    /// Backpropagates through one layer. The buffers `dh` (f32) and `dh_bf16` (bf16) hold the gradient
     /// of its output before the call, and that of its input afterwards.
     fn layer(&mut self, layer: &CudaLayer, own: &Activations) -> Result<()> {
-        let (at, inner) = (self.pass.step.at, layer.linears[DOWN].inner);
-        let (BackwardBuffers { half, dx, qkv, .. }, rows) = (self.at, self.pass.step.rows);
+        let (at, in_features) = (self.pass.step.at, layer.linears[DOWN].in_features);
+        let (
+            BackwardBuffers {
+                dh_bf16, dx, qkv, ..
+            },
+            rows,
+        ) = (self.at, self.pass.step.rows);
 
         let gate_up = own.gate_up;
-        let out = self.pass.rows_for(layer, DOWN);
+        let out = self.pass.linear_input(layer, DOWN);
         self.pass.activate(out, gate_up)?;
-        self.result_norm(layer, DOWN)?;
-        let lora_cols = self.linear(layer, DOWN, at.x, half)?;
-        let arguments: [&dyn Argument; 4] = [&gate_up, &dx, &(inner as i32), &(lora_cols as i32)];
-        let grid = [rows, inner.div_ceil(1024), 1];
+        self.output_norm(layer, DOWN)?;
+        let lora_cols = self.linear(layer, DOWN, at.x, dh_bf16)?;
+        let arguments: [&dyn Argument; 4] =
+            [&gate_up, &dx, &(in_features as i32), &(lora_cols as i32)];
+        let grid = [rows, in_features.div_ceil(1024), 1];
         let kernel = match self.pass.config.activation {
-            Activation::Silu => "silu_back",
-            Activation::Gelu => "gelu_back",
+            Activation::Silu => "silu_and_mul_backward",
+            Activation::Gelu => "gelu_and_mul_backward",
         };
         self.pass.gpu.launch(kernel, grid, 128, &arguments)?;
 
-        let out = self.pass.rows_for(layer, GATE_UP);
+        let out = self.pass.linear_input(layer, GATE_UP);
         self.pass
             .norm((own.post_attn_residual, 0), &layer.post_norm, out)?;
         let lora_cols = self.linear(layer, GATE_UP, at.x, gate_up)?;
         self.norm(own.post_attn_residual, &layer.post_norm, lora_cols, false)?;
 
-        self.result_norm(layer, OUT)?;
-        let lora_cols = self.linear(layer, OUT, own.attn_output, half)?;
+        self.output_norm(layer, OUT)?;
+        let lora_cols = self.linear(layer, OUT, own.attn_output, dh_bf16)?;
         match &layer.mixer {
             CudaMixer::Attention(attention) => self.attention(attention, layer, own, lora_cols)?,
             CudaMixer::Recurrent(recurrent) => {
                 let [first, second, ..] = &layer.linears;
-                self.recurrent(recurrent, first.outer, second.inner + lora_cols)?;
+                self.recurrent(
+                    recurrent,
+                    first.out_features,
+                    second.in_features + lora_cols,
+                )?;
             }
         }
 
-        let out = self.pass.rows_for(layer, QKV);
+        let out = self.pass.linear_input(layer, QKV);
         self.pass.norm((at.h, 0), &layer.input_norm, out)?;
         let lora_cols = self.linear(layer, QKV, at.x, qkv)?;
         self.norm(at.h, &layer.input_norm, lora_cols, false)
     }
 
     /// Backpropagates through the norm on a matmul's output, if the layer has one (Gemma). The bf16
-    /// gradient buffer `half` then holds the gradient of the norm's input.
-    fn result_norm(&self, layer: &CudaLayer, which: usize) -> Result<()> {
-        let Some((norm, result)) = self.pass.result_norm(layer, which) else {
+    /// gradient buffer `dh_bf16` then holds the gradient of the norm's input.
+    fn output_norm(&self, layer: &CudaLayer, which: usize) -> Result<()> {
+        let Some((norm, result)) = self.pass.output_norm(layer, which) else {
             return Ok(());
         };
         let (rows, hidden) = (self.pass.step.rows, norm.len());
@@ -125,36 +135,40 @@ impl Backward<'_, '_> {
             &result,
             &norm.at(0),
             &self.pass.config.rms_eps,
-            &self.at.d,
-            &self.at.half,
+            &self.at.dh,
+            &self.at.dh_bf16,
             &(rows as i32),
             &(hidden as i32),
         ];
         let grid = [rows.div_ceil(4), 1, 1];
         self.pass
             .gpu
-            .launch("norm_onto_back", grid, 128, &arguments)
+            .launch("rms_norm_residual_backward", grid, 128, &arguments)
     }
 
     /// Backpropagates through the RMSNorm of h, and adds the result to the residual stream's
     /// gradient.
-    fn norm(&self, h: u64, weight: &Buffer<f32>, lora_cols: usize, begins: bool) -> Result<()> {
+    fn norm(&self, h: u64, weight: &Buffer<f32>, lora_cols: usize, overwrites: bool) -> Result<()> {
         let (rows, hidden) = (self.pass.step.rows, weight.len());
-        let BackwardBuffers { d, half, dx, .. } = self.at;
+        let BackwardBuffers {
+            dh, dh_bf16, dx, ..
+        } = self.at;
         let arguments: [&dyn Argument; 10] = [
             &h,
             &weight.at(0),
             &self.pass.config.stream_eps(),
             &dx,
             &(lora_cols as i32),
-            &d,
-            &half,
+            &dh,
+            &dh_bf16,
             &(rows as i32),
             &(hidden as i32),
-            &i32::from(begins),
+            &i32::from(overwrites),
         ];
         let grid = [rows.div_ceil(4), 1, 1];
-        self.pass.gpu.launch("rms_norm_back", grid, 128, &arguments)
+        self.pass
+            .gpu
+            .launch("rms_norm_backward", grid, 128, &arguments)
     }
 
     /// Backpropagates the output gradient `d` through a fused linear layer into `dx`, and computes
@@ -162,21 +176,35 @@ impl Backward<'_, '_> {
     /// hold the LoRA down-projection x Aᵀ.
     fn linear(&mut self, layer: &CudaLayer, which: usize, x: u64, d: u64) -> Result<usize> {
         let linear = &layer.linears[which];
-        let (inner, outer, dx) = (linear.inner, linear.outer, self.at.dx);
+        let (in_features, out_features, dx) = (linear.in_features, linear.out_features, self.at.dx);
         let (a, lora_cols) = self.pass.lora_a(layer, which);
-        let both = inner + lora_cols;
-        let (w, pitch) =
-            (self.pass.matmuls).rows_of(self.pass.gpu, linear, (0, outer), lora_cols)?;
-        let sizes = [self.pass.step.rows, outer, both];
-        self.multiply(sizes, [pitch, outer, both], [w, d, dx], OutputMode::Bf16)?;
+        let stride_with_lora = in_features + lora_cols;
+        let (w, stride) = (self.pass.matmuls).bf16_weights(
+            self.pass.gpu,
+            linear,
+            (0, out_features),
+            lora_cols,
+        )?;
+        let sizes = [self.pass.step.rows, out_features, stride_with_lora];
+        self.matmul(
+            sizes,
+            [stride, out_features, stride_with_lora],
+            [w, d, dx],
+            OutputMode::Bf16,
+        )?;
         let adapter = self.pass.adapter;
         for pair in adapter.map_or(&[][..], |a| a.pairs(layer.index, which)) {
             self.pair(layer, which, pair, [x, d, a])?;
         }
         if lora_cols > 0 && self.pass.dropout.is_none() {
-            let sizes = [self.pass.step.rows, lora_cols, inner];
-            let u = bf16_at(dx, inner);
-            self.multiply(sizes, [inner, both, both], [a, u, dx], OutputMode::HalfSum)?;
+            let sizes = [self.pass.step.rows, lora_cols, in_features];
+            let u = bf16_at(dx, in_features);
+            self.matmul(
+                sizes,
+                [in_features, stride_with_lora, stride_with_lora],
+                [a, u, dx],
+                OutputMode::AccumulateBf16,
+            )?;
         }
         Ok(lora_cols)
     }
@@ -192,52 +220,62 @@ impl Backward<'_, '_> {
         [x, d, a]: [u64; 3],
     ) -> Result<()> {
         let (linear, rows) = (&layer.linears[which], self.pass.step.rows);
-        let (inner, rank, dx) = (linear.inner, pair.rank, self.at.dx);
-        let both = inner + self.pass.lora_a(layer, which).1;
-        let [t, u] = [x, dx].map(|rows| bf16_at(rows, inner + pair.column));
+        let (in_features, rank, dx) = (linear.in_features, pair.rank, self.at.dx);
+        let stride_with_lora = in_features + self.pass.lora_a(layer, which).1;
+        let [t, u] = [x, dx].map(|rows| bf16_at(rows, in_features + pair.column));
         let dropout = self.pass.dropout;
-        let (mut from, mut pitch) = (x, both);
+        let (mut from, mut stride) = (x, stride_with_lora);
         if let Some(drops) = dropout {
             self.pass.apply_pair_dropout(drops, layer, which, pair, x)?;
-            (from, pitch) = (drops.rows, inner);
+            (from, stride) = (drops.rows, in_features);
         }
         let grad_a = self.gradients.at(pair.parameter);
-        let grad_b = self.gradients.at(pair.parameter + rank * inner);
-        self.sum_rows([rank, inner], [pitch, both], [from, u, grad_a], 1.0)?;
+        let grad_b = self.gradients.at(pair.parameter + rank * in_features);
+        self.weight_gradient(
+            [rank, in_features],
+            [stride, stride_with_lora],
+            [from, u, grad_a],
+            1.0,
+        )?;
         let own = bf16_at(d, pair.first);
-        let pitches = [linear.outer, both];
-        self.sum_rows([rank, pair.outer], pitches, [own, t, grad_b], self.scale)?;
+        let strides = [linear.out_features, stride_with_lora];
+        self.weight_gradient(
+            [rank, pair.out_features],
+            strides,
+            [own, t, grad_b],
+            self.scale,
+        )?;
         if let Some(drops) = dropout {
-            let a = bf16_at(a, pair.column * inner);
-            let sizes = [rows, rank, inner];
-            self.multiply(
+            let a = bf16_at(a, pair.column * in_features);
+            let sizes = [rows, rank, in_features];
+            self.matmul(
                 sizes,
-                [inner, both, inner],
+                [in_features, stride_with_lora, in_features],
                 [a, u, drops.rows],
                 OutputMode::Bf16,
             )?;
             let rows = [
-                StridedRows::new(drops.rows, inner),
-                StridedRows::new(dx, both),
+                StridedRows::new(drops.rows, in_features),
+                StridedRows::new(dx, stride_with_lora),
             ];
-            drops.run(self.pass.gpu, layer.index, pair, rows, inner, true)?;
+            drops.run(self.pass.gpu, layer.index, pair, rows, in_features, true)?;
         }
         Ok(())
     }
 
-    /// Computes y `[rows, outer]` = x `[rows, inner]` W `[inner, outer]`.
-    fn multiply(
+    /// Computes y `[rows, out_features]` = x `[rows, in_features]` W `[in_features, out_features]`.
+    fn matmul(
         &mut self,
-        [rows, inner, outer]: [usize; 3],
-        pitches: [usize; 3],
+        [rows, in_features, out_features]: [usize; 3],
+        strides: [usize; 3],
         [w, x, y]: [u64; 3],
         out: OutputMode,
     ) -> Result<()> {
         let shape = MatmulShape {
             rows,
-            inner,
-            outer,
-            pitches,
+            in_features,
+            out_features,
+            strides,
             transposed: [true, false],
             out,
         };
@@ -245,20 +283,20 @@ impl Backward<'_, '_> {
         self.pass.matmuls.run(self.pass.gpu, shape, operands)
     }
 
-    /// Computes y `[lora_cols, outer]` = `scale` · tᵀ w, with t `[rows, lora_cols]` and w `[rows,
-    /// outer]`.
-    fn sum_rows(
+    /// Computes y `[lora_cols, out_features]` = `scale` · tᵀ w, with t `[rows, lora_cols]` and w `[rows,
+    /// out_features]`.
+    fn weight_gradient(
         &mut self,
-        [lora_cols, outer]: [usize; 2],
-        [w_pitch, t_pitch]: [usize; 2],
+        [lora_cols, out_features]: [usize; 2],
+        [w_stride, t_stride]: [usize; 2],
         [w, t, y]: [u64; 3],
         scale: f32,
     ) -> Result<()> {
         let shape = MatmulShape {
             rows: lora_cols,
-            inner: self.pass.step.rows,
-            outer,
-            pitches: [w_pitch, t_pitch, outer],
+            in_features: self.pass.step.rows,
+            out_features,
+            strides: [w_stride, t_stride, out_features],
             transposed: [true, true],
             out: OutputMode::F32,
         };

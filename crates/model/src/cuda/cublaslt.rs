@@ -66,7 +66,7 @@ constructors! {
     create_handle = cublasLtCreate() -> Handle;
     create_matmul_desc = cublasLtMatmulDescCreate(compute: cublasComputeType_t, scale: cudaDataType_t) -> MatmulDesc;
     create_matrix_layout = cublasLtMatrixLayoutCreate(
-        kind: cudaDataType, rows: u64, columns: u64, pitch: i64
+        kind: cudaDataType, rows: u64, columns: u64, stride: i64
     ) -> Layout;
     create_matmul_pref = cublasLtMatmulPreferenceCreate() -> Preference;
 }

@@ -12,39 +12,39 @@ use super::{
 use crate::dropout::{DropMask, Dropout};
 use tina_model_files::Result;
 
-/// The number of columns that one thread block of the `drop` kernel handles.
+/// The number of columns that one thread block of the `dropout` kernel handles.
 const COLUMNS: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct CudaDropout {
     dropout: Dropout,
     keys: Buffer<u64>,
-    /// The address of a buffer for x after dropout, `[rows, inner]`.
+    /// The address of a buffer for x after dropout, `[rows, in_features]`.
     pub(super) rows: u64,
 }
 
-/// A kernel argument with the same layout as the CUDA struct `Mask` in `drop.cu`.
+/// A kernel argument with the same layout as the CUDA struct `DropoutMask` in `dropout.cu`.
 #[repr(C)]
-struct Mask {
+struct DropoutMask {
     keys: u64,
     seed: u64,
     threshold: u32,
     scale: f32,
 }
 
-// SAFETY: `Mask` is `repr(C)`, with the same fields in the same order as `Mask` in `drop.cu`.
-unsafe impl Argument for Mask {}
+// SAFETY: `DropoutMask` is `repr(C)`, with the same fields in the same order as `DropoutMask` in `dropout.cu`.
+unsafe impl Argument for DropoutMask {}
 
 /// The address and row stride of a matrix.
 #[derive(Clone, Copy)]
 pub(super) struct StridedRows {
     at: u64,
-    pitch: usize,
+    stride: usize,
 }
 
 impl StridedRows {
-    pub(super) fn new(at: u64, pitch: usize) -> Self {
-        Self { at, pitch }
+    pub(super) fn new(at: u64, stride: usize) -> Self {
+        Self { at, stride }
     }
 }
 
@@ -58,7 +58,7 @@ impl CudaDropout {
         })
     }
 
-    /// Applies a module's dropout mask to `inner` columns of `from`, and writes the result to `to`.
+    /// Applies a module's dropout mask to `in_features` columns of `from`, and writes the result to `to`.
     /// If `adds` is true, the result is added to `to` instead.
     pub(super) fn run(
         &self,
@@ -66,28 +66,28 @@ impl CudaDropout {
         layer: usize,
         pair: &PairLayout,
         [from, to]: [StridedRows; 2],
-        inner: usize,
+        in_features: usize,
         adds: bool,
     ) -> Result<()> {
         let drops = DropMask::new(self.dropout, &[], layer, pair.module as usize);
-        let mask = Mask {
+        let mask = DropoutMask {
             keys: self.keys.at(0),
             seed: drops.seed,
             threshold: drops.threshold,
             scale: drops.keep_scale,
         };
-        let [from_pitch, to_pitch] = [from, to].map(|rows| rows.pitch as i32);
+        let [src_stride, dst_stride] = [from, to].map(|rows| rows.stride as i32);
         let arguments: [&dyn Argument; 7] = [
             &from.at,
-            &from_pitch,
+            &src_stride,
             &to.at,
-            &to_pitch,
+            &dst_stride,
             &mask,
-            &(inner as i32),
+            &(in_features as i32),
             &i32::from(adds),
         ];
-        let grid = [self.keys.len(), inner.div_ceil(COLUMNS), 1];
-        gpu.launch("drop", grid, 128, &arguments)
+        let grid = [self.keys.len(), in_features.div_ceil(COLUMNS), 1];
+        gpu.launch("dropout", grid, 128, &arguments)
     }
 }
 
@@ -118,23 +118,23 @@ impl CudaPass<'_> {
         pair: &PairLayout,
         x: u64,
     ) -> Result<()> {
-        let inner = layer.linears[which].inner;
+        let in_features = layer.linears[which].in_features;
         let (a, lora_cols) = self.lora_a(layer, which);
         let rows = [
-            StridedRows::new(x, inner + lora_cols),
-            StridedRows::new(drops.rows, inner),
+            StridedRows::new(x, in_features + lora_cols),
+            StridedRows::new(drops.rows, in_features),
         ];
-        drops.run(self.gpu, layer.index, pair, rows, inner, false)?;
+        drops.run(self.gpu, layer.index, pair, rows, in_features, false)?;
         let shape = MatmulShape {
             rows: self.step.rows,
-            inner,
-            outer: pair.rank,
-            pitches: [inner, inner, inner + lora_cols],
+            in_features,
+            out_features: pair.rank,
+            strides: [in_features, in_features, in_features + lora_cols],
             transposed: [false; 2],
             out: OutputMode::Bf16,
         };
-        let a = bf16_at(a, pair.column * inner);
-        let operands = MatmulOperands::new(a, drops.rows, bf16_at(x, inner + pair.column));
+        let a = bf16_at(a, pair.column * in_features);
+        let operands = MatmulOperands::new(a, drops.rows, bf16_at(x, in_features + pair.column));
         self.matmuls.run(self.gpu, shape, operands)
     }
 }

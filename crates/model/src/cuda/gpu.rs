@@ -322,15 +322,16 @@ impl Gpu {
     /// and row stride. `columns` and the strides must be multiples of 8.
     pub(super) fn copy_columns(
         &self,
-        (from, from_pitch): (u64, usize),
-        (to, to_pitch): (u64, usize),
+        (from, src_stride): (u64, usize),
+        (to, dst_stride): (u64, usize),
         columns: usize,
         rows: usize,
     ) -> Result<()> {
-        let [from_pitch, to_pitch, units] = [from_pitch, to_pitch, columns].map(|n| (n / 8) as i32);
+        let [src_stride, dst_stride, units] =
+            [src_stride, dst_stride, columns].map(|n| (n / 8) as i32);
         let grid = [(rows * columns / 8).div_ceil(256).max(1), 1, 1];
         let arguments: [&dyn Argument; 6] =
-            [&from, &to, &from_pitch, &to_pitch, &units, &(rows as i32)];
+            [&from, &to, &src_stride, &dst_stride, &units, &(rows as i32)];
         self.launch("copy_columns", grid, 256, &arguments)
     }
 

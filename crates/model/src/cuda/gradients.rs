@@ -11,7 +11,7 @@ use crate::{
 };
 use tina_model_files::Result;
 
-/// The number of values that one thread block of the `add` kernel handles.
+/// The number of values that one thread block of the `add_gradients` kernel handles.
 const BLOCK: usize = 1024;
 
 /// The LoRA gradients as one flat GPU buffer, ordered by layer and module. For each module, the
@@ -50,8 +50,12 @@ impl GradientSums for CudaGradients {
         // Matrix widths are multiples of 64, so the gradient divides evenly into thread blocks.
         let arguments: [&dyn Argument; 3] =
             [&self.values.at(0), &other.values.at(0), &(count as i32)];
-        self.gpu
-            .launch("add", [count.div_ceil(BLOCK), 1, 1], 256, &arguments)
+        self.gpu.launch(
+            "add_gradients",
+            [count.div_ceil(BLOCK), 1, 1],
+            256,
+            &arguments,
+        )
     }
 
     fn into_tensors(self: Box<Self>, adapter: &Adapter) -> Result<Vec<Tensor>> {

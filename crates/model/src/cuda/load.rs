@@ -34,7 +34,7 @@ impl Loader<'_> {
             };
             Ok(HostLinear {
                 weight,
-                inner: spec.inner,
+                in_features: spec.inner,
                 bias: bias.transpose()?,
             })
         };

@@ -26,30 +26,30 @@ pub(super) enum OutputMode {
     Bf16,
     F32,
     /// The result is f32, and is added to the existing values.
-    Sum,
+    AccumulateF32,
     /// The result is added to the existing values in bf16.
-    HalfSum,
+    AccumulateBf16,
 }
 
 impl OutputMode {
     /// The size of one output element in bytes.
     pub(super) fn size(self) -> usize {
         match self {
-            Self::Bf16 | Self::HalfSum => size_of::<bf16>(),
-            Self::F32 | Self::Sum => size_of::<f32>(),
+            Self::Bf16 | Self::AccumulateBf16 => size_of::<bf16>(),
+            Self::F32 | Self::AccumulateF32 => size_of::<f32>(),
         }
     }
 }
 
-/// The shape of a matmul with x `[rows, inner]`, W `[outer, inner]` and y `[rows, outer]`.
+/// The shape of a matmul with x `[rows, in_features]`, W `[out_features, in_features]` and y `[rows, out_features]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct MatmulShape {
     pub(super) rows: usize,
-    pub(super) inner: usize,
-    pub(super) outer: usize,
+    pub(super) in_features: usize,
+    pub(super) out_features: usize,
     /// The row strides (leading dimensions) of W, x and y.
-    pub(super) pitches: [usize; 3],
-    /// Whether W is stored as `[inner, outer]`, and x as `[inner, rows]`.
+    pub(super) strides: [usize; 3],
+    /// Whether W is stored as `[in_features, out_features]`, and x as `[in_features, rows]`.
     pub(super) transposed: [bool; 2],
     pub(super) out: OutputMode,
 }
@@ -63,7 +63,7 @@ pub(super) struct MatmulOperands {
     pub(super) scale: f32,
     /// The matrix to which the result is added (C in BLAS). It has the layout of y, and may be y
     /// itself.
-    pub(super) before: u64,
+    pub(super) residual: u64,
     pub(super) y: u64,
 }
 
@@ -74,7 +74,7 @@ impl MatmulOperands {
             w,
             x,
             scale: 1.0,
-            before: y,
+            residual: y,
             y,
         }
     }
@@ -167,9 +167,12 @@ impl Matmuls {
             0 => 0,
             _ => resize_buffer(gpu, &mut self.workspace, WORKSPACE)?,
         };
-        let adds = matches!(shape.out, OutputMode::Sum | OutputMode::HalfSum);
+        let adds = matches!(
+            shape.out,
+            OutputMode::AccumulateF32 | OutputMode::AccumulateBf16
+        );
         let beta = if adds { 1f32 } else { 0.0 };
-        let c = if adds { operands.before } else { operands.y };
+        let c = if adds { operands.residual } else { operands.y };
         let number = |x: &f32| std::ptr::from_ref(x).cast::<c_void>();
         let [w_layout, x_layout, y_layout] = plan.layouts;
         // SAFETY: the plan's layouts describe the operands, whose addresses point into live
@@ -217,8 +220,11 @@ impl Matmuls {
             shape.rows
         };
         let bucket = if shape.transposed[1] {
-            let inner = shape.inner.next_multiple_of(ROW_BUCKET);
-            MatmulShape { inner, ..shape }
+            let in_features = shape.in_features.next_multiple_of(ROW_BUCKET);
+            MatmulShape {
+                in_features,
+                ..shape
+            }
         } else {
             MatmulShape { rows, ..shape }
         };
@@ -249,32 +255,35 @@ impl MatmulPlan {
             cudaDataType_t::{CUDA_R_16BF, CUDA_R_32F},
         };
         let MatmulShape {
-            rows, inner, outer, ..
+            rows,
+            in_features,
+            out_features,
+            ..
         } = shape;
-        let (pitches, transposed) = (shape.pitches, shape.transposed);
-        let layout = |kind, rows: usize, columns: usize, pitch: usize| {
-            result::create_matrix_layout(kind, rows as u64, columns as u64, pitch as i64)
+        let (strides, transposed) = (shape.strides, shape.transposed);
+        let layout = |kind, rows: usize, columns: usize, stride: usize| {
+            result::create_matrix_layout(kind, rows as u64, columns as u64, stride as i64)
         };
         let y_layout = match shape.out {
-            OutputMode::Bf16 | OutputMode::HalfSum => CUDA_R_16BF,
-            OutputMode::F32 | OutputMode::Sum => CUDA_R_32F,
+            OutputMode::Bf16 | OutputMode::AccumulateBf16 => CUDA_R_16BF,
+            OutputMode::F32 | OutputMode::AccumulateF32 => CUDA_R_32F,
         };
-        let factor = |rows: usize, transposed: bool, pitch: usize| {
+        let factor = |rows: usize, transposed: bool, stride: usize| {
             let [rows, columns] = if transposed {
-                [rows, inner]
+                [rows, in_features]
             } else {
-                [inner, rows]
+                [in_features, rows]
             };
-            layout(CUDA_R_16BF, rows, columns, pitch)
+            layout(CUDA_R_16BF, rows, columns, stride)
         };
         let descriptor =
             result::create_matmul_desc(sys::cublasComputeType_t::CUBLAS_COMPUTE_32F, CUDA_R_32F)?;
         let plan = Self {
             descriptor,
             layouts: [
-                factor(outer, transposed[0], pitches[0])?,
-                factor(rows, transposed[1], pitches[1])?,
-                layout(y_layout, outer, rows, pitches[2])?,
+                factor(out_features, transposed[0], strides[0])?,
+                factor(rows, transposed[1], strides[1])?,
+                layout(y_layout, out_features, rows, strides[2])?,
             ],
             algorithm: Algorithm::from(&empty_heuristic()),
         };

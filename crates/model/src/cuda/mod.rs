@@ -4,7 +4,7 @@
 //! - `gpu`: the device, its memory and kernel launches; `libraries`: finds the driver and cuBLASLt;
 //!   `cublaslt`: bindings
 //! - `dispatch`: the fallbacks that the self-test can choose; `switches`: forcing them
-//! - `weights`: frozen weights with fused LoRA; `blocks`: quantized weights
+//! - `weights`: frozen weights with fused LoRA; `quantized`: block-quantized weights
 //! - `matmul`: matmuls with cuBLASLt
 //! - `pages`: the paged KV cache; `growing`: its memory, which grows in place
 //! - `sampling`: prefill and decode passes; `token_sampling`: samples tokens from logits;
@@ -14,19 +14,16 @@
 //!   dropout
 //! - `sampling_memory`: estimates the memory of sampling passes
 //! - `speed`: measures memory bandwidth and matmul throughput
-//! - `*.cu`: kernels, which `.ci/kernels` compiles to `kernels.ptx`; `machine_code`: loads them
+//! - `kernels/`: the sources, which `.ci/kernels` compiles to `kernels.ptx`; `machine_code`: loads them
 //! - `mixers`: attention and the recurrent layers
 //! - `backend`: the implementation of the trait; `load`: uploads the weights; `memory`: its estimates
 //! - `self_test`: compares the kernels with the CPU's
 //!
-//! A row is the activation vector of one
-//! token, `half` rows are bf16, and a pitch is a row stride. The LoRA down-projection x Aᵀ takes
-//! `lora_cols` columns after each row of x.
+//! docs/kernels.md has a map of the kernels. A row is the activation vector of one token. The LoRA
+//! down-projection x Aᵀ takes `lora_cols` columns after each row of x.
 
 mod backend;
 pub(crate) mod backward;
-#[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
-mod blocks;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod cublaslt;
 mod dispatch;
@@ -48,6 +45,8 @@ mod memory;
 mod mixers;
 mod packed;
 mod pages;
+#[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
+mod quantized;
 #[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 pub(crate) mod sampling;
 mod sampling_memory;

@@ -5,7 +5,7 @@ use super::{
     workspace::{Addresses, Step, prefill_tiles},
 };
 use crate::{
-    cuda::mixers::recurrent::run_words,
+    cuda::mixers::recurrent::encode_sequence,
     kernels::attention::{Heads, PAGE, Segment},
     packed_rows::PackedRows,
 };
@@ -24,7 +24,7 @@ pub(crate) struct TrainingPlan {
     pub(super) longest: usize,
     /// The tile lists for the attention backward kernels, one for keys and one for queries. Each
     /// entry is the list's GPU address and its number of tiles.
-    pub(crate) back: [(u64, usize); 2],
+    pub(crate) backward_tiles: [(u64, usize); 2],
     _inputs: Buffer<i32>,
     _states: PromptStates,
 }
@@ -35,7 +35,7 @@ struct PromptStates {
     /// The GPU memory for the states, or `None` if the model has no recurrent layers.
     memory: Option<Buffer<f32>>,
     /// The sequences, encoded for the recurrent kernels.
-    runs: Vec<i32>,
+    sequences: Vec<i32>,
 }
 
 impl PromptStates {
@@ -48,7 +48,7 @@ impl PromptStates {
         let state = net.state_floats(config.hidden_size);
         let memory = Buffer::new(gpu, prompts * state)?;
         Ok(Self {
-            runs: runs(segments, |prompt| memory.at(prompt * state)),
+            sequences: sequences(segments, |prompt| memory.at(prompt * state)),
             memory: Some(memory),
         })
     }
@@ -62,18 +62,18 @@ impl PromptStates {
 
 /// Encodes packed sequences for the recurrent kernels. `state` returns the address of a prompt's
 /// state.
-fn runs(segments: &[Segment], state: impl Fn(usize) -> u64) -> Vec<i32> {
+fn sequences(segments: &[Segment], state: impl Fn(usize) -> u64) -> Vec<i32> {
     let mut prompts = 0;
-    let runs = segments.iter().flat_map(|segment| {
+    let sequences = segments.iter().flat_map(|segment| {
         let (prompt, count) = segment.prompt().unwrap_or_default();
         prompts += usize::from(count == 0);
-        run_words(
+        encode_sequence(
             [segment.start, segment.len, prompt, count],
             state(prompts - 1),
         )
     });
     // An empty entry marks the end of the list.
-    runs.chain(run_words([0; 4], 0)).collect()
+    sequences.chain(encode_sequence([0; 4], 0)).collect()
 }
 
 /// Uploads several lists in one buffer. Returns the buffer and the address of each list.
@@ -92,12 +92,12 @@ fn copy_lists<const N: usize>(gpu: &Gpu, lists: [Vec<i32>; N]) -> Result<(Buffer
 }
 
 /// Returns, for each row, the token's position in its sequence and the index of that sequence.
-fn places(rows: &PackedRows) -> Vec<i32> {
+fn positions(rows: &PackedRows) -> Vec<i32> {
     let sequences = rows.segments.iter().enumerate();
     let sequences = sequences.flat_map(|(i, segment)| std::iter::repeat_n(i as i32, segment.len));
-    let places = rows.positions.iter().zip(sequences);
-    let places = places.flat_map(|(position, sequence)| [*position as i32, sequence]);
-    places.collect()
+    let positions = rows.positions.iter().zip(sequences);
+    let positions = positions.flat_map(|(position, sequence)| [*position as i32, sequence]);
+    positions.collect()
 }
 
 /// The KV page tables of packed sequences. A completion shares the full pages of its prompt, and
@@ -108,7 +108,7 @@ struct Layout {
     tables: Vec<Vec<i32>>,
     /// The KV pages to copy, as a flat list of triples: source page, destination page and number of
     /// tokens.
-    forks: Vec<i32>,
+    page_copies: Vec<i32>,
     pages: usize,
 }
 
@@ -126,7 +126,8 @@ impl Layout {
                 table.extend_from_slice(&all.tables[prompt][..whole]);
                 if rest > 0 {
                     let from = all.tables[prompt][whole];
-                    all.forks.extend([from, all.pages as i32, rest as i32]);
+                    all.page_copies
+                        .extend([from, all.pages as i32, rest as i32]);
                 }
             }
             while table.len() * PAGE < first + segment.len {
@@ -141,13 +142,13 @@ impl Layout {
 
 /// Divides the sequences into tiles for the attention forward kernel.
 fn tiles(segments: &[Segment], heads: Heads) -> Vec<i32> {
-    let runs = segments.iter().map(|s| [s.start, s.len, s.first()]);
-    prefill_tiles(runs, heads)
+    let sequences = segments.iter().map(|s| [s.start, s.len, s.first()]);
+    prefill_tiles(sequences, heads)
 }
 
-/// Builds two lists of tiles for the attention backward kernels (`BackTile` in `attend_back.cu`),
+/// Builds two lists of tiles for the attention backward kernels (`BackwardTile` in `attention_backward.cu`),
 /// one for keys and one for queries. The slowest tiles come first.
-fn back_tiles(segments: &[Segment]) -> [Vec<[usize; 6]>; 2] {
+fn backward_tiles(segments: &[Segment]) -> [Vec<[usize; 6]>; 2] {
     let [mut keys, mut queries] = [const { Vec::new() }; 2];
     for (i, segment) in segments.iter().enumerate() {
         let (start, end) = (segment.start, segment.start + segment.len);
@@ -182,52 +183,55 @@ impl TrainingPlan {
             let free = std::iter::repeat_n(0, table - own.len());
             own.iter().copied().chain(free)
         });
-        let back = back_tiles(segments);
+        let backward_tiles = backward_tiles(segments);
         let words = |tiles: &Vec<[usize; 6]>| tiles.iter().flatten().map(|x| *x as i32).collect();
         let lists: [Vec<i32>; 8] = [
-            places(rows),
+            positions(rows),
             tiles,
             rows.tokens.iter().map(|token| *token as i32).collect(),
             tables.collect(),
-            layout.forks,
-            words(&back[0]),
-            words(&back[1]),
-            std::mem::take(&mut states.runs),
+            layout.page_copies,
+            words(&backward_tiles[0]),
+            words(&backward_tiles[1]),
+            std::mem::take(&mut states.sequences),
         ];
-        let forks = lists[4].len() / 3;
+        let page_copies = lists[4].len() / 3;
         let (inputs, starts) = copy_lists(gpu, lists)?;
         let [
-            places,
+            positions,
             tiles,
             tokens,
             tables,
-            fork_list,
+            copy_list,
             keys,
             queries,
-            runs,
+            sequences,
         ] = starts;
         Ok(Self {
             step: Step {
                 rows: rows.len(),
                 tiles: tile_count,
-                table,
-                forks,
-                runs: config.recurrent.as_ref().map_or(0, |_| segments.len()),
+                max_pages: table,
+                page_copies,
+                sequences: config.recurrent.as_ref().map_or(0, |_| segments.len()),
                 prompt_states: states.place(),
                 at: Addresses {
-                    runs,
-                    places,
+                    sequences,
+                    positions,
                     tiles,
                     tokens,
                     tables,
-                    forks: fork_list,
+                    page_copies: copy_list,
                     ..Addresses::default()
                 },
                 ..Step::default()
             },
             pages: layout.pages,
             longest,
-            back: [(keys, back[0].len()), (queries, back[1].len())],
+            backward_tiles: [
+                (keys, backward_tiles[0].len()),
+                (queries, backward_tiles[1].len()),
+            ],
             _inputs: inputs,
             _states: states,
         })
@@ -252,7 +256,7 @@ mod tests {
         let layout = Layout::new(&segments());
         let tables = vec![vec![0, 1], vec![0, 2, 3, 4], vec![0, 5], vec![6]];
         assert_eq!(layout.tables, tables);
-        assert_eq!(layout.forks, [1, 2, 4, 1, 5, 4]);
+        assert_eq!(layout.page_copies, [1, 2, 4, 1, 5, 4]);
         assert_eq!(layout.pages, 7);
     }
 
@@ -270,7 +274,7 @@ mod tests {
 
     #[test]
     fn a_prompts_keys_are_seen_by_its_completions() {
-        let [keys, queries] = back_tiles(&segments());
+        let [keys, queries] = backward_tiles(&segments());
         assert_eq!(keys[0], [0, 20, 0, 0, 54, 0]);
         assert!(keys.contains(&[50, 4, 50, 0, 4, 0]) && keys.contains(&[54, 3, 54, 0, 3, 0]));
         assert_eq!(queries[0], [20, 30, 0, 20, 20, 30]);

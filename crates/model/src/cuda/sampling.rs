@@ -26,40 +26,40 @@ use tina_model_files::{
     config::{Activation, ModelConfig},
 };
 
-/// A thread block that writes a matmul's input handles `TILE` rows and `SLICE` columns.
-pub(super) const TILE: usize = 16;
-pub(super) const SLICE: usize = 256;
+/// A thread block that writes a matmul's input handles `BLOCK_ROWS` rows and `BLOCK_COLUMNS` columns.
+pub(super) const BLOCK_ROWS: usize = 16;
+pub(super) const BLOCK_COLUMNS: usize = 256;
 /// The number of keys that one thread block handles in decode attention. Longer sequences are split
 /// across several blocks (split-KV).
-pub(super) const SPLIT: usize = 256;
+pub(super) const SPLIT_KEYS: usize = 256;
 
-/// The input buffer of a matmul. It mirrors the struct `Operand` in `kernels.cuh`.
+/// The input buffer of a matmul. It mirrors the struct `LinearInput` in `linear_input.cuh`.
 #[repr(C)]
-pub(crate) struct Operand {
+pub(crate) struct LinearInput {
     x: u64,
     a: u64,
-    sums: u64,
-    arrived: u64,
+    lora_partials: u64,
+    counters: u64,
     pub(crate) rows: i32,
-    pub(crate) inner: i32,
+    pub(crate) in_features: i32,
     pub(crate) lora_cols: i32,
 }
 
-impl Operand {
+impl LinearInput {
     /// Returns a view of a range of rows.
     pub(crate) fn part(&self, rows: Range<usize>) -> Self {
-        let pitch = (self.inner + self.lora_cols) as usize;
+        let stride = (self.in_features + self.lora_cols) as usize;
         Self {
-            x: bf16_at(self.x, rows.start * pitch),
+            x: bf16_at(self.x, rows.start * stride),
             rows: rows.len() as i32,
             ..*self
         }
     }
 }
 
-// SAFETY: `Operand` is `repr(C)`, with the same fields in the same order as `Operand` in
-// `kernels.cuh`.
-unsafe impl Argument for Operand {}
+// SAFETY: `LinearInput` is `repr(C)`, with the same fields in the same order as `LinearInput` in
+// `linear_input.cuh`.
+unsafe impl Argument for LinearInput {}
 
 pub(crate) struct PassRows<'a> {
     pub(crate) tokens: &'a [u32],
@@ -87,7 +87,7 @@ pub(crate) struct CudaPass<'a> {
     pub(super) matmuls: &'a mut Matmuls,
     /// The maximum number of rows for which a quantized matmul dequantizes its weights in
     /// registers.
-    pub(super) few_rows: usize,
+    pub(super) max_fused_dequant_rows: usize,
 }
 
 impl CudaModel {
@@ -120,7 +120,7 @@ impl CudaModel {
             dropout: None,
             matmuls: &mut state.matmuls,
             // Using one kernel for any number of rows keeps sampling batch-invariant.
-            few_rows: usize::MAX,
+            max_fused_dequant_rows: usize::MAX,
         };
         let weights = &state.weights;
         if step.decoding == step.rows {
@@ -161,10 +161,15 @@ impl CudaPass<'_> {
         for layer in &weights.layers {
             self.layer(layer)?;
         }
-        let rows = self.operand(wanted, weights.embedding.inner, (0, 0));
+        let rows = self.matmul_input(wanted, weights.embedding.in_features, (0, 0));
         self.norm((at.h, at.wanted), &weights.norm, rows)?;
         self.matmul(output, wanted, 0, [at.x, 0, at.logits], OutputMode::F32)?;
-        token_sampling::launch(self.gpu, wanted, [at.requests, at.sampled], output.outer)
+        token_sampling::launch(
+            self.gpu,
+            wanted,
+            [at.requests, at.sampled],
+            output.out_features,
+        )
     }
 
     /// Writes the token embeddings to the residual stream h.
@@ -176,9 +181,9 @@ impl CudaPass<'_> {
                 return blocks.embed(self.gpu, rows, [at.tokens, at.h], scale);
             }
         };
-        let hidden = embedding.inner as i32;
+        let hidden = embedding.in_features as i32;
         let arguments: [&dyn Argument; 5] = [&at.tokens, &table, &at.h, &hidden, &scale];
-        self.gpu.launch("embed", [rows, 1, 1], 128, &arguments)
+        self.gpu.launch("embedding", [rows, 1, 1], 128, &arguments)
     }
 
     /// Runs one decoder layer. The residual stream is read from `h`, written to
@@ -186,43 +191,48 @@ impl CudaPass<'_> {
     /// are the same buffer.
     pub(super) fn layer(&mut self, layer: &CudaLayer) -> Result<()> {
         let at = self.step.at;
-        self.norm((at.h, 0), &layer.input_norm, self.rows_for(layer, QKV))?;
+        self.norm((at.h, 0), &layer.input_norm, self.linear_input(layer, QKV))?;
         self.linear(layer, QKV, [at.x, 0, at.qkv], OutputMode::F32)?;
 
-        let mixed = Operand {
+        let attn_output = LinearInput {
             x: at.attn_output,
-            ..self.rows_for(layer, OUT)
+            ..self.linear_input(layer, OUT)
         };
         match &layer.mixer {
-            CudaMixer::Attention(attention) => self.attention(attention, layer, mixed)?,
+            CudaMixer::Attention(attention) => self.attention(attention, layer, attn_output)?,
             CudaMixer::Recurrent(recurrent) => {
-                self.recurrent(recurrent, layer.linears[QKV].outer, mixed)?;
+                self.recurrent(recurrent, layer.linears[QKV].out_features, attn_output)?;
             }
         }
-        self.add(layer, OUT, [at.attn_output, at.h, at.post_attn_residual])?;
+        self.add_to_residual(layer, OUT, [at.attn_output, at.h, at.post_attn_residual])?;
 
-        let normed = self.rows_for(layer, GATE_UP);
+        let normed = self.linear_input(layer, GATE_UP);
         self.norm((at.post_attn_residual, 0), &layer.post_norm, normed)?;
         self.linear(layer, GATE_UP, [at.x, 0, at.gate_up], OutputMode::Bf16)?;
-        self.activate(self.rows_for(layer, DOWN), at.gate_up)?;
-        self.add(layer, DOWN, [at.x, at.post_attn_residual, at.next])
+        self.activate(self.linear_input(layer, DOWN), at.gate_up)?;
+        self.add_to_residual(layer, DOWN, [at.x, at.post_attn_residual, at.next])
     }
 
     /// Computes act(gate) * up (SwiGLU or GeGLU), which is the input of `down_proj`.
-    pub(super) fn activate(&self, out: Operand, gate_up: u64) -> Result<()> {
+    pub(super) fn activate(&self, out: LinearInput, gate_up: u64) -> Result<()> {
         let kernel = match self.config.activation {
-            Activation::Silu => "silu",
-            Activation::Gelu => "gelu",
+            Activation::Silu => "silu_and_mul",
+            Activation::Gelu => "gelu_and_mul",
         };
-        self.write(kernel, out, &[&gate_up])
+        self.write_linear_input(kernel, out, &[&gate_up])
     }
 
     /// Adds the output of a projection to the residual stream, through an output norm if the layer
-    /// has one. `x` is the GPU address of the projection's input, and `before` and `next` are those
+    /// has one. `x` is the GPU address of the projection's input, and `residual` and `next` are those
     /// of the residual stream before and after the addition.
-    fn add(&mut self, layer: &CudaLayer, which: usize, [x, before, next]: [u64; 3]) -> Result<()> {
-        let Some((norm, result)) = self.result_norm(layer, which) else {
-            return self.linear(layer, which, [x, before, next], OutputMode::Sum);
+    fn add_to_residual(
+        &mut self,
+        layer: &CudaLayer,
+        which: usize,
+        [x, residual, next]: [u64; 3],
+    ) -> Result<()> {
+        let Some((norm, result)) = self.output_norm(layer, which) else {
+            return self.linear(layer, which, [x, residual, next], OutputMode::AccumulateF32);
         };
         self.linear(layer, which, [x, 0, result], OutputMode::F32)?;
         let (rows, hidden) = (self.step.rows, norm.len());
@@ -230,24 +240,24 @@ impl CudaPass<'_> {
             &result,
             &norm.at(0),
             &self.config.rms_eps,
-            &before,
+            &residual,
             &next,
             &(rows as i32),
             &(hidden as i32),
         ];
         let grid = [rows.div_ceil(4), 1, 1];
-        self.gpu.launch("norm_onto", grid, 128, &arguments)
+        self.gpu.launch("rms_norm_residual", grid, 128, &arguments)
     }
 
     /// Returns the weight of a projection's output norm (Gemma), and the address of that norm's
     /// input.
-    pub(super) fn result_norm<'l>(
+    pub(super) fn output_norm<'l>(
         &self,
         layer: &'l CudaLayer,
         which: usize,
     ) -> Option<(&'l Buffer<f32>, u64)> {
         let half = which / 2;
-        let norm = layer.result_norms[half].as_ref()?;
+        let norm = layer.output_norms[half].as_ref()?;
         Some((norm, self.step.at.results[half]))
     }
 
@@ -259,9 +269,9 @@ impl CudaPass<'_> {
     }
 
     /// Returns the input buffer of one of a layer's matmuls.
-    pub(super) fn rows_for(&self, layer: &CudaLayer, which: usize) -> Operand {
+    pub(super) fn linear_input(&self, layer: &CudaLayer, which: usize) -> LinearInput {
         let lora_cols = self.lora_a(layer, which);
-        self.operand(self.step.rows, layer.linears[which].inner, lora_cols)
+        self.matmul_input(self.step.rows, layer.linears[which].in_features, lora_cols)
     }
 
     /// Runs a fused linear layer whose input is already written. `at` has the addresses of x, of
@@ -278,35 +288,39 @@ impl CudaPass<'_> {
         self.matmul(&layer.linears[which], self.step.rows, lora_cols, at, out)
     }
 
-    /// Describes a matmul input x `[rows, inner]`, in which each row is followed by `lora_cols`
+    /// Describes a matmul input x `[rows, in_features]`, in which each row is followed by `lora_cols`
     /// columns of x Aᵀ.
-    pub(super) fn operand(
+    pub(super) fn matmul_input(
         &self,
         rows: usize,
-        inner: usize,
+        in_features: usize,
         (a, lora_cols): (u64, usize),
-    ) -> Operand {
+    ) -> LinearInput {
         let at = &self.step.at;
-        Operand {
+        LinearInput {
             x: at.x,
             a,
-            sums: at.sums,
-            arrived: at.arrived,
+            lora_partials: at.lora_partials,
+            counters: at.counters,
             rows: rows as i32,
-            inner: inner as i32,
+            in_features: in_features as i32,
             lora_cols: lora_cols as i32,
         }
     }
 
     /// Launches a kernel whose output is the input of the next matmul.
-    pub(crate) fn write(
+    pub(crate) fn write_linear_input(
         &self,
         kernel: &str,
-        out: Operand,
+        out: LinearInput,
         arguments: &[&dyn Argument],
     ) -> Result<()> {
-        let (rows, inner) = (out.rows as usize, out.inner as usize);
-        let grid = [inner.div_ceil(SLICE), rows.div_ceil(TILE), 1];
+        let (rows, in_features) = (out.rows as usize, out.in_features as usize);
+        let grid = [
+            in_features.div_ceil(BLOCK_COLUMNS),
+            rows.div_ceil(BLOCK_ROWS),
+            1,
+        ];
         let arguments = [arguments, &[&out]].concat();
         self.gpu.launch(kernel, grid, 256, &arguments)
     }
@@ -317,10 +331,10 @@ impl CudaPass<'_> {
         &self,
         (h, which): (u64, u64),
         weight: &Buffer<f32>,
-        out: Operand,
+        out: LinearInput,
     ) -> Result<()> {
         let eps = self.config.stream_eps();
-        self.write("rms_norm", out, &[&h, &which, &weight.at(0), &eps])
+        self.write_linear_input("rms_norm", out, &[&h, &which, &weight.at(0), &eps])
     }
 
     /// Computes y = x Wᵀ. The three GPU addresses are the input x, the residual to add, and the
@@ -330,30 +344,31 @@ impl CudaPass<'_> {
         linear: &CudaLinear,
         rows: usize,
         lora_cols: usize,
-        [x, before, y]: [u64; 3],
+        [x, residual, y]: [u64; 3],
         out: OutputMode,
     ) -> Result<()> {
         if let CudaWeights::Blocks(blocks) = &linear.weights
-            && rows <= self.few_rows
+            && rows <= self.max_fused_dequant_rows
         {
-            return blocks.multiply(self.gpu, (rows, lora_cols), [x, before, y], out);
+            return blocks.matmul(self.gpu, (rows, lora_cols), [x, residual, y], out);
         }
-        let (inner, outer) = (linear.inner + lora_cols, linear.outer);
-        let at_once = self.matmuls.rows_at_once(linear, lora_cols);
-        for first in (0..outer).step_by(at_once) {
-            let count = at_once.min(outer - first);
-            let (w, pitch) = (self.matmuls).rows_of(self.gpu, linear, (first, count), lora_cols)?;
+        let (in_features, out_features) = (linear.in_features + lora_cols, linear.out_features);
+        let chunk_rows = self.matmuls.rows_per_chunk(linear, lora_cols);
+        for first in (0..out_features).step_by(chunk_rows) {
+            let count = chunk_rows.min(out_features - first);
+            let (w, stride) =
+                (self.matmuls).bf16_weights(self.gpu, linear, (first, count), lora_cols)?;
             let shape = MatmulShape {
                 rows,
-                inner,
-                outer: count,
-                pitches: [pitch, inner, outer],
+                in_features,
+                out_features: count,
+                strides: [stride, in_features, out_features],
                 transposed: [false; 2],
                 out,
             };
-            let [before, y] = [before, y].map(|start| start + (first * out.size()) as u64);
+            let [residual, y] = [residual, y].map(|start| start + (first * out.size()) as u64);
             let operands = MatmulOperands {
-                before,
+                residual,
                 ..MatmulOperands::new(w, x, y)
             };
             self.matmuls.run(self.gpu, shape, operands)?;

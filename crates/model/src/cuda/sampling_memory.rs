@@ -3,7 +3,7 @@
 use half::bf16;
 
 use super::{
-    sampling::{SLICE, SPLIT},
+    sampling::{BLOCK_COLUMNS, SPLIT_KEYS},
     training::Widths,
     workspace::padded,
 };
@@ -30,10 +30,11 @@ pub fn gpu_sampling_bytes(
     );
     let norms = if config.post_norms { hidden } else { 0 };
     let floats = hidden + widths.qkv + recurrent.convolved + recurrent.results + norms;
-    let sums = widest.div_ceil(SLICE) * lora_cols;
-    let row = F32 * (floats + sums) + BF16 * (widest + lora_cols + q + 2 * widths.inner);
+    let lora_partials = widest.div_ceil(BLOCK_COLUMNS) * lora_cols;
+    let row =
+        F32 * (floats + lora_partials) + BF16 * (widest + lora_cols + q + 2 * widths.intermediate);
     // Only decoding sequences need buffers for partial attention results.
-    let splits = longest.next_power_of_two().div_ceil(SPLIT);
+    let splits = longest.next_power_of_two().div_ceil(SPLIT_KEYS);
     let slot = F32 * (splits * (q + 2 * config.heads) + config.vocab_size);
     padded(slots + PREFILL_ROWS) * row + padded(slots) * slot
 }

@@ -42,9 +42,9 @@ impl Gpu {
         })?;
         let shape = MatmulShape {
             rows: size,
-            inner: size,
-            outer: size,
-            pitches: [size; 3],
+            in_features: size,
+            out_features: size,
+            strides: [size; 3],
             transposed: [false; 2],
             out: OutputMode::Bf16,
         };

@@ -1,4 +1,4 @@
-//! Samples tokens on the GPU with the kernel `draw`, so that logits needn't be copied to the host.
+//! Samples tokens on the GPU with the kernel `sample_tokens`, so that logits needn't be copied to the host.
 
 use super::{
     CudaModel, PassRows,
@@ -12,7 +12,7 @@ use crate::{
 };
 use tina_model_files::Result;
 
-/// The size of the struct `Distribution` in `draw.cu`, in 32-bit words.
+/// The size of the struct `SamplingParams` in `sampling.cuh`, in 32-bit words.
 const WORDS: usize = 8;
 
 /// What to compute from one row of logits.
@@ -32,7 +32,7 @@ impl RowRequest {
         }
     }
 
-    /// Encodes this request as the struct `Distribution` of `draw.cu`. `logits` is the GPU address
+    /// Encodes this request as the struct `SamplingParams` of `sampling.cuh`. `logits` is the GPU address
     /// of the row's logits.
     fn words(&self, logits: u64) -> [i32; WORDS] {
         let (distribution, uniform, token) = match self {
@@ -64,7 +64,7 @@ impl RowRequest {
     }
 }
 
-/// Encodes the inputs of the token sampling kernel (`draw`). `logits` is the GPU address of the
+/// Encodes the inputs of the token sampling kernel (`sample_tokens`). `logits` is the GPU address of the
 /// logits, `[count, vocab]`.
 pub(super) fn words(rows: &PassRows<'_>, count: usize, logits: u64, vocab: usize) -> Vec<i32> {
     let unrequested = rows.wanted.len() - rows.requests.len();
@@ -194,14 +194,14 @@ pub(super) fn mask_logits(
     let bits = Buffer::from_slice(gpu, &bits)?;
     let words = vocab.div_ceil(u32::BITS as usize);
     gpu.launch(
-        "forbid",
+        "apply_token_bitmask",
         [vocab.div_ceil(256), allowed.len(), 1],
         256,
         &[&logits, &bits.at(0), &(vocab as i32), &(words as i32)],
     )
 }
 
-/// Launches the `draw` kernel. `requests` `[rows, 8]` and `sampled` `[rows, 2]` are GPU addresses.
+/// Launches the `sample_tokens` kernel. `requests` `[rows, 8]` and `sampled` `[rows, 2]` are GPU addresses.
 pub(super) fn launch(
     gpu: &Gpu,
     rows: usize,
@@ -209,7 +209,12 @@ pub(super) fn launch(
     vocab: usize,
 ) -> Result<()> {
     let vocab = vocab as i32;
-    gpu.launch("draw", [rows, 1, 1], 1024, &[&requests, &sampled, &vocab])
+    gpu.launch(
+        "sample_tokens",
+        [rows, 1, 1],
+        1024,
+        &[&requests, &sampled, &vocab],
+    )
 }
 
 fn read(sampled: &Buffer<i32>, first: usize, rows: usize) -> Result<Vec<Sampled>> {

@@ -14,7 +14,7 @@ use super::{
     gpu::{Buffer, Gpu, address},
     matmul::Matmuls,
     packed::TrainingPlan,
-    sampling::{CudaPass, SLICE, TILE},
+    sampling::{BLOCK_COLUMNS, BLOCK_ROWS, CudaPass},
     vocabulary::ScoredTargets,
     weights::{FUSED_MODULES, OUT, lora_columns, matmul_columns, mixer_columns},
     workspace::{Addresses, Step},
@@ -23,7 +23,7 @@ use crate::{
     adapter::Adapter,
     cuda::memory::gpu_weight_bytes,
     cuda::mixers::recurrent::{RecurrentRows, RecurrentWidths},
-    cuda::mixers::recurrent_backward::RecurrentBack,
+    cuda::mixers::recurrent_backward::RecurrentGradients,
     dropout::Dropout,
     kernels::attention::{Heads, PAGE},
     lock,
@@ -48,7 +48,7 @@ pub(crate) struct CudaActivations {
     pub(super) layers: Vec<Activations>,
     pub(super) first_saved_layer: usize,
     pub(super) work: SharedBuffers,
-    pub(super) drops: Option<CudaDropout>,
+    pub(super) dropout: Option<CudaDropout>,
     _memory: Lease,
 }
 
@@ -65,26 +65,26 @@ impl Arena {
 
     /// Returns the number of bytes that `lay_out` allocates.
     pub(super) fn measure<T>(lay_out: impl FnOnce(&mut Self) -> T) -> usize {
-        let mut places = Self(0);
-        lay_out(&mut places);
-        places.0 as usize
+        let mut arena = Self(0);
+        lay_out(&mut arena);
+        arena.0 as usize
     }
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Widths {
     pub(super) hidden: usize,
-    pub(super) inner: usize,
+    pub(super) intermediate: usize,
     pub(super) heads: Heads,
-    /// The output width of the fused QKV projection. `mixed` is the width of the attention output.
+    /// The output width of the fused QKV projection. `attn_width` is the width of the attention output.
     pub(super) qkv: usize,
-    mixed: usize,
+    attn_width: usize,
     pub(super) recurrent: RecurrentWidths,
     /// Whether the backward pass needs the output of the QKV projection.
     saves_qkv: bool,
     /// Whether attention has an output gate. The backward pass then also needs the ungated output.
     gated: bool,
-    result_norms: bool,
+    output_norms: bool,
     /// For each of a layer's four matmuls, the number of extra input columns that hold the LoRA
     /// down-projection x Aᵀ.
     lora_cols: [usize; 4],
@@ -92,17 +92,17 @@ pub(super) struct Widths {
 
 impl Widths {
     pub(super) fn new(config: &ModelConfig, lora: Option<&LoraConfig>) -> Self {
-        let [qkv, mixed] = mixer_columns(config);
+        let [qkv, attn_width] = mixer_columns(config);
         Self {
             hidden: config.hidden_size,
-            inner: config.intermediate_size,
+            intermediate: config.intermediate_size,
             heads: config.shape_of_heads(),
             qkv,
-            mixed,
+            attn_width,
             recurrent: RecurrentWidths::new(config),
             saves_qkv: config.qk_norm || config.recurrent.is_some(),
             gated: config.attention_gate,
-            result_norms: config.post_norms,
+            output_norms: config.post_norms,
             lora_cols: lora_columns(lora),
         }
     }
@@ -114,7 +114,7 @@ impl Widths {
 
     /// The width of the widest matmul input, without its LoRA columns.
     pub(super) fn widest(&self) -> usize {
-        self.hidden.max(self.inner).max(self.mixed)
+        self.hidden.max(self.intermediate).max(self.attn_width)
     }
 }
 
@@ -127,7 +127,7 @@ pub(crate) struct Activations {
     pub(super) qkv: Option<u64>,
     pub(crate) q: u64,
     pub(crate) kv: u64,
-    pub(crate) totals: u64,
+    pub(crate) lse: u64,
     pub(super) attn_output: u64,
     /// `attn_output` before the output gate.
     pub(crate) ungated: u64,
@@ -139,26 +139,26 @@ pub(crate) struct Activations {
 impl Activations {
     /// Lays out one layer's activation buffers. Every layer gets buffers of the same size, so that
     /// checkpointed layers can share one set.
-    fn new(places: &mut Arena, widths: &Widths, rows: usize) -> Self {
+    fn new(arena: &mut Arena, widths: &Widths, rows: usize) -> Self {
         let Heads { queries, .. } = widths.heads;
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
-        let mixed = rows * (widths.mixed + widths.lora_cols[OUT]);
-        let attn_output = places.take::<bf16>(mixed);
+        let attn_width = rows * (widths.attn_width + widths.lora_cols[OUT]);
+        let attn_output = arena.take::<bf16>(attn_width);
         Self {
-            post_attn_residual: places.take::<f32>(rows * widths.hidden),
-            qkv: (widths.saves_qkv).then(|| places.take::<f32>(rows * widths.qkv)),
-            q: places.take::<bf16>(rows * q),
-            kv: places.take::<bf16>(rows * 2 * k),
-            totals: places.take::<f32>(rows * queries),
+            post_attn_residual: arena.take::<f32>(rows * widths.hidden),
+            qkv: (widths.saves_qkv).then(|| arena.take::<f32>(rows * widths.qkv)),
+            q: arena.take::<bf16>(rows * q),
+            kv: arena.take::<bf16>(rows * 2 * k),
+            lse: arena.take::<f32>(rows * queries),
             attn_output,
             ungated: if widths.gated {
-                places.take::<bf16>(mixed)
+                arena.take::<bf16>(attn_width)
             } else {
                 attn_output
             },
-            gate_up: places.take::<bf16>(rows * 2 * widths.inner),
-            results: if widths.result_norms {
-                [(); 2].map(|()| places.take::<f32>(rows * widths.hidden))
+            gate_up: arena.take::<bf16>(rows * 2 * widths.intermediate),
+            results: if widths.output_norms {
+                [(); 2].map(|()| arena.take::<f32>(rows * widths.hidden))
             } else {
                 [0; 2]
             },
@@ -173,60 +173,61 @@ pub(super) struct SharedBuffers {
     /// the tile counters.
     zeroed: (u64, usize),
     pages: u64,
-    arrived: u64,
+    counters: u64,
     pub(super) x: u64,
     qkv: u64,
-    sums: u64,
+    lora_partials: u64,
     dropped: u64,
     recurrent: RecurrentRows,
-    pub(super) back: BackwardBuffers,
+    pub(super) backward: BackwardBuffers,
 }
 
 /// The addresses of buffers for the backward pass.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BackwardBuffers {
     /// The gradient of the residual stream in f32 and bf16.
-    pub(super) d: u64,
-    pub(super) half: u64,
+    pub(super) dh: u64,
+    pub(super) dh_bf16: u64,
     /// The gradient of a matmul's input.
     pub(crate) dx: u64,
     /// The gradients of queries, keys and values for each query head, in f32.
     pub(crate) heads: [u64; 3],
-    pub(crate) sums: u64,
+    pub(crate) lse_delta: u64,
     /// The gradient of the QKV projection's output.
     pub(crate) qkv: u64,
-    pub(crate) recurrent: RecurrentBack,
+    pub(crate) recurrent: RecurrentGradients,
 }
 
 impl SharedBuffers {
-    /// Lays out the buffers for `rows` rows in `runs` sequences with `pages` pages.
-    fn new(places: &mut Arena, widths: &Widths, [rows, runs, pages]: [usize; 3]) -> Self {
+    /// Lays out the buffers for `rows` rows in `sequences` sequences with `pages` pages.
+    fn new(arena: &mut Arena, widths: &Widths, [rows, sequences, pages]: [usize; 3]) -> Self {
         let Heads { queries, .. } = widths.heads;
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
         let widest = widths.widest() + widths.max_lora_cols();
-        let start = places.0;
-        let pages = places.take::<bf16>(pages * 2 * PAGE * k);
-        let arrived = places.take::<u32>(rows.div_ceil(TILE));
+        let start = arena.0;
+        let pages = arena.take::<bf16>(pages * 2 * PAGE * k);
+        let counters = arena.take::<u32>(rows.div_ceil(BLOCK_ROWS));
         Self {
-            zeroed: (start, (places.0 - start) as usize),
+            zeroed: (start, (arena.0 - start) as usize),
             pages,
-            arrived,
-            x: places.take::<bf16>(rows * widest),
-            qkv: places.take::<f32>(rows * widths.qkv),
-            sums: places.take::<f32>(widest.div_ceil(SLICE) * rows * widths.max_lora_cols()),
-            dropped: places.take::<bf16>(rows * widest),
+            counters,
+            x: arena.take::<bf16>(rows * widest),
+            qkv: arena.take::<f32>(rows * widths.qkv),
+            lora_partials: arena
+                .take::<f32>(widest.div_ceil(BLOCK_COLUMNS) * rows * widths.max_lora_cols()),
+            dropped: arena.take::<bf16>(rows * widest),
             recurrent: RecurrentRows {
-                convolved: places.take::<f32>(rows * widths.recurrent.convolved),
-                results: places.take::<f32>(rows * widths.recurrent.results),
+                convolved: arena.take::<f32>(rows * widths.recurrent.convolved),
+                results: arena.take::<f32>(rows * widths.recurrent.results),
             },
-            back: BackwardBuffers {
-                d: places.take::<f32>(rows * widths.hidden),
-                half: places.take::<bf16>(rows * widths.hidden),
-                dx: places.take::<bf16>(rows * widest),
-                heads: [(); 3].map(|()| places.take::<f32>(rows * q)),
-                sums: places.take::<f32>(2 * rows * queries),
-                qkv: places.take::<bf16>(rows * widths.qkv),
-                recurrent: RecurrentBack::new(places, &widths.recurrent, rows, runs),
+            backward: BackwardBuffers {
+                dh: arena.take::<f32>(rows * widths.hidden),
+                dh_bf16: arena.take::<bf16>(rows * widths.hidden),
+                dx: arena.take::<bf16>(rows * widest),
+                heads: [(); 3].map(|()| arena.take::<f32>(rows * q)),
+                lse_delta: arena.take::<f32>(2 * rows * queries),
+                qkv: arena.take::<bf16>(rows * widths.qkv),
+                recurrent: RecurrentGradients::new(arena, &widths.recurrent, rows, sequences),
             },
         }
     }
@@ -274,19 +275,19 @@ impl CudaModel {
     ) -> PassMemory {
         let rows = shape.rows;
         let widths = Widths::new(config, lora);
-        let input = Arena::measure(|places| places.take::<f32>(rows * widths.hidden));
-        let layer = Arena::measure(|places| Activations::new(places, &widths, rows));
+        let input = Arena::measure(|arena| arena.take::<f32>(rows * widths.hidden));
+        let layer = Arena::measure(|arena| Activations::new(arena, &widths, rows));
         // This estimate assumes completions of at least 16 tokens, each with at most one extra
         // page.
-        let (pages, runs) = (rows / 8 + 1, rows / 16 + 1);
+        let (pages, sequences) = (rows / 8 + 1, rows / 16 + 1);
         let state = config
             .recurrent
             .as_ref()
             .map_or(0, |net| net.state_floats(config.hidden_size));
-        let working = Arena::measure(|places| {
-            SharedBuffers::new(places, &widths, [rows, runs, pages]);
+        let working = Arena::measure(|arena| {
+            SharedBuffers::new(arena, &widths, [rows, sequences, pages]);
             // The estimate assumes that each prompt has eight completions.
-            places.take::<f32>(runs.div_ceil(8) * state);
+            arena.take::<f32>(sequences.div_ceil(8) * state);
         });
         let lora_weights = (0..config.layers).flat_map(|layer| {
             let matmuls = widths.lora_cols.iter().zip(FUSED_MODULES);
@@ -331,7 +332,7 @@ impl CudaModel {
         let plan = TrainingPlan::new(gpu, &self.config, rows)?;
         let mut saved = self.allocate_saved(state, plan, lora, keep)?;
         if let Some(dropout) = dropout.filter(|d| d.p > 0.0 && adapter.is_some()) {
-            saved.drops = Some(CudaDropout::new(
+            saved.dropout = Some(CudaDropout::new(
                 gpu,
                 dropout,
                 &rows.keys,
@@ -366,9 +367,9 @@ impl CudaModel {
             pages: [saved.work.pages, 0],
             adapter,
             step: saved.step(0),
-            dropout: saved.drops.as_ref(),
+            dropout: saved.dropout.as_ref(),
             matmuls,
-            few_rows: super::blocks::FEW_ROWS,
+            max_fused_dequant_rows: super::quantized::MAX_FUSED_DEQUANT_ROWS,
         }
     }
 
@@ -383,9 +384,9 @@ impl CudaModel {
         let (widths, layers) = (Widths::new(&self.config, lora), self.config.layers);
         let rows = plan.step.rows;
         let first_saved_layer = layers - keep.map_or(0, |keep| keep.layers.min(layers));
-        let lay_out = |places: &mut Arena| {
-            let work = SharedBuffers::new(places, &widths, [rows, plan.step.runs, plan.pages]);
-            let mut stream = |_| places.take::<f32>(rows * widths.hidden);
+        let lay_out = |arena: &mut Arena| {
+            let work = SharedBuffers::new(arena, &widths, [rows, plan.step.sequences, plan.pages]);
+            let mut stream = |_| arena.take::<f32>(rows * widths.hidden);
             let stream: Vec<u64> = if keep.is_some() {
                 (0..=layers).map(stream).collect()
             } else {
@@ -397,7 +398,7 @@ impl CudaModel {
                 if index > 0 && index < first_saved_layer {
                     all.push(all[0]);
                 } else {
-                    all.push(Activations::new(places, &widths, rows));
+                    all.push(Activations::new(arena, &widths, rows));
                 }
             }
             (work, stream, all)
@@ -414,7 +415,7 @@ impl CudaModel {
             layers: all,
             first_saved_layer,
             work,
-            drops: None,
+            dropout: None,
             _memory: memory,
         })
     }
@@ -436,11 +437,11 @@ impl CudaActivations {
                 qkv: own.qkv.unwrap_or(work.qkv),
                 q: own.q,
                 kv: own.kv,
-                totals: own.totals,
+                lse: own.lse,
                 gate_up: own.gate_up,
                 results: own.results,
-                sums: work.sums,
-                arrived: work.arrived,
+                lora_partials: work.lora_partials,
+                counters: work.counters,
                 ..step.at
             },
             ..step

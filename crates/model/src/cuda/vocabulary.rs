@@ -25,7 +25,7 @@ use tina_model_files::{Result, config::ModelConfig};
 /// The number of target tokens whose logits are computed at a time. With a vocabulary of 150,000,
 /// such a chunk takes 0.23 GB. Each chunk reads the whole LM head twice, but its matmuls take
 /// longer than those reads.
-const SLICE: usize = 256;
+const CHUNK_ROWS: usize = 256;
 
 /// The target tokens whose log-probs were computed, with what their backward pass needs.
 #[derive(Debug)]
@@ -35,31 +35,31 @@ pub(crate) struct ScoredTargets {
     order: Vec<usize>,
     /// The gradients of the log-probs with respect to the hidden states, multiplied by the
     /// temperature. The shape is `[targets, hidden]`, sorted like `order`.
-    directions: Buffer<f32>,
+    hidden_grads: Buffer<f32>,
     temperature: f32,
 }
 
-struct Slices {
+struct LogitBuffers {
     /// The hidden states in bf16.
     x: u64,
     logits: u64,
-    /// Gradients with respect to the logits, bf16, `[targets, pitch]`.
+    /// Gradients with respect to the logits, bf16, `[targets, gradient_stride]`.
     gradients: u64,
 }
 
-impl Slices {
-    fn new(places: &mut Arena, targets: usize, hidden: usize, vocab: usize) -> Self {
-        let n = targets.min(SLICE);
+impl LogitBuffers {
+    fn new(arena: &mut Arena, targets: usize, hidden: usize, vocab: usize) -> Self {
+        let n = targets.min(CHUNK_ROWS);
         Self {
-            x: places.take::<bf16>(n * hidden),
-            logits: places.take::<f32>(n * vocab),
-            gradients: places.take::<bf16>(n * pitch(vocab)),
+            x: arena.take::<bf16>(n * hidden),
+            logits: arena.take::<f32>(n * vocab),
+            gradients: arena.take::<bf16>(n * gradient_stride(vocab)),
         }
     }
 }
 
 /// The row stride of the logit gradients, which is padded to a multiple of 16 bytes.
-fn pitch(vocab: usize) -> usize {
+fn gradient_stride(vocab: usize) -> usize {
     vocab.next_multiple_of(8)
 }
 
@@ -82,8 +82,8 @@ impl CudaModel {
     /// The GPU memory in bytes that is needed to compute the log-probs of `targets` tokens.
     pub(super) fn vocabulary_bytes(config: &ModelConfig, targets: usize) -> usize {
         let (hidden, vocab) = (config.hidden_size, config.vocab_size);
-        let slices = Arena::measure(|places| Slices::new(places, targets, hidden, vocab));
-        slices + targets * hidden * size_of::<f32>()
+        let logits = Arena::measure(|arena| LogitBuffers::new(arena, targets, hidden, vocab));
+        logits + targets * hidden * size_of::<f32>()
     }
 
     /// Computes the log-prob of each target and the entropy at its row, and records in `saved` what
@@ -105,20 +105,20 @@ impl CudaModel {
             Buffer::from_slice(gpu, &inputs)?,
             Buffer::<f32>::new(gpu, 2 * all)?,
         );
-        let directions = if saved.requires_grad { all * hidden } else { 0 };
-        let directions = Buffer::<f32>::new(gpu, directions)?;
+        let hidden_grads = if saved.requires_grad { all * hidden } else { 0 };
+        let hidden_grads = Buffer::<f32>::new(gpu, hidden_grads)?;
 
         let state = &mut *lock(&self.state);
-        let bytes = Arena::measure(|places| Slices::new(places, all, hidden, vocab));
+        let bytes = Arena::measure(|arena| LogitBuffers::new(arena, all, hidden, vocab));
         let start = resize_buffer(gpu, &mut state.vocabulary, bytes)?;
-        let at = Slices::new(&mut Arena(start), all, hidden, vocab);
+        let at = LogitBuffers::new(&mut Arena(start), all, hidden, vocab);
         let weights = &state.weights;
         let output = weights.output();
         let mut pass = self.pass(saved, None, &mut state.matmuls);
         pass.step.at.x = at.x;
-        for first in (0..all).step_by(SLICE) {
-            let n = SLICE.min(all - first);
-            let rows = pass.operand(n, hidden, (0, 0));
+        for first in (0..all).step_by(CHUNK_ROWS) {
+            let n = CHUNK_ROWS.min(all - first);
+            let rows = pass.matmul_input(n, hidden, (0, 0));
             pass.norm((saved.last(), inputs.at(first)), &weights.norm, rows)?;
             pass.matmul(output, n, 0, [at.x, 0, at.logits], OutputMode::F32)?;
             if !allowed.is_empty() {
@@ -138,12 +138,12 @@ impl CudaModel {
                 &found.at(2 * first),
                 &gradients,
                 &(vocab as i32),
-                &(pitch(vocab) as i32),
+                &(gradient_stride(vocab) as i32),
             ];
-            gpu.launch("score", [n, 1, 1], 1024, &arguments)?;
+            gpu.launch("token_logprobs", [n, 1, 1], 1024, &arguments)?;
             if saved.requires_grad {
-                let directions = directions.at(first * hidden);
-                multiply_gradients(&mut pass, output, n, gradients, directions)?;
+                let hidden_grads = hidden_grads.at(first * hidden);
+                lm_head_backward(&mut pass, output, n, gradients, hidden_grads)?;
             }
         }
         let in_order = in_order(&found, &order)?;
@@ -151,7 +151,7 @@ impl CudaModel {
             saved.scored = Some(ScoredTargets {
                 targets: targets.to_vec(),
                 order,
-                directions,
+                hidden_grads,
                 temperature: dist.temperature,
             });
         }
@@ -184,42 +184,42 @@ impl CudaModel {
             self.config.hidden_size,
         );
         let arguments: [&dyn Argument; 5] = [
-            &scored.directions.at(0),
+            &scored.hidden_grads.at(0),
             &logprob_grads.at(0),
             &starts.at(0),
             &d,
             &(hidden as i32),
         ];
-        gpu.launch("gather_slopes", [rows, 1, 1], 128, &arguments)
+        gpu.launch("token_logprobs_backward", [rows, 1, 1], 128, &arguments)
     }
 }
 
 /// Multiplies the logit gradients by the LM head, which gives the gradients of the hidden states.
-fn multiply_gradients(
+fn lm_head_backward(
     pass: &mut CudaPass<'_>,
     output: &CudaLinear,
     rows: usize,
     gradients: u64,
-    directions: u64,
+    hidden_grads: u64,
 ) -> Result<()> {
-    let (vocab, hidden) = (output.outer, output.inner);
-    let at_once = pass.matmuls.rows_at_once(output, 0);
-    for first in (0..vocab).step_by(at_once) {
-        let count = at_once.min(vocab - first);
-        let (w, w_pitch) = (pass.matmuls).rows_of(pass.gpu, output, (first, count), 0)?;
+    let (vocab, hidden) = (output.out_features, output.in_features);
+    let chunk_rows = pass.matmuls.rows_per_chunk(output, 0);
+    for first in (0..vocab).step_by(chunk_rows) {
+        let count = chunk_rows.min(vocab - first);
+        let (w, w_stride) = (pass.matmuls).bf16_weights(pass.gpu, output, (first, count), 0)?;
         let shape = MatmulShape {
             rows,
-            inner: count,
-            outer: hidden,
-            pitches: [w_pitch, pitch(vocab), hidden],
+            in_features: count,
+            out_features: hidden,
+            strides: [w_stride, gradient_stride(vocab), hidden],
             transposed: [true, false],
             out: if first == 0 {
                 OutputMode::F32
             } else {
-                OutputMode::Sum
+                OutputMode::AccumulateF32
             },
         };
-        let operands = MatmulOperands::new(w, bf16_at(gradients, first), directions);
+        let operands = MatmulOperands::new(w, bf16_at(gradients, first), hidden_grads);
         pass.matmuls.run(pass.gpu, shape, operands)?;
     }
     Ok(())

@@ -8,8 +8,8 @@ use half::bf16;
 
 use super::{
     CudaModel,
-    blocks::CudaBlocks,
     gpu::{Buffer, Gpu},
+    quantized::QuantizedWeights,
 };
 use crate::{
     adapter::{Adapter, LayerPairs},
@@ -61,15 +61,15 @@ pub(crate) struct CudaLayer {
     /// The fused linear layers, in the order of [`FUSED_MODULES`].
     pub(crate) linears: [CudaLinear; 4],
     /// The norms on the outputs of attention and the MLP, if the model has them (Gemma).
-    pub(super) result_norms: [Option<Buffer<f32>>; 2],
+    pub(super) output_norms: [Option<Buffer<f32>>; 2],
     pub(super) mixer: CudaMixer,
 }
 
 /// A linear layer that will be copied to the GPU.
 pub(crate) struct HostLinear {
-    /// The weight matrix, `[outer, inner]` (output features by input features).
+    /// The weight matrix, `[out_features, in_features]` (output features by input features).
     pub(crate) weight: HostWeight,
-    pub(crate) inner: usize,
+    pub(crate) in_features: usize,
     pub(crate) bias: Option<Vec<bf16>>,
 }
 
@@ -114,7 +114,7 @@ impl CudaLayer {
                 .then(|| Buffer::from_slice(gpu, &bias))
                 .transpose()?,
             linears: [qkv?, o?, gate_up?, down?],
-            result_norms: [optional(&norms.results[0])?, optional(&norms.results[1])?],
+            output_norms: [optional(&norms.results[0])?, optional(&norms.results[1])?],
             mixer: match recurrent {
                 Some(layer) => CudaMixer::Recurrent(CudaRecurrent::new(gpu, layer)?),
                 None => CudaMixer::Attention(Attention::new(config, index)),
@@ -123,29 +123,29 @@ impl CudaLayer {
     }
 }
 
-/// A frozen matrix W `[outer, inner]`.
+/// A frozen matrix W `[out_features, in_features]`.
 #[derive(Debug)]
 pub(crate) struct CudaLinear {
     pub(super) weights: CudaWeights,
-    pub(crate) outer: usize,
-    pub(super) inner: usize,
+    pub(crate) out_features: usize,
+    pub(super) in_features: usize,
 }
 
 #[derive(Debug)]
 pub(super) enum CudaWeights {
-    /// Unquantized weights, `[outer, inner + room]`. The last `room` columns are reserved for an
+    /// Unquantized weights, `[out_features, in_features + room]`. The last `room` columns are reserved for an
     /// adapter's B matrix, multiplied by the LoRA scale.
     Bf16 {
         values: Buffer<bf16>,
         room: usize,
     },
-    Blocks(CudaBlocks),
+    Blocks(QuantizedWeights),
 }
 
 impl CudaLinear {
     /// Uploads layers that have the same input, concatenated along the output dimension.
     pub(crate) fn new(gpu: &Gpu, parts: &[&HostLinear]) -> Result<Self> {
-        let inner = parts.first().map_or(1, |part| part.inner);
+        let in_features = parts.first().map_or(1, |part| part.in_features);
         let (mut values, mut blocks) = (Vec::new(), Vec::new());
         for part in parts {
             match &part.weight {
@@ -153,7 +153,7 @@ impl CudaLinear {
                 HostWeight::Blocks(own) => blocks.push(own),
             }
         }
-        let (outer, weights) = if blocks.is_empty() {
+        let (out_features, weights) = if blocks.is_empty() {
             let all: Vec<bf16>;
             let values = match values[..] {
                 [one] => one,
@@ -163,21 +163,24 @@ impl CudaLinear {
                 }
             };
             let (values, len) = (Buffer::from_slice(gpu, values)?, values.len());
-            (len / inner, CudaWeights::Bf16 { values, room: 0 })
+            (len / in_features, CudaWeights::Bf16 { values, room: 0 })
         } else {
-            let outer = blocks.iter().map(|part| part.rows).sum();
-            (outer, CudaWeights::Blocks(CudaBlocks::new(gpu, &blocks)?))
+            let out_features = blocks.iter().map(|part| part.rows).sum();
+            (
+                out_features,
+                CudaWeights::Blocks(QuantizedWeights::new(gpu, &blocks)?),
+            )
         };
         Ok(Self {
             weights,
-            outer,
-            inner,
+            out_features,
+            in_features,
         })
     }
 
-    /// Copies the LoRA matrix `b`, `[outer, lora_cols]`, into the columns after the frozen weights.
+    /// Copies the LoRA matrix `b`, `[out_features, lora_cols]`, into the columns after the frozen weights.
     fn adapt(&mut self, gpu: &Gpu, b: u64, lora_cols: usize) -> Result<()> {
-        let (outer, inner) = (self.outer, self.inner);
+        let (out_features, in_features) = (self.out_features, self.in_features);
         let (values, room) = match &mut self.weights {
             CudaWeights::Bf16 { values, room } => (values, room),
             CudaWeights::Blocks(blocks) => {
@@ -186,16 +189,16 @@ impl CudaLinear {
             }
         };
         if lora_cols > *room {
-            let wider = Buffer::new(gpu, outer * (inner + lora_cols))?;
+            let wider = Buffer::new(gpu, out_features * (in_features + lora_cols))?;
             let (from, to) = (
-                (values.at(0), inner + *room),
-                (wider.at(0), inner + lora_cols),
+                (values.at(0), in_features + *room),
+                (wider.at(0), in_features + lora_cols),
             );
-            gpu.copy_columns(from, to, inner, outer)?;
+            gpu.copy_columns(from, to, in_features, out_features)?;
             (*values, *room) = (wider, lora_cols);
         }
-        let to = (values.at(inner), inner + *room);
-        gpu.copy_columns((b, lora_cols), to, lora_cols, outer)
+        let to = (values.at(in_features), in_features + *room);
+        gpu.copy_columns((b, lora_cols), to, lora_cols, out_features)
     }
 }
 
@@ -204,11 +207,11 @@ impl CudaLinear {
 pub(crate) struct CudaAdapter {
     weights: Buffer<bf16>,
     /// The offsets into `weights`, by layer and matmul.
-    places: Vec<[FusedLoraLayout; 4]>,
+    layouts: Vec<[FusedLoraLayout; 4]>,
 }
 
 /// The offsets of one fused matmul's LoRA weights in the adapter's buffer: the stacked A
-/// `[lora_cols, inner]`, and B times the LoRA scale `[outer, lora_cols]`. The modules' A matrices
+/// `[lora_cols, in_features]`, and B times the LoRA scale `[out_features, lora_cols]`. The modules' A matrices
 /// are concatenated by rows, so their B matrices form a block-diagonal matrix.
 #[derive(Debug, Default)]
 struct FusedLoraLayout {
@@ -225,9 +228,9 @@ pub(super) struct PairLayout {
     pub(super) rank: usize,
     /// The module's first column in x Aᵀ, which is a multiple of [`PAIR_ALIGNMENT`].
     pub(super) column: usize,
-    /// The module's first row in the fused weight matrix. `outer` is its number of rows.
+    /// The module's first row in the fused weight matrix. `out_features` is its number of rows.
     pub(super) first: usize,
-    pub(super) outer: usize,
+    pub(super) out_features: usize,
     /// The offset of the module's gradients in the flat gradient buffer. The gradient of A precedes
     /// that of Bᵀ.
     pub(super) parameter: usize,
@@ -281,34 +284,35 @@ pub(super) fn lora_columns(lora: Option<&LoraConfig>) -> [usize; 4] {
 impl CudaAdapter {
     pub(crate) fn new(gpu: &Gpu, adapter: &Adapter, model: &ModelConfig) -> Result<Self> {
         let (mut values, scale) = (Vec::new(), adapter.config.scale());
-        let mut places = Vec::with_capacity(adapter.layers.len());
+        let mut layouts = Vec::with_capacity(adapter.layers.len());
         let (all_lora_cols, mut parameter) = (lora_columns(Some(&adapter.config)), 0);
         for (index, pairs) in adapter.layers.iter().enumerate() {
             let mut layer: [FusedLoraLayout; 4] = Default::default();
-            for ((place, modules), lora_cols) in
+            for ((layout, modules), lora_cols) in
                 layer.iter_mut().zip(FUSED_MODULES).zip(all_lora_cols)
             {
-                place.lora_cols = lora_cols;
-                place.stack(pairs, modules, scale, (model, index), &mut values)?;
-                for pair in &mut place.pairs {
+                layout.lora_cols = lora_cols;
+                layout.stack(pairs, modules, scale, (model, index), &mut values)?;
+                for pair in &mut layout.pairs {
                     pair.parameter = parameter;
-                    parameter += pair.rank * (model.widths(index, pair.module).0 + pair.outer);
+                    parameter +=
+                        pair.rank * (model.widths(index, pair.module).0 + pair.out_features);
                 }
             }
-            places.push(layer);
+            layouts.push(layer);
         }
         Ok(Self {
             weights: Buffer::from_slice(gpu, &values)?,
-            places,
+            layouts,
         })
     }
 
     /// Copies the adapter's B matrices into the fused weights of `layers`.
     pub(super) fn load_adapter(&self, gpu: &Gpu, layers: &mut [CudaLayer]) -> Result<()> {
-        for (layer, places) in layers.iter_mut().zip(&self.places) {
-            for (linear, place) in layer.linears.iter_mut().zip(places) {
-                if place.lora_cols > 0 {
-                    linear.adapt(gpu, self.weights.at(place.b), place.lora_cols)?;
+        for (layer, layouts) in layers.iter_mut().zip(&self.layouts) {
+            for (linear, layout) in layer.linears.iter_mut().zip(layouts) {
+                if layout.lora_cols > 0 {
+                    linear.adapt(gpu, self.weights.at(layout.b), layout.lora_cols)?;
                 }
             }
         }
@@ -317,18 +321,18 @@ impl CudaAdapter {
 
     /// Returns the address and row count of a matmul's stacked A matrices.
     pub(super) fn lora_a(&self, layer: usize, matmul: usize) -> (u64, usize) {
-        let place = &self.places[layer][matmul];
-        (self.weights.at(place.a), place.lora_cols)
+        let layout = &self.layouts[layer][matmul];
+        (self.weights.at(layout.a), layout.lora_cols)
     }
 
     pub(super) fn pairs(&self, layer: usize, matmul: usize) -> &[PairLayout] {
-        &self.places[layer][matmul].pairs
+        &self.layouts[layer][matmul].pairs
     }
 
     /// The largest number of LoRA columns in any matmul.
     pub(super) fn widest(&self) -> usize {
-        let all = self.places.iter().flatten();
-        all.map(|place| place.lora_cols).max().unwrap_or(0)
+        let all = self.layouts.iter().flatten();
+        all.map(|layout| layout.lora_cols).max().unwrap_or(0)
     }
 }
 
@@ -343,18 +347,18 @@ impl FusedLoraLayout {
         values: &mut Vec<bf16>,
     ) -> Result<()> {
         let lora_cols = self.lora_cols;
-        let inner = model.widths(layer, modules[0]).0;
+        let in_features = model.widths(layer, modules[0]).0;
         let all = matmul_columns(model, layer, modules);
         self.a = values.len();
-        self.b = self.a + lora_cols * inner;
+        self.b = self.a + lora_cols * in_features;
         values.resize(self.b + all * lora_cols, bf16::ZERO);
         let (mut column, mut first) = (0, 0);
         for module in modules {
-            let outer = model.widths(layer, *module).1;
+            let out_features = model.widths(layer, *module).1;
             if let Some(pair) = &pairs[*module as usize] {
                 let rank = pair.rank();
                 with_slices(&[&pair.a, &pair.b], |s| {
-                    let a = &mut values[self.a + column * inner..][..rank * inner];
+                    let a = &mut values[self.a + column * in_features..][..rank * in_features];
                     to_bf16(s[0], a);
                     let rows = values[self.b + first * lora_cols..].chunks_exact_mut(lora_cols);
                     for (to, from) in rows.zip(s[1].chunks_exact(rank)) {
@@ -367,12 +371,12 @@ impl FusedLoraLayout {
                     rank,
                     column,
                     first,
-                    outer,
+                    out_features,
                     parameter: 0,
                 });
                 column += rank.next_multiple_of(PAIR_ALIGNMENT);
             }
-            first += outer;
+            first += out_features;
         }
         Ok(())
     }

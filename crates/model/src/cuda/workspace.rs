@@ -5,18 +5,18 @@ use half::bf16;
 use super::{
     CudaModel, CudaPages, PassRows,
     gpu::{Buffer, address, resize_buffer},
-    sampling::{SLICE, SPLIT, TILE},
+    sampling::{BLOCK_COLUMNS, BLOCK_ROWS, SPLIT_KEYS},
     token_sampling::{self, PassOutput},
     training::Widths,
 };
 use crate::{
-    cuda::mixers::recurrent::{RecurrentRows, run_words},
+    cuda::mixers::recurrent::{RecurrentRows, encode_sequence},
     kernels::attention::{Heads, PAGE, Span},
     rotary::CosSin,
 };
 use tina_model_files::{ModelError, Result};
 
-/// The number of query vectors for one KV head that a thread block of `prefill.cu` handles.
+/// The number of query vectors for one KV head that a thread block of `flash_attention.cu` handles.
 const QUERIES: usize = 128;
 
 /// The buffers of sampling passes. They are allocated once and reused by later passes.
@@ -31,15 +31,15 @@ pub(super) struct Workspace {
     rope_at: RopeTables,
     /// The residual stream, `[rows, hidden]`.
     h: Option<Buffer<f32>>,
-    /// The input of a matmul, `[rows, inner + lora_cols]`.
+    /// The input of a matmul, `[rows, in_features + lora_cols]`.
     x: Option<Buffer<bf16>>,
     qkv: Option<Buffer<f32>>,
     q: Option<Buffer<bf16>>,
     /// The partial outputs of split-KV decode attention (as in Flash-Decoding), `[decoding rows,
-    /// queries, splits, width]`. `weights` has their softmax statistics, `[decoding rows, queries,
+    /// queries, splits, width]`. `split_softmax` has their softmax statistics, `[decoding rows, queries,
     /// splits, 2]`.
-    mixed: Option<Buffer<f32>>,
-    weights: Option<Buffer<f32>>,
+    split_outputs: Option<Buffer<f32>>,
+    split_softmax: Option<Buffer<f32>>,
     /// The output of the MLP's fused gate and up projection, `[rows, 2 * intermediate]`.
     gate_up: Option<Buffer<bf16>>,
     /// The output of attention or the MLP before its output norm, `[rows, hidden]`.
@@ -48,9 +48,9 @@ pub(super) struct Workspace {
     convolved: Option<Buffer<f32>>,
     head_results: Option<Buffer<f32>>,
     /// Partial sums of the LoRA down-projection x Aᵀ, one for each slice of x's columns, `[slices,
-    /// rows, lora_cols]`. `arrived` counts the finished slices of each tile of rows.
-    sums: Option<Buffer<f32>>,
-    arrived: Option<Buffer<u32>>,
+    /// rows, lora_cols]`. `counters` counts the finished slices of each tile of rows.
+    lora_partials: Option<Buffer<f32>>,
+    counters: Option<Buffer<u32>>,
     /// The logits of the rows that need them, `[rows, vocab]`. `sampled` has the tokens and
     /// log-probs of those rows, `[rows, 2]`.
     logits: Option<Buffer<f32>>,
@@ -72,13 +72,13 @@ pub(crate) struct Step {
     /// The number of KV splits of the longest decoding sequence.
     pub(crate) splits: usize,
     /// The length of each sequence's page table.
-    pub(crate) table: usize,
+    pub(crate) max_pages: usize,
     /// The number of rows for which logits are computed.
     pub(super) wanted: usize,
     /// The number of KV pages that must be copied from a shared prompt.
-    pub(crate) forks: usize,
+    pub(crate) page_copies: usize,
     /// The number of sequences, if the model has recurrent layers.
-    pub(crate) runs: usize,
+    pub(crate) sequences: usize,
     /// The address and size of the prompts' recurrent states in a training pass.
     pub(crate) prompt_states: (u64, usize),
     pub(crate) at: Addresses,
@@ -86,7 +86,7 @@ pub(crate) struct Step {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Addresses {
-    pub(crate) places: u64,
+    pub(crate) positions: u64,
     pub(crate) tiles: u64,
     pub(super) requests: u64,
     pub(super) tokens: u64,
@@ -105,22 +105,22 @@ pub(crate) struct Addresses {
     pub(crate) ungated: u64,
     pub(crate) qkv: u64,
     pub(crate) q: u64,
-    pub(crate) mixed: u64,
-    pub(crate) weights: u64,
+    pub(crate) split_outputs: u64,
+    pub(crate) split_softmax: u64,
     pub(super) gate_up: u64,
     /// The outputs of attention and the MLP before their output norms.
     pub(super) results: [u64; 2],
-    pub(super) sums: u64,
-    pub(super) arrived: u64,
+    pub(super) lora_partials: u64,
+    pub(super) counters: u64,
     pub(super) logits: u64,
     pub(super) sampled: u64,
-    /// `kv`, `totals` and `forks` are GPU addresses that only training uses, and are 0 when
-    /// sampling. See `rotate.cu`, `prefill.cu` and `fork.cu`.
+    /// `kv`, `lse` and `page_copies` are GPU addresses that only training uses, and are 0 when
+    /// sampling. See `rope.cu`, `flash_attention.cu` and `copy.cu`.
     pub(crate) kv: u64,
-    pub(crate) totals: u64,
-    pub(crate) forks: u64,
+    pub(crate) lse: u64,
+    pub(crate) page_copies: u64,
     /// The sequences for the recurrent kernels, encoded as in `recurrent.cuh`.
-    pub(crate) runs: u64,
+    pub(crate) sequences: u64,
     pub(crate) recurrent: RecurrentRows,
 }
 
@@ -130,19 +130,19 @@ pub(crate) struct RopeTables {
     /// The key table and the query table of the first RoPE configuration.
     first: [u64; 2],
     /// The byte offset from one RoPE configuration's table to the next.
-    pitch: u64,
+    stride: u64,
     positions: usize,
     /// The number of rotated pairs in a head.
-    pub(crate) half: usize,
+    pub(crate) rotary_pairs: usize,
 }
 
 impl RopeTables {
     pub(crate) fn keys(&self, rotation: usize) -> u64 {
-        self.first[0] + rotation as u64 * self.pitch
+        self.first[0] + rotation as u64 * self.stride
     }
 
     pub(crate) fn queries(&self, rotation: usize) -> u64 {
-        self.first[1] + rotation as u64 * self.pitch
+        self.first[1] + rotation as u64 * self.stride
     }
 }
 
@@ -155,24 +155,24 @@ pub(super) fn padded(rows: usize) -> usize {
     }
 }
 
-/// The number of tokens that a thread block of `prefill.cu` handles. With grouped-query attention
+/// The number of tokens that a thread block of `flash_attention.cu` handles. With grouped-query attention
 /// (GQA) each token has several queries for one KV head.
 fn tokens_of_tile(heads: Heads) -> usize {
     QUERIES / (heads.queries / heads.keys)
 }
 
-/// Builds the tiles of `prefill.cu`, each as its first row and number of tokens. `runs` gives each
+/// Builds the tiles of `flash_attention.cu`, each as its first row and number of tokens. `sequences` gives each
 /// sequence's first row, its number of new tokens, and its number of earlier tokens. Tiles with the
 /// most keys come first, because a long tile that starts last would leave the rest of the GPU idle.
-pub(super) fn prefill_tiles(runs: impl Iterator<Item = [usize; 3]>, heads: Heads) -> Vec<i32> {
+pub(super) fn prefill_tiles(sequences: impl Iterator<Item = [usize; 3]>, heads: Heads) -> Vec<i32> {
     let limit = tokens_of_tile(heads);
     let mut tiles: Vec<[usize; 3]> = Vec::new();
-    for [start, len, before] in runs {
-        let of_run = (0..len).step_by(limit).map(|first| {
+    for [start, len, before] in sequences {
+        let tiles_of_sequence = (0..len).step_by(limit).map(|first| {
             let count = limit.min(len - first);
             [before + first + count, start + first, count]
         });
-        tiles.extend(of_run);
+        tiles.extend(tiles_of_sequence);
     }
     tiles.sort_by_key(|[keys, ..]| std::cmp::Reverse(*keys));
     let words = tiles
@@ -184,28 +184,29 @@ pub(super) fn prefill_tiles(runs: impl Iterator<Item = [usize; 3]>, heads: Heads
 /// Returns the position and sequence index of each row, and each sequence's page table, padded to
 /// `table` entries.
 fn lay_out(spans: &[Span<'_>], table: usize, layers: usize) -> [Vec<i32>; 2] {
-    let (mut places, mut tables) = (Vec::new(), vec![0; spans.len() * table]);
+    let (mut positions, mut tables) = (Vec::new(), vec![0; spans.len() * table]);
     for (sequence, span) in spans.iter().enumerate() {
-        let positions = span.first..span.first + span.len;
-        places.extend(positions.flat_map(|p| [p as i32, sequence as i32]));
+        let range = span.first..span.first + span.len;
+        positions.extend(range.flat_map(|p| [p as i32, sequence as i32]));
         let own = &mut tables[sequence * table..][..table];
         for (id, page) in own.iter_mut().zip(span.table) {
             *id = (*page as usize * layers) as i32;
         }
     }
-    [places, tables]
+    [positions, tables]
 }
 
-/// The size of the struct `Run` in `recurrent.cuh`, in 32-bit words.
-const RUN_WORDS: usize = 6;
+/// The size of the struct `SequenceRows` in `recurrent.cuh`, in 32-bit words.
+const SEQUENCE_WORDS: usize = 6;
 
 /// Encodes the sequences of a pass for the recurrent kernels. `states` is empty if the model has no
 /// recurrent layers.
-fn sequences(spans: &[Span<'_>], states: &[u64]) -> Vec<i32> {
-    let run = |(span, state): (&Span<'_>, &u64)| run_words([span.start, span.len, 0, 0], *state);
-    let mut words: Vec<i32> = spans.iter().zip(states).flat_map(run).collect();
+fn encode_sequences(spans: &[Span<'_>], states: &[u64]) -> Vec<i32> {
+    let encode =
+        |(span, state): (&Span<'_>, &u64)| encode_sequence([span.start, span.len, 0, 0], *state);
+    let mut words: Vec<i32> = spans.iter().zip(states).flat_map(encode).collect();
     // Padding with empty sequences keeps the number of distinct CUDA graphs low.
-    words.resize(padded(states.len()) * RUN_WORDS, 0);
+    words.resize(padded(states.len()) * SEQUENCE_WORDS, 0);
     words
 }
 
@@ -226,7 +227,7 @@ fn split_count(decoding: &[Span<'_>]) -> usize {
     if decoding.is_empty() {
         return 0;
     }
-    (table_pages(decoding) * PAGE).div_ceil(SPLIT)
+    (table_pages(decoding) * PAGE).div_ceil(SPLIT_KEYS)
 }
 
 impl Workspace {
@@ -247,15 +248,15 @@ impl Workspace {
         let single = pass_rows.drafting + without_drafts.take_while(|span| span.len == 1).count();
         let (several, single) = spans.split_at(spans.len() - single);
         let table = table_pages(spans);
-        let [mut places, tables] = lay_out(spans, table, pages.layers);
-        places.resize(2 * rows, -1);
+        let [mut positions, tables] = lay_out(spans, table, pages.layers);
+        positions.resize(2 * rows, -1);
         let decoding = single.first().map_or(0, |first| rows - first.start);
         let splits = split_count(single);
-        let runs = several
+        let sequences = several
             .iter()
             .map(|span| [span.start, span.len, span.first]);
-        let tiles = prefill_tiles(runs, config.shape_of_heads());
-        let mut inputs = places;
+        let tiles = prefill_tiles(sequences, config.shape_of_heads());
+        let mut inputs = positions;
         let mut add = |values: Vec<i32>| {
             let start = inputs.len();
             inputs.extend(values);
@@ -270,14 +271,14 @@ impl Workspace {
         let sampling_params = token_sampling::words(pass_rows, count, at.logits, config.vocab_size);
         // Sampling parameters contain 64-bit addresses and must be 8-byte aligned, so an even
         // number of 32-bit words must precede them.
-        let runs = sequences(spans, pass_rows.states);
-        let run_count = runs.len() / RUN_WORDS;
-        let starts = [tiles, runs, sampling_params, ids, which, tables].map(&mut add);
+        let sequences = encode_sequences(spans, pass_rows.states);
+        let sequence_count = sequences.len() / SEQUENCE_WORDS;
+        let starts = [tiles, sequences, sampling_params, ids, which, tables].map(&mut add);
         let inputs_at = resize_buffer(gpu, &mut self.inputs, inputs.len().next_power_of_two())?;
         if let Some(buffer) = &mut self.inputs {
             buffer.write(&inputs)?;
         }
-        let [tiles, runs, requests, tokens, which, tables] =
+        let [tiles, sequences, requests, tokens, which, tables] =
             starts.map(|start| inputs_at + (start * size_of::<i32>()) as u64);
         Ok(Step {
             rows,
@@ -285,15 +286,15 @@ impl Workspace {
             has_drafts: pass_rows.drafting > 0,
             tiles: tile_count,
             splits,
-            table,
+            max_pages: table,
             wanted: count,
-            forks: 0,
-            runs: run_count,
+            page_copies: 0,
+            sequences: sequence_count,
             prompt_states: (0, 0),
             at: Addresses {
-                places: inputs_at,
+                positions: inputs_at,
                 tiles,
-                runs,
+                sequences,
                 requests,
                 tokens,
                 tables,
@@ -328,9 +329,12 @@ impl Workspace {
         let widths = Widths::new(config, None);
         let (hidden, recurrent, widest) = (widths.hidden, widths.recurrent, widths.widest());
         let q = widths.heads.query_row();
-        let (tiles, slices) = (rows.max(wanted).div_ceil(TILE), widest.div_ceil(SLICE));
-        if self.arrived.as_ref().is_none_or(|held| held.len() < tiles) {
-            self.arrived = Some(Buffer::zeros(gpu, tiles)?);
+        let (tiles, slices) = (
+            rows.max(wanted).div_ceil(BLOCK_ROWS),
+            widest.div_ceil(BLOCK_COLUMNS),
+        );
+        if self.counters.as_ref().is_none_or(|held| held.len() < tiles) {
+            self.counters = Some(Buffer::zeros(gpu, tiles)?);
         }
         let h = resize_buffer(gpu, &mut self.h, rows * hidden)?;
         let x = resize_buffer(gpu, &mut self.x, rows.max(wanted) * (widest + lora_cols))?;
@@ -348,12 +352,12 @@ impl Workspace {
                 results: resize_buffer(gpu, &mut self.head_results, rows * recurrent.results)?,
             },
             q: resize_buffer(gpu, &mut self.q, rows * q)?,
-            mixed: resize_buffer(gpu, &mut self.mixed, parts * q)?,
-            weights: resize_buffer(gpu, &mut self.weights, parts * config.heads * 2)?,
-            gate_up: resize_buffer(gpu, &mut self.gate_up, rows * 2 * widths.inner)?,
+            split_outputs: resize_buffer(gpu, &mut self.split_outputs, parts * q)?,
+            split_softmax: resize_buffer(gpu, &mut self.split_softmax, parts * config.heads * 2)?,
+            gate_up: resize_buffer(gpu, &mut self.gate_up, rows * 2 * widths.intermediate)?,
             results: [resize_buffer(gpu, &mut self.result, rows * results)?; 2],
-            sums: resize_buffer(gpu, &mut self.sums, slices * rows * lora_cols)?,
-            arrived: address(&self.arrived),
+            lora_partials: resize_buffer(gpu, &mut self.lora_partials, slices * rows * lora_cols)?,
+            counters: address(&self.counters),
             logits: resize_buffer(gpu, &mut self.logits, wanted * config.vocab_size)?,
             sampled: resize_buffer(gpu, &mut self.sampled, 2 * wanted)?,
             ..Addresses::default()
@@ -374,15 +378,15 @@ impl Workspace {
             both.flat_map(|(cos, sin)| [*cos, *sin])
         });
         let values: Vec<f32> = values.collect();
-        let pitch = values.len() / tables.len();
+        let stride = values.len() / tables.len();
         let buffer = Buffer::from_slice(&model.gpu, &values)?;
         // Query tables follow the key tables. If there are none, queries use the key tables.
         let first_query_table = tables.len() - rope.len();
         self.rope_at = RopeTables {
-            first: [buffer.at(0), buffer.at(first_query_table * pitch)],
-            pitch: (pitch * size_of::<f32>()) as u64,
+            first: [buffer.at(0), buffer.at(first_query_table * stride)],
+            stride: (stride * size_of::<f32>()) as u64,
             positions: positions.len(),
-            half: pitch / 2 / positions.len(),
+            rotary_pairs: stride / 2 / positions.len(),
         };
         self.rope = Some(buffer);
         Ok(self.rope_at)

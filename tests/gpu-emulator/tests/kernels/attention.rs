@@ -1,5 +1,4 @@
-//! Tests RoPE (`rotate`) together with paged attention: chunked prefill (`prefill`, `low_rank`),
-//! followed by decoding steps (`attend`, `join`).
+//! Tests RoPE together with paged attention: chunked prefill, followed by decoding steps.
 
 use std::f64::consts::LOG2_E;
 
@@ -241,7 +240,12 @@ impl<'a> Engine<'a> {
         let q = gpu.room::<bf16>(step.len() * model.heads * width);
         let parameters = heads.and(q).with(cache);
         let blocks = (step.len() * model.all()).div_ceil(4);
-        gpu.launch(&format!("rotate_{width}"), [blocks, 1, 1], 128, parameters);
+        gpu.launch(
+            &format!("rope_and_cache_{width}"),
+            [blocks, 1, 1],
+            128,
+            parameters,
+        );
         q
     }
 
@@ -274,7 +278,7 @@ impl<'a> Engine<'a> {
             self.prefill(&cache, step, q, &out);
             let parameters = Parameters::default().and(places).and(out.x());
             let gate = parameters.and(0u64).and(0i32).and(width as i32);
-            out.write(&mut self.gpu, "low_rank", gate);
+            out.write(&mut self.gpu, "attention_epilogue", gate);
         }
         if expect {
             let expected = step.iter().flat_map(|&(sequence, position)| {
@@ -312,9 +316,9 @@ impl<'a> Engine<'a> {
         let stores_keys = 1i32;
         let parameters = rows_of_heads.with(cache).with(&parts).and(stores_keys);
         let grid = [rows, kv_heads, self.dealt];
-        gpu.launch(&format!("attend_{width}"), grid, 128, parameters);
+        gpu.launch(&format!("decode_attention_{width}"), grid, 128, parameters);
         let gate = parts.and(places).and(0u64).and(0i32).and(width as i32);
-        out.write(gpu, "join", gate);
+        out.write(gpu, "merge_attention_splits", gate);
     }
 
     fn prefill(&mut self, cache: &Parameters, step: Step<'_>, q: u64, out: &LinearInput) {
@@ -326,7 +330,7 @@ impl<'a> Engine<'a> {
             .and(0u64)
             .and(out.pitch() as i32);
         let grid = [model.kv_heads, tiles.len() / 2, 1];
-        let name = format!("prefill_{}", model.width);
+        let name = format!("flash_attention_{}", model.width);
         self.gpu.launch(&name, grid, 256, pass.with(cache));
     }
 

@@ -77,7 +77,7 @@ fn counted(tokens: usize) -> u64 {
         .and(KV_HEADS as i32)
         .and(i32::MAX);
     let grid = [KV_HEADS, of_prefill.len() / 2, 1];
-    gpu.launch("prefill_128", grid, 256, parameters);
+    gpu.launch("flash_attention_128", grid, 256, parameters);
 
     let pass = Parameters::default()
         .and(rows)
@@ -97,13 +97,13 @@ fn counted(tokens: usize) -> u64 {
         tiles(NOW.backward).map(|[first, count]| [first, count, 0, 0, 0, first + count]);
     let of_keys: Vec<i32> = of_keys.flatten().collect();
     let of_queries: Vec<i32> = of_queries.flatten().collect();
-    for (name, tiles, outs) in [("keys", of_keys, 2), ("queries", of_queries, 1)] {
+    for (name, tiles, outs) in [("dkv", of_keys, 2), ("dq", of_queries, 1)] {
         let mut parameters = pass.clone().and(gpu.put(&tiles));
         for _ in 0..outs {
             parameters = parameters.and(gpu.room::<f32>(tokens * HEADS * WIDTH));
         }
         let (name, grid) = (
-            format!("attend_{name}_back_128"),
+            format!("attention_backward_{name}_128"),
             [HEADS, tiles.len() / 6, 1],
         );
         gpu.launch(&name, grid, 256, parameters);

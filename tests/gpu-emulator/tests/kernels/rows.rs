@@ -1,4 +1,4 @@
-//! Tests the kernels `embed`, `rms_norm`, `silu` and `gelu`, with the shapes of SmolLM2-135M and
+//! Tests the kernels `embedding`, `rms_norm`, `silu_and_mul` and `gelu_and_mul`, with the shapes of SmolLM2-135M and
 //! Qwen2.5-1.5B.
 
 use half::bf16;
@@ -17,7 +17,7 @@ fn embedding_rows_become_the_residual_stream() {
         .and(h)
         .and(hidden as i32)
         .and(2f32);
-    gpu.launch("embed", [3, 1, 1], 128, parameters);
+    gpu.launch("embedding", [3, 1, 1], 128, parameters);
     let row = |token: usize| -> Vec<f32> {
         let row = &embedding[token * hidden..(token + 1) * hidden];
         row.iter().map(|x| 2.0 * x).collect()
@@ -68,8 +68,8 @@ fn a_norm_also_writes_the_lora_hidden_state() {
 
 #[test]
 fn the_mlps_gate_also_writes_the_lora_hidden_state() {
-    gate("silu", |x| x / (1.0 + (-x).exp()));
-    gate("gelu", |x| {
+    gate("silu_and_mul", |x| x / (1.0 + (-x).exp()));
+    gate("gelu_and_mul", |x| {
         let inner = (2.0 / std::f64::consts::PI).sqrt() * (x + 0.044_715 * x.powi(3));
         0.5 * x * (1.0 + inner.tanh())
     });

@@ -1,9 +1,9 @@
-//! Compares the sampling kernel `draw` with a reference that follows
+//! Compares the sampling kernel `sample_tokens` with a reference that follows
 //! crates/kernels/src/distribution.rs, using f64 and a full sort.
 
 use crate::gpu::{Gpu, Parameters, numbers};
 
-/// Mirrors the struct `Distribution` in draw.cu.
+/// Mirrors the struct `SamplingParams` in sampling.cuh.
 #[derive(Clone, Copy, Debug)]
 struct Distribution {
     temperature: f32,
@@ -101,7 +101,7 @@ fn check(vocabulary: usize, scale: f32, distributions: &[Distribution]) {
     let sampled = gpu.room::<[i32; 2]>(rows);
     let parameters = Parameters::default().and(gpu.put(&by)).and(sampled);
     gpu.launch(
-        "draw",
+        "sample_tokens",
         [rows + 1, 1, 1],
         1024,
         parameters.and(vocabulary as i32),
@@ -210,7 +210,7 @@ fn tokens_that_a_grammar_forbids_get_no_probability() {
     let parameters = Parameters::default().and(logits).and(gpu.put(&allowed));
     let parameters = parameters.and(vocabulary as i32).and(words as i32);
     gpu.launch(
-        "forbid",
+        "apply_token_bitmask",
         [vocabulary.div_ceil(256), rows, 1],
         256,
         parameters,

@@ -71,7 +71,12 @@ fn norm_backward_accumulates_into_the_residual_gradient() {
             .and(rows as i32)
             .and(inner as i32)
             .and(i32::from(begins));
-        gpu.launch("rms_norm_back", [rows.div_ceil(4), 1, 1], 128, parameters);
+        gpu.launch(
+            "rms_norm_backward",
+            [rows.div_ceil(4), 1, 1],
+            128,
+            parameters,
+        );
         let sum = expected.iter().zip(&before);
         let sum: Vec<f64> = sum
             .map(|(e, b)| e + if begins { 0.0 } else { f64::from(*b) })
@@ -103,7 +108,10 @@ fn output_norm_forward_and_backward_match_the_reference() {
         .and(1e-5f32);
     let forward = of_norm.clone().and(gpu.put(&before)).and(next);
     let backward = of_norm.and(gpu.put(&d)).and(dx);
-    for (name, parameters) in [("norm_onto", forward), ("norm_onto_back", backward)] {
+    for (name, parameters) in [
+        ("rms_norm_residual", forward),
+        ("rms_norm_residual_backward", backward),
+    ] {
         let parameters = parameters.and(rows as i32).and(inner as i32);
         gpu.launch(name, [rows.div_ceil(4), 1, 1], 128, parameters);
     }
@@ -134,8 +142,8 @@ fn output_norm_forward_and_backward_match_the_reference() {
 
 #[test]
 fn gated_activation_backward_is_correct_in_place() {
-    gate_back("silu_back", |x| x / (1.0 + (-x).exp()));
-    gate_back("gelu_back", |x| {
+    gate_back("silu_and_mul_backward", |x| x / (1.0 + (-x).exp()));
+    gate_back("gelu_and_mul_backward", |x| {
         let inner = (2.0 / std::f64::consts::PI).sqrt() * (x + 0.044_715 * x.powi(3));
         0.5 * x * (1.0 + inner.tanh())
     });
@@ -204,7 +212,7 @@ fn rotate(width: usize, norms: bool) {
         .and(heads as i32)
         .and(kv_heads as i32);
     let blocks = (rows * all).div_ceil(4);
-    let name = format!("rotate_back_{width}");
+    let name = format!("rope_backward_{width}");
     gpu.launch(&name, [blocks, 1, 1], 128, parameters);
 
     let mut expected = Vec::new();
@@ -326,7 +334,7 @@ fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
         .and(width as i32)
         .and(rows as i32);
     let grid = [(rows * heads).div_ceil(4), 1, 1];
-    gpu.launch("attend_sums", grid, 128, parameters);
+    gpu.launch("attention_backward_preprocess", grid, 128, parameters);
 
     let pass = Parameters::default()
         .and(gpu.put(&halves(&q)))
@@ -366,12 +374,12 @@ fn attend(heads: usize, kv_heads: usize, width: usize, window: usize) {
     let launch = |gpu: &mut Gpu, name: &str, tiles: &[i32], outs: &[u64]| {
         let parameters = pass.clone().and(gpu.put(tiles));
         let parameters = outs.iter().fold(parameters, |all, out| all.and(*out));
-        let name = format!("attend_{name}_back_{width}");
+        let name = format!("attention_backward_{name}_{width}");
         let grid = [heads, tiles.len() / 6, width.div_ceil(128)];
         gpu.launch(&name, grid, 256, parameters);
     };
-    launch(&mut gpu, "queries", &of_queries, &outs[..1]);
-    launch(&mut gpu, "keys", &of_keys, &outs[1..]);
+    launch(&mut gpu, "dq", &of_queries, &outs[..1]);
+    launch(&mut gpu, "dkv", &of_keys, &outs[1..]);
     for (out, expected) in outs.into_iter().zip([dq, dk, dv]) {
         let found = wide(&gpu.get::<f32>(out, rows * heads * width));
         close(&found, &expected, 0.01);
@@ -419,7 +427,7 @@ fn values_are_dropped_as_on_a_cpu() {
         .and(4f32 / 3.0)
         .and(inner as i32)
         .and(1i32);
-    gpu.launch("drop", [2, 2, 1], 128, parameters);
+    gpu.launch("dropout", [2, 2, 1], 128, parameters);
     let mut expected = wide(&before);
     for (row, key) in keys.into_iter().enumerate() {
         for i in 0..inner {
@@ -454,7 +462,7 @@ fn score(vocabulary: usize, temperature: f32, top_k: usize, tokens: &[i32]) {
         .and(gradients)
         .and(vocabulary as i32)
         .and(pitch as i32);
-    gpu.launch("score", [rows, 1, 1], 1024, parameters);
+    gpu.launch("token_logprobs", [rows, 1, 1], 1024, parameters);
     let (mut expected, mut slopes) = (Vec::new(), vec![0.0; rows * pitch]);
     for (row, token) in tokens.iter().enumerate() {
         let (token, logits) = (*token as usize, &logits[row * vocabulary..][..vocabulary]);

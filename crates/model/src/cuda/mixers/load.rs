@@ -32,7 +32,7 @@ impl Loader<'_> {
                         }
                         _ => HostWeight::Bf16(rounded(&gates)),
                     },
-                    inner: hidden,
+                    in_features: hidden,
                     bias: None,
                 };
                 let delta_net = HostDeltaNet {
@@ -46,7 +46,7 @@ impl Loader<'_> {
         };
         Ok(Some(HostRecurrent {
             weight,
-            taps: net.conv_kernel_size,
+            kernel_size: net.conv_kernel_size,
             state: self.config.index_in_kind(layer) * net.state_floats(hidden),
             net: delta_net,
         }))

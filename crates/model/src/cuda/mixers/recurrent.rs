@@ -8,56 +8,56 @@ use half::bf16;
 
 use crate::cuda::{
     gpu::{Argument, Buffer, Gpu},
-    sampling::{CudaPass, Operand},
+    sampling::{CudaPass, LinearInput},
     weights::HostLinear,
 };
 use crate::kernels::delta_net::{Decay, DeltaHeads};
 use tina_model_files::{ModelError, Result, config::ModelConfig};
 
 /// The only key and value head dimension that the kernels support.
-pub(crate) const HEAD: usize = 128;
+pub(crate) const DELTA_HEAD_DIM: usize = 128;
 /// The number of thread blocks across which one DeltaNet head's state is split.
-pub(crate) const PARTS: usize = 4;
+pub(crate) const STATE_TILES: usize = 4;
 /// The number of channels that one thread block of the convolution kernels handles.
 pub(crate) const CHANNELS: usize = 512;
 
-/// A kernel argument with the same layout as the CUDA struct `Convolution` in `recurrent.cuh`.
+/// A kernel argument with the same layout as the CUDA struct `CausalConv1d` in `recurrent.cuh`.
 #[repr(C)]
-pub(crate) struct Convolution {
+pub(crate) struct CausalConv1d {
     x: u64,
     weight: u64,
-    rows: u64,
-    runs: u64,
-    pitch: i32,
+    positions: u64,
+    sequences: u64,
+    stride: i32,
     channels: i32,
-    taps: i32,
-    state: i32,
+    kernel_size: i32,
+    state_offset: i32,
 }
 
-/// A kernel argument with the same layout as the CUDA struct `DeltaNet` in `delta_net.cuh`.
+/// A kernel argument with the same layout as the CUDA struct `DeltaNetArgs` in `delta_net.cuh`.
 #[repr(C)]
-pub(crate) struct DeltaNet {
+pub(crate) struct DeltaNetArgs {
     x: u64,
     gates: u64,
     decay: u64,
-    runs: u64,
-    pitch: i32,
-    keys: i32,
-    values: i32,
-    state: i32,
+    sequences: u64,
+    stride: i32,
+    key_heads: i32,
+    value_heads: i32,
+    state_offset: i32,
 }
 
-// SAFETY: `Convolution` is `repr(C)`, with the same fields in the same order as `Convolution` in
+// SAFETY: `CausalConv1d` is `repr(C)`, with the same fields in the same order as `CausalConv1d` in
 // `recurrent.cuh`.
-unsafe impl Argument for Convolution {}
-// SAFETY: `DeltaNet` is `repr(C)`, with the same fields in the same order as `DeltaNet` in
+unsafe impl Argument for CausalConv1d {}
+// SAFETY: `DeltaNetArgs` is `repr(C)`, with the same fields in the same order as `DeltaNetArgs` in
 // `delta_net.cuh`.
-unsafe impl Argument for DeltaNet {}
+unsafe impl Argument for DeltaNetArgs {}
 
-/// Encodes a sequence as the struct `Run` of `recurrent.cuh`. `rows` holds the sequence's first row
+/// Encodes a sequence as the struct `SequenceRows` of `recurrent.cuh`. `rows` holds the sequence's first row
 /// and row count, followed by its prompt's first row and row count. `state` is the GPU address of
 /// its recurrent state.
-pub(crate) fn run_words(rows: [usize; 4], state: u64) -> [i32; 6] {
+pub(crate) fn encode_sequence(rows: [usize; 4], state: u64) -> [i32; 6] {
     let [first, count, prompt, prompt_count] = rows.map(|n| n as i32);
     let state = [state as i32, (state >> 32) as i32];
     [first, count, prompt, prompt_count, state[0], state[1]]
@@ -65,9 +65,9 @@ pub(crate) fn run_words(rows: [usize; 4], state: u64) -> [i32; 6] {
 
 /// The recurrent part of a layer that will be copied to the GPU.
 pub(crate) struct HostRecurrent {
-    /// The weight of the convolution, `[channels, taps]`.
+    /// The weight of the convolution, `[channels, kernel_size]`.
     pub(crate) weight: Vec<f32>,
-    pub(crate) taps: usize,
+    pub(crate) kernel_size: usize,
     /// The layer's offset in a sequence's recurrent state, in floats.
     pub(crate) state: usize,
     pub(crate) net: Option<HostDeltaNet>,
@@ -86,9 +86,9 @@ pub(crate) struct HostDeltaNet {
 /// The weights of a recurrent layer on a GPU, except for its linear projections.
 #[derive(Debug)]
 pub(crate) struct CudaRecurrent {
-    /// The weight of the convolution, `[taps, channels]`.
+    /// The weight of the convolution, `[kernel_size, channels]`.
     weight: Buffer<f32>,
-    taps: usize,
+    kernel_size: usize,
     pub(crate) channels: usize,
     state: usize,
     pub(crate) net: Option<CudaDeltaNet>,
@@ -105,9 +105,9 @@ pub(crate) struct CudaDeltaNet {
 
 impl CudaRecurrent {
     pub(crate) fn new(gpu: &Gpu, host: &HostRecurrent) -> Result<Self> {
-        let channels = host.weight.len() / host.taps;
-        let tap = |tap: usize| (0..channels).map(move |c| host.weight[c * host.taps + tap]);
-        let weight: Vec<f32> = (0..host.taps).flat_map(tap).collect();
+        let channels = host.weight.len() / host.kernel_size;
+        let tap = |tap: usize| (0..channels).map(move |c| host.weight[c * host.kernel_size + tap]);
+        let weight: Vec<f32> = (0..host.kernel_size).flat_map(tap).collect();
         let net = host.net.as_ref().map(|net| {
             Ok::<_, ModelError>(CudaDeltaNet {
                 heads: net.heads,
@@ -117,7 +117,7 @@ impl CudaRecurrent {
         });
         Ok(Self {
             weight: Buffer::from_slice(gpu, &weight)?,
-            taps: host.taps,
+            kernel_size: host.kernel_size,
             channels,
             state: host.state,
             net: net.transpose()?,
@@ -129,12 +129,14 @@ impl CudaRecurrent {
         let Some(heads) = config.delta_heads() else {
             return Ok(());
         };
-        if [heads.key_width, heads.value_width] == [HEAD; 2] && heads.values.is_multiple_of(4) {
+        if [heads.key_width, heads.value_width] == [DELTA_HEAD_DIM; 2]
+            && heads.values.is_multiple_of(4)
+        {
             return Ok(());
         }
         Err(ModelError::Unsupported(format!(
-            "this model's DeltaNet has {} value heads, value dimension {} and key dimension {}. The GPU \
-             kernels need dimensions of {HEAD} and a multiple of 4 value heads. Use PyTorch on this GPU \
+            "this model's DeltaNetArgs has {} value heads, value dimension {} and key dimension {}. The GPU \
+             kernels need dimensions of {DELTA_HEAD_DIM} and a multiple of 4 value heads. Use PyTorch on this GPU \
              with `--device torch:cuda:N`, or `--device cpu`",
             heads.values, heads.value_width, heads.key_width
         )))
@@ -170,59 +172,60 @@ pub(crate) struct RecurrentRows {
 }
 
 impl CudaPass<'_> {
-    /// Runs a recurrent layer between its input and output projections. `pitch` is the row stride
+    /// Runs a recurrent layer between its input and output projections. `stride` is the row stride
     /// of the input projection's output, in floats.
     pub(crate) fn recurrent(
         &self,
         layer: &CudaRecurrent,
-        pitch: usize,
-        out: Operand,
+        stride: usize,
+        out: LinearInput,
     ) -> Result<()> {
         let at = &self.step.at;
-        let convolution = self.convolution(layer, pitch);
+        let convolution = self.convolution(layer, stride);
         match &layer.net {
             None => {
-                self.gate_inputs(layer)?;
-                self.write("gated_convolution", out, &[&convolution, &at.qkv])?;
+                self.short_conv_input(layer)?;
+                self.write_linear_input("short_conv_output", out, &[&convolution, &at.qkv])?;
             }
             Some(net) => {
-                self.delta_net(layer, net, pitch, [0, 0])?;
+                self.delta_net(layer, net, stride, [0, 0])?;
                 let gates = at.qkv + (layer.channels * size_of::<f32>()) as u64;
                 let arguments: [&dyn Argument; 6] = [
                     &at.recurrent.results,
                     &net.norm.at(0),
                     &self.config.rms_eps,
                     &gates,
-                    &(pitch as i32),
-                    &at.places,
+                    &(stride as i32),
+                    &at.positions,
                 ];
-                self.write("gate_results", out, &arguments)?;
+                self.write_linear_input("gated_rms_norm", out, &arguments)?;
             }
         }
         if self.step.prompt_states.1 > 0 {
             // No later pass continues from a training pass, so the convolution state isn't stored.
             return Ok(());
         }
-        let grid = [layer.channels.div_ceil(128), self.step.runs, 1];
-        self.gpu.launch("remember", grid, 128, &[&convolution])
+        let grid = [layer.channels.div_ceil(128), self.step.sequences, 1];
+        self.gpu
+            .launch("conv_state_update", grid, 128, &[&convolution])
     }
 
     /// Builds the arguments for the convolution over the input projection, or over b * x in LFM2.
-    pub(crate) fn convolution(&self, layer: &CudaRecurrent, pitch: usize) -> Convolution {
+    pub(crate) fn convolution(&self, layer: &CudaRecurrent, stride: usize) -> CausalConv1d {
         let at = &self.step.at;
-        let (x, pitch) = match layer.net {
-            Some(_) => (at.qkv, pitch),
+        let (x, stride) = match layer.net {
+            Some(_) => (at.qkv, stride),
             None => (at.recurrent.convolved, layer.channels),
         };
-        Convolution {
+        CausalConv1d {
             x,
             weight: layer.weight.at(0),
-            rows: at.places,
-            runs: at.runs,
-            pitch: pitch as i32,
+            positions: at.positions,
+            sequences: at.sequences,
+            stride: stride as i32,
             channels: layer.channels as i32,
-            taps: layer.taps as i32,
-            state: self.state(layer) as i32,
+            kernel_size: layer.kernel_size as i32,
+            state_offset: self.state(layer) as i32,
         }
     }
 
@@ -235,66 +238,67 @@ impl CudaPass<'_> {
         }
     }
 
-    pub(crate) fn heads_of_net(
+    pub(crate) fn delta_net_args(
         &self,
         layer: &CudaRecurrent,
         net: &CudaDeltaNet,
-        pitch: usize,
-    ) -> DeltaNet {
+        stride: usize,
+    ) -> DeltaNetArgs {
         let at = &self.step.at;
         let gates = layer.channels + net.heads.value_row();
-        DeltaNet {
+        DeltaNetArgs {
             x: at.recurrent.convolved,
             gates: at.qkv + (gates * size_of::<f32>()) as u64,
             decay: net.decay.at(0),
-            runs: at.runs,
-            pitch: pitch as i32,
-            keys: net.heads.keys as i32,
-            values: net.heads.values as i32,
-            state: (self.state(layer) + (layer.taps - 1) * layer.channels) as i32,
+            sequences: at.sequences,
+            stride: stride as i32,
+            key_heads: net.heads.keys as i32,
+            value_heads: net.heads.values as i32,
+            state_offset: (self.state(layer) + (layer.kernel_size - 1) * layer.channels) as i32,
         }
     }
 
     /// Computes the element-wise product b * x, which is the input of LFM2's gated convolution.
-    pub(crate) fn gate_inputs(&self, layer: &CudaRecurrent) -> Result<()> {
+    pub(crate) fn short_conv_input(&self, layer: &CudaRecurrent) -> Result<()> {
         let (at, width) = (&self.step.at, layer.channels);
         let convolved = at.recurrent.convolved;
-        self.begin_states()?;
-        let arguments: [&dyn Argument; 4] = [&at.qkv, &at.places, &convolved, &(width as i32)];
+        self.zero_states()?;
+        let arguments: [&dyn Argument; 4] = [&at.qkv, &at.positions, &convolved, &(width as i32)];
         let grid = [self.step.rows, width.div_ceil(CHANNELS), 1];
-        self.gpu.launch("gate_inputs", grid, 128, &arguments)
+        self.gpu.launch("short_conv_input", grid, 128, &arguments)
     }
 
-    /// Computes the outputs of DeltaNet's heads. In a backward pass, `kept` and `read` are the
-    /// addresses at which the `delta` kernel saves intermediate values; otherwise they are 0.
+    /// Computes the outputs of DeltaNet's heads. In a backward pass, `checkpoints` and `retrieved` are the
+    /// addresses at which the `gated_delta_rule` kernel saves intermediate values; otherwise they are 0.
     pub(crate) fn delta_net(
         &self,
         layer: &CudaRecurrent,
         net: &CudaDeltaNet,
-        pitch: usize,
-        [kept, read]: [u64; 2],
+        stride: usize,
+        [checkpoints, retrieved]: [u64; 2],
     ) -> Result<()> {
         let (at, rows) = (&self.step.at, self.step.rows);
         let RecurrentRows { convolved, results } = at.recurrent;
-        self.begin_states()?;
-        let convolution = self.convolution(layer, pitch);
+        self.zero_states()?;
+        let convolution = self.convolution(layer, stride);
         let (keys, rows_i) = (net.heads.keys as i32, rows as i32);
         let arguments: [&dyn Argument; 4] = [&convolution, &keys, &convolved, &rows_i];
         let grid = [(rows * layer.channels).div_ceil(CHANNELS), 1, 1];
-        self.gpu.launch("convolve", grid, 128, &arguments)?;
+        self.gpu.launch("delta_net_conv", grid, 128, &arguments)?;
 
-        let heads = self.heads_of_net(layer, net, pitch);
-        let grid = [PARTS * net.heads.values, self.step.runs, 1];
+        let heads = self.delta_net_args(layer, net, stride);
+        let grid = [STATE_TILES * net.heads.values, self.step.sequences, 1];
         let phases = if self.step.prompt_states.1 > 0 { 2 } else { 1 };
         for completions in 0..phases {
-            let arguments: [&dyn Argument; 5] = [&heads, &results, &kept, &read, &completions];
-            self.gpu.launch("delta", grid, 128, &arguments)?;
+            let arguments: [&dyn Argument; 5] =
+                [&heads, &results, &checkpoints, &retrieved, &completions];
+            self.gpu.launch("gated_delta_rule", grid, 128, &arguments)?;
         }
         Ok(())
     }
 
     /// Zeroes the recurrent states at the start of a layer, if this is a training pass.
-    fn begin_states(&self) -> Result<()> {
+    fn zero_states(&self) -> Result<()> {
         match self.step.prompt_states {
             (_, 0) => Ok(()),
             (at, bytes) => self.gpu.zero(at, bytes),

@@ -18,7 +18,7 @@ use crate::{
 
 /// These kernels leave a recurrent state for the next pass, so a correct result in one check doesn't
 /// clear them.
-const STATE_WRITERS: [&str; 2] = ["remember", "delta"];
+const STATE_WRITERS: [&str; 2] = ["conv_state_update", "gated_delta_rule"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -33,16 +33,16 @@ enum Part {
 /// Returns the parts through which a kernel's error can first show.
 fn parts_of(kernel: &str) -> &'static [Part] {
     let is_any = |prefixes: &[&str]| prefixes.iter().any(|prefix| kernel.starts_with(prefix));
-    if is_any(&["draw", "forbid"]) {
+    if is_any(&["sample_tokens", "apply_token_bitmask"]) {
         &[Part::Sampling]
-    } else if is_any(&["embed", "score", "add"]) {
+    } else if is_any(&["embedding", "add_gradients"]) || kernel == "token_logprobs" {
         &[Part::Trunk]
-    } else if is_any(&["widen", "multiply", MATMUL]) {
+    } else if is_any(&["dequantize", "quantized_matmul", MATMUL]) {
         &[Part::Trunk, Part::Mlp, Part::Mixer]
-    } else if is_any(&["rms_norm", "norm_onto", "gather_slopes"]) {
+    } else if is_any(&["rms_norm", "token_logprobs_backward"]) {
         // Some errors of these only show if a layer passes them on.
         &[Part::Trunk, Part::Mlp]
-    } else if is_any(&["silu", "gelu", "copy_columns", "drop"]) {
+    } else if is_any(&["silu_and_mul", "gelu_and_mul", "copy_columns", "dropout"]) {
         &[Part::Mlp]
     } else {
         &[Part::Mixer]

@@ -20,59 +20,59 @@ use tina_model_files::Result;
 
 /// The maximum number of rows for which a training pass dequantizes weights in registers. That
 /// kernel repeats the dequantization for every 64 rows, so cuBLASLt is faster for larger passes.
-pub(super) const FEW_ROWS: usize = 256;
+pub(super) const MAX_FUSED_DEQUANT_ROWS: usize = 256;
 /// The number of thread blocks needed to keep a large GPU busy. If a matmul would launch fewer, the
 /// four warps of each block split the columns between them.
 const ENOUGH_BLOCKS: usize = 256;
 /// The number of rows in a tile of weights, which has [`BLOCK`] columns.
-const TILE: usize = 16;
+const QUANT_ROWS: usize = 16;
 /// The number of threads that share a tile.
 const LANES: usize = 32;
 
-/// A block-quantized matrix W `[outer, inner]`.
+/// A block-quantized matrix W `[out_features, in_features]`.
 #[derive(Debug)]
-pub(super) struct CudaBlocks {
-    /// The quantized values, in the layout that `blocks.cuh` describes.
-    levels: Buffer<u32>,
+pub(super) struct QuantizedWeights {
+    /// The quantized values, in the layout that `quantized.cuh` describes.
+    quants: Buffer<u32>,
     scales: Buffer<u32>,
     pub(super) bits: Bits,
-    outer: usize,
-    inner: usize,
-    /// The GPU address of the adapter's B matrix multiplied by the LoRA scale, `[outer,
+    out_features: usize,
+    in_features: usize,
+    /// The GPU address of the adapter's B matrix multiplied by the LoRA scale, `[out_features,
     /// lora_cols]`.
     pub(super) b: u64,
 }
 
-/// A kernel argument with the same layout as the CUDA struct `Blocks` in `blocks.cuh`.
+/// A kernel argument with the same layout as the CUDA struct `QuantizedMatrix` in `quantized.cuh`.
 #[repr(C)]
 struct QuantizedMatrix {
-    levels: u64,
+    quants: u64,
     scales: u64,
-    outer: i32,
-    inner: i32,
+    out_features: i32,
+    in_features: i32,
 }
 
-/// A kernel argument with the same layout as the CUDA struct `Thin` in `blocks.cu`.
+/// A kernel argument with the same layout as the CUDA struct `QuantizedMatmulArgs` in `quantized_matmul.cu`.
 #[repr(C)]
-struct QuantizedMatmul {
+struct QuantizedMatmulArgs {
     x: u64,
     b: u64,
-    before: u64,
+    residual: u64,
     y: u64,
     rows: i32,
     lora_cols: i32,
-    is_wide: i32,
-    sharing: i32,
+    is_f32: i32,
+    warps_per_tile: i32,
 }
 
-// SAFETY: `QuantizedMatrix` is `repr(C)`, with the same fields in the same order as `Blocks` in
-// `blocks.cuh`.
+// SAFETY: `QuantizedMatrix` is `repr(C)`, with the same fields in the same order as `QuantizedMatrix` in
+// `quantized.cuh`.
 unsafe impl Argument for QuantizedMatrix {}
-// SAFETY: `QuantizedMatmul` is `repr(C)`, with the same fields in the same order as `Thin` in
-// `blocks.cu`.
-unsafe impl Argument for QuantizedMatmul {}
+// SAFETY: `QuantizedMatmulArgs` is `repr(C)`, with the same fields in the same order as `QuantizedMatmulArgs` in
+// `quantized_matmul.cu`.
+unsafe impl Argument for QuantizedMatmulArgs {}
 
-impl CudaBlocks {
+impl QuantizedWeights {
     /// Uploads matrices that have the same input, concatenated along the output dimension.
     pub(super) fn new(gpu: &Gpu, parts: &[&Blocks]) -> Result<Self> {
         let [first, ..] = parts else {
@@ -86,21 +86,21 @@ impl CudaBlocks {
             levels: parts.iter().flat_map(|p| &p.levels).copied().collect(),
         };
         Ok(Self {
-            levels: Buffer::from_slice(gpu, &levels_by_tile(&all))?,
-            scales: Buffer::from_slice(gpu, &scales_by_tile(&all))?,
+            quants: Buffer::from_slice(gpu, &pack_quants(&all))?,
+            scales: Buffer::from_slice(gpu, &pack_scales(&all))?,
             bits: all.bits,
-            outer: all.rows,
-            inner: all.inner,
+            out_features: all.rows,
+            in_features: all.inner,
             b: 0,
         })
     }
 
     fn stored(&self) -> QuantizedMatrix {
         QuantizedMatrix {
-            levels: self.levels.at(0),
+            quants: self.quants.at(0),
             scales: self.scales.at(0),
-            outer: self.outer as i32,
-            inner: self.inner as i32,
+            out_features: self.out_features as i32,
+            in_features: self.in_features as i32,
         }
     }
 
@@ -109,40 +109,48 @@ impl CudaBlocks {
             Bits::Four => 4,
             Bits::Eight => 8,
         };
-        format!("{name}_{bits}")
+        format!("{name}_q{bits}")
     }
 
-    /// Computes `y = x [W, s B]ᵀ`, a quantized matmul with fused LoRA. `x`, `before` and `y` are
-    /// the GPU addresses of the input `[rows, inner + lora_cols]`, the residual to add, and the
+    /// Computes `y = x [W, s B]ᵀ`, a quantized matmul with fused LoRA. `x`, `residual` and `y` are
+    /// the GPU addresses of the input `[rows, in_features + lora_cols]`, the residual to add, and the
     /// output.
-    pub(super) fn multiply(
+    pub(super) fn matmul(
         &self,
         gpu: &Gpu,
         (rows, lora_cols): (usize, usize),
-        [x, before, y]: [u64; 3],
+        [x, residual, y]: [u64; 3],
         out: OutputMode,
     ) -> Result<()> {
-        let at_once = if rows <= 32 { 16 } else { 64 };
-        let groups = rows.div_ceil(at_once);
-        let has_enough = groups * self.outer.div_ceil(4 * TILE) >= ENOUGH_BLOCKS;
-        let sharing = if has_enough { 1 } else { 4 };
-        let thin = QuantizedMatmul {
+        let chunk_rows = if rows <= 32 { 16 } else { 64 };
+        let groups = rows.div_ceil(chunk_rows);
+        let has_enough = groups * self.out_features.div_ceil(4 * QUANT_ROWS) >= ENOUGH_BLOCKS;
+        let warps_per_tile = if has_enough { 1 } else { 4 };
+        let args = QuantizedMatmulArgs {
             x,
             b: self.b,
-            before: if out == OutputMode::Sum { before } else { 0 },
+            residual: if out == OutputMode::AccumulateF32 {
+                residual
+            } else {
+                0
+            },
             y,
             rows: rows as i32,
             lora_cols: lora_cols as i32,
-            is_wide: i32::from(out != OutputMode::Bf16),
-            sharing: sharing as i32,
+            is_f32: i32::from(out != OutputMode::Bf16),
+            warps_per_tile: warps_per_tile as i32,
         };
-        let grid = [groups, self.outer.div_ceil(4 * TILE / sharing), 1];
-        let kernel = self.kernel(&format!("multiply_{at_once}_rows"));
-        gpu.launch(&kernel, grid, 128, &[&self.stored(), &thin])
+        let grid = [
+            groups,
+            self.out_features.div_ceil(4 * QUANT_ROWS / warps_per_tile),
+            1,
+        ];
+        let kernel = self.kernel(&format!("quantized_matmul_m{chunk_rows}"));
+        gpu.launch(&kernel, grid, 128, &[&self.stored(), &args])
     }
 
     /// Dequantizes `rows` rows of the weights with fused LoRA, `[W, s B]`, and writes them in bf16
-    /// to the address `to`. The starting row `first` must be a multiple of [`TILE`].
+    /// to the address `to`. The starting row `first` must be a multiple of [`QUANT_ROWS`].
     pub(super) fn dequantize(
         &self,
         gpu: &Gpu,
@@ -150,25 +158,29 @@ impl CudaBlocks {
         lora_cols: usize,
         to: u64,
     ) -> Result<()> {
-        let pitch = self.inner + lora_cols;
+        let stride = self.in_features + lora_cols;
         let arguments: [&dyn Argument; 4] = [
             &self.stored(),
             &to,
-            &(pitch as i32),
-            &((first / TILE) as i32),
+            &(stride as i32),
+            &((first / QUANT_ROWS) as i32),
         ];
-        let grid = [self.inner.div_ceil(8 * BLOCK), rows.div_ceil(TILE), 1];
-        gpu.launch(&self.kernel("widen"), grid, 256, &arguments)?;
+        let grid = [
+            self.in_features.div_ceil(8 * BLOCK),
+            rows.div_ceil(QUANT_ROWS),
+            1,
+        ];
+        gpu.launch(&self.kernel("dequantize"), grid, 256, &arguments)?;
         if lora_cols > 0 {
             let size = size_of::<bf16>() as u64;
             let from = self.b + (first * lora_cols) as u64 * size;
-            let to = to + self.inner as u64 * size;
-            gpu.copy_columns((from, lora_cols), (to, pitch), lora_cols, rows)?;
+            let to = to + self.in_features as u64 * size;
+            gpu.copy_columns((from, lora_cols), (to, stride), lora_cols, rows)?;
         }
         Ok(())
     }
 
-    /// Looks up `tokens` in this embedding table, and writes h `[rows, inner]`.
+    /// Looks up `tokens` in this embedding table, and writes h `[rows, in_features]`.
     pub(super) fn embed(
         &self,
         gpu: &Gpu,
@@ -177,7 +189,7 @@ impl CudaBlocks {
         scale: f32,
     ) -> Result<()> {
         let arguments: [&dyn Argument; 4] = [&tokens, &self.stored(), &h, &scale];
-        gpu.launch(&self.kernel("embed"), [rows, 1, 1], 128, &arguments)
+        gpu.launch(&self.kernel("embedding"), [rows, 1, 1], 128, &arguments)
     }
 }
 
@@ -195,7 +207,7 @@ impl Matmuls {
         let all = layers.iter().flat_map(|layer| &layer.linears);
         let blocks = all.filter(|linear| matches!(linear.weights, CudaWeights::Blocks(_)));
         let largest = blocks
-            .map(|linear| linear.outer * (linear.inner + lora_cols))
+            .map(|linear| linear.out_features * (linear.in_features + lora_cols))
             .max();
         resize_buffer(gpu, &mut self.dequantized, largest.unwrap_or(0))?;
         Ok(())
@@ -203,17 +215,18 @@ impl Matmuls {
 
     /// How many rows of `[W, s B]` can be dequantized at once. A decoder layer's matrix fits
     /// completely, but the LM head may need several chunks.
-    pub(super) fn rows_at_once(&self, linear: &CudaLinear, lora_cols: usize) -> usize {
-        let room = self.dequantized.as_ref().map_or(0, Buffer::len) / (linear.inner + lora_cols);
+    pub(super) fn rows_per_chunk(&self, linear: &CudaLinear, lora_cols: usize) -> usize {
+        let room =
+            self.dequantized.as_ref().map_or(0, Buffer::len) / (linear.in_features + lora_cols);
         match linear.weights {
-            CudaWeights::Blocks(_) if room < linear.outer => room / TILE * TILE,
-            _ => linear.outer,
+            CudaWeights::Blocks(_) if room < linear.out_features => room / QUANT_ROWS * QUANT_ROWS,
+            _ => linear.out_features,
         }
     }
 
     /// Returns the GPU address and row stride of `count` bf16 rows of the weights with fused LoRA,
     /// `[W, s B]`, starting at row `first`. The address is valid until the next call.
-    pub(super) fn rows_of(
+    pub(super) fn bf16_weights(
         &self,
         gpu: &Gpu,
         linear: &CudaLinear,
@@ -222,38 +235,38 @@ impl Matmuls {
     ) -> Result<(u64, usize)> {
         match &linear.weights {
             CudaWeights::Bf16 { values, room } => {
-                let pitch = linear.inner + room;
-                Ok((values.at(first * pitch), pitch))
+                let stride = linear.in_features + room;
+                Ok((values.at(first * stride), stride))
             }
             CudaWeights::Blocks(blocks) => {
                 let at = address(&self.dequantized);
                 blocks.dequantize(gpu, (first, count), lora_cols, at)?;
-                Ok((at, linear.inner + lora_cols))
+                Ok((at, linear.in_features + lora_cols))
             }
         }
     }
 }
 
-/// Packs the quantized values by tile, as `blocks.cuh` describes. 8-bit values are offset by 128.
-fn levels_by_tile(blocks: &Blocks) -> Vec<u32> {
+/// Packs the quantized values by tile, as `quantized.cuh` describes. 8-bit values are offset by 128.
+fn pack_quants(blocks: &Blocks) -> Vec<u32> {
     let (bits, zero) = match blocks.bits {
         Bits::Four => (4, 0),
         Bits::Eight => (8, 128),
     };
     let (in_word, words) = (32 / bits, bits / 2);
     let row_of_tiles = blocks.inner / BLOCK * LANES * words;
-    let mut packed = vec![0; blocks.rows.div_ceil(TILE) * row_of_tiles];
-    thread_pool::for_each_chunk(&mut packed, row_of_tiles, |top, packed| {
+    let mut packed = vec![0; blocks.rows.div_ceil(QUANT_ROWS) * row_of_tiles];
+    thread_pool::for_each_chunk(&mut packed, row_of_tiles, |tile_row, packed| {
         for (index, word) in packed.iter_mut().enumerate() {
             let (tile, lane) = (index / words / LANES, index / words % LANES);
             for k in 0..in_word {
                 let at = index % words * in_word + k;
-                let row = top * TILE + lane / 4 + at / 8 * 8;
+                let row = tile_row * QUANT_ROWS + lane / 4 + at / 8 * 8;
                 let column = tile * BLOCK + 8 * (lane % 4) + at % 8;
                 // Padding rows after the last row have a scale of 0, so their values don't matter.
-                let level = blocks.levels.get(row * blocks.inner + column);
-                let level = level.map_or(0, |level| i32::from(*level) + zero) as u32;
-                *word |= level << (k * bits);
+                let quant = blocks.levels.get(row * blocks.inner + column);
+                let quant = quant.map_or(0, |quant| i32::from(*quant) + zero) as u32;
+                *word |= quant << (k * bits);
             }
         }
     });
@@ -263,7 +276,7 @@ fn levels_by_tile(blocks: &Blocks) -> Vec<u32> {
 /// Packs the quantization scales by tile of 16 rows. For each g in 0..8, one 32-bit word holds the
 /// f16 scales of rows g and g + 8. For 4-bit weights, a second word with the offsets of these two
 /// rows follows it.
-fn scales_by_tile(blocks: &Blocks) -> Vec<u32> {
+fn pack_scales(blocks: &Blocks) -> Vec<u32> {
     let numbers = match blocks.bits {
         Bits::Four => 2,
         Bits::Eight => 1,
@@ -273,9 +286,11 @@ fn scales_by_tile(blocks: &Blocks) -> Vec<u32> {
         let own = blocks.scales.get(row * in_row + tile);
         u32::from(own.map_or(f16::ZERO, |own| own[number]).to_bits())
     };
-    let tiles =
-        (0..blocks.rows.div_ceil(TILE)).flat_map(|top| (0..in_row).map(move |tile| (top, tile)));
-    let pairs = tiles.flat_map(|(top, tile)| (0..TILE / 2).map(move |g| (top * TILE + g, tile)));
+    let tiles = (0..blocks.rows.div_ceil(QUANT_ROWS))
+        .flat_map(|tile_row| (0..in_row).map(move |tile| (tile_row, tile)));
+    let pairs = tiles.flat_map(|(tile_row, tile)| {
+        (0..QUANT_ROWS / 2).map(move |g| (tile_row * QUANT_ROWS + g, tile))
+    });
     let words = pairs.flat_map(|(row, tile)| (0..numbers).map(move |number| (row, tile, number)));
     words
         .map(|(row, tile, number)| scale(row, tile, number) | scale(row + 8, tile, number) << 16)

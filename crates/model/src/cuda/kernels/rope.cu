@@ -1,0 +1,93 @@
+#include "rope.cuh"
+
+// Applies RoPE and writes the KV cache, for prefill and for passes with draft tokens. Otherwise `decode_attention` does
+// that itself.
+//
+// Grid: (rows * (heads + 2 * kv_heads) / 4), 128 threads, with one warp per head.
+template <int HEAD_DIM>
+__device__ inline void rope_and_cache(const float* qkv, const RopeArgs& rope, bf16* q, const KvCache& cache) {
+    const int heads = cache.heads + 2 * cache.kv_heads, index = blockIdx.x * 4 + threadIdx.x / 32;
+    const int row = index / heads, head = index % heads;
+    if (row >= rope.rows) return;
+    const int2 position = cache.positions[row];
+    if (position.x < 0) return;
+    rope_head<HEAD_DIM>(qkv, rope, cache, row, position, head, q + ((size_t)row * cache.heads + head) * HEAD_DIM);
+}
+
+KERNEL(128, 8) rope_and_cache_64(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) {
+    rope_and_cache<64>(qkv, rope, q, cache);
+}
+KERNEL(128, 8) rope_and_cache_128(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) {
+    rope_and_cache<128>(qkv, rope, q, cache);
+}
+KERNEL(128, 8) rope_and_cache_256(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) {
+    rope_and_cache<256>(qkv, rope, q, cache);
+}
+
+// The backward pass of `rope_and_cache`, with the same grid. It sums dK and dV over each GQA group in a fixed order,
+// inverts RoPE, and backpropagates through QK-norm, for which it reads qkv. The gradients from attention are [rows,
+// heads, head_dim], and `d_qkv` has the layout of qkv.
+struct AttentionGradients {
+    const float *q, *k, *v;
+};
+
+template <int HEAD_DIM>
+__device__ inline void rope_backward(AttentionGradients gradients, const float* qkv, const RopeArgs& rope,
+                                     const int2* positions, bf16* d_qkv, int query_heads, int kv_heads) {
+    constexpr int N = HEAD_DIM / 32;
+    const int heads = query_heads + 2 * kv_heads, group = query_heads / kv_heads;
+    const int lane = threadIdx.x % 32, index = blockIdx.x * 4 + threadIdx.x / 32;
+    const int row = index / heads, head = index % heads;
+    if (row >= rope.rows) return;
+    const int key_head = head - query_heads, value_head = key_head - kv_heads;
+    const float* src = key_head < 0 ? gradients.q : value_head < 0 ? gradients.k : gradients.v;
+    const int source = key_head < 0 ? head : (value_head < 0 ? key_head : value_head) * group;
+    src += ((size_t)row * query_heads + source) * HEAD_DIM + lane;
+
+    float x[N] = {};
+    for (int other = 0; other < (key_head < 0 ? 1 : group); other++)
+#pragma unroll
+        for (int i = 0; i < N; i++) x[i] += src[other * HEAD_DIM + 32 * i];
+    if (value_head < 0) {
+        // Attention's gradients are for queries that were scaled by log2(e) / sqrt(head_dim), and leave out the ln(2)
+        // of exp2.
+        const float scale = key_head < 0 ? rsqrtf(HEAD_DIM) : 1.0f / LOG2_E;
+#pragma unroll
+        for (int i = 0; i < N; i++) x[i] *= scale;
+        const float2* cos_sin = key_head < 0 ? rope.q_cos_sin : rope.k_cos_sin;
+        apply_rope<N>(x, cos_sin + (size_t)positions[row].x * rope.rotary_pairs, rope.rotary_pairs, -1.0f);
+        const float* norm = key_head < 0 ? rope.q_norm : rope.k_norm;
+        if (norm) {
+            float raw[N], sum_squares = 0.0f, dot = 0.0f;
+            const float* const input = qkv + rope.offset(row, head, heads, query_heads) * HEAD_DIM + lane;
+#pragma unroll
+            for (int i = 0; i < N; i++) {
+                raw[i] = input[32 * i];
+                if (rope.bias) raw[i] += to_float(rope.bias[head * HEAD_DIM + lane + 32 * i]);
+                x[i] *= norm[lane + 32 * i];
+                sum_squares += raw[i] * raw[i];
+                dot += x[i] * raw[i];
+            }
+            const float rstd = rsqrtf(warp_sum(sum_squares) / HEAD_DIM + rope.eps);
+            const float correction = warp_sum(dot) / HEAD_DIM * rstd * rstd;
+#pragma unroll
+            for (int i = 0; i < N; i++) x[i] = rstd * (x[i] - raw[i] * correction);
+        }
+    }
+    bf16* const dst = d_qkv + rope.offset(row, head, heads, query_heads) * HEAD_DIM + lane;
+#pragma unroll
+    for (int i = 0; i < N; i++) dst[32 * i] = to_bf16(x[i]);
+}
+
+KERNEL(128, 8) rope_backward_64(AttentionGradients gradients, const float* qkv, RopeArgs rope, const int2* positions, bf16* d_qkv,
+                      int heads, int kv_heads) {
+    rope_backward<64>(gradients, qkv, rope, positions, d_qkv, heads, kv_heads);
+}
+KERNEL(128, 8) rope_backward_128(AttentionGradients gradients, const float* qkv, RopeArgs rope, const int2* positions,
+                       bf16* d_qkv, int heads, int kv_heads) {
+    rope_backward<128>(gradients, qkv, rope, positions, d_qkv, heads, kv_heads);
+}
+KERNEL(128, 8) rope_backward_256(AttentionGradients gradients, const float* qkv, RopeArgs rope, const int2* positions,
+                       bf16* d_qkv, int heads, int kv_heads) {
+    rope_backward<256>(gradients, qkv, rope, positions, d_qkv, heads, kv_heads);
+}
