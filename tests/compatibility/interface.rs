@@ -4,20 +4,28 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
-    path::PathBuf,
+    io::{Read as _, Write as _},
+    path::Path,
 };
 
 use serde_json::Value;
 
-/// The folder with the snapshots of the released interfaces. Its files never change.
+const RECORDS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/compatibility");
+/// The folder with the snapshots of the first recorded release. Its files never change.
 const RELEASE: &str = "b4f79bc";
-/// The folder with the snapshots of everything that was added since the last release.
+/// The folder with the snapshots of everything that was added since. Its files only grow.
 const ADDED: &str = "added";
-/// The environment variable that makes the tests regenerate the snapshots in [`ADDED`].
+/// The environment variable that makes the tests append new items to [`ADDED`].
 const RECORD: &str = "TINA_RECORD_ADDED";
 
 /// Maps the name of each item in an interface, such as "flag `tina up --json`", to its type.
 type Lines = BTreeMap<String, String>;
+
+#[derive(Clone, Copy, PartialEq)]
+enum NewItems {
+    Report,
+    Append,
+}
 
 /// The items (flags, keys, routes or fields) that a public interface has in the current build.
 #[derive(Default)]
@@ -62,40 +70,45 @@ impl Interface {
     /// Panics if a recorded item was removed or changed its type, or if a new item is not recorded
     /// yet.
     pub(crate) fn check(self, name: &str) {
-        let Self(now) = self;
-        let released = read(RELEASE, name);
-        let mut new = now.clone();
-        new.retain(|name, _| !released.contains_key(name));
-        if env::var_os(RECORD).is_some() {
-            let file = file(ADDED, name);
-            if new.is_empty() {
-                let _ = fs::remove_file(file);
-            } else {
-                fs::write(file, text(&new)).unwrap();
-            }
-        }
-        let added = read(ADDED, name);
-        new.retain(|name, _| !added.contains_key(name));
-
-        let mut problems = broken(&released, &now, &format!("of release {RELEASE}"));
-        problems.extend(broken(
-            &added,
-            &now,
-            "that was added since the last release",
-        ));
-        if !new.is_empty() {
-            problems.push(format!(
-                "new, and from the next release on a promise. If it shall be one, add these lines to \
-                 tests/compatibility/{ADDED}/{name}.txt, or run\n  {RECORD}=1 cargo test -p tina \
-                 compatibility\n{}",
-                text(&new)
-            ));
-        }
+        let new_items = match env::var_os(RECORD) {
+            Some(_) => NewItems::Append,
+            None => NewItems::Report,
+        };
+        let problems = self.compare(Path::new(RECORDS), name, new_items);
         assert!(
             problems.is_empty(),
             "tests/compatibility/README.md says what to do:\n{}",
             problems.join("\n")
         );
+    }
+
+    /// Returns the differences from the snapshots in the folder `records`.
+    fn compare(&self, records: &Path, name: &str, new_items: NewItems) -> Vec<String> {
+        let Self(now) = self;
+        let added_file = records.join(format!("{ADDED}/{name}.txt"));
+        let released = read(&records.join(format!("{RELEASE}/{name}.txt")));
+        let added = read(&added_file);
+        let mut problems = broken(&released, now, &format!("of release {RELEASE}"));
+        problems.extend(broken(&added, now, &format!("of {ADDED}/{name}.txt")));
+
+        let mut new = now.clone();
+        new.retain(|name, _| !released.contains_key(name) && !added.contains_key(name));
+        if new.is_empty() {
+            return problems;
+        }
+
+        // The new name of a renamed item must not become a promise too.
+        if new_items == NewItems::Append && problems.is_empty() {
+            append(&added_file, &new);
+        } else {
+            problems.push(format!(
+                "these items are new. To promise them, append these lines to \
+                 tests/compatibility/{ADDED}/{name}.txt, or run\n  {RECORD}=1 cargo test -p tina \
+                 compatibility\n{}",
+                text(&new)
+            ));
+        }
+        problems
     }
 }
 
@@ -178,16 +191,24 @@ fn bounds(range: &str) -> (f64, f64) {
     (low, high)
 }
 
-fn file(folder: &str, name: &str) -> PathBuf {
-    let tests = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/compatibility");
-    PathBuf::from(tests)
-        .join(folder)
-        .join(format!("{name}.txt"))
+fn append(path: &Path, lines: &Lines) {
+    let mut file = fs::File::options()
+        .create(true)
+        .read(true)
+        .append(true)
+        .open(path)
+        .unwrap();
+    let mut recorded = String::new();
+    file.read_to_string(&mut recorded).unwrap();
+    if !recorded.is_empty() && !recorded.ends_with('\n') {
+        writeln!(file).unwrap();
+    }
+    file.write_all(text(lines).as_bytes()).unwrap();
 }
 
 /// Reads a snapshot file. A missing file counts as empty.
-fn read(folder: &str, name: &str) -> Lines {
-    let text = fs::read_to_string(file(folder, name)).unwrap_or_default();
+fn read(file: &Path) -> Lines {
+    let text = fs::read_to_string(file).unwrap_or_default();
     let split = |line: &str| match line.rsplit_once("`: ") {
         Some((name, kind)) => (format!("{name}`"), kind.to_owned()),
         None => (line.to_owned(), String::new()),
@@ -204,4 +225,36 @@ fn text(lines: &Lines) -> String {
         }
     };
     lines.iter().map(line).collect()
+}
+
+#[test]
+fn recording_only_appends() {
+    const RECORDED: &str = "flag `--old`: text";
+    let records = tempfile::tempdir().unwrap();
+    let file = records.path().join(ADDED).join("flags.txt");
+    fs::create_dir(records.path().join(ADDED)).unwrap();
+    fs::write(&file, RECORDED).unwrap();
+
+    let mut interface = Interface::default();
+    let record =
+        |interface: &Interface| interface.compare(records.path(), "flags", NewItems::Append);
+    assert!(record(&interface)[0].contains("is gone"), "a removal");
+    interface.add("flag `--new`", "text");
+    assert!(record(&interface)[0].contains("is gone"), "a rename");
+    interface.add("flag `--old`", "integer");
+    assert!(
+        record(&interface)[0].contains("was \"text\""),
+        "another type"
+    );
+
+    interface.add("flag `--old`", "text (with a new note)");
+    let reported = interface.compare(records.path(), "flags", NewItems::Report);
+    assert!(reported[0].contains("flag `--new`: text"), "{reported:?}");
+    assert_eq!(fs::read_to_string(&file).unwrap(), RECORDED);
+
+    for _ in 0..2 {
+        assert_eq!(record(&interface), [""; 0]);
+        let expected = format!("{RECORDED}\nflag `--new`: text\n");
+        assert_eq!(fs::read_to_string(&file).unwrap(), expected);
+    }
 }
