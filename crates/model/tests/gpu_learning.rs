@@ -3,8 +3,8 @@
 use tina_gpu_emulator::with_gpu;
 use tina_model::{
     Adapter, AllowedTokens, BlockFormat, Decoder, Device, Distribution, Dropout, Dtype,
-    ForwardOptions, LoadOptions, MapWeights, ModelConfig, Multipliers, PackedRows, PassShape,
-    QueryScaling, SavePolicy, Target,
+    ForwardOptions, LoadOptions, LoraConfig, LoraModule, MapWeights, ModelConfig, Multipliers,
+    PackedRows, PassShape, QueryScaling, SavePolicy, Target,
 };
 
 use crate::gpu::{config, gemma, in_blocks, lfm2, load, qwen3_5, tokens};
@@ -112,10 +112,20 @@ fn compare(config: &ModelConfig, dropout: Option<Dropout>) {
 fn compare_decoders(
     config: &ModelConfig,
     weights: &MapWeights,
-    [cpu, gpu]: &[Decoder; 2],
+    decoders: &[Decoder; 2],
     dropout: Option<Dropout>,
 ) {
     let adapter = Adapter::random(4, config, 3).unwrap();
+    compare_with_adapter(config, weights, decoders, adapter, dropout);
+}
+
+fn compare_with_adapter(
+    config: &ModelConfig,
+    weights: &MapWeights,
+    [cpu, gpu]: &[Decoder; 2],
+    adapter: Adapter,
+    dropout: Option<Dropout>,
+) {
     let options = options(SavePolicy::ALL, dropout);
     let (expected, of_cpu) = learn(cpu, &adapter, &options);
     let (found, of_gpu) = learn(gpu, &adapter, &options);
@@ -163,6 +173,61 @@ fn llama_learns() -> Result<(), String> {
 fn qwen2_learns_with_biases_and_dropout() -> Result<(), String> {
     let dropout = Some(Dropout { p: 0.2, seed: 8 });
     with_gpu(|| compare(&config("qwen2", 64, 6), dropout))
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn dropout_works_with_any_rank_and_target_modules() -> Result<(), String> {
+    use LoraModule::{Down, O, Q, Up, V};
+    with_gpu(|| {
+        for (config, rank, target_modules) in [
+            (config("qwen2", 64, 3), 20, vec![Q, V]),
+            (lfm2(), 33, vec![V, O, Up, Down]),
+        ] {
+            let lora = LoraConfig {
+                rank,
+                alpha: rank as f32,
+                dropout: 0.0,
+                rslora: false,
+                target_modules,
+            };
+            let adapter = Adapter::init(&lora, &config, 3).unwrap();
+            let adapter = adapter.with_random_update(0.05, 3).unwrap();
+            let weights = MapWeights::random(&config, 1).unwrap();
+            let decoders = load(&config, &weights, true);
+            let dropout = Some(Dropout { p: 0.2, seed: 8 });
+            compare_with_adapter(&config, &weights, &decoders, adapter, dropout);
+        }
+    })
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_long_pass_computes_its_logits_in_one_chunk_with_the_same_bits() -> Result<(), String> {
+    with_gpu(|| {
+        let config = ModelConfig {
+            vocab_size: 64,
+            layers: 1,
+            ..config("qwen2", 64, 3)
+        };
+        let [_, gpu] = load(&config, &MapWeights::random(&config, 1).unwrap(), true);
+        let completion: Vec<u32> = (0..300).map(|i| i * i % 61).collect();
+        let mut rows = PackedRows::new();
+        let targets = rows.push_group(&[1, 2], &[&completion]).concat();
+        let mut saved = gpu
+            .forward(&rows, None, &ForwardOptions::default())
+            .unwrap();
+
+        let all = gpu.log_probs(&mut saved, &targets, &DISTRIBUTION).unwrap();
+        let launches = tina_gpu_emulator::launched().unwrap();
+        let chunks = launches.iter().filter(|(name, _)| name == "token_logprobs");
+        assert_eq!(chunks.count(), 1);
+
+        let last = gpu
+            .log_probs(&mut saved, &targets[250..], &DISTRIBUTION)
+            .unwrap();
+        assert_eq!(all[250..], last);
+    })
 }
 
 /// Tests a model that combines the features of several families: NoPE layers, partial RoPE, query

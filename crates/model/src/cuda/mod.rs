@@ -10,8 +10,8 @@
 //! - `sampling`: prefill and decode passes; `token_sampling`: samples tokens from logits;
 //!   `workspace`: the buffers of a pass; `graphs`: CUDA graphs for decode steps
 //! - `training`: training passes; `packed`: sequence packing; `vocabulary`: log-probs and their
-//!   gradient; `backward`: the backward pass; `gradients`: gradient accumulation; `dropout`: LoRA
-//!   dropout
+//!   gradient; `backward` and `linear_backward`: the backward pass; `gradients`: gradient
+//!   accumulation; `dropout`: LoRA dropout
 //! - `sampling_memory`: estimates the memory of sampling passes
 //! - `speed`: measures memory bandwidth and matmul throughput
 //! - `kernels/`: the sources, which `.ci/kernels` compiles to `kernels.ptx`; `machine_code`: loads them
@@ -27,7 +27,6 @@ pub(crate) mod backward;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
 mod cublaslt;
 mod dispatch;
-#[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
 mod dropout;
 #[allow(unsafe_code, reason = "the driver is C")]
 pub(crate) mod gpu;
@@ -37,6 +36,8 @@ mod graphs;
 mod growing;
 #[allow(unsafe_code, reason = "the driver and cuBLASLt are C")]
 mod libraries;
+#[allow(unsafe_code, reason = "arguments of kernels are laid out as in C")]
+mod linear_backward;
 mod load;
 mod machine_code;
 #[allow(unsafe_code, reason = "cuBLASLt is C")]
@@ -78,6 +79,7 @@ pub(crate) use switches::GpuSwitches;
 pub(crate) use token_sampling::{PassOutput, RowRequest};
 pub(crate) use training::CudaActivations;
 use training::Spare;
+pub use vocabulary::gpu_logit_chunk_rows;
 pub(crate) use weights::{CudaAdapter, CudaLayer, CudaLinear, HostLinear, HostWeight};
 use workspace::Workspace;
 

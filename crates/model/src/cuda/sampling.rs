@@ -13,7 +13,7 @@ use std::{
 use super::{
     CudaAdapter, CudaLayer, CudaLinear, CudaModel, CudaPages, GpuState, RowRequest, Weights,
     backward::bf16_at,
-    dropout::CudaDropout,
+    dropout::{CudaDropout, LoraDropout},
     gpu::{Argument, Buffer, Gpu},
     matmul::{MatmulOperands, MatmulShape, Matmuls, OutputMode},
     token_sampling::{self, PassOutput},
@@ -43,10 +43,11 @@ pub(crate) struct LinearInput {
     pub(crate) rows: i32,
     pub(crate) in_features: i32,
     pub(crate) lora_cols: i32,
+    dropout: LoraDropout,
 }
 
 impl LinearInput {
-    /// Returns a view of a range of rows.
+    /// Returns a view of a range of rows. With dropout, it must start at row 0, as the masks do.
     pub(crate) fn part(&self, rows: Range<usize>) -> Self {
         let stride = (self.in_features + self.lora_cols) as usize;
         Self {
@@ -191,6 +192,21 @@ impl CudaPass<'_> {
     /// are the same buffer.
     pub(super) fn layer(&mut self, layer: &CudaLayer) -> Result<()> {
         let at = self.step.at;
+        self.layer_before_down_proj(layer)?;
+        self.add_to_residual(layer, DOWN, [at.x, at.post_attn_residual, at.next])
+    }
+
+    /// Recomputes the activations of a checkpointed layer. The backward pass needs the output of
+    /// `down_proj` only if a norm follows it.
+    pub(super) fn recompute_layer(&mut self, layer: &CudaLayer) -> Result<()> {
+        if self.output_norm(layer, DOWN).is_some() {
+            return self.layer(layer);
+        }
+        self.layer_before_down_proj(layer)
+    }
+
+    fn layer_before_down_proj(&mut self, layer: &CudaLayer) -> Result<()> {
+        let at = self.step.at;
         self.norm((at.h, 0), &layer.input_norm, self.linear_input(layer, QKV))?;
         self.linear(layer, QKV, [at.x, 0, at.qkv], OutputMode::F32)?;
 
@@ -209,17 +225,26 @@ impl CudaPass<'_> {
         let normed = self.linear_input(layer, GATE_UP);
         self.norm((at.post_attn_residual, 0), &layer.post_norm, normed)?;
         self.linear(layer, GATE_UP, [at.x, 0, at.gate_up], OutputMode::Bf16)?;
-        self.activate(self.linear_input(layer, DOWN), at.gate_up)?;
-        self.add_to_residual(layer, DOWN, [at.x, at.post_attn_residual, at.next])
+        self.activate(layer)
     }
 
     /// Computes act(gate) * up (SwiGLU or GeGLU), which is the input of `down_proj`.
-    pub(super) fn activate(&self, out: LinearInput, gate_up: u64) -> Result<()> {
+    fn activate(&self, layer: &CudaLayer) -> Result<()> {
+        let at = &self.step.at;
         let kernel = match self.config.activation {
             Activation::Silu => "silu_and_mul",
             Activation::Gelu => "gelu_and_mul",
         };
-        self.write_linear_input(kernel, out, &[&gate_up])
+        self.write_linear_input(kernel, self.linear_input(layer, DOWN), &[&at.gate_up])?;
+
+        let (_, lora_cols) = self.lora_a(layer, DOWN);
+        if at.down_lora == 0 || lora_cols == 0 {
+            return Ok(());
+        }
+        let in_features = layer.linears[DOWN].in_features;
+        let source = (bf16_at(at.x, in_features), in_features + lora_cols);
+        self.gpu
+            .copy_columns(source, (at.down_lora, lora_cols), lora_cols, self.step.rows)
     }
 
     /// Adds the output of a projection to the residual stream, through an output norm if the layer
@@ -271,7 +296,10 @@ impl CudaPass<'_> {
     /// Returns the input buffer of one of a layer's matmuls.
     pub(super) fn linear_input(&self, layer: &CudaLayer, which: usize) -> LinearInput {
         let lora_cols = self.lora_a(layer, which);
-        self.matmul_input(self.step.rows, layer.linears[which].in_features, lora_cols)
+        LinearInput {
+            dropout: self.lora_dropout(layer, which),
+            ..self.matmul_input(self.step.rows, layer.linears[which].in_features, lora_cols)
+        }
     }
 
     /// Runs a fused linear layer whose input is already written. `at` has the addresses of x, of
@@ -283,7 +311,6 @@ impl CudaPass<'_> {
         at: [u64; 3],
         out: OutputMode,
     ) -> Result<()> {
-        self.apply_lora_dropout(layer, which, at[0])?;
         let lora_cols = self.lora_a(layer, which).1;
         self.matmul(&layer.linears[which], self.step.rows, lora_cols, at, out)
     }
@@ -305,6 +332,7 @@ impl CudaPass<'_> {
             rows: rows as i32,
             in_features: in_features as i32,
             lora_cols: lora_cols as i32,
+            dropout: LoraDropout::NO_MODULES,
         }
     }
 

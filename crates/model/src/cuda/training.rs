@@ -10,13 +10,13 @@ use half::bf16;
 
 use super::{
     CudaAdapter, CudaModel, GpuState,
-    dropout::CudaDropout,
+    dropout::{CudaDropout, MAX_FUSED_MODULES},
     gpu::{Buffer, Gpu, address},
     matmul::Matmuls,
     packed::TrainingPlan,
     sampling::{BLOCK_COLUMNS, BLOCK_ROWS, CudaPass},
     vocabulary::ScoredTargets,
-    weights::{FUSED_MODULES, OUT, lora_columns, matmul_columns, mixer_columns},
+    weights::{DOWN, FUSED_MODULES, OUT, lora_columns, matmul_columns, mixer_columns},
     workspace::{Addresses, Step},
 };
 use crate::{
@@ -132,6 +132,9 @@ pub(crate) struct Activations {
     /// `attn_output` before the output gate.
     pub(crate) ungated: u64,
     pub(super) gate_up: u64,
+    /// The LoRA columns of `down_proj`'s input. Saving these few values spares the backward pass
+    /// a second read of `gate_up`.
+    pub(super) down_lora: u64,
     /// The outputs of attention and the MLP before their output norms.
     pub(super) results: [u64; 2],
 }
@@ -157,6 +160,7 @@ impl Activations {
                 attn_output
             },
             gate_up: arena.take::<bf16>(rows * 2 * widths.intermediate),
+            down_lora: arena.take::<bf16>(rows * widths.lora_cols[DOWN]),
             results: if widths.output_norms {
                 [(); 2].map(|()| arena.take::<f32>(rows * widths.hidden))
             } else {
@@ -177,9 +181,12 @@ pub(super) struct SharedBuffers {
     pub(super) x: u64,
     qkv: u64,
     lora_partials: u64,
-    dropped: u64,
+
     recurrent: RecurrentRows,
     pub(super) backward: BackwardBuffers,
+    /// The size of all buffers from `x` on. They hold nothing between the forward and the backward
+    /// pass, so the logits can use their memory.
+    pub(super) scratch_bytes: usize,
 }
 
 /// The addresses of buffers for the backward pass.
@@ -190,6 +197,8 @@ pub(crate) struct BackwardBuffers {
     pub(super) dh_bf16: u64,
     /// The gradient of a matmul's input.
     pub(crate) dx: u64,
+    /// Each LoRA module's input after its dropout mask, `[modules, rows, in_features]`.
+    pub(super) masked_x: u64,
     /// The gradients of queries, keys and values for each query head, in f32.
     pub(crate) heads: [u64; 3],
     pub(crate) lse_delta: u64,
@@ -200,13 +209,18 @@ pub(crate) struct BackwardBuffers {
 
 impl SharedBuffers {
     /// Lays out the buffers for `rows` rows in `sequences` sequences with `pages` pages.
-    fn new(arena: &mut Arena, widths: &Widths, [rows, sequences, pages]: [usize; 3]) -> Self {
+    pub(super) fn new(
+        arena: &mut Arena,
+        widths: &Widths,
+        [rows, sequences, pages]: [usize; 3],
+    ) -> Self {
         let Heads { queries, .. } = widths.heads;
         let (q, k) = (widths.heads.query_row(), widths.heads.key_row());
         let widest = widths.widest() + widths.max_lora_cols();
         let start = arena.0;
         let pages = arena.take::<bf16>(pages * 2 * PAGE * k);
         let counters = arena.take::<u32>(rows.div_ceil(BLOCK_ROWS));
+        let scratch_start = arena.0;
         Self {
             zeroed: (start, (arena.0 - start) as usize),
             pages,
@@ -215,7 +229,7 @@ impl SharedBuffers {
             qkv: arena.take::<f32>(rows * widths.qkv),
             lora_partials: arena
                 .take::<f32>(widest.div_ceil(BLOCK_COLUMNS) * rows * widths.max_lora_cols()),
-            dropped: arena.take::<bf16>(rows * widest),
+
             recurrent: RecurrentRows {
                 convolved: arena.take::<f32>(rows * widths.recurrent.convolved),
                 results: arena.take::<f32>(rows * widths.recurrent.results),
@@ -224,11 +238,13 @@ impl SharedBuffers {
                 dh: arena.take::<f32>(rows * widths.hidden),
                 dh_bf16: arena.take::<bf16>(rows * widths.hidden),
                 dx: arena.take::<bf16>(rows * widest),
+                masked_x: arena.take::<bf16>(rows * widest.max(MAX_FUSED_MODULES * widths.hidden)),
                 heads: [(); 3].map(|()| arena.take::<f32>(rows * q)),
                 lse_delta: arena.take::<f32>(2 * rows * queries),
                 qkv: arena.take::<bf16>(rows * widths.qkv),
                 recurrent: RecurrentGradients::new(arena, &widths.recurrent, rows, sequences),
             },
+            scratch_bytes: (arena.0 - scratch_start) as usize,
         }
     }
 }
@@ -332,12 +348,7 @@ impl CudaModel {
         let plan = TrainingPlan::new(gpu, &self.config, rows)?;
         let mut saved = self.allocate_saved(state, plan, lora, keep)?;
         if let Some(dropout) = dropout.filter(|d| d.p > 0.0 && adapter.is_some()) {
-            saved.dropout = Some(CudaDropout::new(
-                gpu,
-                dropout,
-                &rows.keys,
-                saved.work.dropped,
-            )?);
+            saved.dropout = Some(CudaDropout::new(gpu, dropout, &rows.keys)?);
         }
         if let Some(adapter) = &on_gpu {
             state.load_adapter(gpu, adapter)?;
@@ -439,6 +450,7 @@ impl CudaActivations {
                 kv: own.kv,
                 lse: own.lse,
                 gate_up: own.gate_up,
+                down_lora: if self.requires_grad { own.down_lora } else { 0 },
                 results: own.results,
                 lora_partials: work.lora_partials,
                 counters: work.counters,

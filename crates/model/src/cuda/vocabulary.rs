@@ -7,13 +7,13 @@
 use half::bf16;
 
 use super::{
-    CudaLinear, CudaModel,
+    CudaLinear, CudaModel, GpuState,
     backward::bf16_at,
     gpu::{Argument, Buffer, resize_buffer},
     matmul::{MatmulOperands, MatmulShape, OutputMode},
     sampling::CudaPass,
     token_sampling::mask_logits,
-    training::{Arena, CudaActivations},
+    training::{Arena, CudaActivations, SharedBuffers, Widths},
 };
 use crate::{
     kernels::distribution::{AllowedTokens, Distribution, TokenLogProb},
@@ -22,10 +22,13 @@ use crate::{
 };
 use tina_model_files::{Result, config::ModelConfig};
 
-/// The number of target tokens whose logits are computed at a time. With a vocabulary of 150,000,
-/// such a chunk takes 0.23 GB. Each chunk reads the whole LM head twice, but its matmuls take
-/// longer than those reads.
-const CHUNK_ROWS: usize = 256;
+/// The smallest number of targets whose logits are computed at a time. With a vocabulary of 150,000,
+/// such a chunk takes 0.23 GB.
+const MIN_CHUNK_ROWS: usize = 256;
+/// A chunk is a whole number of matmul tiles.
+const CHUNK_ALIGNMENT: usize = 128;
+/// At this size a chunk's matmuls are compute-bound, so larger chunks would gain nothing.
+const MAX_CHUNK_ROWS: usize = 2048;
 
 /// The target tokens whose log-probs were computed, with what their backward pass needs.
 #[derive(Debug)]
@@ -48,14 +51,30 @@ struct LogitBuffers {
 }
 
 impl LogitBuffers {
-    fn new(arena: &mut Arena, targets: usize, hidden: usize, vocab: usize) -> Self {
-        let n = targets.min(CHUNK_ROWS);
+    fn new(arena: &mut Arena, config: &ModelConfig, rows: usize) -> Self {
         Self {
-            x: arena.take::<bf16>(n * hidden),
-            logits: arena.take::<f32>(n * vocab),
-            gradients: arena.take::<bf16>(n * gradient_stride(vocab)),
+            x: arena.take::<bf16>(rows * config.hidden_size),
+            logits: arena.take::<f32>(rows * config.vocab_size),
+            gradients: arena.take::<bf16>(rows * gradient_stride(config.vocab_size)),
         }
     }
+
+    fn bytes(config: &ModelConfig, rows: usize) -> usize {
+        Arena::measure(|arena| Self::new(arena, config, rows))
+    }
+}
+
+/// Every chunk reads the whole LM head, so chunks are as large as the pass's idle memory allows.
+fn chunk_rows(config: &ModelConfig, scratch_bytes: usize) -> usize {
+    let tiles = scratch_bytes / LogitBuffers::bytes(config, CHUNK_ALIGNMENT);
+    (tiles * CHUNK_ALIGNMENT).clamp(MIN_CHUNK_ROWS, MAX_CHUNK_ROWS)
+}
+
+/// Estimates how many rows of logits a training pass over `rows` tokens computes at a time. An
+/// adapter's buffers can make room for slightly more.
+pub fn gpu_logit_chunk_rows(config: &ModelConfig, rows: usize) -> usize {
+    let buffers = SharedBuffers::new(&mut Arena(0), &Widths::new(config, None), [rows, 0, 0]);
+    chunk_rows(config, buffers.scratch_bytes)
 }
 
 /// The row stride of the logit gradients, which is padded to a multiple of 16 bytes.
@@ -81,9 +100,24 @@ fn in_order(found: &Buffer<f32>, order: &[usize]) -> Result<Vec<TokenLogProb>> {
 impl CudaModel {
     /// The GPU memory in bytes that is needed to compute the log-probs of `targets` tokens.
     pub(super) fn vocabulary_bytes(config: &ModelConfig, targets: usize) -> usize {
-        let (hidden, vocab) = (config.hidden_size, config.vocab_size);
-        let logits = Arena::measure(|arena| LogitBuffers::new(arena, targets, hidden, vocab));
-        logits + targets * hidden * size_of::<f32>()
+        LogitBuffers::bytes(config, targets.min(MIN_CHUNK_ROWS))
+            + targets * config.hidden_size * size_of::<f32>()
+    }
+
+    /// Puts a chunk into the pass's idle memory if it fits, and otherwise into a buffer of its own.
+    fn logit_buffers(
+        &self,
+        state: &mut GpuState,
+        work: &SharedBuffers,
+        rows: usize,
+    ) -> Result<LogitBuffers> {
+        let bytes = LogitBuffers::bytes(&self.config, rows);
+        let start = if bytes <= work.scratch_bytes {
+            work.x
+        } else {
+            resize_buffer(&self.gpu, &mut state.vocabulary, bytes)?
+        };
+        Ok(LogitBuffers::new(&mut Arena(start), &self.config, rows))
     }
 
     /// Computes the log-prob of each target and the entropy at its row, and records in `saved` what
@@ -109,15 +143,14 @@ impl CudaModel {
         let hidden_grads = Buffer::<f32>::new(gpu, hidden_grads)?;
 
         let state = &mut *lock(&self.state);
-        let bytes = Arena::measure(|arena| LogitBuffers::new(arena, all, hidden, vocab));
-        let start = resize_buffer(gpu, &mut state.vocabulary, bytes)?;
-        let at = LogitBuffers::new(&mut Arena(start), all, hidden, vocab);
+        let chunk_rows = chunk_rows(&self.config, saved.work.scratch_bytes);
+        let at = self.logit_buffers(state, &saved.work, all.min(chunk_rows))?;
         let weights = &state.weights;
         let output = weights.output();
         let mut pass = self.pass(saved, None, &mut state.matmuls);
         pass.step.at.x = at.x;
-        for first in (0..all).step_by(CHUNK_ROWS) {
-            let n = CHUNK_ROWS.min(all - first);
+        for first in (0..all).step_by(chunk_rows) {
+            let n = chunk_rows.min(all - first);
             let rows = pass.matmul_input(n, hidden, (0, 0));
             pass.norm((saved.last(), inputs.at(first)), &weights.norm, rows)?;
             pass.matmul(output, n, 0, [at.x, 0, at.logits], OutputMode::F32)?;

@@ -236,6 +236,13 @@ pub(super) struct PairLayout {
     pub(super) parameter: usize,
 }
 
+impl PairLayout {
+    /// The column of x Aᵀ at which the next module starts.
+    pub(super) fn end_column(&self) -> usize {
+        self.column + self.rank.next_multiple_of(PAIR_ALIGNMENT)
+    }
+}
+
 /// The output width of a fused matmul. The LoRA modules come first, and then DeltaNet's gate
 /// projections, which have no adapter.
 pub(super) fn matmul_columns(model: &ModelConfig, layer: usize, modules: &[LoraModule]) -> usize {

@@ -108,6 +108,8 @@ pub(crate) struct Addresses {
     pub(crate) split_outputs: u64,
     pub(crate) split_softmax: u64,
     pub(super) gate_up: u64,
+    /// Where the LoRA columns of `down_proj`'s input are saved, or 0 without a backward pass.
+    pub(super) down_lora: u64,
     /// The outputs of attention and the MLP before their output norms.
     pub(super) results: [u64; 2],
     pub(super) lora_partials: u64,

@@ -172,6 +172,8 @@ struct Engine<'a> {
     /// The number of thread blocks among which one token's KV splits are divided in split-KV
     /// decoding.
     dealt: usize,
+    /// Whether several rows of one sequence are draft tokens, and not a prefill chunk.
+    has_drafts: bool,
 }
 
 impl<'a> Engine<'a> {
@@ -189,6 +191,7 @@ impl<'a> Engine<'a> {
             tables,
             table,
             dealt,
+            has_drafts: false,
         }
     }
 
@@ -271,7 +274,10 @@ impl<'a> Engine<'a> {
 
         let out = LinearInput::new(&mut self.gpu, rows, model.heads * width, 64);
         let one_each = step.windows(2).all(|rows| rows[0].0 != rows[1].0);
-        if one_each {
+        if self.has_drafts {
+            self.rotate(step, heads.clone(), &cache);
+        }
+        if one_each || self.has_drafts {
             self.decode(&cache, heads, places, &out);
         } else {
             let q = self.rotate(step, heads, &cache);
@@ -313,7 +319,7 @@ impl<'a> Engine<'a> {
             .and(gpu.room::<f32>(rows * heads * splits * 2))
             .and(splits as i32)
             .and(self.model.window());
-        let stores_keys = 1i32;
+        let stores_keys = i32::from(!self.has_drafts);
         let parameters = rows_of_heads.with(cache).with(&parts).and(stores_keys);
         let grid = [rows, kv_heads, self.dealt];
         gpu.launch(&format!("decode_attention_{width}"), grid, 128, parameters);
@@ -373,6 +379,40 @@ fn check(model: &AttentionShape, prompt: usize, dealt: usize) {
         }
     }
     engine.step(&[(1, 2), (0, prompt)], true);
+
+    // The same holds for draft tokens, also if they or their windows cross a tile or a split.
+    engine.has_drafts = true;
+    for first in [0, 61, 253, 482, 509] {
+        if first + 7 <= prompt {
+            let step = [vec![(1, 2)], chunk(first, first + 7)].concat();
+            let drafts = engine.step(&step, false);
+            assert!(
+                drafts[rows[0].len()..] == rows[first..first + 7].concat(),
+                "drafts from {first}"
+            );
+        }
+    }
+}
+
+#[test]
+fn draft_tokens_that_fit_in_one_mma_share_their_read_of_the_kv_cache() {
+    let bytes_loaded = |model, tokens: usize| {
+        let mut engine = Engine::new(model, 64, 1);
+        engine.has_drafts = true;
+        engine.step(
+            &(50..50 + tokens)
+                .map(|position| (0, position))
+                .collect::<Vec<_>>(),
+            false,
+        );
+        engine.gpu.loaded(engine.pages)
+    };
+    for (model, per_block) in [(&QWEN2, 2), (&SMOLLM2, 5)] {
+        let one = bytes_loaded(model, 1);
+        assert!(one > 0);
+        assert_eq!(bytes_loaded(model, per_block), one);
+        assert_eq!(bytes_loaded(model, per_block + 1), 2 * one);
+    }
 }
 
 #[test]

@@ -126,7 +126,8 @@ pub(crate) struct LinearInput {
     x: u64,
     sums: u64,
     arrived: u64,
-    a: Vec<f32>,
+    pub(crate) a: Vec<f32>,
+    pub(crate) dropout: Parameters,
     shape: [usize; 3],
 }
 
@@ -137,6 +138,7 @@ impl LinearInput {
             sums: gpu.room::<f32>(inner.div_ceil(SLICE) * rows * lora_columns),
             arrived: gpu.put(&vec![0i32; rows.div_ceil(TILE)]),
             a: numbers(7, lora_columns * inner, 0.1),
+            dropout: crate::dropout::no_modules(),
             shape: [rows, inner, lora_columns],
         }
     }
@@ -168,7 +170,7 @@ impl LinearInput {
             .and(rows as i32)
             .and(inner as i32)
             .and(lora_columns as i32)
-            .and(0i32);
+            .with(&self.dropout);
         gpu.launch(
             name,
             [inner.div_ceil(SLICE), rows.div_ceil(TILE), 1],

@@ -7,6 +7,7 @@
 )]
 
 mod attention;
+mod dropout;
 mod gpu;
 mod loads;
 mod rows;

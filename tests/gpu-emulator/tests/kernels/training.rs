@@ -158,9 +158,13 @@ fn gate_back(kernel: &str, activation: fn(f64) -> f64) {
     let parameters = Parameters::default()
         .and(place)
         .and(gpu.put(&halves(&d)))
+        .and(0u64)
+        .and(0u64)
+        .and(rows as i32)
         .and(inner as i32)
-        .and(lora_columns as i32);
-    gpu.launch(kernel, [rows, 1, 1], 128, parameters);
+        .and(lora_columns as i32)
+        .with(&crate::dropout::no_modules());
+    gpu.launch(kernel, [1, 1, 1], 128, parameters);
     let forward = |x: &[f64]| {
         let (gate, up) = x.split_at(inner);
         let pairs = gate.iter().zip(up);
@@ -397,49 +401,6 @@ fn attention_backward_handles_shared_prompts() {
 fn attention_backward_handles_sliding_windows() {
     attend(2, 2, 64, 30);
     attend(2, 1, 256, 141);
-}
-
-/// A copy of `mix` in crates/kernels/src/scatter.rs.
-fn mix(x: u64) -> u64 {
-    let mut z = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
-
-#[test]
-fn values_are_dropped_as_on_a_cpu() {
-    let (inner, lora_columns, keys, seed, threshold) = (1088, 16, [5u64, 9], 77, 16_384);
-    let (x, before) = (
-        numbers(1, 2 * inner, 1.0),
-        numbers(2, 2 * (inner + lora_columns), 1.0),
-    );
-    let mut gpu = Gpu::new();
-    let to = gpu.put(&halves(&before));
-    let parameters = Parameters::default()
-        .and(gpu.put(&halves(&x)))
-        .and(inner as i32)
-        .and(to)
-        .and((inner + lora_columns) as i32)
-        .and(gpu.put(&keys))
-        .and(seed)
-        .and(threshold)
-        .and(4f32 / 3.0)
-        .and(inner as i32)
-        .and(1i32);
-    gpu.launch("dropout", [2, 2, 1], 128, parameters);
-    let mut expected = wide(&before);
-    for (row, key) in keys.into_iter().enumerate() {
-        for i in 0..inner {
-            let fates = mix(mix(seed ^ key).wrapping_add(i as u64 / 4));
-            if (fates >> (16 * (i % 4)) & 0xffff) as i32 >= threshold {
-                expected[row * (inner + lora_columns) + i] +=
-                    f64::from(x[row * inner + i]) * 4.0 / 3.0;
-            }
-        }
-    }
-    let found = from_bf16(&gpu.get::<bf16>(to, 2 * (inner + lora_columns)));
-    close(&found, &expected, 0.004);
 }
 
 /// Checks the log-prob, entropy and gradient of one token per row, with top-k truncation.

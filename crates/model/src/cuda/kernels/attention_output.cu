@@ -78,8 +78,6 @@ KERNEL(128,
         d_gate[i] = d[i] * result[i] * s * (1.0f - s);
         d[i] *= s;
     }
-    *(uint4*)(dx + index) = {pack_bf16(d[0], d[1]), pack_bf16(d[2], d[3]), pack_bf16(d[4], d[5]),
-                             pack_bf16(d[6], d[7])};
-    *(uint4*)(dst + gate_index) = {pack_bf16(d_gate[0], d_gate[1]), pack_bf16(d_gate[2], d_gate[3]),
-                                   pack_bf16(d_gate[4], d_gate[5]), pack_bf16(d_gate[6], d_gate[7])};
+    *(uint4*)(dx + index) = pack_bf16(d);
+    *(uint4*)(dst + gate_index) = pack_bf16(d_gate);
 }

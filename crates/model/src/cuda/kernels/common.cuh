@@ -28,6 +28,10 @@ __device__ inline float high_bf16(u32 pair) { return __uint_as_float(pair & 0xff
 __device__ inline float to_float(bf16 x) { return __uint_as_float((u32)x << 16); }
 __device__ inline bf16 to_bf16(float x) { return (bf16)pack_bf16(x, 0.0f); }
 
+__device__ inline uint4 pack_bf16(const float (&x)[8]) {
+    return {pack_bf16(x[0], x[1]), pack_bf16(x[2], x[3]), pack_bf16(x[4], x[5]), pack_bf16(x[6], x[7])};
+}
+
 __device__ inline void unpack_bf16(uint4 src, float (&dst)[8]) {
     const u32 pairs[4] = {src.x, src.y, src.z, src.w};
 #pragma unroll

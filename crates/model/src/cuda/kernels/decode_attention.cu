@@ -4,7 +4,8 @@
 // A block handles one token and one KV head. The query heads of that GQA group are the rows of the MMA, and each of the
 // four warps takes one tile of 64 keys. RoPE is fused: every block rotates its own queries, and the block with the last
 // split also stores the new key and value. Draft tokens need each other's keys, so with drafts `rope_and_cache` runs
-// first and `stores_keys` is 0.
+// first and `stores_keys` is 0. A block then fills the MMA's idle rows with further tokens of its sequence, which share
+// one read of the KV cache.
 //
 // Grid: (rows, kv_heads, any), 128 threads. The blocks along z take the splits in turn.
 #include "attention.cuh"
@@ -16,26 +17,39 @@ struct TileOutputs {
     float2 softmax[TILES_PER_SPLIT][16];
 };
 
+// Returns how many tokens this block handles from its own row on, or 0 if an earlier block handles that row.
+__device__ inline int tokens_of_block(const KvCache& cache, int sequence, int max_tokens) {
+    const int row = blockIdx.x;
+    int earlier = 0;
+    while (earlier < row && cache.positions[row - earlier - 1].y == sequence) earlier++;
+    if (earlier % max_tokens != 0) return 0;
+
+    int tokens = 1;
+    while (tokens < max_tokens && row + tokens < gridDim.x && cache.positions[row + tokens].y == sequence) tokens++;
+    return tokens;
+}
+
 // Merges the tiles of a split, and writes the chunk of the head that starts at dimension `first`.
 template <int HEAD_DIM>
-__device__ inline void store_split(const TileOutputs<HEAD_DIM>& tiles, int heads, int group, int split, int first,
-                                   const SplitPartials& partials) {
+__device__ inline void store_split(const TileOutputs<HEAD_DIM>& tiles, int heads, int group, int tokens, int split,
+                                   int first, const SplitPartials& partials) {
     constexpr int VECTORS = HEAD_CHUNK<HEAD_DIM> / 4;
-    for (int i = threadIdx.x; i < group * VECTORS; i += 32 * TILES_PER_SPLIT) {
-        const int head = i / VECTORS, column = i % VECTORS * 4;
+    for (int i = threadIdx.x; i < tokens * group * VECTORS; i += 32 * TILES_PER_SPLIT) {
+        const int query = i / VECTORS, column = i % VECTORS * 4;
         float2 tile_softmax[TILES_PER_SPLIT];
         float factors[TILES_PER_SPLIT];
 #pragma unroll
-        for (int tile = 0; tile < TILES_PER_SPLIT; tile++) tile_softmax[tile] = tiles.softmax[tile][head];
+        for (int tile = 0; tile < TILES_PER_SPLIT; tile++) tile_softmax[tile] = tiles.softmax[tile][query];
         const float2 softmax = merge_tiles(tile_softmax, factors);
         float4 out = {0.0f, 0.0f, 0.0f, 0.0f};
 #pragma unroll
         for (int tile = 0; tile < TILES_PER_SPLIT; tile++) {
-            const float4 v = *(const float4*)&tiles.values[tile][head][column];
+            const float4 v = *(const float4*)&tiles.values[tile][query][column];
             out = {__fmaf_rn(factors[tile], v.x, out.x), __fmaf_rn(factors[tile], v.y, out.y),
                    __fmaf_rn(factors[tile], v.z, out.z), __fmaf_rn(factors[tile], v.w, out.w)};
         }
-        const size_t index = ((size_t)blockIdx.x * heads + blockIdx.y * group + head) * partials.splits + split;
+        const size_t row = blockIdx.x + query / group;
+        const size_t index = (row * heads + blockIdx.y * group + query % group) * partials.splits + split;
         *(float4*)(partials.out + index * HEAD_DIM + first + column) = out;
         if (first + column == 0) partials.softmax[index] = softmax;
     }
@@ -50,14 +64,21 @@ __device__ inline void decode_attention(const float* qkv, const RopeArgs& rope, 
     const int2 row = cache.positions[blockIdx.x];
     if (row.x < 0) return;
     const int group = cache.heads / cache.kv_heads;
+    const int tokens = stores_keys ? 1 : tokens_of_block(cache, row.y, 16 / group);
+    if (tokens == 0) return;
+    const int query_rows = tokens * group, last_position = row.x + tokens - 1;
     const int* page_table = cache.page_tables + (size_t)row.y * cache.max_pages;
 
-    const int first_split = cache.window_start(row.x) / SPLIT_KEYS + blockIdx.z, last_split = row.x / SPLIT_KEYS;
+    const int first_split = cache.window_start(row.x) / SPLIT_KEYS + blockIdx.z,
+              last_split = last_position / SPLIT_KEYS;
     if (first_split > last_split) return;
     const bool stores = stores_keys && (last_split - first_split) % gridDim.z == 0;
-    for (int i = warp; i < group + (stores ? 2 : 0); i += TILES_PER_SPLIT) {
-        const int head = i < group ? blockIdx.y * group + i : cache.heads + (i - group) * cache.kv_heads + blockIdx.y;
-        rope_head<HEAD_DIM>(qkv, rope, cache, blockIdx.x, row, head, queries[i % 16]);
+    for (int i = warp; i < query_rows + (stores ? 2 : 0); i += TILES_PER_SPLIT) {
+        const bool is_query = i < query_rows;
+        const int token = is_query ? i / group : 0;
+        const int head =
+            is_query ? blockIdx.y * group + i % group : cache.heads + (i - query_rows) * cache.kv_heads + blockIdx.y;
+        rope_head<HEAD_DIM>(qkv, rope, cache, blockIdx.x + token, {row.x + token, row.y}, head, queries[i % 16]);
     }
     __syncthreads();
 
@@ -65,8 +86,8 @@ __device__ inline void decode_attention(const float* qkv, const RopeArgs& rope, 
     int position[2] = {-1, -1};
 #pragma unroll
     for (int r = 0; r < 2; r++) {
-        if (quad + 8 * r >= group) continue;
-        position[r] = row.x;
+        if (quad + 8 * r >= query_rows) continue;
+        position[r] = row.x + (quad + 8 * r) / group;
 #pragma unroll
         for (int i = 0; i < HEAD_DIM / 32; i++) q[r][i] = *(const uint4*)&queries[quad + 8 * r][32 * i + 8 * quad_lane];
     }
@@ -83,11 +104,11 @@ __device__ inline void decode_attention(const float* qkv, const RopeArgs& rope, 
                 accumulate_pv(out, probs[i],
                               page_keys(cache, pages[i], blockIdx.y, HEAD_DIM) + PAGE_SIZE * (HEAD_DIM + first));
         };
-        if (start <= row.x) {
+        if (start <= last_position) {
             // Clamp to the last page and mask its scores, so that the loads need no branch.
 #pragma unroll
             for (int i = 0; i < PAGES_PER_TILE; i++)
-                pages[i] = page_table[min(start / PAGE_SIZE + i, row.x / PAGE_SIZE)];
+                pages[i] = page_table[min(start / PAGE_SIZE + i, last_position / PAGE_SIZE)];
             float scores[PAGES_PER_TILE][2][4] = {};
 #pragma unroll
             for (int i = 0; i < PAGES_PER_TILE; i++)
@@ -100,7 +121,7 @@ __device__ inline void decode_attention(const float* qkv, const RopeArgs& rope, 
             if (first > 0) {
 #pragma unroll
                 for (int i = 0; i < HEAD_CHUNK<HEAD_DIM> / 2; i++) out[i / 4][i % 4] = 0.0f;
-                if (start <= row.x) accumulate_chunk(first);
+                if (start <= last_position) accumulate_chunk(first);
             }
 #pragma unroll
             for (int r = 0; r < 2; r++) {
@@ -111,7 +132,7 @@ __device__ inline void decode_attention(const float* qkv, const RopeArgs& rope, 
                                                                                           out[j][2 * r + 1]};
             }
             __syncthreads();
-            store_split<HEAD_DIM>(tiles, cache.heads, group, split, first, partials);
+            store_split<HEAD_DIM>(tiles, cache.heads, group, tokens, split, first, partials);
             __syncthreads();
         }
     }

@@ -1,5 +1,5 @@
 #pragma once
-#include "common.cuh"
+#include "dropout.cuh"
 
 // The input of a linear layer with fused LoRA. Each row holds x and then the down-projection x A^T (vLLM's "shrink").
 // The weights are [W, scale * B], so a single matmul gives W x + scale * B A x, accumulated in f32.
@@ -11,11 +11,27 @@ struct LinearInput {
     int rows;
     int in_features;  // This is a multiple of 64.
     int lora_cols;    // This is a multiple of 8, and 0 without an adapter.
+    LoraDropout dropout;
 };
 
 constexpr int BLOCK_ROWS = 16;
 constexpr int BLOCK_COLUMNS = 256;
 constexpr int BLOCK_WARPS = 8;
+
+// Returns whether this block is the last of its row tile to finish. The fences then make the other blocks' partial sums
+// visible to it.
+__device__ inline bool is_last_block(u32* counter) {
+    __shared__ bool is_last;
+    __syncthreads();
+    if (threadIdx.x == 0) {
+        __threadfence();
+        is_last = atomicAdd(counter, 1) == gridDim.x - 1;
+        if (is_last) *counter = 0;
+        __threadfence();
+    }
+    __syncthreads();
+    return is_last;
+}
 
 // Adds the split-K partial sums of x A^T in a fixed order. Only the last block to finish a tile of rows calls this.
 __device__ inline void reduce_split_k(const LinearInput& out, int first_row) {
@@ -29,21 +45,24 @@ __device__ inline void reduce_split_k(const LinearInput& out, int first_row) {
             sum.x += part.x;
             sum.y += part.y;
         }
+        if (out.dropout.row_keys) sum = {sum.x * out.dropout.scale, sum.y * out.dropout.scale};
         const int row = first_row + 2 * i / out.lora_cols, lora_column = out.in_features + 2 * i % out.lora_cols;
         *(u32*)(out.x + (size_t)row * (out.in_features + out.lora_cols) + lora_column) = pack_bf16(sum.x, sum.y);
     }
 }
 
-// The epilogue of every kernel that feeds a linear layer. It writes x and x A^T.
+// The epilogue of every kernel that feeds a linear layer. It writes x and dropout(x) A^T.
 //
 // `values(row, column, x)` computes eight consecutive elements of x, and a whole warp calls it for the same row. Each
 // block multiplies its tile of x by the same columns of A (split-K). The blocks of one row tile are adjacent in the
-// grid, so that the inputs that they share stay in the L2 cache.
+// grid, so that the inputs that they share stay in the L2 cache. At most MODULES LoRA modules share x.
 //
 // Grid: (in_features / 256, rows / 16), 256 threads.
-template <class Values>
+template <int MODULES = 1, class Values>
 __device__ inline void write_linear_input(const LinearInput& out, Values values) {
-    __shared__ __align__(16) bf16 tile[BLOCK_ROWS][BLOCK_COLUMNS + 32];  // The padding avoids bank conflicts.
+    // With dropout, each module has its own masked tile of x. The padding avoids bank conflicts.
+    __shared__ __align__(16) bf16 tiles[MODULES][BLOCK_ROWS][BLOCK_COLUMNS + 32];
+    const LoraDropout& dropout = out.dropout;
     const int lane = threadIdx.x % 32, warp = threadIdx.x / 32, quad = lane / 4, quad_lane = lane % 4;
     const int first_row = blockIdx.y * BLOCK_ROWS, first_column = blockIdx.x * BLOCK_COLUMNS;
     const int steps = min(BLOCK_COLUMNS, out.in_features - first_column) / 32;
@@ -64,16 +83,26 @@ __device__ inline void write_linear_input(const LinearInput& out, Values values)
         if (row < out.rows) {
             float x[8];
             values(row, min(column, out.in_features - 8), x);
-            rounded = {pack_bf16(x[0], x[1]), pack_bf16(x[2], x[3]), pack_bf16(x[4], x[5]), pack_bf16(x[6], x[7])};
+            rounded = pack_bf16(x);
             if (column < out.in_features)
                 *(uint4*)(out.x + (size_t)row * (out.in_features + out.lora_cols) + column) = rounded;
         }
-        *(uint4*)&tile[r][8 * lane] = rounded;
+        if (!dropout.row_keys) {
+            *(uint4*)&tiles[0][r][8 * lane] = rounded;
+            continue;
+        }
+#pragma unroll
+        for (int module = 0; module < MODULES; module++) {
+            if (module >= dropout.modules) break;
+            const u32 keep = dropout.keep_bits(module, min(row, out.rows - 1), column);
+            *(uint4*)&tiles[module][r][8 * lane] = apply_keep_bits(rounded, keep);
+        }
     }
     if (out.lora_cols == 0) return;
     __syncthreads();
 
     for (; lora_column < out.lora_cols; lora_column += 8 * BLOCK_WARPS) {
+        const auto& tile = tiles[MODULES > 1 && dropout.row_keys ? dropout.module_of(lora_column) : 0];
         float d[4] = {};
 #pragma unroll
         for (int i = 0; i < BLOCK_COLUMNS / 32; i++) {
@@ -87,15 +116,5 @@ __device__ inline void write_linear_input(const LinearInput& out, Values values)
         if (row + 8 < out.rows) *(float2*)(dst + 8 * out.lora_cols) = {d[2], d[3]};
     }
 
-    // A counter finds the last block of the row tile. The fences make the other blocks' partial sums visible to it.
-    __shared__ bool is_last;
-    __syncthreads();
-    if (threadIdx.x == 0) {
-        __threadfence();
-        is_last = atomicAdd(&out.counters[blockIdx.y], 1) == gridDim.x - 1;
-        if (is_last) out.counters[blockIdx.y] = 0;
-        __threadfence();
-    }
-    __syncthreads();
-    if (is_last) reduce_split_k(out, first_row);
+    if (is_last_block(&out.counters[blockIdx.y])) reduce_split_k(out, first_row);
 }

@@ -50,7 +50,7 @@ struct QuantizedMatrix {
             const u32 quant = fragment.quants[index / 32] >> index % 32 & ((1 << BITS) - 1);
             w[i] = __fmaf_rn(scale, __uint_as_float(0x4b000000 | quant) - ZERO, offset);
         }
-        return {pack_bf16(w[0], w[1]), pack_bf16(w[2], w[3]), pack_bf16(w[4], w[5]), pack_bf16(w[6], w[7])};
+        return pack_bf16(w);
     }
 
     __device__ static float unpack_f16(u32 scales, int second) {

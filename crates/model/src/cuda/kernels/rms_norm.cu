@@ -6,7 +6,7 @@
 // The residual stream h stays in f32, because in bf16 each layer's addition would lose everything below 1/256 of the
 // sum. The matmuls add to it themselves (beta = 1), so there is no fused residual addition here.
 KERNEL(256, 3) rms_norm(const float* h, const int* row_ids, const float* weight, float eps, LinearInput out) {
-    write_linear_input(out, [&](int row, int column, float (&x)[8]) {
+    write_linear_input<MAX_FUSED_MODULES>(out, [&](int row, int column, float (&x)[8]) {
         const float* src = h + (size_t)(row_ids ? row_ids[row] : row) * out.in_features;
         float sum_squares = 0.0f;
         for (int i = 4 * (threadIdx.x % 32); i < out.in_features; i += 128 * LOADS_IN_FLIGHT) {

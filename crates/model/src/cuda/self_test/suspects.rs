@@ -42,7 +42,12 @@ fn parts_of(kernel: &str) -> &'static [Part] {
     } else if is_any(&["rms_norm", "token_logprobs_backward"]) {
         // Some errors of these only show if a layer passes them on.
         &[Part::Trunk, Part::Mlp]
-    } else if is_any(&["silu_and_mul", "gelu_and_mul", "copy_columns", "dropout"]) {
+    } else if is_any(&[
+        "silu_and_mul",
+        "gelu_and_mul",
+        "copy_columns",
+        "lora_dropout",
+    ]) {
         &[Part::Mlp]
     } else {
         &[Part::Mixer]
