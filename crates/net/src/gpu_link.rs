@@ -6,10 +6,12 @@
 //! 2. The learner announces the adapter over gRPC, and [sends](NcclTransport::send) it over NCCL.
 //! 3. The other process [receives](NcclTransport::receive) it and checks the announced SHA-256.
 //!
-//! NCCL only moves the bytes. Its calls block until the peer joins, so they run on a dedicated
-//! thread with a timeout. After the first failure of any kind, the process disables NCCL and uses
-//! gRPC for all transfers.
+//! NCCL only moves the bytes. A dedicated thread polls each transfer, and aborts it once its caller
+//! has timed out or was cancelled. After the first failure of any kind, the process disables NCCL and
+//! uses gRPC for all transfers.
 
+#[allow(unsafe_code, reason = "calls NCCL's C API")]
+mod communicator;
 mod error;
 #[allow(unsafe_code, reason = "calls NCCL's C API")]
 mod nccl;
@@ -53,15 +55,24 @@ pub enum Side {
     Receives,
 }
 
-/// The NCCL operations, behind a trait so that tests can mock them. Any call may block
-/// indefinitely.
+/// Returns true once nobody waits for an operation any more.
+pub type IsAbandoned<'a> = &'a dyn Fn() -> bool;
+
+/// The NCCL operations, behind a trait so that tests can mock them.
 pub trait NcclBackend {
     /// Creates an NCCL unique id of [`UNIQUE_ID_BYTES`] bytes for a new link.
     fn get_unique_id(&mut self) -> Result<Vec<u8>, NcclError>;
 
     /// Sends or receives one file over the two-rank communicator whose NCCL unique id is `link`.
-    /// The communicator is created on first use, and reused afterwards.
-    fn transfer(&mut self, link: &[u8], side: Side, bytes: Vec<u8>) -> Result<Vec<u8>, NcclError>;
+    /// The communicator is created on first use, and reused afterwards. This blocks until the
+    /// transfer has ended, or has been abandoned and aborted.
+    fn transfer(
+        &mut self,
+        link: &[u8],
+        side: Side,
+        bytes: Vec<u8>,
+        is_abandoned: IsAbandoned<'_>,
+    ) -> Result<Vec<u8>, NcclError>;
 }
 
 type Opened = Result<Box<dyn NcclBackend>, NcclError>;
@@ -100,7 +111,7 @@ impl NcclTransport {
     /// Creates the NCCL unique id for a new two-rank communicator. The id is empty if NCCL is
     /// unavailable.
     pub async fn unique_id(&self) -> Vec<u8> {
-        self.run(|backend| backend.get_unique_id())
+        self.run(|backend, _| backend.get_unique_id())
             .await
             .unwrap_or_default()
     }
@@ -112,8 +123,12 @@ impl NcclTransport {
     pub async fn send(&self, link: &[u8], bytes: Vec<u8>) -> Result<(), NcclError> {
         let link = link.to_vec();
         check(&link, bytes.len() as u64)?;
-        self.run(move |backend| backend.transfer(&link, Side::Sends, bytes).map(drop))
-            .await
+        self.run(move |backend, is_abandoned| {
+            backend
+                .transfer(&link, Side::Sends, bytes, is_abandoned)
+                .map(drop)
+        })
+        .await
     }
 
     /// Receives a file of the given size, and checks it against the SHA-256 `digest`.
@@ -129,8 +144,8 @@ impl NcclTransport {
         check(link, bytes)?;
         let (link, digest) = (link.to_vec(), digest.to_vec());
         let length = usize::try_from(bytes).map_err(|_| NcclError::AdapterSize(bytes))?;
-        self.run(move |backend| {
-            let bytes = backend.transfer(&link, Side::Receives, vec![0; length])?;
+        self.run(move |backend, is_abandoned| {
+            let bytes = backend.transfer(&link, Side::Receives, vec![0; length], is_abandoned)?;
             let found = sha256(&bytes);
             if found[..] == digest[..] {
                 Ok(bytes)
@@ -142,11 +157,13 @@ impl NcclTransport {
     }
 
     /// Runs `work` on the NCCL thread. The state is set to `Off` first and restored only on
-    /// success. NCCL therefore stays disabled after a failure or a cancellation, either of which
-    /// may leave the thread stuck.
+    /// success. NCCL therefore stays disabled after a failure or a cancellation. The thread then
+    /// ends, which frees all of its communicators.
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut dyn NcclBackend) -> Result<T, NcclError> + Send + 'static,
+        work: impl FnOnce(&mut dyn NcclBackend, IsAbandoned<'_>) -> Result<T, NcclError>
+        + Send
+        + 'static,
     ) -> Result<T, NcclError> {
         let mut thread = self.thread.lock().await;
         let jobs = match replace(&mut *thread, Thread::Off) {
@@ -158,7 +175,10 @@ impl NcclTransport {
         let (answer, answered) = oneshot::channel();
         // If the thread has ended, the job and its reply channel are dropped, which is detected
         // below.
-        let _ = jobs.send(Box::new(move |backend| drop(answer.send(work(backend)))));
+        let _ = jobs.send(Box::new(move |backend| {
+            let outcome = work(backend, &|| answer.is_closed());
+            let _ = answer.send(outcome);
+        }));
         let outcome = match timeout(self.deadline, answered).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => Err(NcclError::ThreadExited),

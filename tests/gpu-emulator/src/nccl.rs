@@ -1,79 +1,161 @@
 //! Emulates the functions of `libnccl.so.2` that Tina calls, for two ranks in one process.
+//!
+//! Communicators must be nonblocking, and make progress when they are polled. As with real NCCL, a
+//! broadcast keeps its stream busy until the peer takes part, or until it is aborted.
 
 use std::collections::HashMap;
-use std::ffi::{CStr, c_char, c_void};
-use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::ffi::{CStr, c_char};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
-use crate::driver::{cuMemcpyDtoHAsync_v2, cuMemcpyHtoDAsync_v2};
+use crate::driver::{code, cuMemcpyDtoHAsync_v2, cuMemcpyHtoDAsync_v2, cuStreamSynchronize};
 
 /// `ncclInvalidArgument`.
 const INVALID_ARGUMENT: i32 = 4;
+/// `ncclInProgress`.
+const IN_PROGRESS: i32 = 7;
+/// `ncclUint8`, the only supported data type.
+const UINT8: i32 = 1;
 
 /// `ncclUniqueId`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Id([u8; 128]);
 
+/// The fields that `ncclConfig_t` has in every version.
+#[repr(C)]
+struct Config {
+    size: usize,
+    magic: u32,
+    version: u32,
+    blocking: i32,
+}
+
 /// The state that two ranks share.
 #[derive(Debug, Default)]
 struct Link {
     joined: [bool; 2],
-    /// Messages that have been sent but not yet received.
-    sent: Vec<Vec<u8>>,
+    /// What the root has sent, until the other rank takes it.
+    message: Option<Vec<u8>>,
 }
 
-#[derive(Debug, Default)]
-struct Links {
-    names: u64,
-    by_id: HashMap<Id, Link>,
-    /// For each NCCL communicator, the unique id that it was created with and its rank. A
-    /// communicator's handle is its index plus one.
-    communicators: Vec<(Id, usize)>,
+#[derive(Debug)]
+struct Communicator {
+    id: Id,
+    rank: i32,
+    broadcast: Option<Broadcast>,
 }
 
-static LINKS: LazyLock<Mutex<Links>> = LazyLock::new(Mutex::default);
-static CHANGED: Condvar = Condvar::new();
-
-fn lock() -> MutexGuard<'static, Links> {
-    LINKS.lock().unwrap_or_else(PoisonError::into_inner)
+#[derive(Debug)]
+struct Broadcast {
+    is_root: bool,
+    /// Whether the kernel is on the stream.
+    is_launched: bool,
+    buffer: u64,
+    len: usize,
+    stream: usize,
 }
 
-/// Blocks until `ready` returns a value.
-fn wait<T>(mut links: MutexGuard<'_, Links>, mut ready: impl FnMut(&mut Links) -> Option<T>) -> T {
-    loop {
-        if let Some(found) = ready(&mut links) {
-            return found;
+impl Broadcast {
+    /// The driver reports a fault if the buffer has been freed.
+    fn read_buffer(&self) -> Vec<u8> {
+        let mut bytes = vec![0u8; self.len];
+        cuMemcpyDtoHAsync_v2(
+            bytes.as_mut_ptr().cast(),
+            self.buffer,
+            self.len,
+            self.stream,
+        );
+        bytes
+    }
+
+    /// Returns the kernel's `CUresult`, or `None` while it waits for the peer.
+    fn advance(&self, link: &mut Link) -> Option<i32> {
+        if self.is_root {
+            return link.message.is_none().then_some(0);
         }
-        links = CHANGED.wait(links).unwrap_or_else(PoisonError::into_inner);
+        let bytes = link.message.take()?;
+        if bytes.len() != self.len {
+            return Some(code::LAUNCH_FAILED);
+        }
+        Some(cuMemcpyHtoDAsync_v2(
+            self.buffer,
+            bytes.as_ptr().cast(),
+            self.len,
+            self.stream,
+        ))
     }
 }
 
+#[derive(Debug, Default)]
+struct State {
+    /// The last number that was used for a unique id or a handle.
+    last_number: usize,
+    links: HashMap<Id, Link>,
+    communicators: HashMap<usize, Communicator>,
+}
+
+fn lock() -> MutexGuard<'static, State> {
+    static STATE: LazyLock<Mutex<State>> = LazyLock::new(Mutex::default);
+    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 #[unsafe(no_mangle)]
-extern "C" fn ncclGetUniqueId(out: *mut Id) -> i32 {
-    let mut links = lock();
-    links.names += 1;
-    let mut id = [1; 128];
-    id[..8].copy_from_slice(&links.names.to_le_bytes());
-    // SAFETY: the NCCL API requires `out` to point to a writable `ncclUniqueId`.
-    unsafe { out.write(Id(id)) };
+extern "C" fn ncclGetUniqueId(out: &mut Id) -> i32 {
+    let mut state = lock();
+    state.last_number += 1;
+    *out = Id([1; 128]);
+    out.0[..size_of::<usize>()].copy_from_slice(&state.last_number.to_le_bytes());
     0
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn ncclCommInitRank(out: *mut usize, ranks: i32, id: Id, rank: i32) -> i32 {
-    let (2, rank @ 0..2) = (ranks, rank as usize) else {
+extern "C" fn ncclCommInitRankConfig(
+    out: &mut usize,
+    ranks: i32,
+    id: Id,
+    rank: i32,
+    config: &Config,
+) -> i32 {
+    let is_initialized = config.size >= size_of::<Config>() && config.magic == 0xcafe_beef;
+    let is_nonblocking = config.version >= 21_400 && config.blocking == 0;
+    if !is_initialized || !is_nonblocking || ranks != 2 || !(0..2).contains(&rank) {
+        return INVALID_ARGUMENT;
+    }
+
+    let mut state = lock();
+    state.links.entry(id).or_default().joined[rank as usize] = true;
+    state.last_number += 1;
+    *out = state.last_number;
+    let communicator = Communicator {
+        id,
+        rank,
+        broadcast: None,
+    };
+    state.communicators.insert(*out, communicator);
+    IN_PROGRESS
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn ncclCommGetAsyncError(handle: usize, out: &mut i32) -> i32 {
+    let state = &mut *lock();
+    let Some(communicator) = state.communicators.get_mut(&handle) else {
         return INVALID_ARGUMENT;
     };
-    let mut links = lock();
-    links.by_id.entry(id).or_default().joined[rank] = true;
-    links.communicators.push((id, rank));
-    let communicator = links.communicators.len();
-    CHANGED.notify_all();
-    wait(links, |links| {
-        (links.by_id[&id].joined == [true; 2]).then_some(())
-    });
-    // SAFETY: the NCCL API requires `out` to point to a writable communicator handle.
-    unsafe { out.write(communicator) };
+    let link = state.links.entry(communicator.id).or_default();
+    *out = if link.joined == [true; 2] {
+        0
+    } else {
+        IN_PROGRESS
+    };
+
+    if let Some(broadcast) = &mut communicator.broadcast
+        && !broadcast.is_launched
+    {
+        broadcast.is_launched = true;
+        if broadcast.is_root {
+            link.message = Some(broadcast.read_buffer());
+        }
+    }
     0
 }
 
@@ -84,38 +166,68 @@ extern "C" fn ncclBroadcast(
     len: usize,
     kind: i32,
     root: i32,
-    communicator: usize,
+    handle: usize,
     stream: usize,
 ) -> i32 {
-    let links = lock();
-    // Only data type 1, `ncclUint8`, is supported.
-    let (1, Some(&(id, rank))) = (kind, links.communicators.get(communicator.wrapping_sub(1)))
-    else {
+    let state = &mut *lock();
+    let Some(communicator) = state.communicators.get_mut(&handle) else {
         return INVALID_ARGUMENT;
     };
-    if rank == root as usize {
-        // Release the lock, so that other threads can proceed during the copy.
-        drop(links);
-        let mut bytes = vec![0u8; len];
-        let failed = cuMemcpyDtoHAsync_v2(bytes.as_mut_ptr().cast(), from, len, stream);
-        let mut links = lock();
-        links.by_id.entry(id).or_default().sent.push(bytes);
-        CHANGED.notify_all();
-        return failed.min(1);
-    }
-    let bytes = wait(links, |links| {
-        let sent = &mut links.by_id.get_mut(&id)?.sent;
-        (!sent.is_empty()).then(|| sent.remove(0))
-    });
-    if bytes.len() != len {
+    let has_peer = state.links[&communicator.id].joined == [true; 2];
+    if kind != UINT8 || !has_peer || communicator.broadcast.is_some() {
         return INVALID_ARGUMENT;
     }
-    cuMemcpyHtoDAsync_v2(to, bytes.as_ptr().cast::<c_void>(), len, stream).min(1)
+
+    let is_root = communicator.rank == root;
+    communicator.broadcast = Some(Broadcast {
+        is_root,
+        is_launched: false,
+        buffer: if is_root { from } else { to },
+        len,
+        stream,
+    });
+    IN_PROGRESS
+}
+
+/// This function of the driver is here because all work other than NCCL's ends when it is submitted.
+#[unsafe(no_mangle)]
+extern "C" fn cuStreamQuery(stream: usize) -> i32 {
+    let state = &mut *lock();
+    for communicator in state.communicators.values_mut() {
+        if let Some(broadcast) = &communicator.broadcast
+            && broadcast.is_launched
+            && broadcast.stream == stream
+        {
+            match broadcast.advance(state.links.entry(communicator.id).or_default()) {
+                Some(0) => communicator.broadcast = None,
+                Some(failure) => return failure,
+                None => return code::NOT_READY,
+            }
+        }
+    }
+    cuStreamSynchronize(stream)
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn ncclCommAbort(_communicator: usize) -> i32 {
+extern "C" fn ncclCommAbort(handle: usize) -> i32 {
+    let mut state = lock();
+    let Some(communicator) = state.communicators.remove(&handle) else {
+        return INVALID_ARGUMENT;
+    };
+    if let Some(broadcast) = communicator.broadcast {
+        // The kernel may access its buffer until now.
+        broadcast.read_buffer();
+        if broadcast.is_root {
+            state.links.entry(communicator.id).or_default().message = None;
+        }
+    }
     0
+}
+
+/// Tells a test how many communicators haven't been aborted.
+#[unsafe(no_mangle)]
+extern "C" fn tinaNcclCommunicators() -> usize {
+    lock().communicators.len()
 }
 
 #[unsafe(no_mangle)]

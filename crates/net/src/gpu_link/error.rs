@@ -43,6 +43,8 @@ pub enum NcclError {
     ThreadExited,
     #[error("NCCL timed out after {0:?}")]
     TimedOut(Duration),
+    #[error("the NCCL transfer was aborted, because nobody waits for it")]
+    Abandoned,
     #[error("invalid NCCL unique id of {0} bytes; expected {UNIQUE_ID_BYTES} bytes")]
     IdLength(usize),
     #[error("the adapter has {0} bytes, but must have 1 to {MAX_ADAPTER_BYTES}")]

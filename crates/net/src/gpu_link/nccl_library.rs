@@ -3,7 +3,7 @@
 //! cudarc looks for `libnccl.so`, which only development packages have. The library's own name is `libnccl.so.2`.
 
 use std::{
-    ffi::{CStr, c_char, c_int, c_void},
+    ffi::{CStr, c_char, c_int, c_uint, c_void},
     path::PathBuf,
 };
 
@@ -14,13 +14,43 @@ use super::NcclError;
 
 pub(super) const NAME: &str = "libnccl.so.2";
 
+/// `ncclConfig_t` as of NCCL 2.14, which introduced it. Later versions read its size and version, and
+/// use their defaults for the fields that they have added.
+#[repr(C)]
+pub(super) struct Config {
+    size: usize,
+    magic: c_uint,
+    version: c_uint,
+    blocking: c_int,
+    /// NCCL copies these bytes into its next field, for which `c_int::MIN` means undefined.
+    padding: c_int,
+}
+
+impl Config {
+    pub(super) const NONBLOCKING: Self = Self {
+        size: size_of::<Self>(),
+        magic: 0xcafe_beef,
+        version: 21_400,
+        blocking: 0,
+        padding: c_int::MIN,
+    };
+}
+
 /// Function pointers with the signatures declared in `nccl.h`.
 pub(super) struct NcclLibrary {
     /// The C function `ncclGetUniqueId`.
     pub(super) get_unique_id: unsafe extern "C" fn(*mut ncclUniqueId) -> ncclResult_t,
-    /// The C function `ncclCommInitRank`.
-    pub(super) comm_init_rank:
-        unsafe extern "C" fn(*mut ncclComm_t, c_int, ncclUniqueId, c_int) -> ncclResult_t,
+    /// The C function `ncclCommInitRankConfig`.
+    pub(super) comm_init_rank_config: unsafe extern "C" fn(
+        *mut ncclComm_t,
+        c_int,
+        ncclUniqueId,
+        c_int,
+        *mut Config,
+    ) -> ncclResult_t,
+    /// The C function `ncclCommGetAsyncError`.
+    pub(super) comm_get_async_error:
+        unsafe extern "C" fn(ncclComm_t, *mut ncclResult_t) -> ncclResult_t,
     /// The C function `ncclBroadcast`.
     pub(super) broadcast: unsafe extern "C" fn(
         *const c_void,
@@ -49,7 +79,8 @@ impl NcclLibrary {
         unsafe {
             Ok(Self {
                 get_unique_id: find(library, "ncclGetUniqueId")?,
-                comm_init_rank: find(library, "ncclCommInitRank")?,
+                comm_init_rank_config: find(library, "ncclCommInitRankConfig")?,
+                comm_get_async_error: find(library, "ncclCommGetAsyncError")?,
                 broadcast: find(library, "ncclBroadcast")?,
                 comm_abort: find(library, "ncclCommAbort")?,
                 get_error_string: find(library, "ncclGetErrorString")?,
@@ -57,13 +88,17 @@ impl NcclLibrary {
         }
     }
 
-    /// Converts the result code of an NCCL function into an error.
+    /// Converts the result code of an NCCL function into an error. A call that is still in progress
+    /// hasn't failed.
     pub(super) fn check(
         &self,
         result: ncclResult_t,
         function: &'static str,
     ) -> Result<(), NcclError> {
-        if result == ncclResult_t::ncclSuccess {
+        if matches!(
+            result,
+            ncclResult_t::ncclSuccess | ncclResult_t::ncclInProgress
+        ) {
             return Ok(());
         }
         // SAFETY: `ncclGetErrorString` returns a static, NUL-terminated string for every result

@@ -1,9 +1,11 @@
-//! Tests the NCCL transport within one process, with a mock backend.
+//! Tests the NCCL transport within one process, with a mock backend or the emulated NCCL.
 
 use std::sync::{
     Condvar, Mutex,
     atomic::{AtomicU32, Ordering},
 };
+
+use tina_gpu_emulator::with_gpu_where;
 
 use super::*;
 
@@ -32,6 +34,7 @@ impl NcclBackend for End {
         link: &[u8],
         side: Side,
         mut bytes: Vec<u8>,
+        _: IsAbandoned<'_>,
     ) -> Result<Vec<u8>, NcclError> {
         let mut sent = self.wire.sent.lock().unwrap();
         if side == Side::Sends {
@@ -164,4 +167,69 @@ async fn a_file_that_nobody_waits_for_any_more_turns_links_off() {
     let waiting = links.receive(&link, 10, &[0; 32]);
     assert!(timeout(Duration::from_millis(20), waiting).await.is_err());
     assert!(!are_on(&links));
+}
+
+/// Waits until the emulated NCCL has `count` communicators that haven't been aborted.
+#[allow(unsafe_code, reason = "calls the emulator")]
+async fn wait_for_communicators(count: usize) {
+    // SAFETY: the library is the emulator, which has no initialization routine.
+    let library = unsafe { libloading::Library::new(nccl_library::NAME) }.unwrap();
+    // SAFETY: the emulator exports the function with this signature.
+    let alive =
+        unsafe { library.get::<extern "C" fn() -> usize>("tinaNcclCommunicators") }.unwrap();
+    let reached = async {
+        while alive() != count {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), reached).await.unwrap();
+}
+
+/// The emulator also reports a fault if a buffer is freed before its transfer is aborted.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_transfer_that_times_out_is_aborted_on_either_side() -> Result<(), String> {
+    with_gpu_where(&[(INTERFACE_VARIABLE, "lo")], || {
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let mut learner = NcclTransport::on_device(DeviceName::Cuda(0));
+            let mut worker = NcclTransport::on_device(DeviceName::Cuda(0));
+            let link = worker.unique_id().await;
+            let (sent, received) = tokio::join!(
+                learner.send(&link, CONTENT.to_vec()),
+                receive(&worker, &link)
+            );
+            sent.unwrap();
+            assert_eq!(received.unwrap(), CONTENT);
+            wait_for_communicators(2).await;
+
+            learner.deadline = Duration::from_millis(100);
+            let sent = learner.send(&link, CONTENT.to_vec()).await;
+            assert!(matches!(sent, Err(NcclError::TimedOut(_))), "{sent:?}");
+            wait_for_communicators(1).await;
+
+            worker.deadline = learner.deadline;
+            let received = receive(&worker, &link).await;
+            assert!(
+                matches!(received, Err(NcclError::TimedOut(_))),
+                "{received:?}"
+            );
+            wait_for_communicators(0).await;
+        });
+    })
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_cancelled_wait_for_the_peer_to_join_is_aborted() -> Result<(), String> {
+    with_gpu_where(&[(INTERFACE_VARIABLE, "lo")], || {
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let worker = NcclTransport::on_device(DeviceName::Cuda(0));
+            let link = worker.unique_id().await;
+            let receiving = tokio::spawn(async move { receive(&worker, &link).await });
+            wait_for_communicators(1).await;
+
+            receiving.abort();
+            wait_for_communicators(0).await;
+        });
+    })
 }
