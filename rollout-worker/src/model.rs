@@ -6,7 +6,8 @@ use tina_base::{device::DeviceName, host, threads};
 use tina_config::{AdapterTransport, MAX_SLOTS, RunConfig, WorkerSection};
 use tina_grammar::GrammarCompiler;
 use tina_model::{
-    Decoder, Device, LoadOptions, ModelError, ModelSource, OpenedModel, gpu_plan::GpuPlan,
+    Decoder, Device, LoadOptions, ModelConfig, ModelError, ModelSource, OpenedModel,
+    gpu_plan::{GpuPlan, torch::TorchPlan},
 };
 use tina_net::gpu_link::NcclTransport;
 use tina_proto::v1::{DeviceInfo, WorkerReady, WorkerWelcome};
@@ -183,10 +184,42 @@ fn kv_bytes(
     longest: usize,
 ) -> Result<Option<usize>, ModelError> {
     let free = decoder.available_bytes();
-    let (Some(_), Some(total)) = (options.device.native_gpu(), decoder.gpu_bytes()) else {
+    let Some(total) = decoder.gpu_bytes() else {
         return Ok(free.map(|bytes| bytes / 2));
     };
 
+    let config = config_on_this_machine(config, options);
+    let workload = config.gpu_workload(options.device);
+    // An evaluation has the run's config, but starts no learner.
+    let is_alone = workload.processes == 1 && options.colocated.is_none();
+    if matches!(options.device, DeviceName::Torch(_)) {
+        if is_alone {
+            return Ok(free.map(|bytes| bytes / 2));
+        }
+        let teacher = teacher_on(options.device, &config)?;
+        let plan = TorchPlan::new(&workload, decoder, teacher.as_ref(), longest);
+        return Ok(Some(plan.kv_bytes(free.unwrap_or(total), total)));
+    }
+
+    let mut plan = GpuPlan::new(&workload, decoder.config(), longest)?;
+    if is_alone || !plan.splits_memory() {
+        return Ok(free);
+    }
+    if let Some(teacher) = teacher_on(options.device, &config)? {
+        plan = plan.with_model(&teacher, config.model.dtype)?;
+    }
+
+    let usable = match free {
+        // Whatever is taken beyond this process's own memory belongs to other programs.
+        Some(free) if plan.processes == 1 => total.min(free + plan.fixed),
+        _ => total,
+    };
+    let planned = plan.kv_bytes(usable);
+    Ok(Some(free.map_or(planned, |free| planned.min(free))))
+}
+
+/// Returns the config with the roles that run on this worker's machine.
+fn config_on_this_machine(config: &RunConfig, options: &WorkerOptions) -> RunConfig {
     let mut config = config.clone();
     if !options.is_supervised {
         // Whatever the config says, a worker that was started manually has a process of its own.
@@ -206,29 +239,14 @@ fn kv_bytes(
             slots: options.slots,
         });
     }
+    config
+}
 
-    let mut plan = GpuPlan::new(
-        &config.gpu_workload(options.device),
-        decoder.config(),
-        longest,
-    )?;
-    // An evaluation has the run's config, but starts no learner.
-    let is_alone = plan.processes == 1 && options.colocated.is_none();
-    if is_alone || !plan.splits_memory() {
-        return Ok(free);
+fn teacher_on(device: DeviceName, config: &RunConfig) -> Result<Option<ModelConfig>, ModelError> {
+    match config.teacher_on(device) {
+        Some(source) => Ok(Some(tina_model::open_text(&source.parse()?)?.config)),
+        None => Ok(None),
     }
-    if let Some(teacher) = config.teacher_on(options.device) {
-        let teacher = tina_model::open_text(&teacher.parse()?)?;
-        plan = plan.with_model(&teacher.config, config.model.dtype)?;
-    }
-
-    let usable = match free {
-        // Whatever is taken beyond this process's own memory belongs to other programs.
-        Some(free) if plan.processes == 1 => total.min(free + plan.fixed),
-        _ => total,
-    };
-    let planned = plan.kv_bytes(usable);
-    Ok(Some(free.map_or(planned, |free| planned.min(free))))
 }
 
 /// Returns the initial and the maximum number of sequences to decode at a time.

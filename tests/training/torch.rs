@@ -1,9 +1,10 @@
 //! Tests runs on the PyTorch backend. Those that need PyTorch are ignored by default; `.ci/torch`
 //! runs them.
 
-use std::{fs, process::Command};
+use std::{env, fs, os::unix::fs::PermissionsExt as _, process::Command};
 
 use serde_json::{Value, json};
+use tina_model::gpu_plan::CONTEXT;
 use tina_proto::v1::Phase;
 
 use crate::fixtures::{Bench, signal, tina};
@@ -296,4 +297,65 @@ fn the_doctor_tests_pytorch_and_a_missing_device_is_named() {
         error.contains("finds no device cuda:99 here, only torch:cpu"),
         "{error}"
     );
+}
+
+/// A `TINA_PYTHON` whose CPU reports the memory of a GPU. A training pass fails there while a KV
+/// cache exists, and always before the first preemption.
+const SMALL_GPU: &str = r#"#!/usr/bin/env python3
+import os, sys
+PATCH = """
+class SmallGpu(package.calls.Calls):
+    has_preempted = False
+    def memory(self):
+        return {"free": int(os.environ["GPU_BYTES"]), "total": int(os.environ["GPU_BYTES"])}
+    def preempt_sequences(self):
+        self.has_preempted = True
+        super().preempt_sequences()
+    def forward(self, **arguments):
+        if arguments["saved_layers"] is not None and (self.sampler.running or not self.has_preempted):
+            raise MemoryError()
+        super().forward(**arguments)
+package.main.Calls = SmallGpu
+"""
+arguments = [text.replace("package.main.serve(", PATCH + "package.main.serve(") for text in sys.argv[1:]]
+os.execvp(os.environ["REAL_PYTHON"], [os.environ["REAL_PYTHON"], *arguments])
+"#;
+
+#[test]
+#[ignore = "needs PyTorch"]
+fn a_pipelined_worker_leaves_room_for_the_learner_and_is_preempted_if_that_is_not_enough() {
+    // Training on one sequence of the tiny model takes more than two thirds of this.
+    const ROOM: usize = 2_000_000;
+    let bench = Bench::new();
+    let python = bench.path("python");
+    fs::write(&python, SMALL_GPU).unwrap();
+    fs::set_permissions(&python, fs::Permissions::from_mode(0o755)).unwrap();
+    let real_python = env::var("TINA_PYTHON").unwrap_or("python3".to_owned());
+    let environment = [
+        ("TINA_PYTHON", python.to_str().unwrap()),
+        ("REAL_PYTHON", &real_python),
+        ("GPU_BYTES", &(CONTEXT + ROOM).to_string()),
+    ];
+    let options = [
+        "--device=torch:cpu",
+        "--set=algorithm.max_staleness=2",
+        "--set=algorithm.prompts_per_step=2",
+        "--set=algorithm.completions_per_prompt=2",
+        "--set=algorithm.kl_beta=0.01",
+        "--set=sampling.max_tokens=128",
+        "--set=eval.problems=0",
+    ];
+
+    let mut up = bench.up_with("small", &options, &environment);
+    up.wait_for_step(3);
+    let status = up.wait_for("a heartbeat", |status| {
+        status
+            .workers
+            .iter()
+            .any(|worker| worker.kv_limit_bytes > 0)
+    });
+    let limit = status.workers[0].kv_limit_bytes as usize;
+    assert!((ROOM / 20..ROOM / 3).contains(&limit), "{limit}");
+    let log = fs::read_to_string(bench.path("runs/small/logs/learner.log")).unwrap();
+    assert!(log.contains("retrying without the KV cache"), "{log}");
 }

@@ -910,7 +910,7 @@ section! {
         max_slots: Option<u32> = None;
         /// KV cache memory of a worker. Samples that don't fit either wait, or are preempted and
         /// continued later with the same tokens. Unset: half of the memory available when the model
-        /// is loaded, or on a GPU all the memory that the learner doesn't need.
+        /// is loaded, or on a GPU all the memory that the learner doesn't need (with PyTorch, at most half).
         #[unit = "MiB"]
         #[range = 1..=0xffff_ffff]
         kv_memory_mb: Option<u64> = None;

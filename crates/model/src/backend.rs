@@ -113,6 +113,10 @@ pub(crate) trait Backend: Any + Debug + Send + Sync {
     ) -> PassMemory;
     /// See [`Decoder::free_training_memory`].
     fn free_training_memory(&self);
+    /// See [`Decoder::preempt_sequences`].
+    fn preempt_sequences(&self) -> bool {
+        false
+    }
     /// See [`Decoder::available_bytes`].
     fn available_bytes(&self) -> Option<usize>;
     /// See [`Decoder::gpu_bytes`].

@@ -5,6 +5,8 @@
 //! model leaves free. In pipelined training they split it, because a worker keeps its KV cache
 //! through an update, even if it pauses.
 
+pub mod torch;
+
 use tina_model_files::{Dtype, GpuWorkload, ModelConfig, ModelError};
 
 use crate::{PassMemory, PassShape, StepMemory, gpu_gradient_bytes, gpu_sampling_bytes};

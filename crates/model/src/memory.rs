@@ -102,6 +102,12 @@ impl Decoder {
         self.backend.free_training_memory();
     }
 
+    /// Frees the KV cache of the workers that share this model, which recompute it when they continue.
+    /// Returns false for Tina's own backends, whose cache only its engine can free.
+    pub fn preempt_sequences(&self) -> bool {
+        self.backend.preempt_sequences()
+    }
+
     /// The number of bytes that could be allocated on the device now, or `None` if that is unknown.
     pub fn available_bytes(&self) -> Option<usize> {
         self.backend.available_bytes()

@@ -320,6 +320,64 @@ def test_one_graph_serves_all_shapes_and_adapters(tmp_path, monkeypatch):
     assert compiler.frame_count == 1
 
 
+def test_training_between_decoding_steps_causes_no_compilation(monkeypatch, tmp_path):
+    monkeypatch.setattr(graphs, "STEPS_BEFORE_COMPILING", 0)
+    tiny_policy("qwen2").model.save_pretrained(tmp_path)
+    runner = calls.Calls()
+    runner.load(str(tmp_path), "cpu", "f32", 1)
+    policy = runner.policy
+    targets = loading.adaptable_linears(policy.model)
+    compiler = runner.sampler.runner.compiler = CompileCounterWithBackend("eager")
+    engine = Engine(runner.sampler)
+
+    rows = {"tokens": [5] * 4, "positions": [0, 1, 2, 3], "segments": [[0, 4, []]]}
+    for saved_layers in reversed(range(len(policy.layers) + 1)):
+        runner.objects[0] = random_adapter(policy, targets)
+        runner.payload = bytearray()
+        with torch.enable_grad():
+            # The reference model's pass comes first, as with a KL penalty.
+            runner.forward(1, None, rows, 0.0, 1, None)
+            runner.forward(1, 0, rows, 0.05, 1, saved_layers)
+            runner.log_probs(1, [3], [5], DISTRIBUTION)
+            runner.payload = bytearray(4)
+            runner.backward(2, 1)
+
+        runner.preempt_sequences()
+        policy.adapters.activate(runner.objects[0])
+        engine.start(5, 4)
+        engine.checked_step()
+        engine.checked_step()
+    assert runner.sampler.warnings == []
+    assert compiler.frame_count == 1
+
+
+def test_checkpointing_keeps_a_forward_that_another_library_has_patched():
+    policy = tiny_policy("qwen2")
+    patched = policy.layers[0].forward = lambda hidden: hidden
+    with policy.checkpointing(0):
+        assert policy.layers[0].forward is not patched
+    assert policy.layers[0].forward is patched
+
+
+@pytest.mark.parametrize("batching", [Batching.STATIC, Batching.MERGED, Batching.SEPARATE])
+def test_sequences_continue_after_the_learner_has_preempted_them(batching):
+    engine = Engine(Sampler(tiny_policy("qwen2"), batching))
+    first, *_ = engine.start(20, 3)
+    engine.step()
+    engine.step({first: 5})
+    batch = engine.sampler.running[0].batches[0]
+    tensors = batch.buffers.tensors if batching is Batching.STATIC else static_cache.cached_tensors(batch.cache)
+    storages = [StorageWeakRef(tensor.untyped_storage()) for tensor in tensors]
+    del batch, tensors
+
+    engine.sampler.preempt_all()
+    assert all(storage.expired() for storage in storages)
+    engine.start(7, 2)
+    for _ in range(3):
+        engine.checked_step()
+    assert sorted(engine.sampler.running[0].ids) == sorted(engine.texts)
+
+
 def test_a_graph_is_captured_again_when_its_addresses_may_have_changed(monkeypatch):
     captures = []
     monkeypatch.setattr(graphs, "capture", lambda run: captures.append(run) or run)

@@ -199,7 +199,12 @@ impl PassComputer<'_> {
             memory: Some(0),
             ..*self
         };
-        let done = minimal.run_whole(pass);
+        let mut done = minimal.run_whole(pass);
+        if is_out_of_memory(&done) && self.decoder.preempt_sequences() {
+            warn!("the GPU is out of memory for one sequence: retrying without the KV cache");
+            self.decoder.free_training_memory();
+            done = minimal.run_whole(pass);
+        }
         if is_out_of_memory(&done) {
             return Err(self.out_of_memory_error(pass)?);
         }

@@ -160,6 +160,11 @@ impl Backend for TorchModel {
         memory(&self.process);
     }
 
+    fn preempt_sequences(&self) -> bool {
+        let reply = self.process.call("preempt_sequences", &json!({}), &[]);
+        reply.is_ok()
+    }
+
     fn available_bytes(&self) -> Option<usize> {
         if self.hardware == Hardware::Cpu {
             return cpu_available();

@@ -78,6 +78,9 @@ class Calls:
     def memory(self) -> dict[str, int] | None:
         return devices.memory(self.policy.device)
 
+    def preempt_sequences(self) -> None:
+        self.sampler.preempt_all()
+
     def score_bytes(self) -> int:
         return self.policy.score_bytes
 

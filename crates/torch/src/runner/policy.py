@@ -100,11 +100,14 @@ class Policy:
     def checkpointing(self, saved_layers: int) -> Iterator[None]:
         """Checkpoints all but the last `saved_layers` layers. That of transformers would also turn on dropout."""
         layers = self.layers[: max(0, len(self.layers) - saved_layers)]
-        originals = [layer.forward for layer in layers]
+        own_forwards = {layer: layer.forward for layer in layers if "forward" in vars(layer)}
         for layer in layers:
             layer.forward = functools.partial(checkpoint, layer.forward, use_reentrant=False)
         try:
             yield
         finally:
-            for layer, original in zip(layers, originals, strict=True):
-                layer.forward = original
+            # The compiled decoding step guards on the attribute's absence, so assigning the method would recompile it.
+            for layer in layers:
+                del layer.forward
+            for layer, forward in own_forwards.items():
+                layer.forward = forward

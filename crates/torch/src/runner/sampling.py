@@ -77,6 +77,11 @@ class Sampler:
             if not any(one in self.texts for one in running.ids):
                 del self.running[engine]
 
+    def preempt_all(self) -> None:
+        """Frees the caches and graphs of all sequences. Each is prefilled again when it gets its next token."""
+        self.running.clear()
+        self.restoring.clear()
+
     @torch.no_grad()
     def try_acceleration(self) -> None:
         """Adds the warnings that can be known before the first sample."""
