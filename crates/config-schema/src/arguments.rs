@@ -33,7 +33,7 @@ fn json(tree: &Tree) -> Option<Value> {
         Tree::Integer(number) => (*number).into(),
         Tree::Float(number) => (*number).into(),
         Tree::Bool(value) => (*value).into(),
-        Tree::Other(_) => return None,
+        Tree::Other(_) | Tree::Unset => return None,
         Tree::Array(items) => items
             .iter()
             .map(|item| json(&item.tree))

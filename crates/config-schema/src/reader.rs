@@ -86,6 +86,12 @@ impl ConfigReader {
         entries
     }
 
+    pub fn is_known_key(&self, section: &str, key: &str) -> bool {
+        self.known
+            .iter()
+            .any(|(name, keys)| *name == section && keys.contains(&key))
+    }
+
     /// Reports an unknown key in the table at `path`, whose valid keys are `keys`.
     pub fn report_unknown_key(&mut self, entry: &Entry, path: &str, keys: &[&'static str]) {
         let hint = self.hint(path, &entry.key, keys);

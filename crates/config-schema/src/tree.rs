@@ -56,6 +56,8 @@ pub enum Tree {
     Array(Vec<Node>),
     /// A TOML table. Its entries are in no particular order.
     Table(Vec<Entry>),
+    /// `{ unset = true }`, which stands for the null that TOML lacks. It replaces an inherited value.
+    Unset,
 }
 
 /// One `key = value` of a table.
@@ -78,6 +80,7 @@ impl Tree {
             Tree::Other(kind) => kind,
             Tree::Array(_) => "a list",
             Tree::Table(_) => "a table",
+            Tree::Unset => "{ unset = true }",
         }
     }
 }
@@ -164,6 +167,11 @@ fn from_table(table: &DeTable<'_>, place: &dyn Fn(usize) -> Location) -> Tree {
     Tree::Table(entries.collect())
 }
 
+fn is_unset(table: &DeTable<'_>) -> bool {
+    let unset = table.get("unset").map(Spanned::get_ref);
+    table.len() == 1 && matches!(unset, Some(DeValue::Boolean(true)))
+}
+
 fn from_value(value: &Spanned<DeValue<'_>>, place: &dyn Fn(usize) -> Location) -> Node {
     let tree = match value.get_ref() {
         DeValue::String(text) => Tree::Text(text.to_string()),
@@ -178,6 +186,7 @@ fn from_value(value: &Spanned<DeValue<'_>>, place: &dyn Fn(usize) -> Location) -
         DeValue::Array(items) => {
             Tree::Array(items.iter().map(|item| from_value(item, place)).collect())
         }
+        DeValue::Table(table) if is_unset(table) => Tree::Unset,
         DeValue::Table(table) => from_table(table, place),
     };
     let place = place(value.span().start);
@@ -202,6 +211,9 @@ pub fn apply(root: &mut Node, index: usize, set: &str) -> Result<(), String> {
             return Err(format!(
                 "`{path}` is not a path to a config key, such as learner.lr"
             ));
+        }
+        if matches!(node.tree, Tree::Unset) {
+            *node = Node::empty_table(place);
         }
         node = match (&mut node.tree, step.parse::<usize>()) {
             (Tree::Array(items), Ok(at)) => {
@@ -246,7 +258,7 @@ fn set_value(text: &str, place: Location) -> Node {
         let mut node = from_value(value, &|_| place);
         if !matches!(
             node.tree,
-            Tree::Text(_) | Tree::Array(_) | Tree::Table(_) | Tree::Bool(_)
+            Tree::Text(_) | Tree::Array(_) | Tree::Table(_) | Tree::Bool(_) | Tree::Unset
         ) {
             node.unquoted = Some(text.to_owned());
         }

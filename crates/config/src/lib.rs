@@ -14,6 +14,7 @@
 //!   releases. `reference`: the documentation of all keys.
 //! - `differences`: the settings that tell several runs apart. `changes`: those that a resumed or
 //!   forked run has changed. `inheritance`: those that a fork takes from its parent.
+//! - `unset`: keys that `{ unset = true }` returns to their defaults.
 //! - `warnings`: settings that are valid, but have no useful effect.
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
 //! - `paths`: where input files are looked for. `placement`: the devices and processes of the roles.
@@ -43,6 +44,7 @@ mod sections;
 mod sft_alias;
 #[cfg(test)]
 mod tests;
+mod unset;
 mod warnings;
 mod wire;
 mod workload;
@@ -310,6 +312,7 @@ impl RunConfig {
                 reader.report_error("", Some(Location::Set(index)), message);
             }
         }
+        unset::remove_unset(&mut root, &[], reader);
         let Tree::Table(entries) = &root.tree else {
             return None;
         };
@@ -646,7 +649,10 @@ fn why_no_section(entry: &tree::Entry) -> String {
     if entry.key == files::EXTENDS {
         return "must be written in the config file; --set can't change it".to_owned();
     }
-    if !matches!(entry.node.tree, Tree::Table(_) | Tree::Array(_)) {
+    if !matches!(
+        entry.node.tree,
+        Tree::Table(_) | Tree::Array(_) | Tree::Unset
+    ) {
         return match foreign::equivalent_key(&entry.key) {
             Some(ours) => format!("unknown key; Tina calls it `{ours}`"),
             None => "this key must be inside a section, such as [run], [model], ...".to_owned(),

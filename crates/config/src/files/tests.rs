@@ -293,3 +293,45 @@ fn a_resumed_run_keeps_the_paths_that_it_started_with() {
         Some(in_current_folder("Cargo.toml"))
     );
 }
+
+#[test]
+fn a_file_or_an_override_unsets_an_inherited_key_section_or_list_item() {
+    let top = "extends = 'base.toml'\nlearner = { unset = true }\n[data]\nchat_template = { unset = true }";
+    let folder = folder(&[("base.toml", BASE), ("top.toml", top)]);
+    let base = folder.path().join("base.toml");
+    let top = folder.path().join("top.toml");
+
+    let config = load(&top, &[]).unwrap();
+    assert_eq!(config.data.chat_template, None);
+    assert_eq!((config.learner.lr, config.run.steps), (None, 30));
+    let sets = ["learner={unset=true}", "data.chat_template={unset=true}"];
+    assert_eq!(load(&base, &sets).unwrap(), config);
+
+    let set_again = load(&top, &["learner.lr=0.5"]).unwrap().learner;
+    assert_eq!(
+        (set_again.lr, set_again.beta2),
+        (Some(0.5), config.learner.beta2)
+    );
+
+    let sets = ["reward.0={unset=true}", "reward.1.weight={unset=true}"];
+    let expected = load(&base, &["reward=[{kind='boxed'}]"]).unwrap();
+    assert_eq!(load(&base, &sets).unwrap(), expected);
+
+    let stored = load(&base, &[]).unwrap().to_toml();
+    let fork = RunConfig::load_resumed(&top, &[], &stored, |_, _| {}).unwrap();
+    assert_eq!((fork.data.chat_template, fork.learner.lr), (None, None));
+}
+
+#[test]
+fn unsetting_a_misspelled_or_required_key_is_an_error() {
+    let folder = folder(&[("base.toml", BASE)]);
+    for (key, expected) in [
+        ("data.chat_templat", "did you mean `chat_template`?"),
+        ("reward.0.wieght", "did you mean `weight`?"),
+        ("lerner", "did you mean [learner]?"),
+        ("model.source", "model.source"),
+    ] {
+        let errors = errors(&folder, "base.toml", &[&format!("{key}={{unset=true}}")]);
+        assert!(errors[0].contains(expected), "{errors:?}");
+    }
+}
