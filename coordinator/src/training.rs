@@ -164,7 +164,7 @@ async fn filter_examples(
     {
         journal.check_resumable(&journal::fingerprint(config), None)?;
     }
-    if let Some(warning) = inputs.record.initial_template_warning(config) {
+    for warning in inputs.record.template_warnings(config) {
         let _ = events.send(RunEvent::Note(warning));
     }
 

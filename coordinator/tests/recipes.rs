@@ -245,6 +245,7 @@ fn one_key_moves_a_config_to_pytorch_and_keeps_its_layout() {
     for (file, ranks, workers) in [
         ("recipes/limr.toml", "0", "0 1"),
         ("two-gpus.toml", "0 1", "0 1"),
+        ("any-model-two-gpus.toml", "0 1", "0 1"),
         ("two-learners.toml", "0 1", "2"),
     ] {
         let path = folder().join("..").join(file);

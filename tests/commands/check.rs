@@ -42,3 +42,122 @@ fn a_run_with_k1_in_the_loss_trains_and_repeats_the_warning() {
     let warnings = fs::read_to_string(bench.path("runs/r/warnings.txt")).unwrap();
     assert!(warnings.contains(WARNING), "{warnings}");
 }
+
+const FOREIGN_TEMPLATE: &str = "{% for m in messages %}<|turn|>{{ m.content }}{% endfor %}";
+
+#[test]
+fn check_and_up_warn_of_another_models_format_until_it_is_unset() {
+    let bench = Bench::new();
+    fs::write(bench.path("other.jinja"), FOREIGN_TEMPLATE).unwrap();
+    bench.copy("run.toml", "base.toml");
+    let config = "extends = 'base.toml'\nrun.steps = 1\n[data]\nchat_template = 'other.jinja'\nrequire_reasoning = true";
+    fs::write(bench.path("run.toml"), config).unwrap();
+    let recorded = |name| {
+        fs::read_to_string(bench.path(&format!("runs/{name}/warnings.txt"))).unwrap_or_default()
+    };
+
+    let check = bench.run(&["check", "run.toml", "--set=run.name=r"]);
+    bench.up("r", &[]).finish().summary();
+    for warnings in [check.stderr, recorded("r")] {
+        assert!(warnings.contains("it writes <|turn|>"), "{warnings}");
+        assert!(
+            warnings.contains("data.require_reasoning doesn't fit"),
+            "{warnings}"
+        );
+    }
+
+    let mut options = vec![
+        "--set=data.chat_template={unset=true}",
+        "--set=data.require_reasoning={unset=true}",
+        "--set=learner.lr={unset=true}",
+    ];
+    bench.up("own", &options).finish().summary();
+    options.extend(["--resume", "--set=run.steps=2"]);
+    assert_eq!(bench.up("own", &options).finish().summary()["steps"], 2);
+    assert!(!recorded("own").contains("doesn't fit"));
+
+    let refused = bench.up("r", &options).finish();
+    assert_eq!(refused.status, Some(1));
+    assert!(
+        refused.stderr.contains("other.jinja\", is unset"),
+        "{}",
+        refused.stderr
+    );
+
+    let fork = ["--from=r@1", "--set=run.steps=2", options[1]];
+    bench.up("fork", &fork).finish().summary();
+    let stored = fs::read_to_string(bench.path("runs/fork/config.toml")).unwrap();
+    assert!(stored.contains("require_reasoning = false"), "{stored}");
+}
+
+#[test]
+fn a_template_that_needs_a_missing_token_is_explained_in_the_error() {
+    let bench = Bench::new();
+    fs::write(
+        bench.path("t.jinja"),
+        "{{ bos_token + messages[0].content }}",
+    )
+    .unwrap();
+    let ended = bench
+        .up("r", &["--set=data.chat_template=t.jinja"])
+        .finish();
+    assert_eq!(ended.status, Some(1));
+    assert!(
+        ended.stderr.contains("it uses bos_token"),
+        "{}",
+        ended.stderr
+    );
+}
+
+#[test]
+fn formats_are_compared_with_the_models_tokens_and_own_template() {
+    // A template is given as what precedes a message, what follows it, and the generation prompt.
+    const CHATML: &str = "<|im_start|>,<|im_end|>,";
+    const THINKS: &str = "<|im_start|>,<|im_end|>,<think>";
+    const BRACKETS: &str = "<|im_start|>,<|im_end|>,[THINK]";
+    const THINKING_OFF: &str = "<|im_start|>,<|im_end|>,<think></think>";
+    const TEXT_MARKERS: &str = "<|user|>,<|im_end|>,";
+    const REQUIRED: &str = "data.require_reasoning=true";
+    const AFTER: &str = "reward.1={kind='accuracy',after=['</think>']}";
+    const FORMAT: &str = "reward.1.kind=format";
+
+    let bench = Bench::new();
+    for (own, configured, sets, expected) in [
+        (CHATML, "<|im_start|><question>,<|im_end|>,", "", ""),
+        (TEXT_MARKERS, TEXT_MARKERS, "", ""),
+        (CHATML, TEXT_MARKERS, "", "it writes <|user|>,"),
+        (CHATML, "<|im_start|>,<eot>,", "", "it writes <eot>,"),
+        (CHATML, "[INST],<|im_end|>,", "", "leaves out <|im_start|>,"),
+        (CHATML, TEXT_MARKERS, "data.chat=false", ""),
+        (THINKS, CHATML, REQUIRED, ""),
+        (CHATML, CHATML, REQUIRED, "without think tags"),
+        (CHATML, THINKS, "", "ends with <think>"),
+        (CHATML, THINKS, "sft.steps=1", ""),
+        (BRACKETS, THINKS, "", "ends with <think>"),
+        (BRACKETS, BRACKETS, FORMAT, "with [/THINK]"),
+        (THINKS, THINKING_OFF, FORMAT, "turns thinking off"),
+        (CHATML, CHATML, FORMAT, ""),
+        (CHATML, CHATML, AFTER, "reward.1.after"),
+        (THINKS, THINKS, AFTER, ""),
+    ] {
+        for (file, parts) in [("model/chat_template.jinja", own), ("t.jinja", configured)] {
+            let body = parts
+                .replacen(',', "{{ m.content }}", 1)
+                .replace(',', "{% endfor %}{% if add_generation_prompt %}");
+            let template = ["{% for m in messages %}", &body, "{% endif %}"].concat();
+            fs::write(bench.path(file), template).unwrap();
+        }
+        let mut arguments = vec![
+            "check",
+            "run.toml",
+            "--set=run.name=r",
+            "--set=data.chat_template=t.jinja",
+        ];
+        arguments.extend(sets.split_whitespace().flat_map(|set| ["--set", set]));
+
+        let warnings = bench.run(&arguments).stderr;
+        let case = format!("{own} with {configured} {sets}: {warnings}");
+        assert!(warnings.contains(expected), "{case}");
+        assert_eq!(warnings.is_empty(), expected.is_empty(), "{case}");
+    }
+}

@@ -223,6 +223,17 @@ fn the_config_for_two_gpus_runs_on_one_with_the_device_option_alone() {
 }
 
 #[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_any_model_trains_on_two_gpus_in_its_own_format() {
+    let bench = repository();
+    let command = commands(SCALING_PAGE, "up deploy/any-model-two-gpus.toml")[0];
+    let ended = start(&bench, &format!("{command} --json"), "any", 2).finish();
+    assert_eq!(ended.summary()["steps"], 2);
+    assert!(!ended.stderr.contains("doesn't fit"), "{}", ended.stderr);
+    bench.assert_no_gpu_faults();
+}
+
+#[test]
 fn roles_join_a_coordinator_as_documented() {
     let bench = repository();
     let mut up = start(

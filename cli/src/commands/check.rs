@@ -9,7 +9,7 @@ use tina_eval::resources::{
     AssumedLengths, DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, assumed_distribution,
     gpus,
 };
-use tina_model::{Device, DeviceName, gpu_plan::CONTEXT};
+use tina_model::{Device, DeviceName, ModelConfig, gpu_plan::CONTEXT};
 use tina_results::{advice::notes::percent, words};
 
 use crate::Failure;
@@ -86,7 +86,8 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
             if let Some(warning) = config.kl_penalty_warning() {
                 eprintln!("warning: {warning}");
             }
-            if let Err(error) = print_disk_use(&config, args) {
+            let model = open_and_warn(&config);
+            if let Err(error) = model.map(|model| print_disk_use(&config, &model, args)) {
                 let reason = error.to_string().replace('\n', " ");
                 println!("\n# Disk use can't be estimated: {reason}");
             }
@@ -109,8 +110,17 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     Ok(())
 }
 
-fn print_disk_use(config: &RunConfig, args: &Args) -> Result<(), Failure> {
-    let model = tina_model::open_text(&config.model.source.parse()?)?.config;
+/// Returns the model's shape, and warns of a chat template or reasoning format that doesn't fit it.
+fn open_and_warn(config: &RunConfig) -> Result<ModelConfig, Failure> {
+    let model = tina_model::open_text(&config.model.source.parse()?)?;
+    let warnings = tina_data::model_fit_warnings(config, &model);
+    for warning in warnings.unwrap_or_else(|error| vec![error.to_string()]) {
+        eprintln!("warning: {warning}");
+    }
+    Ok(model.config)
+}
+
+fn print_disk_use(config: &RunConfig, model: &ModelConfig, args: &Args) {
     let longest = if config.has_environment() {
         config.environment.max_tokens
     } else {
@@ -121,12 +131,11 @@ fn print_disk_use(config: &RunConfig, args: &Args) -> Result<(), Failure> {
         completion: args.completion_tokens.unwrap_or(longest as usize),
     };
 
-    let disk = DiskUse::new(config, &model, lengths);
+    let disk = DiskUse::new(config, model, lengths);
     println!("\n{}", disk.describe(config));
     if let Some(warning) = disk.warning(config) {
         eprintln!("warning: {warning}");
     }
-    Ok(())
 }
 
 /// Describes the run's GPU memory use as TOML comments. If the config uses a GPU that this machine
@@ -167,6 +176,7 @@ fn this_gpu() -> Result<GpuKind, Failure> {
 
 fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure> {
     let mut config = load_config(path, &args.sets)?;
+    open_and_warn(&config)?;
     let given = config.clone();
     // The forecast is for Tina's own kernels. A role that doesn't use them is put on the first GPU.
     let on_gpu = |device: DeviceName| DeviceName::Cuda(device.native_gpu().unwrap_or(0));

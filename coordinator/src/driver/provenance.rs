@@ -93,7 +93,7 @@ pub(super) async fn write(
 pub(super) fn warnings(config: &RunConfig, training: &Training) -> Vec<String> {
     let record = &training.record;
     let mut warnings = Vec::from_iter(record.initial_tokenizer_warning().map(str::to_owned));
-    warnings.extend(record.initial_template_warning(config));
+    warnings.extend(record.template_warnings(config));
     warnings.extend(config.kl_penalty_warning().map(str::to_owned));
     // A script's run has its own note about changed rows.
     if training.caller.is_none() {

@@ -64,7 +64,7 @@ impl TrialInputs {
             data,
             record,
         } = run_unless_stopped(shutdown, load).await?;
-        if let Some(warning) = record.initial_template_warning(&config) {
+        for warning in record.template_warnings(&config) {
             let _ = events.send(RunEvent::Note(warning));
         }
         fill_unset(&mut config, &text, &data);

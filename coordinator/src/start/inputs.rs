@@ -179,11 +179,12 @@ impl Inputs {
         let source: ModelSource = config.model.source.parse().map_err(model_error(&config))?;
         let mut text = tina_model::open_text(&source).map_err(model_error(&config))?;
         teacher::check(&config, &text)?;
-        let own_template = text.chat.clone();
+        let base_model = text.clone();
         let renderer = PromptRenderer::new(&config, &mut text)?;
         let begun_with = earlier.dataset_digest.as_deref();
-        let data = Dataset::read_again(&config, &renderer, &note, begun_with)?;
-        let own_template = own_template.as_ref();
+        let data = Dataset::read_again(&config, &renderer, &note, begun_with)
+            .map_err(|error| error.with_model_mismatch(&config, &base_model))?;
+        let own_template = base_model.chat.as_ref();
         let record = RunRecord::new(&config, commits, own_template, &text, &data, earlier.origin)?;
         Ok(Self {
             config,

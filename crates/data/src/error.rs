@@ -52,6 +52,11 @@ pub enum DataError {
         id: String,
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+    #[error("{explanation}")]
+    ModelMismatch {
+        explanation: String,
+        source: Box<DataError>,
+    },
     #[error("{0}")]
     Other(String),
 }

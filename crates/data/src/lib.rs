@@ -47,6 +47,7 @@ pub use dataset::{
 };
 pub use diagnostics::{
     check::check,
+    model_fit::model_fit_warnings,
     references::{ReferenceKind, ReferenceReport, UnverifiableReference},
     report::{DataReport, SourceReport, first_names},
 };

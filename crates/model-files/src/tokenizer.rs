@@ -132,6 +132,11 @@ impl Tokenizer {
         added.get_added_tokens_decoder().contains_key(&id)
     }
 
+    /// Whether the vocabulary or the added tokens have a token with exactly this text.
+    pub fn has_token(&self, text: &str) -> bool {
+        self.inner.token_to_id(text).is_some()
+    }
+
     /// Returns the text of a special token, or `None` for a token that decoding never skips.
     pub fn special_text(&self, id: u32) -> Option<&str> {
         let added = self.inner.get_added_vocabulary();

@@ -79,7 +79,10 @@ pub fn read_chat_template(path: &str, model: &TextModel) -> Result<ChatTemplate,
 
 /// Returns the chat template from the config, or else the model's own, with
 /// `data.chat_template_kwargs` applied. Returns `None` if `data.chat` is false.
-fn chat_template(config: &RunConfig, model: &TextModel) -> Result<Option<ChatTemplate>, DataError> {
+pub(crate) fn chat_template(
+    config: &RunConfig,
+    model: &TextModel,
+) -> Result<Option<ChatTemplate>, DataError> {
     if !config.data.chat {
         return Ok(None);
     }

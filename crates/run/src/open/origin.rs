@@ -115,6 +115,7 @@ pub struct RunRecord {
     pub origin: Origin,
     earlier: Option<Origin>,
     held_out: String,
+    fit_warnings: Vec<String>,
 }
 
 impl RunRecord {
@@ -146,7 +147,13 @@ impl RunRecord {
             rows_digest: data.rows_digest(),
             initial_adapter,
         };
+        let base_model = TextModel {
+            chat: own_template.cloned(),
+            ..text.clone()
+        };
         Ok(Self {
+            // The template has rendered the dataset, so it may refuse other conversations.
+            fit_warnings: tina_data::model_fit_warnings(config, &base_model).unwrap_or_default(),
             origin,
             earlier,
             held_out: prompts_to_json(&data.held_out(usize::MAX)).map_err(damaged)?,
@@ -229,8 +236,15 @@ impl RunRecord {
         )
     }
 
+    /// Returns the warnings about a prompt format that doesn't fit the model or the initial adapter.
+    pub fn template_warnings(&self, config: &RunConfig) -> Vec<String> {
+        let mut warnings = self.fit_warnings.clone();
+        warnings.extend(self.initial_template_warning(config));
+        warnings
+    }
+
     /// Returns a warning if a new run starts from an adapter that was trained with another template.
-    pub fn initial_template_warning(&self, config: &RunConfig) -> Option<String> {
+    fn initial_template_warning(&self, config: &RunConfig) -> Option<String> {
         if self.earlier.is_some() {
             return None;
         }
