@@ -2,6 +2,7 @@
 //! addresses that they had during capture.
 
 use std::sync::Arc;
+use std::thread::{self, ThreadId};
 use std::time::Instant;
 
 use super::context::{check_current, current_gpu, setting};
@@ -20,8 +21,13 @@ pub(super) struct Graph {
     actions: Arc<Vec<Action>>,
 }
 
-#[derive(Default)]
+/// The values of `CUstreamCaptureMode` that restrict other calls. The third one is "relaxed".
+const GLOBAL: u32 = 0;
+const THREAD_LOCAL: u32 = 1;
+
 struct Capture {
+    mode: u32,
+    thread: ThreadId,
     actions: Vec<Action>,
     /// Whether a call that can't be captured has invalidated the capture.
     broken: bool,
@@ -79,14 +85,24 @@ impl Driver {
         ))
     }
 
-    /// Fails if any stream is capturing. Calls that synchronize with all streams use this.
+    /// Fails if a capture forbids this thread the calls that CUDA deems potentially unsafe, such as
+    /// allocations. A capture in thread-local mode doesn't restrict other threads.
     pub(crate) fn not_capturing(&mut self) -> Outcome {
+        self.invalidate_capture(|capture| match capture.mode {
+            GLOBAL => true,
+            THREAD_LOCAL => capture.thread == thread::current().id(),
+            _ => false,
+        })
+    }
+
+    /// Fails if a capture conflicts with the current call, and invalidates that capture.
+    fn invalidate_capture(&mut self, conflicts: impl Fn(&Capture) -> bool) -> Outcome {
         let mut captures = self
             .streams
             .0
             .values_mut()
             .filter_map(|stream| stream.capture.as_mut());
-        let Some(capture) = captures.next() else {
+        let Some(capture) = captures.find(|capture| conflicts(capture)) else {
             return Ok(());
         };
         capture.broken = true;
@@ -125,7 +141,8 @@ exported! {
         driver.host_waits(&clock)
     }
     fn cuCtxSynchronize(driver) {
-        driver.not_capturing()?;
+        // This waits for the capturing stream too, which no mode allows.
+        driver.invalidate_capture(|_| true)?;
         driver.memory.streams.host_waits_for_all();
         driver.settle()
     }
@@ -185,12 +202,13 @@ exported! {
         }
     }
 
-    fn cuStreamBeginCapture_v2(driver, stream: usize, _mode: u32) {
+    fn cuStreamBeginCapture_v2(driver, stream: usize, mode: u32) {
         if setting("TINA_GPU_EMULATOR_GRAPHS") == Some(0) {
             return Err(Failure::new(code::NOT_SUPPORTED, "CUDA graphs are disabled"));
         }
         driver.not_in_capture(stream)?;
-        driver.stream(stream)?.capture = Some(Capture::default());
+        let thread = thread::current().id();
+        driver.stream(stream)?.capture = Some(Capture { mode, thread, actions: Vec::new(), broken: false });
         Ok(())
     }
     fn cuStreamIsCapturing(driver, stream: usize, out: *mut i32) {
@@ -202,7 +220,7 @@ exported! {
     }
     fn cuStreamEndCapture(driver, stream: usize, out: *mut usize) {
         match driver.stream(stream)?.capture.take() {
-            Some(Capture { actions, broken: false }) => {
+            Some(Capture { actions, broken: false, .. }) => {
                 write_output(out, driver.graphs.add(Graph { gpu: current_gpu()?, actions: Arc::new(actions) }))
             }
             Some(_) => Err(Failure::new(code::CAPTURE_INVALIDATED, "an earlier call invalidated the capture")),

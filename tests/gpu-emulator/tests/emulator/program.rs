@@ -359,6 +359,39 @@ fn a_choice_of_cublaslt_within_a_capture() {
     );
 }
 
+/// Returns whether a capture stays valid while another thread allocates and frees memory.
+fn survives_another_thread(mode: sys::CUstreamCaptureMode) -> bool {
+    let stream = stream();
+    let context = Arc::clone(stream.context());
+    stream.begin_capture(mode).unwrap();
+    let other = std::thread::spawn(move || {
+        context.bind_to_thread()?;
+        // SAFETY: the memory is freed once, and is never accessed.
+        unsafe { result::free_sync(result::malloc_sync(1024)?) }
+    });
+    let has_allocated = other.join().unwrap().is_ok();
+    let is_valid = stream.end_capture(sys::CUgraphInstantiate_flags(0)).is_ok();
+    assert_eq!(has_allocated, is_valid);
+    is_valid
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_thread_local_capture_lets_other_threads_allocate() -> Result<(), String> {
+    with_gpu(|| assert!(survives_another_thread(THREAD_LOCAL)))
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_global_capture_forbids_other_threads_to_allocate() {
+    let global = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_GLOBAL;
+    let fault = with_gpu(|| assert!(!survives_another_thread(global)));
+    assert_eq!(
+        fault.unwrap_err(),
+        "cuMemAlloc_v2: not allowed during stream capture"
+    );
+}
+
 /// Creates the layout of a strided batch of contiguous matrices.
 fn layout(kind: lt::cudaDataType, sides: [usize; 2], count: usize) -> lt::cublasLtMatrixLayout_t {
     use lt::cublasLtMatrixLayoutAttribute_t as Attribute;
