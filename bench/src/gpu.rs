@@ -84,13 +84,15 @@ type ModelShape = (&'static str, &'static str, [usize; 7], bool);
 
 /// The built-in model architectures, with sizes copied from the models' `config.json` files.
 #[rustfmt::skip] // A row for each model.
-const SHAPES: [ModelShape; 6] = [
+const SHAPES: [ModelShape; 8] = [
     ("Qwen2.5-1.5B", "qwen2", [151_936, 1536, 8960, 28, 12, 2, 128], true),
     ("Qwen2.5-0.5B", "qwen2", [151_936, 896, 4864, 24, 14, 2, 64], true),
     ("Qwen2.5-7B", "qwen2", [152_064, 3584, 18_944, 28, 28, 4, 128], false),
     ("Qwen3-4B", "qwen3", [151_936, 2560, 9728, 36, 32, 8, 128], true),
     ("Llama-3.2-1B", "llama", [128_256, 2048, 8192, 16, 32, 8, 64], true),
     ("Llama-3.1-8B", "llama", [128_256, 4096, 14_336, 32, 32, 8, 128], false),
+    ("Qwen2.5-3B", "qwen2", [151_936, 2048, 11_008, 36, 16, 2, 128], true),
+    ("DeepSeek-R1-Distill-Qwen-1.5B", "qwen2", [151_936, 1536, 8960, 28, 12, 2, 128], false),
 ];
 
 pub(crate) fn run(args: &Args) -> Result<()> {
@@ -216,7 +218,7 @@ fn small(family: &str, heads: usize, width: usize) -> Result<ModelConfig> {
 }
 
 /// Looks up a built-in model shape by name, or else reads `name` as a `config.json`.
-fn shape(name: &str) -> Result<ModelConfig> {
+pub(crate) fn shape(name: &str) -> Result<ModelConfig> {
     if let Some((_, family, sizes, tied)) = SHAPES.iter().find(|shape| shape.0 == name) {
         return config(family, *sizes, *tied);
     }
@@ -266,6 +268,6 @@ mod tests {
             let config = super::shape(shape.0).unwrap();
             (config.parameter_count() as f64 / 1e7).round() / 100.0
         });
-        assert_eq!(weights, [1.54, 0.49, 7.62, 4.02, 1.24, 8.03]);
+        assert_eq!(weights, [1.54, 0.49, 7.62, 4.02, 1.24, 8.03, 3.09, 1.78]);
     }
 }

@@ -5,12 +5,14 @@
 //! - `side`: a single measurement of Tina, without other frameworks. The modules `attention`,
 //!   `decode`, `text`, `turns` and `train` implement the workloads.
 //! - `gpu`: inference and training on a GPU.
+//! - `dry`: a training run at its real size on emulated GPUs.
 //! - `cluster`: a coordinator under load from many simulated workers.
 
 mod attention;
 mod cluster;
 mod cpu;
 mod decode;
+mod dry;
 mod gpu;
 mod peak;
 mod side;
@@ -39,6 +41,7 @@ enum Command {
     #[command(subcommand)]
     Side(side::Side),
     Gpu(gpu::Args),
+    Dry(dry::Args),
     Cluster(cluster::Args),
 }
 
@@ -48,6 +51,7 @@ fn main() -> ExitCode {
         Command::Cpu(args) => cpu::run(&args),
         Command::Side(side) => side::run(&side),
         Command::Gpu(args) => gpu::run(&args),
+        Command::Dry(args) => dry::run(&args),
         Command::Cluster(args) => cluster::run(&args),
     };
     match done {

@@ -9,7 +9,10 @@ use tina_eval::resources::{
     AssumedLengths, DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, assumed_distribution,
     gpus,
 };
-use tina_model::{Device, DeviceName, ModelConfig, gpu_plan::CONTEXT};
+use tina_model::{
+    Device, DeviceName, ModelConfig,
+    gpu_plan::{CONTEXT, PeakMemory},
+};
 use tina_results::{advice::notes::percent, words};
 
 use crate::Failure;
@@ -198,6 +201,9 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
     let devices = gpus(&run.config);
     for &device in &devices {
         println!("{device}   {}", run.describe_fit(device, kind.memory)?);
+        if let Some(peak) = run.peak_memory(device, bytes)? {
+            print_peak_memory(peak);
+        }
     }
     let Some(speed) = kind.speed else {
         if args.cards.is_some() {
@@ -229,11 +235,25 @@ fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure
     Ok(())
 }
 
+fn print_peak_memory(peak: PeakMemory) {
+    let [total, fixed, training, kv_cache] =
+        [peak.total, peak.fixed, peak.training, peak.kv_cache].map(|bytes| bytes as f64 / 1e9);
+    println!(
+        "         peak memory {total:.1} GB: {fixed:.1} for weights and buffers, and up to {training:.1} for \
+         training and {kv_cache:.1} for the KV cache"
+    );
+}
+
 fn print_time_and_cost(config: &RunConfig, estimate: &GpuForecast) {
     let forecast = &estimate.forecast;
+    let overlap = if config.algorithm.max_staleness > 0 {
+        " (during sampling)"
+    } else {
+        ""
+    };
     println!(
-        "per step {:.2} s: sampling {:.2}, training {:.2} (at least {:.2})",
-        forecast.step, forecast.sampling, forecast.training, estimate.min_training
+        "per step {:.2} s: sampling {:.2}, training {:.2}, host {:.2}{overlap}",
+        forecast.step, forecast.sampling, forecast.training, estimate.host
     );
     if forecast.is_limited_by_kv_cache {
         println!(

@@ -39,6 +39,15 @@ pub struct GpuPlan {
     is_synchronous: bool,
 }
 
+/// The most memory that a run uses on one GPU, and its parts, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct PeakMemory {
+    pub total: usize,
+    pub fixed: usize,
+    pub training: usize,
+    pub kv_cache: usize,
+}
+
 impl GpuPlan {
     /// Plans the memory of `workload`. `longest` is the maximum length of a prompt plus its
     /// completion, in tokens.
@@ -150,6 +159,22 @@ impl GpuPlan {
         Some(learning.layers_kept(Some(room)) as f64 / learning.pass.layers.max(1) as f64)
     }
 
+    /// Returns the peak on a GPU of `total` bytes, if the KV caches grow to `kv_cache` bytes. The
+    /// learner keeps as many activations as the free memory holds.
+    pub fn peak(&self, total: usize, kv_cache: usize) -> PeakMemory {
+        let during_update = if self.is_synchronous { 0 } else { kv_cache };
+        let room = self.room(total).saturating_sub(during_update);
+        let training = self
+            .learning
+            .map_or(0, |step| step.peak(step.layers_kept(Some(room))));
+        PeakMemory {
+            total: self.fixed + kv_cache.max(training + during_update),
+            fixed: self.fixed,
+            training,
+            kv_cache,
+        }
+    }
+
     /// Returns the learner's memory, excluding the model, if the last `kept` layers keep their
     /// activations.
     fn learning(&self, kept: usize) -> usize {
@@ -250,6 +275,7 @@ mod tests {
                     learning + sampling
                 };
                 assert!(plan.fixed + beside <= total, "{total} with {sets}");
+                assert_eq!(plan.peak(total, sampling).total, plan.fixed + beside);
                 assert!(plan.workers == 0 || plan.sequences(total) > 0);
             }
             assert!(plan.room(least - least / 50) < plan.learning(0) + plan.sequence);

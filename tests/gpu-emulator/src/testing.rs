@@ -25,7 +25,7 @@ pub fn library_path() -> io::Result<PathBuf> {
     let mut folders = program
         .ancestors()
         .skip(1)
-        .flat_map(|folder| [folder.into(), folder.join("deps")]);
+        .flat_map(|folder| [folder.join("deps"), folder.into()]);
     let library = folders.find_map(|folder: PathBuf| {
         let library = folder.join("libtina_gpu_emulator.so");
         library.exists().then_some(library)

@@ -4,7 +4,8 @@ use tina_base::device::DeviceName;
 use tina_config::RunConfig;
 use tina_coordinator::widest_that_fits;
 use tina_model::{
-    BlockFormat, Dtype, GpuSpeed, ModelConfig, ModelError, ModelSource, gpu_plan::GpuPlan,
+    BlockFormat, Dtype, GpuSpeed, ModelConfig, ModelError, ModelSource,
+    gpu_plan::{GpuPlan, PeakMemory},
     open_text,
 };
 use tina_results::forecast::{Cluster, LogNormal};
@@ -24,7 +25,7 @@ pub struct GpuRun {
     pub config: RunConfig,
     pub model: ModelConfig,
     /// The teacher model for distillation, if the learner loads one.
-    teacher: Option<ModelConfig>,
+    pub(super) teacher: Option<ModelConfig>,
     pub lengths: AssumedLengths,
     /// The completion lengths that the time is estimated for.
     pub distribution: LogNormal,
@@ -79,7 +80,7 @@ impl GpuRun {
     }
 
     /// Returns the maximum sequence length: the prompt plus the completion.
-    fn longest(&self) -> usize {
+    pub(super) fn longest(&self) -> usize {
         self.lengths.prompt + self.lengths.completion
     }
 
@@ -116,7 +117,28 @@ impl GpuRun {
                 cluster.kv_tokens = cluster.kv_tokens.min(tokens);
             }
         }
-        Ok(Some(GpuForecast::new(self, &cluster, speed)))
+        GpuForecast::new(self, &cluster, total, speed).map(Some)
+    }
+
+    /// Estimates the peak memory of `device`, if every completion has the assumed length. Returns
+    /// `None` if the run doesn't fit in `total` bytes.
+    pub fn peak_memory(
+        &self,
+        device: DeviceName,
+        total: usize,
+    ) -> Result<Option<PeakMemory>, ModelError> {
+        let plan = self.plan(device)?;
+        if plan.min_gpu_bytes() > total {
+            return Ok(None);
+        }
+        let cluster = Cluster::from_config(&self.config);
+        let share = self
+            .config
+            .completions_in_flight()
+            .div_ceil(cluster.workers.max(1).into());
+        let sequences = share.min(cluster.slots.into()) as usize;
+        let kv_cache = self.kv_bytes(&plan, total).min(sequences * plan.sequence);
+        Ok(Some(plan.peak(total, plan.workers * kv_cache)))
     }
 
     /// Returns the limit of a worker's KV cache on a GPU of `total` bytes.

@@ -1,19 +1,25 @@
-//! Derives what a step costs on a GPU with a roofline model, from memory bandwidth and peak FLOP/s.
+//! Derives what a step costs on a GPU and on its host.
 //! [`tina_results::forecast`] turns these costs into the time of a step.
 
 use tina_config::RunConfig;
-use tina_model::{GpuSpeed, LoraConfig, ModelConfig, PassMemory, PassShape};
+use tina_model::{GpuSpeed, LoraConfig, ModelConfig, ModelError};
 use tina_results::forecast::{
     self, Cluster, Forecast, LogNormal, SamplingCost, StepWork, TrainingCost,
 };
 
-use super::fit::GpuRun;
+use super::{
+    fit::GpuRun,
+    host::{self, HostWork},
+    roofline::{MicroBatch, Roofline},
+};
 
 /// The fraction of peak bandwidth and FLOP/s that a run is assumed to reach. This is a guess that
 /// hasn't been checked on a GPU.
-const EFFICIENCY: f64 = 0.5;
-/// The bytes per second at which processes are assumed to exchange adapters and gradients.
-const TRANSFER_BANDWIDTH: f64 = 0.5e9;
+pub const EFFICIENCY: f64 = 0.5;
+/// The bytes per second of a copy between the host and a GPU.
+pub const PCIE_BANDWIDTH: f64 = 12e9;
+/// A decoding pass of this many rows is compute-bound on any GPU.
+const MANY_ROWS: f64 = 1e6;
 /// The size in bytes of one bf16 element of the KV cache.
 const BF16: usize = 2;
 /// The assumed median length of a completion, as a fraction of the token limit.
@@ -46,112 +52,142 @@ pub(super) fn kv_bytes_per_token(model: &ModelConfig) -> f64 {
 #[derive(Debug)]
 pub struct GpuForecast {
     pub forecast: Forecast,
-    /// The training time at the GPU's peak FLOP/s, which is a lower bound.
-    pub min_training: f64,
+    /// The seconds of host work from a step's last micro-batch until all workers have the adapter.
+    pub host: f64,
 }
 
 impl GpuForecast {
-    /// Estimates a step of a run whose learner and rollout workers all use GPUs of the given speed.
-    pub fn new(run: &GpuRun, cluster: &Cluster, speed: GpuSpeed) -> Self {
+    /// Estimates a step of a run whose learner and rollout workers all use GPUs with `total` bytes of
+    /// memory and this `peak` speed.
+    pub fn new(
+        run: &GpuRun,
+        cluster: &Cluster,
+        total: usize,
+        peak: GpuSpeed,
+    ) -> Result<Self, ModelError> {
         let config = &run.config;
         let completions_per_prompt = f64::from(config.algorithm.completions_per_prompt);
         let completions = f64::from(config.algorithm.prompts_per_step) * completions_per_prompt;
         let prompt = run.lengths.prompt as f64;
         let lengths = forecast::Lengths::from_distribution(run.distribution, prompt, completions);
 
-        // Only a worker in the learner's own process gets an adapter without a transfer.
-        let is_colocated = matches!(config.colocated_workers().first(), Some(Some(_)));
-        let needs_transfer = cluster.workers > 1 || !is_colocated;
-        let training = training_cost(run, speed, &lengths);
+        let lora = LoraConfig::from(&config.lora);
+        let policy = Roofline {
+            model: &run.model,
+            dtype: config.model.dtype,
+            lora: Some(&lora),
+            has_dropout: config.lora.dropout > 0.0,
+            speed: GpuSpeed {
+                bandwidth: EFFICIENCY * peak.bandwidth,
+                flops: EFFICIENCY * peak.flops,
+            },
+        };
+        let host = HostWork::new(run, cluster);
+
+        let mut sampling = decoding_cost(&policy, prompt + lengths.mean_position());
+        sampling.pass_seconds += host::PASS_SECONDS;
+        sampling.token_seconds += host::TOKEN_SECONDS;
+        let mut training = training_cost(run, &policy, &lengths, total)?;
+        training.host_seconds = host.update;
+
         let work = StepWork {
             completions,
             completions_per_prompt,
             lengths,
-            sampling: sampling_cost(run, speed, &lengths),
+            sampling,
             training,
-            handover_seconds: f64::from(needs_transfer) * transfer_seconds(run),
+            handover_seconds: host.adapter_sync,
         };
-        Self {
+        Ok(Self {
             forecast: Forecast::new(&work, cluster),
-            min_training: EFFICIENCY * training.compute_seconds * training.share(cluster.ranks),
-        }
+            host: host.update + host.adapter_sync,
+        })
     }
 }
 
-/// Returns the time to send an adapter or a gradient, which are both in f32.
-fn transfer_seconds(run: &GpuRun) -> f64 {
-    let parameters = LoraConfig::from(&run.config.lora).parameter_count(&run.model);
-    (size_of::<f32>() * parameters) as f64 / TRANSFER_BANDWIDTH
-}
-
-/// A decoding pass reads the weights once, and the KV cache of each sequence.
-fn sampling_cost(run: &GpuRun, speed: GpuSpeed, lengths: &forecast::Lengths) -> SamplingCost {
-    let model = &run.model;
-    let parameters = model.parameter_count() as f64;
-    let stored = PassMemory::on_gpu(model, run.config.model.dtype, None, &PassShape::default());
-    let mut weights = stored.map_or(0, |memory| memory.weights) as f64;
-    if !model.tied_embeddings {
-        // Only one row of the embedding table is read for each token.
-        weights *= 1.0 - (model.vocab_size * model.hidden_size) as f64 / parameters;
-    }
-
-    let bandwidth = EFFICIENCY * speed.bandwidth;
-    let context = lengths.prompt + lengths.mean_position();
+/// Splits the time of a pass into reading the weights, each row's own traffic, and the arithmetic that
+/// neither of them hides.
+fn decoding_cost(policy: &Roofline<'_>, context: f64) -> SamplingCost {
+    let pass_seconds = policy.decoding(0.0, context);
+    let token_seconds = policy.decoding(1.0, context) - pass_seconds;
     SamplingCost {
-        pass_seconds: weights / bandwidth,
-        row_seconds: 2.0 * parameters / (EFFICIENCY * speed.flops),
-        token_seconds: context * kv_bytes_per_token(model) / bandwidth,
+        pass_seconds,
+        row_seconds: policy.decoding(MANY_ROWS, context) / MANY_ROWS - token_seconds,
+        token_seconds,
     }
 }
 
-fn training_cost(run: &GpuRun, speed: GpuSpeed, lengths: &forecast::Lengths) -> TrainingCost {
-    let algorithm = &run.config.algorithm;
-    let samples = f64::from(algorithm.completions_per_prompt);
+/// Returns the mean micro-batch. It holds as many whole groups as fit, or else a prompt with as many of
+/// its completions as fit.
+fn mean_micro_batch(config: &RunConfig, lengths: &forecast::Lengths) -> MicroBatch {
+    let budget = f64::from(config.micro_batch_tokens());
+    let group_size = f64::from(config.algorithm.completions_per_prompt);
+    let fitting = ((budget - lengths.prompt) / lengths.mean).floor().max(1.0);
+    let slices = (group_size / fitting).ceil();
+    let mut batch = MicroBatch::new(
+        lengths.prompt,
+        group_size / slices * lengths.mean,
+        lengths.mean_position(),
+    );
+
+    let groups = (budget / batch.rows)
+        .floor()
+        .clamp(1.0, config.algorithm.prompts_per_step.into());
+    batch.rows *= groups;
+    batch.targets *= groups;
+    batch
+}
+
+fn training_cost(
+    run: &GpuRun,
+    policy: &Roofline<'_>,
+    lengths: &forecast::Lengths,
+    total: usize,
+) -> Result<TrainingCost, ModelError> {
+    let config = &run.config;
+    let algorithm = &config.algorithm;
     let iterations = f64::from(algorithm.iterations);
+    let batch = mean_micro_batch(config, lengths);
+    let completions =
+        f64::from(algorithm.prompts_per_step) * f64::from(algorithm.completions_per_prompt);
+    let micro_batches = (completions * lengths.mean / batch.targets).round();
 
-    // A micro-batch holds one prompt and as many of its completions as fit.
-    let room = f64::from(run.config.micro_batch_tokens()) - lengths.prompt;
-    let fitting = (room / lengths.mean).floor().max(1.0);
-    let parts = (samples / fitting).ceil();
-    let micro_batches = f64::from(algorithm.prompts_per_step) * parts;
+    // The plan is for the largest micro-batch. A smaller one keeps the activations of more layers.
+    let kept = run
+        .plan(config.learner.device)?
+        .layers_kept(total)
+        .unwrap_or(1.0);
+    let largest = run.longest().max(config.micro_batch_tokens() as usize) as f64;
+    let checkpointed = if kept < 1.0 {
+        (1.0 - kept * largest / batch.rows).max(0.0)
+    } else {
+        0.0
+    };
 
-    let flops = PassFlops::new(&run.model, lengths, samples / parts);
-    let mut flops_per_pass = iterations * (flops.forward + flops.backward);
+    let mut seconds = iterations * (policy.forward(batch) + policy.backward(batch, checkpointed));
+    let reference = Roofline {
+        lora: None,
+        ..*policy
+    };
     if algorithm.kl_beta > 0.0 {
-        // The KL penalty needs the reference model's log-probs.
-        flops_per_pass += flops.forward;
+        seconds += reference.forward(batch);
     }
-    TrainingCost {
-        compute_seconds: micro_batches * flops_per_pass / (EFFICIENCY * speed.flops),
+
+    // Each gradient is downloaded in f32, and each adapter is uploaded in bf16.
+    let parameters = LoraConfig::from(&config.lora).parameter_count(&run.model);
+    let mut serial_seconds =
+        iterations * ((size_of::<f32>() + BF16) * parameters) as f64 / PCIE_BANDWIDTH;
+    if let Some(model) = &run.teacher {
+        // Only rank 0 has the teacher.
+        serial_seconds += micro_batches * Roofline { model, ..reference }.forward(batch);
+    }
+    Ok(TrainingCost {
+        compute_seconds: seconds * completions * lengths.mean / batch.targets,
         micro_batches,
-        exchange_seconds: 2.0 * iterations * transfer_seconds(run),
-        serial_seconds: transfer_seconds(run),
-    }
-}
-
-/// The FLOPs of one micro-batch.
-struct PassFlops {
-    forward: f64,
-    backward: f64,
-}
-
-impl PassFlops {
-    /// Counts the FLOPs for one prompt with `completions` completions. Each weight costs two FLOPs
-    /// per token in the forward pass and two for the input gradient. The weights are frozen, so they
-    /// need no gradient, and the adapter is negligible.
-    fn new(model: &ModelConfig, lengths: &forecast::Lengths, completions: f64) -> Self {
-        let prompt = lengths.prompt;
-        let tokens = completions * lengths.mean;
-        let matmuls = 2.0 * model.parameter_count() as f64 * (prompt + tokens);
-        // For each query-key pair that the causal mask allows, attention takes two matmuls in the
-        // forward pass and four in the backward pass.
-        let pairs = prompt * prompt / 2.0 + tokens * (prompt + lengths.mean_position());
-        let attention = 4.0 * pairs * (model.layers * model.heads * model.head_dim) as f64;
-        Self {
-            forward: matmuls + attention,
-            backward: matmuls + 2.0 * attention,
-        }
-    }
+        exchange_seconds: 0.0,
+        serial_seconds,
+        host_seconds: 0.0,
+    })
 }
 
 #[cfg(test)]
@@ -189,17 +225,27 @@ mod tests {
             bandwidth,
             flops: 1e14,
         });
-        let seconds = |speed, prompts: &str| {
-            let mut run = paper(&[prompts, "sampling.max_tokens=1", "rollout.slots=1000"]);
-            run.lengths.prompt = 0;
-            let cluster = Cluster::from_config(&run.config);
-            GpuForecast::new(&run, &cluster, speed).forecast.sampling
+        let run = paper(&[]);
+        let seconds = |speed, rows: f64| {
+            let model = Roofline {
+                model: &run.model,
+                dtype: run.config.model.dtype,
+                lora: None,
+                has_dropout: false,
+                speed,
+            };
+            let cost = decoding_cost(&model, 0.0);
+            let seconds =
+                cost.pass_seconds.max(rows * cost.row_seconds) + rows * cost.token_seconds;
+            assert!((seconds / model.decoding(rows, 0.0) - 1.0).abs() < 1e-6);
+            seconds
         };
-        let gain = |prompts| seconds(slow, prompts) / seconds(fast, prompts);
-        assert!((gain("algorithm.prompts_per_step=1") - 2.0).abs() < 1e-6);
-        assert!((gain("algorithm.prompts_per_step=250") - 1.0).abs() < 1e-3);
+        assert!((seconds(slow, 4.0) / seconds(fast, 4.0) - 2.0).abs() < 1e-6);
+        // What doesn't scale with the bandwidth is the two FLOPs for each weight and row.
+        let arithmetic = 2.0 * seconds(fast, 1000.0) - seconds(slow, 1000.0);
+        assert!((arithmetic / (2.0 * 1.5436e9 * 1000.0 / 1e14) - 1.0).abs() < 1e-3);
         // A pass reads the 1.54 billion weights outside the embedding table, of two bytes each.
-        let milliseconds = seconds(slow, "algorithm.prompts_per_step=1") * EFFICIENCY * 1e3;
+        let milliseconds = seconds(slow, 0.0) * 1e3;
         assert!((milliseconds - 3.09).abs() < 0.01, "{milliseconds}");
     }
 

@@ -3,6 +3,7 @@
 //!
 //! - `fit` says whether a [`GpuRun`] fits in GPU memory, and which settings would make it fit.
 //! - `forecast` derives the time of a step from a GPU's speed, which `datasheets` knows by name.
+//!   `roofline` has the time of the kernels, and `host` that of the host.
 //! - `layouts` compares the ways to place the learner and the workers on several GPUs.
 //! - `disk` estimates the size of the run's folder.
 
@@ -10,12 +11,14 @@ mod datasheets;
 mod disk;
 mod fit;
 mod forecast;
+mod host;
 mod layouts;
+mod roofline;
 
 pub use self::{
     datasheets::{GpuKind, UnknownGpu},
     disk::DiskUse,
     fit::{GpuRun, gpus},
-    forecast::{AssumedLengths, GpuForecast, assumed_distribution},
+    forecast::{AssumedLengths, EFFICIENCY, GpuForecast, PCIE_BANDWIDTH, assumed_distribution},
     layouts::LayoutComparison,
 };

@@ -255,6 +255,7 @@ fn training_cost(steps: &[&StepRecord], config: &RunConfig, update: f64) -> Trai
         micro_batches: rows / f64::from(config.micro_batch_tokens()),
         exchange_seconds: 2.0 * iterations * publish,
         serial_seconds: serial,
+        host_seconds: 0.0,
     };
     cost.compute_seconds = (update - cost.seconds(ranks)).max(0.0) / cost.share(ranks);
     cost

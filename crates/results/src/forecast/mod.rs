@@ -65,8 +65,10 @@ pub struct TrainingCost {
     pub micro_batches: f64,
     /// The time in which one further rank gets the adapter and returns its gradient.
     pub exchange_seconds: f64,
-    /// The time that ranks don't divide, such as for publishing the adapter.
+    /// The time that ranks don't divide, and in which workers on their devices still pause.
     pub serial_seconds: f64,
+    /// The time that the learner then works on the host, while those workers may sample again.
+    pub host_seconds: f64,
 }
 
 impl TrainingCost {
@@ -136,8 +138,8 @@ impl Forecast {
         // Without any overlap, a step takes the sum of its parts.
         let even = Pipeline::new(work, cluster, f64::INFINITY);
         let alone = even.sampling_seconds(even.latency_passes.max(even.min_passes));
-        let mut enough = alone + even.training + work.handover_seconds;
-        let mut too_short = even.training.max(work.handover_seconds);
+        let mut enough = alone + even.training + even.handover;
+        let mut too_short = (even.training + work.training.host_seconds).max(work.handover_seconds);
         for _ in 0..BISECTIONS {
             let middle = f64::midpoint(too_short, enough);
             if Pipeline::new(work, cluster, middle).sustains(middle) {
@@ -212,7 +214,7 @@ impl Pipeline {
             } else {
                 0.0
             },
-            handover: work.handover_seconds,
+            handover: work.training.host_seconds + work.handover_seconds,
         }
     }
 
@@ -296,6 +298,7 @@ mod tests {
             micro_batches: 3.0,
             exchange_seconds: 1.0,
             serial_seconds: 0.0,
+            host_seconds: 0.0,
         },
         handover_seconds: 0.0,
     };
@@ -322,6 +325,18 @@ mod tests {
     fn steps_in_a_pipeline_share_their_passes() {
         assert_step(WORK, ONE_GPU, 100.0 + 8.0 + 12.0);
         assert_step(WORK, PIPELINED, 100.0 / 5.0 + 8.0 + 12.0);
+    }
+
+    #[test]
+    fn a_pipeline_hides_host_work_until_the_learner_is_the_bottleneck() {
+        let mut work = WORK;
+        work.training.host_seconds = 10.0;
+        assert_step(work, ONE_GPU, 100.0 + 8.0 + 12.0 + 10.0);
+        let added = Forecast::new(&work, &PIPELINED).step - Forecast::new(&WORK, &PIPELINED).step;
+        assert!(added > 0.0 && added <= 10.0 / 5.0, "{added}");
+
+        work.training.host_seconds = 100.0;
+        assert_step(work, PIPELINED, 12.0 + 100.0);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The cost model of a GPU that runs the paper's model, DeepSeek-R1-Distill-Qwen-1.5B in bf16.
+//! The cost model of a GPU that runs the paper's model, DeepSeek-R1-Distill-Qwen-1.5B in bf16. It is
+//! simpler than that of `tina check --gpu`, because the simulation tests only how steps overlap.
 
 use tina_results::forecast::{Lengths, SamplingCost, TrainingCost};
 
@@ -81,7 +82,7 @@ impl Gpu {
         }
     }
 
-    /// Estimates an update from the mean length, as `tina check --gpu` does.
+    /// Estimates an update from the mean length.
     pub(super) fn training_cost(
         &self,
         lengths: &Lengths,
@@ -101,6 +102,7 @@ impl Gpu {
             micro_batches: prompts * parts,
             exchange_seconds: 2.0 * TRANSFER_SECONDS,
             serial_seconds: TRANSFER_SECONDS,
+            host_seconds: 0.0,
         }
     }
 }

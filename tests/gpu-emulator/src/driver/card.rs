@@ -97,6 +97,11 @@ impl Driver {
         };
         let others = note(gpu, bytes).map_err(failed)?;
         self.context(gpu).noted = bytes;
+        if let Some(dry_gpu) = self.dry_gpus.get_mut(&gpu)
+            && bytes + others <= total()
+        {
+            dry_gpu.record_memory(bytes + others);
+        }
         Ok(others)
     }
 

@@ -44,13 +44,13 @@ pub(super) struct Pool {
 /// `CU_MEMPOOL_ATTR_RELEASE_THRESHOLD`.
 const RELEASE_THRESHOLD: i32 = 4;
 
-fn host_bytes<'a>(address: usize, len: usize) -> &'a [u8] {
+pub(crate) fn host_bytes<'a>(address: usize, len: usize) -> &'a [u8] {
     // SAFETY: the CUDA API requires the host buffer of a copy to be valid for `len` bytes until the
     // copy completes.
     unsafe { std::slice::from_raw_parts(address as *const u8, len) }
 }
 
-fn host_bytes_mut<'a>(address: usize, len: usize) -> &'a mut [u8] {
+pub(crate) fn host_bytes_mut<'a>(address: usize, len: usize) -> &'a mut [u8] {
     // SAFETY: the CUDA API requires the destination of a copy to be valid for `len` bytes, and not
     // otherwise accessed, until the copy completes.
     unsafe { std::slice::from_raw_parts_mut(address as *mut u8, len) }
@@ -113,6 +113,9 @@ impl Driver {
 
     /// Completes the pending pinned-memory copies that the host has synchronized with.
     pub(super) fn settle(&mut self) -> Outcome {
+        if let Some(gpu) = self.dry_gpus.get_mut(&current_gpu()?) {
+            gpu.synchronize()?;
+        }
         let pool = &mut self.current_context()?.pool;
         pool.kept = pool.kept.min(pool.threshold);
         let seen = self.memory.streams.host();
