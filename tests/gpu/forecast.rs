@@ -63,6 +63,8 @@ fn the_keys_of_the_fastest_layout_can_be_passed_back() {
 fn the_assumed_lengths_and_the_price_of_staleness_are_stated() {
     let bench = bench_with_a_large_model();
     let text = check(&bench, &["--cards=2"]);
+    assert!(text.contains("peak memory "), "{text}");
+    assert!(line(&text, "per step").contains(", host "), "{text}");
     let lengths = line(&text, "lengths");
     assert!(
         lengths.contains("log-normal with a median of 1400 tokens"),

@@ -21,6 +21,8 @@ const FORECAST_PROMPT_TOKENS: usize = 200;
 #[derive(Serialize)]
 pub(super) struct Report {
     pub(super) gpu: &'static str,
+    /// The folder of the model without weights, which `tina check` can read too.
+    pub(super) model_source: String,
     pub(super) first_step: u64,
     pub(super) last_step: u64,
     pub(super) completion_tokens_mean: f64,
@@ -95,6 +97,7 @@ impl Report {
         let gpus: BTreeSet<i32> = measured.trace.iter().map(|record| record.gpu).collect();
         Ok(Self {
             gpu: setup.args.gpu.name.unwrap_or_default(),
+            model_source: setup.config.model.source.clone(),
             first_step: skipped + 1,
             last_step: setup.steps,
             completion_tokens_mean: tokens / window.steps,

@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::json;
 use tempfile::TempDir;
-use tina_config::{RunConfig, overrides_with_device};
+use tina_config::{AdapterTransport, RunConfig, overrides_with_device};
 use tina_coordinator::load_config;
 use tina_eval::resources::{EFFICIENCY, PCIE_BANDWIDTH, assumed_distribution, gpus};
 use tina_gpu_emulator::dry::{self, Settings};
@@ -19,13 +19,14 @@ use super::{Args, model::EmptyModel};
 use crate::{Result, gpu};
 
 /// These keys keep a dry run on this machine, and keep evaluations out of its steps.
-const OVERRIDES: [&str; 8] = [
+const OVERRIDES: [&str; 9] = [
     "run.name=dry-run",
     "run.trackers=[]",
     "cluster.listen=127.0.0.1:0",
     "cluster.page_port=0",
     "eval.problems=0",
-    // Invented tokens would neither follow a grammar nor avoid stop strings.
+    // Invented tokens neither reason, nor avoid stop strings, nor follow a grammar.
+    "data.require_reasoning=false",
     "sampling.stop=[]",
     "sampling.choices=[]",
     "sampling.tool_schemas=false",
@@ -92,6 +93,15 @@ impl<'a> Setup<'a> {
         sets.push(format!("sampling.max_tokens={limit}"));
         sets.push(format!("reward=[{{kind='soft_overlong',cache={limit}}}]"));
         sets.extend(OVERRIDES.map(String::from));
+        for (key, is_set) in [
+            ("sampling.regex", given.sampling.regex.is_some()),
+            ("sampling.schema", given.sampling.schema.is_some()),
+            ("data.pass_rate", given.data.pass_rate.is_some()),
+        ] {
+            if is_set {
+                sets.push(format!("{key}={{unset=true}}"));
+            }
+        }
 
         let config = load_config(&args.config, &sets)?;
         if config.run_dir().exists() {
@@ -198,6 +208,9 @@ fn check_supported(config: &RunConfig, args: &Args) -> Result<()> {
             "a dry run emulates only Tina's CUDA kernels: replace {device} with cuda:N"
         )
         .into());
+    }
+    if config.cluster.adapter_transport != AdapterTransport::Grpc {
+        return Err("a dry GPU stores no adapter for NCCL to send: add --set cluster.adapter_transport=grpc".into());
     }
     if config.has_environment() || config.teacher.url.is_some() {
         return Err(

@@ -53,6 +53,24 @@ pub fn gpu_gradient_bytes(parameters: usize, passes: usize) -> usize {
     (1 + reduction_depth(passes)) * parameters * size_of::<f32>()
 }
 
+/// Returns the default size of a micro-batch on a GPU whose weights leave `free` bytes: up to 16 times
+/// the `fewest` tokens, as far as half of that memory holds all activations.
+pub fn gpu_micro_batch_tokens(
+    free: usize,
+    fewest: usize,
+    pass_of_rows: impl Fn(usize) -> Option<PassMemory>,
+) -> usize {
+    for factor in [16, 8, 4, 2] {
+        let rows = factor * fewest;
+        if let Some(pass) = pass_of_rows(rows)
+            && pass.without_activations() - pass.weights + pass.activations(pass.layers) <= free / 2
+        {
+            return rows;
+        }
+    }
+    fewest
+}
+
 /// Returns the depth of the binary tree in which the gradients of `passes` micro-batches are summed,
 /// which is also the peak number of partial sums held at once.
 pub fn reduction_depth(passes: usize) -> usize {

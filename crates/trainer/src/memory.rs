@@ -4,7 +4,7 @@
 use tina_config::MICRO_BATCH_TOKENS;
 use tina_model::{
     Adapter, Decoder, Distribution, ForwardOptions, LoraConfig, ModelError, PackedRows, PassShape,
-    SavePolicy, StepMemory, gpu_gradient_bytes, reduction_depth,
+    SavePolicy, StepMemory, gpu_gradient_bytes, gpu_micro_batch_tokens, reduction_depth,
 };
 
 use crate::loss::Loss;
@@ -83,15 +83,9 @@ pub fn default_pass_tokens(decoder: &Decoder, lora: &LoraConfig, longest: usize)
     let Some(total) = decoder.gpu_bytes() else {
         return fewest;
     };
-    let room = total.saturating_sub(weights(decoder)) / 2;
-    for factor in [16, 8, 4, 2] {
-        let rows = factor * fewest;
-        let pass = decoder.pass_memory(&PassShape::at_most(rows, longest.min(rows)), Some(lora));
-        if pass.without_activations() - pass.weights + pass.activations(pass.layers) <= room {
-            return rows;
-        }
-    }
-    fewest
+    gpu_micro_batch_tokens(total.saturating_sub(weights(decoder)), fewest, |rows| {
+        Some(decoder.pass_memory(&PassShape::at_most(rows, longest.min(rows)), Some(lora)))
+    })
 }
 
 /// Warms up a GPU with a tiny gradient computation. Drivers load kernels on first use, and that

@@ -4,7 +4,8 @@ use tina_base::device::DeviceName;
 use tina_config::RunConfig;
 use tina_coordinator::widest_that_fits;
 use tina_model::{
-    BlockFormat, Dtype, GpuSpeed, ModelConfig, ModelError, ModelSource,
+    BlockFormat, Dtype, GpuSpeed, LoraConfig, ModelConfig, ModelError, ModelSource, PassMemory,
+    PassShape, gpu_micro_batch_tokens,
     gpu_plan::{GpuPlan, PeakMemory},
     open_text,
 };
@@ -79,6 +80,25 @@ impl GpuRun {
         run
     }
 
+    /// Sets an unset `learner.micro_batch_tokens` as the learner does on a GPU of `total` bytes.
+    fn with_resolved_micro_batch(&self, total: usize) -> Result<Self, ModelError> {
+        let dtype = self.config.model.dtype;
+        let lora = LoraConfig::from(&self.config.lora);
+        let weights = PassMemory::on_gpu(&self.model, dtype, None, &PassShape::default())?.weights;
+        let fewest = tina_config::MICRO_BATCH_TOKENS as usize;
+        let tokens = gpu_micro_batch_tokens(total.saturating_sub(weights), fewest, |rows| {
+            let shape = PassShape::at_most(rows, self.longest().min(rows));
+            PassMemory::on_gpu(&self.model, dtype, Some(&lora), &shape).ok()
+        });
+
+        let mut run = self.clone();
+        run.config
+            .learner
+            .micro_batch_tokens
+            .get_or_insert(tokens as u32);
+        Ok(run)
+    }
+
     /// Returns the maximum sequence length: the prompt plus the completion.
     pub(super) fn longest(&self) -> usize {
         self.lengths.prompt + self.lengths.completion
@@ -117,7 +137,8 @@ impl GpuRun {
                 cluster.kv_tokens = cluster.kv_tokens.min(tokens);
             }
         }
-        GpuForecast::new(self, &cluster, total, speed).map(Some)
+        let run = self.with_resolved_micro_batch(total)?;
+        GpuForecast::new(&run, &cluster, total, speed).map(Some)
     }
 
     /// Estimates the peak memory of `device`, if every completion has the assumed length. Returns
@@ -138,6 +159,8 @@ impl GpuRun {
             .div_ceil(cluster.workers.max(1).into());
         let sequences = share.min(cluster.slots.into()) as usize;
         let kv_cache = self.kv_bytes(&plan, total).min(sequences * plan.sequence);
+
+        let plan = self.with_resolved_micro_batch(total)?.plan(device)?;
         Ok(Some(plan.peak(total, plan.workers * kv_cache)))
     }
 
@@ -317,6 +340,30 @@ pub(super) mod tests {
         let mut run = run(&sets);
         run.model.tied_embeddings = false;
         run
+    }
+
+    #[test]
+    fn the_peak_counts_the_kv_cache_beside_training_only_in_a_pipeline() {
+        let peak = |run: GpuRun| {
+            run.peak_memory(DeviceName::Cuda(0), 80_000_000_000)
+                .unwrap()
+                .unwrap()
+        };
+        let synchronous = peak(paper(&[]));
+        assert_eq!(synchronous.kv_cache, 32 * 3784 * 28_672);
+        assert_eq!(synchronous.total, synchronous.fixed + synchronous.training);
+
+        let pipelined = peak(paper(&["algorithm.max_staleness=1", "eval.problems=0"]));
+        assert_eq!(pipelined.kv_cache, 2 * synchronous.kv_cache);
+        assert_eq!(
+            pipelined.total,
+            pipelined.fixed + pipelined.training + pipelined.kv_cache
+        );
+
+        // On a GPU this large, the learner's default micro-batch is at least the paper's.
+        let mut default = paper(&[]);
+        default.config.learner.micro_batch_tokens = None;
+        assert!(peak(default).training >= synchronous.training);
     }
 
     #[test]

@@ -107,9 +107,12 @@ impl Roofline<'_> {
             + self.norm_backward(batch.rows);
 
         for layer in 0..self.model.layers {
-            // Recomputing a layer stops before its last matmul.
-            let down = self.matmul(&self.linear(layer, &[Down]), batch.rows, 2.0 * F32, kind);
-            seconds += checkpointed * (self.layer(layer, batch.rows, batch.context, kind) - down);
+            // Recomputing a layer stops before its last matmul, unless an output norm needs the result.
+            let mut recomputing = self.layer(layer, batch.rows, batch.context, kind);
+            if !self.model.post_norms {
+                recomputing -= self.add_to_residual(&self.linear(layer, &[Down]), batch.rows, kind);
+            }
+            seconds += checkpointed * recomputing;
             seconds += self.layer_backward(layer, batch);
         }
 
@@ -227,20 +230,23 @@ impl Roofline<'_> {
             (None, PassKind::Training) => self.flash_attention(qkv, out, rows, keys),
         };
 
-        // The residual stream is read and written. An output norm has its input written and read too.
-        let residual_bytes = if self.model.post_norms {
-            4.0 * F32
-        } else {
-            2.0 * F32
-        };
         self.linear_input(qkv, rows, F32)
             + self.matmul(qkv, rows, F32, kind)
             + mixer
-            + self.matmul(out, rows, residual_bytes, kind)
+            + self.add_to_residual(out, rows, kind)
             + self.linear_input(gate_up, rows, F32)
             + self.matmul(gate_up, rows, BF16, kind)
             + self.linear_input(down, rows, 2.0 * BF16)
-            + self.matmul(down, rows, residual_bytes, kind)
+            + self.add_to_residual(down, rows, kind)
+    }
+
+    /// Prices a matmul whose output is added to the residual stream, by itself or by an output norm.
+    fn add_to_residual(&self, linear: &Linear, rows: f64, kind: PassKind) -> f64 {
+        if self.model.post_norms {
+            return self.matmul(linear, rows, F32, kind)
+                + self.traffic(3.0 * F32 * rows * linear.outputs);
+        }
+        self.matmul(linear, rows, 2.0 * F32, kind)
     }
 
     /// Returns the bytes of a token's keys and values in one layer.

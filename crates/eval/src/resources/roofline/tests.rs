@@ -17,6 +17,7 @@ const SPEED: GpuSpeed = GpuSpeed {
     bandwidth: 1e12,
     flops: 6e13,
 };
+const TOLERANCE: f64 = 0.03;
 const PROMPT: usize = 200;
 const COMPLETION: usize = 900;
 const SEQUENCES: usize = 16;
@@ -38,7 +39,6 @@ struct Case<'a> {
     adapter: &'a Adapter,
     roofline: Roofline<'a>,
     trace: &'a mut TraceReader,
-    tolerance: f64,
 }
 
 impl Case<'_> {
@@ -54,7 +54,7 @@ impl Case<'_> {
     fn assert_counted(&mut self, name: &str, phase: Phase, forecast: f64) {
         let error = forecast / self.counted(phase) - 1.0;
         println!("  {name}: {:+.1} %", 100.0 * error);
-        assert!(error.abs() < self.tolerance, "{name} is off by {error}");
+        assert!(error.abs() < TOLERANCE, "{name} is off by {error}");
     }
 
     fn train(&self, adapter: Option<&Adapter>, options: ForwardOptions) {
@@ -176,13 +176,13 @@ fn check_all_families(folder: &Path) {
 
     let device = Device::open(DeviceName::Cuda(0)).unwrap();
     let mut trace = TraceReader::new(folder);
-    for (family, dtype, tolerance) in [
-        (&qwen2, Dtype::Bf16, 0.03),
-        (&qwen2, Dtype::Blocks(BlockFormat::Q4_0), 0.03),
-        (&qwen3, Dtype::Bf16, 0.05),
-        (&gemma3, Dtype::Bf16, 0.05),
-        (&lfm2, Dtype::Bf16, 0.05),
-        (&qwen3_5, Dtype::Bf16, 0.10),
+    for (family, dtype) in [
+        (&qwen2, Dtype::Bf16),
+        (&qwen2, Dtype::Blocks(BlockFormat::Q4_0)),
+        (&qwen3, Dtype::Bf16),
+        (&gemma3, Dtype::Bf16),
+        (&lfm2, Dtype::Bf16),
+        (&qwen3_5, Dtype::Bf16),
     ] {
         println!("{} in {}", family["model_type"], dtype.as_str());
         let model = model(family);
@@ -203,7 +203,6 @@ fn check_all_families(folder: &Path) {
                 speed: SPEED,
             },
             trace: &mut trace,
-            tolerance,
         };
         case.check_decoding();
         case.check_training();
