@@ -147,7 +147,7 @@ async fn publish(adapters: &GrpcTransport, step: u64) -> Result<(Option<PolicyVe
     let mut bytes = vec![0; 4096];
     bytes[..8].copy_from_slice(&step.to_le_bytes());
     let version = PolicyVersion::from_bytes(step, &bytes);
-    let bytes: Arc<[u8]> = bytes.into();
+    let bytes: Arc<Vec<u8>> = bytes.into();
     adapters.publish(&version, &bytes).await?;
     Ok((Some(version), bytes.len() as u64))
 }

@@ -114,9 +114,12 @@ fn main() -> ExitCode {
 }
 
 fn execute(command: Command) -> Result<(), Failure> {
-    // Other commands parse and score text on many threads, which would contend for a single arena.
-    if let Command::RolloutWorker(_) | Command::Learner(_) | Command::LearnerRank(_) = command {
-        allocator::reuse_freed_memory();
+    match &command {
+        Command::RolloutWorker(args) => allocator::reuse_freed_memory(args.join.device),
+        Command::Learner(args) => allocator::reuse_freed_memory(args.join.device),
+        Command::LearnerRank(args) => allocator::reuse_freed_memory(args.device),
+        // Other commands parse and score text on many threads, which would contend for one arena.
+        _ => {}
     }
     match &command {
         Command::RolloutWorker(_) | Command::Learner(_) | Command::LearnerRank(_) => {

@@ -86,11 +86,11 @@ pub struct Checkpoint {
     pub parent: Option<PolicyVersion>,
     pub updates: u64,
     /// The adapter as safetensors.
-    pub adapter: Arc<[u8]>,
+    pub adapter: Arc<Vec<u8>>,
     /// The optimizer state (Adam's moments) in safetensors format.
     pub optimizer: Vec<u8>,
     /// The adapter of the KL penalty's reference model as safetensors, if that model has one.
-    pub reference: Option<Arc<[u8]>>,
+    pub reference: Option<Arc<Vec<u8>>>,
     /// The result of the training step that produced `version`.
     pub result: Option<StepResult>,
 }
@@ -294,15 +294,16 @@ impl CheckpointStore {
             + "\n";
 
         let result = checkpoint.result.as_ref().map(StepResult::encode_to_vec);
-        let mut files: Vec<(&str, &[u8])> = vec![
-            (ADAPTER, &checkpoint.adapter),
-            (OPTIMIZER, &checkpoint.optimizer),
-            (STATE, json.as_bytes()),
-        ];
+        let mut files: Vec<(&str, &[u8])> =
+            vec![(OPTIMIZER, &checkpoint.optimizer), (STATE, json.as_bytes())];
         files.extend(result.as_deref().map(|result| (RESULT, result)));
-        let reference = checkpoint.reference.as_deref();
+        let reference = checkpoint.reference.as_deref().map(Vec::as_slice);
         files.extend(reference.map(|reference| (REFERENCE, reference)));
-        let sums: String = files.iter().map(|(name, bytes)| sum(name, bytes)).collect();
+
+        // The version already has the adapter's digest.
+        let mut sums = sum(ADAPTER, &checkpoint.version.digest);
+        sums.extend(files.iter().map(|(name, bytes)| sum(name, &sha256(bytes))));
+        files.push((ADAPTER, &checkpoint.adapter));
         files.push((SUMS, sums.as_bytes()));
 
         for (name, bytes) in files {
@@ -315,8 +316,8 @@ impl CheckpointStore {
 }
 
 /// A file's line in `SHA256SUMS`.
-fn sum(name: &str, bytes: &[u8]) -> String {
-    format!("{}  {name}\n", hex(&sha256(bytes)))
+fn sum(name: &str, digest: &[u8]) -> String {
+    format!("{}  {name}\n", hex(digest))
 }
 
 /// Reads a checkpoint, and verifies each file against `SHA256SUMS`.
@@ -360,7 +361,7 @@ fn read(folder: &Path) -> Result<Checkpoint, CheckpointError> {
 /// Reads a file of a checkpoint, and checks it against `sums`, the content of `SHA256SUMS`.
 fn read_verified(folder: &Path, name: &str, sums: &[u8]) -> Result<Vec<u8>, CheckpointError> {
     let bytes = read_file(folder, name)?;
-    let expected = sum(name, &bytes);
+    let expected = sum(name, &sha256(&bytes));
     let listed = String::from_utf8_lossy(sums);
     if listed.lines().any(|line| line == expected.trim_end()) {
         return Ok(bytes);

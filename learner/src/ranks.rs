@@ -4,7 +4,8 @@
 //!    the checkpoints, and listens on its own port (`RankListener`, service `Ranks`).
 //! 2. The other ranks connect there and load the frozen model.
 //! 3. For each pass over the batch they receive some micro-batches, and the adapter to use if they
-//!    lack it. They return log-probs, and gradient sums if there is a backward pass.
+//!    lack it. They return log-probs, and gradient sums if there is a backward pass. A policy
+//!    version is first named by its digest, because a worker in the rank's process may have it.
 //!
 //! The result is bit-identical to training on a single rank. A rank that disconnects, times out or
 //! sends an invalid reply only costs time, because the others recompute its micro-batches.

@@ -16,7 +16,7 @@ use crate::{error::LearnerError, model::LearnerModel, objective::count_weighted,
 pub(crate) struct ReferenceAdapter {
     pub(crate) adapter: Adapter,
     /// Every later checkpoint has this file, so that any one of them is enough to resume.
-    pub(crate) file: Arc<[u8]>,
+    pub(crate) file: Arc<Vec<u8>>,
 }
 
 impl ReferenceAdapter {
@@ -27,7 +27,10 @@ impl ReferenceAdapter {
         })
     }
 
-    pub(crate) fn from_file(file: Arc<[u8]>, model: &LearnerModel) -> Result<Self, LearnerError> {
+    pub(crate) fn from_file(
+        file: Arc<Vec<u8>>,
+        model: &LearnerModel,
+    ) -> Result<Self, LearnerError> {
         let lora = &model.settings.train.lora;
         let decoder = &model.decoder;
         let adapter = Adapter::from_safetensors(&file, lora, decoder.config(), decoder.device())?;
@@ -39,6 +42,7 @@ impl ReferenceAdapter {
             role: AdapterRole::Reference,
             adapter: self.adapter.clone(),
             file: self.file.clone(),
+            digest: None,
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Starts, resumes and checkpoints the training state of a run, which wraps a [`Trainer`]. The
-//! training steps are in [`crate::step`].
+//! Starts and resumes the training state of a run, which wraps a [`Trainer`]. The training steps
+//! are in [`crate::step`], and `saving` takes its checkpoints.
+
+mod saving;
 
 use std::time::Instant;
 
@@ -13,7 +15,7 @@ use tina_trainer::{
 use tracing::info;
 
 use crate::{
-    checkpoint::{Checkpoint, CheckpointStore, Retention},
+    checkpoint::{Checkpoint, CheckpointStore},
     error::{Incompatibility, LearnerError},
     host,
     model::LearnerModel,
@@ -53,8 +55,10 @@ pub struct LearnerRun {
     pub(crate) checkpoints: CheckpointStore,
     /// Why the run was opened at an earlier step than that of its newest checkpoint, if it was.
     fallback: String,
-    /// The newest policy version that has a checkpoint on disk.
+    /// The newest policy version whose checkpoint is on disk, or is being written.
     saved: Option<PolicyVersion>,
+    /// When the last checkpoint was taken, or else when the run was opened.
+    saved_at: Instant,
     /// The journal's newest step when the run was opened. A replay keeps the checkpoints up to it,
     /// because they may only have been unreadable for a moment.
     recorded_step: u64,
@@ -95,7 +99,7 @@ impl LearnerRun {
         let run = match newest {
             Some(checkpoint) => Self::restore(model, checkpoints, checkpoint)?,
             None => {
-                // A crash before the first checkpoint is routine, and needs no warning.
+                // A crash before any checkpoint could be due needs no warning.
                 if resume.step > train.checkpoint_every(0) {
                     reasons.push(format!(
                         "the learner has no checkpoints up to version {}",
@@ -144,7 +148,7 @@ impl LearnerRun {
                 })?,
         };
         let trainer = Trainer::new(decoder.clone(), adapter, model.trainer_options())?;
-        let version = PolicyVersion::from_bytes(0, &trainer.adapter_file()?);
+        let version = PolicyVersion::new(0, trainer.adapter_digest()?);
         Self::new(model, checkpoints, trainer, version)
     }
 
@@ -210,6 +214,7 @@ impl LearnerRun {
             checkpoints,
             fallback: String::new(),
             saved: None,
+            saved_at: Instant::now(),
             recorded_step: 0,
             is_unconfirmed: false,
             seconds_checkpoint: 0.0,
@@ -283,6 +288,11 @@ impl LearnerRun {
         let probe = &self.model.settings.train.probe;
         let adapter = self.trainer.adapter();
         let decoder = &self.model.decoder;
+        // Converting the adapter for the device is the host's work, so it precedes the pause.
+        decoder
+            .device()
+            .prepare_adapter(adapter, decoder.config())?;
+        let _pause = self.trainer.options.updates.pause_sampling();
         Ok(decoder.sequence_log_probs(probe, Some(adapter), &Distribution::FULL)?)
     }
 
@@ -313,51 +323,6 @@ impl LearnerRun {
         }
         warnings.retain(|warning| !warning.is_empty());
         warnings.join("; ")
-    }
-
-    /// Returns whether a checkpoint must be written before the next step.
-    pub(crate) fn is_checkpoint_due(&self) -> bool {
-        let step = self.version.step;
-        let train = &self.model.settings.train;
-        step == train.sft_steps || step.is_multiple_of(train.checkpoint_every(step))
-    }
-
-    /// Writes a checkpoint unless the current version is already saved. Version 0 needs none,
-    /// unless it came from `lora.init_from`, whose folder may be gone when the run resumes.
-    pub(crate) fn save(&mut self) -> Result<(), LearnerError> {
-        let version = Some(self.version.clone());
-        let from_seed = self.version.step == 0 && self.model.settings.train.init_from.is_none();
-        if from_seed || self.is_unconfirmed || self.saved == version {
-            return Ok(());
-        }
-
-        let started = Instant::now();
-        let saved = self.trainer.save()?;
-        let (updates, optimizer) = saved.optimiser.unwrap_or_default();
-        self.checkpoints.save(&Checkpoint {
-            model_digest: self.model.digest.clone(),
-            version: self.version.clone(),
-            parent: self.history.last().cloned(),
-            updates,
-            adapter: saved.adapter,
-            optimizer,
-            reference: self.reference.as_ref().map(|one| one.file.clone()),
-            result: self.result.clone(),
-        })?;
-
-        let train = &self.model.settings.train;
-        let retention = Retention {
-            count: train.learner.keep_checkpoints as usize,
-            end_of_sft: train.sft_steps,
-        };
-        let step = self.version.step;
-        self.checkpoints
-            .remove_after(step.max(self.recorded_step))?;
-        self.checkpoints.thin(step, retention)?;
-
-        self.saved = version;
-        self.seconds_checkpoint = started.elapsed().as_secs_f64();
-        Ok(())
     }
 }
 

@@ -3,12 +3,12 @@
 //! 1. On Welcome it loads the run's model, restores the checkpoint that the run resumes from,
 //!    publishes the adapter, and reports Ready.
 //! 2. For each batch it trains, publishes the new adapter (weight sync), and reports the result.
-//!    The checkpoint is written concurrently, while workers already sample with the new adapter.
+//!    A checkpoint that is due is written in the background, also during later steps.
 //! 3. When the run ends or the process is shut down, it cancels the running step and saves a
 //!    checkpoint.
 //!
 //! Training runs on a separate thread, and continues while the coordinator is disconnected. If a
-//! learner crashes before its checkpoint is on disk, its successor receives the step's batch again.
+//! learner crashes, its successor receives the batches since the last checkpoint again.
 
 use std::{
     convert::Infallible,
@@ -70,7 +70,7 @@ pub struct LearnerOptions {
     pub give_up_after: Duration,
     /// The options for the port on which other data-parallel ranks connect.
     pub listen: ListenOptions,
-    /// Every step runs through this, so that a rollout worker in this process pauses for it.
+    /// A rollout worker in this process pauses while a step needs their device.
     pub updates: Updates,
 }
 
@@ -115,6 +115,8 @@ pub async fn run(
         run: None,
         task: None,
         saving: None,
+        is_checkpoint_due: false,
+        last_save_time: Duration::ZERO,
         progress: Progress::default(),
         activity: Activity::Starting,
         batch: None,
@@ -141,21 +143,22 @@ pub async fn run(
 /// opening the run failed, and the message to send to the coordinator once the adapter is uploaded.
 type ComputeResult = (Option<LearnerRun>, Result<Message, LearnerError>);
 
-/// The result of the thread that writes a checkpoint.
-type SaveResult = (LearnerRun, Result<(), LearnerError>);
-
 struct Learner {
     options: LearnerOptions,
     /// The GPU-to-GPU connections for weight sync.
     links: NcclTransport,
     listener: Option<RankListener>,
-    /// The run's training state. It is `None` while a background task (`task` or `saving`) owns it.
+    /// The run's training state. It is `None` while `task` owns it.
     run: Option<LearnerRun>,
     /// The background task that loads the model or runs a training step. It continues if the
     /// connection is lost.
     task: Option<JoinHandle<ComputeResult>>,
     /// The checkpoint that is being written, if there is one.
-    saving: Option<JoinHandle<SaveResult>>,
+    saving: Option<JoinHandle<Result<Duration, LearnerError>>>,
+    /// Whether the current version needs a checkpoint that hasn't begun. That holds up the next
+    /// batch only if the previous checkpoint is still being written.
+    is_checkpoint_due: bool,
+    last_save_time: Duration,
     progress: Progress,
     activity: Activity,
     /// The batch that is currently being received from the coordinator.
@@ -216,21 +219,28 @@ impl Learner {
                 }
             }
         }
-        self.save();
-        match self.saving.take() {
-            Some(saving) => saving.await?.1,
+
+        if let Some(saving) = self.saving.take() {
+            saving.await??;
+        }
+        match self.run.take() {
+            Some(mut run) => run_blocking(move || run.save()).await?,
             None => Ok(()),
         }
     }
 
-    /// Starts writing a checkpoint, unless the run is busy saving or training.
-    fn save(&mut self) {
-        if let Some(mut run) = self.run.take() {
-            self.saving = Some(run_blocking(move || {
-                let saved = run.save();
-                (run, saved)
-            }));
+    /// Starts writing the checkpoint that is due, unless another one is being written.
+    fn save_if_due(&mut self) -> Result<(), LearnerError> {
+        if !self.is_checkpoint_due || self.saving.is_some() {
+            return Ok(());
         }
+        self.is_checkpoint_due = false;
+        if let Some(run) = &mut self.run
+            && let Some(pending) = run.take_checkpoint()?
+        {
+            self.saving = Some(run_blocking(move || pending.write()));
+        }
+        Ok(())
     }
 
     /// Waits for the coordinator's Welcome message. A restarted learner can connect before the
@@ -361,9 +371,12 @@ impl Learner {
         let progress = self.progress.clone();
         let updates = self.options.updates.clone();
         let replay_config = self.replay_config.take();
+        let device = self.options.device;
         self.task = self.run.take().map(|mut run| {
+            run.seconds_checkpoint = self.last_save_time.as_secs_f64();
+            run.trainer.options.updates = updates.clone();
             run_blocking(move || {
-                let result = updates.run(|| match replay_config {
+                let result = updates.run(device, || match replay_config {
                     Some(config) => run.replay(&batch, config, &progress),
                     None => run.step(&batch, &progress),
                 });
@@ -496,6 +509,8 @@ impl Role for Learner {
         // coordinator.
         let mut publishing: Option<BoxFuture<'static, Result<Message, End>>> = None;
         loop {
+            self.save_if_due()?;
+
             // A training step from the previous connection may still be running. The coordinator's
             // Welcome message is handled only after that step has finished.
             if self.task.is_none()
@@ -524,21 +539,18 @@ impl Role for Learner {
                         self.activity = Activity::Idle { step: version.step };
                         publishing = Some(publish(session.adapters(), version, bytes, message).boxed());
                     }
-                    if self.run.as_ref().is_some_and(LearnerRun::is_checkpoint_due) {
-                        self.save();
-                    }
+                    let now = std::time::Instant::now();
+                    self.is_checkpoint_due = self.run.as_ref().is_some_and(|run| run.is_checkpoint_due(now));
                 }
                 Some(saved) = OptionFuture::from(self.saving.as_mut()) => {
                     self.saving = None;
-                    let (run, saved) = saved.map_err(LearnerError::from)?;
-                    self.run = Some(run);
-                    saved?;
+                    self.last_save_time = saved.map_err(LearnerError::from)??;
                 }
                 Some(published) = OptionFuture::from(publishing.as_mut()) => {
                     publishing = None;
                     session.send(published?).await?;
                 }
-                command = session.next(), if publishing.is_none() && self.saving.is_none() => {
+                command = session.next(), if publishing.is_none() && !self.is_checkpoint_due => {
                     self.command(session, command?).await?;
                 }
             }
@@ -562,7 +574,7 @@ impl Role for Learner {
 async fn publish(
     adapters: GrpcTransport,
     version: PolicyVersion,
-    bytes: Arc<[u8]>,
+    bytes: Arc<Vec<u8>>,
     mut message: Message,
 ) -> Result<Message, End> {
     let started = Instant::now();
@@ -590,7 +602,7 @@ async fn publish(
 
 /// Sends the adapter to workers from GPU to GPU (weight sync), in the background. Workers that
 /// don't receive it this way download it.
-async fn send_adapter(links: NcclTransport, receivers: Vec<Vec<u8>>, bytes: Arc<[u8]>) {
+async fn send_adapter(links: NcclTransport, receivers: Vec<Vec<u8>>, bytes: Arc<Vec<u8>>) {
     for link in receivers {
         if let Err(why) = links.send(&link, bytes.to_vec()).await {
             warn!(

@@ -177,9 +177,9 @@ impl TrainSettings {
             .saturating_mul(self.max_completion_tokens)
     }
 
-    /// Returns the checkpoint interval, in steps, that applies at `step`.
+    /// Returns the shortest checkpoint interval, in steps, that applies at `step`.
     pub(crate) fn checkpoint_every(&self, step: u64) -> u64 {
-        let every = self.learner.checkpoint_every;
+        let every = self.learner.checkpoint_every.unwrap_or(1);
         if step < self.sft_steps {
             every.max(SFT_CHECKPOINT_INTERVAL)
         } else {
@@ -355,7 +355,7 @@ memory_mb = 5
         let mut train = Settings::from_spec(&spec()).unwrap().train;
         train.sft_steps = 12;
         let mut saved = |every| {
-            train.learner.checkpoint_every = every;
+            train.learner.checkpoint_every = Some(every);
             let is_saved = |step: &u64| step.is_multiple_of(train.checkpoint_every(*step));
             (1..16).filter(is_saved).collect::<Vec<u64>>()
         };

@@ -76,7 +76,7 @@ impl LearnerRun {
         };
 
         let bytes = self.trainer.adapter_file()?;
-        let version = PolicyVersion::from_bytes(self.version.step + 1, &bytes);
+        let version = PolicyVersion::new(self.version.step + 1, self.trainer.adapter_digest()?);
         self.share_adapter(&version);
         self.probe_logprobs = self.probe()?;
 

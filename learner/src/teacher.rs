@@ -232,6 +232,7 @@ fn for_ranks(adapter: Adapter) -> Result<RankAdapter, LearnerError> {
     Ok(RankAdapter {
         role: AdapterRole::Teacher,
         file: adapter.to_safetensors()?.into(),
+        digest: None,
         adapter,
     })
 }

@@ -72,7 +72,7 @@ impl AdapterError {
 }
 
 impl AdapterLoader {
-    /// Prepares an adapter from its safetensors file, whose SHA-256 was [verified during the
+    /// Prepares an adapter from its safetensors file, whose SHA-256 was [verified during a
     /// transfer](tina_net::adapters::GrpcTransport::fetch). It fails if the bytes aren't a valid
     /// adapter for this run, or if [`AdapterLoader::prepare`] fails.
     pub(crate) fn load(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tina_base::threads;
-use tina_model::OperationCounter;
+use tina_model::{AdapterLoad, OperationCounter};
 use tina_net::{
     adapters::{GrpcTransport, TransportError},
     gpu_link::NcclTransport,
@@ -26,14 +26,27 @@ pub(crate) struct AdapterFetch {
     /// The NCCL link over which the learner sends the adapter, or `None` if NCCL isn't used.
     pub(crate) gpu_link: Option<Vec<u8>>,
     pub(crate) coordinator: GrpcTransport,
+    /// Whether the coordinator has started this process, and is reached over loopback.
+    pub(crate) is_local_child: bool,
     pub(crate) links: NcclTransport,
     pub(crate) stored: Option<Arc<StoredAdapters>>,
     pub(crate) loader: AdapterLoader,
     pub(crate) operations: OperationCounter,
+    /// A learner rank in this process may wait for this load, instead of receiving its own copy.
+    pub(crate) for_rank: Option<AdapterLoad>,
 }
 
 impl AdapterFetch {
-    pub(crate) async fn run(self) -> Result<ReadyAdapter, AdapterError> {
+    pub(crate) async fn run(mut self) -> Result<ReadyAdapter, AdapterError> {
+        let for_rank = self.for_rank.take();
+        let ready = self.obtain().await?;
+        if let (Some(load), Some(weights)) = (for_rank, ready.adapter.weights()) {
+            load.finish(weights);
+        }
+        Ok(ready)
+    }
+
+    async fn obtain(self) -> Result<ReadyAdapter, AdapterError> {
         // A colocated learner already has the adapter in memory. That shortcut can't be used with an
         // NCCL link, because the sender would block without a receiver.
         if self.gpu_link.is_none()
@@ -67,6 +80,9 @@ impl AdapterFetch {
             return stored
                 .fetch(&self.version, self.max_bytes, &self.coordinator)
                 .await;
+        }
+        if self.is_local_child {
+            return self.coordinator.fetch_from_parent(&self.version).await;
         }
         self.coordinator.fetch(&self.version).await
     }

@@ -54,7 +54,7 @@ pub struct WorkerOptions {
     /// How many sequences are sampled at a time. `None` leaves that to the coordinator's config.
     pub slots: Option<u32>,
     /// The updates of the learner or rank that is colocated in this process, if there is one. The
-    /// two then share one copy of the model, and sampling pauses for each update.
+    /// two then share one copy of the model, and sampling pauses while an update needs the device.
     pub colocated: Option<Updates>,
     /// A copy of the run's model to use instead of `model.source`.
     pub model: Option<ModelSource>,
@@ -179,6 +179,7 @@ impl Worker {
             } => {
                 let engine = self.engine()?;
                 let max_bytes = if bytes == 0 { MAX_ADAPTER_BYTES } else { bytes };
+                let lender = self.options.colocated.as_ref().map(Updates::worker_adapter);
                 let fetch = AdapterFetch {
                     version: version.clone(),
                     bytes,
@@ -187,10 +188,13 @@ impl Worker {
                     coordinator: session
                         .adapters()
                         .with_limit(max_bytes.min(MAX_ADAPTER_BYTES)),
+                    is_local_child: self.options.is_supervised
+                        && host::is_loopback_url(&self.options.coordinator.url),
                     links: self.links.clone(),
                     stored: self.stored.clone(),
                     loader: engine.loader.clone(),
                     operations: engine.thread.gauges().operations.clone(),
+                    for_rank: lender.map(|lender| lender.begin_load(&version.digest)),
                 };
                 self.fetches.spawn(async { (version, fetch.run().await) });
             }

@@ -1,6 +1,8 @@
 //! Tests that a stop saves the last checkpoint, and that damaged checkpoints and adapters are reported.
 
-use std::{fs, path::PathBuf};
+use std::{collections::BTreeMap, ffi::OsString, fs, path::PathBuf};
+
+use tina_base::digest::{hex, sha256};
 
 use crate::fixtures::{Bench, tina};
 
@@ -21,6 +23,22 @@ fn newest_checkpoint(bench: &Bench, run: &str) -> u64 {
     newest.file_name().unwrap().to_str().unwrap()[..6]
         .parse()
         .unwrap()
+}
+
+/// Returns the digest of each of a run's adapters by its name, including `best` and `latest`.
+fn adapters(bench: &Bench, run: &str) -> BTreeMap<OsString, String> {
+    let mut digests = BTreeMap::new();
+    for entry in fs::read_dir(bench.path(run).join("adapters"))
+        .unwrap()
+        .flatten()
+    {
+        let is_temporary = entry.file_name().to_string_lossy().starts_with('.');
+        if !is_temporary && entry.path().is_dir() {
+            let weights = fs::read(entry.path().join("adapter_model.safetensors")).unwrap();
+            digests.insert(entry.file_name(), hex(&sha256(&weights)));
+        }
+    }
+    digests
 }
 
 #[test]
@@ -49,6 +67,37 @@ fn a_stop_saves_the_last_step_in_the_folder_and_in_the_store() {
         assert_eq!(newest_checkpoint(&bench, "runs/stopped"), done, "{how}");
         fs::remove_dir_all(bench.path("runs/stopped")).unwrap();
     }
+}
+
+/// The adapter has 15 MB, so after the first step neither it nor a checkpoint is due for a while.
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn slow_writes_that_are_spaced_by_time_leave_the_same_adapters_after_kills_and_in_a_fork() {
+    const SETTINGS: &str = "run.steps=12 run.keep_every=8 lora.rank=256 learner.lr=1e-3 \
+        eval.every=5 algorithm.kl_beta=0.01 algorithm.prompts_per_step=2";
+    let bench = Bench::new();
+    bench.write_model([32, 2304, 4, 2]);
+    let up = |name: &str, more: &[&str]| {
+        let sets = SETTINGS.split_whitespace().flat_map(|set| ["--set", set]);
+        bench.up(name, &[&sets.collect::<Vec<_>>(), more].concat())
+    };
+    up("every", &["--set", "learner.checkpoint_every=1"])
+        .finish()
+        .summary();
+    let expected = adapters(&bench, "runs/every");
+
+    let mut spaced = up("spaced", &[]);
+    spaced.wait_for_step(3);
+    spaced.kill("learner");
+    spaced.wait_for_step(7);
+    spaced.kill_coordinator();
+    up("spaced", &["--resume"]).finish().summary();
+    assert_eq!(adapters(&bench, "runs/spaced"), expected);
+    assert_eq!(newest_checkpoint(&bench, "runs/spaced"), 12);
+    assert!(checkpoints(&bench, "runs/spaced").len() < checkpoints(&bench, "runs/every").len());
+
+    up("fork", &["--from", "runs/spaced@9"]).finish().summary();
+    assert!(bench.final_adapter("fork") == bench.final_adapter("every"));
 }
 
 #[test]

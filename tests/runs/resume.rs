@@ -102,7 +102,7 @@ fn a_checkpoint_reaches_the_store_before_the_next_step_does() {
         if request['step'] < 2: print(json.dumps({'id': request['id'], 'reward': 1}), flush=True)";
     fs::write(bench.path("stall.py"), never_answers).unwrap();
     let options = format!(
-        "{SMALL} --set lora.rank=512 --set run.store={} \
+        "{SMALL} --set lora.rank=512 --set learner.checkpoint_every=1 --set run.store={} \
          --set reward=[{{kind='external',command=['python3','stall.py']}}]",
         bench.path("store").display()
     );

@@ -20,7 +20,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
-    join: connection::Join,
+    pub(crate) join: connection::Join,
     /// Folder for checkpoints [default: the run's folder, if it exists on this machine]
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,

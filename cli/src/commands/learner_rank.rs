@@ -29,7 +29,7 @@ pub(crate) struct Args {
     run: Option<PathBuf>,
     /// Device to compute on: cpu, cuda:N, torch:cpu, torch:cuda:N or torch:mps, the same kind as the learner's
     #[arg(long, default_value = "cpu")]
-    device: DeviceName,
+    pub(crate) device: DeviceName,
     /// Name of this process, unique among the learner's ranks [default: from host name, process id and a random part]
     #[arg(long, value_name = "NAME")]
     id: Option<String>,

@@ -23,7 +23,7 @@ pub(crate) struct Args {
     #[arg(long = "join", value_name = "FILE", conflicts_with_all = ["run", "run_id", "token_file", "ca", "cert", "key"])]
     join_file: Option<PathBuf>,
     #[command(flatten)]
-    join: Join,
+    pub(crate) join: Join,
     /// A copy of the run's model: a folder, a GGUF file or hf:ORG/NAME [default: the run's
     /// model.source, or else a download from the coordinator]
     #[arg(long, value_name = "SOURCE")]

@@ -183,6 +183,7 @@ impl EventLoop {
                 _ = tick.tick() => {
                     self.timed(|this| this.handle(Event::Tick));
                     self.check_limit_while_paused();
+                    self.policies.write_if_due(self.reporter.now());
                     // Reset the timer so that a slow tick can't starve other events.
                     tick.reset();
                 }
@@ -331,7 +332,7 @@ impl EventLoop {
             // rollback, which deletes the adapters of later steps.
             if is_new && let Some(version) = policy {
                 self.leave_improvement(version.step);
-                self.policies.save(version);
+                self.policies.save(version, now);
                 if is_first {
                     self.report_ready(version);
                 }

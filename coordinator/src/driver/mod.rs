@@ -30,6 +30,7 @@ mod prompts;
 mod provenance;
 mod reporter;
 mod roles;
+mod save_schedule;
 mod shutdown;
 
 use std::sync::Arc;

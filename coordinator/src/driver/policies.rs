@@ -1,11 +1,14 @@
 //! The adapters of a run's policy versions.
 
-use std::{fs, io, path::PathBuf, sync::Arc};
+use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
 
 use tina_base::{Version, digest::sha256};
+use tina_config::RunConfig;
 use tina_model::{Adapter, LoraConfig, ModelConfig, ModelError};
 use tina_net::adapters::AdapterStore;
 use tina_run::adapters::{AdapterChange, AdapterDir};
+
+use super::save_schedule::SaveSchedule;
 
 /// The seed for the LoRA A matrices of the base model's adapter. B is zero, so A doesn't affect the
 /// outputs, but a fixed seed gives the same digest and therefore the same samples in every
@@ -52,13 +55,13 @@ pub enum WeightsError {
 /// needed.
 #[derive(Clone, Debug)]
 pub enum Weights {
-    Bytes(Arc<[u8]>),
+    Bytes(Arc<Vec<u8>>),
     /// The path of `adapter_model.safetensors`.
     File(PathBuf),
 }
 
 impl Weights {
-    pub fn read(&self) -> Result<Arc<[u8]>, WeightsError> {
+    pub fn read(&self) -> Result<Arc<Vec<u8>>, WeightsError> {
         match self {
             Self::Bytes(bytes) => Ok(bytes.clone()),
             Self::File(path) => {
@@ -74,7 +77,7 @@ impl Weights {
 }
 
 /// Creates a no-op adapter with the run's LoRA shape.
-pub fn base_adapter(lora: &LoraConfig, model: &ModelConfig) -> Result<Arc<[u8]>, ModelError> {
+pub fn base_adapter(lora: &LoraConfig, model: &ModelConfig) -> Result<Arc<Vec<u8>>, ModelError> {
     let adapter = Adapter::init(lora, model, BASE_SEED)?;
     Ok(adapter.to_safetensors()?.into())
 }
@@ -85,7 +88,7 @@ pub(super) struct Policies {
     memory: Arc<AdapterStore>,
     /// The directory in which trained adapters are saved, or `None` in an evaluation, which
     /// produces no new adapters.
-    folder: Option<AdapterDir>,
+    folder: Option<(AdapterDir, SaveSchedule)>,
     /// The adapters of a standalone evaluation.
     fixed: Vec<FixedPolicy>,
     /// The version whose adapter is pinned in memory.
@@ -93,10 +96,14 @@ pub(super) struct Policies {
 }
 
 impl Policies {
-    pub(super) fn for_training(memory: Arc<AdapterStore>, folder: AdapterDir) -> Self {
+    pub(super) fn for_training(
+        memory: Arc<AdapterStore>,
+        folder: AdapterDir,
+        config: &RunConfig,
+    ) -> Self {
         Self {
             memory,
-            folder: Some(folder),
+            folder: Some((folder, SaveSchedule::new(config))),
             fixed: Vec::new(),
             current: None,
         }
@@ -132,25 +139,46 @@ impl Policies {
         Ok(true)
     }
 
-    /// Saves a trained adapter to disk. The initial adapter (step 0) is not saved.
-    pub(super) fn save(&self, version: Version) {
+    /// Saves a trained adapter to disk, now or later. The initial adapter (step 0) is not saved.
+    pub(super) fn save(&mut self, version: Version, now: Duration) {
         if version.step > 0
-            && let Some(folder) = &self.folder
+            && let Some((_, schedule)) = &mut self.folder
             && let Some(bytes) = self.memory.get(&version.digest)
         {
-            folder.change(AdapterChange::Save(version.step, bytes));
+            schedule.add(version, bytes);
+            self.write_if_due(now);
+        }
+    }
+
+    pub(super) fn write_if_due(&mut self, now: Duration) {
+        if let Some((folder, schedule)) = &mut self.folder
+            && let Some(write) = schedule.take_due(now)
+        {
+            folder.change(write);
+        }
+    }
+
+    /// Writes the adapter of a recent step, if it is still waiting in memory.
+    pub(super) fn write_now(&mut self, step: u64) {
+        if let Some((folder, schedule)) = &mut self.folder
+            && let Some(write) = schedule.take(step)
+        {
+            folder.change(write);
         }
     }
 
     /// Applies a change to the adapter directory. Does nothing in an evaluation.
     pub(super) fn change(&self, change: AdapterChange) {
-        if let Some(folder) = &self.folder {
+        if let Some((folder, _)) = &self.folder {
             folder.change(change);
         }
     }
 
     pub(super) async fn close(&mut self) {
-        if let Some(folder) = self.folder.take() {
+        if let Some((folder, schedule)) = self.folder.take() {
+            for write in schedule.into_writes() {
+                folder.change(write);
+            }
             folder.close().await;
         }
     }

@@ -40,7 +40,7 @@ impl InitialAdapter {
         Ok(Some(adapter))
     }
 
-    pub(super) fn read(&self, model: &ModelConfig) -> Result<Arc<[u8]>, UnusableAdapter> {
+    pub(super) fn read(&self, model: &ModelConfig) -> Result<Arc<Vec<u8>>, UnusableAdapter> {
         AdapterFolder::open(&self.folder)
             .and_then(|folder| folder.load_for(&self.lora, model, &Device::Cpu))
             .and_then(|adapter| adapter.to_safetensors())

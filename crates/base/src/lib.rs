@@ -5,6 +5,7 @@
 //! - [`device`] names devices, and finds their libraries. [`host`] names the machine, and
 //!   [`cache_folder`] its folder for downloads.
 //! - [`Role`] is a kind of participant in a cluster, and [`token`] reads its credential.
+//! - [`save_interval()`] spaces the writes of checkpoints and adapters.
 //! - [`shell`] writes arguments and paths for commands that a user can copy.
 //! - [`threads`] runs blocking work, also in simulated time.
 
@@ -15,6 +16,7 @@ pub mod digest;
 pub mod host;
 mod ids;
 mod role;
+mod save_interval;
 pub mod shell;
 pub mod threads;
 pub mod token;
@@ -22,3 +24,4 @@ pub mod token;
 pub use cache::{NoCacheFolder, cache_folder};
 pub use ids::{GroupId, Purpose, RoundId, SampleId, Version};
 pub use role::{Role, UnknownRole};
+pub use save_interval::save_interval;

@@ -811,11 +811,13 @@ section! {
         #[unit = "MB"]
         memory_mb: Option<u32> = None;
         /// Save a checkpoint every n steps. During SFT, whose steps are cheap to repeat, the
-        /// interval is at least 10.
+        /// interval is at least 10. Unset: checkpoints are spaced by time, two seconds for each MB
+        /// of their size and at most ten minutes. After a crash, the steps since the last one are
+        /// replayed from the journal.
         #[resume = may_change]
         #[unit = "steps"]
         #[range = 1..]
-        checkpoint_every: u64 = 1;
+        checkpoint_every: Option<u64> = None;
         /// Number of checkpoints to keep: the newest two, and others that are spread over the run, so that
         /// a fork (`tina up --from`) replays few steps. The checkpoints of lora.init_from and of the
         /// end of SFT are kept in addition.

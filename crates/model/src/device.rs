@@ -71,7 +71,7 @@ impl Device {
     }
 
     /// Converts an adapter for sampling, so that its first pass doesn't have to.
-    pub(crate) fn prepare_adapter(&self, adapter: &Adapter, config: &ModelConfig) -> Result<()> {
+    pub fn prepare_adapter(&self, adapter: &Adapter, config: &ModelConfig) -> Result<()> {
         match self {
             Self::Cpu => cpu::prepare_adapter(adapter),
             Self::Cuda(gpu) => cuda::prepare_adapter(gpu, adapter, config).map(drop),

@@ -134,12 +134,18 @@ impl LayerGradients {
         if values.len() as u64 != adapter.gradient_count() {
             return Err(another_adapter());
         }
-        let mut layers = Self::zeros(adapter);
+
+        let mut layers = Vec::with_capacity(adapter.layers.len());
+        layers.resize_with(adapter.layers.len(), Self::default);
         let mut rest = values;
-        for matrix in Self::matrices_mut(&mut layers) {
-            let (own, after) = rest.split_at(matrix.len());
-            matrix.copy_from_slice(own);
-            rest = after;
+        for (layer, module, pair) in adapter.pairs() {
+            let (a, after_a) = rest.split_at(pair.a.elem_count());
+            let (b, after_b) = after_a.split_at(pair.b.elem_count());
+            rest = after_b;
+            layers[layer].pairs[module as usize] = Some(PairGradient {
+                a: a.to_vec(),
+                b: b.to_vec(),
+            });
         }
         Ok(layers)
     }
@@ -168,7 +174,7 @@ impl GradientSums for Vec<LayerGradients> {
                     .get_mut(part.layer)
                     .and_then(|layer| layer.pairs[part.module as usize].take());
                 let own = own.ok_or_else(another_adapter)?;
-                b.extend(transposed(&own.b, own.b.len() / rank));
+                append_transposed(&own.b, rank, &mut b);
                 if a.is_empty() {
                     a = own.a;
                 } else {
@@ -183,16 +189,22 @@ impl GradientSums for Vec<LayerGradients> {
     }
 }
 
-/// Transposes a matrix whose rows have `width` values.
-fn transposed(values: &[f32], width: usize) -> Vec<f32> {
-    let rows = values.len() / width;
-    let mut out = vec![0f32; values.len()];
-    for (r, row) in values.chunks_exact(width).enumerate() {
-        for (column, value) in row.iter().enumerate() {
-            out[column * rows + r] = *value;
+/// Appends the transpose of a matrix with this many `rows` to `out`.
+fn append_transposed(values: &[f32], rows: usize, out: &mut Vec<f32>) {
+    /// The output for this many columns stays in the L1 cache until it is complete.
+    const TILE_COLUMNS: usize = 64;
+
+    let width = values.len() / rows;
+    out.reserve_exact(values.len());
+    for first in (0..width).step_by(TILE_COLUMNS) {
+        let start = out.len();
+        out.resize(start + rows * TILE_COLUMNS.min(width - first), 0.0);
+        for (index, row) in values.chunks_exact(width).enumerate() {
+            for (column, value) in out[start..].chunks_exact_mut(rows).zip(&row[first..]) {
+                column[index] = *value;
+            }
         }
     }
-    out
 }
 
 pub(crate) fn another_adapter() -> ModelError {

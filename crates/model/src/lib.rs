@@ -13,6 +13,7 @@
 //! - [`PassMemory`], [`StepMemory`] and [`gpu_plan`]: the memory of a micro-batch, of a training
 //!   step, and of a whole run on one GPU.
 //! - [`Updates`]: tells a rollout worker when a learner in the same process needs the device.
+//!   [`WorkerAdapter`] lends that worker's adapter to a learner rank.
 
 mod adapter;
 mod attention;
@@ -40,6 +41,7 @@ mod step_memory;
 mod torch;
 mod training;
 mod updates;
+mod worker_adapter;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -82,6 +84,7 @@ pub use tina_model_files::{
     hf_folder::TEMPLATE as CHAT_TEMPLATE,
     open, open_text,
     source::{SavedTemplate, file_digest, model_files},
+    tensors::with_slices,
     weights::{
         MapWeights, Weights,
         blocks::{Bits, BlockFormat, Blocks},
@@ -89,7 +92,8 @@ pub use tina_model_files::{
 };
 pub use torch::torch_self_test;
 pub use training::{ForwardOptions, PredictGrads, SavePolicy, SavedActivations};
-pub use updates::Updates;
+pub use updates::{SamplingPause, Updates};
+pub use worker_adapter::{AdapterLoad, WorkerAdapter};
 
 /// Locks a mutex even if it is poisoned. These mutexes guard only buffers, which stay valid after a
 /// panic.

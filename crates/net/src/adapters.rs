@@ -2,7 +2,8 @@
 //!
 //! [`GrpcTransport`] works everywhere. It sends chunks over the `Adapters` service, checks sizes
 //! before it allocates memory, resumes after a broken stream, and accepts an adapter only if its
-//! SHA-256 matches. [`AdapterStore`] is the server side. Between GPUs of one machine, an adapter
+//! SHA-256 matches, or if [the parent process](GrpcTransport::fetch_from_parent) has checked that.
+//! [`AdapterStore`] is the server side. Between GPUs of one machine, an adapter
 //! may be sent over [NCCL](crate::gpu_link) instead.
 
 mod assembly;
@@ -235,7 +236,7 @@ impl GrpcTransport {
     async fn publish_once(
         &self,
         version: &PolicyVersion,
-        bytes: &Arc<[u8]>,
+        bytes: &Arc<Vec<u8>>,
     ) -> Result<u64, AttemptError> {
         let total = bytes.len() as u64;
         let probe = AdapterChunk {
@@ -258,8 +259,23 @@ impl GrpcTransport {
 
     /// Fetches the adapter and checks its digest.
     pub async fn fetch(&self, version: &PolicyVersion) -> Result<Vec<u8>, TransportError> {
+        self.fetch_into(Assembly::new(version.clone(), self.limit)?)
+            .await
+    }
+
+    /// Fetches the adapter over loopback from the coordinator that started this process. That has
+    /// checked the digest, and the bytes don't leave the machine, so they aren't hashed again.
+    pub async fn fetch_from_parent(
+        &self,
+        version: &PolicyVersion,
+    ) -> Result<Vec<u8>, TransportError> {
         let mut assembly = Assembly::new(version.clone(), self.limit)?;
-        let mut attempts = Attempts::new(self.longest_wait, version);
+        assembly.skip_digest_check();
+        self.fetch_into(assembly).await
+    }
+
+    async fn fetch_into(&self, mut assembly: Assembly) -> Result<Vec<u8>, TransportError> {
+        let mut attempts = Attempts::new(self.longest_wait, assembly.version());
         while let Err(broken) = self.fetch_once(&mut assembly).await {
             attempts.after(broken, assembly.held()).await?;
         }
@@ -287,7 +303,7 @@ impl GrpcTransport {
     pub async fn publish(
         &self,
         version: &PolicyVersion,
-        bytes: &Arc<[u8]>,
+        bytes: &Arc<Vec<u8>>,
     ) -> Result<(), TransportError> {
         version.checked_digest()?;
         let mut attempts = Attempts::new(self.longest_wait, version);
@@ -332,7 +348,7 @@ impl GrpcTransport {
 /// Fails if the offset is past the end of the adapter.
 pub fn chunks(
     version: PolicyVersion,
-    bytes: Arc<[u8]>,
+    bytes: Arc<Vec<u8>>,
     offset: u64,
 ) -> Result<impl Stream<Item = Result<AdapterChunk, Status>> + Send + 'static, Status> {
     let total = bytes.len() as u64;
@@ -349,7 +365,7 @@ pub fn chunks(
 /// the first chunk also carries the policy version.
 fn chunk_iter(
     version: PolicyVersion,
-    bytes: Arc<[u8]>,
+    bytes: Arc<Vec<u8>>,
     offset: u64,
 ) -> impl Iterator<Item = AdapterChunk> + Send + 'static {
     let total = bytes.len();

@@ -32,6 +32,8 @@ pub const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout for the response to a ping.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+/// With HTTP/2's default of 16 KiB, framing an adapter or a gradient costs more than copying it.
+pub(crate) const MAX_FRAME_BYTES: u32 = 256 << 10;
 
 /// A coordinator's address, and the credentials for connecting to it.
 #[derive(Clone, Default)]
@@ -254,6 +256,7 @@ async fn connect_to_url(options: &ClientOptions) -> Result<Channel, ClientError>
         })?
         .connect_timeout(CONNECT_DEADLINE)
         .tcp_nodelay(true)
+        .max_frame_size(MAX_FRAME_BYTES)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true);

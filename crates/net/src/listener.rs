@@ -18,7 +18,7 @@ use tonic::transport::{Certificate, Error, Identity, Server, ServerTlsConfig, se
 
 use crate::{
     auth::{AuthPolicy, TokenCheck},
-    client::{KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT},
+    client::{KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, MAX_FRAME_BYTES},
     platform::{self, Routers, Socket},
     refusals::RefusalLog,
     tls::{PemError, read_pem},
@@ -257,6 +257,7 @@ fn dialled_here(mut address: SocketAddr) -> SocketAddr {
 /// Builds a server that sends keep-alive pings, so that it detects dead peers.
 fn plaintext_server() -> Server {
     Server::builder()
+        .max_frame_size(MAX_FRAME_BYTES)
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
 }

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use tina_base::threads::BlockingWorker;
+use tina_base::{Version, threads::BlockingWorker};
 use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
 use tokio::sync::{mpsc::UnboundedSender, oneshot};
 
@@ -52,8 +52,8 @@ pub enum AdapterChange {
     SetModelDigest(String),
     /// Records the prompts of a step, before its adapter is saved.
     SetPrompts(u64, Vec<PromptHash>),
-    /// Saves the adapter of a step, and makes `latest` point to it.
-    Save(u64, Arc<[u8]>),
+    /// Saves the adapter of a step. `latest` then points to it, unless a later step was saved first.
+    Save(Version, Arc<Vec<u8>>),
     /// Makes `best` point to the adapter of a step.
     SetBest(u64),
     /// Removes the adapters of all steps after the first field. The second field is the remaining
@@ -93,6 +93,7 @@ impl AdapterDir {
             metadata,
             keep,
             best,
+            newest_step: 0,
         };
         writer.restore_missing_links()?;
         // A crash may have come between an evaluation's record and the move of this link.
@@ -137,6 +138,8 @@ struct AdapterWriter {
     metadata: AdapterMetadata,
     keep: RetentionPolicy,
     best: Option<u64>,
+    /// The highest step that this writer has saved, and that wasn't rolled back.
+    newest_step: u64,
     keeps_improvement: bool,
 }
 
@@ -167,19 +170,7 @@ impl AdapterWriter {
                 self.metadata.history.prompts_by_step.insert(step, prompts);
                 return Ok(());
             }
-            AdapterChange::Save(step, bytes) => {
-                let provenance = self.metadata.history.provenance_after(step);
-                let files = [
-                    (ADAPTER_WEIGHTS, &*bytes),
-                    (ADAPTER_CONFIG, self.metadata.peft_config.as_bytes()),
-                    (PROVENANCE_FILE, &provenance.into_json(&bytes)?),
-                ];
-                replace_folder(&self.folder.join(name(step)), &files)?;
-                self.point("latest", step)?;
-                if self.best.is_none_or(|best| best == step) {
-                    self.point("best", step)?;
-                }
-            }
+            AdapterChange::Save(version, bytes) => self.save(version, &bytes)?,
             AdapterChange::SetBest(step) => self.set_best(step)?,
             AdapterChange::LeaveImprovement => {
                 self.keeps_improvement = false;
@@ -189,6 +180,7 @@ impl AdapterWriter {
                 let _ = done.send(()); // The receiver may have stopped waiting.
             }
             AdapterChange::RollBack(step, best) => {
+                self.newest_step = self.newest_step.min(step);
                 for undone in self.saved_steps()?.split_off(&(step + 1)) {
                     fs::remove_dir_all(self.folder.join(name(undone)))?;
                 }
@@ -197,6 +189,29 @@ impl AdapterWriter {
         }
         for stale in self.keep.stale(&self.saved_steps()?, self.best) {
             fs::remove_dir_all(self.folder.join(name(stale)))?;
+        }
+        Ok(())
+    }
+
+    fn save(&mut self, version: Version, weights: &[u8]) -> io::Result<()> {
+        let step = version.step;
+        let provenance = self.metadata.history.provenance_after(step);
+        let files = [
+            (ADAPTER_WEIGHTS, weights),
+            (ADAPTER_CONFIG, self.metadata.peft_config.as_bytes()),
+            (
+                PROVENANCE_FILE,
+                &provenance.into_json_with_digest(&version.digest)?,
+            ),
+        ];
+        replace_folder(&self.folder.join(name(step)), &files)?;
+
+        if step >= self.newest_step {
+            self.newest_step = step;
+            self.point("latest", step)?;
+        }
+        if step == self.best.unwrap_or(self.newest_step) {
+            self.point("best", step)?;
         }
         Ok(())
     }
@@ -261,6 +276,11 @@ mod tests {
 
     use super::*;
 
+    fn save(step: u64, weights: Vec<u8>) -> AdapterChange {
+        let digest = tina_base::digest::sha256(&weights);
+        AdapterChange::Save(Version { step, digest }, weights.into())
+    }
+
     fn steps(folder: &Path) -> Vec<String> {
         let mut names: Vec<String> = fs::read_dir(folder)
             .unwrap()
@@ -289,7 +309,7 @@ mod tests {
         )
         .unwrap();
         for step in 1..=7u64 {
-            adapter_dir.change(AdapterChange::Save(step, vec![step as u8; 3].into()));
+            adapter_dir.change(save(step, vec![step as u8; 3]));
             if step == 2 {
                 adapter_dir.change(AdapterChange::SetBest(2));
             }
@@ -321,8 +341,10 @@ mod tests {
             |e| panic!("{e}"),
         )
         .unwrap();
-        adapter_dir.change(AdapterChange::Save(1, vec![1].into()));
-        adapter_dir.change(AdapterChange::Save(2, vec![2].into()));
+        adapter_dir.change(save(1, vec![1]));
+        adapter_dir.change(save(2, vec![2]));
+        // An earlier step that is saved late moves no link.
+        adapter_dir.change(save(1, vec![1]));
         adapter_dir.close().await;
         assert_eq!(steps(folder.path()), ["000002"]);
         assert_eq!(
@@ -347,12 +369,10 @@ mod tests {
             |e| panic!("{e}"),
         )
         .unwrap();
-        (1..=4).for_each(|step| {
-            adapter_dir.change(AdapterChange::Save(step, vec![step as u8].into()))
-        });
+        (1..=4).for_each(|step| adapter_dir.change(save(step, vec![step as u8])));
         adapter_dir.change(AdapterChange::SetBest(4));
         adapter_dir.change(AdapterChange::RollBack(3, Some(2)));
-        adapter_dir.change(AdapterChange::Save(3, vec![33].into()));
+        adapter_dir.change(save(3, vec![33]));
         adapter_dir.close().await;
         assert_eq!(steps(folder.path()), ["000001", "000002", "000003"]);
         let read = |link: &str| {
@@ -380,7 +400,7 @@ mod tests {
             .unwrap()
         };
         let adapter_dir = open();
-        adapter_dir.change(AdapterChange::Save(1, vec![1].into()));
+        adapter_dir.change(save(1, vec![1]));
         adapter_dir.close().await;
         fs::rename(
             folder.path().join("000001"),

@@ -2,7 +2,13 @@
 //! that of `torch.optim.AdamW` and `torch.nn.utils.clip_grad_norm_`, in f32 on any device.
 
 use candle_core::{Result, Tensor};
-use tina_model::kernels::elementwise::{self, AdamWUpdate};
+use tina_model::{
+    kernels::{
+        elementwise::{self, AdamWUpdate},
+        thread_pool,
+    },
+    with_slices,
+};
 
 /// Gradient clipping adds this to the norm, as PyTorch does.
 const CLIP_EPSILON: f64 = 1e-6;
@@ -83,22 +89,51 @@ impl Moments {
             weight_decay_factor: (1.0 - lr * adamw.weight_decay) as f32,
         };
 
-        let values = |tensor: &Tensor| tensor.flatten_all()?.to_vec1::<f32>();
-        let mut updated = Vec::with_capacity(parameters.len());
-        for (index, (parameter, gradient)) in parameters.iter().zip(gradients).enumerate() {
-            let mut new = values(parameter)?;
-            let gradient_values = values(gradient)?;
-            let mut first = values(&self.first[index])?;
-            let mut second = values(&self.second[index])?;
-            update.run(&gradient_values, &mut new, &mut first, &mut second);
+        let mut results = Vec::new();
+        results.resize_with(parameters.len(), || None);
+        thread_pool::for_each_chunk(&mut results, 1, |index, result| {
+            let state = [&parameters[index], &self.first[index], &self.second[index]];
+            result[0] = Some(update_matrix(&update, &gradients[index], state));
+        });
 
-            let tensor = |values| Tensor::from_vec(values, parameter.dims(), parameter.device());
-            updated.push(tensor(new)?);
-            self.first[index] = tensor(first)?;
-            self.second[index] = tensor(second)?;
+        let mut updated = Vec::with_capacity(parameters.len());
+        for (index, result) in results.into_iter().flatten().enumerate() {
+            let [parameter, first, second] = result?;
+            updated.push(parameter);
+            self.first[index] = first;
+            self.second[index] = second;
         }
         Ok(updated)
     }
+}
+
+/// Returns a parameter and its two moments after the update.
+///
+/// The old values must survive, because a worker samples with them, a checkpoint may be writing
+/// them, and a failed step returns to them. Each block is therefore copied, and updated in place
+/// while it is in the cache.
+fn update_matrix(
+    update: &AdamWUpdate,
+    gradient: &Tensor,
+    state: [&Tensor; 3],
+) -> Result<[Tensor; 3]> {
+    const BLOCK: usize = 2048;
+
+    let mut new = state.map(|old| Vec::<f32>::with_capacity(old.elem_count()));
+    with_slices(&[gradient, state[0], state[1], state[2]], |inputs| {
+        for (index, gradients) in inputs[0].chunks(BLOCK).enumerate() {
+            let start = index * BLOCK;
+            for (new, old) in new.iter_mut().zip(&inputs[1..]) {
+                new.extend_from_slice(&old[start..start + gradients.len()]);
+            }
+            let [parameters, first, second] = new.each_mut().map(|values| &mut values[start..]);
+            update.run(gradients, parameters, first, second);
+        }
+    })?;
+
+    let [parameter, first, second] =
+        new.map(|values| Tensor::from_vec(values, state[0].dims(), state[0].device()));
+    Ok([parameter?, first?, second?])
 }
 
 pub(crate) fn zeros_like(tensors: &[Tensor]) -> Result<Vec<Tensor>> {
@@ -110,8 +145,9 @@ pub(crate) fn zeros_like(tensors: &[Tensor]) -> Result<Vec<Tensor>> {
 pub(crate) fn global_norm(gradients: &[Tensor]) -> Result<f64> {
     let mut squares = 0.0f64;
     for gradient in gradients {
-        let values = gradient.flatten_all()?.to_vec1::<f32>()?;
-        squares = elementwise::add_squares(squares, &values);
+        squares = with_slices(&[gradient], |values| {
+            elementwise::add_squares(squares, values[0])
+        })?;
     }
     Ok(squares.sqrt())
 }
@@ -286,5 +322,19 @@ mod tests {
                 assert_eq!(bits(found), bits(&expected));
             }
         }
+    }
+
+    #[test]
+    fn a_large_matrix_is_updated_like_its_elements() {
+        let after_two_updates = |copies: usize| {
+            let matrix =
+                |values: [f32; 3]| [Tensor::new(values.repeat(copies), &Device::Cpu).unwrap()];
+            let start = matrix([0.5, -0.25, 1.5]);
+            let gradients = matrix([0.1, -2.0, 3.0]);
+            let mut moments = Moments::new(&start).unwrap();
+            let middle = moments.update(&at(1e-2), &start, &gradients, 0.7).unwrap();
+            flat(&moments.update(&at(1e-2), &middle, &gradients, 0.2).unwrap())
+        };
+        assert_eq!(after_two_updates(1500), after_two_updates(1).repeat(1500));
     }
 }

@@ -65,5 +65,5 @@ pub use self::{
     optimizer::Optimizer,
     progress::Progress,
     sequence::{ConstrainedSpan, PerToken, SequenceLimits, TrainingSequence},
-    trainer::{ForwardOutput, SavedTrainer, Snapshot, Trainer, TrainerOptions},
+    trainer::{ForwardOutput, OptimizerState, SavedTrainer, Snapshot, Trainer, TrainerOptions},
 };

@@ -23,12 +23,13 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use tina_base::digest::Digest;
 use tina_model::{Adapter, Gradients, kernels::operations};
 use tracing::{debug, warn};
 
 use crate::{
     Progress, TrainError,
-    tree::{fold, fold_from, share},
+    tree::{fold_from, share},
 };
 pub use crate::{
     pass::{Pass, PassGroup, PassOutcome},
@@ -37,6 +38,7 @@ pub use crate::{
 
 mod computation;
 mod error;
+mod f32_bytes;
 mod job;
 
 pub(crate) use computation::PassRunner;
@@ -68,7 +70,9 @@ pub struct RankAdapter {
     pub role: AdapterRole,
     pub adapter: Adapter,
     /// The output of [`Adapter::to_safetensors`].
-    pub file: Arc<[u8]>,
+    pub file: Arc<Vec<u8>>,
+    /// The file's SHA-256, if the adapter is a policy version, which a rank's worker may have.
+    pub digest: Option<Digest>,
 }
 
 /// What happens to a rank during a step.
@@ -224,7 +228,9 @@ impl Reduction<'_> {
 
             let started = Instant::now();
             for node in own {
-                let sum = fold(node, &mut |pass| self.compute_locally(pass), &mut join)?;
+                let sum = self
+                    .runner
+                    .sum(node, &mut |runner, pass| self.compute_locally(runner, pass))?;
                 self.gradients.insert(node, sum);
             }
             self.wait(started.elapsed())?;
@@ -240,11 +246,15 @@ impl Reduction<'_> {
     }
 
     /// Computes one micro-batch on this rank, and records its outcome.
-    fn compute_locally(&mut self, pass: usize) -> Result<Gradients, TrainError> {
+    fn compute_locally(
+        &mut self,
+        runner: &PassRunner<'_>,
+        pass: usize,
+    ) -> Result<Gradients, TrainError> {
         if self.progress.is_cancelled() {
             return Err(TrainError::Cancelled);
         }
-        let (gradients, outcome) = self.runner.run(&self.passes[pass])?;
+        let (gradients, outcome) = runner.run(&self.passes[pass])?;
         self.progress.add(self.passes[pass].sequences().count());
         self.outcomes[pass] = Some(outcome);
         Ok(gradients)
@@ -345,6 +355,8 @@ impl Reduction<'_> {
                 return Ok(());
             }
             RankReply::Sum(sum) => sum,
+            // The pool answers this itself, because this rank may be busy for a long time.
+            RankReply::LacksAdapter => return Ok(()),
         };
 
         let passes = sum.node.passes();
@@ -368,7 +380,7 @@ impl Reduction<'_> {
             self.assigned.remove(&rank);
         }
 
-        let gradients = self.runner.gradients_from_values(&values)?;
+        let gradients = self.runner.gradients_from_values(values)?;
         self.gradients.insert(sum.node, gradients);
         let places = &mut self.outcomes[passes];
         for (place, outcome) in places.iter_mut().zip(sum.outcomes) {

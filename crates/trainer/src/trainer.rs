@@ -3,20 +3,21 @@
 use std::sync::{Arc, OnceLock};
 
 use candle_core::Tensor;
+use tina_base::digest::{Digest, sha256};
 use tina_grammar::GrammarCompiler;
-use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig};
+use tina_model::{Adapter, Decoder, Dropout, Gradients, LoraConfig, Updates};
 
 use crate::{
     Loss, Optimizer, Progress, TrainError, TrainingSequence,
     adamw::{Moments, clip_scale, global_norm, zeros_like},
     loss::LossStats,
-    memory::TrainingBuffers,
     micro_batch::{MicroBatch, PrefixSharing, groups, pack_sequences},
     pass::{Pass, PassOutcome},
     ranks::{
         self, AdapterRole, Computation, LossSettings, PassRunner, Peers, RankAdapter, RankModel,
         SharedRanks,
     },
+    tree::balance,
 };
 
 /// The options of a trainer. The defaults suit most uses.
@@ -39,6 +40,8 @@ pub struct TrainerOptions {
     /// Compiles grammars for constrained decoding. Sequences with [`TrainingSequence::grammars`]
     /// need it.
     pub grammars: Option<Arc<GrammarCompiler>>,
+    /// Pauses a rollout worker in this process while micro-batches run on their device.
+    pub updates: Updates,
 }
 
 impl Default for TrainerOptions {
@@ -51,6 +54,7 @@ impl Default for TrainerOptions {
             progress: Progress::default(),
             ranks: None,
             grammars: None,
+            updates: Updates::default(),
         }
     }
 }
@@ -75,7 +79,8 @@ pub struct Snapshot {
     adapter: Adapter,
     moments: Moments,
     /// The serialized adapter, which is created on first use.
-    file: OnceLock<Arc<[u8]>>,
+    file: OnceLock<Arc<Vec<u8>>>,
+    digest: OnceLock<Digest>,
 }
 
 impl Snapshot {
@@ -84,7 +89,22 @@ impl Snapshot {
             adapter,
             moments,
             file: OnceLock::new(),
+            digest: OnceLock::new(),
         }
+    }
+}
+
+/// The optimizer's state at one time. It shares the trainer's memory, and another thread can
+/// serialize it while training goes on.
+#[derive(Clone, Debug)]
+pub struct OptimizerState {
+    moments: Moments,
+    parameter_names: Vec<String>,
+}
+
+impl OptimizerState {
+    pub fn into_safetensors(self) -> Result<Vec<u8>, TrainError> {
+        Ok(self.moments.to_safetensors(&self.parameter_names)?)
     }
 }
 
@@ -92,7 +112,7 @@ impl Snapshot {
 #[derive(Clone, Debug, PartialEq)]
 pub struct SavedTrainer {
     /// The adapter, in PEFT's format: `adapter_model.safetensors`.
-    pub adapter: Arc<[u8]>,
+    pub adapter: Arc<Vec<u8>>,
     pub lora: LoraConfig,
     /// The update count and Adam's moments as safetensors. With `None`, the optimizer starts fresh.
     pub optimiser: Option<(u64, Vec<u8>)>,
@@ -167,14 +187,18 @@ impl Trainer {
 
     /// Serializes everything that is needed to resume training. The output is deterministic.
     pub fn save(&self) -> Result<SavedTrainer, TrainError> {
-        let adapter = &self.weights.adapter;
-        let moments = &self.weights.moments;
-        let file = moments.to_safetensors(&adapter.parameter_names());
         Ok(SavedTrainer {
             adapter: self.adapter_file()?,
-            lora: adapter.config().clone(),
-            optimiser: Some((moments.updates, file?)),
+            lora: self.adapter().config().clone(),
+            optimiser: Some((self.updates(), self.optimizer_state().into_safetensors()?)),
         })
+    }
+
+    pub fn optimizer_state(&self) -> OptimizerState {
+        OptimizerState {
+            moments: self.weights.moments.clone(),
+            parameter_names: self.adapter().parameter_names(),
+        }
     }
 
     /// Computes the loss of `sequences`, and accumulates its gradient for the next
@@ -309,13 +333,19 @@ impl Trainer {
     }
 
     /// The adapter's file, in PEFT's format.
-    pub fn adapter_file(&self) -> Result<Arc<[u8]>, TrainError> {
+    pub fn adapter_file(&self) -> Result<Arc<Vec<u8>>, TrainError> {
         let Snapshot { adapter, file, .. } = &self.weights;
         if let Some(bytes) = file.get() {
             return Ok(bytes.clone());
         }
-        let bytes: Arc<[u8]> = adapter.to_safetensors()?.into();
+        let bytes: Arc<Vec<u8>> = adapter.to_safetensors()?.into();
         Ok(file.get_or_init(|| bytes).clone())
+    }
+
+    /// The SHA-256 of [`Trainer::adapter_file`], which is computed once.
+    pub fn adapter_digest(&self) -> Result<Digest, TrainError> {
+        let file = self.adapter_file()?;
+        Ok(*self.weights.digest.get_or_init(|| sha256(&file)))
     }
 
     /// Returns the current adapter with its file, for [`Trainer::log_probs`].
@@ -324,6 +354,7 @@ impl Trainer {
             role: AdapterRole::Policy,
             adapter: self.adapter().clone(),
             file: self.adapter_file()?,
+            digest: self.weights.digest.get().copied(),
         })
     }
 
@@ -355,7 +386,11 @@ impl Trainer {
             PrefixSharing::WithinGroups
         };
         let groups = groups(sequences, sharing);
-        let cuts = pack_sequences(&groups, self.options.pass_tokens);
+        let mut cuts = pack_sequences(&groups, self.options.pass_tokens);
+        // A GPU has few micro-batches, and computes one about as fast as the host sends a gradient.
+        if self.decoder.gpu_bytes().is_some() {
+            balance(&mut cuts, |micro_batch| micro_batch.rows);
+        }
         let passes = cuts
             .iter()
             .map(|micro_batch| Pass::new(sequences, micro_batch))
@@ -379,6 +414,7 @@ impl Trainer {
             adapter,
             memory: self.options.memory,
             grammars: self.options.grammars.as_deref(),
+            updates: &self.options.updates,
         }
     }
 
@@ -399,7 +435,6 @@ impl Trainer {
         peers: Option<Peers<'_>>,
         sequences: &[TrainingSequence],
     ) -> Result<(Gradients, ForwardOutput), TrainError> {
-        let _buffers = TrainingBuffers(model.decoder);
         let (cuts, passes) = self.divide(sequences)?;
         let runner = PassRunner::new(computation, model, passes.iter(), passes.len());
         let (gradients, outcomes) =

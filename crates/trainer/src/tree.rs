@@ -101,6 +101,31 @@ pub(crate) fn fold_from<T, E>(
     }
 }
 
+/// Reorders micro-batches so that the two halves of every node cost about the same. [`share`] can
+/// then give each of 2, 4 or 8 ranks a single node. The order doesn't depend on the ranks.
+pub(crate) fn balance<T>(passes: &mut [T], cost: fn(&T) -> usize) {
+    let Some((first_half, _)) = Node::root(passes.len()).and_then(Node::halves) else {
+        return;
+    };
+    let total: usize = passes.iter().map(cost).sum();
+    let imbalance = |left_cost: usize| total.abs_diff(2 * left_cost);
+
+    let (left, right) = passes.split_at_mut(first_half.end);
+    let mut left_cost: usize = left.iter().map(cost).sum();
+    for a in left.iter_mut() {
+        for b in right.iter_mut() {
+            let swapped = left_cost - cost(a) + cost(b);
+            if imbalance(swapped) < imbalance(left_cost) {
+                std::mem::swap(a, b);
+                left_cost = swapped;
+            }
+        }
+    }
+
+    balance(left, cost);
+    balance(right, cost);
+}
+
 /// Divides the micro-batches of the disjoint `nodes` among `ranks` ranks, so that each rank gets
 /// about the same cost. `costs` has one entry per micro-batch.
 ///
@@ -316,5 +341,27 @@ mod tests {
         for (start, end) in [(3, 5), (0, 3), (7, 9), (8, 9)] {
             assert!(!Node { start, end }.is_below(root), "{start} {end}");
         }
+    }
+
+    #[test]
+    fn after_balancing_each_of_two_ranks_has_one_node() {
+        let mut split_without_balancing = 0;
+        for count in 8..20 {
+            for seed in 0..20 {
+                let rows = |pass: usize| 2000 + (pass + 20 * seed).pow(2) * 7919 % 6192;
+                let mut original: Vec<usize> = (0..count).map(rows).collect();
+                let root = [Node::root(count).unwrap()];
+                let nodes = |costs: &[usize]| share(&root, costs, 2).concat().len();
+                split_without_balancing += usize::from(nodes(&original) > 2);
+
+                let mut balanced = original.clone();
+                balance(&mut balanced, |rows| *rows);
+                assert_eq!(nodes(&balanced), 2, "{balanced:?}");
+                balanced.sort_unstable();
+                original.sort_unstable();
+                assert_eq!(balanced, original);
+            }
+        }
+        assert!(split_without_balancing > 50, "{split_without_balancing}");
     }
 }

@@ -12,6 +12,7 @@ use std::{
     convert::Infallible,
     fmt,
     future::Future,
+    io,
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
@@ -22,7 +23,7 @@ use futures::{
     future::{FutureExt as _, OptionFuture},
 };
 use tina_base::{device::DeviceName, threads::run_blocking};
-use tina_model::{Adapter, Decoder, Device, Updates, kernels::operations};
+use tina_model::{Adapter, Device, Updates, kernels::operations};
 use tina_net::{
     client::{AuthInterceptor, ClientOptions, LocateError, ranks_client},
     session::{self, Commands, Messages, Role, Session},
@@ -39,7 +40,7 @@ use tokio::{sync::mpsc::Sender, task::JoinHandle};
 use tonic::{Status, transport::Channel};
 use tracing::info;
 
-use super::messages::{FrameReader, SentAdapter, SentJob, decode, encode, frames};
+use super::messages::{FrameReader, SentJob, decode, send_frames};
 use crate::{
     error::{End, LearnerError},
     host,
@@ -86,7 +87,7 @@ pub struct RankOptions {
     pub device: DeviceName,
     /// The rank exits after this long without contact with rank 0.
     pub give_up_after: Duration,
-    /// Every job runs through this, so that a rollout worker in this process pauses for it.
+    /// A rollout worker in this process pauses for the passes of a job, and lends its adapter.
     pub updates: Updates,
 }
 
@@ -209,12 +210,12 @@ impl Role for Rank {
             };
 
             let model = self.model.clone();
+            let device = self.options.device;
             let outgoing = session.sender();
             match command {
                 Command::Welcome(welcome) => {
                     let spec = welcome.spec.unwrap_or_default();
                     let settings = Settings::from_spec(&spec)?;
-                    let device = self.options.device;
                     task = Some(run_blocking(move || {
                         load(&model, settings, device, &outgoing)
                     }));
@@ -226,7 +227,9 @@ impl Role for Rank {
                         // The previous job's replies have all been sent, so its task can be
                         // dropped.
                         task = Some(run_blocking(move || {
-                            updates.run(|| work(&model, &job, &adapters, &outgoing))
+                            updates.run(device, || {
+                                work(&model, &job, &adapters, &updates, &outgoing)
+                            })
                         }));
                     }
                 }
@@ -268,31 +271,18 @@ fn load(
 }
 
 /// The latest adapter of each role that rank 0 has sent on one connection.
-#[derive(Default)]
-struct ReceivedAdapters(BTreeMap<AdapterRole, Adapter>);
-
-impl ReceivedAdapters {
-    /// Returns the adapter for `role`, after replacing it if the job came with a new one.
-    fn receive(
-        &mut self,
-        role: AdapterRole,
-        sent: Option<&SentAdapter<'_>>,
-        decoder: &Decoder,
-    ) -> Result<&Adapter, End> {
-        if let Some(sent) = sent {
-            // The old adapter is dropped first, so that the device never holds both.
-            self.0.remove(&role);
-            let adapter = sent.load(decoder).map_err(LearnerError::from)?;
-            self.0.insert(role, adapter);
-        }
-        let adapter = self.0.get(&role);
-        adapter.ok_or_else(|| End::lost("the adapter for a job was never sent"))
-    }
-}
+type ReceivedAdapters = BTreeMap<AdapterRole, Adapter>;
 
 /// An invalid job ends the connection, but not the rank, which connects again.
 fn invalid_job(error: impl std::error::Error) -> End {
     End::Lost(error.to_string())
+}
+
+fn job_failed(error: TrainError) -> End {
+    match error {
+        TrainError::Cancelled => End::lost("rank 0 no longer accepts replies"),
+        error => LearnerError::from(error).into(),
+    }
 }
 
 /// Computes a job and sends the replies. This blocks.
@@ -300,6 +290,7 @@ fn work(
     cached_model: &Mutex<Option<Arc<LearnerModel>>>,
     encoded_job: &[u8],
     cached_adapters: &Mutex<ReceivedAdapters>,
+    updates: &Updates,
     outgoing: &Sender<Message>,
 ) -> Result<(), End> {
     let started = Instant::now();
@@ -315,21 +306,30 @@ fn work(
     let mut adapters = cached_adapters
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
-    let adapter = match job.computation.adapter_role() {
-        Some(role) => Some(adapters.receive(role, adapter.as_ref(), &model.decoder)?),
-        None => None,
-    };
+    let role = job.computation.adapter_role();
+    if let (Some(role), Some(sent)) = (role, adapter) {
+        // The old adapter is dropped first, so that the device never holds both.
+        adapters.remove(&role);
+        let received = sent.load(&model.decoder, updates.worker_adapter());
+        let Some(received) = received.map_err(LearnerError::from)? else {
+            return send_reply(outgoing, &RankReply::LacksAdapter).map_err(job_failed);
+        };
+        adapters.insert(role, received);
+    }
+    let adapter = role.and_then(|role| adapters.get(&role));
+    if role.is_some() && adapter.is_none() {
+        return Err(End::lost("the adapter for a job was never sent"));
+    }
+
     let rank_model = RankModel {
         decoder: &model.decoder,
         adapter,
         memory: model.settings.train.memory,
         grammars: model.grammars.as_deref(),
+        updates,
     };
-    match job.compute(rank_model, |reply| send_reply(outgoing, &reply)) {
-        Ok(()) => {}
-        Err(TrainError::Cancelled) => return Err(End::lost("rank 0 no longer accepts replies")),
-        Err(error) => return Err(LearnerError::from(error).into()),
-    }
+    job.compute(rank_model, &mut |reply| send_reply(outgoing, &reply))
+        .map_err(job_failed)?;
 
     let passes = job.passes.len();
     let seconds = started.elapsed().as_secs_f64();
@@ -346,11 +346,12 @@ fn work(
 
 /// Sends a reply to rank 0, frame by frame. A closed stream cancels the job.
 fn send_reply(outgoing: &Sender<Message>, reply: &RankReply) -> Result<(), TrainError> {
-    for frame in frames(&encode(reply)) {
-        let sent = outgoing.blocking_send(Message::Frame(frame));
-        sent.map_err(|_| TrainError::Cancelled)?;
+    let sent = send_frames(reply, &mut |frame| {
         // A worker that is paused for this job must not look hung while a large gradient is sent.
         operations::record();
-    }
-    Ok(())
+        outgoing
+            .blocking_send(Message::Frame(frame))
+            .map_err(io::Error::other)
+    });
+    sent.map_err(|_| TrainError::Cancelled)
 }

@@ -2,11 +2,11 @@
 //! [`RankReply`](tina_trainer::ranks::RankReply)). Messages are MessagePack, split into frames, and
 //! only the same release can decode them.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, io, mem};
 
 use serde::{Deserialize, Serialize};
-use serde_bytes::Bytes;
-use tina_model::{Adapter, Decoder, LoraConfig, ModelError};
+use tina_base::digest::Digest;
+use tina_model::{Adapter, Decoder, LoraConfig, ModelError, WorkerAdapter};
 use tina_net::adapters::MAX_ADAPTER_BYTES;
 use tina_proto::v1::RankFrame;
 use tina_trainer::ranks::RankJob;
@@ -20,7 +20,7 @@ pub(super) struct SentJob<'a> {
     pub(super) job: Cow<'a, RankJob>,
 }
 
-/// An adapter's file with its [`LoraConfig`], because a teacher's may differ from the run's.
+/// An adapter's weights with its [`LoraConfig`], because a teacher's may differ from the run's.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct SentAdapter<'a> {
     rank: usize,
@@ -29,11 +29,18 @@ pub(super) struct SentAdapter<'a> {
     rslora: bool,
     target_modules: Vec<String>,
     #[serde(borrow)]
-    file: &'a Bytes,
+    pub(super) weights: SentWeights<'a>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum SentWeights<'a> {
+    File(#[serde(with = "serde_bytes")] &'a [u8]),
+    /// The rank borrows the adapter from the worker in its process, or else asks for the file.
+    Digest(Digest),
 }
 
 impl<'a> SentAdapter<'a> {
-    pub(super) fn new(lora: &LoraConfig, file: &'a [u8]) -> Self {
+    pub(super) fn new(lora: &LoraConfig, weights: SentWeights<'a>) -> Self {
         let modules = lora.target_modules.iter();
         Self {
             rank: lora.rank,
@@ -41,12 +48,17 @@ impl<'a> SentAdapter<'a> {
             dropout: lora.dropout,
             rslora: lora.rslora,
             target_modules: modules.map(ToString::to_string).collect(),
-            file: Bytes::new(file),
+            weights,
         }
     }
 
     /// Validates the settings and the weights, and loads the adapter on the decoder's device.
-    pub(super) fn load(&self, decoder: &Decoder) -> Result<Adapter, ModelError> {
+    /// Returns `None` if only a digest was sent, and `worker` doesn't have that adapter.
+    pub(super) fn load(
+        &self,
+        decoder: &Decoder,
+        worker: &WorkerAdapter,
+    ) -> Result<Option<Adapter>, ModelError> {
         let modules = self.target_modules.iter().map(|name| name.parse());
         let lora = LoraConfig {
             rank: self.rank,
@@ -55,7 +67,15 @@ impl<'a> SentAdapter<'a> {
             rslora: self.rslora,
             target_modules: modules.collect::<Result<_, _>>()?,
         };
-        Adapter::from_safetensors(self.file, &lora, decoder.config(), decoder.device())
+        match &self.weights {
+            SentWeights::File(file) => {
+                Adapter::from_safetensors(file, &lora, decoder.config(), decoder.device()).map(Some)
+            }
+            // The digest doesn't cover the settings, such as the scale.
+            SentWeights::Digest(digest) => Ok(worker
+                .get(digest)
+                .filter(|adapter| *adapter.config() == lora)),
+        }
     }
 }
 
@@ -82,20 +102,52 @@ pub(super) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Messa
     Ok(rmp_serde::from_slice(bytes)?)
 }
 
-/// Cuts an encoded message into frames.
-pub(super) fn frames(message: &[u8]) -> impl Iterator<Item = RankFrame> {
-    let count = message.len().div_ceil(FRAME_BYTES);
-    let chunks = message.chunks(FRAME_BYTES).enumerate();
-    chunks.map(move |(index, data)| RankFrame {
-        data: data.to_vec(),
-        is_last: index + 1 == count,
+/// Encodes a message straight into frames, and passes each to `send` as soon as it is full. It stops
+/// at the first error of `send`.
+pub(super) fn send_frames(
+    message: &impl Serialize,
+    send: &mut dyn FnMut(RankFrame) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut writer = FrameWriter {
+        data: Vec::new(),
+        send,
+    };
+    rmp_serde::encode::write(&mut writer, message).map_err(io::Error::other)?;
+    (writer.send)(RankFrame {
+        data: writer.data,
+        is_last: true,
     })
+}
+
+struct FrameWriter<'a> {
+    data: Vec<u8>,
+    send: &'a mut dyn FnMut(RankFrame) -> io::Result<()>,
+}
+
+impl io::Write for FrameWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.data.len() == FRAME_BYTES {
+            (self.send)(RankFrame {
+                data: mem::take(&mut self.data),
+                is_last: false,
+            })?;
+        }
+        let count = bytes.len().min(FRAME_BYTES - self.data.len());
+        self.data.extend_from_slice(&bytes[..count]);
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Reassembles messages from a stream of frames.
 #[derive(Default)]
 pub(super) struct FrameReader {
     message: Vec<u8>,
+    /// The size of the largest message so far. Each step's gradient or adapter is about as large.
+    largest: usize,
 }
 
 impl FrameReader {
@@ -104,20 +156,26 @@ impl FrameReader {
         if (self.message.len() + frame.data.len()) as u64 > MAX_MESSAGE_BYTES {
             return Err(MessageError::TooLarge);
         }
+        if self.message.is_empty() && !frame.is_last {
+            self.message.reserve_exact(self.largest + FRAME_BYTES);
+        }
         self.message.extend_from_slice(&frame.data);
-        Ok(frame.is_last.then(|| std::mem::take(&mut self.message)))
+        self.largest = self.largest.max(self.message.len());
+        Ok(frame.is_last.then(|| mem::take(&mut self.message)))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tina_trainer::ranks::{Node, NodeSum};
+
     use super::*;
 
     #[test]
     fn a_job_arrives_as_it_was_given() {
         let bytes = super::super::trial::job();
         let SentJob { adapter, job } = decode(&bytes).unwrap();
-        assert_eq!(adapter.unwrap().file, Bytes::new(&[1; 16]));
+        assert_eq!(adapter.unwrap().weights, SentWeights::File(&[1; 16]));
         assert_eq!(
             format!("{job:?}"),
             format!("{:?}", super::super::trial::two_passes())
@@ -130,9 +188,10 @@ mod tests {
         let trainer = crate::testing::trainer(crate::testing::settings()).trainer;
         let file = trainer.adapter_file().unwrap();
         let load = |spoil: fn(&mut SentAdapter<'_>)| {
-            let mut sent = SentAdapter::new(trainer.adapter().config(), &file);
+            let mut sent = SentAdapter::new(trainer.adapter().config(), SentWeights::File(&file));
             spoil(&mut sent);
-            sent.load(trainer.decoder())
+            sent.load(trainer.decoder(), &WorkerAdapter::default())
+                .map(Option::unwrap)
         };
         assert_eq!(load(|_| {}).unwrap().config(), trainer.adapter().config());
         assert!(load(|sent| sent.rank = 5).is_err());
@@ -140,13 +199,19 @@ mod tests {
         assert!(load(|sent| sent.alpha = f32::NAN).is_err());
         assert!(load(|sent| sent.target_modules.truncate(1)).is_err());
         assert!(load(|sent| sent.target_modules[0] = "lm_head".to_owned()).is_err());
-        assert!(load(|sent| sent.file = Bytes::new(&[1; 16])).is_err());
+        assert!(load(|sent| sent.weights = SentWeights::File(&[1; 16])).is_err());
     }
 
     #[test]
     fn a_large_message_arrives_whole() {
-        let message: Vec<u8> = (0..2 * FRAME_BYTES + 5).map(|i| (i % 251) as u8).collect();
-        let frames: Vec<_> = frames(&message).collect();
+        let bytes: Vec<u8> = (0..2 * FRAME_BYTES + 5).map(|i| (i % 251) as u8).collect();
+        let message = encode(&SentWeights::File(&bytes));
+        let mut frames = Vec::new();
+        let sent = send_frames(&SentWeights::File(&bytes), &mut |frame| {
+            frames.push(frame);
+            Ok(())
+        });
+        sent.unwrap();
         assert_eq!(frames.len(), 3);
         let mut reader = FrameReader::default();
         for _ in 0..2 {
@@ -154,5 +219,24 @@ mod tests {
             assert_eq!(reader.push(&frames[1]).unwrap(), None);
             assert_eq!(reader.push(&frames[2]).unwrap(), Some(message.clone()));
         }
+    }
+
+    #[test]
+    fn a_gradient_arrives_to_the_bit_and_a_partial_value_is_rejected() {
+        let node = Node { start: 0, end: 1 };
+        let values = [1.5, -0.0, f32::NAN];
+        let sent = NodeSum {
+            node,
+            outcomes: Vec::new(),
+            gradient: values.to_vec(),
+        };
+        let received: NodeSum = decode(&encode(&sent)).unwrap();
+        let bits: Vec<u32> = received.gradient.into_iter().map(f32::to_bits).collect();
+        assert_eq!(bits, values.map(f32::to_bits));
+
+        let with_bytes =
+            |bytes: &[u8]| encode(&(node, &sent.outcomes, serde_bytes::Bytes::new(bytes)));
+        assert!(decode::<NodeSum>(&with_bytes(&[0; 12])).is_ok());
+        assert!(decode::<NodeSum>(&with_bytes(&[0; 11])).is_err());
     }
 }

@@ -5,23 +5,28 @@
 //! connection, but never fails the step.
 
 use std::{
+    borrow::Cow,
     collections::BTreeMap,
+    io,
     sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc::Sender},
     time::Duration,
 };
 
+use tina_base::threads::run_blocking;
 use tina_proto::v1::{
     RankCommand, RankFrame, RankHello, RankMessage, RankReady, RankStop, RankWelcome, RunSpec,
     rank_command::Command, rank_message::Message, ranks_server::Ranks,
 };
-use tina_trainer::ranks::{AdapterRole, RankAdapter, RankEvent, RankId, RankReply};
+use tina_trainer::ranks::{AdapterRole, RankAdapter, RankEvent, RankId, RankJob, RankReply};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 pub(crate) use self::pool::ConnectedRanks;
-use super::messages::{FrameReader, MessageError, decode};
+use super::messages::{
+    FrameReader, MessageError, SentAdapter, SentJob, SentWeights, decode, send_frames,
+};
 
 mod pool;
 
@@ -100,13 +105,15 @@ struct Members {
 struct Member {
     name: String,
     /// The queue of outgoing frames. It needs no bound, because a rank has one job at a time.
-    commands: mpsc::UnboundedSender<Result<RankCommand, Status>>,
+    commands: CommandSender,
     /// The rank's model and numerics, which are known once it has sent Ready.
     ready: Option<RankIdentity>,
     /// The files of the adapters that the rank holds. A rank that reconnects starts without any.
-    adapters: BTreeMap<AdapterRole, Arc<[u8]>>,
+    adapters: BTreeMap<AdapterRole, Arc<Vec<u8>>>,
     /// The number of sums that the rank still has to send for its job.
     sums_due: usize,
+    /// A job whose adapter was only named by its digest. It is kept until the rank's first reply.
+    job_by_digest: Option<(RankJob, RankAdapter)>,
 }
 
 impl Member {
@@ -128,6 +135,17 @@ impl Member {
     fn end(&self, status: Status) {
         let _ = self.commands.send(Err(status));
     }
+}
+
+fn send_job(commands: &CommandSender, job: &RankJob, adapter: Option<SentAdapter<'_>>) {
+    let job = Cow::Borrowed(job);
+    // If the stream has ended, the task that reads the rank's messages removes the rank.
+    let _ = send_frames(&SentJob { adapter, job }, &mut |frame| {
+        let command = Some(Command::Frame(frame));
+        commands
+            .send(Ok(RankCommand { command }))
+            .map_err(io::Error::other)
+    });
 }
 
 impl RankServer {
@@ -206,6 +224,7 @@ impl RankServer {
             ready: None,
             adapters: BTreeMap::new(),
             sums_due: 0,
+            job_by_digest: None,
         };
         let spec = Some(self.spec.clone());
         member.send(Command::Welcome(RankWelcome { spec }));
@@ -279,6 +298,18 @@ impl RankServer {
         if member.sums_due == 0 {
             return Err(Disconnect::ReplyWithoutJob);
         }
+
+        let job_by_digest = member.job_by_digest.take();
+        if let RankReply::LacksAdapter = answer {
+            let (job, adapter) = job_by_digest.ok_or(Disconnect::UnexpectedMessage)?;
+            let commands = member.commands.clone();
+            run_blocking(move || {
+                let weights = SentWeights::File(&adapter.file);
+                let sent = SentAdapter::new(adapter.adapter.config(), weights);
+                send_job(&commands, &job, Some(sent));
+            });
+        }
+
         member.sums_due -= usize::from(matches!(answer, RankReply::Sum(_)));
         let _ = self.events.send(RankEvent::Answered(rank, answer));
         Ok(())
@@ -304,6 +335,7 @@ impl RankServer {
     }
 }
 
+type CommandSender = mpsc::UnboundedSender<Result<RankCommand, Status>>;
 type Commands = UnboundedReceiverStream<Result<RankCommand, Status>>;
 
 #[tonic::async_trait]

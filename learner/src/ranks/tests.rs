@@ -14,7 +14,7 @@ use tina_net::{
     session::SessionError,
 };
 use tina_proto::v1::{
-    DeviceInfo, RankCommand, RankHello, RankMessage, RankReady, RunSpec, StepMetrics,
+    DeviceInfo, RankCommand, RankFrame, RankHello, RankMessage, RankReady, RunSpec, StepMetrics,
     rank_command::Command, rank_message::Message,
 };
 use tina_trainer::{
@@ -36,6 +36,7 @@ use crate::{
 };
 
 mod all_passes;
+mod colocation;
 
 /// Returns a config with many micro-batches, and every feature that affects their gradients.
 fn config() -> RunConfig {
@@ -190,6 +191,8 @@ struct Watch {
     /// The latest job of each rank.
     running: Arc<Mutex<BTreeMap<RankId, RankJob>>>,
     sums: Arc<Mutex<Vec<ReturnedSum>>>,
+    /// The ranks that have asked for an adapter's file, once for each request.
+    file_requests: Arc<Mutex<Vec<RankId>>>,
 }
 
 /// A result that a rank has sent.
@@ -257,6 +260,9 @@ impl RankPool for Watched {
                 rows: sum.outcomes.iter().map(|outcome| outcome.rows).sum(),
             });
         }
+        if let Some(RankEvent::Answered(rank, RankReply::LacksAdapter)) = &event {
+            self.watch.file_requests.lock().unwrap().push(*rank);
+        }
         event
     }
 
@@ -270,7 +276,7 @@ impl RankPool for Watched {
 }
 
 /// The adapter and metrics of each step, without timings and memory use.
-type StepResults = Vec<(Arc<[u8]>, StepMetrics)>;
+type StepResults = Vec<(Arc<Vec<u8>>, StepMetrics)>;
 
 const STEPS: usize = 4;
 /// The index of the step that is given a non-finite gradient, and so leaves the adapter unchanged.
@@ -440,9 +446,11 @@ async fn a_rank_that_never_answers_or_answers_nonsense_costs_time_only() {
     ready(&mut ranks, 1).await;
     let lies = tokio::spawn(async move {
         assert!(matches!(liar.receive().await, Ok(Command::Frame(_))));
-        for frame in messages::frames(&trial::answer()) {
-            liar.send(Message::Frame(frame)).await;
-        }
+        let frame = RankFrame {
+            data: trial::answer(),
+            is_last: true,
+        };
+        liar.send(Message::Frame(frame)).await;
         while liar.receive().await.is_ok() {}
     });
     assert_eq!(train_with(&stage, ranks, &Watch::default()).await, alone);

@@ -11,7 +11,7 @@ use tina_trainer::{
     },
 };
 
-use super::messages::{SentAdapter, SentJob, decode, encode};
+use super::messages::{SentAdapter, SentJob, SentWeights, decode, encode};
 
 /// Builds a job of two micro-batches with two tokens each.
 pub(super) fn two_passes() -> RankJob {
@@ -44,7 +44,7 @@ pub fn job() -> Vec<u8> {
         target_modules: vec![LoraModule::Q],
     };
     encode(&SentJob {
-        adapter: Some(SentAdapter::new(&lora, &[1; 16])),
+        adapter: Some(SentAdapter::new(&lora, SentWeights::File(&[1; 16]))),
         job: Cow::Owned(two_passes()),
     })
 }
@@ -67,7 +67,7 @@ pub fn answer() -> Vec<u8> {
     let sum = NodeSum {
         node: Node { start: 1, end: 2 },
         outcomes: vec![outcome],
-        gradient: vec![0; 16],
+        gradient: vec![0.0; 4],
     };
     encode(&RankReply::Sum(sum))
 }
@@ -75,7 +75,7 @@ pub fn answer() -> Vec<u8> {
 /// Returns whether rank 0 would accept these bytes as a reply to [`job`].
 pub fn try_answer(bytes: &[u8]) -> bool {
     match decode(bytes) {
-        Ok(RankReply::Passed(_)) => true,
+        Ok(RankReply::Passed(_) | RankReply::LacksAdapter) => true,
         Ok(RankReply::Sum(sum)) => {
             let job = two_passes();
             let passes = job.passes.get(&sum.node.start).cloned();

@@ -260,7 +260,8 @@ impl Stage {
         );
         let is_there = || {
             let mut names = fs::read_dir(&folder)
-                .unwrap()
+                .into_iter()
+                .flatten()
                 .map(|entry| entry.unwrap().file_name());
             names.any(|found| found.to_string_lossy().starts_with(&name))
         };
@@ -322,6 +323,9 @@ async fn a_learner_publishes_trains_and_ends_when_told() {
     let metrics = result.metrics.unwrap();
     assert_eq!(metrics.logprob_diff_max, 0.0);
     assert!(metrics.seconds_publish > 0.0);
+    peer.send_batch(&stage.batch(&version)).await;
+    // The first checkpoint may be written during the second step, but not during the third.
+    let version = peer.result().await.version.unwrap();
     peer.send_batch(&stage.batch(&version)).await;
     let metrics = peer.result().await.metrics.unwrap();
     assert!(metrics.seconds_checkpoint > 0.0);

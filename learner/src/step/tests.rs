@@ -239,7 +239,7 @@ fn a_run_that_was_cut_and_restored_ends_in_the_same_bytes() {
 
 /// Checks that a run which is restored after every step equals an uninterrupted one, and returns
 /// its adapter.
-fn adapter_after_cuts(optimizer: tina_config::OptimizerName) -> Arc<[u8]> {
+fn adapter_after_cuts(optimizer: tina_config::OptimizerName) -> Arc<Vec<u8>> {
     let mut settings = settings();
     settings.learner.optimizer = optimizer;
     settings.algorithm.iterations = 2;

@@ -139,7 +139,7 @@ impl Peer {
 
 struct Coordinator {
     peers: Mutex<mpsc::UnboundedSender<Peer>>,
-    adapter: (PolicyVersion, Arc<[u8]>),
+    adapter: (PolicyVersion, Arc<Vec<u8>>),
     fetches: AtomicU32,
 }
 
@@ -317,6 +317,23 @@ fn stop() -> Command {
 }
 
 #[tokio::test]
+async fn a_colocated_worker_lends_its_adapter_to_the_rank() {
+    let updates = Updates::default();
+    let mut stage = Stage::with_learner(Some("right"), Some(updates.clone())).await;
+    let mut peer = stage.peer().await;
+    peer.hello().await;
+    peer.send(Command::Welcome(stage.welcome())).await;
+    peer.ready().await;
+
+    let (version, file) = stage.coordinator.adapter.clone();
+    assert!(updates.worker_adapter().get(&version.digest).is_none());
+    peer.load(&version).await;
+    let lent = updates.worker_adapter().get(&version.digest).unwrap();
+    assert_eq!(lent.to_safetensors().unwrap(), *file);
+    assert!(updates.worker_adapter().get(&[0; 32]).is_none());
+}
+
+#[tokio::test]
 async fn a_colocated_worker_pauses_for_an_update_and_reports_its_progress() {
     const OPERATIONS: u64 = 1_000_000;
     let updates = Updates::default();
@@ -329,7 +346,7 @@ async fn a_colocated_worker_pauses_for_an_update_and_reports_its_progress() {
     let mut running = updates.running();
     let (finish, finished) = oneshot::channel::<()>();
     std::thread::spawn(move || {
-        updates.run(|| {
+        updates.run(DeviceName::Cpu, || {
             (0..OPERATIONS).for_each(|_| tina_model::kernels::operations::record());
             finished.blocking_recv()
         })

@@ -155,7 +155,7 @@ impl<'a> Improver<'a> {
         corrected.chain(self.replayed.iter().map(|example| &*example.text))
     }
 
-    pub(super) fn adapter_file(&self) -> Result<Arc<[u8]>, Failure> {
+    pub(super) fn adapter_file(&self) -> Result<Arc<Vec<u8>>, Failure> {
         Ok(self.trainer.adapter_file()?)
     }
 

@@ -149,7 +149,7 @@ pub(super) async fn improve(args: &Args, loaded: LoadedRun) -> Result<Improvemen
         let hashes = trained.map(|prompt| PromptHash::new(frame.question(prompt)));
         provenance.prompts.extend(hashes);
         let files = [
-            (ADAPTER_WEIGHTS, &**weights),
+            (ADAPTER_WEIGHTS, weights.as_slice()),
             (ADAPTER_CONFIG, &*peft),
             (PROVENANCE_FILE, &provenance.into_json(weights)?),
         ];
@@ -170,7 +170,7 @@ struct RoundResult {
     answers: Vec<CheckedResponse>,
     held_out: HeldOut,
     /// The serialized adapter, or `None` if its held-out accuracy dropped too much.
-    weights: Option<Arc<[u8]>>,
+    weights: Option<Arc<Vec<u8>>>,
 }
 
 /// How far the training has come at the start of a round.

@@ -178,6 +178,8 @@ impl EventLoop {
     }
 
     fn record_eval(&mut self, mut done: EvalDone) {
+        // The evaluated adapter may become the best one.
+        self.policies.write_now(done.version.step);
         done.groups = self.apply_group_rewards(done.groups);
         let prompts = self.prompts.for_groups(&done.groups);
         self.reporter.record_eval(&done, &prompts, &self.scheduler);

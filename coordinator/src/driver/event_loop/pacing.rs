@@ -70,11 +70,12 @@ impl EventLoop {
         }
     }
 
-    /// Every adapter is saved in the background. This tells the caller when that has finished.
-    fn report_saved_adapter(&self) {
+    /// Writes the newest adapter in the background, and tells the caller when that has finished.
+    fn report_saved_adapter(&mut self) {
         let Some(caller) = self.caller.clone() else {
             return;
         };
+        self.policies.write_now(self.scheduler.steps_done());
         let (notify, saved) = oneshot::channel();
         self.policies.change(AdapterChange::Flush(notify));
         tokio::spawn(async move {

@@ -101,7 +101,7 @@ impl ModeParts {
         let input_warnings = provenance::warnings(config, &training);
         Ok(Self {
             roles: Roles::default(),
-            policies: Policies::for_training(channels.shared.adapters.clone(), adapters),
+            policies: Policies::for_training(channels.shared.adapters.clone(), adapters, config),
             programs: training.history.programs,
             training: TrainingParts {
                 settings: training.history.settings,

@@ -110,7 +110,7 @@ fn kept_adapters(config: &RunConfig, steps: u64) -> u64 {
 }
 
 fn kept_checkpoints(config: &RunConfig, steps: u64) -> u64 {
-    let written = steps.div_ceil(config.learner.checkpoint_every);
+    let written = steps.div_ceil(config.learner.checkpoint_every.unwrap_or(1));
     // An old checkpoint is deleted only after its successor is written.
     let kept = u64::from(config.learner.keep_checkpoints) + 1 + u64::from(config.sft.steps > 0);
     written.min(kept) + u64::from(config.lora.init_from.is_some())

@@ -8,6 +8,10 @@ use tina_proto::{
 
 use super::{ChunkError, TransportError};
 
+/// The buffer grows by this factor, up to the declared size. Doubling would copy most bytes again,
+/// and trusting the declared size would let one small chunk allocate gigabytes.
+const GROWTH: usize = 32;
+
 /// Collects the bytes of one adapter in order. Memory grows with the received data, and never
 /// beyond the limit.
 #[derive(Debug)]
@@ -17,8 +21,8 @@ pub(super) struct Assembly {
     total: Option<u64>,
     bytes: Vec<u8>,
     /// The hash of `bytes`. It is updated with each chunk, so that hashing overlaps with the
-    /// transfer.
-    hash: Sha256,
+    /// transfer. It is `None` if the sender's own check is relied on.
+    hash: Option<Sha256>,
 }
 
 impl Assembly {
@@ -29,8 +33,12 @@ impl Assembly {
             limit,
             total: None,
             bytes: Vec::new(),
-            hash: Sha256::default(),
+            hash: Some(Sha256::default()),
         })
+    }
+
+    pub(super) fn skip_digest_check(&mut self) {
+        self.hash = None;
     }
 
     pub(super) fn version(&self) -> &PolicyVersion {
@@ -53,7 +61,15 @@ impl Assembly {
                 source,
             })?;
         self.total = Some(total);
-        self.hash.update(&chunk.data);
+        if let Some(hash) = &mut self.hash {
+            hash.update(&chunk.data);
+        }
+
+        let needed = self.bytes.len() + chunk.data.len();
+        if needed > self.bytes.capacity() {
+            let capacity = needed.saturating_mul(GROWTH).min(total as usize);
+            self.bytes.reserve_exact(capacity - self.bytes.len());
+        }
         self.bytes.extend_from_slice(&chunk.data);
         Ok(())
     }
@@ -93,10 +109,11 @@ impl Assembly {
         Ok(total)
     }
 
-    /// Returns the bytes if their digest matches the policy version.
+    /// Returns the bytes, unless their digest was computed and doesn't match the policy version.
     pub(super) fn finish(self) -> Result<Vec<u8>, TransportError> {
-        let found = self.hash.finish();
-        if found[..] != self.version.digest[..] {
+        if let Some(found) = self.hash.map(Sha256::finish)
+            && found[..] != self.version.digest[..]
+        {
             return Err(TransportError::WrongContent {
                 version: self.version.short().to_string(),
                 found: hex(&found),

@@ -34,7 +34,7 @@ pub struct AdapterStore {
 struct StoreContents {
     /// The digest of the adapter that workers fetch. This adapter is never evicted.
     pinned: Vec<u8>,
-    adapters: VecDeque<(PolicyVersion, Arc<[u8]>)>,
+    adapters: VecDeque<(PolicyVersion, Arc<Vec<u8>>)>,
 }
 
 impl AdapterStore {
@@ -50,14 +50,14 @@ impl AdapterStore {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn find(&self, digest: &[u8]) -> Option<(PolicyVersion, Arc<[u8]>)> {
+    fn find(&self, digest: &[u8]) -> Option<(PolicyVersion, Arc<Vec<u8>>)> {
         let held = self.held();
         let mut adapters = held.adapters.iter();
         let found = adapters.find(|(version, _)| version.digest == digest);
         found.cloned()
     }
 
-    pub fn get(&self, digest: &[u8]) -> Option<Arc<[u8]>> {
+    pub fn get(&self, digest: &[u8]) -> Option<Arc<Vec<u8>>> {
         self.find(digest).map(|(_, bytes)| bytes)
     }
 
@@ -67,7 +67,7 @@ impl AdapterStore {
     }
 
     /// Stores an adapter, and evicts the oldest unpinned adapters if there are too many.
-    pub fn put(&self, version: PolicyVersion, bytes: Arc<[u8]>) {
+    pub fn put(&self, version: PolicyVersion, bytes: Arc<Vec<u8>>) {
         let mut held = self.held();
         let StoreContents { pinned, adapters } = &mut *held;
         adapters.retain(|(other, _)| other.digest != version.digest);

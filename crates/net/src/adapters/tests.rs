@@ -144,6 +144,7 @@ async fn what_is_published_is_fetched_byte_for_byte() {
             .await
             .unwrap();
         assert_eq!(transport.fetch(&version).await.unwrap(), bytes);
+        assert_eq!(transport.fetch_from_parent(&version).await.unwrap(), bytes);
         // Publishing the same adapter again only asks how many bytes the server has, and sends no
         // data.
         let before = store.chunks_received.load(Ordering::SeqCst);
@@ -205,7 +206,7 @@ async fn streams_that_never_bring_a_byte_are_given_up() {
     let (store, transport) = serve().await;
     let (version, _) = adapter(10);
     // The server knows the version but has no bytes for it.
-    store.adapters.put(version.clone(), Arc::from([]));
+    store.adapters.put(version.clone(), Arc::default());
     let error = transport.fetch(&version).await.unwrap_err();
     let TransportError::GaveUp { attempts, held, .. } = error else {
         panic!("{error}")
@@ -234,7 +235,7 @@ async fn other_bytes_under_the_name_are_refused() {
 async fn an_adapter_that_comes_by_no_link_is_fetched() {
     let (store, transport) = serve().await;
     let (version, bytes) = adapter(1000);
-    let published = bytes.clone().into();
+    let published = Arc::new(bytes.clone());
     transport.publish(&version, &published).await.unwrap();
     let links = NcclTransport::on_device(tina_base::device::DeviceName::Cpu);
     let received = transport.receive(&version, 1000, (&links, &[1; UNIQUE_ID_BYTES]));

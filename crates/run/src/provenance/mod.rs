@@ -11,7 +11,7 @@ mod prompt_set;
 use std::{collections::BTreeMap, fs, io, path::Path};
 
 use serde::{Deserialize, Serialize};
-use tina_base::digest::{hex, sha256};
+use tina_base::digest::{Digest, hex, sha256};
 use tina_config::RunConfig;
 use tina_model_files::ADAPTER_WEIGHTS;
 
@@ -120,8 +120,12 @@ impl Provenance {
 
     /// Returns the content of [`PROVENANCE_FILE`] for an adapter with these weights.
     pub fn into_json(self, weights: &[u8]) -> io::Result<Vec<u8>> {
+        self.into_json_with_digest(&sha256(weights))
+    }
+
+    pub(crate) fn into_json_with_digest(self, digest: &Digest) -> io::Result<Vec<u8>> {
         let file = ProvenanceFile {
-            adapter_sha256: hex(&sha256(weights)),
+            adapter_sha256: hex(digest),
             provenance: self,
         };
         Ok(serde_json::to_vec_pretty(&file)?)

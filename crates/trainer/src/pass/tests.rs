@@ -174,6 +174,7 @@ fn gradients_reach_the_host_once_a_step() -> Result<(), String> {
         let expected = add(add(alone(0), alone(1)), add(alone(2), alone(3)));
 
         let model = RankModel {
+            updates: &tina_model::Updates::default(),
             decoder: &decoder,
             adapter: Some(&adapter),
             memory: computer.memory,

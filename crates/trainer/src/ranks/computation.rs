@@ -3,13 +3,14 @@
 
 use serde::{Deserialize, Serialize};
 use tina_grammar::GrammarCompiler;
-use tina_model::{Adapter, Decoder, Dropout, Gradients};
+use tina_model::{Adapter, Decoder, Dropout, Gradients, Updates};
 
-use super::{AdapterRole, JobError};
+use super::{AdapterRole, JobError, Node, join};
 use crate::{
     Loss, TrainError,
-    memory::step_limit,
+    memory::{TrainingBuffers, step_limit},
     pass::{Pass, PassComputer, PassOutcome, log_probs},
+    tree::fold,
 };
 
 /// The passes to run on each micro-batch. It has every setting that affects the result, so the other
@@ -100,9 +101,12 @@ pub struct RankModel<'a> {
     pub memory: Option<usize>,
     /// See [`TrainerOptions::grammars`](crate::TrainerOptions::grammars).
     pub grammars: Option<&'a GrammarCompiler>,
+    /// See [`TrainerOptions::updates`](crate::TrainerOptions::updates).
+    pub updates: &'a Updates,
 }
 
 /// Runs a computation on this rank's micro-batches.
+#[derive(Clone, Copy)]
 pub(crate) struct PassRunner<'a> {
     pub(super) computation: Computation,
     model: RankModel<'a>,
@@ -116,19 +120,36 @@ impl<'a> PassRunner<'a> {
     /// `own_passes` are the micro-batches that this rank may have to compute.
     pub(crate) fn new<'p>(
         computation: Computation,
-        mut model: RankModel<'a>,
+        model: RankModel<'a>,
         own_passes: impl Iterator<Item = &'p Pass>,
         all_passes: usize,
     ) -> Self {
-        if computation.has_gradient() {
-            model.memory = step_limit(model.decoder, model.memory);
-        }
         Self {
             computation,
             model,
             max_rows: own_passes.map(Pass::rows).max().unwrap_or(0),
             all_passes,
         }
+    }
+
+    /// Sums the gradients of a node's micro-batches. `leaf` computes one with the runner that it gets.
+    ///
+    /// This is the only part of an update that occupies the device, so sampling pauses just for it.
+    pub(super) fn sum(
+        mut self,
+        node: Node,
+        leaf: &mut dyn FnMut(&Self, usize) -> Result<Gradients, TrainError>,
+    ) -> Result<Gradients, TrainError> {
+        let RankModel {
+            decoder, updates, ..
+        } = self.model;
+        // The KV cache must not grow from when free memory is measured until the buffers are freed.
+        let _pause = updates.pause_sampling();
+        let _buffers = TrainingBuffers(decoder);
+        if self.computation.has_gradient() {
+            self.model.memory = step_limit(decoder, self.model.memory);
+        }
+        fold(node, &mut |pass| leaf(&self, pass), &mut join)
     }
 
     /// Computes one micro-batch. Without a backward pass, the gradient is empty.

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Computation, JobError, MicroBatchError, PassRunner, RankModel, ReplyError, join};
+use super::{Computation, JobError, MicroBatchError, PassRunner, RankModel, ReplyError};
 use crate::{
     SequenceLimits, TrainError, TrainingSequence,
-    memory::TrainingBuffers,
     pass::{Pass, PassOutcome},
     sequence::are_log_probs,
-    tree::{Node, fold},
+    tree::Node,
 };
 
 /// One rank's share of the micro-batches, and what to compute for them.
@@ -32,6 +31,8 @@ pub enum RankReply {
     Passed(usize),
     /// The gradient sum for one of the reduction tree nodes that the job asked for.
     Sum(NodeSum),
+    /// The job named its adapter by a digest that the rank doesn't know, and must be sent again.
+    LacksAdapter,
 }
 
 /// The gradient summed over the micro-batches of one node of the reduction tree.
@@ -40,9 +41,9 @@ pub struct NodeSum {
     pub node: Node,
     /// The log-probs and statistics of each micro-batch that the node covers.
     pub outcomes: Vec<PassOutcome>,
-    /// The gradient's values in f32, little-endian. It is empty if the job has no backward pass.
-    #[serde(with = "serde_bytes")]
-    pub gradient: Vec<u8>,
+    /// The gradient is empty if the job has no backward pass.
+    #[serde(with = "super::f32_bytes")]
+    pub gradient: Vec<f32>,
 }
 
 impl RankJob {
@@ -72,31 +73,24 @@ impl RankJob {
     pub fn compute(
         &self,
         model: RankModel<'_>,
-        mut send_reply: impl FnMut(RankReply) -> Result<(), TrainError>,
+        send_reply: &mut dyn FnMut(RankReply) -> Result<(), TrainError>,
     ) -> Result<(), TrainError> {
-        let _buffers = TrainingBuffers(model.decoder);
         let own_passes = self.passes.values();
         let runner = PassRunner::new(self.computation, model, own_passes, self.all_passes);
 
         for &node in &self.nodes {
             let mut outcomes = Vec::new();
-            let sum = fold(
-                node,
-                &mut |pass| {
-                    let (gradients, outcome) = runner.run(&self.passes[&pass])?;
-                    outcomes.push(outcome.without_timings());
-                    send_reply(RankReply::Passed(pass))?;
-                    Ok(gradients)
-                },
-                &mut join,
-            )?;
+            let sum = runner.sum(node, &mut |runner, pass| {
+                let (gradients, outcome) = runner.run(&self.passes[&pass])?;
+                outcomes.push(outcome.without_timings());
+                send_reply(RankReply::Passed(pass))?;
+                Ok(gradients)
+            })?;
 
-            let values = sum.to_values()?;
-            let bytes: Vec<[u8; 4]> = values.into_iter().map(f32::to_le_bytes).collect();
             send_reply(RankReply::Sum(NodeSum {
                 node,
                 outcomes,
-                gradient: bytes.into_flattened(),
+                gradient: sum.to_values()?,
             }))?;
         }
         Ok(())
@@ -154,26 +148,25 @@ fn count_weighted_tokens(sequence: &TrainingSequence) -> usize {
 }
 
 impl NodeSum {
-    /// Decodes the gradient. Fails if its length isn't `parameters`, or if the reported log-probs
+    /// Returns the gradient. Fails if its length isn't `parameters`, or if the reported log-probs
     /// don't match `passes`, the micro-batches that the rank was assigned.
     pub fn values(
         &self,
         passes: &[Pass],
         parameters: usize,
         computation: &Computation,
-    ) -> Result<Vec<f32>, ReplyError> {
+    ) -> Result<&[f32], ReplyError> {
         let mut pairs = self.outcomes.iter().zip(passes);
         if self.outcomes.len() != passes.len()
             || !pairs.all(|(outcome, pass)| outcome.matches_pass(pass, computation))
         {
             return Err(ReplyError::OtherMicroBatches);
         }
-        let (values, rest) = self.gradient.as_chunks::<4>();
-        if values.len() != parameters || !rest.is_empty() {
-            let bytes = self.gradient.len();
+        if self.gradient.len() != parameters {
+            let bytes = size_of_val(self.gradient.as_slice());
             return Err(ReplyError::GradientSize { bytes, parameters });
         }
-        Ok(values.iter().map(|v| f32::from_le_bytes(*v)).collect())
+        Ok(&self.gradient)
     }
 }
 

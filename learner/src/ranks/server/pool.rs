@@ -1,15 +1,14 @@
 //! Exposes the connected ranks to a training step, which assigns jobs and receives their events.
 
-use std::{borrow::Cow, fmt, sync::mpsc::Receiver, time::Duration};
+use std::{fmt, sync::mpsc::Receiver, time::Duration};
 
-use tina_proto::v1::rank_command::Command;
 use tina_trainer::ranks::{RankAdapter, RankEvent, RankId, RankJob, RankPool};
 use tonic::Status;
 use tracing::warn;
 
 use super::{
-    super::messages::{SentAdapter, SentJob, encode, frames},
-    RankIdentity, RankServer,
+    super::messages::{SentAdapter, SentWeights},
+    RankIdentity, RankServer, send_job,
 };
 
 pub(crate) struct ConnectedRanks {
@@ -51,18 +50,21 @@ impl RankPool for ConnectedRanks {
             return;
         };
         member.sums_due = job.nodes.len();
+        member.job_by_digest = None;
 
-        let mut sent = SentJob {
-            adapter: None,
-            job: Cow::Borrowed(job),
-        };
+        let mut sent = None;
         if let Some(adapter) = adapter
             && !member.has(adapter)
         {
             member.adapters.insert(adapter.role, adapter.file.clone());
-            sent.adapter = Some(SentAdapter::new(adapter.adapter.config(), &adapter.file));
+            let mut weights = SentWeights::File(&adapter.file);
+            if let Some(digest) = adapter.digest {
+                weights = SentWeights::Digest(digest);
+                member.job_by_digest = Some((job.clone(), adapter.clone()));
+            }
+            sent = Some(SentAdapter::new(adapter.adapter.config(), weights));
         }
-        frames(&encode(&sent)).for_each(|frame| member.send(Command::Frame(frame)));
+        send_job(&member.commands, job, sent);
     }
 
     fn next_event(&mut self, wait: Duration) -> Option<RankEvent> {

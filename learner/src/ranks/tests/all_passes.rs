@@ -93,7 +93,7 @@ fn stage(others: u32, change: fn(&mut RunConfig)) -> Stage {
 
 /// Trains one step. SFT steps have held-out examples, and in RL some groups have equal rewards. With
 /// `recorded`, the step is a replay with that config.
-fn step(run: &mut LearnerRun, recorded: Option<&RunConfig>) -> (Arc<[u8]>, StepMetrics) {
+fn step(run: &mut LearnerRun, recorded: Option<&RunConfig>) -> (Arc<Vec<u8>>, StepMetrics) {
     let mut batch = testing::batch(run.trainer.decoder(), run.trainer.adapter(), &run.version);
     for sample in &mut batch.groups[2].samples {
         sample.reward = Some(1.0);

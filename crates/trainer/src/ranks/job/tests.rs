@@ -149,13 +149,14 @@ fn sum() -> NodeSum {
     NodeSum {
         node: Node { start: 1, end: 2 },
         outcomes: vec![outcome()],
-        gradient: [1.5, -0.0, f32::NAN].map(f32::to_le_bytes).concat(),
+        gradient: vec![1.5, -0.0, f32::NAN],
     }
 }
 
 #[test]
 fn the_values_of_a_sum_arrive_to_the_bit() {
-    let values = sum().values(&[pass()], 3, &gradient_with_kl()).unwrap();
+    let sum = sum();
+    let values = sum.values(&[pass()], 3, &gradient_with_kl()).unwrap();
     let bits: Vec<u32> = values.iter().map(|value| value.to_bits()).collect();
     assert_eq!(bits, [1.5, -0.0, f32::NAN].map(f32::to_bits));
 }
@@ -169,7 +170,7 @@ fn a_gradient_sum_that_does_not_match_its_job_is_rejected() {
             .unwrap_err()
             .to_string()
     };
-    assert!(refused(|sum| sum.gradient.truncate(11)).contains("11 bytes"));
+    assert!(refused(|sum| sum.gradient.truncate(2)).contains("8 bytes"));
     assert!(refused(|sum| sum.outcomes.clear()).contains("don't match"));
     assert!(refused(|sum| sum.outcomes[0].stats.tokens = 2).contains("don't match"));
     assert!(refused(|sum| sum.outcomes[0].logprobs[0] = f32::NAN).contains("don't match"));
@@ -187,10 +188,10 @@ fn the_reply_to_a_forward_pass_has_only_log_probs() {
         sum.outcomes[0].stats.tokens = 0;
         sum.outcomes[0].base_logprobs = None;
         spoil(&mut sum);
-        sum.values(&[pass()], 0, &computation)
+        sum.values(&[pass()], 0, &computation).map(<[f32]>::to_vec)
     };
     assert!(check(|_| {}).unwrap().is_empty());
-    assert!(check(|sum| sum.gradient = vec![0; 4]).is_err());
+    assert!(check(|sum| sum.gradient = vec![0.0]).is_err());
     assert!(check(|sum| sum.outcomes[0].logprobs.truncate(2)).is_err());
     assert!(check(|sum| sum.outcomes[0].logprobs[0] = 1.0).is_err());
     assert!(check(|sum| sum.outcomes[0] = outcome()).is_err());
