@@ -3,6 +3,9 @@
 //! Tokens are uniformly random, so speculative decoding finds nothing to draft. They follow from the
 //! host's random numbers, like real ones.
 
+use std::collections::HashMap;
+use std::thread::{self, ThreadId};
+
 use super::Settings;
 use super::arguments::{Arguments, CACHE_ROWS, read_int, read_structs};
 use crate::fault::Result;
@@ -31,10 +34,12 @@ struct PassInputs {
     logit_rows: u64,
 }
 
+#[derive(Default)]
 pub(super) struct Outputs {
     eos_token: i32,
     end_probabilities: Vec<f64>,
-    pass: PassInputs,
+    /// A worker may sample a prompt's first token in the middle of the learner's pass.
+    passes: HashMap<ThreadId, PassInputs>,
     /// A kernel sees positions, but not where the prompt ends. Lengths therefore count from the mean
     /// position of the token that begins every completion.
     mean_prompt_length: f64,
@@ -61,33 +66,30 @@ impl Outputs {
         Self {
             eos_token: settings.eos_token as i32,
             end_probabilities: end_probabilities(settings.median_length, settings.length_sigma),
-            pass: PassInputs::default(),
-            mean_prompt_length: 0.0,
-            completions: 0.0,
-            gradients: 0,
+            ..Self::default()
         }
     }
 
     pub(super) fn launch(&mut self, args: &Arguments<'_>, memory: &mut Memory) -> Result<()> {
         match args.name {
             "embedding" | "embedding_q" => {
-                self.pass = PassInputs {
+                *self.pass() = PassInputs {
                     tokens: args.pointer(0),
                     ..PassInputs::default()
                 };
             }
             // Only the first of these two kernels is sure to start at the pass's first row.
             "rope_and_cache" => {
-                self.pass
+                self.pass()
                     .rows
                     .get_or_insert(args.pointer_field(3, CACHE_ROWS));
             }
             "decode_attention" => {
-                self.pass
+                self.pass()
                     .rows
                     .get_or_insert(args.pointer_field(2, CACHE_ROWS));
             }
-            "rms_norm" => self.pass.logit_rows = args.pointer(1),
+            "rms_norm" => self.pass().logit_rows = args.pointer(1),
             SAMPLE => self.sample(args, memory)?,
             "token_logprobs" => {
                 let result = [LOGPROB, ENTROPY].map(f32::to_le_bytes);
@@ -95,15 +97,19 @@ impl Outputs {
                 memory
                     .write(args.pointer(6), results.len())?
                     .copy_from_slice(&results);
-                self.pass = PassInputs::default();
+                *self.pass() = PassInputs::default();
             }
             _ => {}
         }
         Ok(())
     }
 
+    fn pass(&mut self) -> &mut PassInputs {
+        self.passes.entry(thread::current().id()).or_default()
+    }
+
     fn sample(&mut self, args: &Arguments<'_>, memory: &mut Memory) -> Result<()> {
-        let pass = std::mem::take(&mut self.pass);
+        let pass = std::mem::take(self.pass());
         let first_token = (args.int(2) as i32).min(MAX_VOCABULARY) / 4;
         let requests = read_structs(memory, args.pointer(0), args.grid[0])?;
 
@@ -162,6 +168,28 @@ impl Outputs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Launch, Module};
+
+    #[test]
+    fn the_pass_of_one_thread_is_not_mistaken_for_that_of_another() {
+        let module =
+            Module::new(".visible .entry embedding(.param .u64 tokens)\n{\nret;\n}").unwrap();
+        let launch = Launch {
+            grid: [1; 3],
+            block: [1; 3],
+            shared: 0,
+            parameters: 512_u64.to_le_bytes().to_vec(),
+        };
+        let args = Arguments::new(module.kernel("embedding").unwrap(), &launch);
+        let mut outputs = Outputs::default();
+        outputs.launch(&args, &mut Memory::default()).unwrap();
+
+        assert_eq!(outputs.pass().tokens, 512);
+        assert_eq!(
+            thread::spawn(move || outputs.pass().tokens).join().unwrap(),
+            0
+        );
+    }
 
     #[test]
     fn lengths_are_log_normal() {

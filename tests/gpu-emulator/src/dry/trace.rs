@@ -1,10 +1,11 @@
 //! The trace of a dry run: a file of JSON lines for each process and GPU.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom, Write};
 use std::ops::AddAssign;
 use std::path::{Path, PathBuf};
+use std::thread::{self, ThreadId};
 
 use serde::{Deserialize, Serialize};
 
@@ -154,8 +155,8 @@ pub(super) struct Recorder {
     file: File,
     gpu: i32,
     record: Record,
-    /// The kernels of the current pass. Only its end shows whether it samples or trains.
-    pass: KernelTotals,
+    /// The kernels of each thread's current pass. Only its end shows whether it samples or trains.
+    passes: HashMap<ThreadId, KernelTotals>,
 }
 
 impl Recorder {
@@ -165,7 +166,7 @@ impl Recorder {
             file: File::create(folder.join(name))?,
             gpu,
             record: Record::default(),
-            pass: KernelTotals::new(),
+            passes: HashMap::new(),
         })
     }
 
@@ -174,7 +175,7 @@ impl Recorder {
     }
 
     pub(super) fn record_kernel(&mut self, name: &str, cost: Cost, interval: Interval) {
-        add(&mut self.pass, name, Total::from_launch(cost, interval));
+        add(self.pass(), name, Total::from_launch(cost, interval));
         self.record_activity(interval);
     }
 
@@ -193,22 +194,27 @@ impl Recorder {
 
     pub(super) fn end_sampling_pass(&mut self) {
         // A small batch makes every matmul thin, so the distinction says nothing about sampling.
-        if let Some(thin) = self.pass.remove(THIN_MATMUL) {
-            add(&mut self.pass, MATMUL, thin);
+        if let Some(thin) = self.pass().remove(THIN_MATMUL) {
+            add(self.pass(), MATMUL, thin);
         }
         self.end_pass(Phase::Sampling);
         self.record.sampling_cpu_seconds += clock::take_sampling_cpu();
     }
 
+    fn pass(&mut self) -> &mut KernelTotals {
+        self.passes.entry(thread::current().id()).or_default()
+    }
+
     fn end_pass(&mut self, phase: Phase) {
+        let pass = std::mem::take(self.pass());
         let totals = self.record.kernels.entry(phase).or_default();
-        for (name, total) in std::mem::take(&mut self.pass) {
+        for (name, total) in pass {
             *totals.entry(name).or_default() += total;
         }
     }
 
     pub(super) fn synchronize(&mut self) -> io::Result<()> {
-        if !self.pass.is_empty() {
+        if !self.pass().is_empty() {
             self.end_pass(Phase::Training);
             clock::interrupt_sampling();
             return self.write();
