@@ -218,6 +218,11 @@ impl Sequence {
         self.end = self.end_after(sampled.token, decode).transpose();
     }
 
+    /// Whether each token goes through a grammar or a search for stop strings.
+    pub(crate) fn checks_text(&self) -> bool {
+        self.grammar.is_some() || self.stop_scan.has_stops()
+    }
+
     /// Advances the grammar and the stop string search by `token`. Returns the finish reason, or
     /// `None` if the completion continues.
     fn end_after(

@@ -45,6 +45,10 @@ impl StopScan {
         }
     }
 
+    pub(crate) fn has_stops(&self) -> bool {
+        !self.stops.is_empty()
+    }
+
     /// Whether the text contains a stop string. `tokens` are all tokens of the completion so far.
     /// Call this after each token.
     pub fn reached(&mut self, tokens: &[u32], decode: &dyn TokenText) -> Result<bool, ModelError> {

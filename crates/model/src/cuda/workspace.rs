@@ -183,19 +183,31 @@ pub(super) fn prefill_tiles(sequences: impl Iterator<Item = [usize; 3]>, heads: 
     words.collect()
 }
 
-/// Returns the position and sequence index of each row, and each sequence's page table, padded to
-/// `table` entries.
-fn lay_out(spans: &[Span<'_>], table: usize, layers: usize) -> [Vec<i32>; 2] {
-    let (mut positions, mut tables) = (Vec::new(), vec![0; spans.len() * table]);
+/// Returns the position and sequence index of each row.
+fn row_positions(spans: &[Span<'_>]) -> Vec<i32> {
+    let mut positions = Vec::with_capacity(2 * spans.len());
     for (sequence, span) in spans.iter().enumerate() {
-        let range = span.first..span.first + span.len;
-        positions.extend(range.flat_map(|p| [p as i32, sequence as i32]));
-        let own = &mut tables[sequence * table..][..table];
-        for (id, page) in own.iter_mut().zip(span.table) {
-            *id = (*page as usize * layers) as i32;
+        for position in span.first..span.first + span.len {
+            positions.extend_from_slice(&[position as i32, sequence as i32]);
         }
     }
-    [positions, tables]
+    positions
+}
+
+/// Appends each sequence's page table, padded to `table` entries. These are most of a decoding
+/// pass's inputs, and the GPU is idle meanwhile, so they are written only once.
+fn append_page_tables(spans: &[Span<'_>], table: usize, layers: usize, inputs: &mut Vec<i32>) {
+    inputs.reserve_exact(spans.len() * table);
+    for span in spans {
+        let end = inputs.len() + table;
+        // An overflow check would keep this loop from being vectorized.
+        let ids = span
+            .table
+            .iter()
+            .map(|page| page.wrapping_mul(layers as u32) as i32);
+        inputs.extend(ids);
+        inputs.resize(end, 0);
+    }
 }
 
 /// The size of the struct `SequenceRows` in `recurrent.cuh`, in 32-bit words.
@@ -250,7 +262,7 @@ impl Workspace {
         let single = pass_rows.drafting + without_drafts.take_while(|span| span.len == 1).count();
         let (several, single) = spans.split_at(spans.len() - single);
         let table = table_pages(spans);
-        let [mut positions, tables] = lay_out(spans, table, pages.layers);
+        let mut positions = row_positions(spans);
         positions.resize(2 * rows, -1);
         let decoding = single.first().map_or(0, |first| rows - first.start);
         let splits = split_count(single);
@@ -275,13 +287,16 @@ impl Workspace {
         // number of 32-bit words must precede them.
         let sequences = encode_sequences(spans, pass_rows.states);
         let sequence_count = sequences.len() / SEQUENCE_WORDS;
-        let starts = [tiles, sequences, sampling_params, ids, which, tables].map(&mut add);
+        let starts = [tiles, sequences, sampling_params, ids, which].map(&mut add);
+        let tables_start = inputs.len();
+        append_page_tables(spans, table, pages.layers, &mut inputs);
         let inputs_at = resize_buffer(gpu, &mut self.inputs, inputs.len().next_power_of_two())?;
         if let Some(buffer) = &mut self.inputs {
             buffer.write(&inputs)?;
         }
-        let [tiles, sequences, requests, tokens, which, tables] =
-            starts.map(|start| inputs_at + (start * size_of::<i32>()) as u64);
+        let address_of = |start: usize| inputs_at + (start * size_of::<i32>()) as u64;
+        let [tiles, sequences, requests, tokens, which] = starts.map(address_of);
+        let tables = address_of(tables_start);
         Ok(Step {
             rows,
             decoding,

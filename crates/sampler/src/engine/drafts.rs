@@ -37,8 +37,8 @@ impl Engine {
     /// Appends draft tokens to the decoding rows of a pass that also prefills `prompt_rows` tokens.
     pub(super) fn add_drafts(&mut self, batch: &mut BatchRows, prompt_rows: usize) {
         let Some(drafter) = &self.drafter else { return };
-        let mut requests = Vec::new();
-        let mut drafting = Vec::new();
+        let mut requests = Vec::with_capacity(batch.rows.len());
+        let mut drafting = Vec::with_capacity(batch.rows.len());
         for (index, row) in batch.rows.iter().enumerate() {
             if let Some(sequence) = &self.sequences[row.slot]
                 && row.is_decoding
@@ -54,7 +54,9 @@ impl Engine {
         let drafts = drafter.draft(&requests, prompt_rows + batch.tokens());
         let mut checked = vec![Vec::new(); batch.rows.len()];
         for ((index, sequence), draft) in drafting.into_iter().zip(drafts) {
-            checked[index] = sequence.check_draft(&draft);
+            if !draft.is_empty() {
+                checked[index] = sequence.check_draft(&draft);
+            }
         }
 
         let mut pages = 0;

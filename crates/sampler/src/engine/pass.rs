@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use tina_model::{KvCache, ModelError, NextToken, PromptKv, each_row};
+use tina_model::{KvCache, ModelError, NextToken, PromptKv, SamplingScratch, each_row};
 use tina_proto::v1::PolicyVersion;
 
 use super::{Engine, prompts::same_prompt, rows::BatchRows};
@@ -27,7 +27,29 @@ struct SlotPrediction<'a> {
     next: &'a [NextToken<'a>],
 }
 
-/// Samples the next tokens, in parallel, for each sequence whose earlier tokens are all in the KV
+impl SlotPrediction<'_> {
+    /// Appends the next token and the accepted part of the draft, and returns how many that were.
+    fn append_to(
+        &self,
+        sequence: &mut Sequence,
+        version: &PolicyVersion,
+        tokenizer: &dyn TokenText,
+        scratch: &mut SamplingScratch,
+    ) -> u64 {
+        let mut sampled = 0;
+        for (position, next) in self.next.iter().enumerate() {
+            sequence.extend(*next, version, tokenizer, scratch);
+            sampled += 1;
+            // The next prediction is valid only if it follows the token that was really sampled.
+            if sequence.has_ended() || sequence.text().1.last() != self.draft.get(position) {
+                break;
+            }
+        }
+        sampled
+    }
+}
+
+/// Samples the next tokens for each sequence whose earlier tokens are all in the KV
 /// cache. Returns the number of sampled tokens.
 fn extend<'a>(
     sequences: &mut [Option<Sequence>],
@@ -41,27 +63,27 @@ fn extend<'a>(
         by_slot[prediction.slot] = Some(prediction);
     }
 
-    let mut complete = Vec::new();
+    let mut tokens = 0;
+    let mut scratch = SamplingScratch::default();
+    let mut for_pool = Vec::new();
     for (sequence, prediction) in sequences.iter_mut().zip(by_slot) {
         if let Some(sequence) = sequence
             && let Some(prediction) = prediction
             && sequence.uncached(cache.len(prediction.slot)).is_empty()
         {
-            complete.push((sequence, prediction, 0));
+            // Appending a token that a GPU has sampled takes less time than waking a thread.
+            if matches!(prediction.next, [NextToken::Sampled(_), ..]) && !sequence.checks_text() {
+                tokens += prediction.append_to(sequence, version, tokenizer, &mut scratch);
+            } else {
+                for_pool.push((sequence, prediction, 0));
+            }
         }
     }
 
-    each_row(&mut complete, |(sequence, prediction, sampled), scratch| {
-        for (position, next) in prediction.next.iter().enumerate() {
-            sequence.extend(*next, version, tokenizer, scratch);
-            *sampled += 1;
-            // The next prediction is valid only if it follows the token that was really sampled.
-            if sequence.has_ended() || sequence.text().1.last() != prediction.draft.get(position) {
-                break;
-            }
-        }
+    each_row(&mut for_pool, |(sequence, prediction, sampled), scratch| {
+        *sampled = prediction.append_to(sequence, version, tokenizer, scratch);
     });
-    complete.iter().map(|(_, _, sampled)| sampled).sum()
+    tokens + for_pool.iter().map(|(_, _, sampled)| sampled).sum::<u64>()
 }
 
 impl Engine {

@@ -41,8 +41,8 @@ impl BatchRows {
         decoder: &Decoder,
     ) -> Self {
         let mut batch = Self {
-            rows: Vec::new(),
-            sequences: Vec::new(),
+            rows: Vec::with_capacity(plan.sequences.len()),
+            sequences: Vec::with_capacity(plan.sequences.len()),
         };
         let mut row_by_text = HashMap::new();
         let can_share = decoder.supports_branches() && cache.supports_prefix_caching();

@@ -3,7 +3,7 @@
 //! Several n-grams end at each position, and they may predict different tokens. The table measures
 //! how often each kind of n-gram is right, and follows the most reliable one.
 
-use tina_model::kernels::scatter::mix;
+use tina_model::kernels::{memory, scatter::mix};
 
 /// The table takes 12 MiB. A new n-gram replaces whichever one has its place.
 const ENTRIES: usize = 1 << 20;
@@ -107,6 +107,10 @@ struct Entry {
 }
 
 impl Entry {
+    fn has_key(&self, key: u64) -> bool {
+        self.check == check(key) && self.votes > 0
+    }
+
     fn update(&mut self, token: u32) {
         let is_hit = self.token == token;
         let mut history = self.history.max(1) << 1 | u8::from(is_hit);
@@ -189,7 +193,8 @@ impl NgramTable {
     pub(super) fn new() -> Self {
         let middle = |bin: usize| (bin as f32 + 0.5) / CALIBRATION_BINS as f32;
         Self {
-            entries: vec![Entry::default(); ENTRIES],
+            // Look-ups are random, so without huge pages each would also miss the TLB.
+            entries: memory::filled(Entry::default(), ENTRIES),
             hit_rates: NGRAMS
                 .map(|(_, length)| std::array::from_fn(|history| HitRate::guess(length, history))),
             calibration: std::array::from_fn(|bin| [HitRate::new(middle(bin)); 3]),
@@ -245,7 +250,16 @@ impl NgramTable {
     }
 
     fn matches(&self, context: &DraftContext) -> Matches {
-        context.keys().map(|key| self.find(key))
+        // All entries are loaded before any is examined, so that their cache misses overlap.
+        let keys = context.keys();
+        let mut matches = [None; NGRAMS.len()];
+        for (found, key) in matches.iter_mut().zip(keys) {
+            *found = Some(self.entries[place(key)]);
+        }
+        for (found, key) in matches.iter_mut().zip(keys) {
+            found.take_if(|entry| !entry.has_key(key));
+        }
+        matches
     }
 
     fn choose(&self, matches: &Matches) -> Option<Choice> {
@@ -269,7 +283,7 @@ impl NgramTable {
 
     fn find(&self, key: u64) -> Option<Entry> {
         let entry = self.entries[place(key)];
-        (entry.votes > 0 && entry.check == check(key)).then_some(entry)
+        entry.has_key(key).then_some(entry)
     }
 
     fn insert(&mut self, key: u64, token: u32, history: u8) {
