@@ -31,8 +31,10 @@ __device__ inline void act_and_mul(const bf16* gate_up, const LinearInput& out) 
     });
 }
 
-KERNEL(256, 3) silu_and_mul(const bf16* gate_up, LinearInput out) { act_and_mul<false>(gate_up, out); }
-KERNEL(256, 3) gelu_and_mul(const bf16* gate_up, LinearInput out) { act_and_mul<true>(gate_up, out); }
+KERNEL(256, 3)
+silu_and_mul(const bf16* gate_up, LinearInput out) { act_and_mul<false>(gate_up, out); }
+KERNEL(256, 3)
+gelu_and_mul(const bf16* gate_up, LinearInput out) { act_and_mul<true>(gate_up, out); }
 
 // Overwrites `gate_up` with its gradient. With s = sigmoid(f(gate)):
 //
@@ -63,5 +65,7 @@ __device__ inline void act_and_mul_backward(bf16* gate_up, const LoraBackwardArg
     });
 }
 
-KERNEL(128, 4) silu_and_mul_backward(bf16* gate_up, LoraBackwardArgs args) { act_and_mul_backward<false>(gate_up, args); }
-KERNEL(128, 4) gelu_and_mul_backward(bf16* gate_up, LoraBackwardArgs args) { act_and_mul_backward<true>(gate_up, args); }
+KERNEL(128, 4)
+silu_and_mul_backward(bf16* gate_up, LoraBackwardArgs args) { act_and_mul_backward<false>(gate_up, args); }
+KERNEL(128, 4)
+gelu_and_mul_backward(bf16* gate_up, LoraBackwardArgs args) { act_and_mul_backward<true>(gate_up, args); }

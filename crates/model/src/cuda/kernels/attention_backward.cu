@@ -44,10 +44,9 @@ struct BackwardTile {
 // Computes delta = rowsum(dO * O), and stores it next to the logsumexp. `out` and `d_out` are [rows, stride].
 //
 // Grid: (rows * heads / 4), 128 threads, with one warp per head.
-KERNEL(
-    128,
-    8) attention_backward_preprocess(const float* lse, const bf16* out, const bf16* d_out, float2* lse_delta, int stride,
-                                   int heads, int head_dim, int rows) {
+KERNEL(128, 8)
+attention_backward_preprocess(const float* lse, const bf16* out, const bf16* d_out, float2* lse_delta, int stride,
+                              int heads, int head_dim, int rows) {
     const int lane = threadIdx.x % 32, index = blockIdx.x * 4 + threadIdx.x / 32;
     if (index >= rows * heads) return;
     const size_t start = (size_t)(index / heads) * stride + index % heads * head_dim;
@@ -224,21 +223,27 @@ __device__ inline void attention_backward(const AttentionBackwardArgs& args, con
     if (DKV) store_gradient<HEAD_DIM>(dv, out[DKV], args, tile, rows, chunk);
 }
 
-KERNEL(256, 1) attention_backward_dkv_64(AttentionBackwardArgs args, const BackwardTile* tiles, float* dk, float* dv) {
+KERNEL(256, 1)
+attention_backward_dkv_64(AttentionBackwardArgs args, const BackwardTile* tiles, float* dk, float* dv) {
     attention_backward<64, true>(args, tiles, dk, dv);
 }
-KERNEL(256, 1) attention_backward_dkv_128(AttentionBackwardArgs args, const BackwardTile* tiles, float* dk, float* dv) {
+KERNEL(256, 1)
+attention_backward_dkv_128(AttentionBackwardArgs args, const BackwardTile* tiles, float* dk, float* dv) {
     attention_backward<128, true>(args, tiles, dk, dv);
 }
-KERNEL(256, 2) attention_backward_dq_64(AttentionBackwardArgs args, const BackwardTile* tiles, float* dq) {
+KERNEL(256, 2)
+attention_backward_dq_64(AttentionBackwardArgs args, const BackwardTile* tiles, float* dq) {
     attention_backward<64, false>(args, tiles, dq, nullptr);
 }
-KERNEL(256, 1) attention_backward_dq_128(AttentionBackwardArgs args, const BackwardTile* tiles, float* dq) {
+KERNEL(256, 1)
+attention_backward_dq_128(AttentionBackwardArgs args, const BackwardTile* tiles, float* dq) {
     attention_backward<128, false>(args, tiles, dq, nullptr);
 }
-KERNEL(256, 1) attention_backward_dkv_256(AttentionBackwardArgs args, const BackwardTile* tiles, float* dk, float* dv) {
+KERNEL(256, 1)
+attention_backward_dkv_256(AttentionBackwardArgs args, const BackwardTile* tiles, float* dk, float* dv) {
     attention_backward<256, true>(args, tiles, dk, dv);
 }
-KERNEL(256, 1) attention_backward_dq_256(AttentionBackwardArgs args, const BackwardTile* tiles, float* dq) {
+KERNEL(256, 1)
+attention_backward_dq_256(AttentionBackwardArgs args, const BackwardTile* tiles, float* dq) {
     attention_backward<256, false>(args, tiles, dq, nullptr);
 }

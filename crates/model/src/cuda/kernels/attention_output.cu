@@ -23,7 +23,8 @@ struct OutputGate {
 
 // Merges the splits of `decode_attention` with an online softmax, applies the output gate, and writes the input of
 // o_proj. Padding rows get zeros.
-KERNEL(256, 2) merge_attention_splits(SplitPartials partials, const int2* positions, OutputGate gate, LinearInput out) {
+KERNEL(256, 2)
+merge_attention_splits(SplitPartials partials, const int2* positions, OutputGate gate, LinearInput out) {
     const int head_dim = gate.head_dim;
     write_linear_input(out, [&](int row, int column, float (&x)[8]) {
         const int splits = (positions[row].x + SPLIT_KEYS) / SPLIT_KEYS;
@@ -50,7 +51,8 @@ KERNEL(256, 2) merge_attention_splits(SplitPartials partials, const int2* positi
 
 // Turns the output of `flash_attention` into the input of o_proj: it applies the output gate, zeroes padding rows, and
 // appends x A^T. `src` has the layout of `out`, and may alias it.
-KERNEL(256, 3) attention_epilogue(const int2* positions, const bf16* src, OutputGate gate, LinearInput out) {
+KERNEL(256, 3)
+attention_epilogue(const int2* positions, const bf16* src, OutputGate gate, LinearInput out) {
     write_linear_input(out, [&](int row, int column, float (&x)[8]) {
         const bool has_token = positions[row].x >= 0;
         uint4 packed = {0, 0, 0, 0};
@@ -64,8 +66,8 @@ KERNEL(256, 3) attention_epilogue(const int2* positions, const bf16* src, Output
 // of qkv. x is the ungated output, and both x and dx are [rows, stride].
 //
 // Grid: (rows, in_features / 1024), 128 threads.
-KERNEL(128,
-       8) attention_gate_backward(OutputGate gate, const bf16* x, bf16* dx, int stride, bf16* dst, int in_features) {
+KERNEL(128, 8)
+attention_gate_backward(OutputGate gate, const bf16* x, bf16* dx, int stride, bf16* dst, int in_features) {
     const int row = blockIdx.x, column = 8 * (blockIdx.y * 128 + threadIdx.x);
     if (column >= in_features) return;
     const size_t index = (size_t)row * stride + column, gate_index = gate.offset(row, column);

@@ -138,12 +138,15 @@ __device__ inline void decode_attention(const float* qkv, const RopeArgs& rope, 
     }
 }
 
-KERNEL(128, 3) decode_attention_64(const float* qkv, RopeArgs rope, KvCache cache, SplitPartials partials, int stores_keys) {
+KERNEL(128, 3)
+decode_attention_64(const float* qkv, RopeArgs rope, KvCache cache, SplitPartials partials, int stores_keys) {
     decode_attention<64>(qkv, rope, cache, partials, stores_keys);
 }
-KERNEL(128, 2) decode_attention_128(const float* qkv, RopeArgs rope, KvCache cache, SplitPartials partials, int stores_keys) {
+KERNEL(128, 2)
+decode_attention_128(const float* qkv, RopeArgs rope, KvCache cache, SplitPartials partials, int stores_keys) {
     decode_attention<128>(qkv, rope, cache, partials, stores_keys);
 }
-KERNEL(128, 2) decode_attention_256(const float* qkv, RopeArgs rope, KvCache cache, SplitPartials partials, int stores_keys) {
+KERNEL(128, 2)
+decode_attention_256(const float* qkv, RopeArgs rope, KvCache cache, SplitPartials partials, int stores_keys) {
     decode_attention<256>(qkv, rope, cache, partials, stores_keys);
 }

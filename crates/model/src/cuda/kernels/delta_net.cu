@@ -5,7 +5,8 @@
 // also L2-normalized, and queries are divided by sqrt(128).
 //
 // Grid: (rows * channels / 512), 128 threads, with one warp per head.
-KERNEL(128, 8) delta_net_conv(CausalConv1d conv, int key_heads, float* out, int rows) {
+KERNEL(128, 8)
+delta_net_conv(CausalConv1d conv, int key_heads, float* out, int rows) {
     const int heads = conv.channels / DELTA_HEAD_DIM, index = blockIdx.x * 4 + threadIdx.x / 32;
     const int row = index / heads, head = index % heads, column = head * DELTA_HEAD_DIM + threadIdx.x % 32 * 4;
     if (row >= rows || conv.positions[row].x < 0) return;
@@ -21,7 +22,8 @@ KERNEL(128, 8) delta_net_conv(CausalConv1d conv, int key_heads, float* out, int 
 // token, and `retrieved` gets every token's S^T k.
 //
 // Grid: (4 * value_heads, sequences), 128 threads.
-KERNEL(128, 4) gated_delta_rule(DeltaNetArgs net, float* out, float* checkpoints, float* retrieved, int completions) {
+KERNEL(128, 4)
+gated_delta_rule(DeltaNetArgs net, float* out, float* checkpoints, float* retrieved, int completions) {
     __shared__ float parts[2][STATE_TILES][STATE_TILE];
     const StateSlice slice;
     const SequenceRows sequence = net.sequences[blockIdx.y];
@@ -45,8 +47,9 @@ KERNEL(128, 4) gated_delta_rule(DeltaNetArgs net, float* out, float* checkpoints
 }
 
 // Computes rms_norm(x) * silu(gate) for each head, the input of the output projection. `gates` is [rows, stride].
-KERNEL(256, 3) gated_rms_norm(const float* head_outputs, const bf16* norm, float eps, const float* gates, int stride,
-                    const int2* positions, LinearInput out) {
+KERNEL(256, 3)
+gated_rms_norm(const float* head_outputs, const bf16* norm, float eps, const float* gates, int stride,
+               const int2* positions, LinearInput out) {
     write_linear_input(out, [&](int row, int column, float (&x)[8]) {
         const bool has_token = positions[row].x >= 0;
         const float4* const src = (const float4*)(head_outputs + (size_t)row * out.in_features + column);

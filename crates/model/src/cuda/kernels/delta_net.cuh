@@ -85,12 +85,9 @@ struct DeltaToken {
     __device__ float update(float retrieved) const { return beta * (value - decay * retrieved); }
 };
 
-__device__ inline float element(const float (&values)[STATE_TILE], int i) { return values[i]; }
-
 __device__ inline void update_state(StateColumn& state, const DeltaToken& token, float update) {
 #pragma unroll
-    for (int i = 0; i < STATE_TILE; i++)
-        state[i] = __fmaf_rn(element(token.key, i), update, __fmul_rn(token.decay, state[i]));
+    for (int i = 0; i < STATE_TILE; i++) state[i] = __fmaf_rn(token.key[i], update, __fmul_rn(token.decay, state[i]));
 }
 
 // Returns this thread's element of S^T x. Consecutive calls need different `parts`, because slower warps may still be
@@ -99,7 +96,7 @@ __device__ inline float state_matvec(const StateColumn& state, const float (&x)[
                                      float (&parts)[STATE_TILES][STATE_TILE]) {
     float sums[4] = {};
 #pragma unroll
-    for (int i = 0; i < STATE_TILE; i++) sums[i % 4] = __fmaf_rn(element(x, i), state[i], sums[i % 4]);
+    for (int i = 0; i < STATE_TILE; i++) sums[i % 4] = __fmaf_rn(x[i], state[i], sums[i % 4]);
     const int lane = threadIdx.x % 32;
     parts[threadIdx.x / 32][lane] = (sums[0] + sums[1]) + (sums[2] + sums[3]);
     __syncthreads();

@@ -6,10 +6,9 @@
 //     d = rstd * (g - x * rstd^2 * mean(g * x)),  g = dx * weight * silu(z)
 //
 // Grid: (rows * value_heads / 4), 128 threads, with one warp per head.
-KERNEL(
-    128,
-    8) gated_rms_norm_backward(const float* head_outputs, const bf16* norm, float eps, const float* gates, int stride,
-                             const bf16* dx, int dx_stride, float* d, bf16* d_gates, int rows, int value_heads) {
+KERNEL(128, 8)
+gated_rms_norm_backward(const float* head_outputs, const bf16* norm, float eps, const float* gates, int stride,
+                        const bf16* dx, int dx_stride, float* d, bf16* d_gates, int rows, int value_heads) {
     const int index = blockIdx.x * 4 + threadIdx.x / 32, row = index / value_heads, lane = 4 * (threadIdx.x % 32);
     const int column = index % value_heads * DELTA_HEAD_DIM + lane;
     if (row >= rows) return;
@@ -58,8 +57,8 @@ __device__ inline void token_backward(const DeltaNetArgs& net, const DeltaBackwa
     StateColumn x;
 #pragma unroll
     for (int i = 0; i < STATE_TILE; i++) {
-        x[i] = (element(token.key, i) * update + token.decay * before[i]) * d;
-        d_state[i] += element(token.query, i) * d;
+        x[i] = (token.key[i] * update + token.decay * before[i]) * d;
+        d_state[i] += token.query[i] * d;
     }
     float* const d_qk =
         args.d_qk + (head * STATE_TILES + slice.part) * 2 * DELTA_HEAD_DIM + slice.first_row + threadIdx.x % 32;
@@ -70,7 +69,7 @@ __device__ inline void token_backward(const DeltaNetArgs& net, const DeltaBackwa
     for (int i = 0; i < STATE_TILE; i++) {
         x[i] = d_state[i] * update - token.decay * before[i] * d_value;
         d_decay += d_state[i] * before[i];
-        d_state[i] = token.decay * (d_state[i] - element(token.key, i) * d_value);
+        d_state[i] = token.decay * (d_state[i] - token.key[i] * d_value);
     }
     d_qk[DELTA_HEAD_DIM] = warp_reduce_scatter(x);
     // Only the first warp adds the terms that all rows of the state share.
@@ -89,7 +88,8 @@ __device__ inline void token_backward(const DeltaNetArgs& net, const DeltaBackwa
 // because their prompt needs the gradients of their initial states.
 //
 // Grid: (4 * value_heads, sequences), 128 threads.
-KERNEL(128, 3) gated_delta_rule_backward(DeltaNetArgs net, DeltaBackwardArgs args, int completions) {
+KERNEL(128, 3)
+gated_delta_rule_backward(DeltaNetArgs net, DeltaBackwardArgs args, int completions) {
     __shared__ float parts[2][STATE_TILES][STATE_TILE];
     const StateSlice slice;
     const int sequence_id = blockIdx.y;
@@ -120,7 +120,8 @@ KERNEL(128, 3) gated_delta_rule_backward(DeltaNetArgs net, DeltaBackwardArgs arg
 }
 
 // Backpropagates through the L2 norm and SiLU of `delta_net_conv`, with the same grid, into out [rows, channels].
-KERNEL(128, 8) delta_net_conv_backward(CausalConv1d conv, int key_heads, DeltaBackwardArgs args, float* out, int rows) {
+KERNEL(128, 8)
+delta_net_conv_backward(CausalConv1d conv, int key_heads, DeltaBackwardArgs args, float* out, int rows) {
     const int heads = conv.channels / DELTA_HEAD_DIM, value_heads = heads - 2 * key_heads,
               index = blockIdx.x * 4 + threadIdx.x / 32;
     const int row = index / heads, head = index % heads, lane = threadIdx.x % 32 * 4,
@@ -148,7 +149,8 @@ KERNEL(128, 8) delta_net_conv_backward(CausalConv1d conv, int key_heads, DeltaBa
 // Backpropagates d through the convolution, into the q, k and v columns of `dst` [rows, stride].
 //
 // Grid: (rows, channels / 512), 128 threads.
-KERNEL(128, 8) causal_conv1d_backward(CausalConv1d conv, const float* d, bf16* dst) {
+KERNEL(128, 8)
+causal_conv1d_backward(CausalConv1d conv, const float* d, bf16* dst) {
     const int row = blockIdx.x, column = 4 * (blockIdx.y * 128 + threadIdx.x);
     if (column >= conv.channels) return;
     *(uint2*)(dst + (size_t)row * conv.stride + column) = to_bf16(conv.backward(d, row, column));
@@ -157,7 +159,8 @@ KERNEL(128, 8) causal_conv1d_backward(CausalConv1d conv, const float* d, bf16* d
 // Writes the gradients of the projections for decay and beta into `dst` [rows, stride].
 //
 // Grid: (rows * value_heads / 128), 128 threads.
-KERNEL(128, 8) delta_net_gates_backward(DeltaNetArgs net, const float* parts, bf16* dst, int rows) {
+KERNEL(128, 8)
+delta_net_gates_backward(DeltaNetArgs net, const float* parts, bf16* dst, int rows) {
     const int index = blockIdx.x * 128 + threadIdx.x, row = index / net.value_heads, head = index % net.value_heads;
     if (row >= rows) return;
     float2 d = {};

@@ -3,7 +3,8 @@
 // Writes each token's embedding, times `scale`, to the residual stream h [rows, hidden]. Padding (-1) gives zeros.
 //
 // Grid: (rows), 128 threads.
-KERNEL(128, 8) embedding(const int* tokens, const bf16* table, float* h, int hidden, float scale) {
+KERNEL(128, 8)
+embedding(const int* tokens, const bf16* table, float* h, int hidden, float scale) {
     const int token = tokens[blockIdx.x];
     for (int i = 8 * threadIdx.x; i < hidden; i += 8 * 128) {
         float x[8] = {};
@@ -35,9 +36,11 @@ __device__ inline void quantized_embedding(const int* tokens, const QuantizedMat
     }
 }
 
-KERNEL(128, 8) embedding_q8(const int* tokens, QuantizedMatrix<8> w, float* h, float scale) {
+KERNEL(128, 8)
+embedding_q8(const int* tokens, QuantizedMatrix<8> w, float* h, float scale) {
     quantized_embedding(tokens, w, h, scale);
 }
-KERNEL(128, 8) embedding_q4(const int* tokens, QuantizedMatrix<4> w, float* h, float scale) {
+KERNEL(128, 8)
+embedding_q4(const int* tokens, QuantizedMatrix<4> w, float* h, float scale) {
     quantized_embedding(tokens, w, h, scale);
 }

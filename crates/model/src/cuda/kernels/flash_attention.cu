@@ -217,6 +217,9 @@ __device__ inline void flash_attention(const FlashAttentionArgs& args, const KvC
     store_output<HEAD_DIM>(args, cache, out, softmax);
 }
 
-KERNEL(256, 1) flash_attention_64(FlashAttentionArgs args, KvCache cache) { flash_attention<64>(args, cache); }
-KERNEL(256, 1) flash_attention_128(FlashAttentionArgs args, KvCache cache) { flash_attention<128>(args, cache); }
-KERNEL(256, 1) flash_attention_256(FlashAttentionArgs args, KvCache cache) { flash_attention<256>(args, cache); }
+KERNEL(256, 1)
+flash_attention_64(FlashAttentionArgs args, KvCache cache) { flash_attention<64>(args, cache); }
+KERNEL(256, 1)
+flash_attention_128(FlashAttentionArgs args, KvCache cache) { flash_attention<128>(args, cache); }
+KERNEL(256, 1)
+flash_attention_256(FlashAttentionArgs args, KvCache cache) { flash_attention<256>(args, cache); }

@@ -6,9 +6,9 @@
 // to 1.
 //
 // Grid: (rows), 1024 threads.
-KERNEL(SAMPLING_THREADS,
-       1) token_logprobs(const float* logits, float temperature, float top_p, float min_p, int top_k, const int* tokens,
-                    float2* out, bf16* d_logits, int vocab_size, int stride) {
+KERNEL(SAMPLING_THREADS, 1)
+token_logprobs(const float* logits, float temperature, float top_p, float min_p, int top_k, const int* tokens,
+               float2* out, bf16* d_logits, int vocab_size, int stride) {
     __shared__ float warp_sums[32];
     SamplingParams params = {};
     params.top_p = top_p;
@@ -47,9 +47,8 @@ KERNEL(SAMPLING_THREADS,
 // gradient of each log-prob, and a row's targets run from `starts[row]` to `starts[row + 1]`.
 //
 // Grid: (rows), 128 threads.
-KERNEL(128,
-       8) token_logprobs_backward(const float* hidden_grads, const float* logprob_grads, const int* starts, bf16* d,
-                             int hidden) {
+KERNEL(128, 8)
+token_logprobs_backward(const float* hidden_grads, const float* logprob_grads, const int* starts, bf16* d, int hidden) {
     const int first = starts[blockIdx.x], end = starts[blockIdx.x + 1];
     for (int i = 2 * threadIdx.x; i < hidden; i += 256) {
         float2 sum = {0.0f, 0.0f};

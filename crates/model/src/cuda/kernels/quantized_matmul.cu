@@ -140,10 +140,14 @@ __device__ inline void quantized_matmul(const QuantizedMatrix<BITS>& w, const Qu
     store_output(acc, args, tile_row, w.out_features);
 }
 
-KERNEL(128, 3) quantized_matmul_m16_q8(QuantizedMatrix<8> w, QuantizedMatmulArgs args) { quantized_matmul<8, 2>(w, args); }
-KERNEL(128, 3) quantized_matmul_m16_q4(QuantizedMatrix<4> w, QuantizedMatmulArgs args) { quantized_matmul<4, 2>(w, args); }
-KERNEL(128, 2) quantized_matmul_m64_q8(QuantizedMatrix<8> w, QuantizedMatmulArgs args) { quantized_matmul<8, 8>(w, args); }
-KERNEL(128, 2) quantized_matmul_m64_q4(QuantizedMatrix<4> w, QuantizedMatmulArgs args) { quantized_matmul<4, 8>(w, args); }
+KERNEL(128, 3)
+quantized_matmul_m16_q8(QuantizedMatrix<8> w, QuantizedMatmulArgs args) { quantized_matmul<8, 2>(w, args); }
+KERNEL(128, 3)
+quantized_matmul_m16_q4(QuantizedMatrix<4> w, QuantizedMatmulArgs args) { quantized_matmul<4, 2>(w, args); }
+KERNEL(128, 2)
+quantized_matmul_m64_q8(QuantizedMatrix<8> w, QuantizedMatmulArgs args) { quantized_matmul<8, 8>(w, args); }
+KERNEL(128, 2)
+quantized_matmul_m64_q4(QuantizedMatrix<4> w, QuantizedMatmulArgs args) { quantized_matmul<4, 8>(w, args); }
 
 // Dequantizes W to bf16 for cuBLASLt, from row 16 * first on. `dst` is [rows, stride].
 //
@@ -162,5 +166,7 @@ __device__ inline void dequantize_rows(const QuantizedMatrix<BITS>& w, bf16* dst
     }
 }
 
-KERNEL(256, 4) dequantize_q8(QuantizedMatrix<8> w, bf16* dst, int stride, int first) { dequantize_rows(w, dst, stride, first); }
-KERNEL(256, 4) dequantize_q4(QuantizedMatrix<4> w, bf16* dst, int stride, int first) { dequantize_rows(w, dst, stride, first); }
+KERNEL(256, 4)
+dequantize_q8(QuantizedMatrix<8> w, bf16* dst, int stride, int first) { dequantize_rows(w, dst, stride, first); }
+KERNEL(256, 4)
+dequantize_q4(QuantizedMatrix<4> w, bf16* dst, int stride, int first) { dequantize_rows(w, dst, stride, first); }

@@ -5,7 +5,8 @@
 //
 // The residual stream h stays in f32, because in bf16 each layer's addition would lose everything below 1/256 of the
 // sum. The matmuls add to it themselves (beta = 1), so there is no fused residual addition here.
-KERNEL(256, 3) rms_norm(const float* h, const int* row_ids, const float* weight, float eps, LinearInput out) {
+KERNEL(256, 3)
+rms_norm(const float* h, const int* row_ids, const float* weight, float eps, LinearInput out) {
     write_linear_input<MAX_FUSED_MODULES>(out, [&](int row, int column, float (&x)[8]) {
         const float* src = h + (size_t)(row_ids ? row_ids[row] : row) * out.in_features;
         float sum_squares = 0.0f;
@@ -33,9 +34,9 @@ KERNEL(256, 3) rms_norm(const float* h, const int* row_ids, const float* weight,
 // `dh_bf16` gets a copy for the next matmul. dx is [rows, hidden + lora_cols].
 //
 // Grid: (rows / 4), 128 threads, with one warp per row.
-KERNEL(128,
-       8) rms_norm_backward(const float* h, const float* weight, float eps, const bf16* dx, int lora_cols, float* dh,
-                       bf16* dh_bf16, int rows, int hidden, int overwrites) {
+KERNEL(128, 8)
+rms_norm_backward(const float* h, const float* weight, float eps, const bf16* dx, int lora_cols, float* dh,
+                  bf16* dh_bf16, int rows, int hidden, int overwrites) {
     const int lane = threadIdx.x % 32, row = blockIdx.x * 4 + threadIdx.x / 32;
     if (row >= rows) return;
     const size_t start = (size_t)row * hidden;
@@ -68,9 +69,9 @@ KERNEL(128,
 // hidden].
 //
 // Grid: (rows / 4), 128 threads, with one warp per row.
-KERNEL(128,
-       8) rms_norm_residual(const float* x, const float* weight, float eps, const float* residual, float* y, int rows,
-                       int hidden) {
+KERNEL(128, 8)
+rms_norm_residual(const float* x, const float* weight, float eps, const float* residual, float* y, int rows,
+                  int hidden) {
     const int lane = threadIdx.x % 32, row = blockIdx.x * 4 + threadIdx.x / 32;
     if (row >= rows) return;
     const size_t start = (size_t)row * hidden;
@@ -92,9 +93,9 @@ KERNEL(128,
 // Backpropagates d to the x of `rms_norm_residual`, with the same grid:
 //
 //     dx = rstd * (g - x * rstd^2 * mean(g * x)),  g = weight * d
-KERNEL(128,
-       8) rms_norm_residual_backward(const float* x, const float* weight, float eps, const float* d, bf16* dx, int rows,
-                                int hidden) {
+KERNEL(128, 8)
+rms_norm_residual_backward(const float* x, const float* weight, float eps, const float* d, bf16* dx, int rows,
+                           int hidden) {
     const int lane = threadIdx.x % 32, row = blockIdx.x * 4 + threadIdx.x / 32;
     if (row >= rows) return;
     const size_t start = (size_t)row * hidden;

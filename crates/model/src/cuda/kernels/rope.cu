@@ -14,13 +14,14 @@ __device__ inline void rope_and_cache(const float* qkv, const RopeArgs& rope, bf
     rope_head<HEAD_DIM>(qkv, rope, cache, row, position, head, q + ((size_t)row * cache.heads + head) * HEAD_DIM);
 }
 
-KERNEL(128, 8) rope_and_cache_64(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) {
-    rope_and_cache<64>(qkv, rope, q, cache);
-}
-KERNEL(128, 8) rope_and_cache_128(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) {
+KERNEL(128, 8)
+rope_and_cache_64(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) { rope_and_cache<64>(qkv, rope, q, cache); }
+KERNEL(128, 8)
+rope_and_cache_128(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) {
     rope_and_cache<128>(qkv, rope, q, cache);
 }
-KERNEL(128, 8) rope_and_cache_256(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) {
+KERNEL(128, 8)
+rope_and_cache_256(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) {
     rope_and_cache<256>(qkv, rope, q, cache);
 }
 
@@ -79,15 +80,18 @@ __device__ inline void rope_backward(AttentionGradients gradients, const float* 
     for (int i = 0; i < N; i++) dst[32 * i] = to_bf16(x[i]);
 }
 
-KERNEL(128, 8) rope_backward_64(AttentionGradients gradients, const float* qkv, RopeArgs rope, const int2* positions, bf16* d_qkv,
-                      int heads, int kv_heads) {
+KERNEL(128, 8)
+rope_backward_64(AttentionGradients gradients, const float* qkv, RopeArgs rope, const int2* positions, bf16* d_qkv,
+                 int heads, int kv_heads) {
     rope_backward<64>(gradients, qkv, rope, positions, d_qkv, heads, kv_heads);
 }
-KERNEL(128, 8) rope_backward_128(AttentionGradients gradients, const float* qkv, RopeArgs rope, const int2* positions,
-                       bf16* d_qkv, int heads, int kv_heads) {
+KERNEL(128, 8)
+rope_backward_128(AttentionGradients gradients, const float* qkv, RopeArgs rope, const int2* positions, bf16* d_qkv,
+                  int heads, int kv_heads) {
     rope_backward<128>(gradients, qkv, rope, positions, d_qkv, heads, kv_heads);
 }
-KERNEL(128, 8) rope_backward_256(AttentionGradients gradients, const float* qkv, RopeArgs rope, const int2* positions,
-                       bf16* d_qkv, int heads, int kv_heads) {
+KERNEL(128, 8)
+rope_backward_256(AttentionGradients gradients, const float* qkv, RopeArgs rope, const int2* positions, bf16* d_qkv,
+                  int heads, int kv_heads) {
     rope_backward<256>(gradients, qkv, rope, positions, d_qkv, heads, kv_heads);
 }

@@ -9,7 +9,8 @@ struct SampledToken {
 // log-prob.
 //
 // Grid: (rows), 1024 threads.
-KERNEL(SAMPLING_THREADS, 1) sample_tokens(const SamplingParams* all_params, SampledToken* sampled, int vocab_size) {
+KERNEL(SAMPLING_THREADS, 1)
+sample_tokens(const SamplingParams* all_params, SampledToken* sampled, int vocab_size) {
     __shared__ float warp_sums[32];
     SamplingParams params = all_params[blockIdx.x];
     if (!params.logits) return;
@@ -36,7 +37,8 @@ KERNEL(SAMPLING_THREADS, 1) sample_tokens(const SamplingParams* all_params, Samp
 // Masks logits for constrained decoding. `allowed` [rows, words] has one bit per token.
 //
 // Grid: (vocab_size / 256, rows), 256 threads.
-KERNEL(256, 1) apply_token_bitmask(float* logits, const u32* allowed, int vocab_size, int words) {
+KERNEL(256, 1)
+apply_token_bitmask(float* logits, const u32* allowed, int vocab_size, int words) {
     const int id = blockIdx.x * 256 + threadIdx.x;
     const u32* row = allowed + (u64)blockIdx.y * words;
     if (id < vocab_size && !(row[id / 32] >> id % 32 & 1)) logits[(u64)blockIdx.y * vocab_size + id] = -1e20f;

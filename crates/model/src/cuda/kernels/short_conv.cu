@@ -4,7 +4,8 @@
 // Stores each sequence's last inputs for its next pass.
 //
 // Grid: (channels / 128, sequences), 128 threads.
-KERNEL(128, 8) conv_state_update(CausalConv1d conv) {
+KERNEL(128, 8)
+conv_state_update(CausalConv1d conv) {
     const int channel = blockIdx.x * 128 + threadIdx.x, kernel_size = conv.kernel_size;
     const SequenceRows sequence = conv.sequences[blockIdx.y];
     if (channel >= conv.channels || sequence.count == 0) return;
@@ -18,7 +19,8 @@ KERNEL(128, 8) conv_state_update(CausalConv1d conv) {
 // b * x.
 //
 // Grid: (rows, width / 512), 128 threads.
-KERNEL(128, 8) short_conv_input(const float* projected, const int2* positions, float* out, int width) {
+KERNEL(128, 8)
+short_conv_input(const float* projected, const int2* positions, float* out, int width) {
     const int row = blockIdx.x, column = 4 * (blockIdx.y * 128 + threadIdx.x);
     if (column >= width || positions[row].x < 0) return;
     const float* const b = projected + (size_t)row * 3 * width + column;
@@ -26,7 +28,8 @@ KERNEL(128, 8) short_conv_input(const float* projected, const int2* positions, f
 }
 
 // Computes c * conv(b * x), the input of the output projection.
-KERNEL(256, 3) short_conv_output(CausalConv1d conv, const float* projected, LinearInput out) {
+KERNEL(256, 3)
+short_conv_output(CausalConv1d conv, const float* projected, LinearInput out) {
     write_linear_input(out, [&](int row, int column, float (&x)[8]) {
         const bool has_token = conv.positions[row].x >= 0;
         const float* const c = projected + ((size_t)row * 3 + 1) * out.in_features + column;
@@ -46,9 +49,8 @@ KERNEL(256, 3) short_conv_output(CausalConv1d conv, const float* projected, Line
 // to d [rows, width].
 //
 // Grid: (rows, width / 512), 128 threads.
-KERNEL(128,
-       8) short_conv_output_backward(CausalConv1d conv, const float* projected, const bf16* dx, int stride, bf16* dst,
-                                float* d) {
+KERNEL(128, 8)
+short_conv_output_backward(CausalConv1d conv, const float* projected, const bf16* dx, int stride, bf16* dst, float* d) {
     const int row = blockIdx.x, width = conv.channels, column = 4 * (blockIdx.y * 128 + threadIdx.x);
     if (column >= width) return;
     const size_t c = ((size_t)row * 3 + 1) * width + column;
@@ -60,7 +62,8 @@ KERNEL(128,
 // Backpropagates d through the convolution, and writes the gradients of b and x into `dst`.
 //
 // Grid: (rows, width / 512), 128 threads.
-KERNEL(128, 8) short_conv_input_backward(CausalConv1d conv, const float* projected, const float* d, bf16* dst) {
+KERNEL(128, 8)
+short_conv_input_backward(CausalConv1d conv, const float* projected, const float* d, bf16* dst) {
     const int row = blockIdx.x, width = conv.channels, column = 4 * (blockIdx.y * 128 + threadIdx.x);
     if (column >= width) return;
     const size_t b = (size_t)row * 3 * width + column, x = b + 2 * width;
