@@ -19,11 +19,13 @@ use crate::fixtures::{Bench, tina};
 
 /// The commits whose files were recorded. a161531 precedes the first release, and has journal version 3.
 /// No files were recorded for the releases 344026d and bea0253. They wrote the same format versions as 1bca4a3c.
-const RELEASES: [&str; 5] = ["a161531", "b4f79bc", "1bca4a3c", "1425f176", "1c886022"];
+const RELEASES: [&str; 6] = [
+    "a161531", "b4f79bc", "1bca4a3c", "1425f176", "1c886022", "96bbb406",
+];
 /// The releases that had `run.store` and the Tinker API.
-const WITH_STORES: [&str; 4] = ["b4f79bc", "1bca4a3c", "1425f176", "1c886022"];
+const WITH_STORES: [&str; 5] = ["b4f79bc", "1bca4a3c", "1425f176", "1c886022", "96bbb406"];
 /// The releases whose runs have copies of their chat template and held-out examples.
-const WITH_RECORDS: [&str; 1] = ["1c886022"];
+const WITH_RECORDS: [&str; 2] = ["1c886022", "96bbb406"];
 
 /// A temporary copy of the files that an earlier release wrote.
 struct Stored(tempfile::TempDir);
@@ -245,6 +247,50 @@ fn a_run_that_was_killed_under_any_release_is_resumed_to_its_end() {
     }
 }
 
+#[test]
+fn a_pipeline_that_was_killed_keeps_the_completions_of_its_open_steps() {
+    let stored = Stored::of("96bbb406");
+    let query = |sql: &str| -> Vec<Vec<u8>> {
+        let journal =
+            rusqlite::Connection::open(stored.0.path().join("runs/pipelined/run.db")).unwrap();
+        let mut select = journal.prepare(sql).unwrap();
+        let rows = select.query_map([], |row| row.get(0)).unwrap();
+        rows.map(Result::unwrap).collect()
+    };
+    let completions =
+        "SELECT tokens FROM completions JOIN prompts USING (group_id) WHERE purpose = 'train'";
+    let open = query(&format!(
+        "{completions} AND step > (SELECT max(step) + 1 FROM steps)"
+    ));
+    assert!(!open.is_empty());
+
+    assert_eq!(
+        stored.json(&[
+            "up",
+            "run.toml",
+            "--resume",
+            "--json",
+            "--set",
+            "run.name=pipelined"
+        ])["steps"],
+        12
+    );
+    let all = query(completions);
+    assert!(open.iter().all(|tokens| all.contains(tokens)));
+}
+
+#[test]
+fn a_fork_of_a_release_is_resumed_and_forked_again() {
+    let stored = Stored::of("96bbb406");
+    let up = ["up", "run.toml", "--json", "--set", "run.steps=6"];
+    for more in [
+        &["--from", "forked@3"][..],
+        &["--resume", "--set", "run.name=forked"],
+    ] {
+        assert_eq!(stored.json(&[&up[..], more].concat())["steps"], 6);
+    }
+}
+
 /// These runs only have checkpoints of their last two steps, so step 2 is rebuilt from the journal.
 #[test]
 fn a_run_of_every_release_is_forked_and_stays_as_it_is() {
@@ -347,6 +393,7 @@ fn an_improvement_of_a_release_is_used_survives_a_resume_and_can_be_undone() {
     check_improvement(&Stored::of("1bca4a3c"));
     check_improvement(&Stored::of("1425f176"));
     check_improvement(&Stored::of("1c886022"));
+    check_improvement(&Stored::of("96bbb406"));
 }
 
 fn check_improvement(stored: &Stored) {

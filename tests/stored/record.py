@@ -3,7 +3,8 @@
 
 Run it with the release's own binary and an empty folder, once a release. It leaves a tiny model, problems and a
 config; a run that ended, with an evaluation; one that was killed in the middle of a step; one that is in `run.store`
-alone; one that `tina improve` has changed; and a checkpoint of the Tinker API.
+alone; one that `tina improve` has changed; a pipelined one that was killed with open steps; a fork; and a checkpoint of
+the Tinker API.
 """
 
 import json
@@ -134,6 +135,7 @@ def write_model(folder: Path) -> None:
 
 def kill_after(command: list[str], run: Path, step: int) -> None:
     """Starts a run and kills it when it has a checkpoint of this step."""
+    command = [*command, "--set", "learner.checkpoint_every=1"]
     running = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     while not list(run.glob(f"checkpoints/{step:06}-*")):
         if running.poll() is not None:
@@ -226,6 +228,10 @@ def main() -> None:
     held_out = ["--suite", "held-out", "--adapter", "base,latest", "--max-tokens", "8"]
     subprocess.run([tina, "eval", "run.toml", *held_out], check=True)
     kill_after([*up, "run.steps=12", "--set", "run.name=killed"], folder / "runs/killed", 6)
+    pipelined = ["--set", "run.name=pipelined", "--set", "algorithm.max_staleness=3"]
+    kill_after([*up, "run.steps=12", *pipelined], folder / "runs/pipelined", 6)
+    fork = ["--from", "ended@2", "--set", "run.name=forked", "--set", "learner.lr=0.002"]
+    subprocess.run([*up, "run.steps=4", *fork], check=True)
     (folder / "store").mkdir()
     store = ["--set", f"run.store={folder}/store", "--set", "run.name=stored"]
     subprocess.run([*up, "run.steps=4", *store], check=True)
