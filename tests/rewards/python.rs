@@ -310,3 +310,22 @@ fn init_writes_a_reward_for_each_trl_function() {
     let expected = ["function = \"letters\"", "function = \"short\""];
     assert_eq!(functions.collect::<Vec<_>>(), expected);
 }
+
+#[test]
+fn a_decorator_may_supply_an_argument() {
+    let code = r"
+import functools
+
+def with_grader(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, grader=len, **kwargs)
+    return wrapper
+
+@with_grader
+def compute_score(solution_str, ground_truth, grader):
+    return grader(solution_str)
+";
+    let output = run(&[("reward.py", code)], "", &completions(&["abc"]));
+    assert_eq!(scores(&output), json!([3.0]));
+}

@@ -185,6 +185,10 @@ class RewardFunction:
         if self.keys["per"] == "step":
             raise ConfigError(f'{name} scores one completion at a time; remove per = "step"')
 
+        # A decorator may supply arguments itself, so only a call can tell what is missing.
+        if hasattr(self.function, "__wrapped__"):
+            return
+
         known = {*VERL_ARGUMENTS, self.solution_parameter(), *self.keys["kwargs"]}
         unknown = [
             own
