@@ -269,12 +269,14 @@ impl Reporter {
     }
 
     /// Returns the reason to end and a warning, if another step would exceed the run's time limit.
-    pub(super) fn out_of_time(&self) -> Option<(EndReason, String)> {
+    pub(super) fn out_of_time(&self, scheduler: &Scheduler) -> Option<(EndReason, String)> {
         let (limit, key) = self.at_last_step.time_limit(&self.config)?;
-        let next_is_done = self.at_last_step.elapsed_seconds + self.estimate(2);
+        // The run finishes all open steps, and opens one more before this is checked again.
+        let open_steps = (scheduler.steps_begun() - scheduler.steps_done()).max(1);
+        let next_is_done = self.at_last_step.elapsed_seconds + self.estimate(open_steps + 1);
         (next_is_done > limit).then(|| {
             let warning = format!(
-                "{key} will be reached during this step, so the run ends after it; to continue, \
+                "{key} is nearly reached, so the run begins no further step; to continue, \
                  raise the limit and use `--resume`"
             );
             (EndReason::from_limit_key(key), warning)

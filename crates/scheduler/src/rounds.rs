@@ -114,7 +114,7 @@ impl Rounds {
 
 impl Scheduler {
     /// The number of steps that are finished, being trained on, or being sampled.
-    fn steps_begun(&self) -> u64 {
+    pub fn steps_begun(&self) -> u64 {
         let training = self.batch.as_ref().map(Batch::step);
         let open = self.rounds.newest_step();
         self.done.steps().max(training.max(open).unwrap_or(0))
@@ -147,7 +147,9 @@ impl Scheduler {
     /// within the staleness limit. For on-policy training and evaluations, a worker must also
     /// have loaded that policy.
     fn may_open(&self, id: RoundId) -> bool {
-        if self.paused || self.stop_after.is_some() {
+        // A pause lets the open steps finish, and these can't be trained before a due evaluation.
+        let unblocks_steps = id.purpose() == Purpose::Eval && self.rounds.newest_step().is_some();
+        if self.stop_after.is_some() || (self.paused && !unblocks_steps) {
             return false;
         }
         if id.purpose() == Purpose::Train && !self.may_sample(id.step()) {
@@ -284,6 +286,8 @@ impl Scheduler {
         let is_under_way = is_sampling || self.batch.is_some();
         let last = self.done.steps() + u64::from(is_under_way);
         self.stop_after.get_or_insert(last);
+        // A pause suspends the timeouts for missing workers, without which a stop could wait forever.
+        self.paused = false;
     }
 
     /// Makes the newest started step the run's last. The final evaluation still follows. Returns
@@ -294,9 +298,15 @@ impl Scheduler {
         self.plan.steps < planned
     }
 
-    /// Whether a stop was requested and the step in progress at that time has finished.
+    /// Whether a stop was requested, and the step in progress at that time has finished or no longer
+    /// can. Nothing opens after a stop, so the run doesn't wait for a step that needs an evaluation
+    /// first, or that a rollback has discarded.
     pub(super) fn has_stopped(&self) -> bool {
-        let last = self.stop_after;
-        last.is_some_and(|last| self.done.steps() >= last) && self.batch.is_none()
+        let Some(last) = self.stop_after else {
+            return false;
+        };
+        let can_finish = self.rounds.open.contains_key(&RoundId::train(last))
+            && !self.done.eval_is_due(&self.plan);
+        self.batch.is_none() && !can_finish
     }
 }

@@ -169,7 +169,7 @@ impl EventLoop {
             }
             None => {}
         }
-        if let Some((reason, text)) = self.reporter.out_of_time()
+        if let Some((reason, text)) = self.reporter.out_of_time(&self.scheduler)
             && self.scheduler.end_here()
         {
             self.causes.shortened.get_or_insert(reason);

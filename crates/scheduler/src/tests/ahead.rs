@@ -399,3 +399,43 @@ fn a_stop_ends_the_run_with_the_step_under_way_though_others_are_sampled_ahead()
     assert!(fixture.commands.iter().any(over), "{:?}", fixture.commands);
     assert_eq!(fixture.batch_sent(), None);
 }
+
+/// Returns a paused pipeline whose second step is sampled, and waits for the first one's evaluation.
+fn paused_before_an_evaluation() -> SchedulerFixture {
+    let mut fixture = SchedulerFixture::one_worker(SchedulerPlan {
+        eval_every: 1,
+        eval_examples: 1,
+        eval_samples: 1,
+        eval_before: false,
+        ..ahead(2)
+    });
+    fixture.send(Event::Pause);
+    for step in [2, 1] {
+        fixture.step_is_sampled(step, 0, &[version(0)], [0.0, 1.0]);
+    }
+    fixture.step_is_learned(1);
+    fixture
+}
+
+#[test]
+fn a_stop_does_not_wait_for_a_step_that_needs_an_evaluation_first() {
+    let mut fixture = paused_before_an_evaluation();
+    let commands = fixture.send(Event::Stop);
+    assert!(
+        matches!(
+            commands,
+            [Command::Finish {
+                stopped_early: true
+            }]
+        ),
+        "{commands:?}"
+    );
+}
+
+#[test]
+fn a_pause_allows_the_evaluation_that_open_steps_wait_for() {
+    let mut fixture = paused_before_an_evaluation();
+    fixture.loads(0, version(1), &[-1.0, -2.0]);
+    assert_eq!(fixture.scheduler.phase(), v1::Phase::Evaluating);
+    assert_eq!(fixture.scheduler.steps_begun(), 3);
+}
