@@ -76,3 +76,26 @@ fn a_fork_that_adds_staleness_gets_the_correction_and_a_resumed_run_a_warning() 
         assert_eq!(is_warned, importance == "none", "{}", ended.stdout);
     }
 }
+
+#[test]
+fn a_fork_of_a_pipeline_may_lower_the_token_limit() {
+    let bench = Bench::new();
+    let parent = [
+        "run.steps=3",
+        "algorithm.max_staleness=2",
+        "sampling.max_tokens=16",
+    ];
+    bench.up("parent", &options(&parent)).finish().summary();
+
+    let fork = ["up", "run.toml", "--json", "--from=runs/parent@3"];
+    let changes = options(&[
+        "run.name=fork",
+        "run.steps=4",
+        "algorithm.max_staleness=2",
+        "sampling.max_tokens=2",
+    ]);
+    assert_eq!(
+        bench.run(&[&fork[..], &changes].concat()).summary()["steps"],
+        4
+    );
+}

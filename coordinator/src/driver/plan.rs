@@ -284,17 +284,39 @@ pub(super) fn limits(prepared: &PreparedRun, spec: &v1::RunSpec) -> Limits {
         groups: (config.algorithm.prompts_per_step)
             .saturating_mul(config.algorithm.max_resamples.saturating_add(1)),
         samples: config.algorithm.completions_per_prompt,
-        sample_tokens: if config.has_environment() {
-            (config.max_tokens()).saturating_mul(config.environment.max_calls)
-        } else if prepared.caller_episode_tokens().is_some() {
-            spec.max_sequence_tokens
-        } else {
-            config.max_tokens()
-        },
+        sample_tokens: max_sample_tokens(prepared, spec),
         eval_problems: config.eval_examples() as u32,
         eval_samples: config.eval.samples,
         probe_logprobs: spec.probe_tokens.len().saturating_sub(1) as u32,
     }
+}
+
+/// The learner also reports on recorded steps, so the limit covers every config in the run's history.
+fn max_sample_tokens(prepared: &PreparedRun, spec: &v1::RunSpec) -> u32 {
+    let mut configs = vec![&*prepared.config];
+    if let Some(training) = prepared.training() {
+        configs.extend(
+            training
+                .history
+                .settings
+                .stages()
+                .iter()
+                .map(|stage| &stage.config),
+        );
+    }
+
+    let limits = configs.into_iter().map(|config| {
+        if config.has_environment() {
+            config
+                .max_tokens()
+                .saturating_mul(config.environment.max_calls)
+        } else if prepared.caller_episode_tokens().is_some() {
+            spec.max_sequence_tokens
+        } else {
+            config.max_tokens()
+        }
+    });
+    limits.max().unwrap_or(0)
 }
 
 /// Returns an upper bound on the adapter's size in bytes: its f32 weights plus headers.
