@@ -6,10 +6,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Writes a file atomically, so that readers see either the old or the new content.
+/// Writes a file atomically, so that readers see either the old or the new content, also after a
+/// power failure.
 pub fn replace_file(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
     let new = hidden_sibling(path, ".new");
     fs::write(&new, content)?;
+    sync(&new)?;
     fs::rename(&new, path)
 }
 
