@@ -7,7 +7,7 @@
 use std::{
     io::Write as _,
     os::unix::process::ExitStatusExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{ExitStatus, Stdio},
     sync::Arc,
     time::{Duration, Instant},
@@ -76,7 +76,8 @@ impl RestartPolicy {
 /// secret.
 pub(crate) struct ProcessSpec {
     pub(crate) name: String,
-    pub(crate) exe: PathBuf,
+    /// This is called for every restart, because the binary may have been replaced in between.
+    pub(crate) program: fn() -> std::io::Result<std::process::Command>,
     pub(crate) args: Vec<String>,
     /// The process's access token, or the shared secret if the process is both a learner and a
     /// worker. The value is passed in an environment variable, never as an argument.
@@ -159,7 +160,7 @@ async fn keep_running(
                     () = ending.cancelled() => return end(&mut child, &now).await,
                 }
             }
-            Err(error) => format!("{} can't be started: {error}", role.exe.display()),
+            Err(error) => format!("Tina's binary can't be started: {error}"),
         };
         if ending.is_cancelled() || has_left(&status.borrow(), &role.name) {
             return;
@@ -211,35 +212,13 @@ fn done(status: &RunStatus) -> u64 {
     status.step + status.evals.len() as u64
 }
 
-/// Returns the file to start for `exe`. If that was this process's binary and a new build has replaced
-/// it, the run would refuse the new one, so this returns Linux's link to the old one.
-fn original_executable(exe: &Path) -> &Path {
-    let own = Path::new("/proc/self/exe");
-    let target = std::fs::read_link(own).unwrap_or_default();
-    let Some(former) = target
-        .to_str()
-        .and_then(|path| path.strip_suffix(" (deleted)"))
-    else {
-        return exe;
-    };
-
-    // `exe` has the suffix too if the binary was replaced before the launch, such as while pass rates
-    // were measured.
-    if exe == Path::new(former) || exe == target {
-        own
-    } else {
-        exe
-    }
-}
-
 fn spawn(role: &ProcessSpec) -> std::io::Result<Child> {
     if let Some(folder) = role.log.parent() {
         std::fs::create_dir_all(folder)?;
     }
     let log = open_log(&role.log)?;
-    let mut command = Command::new(original_executable(&role.exe));
+    let mut command = Command::from((role.program)()?);
     command
-        .arg0(&role.exe)
         .args(&role.args)
         .args(["--exit-with-parent", &std::process::id().to_string()])
         .stdin(Stdio::null())
@@ -327,10 +306,10 @@ mod tests {
         watch::channel(Arc::default()).1
     }
 
-    fn shell(folder: &Path, script: &str) -> ProcessSpec {
+    fn shell(folder: &std::path::Path, script: &str) -> ProcessSpec {
         ProcessSpec {
             name: "role".into(),
-            exe: "/bin/sh".into(),
+            program: || Ok(std::process::Command::new("/bin/sh")),
             args: vec!["-c".into(), script.into()],
             token: Some("secret".into()),
             log: folder.join("logs/role.log"),

@@ -41,13 +41,7 @@ fn a_worker_of_another_build_is_refused() {
 fn a_run_starts_its_processes_although_its_binary_is_already_gone() {
     let bench = Bench::new();
     let (_folder, binary) = link_binary();
-    // The shell keeps the binary open, so that it can start it after deleting it.
-    let mut command = Command::new("sh");
-    command.args([
-        "-c",
-        r#"exec 3<"$0" && rm "$0" && exec /proc/self/fd/3 "$@""#,
-    ]);
-    command.arg(&binary);
+    let command = deleted_binary(&binary);
 
     let mut up = start_endless_run(&bench, command);
     up.wait_for_step(1);
@@ -71,6 +65,31 @@ fn a_restarted_process_keeps_its_build_when_the_binary_is_replaced() {
     up.wait_for_step(step + 3);
     up.signal("INT");
     up.finish();
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/self/exe")]
+fn a_sweep_starts_its_runs_although_its_binary_is_already_gone() {
+    let bench = Bench::new();
+    let (_folder, binary) = link_binary();
+    let sweep = "sweep run.toml --set run.name=t --set run.steps=1 --vary run.seed=1,2";
+    let output = deleted_binary(&binary)
+        .current_dir(bench.path(""))
+        .args(sweep.split(' '))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+/// The shell keeps the binary open, so that it can start it after deleting it.
+fn deleted_binary(binary: &Path) -> Command {
+    let mut command = Command::new("sh");
+    command.args([
+        "-c",
+        r#"exec 3<"$0" && rm "$0" && exec /proc/self/fd/3 "$@""#,
+    ]);
+    command.arg(binary);
+    command
 }
 
 /// Gives the binary a second name, which a test may delete or replace.

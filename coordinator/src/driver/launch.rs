@@ -54,7 +54,7 @@ struct Launch<'a> {
     config: &'a RunConfig,
     folder: &'a RunFolder,
     run_id: &'a str,
-    exe: PathBuf,
+
     secret: Option<&'a str>,
 }
 
@@ -70,13 +70,13 @@ pub(super) fn processes(
     if !prepared.launches() {
         return Ok(Vec::new());
     }
-    let exe = std::env::current_exe();
+
     let config = &prepared.config;
     let launch = Launch {
         config,
         folder,
         run_id,
-        exe: exe.map_err(|source| FolderError::file("tina".as_ref(), &source))?,
+
         secret,
     };
     let mut processes = Vec::new();
@@ -173,7 +173,7 @@ impl Launch<'_> {
         }
         Ok(ProcessSpec {
             name: name.to_owned(),
-            exe: self.exe.clone(),
+            program: tina_base::executable::own_command,
             args,
             token: self.secret.map(|secret| role_token(secret, role)),
             log: self.folder.log(name),

@@ -1,7 +1,7 @@
 //! What nearly every crate needs, and no crate owns.
 //!
 //! - `ids` identifies policy versions, rounds, groups and samples.
-//! - [`digest`] computes SHA-256, and [`build`] identifies this build.
+//! - [`digest`] computes SHA-256, and [`build`] identifies this build. [`executable`] starts it again.
 //! - [`device`] names devices, and finds their libraries. [`host`] names the machine, and
 //!   [`cache_folder`] its folder for downloads.
 //! - [`Role`] is a kind of participant in a cluster, and [`token`] reads its credential.
@@ -13,6 +13,7 @@ pub mod build;
 mod cache;
 pub mod device;
 pub mod digest;
+pub mod executable;
 pub mod host;
 mod ids;
 mod role;

@@ -7,7 +7,6 @@ use std::{
     fs::File,
     io::{self, BufRead as _, BufReader},
     path::PathBuf,
-    process::Command,
     sync::{Mutex, PoisonError},
 };
 
@@ -265,7 +264,7 @@ fn file_error(action: &str, error: &io::Error) -> ApiError {
 /// Runs `tina improve` and returns its report. It runs as a subprocess so that its memory is
 /// released afterwards and a failure doesn't stop the server.
 pub(crate) fn improve(body: &Map<String, Value>, served: &ServedModel) -> Result<Value, ApiError> {
-    let mut command = Command::new(std::env::current_exe().map_err(ApiError::internal)?);
+    let mut command = tina_base::executable::own_command().map_err(ApiError::internal)?;
     command.args(&run_feedback(served)?.improve).arg("--json");
     if Fields(body).flag("undo")? {
         command.arg("--undo");

@@ -147,7 +147,7 @@ fn command(
     device: Option<DeviceName>,
     log: &Path,
 ) -> Result<Command, SweepError> {
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = Command::from(tina_base::executable::own_command()?);
     command.arg("up").arg(config_file);
     command.arg(format!("--stop-after={step}"));
     command.arg(format!("--exit-with-parent={}", std::process::id()));

@@ -62,7 +62,7 @@ pub(super) async fn in_own_process(name: &str, options: &[&str]) -> Result<Vec<F
     struct Report {
         checks: Vec<Finding>,
     }
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = Command::from(tina_base::executable::own_command()?);
     command
         .args(["doctor", "--json"])
         .args(options)

@@ -1,10 +1,6 @@
 //! Measures how long a training step takes on this machine, for `tina init --minutes`.
 
-use std::{
-    env,
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::{path::Path, process::Stdio};
 
 use tina_config::RunConfig;
 use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};
@@ -39,7 +35,7 @@ pub(super) fn seconds_per_step(file: &Path, config: &RunConfig) -> Result<f64, F
         "eval.problems=1".to_owned(),
         "eval.patience=0".to_owned(),
     ];
-    let mut command = Command::new(env::current_exe()?);
+    let mut command = tina_base::executable::own_command()?;
     command
         .arg("up")
         .arg(file)
