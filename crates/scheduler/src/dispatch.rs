@@ -109,6 +109,10 @@ impl Scheduler {
     /// new adapter gets no more samples.
     pub(super) fn eligible_version(&self, worker: &Worker, round: &Round) -> Option<Version> {
         let version = worker.loaded?;
+        if self.version_to_replay_from().is_some() && self.takes_turns_with_learner(worker) {
+            return None;
+        }
+
         let is_ready = worker.is_usable() && !worker.health.in_backoff(self.now);
         let is_draining = self.plan.drain && worker.loaded != self.policy();
         let fits =

@@ -207,7 +207,7 @@ impl Scheduler {
                 self.adopt(version, Some(ready.probe_logprobs));
             }
             (Some(recorded), _) if version.step <= recorded.step => {
-                self.take_known(stream, version, ready.probe_logprobs);
+                self.take_known(version, ready.probe_logprobs);
             }
             (Some(recorded), Some(mut result)) if version.step == recorded.step + 1 => {
                 // Use the log-probs that the learner has just reported for verifying weight sync.
@@ -259,7 +259,7 @@ impl Scheduler {
     /// Handles a learner that holds an already recorded step, and has it replay the later ones. Its
     /// arithmetic may give other adapters than the recorded ones. No step is discarded for that: only
     /// the newest adapter is replaced.
-    fn take_known(&mut self, stream: StreamId, version: Version, probe: Vec<f32>) {
+    fn take_known(&mut self, version: Version, probe: Vec<f32>) {
         let is_recorded = self.done.versions.get(version.step as usize) == Some(&version);
         if version.step < self.done.steps() && self.was_complete_at_start() {
             // Users delete the checkpoints of finished runs, and a replay could take hours.
@@ -269,10 +269,7 @@ impl Scheduler {
                           run began with; restore the run's checkpoints, or the folder of lora.init_from";
             self.fail(reason.to_owned());
         } else if version.step < self.done.steps() {
-            if let Some(learner) = &mut self.learner {
-                learner.busy = true;
-            }
-            self.out.push(Command::ReplayBatch(stream, version));
+            self.send_replay();
         } else if !is_recorded {
             self.roll_back(version);
             self.adopt(version, Some(probe));
@@ -343,24 +340,50 @@ impl Scheduler {
         }
     }
 
+    /// Sends the next recorded batch to a learner that is behind. If the learner needs the memory of
+    /// a worker's KV cache, that worker finishes its samples first.
+    pub(super) fn send_replay(&mut self) {
+        let Some(version) = self.version_to_replay_from() else {
+            return;
+        };
+        let is_sampling =
+            |worker: &Worker| !worker.in_flight.is_empty() && self.takes_turns_with_learner(worker);
+        if self.is_gpu_occupied() || self.workers.usable().any(is_sampling) {
+            return;
+        }
+
+        if let Some(learner) = &mut self.learner
+            && !learner.busy
+        {
+            learner.busy = true;
+            self.out.push(Command::ReplayBatch(learner.stream, version));
+        }
+    }
+
+    /// Returns the learner's version, if the journal has later steps.
+    pub(super) fn version_to_replay_from(&self) -> Option<Version> {
+        let held = self.learner.as_ref()?.held;
+        held.filter(|version| version.step < self.done.steps())
+    }
+
     /// Whether a worker on one of the learner's GPUs has yet to drop samples that another worker
-    /// finished first. In synchronous training, the learner needs the memory of their KV cache.
+    /// finished first.
     fn is_gpu_occupied(&self) -> bool {
+        let mut workers = self.workers.usable();
+        workers.any(|worker| worker.is_cancelling && self.takes_turns_with_learner(worker))
+    }
+
+    /// In synchronous training, the learner and a worker on one of its GPUs use the same memory in turn.
+    pub(super) fn takes_turns_with_learner(&self, worker: &Worker) -> bool {
         let Some(learner) = &self.learner else {
             return false;
         };
-        let occupies = |worker: &Worker| {
-            let device = device_name(worker.device.as_ref()).map(DeviceName::hardware);
-            worker.is_cancelling
-                && !self.is_unresponsive(worker)
-                && worker.address.machine() == learner.address.machine()
-                && self
-                    .plan
-                    .learner_gpus
-                    .iter()
-                    .any(|gpu| Some(gpu.hardware()) == device)
-        };
-        self.plan.max_staleness == 0 && self.workers.usable().any(occupies)
+        let device = device_name(worker.device.as_ref()).map(DeviceName::hardware);
+        let mut gpus = self.plan.learner_gpus.iter();
+        self.plan.max_staleness == 0
+            && !self.is_unresponsive(worker)
+            && worker.address.machine() == learner.address.machine()
+            && gpus.any(|gpu| Some(gpu.hardware()) == device)
     }
 
     pub(super) fn step_result(
@@ -377,7 +400,7 @@ impl Scheduler {
             learner.busy = false;
             learner.held = Some(version);
             if version.step <= self.done.steps() {
-                return self.take_known(stream, version, result.probe_logprobs);
+                return self.take_known(version, result.probe_logprobs);
             }
             let trained = |batch: &mut Batch| batch.sent && batch.step() == version.step;
             if let Some(batch) = self.batch.take_if(trained) {

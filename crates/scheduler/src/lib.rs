@@ -185,7 +185,7 @@ impl Scheduler {
             Event::TrainUntil(step) => self.allowed_steps = step,
             Event::Evaluate => self.request_evaluation(),
             Event::Tick => self.check_deadlines(),
-            Event::Pause => self.paused = true,
+            Event::Pause => self.paused = self.stop_after.is_none(),
             Event::Resume => self.paused = false,
             Event::Stop => self.stop(),
         }
@@ -292,6 +292,7 @@ impl Scheduler {
             if self.fixed_policies_are_done() {
                 return self.finish();
             }
+            self.send_replay();
             let Some(version) = self.policy() else {
                 return;
             };

@@ -156,7 +156,7 @@ impl Scheduler {
             "`tina control resume` continues the run".into()
         } else if self.paused {
             "pausing after this step".into()
-        } else if self.is_catching_up() {
+        } else if self.version_to_replay_from().is_some() {
             "the learner is repeating the steps after its checkpoint".into()
         } else {
             String::new()

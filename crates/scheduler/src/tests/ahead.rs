@@ -439,3 +439,44 @@ fn a_pause_allows_the_evaluation_that_open_steps_wait_for() {
     assert_eq!(fixture.scheduler.phase(), v1::Phase::Evaluating);
     assert_eq!(fixture.scheduler.steps_begun(), 3);
 }
+
+/// Returns a run after its first step, whose only worker is on the learner's GPU.
+fn one_gpu_after_a_step(max_staleness: u64) -> SchedulerFixture {
+    let mut fixture = SchedulerFixture::one_worker(SchedulerPlan {
+        learner_gpus: vec![tina_base::device::DeviceName::Cuda(0)],
+        ..ahead(max_staleness)
+    });
+    let worker = fixture.scheduler.workers.open.get_mut(&0).unwrap();
+    worker.device.as_mut().unwrap().device = "cuda:0".to_owned();
+    fixture.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+    fixture.step_is_learned(1);
+    fixture.send(Event::Lost(LEARNER, "killed".to_owned()));
+    fixture
+}
+
+#[test]
+fn a_replay_waits_for_the_samples_on_its_gpu_unless_training_is_pipelined() {
+    for max_staleness in [0, 1] {
+        let mut fixture = one_gpu_after_a_step(max_staleness);
+        let is_replaying =
+            |fixture: &SchedulerFixture| fixture.scheduler.learner.as_ref().unwrap().busy;
+        fixture.loads(0, version(1), &[-1.0, -2.0]);
+        fixture.learner_joins();
+        assert_eq!(is_replaying(&fixture), max_staleness > 0);
+
+        fixture.step_is_sampled(2, 0, &[version(1)], [0.0, 1.0]);
+        assert!(is_replaying(&fixture));
+        fixture.step_is_learned(1);
+        assert_eq!(fixture.batch_sent(), Some(2));
+    }
+}
+
+#[test]
+fn a_synchronous_worker_waits_for_the_replay_on_its_gpu() {
+    let mut fixture = one_gpu_after_a_step(0);
+    fixture.learner_joins();
+    fixture.loads(0, version(1), &[-1.0, -2.0]);
+    assert!(fixture.steps_handed().is_empty());
+    fixture.step_is_learned(1);
+    assert_eq!(fixture.steps_handed(), [2]);
+}
