@@ -40,6 +40,9 @@ pub struct TrainSettings {
     pub max_completion_tokens: usize,
     /// The number of supervised fine-tuning (SFT) steps at the start of the run.
     pub sft_steps: u64,
+    pub last_step: u64,
+    /// The number of steps between evaluations, or 0 if there are none during the run.
+    pub eval_every: u64,
     /// The number of steps before the learning-rate schedule of `[learner]` starts. They use the
     /// SFT schedule.
     pub schedule_start: u64,
@@ -152,6 +155,8 @@ impl TrainSettings {
             aggregation: recipe.aggregation,
             max_completion_tokens: max_tokens as usize,
             sft_steps: config.sft.steps,
+            last_step: config.run.steps,
+            eval_every: config.eval.every,
             schedule_start,
             sft_lr: sft_peak_lr,
             sft_ramp_steps: config.sft.ramp_steps,

@@ -101,6 +101,30 @@ fn slow_writes_that_are_spaced_by_time_leave_the_same_adapters_after_kills_and_i
 }
 
 #[test]
+fn a_latest_adapter_that_lags_behind_the_journal_is_used_with_a_warning() {
+    let bench = Bench::new();
+    bench
+        .up("r", &["--set", "run.steps=4", "--set", "run.keep_every=1"])
+        .finish()
+        .summary();
+    let sample = || {
+        bench
+            .run(&["sample", "--run", "runs/r", "--max-tokens", "1", "say 3"])
+            .stderr
+    };
+    assert!(!sample().contains("has trained"));
+
+    let latest = bench.path("runs/r/adapters/latest");
+    fs::remove_file(&latest).unwrap();
+    std::os::unix::fs::symlink("000001", latest).unwrap();
+    let said = sample();
+    assert!(
+        said.contains("of step 1, but the run has trained 4 steps"),
+        "{said}"
+    );
+}
+
+#[test]
 fn damaged_checkpoints_are_named_on_the_terminal_in_the_status_and_on_the_page() {
     let bench = Bench::new();
     // Without this adapter, the steps can't be replayed from the start.

@@ -892,7 +892,7 @@ section! {
         workers: Vec<WorkerSection> =
             vec![WorkerSection { device: DeviceName::Cpu, slots: None }];
         /// Colocate the learner, and each of its ranks, with the first worker on the same device: in
-        /// one process, with one copy of the model. That worker pauses for each update, and keeps
+        /// one process, with one copy of the model. That worker pauses while they train, and keeps
         /// its KV cache. This key has no effect with client certificates or adapter_transport =
         /// "nccl".
         share_model: bool = true;

@@ -53,7 +53,12 @@ impl LearnerRun {
         if step == self.recorded_step {
             return true;
         }
-        is_on_interval && now - self.saved_at >= save_interval(self.checkpoint_bytes())
+
+        // Users fork from evaluated steps. An early checkpoint lets a fork change the seed, which a
+        // replay from the start would need.
+        let is_wanted = self.saved.is_none() || step.is_multiple_of(train.eval_every);
+        let is_overdue = now - self.saved_at >= save_interval(self.checkpoint_bytes());
+        step == train.last_step || (is_on_interval && (is_wanted || is_overdue))
     }
 
     fn checkpoint_bytes(&self) -> u64 {
@@ -118,8 +123,11 @@ mod tests {
         // A checkpoint then has 5.7 MB, which gives an interval of 11 seconds.
         settings.lora.rank = 512;
         settings.sft_steps = 2;
+        settings.last_step = 100;
+        settings.eval_every = 0;
         let mut run = testing::trainer(settings);
         run.recorded_step = 5;
+        run.saved = Some(run.version.clone());
         let mut due_steps = |every, seconds| {
             run.model.settings.train.learner.checkpoint_every = every;
             let now = run.saved_at + Duration::from_secs(seconds);
@@ -133,6 +141,26 @@ mod tests {
         assert_eq!(due_steps(None, 11), [2, 3, 4, 5, 6]);
         assert_eq!(due_steps(Some(1), 0), [2, 3, 4, 5, 6]);
         assert_eq!(due_steps(Some(3), 3600), [2, 3, 6]);
+    }
+
+    #[test]
+    fn the_first_step_the_last_and_the_evaluated_ones_get_a_checkpoint() {
+        let mut settings = testing::settings();
+        settings.lora.rank = 512;
+        settings.learner.checkpoint_every = None;
+        settings.last_step = 10;
+        settings.eval_every = 4;
+        let mut run = testing::trainer(settings);
+
+        let mut saved = Vec::new();
+        for step in 1..=10 {
+            run.version.step = step;
+            if run.is_checkpoint_due(run.saved_at) {
+                run.take_checkpoint().unwrap();
+                saved.push(step);
+            }
+        }
+        assert_eq!(saved, [1, 4, 8, 10]);
     }
 
     #[test]

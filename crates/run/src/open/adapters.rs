@@ -56,7 +56,21 @@ impl Run {
                  replaced. Restore it, or use another step"
             )));
         }
+
+        // A live run records each step just before it writes the adapter, so one step is no lag.
+        let steps_done = journal.steps_done()?;
+        if steps_done > step + 1 && self.is_link_to_latest(name, step) {
+            tracing::warn!(
+                "`{name}` is the adapter of step {step}, but the run has trained {steps_done} steps. Large adapters \
+                 are written every few minutes; if the run has ended, `tina up --resume` rebuilds the newest one"
+            );
+        }
         Ok(adapter)
+    }
+
+    fn is_link_to_latest(&self, name: &str, step: u64) -> bool {
+        ["latest", "best"].contains(&name)
+            && find_adapter("latest", &self.folder).is_ok_and(|latest| latest.step == Some(step))
     }
 
     /// The weights' digest doesn't cover `lora_alpha`, which scales what they do.
