@@ -13,7 +13,7 @@ use tina_net::gpu_link::NcclTransport;
 use tina_proto::v1::{DeviceInfo, WorkerReady, WorkerWelcome};
 use tina_sampler::{Engine, EngineOptions, EngineThread};
 use tokio::runtime::Handle;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::{
     EngineError, LocalModelError, WorkerError, WorkerOptions,
@@ -175,8 +175,8 @@ fn load_decoder(
     Ok(Arc::new(Decoder::load_verified(model, &load_options)?))
 }
 
-/// The default KV cache limit: half of the free memory on a CPU or with PyTorch, and else all of it. If other
-/// processes of the run share the GPU, or training is pipelined on it, the planned memory is left free.
+/// The default KV cache limit: at most half of the free memory on a CPU or with PyTorch, and else all of it.
+/// If other processes of the run share the GPU, or training is pipelined on it, the planned memory is left free.
 fn kv_bytes(
     config: &RunConfig,
     decoder: &Decoder,
@@ -198,7 +198,14 @@ fn kv_bytes(
         }
         let teacher = teacher_on(options.device, &config)?;
         let plan = TorchPlan::new(&workload, decoder, teacher.as_ref(), longest);
-        return Ok(Some(plan.kv_bytes(free.unwrap_or(total), total)));
+        let bytes = plan.kv_bytes(free.unwrap_or(total), total);
+        if bytes <= 1 {
+            warn!(
+                "training leaves no GPU memory for the KV cache, so one sequence is sampled at a time: \
+                 set algorithm.max_staleness = 0, or lower sampling.max_tokens"
+            );
+        }
+        return Ok(Some(bytes));
     }
 
     let mut plan = GpuPlan::new(&workload, decoder.config(), longest)?;

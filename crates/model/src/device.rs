@@ -96,6 +96,7 @@ impl Decoder {
         let decoder = Self::load(config, &*model.weights, options)?;
         if is_compared {
             real_model::compare_with_cpu(model, &decoder, options.dtype)?;
+            crate::memory::release_free_heap();
         }
         Ok(decoder)
     }

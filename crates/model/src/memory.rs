@@ -7,6 +7,17 @@ use tina_model_files::lora::LoraConfig;
 #[cfg(target_os = "macos")]
 mod macos;
 
+/// Returns the heap's free pages to the system. A process with a GPU keeps freed buffers for reuse,
+/// which would include the host's copies of the weights after loading.
+#[allow(unsafe_code, reason = "malloc_trim is a C function")]
+pub(crate) fn release_free_heap() {
+    // SAFETY: `malloc_trim` is thread-safe, and touches only memory that is free.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PassShape {
     /// The number of tokens that go through the model.
