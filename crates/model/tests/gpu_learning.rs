@@ -230,6 +230,40 @@ fn a_long_pass_computes_its_logits_in_one_chunk_with_the_same_bits() -> Result<(
     })
 }
 
+/// The chunks overwrite the pass's scratch buffers, on which the backward pass must not rely.
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn the_gradient_is_correct_after_several_chunks_of_logits() -> Result<(), String> {
+    with_gpu(|| {
+        let config = ModelConfig {
+            vocab_size: 1024,
+            layers: 1,
+            ..config("qwen2", 64, 3)
+        };
+        let adapter = Adapter::random(4, &config, 3).unwrap();
+        let completion: Vec<u32> = (0..260).map(|i| i * i % 61).collect();
+        let mut rows = PackedRows::new();
+        let targets = rows.push_group(&[1, 2], &[&completion]).concat();
+        assert_eq!(tina_model::gpu_logit_chunk_rows(&config, rows.len()), 256);
+
+        let decoders = load(&config, &MapWeights::random(&config, 1).unwrap(), true);
+        let [expected, found] = decoders.map(|decoder| {
+            let options = options(SavePolicy::ALL, Some(Dropout { p: 0.2, seed: 8 }));
+            let mut saved = decoder.forward(&rows, Some(&adapter), &options).unwrap();
+            decoder
+                .log_probs(&mut saved, &targets, &DISTRIBUTION)
+                .unwrap();
+            let mut sums = decoder.gradients();
+            decoder
+                .backward(saved, &[1.0; 260], &adapter, &mut sums)
+                .unwrap();
+            sums.to_values().unwrap()
+        });
+        let error: Vec<f32> = expected.iter().zip(found).map(|(a, b)| a - b).collect();
+        assert!(dot(&error, &error) < 1e-3 * dot(&expected, &expected));
+    })
+}
+
 /// Tests a model that combines the features of several families: NoPE layers, partial RoPE, query
 /// scaling and multipliers.
 #[test]

@@ -1,4 +1,4 @@
-//! LoRA dropout on a GPU. It has no kernel of its own: those that write a linear layer's input, and
+//! LoRA dropout on a GPU. The kernels that write a linear layer's input, and
 //! those that backpropagate through it, compute the masks from the arguments that are built here.
 
 use super::{

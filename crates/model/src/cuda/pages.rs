@@ -22,7 +22,7 @@ const GROWTH: usize = 64;
 /// A cache whose maximum size fits into one growth step may use that reserve.
 const LEFT_FREE: usize = 32;
 
-/// The GPU memory of the KV cache, `[pages, layers, kv_heads, 2 * 16 * width]`; `kv_cache.cuh`
+/// The GPU memory of the KV cache, `[pages, layers, kv_heads, 2 * 16 * head_dim]`; `kv_cache.cuh`
 /// describes the layout within a head. Kernels count each layer of a page as a separate page, so
 /// page p has the ID `p * layers` in their page tables.
 #[derive(Debug)]

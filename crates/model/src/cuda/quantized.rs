@@ -122,8 +122,8 @@ impl QuantizedWeights {
         [x, residual, y]: [u64; 3],
         out: OutputMode,
     ) -> Result<()> {
-        let chunk_rows = if rows <= 32 { 16 } else { 64 };
-        let groups = rows.div_ceil(chunk_rows);
+        let block_m = if rows <= 32 { 16 } else { 64 };
+        let groups = rows.div_ceil(block_m);
         let has_enough = groups * self.out_features.div_ceil(4 * QUANT_ROWS) >= ENOUGH_BLOCKS;
         let warps_per_tile = if has_enough { 1 } else { 4 };
         let args = QuantizedMatmulArgs {
@@ -145,7 +145,7 @@ impl QuantizedWeights {
             self.out_features.div_ceil(4 * QUANT_ROWS / warps_per_tile),
             1,
         ];
-        let kernel = self.kernel(&format!("quantized_matmul_m{chunk_rows}"));
+        let kernel = self.kernel(&format!("quantized_matmul_m{block_m}"));
         gpu.launch(&kernel, grid, 128, &[&self.stored(), &args])
     }
 

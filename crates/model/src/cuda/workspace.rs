@@ -36,7 +36,7 @@ pub(super) struct Workspace {
     qkv: Option<Buffer<f32>>,
     q: Option<Buffer<bf16>>,
     /// The partial outputs of split-KV decode attention (as in Flash-Decoding), `[decoding rows,
-    /// queries, splits, width]`. `split_softmax` has their softmax statistics, `[decoding rows, queries,
+    /// heads, splits, head_dim]`. `split_softmax` has their softmax statistics, `[decoding rows, heads,
     /// splits, 2]`.
     split_outputs: Option<Buffer<f32>>,
     split_softmax: Option<Buffer<f32>>,
@@ -47,8 +47,8 @@ pub(super) struct Workspace {
     /// The buffers of recurrent layers.
     convolved: Option<Buffer<f32>>,
     head_results: Option<Buffer<f32>>,
-    /// Partial sums of the LoRA down-projection x Aᵀ, one for each slice of x's columns, `[slices,
-    /// rows, lora_cols]`. `counters` counts the finished slices of each tile of rows.
+    /// Partial sums of the LoRA down-projection x Aᵀ, one for each split of x's columns, `[splits,
+    /// rows, lora_cols]`. `counters` counts the finished splits of each tile of rows.
     lora_partials: Option<Buffer<f32>>,
     counters: Option<Buffer<u32>>,
     /// The logits of the rows that need them, `[rows, vocab]`. `sampled` has the tokens and
@@ -346,7 +346,7 @@ impl Workspace {
         let widths = Widths::new(config, None);
         let (hidden, recurrent, widest) = (widths.hidden, widths.recurrent, widths.widest());
         let q = widths.heads.query_row();
-        let (tiles, slices) = (
+        let (tiles, k_splits) = (
             rows.max(wanted).div_ceil(BLOCK_ROWS),
             widest.div_ceil(BLOCK_COLUMNS),
         );
@@ -373,7 +373,11 @@ impl Workspace {
             split_softmax: resize_buffer(gpu, &mut self.split_softmax, parts * config.heads * 2)?,
             gate_up: resize_buffer(gpu, &mut self.gate_up, rows * 2 * widths.intermediate)?,
             results: [resize_buffer(gpu, &mut self.result, rows * results)?; 2],
-            lora_partials: resize_buffer(gpu, &mut self.lora_partials, slices * rows * lora_cols)?,
+            lora_partials: resize_buffer(
+                gpu,
+                &mut self.lora_partials,
+                k_splits * rows * lora_cols,
+            )?,
             counters: address(&self.counters),
             logits: resize_buffer(gpu, &mut self.logits, wanted * config.vocab_size)?,
             sampled: resize_buffer(gpu, &mut self.sampled, 2 * wanted)?,

@@ -78,7 +78,7 @@ __device__ inline void load_a_fragments(u32 (&dst)[HEAD_DIM / 16][4], const bf16
             dst[i][j] = *(const u32*)(src + (size_t)rows[j % 2] * stride + 16 * i + j / 2 * 8 + threadIdx.x % 4 * 2);
 }
 
-// Computes d [16, 16] += resident rows^T, for 16 rows in shared memory.
+// Computes d [16, 16] += A B^T, where A is `resident` and B is 16 `rows` in shared memory.
 template <int HEAD_DIM>
 __device__ inline void matmul_nt(float (&d)[2][4], const u32 (&resident)[HEAD_DIM / 16][4],
                                  const bf16 (*rows)[HEAD_DIM + 8]) {
@@ -95,7 +95,7 @@ __device__ inline void matmul_nt(float (&d)[2][4], const u32 (&resident)[HEAD_DI
         }
 }
 
-// Computes out += weights rows, for 16 rows in shared memory and the chunk of the head that starts at `first`.
+// Computes out += A B, where A is `weights` and B is 16 `rows` in shared memory, from dimension `first` on.
 template <int HEAD_DIM>
 __device__ inline void matmul_nn(float (&out)[HEAD_CHUNK<HEAD_DIM> / 8][4], const float (&weights)[2][4],
                                  const bf16 (*rows)[HEAD_DIM + 8], int first) {
@@ -131,7 +131,7 @@ __device__ inline void attention_backward(const AttentionBackwardArgs& args, con
                                           float* dv) {
     constexpr int STEP = STAGE_ROWS<HEAD_DIM>;
     __shared__ __align__(16) BackwardStage<HEAD_DIM> stages[2];
-    const int chunk = HEAD_DIM > HEAD_CHUNK<HEAD_DIM> ? blockIdx.z * HEAD_CHUNK<HEAD_DIM> : 0;
+    const int first_dim = HEAD_DIM > HEAD_CHUNK<HEAD_DIM> ? blockIdx.z * HEAD_CHUNK<HEAD_DIM> : 0;
     const BackwardTile tile = tiles[blockIdx.y];
     const int lane = threadIdx.x % 32, quad = lane / 4, quad_lane = lane % 4, streamed_rows = tile.len[0] + tile.len[1];
     const int head = blockIdx.x, key_head = head / (args.heads / args.kv_heads);
@@ -215,12 +215,12 @@ __device__ inline void attention_backward(const AttentionBackwardArgs& args, con
                 score = is_visible ? fast_exp2(score - lse_delta.x) : 0.0f;
                 d = score * (d - lse_delta.y);
             }
-            matmul_nn<HEAD_DIM>(out[0], ds, &stage.rows[0][start], chunk);
-            if (DKV) matmul_nn<HEAD_DIM>(out[DKV], scores, &stage.rows[1][start], chunk);
+            matmul_nn<HEAD_DIM>(out[0], ds, &stage.rows[0][start], first_dim);
+            if (DKV) matmul_nn<HEAD_DIM>(out[DKV], scores, &stage.rows[1][start], first_dim);
         }
     }
-    store_gradient<HEAD_DIM>(dk_or_dq, out[0], args, tile, rows, chunk);
-    if (DKV) store_gradient<HEAD_DIM>(dv, out[DKV], args, tile, rows, chunk);
+    store_gradient<HEAD_DIM>(dk_or_dq, out[0], args, tile, rows, first_dim);
+    if (DKV) store_gradient<HEAD_DIM>(dv, out[DKV], args, tile, rows, first_dim);
 }
 
 KERNEL(256, 1)

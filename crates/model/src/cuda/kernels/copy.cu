@@ -21,8 +21,8 @@ copy_partial_pages(KvCache cache, const int* copies, int head_dim) {
     bf16* const dst = page_keys(cache, copy[1], blockIdx.y, head_dim);
     const int tokens = copy[2];
     for (int i = threadIdx.x; i < tokens * head_dim; i += 128) {
-        const int value = PAGE_SIZE * head_dim + i / tokens * PAGE_SIZE + i % tokens;
+        const int value_offset = PAGE_SIZE * head_dim + i / tokens * PAGE_SIZE + i % tokens;
         dst[i] = src[i];
-        dst[value] = src[value];
+        dst[value_offset] = src[value_offset];
     }
 }

@@ -61,7 +61,7 @@ __device__ inline void decode_attention(const float* qkv, const RopeArgs& rope, 
     __shared__ __align__(16) bf16 queries[16][HEAD_DIM];
     __shared__ __align__(16) TileOutputs<HEAD_DIM> tiles;
     const int lane = threadIdx.x % 32, warp = threadIdx.x / 32, quad = lane / 4, quad_lane = lane % 4;
-    const int2 row = cache.positions[blockIdx.x];
+    const int2 row = cache.positions[blockIdx.x];  // x is the position, and y is the sequence.
     if (row.x < 0) return;
     const int group = cache.heads / cache.kv_heads;
     const int tokens = stores_keys ? 1 : tokens_of_block(cache, row.y, 16 / group);

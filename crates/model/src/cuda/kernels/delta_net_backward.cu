@@ -9,18 +9,18 @@
 KERNEL(128, 8)
 gated_rms_norm_backward(const float* head_outputs, const bf16* norm, float eps, const float* gates, int stride,
                         const bf16* dx, int dx_stride, float* d, bf16* d_gates, int rows, int value_heads) {
-    const int index = blockIdx.x * 4 + threadIdx.x / 32, row = index / value_heads, lane = 4 * (threadIdx.x % 32);
-    const int column = index % value_heads * DELTA_HEAD_DIM + lane;
+    const int index = blockIdx.x * 4 + threadIdx.x / 32, row = index / value_heads, dim = 4 * (threadIdx.x % 32);
+    const int column = index % value_heads * DELTA_HEAD_DIM + dim;
     if (row >= rows) return;
-    const float4 x = *(const float4*)(head_outputs + (size_t)index * DELTA_HEAD_DIM + lane),
-                 weight = to_float(*(const uint2*)(norm + lane));
+    const float4 x = *(const float4*)(head_outputs + (size_t)index * DELTA_HEAD_DIM + dim),
+                 weight = to_float(*(const uint2*)(norm + dim));
     const float4 gate = *(const float4*)(gates + (size_t)row * stride + column);
     const float4 d_out = to_float(*(const uint2*)(dx + (size_t)row * dx_stride + column));
     const float rstd = rsqrtf(warp_sum(horizontal_sum(x * x)) / DELTA_HEAD_DIM + eps);
     *(uint2*)(d_gates + (size_t)row * stride + column) = to_bf16(silu_backward(gate, d_out * x * weight * rstd));
     const float4 g = d_out * weight * (gate * sigmoid(gate));
     const float correction = warp_sum(horizontal_sum(g * x)) / DELTA_HEAD_DIM * rstd * rstd;
-    *(float4*)(d + (size_t)index * DELTA_HEAD_DIM + lane) = (g - x * correction) * rstd;
+    *(float4*)(d + (size_t)index * DELTA_HEAD_DIM + dim) = (g - x * correction) * rstd;
 }
 
 struct DeltaBackwardArgs {
@@ -124,18 +124,18 @@ KERNEL(128, 8)
 delta_net_conv_backward(CausalConv1d conv, int key_heads, DeltaBackwardArgs args, float* out, int rows) {
     const int heads = conv.channels / DELTA_HEAD_DIM, value_heads = heads - 2 * key_heads,
               index = blockIdx.x * 4 + threadIdx.x / 32;
-    const int row = index / heads, head = index % heads, lane = threadIdx.x % 32 * 4,
-              column = head * DELTA_HEAD_DIM + lane;
+    const int row = index / heads, head = index % heads, dim = threadIdx.x % 32 * 4,
+              column = head * DELTA_HEAD_DIM + dim;
     if (row >= rows) return;
     const float4 sum = conv.forward(row, column);
     float4 d = {};
     if (head >= 2 * key_heads) {
-        d = *(const float4*)(args.d_v + ((size_t)row * value_heads + head - 2 * key_heads) * DELTA_HEAD_DIM + lane);
+        d = *(const float4*)(args.d_v + ((size_t)row * value_heads + head - 2 * key_heads) * DELTA_HEAD_DIM + dim);
     } else {
         // Several value heads may share one query and key.
         const int group = value_heads / key_heads, first = head % key_heads * group;
         const float* src = args.d_qk + ((size_t)row * value_heads + first) * STATE_TILES * 2 * DELTA_HEAD_DIM +
-                           head / key_heads * DELTA_HEAD_DIM + lane;
+                           head / key_heads * DELTA_HEAD_DIM + dim;
         for (int i = 0; i < group * STATE_TILES; i++)
             multiply_add(d, *(const float4*)(src + i * 2 * DELTA_HEAD_DIM), {1.0f, 1.0f, 1.0f, 1.0f});
         const float4 x = sum * sigmoid(sum);

@@ -12,7 +12,7 @@ __device__ inline u64 splitmix64(u64 x) {
     return x ^ x >> 31;
 }
 
-// The LoRA modules of one fused linear layer. As in PEFT, each module has its own mask.
+// The LoRA modules of one fused linear layer. Each module has its own mask.
 struct LoraDropout {
     const u64* row_keys;           // [rows]: a hash of each row's token prefix, or null without dropout
     u64 seeds[MAX_FUSED_MODULES];  // These depend on the step, the layer and the module.

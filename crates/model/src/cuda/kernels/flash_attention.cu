@@ -36,8 +36,8 @@ __device__ inline void copy_pages(bf16* stage, const PagedSequence& sequence, in
         const int vector = threadIdx.x + 256 * i, page = vector / VECTORS, in_page = vector % VECTORS;
         if (page >= pages) break;
         const int id = sequence.page_table[min(start + page * PAGE_SIZE, sequence.last_position) / PAGE_SIZE];
-        const int value = KEYS ? in_page / VECTORS_PER_KEY * HEAD_DIM + in_page % VECTORS_PER_KEY * 8 : in_page * 8;
-        const bf16* const src = page_keys(sequence.cache, id, blockIdx.x, HEAD_DIM) + first + value;
+        const int offset = KEYS ? in_page / VECTORS_PER_KEY * HEAD_DIM + in_page % VECTORS_PER_KEY * 8 : in_page * 8;
+        const bf16* const src = page_keys(sequence.cache, id, blockIdx.x, HEAD_DIM) + first + offset;
         // This XOR swizzle of the odd keys avoids bank conflicts.
         const int dst = KEYS ? vector ^ vector / VECTORS_PER_KEY % 2 * 4 : vector;
         asm volatile("cp.async.cg.shared.global [%0], [%1], 16;" ::"r"((u32)__cvta_generic_to_shared(stage + 8 * dst)),
@@ -93,27 +93,28 @@ struct QueryRow {
 
 // Finds the offsets and positions of the lane's two queries. Position -1 masks all scores of an unused row.
 template <int HEAD_DIM>
-__device__ inline void find_queries(u32 (&q)[2], int (&position)[2], const FlashAttentionArgs& args,
+__device__ inline void find_queries(u32 (&q_offsets)[2], int (&position)[2], const FlashAttentionArgs& args,
                                     const KvCache& cache, int2 tile, int last) {
 #pragma unroll
     for (int r = 0; r < 2; r++) {
         const QueryRow query(cache, r);
         position[r] = query.token < tile.y ? last - (tile.y - 1 - query.token) : -1;
         const size_t row = tile.x + min(query.token, tile.y - 1);
-        q[r] = (row * cache.heads + query.head) * HEAD_DIM + threadIdx.x % 4 * 8;
+        q_offsets[r] = (row * cache.heads + query.head) * HEAD_DIM + threadIdx.x % 4 * 8;
     }
 }
 
 // Accumulates Q K^T for 64 keys and one chunk of the head, in the order of `qk_page`. Queries are loaded again for
 // every tile of keys, because they don't fit in registers next to the output.
 template <int HEAD_DIM>
-__device__ inline void qk_tile(float (&scores)[PAGES_PER_TILE][2][4], const bf16* queries, const u32 (&q)[2], int chunk,
-                               const bf16* keys) {
+__device__ inline void qk_tile(float (&scores)[PAGES_PER_TILE][2][4], const bf16* queries, const u32 (&q_offsets)[2],
+                               int chunk, const bf16* keys) {
     const int quad = threadIdx.x % 32 / 4, quad_lane = threadIdx.x % 4;
 #pragma unroll
     for (int i = 0; i < HEAD_CHUNK<HEAD_DIM> / 32; i++) {
         const int column = chunk * HEAD_CHUNK<HEAD_DIM> + 32 * i;
-        const uint4 upper = *(const uint4*)(queries + q[0] + column), lower = *(const uint4*)(queries + q[1] + column);
+        const uint4 upper = *(const uint4*)(queries + q_offsets[0] + column),
+                    lower = *(const uint4*)(queries + q_offsets[1] + column);
 #pragma unroll
         for (int j = 0; j < 2 * PAGES_PER_TILE; j++) {
             const bf16* const key =
@@ -151,9 +152,9 @@ __device__ inline void flash_attention(const FlashAttentionArgs& args, const KvC
     // Splits before the sliding window of the tile's first token are skipped.
     const int first_key = cache.window_start(last.x + 1 - tile.y) / SPLIT_KEYS * SPLIT_KEYS;
     copy_keys<HEAD_DIM>(stages[0], sequence, first_key, 0);
-    u32 q[2];
+    u32 q_offsets[2];
     int position[2];
-    find_queries<HEAD_DIM>(q, position, args, cache, tile, last.x);
+    find_queries<HEAD_DIM>(q_offsets, position, args, cache, tile, last.x);
     // The causal mask hides all later keys from this whole warp.
     const int visible = __reduce_max_sync(FULL_MASK, max(position[0], position[1])) + 1;
 
@@ -186,7 +187,7 @@ __device__ inline void flash_attention(const FlashAttentionArgs& args, const KvC
                         copy_keys<HEAD_DIM>(stages[free_stage], sequence, first + TILE_KEYS, 0);
                     else
                         copy_values<HEAD_DIM>(stages[free_stage], sequence, start, 0, key_tiles);
-                    if (first < visible) qk_tile<HEAD_DIM>(scores, args.q, q, chunk, keys);
+                    if (first < visible) qk_tile<HEAD_DIM>(scores, args.q, q_offsets, chunk, keys);
                 }
                 if (first < visible)
                     masked_softmax_tile(probs[key_tile], row_softmax, scores, position, first, cache.window);

@@ -25,13 +25,13 @@ rope_and_cache_256(const float* qkv, RopeArgs rope, bf16* q, KvCache cache) {
     rope_and_cache<256>(qkv, rope, q, cache);
 }
 
-// The backward pass of `rope_and_cache`, with the same grid. It sums dK and dV over each GQA group in a fixed order,
-// inverts RoPE, and backpropagates through QK-norm, for which it reads qkv. The gradients from attention are [rows,
-// heads, head_dim], and `d_qkv` has the layout of qkv.
 struct AttentionGradients {
     const float *q, *k, *v;
 };
 
+// The backward pass of `rope_and_cache`, with the same grid. It sums dK and dV over each GQA group in a fixed order,
+// inverts RoPE, and backpropagates through QK-norm, for which it reads qkv. The gradients from attention are [rows,
+// heads, head_dim], and `d_qkv` has the layout of qkv.
 template <int HEAD_DIM>
 __device__ inline void rope_backward(AttentionGradients gradients, const float* qkv, const RopeArgs& rope,
                                      const int2* positions, bf16* d_qkv, int query_heads, int kv_heads) {

@@ -112,17 +112,21 @@ impl CudaPass<'_> {
             kv_heads: kv_heads as i32,
             window: i32::try_from(attention.window).unwrap_or(i32::MAX),
         };
-        let (gate, prompts) = (self.gate(layer, attention), rows - self.step.decoding);
-        let mut heads = self.rope_args(layer, attention);
+        let (gate, prefill_rows) = (self.gate(layer, attention), rows - self.step.decoding);
+        let mut rope = self.rope_args(layer, attention);
         // A draft token attends to other rows of its pass, so their keys must be stored beforehand.
-        let stored = if self.step.has_drafts { rows } else { prompts };
+        let stored = if self.step.has_drafts {
+            rows
+        } else {
+            prefill_rows
+        };
         if stored > 0 {
-            heads.rows = stored as i32;
+            rope.rows = stored as i32;
             let grid = [(stored * (query_heads + 2 * kv_heads)).div_ceil(4), 1, 1];
-            let arguments: [&dyn Argument; 4] = [&at.qkv, &heads, &at.q, &cache];
+            let arguments: [&dyn Argument; 4] = [&at.qkv, &rope, &at.q, &cache];
             gpu.launch(&format!("rope_and_cache_{head_dim}"), grid, 128, &arguments)?;
         }
-        if prompts > 0 {
+        if prefill_rows > 0 {
             if self.step.page_copies > 0 {
                 let arguments: [&dyn Argument; 3] = [&cache, &at.page_copies, &(head_dim as i32)];
                 gpu.launch(
@@ -132,10 +136,15 @@ impl CudaPass<'_> {
                     &arguments,
                 )?;
             }
-            self.prefill_attention(&cache, &gate, out.part(0..prompts))?;
+            self.prefill_attention(&cache, &gate, out.part(0..prefill_rows))?;
         }
-        if prompts < rows {
-            self.decode_attention(&heads, cache, &gate.skip(prompts), out.part(prompts..rows))?;
+        if prefill_rows < rows {
+            self.decode_attention(
+                &rope,
+                cache,
+                &gate.skip(prefill_rows),
+                out.part(prefill_rows..rows),
+            )?;
         }
         Ok(())
     }
@@ -148,7 +157,7 @@ impl CudaPass<'_> {
         out: LinearInput,
     ) -> Result<()> {
         let (at, head_dim) = (&self.step.at, self.config.head_dim);
-        let pass = FlashAttentionArgs {
+        let args = FlashAttentionArgs {
             q: at.q,
             tiles: at.tiles,
             out: at.ungated,
@@ -157,7 +166,7 @@ impl CudaPass<'_> {
         };
         let grid = [self.config.kv_heads, self.step.tiles, 1];
         let kernel = format!("flash_attention_{head_dim}");
-        self.gpu.launch(&kernel, grid, 256, &[&pass, cache])?;
+        self.gpu.launch(&kernel, grid, 256, &[&args, cache])?;
         self.write_linear_input(
             "attention_epilogue",
             out,
@@ -169,7 +178,7 @@ impl CudaPass<'_> {
     /// blocks.
     fn decode_attention(
         &self,
-        heads: &RopeArgs,
+        rope: &RopeArgs,
         mut cache: KvCacheArgs,
         gate: &OutputGate,
         out: LinearInput,
@@ -191,7 +200,7 @@ impl CudaPass<'_> {
             &kernel,
             grid,
             128,
-            &[&qkv, heads, &cache, &partials, &stores_keys],
+            &[&qkv, rope, &cache, &partials, &stores_keys],
         )?;
         self.write_linear_input(
             "merge_attention_splits",

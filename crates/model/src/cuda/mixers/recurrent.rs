@@ -135,7 +135,7 @@ impl CudaRecurrent {
             return Ok(());
         }
         Err(ModelError::Unsupported(format!(
-            "this model's DeltaNetArgs has {} value heads, value dimension {} and key dimension {}. The GPU \
+            "this model's DeltaNet has {} value heads, value dimension {} and key dimension {}. The GPU \
              kernels need dimensions of {DELTA_HEAD_DIM} and a multiple of 4 value heads. Use PyTorch on this GPU \
              with `--device torch:cuda:N`, or `--device cpu`",
             heads.values, heads.value_width, heads.key_width

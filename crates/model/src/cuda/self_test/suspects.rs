@@ -42,13 +42,10 @@ fn parts_of(kernel: &str) -> &'static [Part] {
     } else if is_any(&["rms_norm", "token_logprobs_backward"]) {
         // Some errors of these only show if a layer passes them on.
         &[Part::Trunk, Part::Mlp]
-    } else if is_any(&[
-        "silu_and_mul",
-        "gelu_and_mul",
-        "copy_columns",
-        "lora_dropout",
-    ]) {
+    } else if is_any(&["silu_and_mul", "gelu_and_mul", "copy_columns"]) {
         &[Part::Mlp]
+    } else if is_any(&["lora_dropout"]) {
+        &[Part::Mlp, Part::Mixer]
     } else {
         &[Part::Mixer]
     }
