@@ -170,6 +170,10 @@ def make_plan(paths: set[str], workspace: Workspace) -> Plan:
         elif is_within(path, "tests"):
             plan.end_to_end |= end_to_end_filters(path)
 
+    # The forecast's tests compare its formulas with the kernels that are launched.
+    if any(is_within(path, "crates/model/src/cuda") for path in code):
+        plan.packages.add("tina-eval")
+
     edited_packages = {owner for path in code if (owner := workspace.owner(path))}
     if BINARY in workspace.with_dependents(edited_packages):
         plan.end_to_end.add(CLUSTER_TEST)
@@ -187,7 +191,7 @@ def package_options(names: Iterable[str]) -> list[str]:
 def target_options(plan: Plan, workspace: Workspace) -> list[str]:
     targets = {target for name in plan.packages for target in workspace.packages[name].targets}
     # Cargo builds the binary for the end-to-end tests.
-    if plan.end_to_end or CHECK_REFERENCES in plan.scripts:
+    if plan.end_to_end or "tina-bench" in plan.packages or CHECK_REFERENCES in plan.scripts:
         targets.add("--test=main")
     return sorted(targets)
 

@@ -160,6 +160,23 @@ fn no_crate_depends_on_what_its_job_doesnt_need() {
     }
 }
 
+/// The binary has tokio's `test-util`, to share its build with the tests. Clippy forbids
+/// `tokio::time::pause`, but can't tell the runtime builder's option from that of `#[tokio::test]`.
+#[test]
+fn the_product_cant_pause_its_clock() {
+    let output = Command::new("grep")
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+        .args(["-rn", "--include=*.rs", "start_paused"])
+        .args(["cli", "coordinator", "crates", "learner", "rollout-worker"])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    for line in String::from_utf8(output.stdout).unwrap().lines() {
+        assert!(line.contains("#[tokio::test("), "{line}");
+    }
+}
+
 /// Returns a line for each package that cargo would build, with its version and features.
 fn package_builds(selection: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
