@@ -257,8 +257,7 @@ fn a_pipeline_that_was_killed_keeps_the_completions_of_its_open_steps() {
         let rows = select.query_map([], |row| row.get(0)).unwrap();
         rows.map(Result::unwrap).collect()
     };
-    let completions =
-        "SELECT tokens FROM completions JOIN prompts USING (group_id) WHERE purpose = 'train'";
+    let completions = "SELECT completions.tokens FROM completions JOIN prompts USING (group_id) WHERE purpose = 'train'";
     let open = query(&format!(
         "{completions} AND step > (SELECT max(step) + 1 FROM steps)"
     ));
@@ -284,7 +283,7 @@ fn a_fork_of_a_release_is_resumed_and_forked_again() {
     let stored = Stored::of("96bbb406");
     let up = ["up", "run.toml", "--json", "--set", "run.steps=6"];
     for more in [
-        &["--from", "forked@3"][..],
+        &["--from", "forked@3", "--set", "run.name=again"][..],
         &["--resume", "--set", "run.name=forked"],
     ] {
         assert_eq!(stored.json(&[&up[..], more].concat())["steps"], 6);

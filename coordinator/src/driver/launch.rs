@@ -2,13 +2,11 @@
 //! the rollout workers. Each process gets the command-line arguments, TLS certificate and access
 //! token for its kind.
 
-use std::path::PathBuf;
-
 use tina_base::{Role, device::DeviceName};
 use tina_config::RunConfig;
 use tina_model::{Device, ModelConfig, ModelError};
 use tina_net::{auth::role_token, tls::read_pem};
-use tina_run::folder::{FolderError, RunFolder};
+use tina_run::folder::RunFolder;
 
 use super::{CoordinatorError, PreparedRun};
 use crate::{services::ServiceError, supervise::ProcessSpec};
@@ -54,7 +52,6 @@ struct Launch<'a> {
     config: &'a RunConfig,
     folder: &'a RunFolder,
     run_id: &'a str,
-
     secret: Option<&'a str>,
 }
 
@@ -76,7 +73,6 @@ pub(super) fn processes(
         config,
         folder,
         run_id,
-
         secret,
     };
     let mut processes = Vec::new();
