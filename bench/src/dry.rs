@@ -38,7 +38,7 @@ pub(crate) struct Args {
     /// DeepSeek-R1-Distill-Qwen-1.5B. It gets a stand-in tokenizer
     #[arg(long)]
     model: Option<String>,
-    /// Number of steps to train [default: algorithm.max_staleness + 3]
+    /// Number of steps to train [default: 2 x algorithm.max_staleness + 3]
     #[arg(long, value_parser = clap::value_parser!(u64).range(2..))]
     steps: Option<u64>,
     /// Median length of a completion, in tokens [default: 70 % of sampling.max_tokens]
@@ -47,8 +47,8 @@ pub(crate) struct Args {
     /// After those steps, kill this learner rank during an update, and go on until it trains again
     #[arg(long, value_name = "RANK")]
     kill_rank: Option<u32>,
-    /// Execute the first and last thread block of each kernel's largest launches, to find accesses out
-    /// of bounds. This distorts the times
+    /// Execute the first and last thread block of each kernel's largest launches, to find accesses
+    /// outside of all allocations. This distorts the times
     #[arg(long)]
     check_bounds: bool,
     /// Keep the run and its logs in this folder

@@ -75,7 +75,7 @@ fn what_cannot_be_measured_is_refused_with_a_remedy() {
         (&["--set=run.steps=3"], "--set run.steps=4"),
         (
             &["--set=algorithm.max_staleness=4", "--steps=5"],
-            "must exceed 5",
+            "at least 11",
         ),
         (
             &["--set=rollout.workers=[{device='cpu'}]"],

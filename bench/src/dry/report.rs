@@ -27,6 +27,8 @@ pub(super) struct Report {
     pub(super) last_step: u64,
     pub(super) completion_tokens_mean: f64,
     pub(super) step_seconds: f64,
+    /// The seconds from the end of each step to the end of the next, including unmeasured steps.
+    pub(super) step_intervals: Vec<f64>,
     /// The length, time and cost of the config's whole run, without evaluations.
     pub(super) run_steps: u64,
     pub(super) run_hours: f64,
@@ -102,6 +104,11 @@ impl Report {
             last_step: setup.steps,
             completion_tokens_mean: tokens / window.steps,
             step_seconds,
+            step_intervals: measured
+                .step_ends
+                .windows(2)
+                .map(|ends| ends[1] - ends[0])
+                .collect(),
             run_steps: setup.config.run.steps,
             run_hours,
             run_usd: run_hours * setup.config.cost.usd_per_hour,

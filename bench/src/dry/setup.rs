@@ -64,7 +64,7 @@ impl<'a> Setup<'a> {
             given = load_config(&args.config, &sets)?;
         }
         check_supported(&given, args)?;
-        let steps = args.steps.unwrap_or(given.algorithm.max_staleness + 3);
+        let steps = args.steps.unwrap_or(2 * given.algorithm.max_staleness + 3);
         let measured_steps = measured_steps(steps, &given)?;
 
         let model = match &args.model {
@@ -222,15 +222,22 @@ fn check_supported(config: &RunConfig, args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// The steps in flight end in bursts, so only whole rounds of them give the mean of a long run. The
-/// first step is never measured, because it includes the start.
+/// Returns the number of steps before the steady state. A pipeline starts with a burst of steps that
+/// were sampled together, and is full again only when the step after them ends.
+fn startup_steps(config: &RunConfig) -> u64 {
+    match config.algorithm.max_staleness {
+        0 => 1,
+        staleness => staleness + 2,
+    }
+}
+
+/// The steps in flight end in bursts, so only whole rounds of them give the mean of a long run.
 fn measured_steps(steps: u64, config: &RunConfig) -> Result<u64> {
     let in_flight = config.algorithm.max_staleness + 1;
-    if steps <= in_flight {
-        return Err(format!(
-            "--steps must exceed {in_flight}, the number of steps that are sampled at once"
-        )
-        .into());
+    let startup = startup_steps(config);
+    let fewest = startup + in_flight;
+    if steps < fewest {
+        return Err(format!("--steps must be at least {fewest}, because the steady state begins after step {startup}").into());
     }
     // Towards its end a run has nothing left to sample, which would flatter the measured steps.
     let needed = steps + in_flight;
@@ -240,5 +247,5 @@ fn measured_steps(steps: u64, config: &RunConfig) -> Result<u64> {
         )
         .into());
     }
-    Ok((steps - 1) / in_flight * in_flight)
+    Ok((steps - startup) / in_flight * in_flight)
 }

@@ -80,6 +80,11 @@ fn gpu_table(out: &mut Formatter<'_>, gpus: &[GpuReport]) -> fmt::Result {
     let waits = || gpus.iter().map(|gpu| &gpu.wait_seconds);
     row(
         out,
+        "idle in all, s",
+        waits().map(|waits| waits.other_gpu + waits.for_host()),
+    )?;
+    row(
+        out,
         "waiting for another GPU, s",
         waits().map(|waits| waits.other_gpu),
     )?;
@@ -133,6 +138,10 @@ impl Display for Report {
             out,
             "Dry run on emulated {}: the mean of steps {} to {}, whose completions average {:.0} tokens",
             self.gpu, self.first_step, self.last_step, self.completion_tokens_mean
+        )?;
+        writeln!(
+            out,
+            "Kernels reach half of the GPU's peaks, launches are free, and a length penalty replaces the rewards."
         )?;
         for (&phase, kernels) in &self.kernels {
             kernel_table(out, phase, kernels)?;

@@ -52,7 +52,7 @@ pub(super) fn kv_bytes_per_token(model: &ModelConfig) -> f64 {
 #[derive(Debug)]
 pub struct GpuForecast {
     pub forecast: Forecast,
-    /// The seconds of host work from a step's last micro-batch until all workers have the adapter.
+    /// The seconds of host work for an update, until all workers have the adapter.
     pub host: f64,
 }
 
@@ -82,7 +82,7 @@ impl GpuForecast {
                 flops: EFFICIENCY * peak.flops,
             },
         };
-        let host = HostWork::new(run, cluster);
+        let host = HostWork::new(run, cluster, completions * lengths.mean);
 
         let mut sampling = decoding_cost(&policy, prompt + lengths.mean_position());
         sampling.pass_seconds += host::PASS_SECONDS;

@@ -15,27 +15,31 @@ const SHA256: f64 = 3.7e-9;
 const GRPC: f64 = 2.3e-9;
 /// This includes the gradient's norm, and serializing the adapter.
 const OPTIMIZER: f64 = 3.6e-9;
-const CONVERSION_TO_BF16: f64 = 0.7e-9;
+const CONVERSION_TO_BF16: f64 = 1.2e-9;
+/// The seconds for each trained token, to send it to the learner and its ranks, and to compute its loss.
+const TRAINED_TOKEN: f64 = 3e-6;
 
-/// The seconds of host work that follow the last micro-batch of a step.
+/// The seconds of host work around the micro-batches of a step.
 pub(super) struct HostWork {
-    /// The learner sums the ranks' gradients, steps the optimiser and publishes the adapter.
+    /// The learner sums the gradients, steps the optimiser, publishes the adapter and gives it to its ranks.
     pub(super) update: f64,
-    /// The other processes fetch and load the adapter.
+    /// The workers load the adapter, unless they do so at the same time as the ranks.
     pub(super) adapter_sync: f64,
 }
 
 impl HostWork {
-    pub(super) fn new(run: &GpuRun, cluster: &Cluster) -> Self {
+    pub(super) fn new(run: &GpuRun, cluster: &Cluster, tokens: f64) -> Self {
         let parameters = LoraConfig::from(&run.config.lora).parameter_count(&run.model);
         let bytes = (size_of::<f32>() * parameters) as f64;
         let [hash, send, optimize, convert] =
             [SHA256, GRPC, OPTIMIZER, CONVERSION_TO_BF16].map(|seconds| seconds * bytes);
 
-        let other_ranks = f64::from(cluster.ranks.saturating_sub(1));
-        let iterations = f64::from(run.config.algorithm.iterations);
-        // Between iterations, the other ranks need an adapter that isn't published.
-        let exchanges = other_ranks * (2.0 * iterations - 1.0);
+        // Rank 0 receives the gradients one after another, and the ranks load an adapter in parallel.
+        let load = send + convert;
+        let mut iteration = tokens * TRAINED_TOKEN + optimize + convert;
+        if cluster.ranks > 1 {
+            iteration += f64::from(cluster.ranks - 1) * send + load;
+        }
         // The coordinator verifies the digest, and the workers that it has started rely on that.
         let publish = hash + send + hash;
 
@@ -43,8 +47,12 @@ impl HostWork {
         let is_colocated = matches!(run.config.colocated_workers().first(), Some(Some(_)));
         let needs_transfer = cluster.workers > 1 || !is_colocated;
         Self {
-            update: exchanges * send + iterations * (optimize + convert) + publish,
-            adapter_sync: f64::from(needs_transfer) * (send + convert),
+            update: f64::from(run.config.algorithm.iterations) * iteration + publish,
+            adapter_sync: if needs_transfer && cluster.ranks <= 1 {
+                load
+            } else {
+                0.0
+            },
         }
     }
 }

@@ -181,7 +181,8 @@ fn step_work(steps: &[&StepRecord], config: &RunConfig, cluster: &Cluster) -> St
         handover_seconds: (handover - publish).max(0.0),
     };
 
-    let sampling = SamplingTime::new(steps, config, cluster, update);
+    let pause = (update - work.training.host_seconds).max(0.0);
+    let sampling = SamplingTime::new(steps, config, cluster, pause);
     let tokens_per_worker = work.completions * lengths.mean / f64::from(cluster.workers);
     work.sampling.token_seconds = (sampling.total - sampling.fixed) / tokens_per_worker;
 
@@ -206,14 +207,14 @@ struct SamplingTime {
 }
 
 impl SamplingTime {
-    fn new(steps: &[&StepRecord], config: &RunConfig, cluster: &Cluster, update: f64) -> Self {
+    fn new(steps: &[&StepRecord], config: &RunConfig, cluster: &Cluster, pause: f64) -> Self {
         let workers = f64::from(cluster.workers);
         let busy = worker_total(steps, |one| one.busy_seconds) / workers;
         let total = if cluster.staleness == 0 {
             step_mean(steps, |step| step.phases.unwrap_or_default().sample)
         } else {
             // A worker also has samples while it pauses.
-            (busy - update * f64::from(cluster.pausing_workers) / workers).max(0.0)
+            (busy - pause * f64::from(cluster.pausing_workers) / workers).max(0.0)
         };
 
         let passes = worker_total(steps, |one| one.passes as f64);
@@ -258,5 +259,11 @@ fn training_cost(steps: &[&StepRecord], config: &RunConfig, update: f64) -> Trai
         host_seconds: 0.0,
     };
     cost.compute_seconds = (update - cost.seconds(ranks)).max(0.0) / cost.share(ranks);
+
+    // A GPU samples while the host steps the optimiser and publishes. A CPU is busy with that itself.
+    if config.learner.device.is_gpu() {
+        cost.serial_seconds = 0.0;
+        cost.host_seconds = serial;
+    }
     cost
 }
