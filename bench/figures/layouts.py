@@ -17,19 +17,21 @@ MAX_ERROR = 0.15
 def step_table(output: str) -> str:
     cells: dict[str, list[str]] = {name: [] for name in PLACEMENTS}
     seconds: dict[str, dict[str, float]] = {name: {} for name in PLACEMENTS}
-    for placement, staleness, simulated, forecast in re.findall(r"step (\w+) (\d+) (\S+) (\S+)", output):
-        cells[placement].append(f"{float(simulated):.1f} ({float(forecast):.1f})")
+    steps = re.findall(r"step (\w+) (\d+) (\S+) (\S+)", output)
+    percent = float(re.findall(r"step OneGpu 0 (\S+)", output)[0]) / 100
+    for placement, staleness, simulated, forecast in steps:
+        cells[placement].append(f"{float(simulated) / percent:.0f} ({float(forecast) / percent:.0f})")
         seconds[placement][staleness] = float(simulated)
 
     evaluations: dict[str, list[str]] = {name: [] for name in PLACEMENTS}
     evaluated = re.findall(r"evaluation (\w+) (\d+) (\S+)", output)
     for placement, _, cost in evaluated:
-        evaluations[placement].append(f"{float(cost):.0f}")
+        evaluations[placement].append(f"{float(cost) / percent:.0f}")
     # Evaluations are simulated without staleness, and then with the recommended one.
     pipelined = evaluated[-1][1]
 
     one, two = seconds["OneGpu"], seconds["WorkersAndRanks"]
-    head = ["Seconds per step, simulated (and forecast)", "Synchronous", *(f"Staleness {n}" for n in list(one)[1:])]
+    head = ["Step time in %, simulated (and forecast)", "Synchronous", *(f"Staleness {n}" for n in list(one)[1:])]
     head.append(f"An evaluation: synchronous / staleness {pipelined}")
     rows = [[title, *cells[name], " / ".join(evaluations[name])] for name, title in PLACEMENTS.items()]
     return (

@@ -20,6 +20,7 @@ import ablations
 import baselines
 import code_reward
 import dips
+import dry_runs
 import gradient_filter
 import gsm8k
 import gsm8k_360m
@@ -79,6 +80,8 @@ TABLES = {
         ("intents150.csv", "intents150_test.csv", "receipts.jsonl"),
     ),
     "trl_replay": Table("docs/paper.md", trl_replay.measure),
+    "gpu_cost": Table("docs/paper.md", dry_runs.measure_cost, (dry_runs.DATASET,)),
+    "forecast": Table("docs/dry-run.md", dry_runs.measure_forecast, (dry_runs.DATASET,)),
     "paper_shape": Table("docs/performance.md", paper_shape.measure),
     "gsm8k_race": Table("docs/performance.md", gsm8k_race.measure, (gsm8k_race.DATASET,)),
     "trl_race": Table("docs/performance.md", trl_race.measure),

@@ -1,0 +1,99 @@
+"""Runs the paper's configs on emulated GPUs, and compares the forecast, for docs/paper.md and docs/dry-run.md."""
+
+import json
+import re
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
+from typing import Any
+
+from experiments import ROOT, Experiment, set_options, table
+
+DATASET = "deepscaler.jsonl"
+PAPER_MODEL = "DeepSeek-R1-Distill-Qwen-1.5B"
+TWO_GPUS = "deploy/two-gpus.toml"
+RECIPE = "deploy/recipes/open_rs2.toml"
+MODELS = ["Qwen2.5-0.5B", PAPER_MODEL, "Qwen2.5-3B"]
+# The host is mostly idle beside slow cards, so two of their runs can share it.
+CONCURRENT_RUNS = {"L40S": 2, "H100": 1}
+STALENESSES = [0, 4]
+MAX_ERROR = 0.15
+HOST_WAITS = ["between_passes", "all_gpus_idle", "own_process_busy"]
+
+
+def data_options(experiment: Experiment) -> list[str]:
+    return set_options({"data.source": experiment.data / DATASET, "data.limit": 1000})
+
+
+def dry_run(experiment: Experiment, name: str, arguments: list[str]) -> dict[str, Any]:
+    path = experiment.folder / f"{name}.json"
+    if not path.exists():
+        text = experiment.bench("dry", *arguments, *data_options(experiment), f"--json={path}")
+        path.with_suffix(".txt").write_text(text)
+    report: dict[str, Any] = json.loads(path.read_text())
+    return report
+
+
+def summary(report: dict[str, Any]) -> dict[str, str]:
+    gpus = report["gpus"]
+
+    def per_gpu(field: str, *parts: str) -> str:
+        return " / ".join(f"{sum(gpu[field][part] for part in parts):.1f}" for gpu in gpus)
+
+    def of_host(field: str) -> float:
+        return sum(process[field] for process in report["processes"])
+
+    return {
+        "sampling on each GPU, modelled s": per_gpu("busy_seconds", "sampling"),
+        "training on each GPU, modelled s": per_gpu("busy_seconds", "training"),
+        "idle time of each GPU, s": per_gpu("wait_seconds", *HOST_WAITS, "other_gpu"),
+        "of that, waiting for the host": per_gpu("wait_seconds", *HOST_WAITS),
+        "the host's CPU time for an update, s": f"{of_host('update_cpu_seconds'):.1f}",
+        "peak memory of a GPU, GB": f"{max(gpu['peak_bytes'] for gpu in gpus) / 1e9:.1f}",
+        "**a step, modelled s**": f"{report['step_seconds']:.1f}",
+        f"**{report['run_steps']} steps, modelled**": f"{report['run_hours']:.1f} hours, ${report['run_usd']:.2f}",
+    }
+
+
+def measure_cost(experiment: Experiment) -> str:
+    model = f"--model={PAPER_MODEL}"
+    pipelined = summary(dry_run(experiment, "two-gpus", [TWO_GPUS, model, "--steps=17", "--kill-rank=1"]))
+    recipe = summary(dry_run(experiment, "recipe", [RECIPE, model, "--steps=4"]))
+    head = ["Two emulated L40S", "`open_rs2.toml`, synchronous", "`two-gpus.toml`, pipelined"]
+    return table(head, [[name, recipe[name], pipelined[name]] for name in pipelined])
+
+
+def compare(experiment: Experiment, model: str, card: str, staleness: int) -> tuple[float, float]:
+    """Returns the seconds per step of the dry run, and of `tina check`."""
+    arguments = [str(ROOT / TWO_GPUS), f"--gpu={card}", f"--set=algorithm.max_staleness={staleness}"]
+    report = dry_run(experiment, f"{model}-{card}-{staleness}", [*arguments, f"--model={model}"])
+
+    options = set_options({"model.source": report["model_source"], "data.require_reasoning": "false"})
+    output = experiment.timed("check", *arguments, *data_options(experiment), *options).output
+    return report["step_seconds"], float(re.findall(r"^per step (\S+) s", output, re.MULTILINE)[0])
+
+
+def measure_forecast(experiment: Experiment) -> str:
+    results = {}
+    for card, concurrent in CONCURRENT_RUNS.items():
+        with ThreadPoolExecutor(concurrent) as pool:
+            # The longest runs start first, so that none is left over at the end.
+            for staleness, model in product(reversed(STALENESSES), reversed(MODELS)):
+                results[model, card, staleness] = pool.submit(compare, experiment, model, card, staleness)
+
+    rows = []
+    errors = []
+    for model, card in product(MODELS, CONCURRENT_RUNS):
+        cells = [f"{model} on two {card}"]
+        for staleness in STALENESSES:
+            seconds, forecast = results[model, card, staleness].result()
+            error = forecast / seconds - 1
+            errors.append(abs(error))
+            cells += [f"{seconds:.1f}", f"{forecast:.1f} ({100 * error:+.0f} %)"]
+        rows.append(cells)
+
+    head = ["Modelled seconds per step", "Synchronous: dry run", "Forecast", "Staleness 4: dry run", "Forecast"]
+    text = table(head, rows)
+    if max(errors) > MAX_ERROR:
+        sys.exit(f"{text}\nthe forecast is off by more than {MAX_ERROR:.0%}; the reports are in {experiment.folder}")
+    return text
