@@ -178,6 +178,7 @@ mod tests {
         let mut server = Connection::accepted(listener.accept().await.unwrap().0, None);
         client.write_all(sent).await.unwrap();
         server.read_exact(&mut vec![0; sent.len()]).await.unwrap();
+        #[allow(clippy::disallowed_methods, reason = "a test may pause the clock")]
         pause();
         let read = timeout(Duration::from_secs(3600), server.read_u8()).await;
         read.is_err()
