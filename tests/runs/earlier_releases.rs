@@ -270,7 +270,9 @@ fn a_pipeline_that_was_killed_keeps_the_completions_of_its_open_steps() {
             "--resume",
             "--json",
             "--set",
-            "run.name=pipelined"
+            "run.name=pipelined",
+            "--set",
+            "algorithm.max_staleness=3"
         ])["steps"],
         12
     );

@@ -20,7 +20,7 @@
 //! let output = trainer.forward_backward(&sequences, &Loss::PPO)?;
 //! println!("loss {}", output.stats.loss);
 //! trainer.step(&AdamW { lr: 1e-4, ..AdamW::default() })?;
-//! std::fs::write("adapter_model.safetensors", trainer.save()?.adapter)?;
+//! std::fs::write("adapter_model.safetensors", &*trainer.save()?.adapter)?;
 //! # Ok(())
 //! # }
 //! ```
