@@ -8,9 +8,9 @@ use tina_base::device::DeviceName;
 /// Steps run on whichever blocking thread is idle, so the process would grow by a step's buffers
 /// for each of these threads.
 ///
-/// With a GPU, the only large buffers on the host are adapters and gradients, whose sizes never
-/// change. Faulting in new pages for them takes four times as long as copying them, so they come
-/// from the heap too.
+/// Once a GPU has the model, the only large buffers on the host are adapters and gradients, whose
+/// sizes never change. Faulting in new pages for them takes four times as long as copying them, so
+/// they come from the heap too.
 ///
 /// This must be called before any thread starts.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]

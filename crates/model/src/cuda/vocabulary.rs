@@ -25,7 +25,7 @@ use tina_model_files::{Result, config::ModelConfig};
 /// The smallest number of targets whose logits are computed at a time. With a vocabulary of 150,000,
 /// such a chunk takes 0.23 GB.
 const MIN_CHUNK_ROWS: usize = 256;
-/// A chunk is a whole number of matmul tiles.
+/// Chunks are multiples of this size, so that they fill the tiles of a matmul.
 const CHUNK_ALIGNMENT: usize = 128;
 /// At this size a chunk's matmuls are compute-bound, so larger chunks would gain nothing.
 const MAX_CHUNK_ROWS: usize = 2048;

@@ -72,12 +72,7 @@ impl Backward<'_, '_> {
     ) -> Result<()> {
         let config = self.pass.config;
         let (query_heads, kv_heads, head_dim) = (config.heads, config.kv_heads, config.head_dim);
-        let (
-            BackwardBuffers {
-                dx, lse_delta, qkv, ..
-            },
-            heads,
-        ) = (self.at, self.at.heads);
+        let BackwardBuffers { dx, lse_delta, .. } = self.at;
         let (gpu, rows) = (self.pass.gpu, self.pass.step.rows);
         let [query_heads_i, kv_heads_i, head_dim_i] =
             [query_heads, kv_heads, head_dim].map(|n| n as i32);
@@ -112,7 +107,7 @@ impl Backward<'_, '_> {
         };
         let chunks = head_dim.div_ceil(128);
         let [(key_tiles, key_count), (query_tiles, query_count)] = self.saved.plan.backward_tiles;
-        let [dq, dk, dv] = heads;
+        let [dq, dk, dv] = self.at.heads;
         let arguments: [&dyn Argument; 4] = [&packed, &key_tiles, &dk, &dv];
         let kernel = format!("attention_backward_dkv_{head_dim}");
         gpu.launch(&kernel, [query_heads, key_count, chunks], 256, &arguments)?;
@@ -120,19 +115,27 @@ impl Backward<'_, '_> {
         let kernel = format!("attention_backward_dq_{head_dim}");
         gpu.launch(&kernel, [query_heads, query_count, chunks], 256, &arguments)?;
 
+        self.rope(attention, layer)
+    }
+
+    /// Backpropagates dQ, dK and dV through RoPE and QK-norm.
+    fn rope(&self, attention: &Attention, layer: &CudaLayer) -> Result<()> {
+        let config = self.pass.config;
         let at = &self.pass.step.at;
-        let rope = self.pass.rope_args(layer, attention);
-        let rotated = AttentionGradients(heads);
         let arguments: [&dyn Argument; 7] = [
-            &rotated,
+            &AttentionGradients(self.at.heads),
             &at.qkv,
-            &rope,
+            &self.pass.rope_args(layer, attention),
             &at.positions,
-            &qkv,
-            &query_heads_i,
-            &kv_heads_i,
+            &self.at.qkv,
+            &(config.heads as i32),
+            &(config.kv_heads as i32),
         ];
-        let grid = [(rows * (query_heads + 2 * kv_heads)).div_ceil(4), 1, 1];
-        gpu.launch(&format!("rope_backward_{head_dim}"), grid, 128, &arguments)
+
+        let heads = self.pass.step.rows * (config.heads + 2 * config.kv_heads);
+        let kernel = format!("rope_backward_{}", config.head_dim);
+        self.pass
+            .gpu
+            .launch(&kernel, [heads.div_ceil(4), 1, 1], 128, &arguments)
     }
 }
