@@ -11,7 +11,9 @@ use std::{
 };
 
 use tina_base::{
-    NoCacheFolder, cache_folder,
+    NoCacheFolder,
+    atomic_file::move_into_place,
+    cache_folder,
     digest::{DIGEST_BYTES, Sha256, hex},
     threads,
 };
@@ -153,8 +155,9 @@ async fn attempt(
             let partial = folder.join(format!(".{}.part", file.name));
             fetch(&mut client, file, &partial, last_progress).await?;
             verify(file, &partial).await?;
-            let renamed = fs::rename(&partial, &path).await;
-            renamed.map_err(disk_error(&path))?;
+            let target = path.clone();
+            let moved = threads::run_blocking(move || move_into_place(&partial, &target)).await?;
+            moved.map_err(disk_error(&path))?;
         }
     }
 

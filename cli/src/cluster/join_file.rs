@@ -1,16 +1,15 @@
 //! A join file has everything that a worker or an operator on another machine needs to connect: the
 //! coordinator's address, the role's token, and the certificates.
 
-use std::{
-    fs,
-    io::{self, Write as _},
-    net::SocketAddr,
-    path::Path,
-};
+use std::{fs, io::Write as _, net::SocketAddr, path::Path};
 
 use if_addrs::Interface;
 use serde::{Deserialize, Serialize};
-use tina_base::{Role, host};
+use tina_base::{
+    Role,
+    atomic_file::{ReplaceOptions, folder_of, replace_file_with},
+    host,
+};
 use tina_config::RunConfig;
 use tina_net::{
     auth::role_token,
@@ -155,13 +154,12 @@ impl JoinFile {
             Holder::Operator => OPERATOR_HEADER,
         };
         let text = header.to_owned() + &toml::to_string(self)?;
-        let write = || -> io::Result<()> {
-            let mut file = tempfile::NamedTempFile::new_in(folder_of(path))?;
-            file.write_all(text.as_bytes())?;
-            file.persist(path)?;
-            Ok(())
+        let options = ReplaceOptions {
+            private: true,
+            ..ReplaceOptions::default()
         };
-        Ok(write().map_err(|error| format!("{}: {error}", path.display()))?)
+        let written = replace_file_with(path, options, |file| file.write_all(text.as_bytes()));
+        Ok(written.map_err(|error| format!("{}: {error}", path.display()))?)
     }
 
     pub(crate) fn addresses(&self) -> String {
@@ -193,13 +191,6 @@ impl JoinFile {
             run_id: self.run_id,
             locator: None,
         }
-    }
-}
-
-fn folder_of(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
-use tina_base::{Role, host::is_loopback_ip, shell};
+use tina_base::{Role, atomic_file::replace_file, host::is_loopback_ip, shell};
 use tina_config::{DEFAULT_ADDRESS, RunConfig};
 use tina_net::auth::new_secret;
 use tina_run::attempt;
@@ -187,7 +187,7 @@ fn certificate_folder(
     if !certs.join("coordinator.key").exists() {
         let created = certs::create_for_cluster(&certs, [&hosts[..], &listed].concat());
         created.map_err(|error| format!("cluster.advertise: {error}"))?;
-        fs::write(&hosts_file, listed.join("\n") + "\n").map_err(failed(&hosts_file))?;
+        replace_file(&hosts_file, listed.join("\n") + "\n").map_err(failed(&hosts_file))?;
     }
 
     let named = fs::read_to_string(&hosts_file).unwrap_or_default();

@@ -19,6 +19,7 @@ use std::{
 
 use tina_base::{
     Version,
+    atomic_file::move_into_place,
     digest::{hex, sha256},
 };
 use tina_config::RunConfig;
@@ -341,7 +342,7 @@ impl ResultsCopy {
         fs::create_dir_all(&folder).map_err(failed)?;
         let results = JournalReader::open(&self.source)?.ok_or_else(missing)?;
         results.copy_to(&fresh)?;
-        fs::rename(&fresh, &copy).map_err(failed)?;
+        move_into_place(&fresh, &copy).map_err(failed)?;
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! What nearly every crate needs, and no crate owns.
 //!
 //! - `ids` identifies policy versions, rounds, groups and samples.
+//! - [`atomic_file`] is the one way to replace a file.
 //! - [`digest`] computes SHA-256, and [`build`] identifies this build. [`executable`] starts it again.
 //! - [`device`] names devices, and finds their libraries. [`host`] names the machine, and
 //!   [`cache_folder`] its folder for downloads.
@@ -9,6 +10,7 @@
 //! - [`shell`] writes arguments and paths for commands that a user can copy.
 //! - [`threads`] runs blocking work, also in simulated time.
 
+pub mod atomic_file;
 pub mod build;
 mod cache;
 pub mod device;

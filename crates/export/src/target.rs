@@ -8,6 +8,7 @@ use std::{
 };
 
 use tempfile::TempDir;
+use tina_base::atomic_file::{move_into_place, sync};
 use tina_model::CHAT_TEMPLATE;
 use tina_run::provenance::PROVENANCE_FILE;
 
@@ -127,11 +128,14 @@ impl ExportTarget {
         }
         files.sort();
         if !self.is_gguf() && self.is_free() {
-            fs::rename(self.work.path(), &self.to)?;
+            for (name, to) in &files {
+                sync(&self.staging_path(name)).map_err(ExportError::in_file(to))?;
+            }
+            move_into_place(self.work.path(), &self.to)?;
             return Ok(files);
         }
         for (name, to) in &files {
-            fs::rename(self.staging_path(name), to).map_err(ExportError::in_file(to))?;
+            move_into_place(&self.staging_path(name), to).map_err(ExportError::in_file(to))?;
         }
         Ok(files)
     }

@@ -1,19 +1,11 @@
-//! Replaces files and directories atomically, even if the process crashes midway.
+//! Replaces directories atomically, even if the process crashes midway.
 
 use std::{
-    fs::{self, File},
-    io,
+    fs, io,
     path::{Path, PathBuf},
 };
 
-/// Writes a file atomically, so that readers see either the old or the new content, also after a
-/// power failure.
-pub fn replace_file(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
-    let new = hidden_sibling(path, ".new");
-    fs::write(&new, content)?;
-    sync(&new)?;
-    fs::rename(&new, path)
-}
+use tina_base::atomic_file::sync;
 
 /// Writes a directory with these files and syncs it to disk. A directory can't be renamed over
 /// another, so the old one is moved aside first. If the process crashes at that point,
@@ -65,10 +57,6 @@ const OLD: &str = ".old";
 fn hidden_sibling(path: &Path, suffix: &str) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.with_file_name(format!(".{name}{suffix}"))
-}
-
-pub(crate) fn sync(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }
 
 /// Hard-links a file, or copies it if the file system can't.

@@ -12,13 +12,12 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use tina_base::host;
+use tina_base::{atomic_file::replace_file, host};
 use tina_config::RunConfig;
 use tina_results::summary::has_stopped_improving;
 
 use crate::{
     EndReason, RunIdentity, StopCause,
-    atomic::replace_file,
     folder::{ADDRESS_FILE, JOURNAL_FILE, LOCK, is_locked_by_coordinator},
     journal::{JournalError, JournalReader},
     messages,

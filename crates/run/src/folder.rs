@@ -7,10 +7,10 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use tina_base::atomic_file::replace_file;
 use tina_config::RunConfig;
 
 use crate::{
-    atomic::replace_file,
     attempt::ATTEMPT_FILE,
     fork::UNFINISHED_JOURNAL,
     journal::{self, JournalError, JournalReader},

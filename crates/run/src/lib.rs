@@ -6,7 +6,7 @@
 //! - [`journal`] is the run's database. [`journal::Journal`] writes it, and
 //!   [`journal::JournalReader`] reads it. [`status`] summarises it.
 //! - [`adapters`] stores adapters on disk, `links` moves `best` and `latest`, and [`atomic`] replaces
-//!   files and directories atomically.
+//!   directories atomically.
 //! - [`corrections`] counts the user's feedback, and [`improvement`] stores what `tina improve`
 //!   makes of it.
 //! - [`fork`] starts a run from a step of another. [`settings_history`] knows the config of each step.

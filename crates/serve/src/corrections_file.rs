@@ -6,9 +6,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tina_base::digest::{hex, sha256};
+use tina_base::{
+    atomic_file::replace_file,
+    digest::{hex, sha256},
+};
 use tina_run::{
-    atomic::replace_file,
     corrections::{Verdict, rows_in_effect},
     folder::CORRECTIONS_FILE,
 };

@@ -9,10 +9,10 @@ use std::{
     fmt, fs, io,
 };
 
-use tina_base::shell;
+use tina_base::{atomic_file::replace_file, shell};
 use tina_config::{RunConfig, SetKey, scheme, with_documented_section};
 use tina_coordinator::{Input, Preflight, changed_programs};
-use tina_run::{atomic::replace_file, folder::CONFIG_FILE};
+use tina_run::folder::CONFIG_FILE;
 
 use crate::{SweepError, plan::Member};
 

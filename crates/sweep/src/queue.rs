@@ -10,7 +10,7 @@ use std::{
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use rustix::process::{Pid, Signal, kill_process};
-use tina_base::{device::DeviceName, shell};
+use tina_base::{atomic_file::replace_file, device::DeviceName, shell};
 use tina_config::{RunConfig, overrides_with_device};
 use tina_coordinator::{InputDigests, StopRequests};
 use tina_run::{
@@ -90,7 +90,7 @@ impl<'a> Queue<'a> {
         let config_file = self
             .subfolder("configs")?
             .join(format!("{}.toml", member.name()));
-        fs::write(&config_file, member.given.to_toml())
+        replace_file(&config_file, member.given.to_toml())
             .map_err(SweepError::in_file(&config_file))?;
         let log = self
             .subfolder("logs")?

@@ -7,8 +7,8 @@ use std::{
 };
 
 use serde::Serialize;
+use tina_base::atomic_file::replace_file;
 use tina_results::{advice::caveats, measure::Measure, words};
-use tina_run::atomic::replace_file;
 
 use crate::{
     SweepError,

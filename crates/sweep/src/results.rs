@@ -4,6 +4,7 @@ use std::fs;
 
 use tina_base::{
     RoundId,
+    atomic_file::replace_file,
     digest::{Digest, hex, sha256},
 };
 use tina_results::{
@@ -197,7 +198,8 @@ impl<'a> Results<'a> {
             && progress.steps_done < job.step.min(progress.planned_steps)
         {
             let path = member.config().run_dir().join(ENDED_FILE);
-            fs::write(&path, ended_text(member, &journal)?).map_err(SweepError::in_file(&path))?;
+            replace_file(&path, ended_text(member, &journal)?)
+                .map_err(SweepError::in_file(&path))?;
         }
         self.refresh(job)?;
         let progress = &self.members[job.setting][job.member].progress;

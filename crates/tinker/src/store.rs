@@ -9,6 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tina_base::atomic_file::replace_file;
 use tina_config::RunConfig;
 use tina_model::{
     ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, LoraConfig, ModelConfig, ModelSource,
@@ -255,7 +256,7 @@ impl Checkpoints {
             ..self.checkpoint_info(place)?
         };
         let text = serde_json::to_vec_pretty(&about).map_err(HttpError::internal)?;
-        fs::write(self.folder(place).join(ABOUT), text).map_err(HttpError::internal)
+        replace_file(&self.folder(place).join(ABOUT), text).map_err(HttpError::internal)
     }
 
     pub(crate) fn remove(&self, place: &TinkerPath) -> Result<(), HttpError> {

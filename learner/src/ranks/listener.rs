@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use tina_base::atomic_file::replace_file;
 use tina_config::LearnerSection;
 use tina_net::{
     auth::AuthGate,
@@ -93,10 +94,7 @@ impl RankListener {
         }
         let file = run_dir.join(ADDRESS_FILE);
         // The write is atomic, because ranks may read the file at any time.
-        let fresh = run_dir.join(format!(".{ADDRESS_FILE}.{}", std::process::id()));
-        let written =
-            std::fs::write(&fresh, &self.address).and_then(|()| std::fs::rename(&fresh, &file));
-        match written {
+        match replace_file(&file, &self.address) {
             Ok(()) => self.file = Some(file),
             Err(error) => {
                 warn!(%error, file = %file.display(), "can't write the address file")

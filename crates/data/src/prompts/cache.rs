@@ -9,7 +9,10 @@ use std::{
     time::SystemTime,
 };
 
-use tina_base::digest::{Sha256, hex};
+use tina_base::{
+    atomic_file::{ReplaceOptions, replace_file_with},
+    digest::{Sha256, hex},
+};
 use tina_config::RunConfig;
 
 use super::prompt_filter::PreparedPrompts;
@@ -116,14 +119,10 @@ impl CacheFile {
     fn try_write(&self, prepared: &PreparedPrompts) -> io::Result<()> {
         let folder = self.0.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder)?;
-        // Write to a per-process temporary file and rename it, so that readers never see a partial
-        // file.
-        let fresh = self.0.with_extension(std::process::id().to_string());
-        let written = write_with_checksum(&fresh, prepared);
-        if let Err(error) = written.and_then(|()| fs::rename(&fresh, &self.0)) {
-            let _ = fs::remove_file(&fresh);
-            return Err(error);
-        }
+        replace_file_with(&self.0, ReplaceOptions::default(), |file| {
+            write_with_checksum(file, prepared)
+        })?;
+
         let mut all: Vec<(SystemTime, PathBuf)> = fs::read_dir(folder)?
             .filter_map(|entry| {
                 let entry = entry.ok()?;
@@ -138,15 +137,14 @@ impl CacheFile {
 }
 
 /// Streams the prompts to a file, because a serialized copy in memory would double the peak.
-fn write_with_checksum(path: &Path, prepared: &PreparedPrompts) -> io::Result<()> {
-    let mut file = fs::File::create(path)?;
+fn write_with_checksum(file: &mut fs::File, prepared: &PreparedPrompts) -> io::Result<()> {
     file.seek(CONTENT)?;
     let mut writer = BufWriter::new(file);
     rmp_serde::encode::write(&mut writer, prepared).map_err(io::Error::other)?;
-    let mut file = writer.into_inner()?;
+    let file = writer.into_inner()?;
     // MessagePack stores string lengths in 32 bits and would silently truncate longer ones.
     u32::try_from(file.stream_position()?).map_err(io::Error::other)?;
-    let checksum = checksum(&fs::File::open(path)?)?;
+    let checksum = checksum(file)?;
     file.rewind()?;
     file.write_all(&checksum)
 }

@@ -3,7 +3,10 @@
 use std::{path::Path, sync::Arc};
 
 use serde::Serialize;
-use tina_base::digest::{Digest, hex};
+use tina_base::{
+    atomic_file::replace_file,
+    digest::{Digest, hex},
+};
 use tina_config::RunConfig;
 use tina_coordinator::metrics::{
     by_source, find_repeats, labels_of, mean, task_metrics, unscored_share,
@@ -20,7 +23,6 @@ use tina_results::{
 };
 use tina_reward::{Verifier, task::Output};
 use tina_run::{
-    atomic::replace_file,
     folder::FolderError,
     journal::{EvalCompletion, JournalError, JournalReader},
 };

@@ -13,6 +13,7 @@ use std::{
 
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
+use tina_base::atomic_file::{ReplaceOptions, move_into_place, replace_file_with};
 use tracing::info;
 
 use crate::hub::{Error, Result, client::FileMetadata, environment::Environment, is_commit};
@@ -217,7 +218,7 @@ impl Cache {
                 // The earlier partial download may be corrupt, so remove it on a mismatch.
                 check(&mut file, &own, &found.etag).inspect_err(|_| remove(&unfinished))?;
             }
-            fs::rename(&own, &blob).map_err(Error::io(&blob))
+            move_into_place(&own, &blob).map_err(Error::io(&blob))
         });
         if done.is_err() && !blob.exists() {
             return done;
@@ -326,16 +327,12 @@ fn git_sha256(file: &mut File) -> io::Result<Option<String>> {
 /// temporary file is created in the folder `scratch`.
 fn write_atomically(path: &Path, text: &str, scratch: &Path) -> Result<()> {
     with_folder(path)?;
-    let random = RandomState::new().hash_one(std::process::id());
-    let temporary = scratch.join(format!(".{random:016x}.tmp"));
-    let written = File::create(&temporary).and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    });
-    written
+    let options = ReplaceOptions {
+        temporary_folder: Some(scratch),
+        ..ReplaceOptions::default()
+    };
+    replace_file_with(path, options, |file| file.write_all(text.as_bytes()))
         .map_err(Error::io(path))
-        .inspect_err(|_| remove(&[temporary]))
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {

@@ -1,14 +1,13 @@
 //! Models that Tina's own backends don't implement. transformers describes them instead.
 
 use std::{
-    io::Write as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tina_base::cache_folder;
+use tina_base::{atomic_file::replace_file, cache_folder};
 use tina_torch::Process;
 
 use super::{Activation, Architecture, ModelConfig, Multipliers, RopeScaling, read_json, within};
@@ -148,8 +147,5 @@ fn cache_file(text: &str) -> Result<Option<PathBuf>> {
 fn store(file: &Path, description: &Value) -> std::io::Result<()> {
     let folder = file.parent().unwrap_or(file);
     std::fs::create_dir_all(folder)?;
-    let mut temporary = tempfile::NamedTempFile::new_in(folder)?;
-    temporary.write_all(description.to_string().as_bytes())?;
-    temporary.persist(file)?;
-    Ok(())
+    replace_file(file, description.to_string())
 }

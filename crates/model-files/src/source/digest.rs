@@ -1,17 +1,11 @@
 //! Computes a model's digest. The digests of large models are cached, so that only the first command
 //! that opens one reads all of its weights for that.
 
-use std::{
-    fs,
-    io::{self, Write as _},
-    os::unix::fs::MetadataExt as _,
-    path::Path,
-    sync::Arc,
-};
+use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
 
 use rayon::prelude::*;
 use ring::digest::{Context, SHA256, digest as hash};
-use tina_base::cache_folder;
+use tina_base::{atomic_file::replace_file, cache_folder};
 
 use crate::weights::mapped::MappedFile;
 
@@ -71,10 +65,7 @@ fn cache_key(config: &str, files: &[Arc<MappedFile>]) -> String {
 
 fn store(folder: &Path, entry: &Path, digest: &str) -> io::Result<()> {
     fs::create_dir_all(folder)?;
-    let mut file = tempfile::NamedTempFile::new_in(folder)?;
-    file.write_all(digest.as_bytes())?;
-    file.persist(entry)?;
-    Ok(())
+    replace_file(entry, digest)
 }
 
 fn compute(config: &str, files: &[Arc<MappedFile>]) -> String {
@@ -98,6 +89,8 @@ pub(crate) fn to_hex(hash: Context) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
 
     #[test]

@@ -6,13 +6,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use tina_base::atomic_file::replace_file;
 use tina_model_files::{ADAPTER_CONFIG, ADAPTER_WEIGHTS};
 use tina_proto::{checkpoint_name::CheckpointNames, v1::EvalRecord};
 
 use super::ForkSource;
 use crate::{
     adapters,
-    atomic::{link_or_copy, remove_folder, replace_file},
+    atomic::{link_or_copy, remove_folder},
     folder::{ADAPTERS, CHECKPOINTS, CORRECTIONS_FILE, FolderError},
     links,
     provenance::{PROVENANCE_FILE, with_run_id},

@@ -6,11 +6,12 @@
 mod files;
 
 use std::{
-    fmt, fs,
+    fmt,
     path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
+use tina_base::atomic_file::move_into_place;
 
 use crate::{
     folder::{FolderError, JOURNAL_FILE},
@@ -83,7 +84,7 @@ pub fn create(
     files::inherit_corrections(source, folder)?;
 
     let journal = folder.join(JOURNAL_FILE);
-    fs::rename(&unfinished, &journal).map_err(|error| FolderError::file(&journal, &error))
+    move_into_place(&unfinished, &journal).map_err(|error| FolderError::file(&journal, &error))
 }
 
 /// Where a run was forked. The journal stores this as JSON with these field names.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tina_base::RoundId;
+use tina_base::{RoundId, atomic_file::sync};
 use tina_proto::v1;
 
 use super::{
@@ -10,7 +10,7 @@ use super::{
     store::{JournalWriter, copy_from},
     write::{apply, delete_rounds, set_meta, write_step},
 };
-use crate::{atomic, fork::ForkPoint};
+use crate::fork::ForkPoint;
 
 type Result<T> = std::result::Result<T, JournalError>;
 
@@ -69,8 +69,7 @@ pub(crate) fn turn_into_fork(
         copy.db
             .execute_batch("PRAGMA journal_mode = DELETE; VACUUM"),
     )?;
-    atomic::sync(path)
-        .map_err(|error| JournalError::Other(format!("{}: {error}", path.display())))?;
+    sync(path).map_err(|error| JournalError::Other(format!("{}: {error}", path.display())))?;
     copy.evals()
 }
 
