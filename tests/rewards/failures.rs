@@ -252,3 +252,49 @@ fn a_step_whose_episodes_all_fail_is_played_again() {
     assert_eq!(unscored(&bench, "run"), [0, 0, 0]);
     assert!(bench.final_adapter("run") == bench.final_adapter("calm"));
 }
+
+/// A reward that doesn't call its service for most completions. With the file `outage`, the service
+/// goes down in step 2.
+const SELDOM_CALLED: &str = r#"
+import os
+
+def ask_service():
+    if os.path.exists("down"):
+        raise ConnectionError("the grader is down")
+    return 1.0
+
+def compute_score(completions, trainer_state, **kwargs):
+    if trainer_state.global_step == 1 and os.path.exists("outage"):
+        os.rename("outage", "down")
+    return [ask_service() if "a" in text or "b" in text else 0.0 for text in completions]
+"#;
+
+#[test]
+fn an_outage_that_spares_some_groups_spends_no_step_also_after_a_resume() {
+    let bench = bench();
+    fs::write(bench.path("service.py"), SELDOM_CALLED).unwrap();
+    for per in ["step", "completion"] {
+        let unit = format!("reward.0.per={per}");
+        let keys = [
+            PYTHON,
+            &unit,
+            "algorithm.prompts_per_step=12",
+            "algorithm.completions_per_prompt=2",
+            "run.max_reward_outage_s=0.3",
+            "--resume-or-start",
+        ];
+        let calm = format!("{per}-calm");
+        up(&bench, &calm, &keys).finish().summary();
+
+        fs::write(bench.path("outage"), "").unwrap();
+        for _ in 0..2 {
+            assert_fails_with(
+                &up(&bench, per, &keys).finish(),
+                &["Step 2 has not been trained"],
+            );
+        }
+        fs::remove_file(bench.path("down")).unwrap();
+        up(&bench, per, &keys).finish().summary();
+        assert!(bench.final_adapter(per) == bench.final_adapter(&calm));
+    }
+}

@@ -39,7 +39,8 @@ pub enum RetryPolicy {
     /// They are final, because the reward is built in, or neither training nor evaluation needs it.
     Never,
     PerCompletion,
-    /// The reward compares the completions of a step, so it is only retried if none has a score.
+    /// The reward compares the completions of a step, so it is retried on all of them. That
+    /// happens if it has failed on any with an error, or if none has a score.
     PerStep,
     /// An episode is expensive and has no control, so it is only repeated if its whole round failed.
     Episodes,
@@ -103,6 +104,14 @@ struct HeldCompletion {
 }
 
 impl HeldCompletion {
+    /// A reward for a whole step also holds the completions that it has scored.
+    fn lacks_score(&self) -> bool {
+        let rewards = &self.completion.rewards;
+        self.missing
+            .iter()
+            .any(|&reward| rewards[reward].value.is_none())
+    }
+
     fn errors(&self) -> impl Iterator<Item = Failure> {
         let missing = self.missing.iter();
         missing
@@ -194,11 +203,21 @@ impl FailureTracker {
         let scoring: BTreeSet<usize> = (0..self.policies.len()).filter(has_value).collect();
         self.working.extend(&scoring);
 
+        let has_error = |reward: usize| {
+            let mut values = completions.iter().filter_map(|one| one.rewards.get(reward));
+            values.any(|value| value.is_error)
+        };
+        let is_doubtful = |reward: &usize| {
+            has_error(*reward) || (self.is_working(*reward) && !scoring.contains(reward))
+        };
+        let doubtful_steps: BTreeSet<usize> =
+            (0..self.policies.len()).filter(is_doubtful).collect();
+
         for completion in completions {
             self.report_first_errors(completion);
             let held = HeldCompletion {
                 completion: completion.clone(),
-                missing: self.missing_scores(completion, &scoring),
+                missing: self.missing_scores(completion, &doubtful_steps),
             };
             let id = completion.id();
             if held.missing.is_empty() {
@@ -228,21 +247,25 @@ impl FailureTracker {
         }
     }
 
-    /// Returns the rewards whose missing scores may be due to an outage. `scoring` has those that
-    /// gave a score to some completion that was scored together with this one.
-    fn missing_scores(&self, completion: &Completion, scoring: &BTreeSet<usize>) -> Vec<usize> {
+    /// Returns the rewards whose missing scores may be due to an outage. `doubtful_steps` has
+    /// those for which that holds of the whole step.
+    fn missing_scores(
+        &self,
+        completion: &Completion,
+        doubtful_steps: &BTreeSet<usize>,
+    ) -> Vec<usize> {
         let mut missing = Vec::new();
         for (reward, (policy, value)) in self.policies.iter().zip(&completion.rewards).enumerate() {
-            if value.value.is_some() || value.share.is_some() || value.is_inapplicable {
+            if value.share.is_some() || value.is_inapplicable {
                 continue;
             }
             // A program may also answer null because its service is down, which only a control can show.
             let is_doubtful = value.is_error || self.working.contains(&reward);
             let is_retried = match policy {
                 RetryPolicy::Never => false,
-                RetryPolicy::PerCompletion => is_doubtful,
-                RetryPolicy::PerStep => is_doubtful && !scoring.contains(&reward),
-                RetryPolicy::Episodes => value.is_error,
+                RetryPolicy::PerCompletion => value.value.is_none() && is_doubtful,
+                RetryPolicy::PerStep => doubtful_steps.contains(&reward),
+                RetryPolicy::Episodes => value.value.is_none() && value.is_error,
             };
             if is_retried {
                 missing.push(reward);
@@ -332,7 +355,8 @@ impl FailureTracker {
         failure: &Failure,
     ) -> bool {
         let round = &self.rounds[&id];
-        if failure.is_error || round.held.len() >= total {
+        let unscored = round.held.values().filter(|held| held.lacks_score());
+        if failure.is_error || unscored.count() >= total {
             return false;
         }
         let outage = now - round.down_since.unwrap_or(now);

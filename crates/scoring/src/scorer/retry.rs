@@ -32,6 +32,30 @@ struct Control {
     completions: Vec<PromptedCompletion>,
 }
 
+impl Control {
+    /// Returns an error of the reward, if it now fails on all completions that had the highest score.
+    /// During an outage it may still score the others, which didn't need its service.
+    fn error_on_best(&self, rescored: &[Completion], reward: usize) -> Option<Failure> {
+        let scores = self
+            .completions
+            .iter()
+            .map(|one| one.completion.rewards[reward].value);
+        let highest = scores.clone().flatten().reduce(f64::max)?;
+
+        let mut failure = None;
+        for (score, completion) in scores.zip(rescored) {
+            if score != Some(highest) {
+                continue;
+            }
+            if !completion.rewards[reward].is_error {
+                return None;
+            }
+            failure = Some(Failure::new(completion, reward));
+        }
+        failure
+    }
+}
+
 /// The control of each reward, by the reward's position in the config.
 ///
 /// The control is the completion with the highest score. Many rewards give a malformed completion
@@ -99,7 +123,8 @@ impl Scorer {
         }
     }
 
-    /// Computes the scores of `rewards` that the completions lack, and keeps all others.
+    /// Computes the scores of `rewards` that the completions lack, and keeps all others. A reward for
+    /// a whole step scores all of them again, because it may compare them.
     pub async fn retry(
         &self,
         tokenizer: Arc<Tokenizer>,
@@ -116,7 +141,7 @@ impl Scorer {
             for (completion, input) in &mut pending {
                 let value = &mut completion.rewards[at];
                 if let Some(input) = input
-                    && value.value.is_none()
+                    && (value.value.is_none() || rule.step_program().is_some())
                 {
                     missing.push((value, &*input));
                 }
@@ -172,6 +197,9 @@ impl Scorer {
 
             let only = BTreeSet::from([reward]);
             let mut scored = self.retry(tokenizer.clone(), completions, &only).await?;
+            if let Some(failure) = control.error_on_best(&scored, reward) {
+                return Ok(Err(failure));
+            }
             scored.retain(|one| !one.rewards[reward].is_inapplicable);
             if scored.iter().all(|one| one.rewards[reward].value.is_none())
                 && let Some(first) = scored.first()
