@@ -466,6 +466,7 @@ mod tests {
                 ..Default::default()
             },
             logprob_mismatch: Vec::new(),
+            advantages: Vec::new(),
             groups: vec![
                 vec![scored(1.0, true, 4, stop), scored(0.0, true, 6, stop)],
                 vec![scored(1.0, true, 5, cut), scored(9.0, false, 5, stop)],
@@ -489,6 +490,7 @@ mod tests {
             version: done.version,
             record: v1::StepRecord::default(),
             logprob_mismatch: Vec::new(),
+            advantages: Vec::new(),
             groups: done.groups.clone(),
         };
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Finds the prompts for replaying a recorded step. The journal has all that most RL steps need, so they
-//! can be replayed after the dataset or the rewards have changed.
+//! Finds what replaying a step needs besides its record in the journal. That is the teacher, and for
+//! the steps of earlier releases, which have no record, also the prompts.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -48,34 +48,43 @@ impl RecordedStep<'_> {
         config.has_teacher() && self.step > config.sft.steps
     }
 
-    /// The journal has neither SFT targets nor the constraints of single examples.
+    /// Earlier releases recorded neither SFT targets nor the constraints of single examples.
     pub(crate) fn needs_examples(&self) -> bool {
         let config = &self.stage.config;
         let has_constraints = config.data.form_field.is_some() || config.sampling.tool_schemas;
         config.is_offline_sft_step(self.step) || has_constraints && !config.has_environment()
     }
 
-    /// Returns the step's prompts by their group's number, for a run that has `current` and `data` now.
+    /// The learner runs the teacher again, and only has that of `current`.
+    pub(crate) fn check_teacher(&self, current: &Stage) -> Result<(), MissingInput> {
+        if !self.needs_teacher() {
+            return Ok(());
+        }
+        let (was, is) = (&self.stage.config, &current.config);
+        let changes = SettingChange::between(was, is);
+        if self.stage.digests.has_other_teacher_than(&current.digests)
+            || changes.iter().any(|one| is_other_teacher(one, was, is))
+        {
+            return Err(MissingInput::Teacher);
+        }
+        // The teacher's own prompt replaces a prefix that the learner only knows for the current prompts.
+        if was.teacher.system_prompt.is_some() && self.has_other_dataset(current) {
+            return Err(MissingInput::Examples);
+        }
+        Ok(())
+    }
+
+    fn has_other_dataset(&self, current: &Stage) -> bool {
+        self.stage.digests.dataset != current.digests.dataset
+    }
+
+    /// Returns the prompts of a step without a record, by their group's number, for a run that has
+    /// `current` and `data` now.
     pub(crate) fn into_prompts(
         self,
         current: &Stage,
         data: &Dataset,
     ) -> Result<BTreeMap<u32, Arc<Prompt>>, MissingInput> {
-        let (was, is) = (&self.stage.config, &current.config);
-        let changes = SettingChange::between(was, is);
-        let has_other_dataset = self.stage.digests.dataset != current.digests.dataset;
-        if self.needs_teacher() {
-            if self.stage.digests.has_other_teacher_than(&current.digests)
-                || changes.iter().any(|one| is_other_teacher(one, was, is))
-            {
-                return Err(MissingInput::Teacher);
-            }
-            // The teacher's own prompt replaces a prefix that the learner only knows for the current prompts.
-            if was.teacher.system_prompt.is_some() && has_other_dataset {
-                return Err(MissingInput::Examples);
-            }
-        }
-
         let mut prompts = BTreeMap::new();
         if !self.needs_examples() {
             for row in self.prompts {
@@ -85,7 +94,10 @@ impl RecordedStep<'_> {
             return Ok(prompts);
         }
 
-        if has_other_dataset || changes.iter().any(|one| OF_EXAMPLES.contains(&&*one.key)) {
+        let changes = SettingChange::between(&self.stage.config, &current.config);
+        if self.has_other_dataset(current)
+            || changes.iter().any(|one| OF_EXAMPLES.contains(&&*one.key))
+        {
             return Err(MissingInput::Examples);
         }
         let planned = data.prompts_of_step(self.step);

@@ -112,6 +112,7 @@ impl SchedulerHarness {
             launched_workers: 0,
             fixed_policies: Vec::new(),
             saved_adapter: None,
+            settings_since: None,
             episodes: false,
             probe_tolerance: 0.1,
         };

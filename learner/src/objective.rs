@@ -7,11 +7,9 @@ use tina_model::Distribution;
 use tina_proto::v1::LogprobsApart;
 use tina_trainer::{
     ForwardOutput, TrainError, Trainer, TrainingSequence,
-    advantage::advantages,
     loss::{Kl, Normaliser, kl::completion_estimate},
     ranks::RankAdapter,
 };
-use tracing::debug;
 
 use crate::{
     batch::{Batch, Group, ScoredSample},
@@ -173,7 +171,7 @@ fn shorten_prompt(sequence: TrainingSequence, prefix: &Arc<[u32]>) -> TrainingSe
 pub(crate) fn weighted_sequences(
     batch: &Batch,
     settings: &TrainSettings,
-    rewards: &[Vec<Option<f64>>],
+    advantages: &[Vec<f64>],
 ) -> Vec<TrainingSequence> {
     let mut normaliser = Normaliser::new(batch.samples().count(), settings.max_completion_tokens);
     for (index, group) in batch.groups.iter().enumerate() {
@@ -187,10 +185,9 @@ pub(crate) fn weighted_sequences(
     // A KL term or a teacher gives tokens a gradient even if their advantage is 0.
     let has_token_signal = settings.loss.kl.in_loss() || settings.teacher.is_some();
     let mut sequences = Vec::new();
-    let by_group = advantages(rewards, settings.advantage);
-    debug!(advantages = ?by_group, "advantages of the batch, by group");
-    for (index, (group, advantages)) in batch.groups.iter().zip(by_group).enumerate() {
-        for (sample, advantage) in group.samples.iter().zip(advantages) {
+
+    for (index, (group, advantages)) in batch.groups.iter().zip(advantages).enumerate() {
+        for (sample, &advantage) in group.samples.iter().zip(advantages) {
             let tokens = sample.token_count();
             let has_gradient = advantage != 0.0 || has_token_signal;
             let weight = if is_in_loss(sample, settings) && has_gradient {

@@ -13,6 +13,14 @@ use crate::{
     settings::TrainSettings,
 };
 
+/// What a recorded step was trained with.
+#[derive(Clone, Debug)]
+pub(crate) struct RecordedSettings {
+    pub(crate) config: RunConfig,
+    /// The tokens on which `learner.max_policy_change` was measured. Earlier releases recorded none.
+    pub(crate) probe: Vec<u32>,
+}
+
 impl LearnerRun {
     /// Starts to receive the batch of a recorded step. After a replay with other arithmetic, the
     /// adapter differs from the recorded one by rounding, so only the steps have to agree.
@@ -28,11 +36,11 @@ impl LearnerRun {
         BatchAssembler::begin(begin, current, &self.history, limits)
     }
 
-    /// Like [`LearnerRun::step`], but with the settings of `config`.
+    /// Like [`LearnerRun::step`], but with the recorded settings.
     pub(crate) fn replay(
         &mut self,
         batch: &Batch,
-        config: RunConfig,
+        recorded: RecordedSettings,
         progress: &Progress,
     ) -> Result<StepResult, LearnerError> {
         // The coordinator only sends a batch if the initial adapter is the recorded one.
@@ -41,22 +49,37 @@ impl LearnerRun {
         }
 
         let current = self.model.clone();
-        self.use_model(with_recorded_settings(&current, config));
+        self.use_model(with_recorded_settings(&current, recorded))?;
         let result = self.step(batch, progress);
-        self.use_model(current);
-        result
+        self.use_model(current)?;
+
+        // Workers verify the adapter with the run's current probe.
+        Ok(StepResult {
+            probe_logprobs: self.probe_logprobs.clone(),
+            ..result?
+        })
     }
 
-    fn use_model(&mut self, model: LearnerModel) {
+    fn use_model(&mut self, model: LearnerModel) -> Result<(), LearnerError> {
+        let has_other_probe = model.settings.train.probe != self.model.settings.train.probe;
         self.trainer.options.pass_tokens = model.pass_tokens();
         self.model = model;
+        if has_other_probe {
+            self.probe_logprobs = self.probe()?;
+        }
+        Ok(())
     }
 }
 
-/// Combines the training settings of `config` with this machine's limits.
-fn with_recorded_settings(current: &LearnerModel, config: RunConfig) -> LearnerModel {
+/// Combines the recorded training settings with this machine's limits.
+fn with_recorded_settings(current: &LearnerModel, settings: RecordedSettings) -> LearnerModel {
     let own = &current.settings.train;
-    let mut recorded = TrainSettings::new(config, own.probe.clone());
+    let probe = if settings.probe.is_empty() {
+        own.probe.clone()
+    } else {
+        settings.probe
+    };
+    let mut recorded = TrainSettings::new(settings.config, probe);
     recorded.memory = own.memory;
 
     let mut model = current.clone();

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use tina_base::device::DeviceName;
 use tina_model::{Adapter, AdapterFolder, Distribution, PassShape, StepMemory};
-use tina_proto::v1::{LearnerReady, PolicyVersion, StepResult};
+use tina_proto::v1::{LearnerReady, LearnerWelcome, PolicyVersion, StepResult};
 use tina_trainer::{
     SavedTrainer, TrainError, Trainer,
     memory::{estimate_step, step_limit},
@@ -252,12 +252,14 @@ impl LearnerRun {
         );
     }
 
-    /// Resumes from `resume`, like [`LearnerRun::open`]. Nothing changes if the run is already at
-    /// that version or one step ahead of it.
-    pub(crate) fn resume(self, resume: Option<&PolicyVersion>) -> Result<Self, LearnerError> {
+    /// Resumes like [`LearnerRun::open`]. Nothing changes if the run is already at the recorded
+    /// version, or has one more step that the coordinator can still record.
+    pub(crate) fn resume(self, welcome: &LearnerWelcome) -> Result<Self, LearnerError> {
+        let resume = welcome.resume.as_ref();
         let holds = match resume {
             None => self.version.step == 0,
-            Some(resume) => self.version == *resume || self.history.last() == Some(resume),
+            Some(resume) if self.version == *resume => true,
+            Some(resume) => self.history.last() == Some(resume) && !welcome.discard_unrecorded_step,
         };
         if holds {
             return Ok(self);

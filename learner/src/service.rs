@@ -52,6 +52,7 @@ use crate::{
     host,
     model::LearnerModel,
     ranks::{ConnectedRanks, RankListener},
+    replay::RecordedSettings,
     run::LearnerRun,
     settings::Settings,
     teacher::Teacher,
@@ -120,7 +121,7 @@ pub async fn run(
         progress: Progress::default(),
         activity: Activity::Starting,
         batch: None,
-        replay_config: None,
+        replay: None,
         rejections: 0,
     };
 
@@ -163,8 +164,8 @@ struct Learner {
     activity: Activity,
     /// The batch that is currently being received from the coordinator.
     batch: Option<BatchAssembler>,
-    /// The config of that batch's step, if it is a recorded one.
-    replay_config: Option<RunConfig>,
+    /// The settings of that batch's step, if it is a recorded one.
+    replay: Option<RecordedSettings>,
     /// How often in a row the coordinator has answered that the run has another learner.
     rejections: u32,
 }
@@ -266,8 +267,7 @@ impl Learner {
     /// Makes the run continue from the version that the coordinator has recorded. If the run's
     /// model isn't loaded, this loads it.
     async fn resume(&mut self, welcome: LearnerWelcome) -> Result<(), LearnerError> {
-        let spec = welcome.spec.unwrap_or_default();
-        let resume = welcome.resume;
+        let spec = welcome.spec.clone().unwrap_or_default();
         let settings = Settings::from_spec(&spec)?;
 
         // The model of an earlier run is dropped before the next one is loaded, to free its memory.
@@ -283,10 +283,16 @@ impl Learner {
 
         let options = self.options.clone();
         self.task = Some(run_blocking(move || {
-            let opened = match reusable {
-                Some(run) => run.resume(resume.as_ref()),
-                None => load_run(settings, &options, ranks, resume.as_ref()),
-            };
+            let opened =
+                checkpoints_to_resume(&settings, &options, &welcome).and_then(|checkpoints| {
+                    match reusable {
+                        Some(run) => run.resume(&welcome),
+                        None => {
+                            let model = load_model(settings, options.device, ranks)?;
+                            LearnerRun::open(model, checkpoints, welcome.resume.as_ref())
+                        }
+                    }
+                });
             with_ready_message(opened, options.device)
         }));
         Ok(())
@@ -325,11 +331,14 @@ impl Learner {
         match command {
             Command::BeginStep(begin) if !begin.replay_config.is_empty() => {
                 let config = RunConfig::from_toml(&begin.replay_config);
-                self.replay_config = Some(config.map_err(LearnerError::from)?);
+                self.replay = Some(RecordedSettings {
+                    config: config.map_err(LearnerError::from)?,
+                    probe: begin.replay_probe_tokens.clone(),
+                });
                 self.batch = Some(run.begin_replay(begin));
             }
             Command::BeginStep(begin) => {
-                self.replay_config = None;
+                self.replay = None;
                 let limits = run.model.limits();
                 self.batch = Some(BatchAssembler::begin(
                     begin,
@@ -370,14 +379,14 @@ impl Learner {
         self.activity = Activity::Learning { step };
         let progress = self.progress.clone();
         let updates = self.options.updates.clone();
-        let replay_config = self.replay_config.take();
+        let replay = self.replay.take();
         let device = self.options.device;
         self.task = self.run.take().map(|mut run| {
             run.seconds_checkpoint = self.last_save_time.as_secs_f64();
             run.trainer.options.updates = updates.clone();
             run_blocking(move || {
-                let result = updates.run(device, || match replay_config {
-                    Some(config) => run.replay(&batch, config, &progress),
+                let result = updates.run(device, || match replay {
+                    Some(recorded) => run.replay(&batch, recorded, &progress),
                     None => run.step(&batch, &progress),
                 });
                 (Some(run), result.map(Message::StepResult))
@@ -422,28 +431,42 @@ async fn wait_unless_hung<T>(
     }
 }
 
-/// Loads the model and the teacher, and opens the run from its checkpoints. This blocks.
-fn load_run(
-    settings: Settings,
+/// Opens the run's checkpoints, without that of a step which the coordinator can't record. That step
+/// is trained again on another batch, so a later restart must not find it. This blocks.
+fn checkpoints_to_resume(
+    settings: &Settings,
     options: &LearnerOptions,
-    ranks: Option<ConnectedRanks>,
-    resume: Option<&PolicyVersion>,
-) -> Result<LearnerRun, LearnerError> {
+    welcome: &LearnerWelcome,
+) -> Result<CheckpointStore, LearnerError> {
     let folder = match &options.state_dir {
         Some(folder) => folder.clone(),
         None => Path::new(&settings.run_dir).join("checkpoints"),
     };
     let checkpoints = CheckpointStore::new(folder, &settings.run_id);
 
-    let mut model = LearnerModel::load(settings, options.device)?;
+    if welcome.discard_unrecorded_step
+        && let Some(recorded) = &welcome.resume
+    {
+        checkpoints.remove_after(recorded.step)?;
+    }
+    Ok(checkpoints)
+}
+
+/// Loads the model and the teacher. This blocks.
+fn load_model(
+    settings: Settings,
+    device: DeviceName,
+    ranks: Option<ConnectedRanks>,
+) -> Result<LearnerModel, LearnerError> {
+    let mut model = LearnerModel::load(settings, device)?;
     if let Some(ranks) = ranks {
         model.share_with(ranks);
     }
     if let Some(teacher_settings) = &model.settings.train.teacher {
-        let teacher = Teacher::load(teacher_settings, &model, options.device)?;
+        let teacher = Teacher::load(teacher_settings, &model, device)?;
         model.teacher = Some(Arc::new(teacher));
     }
-    LearnerRun::open(model, checkpoints, resume)
+    Ok(model)
 }
 
 /// Pairs a run that was just opened with its Ready message.

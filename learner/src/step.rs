@@ -14,9 +14,9 @@ use tina_model::Dropout;
 use tina_proto::v1::{LogprobsApart, PolicyVersion, StepMetrics, StepResult};
 use tina_trainer::{
     ForwardOutput, Loss, Optimizer, Progress, Snapshot, TrainError, TrainingSequence,
-    loss::LossStats,
+    advantage::advantages, loss::LossStats,
 };
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::{
     batch::Batch,
@@ -45,6 +45,7 @@ struct StepOutcome {
     metrics: StepMetrics,
     /// The samples whose log-probs differ between the learner and the sampler.
     logprob_mismatch: Vec<LogprobsApart>,
+    advantages: Vec<f64>,
 }
 
 /// One optimizer update on the whole batch.
@@ -95,6 +96,7 @@ impl LearnerRun {
             metrics: Some(metrics),
             probe_logprobs: self.probe_logprobs.clone(),
             apart: outcome.logprob_mismatch,
+            advantages: outcome.advantages,
         };
 
         self.version = version;
@@ -117,6 +119,7 @@ impl LearnerRun {
         Ok(StepOutcome {
             metrics,
             logprob_mismatch: Vec::new(),
+            advantages: Vec::new(),
         })
     }
 
@@ -157,7 +160,9 @@ impl LearnerRun {
         add_cost(&mut metrics, &rewards.cost);
 
         // Turn the rewards into group-relative advantages, and give each token its loss weight.
-        let mut sequences = weighted_sequences(&trained, train, &rewards.by_group);
+        let advantages = advantages(&rewards.by_group, train.advantage);
+        debug!(?advantages, "advantages of the batch, by group");
+        let mut sequences = weighted_sequences(&trained, train, &advantages);
 
         // On-policy distillation adds a per-token term to the advantages.
         if let Some(teacher) = &self.model.teacher {
@@ -188,6 +193,7 @@ impl LearnerRun {
         Ok(StepOutcome {
             metrics,
             logprob_mismatch,
+            advantages: advantages.concat(),
         })
     }
 

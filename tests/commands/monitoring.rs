@@ -312,10 +312,13 @@ fn a_second_signal_and_a_failed_resume_are_recorded_too() {
 #[test]
 fn a_paused_run_ends_at_its_time_limit() {
     let bench = Bench::new();
-    // Without workers no step ends, so only the check during a pause can end this run.
-    let up = idle_coordinator(&bench, "paused", &sets(&["run.max_hours=1e-9"]));
+    // No step ends, because the reward never answers, so only the pause can end this run in time.
+    let silent = "reward=[{kind='external', command=['sleep', '600'], timeout_s=600}]";
+    let mut up = bench.up("paused", &sets(&["run.max_hours=1e-9", silent]));
+    up.wait_for("the start", |_| true);
     assert_eq!(bench.run(&["control", "pause", "paused"]).status, Some(0));
     assert_eq!(up.finish().summary()["end"]["reason"], "time_limit");
+    assert!(coordinator_log(&bench, "paused").contains("reached during a pause"));
 }
 
 #[test]

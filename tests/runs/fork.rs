@@ -253,6 +253,22 @@ fn an_asynchronous_run_is_rebuilt_from_its_stale_batches() {
     assert_eq!(digests(&bench, "b")[..4], digests(&bench, "a")[..4]);
 }
 
+#[test]
+fn a_limited_update_is_replayed_with_its_own_probe_if_the_fork_has_other_prompts() {
+    let bench = Bench::new();
+    train(
+        &bench,
+        "a",
+        &format!("--set learner.max_policy_change=0.001 {FEW_CHECKPOINTS}"),
+    );
+    train(
+        &bench,
+        "b",
+        "--from a@4 --set data.prompt_template=Q:{question}",
+    );
+    assert_eq!(digests(&bench, "b")[..4], digests(&bench, "a")[..4]);
+}
+
 /// Smaller micro-batches change the gradient by rounding, as another processor would.
 #[test]
 fn a_step_that_is_rebuilt_with_other_rounding_keeps_all_inherited_steps() {
@@ -294,7 +310,7 @@ fn evaluations_of_another_reward_are_kept_but_not_compared() {
 }
 
 #[test]
-fn a_fork_may_train_on_another_dataset_unless_it_must_replay_sft_on_the_old_one() {
+fn a_fork_may_train_on_another_dataset_unless_it_must_replay_unrecorded_sft_targets() {
     let bench = Bench::new();
     train(&bench, "a", &format!("--set sft.steps=2 {FEW_CHECKPOINTS}"));
     let rows = fs::read_to_string(bench.path("problems.jsonl")).unwrap();
@@ -303,6 +319,13 @@ fn a_fork_may_train_on_another_dataset_unless_it_must_replay_sft_on_the_old_one(
     train(&bench, "b", "--from a@4");
     assert_eq!(digests(&bench, "b")[..4], digests(&bench, "a")[..4]);
     assert!(evals(&bench, "b")[0].superseded);
+    train(&bench, "in-sft", "--from a@1");
+    assert_eq!(digests(&bench, "in-sft")[0], digests(&bench, "a")[0]);
+
+    // Earlier releases didn't record their batches.
+    let db = rusqlite::Connection::open(bench.path("runs/a/run.db")).unwrap();
+    db.execute_batch("DELETE FROM updates").unwrap();
+    drop(db);
     assert_refused(
         &up(&bench, "c", "--from a@1"),
         "a step with a checkpoint ([2, 6])",

@@ -1,4 +1,5 @@
-//! Makes the messages in which the learner receives the batch of a step.
+//! Makes the record of a step's batch, and from that the messages for the learner. A new step and
+//! a replayed one therefore reach the learner in the same way.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +10,8 @@ use tina_base::{GroupId, RoundId, Version};
 use tina_config::RunConfig;
 use tina_data::{Prompt, SftExample, SftSchedule};
 use tina_proto::v1;
-use tina_results::{Comparison, Completion, Group};
+use tina_results::{Comparison, Group};
+use tina_run::journal::UpdateRecord;
 
 use super::prompts::with_grammar;
 
@@ -18,8 +20,7 @@ pub(super) struct StepBatch<'a> {
     pub(super) config: &'a RunConfig,
     pub(super) params: v1::SamplingParams,
     pub(super) sft_schedule: &'a SftSchedule,
-    /// The policy version that the step starts from.
-    pub(super) version: Version,
+    pub(super) step: u64,
     /// The keys are the numbers of the prompts' groups.
     pub(super) prompts: BTreeMap<u32, Arc<Prompt>>,
     /// An SFT step on existing targets has no groups.
@@ -27,27 +28,22 @@ pub(super) struct StepBatch<'a> {
 }
 
 impl StepBatch<'_> {
-    /// Returns the announcement of the batch, and the groups to train on.
-    pub(super) fn messages(&self) -> (v1::BeginStep, Vec<v1::TrainingGroup>) {
-        let groups = match self.sft_schedule.steps.get(self.version.step as usize) {
-            Some(examples) => self.sft_groups(examples),
-            None => self.sampled_groups(),
-        };
-        let completions = self.groups.iter().flatten();
-        let known: BTreeSet<&Version> = completions.flat_map(|one| one.versions()).collect();
-        let begin = v1::BeginStep {
-            version: Some(self.version.into()),
-            groups: groups.len() as u32,
-            known: known.into_iter().map(|&version| version.into()).collect(),
-            replay_config: String::new(),
-        };
-        (begin, groups)
+    pub(super) fn record(&self) -> UpdateRecord {
+        let examples = self.sft_schedule.steps.get(self.step as usize - 1);
+        UpdateRecord {
+            groups: match examples {
+                Some(examples) => self.sft_groups(examples),
+                None => self.sampled_groups(),
+            },
+            is_sampled: examples.is_none(),
+            ..UpdateRecord::default()
+        }
     }
 
     /// Returns the examples on which the learner measures its loss after the step. That happens after
     /// the last SFT step, and at the interval of evaluations.
     pub(super) fn held_out_groups(&self) -> Vec<v1::TrainingGroup> {
-        let step = self.version.step + 1;
+        let step = self.step;
         let last = (self.sft_schedule.steps.len() as u64).min(self.config.run.steps);
         if step > last || step < last && !step.is_multiple_of(self.config.eval.every) {
             return Vec::new();
@@ -60,7 +56,7 @@ impl StepBatch<'_> {
                 group_id: group.to_wire(),
                 params: Some(self.params.clone()),
                 prompt_tokens: prompt.clone(),
-                completions: vec![sft_completion(group, self.version, prompt, example)],
+                completions: vec![sft_completion(group, prompt, example)],
                 held_out: true,
             });
         }
@@ -71,10 +67,10 @@ impl StepBatch<'_> {
     fn sft_groups(&self, examples: &[SftExample]) -> Vec<v1::TrainingGroup> {
         let mut groups = Vec::new();
         for (number, example) in (0..).zip(examples) {
-            let group = RoundId::train(self.version.step + 1).group(number);
+            let group = RoundId::train(self.step).group(number);
             let prompt = self.prompts.get(&number);
             let prompt = prompt.map_or(&[][..], |prompt| &prompt.tokens);
-            let completion = sft_completion(group, self.version, prompt, example);
+            let completion = sft_completion(group, prompt, example);
             groups.push(self.message(group, vec![completion]));
         }
         groups
@@ -82,7 +78,7 @@ impl StepBatch<'_> {
 
     fn sampled_groups(&self) -> Vec<v1::TrainingGroup> {
         // SFT on the model's own completions (rejection sampling) trains only on the correct ones.
-        let is_sft = self.version.step < self.config.sft.steps;
+        let is_sft = self.step <= self.config.sft.steps;
         let comparison = Comparison::new(self.config);
 
         let mut groups = Vec::new();
@@ -93,7 +89,11 @@ impl StepBatch<'_> {
             let mut completions = Vec::with_capacity(group.len());
             for (scored, reward) in group.iter().zip(comparison.values(group)) {
                 completions.push(v1::TrainingCompletion {
-                    completion: Some(scored.wire().clone()),
+                    completion: Some(v1::Completion {
+                        group_id: scored.id().group.to_wire(),
+                        sample_index: scored.id().index,
+                        ..v1::Completion::default()
+                    }),
                     reward: reward.unwrap_or(0.0),
                     judged: reward.is_some() && (scored.correct || !is_sft),
                 });
@@ -108,13 +108,7 @@ impl StepBatch<'_> {
         group: GroupId,
         completions: Vec<v1::TrainingCompletion>,
     ) -> v1::TrainingGroup {
-        // Episodes carry their own prompts.
-        let mut sampled = completions.iter().flat_map(|one| &one.completion);
-        let prompt = if sampled.any(|completion| completion.episode.is_some()) {
-            None
-        } else {
-            self.prompts.get(&group.number()).map(Arc::as_ref)
-        };
+        let prompt = self.prompts.get(&group.number()).map(Arc::as_ref);
         v1::TrainingGroup {
             group_id: group.to_wire(),
             params: Some(with_grammar(&self.params, prompt)),
@@ -125,28 +119,55 @@ impl StepBatch<'_> {
     }
 }
 
-/// Given all completions that were sampled for a step of `config`, returns the groups that it was
-/// trained on. If dynamic sampling replaced a group, only the last replacement is returned.
-pub(super) fn trained_on(config: &RunConfig, sampled: Vec<Arc<Completion>>) -> Vec<Group> {
-    let places = config.algorithm.prompts_per_step.max(1);
-    let mut groups: BTreeMap<u32, Group> = BTreeMap::new();
-    for scored in sampled {
-        let group = scored.id().group;
-        let completions = groups.entry(group.number() % places).or_default();
-        // Completions are ordered by group, so a later group replaces an earlier one.
-        completions.retain(|other| other.id().group == group);
-        completions.push(scored);
+/// Returns the announcement and the groups of the step after `version`. `sampled` has the
+/// completions that the record refers to, in its order.
+pub(super) fn messages(
+    record: UpdateRecord,
+    sampled: &[Group],
+    version: Version,
+) -> (v1::BeginStep, Vec<v1::TrainingGroup>) {
+    let mut groups = record.groups;
+    for (position, group) in groups.iter_mut().enumerate() {
+        let completions = group
+            .completions
+            .iter_mut()
+            .flat_map(|one| &mut one.completion);
+        match sampled.get(position) {
+            Some(sampled) => {
+                for (completion, scored) in completions.zip(sampled) {
+                    completion.clone_from(scored.wire());
+                }
+            }
+            None => completions.for_each(|target| complete_sft_target(target, version)),
+        }
     }
-    groups.into_values().collect()
+
+    let known: BTreeSet<&Version> = sampled
+        .iter()
+        .flatten()
+        .flat_map(|one| one.versions())
+        .collect();
+    let begin = v1::BeginStep {
+        version: Some(version.into()),
+        groups: groups.iter().filter(|group| !group.held_out).count() as u32,
+        known: known.into_iter().map(|&version| version.into()).collect(),
+        replay_config: String::new(),
+        replay_probe_tokens: record.probe_tokens,
+    };
+    (begin, groups)
+}
+
+/// The learner expects log-probs and a policy version, but doesn't use them for SFT.
+fn complete_sft_target(target: &mut v1::Completion, version: Version) {
+    target.logprobs = vec![0.0; target.tokens.len()];
+    target.versions = vec![v1::VersionSpan {
+        start: 0,
+        version: Some(version.into()),
+    }];
 }
 
 /// Wraps an SFT example as a training completion.
-fn sft_completion(
-    group: GroupId,
-    version: Version,
-    prompt: &[u32],
-    example: &SftExample,
-) -> v1::TrainingCompletion {
+fn sft_completion(group: GroupId, prompt: &[u32], example: &SftExample) -> v1::TrainingCompletion {
     let mut tokens = example.tokens.clone();
     tokens.extend(
         example
@@ -158,14 +179,10 @@ fn sft_completion(
     let is_episode = !example.masked.is_empty() || !example.separate.is_empty();
     let completion = v1::Completion {
         group_id: group.to_wire(),
-        // The learner expects log-probs, but doesn't use them for SFT.
-        logprobs: vec![0.0; tokens.len()],
+
         tokens,
         finish_reason: v1::FinishReason::Stop.into(),
-        versions: vec![v1::VersionSpan {
-            start: 0,
-            version: Some(version.into()),
-        }],
+
         episode: is_episode.then(|| sft_episode(prompt, example)),
         ..v1::Completion::default()
     };

@@ -182,7 +182,7 @@ impl EventLoop {
                 },
                 _ = tick.tick() => {
                     self.timed(|this| this.handle(Event::Tick));
-                    self.check_limit_while_paused();
+                    self.enforce_limit();
                     self.policies.write_if_due(self.reporter.now());
                     // Reset the timer so that a slow tick can't starve other events.
                     tick.reset();
@@ -389,7 +389,7 @@ impl EventLoop {
             outcome = RunEnd::Failed(why);
         }
 
-        // A limit that ends a pause ends the run as it would have after a step.
+        // A limit that cuts the run off ends it as it would have after a step.
         if let RunEnd::Finished { stopped_early } = &mut outcome {
             *stopped_early = matches!(reason, EndReason::Stopped(_));
         }

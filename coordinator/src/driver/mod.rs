@@ -10,6 +10,7 @@
 //!   episodes in an environment. [`caller`] talks to the Python script that drives the run.
 //! - `roles` holds the gRPC streams to the workers and the learner.
 //! - `batch` makes the messages of a step's batch for the learner.
+//! - `budget` decides what still fits into the limits of time and cost.
 //! - `policies` manages the adapters.
 //! - `reporter` records steps, evaluations and costs, and publishes them as `events`.
 //!
@@ -17,6 +18,7 @@
 //! adapters are made from, and `end_record` why it ended.
 
 mod batch;
+mod budget;
 pub mod caller;
 mod end_record;
 mod episodes;

@@ -269,6 +269,9 @@ pub(super) fn plan(
         },
         fixed_policies: fixed.map(|policy| policy.version).collect(),
         saved_adapter: saved_adapter(folder, resumed),
+        settings_since: training
+            .and_then(|training| training.history.settings.stages().last())
+            .map(|stage| stage.after_step),
         episodes: config.has_environment() || prepared.caller_episode_tokens().is_some(),
         probe_tolerance: PROBE_TOLERANCE,
     }

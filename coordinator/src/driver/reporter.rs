@@ -29,7 +29,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::{RunEvent, RunSummary};
+use super::{
+    RunEvent, RunSummary,
+    budget::{self, Budget},
+};
 use crate::{
     metrics::{add_evaluation, eval_record, step_record},
     services::Shared,
@@ -268,26 +271,17 @@ impl Reporter {
         no_signal_reason(&self.tail, streak, &self.evals, &self.config)
     }
 
-    /// Returns the reason to end and a warning, if another step would exceed the run's time limit.
-    pub(super) fn out_of_time(&self, scheduler: &Scheduler) -> Option<(EndReason, String)> {
-        let (limit, key) = self.at_last_step.time_limit(&self.config)?;
-        // The run finishes all open steps, and opens one more before this is checked again.
-        let open_steps = (scheduler.steps_begun() - scheduler.steps_done()).max(1);
-        let next_is_done = self.at_last_step.elapsed_seconds + self.estimate(open_steps + 1);
-        (next_is_done > limit).then(|| {
-            let warning = format!(
-                "{key} is nearly reached, so the run begins no further step; to continue, \
-                 raise the limit and use `--resume`"
-            );
-            (EndReason::from_limit_key(key), warning)
-        })
-    }
-
-    /// Returns the key of the time or cost limit, if the run has already reached it.
-    pub(super) fn exceeded_limit(&self, scheduler: &Scheduler) -> Option<&'static str> {
+    /// Returns `None` if the run has no limit of time or cost.
+    pub(super) fn budget(&self, scheduler: &Scheduler) -> Option<Budget> {
         let counters = self.counters(scheduler);
         let (limit, key) = counters.time_limit(&self.config)?;
-        (counters.elapsed_seconds >= limit).then_some(key)
+        Some(Budget {
+            key,
+            seconds_left: limit - counters.elapsed_seconds,
+            step_seconds: self.step_seconds(),
+            eval_seconds: budget::eval_seconds(&self.config, &self.tail, &self.evals),
+            eval_every: self.config.eval.every,
+        })
     }
 
     fn step_seconds(&self) -> f64 {

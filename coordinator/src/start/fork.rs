@@ -258,6 +258,10 @@ impl<'a> Parent<'a> {
             if recorded.needs_teacher() && changed.contains(&ChangedInput::Teacher) {
                 return Err(cannot_rebuild(MissingInput::Teacher));
             }
+            recorded.check_teacher(&current).map_err(cannot_rebuild)?;
+            if self.journal.update(step)?.is_some() {
+                continue;
+            }
             // SFT targets end with a stop token.
             if recorded.needs_examples() && changed.contains(&ChangedInput::StopTokens) {
                 return Err(cannot_rebuild(MissingInput::Examples));

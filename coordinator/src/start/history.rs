@@ -93,6 +93,7 @@ impl RunHistory {
                 .map(JournalWrite::ForgetEvaluationSamples),
         );
         writes.extend(self.step_before_edit.map(JournalWrite::MarkChangeAfter));
+        writes.extend(self.step_before_edit.map(JournalWrite::DiscardOpenSteps));
         writes.push(self.settings.journal_write());
         writes
     }

@@ -220,6 +220,20 @@ impl Scheduler {
         }
     }
 
+    /// Whether the result of the next step could be recorded, if a learner that connects now already
+    /// has it. That needs the batch and the settings that it was trained with.
+    pub fn can_record_next_step(&self) -> bool {
+        if self.policy.is_some() {
+            return self.batch.is_some();
+        }
+        let next = self.done.steps() + 1;
+        if next > self.plan.steps || self.plan.settings_since == Some(self.done.steps()) {
+            return false;
+        }
+        self.restored_round(RoundId::train(next))
+            .is_some_and(|round| round.is_complete())
+    }
+
     /// Accepts the learner's policy version when it is one step ahead of the run's database. That
     /// happens if the step's result was lost before the coordinator recorded it.
     fn take_missed_result(&mut self, version: Version, recorded: Version, result: v1::StepResult) {
@@ -452,6 +466,7 @@ impl Scheduler {
             version,
             record,
             logprob_mismatch: result.apart,
+            advantages: result.advantages,
             groups: batch.round.batch(),
         })));
         self.adopt(version, Some(result.probe_logprobs));

@@ -16,6 +16,7 @@
 //!   a standalone evaluation.
 //! - `policy` has the policy version to sample with, and the log-prob check that verifies weight sync.
 //!   `direct` schedules weight sync over NCCL.
+//! - `ending` decides what a pause, a stop or an early end means for the open steps.
 //! - `pacing` lets a caller, such as a Python script, request each step and evaluation.
 //! - `deadlines` enforces timeouts, `timeline` records where the time goes, and `snapshot` builds
 //!   status reports.
@@ -27,6 +28,7 @@ mod address;
 mod deadlines;
 mod direct;
 mod dispatch;
+mod ending;
 mod fixed_policies;
 #[cfg(test)]
 mod layout_simulation;
@@ -188,6 +190,7 @@ impl Scheduler {
             Event::Pause => self.paused = self.stop_after.is_none(),
             Event::Resume => self.paused = false,
             Event::Stop => self.stop(),
+            Event::Halt => self.finish(),
         }
         self.advance();
         self.update_lanes();
@@ -308,18 +311,11 @@ impl Scheduler {
             if self.rounds.open.values().any(Round::is_complete) && self.close_rounds() {
                 continue;
             }
-            if self.is_between_rounds() && self.next_round().is_none() && self.may_finish() {
+            if !self.has_work_left() && self.may_finish() {
                 return self.finish();
             }
             return self.dispatch();
         }
-    }
-
-    fn finish(&mut self) {
-        self.over = Some(RunOutcome::Done);
-        self.out.push(Command::Finish {
-            stopped_early: !self.rounds.open.is_empty() || self.next_round().is_some(),
-        });
     }
 
     /// Marks weight sync as finished when the first worker holds the policy version. The others

@@ -105,7 +105,7 @@ impl Rounds {
 
     /// Returns the latest training step that is being sampled or whose batch is waiting for the
     /// learner.
-    fn newest_step(&self) -> Option<u64> {
+    pub(super) fn newest_step(&self) -> Option<u64> {
         let mut newest = self.open.keys().rev();
         let train = newest.find(|id| id.purpose() == Purpose::Train);
         train.map(|id| id.step())
@@ -147,9 +147,7 @@ impl Scheduler {
     /// within the staleness limit. For on-policy training and evaluations, a worker must also
     /// have loaded that policy.
     fn may_open(&self, id: RoundId) -> bool {
-        // A pause lets the open steps finish, and these can't be trained before a due evaluation.
-        let unblocks_steps = id.purpose() == Purpose::Eval && self.rounds.newest_step().is_some();
-        if self.stop_after.is_some() || (self.paused && !unblocks_steps) {
+        if !self.may_begin(id) {
             return false;
         }
         if id.purpose() == Purpose::Train && !self.may_sample(id.step()) {
@@ -191,21 +189,29 @@ impl Scheduler {
     /// Creates the sampling state for a training step or evaluation, and restores any of its
     /// completions that are already stored.
     pub(super) fn begin_round(&mut self, id: RoundId) -> Option<Round> {
-        let version = self.policy()?;
+        let round = self.restored_round(id)?;
+        self.rounds
+            .restored
+            .retain(|scored| scored.id().group.round() != id);
+        Some(round)
+    }
+
+    /// Returns a round as it would begin now.
+    pub(super) fn restored_round(&self, id: RoundId) -> Option<Round> {
         let admits = match (id.purpose(), self.plan.max_staleness) {
-            (Purpose::Eval, _) => AllowedVersions::Exactly(version),
+            (Purpose::Eval, _) => AllowedVersions::Exactly(self.policy()?),
             (Purpose::Train, 0) => AllowedVersions::Exactly(self.done.base_version(id)?),
             (Purpose::Train, _) => AllowedVersions::Since(self.plan.oldest_version(id.step())),
         };
         let shape = RoundShape::new(&self.plan, id);
         let mut round = Round::new(id, admits, shape.clone(), self.now);
-        let (versions, now) = (&self.done.versions, self.now);
-        let restored = &mut self.rounds.restored;
-        restored.retain(|scored| !round.restore(scored, versions, now));
+        for scored in &self.rounds.restored {
+            round.restore(scored, &self.done.versions, self.now);
+        }
         if self.plan.scores_whole_rounds && !round.is_complete() {
             // The coordinator stopped while it was storing this batch. Sample all of it again, so
             // that the reward functions see a whole batch.
-            return Some(Round::new(id, admits, shape, now));
+            return Some(Round::new(id, admits, shape, self.now));
         }
         Some(round)
     }
@@ -254,6 +260,7 @@ impl Scheduler {
     fn closable_round(&self) -> Option<RoundId> {
         let next_step = RoundId::train(self.done.steps() + 1);
         let may_train = self.batch.is_none()
+            && next_step.step() <= self.plan.steps
             && !self.done.eval_is_due(&self.plan)
             && self.may_train(next_step.step());
         for round in self.rounds.open.values() {
@@ -276,37 +283,5 @@ impl Scheduler {
             groups: round.batch(),
             tokens: round.tokens,
         })));
-    }
-
-    /// From now on no new step begins, and the run ends after the current one.
-    pub(super) fn stop(&mut self) {
-        // A paced run abandons a step that is still being sampled, because its caller may be gone,
-        // and with it the reward functions.
-        let is_sampling = self.rounds.newest_step().is_some() && !self.plan.is_paced;
-        let is_under_way = is_sampling || self.batch.is_some();
-        let last = self.done.steps() + u64::from(is_under_way);
-        self.stop_after.get_or_insert(last);
-        // A pause suspends the timeouts for missing workers, without which a stop could wait forever.
-        self.paused = false;
-    }
-
-    /// Makes the newest started step the run's last. The final evaluation still follows. Returns
-    /// false if that step was the last one anyway.
-    pub fn end_here(&mut self) -> bool {
-        let planned = self.plan.steps;
-        self.plan.steps = self.steps_begun().min(planned);
-        self.plan.steps < planned
-    }
-
-    /// Whether a stop was requested, and the step in progress at that time has finished or no longer
-    /// can. Nothing opens after a stop, so the run doesn't wait for a step that needs an evaluation
-    /// first, or that a rollback has discarded.
-    pub(super) fn has_stopped(&self) -> bool {
-        let Some(last) = self.stop_after else {
-            return false;
-        };
-        let can_finish = self.rounds.open.contains_key(&RoundId::train(last))
-            && !self.done.eval_is_due(&self.plan);
-        self.batch.is_none() && !can_finish
     }
 }

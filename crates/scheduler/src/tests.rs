@@ -58,6 +58,7 @@ pub(super) fn plan() -> SchedulerPlan {
         launched_workers: 0,
         fixed_policies: Vec::new(),
         saved_adapter: None,
+        settings_since: None,
         episodes: false,
         probe_tolerance: 0.1,
     }

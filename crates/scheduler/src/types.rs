@@ -80,6 +80,8 @@ pub struct SchedulerPlan {
     /// The digest of the adapter that `adapters/latest` held when the coordinator started. A fork
     /// without steps of its own has none, so that it always rebuilds the checkpoint of its first step.
     pub saved_adapter: Option<[u8; 32]>,
+    /// The number of steps that were done when the run's current settings took effect.
+    pub settings_since: Option<u64>,
     /// Whether each sample is a multi-turn episode. An environment program runs it, and workers
     /// serve its model calls.
     pub episodes: bool,
@@ -178,6 +180,8 @@ pub enum Event {
     Resume,
     /// A request to end the run once the current step has finished.
     Stop,
+    /// Ends the run at once. The journal keeps the completions of its open steps.
+    Halt,
 }
 
 impl Event {
@@ -206,6 +210,8 @@ pub struct StepDone {
     /// The per-token differences between the learner's log-probs and the log-probs recorded during
     /// sampling.
     pub logprob_mismatch: Vec<v1::LogprobsApart>,
+    /// The learner's advantage of each completion, in the order of the batch.
+    pub advantages: Vec<f64>,
     /// The batch, with groups and completions in order.
     pub groups: Vec<Group>,
 }

@@ -55,7 +55,7 @@ fn begin(groups: u32) -> BatchAssembler {
             version: Some(version()),
             groups,
             known: Vec::new(),
-            replay_config: String::new(),
+            ..BeginStep::default()
         },
         &version(),
         &[],
@@ -109,7 +109,7 @@ fn a_step_from_another_version_is_refused() {
             version: Some(other),
             groups: 1,
             known: Vec::new(),
-            replay_config: String::new(),
+            ..BeginStep::default()
         };
         let mut assembly = BatchAssembler::begin(begin, &version(), &[], LIMITS);
         assembly.push(group(1));
@@ -142,7 +142,7 @@ fn older_versions_count_when_they_are_announced_and_none_that_the_learner_did_no
             version: Some(version()),
             groups: 1,
             known: vec![known],
-            replay_config: String::new(),
+            ..BeginStep::default()
         };
         let mut assembly = BatchAssembler::begin(begin, &version(), history, LIMITS);
         let mut group = group(2);

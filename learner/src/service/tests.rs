@@ -71,6 +71,7 @@ impl Peer {
             spec: Some(spec.clone()),
             resume,
             heartbeat_ms: 100,
+            discard_unrecorded_step: false,
         };
         self.send(Command::Welcome(welcome)).await;
     }
@@ -110,7 +111,7 @@ impl Peer {
             version,
             groups,
             known: Vec::new(),
-            replay_config: String::new(),
+            ..BeginStep::default()
         }))
         .await;
         for group in wire(batch) {

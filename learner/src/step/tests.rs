@@ -27,7 +27,7 @@ fn batch_for(trainer: &LearnerRun) -> Batch {
 fn sequences(batch: &Batch, settings: &TrainSettings) -> Vec<TrainingSequence> {
     let given = |group: &Group| group.samples.iter().map(|sample| sample.reward).collect();
     let rewards: Vec<Vec<Option<f64>>> = batch.groups.iter().map(given).collect();
-    weighted_sequences(batch, settings, &rewards)
+    weighted_sequences(batch, settings, &advantages(&rewards, settings.advantage))
 }
 
 /// Returns the loss, the flattened gradient, and the number of computed token positions.

@@ -856,6 +856,9 @@ pub struct StepResult {
     /// The completions whose log-probs differ between the learner and the sampler.
     #[prost(message, repeated, tag = "5")]
     pub apart: ::prost::alloc::vec::Vec<LogprobsApart>,
+    /// The advantage of each completion, in the order of the batch. An SFT step has none.
+    #[prost(double, repeated, tag = "6")]
+    pub advantages: ::prost::alloc::vec::Vec<f64>,
 }
 /// How far the learner's log-probs of a completion's tokens are from those recorded at sampling.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -978,6 +981,10 @@ pub struct LearnerWelcome {
     pub resume: ::core::option::Option<PolicyVersion>,
     #[prost(uint32, tag = "3")]
     pub heartbeat_ms: u32,
+    /// The coordinator can't record the step after `resume`, because its batch or its settings have
+    /// changed. A learner that has already trained that step must discard it.
+    #[prost(bool, tag = "4")]
+    pub discard_unrecorded_step: bool,
 }
 /// Groups follow, then EndStep. `version` is what the learner must hold; the step makes step + 1.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -994,6 +1001,9 @@ pub struct BeginStep {
     /// `version` is then the recorded one, from which the learner's may differ by rounding.
     #[prost(string, tag = "4")]
     pub replay_config: ::prost::alloc::string::String,
+    /// The probe on which that step measured `learner.max_policy_change`. Earlier releases recorded none.
+    #[prost(uint32, repeated, tag = "5")]
+    pub replay_probe_tokens: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TrainingGroup {

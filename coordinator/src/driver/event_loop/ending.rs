@@ -1,4 +1,5 @@
-//! Executes the orders to pause and stop, and determines why the run has ended.
+//! Executes the orders to pause and stop, enforces the limits of time and cost, and
+//! determines why the run has ended.
 
 use std::net::IpAddr;
 
@@ -16,7 +17,6 @@ pub(super) struct EndCauses {
     /// Why an earlier step than the planned one was made the last.
     pub(super) shortened: Option<EndReason>,
     pub(super) lacks_signal: bool,
-    is_paused: bool,
 }
 
 impl EndCauses {
@@ -32,13 +32,11 @@ impl EventLoop {
             Order::Pause => {
                 self.reporter
                     .announce(format!("pause ordered by {operator}"));
-                self.causes.is_paused = true;
                 self.handle(Event::Pause);
             }
             Order::Resume => {
                 self.reporter
                     .announce(format!("resume ordered by {operator}"));
-                self.causes.is_paused = false;
                 self.handle(Event::Resume);
             }
             Order::Stop => {
@@ -63,19 +61,52 @@ impl EventLoop {
         self.outcome = Some(RunEnd::Interrupted);
     }
 
-    /// Limits are otherwise checked after each step, but a paused run has no steps, and its machines
-    /// still cost money.
-    pub(super) fn check_limit_while_paused(&mut self) {
-        if self.causes.is_paused
-            && self.causes.stop.is_none()
-            && let Some(key) = self.reporter.exceeded_limit(&self.scheduler)
-        {
+    /// Makes the run end after the last step that fits into its limit.
+    pub(super) fn shorten_to_limit(&mut self) {
+        let Some(budget) = self.reporter.budget(&self.scheduler) else {
+            return;
+        };
+        let last = budget.last_step(self.scheduler.steps_done(), self.scheduler.steps_begun());
+        let is_shortened = last.is_some_and(|last| self.scheduler.end_after(last));
+        if is_shortened && self.causes.shortened.is_none() {
+            self.causes.shortened = Some(EndReason::from_limit_key(budget.key));
             self.reporter.warn(format!(
-                "{key} was reached during a pause, so the run ends; to continue, raise the limit and \
-                 use `--resume`"
+                "{} is nearly reached, so the run begins no further step; to continue, \
+                 raise the limit and use `--resume`",
+                budget.key
             ));
-            self.stop(EndReason::from_limit_key(key));
         }
+    }
+
+    /// Ends a run that has reached its limit, whatever it is doing. Its machines cost money also while
+    /// it waits.
+    pub(super) fn enforce_limit(&mut self) {
+        let Some(budget) = self.reporter.budget(&self.scheduler) else {
+            return;
+        };
+        if self.outcome.is_some() || !budget.is_spent() {
+            return;
+        }
+        let when = if self.scheduler.is_paused() {
+            "during a pause"
+        } else if self.failures.is_down() {
+            "while a reward was down"
+        } else if self.scheduler.awaits_connection() {
+            "while a worker or the learner was missing"
+        } else if budget.is_grace_over() {
+            "before the current step or evaluation was done"
+        } else {
+            return;
+        };
+
+        self.reporter.warn(format!(
+            "{} was reached {when}, so the run ends; to continue, raise the limit and use `--resume`",
+            budget.key
+        ));
+        self.causes
+            .stop
+            .get_or_insert(EndReason::from_limit_key(budget.key));
+        self.handle(Event::Halt);
     }
 
     pub(in crate::driver) fn end_reason(&self, outcome: &RunEnd) -> EndReason {

@@ -1,19 +1,26 @@
 //! Executes the scheduler's commands: sends messages, writes the journal, has batches trained.
 
-use std::{collections::BTreeMap, mem::take, sync::Arc};
+use std::mem::take;
 
 use futures::future::try_join_all;
 use tina_base::{RoundId, SampleId, Version};
-use tina_data::Prompt;
+
 use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
 use tina_results::{Group, summary::EARLY_STOPPING_MESSAGE};
-use tina_run::{EndReason, adapters::AdapterChange, journal::JournalWrite};
+use tina_run::{
+    EndReason,
+    adapters::AdapterChange,
+    journal::{JournalWrite, UpdateRecord},
+};
 use tina_scheduler::{Assignment, Command, EvalDone, Event, StepDone, StreamId};
 
 use super::{EventLoop, RunEnd, RunEvent, TaskResult};
-use crate::driver::{batch::StepBatch, provenance::prompt_hash};
+use crate::driver::{
+    batch::{self, StepBatch},
+    provenance::prompt_hash,
+};
 
 impl EventLoop {
     /// Executes a scheduler command. Any events that it causes are added to `pending`.
@@ -103,6 +110,7 @@ impl EventLoop {
             spec: Some(self.shared.spec.clone()),
             resume: resume.map(Into::into),
             heartbeat_ms: self.shared.heartbeat_ms,
+            discard_unrecorded_step: !self.scheduler.can_record_next_step(),
         };
         self.send_to_learner(stream, ToLearner::Welcome(welcome));
     }
@@ -152,6 +160,13 @@ impl EventLoop {
         };
 
         let prompts = self.prompts.for_groups(&done.groups);
+        let step = done.record.step;
+        let update = UpdateRecord {
+            probe_tokens: self.shared.spec.probe_tokens.clone(),
+            advantages: take(&mut done.advantages),
+            ..self.current_batch(step, &done.groups).record()
+        };
+        self.write(JournalWrite::Update(step, update));
         let event = self.step_event(&done, &prompts);
         self.reporter.record_step(done, &prompts, &self.scheduler);
         self.tell_caller(event);
@@ -169,12 +184,7 @@ impl EventLoop {
             }
             None => {}
         }
-        if let Some((reason, text)) = self.reporter.out_of_time(&self.scheduler)
-            && self.scheduler.end_here()
-        {
-            self.causes.shortened.get_or_insert(reason);
-            self.reporter.warn(text);
-        }
+        self.shorten_to_limit();
     }
 
     fn record_eval(&mut self, mut done: EvalDone) {
@@ -287,37 +297,37 @@ impl EventLoop {
     /// Streams the batch of the step after `version` to the learner.
     fn send_batch(&mut self, stream: StreamId, version: Version, groups: &[Group]) {
         let step = version.step + 1;
-        let prompts = self.current_prompts(step, groups);
-        let batch = StepBatch {
-            config: &self.config,
-            params: self.prompts.params(RoundId::train(step), None),
-            sft_schedule: &self.sft_schedule,
-            version,
-            prompts,
-            groups,
-        };
-        let (begin, mut messages) = batch.messages();
-        messages.extend(batch.held_out_groups());
+        let batch = self.current_batch(step, groups);
+        let mut record = batch.record();
+        record.groups.extend(batch.held_out_groups());
+        self.add_prompts_to_provenance(step);
+
+        let (begin, messages) = batch::messages(record, groups, version);
         self.send_step(stream, step, begin, messages);
     }
 
-    /// Returns the prompts of a step by their group's number, and adds them to the provenance of its
-    /// adapter and of all later ones.
-    pub(super) fn current_prompts(
-        &mut self,
-        step: u64,
-        groups: &[Group],
-    ) -> BTreeMap<u32, Arc<Prompt>> {
+    /// Describes the batch of a step with the run's current config and dataset.
+    fn current_batch<'a>(&'a mut self, step: u64, groups: &'a [Group]) -> StepBatch<'a> {
         // After a restart, the replacements of dynamic sampling are only known once they are requested.
         self.prompts.for_groups(groups);
-        let prompts = self.prompts.of_round(RoundId::train(step));
+        StepBatch {
+            prompts: self.prompts.of_round(RoundId::train(step)),
+            config: &self.config,
+            params: self.prompts.params(RoundId::train(step), None),
+            sft_schedule: &self.sft_schedule,
+            step,
+            groups,
+        }
+    }
 
+    /// Adds the prompts of a step to the provenance of its adapter and of all later ones.
+    pub(super) fn add_prompts_to_provenance(&mut self, step: u64) {
+        let prompts = self.prompts.of_round(RoundId::train(step));
         let hashes = prompts
             .values()
             .map(|prompt| prompt_hash(&self.frame, &prompt.text));
         self.policies
             .change(AdapterChange::SetPrompts(step, hashes.collect()));
-        prompts
     }
 
     pub(super) fn send_step(

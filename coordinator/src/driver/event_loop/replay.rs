@@ -1,17 +1,18 @@
 //! Sends recorded steps to a learner whose checkpoint is older than the journal. Nothing is sampled or
 //! scored again, and each step has the settings that it was trained with.
 
-use std::sync::Arc;
-
 use tina_base::{RoundId, Version};
-use tina_results::Completion;
-use tina_run::journal::{JournalError, JournalReader, PromptRow};
+use tina_results::Group;
+use tina_run::{
+    journal::{JournalError, JournalReader, PromptRow, UpdateRecord},
+    settings_history::Stage,
+};
 use tina_scheduler::StreamId;
 
 use super::{EventLoop, TaskResult};
 use crate::{
-    driver::batch::{StepBatch, trained_on},
-    replay::RecordedStep,
+    driver::batch::{self, StepBatch},
+    replay::{MissingInput, RecordedStep},
 };
 
 /// A step's batch as the journal has it.
@@ -19,29 +20,40 @@ use crate::{
 pub(in crate::driver) struct StoredBatch {
     /// The recorded version that the step started from.
     version: Version,
-    completions: Vec<Arc<Completion>>,
+    stage: Box<Stage>,
+    groups: Vec<Group>,
+    /// Earlier releases wrote no record, so theirs is rebuilt from `prompts`.
+    record: Option<UpdateRecord>,
     prompts: Vec<PromptRow>,
 }
 
 impl StoredBatch {
-    fn read(journal: &JournalReader, held: Version) -> Result<Self, JournalError> {
-        let round = RoundId::train(held.step + 1);
+    fn read(journal: &JournalReader, held: Version, stage: Stage) -> Result<Self, JournalError> {
+        let step = held.step + 1;
         let digest = journal.adapter_digest(held.step)?.unwrap_or(held.digest);
+        let groups = journal.trained_groups(step, &stage.config)?;
         Ok(Self {
             version: Version { digest, ..held },
-            completions: journal.batch(round)?,
-            prompts: journal.prompts(round)?,
+            stage: Box::new(stage),
+            groups: groups.into_iter().map(|group| group.completions).collect(),
+            record: journal.update(step)?,
+            prompts: journal.prompts(RoundId::train(step))?,
         })
     }
 }
 
 impl EventLoop {
     /// Reads the batch of the step after `held`, the learner's version, in the background.
-    pub(super) fn replay_batch(&self, stream: StreamId, held: Version) {
+    pub(super) fn replay_batch(&mut self, stream: StreamId, held: Version) {
+        let step = held.step + 1;
+        let Some(stage) = self.settings.stage_of(step).cloned() else {
+            return self.fail(format!("the journal has no settings for step {step}"));
+        };
+
         let journal = self.shared.journal.clone();
         let results = self.results.clone();
         tokio::spawn(async move {
-            let stored = journal.read(move |reader| StoredBatch::read(reader, held));
+            let stored = journal.read(move |reader| StoredBatch::read(reader, held, stage));
             let _ = results.send(match stored.await {
                 Ok(batch) => TaskResult::Replay(stream, batch),
                 Err(error) => TaskResult::Failed(error.into()),
@@ -51,26 +63,8 @@ impl EventLoop {
 
     pub(super) fn send_stored_batch(&mut self, stream: StreamId, stored: StoredBatch) {
         let step = stored.version.step + 1;
-        let settings = self.settings.clone();
-        let (Some(stage), Some(current)) = (settings.stage_of(step), settings.stages().last())
-        else {
-            return self.fail(format!("the journal has no settings for step {step}"));
-        };
-        let config = &stage.config;
-
-        // A script may resume with other rows. The journal has no SFT targets, so those rows are used.
-        let prompts = if self.caller.is_some() && config.is_offline_sft_step(step) {
-            Ok(self.current_prompts(step, &[]))
-        } else {
-            let recorded = RecordedStep {
-                step,
-                stage,
-                prompts: stored.prompts,
-            };
-            recorded.into_prompts(current, self.prompts.dataset())
-        };
-        let prompts = match prompts {
-            Ok(prompts) => prompts,
+        let record = match self.record_to_replay(&stored) {
+            Ok(record) => record,
             Err(missing) => {
                 return self.fail(format!(
                     "step {step} has to be replayed, because the learner has no later checkpoint. That \
@@ -79,16 +73,40 @@ impl EventLoop {
             }
         };
 
+        let (mut begin, groups) = batch::messages(record, &stored.groups, stored.version);
+        begin.replay_config = stored.stage.config.to_toml();
+        self.send_step(stream, step, begin, groups);
+    }
+
+    fn record_to_replay(&mut self, stored: &StoredBatch) -> Result<UpdateRecord, MissingInput> {
+        let step = stored.version.step + 1;
+        let current = self.settings.stages().last().unwrap_or(&stored.stage);
+        let recorded = RecordedStep {
+            step,
+            stage: &stored.stage,
+            prompts: stored.prompts.clone(),
+        };
+        recorded.check_teacher(current)?;
+        if let Some(record) = &stored.record {
+            return Ok(record.clone());
+        }
+
+        // A script may resume with other rows. Without recorded SFT targets, those rows are used.
+        let config = &stored.stage.config;
+        let prompts = if self.caller.is_some() && config.is_offline_sft_step(step) {
+            self.add_prompts_to_provenance(step);
+            self.prompts.of_round(RoundId::train(step))
+        } else {
+            recorded.into_prompts(current, self.prompts.dataset())?
+        };
         let batch = StepBatch {
             config,
             params: self.prompts.params_of(config),
             sft_schedule: &self.sft_schedule,
-            version: stored.version,
+            step,
             prompts,
-            groups: &trained_on(config, stored.completions),
+            groups: &stored.groups,
         };
-        let (mut begin, groups) = batch.messages();
-        begin.replay_config = config.to_toml();
-        self.send_step(stream, step, begin, groups);
+        Ok(batch.record())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, mem::take, sync::Arc, time::Duration};
 
+use futures::future::OptionFuture;
 use tina_base::{Purpose, RoundId};
 use tina_config::ENVIRONMENT_REWARD;
 use tina_results::Completion;
@@ -11,10 +12,10 @@ use tina_scoring::{
     PromptedCompletion, ScoringError,
     failures::{Action, Cause, Failure, FailureTracker, RetryPolicy},
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::sleep};
 
 use super::{EventLoop, RunEnd, TaskResult};
-use crate::StopRequests;
+use crate::{StopRequests, driver::budget::GRACE_SECONDS};
 
 /// Why a run can't begin to score.
 #[derive(Debug, thiserror::Error)]
@@ -57,8 +58,12 @@ impl StoredRound {
 
 impl EventLoop {
     /// This must precede the scheduler's first event. A reward's imports may take minutes, so a second
-    /// request to stop ends the wait.
+    /// request to stop ends the wait, and so does the run's time limit.
     pub(super) async fn prepare_scoring(&mut self, mut stop: watch::Receiver<StopRequests>) {
+        let budget = self.reporter.budget(&self.scheduler);
+        let seconds = budget.map(|budget| (budget.seconds_left + GRACE_SECONDS).max(0.0));
+        let time_left = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+
         tokio::select! {
             biased;
             loaded = self.load_rewards() => {
@@ -69,6 +74,7 @@ impl EventLoop {
             Ok(requests) = stop.wait_for(StopRequests::is_immediate) => {
                 self.interrupt(requests.first_cause());
             }
+            Some(()) = OptionFuture::from(time_left.map(sleep)) => self.enforce_limit(),
         }
     }
 
@@ -94,7 +100,16 @@ impl EventLoop {
             for round in stored.await? {
                 self.recall_scores(round);
             }
-            self.controls.mark_outdated();
+
+            // A new control could hide an outage that is still going on, so the old ones stay unless
+            // the rewards may have changed.
+            let newest = self
+                .shared
+                .journal
+                .read(move |reader| reader.steps(steps.saturating_sub(1)));
+            if newest.await?.last().is_none_or(|step| step.precedes_change) {
+                self.controls.mark_outdated();
+            }
         }
         Ok(())
     }

@@ -8,13 +8,14 @@ use rusqlite::{
     types::{ToSqlOutput, ValueRef},
 };
 
-pub(super) const TABLES: [&str; 7] = [
+pub(super) const TABLES: [&str; 8] = [
     "meta",
     "prompts",
     "completions",
     "episodes",
     "apart",
     "steps",
+    "updates",
     "evals",
 ];
 

@@ -22,7 +22,7 @@ struct Migration {
 }
 
 /// The migrations are ordered from oldest to newest.
-const MIGRATIONS: [Migration; 2] = [
+const MIGRATIONS: [Migration; 3] = [
     Migration {
         from: 3,
         temp_tables: "CREATE TEMP TABLE apart (
@@ -37,6 +37,11 @@ const MIGRATIONS: [Migration; 2] = [
                        group_id INTEGER, sample_index INTEGER, episode BLOB, sum INTEGER
                    )",
         upgrade: "DROP TABLE temp.episodes",
+    },
+    Migration {
+        from: 6,
+        temp_tables: "CREATE TEMP TABLE updates (step INTEGER, record BLOB, sum INTEGER)",
+        upgrade: "DROP TABLE temp.updates",
     },
 ];
 

@@ -14,6 +14,7 @@
 //! - `error` has the errors, `fingerprint` ties a journal to its config, and `checksums` protects
 //!   rows.
 //! - `migrations` supports the journals of earlier releases, and `fork` copies one up to a step.
+//! - `updates` records what each step was trained on.
 //! - `rewards_json` encodes rewards, and `spans` encodes policy versions.
 
 mod checksums;
@@ -26,6 +27,7 @@ mod resume;
 mod rewards_json;
 mod spans;
 mod store;
+mod updates;
 mod write;
 
 use std::{
@@ -53,13 +55,14 @@ pub use self::{
     fingerprint::{from_config as fingerprint, inherited_settings, is_same_on_hub},
     fork::RunHeader,
     reader::{BestCompletion, EvalCompletion, JournalReader},
+    updates::{TrainedGroup, UpdateRecord},
 };
 
 const COMMIT_LIMIT: usize = 4096;
 
 /// The schema version stored in every journal. `migrations` upgrades the schemas of all earlier
 /// releases to it.
-pub const SCHEMA_VERSION: u32 = 6;
+pub const SCHEMA_VERSION: u32 = 7;
 
 #[derive(Clone, Debug)]
 pub struct PromptRow {
@@ -128,6 +131,11 @@ pub enum JournalWrite {
     /// Deletes the prompts and completions of the evaluation of this step, so that it can be repeated
     /// with other settings. Its record stays until the new one replaces it.
     ForgetEvaluationSamples(u64),
+    /// Deletes the prompts and completions of all steps after this one, so that they are sampled and
+    /// scored again.
+    DiscardOpenSteps(u64),
+    /// Records what a step was trained on.
+    Update(u64, UpdateRecord),
     Prompts(Vec<PromptRow>),
     Completion(Arc<Completion>),
     /// Adds the group-level rewards to completions that are already stored.

@@ -65,6 +65,13 @@ CREATE TABLE IF NOT EXISTS steps (
     sum INTEGER NOT NULL
 ) STRICT;
 
+-- What a step was trained on. `record` is an UpdateRecord (updates.rs). Steps from before schema 7 have none.
+CREATE TABLE IF NOT EXISTS updates (
+    step INTEGER PRIMARY KEY,
+    record BLOB NOT NULL,
+    sum INTEGER NOT NULL
+) STRICT;
+
 -- `record` is a tina.v1.EvalRecord.
 CREATE TABLE IF NOT EXISTS evals (
     step INTEGER PRIMARY KEY,

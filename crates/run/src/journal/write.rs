@@ -7,7 +7,7 @@ use tina_base::{Purpose, RoundId, Version};
 use tina_proto::v1;
 use tina_results::Completion;
 
-use super::{Counters, JournalWrite, PromptRow, checksums, rewards_json, spans};
+use super::{Counters, JournalWrite, PromptRow, checksums, rewards_json, spans, updates};
 
 type Result<T> = rusqlite::Result<T>;
 
@@ -29,6 +29,8 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
         JournalWrite::ForgetEvaluationSamples(step) => {
             delete_groups(db, RoundId::eval(*step).groups())
         }
+        JournalWrite::DiscardOpenSteps(last) => delete_rounds(db, RoundId::train(last + 1)),
+        JournalWrite::Update(step, record) => updates::write(db, *step, record),
         JournalWrite::Prompts(rows) => rows.iter().try_for_each(|row| write_prompt(db, row)),
         JournalWrite::Completion(completion) => write_completion(db, completion, false),
         JournalWrite::Rewards(all) => all
@@ -53,7 +55,7 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
 }
 
 /// Writes a row with its checksum. The values are in the table's order.
-fn insert(db: &Transaction<'_>, into: &str, values: &[&dyn ToSql]) -> Result<()> {
+pub(super) fn insert(db: &Transaction<'_>, into: &str, values: &[&dyn ToSql]) -> Result<()> {
     let sum = checksums::compute(values)?;
     let marks = "?, ".repeat(values.len());
     let all = values.iter().copied().chain([&sum as &dyn ToSql]);
@@ -120,11 +122,15 @@ fn mark_change_after(db: &Transaction<'_>, step: u64) -> Result<()> {
 
 /// Deletes the prompts and completions of `first` and of all later steps and evaluations.
 pub(super) fn delete_rounds(db: &Transaction<'_>, first: RoundId) -> Result<()> {
+    db.execute(
+        "DELETE FROM updates WHERE step > ?1",
+        [first.base_step() as i64],
+    )?;
     let [next, _] = first.groups();
     delete_groups(db, [next, i64::MAX])
 }
 
-fn delete_groups(db: &Transaction<'_>, first_and_last: [i64; 2]) -> Result<()> {
+pub(super) fn delete_groups(db: &Transaction<'_>, first_and_last: [i64; 2]) -> Result<()> {
     for table in ["completions", "episodes", "apart", "prompts"] {
         let delete = format!("DELETE FROM {table} WHERE group_id BETWEEN ?1 AND ?2");
         db.execute(&delete, first_and_last)?;

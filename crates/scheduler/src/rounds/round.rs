@@ -381,17 +381,11 @@ impl Round {
 
     /// Restores a stored completion when a run resumes. If dynamic sampling replaced a group, the
     /// original group must be restored before its replacement. A completion whose policy version is
-    /// no longer allowed is sampled again. Returns false if the completion belongs to another step
-    /// or evaluation.
-    pub(crate) fn restore(
-        &mut self,
-        scored: &Arc<Completion>,
-        history: &[Version],
-        now: Duration,
-    ) -> bool {
+    /// no longer allowed is sampled again. One of another step or evaluation is ignored.
+    pub(crate) fn restore(&mut self, scored: &Arc<Completion>, history: &[Version], now: Duration) {
         let id = scored.id();
         let Some(place) = self.place(id) else {
-            return false;
+            return;
         };
         if self.allowed_versions.admits(scored, history) {
             self.histogram.add(scored.tokens().len() as u32);
@@ -399,7 +393,6 @@ impl Round {
         } else {
             self.outdated.insert(place);
         }
-        true
     }
 
     /// Marks a sample as done. If that completes a group whose rewards are all equal, dynamic

@@ -67,6 +67,7 @@ fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
         launched_workers: 0,
         fixed_policies: Vec::new(),
         saved_adapter: None,
+        settings_since: None,
         episodes: false,
         probe_tolerance: 0.1,
         sft_steps: 0,

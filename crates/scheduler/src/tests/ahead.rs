@@ -480,3 +480,71 @@ fn a_synchronous_worker_waits_for_the_replay_on_its_gpu() {
     fixture.step_is_learned(1);
     assert_eq!(fixture.steps_handed(), [2]);
 }
+
+/// Returns whether the last commands end the run before its last step, or `None` if it goes on.
+fn stopped_early(commands: &[Command]) -> Option<bool> {
+    commands.iter().find_map(|command| match command {
+        Command::Finish { stopped_early } => Some(*stopped_early),
+        _ => None,
+    })
+}
+
+#[test]
+fn an_early_end_leaves_the_later_open_steps_untrained() {
+    let mut fixture = SchedulerFixture::one_worker(ahead(4));
+    for step in 1..=3 {
+        fixture.step_is_sampled(step, 0, &[version(0)], [0.0, 1.0]);
+    }
+    assert!(fixture.scheduler.end_after(2));
+    fixture.step_is_learned(1);
+    assert_eq!(fixture.batch_sent(), Some(2));
+    assert!(!fixture.scheduler.end_here(), "the learner has step 2");
+
+    fixture.step_is_learned(2);
+    assert_eq!(fixture.batch_sent(), None);
+    assert_eq!(stopped_early(&fixture.commands), Some(false));
+}
+
+#[test]
+fn a_stop_waits_only_for_processes_that_are_connected_and_a_halt_for_none() {
+    let lost = |stream| Event::Lost(stream, "gone".into());
+    for staleness in [0, 4] {
+        let mut sampling = SchedulerFixture::one_worker(ahead(staleness));
+        assert_eq!(stopped_early(sampling.send(Event::Stop)), None);
+        assert_eq!(stopped_early(sampling.send(lost(0))), Some(true));
+
+        for last in [lost(LEARNER), Event::Halt] {
+            let mut training = SchedulerFixture::one_worker(ahead(staleness));
+            training.step_is_sampled(1, 0, &[version(0)], [0.0, 1.0]);
+            training.send(Event::Stop);
+            assert_eq!(stopped_early(training.send(lost(0))), None);
+            assert_eq!(stopped_early(training.send(last)), Some(true));
+        }
+    }
+}
+
+#[test]
+fn a_missed_step_can_be_recorded_only_with_its_batch_and_its_settings() {
+    let can_record = |max_staleness, settings_since, samples| {
+        let stale = |index| {
+            scored(v1::Completion {
+                group_id: RoundId::train(4).group(0).to_wire(),
+                ..completion(0, index, version(1))
+            })
+        };
+        let restored = RestoredState {
+            versions: (0..4).map(version).collect(),
+            completions: (0..samples).map(stale).collect(),
+            ..Default::default()
+        };
+        let plan = SchedulerPlan {
+            settings_since: Some(settings_since),
+            ..ahead(max_staleness)
+        };
+        Scheduler::new(plan, restored).can_record_next_step()
+    };
+    assert!(can_record(2, 0, 2));
+    assert!(!can_record(0, 0, 2), "the samples are too stale now");
+    assert!(!can_record(2, 3, 2), "the step had other settings");
+    assert!(!can_record(2, 0, 1), "a sample is missing");
+}

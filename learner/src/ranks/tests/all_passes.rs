@@ -106,7 +106,13 @@ fn step(run: &mut LearnerRun, recorded: Option<&RunConfig>) -> (Arc<Vec<u8>>, St
 
     let progress = Progress::default();
     let result = match recorded {
-        Some(config) => run.replay(&batch, config.clone(), &progress),
+        Some(config) => {
+            let recorded = crate::replay::RecordedSettings {
+                config: config.clone(),
+                probe: Vec::new(),
+            };
+            run.replay(&batch, recorded, &progress)
+        }
         None => run.step(&batch, &progress),
     };
     let metrics = result.unwrap().metrics.unwrap();

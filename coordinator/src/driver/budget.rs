@@ -1,0 +1,124 @@
+//! Decides what still fits into `run.max_hours` and `cost.budget_usd`. Both are a time limit here.
+//!
+//! After each step, the run is shortened so that its steps and evaluations end in time. That rests on
+//! estimates, and a run may not reach another step at all, so the limit is also a deadline.
+
+use tina_config::RunConfig;
+use tina_proto::v1;
+
+/// Work that is under way at the limit gets this long, so that a nearly complete step or evaluation
+/// isn't given up to save a few cents.
+pub(crate) const GRACE_SECONDS: f64 = 30.0;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Budget {
+    /// The config key that imposes the limit.
+    pub(super) key: &'static str,
+    /// This is negative after the limit.
+    pub(super) seconds_left: f64,
+    pub(super) step_seconds: f64,
+    pub(super) eval_seconds: f64,
+    pub(super) eval_every: u64,
+}
+
+impl Budget {
+    /// Returns the step at which the run must end, or `None` if it can afford to begin another one.
+    /// The steps after `done` and up to `begun` are open.
+    pub(super) fn last_step(&self, done: u64, begun: u64) -> Option<u64> {
+        // The last evaluation is reserved, and so is one step, because the next ones may be slower.
+        let mut needed = self.eval_seconds + self.step_seconds;
+        for last in done..=begun {
+            needed += self.step_seconds;
+            if last.is_multiple_of(self.eval_every) {
+                needed += self.eval_seconds;
+            }
+            if needed > self.seconds_left {
+                return Some(last);
+            }
+        }
+        None
+    }
+
+    pub(super) fn is_spent(&self) -> bool {
+        self.seconds_left <= 0.0
+    }
+
+    pub(super) fn is_grace_over(&self) -> bool {
+        self.seconds_left + GRACE_SECONDS <= 0.0
+    }
+}
+
+/// Estimates the next evaluation's duration from the last one, or else from the newest step.
+pub(super) fn eval_seconds(
+    config: &RunConfig,
+    steps: &[v1::StepRecord],
+    evals: &[v1::EvalRecord],
+) -> f64 {
+    if !config.eval.after && config.eval.every == 0 {
+        return 0.0;
+    }
+    if let Some(last) = evals.last() {
+        return last.seconds;
+    }
+
+    let algorithm = &config.algorithm;
+    let batch = f64::from(algorithm.prompts_per_step) * f64::from(algorithm.completions_per_prompt);
+    // The open steps of a pipeline share their sampling time.
+    let sampled_together = batch * (algorithm.max_staleness + 1) as f64;
+    let evaluated = config.eval_examples() as f64 * f64::from(config.eval.samples);
+    steps.last().map_or(0.0, |step| {
+        step.seconds_sample * evaluated / sampled_together
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn budget(seconds_left: f64, eval_every: u64) -> Budget {
+        Budget {
+            key: "run.max_hours",
+            seconds_left,
+            step_seconds: 10.0,
+            eval_seconds: 25.0,
+            eval_every,
+        }
+    }
+
+    /// Returns how many seconds of `limit` a run leaves unused, if all estimates are correct.
+    fn simulate(limit: f64, open_steps: u64, eval_every: u64) -> f64 {
+        let mut budget = budget(limit, eval_every);
+        let mut last = u64::MAX;
+        for done in 1.. {
+            budget.seconds_left -= budget.step_seconds;
+            last = last.min(budget.last_step(done, done + open_steps).unwrap_or(last));
+            if done == last {
+                break;
+            }
+            if done.is_multiple_of(eval_every) {
+                budget.seconds_left -= budget.eval_seconds;
+            }
+        }
+        budget.seconds_left - budget.eval_seconds
+    }
+
+    #[test]
+    fn a_run_ends_within_its_limit_and_at_the_same_step_with_any_number_of_open_steps() {
+        for limit in (35..400).map(f64::from) {
+            for eval_every in [0, 1, 3] {
+                let unused = simulate(limit, 0, eval_every);
+                assert!((0.0..45.0).contains(&unused), "{limit}: {unused}");
+                for open_steps in [1, 5, 9] {
+                    assert_eq!(simulate(limit, open_steps, eval_every), unused);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn work_gets_half_a_minute_after_the_limit() {
+        assert!(!budget(1.0, 0).is_spent());
+        assert!(budget(-29.0, 0).is_spent() && !budget(-29.0, 0).is_grace_over());
+        assert!(budget(-30.0, 0).is_grace_over());
+    }
+}
