@@ -1,0 +1,19 @@
+"""Writes a tiny model and two datasets into the current folder."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+subprocess.run([sys.executable, Path(__file__).resolve().parents[2] / ".ci/tiny", "."], check=True)
+Path("other.jsonl").write_text(Path("problems.jsonl").read_text().replace("say", "write"))
+
+# Constrained decoding and GGUF need a byte-level tokenizer.
+path = Path("model/tokenizer.json")
+tokenizer = json.loads(path.read_text())
+vocabulary = tokenizer["model"]["vocab"]
+vocabulary["Ġ"] = vocabulary.pop(" ")
+vocabulary["Ċ"] = vocabulary.pop("\n")
+byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False, "use_regex": True}
+tokenizer["model"] = {"type": "BPE", "vocab": vocabulary, "merges": []}
+path.write_text(json.dumps(tokenizer | {"pre_tokenizer": byte_level, "decoder": byte_level}))
