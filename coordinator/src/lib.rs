@@ -32,10 +32,7 @@ mod training;
 pub use driver::{RunEvent, RunSummary, caller};
 pub use error::{CoordinatorError, Interruption};
 pub use start::{
-    check::{
-        explain_config, load_config, load_config_before_resume, load_forked_config,
-        load_resumed_config,
-    },
+    check::{StartFrom, explain_config, load_config, locate_config, resolve_settings},
     derive::{fill_unset, learning_rate},
     preflight::{Input, InputDigests, Preflight, changed_programs, preflight},
     weight_type::widest_that_fits,

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tina_config::{Importance, KeysInFiles, RunConfig};
+use tina_config::{Choices, FrozenPolicy, Importance, RunConfig};
 use tina_data::{Dataset, PromptFrame, ReferenceReport, SftSchedule, sft_schedule};
 use tina_model::TextModel;
 use tina_run::{
@@ -17,7 +17,7 @@ use tina_run::{
     fork::ForkSource,
     journal::{self, JournalReader},
     open::overlap::{EvaluatedPrompts, HELD_OUT},
-    settings_history::{DerivedRates, Stage},
+    settings_history::Stage,
 };
 use tina_scoring::TestCheck;
 use tokio::{
@@ -53,8 +53,8 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct CoordinatorOptions {
     pub config: RunConfig,
-    /// What the user's config files set. If this is `None`, the run keeps what it has recorded.
-    pub keys_in_files: Option<KeysInFiles>,
+    /// The run records these for its later starts and its forks.
+    pub choices: Choices,
     pub resume: bool,
     /// The run and the step that a new run starts from, if it is a fork.
     pub fork: Option<ForkSource>,
@@ -107,18 +107,18 @@ pub fn run(
             follow_caller(caller, &mut inputs.data, &folder, &fingerprint, note)?;
         }
 
-        let derived_rates = derived_rates(&options, &earlier, &inputs.config);
         let fork = plan_fork(&options, &earlier, &mut inputs, note)?;
         let fork_caveat = fork.as_ref().and_then(|fork| fork.warning.clone());
-        let stage = Stage {
-            derived_rates,
-            keys_in_files: options
-                .keys_in_files
-                .unwrap_or_else(|| earlier.settings.keys_in_files()),
-            ..inputs.stage(earlier.steps_done)
-        };
+        let stage = inputs.stage(earlier.steps_done);
         let examples = sft_examples(&earlier, &stage, &inputs, &measured, note)?;
-        let history = RunHistory::new(&earlier, &inputs.record, stage, fork, measured.copies);
+        let history = RunHistory::new(
+            &earlier,
+            &inputs.record,
+            stage,
+            options.choices,
+            fork,
+            measured.copies,
+        );
 
         let prepared = PreparedRun {
             fingerprint,
@@ -144,7 +144,8 @@ pub fn run(
     })
 }
 
-/// Applies `data.pass_rate`, if it is set. A resumed run or a fork keeps the rates that it has.
+/// Applies `data.pass_rate`, if it is set. A resumed run keeps its rates, and so does a fork unless it
+/// has invalidated them.
 async fn filter_examples(
     options: &CoordinatorOptions,
     earlier: &EarlierStart,
@@ -170,12 +171,25 @@ async fn filter_examples(
 
     let adapter = InitialAdapter::find(config, &inputs.text.config, earlier.initial_adapter)?;
     let parent = options.fork.as_ref().map(|source| &*source.folder);
-    let policy = InitialPolicy {
+    let mut policy = InitialPolicy {
         run: config,
         text: &inputs.text,
         adapter: adapter.as_ref(),
         earlier_run: parent.or(options.resume.then_some(&*run_dir)),
     };
+
+    let of_fork;
+    if let Some(source) = &options.fork {
+        let parent = Parent::open(source, earlier)?;
+        if !parent.keeps_pass_rates(config) || !pass_rates::are_inherited(policy, &inputs.data)? {
+            policy.earlier_run = None;
+            if source.step > 0 && config.data.pass_rate_policy == FrozenPolicy::Initial {
+                of_fork = InitialAdapter::from_parent(config, parent.adapter()?);
+                policy.adapter = Some(&of_fork);
+            }
+        }
+    }
+
     let measuring = pass_rates::measure(policy, &inputs.data, options.launch, events, shutdown);
     let measured = measuring.await?;
     inputs.data.keep_pass_rates(&measured.rates, range)?;
@@ -183,26 +197,6 @@ async fn filter_examples(
         inputs.config.cluster.listen = address.to_string();
     }
     Ok(measured)
-}
-
-/// The config of a resumed run already has the rates of its first start, so only its history knows
-/// which of them were derived.
-fn derived_rates(
-    options: &CoordinatorOptions,
-    earlier: &EarlierStart,
-    complete: &RunConfig,
-) -> DerivedRates {
-    if options.resume && earlier.settings.latest().is_some() {
-        return earlier.settings.derived_rates();
-    }
-
-    let mut derived = DerivedRates::between(&options.config, complete);
-    // The config in a run's folder sets the derived rates too, which doesn't make them the user's own.
-    let is_stored_config = options.keys_in_files.is_none();
-    if options.fork.is_some() && is_stored_config {
-        derived.add_unchanged(&earlier.settings, complete);
-    }
-    derived
 }
 
 fn plan_fork(

@@ -345,6 +345,28 @@ fn an_edit_of_an_older_runs_config_does_not_change_its_history() {
     );
 }
 
+/// Its journal doesn't tell an unset key from one that the release lacked, so it can't refuse the key.
+#[test]
+fn a_key_that_is_added_to_an_older_run_is_kept_and_supersedes_its_evaluations() {
+    let stored = Stored::of("1c886022");
+    fs::remove_file(stored.0.path().join("runs/ended/config.toml")).unwrap();
+    let resume = ["up", "run.toml", "--resume", "--set=run.steps=5"];
+    let printed =
+        stored.run(&[&resume[..], &[r#"--set=reward.0.filter=['answer != "x"']"#]].concat());
+    assert!(
+        printed.contains("applies from now on: reward.0.filter"),
+        "{printed}"
+    );
+
+    stored.run(&resume);
+    let config = fs::read_to_string(stored.0.path().join("runs/ended/config.toml")).unwrap();
+    assert!(config.contains("answer !="), "{config}");
+    assert_eq!(
+        stored.json(&["status", "runs/ended", "--json"])["evals"][0]["superseded"],
+        true
+    );
+}
+
 #[test]
 fn a_run_goes_on_from_the_store_of_a_release() {
     for release in WITH_STORES {

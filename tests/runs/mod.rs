@@ -9,4 +9,5 @@ mod long_runs;
 mod open_steps;
 mod remote_store;
 mod resume;
+mod settings;
 mod trackers;

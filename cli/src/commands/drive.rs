@@ -8,12 +8,13 @@ use std::{
     thread,
 };
 
+use tina_config::Settings;
 use tina_coordinator::{
-    CoordinatorOptions, RunEvent, StopRequests,
+    CoordinatorOptions, RunEvent, StartFrom, StopRequests,
     caller::{
         Caller, CallerEvent, CallerInput, CallerOptions, EventReceiver, EventSender, event_channel,
     },
-    load_config, load_config_before_resume, load_resumed_config,
+    locate_config, resolve_settings,
 };
 use tina_run::StopCause;
 use tokio::sync::{mpsc, watch};
@@ -80,14 +81,14 @@ pub(crate) async fn run(args: &Args) -> Result<(), Failure> {
 }
 
 async fn drive(args: &Args, to_caller: &EventSender) -> Result<(), Failure> {
-    let config = if args.resume {
-        let run_dir = load_config_before_resume(&args.config, &args.sets)?.run_dir();
-        load_resumed_config(&args.config, &args.sets, &run_dir, |text| {
-            note(to_caller, text)
-        })?
+    let run_dir = locate_config(&args.config, &args.sets)?.run_dir();
+    let from = if args.resume {
+        StartFrom::Run(&run_dir)
     } else {
-        load_config(&args.config, &args.sets)?
+        StartFrom::Scratch
     };
+    let Settings { config, choices } =
+        resolve_settings(&args.config, &args.sets, from, |text| note(to_caller, text))?;
     arguments::check_rewards(&config, &args.config).await?;
 
     if config.rollout.workers.is_empty() {
@@ -118,7 +119,7 @@ async fn drive(args: &Args, to_caller: &EventSender) -> Result<(), Failure> {
         overwrite: false,
         launch: true,
         fork: None,
-        keys_in_files: None,
+        choices,
         caller: Some(caller),
         stop_after: None,
     };

@@ -6,17 +6,12 @@ mod summary;
 use std::path::PathBuf;
 
 use tina_base::{Role, device::DeviceName};
-use tina_config::{RunConfig, keys_in_files, overrides_with_device};
+use tina_config::{RunConfig, Settings, overrides_with_device};
 use tina_coordinator::{
-    CoordinatorError, CoordinatorOptions, load_config, load_config_before_resume,
-    load_forked_config, load_resumed_config,
+    CoordinatorError, CoordinatorOptions, StartFrom, locate_config, resolve_settings,
 };
 use tina_results::words;
-use tina_run::{
-    folder::{CONFIG_FILE, JOURNAL_FILE},
-    fork::ForkSource,
-    journal::JournalReader,
-};
+use tina_run::{folder::JOURNAL_FILE, fork::ForkSource, journal::JournalReader};
 
 use self::fork::ForkArgument;
 use crate::{
@@ -81,39 +76,30 @@ impl RunArgs {
         let mut sets = overrides_with_device(self.device, &self.sets);
         if let Some(path) = &self.join_file {
             JoinFile::check_destination(path)?;
-            let config = load_config_before_resume(&self.config, &sets)?;
+            let config = locate_config(&self.config, &sets)?;
             let earlier_file = (self.resume || self.resume_or_start).then_some(path.as_path());
             sets.extend(remote_workers::overrides(&config, earlier_file)?);
             // The file is written once the port is known. Missing credentials are reported now.
-            JoinFile::new(
-                &load_config_before_resume(&self.config, &sets)?,
-                Role::Worker,
-                0,
-            )?;
+            JoinFile::new(&locate_config(&self.config, &sets)?, Role::Worker, 0)?;
         }
         Ok(sets)
     }
 }
 
-/// Returns the saved config of the run that is being resumed, with the values that the run started
-/// with. Returns `None` for a new run.
-async fn find_stored(
+/// Returns the folder of the run that is resumed, or `None` for a new run or fork.
+async fn find_resumed(
     args: &RunArgs,
     sets: &[String],
-    config: &RunConfig,
     progress: &Progress,
-) -> Result<Option<RunConfig>, Failure> {
+) -> Result<Option<PathBuf>, Failure> {
     if !args.resume && !args.resume_or_start {
         return Ok(None);
     }
-    let say = |text: &str| progress.print_line(text);
-    tina_coordinator::restore(config, say).await?;
+    let config = locate_config(&args.config, sets)?;
+    tina_coordinator::restore(&config, |text| progress.print_line(text)).await?;
     let run_dir = config.run_dir();
-    if !args.resume && JournalReader::open(&run_dir.join(JOURNAL_FILE))?.is_none() {
-        return Ok(None);
-    }
-    let config = load_resumed_config(&args.config, sets, &run_dir, say)?;
-    Ok(Some(config))
+    let is_resumed = args.resume || JournalReader::open(&run_dir.join(JOURNAL_FILE))?.is_some();
+    Ok(is_resumed.then_some(run_dir))
 }
 
 /// Loads the config of the run, and finds out whether it is new, resumed or forked.
@@ -125,43 +111,36 @@ async fn coordinator_options(
     let mut sets = args.sets()?;
     let mut source: Option<ForkSource> = None;
     if let Some(from) = &args.from {
-        let config = load_config_before_resume(&args.config, &sets)?;
+        let config = locate_config(&args.config, &sets)?;
         let located = source.insert(from.locate(&config));
         if let Some(name) = fork::name_override(located, &config) {
             progress.print_line(&format!("the fork needs a name of its own: {name}"));
             sets.push(name);
         }
     }
-    let may_continue = args.resume || args.resume_or_start || source.is_some();
-    let config = if may_continue {
-        load_config_before_resume(&args.config, &sets)?
-    } else {
-        load_config(&args.config, &sets)?
-    };
-    arguments::check_rewards(&config, &args.config).await?;
 
     let say = |text: &str| progress.print_line(text);
-    let stored = find_stored(args, &sets, &config, progress).await?;
-    let resume = stored.is_some();
-    let config = match (stored, &source) {
-        (Some(stored), Some(source)) => {
-            fork::check_resumed(source, &stored)?;
-            stored
+    let resumed = find_resumed(args, &sets, progress).await?;
+    let from = match (&resumed, &source) {
+        (Some(run_dir), source) => {
+            if let Some(source) = source {
+                fork::check_resumed(source, run_dir)?;
+            }
+            StartFrom::Run(run_dir)
         }
-        (Some(stored), None) => stored,
         (None, Some(source)) => {
-            fork::restore_parent(source, &config, say).await?;
-            load_forked_config(&args.config, &sets, source, say)?
+            fork::restore_parent(source, &locate_config(&args.config, &sets)?, say).await?;
+            StartFrom::Parent(source)
         }
-        (None, None) if may_continue => load_config(&args.config, &sets)?,
-        (None, None) => config,
+        (None, None) => StartFrom::Scratch,
     };
-    // The config in a run's folder has every key, and so doesn't show which ones the user has set.
-    let is_stored =
-        args.config.ends_with(CONFIG_FILE) && args.config.with_file_name(JOURNAL_FILE).exists();
+    let Settings { config, choices } = resolve_settings(&args.config, &sets, from, say)?;
+    arguments::check_rewards(&config, &args.config).await?;
+
+    let resume = resumed.is_some();
     Ok(CoordinatorOptions {
         config,
-        keys_in_files: (!is_stored).then(|| keys_in_files(&args.config)),
+        choices,
         resume,
         fork: if resume { None } else { source },
         overwrite: args.overwrite,

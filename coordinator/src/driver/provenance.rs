@@ -7,10 +7,9 @@ use tina_base::{
     digest::{hex, sha256},
     threads,
 };
-use tina_config::RunConfig;
+use tina_config::{Artifact, RunConfig};
 use tina_data::PromptFrame;
 use tina_model::{LoraConfig, ModelSource, TextModel};
-use tina_results::summary::former_best_step;
 use tina_run::{
     adapters::{AdapterDir, AdapterMetadata, RetentionPolicy},
     folder::{CHAT_TEMPLATE_FILE, DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
@@ -101,7 +100,7 @@ pub(super) fn warnings(config: &RunConfig, training: &Training) -> Vec<String> {
     }
     let history = &training.history;
     warnings.extend(history.fork.as_ref().and_then(|fork| fork.warning.clone()));
-    if history.supersedes_evaluations {
+    if history.invalidated.contains(&Artifact::Evaluations) {
         warnings.push(
             "evaluations now have other examples, sampling settings or another reward, so `best` and \
              eval.patience only compare those from here on"
@@ -150,7 +149,7 @@ pub(super) async fn open_adapters(
     let keep = RetentionPolicy {
         every: config.run.keep_every,
         last: config.run.keep_last,
-        former_best: former_best_step(&resumed.evals),
+        former_best: journal.read(JournalReader::former_best_steps).await?,
     };
     let failed = move |error: String| drop(results.send(TaskResult::Failed(error.into())));
     let path = folder.adapters();

@@ -1,4 +1,4 @@
-//! The adapter that a run starts from (`lora.init_from`), for measurements before training.
+//! The adapter that a run starts from (`lora.init_from`, or a fork's), for measurements before training.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -9,10 +9,16 @@ use tina_model::{AdapterFolder, Device, LoraConfig, ModelConfig};
 use crate::start::given_adapters::UnusableAdapter;
 
 #[derive(Clone, Debug)]
+enum AdapterSource {
+    InitFrom(PathBuf),
+    Parent(Arc<Vec<u8>>),
+}
+
+#[derive(Clone, Debug)]
 pub(crate) struct InitialAdapter {
-    folder: PathBuf,
+    source: AdapterSource,
     lora: LoraConfig,
-    /// The digest of the adapter as the learner serializes it, which is that of policy version 0.
+    /// The digest of the adapter as the learner serializes it, which is that of its policy version.
     pub(super) digest: Digest,
 }
 
@@ -30,7 +36,7 @@ impl InitialAdapter {
             return Ok(None);
         };
         let mut adapter = Self {
-            folder: folder.into(),
+            source: AdapterSource::InitFrom(folder.into()),
             lora: LoraConfig::from(&config.lora),
             digest: recorded.unwrap_or_default(),
         };
@@ -40,12 +46,31 @@ impl InitialAdapter {
         Ok(Some(adapter))
     }
 
+    pub(crate) fn from_parent(config: &RunConfig, weights: Vec<u8>) -> Self {
+        Self {
+            digest: sha256(&weights),
+            source: AdapterSource::Parent(weights.into()),
+            lora: LoraConfig::from(&config.lora),
+        }
+    }
+
+    pub(super) fn description(&self) -> &'static str {
+        match self.source {
+            AdapterSource::InitFrom(_) => "the adapter of lora.init_from",
+            AdapterSource::Parent(_) => "the adapter that the fork starts from",
+        }
+    }
+
     pub(super) fn read(&self, model: &ModelConfig) -> Result<Arc<Vec<u8>>, UnusableAdapter> {
-        AdapterFolder::open(&self.folder)
+        let path = match &self.source {
+            AdapterSource::InitFrom(path) => path,
+            AdapterSource::Parent(weights) => return Ok(weights.clone()),
+        };
+        AdapterFolder::open(path)
             .and_then(|folder| folder.load_for(&self.lora, model, &Device::Cpu))
             .and_then(|adapter| adapter.to_safetensors())
             .map(Into::into)
-            .map_err(|error| UnusableAdapter::new("lora.init_from", &self.folder, error))
+            .map_err(|error| UnusableAdapter::new("lora.init_from", path, error))
     }
 
     /// Describes everything about the adapter that affects its completions.

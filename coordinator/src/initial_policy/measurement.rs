@@ -1,5 +1,5 @@
 //! Evaluates the initial policy on a run's training examples, with the run's sampling parameters and
-//! workers. That policy is the base model, with the adapter of `lora.init_from` if there is one.
+//! workers. That policy is the base model, with the adapter that the run starts from, if any.
 //!
 //! The results are cached in a directory named by a hash of the settings and of the content of every
 //! input. Later runs and `tina try` with the same hash reuse the journal, and an interrupted
@@ -74,6 +74,7 @@ pub(crate) struct Measurement {
     /// The run's own copy of the results database, which is uploaded to `run.store` with the run.
     copy: PathBuf,
     is_resumed: bool,
+    is_of_earlier_release: bool,
 }
 
 impl Measurement {
@@ -119,6 +120,7 @@ impl Measurement {
         Self {
             copy,
             is_resumed,
+            is_of_earlier_release,
             config,
             fingerprint,
             adapter: policy.adapter.cloned(),
@@ -132,6 +134,11 @@ impl Measurement {
 
     pub(crate) fn has_own_copy(&self) -> bool {
         self.is_resumed && self.copy.exists()
+    }
+
+    /// Whether these are the results of the run that is resumed or forked.
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.has_own_copy() || self.is_of_earlier_release
     }
 
     /// Whether any results exist, in the shared cache or in the run directory.

@@ -14,6 +14,7 @@ use tokio::{
 };
 
 use super::{
+    initial_adapter::InitialAdapter,
     measurement::{InitialPolicy, Measurement, ROUND, ResultsCopy},
     trial,
 };
@@ -72,11 +73,9 @@ pub(crate) async fn measure(
         if is_new {
             note(format!(
                 "data.pass_rate: sampling {} on {} examples, {SAMPLES} completions each",
-                if policy.adapter.is_some() {
-                    "the adapter of lora.init_from"
-                } else {
-                    "the base model"
-                },
+                policy
+                    .adapter
+                    .map_or("the base model", InitialAdapter::description),
                 part.data.held_out_len()
             ));
         }
@@ -102,6 +101,14 @@ pub(crate) async fn measure(
         answers,
         workers_address: bound.get().copied().filter(is_joinable),
     })
+}
+
+/// Whether the run that is resumed or forked has measured these examples.
+pub(crate) fn are_inherited(
+    policy: InitialPolicy<'_>,
+    data: &Dataset,
+) -> Result<bool, CoordinatorError> {
+    Ok(parts(policy, data)?.iter().all(Measurement::is_inherited))
 }
 
 /// Returns what [`measure`] would return as `rates`, if that needs no sampling.

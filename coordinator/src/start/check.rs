@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use tina_config::{
-    ConfigError, RunConfig, SetKey, SettingChange, keys_in_files, with_documented_section,
-    without_keys,
+    ConfigError, RunConfig, SetKey, SettingChange, SettingOrigin, Settings, Start, change_rule,
+    with_documented_section,
 };
 use tina_run::{
     folder::JOURNAL_FILE,
     fork::ForkSource,
-    journal::{JournalReader, inherited_settings},
-    open::{check_config, follow_moved_run},
+    journal::{JournalReader, is_in_fingerprint},
+    open::{check_config, follow_moved_run, owning_run},
     settings_history::SettingsHistory,
 };
 
@@ -22,124 +22,145 @@ pub fn load_config(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigErro
     Ok(follow_moved_run(path, config, sets))
 }
 
-/// Reads a config file only in order to locate a run that may be resumed. See
-/// [`RunConfig::load_before_resume`].
-pub fn load_config_before_resume(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
-    let config = RunConfig::load_before_resume(path, sets, check_config)?;
-    Ok(follow_moved_run(path, config, sets))
+/// Reads a config file only to find its run and its cluster. See [`RunConfig::locate`].
+pub fn locate_config(path: &Path, sets: &[String]) -> Result<RunConfig, ConfigError> {
+    Ok(follow_moved_run(path, RunConfig::locate(path, sets)?, sets))
 }
 
-/// Like [`load_config`], but for a resumed run. Keys that neither the file nor the overrides set
-/// keep the values that the run in `run_dir` started with. `notify` receives messages for the user.
-pub fn load_resumed_config(
+#[derive(Clone, Copy, Debug)]
+pub enum StartFrom<'a> {
+    Scratch,
+    /// The run in this folder is resumed.
+    Run(&'a Path),
+    Parent(&'a ForkSource),
+}
+
+/// Resolves the settings of any start of a run, by passing what earlier starts have recorded to
+/// [`Settings::resolve`]. `notify` receives messages for the user.
+pub fn resolve_settings(
     path: &Path,
     sets: &[String],
-    run_dir: &Path,
+    from: StartFrom<'_>,
     notify: impl Fn(&str),
-) -> Result<RunConfig, CoordinatorError> {
-    let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))? else {
-        return Ok(load_config(path, sets)?);
+) -> Result<Settings, CoordinatorError> {
+    // A run with a damaged journal can still be overwritten, with its config as it is written.
+    let owner = owning_run(path).and_then(|run_dir| last_start(&run_dir).ok()?);
+    let earlier = match from {
+        StartFrom::Scratch => None,
+        StartFrom::Run(run_dir) => last_start(run_dir)?,
+        StartFrom::Parent(source) => {
+            SettingsHistory::read(&source.open_journal()?, &source.folder)?.into_latest()
+        }
     };
-    let history = SettingsHistory::read(&journal, run_dir)?;
-    let latest = history.latest().map(RunConfig::to_toml).unwrap_or_default();
-    let planned = history.latest().map(|latest| latest.run.steps);
-    let stored = inherited_settings(&journal.config()?, &latest);
-    let config = RunConfig::load_resumed(path, sets, &stored, check_config)?;
-    let config = follow_moved_run(path, config, sets);
-    for key in journal.additions(&config)? {
-        notify(&format!(
-            "this key was not in the run's original config and applies from now on: {key}"
-        ));
+    let start = match (&earlier, from) {
+        (None, _) => Start::New,
+        (Some(parent), StartFrom::Parent(source)) => Start::Fork {
+            parent,
+            step: source.step,
+        },
+        (Some(earlier), _) => Start::Resume(earlier),
+    };
+    let mut settings = Settings::resolve(path, owner.as_ref(), sets, start, check_config)?;
+    settings.config = follow_moved_run(path, settings.config, sets);
+
+    if let Some(earlier) = &earlier {
+        if let StartFrom::Run(run_dir) = from {
+            report_resumed(run_dir, &earlier.config, &settings.config, &notify)?;
+        }
+        // The config in a run's folder shows everything that is inherited.
+        if owner.is_none() {
+            report_inherited(from, earlier, &settings, sets, &notify);
+        }
     }
-    if let Some(note) = changed_steps_note(&config, planned, journal.steps_done()?) {
+    Ok(settings)
+}
+
+fn last_start(run_dir: &Path) -> Result<Option<Settings>, CoordinatorError> {
+    match JournalReader::open(&run_dir.join(JOURNAL_FILE))? {
+        Some(journal) => Ok(SettingsHistory::read(&journal, run_dir)?.into_latest()),
+        None => Ok(None),
+    }
+}
+
+fn report_resumed(
+    run_dir: &Path,
+    was: &RunConfig,
+    is: &RunConfig,
+    notify: impl Fn(&str),
+) -> Result<(), CoordinatorError> {
+    let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))? else {
+        return Ok(());
+    };
+    let fingerprint = journal.config()?;
+    for change in SettingChange::between(was, is) {
+        if !change.rule().is_resumable() && !is_in_fingerprint(&fingerprint, &change.key) {
+            notify(&format!(
+                "this differs from the run's last start, and applies from now on: {} = {}",
+                change.key, change.is
+            ));
+        }
+    }
+    if let Some(note) = changed_steps_note(is, was.run.steps, journal.steps_done()?) {
         notify(&note);
     }
-    Ok(config)
+    Ok(())
 }
 
-/// Like [`load_resumed_config`], for a new fork. It takes the keys that it doesn't set from its parent,
-/// except those that the parent derived from other keys, and those that the user has removed from the files.
-pub fn load_forked_config(
-    path: &Path,
+/// Names the overrides of the `earlier` start that a fork inherits, and those that are lost, such as a budget.
+fn report_inherited(
+    from: StartFrom<'_>,
+    earlier: &Settings,
+    settings: &Settings,
     sets: &[String],
-    source: &ForkSource,
     notify: impl Fn(&str),
-) -> Result<RunConfig, CoordinatorError> {
-    let history = SettingsHistory::read(&source.open_journal()?, &source.folder)?;
-    let latest = history.latest().map(RunConfig::to_toml_without_derived);
-    let latest = latest.unwrap_or_default();
-    let (in_parent, in_fork) = (history.keys_in_files(), keys_in_files(path));
-    let stored = inherited_settings(&latest, &latest);
-    let derived = history.derived_rates();
-    let not_inherited = in_parent.difference(&in_fork).chain(derived.keys());
-    let stored = without_keys(&stored, not_inherited);
-    let mut config = RunConfig::load_resumed(path, sets, &stored, check_config)?;
-
-    // An unset `sft.lr` would follow the fork's own `learner.lr`, and misstate the inherited steps.
-    let inherits_all_sft = (1..=source.step).contains(&config.sft.steps);
-    if inherits_all_sft && derived.has_sft_lr() && config.learner.lr.is_some() {
-        let of_parent = history.latest().and_then(|parent| parent.sft.lr);
-        config.sft.lr = config.sft.lr.or(of_parent);
-    }
-
-    if let Ok(alone) = RunConfig::load_before_resume(path, sets, check_config) {
-        let chosen = config.keys().into_iter().filter(|key| key.changed);
-        let chosen: Vec<String> = chosen
-            .map(|key| with_documented_section(&key.key))
-            .collect();
-        let inherited: Vec<String> = SettingChange::between(&alone, &config)
-            .into_iter()
-            .filter(|change| chosen.contains(&change.key))
-            .map(|change| format!("{} = {}", change.key, change.is))
-            .collect();
-        if !inherited.is_empty() {
-            let keys = inherited.join(", ");
-            notify(&format!(
-                "not set here, and so taken from {}: {keys}",
-                source.name()
-            ));
+) {
+    let mut name = "the run's last start".to_owned();
+    if let StartFrom::Parent(source) = from {
+        name = source.name();
+        let taken = list_keys(&settings.config, |key| {
+            settings.choices.origin(key) == SettingOrigin::Parent
+        });
+        if !taken.is_empty() {
+            notify(&format!("not set here, and so taken from {name}: {taken}"));
         }
     }
-    if let Some(parent) = history.latest() {
-        let is_named = |key: &String| {
-            let is_overridden = |set: &String| set.split('=').next() == Some(key);
-            in_parent.contains(key) || in_fork.contains(key) || sets.iter().any(is_overridden)
-        };
-        let is_no_override = |key: &String| is_named(key) || derived.keys().contains(key);
-        let dropped = dropped_overrides(parent, &config, is_no_override).join(", ");
-        if !dropped.is_empty() {
-            notify(&format!(
-                "not taken from {}, and so to be repeated with --set if you want them: {dropped}",
-                source.name()
-            ));
-        }
+
+    let lost = list_keys(&earlier.config, |key| is_lost(key, earlier, settings, sets));
+    if !lost.is_empty() {
+        notify(&format!(
+            "not taken from {name}, and so to be repeated with --set if you want them: {lost}"
+        ));
     }
-    Ok(follow_moved_run(path, config, sets))
 }
 
-/// Lists the keys that the parent got with `--set` and that its fork lacks, such as a budget. Like a
-/// resumed run, a fork only inherits what it isn't free to change at every start.
-fn dropped_overrides(
-    parent: &RunConfig,
-    fork: &RunConfig,
-    is_named: impl Fn(&String) -> bool,
-) -> Vec<String> {
-    let own = fork.keys();
-    let is_kept = |key: &SetKey| own.iter().any(|own| own.key == key.key && own.changed);
-    let is_of_run = |key: &SetKey| {
-        let sections = ["run.", "algorithm.", "learner.", "eval.", "cost."];
-        sections.iter().any(|section| key.key.starts_with(section))
-    };
+fn is_lost(key: &str, earlier: &Settings, settings: &Settings, sets: &[String]) -> bool {
+    let was_override = matches!(
+        earlier.choices.origin(key),
+        SettingOrigin::Override | SettingOrigin::Parent
+    );
+    // A reward's keys are also lost if the config has other rewards.
+    let can_be_lost =
+        key.starts_with("reward.") || change_rule(key).is_some_and(|rule| !rule.is_inherited());
+    // The options `--device` and `--join-file` set these sections.
+    let mut unreported = vec!["rollout", "cluster", "run.dir"];
+    unreported.extend(sets.iter().filter_map(|set| set.split('=').next()));
+    let is_unreported = unreported
+        .iter()
+        .any(|path| format!("{key}.").starts_with(&format!("{path}.")));
+    was_override && can_be_lost && !is_unreported && !settings.choices.contains(key)
+}
 
-    let mut keys = parent.keys();
-    keys.retain(|key| key.changed && is_of_run(key) && !is_kept(key) && !is_named(&key.key));
-    keys.retain(|key| !["run.name", "run.dir"].contains(&&*key.key));
-    let text = |key: &SetKey| format!("{} = {}", key.key, key.value);
-    keys.iter().map(text).collect()
+/// Lists the selected keys as `key = value`, unless they have their defaults.
+fn list_keys(config: &RunConfig, is_selected: impl Fn(&str) -> bool) -> String {
+    let text = |key: SetKey| {
+        let name = with_documented_section(&key.key);
+        (key.changed && is_selected(&name)).then(|| format!("{name} = {}", key.value))
+    };
+    Vec::from_iter(config.keys().into_iter().filter_map(text)).join(", ")
 }
 
 /// Explains what another `run.steps` means for a run that has completed `done` steps.
-fn changed_steps_note(config: &RunConfig, planned: Option<u64>, done: u64) -> Option<String> {
+fn changed_steps_note(config: &RunConfig, planned: u64, done: u64) -> Option<String> {
     let steps = config.run.steps;
     // Zero means that the steps will be computed from `data.epochs`.
     if steps == 0 {
@@ -151,7 +172,7 @@ fn changed_steps_note(config: &RunConfig, planned: Option<u64>, done: u64) -> Op
              use an earlier step, name it with --adapter, or continue from it with --from"
         ));
     }
-    let planned = planned?;
+
     // A loaded config always has `schedule_steps`, which by default covers the rest of the run.
     let default_schedule = steps.checked_sub(config.schedule_start());
     let follows_steps = config.learner.schedule_steps == default_schedule && !config.is_sft_only();
@@ -259,7 +280,7 @@ kind = "numeric"
         let note = |sets: &[&str]| {
             let sets: Vec<String> = sets.iter().map(ToString::to_string).collect();
             let config = parse_config(SMALL, "c.toml", Path::new("/"), &sets).unwrap();
-            changed_steps_note(&config, Some(10), 6).unwrap_or_default()
+            changed_steps_note(&config, 10, 6).unwrap_or_default()
         };
         assert_eq!(note(&["run.steps=10"]), "");
         assert!(note(&["run.steps=4"]).contains("already completed 6 steps"));
@@ -296,7 +317,9 @@ kind = "numeric"
             let sets: Vec<String> = sets.iter().map(ToString::to_string).collect();
             let notices = std::cell::RefCell::new(Vec::new());
             let notify = |text: &str| notices.borrow_mut().push(text.to_owned());
-            let config = load_resumed_config(&file, &sets, run_dir, notify).unwrap();
+            let config = resolve_settings(&file, &sets, StartFrom::Run(run_dir), notify)
+                .unwrap()
+                .config;
             (config, notices.into_inner())
         };
 

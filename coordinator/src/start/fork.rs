@@ -4,9 +4,8 @@
 use std::{collections::BTreeSet, fmt};
 
 use tina_base::RoundId;
-use tina_config::{ExampleSource, RunConfig, SettingChange};
+use tina_config::{Artifact, ExampleSource, Mutability, RunConfig, SettingChange};
 use tina_data::PromptFrame;
-use tina_results::outcome::is_penalty;
 use tina_run::{
     folder::ADAPTERS,
     fork::{ForkPoint, ForkSource},
@@ -61,6 +60,12 @@ pub enum ForkRefusal {
     #[error("the inherited steps took {hours:.2} hours, which count towards {key}; set it higher")]
     TimeLimit { hours: f64, key: &'static str },
     #[error(
+        "data.pass_rate must be measured with the adapter of step {step}, which that run hasn't kept. \
+         Fork from a step with a checkpoint ({checkpoints:?}), or first fork without changes and with \
+         --set run.steps={step}, and then fork that run"
+    )]
+    NoAdapter { step: u64, checkpoints: Vec<u64> },
+    #[error(
         "step {step} has no checkpoint, and rebuilding it needs {missing}, which this config \
          changes. Fork from a step with a checkpoint ({checkpoints:?}), or first fork without \
          that change and with --set run.steps={step}, and then fork that run"
@@ -110,8 +115,8 @@ impl fmt::Display for StepKind {
 pub(crate) struct Fork {
     pub(crate) source: ForkSource,
     pub(crate) point: ForkPoint,
-    /// Whether the inherited evaluations can't be compared with the fork's own.
-    pub(crate) changes_evaluations: bool,
+    /// Whether the inherited evaluations had other examples.
+    pub(crate) has_other_held_out: bool,
     /// The step of the checkpoint from which the learner replays the remaining inherited steps.
     checkpoint: u64,
     pub(crate) warning: Option<String>,
@@ -221,7 +226,7 @@ impl<'a> Parent<'a> {
                 step,
                 changes,
             },
-            changes_evaluations: self.changes_evaluations(inputs, &programs)?,
+            has_other_held_out: self.has_other_held_out(inputs)?,
             checkpoint,
             warning: if has_other_data {
                 self.overlap_warning(inputs)?
@@ -273,20 +278,24 @@ impl<'a> Parent<'a> {
         Ok(nearest)
     }
 
-    fn changes_evaluations(
-        &self,
-        inputs: &Inputs,
-        programs: &ProgramDigests,
-    ) -> Result<bool, CoordinatorError> {
-        let config = &inputs.config;
+    /// Whether the parent's pass rates hold for `config`, as long as the examples are the same.
+    pub(crate) fn keeps_pass_rates(&self, config: &RunConfig) -> bool {
         let mut changes = SettingChange::between(self.latest, config).into_iter();
-        if changes.any(|change| change.affects_evaluations(config))
-            || evaluates_penalty(self.latest) != evaluates_penalty(config)
-            || programs.has_other_eval_program(&self.earlier.programs, config)
-        {
-            return Ok(true);
-        }
+        !changes.any(|change| change.invalidates(config).contains(&Artifact::PassRates))
+    }
 
+    /// Returns the weights that the fork starts from, to measure its pass rates.
+    pub(crate) fn adapter(&self) -> Result<Vec<u8>, CoordinatorError> {
+        let missing = ForkRefusal::NoAdapter {
+            step: self.source.step,
+            checkpoints: self.source.checkpoints(&self.journal.run_id()?),
+        };
+        self.source
+            .read_adapter()?
+            .ok_or_else(|| self.refusal(missing))
+    }
+
+    fn has_other_held_out(&self, inputs: &Inputs) -> Result<bool, CoordinatorError> {
         let Some(evaluated) = self.journal.evals()?.pop() else {
             return Ok(false);
         };
@@ -296,7 +305,7 @@ impl<'a> Parent<'a> {
         }
         let was = self.journal.prompts(RoundId::eval(evaluated.step))?;
         let was = was.iter().map(|row| (&row.tokens, row.reference.as_str()));
-        let is = inputs.data.held_out(config.eval_examples());
+        let is = inputs.data.held_out(inputs.config.eval_examples());
         Ok(!was.eq(is.iter().map(|one| (&one.tokens, one.reference.text()))))
     }
 
@@ -364,16 +373,11 @@ fn refusal(parent: &ForkSource, source: ForkRefusal) -> CoordinatorError {
     ForkError { parent, source }.into()
 }
 
-fn evaluates_penalty(config: &RunConfig) -> bool {
-    let reward = config.reward.get(config.eval_reward());
-    reward.is_some_and(is_penalty)
-}
-
 /// Local weights have been compared by their digest, and models on the Hub are known by their names.
 fn is_fixed(change: &SettingChange, was: &RunConfig, is: &RunConfig) -> bool {
     let is_on_hub = |config: &RunConfig| config.model.source.starts_with("hf:");
     if change.key == "model.source" {
         return is_on_hub(was) && is_on_hub(is);
     }
-    !SettingChange::is_allowed_in_forks(&change.key)
+    change.rule().allowed == Mutability::Never
 }

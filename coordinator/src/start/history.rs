@@ -1,11 +1,12 @@
 //! Works out how a starting run continues its history: that of its earlier starts, or of its parent.
 
-use tina_config::{RunConfig, SettingChange};
+use std::collections::BTreeSet;
+
+use tina_config::{Artifact, Choices, RunConfig, SettingChange};
 use tina_data::EarlierSteps;
 use tina_results::outcome::is_penalty;
-use tina_reward::{Reward, RewardKind};
 use tina_run::{
-    journal::JournalWrite,
+    journal::{JournalWrite, is_in_fingerprint},
     open::RunRecord,
     settings_history::{SettingsHistory, Stage},
 };
@@ -20,11 +21,13 @@ use crate::{
 pub(crate) struct RunHistory {
     /// This includes the config of the present start.
     pub(crate) settings: SettingsHistory,
-    /// Whether the evaluations so far can't be compared with the coming ones.
-    pub(crate) supersedes_evaluations: bool,
-    /// The step that is evaluated anew for that reason, unless evaluations are turned off.
+    /// What this start's changes of keys, programs and examples make unusable.
+    pub(crate) invalidated: BTreeSet<Artifact>,
+    /// The adapters of these steps are kept if the evaluations are superseded.
+    best_steps: Vec<u64>,
+    /// The step that is evaluated anew in that case, unless evaluations are turned off.
     repeated_evaluation: Option<u64>,
-    /// The last step that was scored before a reward program was edited. A fork marks its own step.
+    /// The last step before a resumed run changed its samples or scores. A fork marks its own step.
     step_before_edit: Option<u64>,
     /// This is only set for the start that creates the fork.
     pub(crate) fork: Option<Fork>,
@@ -40,34 +43,26 @@ impl RunHistory {
         earlier: &EarlierStart,
         record: &RunRecord,
         stage: Stage,
+        choices: Choices,
         fork: Option<Fork>,
         pass_rates: Vec<ResultsCopy>,
     ) -> Self {
         let config = &stage.config;
         let programs = ProgramDigests::compute(config);
-        let has_other_measure = match (&fork, earlier.settings.latest()) {
-            (Some(fork), _) => fork.changes_evaluations,
-            (None, Some(latest)) => {
-                // A script may pass other training rows on purpose, and has its own held-out ones.
-                let has_caller = config.reward.iter().any(is_computed_by_caller);
-                has_other_eval_keys(latest, config)
-                    || (record.changed_rows_warning().is_some() && !has_caller)
-                    || programs.has_other_eval_program(&earlier.programs, config)
-            }
-            (None, None) => false,
-        };
-        let eval_reward = config.reward.get(config.eval_reward());
-        let changes_sign = earlier.has_early_evaluations && eval_reward.is_some_and(is_penalty);
-        let supersedes_evaluations = has_other_measure || changes_sign;
-        let repeats_evaluation = supersedes_evaluations && config.eval_examples() > 0;
-        let is_edited =
-            fork.is_none() && programs.changed_since(&earlier.programs).next().is_some();
+        let invalidated = invalidated(earlier, config, record, &programs, fork.as_ref());
+        let repeats_evaluation =
+            invalidated.contains(&Artifact::Evaluations) && config.eval_examples() > 0;
+        let is_edited = fork.is_none()
+            && (invalidated.contains(&Artifact::Scores)
+                || invalidated.contains(&Artifact::Samples));
 
         let mut settings = earlier.settings.clone();
         settings.continue_with(stage);
+        settings.choices = choices;
         Self {
             settings,
-            supersedes_evaluations,
+            invalidated,
+            best_steps: earlier.best_steps.clone(),
             repeated_evaluation: repeats_evaluation.then_some(earlier.steps_done),
             step_before_edit: is_edited.then_some(earlier.steps_done),
             fork,
@@ -79,14 +74,14 @@ impl RunHistory {
 
     /// Whether [`Self::journal_writes`] changes the records of earlier steps or evaluations.
     pub(crate) fn changes_records(&self) -> bool {
-        self.supersedes_evaluations || self.step_before_edit.is_some()
+        !self.invalidated.is_empty()
     }
 
     /// The new settings come last, so that a crash in between doesn't hide the change.
     pub(crate) fn journal_writes(&self) -> Vec<JournalWrite> {
         let mut writes = Vec::new();
-        if self.supersedes_evaluations {
-            writes.push(JournalWrite::SupersedeEvaluations);
+        if self.invalidated.contains(&Artifact::Evaluations) {
+            writes.push(JournalWrite::SupersedeEvaluations(self.best_steps.clone()));
         }
         writes.extend(
             self.repeated_evaluation
@@ -99,14 +94,44 @@ impl RunHistory {
     }
 }
 
-fn is_computed_by_caller(reward: &Reward) -> bool {
-    matches!(reward.kind, RewardKind::Caller(_))
+fn invalidated(
+    earlier: &EarlierStart,
+    config: &RunConfig,
+    record: &RunRecord,
+    programs: &ProgramDigests,
+    fork: Option<&Fork>,
+) -> BTreeSet<Artifact> {
+    let Some(latest) = earlier.settings.latest() else {
+        return BTreeSet::new();
+    };
+    let mut changes = SettingChange::between(latest, config);
+    if fork.is_none() {
+        changes.retain(|change| !is_in_fingerprint(&earlier.fingerprint, &change.key));
+    }
+    let mut artifacts: BTreeSet<_> = changes
+        .iter()
+        .flat_map(|change| change.invalidates(config))
+        .collect();
+
+    // A script may pass other training rows on purpose, and has its own held-out ones.
+    let has_other_rows = record.changed_rows_warning().is_some() && !config.has_caller_rewards();
+    if has_other_rows || programs.changed_since(&earlier.programs).next().is_some() {
+        artifacts.insert(Artifact::Scores);
+    }
+
+    let was_negated = evaluates_penalty(latest) && !earlier.has_early_evaluations;
+    if fork.map_or(has_other_rows, |fork| fork.has_other_held_out)
+        || programs.has_other_eval_program(&earlier.programs, config)
+        || evaluates_penalty(config) != was_negated
+    {
+        artifacts.insert(Artifact::Evaluations);
+    }
+    artifacts
 }
 
-/// Of the keys that may change on resume, only those of `[eval]` change what an evaluation measures.
-fn has_other_eval_keys(was: &RunConfig, is: &RunConfig) -> bool {
-    let mut changes = SettingChange::between(was, is).into_iter();
-    changes.any(|change| change.key.starts_with("eval.") && change.affects_evaluations(is))
+fn evaluates_penalty(config: &RunConfig) -> bool {
+    let reward = config.reward.get(config.eval_reward());
+    reward.is_some_and(is_penalty)
 }
 
 /// Returns how the steps that are done chose their prompts.

@@ -5,15 +5,17 @@
 use std::path::Path;
 
 use tina_base::digest::Digest;
-use tina_config::{KeysInFiles, RunConfig};
+use tina_config::RunConfig;
 use tina_data::{Dataset, PromptRenderer};
 use tina_model::{Dtype, ModelSource, TextModel};
 use tina_results::summary::{comparable, is_from_earlier_release};
 use tina_run::{
+    folder::ADAPTERS,
     fork::ForkSource,
     journal::{JournalReader, is_same_on_hub},
     open::{HubCommits, Origin, RunRecord, local_model_digest},
-    settings_history::{DerivedRates, SettingsHistory, Stage, StageDigests},
+    settings_history::{SettingsHistory, Stage, StageDigests},
+    status::best_kept_step,
 };
 use tina_scoring::ProgramDigests;
 use tokio::sync::mpsc;
@@ -55,6 +57,9 @@ pub(crate) struct EarlierStart {
     dataset_digest: Option<String>,
     origin: Option<Origin>,
     pub(crate) settings: SettingsHistory,
+    pub(crate) fingerprint: String,
+    /// These steps are the best one, or were when their evaluation was superseded.
+    pub(crate) best_steps: Vec<u64>,
     /// The steps that the run continues from.
     pub(crate) steps_done: u64,
     /// The steps among them that another run has trained.
@@ -68,22 +73,31 @@ pub(crate) struct EarlierStart {
 impl EarlierStart {
     pub(crate) fn read(path: &Path) -> Result<Self, CoordinatorError> {
         match JournalReader::open(path)? {
-            Some(journal) => Self::from_journal(&journal, &path.with_file_name("")),
+            Some(journal) => {
+                Self::from_journal(&journal, &path.with_file_name(""), journal.steps_done()?)
+            }
             None => Ok(Self::default()),
         }
     }
 
     pub(crate) fn of_parent(source: &ForkSource) -> Result<Self, CoordinatorError> {
         Ok(Self {
-            steps_done: source.step,
             inherited_steps: source.step,
             is_of_parent: true,
-            ..Self::from_journal(&source.open_journal()?, &source.folder)?
+            ..Self::from_journal(&source.open_journal()?, &source.folder, source.step)?
         })
     }
 
-    fn from_journal(journal: &JournalReader, run_dir: &Path) -> Result<Self, CoordinatorError> {
-        let evals = journal.evals()?;
+    fn from_journal(
+        journal: &JournalReader,
+        run_dir: &Path,
+        steps_done: u64,
+    ) -> Result<Self, CoordinatorError> {
+        let mut evals = journal.evals()?;
+        evals.retain(|eval| eval.step <= steps_done);
+        let mut best_steps = journal.former_best_steps()?;
+        best_steps.extend(best_kept_step(&evals, &run_dir.join(ADAPTERS), steps_done));
+
         Ok(Self {
             weight_type: Some(journal.weight_type()?),
             initial_adapter: journal.initial_digest()?,
@@ -92,7 +106,9 @@ impl EarlierStart {
             dataset_digest: Some(journal.dataset_digest()?),
             origin: Origin::read(journal)?,
             settings: SettingsHistory::read(journal, run_dir)?,
-            steps_done: journal.steps_done()?,
+            fingerprint: journal.config()?,
+            best_steps,
+            steps_done,
             inherited_steps: journal.inherited_steps()?,
             has_early_evaluations: comparable(&evals).iter().any(is_from_earlier_release),
             is_of_parent: false,
@@ -161,8 +177,6 @@ impl Inputs {
                 dataset: self.data.digest(),
                 teacher: self.record.origin.teacher_digests.clone(),
             },
-            keys_in_files: KeysInFiles::new(),
-            derived_rates: DerivedRates::default(),
         }
     }
 

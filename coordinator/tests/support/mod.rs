@@ -112,7 +112,7 @@ impl Coordinator {
 pub(crate) fn new_run(config: RunConfig) -> CoordinatorOptions {
     CoordinatorOptions {
         fork: None,
-        keys_in_files: None,
+        choices: tina_config::Choices::default(),
         caller: None,
         stop_after: None,
         config,

@@ -5,9 +5,10 @@
 //! - [`ConfigReader`] reads them from a [`tree`], which records where each value was written, and
 //!   collects all errors.
 //! - `values` has the types that a key can have ([`FromNode`]), `arguments` arbitrary tables, and
-//!   `ranges` the range checks.
+//!   `ranges` the range checks. `change` says when a key may change, and what that invalidates.
 
 mod arguments;
+mod change;
 mod ranges;
 mod reader;
 mod section;
@@ -15,6 +16,7 @@ pub mod tree;
 mod values;
 
 pub use arguments::Arguments;
+pub use change::{Artifact, ChangeRule, Mutability};
 pub use ranges::{POSITIVE, Ranged, Validator, in_words, outside, positive_to};
 pub use reader::{ConfigReader, KeyError, nearest};
 pub use section::{KeyInfo, Reload, Section, SectionInfo, join_doc};

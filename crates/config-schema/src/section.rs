@@ -2,7 +2,7 @@
 //! its defaults and its documentation.
 
 use crate::{
-    ConfigReader,
+    ChangeRule, ConfigReader,
     tree::{Entry, Node},
 };
 
@@ -20,8 +20,7 @@ pub struct KeyInfo {
     pub unit: &'static str,
     /// The allowed range in words, or empty if any value is allowed.
     pub range: String,
-    /// Whether a run may be resumed with another value.
-    pub may_change: bool,
+    pub change: ChangeRule,
     /// Which processes must reload when the key changes.
     pub reload: Reload,
     pub doc: String,
@@ -78,8 +77,8 @@ pub fn join_doc(lines: &[&str]) -> String {
 /// Declares a section: `/// doc`, then `name: Type = default;`. A key without a default is required.
 ///
 /// These attributes may come between the doc comment and the key, in this order:
-/// - `#[resume = may_change]`: a run may be resumed with another value, because the key doesn't
-///   affect its results
+/// - `#[change = Fork(Samples, Evaluations)]` or `#[change = Resume]`: when the key may change, and
+///   what that invalidates ([`ChangeRule`]). Before the section's name, it sets the default for its keys.
 /// - `#[reload = Learner]`: which processes must reload when the key changes ([`Reload`]). Before
 ///   the section's name, it sets the default for all its keys. Otherwise no process reloads.
 /// - `#[unit = "..."]`
@@ -90,11 +89,12 @@ pub fn join_doc(lines: &[&str]) -> String {
 macro_rules! section {
     (
         $(#[doc = $section_doc:expr])*
+        $(#[change = $section_change:ident $(($($section_artifact:ident),*))?])?
         $(#[reload = $section_reload:ident])?
         $section:ident {
             $(
                 $(#[doc = $doc:expr])*
-                $(#[resume = $resume:ident])?
+                $(#[change = $change:ident $(($($artifact:ident),*))?])?
                 $(#[reload = $reload:ident])?
                 $(#[unit = $unit:literal])?
                 $(#[range = $range:expr $(, $why:literal)?])?
@@ -114,23 +114,24 @@ macro_rules! section {
 
             fn section_info() -> $crate::SectionInfo {
                 let _usual = $crate::section!(@reload $crate::Reload::Nobody $(, $section_reload)?);
+                let _usual_change = $crate::section!(
+                    @change $crate::ChangeRule::DEFAULT $(, $section_change $($($section_artifact)*)?)?
+                );
                 $crate::SectionInfo {
                     doc: $crate::join_doc(&[$($section_doc),*]),
                     keys: vec![$({
                         let default: Option<$type> = $crate::section!(@default $($default)?);
-                        let info = $crate::KeyInfo {
+                        $crate::KeyInfo {
                             name: stringify!($field),
                             kind: <$type as $crate::FromNode>::kind(),
                             default: $crate::FromNode::to_toml(&default).map(|toml| toml.to_string()),
                             required: default.is_none(),
                             unit: concat!($($unit)?),
                             range: String::new() $(+ &$crate::in_words::<$type>(&$range))?,
-                            may_change: false,
+                            change: $crate::section!(@change _usual_change $(, $change $($($artifact)*)?)?),
                             reload: $crate::section!(@reload _usual $(, $reload)?),
                             doc: $crate::join_doc(&[$($doc),*]),
-                        };
-                        $(let info = $crate::KeyInfo { $resume: true, ..info };)?
-                        info
+                        }
                     }),*],
                 }
             }
@@ -156,6 +157,13 @@ macro_rules! section {
                     &[$((stringify!($field), $crate::FromNode::to_toml(&self.$field))),*];
                 values.iter().filter_map(|(key, value)| Some((*key, value.clone()?))).collect()
             }
+        }
+    };
+    (@change $usual:expr) => { $usual };
+    (@change $usual:expr, $allowed:ident $($artifact:ident)*) => {
+        $crate::ChangeRule {
+            allowed: $crate::Mutability::$allowed,
+            invalidates: &[$($crate::Artifact::$artifact),*],
         }
     };
     (@reload $usual:expr) => { $usual };

@@ -1,7 +1,7 @@
 //! The parsed TOML tree of a config, with `--set` overrides applied. The tree records the source
 //! location of every key and value, for error messages.
 
-use std::ops::Range;
+use std::{collections::BTreeMap, ops::Range};
 
 use toml::{
     Spanned,
@@ -145,6 +145,28 @@ pub fn fill(written: Node, stored: Node) -> Node {
         (tree, _) => tree,
     };
     Node { tree, ..written }
+}
+
+/// Returns where each key was written, by its dotted path, at any depth.
+pub fn places(root: &Node) -> BTreeMap<String, Location> {
+    let mut places = BTreeMap::new();
+    let mut pending = vec![(String::new(), root)];
+    while let Some((prefix, node)) = pending.pop() {
+        match &node.tree {
+            Tree::Table(entries) => {
+                for entry in entries {
+                    places.insert(format!("{prefix}{}", entry.key), entry.place);
+                    pending.push((format!("{prefix}{}.", entry.key), &entry.node));
+                }
+            }
+            Tree::Array(items) => {
+                let items = items.iter().enumerate();
+                pending.extend(items.map(|(index, item)| (format!("{prefix}{index}."), item)));
+            }
+            _ => {}
+        }
+    }
+    places
 }
 
 fn same_kind(one: &[Entry], other: &[Entry]) -> bool {

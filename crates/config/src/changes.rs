@@ -5,64 +5,37 @@ use std::{
     fmt,
 };
 
-use crate::{RunConfig, SetKey, with_documented_section};
+use crate::{
+    Artifact, ChangeRule, KeyInfo, Mutability, RunConfig, SetKey, with_documented_section,
+};
 
-/// These keys and sections only say where a run computes and how it is stored and monitored.
-const OPERATIONAL: [&str; 21] = [
-    "run.name",
-    "run.dir",
-    "run.store",
-    "run.keep_",
-    "run.max_hours",
-    "run.max_reward_outage_s",
-    "run.trackers",
-    "model.backend",
-    "teacher.url",
-    "teacher.key_env",
-    "learner.device",
-    "learner.memory_mb",
-    "learner.checkpoint_every",
-    "learner.keep_checkpoints",
-    "learner.ranks",
-    "learner.rank_",
-    "learner.full_entropy",
-    "rollout.",
-    "cluster.",
-    "cost.",
-    "sweep.",
+/// Keys of these names may hold the path of an input whose content is compared, so the path may change.
+pub const FILE_KEYS: [&str; 5] = [
+    "source",
+    "adapter",
+    "held_out_source",
+    "chat_template",
+    "init_from",
 ];
 
-/// The adapter, the optimiser state or the selection of examples depends on these keys, so a fork must
-/// keep them. The base model is compared by its weights instead.
-const FIXED_IN_FORKS: [&str; 8] = [
-    "model.dtype",
-    "lora.rank",
-    "lora.alpha",
-    "lora.rslora",
-    "lora.target_modules",
-    "lora.init_from",
-    "learner.optimizer",
-    "data.pass_rate_policy",
-];
+/// Returns the declaration of the key that a dotted path names or lies in, such as `reward.0.weight`
+/// or `data.sources.1.limit`.
+pub(crate) fn key_info(path: &str) -> Option<&'static KeyInfo> {
+    let path = with_documented_section(path);
+    let mut names = path
+        .split('.')
+        .filter(|name| name.parse::<usize>().is_err());
+    let wanted = (names.next()?, names.next()?);
+    let found = RunConfig::schema()
+        .iter()
+        .find(|(section, key)| (*section, key.name) == wanted);
+    found.map(|(_, key)| key)
+}
 
-/// These keys decide the completions of an evaluation and how they are scored.
-const OF_EVALUATIONS: [&str; 15] = [
-    "eval.problems",
-    "eval.samples",
-    "eval.temperature",
-    "eval.top_p",
-    "eval.max_tokens",
-    "eval.reward",
-    "sampling.top_k",
-    "sampling.min_p",
-    "sampling.stop",
-    "sampling.choices",
-    "sampling.regex",
-    "sampling.schema",
-    "sampling.tool_schemas",
-    "data.require_reasoning",
-    "environment.",
-];
+/// Returns `None` if the dotted path is that of a section, or of no key at all.
+pub fn change_rule(path: &str) -> Option<ChangeRule> {
+    key_info(path).map(|key| key.change)
+}
 
 /// The values are TOML without directories, or `unset`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +54,7 @@ impl SettingChange {
 
         let mut changes = Vec::new();
         for key in keys {
-            if was.get(key) != is.get(key) && !starts_with_any(key, &OPERATIONAL) {
+            if was.get(key) != is.get(key) {
                 changes.push(Self {
                     key: key.clone(),
                     was: text(was.get(key)),
@@ -89,6 +62,8 @@ impl SettingChange {
                 });
             }
         }
+
+        changes.retain(|change| change.rule().allowed != Mutability::Operational);
 
         // The other keys of a reward that was added, removed or replaced are no news.
         let replaced: Vec<String> = changes
@@ -100,16 +75,17 @@ impl SettingChange {
         changes
     }
 
-    /// Whether a fork may give `key` another value than its parent had.
-    pub fn is_allowed_in_forks(key: &str) -> bool {
-        !FIXED_IN_FORKS.contains(&key)
+    pub fn rule(&self) -> ChangeRule {
+        change_rule(&self.key).unwrap_or(ChangeRule::DEFAULT)
     }
 
-    /// Whether the evaluations of `config` can't be compared with those from before the change.
-    pub fn affects_evaluations(&self, config: &RunConfig) -> bool {
-        let eval_reward = format!("reward.{}.", config.eval_reward());
-        let reward_key = self.key.strip_prefix(&eval_reward);
-        starts_with_any(&self.key, &OF_EVALUATIONS) || reward_key.is_some_and(|key| key != "weight")
+    /// Returns what the change invalidates for a run that now has `config`.
+    pub fn invalidates(&self, config: &RunConfig) -> Vec<Artifact> {
+        let mut artifacts = self.rule().invalidates.to_vec();
+        if self.key.starts_with("reward.") && !config.scores_evaluations(&self.key) {
+            artifacts.retain(|artifact| *artifact == Artifact::Scores);
+        }
+        artifacts
     }
 }
 
@@ -122,10 +98,6 @@ impl fmt::Display for SettingChange {
 fn values(config: &RunConfig) -> BTreeMap<String, String> {
     let entry = |key: SetKey| (with_documented_section(&key.key), key.value_without_paths());
     config.keys().into_iter().map(entry).collect()
-}
-
-fn starts_with_any(key: &str, starts: &[&str]) -> bool {
-    starts.iter().any(|start| key.starts_with(start))
 }
 
 #[cfg(test)]
@@ -160,7 +132,9 @@ mod tests {
             let changed = config(&[set]);
             let changes = SettingChange::between(&config(&[]), &changed);
             assert!(!changes.is_empty(), "{set}");
-            changes.iter().any(|one| one.affects_evaluations(&changed))
+            changes
+                .iter()
+                .any(|one| one.invalidates(&changed).contains(&Artifact::Evaluations))
         };
         for set in ["eval.max_tokens=9", "sampling.top_k=3", "reward.0.name=x"] {
             assert!(affects(set), "{set}");

@@ -204,7 +204,7 @@ fn check_grammar(config: &RunConfig, reader: &mut ConfigReader) {
 }
 
 /// Checks the TLS keys, and requires a token and TLS for any address other than loopback.
-fn check_ports(config: &RunConfig, reader: &mut ConfigReader) {
+pub(super) fn check_ports(config: &RunConfig, reader: &mut ConfigReader) {
     let cluster = &config.cluster;
     if cluster.tls_cert.is_some() && cluster.tls_key.is_none() {
         reader.error_at("cluster.tls_cert", "needs cluster.tls_key too");

@@ -15,6 +15,8 @@ use super::{ConfigError, sft_alias};
 
 /// The top-level key that names the base config.
 pub(super) const EXTENDS: &str = "extends";
+/// Errors name this as the place of an inherited value.
+pub(super) const INHERITED: &str = "the run's stored config";
 /// The built-in `quickstart` config. It is embedded because an installed binary has no `deploy/`
 /// folder.
 const QUICKSTART: &str = include_str!("../../../deploy/quickstart.toml");
@@ -72,9 +74,8 @@ impl ConfigFile {
 #[derive(Clone, Debug)]
 pub(super) struct ConfigFiles {
     files: Vec<ConfigFile>,
-    /// The config that was saved in a resumed run's folder. It supplies the keys that the user's
-    /// config files don't set.
-    stored: Option<ConfigFile>,
+    /// The values that come from earlier runs. Their indices follow those of the files.
+    inherited: Vec<ConfigFile>,
     /// Whether input files may be missing. A resumed run may no longer need some of them, such as
     /// the initial adapter.
     pub(super) allow_missing_inputs: bool,
@@ -99,7 +100,7 @@ impl ConfigFiles {
         })?;
         Ok(Self {
             files: vec![file],
-            stored: None,
+            inherited: Vec::new(),
             allow_missing_inputs: false,
         })
     }
@@ -108,48 +109,39 @@ impl ConfigFiles {
     pub(super) fn from_text(text: &str, name: &str, folder: &Path) -> Self {
         Self {
             files: vec![ConfigFile::from_text(text, name, folder)],
-            stored: None,
+            inherited: Vec::new(),
             allow_missing_inputs: false,
         }
     }
 
-    /// Adds the config that was saved in a resumed run's folder. It supplies the keys that the
-    /// user's config files don't set.
-    pub(super) fn resume(&mut self, text: &str) {
-        let name = "the run's stored config";
-        self.stored = Some(ConfigFile::from_text(text, name, Path::new("")));
-        self.allow_missing_inputs = true;
+    /// Adds values of an earlier run, after [`Self::merged`] has read all files, and returns their index.
+    pub(super) fn add_inherited(&mut self, text: &str) -> usize {
+        self.inherited
+            .push(ConfigFile::from_text(text, INHERITED, Path::new("")));
+        self.files.len() + self.inherited.len() - 1
     }
 
-    /// Returns whether `path` occurs as a value in the saved config of the run that is being
-    /// resumed.
+    /// Returns whether `path` is among the inherited values.
     pub(super) fn was_started_with(&self, path: &Path) -> bool {
-        let Some(stored) = &self.stored else {
-            return false;
-        };
         let quoted = toml::Value::String(path.display().to_string()).to_string();
-        stored.text.contains(&quoted)
+        self.inherited.iter().any(|one| one.text.contains(&quoted))
     }
 
-    pub(super) fn is_resumed(&self) -> bool {
-        self.stored.is_some()
+    pub(super) fn is_inherited(&self, index: usize) -> bool {
+        index >= self.files.len()
     }
 
-    /// Whether `place` is in the stored config of a resumed run.
-    pub(super) fn is_stored(&self, place: Location) -> bool {
-        matches!(place, Location::File { file, .. } if file == self.files.len())
+    /// Returns the text of the main config file.
+    pub(super) fn text(&self) -> &str {
+        self.files.first().map_or("", |file| &file.text)
     }
 
-    /// Returns the config file at `index`. The saved config of a resumed run has the last index.
     fn file(&self, index: usize) -> Option<&ConfigFile> {
-        if index == self.files.len() {
-            return self.stored.as_ref();
-        }
-        self.files.get(index)
+        self.files.iter().chain(&self.inherited).nth(index)
     }
 
     /// Parses the config and all files that it extends, and merges them so that each file overrides
-    /// its base ([`tree::merge`]). For a resumed run, the stored config fills in the rest.
+    /// its base ([`tree::merge`]).
     pub(super) fn merged(&mut self) -> Result<Node, KeyError> {
         let mut layers = Vec::new();
         while layers.len() < self.files.len() {
@@ -160,11 +152,7 @@ impl ConfigFiles {
             self.files.extend(below);
         }
         let merged = layers.into_iter().rev().reduce(tree::merge);
-        let merged = merged.ok_or_else(|| key_error("", None, "no config file was given"))?;
-        match self.stored {
-            Some(_) => Ok(tree::fill(merged, self.parse(self.files.len())?)),
-            None => Ok(merged),
-        }
+        merged.ok_or_else(|| key_error("", None, "no config file was given"))
     }
 
     /// Parses one file without following its `extends`.

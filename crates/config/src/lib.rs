@@ -13,7 +13,9 @@
 //!   `foreign`: other trainers' names for our keys. `migration`: reads the stored configs of older
 //!   releases. `reference`: the documentation of all keys.
 //! - `differences`: the settings that tell several runs apart. `changes`: those that a resumed or
-//!   forked run has changed. `inheritance`: those that a fork takes from its parent.
+//!   forked run has changed.
+//! - `resolve`: takes the steps above for any start, and adds what a resumed run or a fork inherits.
+//!   `choices`: who chose each setting.
 //! - `unset`: keys that `{ unset = true }` returns to their defaults.
 //! - `warnings`: settings that are valid, but have no useful effect.
 //! - `sft_alias`: `[warmup]`, the older name of `[sft]`.
@@ -25,6 +27,7 @@
 
 mod changes;
 mod check;
+mod choices;
 mod derived;
 mod device_overrides;
 mod differences;
@@ -32,12 +35,12 @@ mod escapes;
 mod files;
 mod foreign;
 mod grammar;
-mod inheritance;
 mod migration;
 mod paths;
 mod placement;
 mod programs;
 mod reference;
+mod resolve;
 mod rewards;
 mod rules;
 mod sections;
@@ -51,15 +54,16 @@ mod workload;
 
 use std::path::{Path, PathBuf};
 
-pub use changes::SettingChange;
+pub use changes::{FILE_KEYS, SettingChange, change_rule};
+pub use choices::{Choices, SettingOrigin, retain_keys, value_at};
 pub use derived::{Derived, MICRO_BATCH_TOKENS};
 pub use device_overrides::overrides_with_device;
 pub use differences::differing_settings;
 use files::ConfigFiles;
-pub use inheritance::{KeysInFiles, keys_in_files, without_keys};
 pub use migration::migrate_stored;
 pub use programs::MissingProgramOrKey;
 pub use reference::{SetKey, without_paths};
+pub use resolve::{Settings, Start};
 pub use rewards::ENVIRONMENT_REWARD;
 pub use rules::{DEFAULT_ADDRESS, MAX_SLOTS, MAX_STOP_BYTES, MAX_STOPS, Shares};
 pub use sections::{
@@ -70,12 +74,12 @@ pub use sections::{
     RunSection, SamplingSection, SftSection, SourceSection, SweepSection, TeacherSection, Tracker,
     WorkerSection,
 };
-pub use sft_alias::with_documented_section;
+pub use sft_alias::{stored_section_name, with_documented_section};
 use tina_base::{
     Role,
     token::{TokenError, read_token},
 };
-pub use tina_config_schema::{ConfigReader, Reload};
+pub use tina_config_schema::{Artifact, ChangeRule, ConfigReader, KeyInfo, Mutability, Reload};
 use tina_config_schema::{
     FromNode as _, KeyError, Section as _, SectionInfo, nearest, toml,
     tree::{self, Location, Node, Tree},
@@ -199,33 +203,27 @@ impl RunConfig {
     /// # Errors
     /// Fails if the file can't be read, or with a list of all invalid keys.
     pub fn load(path: &Path, sets: &[String], check: Check) -> Result<Self, ConfigError> {
-        Self::build(&mut ConfigFiles::open(path)?, sets, check).map(|(config, _)| config)
+        Ok(Settings::resolve(path, None, sets, Start::New, check)?.config)
     }
 
-    /// Like [`RunConfig::load`], but allows input files to be missing. Use it to find out which run
-    /// to resume, since a resumed run no longer needs all of its input files.
-    pub fn load_before_resume(
-        path: &Path,
-        sets: &[String],
-        check: Check,
-    ) -> Result<Self, ConfigError> {
+    /// Reads a config only to find its run and its cluster. The rest is neither derived nor checked,
+    /// because it may depend on what a resumed run or a fork inherits.
+    pub fn locate(path: &Path, sets: &[String]) -> Result<Self, ConfigError> {
         let mut files = ConfigFiles::open(path)?;
         files.allow_missing_inputs = true;
-        Self::build(&mut files, sets, check).map(|(config, _)| config)
-    }
+        let root = files.merged();
+        let mut root = root.map_err(|finding| invalid_config(vec![finding], &files, sets))?;
 
-    /// [`RunConfig::load`] for a resumed run. Keys that neither the files nor the overrides set
-    /// come from `stored`, the run's original config, so that a changed default doesn't change the
-    /// run.
-    pub fn load_resumed(
-        path: &Path,
-        sets: &[String],
-        stored: &str,
-        check: Check,
-    ) -> Result<Self, ConfigError> {
-        let mut files = ConfigFiles::open(path)?;
-        files.resume(stored);
-        Self::build(&mut files, sets, check).map(|(config, _)| config)
+        let mut reader = Self::reader();
+        let mut config = Self::read_all(&mut root, sets, &mut reader);
+        if let Some(config) = &mut config {
+            config.resolve_paths(&files, &mut reader);
+            check::check_ports(config, &mut reader);
+        }
+        match config {
+            Some(config) if reader.errors.is_empty() => Ok(config),
+            _ => Err(invalid_config(reader.errors, &files, sets)),
+        }
     }
 
     /// Like [`RunConfig::load`], but parses a string instead of a file. `name` is the file name
@@ -237,16 +235,15 @@ impl RunConfig {
         sets: &[String],
         check: Check,
     ) -> Result<Self, ConfigError> {
-        Self::build(&mut ConfigFiles::from_text(text, name, folder), sets, check)
-            .map(|(config, _)| config)
+        Ok(Settings::parse(text, name, folder, sets, check)?.config)
     }
 
     /// Loads a config and returns it as TOML, with a comment after each explicitly set key that
     /// names its file and line, or `--set`.
     pub fn explain(path: &Path, sets: &[String], check: Check) -> Result<String, ConfigError> {
         let mut files = ConfigFiles::open(path)?;
-        let (config, reader) = Self::build(&mut files, sets, check)?;
-        Ok(config.write_toml(
+        let (settings, reader) = resolve::resolve(&mut files, None, sets, Start::New, check)?;
+        Ok(settings.config.write_toml(
             |section| section,
             |key| match reader.place_of(key)? {
                 Location::File { file, offset } => {
@@ -256,30 +253,6 @@ impl RunConfig {
                 Location::Set(_) => Some("--set".to_owned()),
             },
         ))
-    }
-
-    /// Returns the config, and the reader that knows where each key was written.
-    fn build(
-        files: &mut ConfigFiles,
-        sets: &[String],
-        check: Check,
-    ) -> Result<(Self, ConfigReader), ConfigError> {
-        let root = files.merged();
-        let root = root.map_err(|finding| invalid_config(vec![finding], files, sets))?;
-        let mut reader = Self::reader();
-        if !files.is_resumed() {
-            escapes::report_error(&root, "", &mut reader);
-        }
-        let mut config = Self::read_all(root, sets, &mut reader);
-        if let Some(config) = &mut config {
-            config.resolve(files, &mut reader);
-            check::check(config, &mut reader);
-            check(config, &mut reader);
-        }
-        match config {
-            Some(config) if reader.errors.is_empty() => Ok((config, reader)),
-            _ => Err(invalid_config(reader.errors, files, sets)),
-        }
     }
 
     /// Creates a reader that knows the keys of every section and of every kind of reward.
@@ -298,21 +271,17 @@ impl RunConfig {
         let text = migrate_stored(text);
         let files = ConfigFiles::from_text(&text, "the run's config", Path::new(""));
         let root = files.parse(0);
-        let root = root.map_err(|finding| invalid_config(vec![finding], &files, &[]))?;
+        let mut root = root.map_err(|finding| invalid_config(vec![finding], &files, &[]))?;
         let mut reader = Self::reader();
-        match Self::read_all(root, &[], &mut reader) {
+        match Self::read_all(&mut root, &[], &mut reader) {
             Some(config) if reader.errors.is_empty() => Ok(config),
             _ => Err(invalid_config(reader.errors, &files, &[])),
         }
     }
 
-    fn read_all(mut root: Node, sets: &[String], reader: &mut ConfigReader) -> Option<Self> {
-        for (index, set) in sets.iter().enumerate() {
-            if let Err(message) = tree::apply(&mut root, index, &with_documented_section(set)) {
-                reader.report_error("", Some(Location::Set(index)), message);
-            }
-        }
-        unset::remove_unset(&mut root, &[], reader);
+    fn read_all(root: &mut Node, sets: &[String], reader: &mut ConfigReader) -> Option<Self> {
+        resolve::apply_overrides(root, sets, reader);
+        unset::remove_unset(root, &[], reader);
         let Tree::Table(entries) = &root.tree else {
             return None;
         };
@@ -329,6 +298,12 @@ impl RunConfig {
     /// gives the same config.
     pub fn to_toml(&self) -> String {
         self.write_toml(sft_alias::stored_section_name, |_| None)
+    }
+
+    /// Unlike [`RunConfig::to_toml`], this uses the documented names of all sections.
+    fn to_table(&self) -> toml::Table {
+        let text = self.write_toml(|section| section, |_| None);
+        text.parse().unwrap_or_default()
     }
 
     /// Writes the config as TOML. `section_name` maps the sections' names, and `comment` returns
@@ -614,21 +589,11 @@ impl RunConfig {
         }
     }
 
-    /// Makes paths absolute, and fills in the keys that depend on other keys.
-    fn resolve(&mut self, files: &ConfigFiles, reader: &mut ConfigReader) {
-        self.resolve_paths(files, reader);
-        let steps = reader.place_of("run.steps");
-        match self.data.epochs {
-            // The number of steps is known only after the dataset is loaded.
-            Some(_) if steps.is_none_or(|place| files.is_stored(place)) => self.run.steps = 0,
-            Some(_) => {}
-            None => self.fill_schedule(),
-        }
-        self.fill_dependent_keys();
-    }
-
     /// Fills in the unset keys that follow from other keys.
     fn fill_dependent_keys(&mut self) {
+        if self.data.epochs.is_none() {
+            self.fill_schedule();
+        }
         self.eval.problems.get_or_insert(self.data.held_out);
         self.eval.top_p.get_or_insert(self.sampling.top_p);
         // The stored config then keeps the correction, even if the run resumes with another staleness.
@@ -677,6 +642,9 @@ fn invalid_config(
         None => (2, 0, 0),
     });
     let place_of = |place: Option<Location>| match place {
+        Some(Location::File { file, .. }) if files.is_inherited(file) => {
+            files::INHERITED.to_owned()
+        }
         Some(Location::File { file, offset }) => {
             let (name, line, column) = files.position(file, offset);
             format!("{name}:{line}:{column}")

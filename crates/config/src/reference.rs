@@ -1,12 +1,13 @@
 //! The documentation of every key, made from its declaration.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, sync::LazyLock};
 
-use tina_config_schema::{Reload, Section as _, SectionInfo};
+use tina_config_schema::{KeyInfo, Reload, Section as _, SectionInfo};
 use tina_reward::Reward;
 
 use super::{
-    Importance, RunConfig, SftSection, placement::DEFAULT_SLOTS, sft_alias, with_documented_section,
+    Importance, RunConfig, SftSection, changes::key_info, placement::DEFAULT_SLOTS, sft_alias,
+    with_documented_section,
 };
 
 impl RunConfig {
@@ -35,25 +36,24 @@ impl RunConfig {
         text
     }
 
-    /// The section and name of every key that may change when a run is resumed.
-    pub fn keys_that_may_change() -> Vec<(&'static str, &'static str)> {
-        let kinds = Reward::kinds().map(|(_, info)| ("reward", info));
-        let sections = Self::sections().into_iter().chain(kinds);
-        let keys = sections
-            .flat_map(|(section, info)| info.keys.into_iter().map(move |key| (section, key)));
-        keys.filter(|(_, key)| key.may_change)
-            .map(|(section, key)| (sft_alias::stored_section_name(section), key.name))
-            .collect()
+    /// Returns every key with its section. A key of `reward` occurs once for each kind that declares it.
+    pub fn schema() -> &'static [(&'static str, KeyInfo)] {
+        static SCHEMA: LazyLock<Vec<(&str, KeyInfo)>> = LazyLock::new(|| {
+            let kinds = Reward::kinds().map(|(_, info)| ("reward", info));
+            let sections = RunConfig::sections().into_iter().chain(kinds);
+            sections
+                .flat_map(|(section, info)| info.keys.into_iter().map(move |key| (section, key)))
+                .collect()
+        });
+        &SCHEMA
     }
 
     /// Returns `key = value` for every config key whose change forces the processes in `role` (the
     /// learner or the workers) to reload their model.
     pub fn loaded_with(&self, role: Reload) -> Vec<String> {
-        let sections = Self::sections();
         let reloads = |section: &str, name: &str| {
-            let own = sections.iter().filter(|(own, _)| *own == section);
-            let mut keys = own.flat_map(|(_, info)| &info.keys);
-            keys.any(|key| key.name == name && [role, Reload::Both].contains(&key.reload))
+            key_info(&format!("{section}.{name}"))
+                .is_some_and(|key| [role, Reload::Both].contains(&key.reload))
         };
         let mut found = Vec::new();
         for (section, entries) in self.tables() {
@@ -252,17 +252,24 @@ mod tests {
     /// the list would prevent runs that changed it from resuming.
     #[test]
     fn the_keys_that_may_change_on_resume_are_fixed() {
-        let expected = "algorithm.max_staleness eval.after eval.before eval.every eval.max_tokens eval.patience \
+        let expected = "algorithm.max_staleness data.epochs eval.after eval.before eval.every eval.max_tokens eval.patience \
             eval.problems eval.samples eval.temperature eval.top_p learner.checkpoint_every learner.device \
             learner.full_entropy learner.keep_checkpoints learner.memory_mb learner.micro_batch_tokens learner.rank_devices learner.rank_timeout_s learner.rank_transport learner.ranks \
             learner.ranks_listen learner.schedule_steps learner.warmup_steps model.backend reward.input_price \
             reward.interpreter reward.key_env reward.memory_mb reward.output_price reward.sandbox reward.slots reward.start_timeout_s reward.timeout_s reward.url run.dir run.keep_every \
             run.keep_last run.max_hours run.max_reward_outage_s run.max_steps_without_signal run.name run.steps run.store run.trackers \
-            sweep.halving sweep.vary teacher.key_env teacher.url warmup.evaluate";
-        let keys = RunConfig::keys_that_may_change().into_iter();
-        let found: std::collections::BTreeSet<String> = keys
-            .map(|(section, key)| format!("{section}.{key}"))
-            .collect();
+            sft.evaluate sweep.halving sweep.vary teacher.key_env teacher.url";
+        let mut found = std::collections::BTreeSet::new();
+        for (section, key) in RunConfig::schema() {
+            let path = format!("{section}.{}", key.name);
+            // Rules are looked up by name, so the kinds of reward must agree.
+            assert_eq!(crate::change_rule(&path), Some(key.change), "{path}");
+            if ["rollout", "cluster", "cost"].contains(section) {
+                assert!(key.change.is_resumable(), "{path}");
+            } else if key.change.is_resumable() {
+                found.insert(path);
+            }
+        }
         assert_eq!(Vec::from_iter(found).join(" "), expected);
     }
 

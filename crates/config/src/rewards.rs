@@ -95,6 +95,17 @@ impl RunConfig {
             .unwrap_or(0)
     }
 
+    /// Whether `key` belongs to the environment, or to a reward that evaluations and pass rates use.
+    pub fn scores_evaluations(&self, key: &str) -> bool {
+        let index = self.eval_reward();
+        let prefix = match self.reward.get(index) {
+            // The other rewards decide for the examples to which that one doesn't apply.
+            Some(own) if own.sources.is_some() || !own.filter.is_empty() => "reward.".to_owned(),
+            _ => format!("reward.{index}."),
+        };
+        key.starts_with(&prefix) || key.starts_with("environment.")
+    }
+
     /// The verifier of the evaluation's reward, if that reward compares with a reference answer.
     pub fn eval_verifier(&self) -> Option<Verifier> {
         self.reward.get(self.eval_reward())?.kind.rule().verifier()

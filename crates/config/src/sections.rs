@@ -1,6 +1,9 @@
 //! Every section and key of the config, with its default, unit and range.
 //!
 //! A key is declared here and nowhere else; `docs/keys.md` is made from this file.
+//!
+//! Keys that select or format examples declare nothing that they invalidate, because a start compares
+//! the examples themselves.
 
 use tina_base::device::DeviceName;
 use tina_config_schema::{Arguments, POSITIVE, choices, positive_to, section};
@@ -24,58 +27,52 @@ choices! {
 
 section! {
     /// The run's name and length, and which adapters it keeps on disk.
+    #[change = Operational]
     RunSection {
         /// Name of the run. Its folder is `dir/name`.
-        #[resume = may_change]
         #[check = folder_name]
         name: String;
         /// Parent folder of all runs, relative to the current folder.
-        #[resume = may_change]
         dir: String = String::from("runs");
         /// Random seed of the whole run: adapter initialisation, prompts, sampling, dropout.
+        #[change = Fork(Samples)]
         #[reload = Both]
         seed: u64 = 42;
         /// Number of training steps, each on one batch of prompts. If data.epochs is set and this
         /// key is 0 or unset, the number of steps is computed from data.epochs.
-        #[resume = may_change]
+        #[change = Resume]
         #[unit = "steps"]
         steps: u64 = 100;
         /// Keep the adapter of every n-th step on disk. 0: keep only the newest ones (keep_last).
-        #[resume = may_change]
         #[unit = "steps"]
         keep_every: u64 = 10;
         /// Number of newest adapters to keep on disk.
-        #[resume = may_change]
         #[unit = "steps"]
         #[range = 1..]
         keep_last: u64 = 2;
         /// End the run after this many consecutive steps without a learning signal, and report the
         /// cause: all completions were truncated, none could be scored, or every group had zero
         /// advantage. 0: never.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "steps"]
         max_steps_without_signal: u64 = 20;
         /// How long a step or evaluation waits for a reward or environment that is down. Then the run
         /// ends without training on the step, and `--resume` continues it.
-        #[resume = may_change]
         #[unit = "s"]
         #[range = positive_to(604_800.0)]
         max_reward_outage_s: f64 = 300.0;
         /// Wall-time limit of the run, summed over all restarts. Before the limit is reached, the
         /// run finishes its step, evaluates and saves; `--resume` with a higher limit continues it.
-        #[resume = may_change]
         #[unit = "hours"]
         #[range = POSITIVE]
         max_hours: Option<f64> = None;
         /// Experiment trackers to log metrics to. Each gets a subfolder of the run's folder. `wandb`
         /// needs the Python package of that name (docs/reports.md).
-        #[resume = may_change]
         trackers: Vec<Tracker> = Vec::new();
         /// Remote storage for checkpoints, adapters and the journal (the run's event log), so that
         /// the run survives the loss of this machine: `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`,
         /// `az://CONTAINER/PREFIX`, or the absolute path of a shared folder. With it, `--resume`
         /// works on any machine, and remote workers fetch adapters from there (docs/clusters.md).
-        #[resume = may_change]
         #[check = store]
         store: Option<String> = None;
     }
@@ -83,6 +80,7 @@ section! {
 
 section! {
     /// The base model. Its weights stay frozen.
+    #[change = Never]
     #[reload = Both]
     ModelSection {
         /// `hf:ORG/NAME[@REV]` (Hugging Face hub), `wheel:PACKAGE==VERSION` (a GGUF file in a Python package), a
@@ -100,7 +98,7 @@ section! {
         /// `torch` moves the learner, its ranks and the listed workers to the PyTorch backend, each on
         /// the hardware that the config names: `cuda:1` becomes `torch:cuda:1`. `auto`: the name of
         /// each device decides.
-        #[resume = may_change]
+        #[change = Operational]
         #[reload = Nobody]
         backend: Backend = Backend::Auto;
     }
@@ -118,6 +116,7 @@ choices! {
 
 section! {
     /// The LoRA adapter that is trained. Rank and alpha default to the values of the Tina paper.
+    #[change = Never]
     #[reload = Both]
     LoraSection {
         /// Rank of the adapter.
@@ -128,6 +127,7 @@ section! {
         alpha: f64 = 128.0;
         /// Dropout probability of the adapter's inputs during training (the paper: 0.05). Above 0,
         /// the learner's log-probs differ from the sampler's.
+        #[change = Fork]
         #[range = 0.0..=0.999]
         dropout: f64 = 0.0;
         /// Scale the adapter's update by alpha / sqrt(rank) instead of alpha / rank
@@ -210,6 +210,7 @@ section! {
 
 section! {
     /// The dataset for training and evaluation.
+    #[change = Fork]
     DataSection {
         /// `arithmetic:TASK` (built in; tasks: add1, add2, addmix, sub2, mul21, add3); a file (JSON, CSV, Parquet
         /// or another format of `docs/data.md`), a folder, or a pattern such as `part-*.jsonl`, relative to the
@@ -249,6 +250,7 @@ section! {
         /// Field with a per-row constraint for constrained decoding: a list of choices, a regular
         /// expression or a JSON schema. It replaces sampling.choices, sampling.regex and
         /// sampling.schema.
+        #[change = Fork(Samples, Evaluations, PassRates)]
         form_field: Option<String> = None;
         /// Field with the tests of a programming problem. If the question doesn't name the function
         /// that they call, its signature is added to the question.
@@ -265,6 +267,7 @@ section! {
         chat_template_kwargs: Arguments = Arguments::default();
         /// Everything before `</think>` is reasoning, even if the model leaves out `<think>`, and a completion
         /// without `</think>` has no answer. Set it for a reasoning model whose chat template doesn't open the tag.
+        #[change = Fork(Scores, Evaluations, PassRates)]
         require_reasoning: bool = false;
         /// Tools for function calling, for rows that have no tools of their own: a JSON file with a
         /// list in OpenAI's `tools` format, or an MCP server's response to `tools/list`. They are
@@ -314,6 +317,7 @@ section! {
         balance_labels: bool = false;
         /// Number of passes over the training set. The run ends after them, or after run.steps if
         /// that comes first. Steps on sft.source are added. Unset: only run.steps applies.
+        #[change = Resume]
         #[unit = "epochs"]
         #[range = 1e-6..=1e6]
         epochs: Option<f64> = None;
@@ -334,22 +338,28 @@ section! {
         /// completions per example, scored by eval.reward. It is cached in `pass-rates` next to the
         /// runs, and reused by runs with the same model, dataset and sampling settings. Unset: keep
         /// all.
+        #[change = Fork(PassRates)]
         pass_rate: Option<Shares> = None;
         /// The policy that data.pass_rate and `tina try` measure. `initial`: the base model with
-        /// the adapter of lora.init_from, if there is one. `base`: the base model alone.
+        /// the adapter of lora.init_from, if there is one; in a fork, the adapter that it starts from.
+        /// `base`: the base model alone.
+        #[change = Fork(PassRates)]
         pass_rate_policy: FrozenPolicy = FrozenPolicy::Initial;
     }
 }
 
 section! {
     /// How completions are sampled for training.
+    #[change = Fork(Samples, Evaluations)]
     SamplingSection {
         /// Sampling temperature; training needs a value above 0. At 1 a small model rarely answers
         /// correctly, so it gets little learning signal.
+        #[change = Fork(Samples)]
         #[range = POSITIVE, "greedy completions of one prompt are identical, so all advantages would be zero"]
         temperature: f64 = 0.7;
         /// Nucleus sampling: sample from the smallest set of most likely tokens whose probabilities
         /// add up to top_p. 1: off.
+        #[change = Fork(Samples)]
         #[range = positive_to(1.0)]
         top_p: f64 = 1.0;
         /// Top-k sampling: sample only from the k most likely tokens. 0: off.
@@ -360,6 +370,7 @@ section! {
         min_p: f64 = 0.0;
         /// Maximum length of a completion (the paper: 3584). Unset: derived from the model and the
         /// dataset.
+        #[change = Fork(Samples)]
         #[reload = Learner]
         #[unit = "tokens"]
         #[range = 1..=MAX_TOKENS]
@@ -373,14 +384,18 @@ section! {
         stop_token_ids: Vec<u32> = Vec::new();
         /// Constrained decoding: every completion is one of these strings, such as `["yes", "no"]`.
         /// A reasoning model's thinking is not constrained.
+        #[change = Fork(Samples, Evaluations, PassRates)]
         choices: Vec<String> = Vec::new();
         /// Constrained decoding: the whole completion matches this regular expression.
+        #[change = Fork(Samples, Evaluations, PassRates)]
         regex: Option<String> = None;
         /// Constrained decoding (structured output): every completion is JSON that conforms to this
         /// JSON schema, given as a file or inline.
+        #[change = Fork(Samples, Evaluations, PassRates)]
         schema: Option<String> = None;
         /// Constrained decoding of tool calls: each call conforms to its function's schema. Text
         /// outside the calls is not constrained.
+        #[change = Fork(Samples, Evaluations, PassRates)]
         tool_schemas: bool = false;
     }
 }
@@ -389,6 +404,7 @@ section! {
     /// A multi-turn environment: a program that interacts with the model, as an agent with tools or
     /// in a game, and returns a reward for each episode (docs/environments.md). It is enabled by
     /// setting `command`.
+    #[change = Fork(Samples, Evaluations)]
     EnvironmentSection {
         /// The program and its arguments. It runs in the current folder, and gets each row of
         /// `[data]` as a task. A file that isn't in the current folder is looked for next to the
@@ -538,6 +554,7 @@ choices! {
 
 section! {
     /// The training algorithm: GRPO and its variants.
+    #[change = Fork]
     #[reload = Learner]
     AlgorithmSection {
         /// Name of the loss (docs/algorithms.md). It defines the loss per token, how it is averaged, and the
@@ -556,11 +573,13 @@ section! {
         /// defaults to `whitened`.
         multi_objective_aggregation: RewardAggregation = RewardAggregation::SumThenNormalize;
         /// Prompts per step (the batch size). The completions of one prompt form a group.
+        #[change = Fork(Samples)]
         #[reload = Nobody]
         #[unit = "prompts"]
         #[range = 1..=MAX_PROMPTS]
         prompts_per_step: u32 = 8;
         /// Completions per prompt, i.e. the group size (the paper: 4).
+        #[change = Fork(Samples)]
         #[reload = Nobody]
         #[unit = "completions"]
         #[range = 2.., "advantages compare the completions of a group"]
@@ -611,7 +630,7 @@ section! {
         /// reproducible byte for byte. Above 0: training is pipelined. Workers sample up to this
         /// many further steps at once, in one larger batch, and also while a learner on another
         /// device trains (docs/scaling.md).
-        #[resume = may_change]
+        #[change = EachStart]
         #[reload = Workers]
         #[unit = "steps"]
         #[range = ..=64]
@@ -620,6 +639,7 @@ section! {
         /// get the same reward, their advantages are zero, so the prompt is replaced by another, up
         /// to this many times. Rewards that are computed from the whole group are not considered.
         /// 0: never.
+        #[change = Fork(Samples)]
         #[reload = Nobody]
         max_resamples: u32 = 0;
         /// Leave completions that were truncated by the token limit out of the loss.
@@ -642,6 +662,7 @@ section! {
     /// cross-entropy loss, and the remaining steps with GRPO. For classification and extraction,
     /// SFT is the quickest way to the first rewards. For tasks that need reasoning, SFT on bare
     /// answers teaches the model to guess.
+    #[change = Fork]
     #[reload = Learner]
     SftSection {
         /// Number of supervised fine-tuning steps at the start of the run. 0: none. Set it to
@@ -665,7 +686,7 @@ section! {
         answer_field: Option<String> = None;
         /// Evaluate between SFT and RL, so that the gain of each can be told apart. Like the
         /// last evaluation, this one is skipped if eval.after is false.
-        #[resume = may_change]
+        #[change = Resume]
         evaluate: bool = true;
         /// Field with worked solutions (chain of thought) to use as targets instead of the bare
         /// answers. Calculator annotations such as `<<48/2=24>>` are removed, and a last line `####
@@ -702,6 +723,7 @@ section! {
     /// moves towards tokens to which the teacher gives higher probability. It helps when rewards
     /// are sparse, and works with or without them. Setting `source`, `url`, `adapter` or
     /// `system_prompt` enables it.
+    #[change = Fork]
     #[reload = Learner]
     TeacherSection {
         /// The teacher for distillation: a larger model with the same vocabulary, written like
@@ -715,13 +737,13 @@ section! {
         /// `http://127.0.0.1:8000/v1`, instead of source and adapter. It must offer the OpenAI API
         /// with prompt log-probs, as vLLM, SGLang and `tina serve` do. Both the coordinator and the
         /// learner connect to it.
-        #[resume = may_change]
+        #[change = Operational]
         #[check = server_url]
         url: Option<String> = None;
         /// The teacher's model name on the server at teacher.url. Unset: the server's only model.
         model: Option<String> = None;
         /// Environment variable that holds the server's API key. Unset: no key is sent.
-        #[resume = may_change]
+        #[change = Operational]
         key_env: Option<String> = None;
         /// Context distillation: a system message that only the teacher sees, in place of
         /// data.system_prompt. The policy learns to follow its instructions, hints or examples
@@ -736,14 +758,16 @@ section! {
 
 section! {
     /// The optimiser (with linear warm-up and a decay) and the learner's resources.
+    #[change = Fork]
     #[reload = Learner]
     LearnerSection {
         /// Device that the learner trains on: `cpu`, `cuda:N`, or with PyTorch `torch:cpu`, `torch:cuda:N` or `torch:mps`.
-        #[resume = may_change]
+        #[change = Operational]
         #[reload = Nobody]
         device: DeviceName = DeviceName::Cpu;
         /// The optimiser of SFT and RL steps. `muon` orthogonalizes the update of each LoRA factor. It
         /// can diverge at a low rank with the default learning rate.
+        #[change = Never]
         optimizer: OptimizerName = OptimizerName::AdamW;
         /// Peak learning rate (the paper: 1e-6). Unset: derived from the model, and a third of that
         /// after SFT steps or with lora.init_from.
@@ -756,7 +780,7 @@ section! {
         min_lr_ratio: f64 = 0.1;
         /// Steps of learning-rate warm-up, during which the rate rises to `lr`. Unset: a tenth of
         /// schedule_steps.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "steps"]
         warmup_steps: Option<u64> = None;
         /// Start the warm-up at a learning rate of 0, as `transformers` does, so that the first
@@ -764,7 +788,7 @@ section! {
         warmup_from_zero: bool = false;
         /// Length of the learning-rate schedule, including the warm-up. It starts after the SFT
         /// steps, which have their own schedule. Unset: the rest of run.steps.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "steps"]
         #[range = 1..]
         schedule_steps: Option<u64> = None;
@@ -790,14 +814,14 @@ section! {
         max_policy_change: Option<f64> = None;
         /// Measure `entropy` on all completions, as TRL does. This costs a forward pass over the
         /// completions with zero advantage. false: only on those that are trained on.
-        #[resume = may_change]
+        #[change = Operational]
         full_entropy: bool = false;
         /// Micro-batch size for gradient accumulation: the maximum number of tokens per forward and
         /// backward pass. A longer sequence gets a pass of its own. On a CPU, a pass whose prompts
         /// share a long prefix may hold four times the prefix's length. It changes the gradient
         /// only by rounding. Unset: 1024; on a GPU up to 16384, as long as the activations fit into
         /// half of the memory that the model leaves.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "tokens"]
         #[range = 1..]
         micro_batch_tokens: Option<u32> = None;
@@ -807,21 +831,21 @@ section! {
         /// gradient. 0: all layers recompute. Unset: at most half of the available memory, or on a
         /// GPU the memory that the workers don't use. On a CPU, half of the remaining memory caches
         /// the activations of a colocated rollout worker, so that the learner can reuse them.
-        #[resume = may_change]
+        #[change = Operational]
         #[unit = "MB"]
         memory_mb: Option<u32> = None;
         /// Save a checkpoint every n steps. During SFT, whose steps are cheap to repeat, the
         /// interval is at least 10. Unset: checkpoints are spaced by time, two seconds for each MB
         /// of their size and at most ten minutes. After a crash, the steps since the last one are
         /// replayed from the journal.
-        #[resume = may_change]
+        #[change = Operational]
         #[unit = "steps"]
         #[range = 1..]
         checkpoint_every: Option<u64> = None;
         /// Number of checkpoints to keep: the newest two, and others that are spread over the run, so that
         /// a fork (`tina up --from`) replays few steps. The checkpoints of lora.init_from and of the
         /// end of SFT are kept in addition.
-        #[resume = may_change]
+        #[change = Operational]
         #[unit = "checkpoints"]
         #[range = 2..]
         keep_checkpoints: u32 = 10;
@@ -829,7 +853,7 @@ section! {
         /// result is bit-identical to that of one process if all ranks use the same arithmetic. If
         /// a rank is lost, the others compute its part of the batch. 0: the learner, and one rank on
         /// each other GPU of rollout.workers.
-        #[resume = may_change]
+        #[change = Operational]
         #[unit = "processes"]
         #[range = 0..=256]
         ranks: u32 = 1;
@@ -837,24 +861,24 @@ section! {
         /// empty or has fewer than `ranks-1` devices, start the remaining ranks by hand (`tina
         /// learner-rank`). Unset: start all ranks, on the CPU or on the GPUs that follow
         /// learner.device.
-        #[resume = may_change]
+        #[change = Operational]
         #[reload = Nobody]
         rank_devices: Option<Vec<DeviceName>> = None;
         /// Address and port where a learner started on this machine listens for other ranks. Port 0: any free
         /// port. Addresses other than loopback require a token and TLS.
-        #[resume = may_change]
+        #[change = Operational]
         #[reload = Nobody]
         ranks_listen: String = String::from("127.0.0.1:0");
         /// Timeout for a hung data-parallel rank. When rank 0 has finished its own part
         /// of the batch, it waits for as long as that part took, and then until the other ranks
         /// have made no progress for this long. Then it computes their parts itself.
-        #[resume = may_change]
+        #[change = Operational]
         #[unit = "s"]
         #[range = positive_to(1e9)]
         rank_timeout_s: f64 = 60.0;
         /// Obsolete, and accepted only so that older configs still load. Ranks always send
         /// gradients over gRPC.
-        #[resume = may_change]
+        #[change = Operational]
         rank_transport: AdapterTransport = AdapterTransport::Grpc;
     }
 }
@@ -886,6 +910,7 @@ choices! {
 
 section! {
     /// The rollout workers, which sample completions.
+    #[change = Operational]
     RolloutSection {
         /// Workers to start on this machine, each `{ device = "cuda:0", slots = N }`. Empty: start all
         /// workers by hand (`tina rollout-worker`).
@@ -936,48 +961,45 @@ section! {
 
 section! {
     /// Evaluation on the held-out examples.
+    #[change = Resume(Evaluations)]
     EvalSection {
         /// Number of held-out examples to evaluate on. Unset: all of data.held_out. 0: no
         /// evaluation.
-        #[resume = may_change]
         #[unit = "problems"]
         problems: Option<usize> = None;
         /// Evaluate before the first step.
-        #[resume = may_change]
+        #[change = Resume]
         before: bool = true;
         /// Evaluate after the last step.
-        #[resume = may_change]
+        #[change = Resume]
         after: bool = true;
         /// Also evaluate every n steps. 0: never.
-        #[resume = may_change]
+        #[change = Resume]
         #[unit = "steps"]
         every: u64 = 0;
         /// Early stopping: end the run after this many consecutive evaluations without improvement,
         /// or when accuracy reaches 100 %. 0: never.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "evaluations"]
         patience: u32 = 0;
         /// Completions per example. Accuracy is the mean over all completions and examples. Greedy
         /// completions are identical, so more than 1 needs a temperature above 0.
-        #[resume = may_change]
         #[unit = "completions"]
         #[range = 1..]
         samples: u32 = 1;
         /// Sampling temperature. 0: greedy.
-        #[resume = may_change]
         #[range = 0.0..]
         temperature: f64 = 0.0;
         /// Nucleus sampling threshold for evaluation. Unset: sampling.top_p.
-        #[resume = may_change]
         #[range = positive_to(1.0)]
         top_p: Option<f64> = None;
         /// Maximum length of a completion. Unset: sampling.max_tokens.
-        #[resume = may_change]
         #[unit = "tokens"]
         #[range = 1..=MAX_TOKENS]
         max_tokens: Option<u32> = None;
         /// Name of the reward that decides whether an answer is correct (a value of 1). Unset: the first that
         /// compares with the reference answer, else the first program or judge, else the first reward.
+        #[change = Fork(Scores, Evaluations, PassRates)]
         reward: Option<String> = None;
     }
 }
@@ -994,6 +1016,7 @@ choices! {
 
 section! {
     /// Connections between the processes: addresses, authentication and timeouts.
+    #[change = Operational]
     ClusterSection {
         /// Address and port where the coordinator listens. If the port is 0, or the address is the
         /// default and already in use, any free port is chosen. Addresses other than loopback require TLS
@@ -1078,6 +1101,7 @@ section! {
 
 section! {
     /// Price and budget of the run.
+    #[change = Operational]
     CostSection {
         /// Combined hourly price of all the run's machines.
         #[unit = "USD per hour"]
@@ -1094,13 +1118,12 @@ section! {
 section! {
     /// The settings and seeds that `tina sweep` compares (`docs/sweeps.md`). `tina up` trains one run with the
     /// values of the other sections.
+    #[change = Operational]
     SweepSection {
         /// Keys with their values, such as `["learner.lr=3e-5,1e-4", "run.seed=1,2,3"]`. Every
         /// combination is a run.
-        #[resume = may_change]
         vary: Vec<String> = Vec::new();
         /// Stop the weaker settings early, by successive halving.
-        #[resume = may_change]
         halving: bool = false;
     }
 }

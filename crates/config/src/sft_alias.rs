@@ -12,7 +12,7 @@ pub(crate) const NAME: &str = "sft";
 pub(crate) const STORED_NAME: &str = "warmup";
 
 /// The name that a section has in stored configs and in JSON.
-pub(crate) fn stored_section_name(section: &str) -> &str {
+pub fn stored_section_name(section: &str) -> &str {
     if section == NAME {
         STORED_NAME
     } else {
@@ -56,7 +56,7 @@ pub(crate) fn rename_section(root: &mut Node) -> Result<(), KeyError> {
 mod tests {
     use std::{fs, path::Path};
 
-    use crate::{ConfigError, RunConfig};
+    use crate::{ConfigError, RunConfig, Settings, Start};
 
     const REQUIRED: &str = "[run]\nname = 'r'\n[model]\nsource = 'hf:a/b'\n[data]\n\
                             source = 'hf:a/c'\n[[reward]]\nkind = 'numeric'\n";
@@ -92,10 +92,10 @@ mod tests {
                 format!("extends = 'base.toml'\n[{above}]\nsteps = 5\n"),
             )
             .unwrap();
-            let stored = "[warmup]\nsteps = 1\nlr = 0.25\n";
-            let sft = RunConfig::load_resumed(&path, &[], stored, |_, _| {})
-                .unwrap()
-                .sft;
+            let sets = ["warmup={steps=1, lr=0.25}".to_owned()];
+            let stored = Settings::resolve(&path, None, &sets, Start::New, |_, _| {}).unwrap();
+            let resumed = Settings::resolve(&path, None, &[], Start::Resume(&stored), |_, _| {});
+            let sft = resumed.unwrap().config.sft;
             assert_eq!((sft.steps, sft.ramp_steps, sft.lr), (5, 2, Some(0.25)));
         }
     }

@@ -58,7 +58,8 @@ pub fn is_selected(evals: &[v1::EvalRecord], step: u64) -> bool {
     best_step(evals) == Some(step) || early_best.is_some_and(|eval| eval.step == step)
 }
 
-/// Returns the best step among the superseded evaluations.
+/// Returns the best step among the superseded evaluations, for runs of earlier releases, which didn't
+/// record it.
 pub fn former_best_step(evals: &[v1::EvalRecord]) -> Option<u64> {
     best_among(&evals[..evals.len() - comparable(evals).len()])
 }

@@ -39,23 +39,23 @@ section! {
         partial: bool = false;
         /// `none` runs the model's code with your files and your network. Choose it only inside a
         /// container or virtual machine that has nothing to lose.
-        #[resume = may_change]
+        #[change = EachStart]
         sandbox: Isolation = Isolation::Bubblewrap;
         /// The Python interpreter, version 3.10 or later. The code can import its packages.
-        #[resume = may_change]
+        #[change = EachStart]
         interpreter: String = "python3".to_owned();
         /// Number of completions that are tested at once. Unset: the number of cores.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "processes"]
         #[range = 1..=256]
         slots: Option<u32> = None;
         /// CPU time that the code may take for one test.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "s"]
         #[range = positive_to(3_600.0)]
         timeout_s: f64 = 3.0;
         /// Address space that the code may use.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "MB"]
         #[range = 64..=1_048_576]
         memory_mb: u32 = 1024;

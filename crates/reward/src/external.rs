@@ -28,18 +28,18 @@ section! {
         /// sampled; `step`: all completions of a step or evaluation, ordered by group.
         per: RequestScope = RequestScope::Completion;
         /// Number of processes, each of which handles one request at a time.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "processes"]
         #[range = 1..=256]
         slots: u32 = 1;
         /// Time limit for one completion. A process that exceeds it is killed and restarted, and
         /// the request has failed. A request for a whole step gets this much per completion.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         timeout_s: f64 = 10.0;
         /// Additional time for a process to start, up to its first response. Unset: 60.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         start_timeout_s: Option<f64> = None;

@@ -46,13 +46,13 @@ section! {
     /// serve` with a larger model, Ollama, vLLM or a hosted API.
     LlmJudge {
         /// Base URL of the LLM judge's OpenAI-compatible API, such as `http://127.0.0.1:8000/v1`.
-        #[resume = may_change]
+        #[change = EachStart]
         #[check = address]
         url: String;
         /// The judge model's name on that server. Unset: the server's only model.
         model: Option<String> = None;
         /// Name of the environment variable that holds the API key.
-        #[resume = may_change]
+        #[change = EachStart]
         key_env: Option<String> = None;
         /// The rubric for a good completion: strings, or `{ text = "...", weight = 2.0 }`. Each
         /// criterion should be a single statement that can be answered with yes or no.
@@ -63,13 +63,13 @@ section! {
         /// detects small differences, but doesn't measure absolute quality.
         compare: Compare = Compare::Each;
         /// Maximum number of concurrent requests to the judge.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "questions"]
         #[range = 1..=1024]
         slots: u32 = 8;
         /// Time limit for one response of the judge, including retries. After a timeout the
         /// request has failed.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         timeout_s: f64 = 300.0;
@@ -78,12 +78,12 @@ section! {
         #[range = 16..=1_000_000]
         max_tokens: u32 = 1024;
         /// Price of the judge's input tokens. It counts towards the run's cost and cost.budget_usd.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "USD per million tokens"]
         #[range = 0.0..]
         input_price: f64 = 0.0;
         /// Price of the judge's output tokens.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "USD per million tokens"]
         #[range = 0.0..]
         output_price: f64 = 0.0;

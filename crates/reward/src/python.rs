@@ -26,21 +26,21 @@ section! {
         /// Unset: if the row's `prompt` is such a list, or the file contains `[0]["content"]`.
         conversational: Option<bool> = None;
         /// The Python interpreter, which must have the packages that the file imports.
-        #[resume = may_change]
+        #[change = EachStart]
         interpreter: String = "python3".to_owned();
         /// Number of processes, each of which makes one call at a time.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "processes"]
         #[range = 1..=256]
         slots: u32 = 1;
         /// Time limit for one completion. A process that exceeds it is killed and restarted, and
         /// the call has failed. A call for a whole step gets this much per completion.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         timeout_s: f64 = 30.0;
         /// Additional time for a process to import the file. Unset: 60.
-        #[resume = may_change]
+        #[change = EachStart]
         #[unit = "s"]
         #[range = positive_to(86_400.0)]
         start_timeout_s: Option<f64> = None;

@@ -109,8 +109,10 @@ section! {
         /// The reward function; `docs/reward-reference.md` has the formula and source of each.
         kind: Kind;
         /// Name in logs and metrics. Unset: its kind.
+        #[change = Fork(Scores, Evaluations)]
         name: Option<String> = None;
         /// Weight in the sum. 0: the value is logged but doesn't count.
+        #[change = Fork(Scores)]
         weight: f64 = 1.0;
         /// How to handle an unscored completion (the reference answer can't be parsed, or a reward
         /// program doesn't respond). `skip`: leave the completion out of its group; `zero`: count

@@ -18,22 +18,22 @@ use crate::{
 };
 
 /// The retention policy for saved adapters. The best adapter is always kept.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct RetentionPolicy {
     /// The interval in steps at which adapters are kept, such as every 10th step. 0 disables this
     /// rule.
     pub every: u64,
     /// The number of most recent adapters to keep.
     pub last: u64,
-    /// The step that was the best one before the evaluations were superseded.
-    pub former_best: Option<u64>,
+    /// Each of these steps was the best one when its evaluation was superseded.
+    pub former_best: Vec<u64>,
 }
 
 impl RetentionPolicy {
     fn stale(&self, saved: &BTreeSet<u64>, best: Option<u64>) -> Vec<u64> {
         let older = saved.iter().rev().skip(self.last.max(1) as usize);
         let is_milestone = |step: u64| self.every > 0 && step.is_multiple_of(self.every);
-        let is_best = |step: u64| [best, self.former_best].contains(&Some(step));
+        let is_best = |step: u64| best == Some(step) || self.former_best.contains(&step);
         let is_stale = |step: &u64| !is_milestone(*step) && !is_best(*step);
         older.copied().filter(is_stale).collect()
     }
@@ -298,7 +298,7 @@ mod tests {
         let keep = RetentionPolicy {
             every: 4,
             last: 2,
-            former_best: None,
+            former_best: Vec::new(),
         };
         let adapter_dir = AdapterDir::open(
             folder.path().into(),
@@ -331,7 +331,7 @@ mod tests {
         let keep = RetentionPolicy {
             every: 0,
             last: 1,
-            former_best: None,
+            former_best: Vec::new(),
         };
         let adapter_dir = AdapterDir::open(
             folder.path().into(),
@@ -359,7 +359,7 @@ mod tests {
         let keep = RetentionPolicy {
             every: 0,
             last: 5,
-            former_best: None,
+            former_best: Vec::new(),
         };
         let adapter_dir = AdapterDir::open(
             folder.path().into(),
@@ -388,7 +388,7 @@ mod tests {
             let keep = RetentionPolicy {
                 every: 0,
                 last: 5,
-                former_best: None,
+                former_best: Vec::new(),
             };
             AdapterDir::open(
                 folder.path().into(),

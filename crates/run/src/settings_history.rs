@@ -1,15 +1,15 @@
 //! The config that each step of a run was trained with. It changes when a run is forked, or resumed
 //! with another schedule, and a step can only be replayed with its own.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{fs, path::Path};
 
 use serde::{Deserialize, Serialize};
-use tina_config::{KeysInFiles, RunConfig};
+use tina_config::{Choices, RunConfig, Settings};
 use toml::{Table, Value};
 
 use crate::{
     folder::CONFIG_FILE,
-    journal::{JournalError, JournalReader, JournalWrite},
+    journal::{JournalError, JournalReader, JournalWrite, UNSET},
 };
 
 /// A config that applies from the step after `after_step` on.
@@ -18,56 +18,6 @@ pub struct Stage {
     pub after_step: u64,
     pub config: RunConfig,
     pub digests: StageDigests,
-    /// Runs of earlier releases have none.
-    pub keys_in_files: KeysInFiles,
-    pub derived_rates: DerivedRates,
-}
-
-/// The learning rates that were derived from the model instead of being set by the user, by their
-/// stored keys. Runs of earlier releases have none.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct DerivedRates(BTreeSet<String>);
-
-impl DerivedRates {
-    const RL: &str = "learner.lr";
-    const SFT: &str = "warmup.lr";
-
-    /// Finds the rates that `complete` has, and that the user's config `given` lacks.
-    pub fn between(given: &RunConfig, complete: &RunConfig) -> Self {
-        let mut keys = BTreeSet::new();
-        if given.learner.lr.is_none() {
-            keys.insert(Self::RL.to_owned());
-        }
-        if given.sft.lr.is_none() && complete.sft.lr.is_some() {
-            keys.insert(Self::SFT.to_owned());
-        }
-        Self(keys)
-    }
-
-    /// Adds the rates that the last start of `history` derived, if `config` still has their values.
-    pub fn add_unchanged(&mut self, history: &SettingsHistory, config: &RunConfig) {
-        let Some(last) = history.stages.last() else {
-            return;
-        };
-        if last.derived_rates.has_learner_lr() && last.config.learner.lr == config.learner.lr {
-            self.0.insert(Self::RL.to_owned());
-        }
-        if last.derived_rates.has_sft_lr() && last.config.sft.lr == config.sft.lr {
-            self.0.insert(Self::SFT.to_owned());
-        }
-    }
-
-    pub fn keys(&self) -> &BTreeSet<String> {
-        &self.0
-    }
-
-    pub fn has_sft_lr(&self) -> bool {
-        self.0.contains(Self::SFT)
-    }
-
-    pub fn has_learner_lr(&self) -> bool {
-        self.0.contains(Self::RL)
-    }
 }
 
 /// The content of the inputs that a replay needs, and that the config only names by their location.
@@ -86,20 +36,25 @@ impl StageDigests {
 }
 
 /// The journal stores a list of these as JSON.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct StoredStage {
     after_step: u64,
     config: String,
     digests: StageDigests,
-    keys_in_files: KeysInFiles,
-    #[serde(default)]
-    derived_rates: DerivedRates,
+    /// Only the last stage has these. Earlier releases recorded at most the next two fields instead.
+    choices: Option<Choices>,
+    #[serde(default, skip_serializing)]
+    keys_in_files: Vec<String>,
+    #[serde(default, skip_serializing)]
+    derived_rates: Vec<String>,
 }
 
 /// The stages are ordered by step, and the first one starts the run.
 #[derive(Clone, Debug, Default)]
 pub struct SettingsHistory {
     stages: Vec<Stage>,
+    /// These are the choices of the last start.
+    pub choices: Choices,
 }
 
 impl SettingsHistory {
@@ -108,34 +63,25 @@ impl SettingsHistory {
     pub fn read(journal: &JournalReader, run_dir: &Path) -> Result<Self, JournalError> {
         let stored: Vec<StoredStage> = match journal.settings_history()? {
             Some(json) => serde_json::from_str(&json).map_err(|error| journal.damaged(error))?,
-            None => match fs::read_to_string(run_dir.join(CONFIG_FILE)) {
-                Ok(file) => vec![StoredStage {
-                    after_step: 0,
-                    // The user may have edited the file, so the journal decides what it knows.
-                    config: with_fingerprint(&file, &journal.config()?),
-                    digests: StageDigests {
-                        dataset: journal.dataset_digest()?,
-                        ..StageDigests::default()
-                    },
-                    keys_in_files: KeysInFiles::new(),
-                    derived_rates: DerivedRates::default(),
-                }],
-                Err(_) => Vec::new(),
-            },
+            None => Vec::from_iter(unrecorded_stage(journal, run_dir)?),
         };
 
         let mut stages = Vec::new();
-        for stage in stored {
+        for stage in &stored {
             let config = RunConfig::from_toml(&stage.config);
             stages.push(Stage {
                 after_step: stage.after_step,
                 config: config.map_err(|error| JournalError::Other(error.to_string()))?,
-                digests: stage.digests,
-                keys_in_files: stage.keys_in_files,
-                derived_rates: stage.derived_rates,
+                digests: stage.digests.clone(),
             });
         }
-        Ok(Self { stages })
+
+        let (Some(last), Some(latest)) = (stored.last(), stages.last()) else {
+            return Ok(Self::default());
+        };
+        let infer = || Choices::infer(&latest.config, &last.keys_in_files, &last.derived_rates);
+        let choices = last.choices.clone().unwrap_or_else(infer);
+        Ok(Self { stages, choices })
     }
 
     pub fn stages(&self) -> &[Stage] {
@@ -147,18 +93,11 @@ impl SettingsHistory {
         self.stages.last().map(|stage| &stage.config)
     }
 
-    /// Returns the keys that the config files of the last start set.
-    pub fn keys_in_files(&self) -> KeysInFiles {
-        let last = self.stages.last();
-        last.map(|stage| stage.keys_in_files.clone())
-            .unwrap_or_default()
-    }
-
-    /// Returns the learning rates of the last start that the user didn't set.
-    pub fn derived_rates(&self) -> DerivedRates {
-        let last = self.stages.last();
-        last.map(|stage| stage.derived_rates.clone())
-            .unwrap_or_default()
+    pub fn into_latest(mut self) -> Option<Settings> {
+        Some(Settings {
+            config: self.stages.pop()?.config,
+            choices: self.choices,
+        })
     }
 
     /// Returns the stage of `step`. Steps count from 1, and step 0 is in the first stage.
@@ -188,11 +127,35 @@ impl SettingsHistory {
             after_step: stage.after_step,
             config: stage.config.to_toml(),
             digests: stage.digests.clone(),
-            keys_in_files: stage.keys_in_files.clone(),
-            derived_rates: stage.derived_rates.clone(),
+            ..StoredStage::default()
         });
-        JournalWrite::SettingsHistory(serde_json::json!(Vec::from_iter(stored)).to_string())
+        let mut stored = Vec::from_iter(stored);
+        if let Some(last) = stored.last_mut() {
+            last.choices = Some(self.choices.clone());
+        }
+        JournalWrite::SettingsHistory(serde_json::json!(stored).to_string())
     }
+}
+
+/// Returns `None` if the run ended before it had stored its config.
+fn unrecorded_stage(
+    journal: &JournalReader,
+    run_dir: &Path,
+) -> Result<Option<StoredStage>, JournalError> {
+    let file = match fs::read_to_string(run_dir.join(CONFIG_FILE)) {
+        Ok(file) => file,
+        Err(_) if journal.steps(0)?.is_empty() => return Ok(None),
+        Err(_) => "run.name = 'unknown'".to_owned(),
+    };
+    Ok(Some(StoredStage {
+        // The user may have edited or deleted the file, so the journal decides what it knows.
+        config: with_fingerprint(&file, &journal.config()?),
+        digests: StageDigests {
+            dataset: journal.dataset_digest()?,
+            ..StageDigests::default()
+        },
+        ..StoredStage::default()
+    }))
 }
 
 /// Returns `config` with the values of `fingerprint`, which has only some of its keys.
@@ -200,16 +163,31 @@ fn with_fingerprint(config: &str, fingerprint: &str) -> String {
     match (config.parse::<Table>(), fingerprint.parse::<Table>()) {
         (Ok(mut config), Ok(fingerprint)) => {
             overlay(&mut config, fingerprint);
+            config.remove(UNSET);
             config.to_string()
         }
         _ => config.to_owned(),
     }
 }
 
+fn kinds(rewards: &[Value]) -> Vec<Option<&Value>> {
+    rewards.iter().map(|reward| reward.get("kind")).collect()
+}
+
 fn overlay(base: &mut Table, top: Table) {
     for (key, value) in top {
         match (base.get_mut(&key), value) {
             (Some(Value::Table(section)), Value::Table(values)) => section.extend(values),
+            // A fingerprint lacks some keys that a reward needs, such as a judge's URL.
+            (Some(Value::Array(rewards)), Value::Array(recorded))
+                if kinds(rewards) == kinds(&recorded) =>
+            {
+                for pair in rewards.iter_mut().zip(recorded) {
+                    if let (Value::Table(reward), Value::Table(values)) = pair {
+                        reward.extend(values);
+                    }
+                }
+            }
             (_, value) => drop(base.insert(key, value)),
         }
     }
@@ -220,6 +198,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_fingerprint_leaves_a_reward_the_keys_that_it_lacks() {
+        let judge = |keys: &str| format!("reward = [{{kind = 'judge', {keys}}}]");
+        let merged = with_fingerprint(&judge("url = 'u', weight = 2"), &judge("weight = 1"));
+        assert_eq!(
+            merged.parse::<Table>(),
+            judge("url = 'u', weight = 1").parse()
+        );
+    }
+
+    #[test]
     fn each_step_has_the_config_that_it_was_trained_with() {
         let stage = |after_step, lr: u32| {
             let text = format!("run.name = 't'\nmodel.source = 'hf:a/b'\nlearner.lr = 0.{lr}");
@@ -227,8 +215,6 @@ mod tests {
                 after_step,
                 config: RunConfig::from_toml(&text).unwrap(),
                 digests: StageDigests::default(),
-                keys_in_files: KeysInFiles::new(),
-                derived_rates: DerivedRates::default(),
             }
         };
         let rates = |history: &SettingsHistory| {

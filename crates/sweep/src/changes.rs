@@ -10,26 +10,14 @@ use std::{
 };
 
 use tina_base::{atomic_file::replace_file, shell};
-use tina_config::{RunConfig, SetKey, scheme, with_documented_section};
+use tina_config::{FILE_KEYS, RunConfig, SettingChange, scheme};
 use tina_coordinator::{Input, Preflight, changed_programs};
 use tina_run::folder::CONFIG_FILE;
 
 use crate::{SweepError, plan::Member};
 
-/// These sections say where and how fast a run computes.
-const FREE_SECTIONS: [&str; 4] = ["rollout", "cluster", "cost", "sweep"];
 /// The defaults of these keys follow from the number of steps.
 const SCHEDULE_KEYS: [&str; 2] = ["learner.schedule_steps", "learner.warmup_steps"];
-/// These keys name an input whose content is compared, so its path may change.
-const FILE_KEYS: [&str; 5] = [
-    "source",
-    "held_out_source",
-    "chat_template",
-    "init_from",
-    "adapter",
-];
-/// The values of these keys have such paths among other text.
-const KEYS_WITH_PATHS: [&str; 3] = ["sources", "command", "path"];
 
 /// This file in a member's folder lists what changed between two of its starts. The journal only knows
 /// the latest start.
@@ -84,7 +72,7 @@ pub(crate) fn check_unchanged(member: &Preflight) -> Result<(), SweepError> {
 /// What has changed since a member was trained.
 #[derive(Debug)]
 pub struct Changes {
-    keys: Vec<ChangedKey>,
+    keys: Vec<SettingChange>,
     inputs: Vec<Input>,
     /// The earlier length of the learning-rate schedule, if it has changed with `run.steps`.
     schedule_steps: Option<u64>,
@@ -92,7 +80,7 @@ pub struct Changes {
 
 impl fmt::Display for Changes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut lines: Vec<String> = self.keys.iter().map(ChangedKey::text).collect();
+        let mut lines: Vec<String> = self.keys.iter().map(ToString::to_string).collect();
         lines.extend(self.inputs.iter().map(Input::to_string));
         write!(
             f,
@@ -112,73 +100,31 @@ impl fmt::Display for Changes {
     }
 }
 
-#[derive(Debug)]
-struct ChangedKey {
-    key: String,
-    was: Option<SetKey>,
-    is: Option<SetKey>,
-}
-
-impl ChangedKey {
-    fn text(&self) -> String {
-        let [was, is] =
-            [&self.was, &self.is].map(|key| key.as_ref().map_or("unset", |key| &key.value));
-        format!("{}: was {was}, is {is}", self.key)
-    }
-
-    fn has_same_value(&self) -> bool {
-        let (Some(was), Some(is)) = (&self.was, &self.is) else {
-            return false;
-        };
-        let name = self.key.rsplit('.').next().unwrap_or_default();
-        let is_local = |key: &SetKey| scheme(key.value.trim_matches(['"', '\''])).is_none();
-        if FILE_KEYS.contains(&name) && is_local(was) && is_local(is) {
-            return true;
-        }
-        if KEYS_WITH_PATHS.contains(&name) {
-            return was.value_without_paths() == is.value_without_paths();
-        }
-        was.value == is.value
-    }
-}
-
 /// Lists the keys that were changed, added or removed, and that affect a run's result.
-fn changed_keys(stored: &RunConfig, fresh: &RunConfig) -> Vec<ChangedKey> {
-    let by_name = |config: &RunConfig| -> BTreeMap<String, SetKey> {
-        let keys = config.keys().into_iter();
-        keys.map(|key| (with_documented_section(&key.key), key))
-            .collect()
-    };
-    let (was, is) = (by_name(stored), by_name(fresh));
-    let names: BTreeSet<&String> = was.keys().chain(is.keys()).collect();
-    let mut changes = Vec::new();
-    for name in names {
-        let change = ChangedKey {
-            key: name.clone(),
-            was: was.get(name).cloned(),
-            is: is.get(name).cloned(),
-        };
-        if !change.has_same_value() && !may_change(name, stored, fresh) {
-            changes.push(change);
-        }
-    }
+fn changed_keys(stored: &RunConfig, fresh: &RunConfig) -> Vec<SettingChange> {
+    let mut changes = SettingChange::between(stored, fresh);
+    changes.retain(|change| !is_renamed_file(change) && !may_change(change, stored, fresh));
     changes
 }
 
+fn is_renamed_file(change: &SettingChange) -> bool {
+    let name = change.key.rsplit('.').next().unwrap_or_default();
+    let is_local =
+        |value: &str| value != "unset" && scheme(value.trim_matches(['"', '\''])).is_none();
+    FILE_KEYS.contains(&name) && is_local(&change.was) && is_local(&change.is)
+}
+
 /// A single run may be resumed with other values of more keys, because it isn't compared with anything.
-fn may_change(key: &str, stored: &RunConfig, fresh: &RunConfig) -> bool {
-    let section = key.split('.').next().unwrap_or_default();
-    let name = key.rsplit('.').next().unwrap_or_default();
-    let is_resumable = RunConfig::keys_that_may_change().contains(&(section, name));
+fn may_change(change: &SettingChange, stored: &RunConfig, fresh: &RunConfig) -> bool {
     let patience = stored.eval.patience;
-    match key {
+    match change.key.as_str() {
         // With more patience, a run that has ended goes on as if it had always had that much.
         "eval.patience" => fresh.eval.patience == 0 || (1..fresh.eval.patience).contains(&patience),
         // The table has only the last evaluation, but the others decide on early stopping.
-        "eval.every" | "eval.before" => is_resumable && patience == 0,
+        "eval.every" | "eval.before" => patience == 0,
         "algorithm.max_staleness" => false,
-        _ if section == "eval" || SCHEDULE_KEYS.contains(&key) => false,
-        _ => is_resumable || FREE_SECTIONS.contains(&section),
+        key if key.starts_with("eval.") || SCHEDULE_KEYS.contains(&key) => false,
+        _ => change.rule().is_resumable(),
     }
 }
 

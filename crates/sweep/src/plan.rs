@@ -7,13 +7,13 @@ use std::{
 };
 
 use tina_base::{device::DeviceName, shell};
-use tina_config::{RunConfig, overrides_with_device};
-use tina_coordinator::{Preflight, load_config, preflight, restore};
+use tina_config::{RunConfig, Settings, overrides_with_device};
+use tina_coordinator::{Preflight, StartFrom, load_config, preflight, resolve_settings, restore};
 use tina_model::Gpu;
 use tina_reward::RewardKind;
 use tina_run::{
     folder::{self, JOURNAL_FILE, LockHolder},
-    open::parse_config,
+    open::check_config,
 };
 use tina_scoring::readiness::check_rewards;
 
@@ -53,6 +53,8 @@ pub(crate) struct Member {
     /// The config as it was when the sweep started, with the overrides. The member trains with this one,
     /// so the user's files can be edited meanwhile.
     pub(crate) given: RunConfig,
+    /// That config without its derived keys, which the member's run must not record as choices.
+    pub(crate) config_text: String,
     pub(crate) checked: Preflight,
 }
 
@@ -63,9 +65,12 @@ impl Member {
         note: &dyn Fn(String),
     ) -> Result<Self, SweepError> {
         // The paths of a built-in config are relative to the current folder, unlike those of a written one.
-        let text = load_config(config_file, sets)?.to_toml();
+        let text = resolve_settings(config_file, sets, StartFrom::Scratch, |_| ())?
+            .choices
+            .given;
         let name = config_file.to_string_lossy();
-        let given = parse_config(&text, &name, &std::env::current_dir()?, &[])?;
+        let settings = Settings::parse(&text, &name, &std::env::current_dir()?, &[], check_config)?;
+        let given = settings.config;
 
         // A member that only `run.store` has must be checked and ranked like a local one.
         if given.run.store.is_some() && !starts_anew(&given)? {
@@ -79,7 +84,11 @@ impl Member {
             note(format!("note: {text}"));
         }
         changes::check_unchanged(&checked)?;
-        Ok(Self { given, checked })
+        Ok(Self {
+            given,
+            config_text: settings.choices.given,
+            checked,
+        })
     }
 
     /// Returns the config with its derived keys.

@@ -90,7 +90,7 @@ impl<'a> Queue<'a> {
         let config_file = self
             .subfolder("configs")?
             .join(format!("{}.toml", member.name()));
-        replace_file(&config_file, member.given.to_toml())
+        replace_file(&config_file, &member.config_text)
             .map_err(SweepError::in_file(&config_file))?;
         let log = self
             .subfolder("logs")?

@@ -298,7 +298,7 @@ fn start_coordinator(
         let journal: PathBuf = config.run_dir().join(JOURNAL_FILE);
         let options = CoordinatorOptions {
             fork: None,
-            keys_in_files: None,
+            choices: tina_config::Choices::default(),
             caller: None,
             stop_after: None,
             config: config.clone(),

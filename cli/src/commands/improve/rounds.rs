@@ -88,7 +88,7 @@ fn peak_lr(run: &Run, hidden_size: usize) -> Result<f64, Failure> {
     let config = run.config();
     if let Some(journal) = run.journal() {
         let history = SettingsHistory::read(journal, run.folder())?;
-        if history.derived_rates().has_learner_lr() {
+        if !history.choices.contains("learner.lr") {
             return Ok(LR_FACTOR * learning_rate(hidden_size, &LoraConfig::from(&config.lora)));
         }
     }

@@ -1,6 +1,9 @@
 //! The option `--from RUN@STEP`: finds the parent, and names the fork.
 
-use std::{path::PathBuf, str::FromStr};
+use std::{
+    path::{Path, PathBuf},
+    str::FromStr,
+};
 
 use tina_base::shell;
 use tina_config::RunConfig;
@@ -70,8 +73,7 @@ pub(super) async fn restore_parent(
 }
 
 /// Fails if the run that is resumed isn't the fork that `--from` describes.
-pub(super) fn check_resumed(source: &ForkSource, config: &RunConfig) -> Result<(), Failure> {
-    let run_dir = config.run_dir();
+pub(super) fn check_resumed(source: &ForkSource, run_dir: &Path) -> Result<(), Failure> {
     let Some(journal) = JournalReader::open(&run_dir.join(JOURNAL_FILE))? else {
         return Ok(());
     };

@@ -2,7 +2,7 @@ use std::path::Path;
 
 use tempfile::TempDir;
 
-use crate::{ConfigError, RunConfig};
+use crate::{ConfigError, RunConfig, Settings, Start};
 
 /// Creates a temporary folder with these files.
 fn folder(files: &[(&str, &str)]) -> TempDir {
@@ -283,13 +283,13 @@ fn a_resumed_run_keeps_the_paths_that_it_started_with() {
     let folder = folder(&[("run.toml", BASE)]);
     let file = folder.path().join("run.toml");
     let mut sets = vec!["data.source=Cargo.toml".to_owned()];
-    let started = RunConfig::load(&file, &sets, |_, _| {}).expect("valid");
+    let started = Settings::resolve(&file, None, &sets, Start::New, |_, _| {}).expect("valid");
     std::fs::write(folder.path().join("Cargo.toml"), "").expect("written");
     sets.push("lora.init_from=deleted".to_owned());
-    RunConfig::load_before_resume(&file, &sets, |_, _| {}).expect("valid");
-    let resumed = RunConfig::load_resumed(&file, &sets, &started.to_toml(), |_, _| {});
+    RunConfig::locate(&file, &sets).expect("valid");
+    let resumed = Settings::resolve(&file, None, &sets, Start::Resume(&started), |_, _| {});
     assert_eq!(
-        resumed.expect("valid").data.source,
+        resumed.expect("valid").config.data.source,
         Some(in_current_folder("Cargo.toml"))
     );
 }
@@ -317,9 +317,14 @@ fn a_file_or_an_override_unsets_an_inherited_key_section_or_list_item() {
     let expected = load(&base, &["reward=[{kind='boxed'}]"]).unwrap();
     assert_eq!(load(&base, &sets).unwrap(), expected);
 
-    let stored = load(&base, &[]).unwrap().to_toml();
-    let fork = RunConfig::load_resumed(&top, &[], &stored, |_, _| {}).unwrap();
-    assert_eq!((fork.data.chat_template, fork.learner.lr), (None, None));
+    let stored = Settings::resolve(&base, None, &[], Start::New, |_, _| {}).unwrap();
+    let resumed = Settings::resolve(&top, None, &[], Start::Resume(&stored), |_, _| {})
+        .unwrap()
+        .config;
+    assert_eq!(
+        (resumed.data.chat_template, resumed.learner.lr),
+        (None, None)
+    );
 }
 
 #[test]

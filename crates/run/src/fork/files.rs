@@ -25,6 +25,16 @@ pub(super) fn checkpoint_steps(run_dir: &Path, run_id: &str) -> Vec<u64> {
     steps_in(&run_dir.join(CHECKPOINTS), |name| names.step(name))
 }
 
+pub(super) fn adapter_files(source: &ForkSource, parent_id: &str) -> [PathBuf; 2] {
+    let adapter = Path::new(ADAPTERS).join(adapters::name(source.step));
+    let checkpoint = Path::new(CHECKPOINTS).join(CheckpointNames::new(parent_id).name(source.step));
+    [
+        adapter.join(ADAPTER_WEIGHTS),
+        checkpoint.join("adapter.safetensors"),
+    ]
+    .map(|file| source.folder.join(file))
+}
+
 /// Returns the steps that the entries of `folder` are named after, in order.
 fn steps_in(folder: &Path, step_of: impl Fn(&str) -> Option<u64>) -> Vec<u64> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();

@@ -6,12 +6,12 @@
 mod files;
 
 use std::{
-    fmt,
+    fmt, fs,
     path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
-use tina_base::atomic_file::move_into_place;
+use tina_base::{atomic_file::move_into_place, digest::sha256};
 
 use crate::{
     folder::{FolderError, JOURNAL_FILE},
@@ -57,6 +57,16 @@ impl ForkSource {
     /// Returns the steps for which the parent has a checkpoint, in order.
     pub fn checkpoints(&self, parent_id: &str) -> Vec<u64> {
         files::checkpoint_steps(&self.folder, parent_id)
+    }
+
+    /// Reads the weights that the fork starts from, if the parent has kept them undamaged, as an adapter
+    /// or in a checkpoint.
+    pub fn read_adapter(&self) -> Result<Option<Vec<u8>>, FolderError> {
+        let journal = self.open_journal()?;
+        let digest = journal.adapter_digest(self.step)?;
+        let paths = files::adapter_files(self, &journal.run_id()?).into_iter();
+        let mut found = paths.filter_map(|path| fs::read(path).ok());
+        Ok(found.find(|bytes| Some(sha256(bytes)) == digest))
     }
 }
 

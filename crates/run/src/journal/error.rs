@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tina_config::SettingChange;
+use tina_config::{Mutability, SettingChange};
 
 use super::SCHEMA_VERSION;
 
@@ -61,9 +61,7 @@ impl JournalError {
 
     pub(super) fn config_mismatch(path: &Path, differences: &[SettingChange]) -> Self {
         let lines: Vec<String> = differences.iter().map(|one| format!("  {one}")).collect();
-        let is_allowed = |change: &SettingChange| {
-            SettingChange::is_allowed_in_forks(&change.key) && change.key != "model.source"
-        };
+        let is_allowed = |change: &SettingChange| change.rule().allowed != Mutability::Never;
         Self::Changed {
             message: format!(
                 "journal {} was created with a different config; it differs in\n{}\nRestore the old \

@@ -1,17 +1,36 @@
 //! A run's fingerprint is the part of its config that determines the results. A run can only be
 //! resumed with the same fingerprint.
 
+use std::collections::BTreeSet;
+
 use toml::{Table, Value};
 
-use tina_config::{RunConfig, SettingChange, migrate_stored, with_documented_section};
+use tina_config::{
+    ChangeRule, FILE_KEYS, RunConfig, SettingChange, change_rule, migrate_stored, retain_keys,
+    stored_section_name, value_at, with_documented_section,
+};
 
-/// The config sections that may change on resume, because they affect where and how fast a run
-/// computes, but not its results.
-const FREE_SECTIONS: [&str; 4] = ["rollout", "cluster", "cost", "sweep"];
+/// This entry lists the keys that were unset. A key that has no value and isn't listed is unknown to
+/// the fingerprint, because an earlier release wrote that.
+pub(crate) const UNSET: &str = "unset";
 
 /// Returns the config's fingerprint as TOML.
 pub fn from_config(config: &RunConfig) -> String {
-    without_free_keys(&config.to_toml())
+    let mut unset = BTreeSet::new();
+    for (section, key) in RunConfig::schema() {
+        if *section == "reward" {
+            // The last index is that of a reward which may be added.
+            let indices = 0..=config.reward.len();
+            unset.extend(indices.map(|index| format!("reward.{index}.{}", key.name)));
+        } else {
+            unset.insert(format!("{}.{}", stored_section_name(section), key.name));
+        }
+    }
+
+    let mut table: Table = config.to_toml().parse().unwrap_or_default();
+    unset.retain(|key| !is_free(key) && value_at(&table, key).is_none());
+    table.insert(UNSET.to_owned(), Vec::from_iter(unset).into());
+    without_free_keys(&table.to_string())
 }
 
 /// Normalizes the stored config of a run for comparison. Earlier releases stored keys that have
@@ -20,31 +39,35 @@ pub(super) fn from_stored(text: &str) -> String {
     without_free_keys(&migrate_stored(text))
 }
 
-/// Returns what a resumed or forked run takes from its earlier config, for the keys that its own doesn't
-/// set: the `fingerprint`, and the length and evaluations of `latest`, the config of the last start.
-pub fn inherited_settings(fingerprint: &str, latest: &str) -> String {
-    let mut inherited: Table = from_stored(fingerprint).parse().unwrap_or_default();
-    let latest: Table = latest.parse().unwrap_or_default();
-
-    for (section, key) in RunConfig::keys_that_may_change() {
-        // Removing `eval.patience` from a config must still let an early-stopped run continue.
-        let is_inherited = matches!((section, key), ("run", "steps") | ("warmup", "evaluate"))
-            || section == "eval" && key != "patience";
-        let value = latest.get(section).and_then(|table| table.get(key));
-        if let (true, Some(value)) = (is_inherited, value)
-            && let Value::Table(table) = inherited.entry(section).or_insert(Table::new().into())
-        {
-            table.insert(key.to_owned(), value.clone());
-        }
+/// Whether a resumed run may change this key, or all keys of this section.
+fn is_free(path: &str) -> bool {
+    let mut keys = RunConfig::schema()
+        .iter()
+        .filter(|(section, _)| *section == path)
+        .peekable();
+    if keys.peek().is_some() {
+        return keys.all(|(_, key)| key.change.is_resumable());
     }
-    inherited.to_string()
+    change_rule(path).is_some_and(ChangeRule::is_resumable)
+}
+
+/// Whether a resumed run is refused if it changes `key`, other than by moving a file.
+pub fn is_in_fingerprint(fingerprint: &str, key: &str) -> bool {
+    let mut table: Table = fingerprint.parse().unwrap_or_default();
+    let (section, name) = key.split_once('.').unwrap_or_default();
+    let key = format!("{}.{name}", stored_section_name(section));
+    take_unset(&mut table).contains(&key) || value_at(&table, &key).is_some()
+}
+
+fn take_unset(fingerprint: &mut Table) -> Vec<String> {
+    let list = fingerprint.remove(UNSET);
+    list.and_then(|list| list.try_into().ok())
+        .unwrap_or_default()
 }
 
 fn without_free_keys(config: &str) -> String {
     let mut table: Table = config.parse().unwrap_or_default();
-    for section in FREE_SECTIONS {
-        table.remove(section);
-    }
+    retain_keys(&mut table, |path| !is_free(path));
     // A run without any reward has only SFT steps, so their number may grow along with run.steps.
     let has_reward = table.contains_key("reward") || table.contains_key("environment");
     if !has_reward && let Some(Value::Table(sft)) = table.get_mut("warmup") {
@@ -59,42 +82,22 @@ fn without_free_keys(config: &str) -> String {
     {
         sampling.remove("max_tokens");
     }
-    for (section, key) in RunConfig::keys_that_may_change() {
-        // Rewards are a list of tables.
-        let tables = match table.get_mut(section) {
-            Some(Value::Array(tables)) => tables.iter_mut().collect(),
-            table => Vec::from_iter(table),
-        };
-        for table in tables.into_iter().filter_map(Value::as_table_mut) {
-            table.remove(key);
-        }
-    }
     table.to_string()
 }
 
-/// Keys that may hold a path. Paths change when a run moves to another machine, and the digests of the
-/// dataset, the model and the teacher ensure that the content is the same.
-const FILE_KEYS: [&str; 6] = [
-    "source",
-    "adapter",
-    "held_out_source",
-    "chat_template",
-    "init_from",
-    // Evaluations have this key in place of `model.source`.
-    "model",
-];
-
-/// Returns every key that differs between two fingerprints. A key that the
-/// older one lacks is ignored, because the release that wrote it didn't have that key.
+/// Returns every key that differs between two fingerprints. Keys that are unknown to the older one
+/// are ignored.
 pub(super) fn differences(was: &str, is: &str) -> Vec<SettingChange> {
     if was == is {
         return Vec::new();
     }
-    let parse = |text: &str| text.parse::<Table>().map(Value::Table);
-    match (parse(was), parse(is)) {
-        (Ok(was), Ok(is)) => {
-            let mut out = Vec::new();
-            compare("", &was, Some(&is), &mut out);
+    match (was.parse::<Table>(), is.parse::<Table>()) {
+        (Ok(mut was), Ok(is)) => {
+            let unset = take_unset(&mut was).into_iter();
+            let mut out: Vec<_> = unset
+                .filter_map(|key| Some(added(&key, value_at(&is, &key)?)))
+                .collect();
+            compare("", &was.into(), Some(&is.into()), &mut out);
             out
         }
         _ => vec![SettingChange {
@@ -102,6 +105,14 @@ pub(super) fn differences(was: &str, is: &str) -> Vec<SettingChange> {
             was: "unreadable".to_owned(),
             is: "readable".to_owned(),
         }],
+    }
+}
+
+fn added(key: &str, value: &Value) -> SettingChange {
+    SettingChange {
+        key: with_documented_section(key),
+        was: "unset".to_owned(),
+        is: value.to_string(),
     }
 }
 
@@ -116,14 +127,22 @@ fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<SettingCha
             for (key, was) in was {
                 compare(&join(key), was, is.get(key), out);
             }
+            // Within one key's value, such as a reward's arguments, no entry is unknown.
+            if change_rule(path).is_some() {
+                let new = is.iter().filter(|(key, _)| !was.contains_key(*key));
+                out.extend(new.map(|(key, is)| added(&join(key), is)));
+            }
         }
         (Value::Array(was), Some(Value::Array(is))) if was.len() == is.len() => {
             for (at, (was, is)) in was.iter().zip(is).enumerate() {
                 compare(&join(&at.to_string()), was, Some(is), out);
             }
         }
+        // Evaluations have `model` in place of `model.source`.
         (Value::String(was), Some(Value::String(is)))
-            if FILE_KEYS.contains(&key) && was.starts_with('/') && is.starts_with('/') => {}
+            if (FILE_KEYS.contains(&key) || key == "model")
+                && was.starts_with('/')
+                && is.starts_with('/') => {}
         // The digests of the model and the dataset decide whether another commit will do. A teacher on
         // the Hub has no recorded digest.
         (Value::String(was), Some(Value::String(is)))
@@ -166,28 +185,5 @@ pub(super) fn missing(was: &str, is: &str) -> Vec<String> {
         .into_iter()
         .filter(|(key, _)| !was.contains_key(key));
     new.map(|(key, is)| format!("  {key}: was unset, is {is}"))
-        .collect()
-}
-
-/// Returns `key = value` for every key that the config sets and that was unset when the run
-/// started.
-pub(super) fn additions(was: &str, config: &RunConfig) -> Vec<String> {
-    let parse = |text: &str| text.parse::<Table>().map(Value::Table);
-    let (Ok(was), Ok(is)) = (parse(was), parse(&from_config(config))) else {
-        return Vec::new();
-    };
-    let has = |config: &Value, key: &str| {
-        let value = key
-            .split('.')
-            .try_fold(config, |value, step| match step.parse::<usize>() {
-                Ok(at) => value.get(at),
-                Err(_) => value.get(step),
-            });
-        value.is_some()
-    };
-    let keys = config.keys().into_iter().filter(|key| key.changed);
-    let added = keys.filter(|key| has(&is, &key.key) && !has(&was, &key.key));
-    added
-        .map(|key| format!("{} = {}", with_documented_section(&key.key), key.value))
         .collect()
 }

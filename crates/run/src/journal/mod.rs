@@ -48,15 +48,15 @@ pub use tina_proto::v1::EvalRecord;
 use tina_results::{Completion, RestoredState};
 use tokio::sync::{mpsc, oneshot};
 
-pub(crate) use self::fork::turn_into_fork;
 use self::store::JournalWriter;
 pub use self::{
     error::JournalError,
-    fingerprint::{from_config as fingerprint, inherited_settings, is_same_on_hub},
+    fingerprint::{from_config as fingerprint, is_in_fingerprint, is_same_on_hub},
     fork::RunHeader,
     reader::{BestCompletion, EvalCompletion, JournalReader},
     updates::{TrainedGroup, UpdateRecord},
 };
+pub(crate) use self::{fingerprint::UNSET, fork::turn_into_fork};
 
 const COMMIT_LIMIT: usize = 4096;
 
@@ -124,8 +124,9 @@ pub enum JournalWrite {
     },
     /// Records the config of each step, as JSON. See [`crate::settings_history`].
     SettingsHistory(String),
-    /// Marks all evaluations as not comparable with later ones.
-    SupersedeEvaluations,
+    /// Marks all evaluations as not comparable with later ones, and records the steps that have been the
+    /// best one before any such change.
+    SupersedeEvaluations(Vec<u64>),
     /// Marks a step as the last one before a change of the rewards.
     MarkChangeAfter(u64),
     /// Deletes the prompts and completions of the evaluation of this step, so that it can be repeated

@@ -18,7 +18,7 @@ use tina_base::{GroupId, RoundId, SampleId};
 use tina_config::RunConfig;
 use tina_model_files::Dtype;
 use tina_proto::v1;
-use tina_results::{Completion, RewardValue, measure, outcome::Outcome};
+use tina_results::{Completion, RewardValue, measure, outcome::Outcome, summary::former_best_step};
 
 use super::{
     Counters, JournalError, PromptRow, SCHEMA_VERSION, checksums, fingerprint, migrations,
@@ -141,10 +141,12 @@ impl JournalReader {
         Ok(named.unwrap_or_default())
     }
 
-    /// Returns the keys that `config` sets and that were unset when the run started, as `key =
-    /// value`.
-    pub fn additions(&self, config: &RunConfig) -> Result<Vec<String>> {
-        Ok(fingerprint::additions(&self.config()?, config))
+    /// Returns each step that was the best one when its evaluation was superseded.
+    pub fn former_best_steps(&self) -> Result<Vec<u64>> {
+        match self.meta("former_best")? {
+            Some(json) => serde_json::from_str(&json).map_err(|error| self.damaged(error)),
+            None => Ok(Vec::from_iter(former_best_step(&self.evals()?))),
+        }
     }
 
     pub fn dataset_digest(&self) -> Result<String> {

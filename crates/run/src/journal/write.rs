@@ -24,7 +24,10 @@ pub(super) fn apply(db: &Transaction<'_>, write: &JournalWrite) -> Result<()> {
             set_meta(db, "held_out", held_out)
         }
         JournalWrite::SettingsHistory(json) => set_meta(db, "settings_history", json),
-        JournalWrite::SupersedeEvaluations => supersede_evaluations(db),
+        JournalWrite::SupersedeEvaluations(best) => {
+            set_meta(db, "former_best", &json!(best).to_string())?;
+            supersede_evaluations(db)
+        }
         JournalWrite::MarkChangeAfter(step) => mark_change_after(db, *step),
         JournalWrite::ForgetEvaluationSamples(step) => {
             delete_groups(db, RoundId::eval(*step).groups())

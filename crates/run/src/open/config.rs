@@ -1,6 +1,9 @@
 //! Loads the config in a run's folder, which may have been moved or copied since it was written.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use tina_base::RoundId;
 use tina_config::{ConfigError, ConfigReader, RunConfig, migrate_stored};
@@ -47,10 +50,16 @@ pub fn load_stored_config(run_dir: &Path, sets: &[String]) -> Result<RunConfig, 
 /// If `path` is the config in a run's folder, makes `config` name that folder. Otherwise resuming or
 /// overwriting a copy would change the original. `sets` may still name another run.
 pub fn follow_moved_run(path: &Path, config: RunConfig, sets: &[String]) -> RunConfig {
-    if !path.ends_with(CONFIG_FILE) || !path.with_file_name(JOURNAL_FILE).exists() {
-        return config;
+    match owning_run(path) {
+        Some(run_dir) => located_in(&run_dir, config, sets),
+        None => config,
     }
-    located_in(&path.with_file_name("."), config, sets)
+}
+
+/// Returns the run's folder, if `path` is the config that a run has stored there.
+pub fn owning_run(path: &Path) -> Option<PathBuf> {
+    let is_stored = path.ends_with(CONFIG_FILE) && path.with_file_name(JOURNAL_FILE).exists();
+    is_stored.then(|| path.with_file_name("."))
 }
 
 fn located_in(run_dir: &Path, mut config: RunConfig, sets: &[String]) -> RunConfig {

@@ -28,7 +28,7 @@ pub use self::{
     adapter_template::template_warning,
     adapters::{BASE, RunAdapter, find_adapter},
     base_model::{BaseModel, ModelChoice},
-    config::{check_config, follow_moved_run, load_stored_config, parse_config},
+    config::{check_config, follow_moved_run, load_stored_config, owning_run, parse_config},
     hub_commits::HubCommits,
     origin::{ChangedInput, Origin, RunRecord, chat_template, local_model_digest},
 };

@@ -42,16 +42,9 @@ impl ProgramDigests {
 
     /// Whether a file of the environment, or of the reward that evaluations use, has changed.
     pub fn has_other_eval_program(&self, earlier: &Self, config: &RunConfig) -> bool {
-        // The other rewards decide for the examples to which that one doesn't apply.
-        let index = config.eval_reward();
-        let eval_reward = match config.reward.get(index) {
-            Some(own) if own.sources.is_some() || !own.filter.is_empty() => "reward.".to_owned(),
-            _ => format!("reward.{index}."),
-        };
         let mut files = config.program_files().into_iter();
         files.any(|(key, path)| {
-            let is_used = key.starts_with(&eval_reward) || key.starts_with("environment.");
-            is_used
+            config.scores_evaluations(&key)
                 && self
                     .changed_since(earlier)
                     .any(|name| *name == entry_name(&key, &path))

@@ -1,0 +1,116 @@
+//! Records who chose each setting of a run, so that a later start can tell choices from derived values.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use tina_config_schema::toml::{Table, Value};
+
+use crate::{RunConfig, with_documented_section};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SettingOrigin {
+    /// The user's config files have the key, even if `--set` has replaced its value.
+    File,
+    /// The user gave it only with `--set`, or by editing the config in a run's folder.
+    Override,
+    /// It was chosen for a run that this one was forked from.
+    Parent,
+    /// Nobody chose it, so it is a default, or follows from other keys, the model or the dataset.
+    Derived,
+}
+
+/// The journal stores this as JSON with these field names.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Choices {
+    /// The config as TOML, before anything was derived. A derivation may replace a chosen value, as
+    /// `run.steps` replaces `data.epochs`.
+    pub given: String,
+    /// This has the dotted path of every chosen value, and of the tables and lists around it.
+    pub(crate) origins: BTreeMap<String, SettingOrigin>,
+}
+
+impl Choices {
+    pub fn origin(&self, key: &str) -> SettingOrigin {
+        *self.origins.get(key).unwrap_or(&SettingOrigin::Derived)
+    }
+
+    pub fn contains(&self, key: &str) -> bool {
+        self.origins.contains_key(key)
+    }
+
+    /// Reconstructs the choices of a run of an earlier release, which recorded at most the keys of its
+    /// files and its derived rates. As in those releases, any other key counts as chosen, unless it is
+    /// `algorithm.importance`, or belongs to `[eval]` or a reward, and deriving it gives the same value.
+    pub fn infer(config: &RunConfig, in_files: &[String], derived_rates: &[String]) -> Self {
+        let has = |keys: &[String], path: &str| {
+            keys.iter().any(|key| with_documented_section(key) == path)
+        };
+        let completed = |table: &Table| {
+            let mut config = RunConfig::from_toml(&table.to_string()).ok()?;
+            config.fill_dependent_keys();
+            Some(config)
+        };
+
+        let mut chosen = config.to_table();
+        retain_keys(&mut chosen, |path| !has(derived_rates, path));
+        let expected = completed(&chosen);
+        for path in paths_in(chosen.clone()) {
+            let derivable = ["algorithm.importance", "eval.", "reward."];
+            if derivable.iter().any(|start| path.starts_with(start)) {
+                let mut without = chosen.clone();
+                retain_keys(&mut without, |other| other != path);
+                if completed(&without) == expected {
+                    chosen = without;
+                }
+            }
+        }
+
+        let mut origins = BTreeMap::new();
+        for path in paths_in(chosen) {
+            let origin = if has(in_files, &path) {
+                SettingOrigin::File
+            } else {
+                SettingOrigin::Override
+            };
+            origins.insert(path, origin);
+        }
+        let given = config.to_toml();
+        Self { given, origins }
+    }
+}
+
+/// Removes the entries whose dotted paths `keep` rejects, at any depth and also within lists.
+pub fn retain_keys(table: &mut Table, mut keep: impl FnMut(&str) -> bool) {
+    retain_below("", table, &mut keep);
+}
+
+fn retain_below(prefix: &str, table: &mut Table, keep: &mut dyn FnMut(&str) -> bool) {
+    table.retain(|key, _| keep(&format!("{prefix}{key}")));
+    for (key, value) in table.iter_mut() {
+        if let Value::Table(inner) = value {
+            retain_below(&format!("{prefix}{key}."), inner, keep);
+        }
+        for (index, item) in value.as_array_mut().into_iter().flatten().enumerate() {
+            if let Value::Table(inner) = item {
+                retain_below(&format!("{prefix}{key}.{index}."), inner, keep);
+            }
+        }
+    }
+}
+
+fn paths_in(mut table: Table) -> BTreeSet<String> {
+    let mut paths = BTreeSet::new();
+    retain_keys(&mut table, |path| paths.insert(path.to_owned()));
+    paths
+}
+
+/// Returns the value at a dotted path, in which a number indexes a list.
+pub fn value_at<'a>(table: &'a Table, path: &str) -> Option<&'a Value> {
+    let mut parts = path.split('.');
+    let first = table.get(parts.next()?)?;
+    parts.try_fold(first, |value, part| match value {
+        Value::Array(items) => items.get(part.parse::<usize>().ok()?),
+        value => value.get(part),
+    })
+}

@@ -1,0 +1,297 @@
+//! Resolves the config of a new, resumed or forked run. A key takes its value from the first of these
+//! that has one:
+//!
+//! 1. `--set`, and then the user's files. Of the config in a run's folder, only the edits count here.
+//! 2. The choices of the run whose folder has that config.
+//! 3. The choices of the resumed run or of the parent, as far as the key's rule lets them be inherited.
+//! 4. For a resumed run, what it has derived. For a fork, only its parent's constant defaults.
+//! 5. The default, or the derivation.
+
+use std::{collections::BTreeMap, path::Path};
+
+use tina_config_schema::{
+    ConfigReader,
+    toml::Table,
+    tree::{self, Location, Node, Tree},
+};
+
+use crate::{
+    ChangeRule, Check, Choices, ConfigError, RunConfig, SettingOrigin, change_rule,
+    changes::key_info, check, escapes, files::ConfigFiles, invalid_config, retain_keys, value_at,
+    with_documented_section,
+};
+
+/// Either key limits a run's length, so an inherited one would defeat the other one.
+const LENGTH_KEYS: [&str; 2] = ["run.steps", "data.epochs"];
+
+/// A config, with the choices that it follows from.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub config: RunConfig,
+    pub choices: Choices,
+}
+
+/// A resumed run or a parent is described by the settings of its last start.
+#[derive(Clone, Copy, Debug)]
+pub enum Start<'a> {
+    New,
+    Resume(&'a Settings),
+    Fork { parent: &'a Settings, step: u64 },
+}
+
+impl Settings {
+    /// Reads the config at `path` as [`RunConfig::load`] does, and adds what `start` inherits. `owner`
+    /// is the run that has written that file, if it is the config in a run's folder.
+    pub fn resolve(
+        path: &Path,
+        owner: Option<&Self>,
+        sets: &[String],
+        start: Start<'_>,
+        check: Check,
+    ) -> Result<Self, ConfigError> {
+        Ok(resolve(&mut ConfigFiles::open(path)?, owner, sets, start, check)?.0)
+    }
+
+    /// Works like [`RunConfig::parse`].
+    pub fn parse(
+        text: &str,
+        name: &str,
+        folder: &Path,
+        sets: &[String],
+        check: Check,
+    ) -> Result<Self, ConfigError> {
+        let mut files = ConfigFiles::from_text(text, name, folder);
+        Ok(resolve(&mut files, None, sets, Start::New, check)?.0)
+    }
+}
+
+/// Also returns the reader, which knows where each key was written.
+pub(crate) fn resolve(
+    files: &mut ConfigFiles,
+    owner: Option<&Settings>,
+    sets: &[String],
+    start: Start<'_>,
+    check: Check,
+) -> Result<(Settings, ConfigReader), ConfigError> {
+    let mut root = files
+        .merged()
+        .map_err(|error| invalid_config(vec![error], files, sets))?;
+    let mut reader = RunConfig::reader();
+    match start {
+        Start::New => escapes::report_error(&root, "", &mut reader),
+        _ => files.allow_missing_inputs = true,
+    }
+
+    let of_owner = owner.and_then(|owner| split_edits(&mut root, files.text(), owner, sets));
+    let in_files = if of_owner.is_some() {
+        BTreeMap::new()
+    } else {
+        tree::places(&root)
+    };
+    let mut choices_by_file = BTreeMap::new();
+    for Layer {
+        mut values,
+        choices,
+    } in layers(of_owner, start, &tree::places(&root))
+    {
+        let mut above = root.clone();
+        apply_overrides(&mut above, sets, &mut RunConfig::reader());
+        let above = tree::places(&above);
+        if LENGTH_KEYS.iter().any(|key| above.contains_key(*key)) {
+            retain_keys(&mut values, |path| !LENGTH_KEYS.contains(&path));
+        }
+
+        let file = files.add_inherited(&values.to_string());
+        let inherited = files
+            .parse(file)
+            .map_err(|error| invalid_config(vec![error], files, sets))?;
+        root = tree::fill(root, inherited);
+        choices_by_file.insert(file, choices);
+    }
+
+    let Some(mut config) = RunConfig::read_all(&mut root, sets, &mut reader) else {
+        return Err(invalid_config(reader.errors, files, sets));
+    };
+    config.resolve_paths(files, &mut reader);
+    if config.data.epochs.is_some() && reader.place_of("run.steps").is_none() {
+        // The number of steps is known only after the dataset is loaded.
+        config.run.steps = 0;
+    }
+    let choices = Choices {
+        given: config.to_toml(),
+        origins: origins(&root, &in_files, &choices_by_file, start),
+    };
+
+    config.fill_dependent_keys();
+    if let Start::Fork { parent, step } = start {
+        keep_past_sft_rate(&mut config, parent, step);
+    }
+    check::check(&config, &mut reader);
+    check(&config, &mut reader);
+    if !reader.errors.is_empty() {
+        return Err(invalid_config(reader.errors, files, sets));
+    }
+    Ok((Settings { config, choices }, reader))
+}
+
+pub(crate) fn apply_overrides(root: &mut Node, sets: &[String], reader: &mut ConfigReader) {
+    for (index, set) in sets.iter().enumerate() {
+        if let Err(message) = tree::apply(root, index, &with_documented_section(set)) {
+            reader.report_error("", Some(Location::Set(index)), message);
+        }
+    }
+}
+
+/// Values that fill in the keys which the layers above lack.
+struct Layer<'a> {
+    values: Table,
+    /// This is `None` if nobody chose the values.
+    choices: Option<&'a Choices>,
+}
+
+impl<'a> Layer<'a> {
+    /// Takes the choices of `run` whose paths `keep` accepts. Sources get its commits on the Hub.
+    fn chosen(run: &'a Settings, keep: impl Fn(&str) -> bool) -> Self {
+        let mut used = run.config.clone();
+        let mut given = RunConfig::from_toml(&run.choices.given).unwrap_or_else(|_| used.clone());
+        for ((_, source), (_, pinned)) in given.sources_mut().into_iter().zip(used.sources_mut()) {
+            source.clone_from(pinned);
+        }
+
+        let mut values = given.to_table();
+        retain_keys(&mut values, |path| run.choices.contains(path) && keep(path));
+        Self {
+            values,
+            choices: Some(&run.choices),
+        }
+    }
+
+    /// Takes the values that `run` has used, if they are inherited and `keep` accepts their paths.
+    fn used(run: &Settings, keep: impl Fn(&str) -> bool) -> Self {
+        let mut values = run.config.to_table();
+        retain_keys(&mut values, |path| is_inherited(path) && keep(path));
+        Self {
+            values,
+            choices: None,
+        }
+    }
+}
+
+/// `written` has the paths that the user's files set.
+fn layers<'a>(
+    of_owner: Option<Layer<'a>>,
+    start: Start<'a>,
+    written: &BTreeMap<String, Location>,
+) -> Vec<Layer<'a>> {
+    let mut layers = Vec::from_iter(of_owner);
+    match start {
+        Start::New => {}
+        Start::Resume(earlier) => {
+            // A derived reward says nothing about the one that the user writes in its place.
+            let replaces_reward =
+                written.contains_key("reward") && !earlier.choices.contains("reward.0.kind");
+            layers.push(Layer::chosen(earlier, is_inherited));
+            layers.push(Layer::used(earlier, |path| {
+                path != "reward" || !replaces_reward
+            }));
+        }
+        Start::Fork { parent, .. } => {
+            let is_in_files = |path: &str| parent.choices.origin(path) == SettingOrigin::File;
+            let is_kept =
+                |path: &str| is_section(path) || written.contains_key(path) || !is_in_files(path);
+            // The config in a run's folder is complete, so what it lacks has been removed on purpose.
+            if layers.is_empty() {
+                layers.push(Layer::chosen(parent, |path| {
+                    is_inherited(path) && is_kept(path)
+                }));
+            }
+
+            // The parent's release may have had other defaults. Its steps may follow from its epochs.
+            let has_default = |path: &str| {
+                path != "run.steps" && key_info(path).is_some_and(|key| key.default.is_some())
+            };
+            layers.push(Layer::used(parent, |path| {
+                is_section(path) || has_default(path) && !parent.choices.contains(path)
+            }));
+        }
+    }
+    layers
+}
+
+/// The config in a run's folder has every key, chosen or not. This reduces its tree `root` to what the
+/// user has edited in its `text`, and returns the choices that the rest stands for. A list is edited as
+/// a whole. Returns `None` if the text is no longer a complete config.
+fn split_edits<'a>(
+    root: &mut Node,
+    text: &str,
+    owner: &'a Settings,
+    sets: &[String],
+) -> Option<Layer<'a>> {
+    let written = RunConfig::from_toml(text).ok()?.to_table();
+    let recorded = owner.config.to_table();
+    let is_edited = |path: &str| value_at(&written, path) != value_at(&recorded, path);
+    // An override such as `reward.0.weight=2` needs its list, even if nobody has chosen that.
+    let is_needed = |path: &str| {
+        let prefix = format!("{path}.");
+        !owner.choices.contains(path) && sets.iter().any(|set| set.starts_with(&prefix))
+    };
+    let is_users = |path: &str| is_edited(path) || is_needed(path);
+
+    if let Tree::Table(sections) = &mut root.tree {
+        sections.retain(|section| is_users(&section.key));
+        for section in sections {
+            if let Tree::Table(entries) = &mut section.node.tree {
+                entries.retain(|entry| is_users(&format!("{}.{}", section.key, entry.key)));
+            }
+        }
+    }
+    Some(Layer::chosen(owner, |path| {
+        is_section(path) || !is_edited(path)
+    }))
+}
+
+/// `choices_by_file` has the layers by their index in a [`Location`].
+fn origins(
+    root: &Node,
+    in_files: &BTreeMap<String, Location>,
+    choices_by_file: &BTreeMap<usize, Option<&Choices>>,
+    start: Start<'_>,
+) -> BTreeMap<String, SettingOrigin> {
+    let mut origins = BTreeMap::new();
+    for (path, place) in tree::places(root) {
+        let layer = match place {
+            Location::File { file, .. } => choices_by_file.get(&file),
+            Location::Set(_) => None,
+        };
+        let origin = match layer {
+            None if in_files.contains_key(&path) => SettingOrigin::File,
+            None => SettingOrigin::Override,
+            Some(None) => continue,
+            Some(Some(earlier)) => match (earlier.origin(&path), start) {
+                (SettingOrigin::Override, Start::Fork { .. }) => SettingOrigin::Parent,
+                (origin, _) => origin,
+            },
+        };
+        origins.insert(path, origin);
+    }
+    origins
+}
+
+/// If all SFT steps are inherited, an `sft.lr` that followed the fork's `learner.lr` would misstate them.
+fn keep_past_sft_rate(config: &mut RunConfig, parent: &Settings, step: u64) {
+    let is_past = (1..=step).contains(&config.sft.steps) && !config.sft.shared_schedule;
+    if is_past && config.learner.lr.is_some() && !parent.choices.contains("sft.lr") {
+        config.sft.lr = config.sft.lr.or(parent.config.sft.lr);
+    }
+}
+
+fn is_inherited(path: &str) -> bool {
+    change_rule(path).is_none_or(ChangeRule::is_inherited)
+}
+
+fn is_section(path: &str) -> bool {
+    !path.contains('.') && path != "reward"
+}
+
+#[cfg(test)]
+mod tests;

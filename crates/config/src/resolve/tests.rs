@@ -1,0 +1,172 @@
+use std::fs;
+
+use super::*;
+use crate::Derived;
+
+const BASE: &str = "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'arithmetic:add1'\n";
+const REWARDS: &str = "reward = [{kind = 'accuracy'}, {kind = 'soft_overlong'}]\n";
+
+/// Resolves `text`, and derives the rest as the coordinator does for a dataset of 80 examples.
+fn started(text: &str, owner: Option<&Settings>, sets: &str, start: Start<'_>) -> Settings {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, text).unwrap();
+    let sets: Vec<String> = sets.split_whitespace().map(str::to_owned).collect();
+    let mut settings = Settings::resolve(file.path(), owner, &sets, start, |_, _| ()).unwrap();
+
+    let config = &mut settings.config;
+    config.fill_unset(Derived {
+        lr: 3e-4,
+        trained_adapter_lr: 1e-4,
+        max_tokens: if config.data.require_reasoning {
+            4096
+        } else {
+            128
+        },
+    });
+    config.settle_steps(80);
+    settings
+}
+
+fn from_file(more: &str, sets: &str, start: Start<'_>) -> Settings {
+    started(&format!("{BASE}{more}"), None, sets, start)
+}
+
+fn from_folder(owner: &Settings, sets: &str, start: Start<'_>) -> Settings {
+    started(&owner.config.to_toml(), Some(owner), sets, start)
+}
+
+fn fork_of(parent: &Settings) -> Start<'_> {
+    Start::Fork { parent, step: 0 }
+}
+
+#[test]
+fn a_fork_has_the_settings_of_a_new_run_with_the_same_choices() {
+    let choices = [
+        "",
+        "sft.steps=4",
+        "learner.lr=0.01",
+        "data.epochs=2",
+        "data.task=text",
+        "data.task={unset=true}",
+        "data.held_out=7",
+        "data.require_reasoning=true",
+        "sampling.max_tokens=200 sampling.top_p=0.5",
+        "eval.max_tokens=128 reward.1.max_len=128",
+        "algorithm.importance=none algorithm.prompts_per_step=4",
+        "reward.0.kind=accuracy reward.0.name=mine",
+    ];
+    for of_parent in choices {
+        let first = from_file(REWARDS, of_parent, Start::New);
+        // Resuming pins the derived values, which must not make them choices.
+        let second = from_file(REWARDS, "", Start::Resume(&first));
+        let parent = from_folder(&second, "", Start::Resume(&second));
+        assert_eq!(parent.config, first.config, "{of_parent}");
+
+        for of_fork in choices.into_iter().chain(["algorithm.max_staleness=2"]) {
+            let both = format!("{of_parent} {of_fork}");
+            let expected = from_file(REWARDS, &both, Start::New).config;
+            assert_eq!(
+                from_file(REWARDS, of_fork, fork_of(&parent)).config,
+                expected,
+                "{both}"
+            );
+            assert_eq!(
+                from_folder(&parent, of_fork, fork_of(&parent)).config,
+                expected,
+                "{both}"
+            );
+        }
+    }
+}
+
+#[test]
+fn each_setting_has_its_origin() {
+    use SettingOrigin::{Derived, File, Override, Parent};
+
+    let parent = from_file(REWARDS, "warmup.steps=2", Start::New);
+    let fork = from_file(REWARDS, "reward.0.weight=2", fork_of(&parent));
+    let resumed = from_folder(&fork, "", Start::Resume(&fork));
+    for settings in [fork, resumed] {
+        let keys = ["reward.0.kind", "reward.0.weight", "sft.steps", "sft.lr"];
+        assert_eq!(
+            keys.map(|key| settings.choices.origin(key)),
+            [File, Override, Parent, Derived]
+        );
+    }
+}
+
+#[test]
+fn edits_of_the_config_in_a_runs_folder_are_choices() {
+    let parent = from_file(REWARDS, "sampling.regex=a run.max_hours=2", Start::New);
+    let edited = parent
+        .config
+        .to_toml()
+        .replace("regex = \"a\"\n", "")
+        .replace("\nsteps = 100", "\nsteps = 30");
+    let fork = started(
+        &edited,
+        Some(&parent),
+        "rollout.workers.0.slots=3",
+        fork_of(&parent),
+    );
+    let same = "run.max_hours=2 run.steps=30 rollout.workers=[{slots=3}]";
+    assert_eq!(fork.config, from_file(REWARDS, same, Start::New).config);
+}
+
+#[test]
+fn a_new_length_replaces_the_inherited_one_in_either_unit() {
+    for (was, is, steps) in [
+        ("data.epochs=1", "run.steps=30", 30),
+        ("run.steps=5", "data.epochs=2", 20),
+    ] {
+        let earlier = from_file(REWARDS, was, Start::New);
+        for start in [Start::Resume(&earlier), fork_of(&earlier)] {
+            assert_eq!(from_file(REWARDS, is, start).config.run.steps, steps);
+            assert_eq!(from_folder(&earlier, is, start).config.run.steps, steps);
+        }
+    }
+}
+
+#[test]
+fn a_resumed_run_keeps_what_it_has_derived() {
+    let earlier = from_file(REWARDS, "", Start::New);
+    let resumed = from_file(
+        REWARDS,
+        "algorithm.max_staleness=4",
+        Start::Resume(&earlier),
+    );
+    assert_eq!(resumed.config.algorithm.importance().as_str(), "none");
+}
+
+#[test]
+fn a_fork_of_an_earlier_release_inherits_what_it_did_in_that_release() {
+    let forked = |sets: &str| {
+        let config = from_file(REWARDS, sets, Start::New).config;
+        let choices = Choices::infer(
+            &config,
+            &["sampling.top_k".to_owned()],
+            &["learner.lr".to_owned()],
+        );
+        let changes = "sampling.max_tokens=200 algorithm.max_staleness=2 sft.steps=1";
+        from_file(REWARDS, changes, fork_of(&Settings { config, choices })).config
+    };
+
+    let derived = forked("sampling.top_k=5");
+    assert_eq!(
+        (
+            derived.eval_max_tokens(),
+            derived.sampling.top_k,
+            derived.learner.lr
+        ),
+        (200, 0, Some(1e-4))
+    );
+    assert_eq!(derived.algorithm.importance().as_str(), "token");
+    assert!(derived.to_toml().contains("max_len = 200"));
+
+    let chosen = forked(
+        "eval.max_tokens=70 reward.1.max_len=80 algorithm.max_staleness=4 algorithm.importance=none",
+    );
+    assert_eq!(chosen.eval_max_tokens(), 70);
+    assert_eq!(chosen.algorithm.importance().as_str(), "none");
+    assert!(chosen.to_toml().contains("max_len = 80"));
+}

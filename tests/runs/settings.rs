@@ -1,0 +1,201 @@
+//! Tests what a resumed run or a fork inherits, derives again and invalidates.
+
+use std::fs;
+
+use tina_config::RunConfig;
+
+use crate::fixtures::{Bench, Ended};
+
+const CONFIG: &str = "
+    run = { name = 'r', max_steps_without_signal = 0 }
+    model.source = 'model'
+    lora = { rank = 4, alpha = 8 }
+    data = { source = 'problems.jsonl', held_out = 4 }
+    sampling.max_tokens = 16
+    algorithm = { prompts_per_step = 2, completions_per_prompt = 4 }
+    learner.lr = 2e-2
+    cluster = { listen = '127.0.0.1:0', page_port = 0 }
+";
+const REGEX: &str = "reward = [{ kind = 'regex', pattern = '[a-d]' }]";
+const ACCURACY: &str = "reward = [{ kind = 'accuracy' }]";
+
+fn write_config(bench: &Bench, more: &str) {
+    fs::write(bench.path("run.toml"), format!("{CONFIG}{more}")).unwrap();
+}
+
+fn up(bench: &Bench, options: &str) -> Ended {
+    let line = format!("up {options}");
+    bench.run(&Vec::from_iter(line.split_whitespace()))
+}
+
+/// Returns a run's config without its location.
+fn stored(bench: &Bench, name: &str) -> RunConfig {
+    let text = fs::read_to_string(bench.path(&format!("runs/{name}/config.toml"))).unwrap();
+    let mut config = RunConfig::from_toml(&text).unwrap();
+    config.run.name.clear();
+    config.run.dir.clear();
+    config
+}
+
+fn assert_refused(ended: &Ended, words: &str) {
+    assert_eq!(ended.status, Some(1), "{}", ended.stdout);
+    assert!(ended.stderr.contains(words), "{}", ended.stderr);
+}
+
+/// Trains a run whose reward is derived, and then gives it one.
+fn check_added_reward(training: &str) {
+    let bench = Bench::new();
+    write_config(&bench, training);
+    up(&bench, "run.toml --set run.steps=1").summary();
+    write_config(&bench, &format!("{training}\n{ACCURACY}"));
+    up(&bench, "run.toml --set run.steps=2 --set run.name=new").summary();
+
+    assert_refused(
+        &up(&bench, "run.toml --set run.steps=2 --resume"),
+        "--from runs/r@1",
+    );
+    for config in [
+        "run.toml",
+        "runs/r/config.toml --set reward=[{kind='accuracy'}]",
+    ] {
+        up(
+            &bench,
+            &format!("{config} --set run.steps=2 --from r@1 --overwrite"),
+        )
+        .summary();
+        assert_eq!(stored(&bench, "r-from-1"), stored(&bench, "new"));
+    }
+}
+
+#[test]
+fn a_fork_from_sft_to_rl_gets_the_answer_verifier() {
+    check_added_reward("sft.steps = 1");
+}
+
+#[test]
+fn a_reward_that_a_fork_adds_to_distillation_counts() {
+    check_added_reward("teacher.system_prompt = 'Be brief.'");
+}
+
+#[test]
+fn rl_steps_that_are_added_with_the_stored_config_get_a_schedule_of_their_length() {
+    let bench = Bench::new();
+    write_config(&bench, REGEX);
+    up(&bench, "run.toml --set sft.steps=1 --set run.steps=1").summary();
+    up(
+        &bench,
+        "run.toml --set sft.steps=1 --set run.steps=4 --set run.name=new",
+    )
+    .summary();
+
+    for (name, option) in [("r-from-1", "--from r@1"), ("r", "--resume")] {
+        up(
+            &bench,
+            &format!("runs/r/config.toml --set run.steps=4 {option}"),
+        )
+        .summary();
+        assert_eq!(stored(&bench, name), stored(&bench, "new"));
+        assert!(bench.final_adapter(name) == bench.final_adapter("new"));
+    }
+}
+
+#[test]
+fn a_resumed_run_is_refused_a_key_that_was_unset() {
+    let bench = Bench::new();
+    write_config(&bench, REGEX);
+    up(&bench, "run.toml --set run.steps=2 --stop-after 1").summary();
+
+    for set in [
+        "sampling.regex=[a-f]+",
+        "algorithm.clip_high=0.5",
+        "sft.lr=0.1",
+        "teacher.system_prompt=Hi",
+        "data.chat_template_kwargs.unused=1",
+    ] {
+        let (key, _) = set.split_once('=').unwrap();
+        let refused = up(&bench, &format!("run.toml --resume --set {set}"));
+        assert_refused(&refused, &format!("{key}: was unset"));
+        assert_refused(&refused, "--from runs/r@1");
+    }
+}
+
+#[test]
+fn the_best_adapter_before_each_change_of_the_evaluation_is_kept() {
+    // Step 3 is evaluated again after the second edit, which replaces the record that made it the best.
+    const PROGRAM: &str = "import json, sys\nfor line in sys.stdin:\n    request = json.loads(line)\n    \
+        reward = 10 / BEST if request['step'] == BEST else 0.5\n    \
+        print(json.dumps({'id': request['id'], 'reward': reward}), flush=True)";
+    let bench = Bench::new();
+    write_config(
+        &bench,
+        "eval.every = 1\nreward = [{ kind = 'external', command = ['python3', 'score.py'] }]",
+    );
+
+    for (best, last) in [(1, 2), (3, 3), (4, 6)] {
+        fs::write(bench.path("score.py"), format!("BEST = {best}\n{PROGRAM}")).unwrap();
+        up(
+            &bench,
+            &format!("run.toml --resume-or-start --set run.keep_last=1 --set run.steps={last}"),
+        )
+        .summary();
+    }
+    let kept = (1..=6).filter(|step| bench.path(&format!("runs/r/adapters/{step:06}")).exists());
+    assert_eq!(Vec::from_iter(kept), [1, 3, 4, 6]);
+}
+
+#[test]
+fn a_fork_measures_pass_rates_with_its_own_adapter_and_keeps_them() {
+    let bench = Bench::new();
+    write_config(&bench, REGEX);
+    let take_rates = || {
+        let cache = bench.path("runs/pass-rates");
+        let folder = fs::read_dir(&cache).unwrap().next().unwrap().unwrap();
+        let rates = bench.rates(folder.path().to_str().unwrap());
+        fs::remove_dir_all(cache).unwrap();
+        rates
+    };
+    up(
+        &bench,
+        "run.toml --set run.steps=2 --set data.pass_rate=[0,1]",
+    )
+    .summary();
+    let of_base = take_rates();
+    let filtered = "run.toml --set run.steps=3 --set data.pass_rate=[0.2,1]";
+    up(
+        &bench,
+        &format!("{filtered} --set run.name=new --set lora.init_from=runs/r/adapters/latest"),
+    )
+    .summary();
+    let of_adapter = take_rates();
+    assert_ne!(of_adapter, of_base);
+
+    let fork = format!("{filtered} --from r@2 --overwrite");
+    for used in ["adapters", "checkpoints"] {
+        up(&bench, &fork).summary();
+        assert_eq!(take_rates(), of_adapter);
+        fs::remove_dir_all(bench.path("runs/r").join(used)).unwrap();
+    }
+    assert_refused(
+        &up(&bench, &fork),
+        "first fork without changes and with --set run.steps=2",
+    );
+
+    up(
+        &bench,
+        "runs/r-from-2/config.toml --resume --set run.steps=4",
+    )
+    .summary();
+    assert!(!bench.path("runs/pass-rates").exists());
+
+    up(
+        &bench,
+        "run.toml --from r@2 --set run.steps=2 --set run.name=rebuilt",
+    )
+    .summary();
+    up(
+        &bench,
+        &format!("{filtered} --from rebuilt@2 --set run.name=late"),
+    )
+    .summary();
+    assert_eq!(take_rates(), of_adapter);
+}
