@@ -2,6 +2,8 @@
 
 #[cfg(test)]
 mod properties;
+mod sources;
+pub(crate) mod suites;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -88,6 +90,7 @@ pub(crate) fn step_record(
         seconds_rollout_wait: since(|counters| counters.rollout_wait_seconds),
         no_signal: no_signal(&done.groups, &comparison, config.algorithm.mask_truncated).into(),
         workers: worker_shares(all()),
+        sources: sources::reward_by_source(prompts, &done.groups),
         common_answer: common_answer(prompt_groups),
         ..done.record
     }
@@ -216,6 +219,7 @@ pub(crate) fn eval_record(
     let references = firsts().map(|prompt| prompt.reference.clone());
     v1::EvalRecord {
         superseded: false,
+        suites: Vec::new(),
         step: done.version.step,
         problems: tallies.len() as u32,
         accuracy: accuracy.mean,

@@ -391,6 +391,18 @@ pub(crate) fn describe_data(
     note: impl Fn(String),
 ) -> Result<(), CoordinatorError> {
     note(data.summary());
+    for suite in data.suites() {
+        let scorer = if suite.is_benchmark() {
+            "the answer verifier"
+        } else {
+            "the run's reward"
+        };
+        let examples = tina_results::words::count(suite.prompts.len() as u64, "example");
+        note(format!(
+            "suite {}: {examples}, scored by {scorer}",
+            suite.name
+        ));
+    }
     if config.sft.source.is_some() && config.sft.steps == 0 {
         note("sft.source isn't used, because sft.steps is 0".to_owned());
     }

@@ -96,7 +96,7 @@ impl SchedulerHarness {
             eval_after_sft: None,
             eval_on_resume: false,
             eval_every: 0,
-            may_end_after_eval: false,
+            waits_for_eval_results: false,
             is_paced: false,
             scores_whole_rounds: false,
             max_staleness,

@@ -91,6 +91,7 @@ impl ParsedRunSpec {
         a.run_id == b.run_id
             && a.probe_tokens == b.probe_tokens
             && a.max_sequence_tokens == b.max_sequence_tokens
+            && a.suite_digests == b.suite_digests
             && self.config.loaded_with(Reload::Workers) == other.config.loaded_with(Reload::Workers)
     }
 }

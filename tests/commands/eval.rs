@@ -55,6 +55,17 @@ fn a_mixture_has_an_accuracy_for_each_dataset_even_if_their_files_have_one_name(
         |one: &Value| one["accuracy"].as_f64().unwrap() * one["examples"].as_f64().unwrap();
     let overall = sources.iter().map(correct).sum::<f64>() / 21.0;
     assert!((overall - summary["accuracy_after"].as_f64().unwrap()).abs() < 1e-9);
+
+    let db = rusqlite::Connection::open(bench.path("runs/mixture/run.db")).unwrap();
+    let select = "SELECT avg(reward) FROM completions JOIN prompts USING (group_id)
+                  WHERE purpose = 'train' AND instr(prompts.text, ?1)";
+    let rewards = bench.steps("mixture").remove(0).sources;
+    assert_eq!(rewards.len(), 2);
+    for (reward, word) in rewards.iter().zip(["easy", "hard"]) {
+        let mean: f64 = db.query_row(select, [word], |row| row.get(0)).unwrap();
+        assert_eq!(reward.source, format!("{word}/train"));
+        assert!((reward.mean - mean).abs() < 1e-9, "{reward:?} {mean}");
+    }
 }
 
 #[test]

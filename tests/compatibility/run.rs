@@ -132,6 +132,7 @@ fn check_page(server: &Server) {
         "/data/runs",
         "/data/run/live/0",
         "/data/problems/live",
+        "/data/prompts/live/0/q=",
         "/data/batch/live/eval/0",
         "/data/batch/live/train/1",
         "/data/tokens/live/train/1/0",

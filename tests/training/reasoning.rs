@@ -3,6 +3,7 @@
 mod agreement;
 mod runs;
 mod scripted;
+mod suites;
 mod targets;
 
 use std::{

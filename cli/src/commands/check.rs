@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tina_config::RunConfig;
 use tina_coordinator::{explain_config, load_config, missing_tracker_warning};
+use tina_data::suites::SuiteFinder;
 use tina_eval::resources::{
     AssumedLengths, DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, assumed_distribution,
     gpus,
@@ -119,6 +120,14 @@ fn open_and_warn(config: &RunConfig) -> Result<ModelConfig, Failure> {
     let warnings = tina_data::model_fit_warnings(config, &model);
     for warning in warnings.unwrap_or_else(|error| vec![error.to_string()]) {
         eprintln!("warning: {warning}");
+    }
+    if !config.eval.suites.is_empty() {
+        match SuiteFinder::for_training(config).find_all(&config.eval.suites) {
+            Ok(_) => eprintln!(
+                "note: the estimates don't include eval.suites, whose files aren't read here"
+            ),
+            Err(error) => eprintln!("warning: {error}"),
+        }
     }
     Ok(model.config)
 }

@@ -6,11 +6,14 @@ use std::{
 };
 
 use tina_base::{device::DeviceName, shell};
-use tina_config::{RunConfig, overrides_with_device};
+use tina_config::{PromptStyle, RunConfig, overrides_with_device};
 use tina_coordinator::load_config;
-use tina_data::synthetic::Price;
+use tina_data::{
+    suites::{HELD_OUT, names_benchmark},
+    synthetic::Price,
+};
 use tina_eval::{
-    EvaluationOptions, EvaluationResult, HELD_OUT, PromptStyle, RunArgument,
+    EvaluationOptions, EvaluationResult, RunArgument,
     baseline::{self, Baseline, BaselineOptions, SuiteComparison},
     evaluate,
 };
@@ -30,6 +33,15 @@ enum PromptFormat {
     Paper,
     /// The prompt template of the run's config
     Config,
+}
+
+impl From<PromptFormat> for PromptStyle {
+    fn from(format: PromptFormat) -> Self {
+        match format {
+            PromptFormat::Paper => Self::Paper,
+            PromptFormat::Config => Self::Config,
+        }
+    }
 }
 
 /// Evaluate adapters on benchmarks or held-out data: pass@1 and pass@k with 95 % confidence
@@ -75,11 +87,11 @@ pub(crate) struct Args {
     /// eval.max_tokens of a run, 32768 for a config]
     #[arg(long, value_name = "TOKENS")]
     max_tokens: Option<u32>,
-    /// Prompt format; held-out examples always use the run's format [default: config for a run,
-    /// paper for a config]
+    /// Prompt format; held-out examples always use the run's format [default: eval.suite_prompt,
+    /// else paper for a config or a named benchmark, and config for a run's other files]
     #[arg(long, value_enum)]
     prompt: Option<PromptFormat>,
-    /// Folder with suites as NAME.jsonl or NAME.parquet
+    /// Folder with suites as NAME.jsonl or NAME.parquet [default: eval.suite_dir]
     #[arg(long, value_name = "DIR")]
     suite_dir: Option<PathBuf>,
     /// Download missing suites from the Hugging Face hub
@@ -169,74 +181,81 @@ fn load(args: &Args) -> Result<(RunConfig, Option<RunArgument>), Failure> {
     ))
 }
 
+fn default_adapters(config: &RunConfig) -> Vec<String> {
+    let mut adapters = vec![BASE.to_owned()];
+    // If a copy of the run has lost the link `best`, the evaluation says so.
+    let saved = std::fs::read_dir(config.run_dir().join("adapters"));
+    let mut saved = saved.into_iter().flatten().flatten();
+    if saved.any(|entry| entry.path().join(tina_model::ADAPTER_WEIGHTS).exists()) {
+        adapters.push("best".to_owned());
+    }
+    adapters
+}
+
 fn options(args: &Args) -> Result<EvaluationOptions, Failure> {
     let (config, run) = load(args)?;
-    // When given a run folder, `tina eval` defaults to that run's evaluation settings. When given a
-    // config file, it defaults to the settings of the Tina paper.
-    let mut samples = 1;
-    let mut temperature = 0.6;
-    let mut top_p = 0.95;
-    let mut max_tokens = 32_768;
-    let mut prompt = PromptFormat::Paper;
-    // The paper's settings and verifier don't suit a task that has its own metrics.
-    let is_run = run.is_some()
-        || config
-            .data
-            .task
-            .is_some_and(tina_reward::task::TaskName::has_own_metrics);
-    if is_run {
-        samples = config.eval.samples;
-        temperature = config.eval.temperature;
-        top_p = config.eval.top_p.unwrap_or(config.sampling.top_p);
-        max_tokens = config.eval_max_tokens();
-        prompt = PromptFormat::Config;
-    }
-    let is_unused = |set: &&String| set.starts_with("eval.") || set.starts_with("reward");
-    if !is_run && let Some(set) = args.sets.iter().find(is_unused) {
-        eprintln!(
-            "warning: --set {set} has no effect, because a config is evaluated with the paper's settings and \
-             verifier; give the run's folder to use its own"
-        );
-    }
     let mut suites = args.suites.clone();
     if suites.is_empty() {
         suites.push(HELD_OUT.to_owned());
     }
     let mut adapters = args.adapters.clone();
     if adapters.is_empty() {
-        adapters.push(BASE.to_owned());
-        // If a copy of the run has lost the link `best`, the evaluation says so.
-        let saved = std::fs::read_dir(config.run_dir().join("adapters"));
-        if saved.is_ok_and(|saved| {
-            saved
-                .flatten()
-                .any(|entry| entry.path().join(tina_model::ADAPTER_WEIGHTS).exists())
-        }) {
-            adapters.push("best".to_owned());
-        }
+        adapters = default_adapters(&config);
     }
-    let launch = !args.no_launch && config.cluster.launch;
+
+    // A config defaults to the settings of the Tina paper, which don't suit the examples of a task that
+    // has its own metrics.
+    let has_own_examples = !suites.iter().all(|suite| names_benchmark(suite));
+    let has_own_metrics = config.data.task.is_some_and(|task| task.has_own_metrics());
+    let is_run = run.is_some() || has_own_metrics && has_own_examples;
+    let mut samples = 1;
+    let mut temperature = 0.6;
+    let mut top_p = 0.95;
+    let mut max_tokens = 32_768;
+    if is_run {
+        samples = config.eval.samples;
+        temperature = config.eval.temperature;
+        top_p = config.eval.top_p.unwrap_or(config.sampling.top_p);
+        max_tokens = config.eval_max_tokens();
+    } else if let Some(set) = args.sets.iter().find(|set| needs_run(set)) {
+        eprintln!(
+            "warning: --set {set} has no effect, because a config is evaluated with the paper's settings and \
+             verifier; give the run's folder to use its own"
+        );
+    }
+
+    let own_rewards = is_run && has_own_examples;
+    let chosen_prompt = args.prompt.map(Into::into).or(config.eval.suite_prompt);
+    let usual_prompt = if own_rewards {
+        PromptStyle::Config
+    } else {
+        PromptStyle::Paper
+    };
+    let configured_dir = config.eval.suite_dir.as_ref().map(PathBuf::from);
     Ok(EvaluationOptions {
+        launch: !args.no_launch && config.cluster.launch,
         run,
         config,
         suites,
-        own_rewards: is_run,
-        suite_dir: args.suite_dir.clone(),
+        own_rewards,
+        suite_dir: args.suite_dir.clone().or(configured_dir),
         download: args.download,
         adapters,
         samples: args.samples.unwrap_or(samples),
         temperature: args.temperature.unwrap_or(temperature),
         top_p: args.top_p.unwrap_or(top_p),
         max_tokens: args.max_tokens.unwrap_or(max_tokens),
-        prompt: match args.prompt.unwrap_or(prompt) {
-            PromptFormat::Paper => PromptStyle::Paper,
-            PromptFormat::Config => PromptStyle::Config,
-        },
+        prompt: chosen_prompt.unwrap_or(usual_prompt),
+        benchmark_prompt: chosen_prompt.unwrap_or(PromptStyle::Paper),
         limit: args.limit,
         out: args.out.clone(),
-        launch,
         keeps_examples: false,
     })
+}
+
+/// Whether an override only applies to the evaluation of a run.
+fn needs_run(set: &str) -> bool {
+    set.starts_with("eval.") && !set.starts_with("eval.suite_") || set.starts_with("reward")
 }
 
 /// Evaluates the remote model given by `--against`. A shutdown signal cancels the evaluation.

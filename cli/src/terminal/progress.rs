@@ -188,7 +188,8 @@ impl Progress {
         }
         let eval = status.evals.last()?;
         self.step_time_printed = true;
-        let evaluated = f64::from(eval.problems * eval.samples.max(1));
+        let in_suites: u32 = eval.suites.iter().map(|suite| suite.groups).sum();
+        let evaluated = f64::from(eval.problems + in_suites) * f64::from(eval.samples.max(1));
         let seconds = eval.seconds / evaluated * f64::from(status.phase_total);
         (seconds >= LONG_STEP).then(|| {
             format!(

@@ -4,7 +4,7 @@ use tina_proto::v1;
 use tina_results::{
     advice::notes::has_completions,
     measure::{Measure, format_rewards, reward_decimals},
-    task_metrics,
+    suites, task_metrics,
     unscored::{is_unscored_eval, is_unscored_step, scored_mean},
     words::{clock, cost, count, result},
 };
@@ -169,7 +169,7 @@ pub(crate) fn log_prob_difference(metrics: &v1::StepMetrics) -> String {
     }
 }
 
-/// Formats the line for an evaluation during training.
+/// Formats the line for an evaluation during training, and one for each of its suites.
 pub(crate) fn evaluation(record: &v1::EvalRecord, measure: Measure) -> String {
     let name = if measure.is_graded() {
         "reward"
@@ -177,7 +177,18 @@ pub(crate) fn evaluation(record: &v1::EvalRecord, measure: Measure) -> String {
         "accuracy"
     };
     let what = format!("{name} after step {}", record.step);
-    labeled_evaluation(&what, "held-out examples", record, measure)
+    let mut lines = vec![labeled_evaluation(
+        &what,
+        "held-out examples",
+        record,
+        measure,
+    )];
+    for suite in &record.suites {
+        let mut fields = vec![format!("{GAP}{}:", suite.name)];
+        fields.extend(suites::fields(suite));
+        lines.push(wrap(&fields));
+    }
+    lines.join("\n")
 }
 
 /// Formats the output line for an evaluation. `what` is the label at the start of the line, and
@@ -216,6 +227,7 @@ pub(crate) fn labeled_evaluation(
         fields.push(format!("{} unscored", record.not_judged));
     }
     if has_accuracy {
+        fields.extend(suites::largest_pass_at_k(&record.pass_at_k));
         let sources = record.sources.iter();
         fields.extend(sources.map(tina_results::answers::source_text));
     }

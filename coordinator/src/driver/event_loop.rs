@@ -7,12 +7,13 @@
 //!
 //! If a Python script drives the run, `pacing` handles its commands. `ending` handles those of an
 //! operator, and knows why the run ends. `replay` sends recorded steps to the learner again.
-//! `setup` starts the components of a training run or an evaluation.
+//! `setup` starts the components of a training run or an evaluation. `evaluation` records its results.
 //!
 //! The loop never blocks on anything else. Scoring, journal writes and file I/O run on other
 //! threads, which send a [`TaskResult`] when they are done.
 
 mod ending;
+mod evaluation;
 mod execute;
 mod pacing;
 mod replay;
@@ -91,6 +92,8 @@ pub(super) enum TaskResult {
     /// Groups of completions that LLM judges have ranked, with the stream and the current policy
     /// version of the learner that will train on them.
     Ranked(StreamId, Version, Vec<Group>),
+    /// The pending evaluation can be recorded.
+    StatisticsComputed,
     /// A command from the program that drives the run.
     Command(CallerCommand),
     /// A task has failed, which ends the run.
@@ -130,6 +133,7 @@ pub(super) struct EventLoop {
     controls: Controls,
     tokenizer: Arc<Tokenizer>,
     unscored: Vec<Completion>,
+    evaluation: Option<Arc<evaluation::PendingEvaluation>>,
     /// The step that the learner is training and its groups, including their group-level rewards.
     in_training: (u64, Vec<Group>),
     /// The task that uploads the run to `run.store`. The task must outlive the learner, because the
@@ -298,6 +302,7 @@ impl EventLoop {
                 ));
                 self.train(stream, version, groups);
             }
+            TaskResult::StatisticsComputed => self.record_evaluation(),
             TaskResult::Command(command) => self.obey_caller(command),
             TaskResult::Failed(error) => self.fail(error.to_string()),
         }

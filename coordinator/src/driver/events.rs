@@ -45,6 +45,8 @@ pub struct RunSummary {
     pub labels: Vec<v1::LabelRecord>,
     /// The accuracy on each dataset of a mixture after the latest step.
     pub sources: Vec<v1::SourceAccuracy>,
+    /// The results on each of `eval.suites` after the latest step.
+    pub suites: Vec<v1::SuiteRecord>,
     /// The metrics of `data.task` before the first step.
     pub metrics_before: Vec<v1::TaskMetric>,
     /// The metrics of `data.task` after the latest step.

@@ -15,7 +15,7 @@
 //! - `reporter` records steps, evaluations and costs, and publishes them as `events`.
 //!
 //! `plan` derives limits from the config and the model. `provenance` stores what the run and its
-//! adapters are made from, and `end_record` why it ended.
+//! adapters are made from, and `end_record` why it ended. `suites` adds benchmarks to the evaluations.
 
 mod batch;
 mod budget;
@@ -34,6 +34,7 @@ mod reporter;
 mod roles;
 mod save_schedule;
 mod shutdown;
+mod suites;
 
 use std::sync::Arc;
 
@@ -178,6 +179,7 @@ async fn open_run(
     match &prepared.mode {
         RunMode::Training(training) => {
             provenance::write(prepared, training, folder, &journal, &mut resumed).await?;
+            suites::discard_changed_evaluation(prepared, &journal, &mut resumed).await?;
         }
         RunMode::Evaluation(evaluation) => {
             if let Some(digest) = evaluation.required_model_digest.clone() {
@@ -243,6 +245,12 @@ fn run_spec(
         run_dir: folder.path().display().to_string(),
         policy_beginning: prefixes.policy,
         teacher_beginning: prefixes.teacher,
+        suite_digests: prepared
+            .data
+            .suites()
+            .iter()
+            .map(|suite| suite.digest.clone())
+            .collect(),
     })
 }
 

@@ -16,7 +16,7 @@ use tina_run::{folder::RunFolder, journal::ResumeState};
 use tina_scheduler::SchedulerPlan;
 use tina_scoring::NeedsCaller;
 
-use super::{PreparedRun, launch::worker_id};
+use super::{PreparedRun, launch::worker_id, suites};
 use crate::{metrics::mean, services::Limits};
 
 /// The maximum length of the probe, a short token sequence whose log-probs the workers and the
@@ -62,6 +62,8 @@ pub enum PlanError {
         completion: u32,
         context: usize,
     },
+    #[error("eval.suites: {0}")]
+    Suites(#[from] suites::SuitePlanError),
     #[error("reward: {0}")]
     NoCaller(#[from] NeedsCaller),
     #[error(
@@ -112,6 +114,7 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, PlanError>
         return Err(PlanError::ReasoningForbidden);
     }
 
+    let of_suites = suites::longest_sequence(prepared)?;
     if config.has_environment() {
         let longest = config.environment.max_tokens;
         if longest as usize > positions {
@@ -127,7 +130,7 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, PlanError>
     let completion = config.max_completion_tokens();
     let longest = prompt.saturating_add(completion as usize);
     match u32::try_from(longest) {
-        Ok(tokens) if longest <= positions => Ok(tokens),
+        Ok(tokens) if longest <= positions => Ok(tokens.max(of_suites)),
         _ => Err(PlanError::SequenceTooLong {
             prompt,
             completion,
@@ -228,7 +231,7 @@ pub(super) fn plan(
         prompt_tokens: prefill_tokens(&first_prompts(prepared)),
         max_tokens: config.max_tokens(),
         eval_max_tokens: config.eval_max_tokens(),
-        eval_examples: config.eval_examples() as u32,
+        eval_examples: prepared.eval_groups() as u32,
         eval_samples: config.eval.samples,
         eval_before: config.eval.before,
         eval_after: config.eval.after,
@@ -241,7 +244,7 @@ pub(super) fn plan(
         // A script would get an evaluation that it hasn't asked for.
         eval_on_resume: prepared.caller().is_none()
             && resumed.evals.last().is_some_and(|eval| eval.superseded),
-        may_end_after_eval: prepared.trains() && config.eval.patience > 0,
+        waits_for_eval_results: true,
         is_paced: prepared.caller().is_some(),
         scores_whole_rounds: config.scores_whole_steps(),
         // Without a learner the policy never changes, so no rollout can be off-policy.
@@ -288,7 +291,7 @@ pub(super) fn limits(prepared: &PreparedRun, spec: &v1::RunSpec) -> Limits {
             .saturating_mul(config.algorithm.max_resamples.saturating_add(1)),
         samples: config.algorithm.completions_per_prompt,
         sample_tokens: max_sample_tokens(prepared, spec),
-        eval_problems: config.eval_examples() as u32,
+        eval_problems: prepared.eval_groups() as u32,
         eval_samples: config.eval.samples,
         probe_logprobs: spec.probe_tokens.len().saturating_sub(1) as u32,
     }

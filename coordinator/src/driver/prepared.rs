@@ -70,6 +70,11 @@ impl PreparedRun {
         matches!(self.mode, RunMode::Training(_))
     }
 
+    /// Returns the number of prompts in an evaluation: the held-out ones, and those of the suites.
+    pub(super) fn eval_groups(&self) -> usize {
+        self.config.eval_examples() + self.data.suites_len()
+    }
+
     pub(super) fn launches(&self) -> bool {
         self.launch && self.config.cluster.launch
     }

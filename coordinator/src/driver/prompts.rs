@@ -36,7 +36,7 @@ pub(super) struct Prompts {
 fn planned(data: &Dataset, round: RoundId, eval_problems: usize) -> Vec<Arc<Prompt>> {
     match round.purpose() {
         Purpose::Train => data.prompts_of_step(round.step()),
-        Purpose::Eval => data.held_out(eval_problems),
+        Purpose::Eval => data.eval_prompts(eval_problems),
     }
 }
 
@@ -144,6 +144,21 @@ impl Prompts {
         prompts.collect::<Option<_>>().unwrap_or_default()
     }
 
+    /// Returns a group's position within its suite, if it belongs to one of `eval.suites`.
+    fn row_in_suite(&self, group: GroupId) -> Option<u32> {
+        if group.round().purpose() == Purpose::Train {
+            return None;
+        }
+        let mut row = (group.number() as usize).checked_sub(self.eval_problems)?;
+        for suite in self.data.suites() {
+            if row < suite.prompts.len() {
+                return Some(row as u32);
+            }
+            row -= suite.prompts.len();
+        }
+        None
+    }
+
     /// Builds a sampling request for a worker, or returns `None` if the group has no prompt.
     pub(super) fn sample(&mut self, assignment: &Assignment) -> Option<v1::Sample> {
         let group = assignment.group;
@@ -151,16 +166,23 @@ impl Prompts {
         // When only a subset of the examples is evaluated, derive the sampling seed from the
         // prompt's position in the full set. The subset then gets the same completions as a full
         // evaluation.
-        let place = match group.round().purpose() {
+        let mut place = match group.round().purpose() {
             Purpose::Train => group,
             Purpose::Eval => group.round().group(self.data.place(group.number())),
         };
+        let mut params = self.params(group.round(), Some(&prompt));
+        if let Some(row) = self.row_in_suite(group) {
+            // A suite's completions don't depend on the other suites, nor on the run's constraints.
+            place = group.round().group(row);
+            params.form.clear();
+        }
+
         Some(v1::Sample {
             group_id: group.to_wire(),
             prompt_tokens: prompt.tokens.clone(),
             sample_indices: assignment.indices.clone(),
             prompt_key: key(place, &prompt.tokens).to_vec(),
-            params: Some(self.params(group.round(), Some(&prompt))),
+            params: Some(params),
             version: Some(assignment.version.into()),
             exact: assignment.exact,
         })
@@ -191,6 +213,7 @@ pub(crate) fn without_row(id: String, text: String, tokens: Vec<u32>) -> Prompt 
         row: None,
         input: String::new(),
         source: None,
+        is_benchmark: false,
     }
 }
 

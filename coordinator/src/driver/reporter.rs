@@ -12,6 +12,7 @@ use tina_results::{
         notes::{has_completions, no_signal_reason},
     },
     measure::format_rewards,
+    suites,
     summary::{TAIL, accuracy_of, comparable, has_stopped_improving, reward_of},
     unscored::{is_unscored_eval, is_unscored_step},
 };
@@ -22,7 +23,7 @@ use tina_run::{
     messages,
     status::{best_kept_step, complete_report},
 };
-use tina_scheduler::{EvalDone, Scheduler, StepDone};
+use tina_scheduler::{Scheduler, StepDone};
 use tina_scoring::Scorer;
 use tokio::{
     sync::{mpsc::UnboundedSender, watch},
@@ -34,7 +35,7 @@ use super::{
     budget::{self, Budget},
 };
 use crate::{
-    metrics::{add_evaluation, eval_record, step_record},
+    metrics::{add_evaluation, step_record},
     services::Shared,
     trackers::Trackers,
 };
@@ -198,15 +199,12 @@ impl Reporter {
         self.trackers.recorded();
     }
 
-    pub(super) fn record_eval(
-        &mut self,
-        done: &EvalDone,
-        prompts: &[Arc<Prompt>],
-        scheduler: &Scheduler,
-    ) {
-        self.counters.tokens_sampled += done.tokens;
+    pub(super) fn add_sampled_tokens(&mut self, tokens: u64) {
+        self.counters.tokens_sampled += tokens;
+    }
+
+    pub(super) fn record_eval(&mut self, mut record: v1::EvalRecord, scheduler: &Scheduler) {
         let counters = self.counters(scheduler);
-        let mut record = eval_record(done, prompts, &self.config);
         if scheduler.has_fixed_policies() {
             // In a standalone evaluation this process does nothing else, so the evaluation's time
             // includes model loading and earlier attempts.
@@ -402,6 +400,7 @@ impl Reporter {
             reward_after: after.and_then(reward_of),
             labels: after.map_or_else(Vec::new, |record| record.labels.clone()),
             sources: after.map_or_else(Vec::new, |record| record.sources.clone()),
+            suites: after.map_or_else(Vec::new, |record| record.suites.clone()),
             metrics_before: before.map_or_else(Vec::new, |record| record.metrics.clone()),
             metrics_after: after.map_or_else(Vec::new, |record| record.metrics.clone()),
             held_out_loss: self
@@ -460,6 +459,10 @@ fn log_evaluation(record: &v1::EvalRecord) {
         None => format!("accuracy {:.1} %", 100.0 * record.accuracy),
     };
     tracing::info!("evaluation after step {}: {result}", record.step);
+    for suite in &record.suites {
+        let results = suites::fields(suite).join(", ");
+        tracing::info!("{} after step {}: {results}", suite.name, record.step);
+    }
 }
 
 #[cfg(test)]

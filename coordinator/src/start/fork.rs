@@ -303,7 +303,7 @@ impl<'a> Parent<'a> {
             // Only the fields that rewards read can differ, such as a problem's tests.
             return Ok(inputs.record.changed_rows_warning().is_some());
         }
-        let was = self.journal.prompts(RoundId::eval(evaluated.step))?;
+        let was = self.journal.held_out_prompts(&evaluated)?;
         let was = was.iter().map(|row| (&row.tokens, row.reference.as_str()));
         let is = inputs.data.held_out(inputs.config.eval_examples());
         Ok(!was.eq(is.iter().map(|one| (&one.tokens, one.reference.text()))))

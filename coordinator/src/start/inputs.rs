@@ -198,6 +198,7 @@ impl Inputs {
         let begun_with = earlier.dataset_digest.as_deref();
         let data = Dataset::read_again(&config, &renderer, &note, begun_with)
             .map_err(|error| error.with_model_mismatch(&config, &base_model))?;
+        let data = data.with_suites(&config, &base_model)?;
         let own_template = base_model.chat.as_ref();
         let record = RunRecord::new(&config, commits, own_template, &text, &data, earlier.origin)?;
         Ok(Self {

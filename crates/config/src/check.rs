@@ -150,6 +150,11 @@ fn check_evaluation(config: &RunConfig, reader: &mut ConfigReader) {
     if problems > MAX_PROMPTS as usize {
         reader.error_at("eval.problems", format!("must be {MAX_PROMPTS} at most"));
     }
+    if problems == 0 && !eval.suites.is_empty() {
+        let message = "are evaluated along with the held-out examples, so data.held_out and \
+                       eval.problems must be 1 or more";
+        reader.error_at("eval.suites", message);
+    }
     if problems > config.data.held_out {
         let message = "must not be more than data.held_out, the number of held-out examples";
         reader.error_at("eval.problems", message);

@@ -65,14 +65,14 @@ pub use programs::MissingProgramOrKey;
 pub use reference::{SetKey, without_paths};
 pub use resolve::{Settings, Start};
 pub use rewards::ENVIRONMENT_REWARD;
-pub use rules::{DEFAULT_ADDRESS, MAX_SLOTS, MAX_STOP_BYTES, MAX_STOPS, Shares};
+pub use rules::{DEFAULT_ADDRESS, MAX_PROMPTS, MAX_SLOTS, MAX_STOP_BYTES, MAX_STOPS, Shares};
 pub use sections::{
     AdapterSwap, AdapterTransport, Advantage, AlgorithmSection, Answers, Backend, BadRows,
     ClusterSection, CostSection, DataSection, Decay, EnvironmentSection, EvalSection,
     ExampleSource, FrozenPolicy, Importance, ImportanceMode, KlEstimator, KlIn, LearnerSection,
-    LoraSection, LossName, ModelSection, OptimizerName, RewardAggregation, RolloutSection,
-    RunSection, SamplingSection, SftSection, SourceSection, SweepSection, TeacherSection, Tracker,
-    WorkerSection,
+    LoraSection, LossName, ModelSection, OptimizerName, PromptStyle, RewardAggregation,
+    RolloutSection, RunSection, SamplingSection, SftSection, SourceSection, SweepSection,
+    TeacherSection, Tracker, WorkerSection,
 };
 pub use sft_alias::{stored_section_name, with_documented_section};
 use tina_base::{
@@ -569,6 +569,7 @@ impl RunConfig {
             ("lora.init_from", &mut self.lora.init_from),
             ("teacher.adapter", &mut self.teacher.adapter),
             ("data.chat_template", &mut data.chat_template),
+            ("eval.suite_dir", &mut self.eval.suite_dir),
             ("cluster.token_file", &mut cluster.token_file),
             ("cluster.tls_cert", &mut cluster.tls_cert),
             ("cluster.tls_key", &mut cluster.tls_key),
@@ -581,6 +582,14 @@ impl RunConfig {
                 *path = paths::locate(key, path, files, reader)
                     .display()
                     .to_string();
+            }
+        }
+
+        for suite in &mut self.eval.suites {
+            // A bare name is that of a benchmark, or of a file in `eval.suite_dir`.
+            if suite.contains(['.', '/']) && scheme(suite).is_none() {
+                let path = paths::locate("eval.suites", suite, files, reader);
+                *suite = path.display().to_string();
             }
         }
 

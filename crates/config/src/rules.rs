@@ -18,7 +18,7 @@ pub const MAX_STOPS: usize = 64;
 /// The maximum length of a stop string, in bytes.
 pub const MAX_STOP_BYTES: usize = 1024;
 /// The maximum number of prompts in one step or evaluation.
-pub(super) const MAX_PROMPTS: u32 = 1 << 20;
+pub const MAX_PROMPTS: u32 = 1 << 20;
 /// The upper bound for a config's completion length limit, in tokens. The model's context length is
 /// a tighter bound, but it isn't known when the config is validated.
 pub(super) const MAX_TOKENS: u32 = 1 << 20;

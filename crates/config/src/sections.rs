@@ -1001,6 +1001,27 @@ section! {
         /// compares with the reference answer, else the first program or judge, else the first reward.
         #[change = Fork(Scores, Evaluations, PassRates)]
         reward: Option<String> = None;
+        /// Further suites that every evaluation samples in full and reports separately: files, or the
+        /// benchmarks aime24, aime25, amc23, math500, minerva, gpqa and gsm8k. They don't affect `best`.
+        #[change = Resume]
+        suites: Vec<String> = Vec::new();
+        /// Folder with suites as NAME.jsonl or NAME.parquet. A benchmark that isn't there is downloaded
+        /// from the Hugging Face Hub.
+        #[change = Resume]
+        suite_dir: Option<String> = None;
+        /// How the suites are prompted. Unset: "paper" for the benchmarks, and "config" for other files.
+        #[change = Resume]
+        suite_prompt: Option<PromptStyle> = None;
+    }
+}
+
+choices! {
+    /// How the examples of an evaluation suite become prompts.
+    PromptStyle {
+        /// The user message of the paper's evaluation, without a system message.
+        Paper = "paper",
+        /// The run's `data.prompt_template` and `data.system_prompt`.
+        Config = "config",
     }
 }
 

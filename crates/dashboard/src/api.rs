@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs, io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
 };
@@ -19,6 +20,7 @@ use tina_results::{
     answers::{labels_text, sources_text},
     measure::Measure,
     questions,
+    suites::{held_out_groups, suite_groups},
     summary::best_step,
     task_metrics,
     unscored::{blank_eval, blank_step, is_unscored_eval},
@@ -36,10 +38,16 @@ use tina_run::{
 };
 use tokio::sync::watch;
 
-use crate::{DashboardError, completions, episode::task_text, examples, metrics, notes, timeline};
+use crate::{
+    DashboardError, completions, episode::task_text, examples, metrics, notes, timeline,
+    training_prompts,
+};
 
 /// How many bytes of a log are shown, counted from its end.
 const LOG_TAIL_BYTES: u64 = 200_000;
+
+/// Where a path has `eval` for the held-out examples, this and a name stand for one of `eval.suites`.
+const SUITE_PREFIX: &str = "suite:";
 
 /// The path of the model's API, which the dashboard uses for chat and feedback.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -139,7 +147,9 @@ impl Runs {
         let number = |text: &str| text.parse::<u64>().map_err(|_| unknown());
         let round = |purpose: &str, step: &str| match purpose {
             "train" => Ok(RoundId::train(number(step)?)),
-            "eval" => Ok(RoundId::eval(number(step)?)),
+            _ if purpose == "eval" || purpose.starts_with(SUITE_PREFIX) => {
+                Ok(RoundId::eval(number(step)?))
+            }
             _ => Err(unknown()),
         };
         Ok(match *path {
@@ -158,11 +168,18 @@ impl Runs {
             ["problems", run] => {
                 serde_json::to_string(&examples::example_results(&self.find(run)?)?)
             }
+            ["prompts", run, page, query] => {
+                // Without the prefix, an empty search or `..` wouldn't survive as a part of a URL.
+                let search = query.strip_prefix("q=").ok_or_else(unknown)?;
+                let page = number(page)? as usize;
+                serde_json::to_string(&training_prompts::page(&self.find(run)?, page, search)?)
+            }
             ["batch", run, purpose, step] => {
                 let round = round(purpose, step)?;
                 let run = self.find(run)?;
                 let tokenizer = || self.tokenizer(&run);
-                serde_json::to_string(&completions::batch(&run, round, tokenizer)?)
+                let groups = run.groups(round, purpose.strip_prefix(SUITE_PREFIX))?;
+                serde_json::to_string(&completions::batch(&run, round, groups, tokenizer)?)
             }
             ["tokens", run, purpose, step, group] => {
                 let group = round(purpose, step)?.group(number(group)? as u32);
@@ -366,14 +383,29 @@ impl OpenRun {
         })
     }
 
+    /// Returns the numbers of a step's groups, of an evaluation's held-out ones, or of one suite's.
+    fn groups(&self, round: RoundId, suite: Option<&str>) -> Result<Range<u32>, DashboardError> {
+        let mut evals = self.reader.evals()?.into_iter();
+        let eval = evals
+            .find(|eval| RoundId::eval(eval.step) == round)
+            .unwrap_or_default();
+        let Some(name) = suite else {
+            return Ok(held_out_groups(&eval));
+        };
+        let found = eval.suites.iter().find(|suite| suite.name == name);
+        Ok(found.map(suite_groups).unwrap_or_default())
+    }
+
     /// Returns the prompts of one training step or evaluation (a round). Each prompt is paired with
     /// a short form that omits the text common to all the prompts. An environment's task is
     /// formatted with one line per field.
     pub(crate) fn prompts(
         &self,
         round: RoundId,
+        groups: Range<u32>,
     ) -> Result<Vec<(PromptRow, String)>, DashboardError> {
         let mut prompts = self.reader.prompts(round)?;
+        prompts.retain(|prompt| groups.contains(&prompt.group.number()));
         if self.config.as_ref().is_some_and(RunConfig::has_environment) {
             for prompt in &mut prompts {
                 prompt.text = task_text(&prompt.text);

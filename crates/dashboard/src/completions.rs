@@ -1,15 +1,15 @@
 //! Serves the completions of one training step or evaluation, grouped by prompt, and their
 //! per-token data.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use serde::Serialize;
 use serde_json::{Map, Value};
-use tina_base::{GroupId, RoundId};
+use tina_base::{GroupId, Purpose, RoundId, SampleId};
 use tina_model_files::{ModelError, Tokenizer};
 use tina_proto::v1::VersionSpan;
 use tina_reply::ParsedReply;
-use tina_results::{Completion, RewardValue};
+use tina_results::{Completion, RewardValue, suites::benchmark_score};
 use tina_reward::{ReferenceAnswer, Verifier, calls::display_reference};
 
 use crate::{
@@ -28,6 +28,8 @@ pub(crate) struct ShownGroup {
     prompt: String,
     #[serde(rename = "gold")]
     reference: String,
+    /// Whether dynamic sampling replaced the group, so that it wasn't trained on.
+    replaced: bool,
     samples: Vec<ShownSample>,
 }
 
@@ -41,6 +43,8 @@ struct ShownSample {
     /// Whether the completion ends inside its reasoning.
     unfinished_reasoning: bool,
     reward: f64,
+    /// What the learner computed. Only the completions that an RL step was trained on have one.
+    advantage: Option<f64>,
     judged: bool,
     correct: bool,
     /// The value of each reward function that applies to the example, by name. Null means that the
@@ -76,9 +80,11 @@ pub(crate) struct ShownTokens {
 pub(crate) fn batch(
     run: &OpenRun,
     round: RoundId,
+    numbers: Range<u32>,
     tokenizer: impl FnOnce() -> Result<Tokenizer, DashboardError>,
 ) -> Result<Vec<ShownGroup>, DashboardError> {
-    let prompts = run.prompts(round)?;
+    let prompts = run.prompts(round, numbers.clone())?;
+    let advantages = advantages(run, round)?;
     let judge = run
         .config
         .as_ref()
@@ -88,7 +94,7 @@ pub(crate) fn batch(
         .as_ref()
         .map(|config| config.reasoning_mode())
         .unwrap_or_default();
-    let scored = run.reader.batch(round)?;
+    let scored = run.reader.completions_of(round, numbers)?;
     let has_episodes = scored.iter().any(|one| one.wire().episode.is_some());
     let tokenizer = has_episodes.then(tokenizer).transpose()?;
     let mut episodes = tokenizer.map(EpisodeReader::new);
@@ -96,11 +102,17 @@ pub(crate) fn batch(
     for (prompt, question) in prompts {
         let reference = ReferenceAnswer::read(&prompt.reference);
         let own = scored.iter().filter(|one| one.id().group == prompt.group);
+        let is_trained = own.clone().any(|one| advantages.contains_key(&one.id()));
         let samples = own.map(|one| {
             let episode = one.wire().episode.as_ref().zip(episodes.as_mut());
             let episode = episode.map(|(episode, reader)| reader.read(episode, one.tokens()));
             Ok(ShownSample {
                 episode: episode.transpose()?,
+                advantage: if one.judged {
+                    advantages.get(&one.id()).copied()
+                } else {
+                    None
+                },
                 ..sample(
                     one,
                     judge,
@@ -111,6 +123,7 @@ pub(crate) fn batch(
         });
         groups.push(ShownGroup {
             number: prompt.group.number(),
+            replaced: !advantages.is_empty() && !is_trained,
             problem: prompt.example_id,
             question,
             samples: samples.collect::<Result<_, ModelError>>()?,
@@ -124,12 +137,25 @@ pub(crate) fn batch(
     Ok(groups)
 }
 
+/// Returns the advantages of a step's batch. Steps of earlier releases have none.
+fn advantages(run: &OpenRun, round: RoundId) -> Result<BTreeMap<SampleId, f64>, DashboardError> {
+    let mut advantages = BTreeMap::new();
+    if let (Purpose::Train, Some(config)) = (round.purpose(), &run.config) {
+        for group in run.reader.trained_groups(round.step(), config)? {
+            let ids = group.completions.iter().map(|one| one.id());
+            advantages.extend(ids.zip(group.advantages.unwrap_or_default()));
+        }
+    }
+    Ok(advantages)
+}
+
 fn sample(
     scored: &Completion,
     judge: Option<Verifier>,
     reference: &ReferenceAnswer,
     reply: &ParsedReply<'_>,
 ) -> ShownSample {
+    let judge = benchmark_score(&scored.rewards).map_or(judge, |_| Some(Verifier::General));
     let judged = judge.map(|judge| judge.verify(reference, reply));
     let rewards = scored.rewards.iter().filter(|one| !one.is_inapplicable);
     let rewards = rewards.map(|reward| (reward.name.to_string(), reward.value.into()));
@@ -146,6 +172,7 @@ fn sample(
         truncated: scored.is_truncated(),
         unfinished_reasoning: scored.wire().episode.is_none() && reply.is_unfinished(),
         reward: scored.reward,
+        advantage: None,
         judged: scored.judged,
         correct: scored.correct,
         rewards: rewards.collect(),
@@ -160,22 +187,24 @@ pub(crate) fn tokens(
     group: GroupId,
     tokenizer: &Tokenizer,
 ) -> Result<Vec<ShownTokens>, DashboardError> {
-    let scored = run.reader.batch(group.round())?;
-    let own = scored.iter().filter(|one| one.id().group == group);
+    let numbers = group.number()..group.number().saturating_add(1);
+    let own = run.reader.completions_of(group.round(), numbers)?;
     let mut apart = run.reader.logprob_mismatch(group)?;
-    own.map(|one| {
-        let apart = apart.remove(&one.id().index).unwrap_or_default();
-        let wire = one.wire();
-        let rounded = |logprob: &f32| (logprob * 1000.0).round() / 1000.0;
-        let nats = |thousandths| f32::from(thousandths) / 1000.0;
-        let begin = |span: &VersionSpan| (span.start, span.version.as_ref().map_or(0, |v| v.step));
-        Ok(ShownTokens {
-            index: one.id().index,
-            texts: tokenizer.split(&wire.tokens)?,
-            logprobs: wire.logprobs.iter().map(rounded).collect(),
-            apart: apart.into_iter().map(nats).collect(),
-            versions: wire.versions.iter().map(begin).collect(),
+    own.iter()
+        .map(|one| {
+            let apart = apart.remove(&one.id().index).unwrap_or_default();
+            let wire = one.wire();
+            let rounded = |logprob: &f32| (logprob * 1000.0).round() / 1000.0;
+            let nats = |thousandths| f32::from(thousandths) / 1000.0;
+            let begin =
+                |span: &VersionSpan| (span.start, span.version.as_ref().map_or(0, |v| v.step));
+            Ok(ShownTokens {
+                index: one.id().index,
+                texts: tokenizer.split(&wire.tokens)?,
+                logprobs: wire.logprobs.iter().map(rounded).collect(),
+                apart: apart.into_iter().map(nats).collect(),
+                versions: wire.versions.iter().map(begin).collect(),
+            })
         })
-    })
-    .collect()
+        .collect()
 }

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::Serialize;
 use tina_base::{GroupId, RoundId};
+use tina_proto::v1;
 use tina_results::{
     measure::{self, Measure},
     outcome::Outcome,
     statistics::{Estimate, Tally, difference},
+    suites::held_out_groups,
 };
 use tina_reward::calls::display_reference;
 
@@ -56,9 +58,11 @@ pub(crate) fn example_results(run: &OpenRun) -> Result<ExampleResults, Dashboard
     let mut places = HashMap::<String, usize>::new();
     let (mut first, mut last) = (None, None);
     for record in measure::current(&evals) {
-        let mut by_group = outcomes_by_group(run, record.step)?;
+        let mut by_group = outcomes_by_group(run, record)?;
         let mut evaluated = BTreeMap::new();
-        for (prompt, question) in run.prompts(RoundId::eval(record.step))? {
+        for (prompt, question) in
+            run.prompts(RoundId::eval(record.step), held_out_groups(record))?
+        {
             let Some(outcomes) = by_group.remove(&prompt.group) else {
                 continue;
             };
@@ -107,10 +111,13 @@ pub(crate) fn example_results(run: &OpenRun) -> Result<ExampleResults, Dashboard
 
 fn outcomes_by_group(
     run: &OpenRun,
-    step: u64,
+    eval: &v1::EvalRecord,
 ) -> Result<HashMap<GroupId, Vec<Outcome>>, DashboardError> {
     let mut by_group = HashMap::<GroupId, Vec<Outcome>>::new();
-    for completion in run.reader.eval_completions(step)? {
+    for completion in run
+        .reader
+        .eval_completions_of(eval.step, held_out_groups(eval))?
+    {
         let outcome = completion.outcome(run.config.as_ref());
         by_group
             .entry(completion.sample.group)

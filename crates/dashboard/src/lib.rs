@@ -3,6 +3,7 @@
 //!
 //! - [`Runs`] implements the JSON API (`api`), using `completions`, `episode`, `examples`,
 //!   `forks` and `notes`. `turning_point` finds peaks and troughs in training curves.
+//! - `training_prompts` lists the prompts that were trained on, by their `trend`.
 //! - `timeline` arranges the spans of each step in lanes, and writes them as a [`trace`].
 //! - [`serve`] serves the dashboard and Prometheus `metrics` over HTTP. [`router`] returns the same
 //!   routes for another server. [`save`] writes a standalone HTML file with the data embedded.
@@ -18,6 +19,8 @@ mod notes;
 mod saved;
 mod server;
 mod timeline;
+mod training_prompts;
+mod trend;
 mod turning_point;
 
 use std::{io, path::PathBuf};
@@ -75,6 +78,7 @@ const SCRIPTS: &str = concat!(
     include_str!("../web/completions.js"),
     include_str!("../web/episodes.js"),
     include_str!("../web/problems.js"),
+    include_str!("../web/training_prompts.js"),
     include_str!("../web/timeline.js"),
     include_str!("../web/compare.js"),
     include_str!("../web/config.js"),

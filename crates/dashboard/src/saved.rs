@@ -30,6 +30,7 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
     saved.embed(&["runs"])?;
     saved.embed_for_run("run", &["0"])?;
     saved.embed_for_run("problems", &[])?;
+    saved.embed_for_run("prompts", &["0", "q="])?;
     let ends = [evals.last(), evals.first()].into_iter().flatten();
     let mut candidates: Vec<_> = ends.map(|eval| ("eval", eval.step.to_string())).collect();
     if done > 0 {

@@ -58,6 +58,7 @@ pub fn router(runs: Runs, admission: AuthPolicy) -> Router {
         .route("/data/runs", data("runs"))
         .route("/data/run/{run}/{after}", data("run"))
         .route("/data/problems/{run}", data("problems"))
+        .route("/data/prompts/{run}/{page}/{query}", data("prompts"))
         .route("/data/batch/{run}/{purpose}/{step}", data("batch"))
         .route(
             "/data/tokens/{run}/{purpose}/{step}/{group}",

@@ -13,7 +13,7 @@ use tina_run::{
 
 use crate::fake_run::{FakeRun, mark_as_fork};
 
-fn get_json(runs: &Runs, path: &str) -> Value {
+pub(crate) fn get_json(runs: &Runs, path: &str) -> Value {
     let parts: Vec<&str> = path.split('/').collect();
     let answer = runs
         .respond(&parts)
@@ -22,7 +22,7 @@ fn get_json(runs: &Runs, path: &str) -> Value {
 }
 
 /// Opens a folder with a single run, and returns the API and the run's name.
-fn runs(folder: &std::path::Path) -> (Runs, String) {
+pub(crate) fn runs(folder: &std::path::Path) -> (Runs, String) {
     let runs = Runs::open(folder).unwrap();
     let name = get_json(&runs, "runs")[0]["name"]
         .as_str()

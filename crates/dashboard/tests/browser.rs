@@ -374,6 +374,7 @@ async fn a_real_run_is_shown_on_a_desk_and_on_a_phone() {
         ("curves", "", ".chart canvas"),
         // An early step is used, because its completions still differ from each other.
         ("completions", "&round=train+2", ".sample"),
+        ("prompts", "", ".problem"),
         ("problems", "", "tbody tr"),
         ("config", "", "td"),
         ("logs", "", "pre"),

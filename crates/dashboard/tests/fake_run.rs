@@ -172,7 +172,13 @@ impl FakeRun {
         self.write(JournalWrite::Completion(Arc::new(completion)));
     }
 
-    fn scored(&self, round: RoundId, group: u32, index: u32, correct: bool) -> Completion {
+    pub(crate) fn scored(
+        &self,
+        round: RoundId,
+        group: u32,
+        index: u32,
+        correct: bool,
+    ) -> Completion {
         let right = group + 5;
         let answer = if correct { right } else { right + 1 + index };
         let text = format!("<b>{group}</b> and 5 make\n{answer}");

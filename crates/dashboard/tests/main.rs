@@ -12,3 +12,4 @@ mod browser_charts;
 mod chromium;
 mod fake_run;
 mod server;
+mod training_data;

@@ -263,7 +263,7 @@ class Chart {
   /** Returns a function that opens the step that the pointer selects now. */
   opener() {
     const step = this.plot.data[0][this.pointedPlace()];
-    return () => step != null && this.options.open(this.metric.isOfEvals ? 'eval' : 'train', step);
+    return () => step != null && this.options.open(this.metric.purpose ?? (this.metric.isOfEvals ? 'eval' : 'train'), step);
   }
 
   /** A click opens the step under the pointer. A finger has to tap a step twice. */

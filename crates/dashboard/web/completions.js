@@ -8,6 +8,7 @@ const ORDERS = {
   '': ['as sampled', () => 0],
   best: ['highest reward first', (one) => (one.judged ? -one.reward : null)],
   worst: ['lowest reward first', (one) => (one.judged ? one.reward : null)],
+  advantage: ['largest advantage first', (one) => (one.advantage == null ? null : -Math.abs(one.advantage))],
   long: ['longest first', (one) => -one.tokens],
   short: ['shortest first', (one) => one.tokens],
 };
@@ -69,6 +70,9 @@ function controls(redraw) {
 /** Shows the completions of a round of `run`. `purpose`: train or eval. */
 async function completions(root, run, purpose, step) {
   const groups = await ask('batch', run.name, purpose, step);
+  // A suite may have another verifier than the run.
+  const suite = run.evals.find((record) => record.step === +step)?.suites.find(({ name }) => suitePurpose(name) === purpose);
+  if (suite) run = { ...run, measure: suite.graded ? 'reward' : 'accuracy', has_accuracy: suite.pass_at_k.length > 0 };
   const list = el('div');
   const draw = () => {
     const value = ORDERS[look.order][1];
@@ -101,6 +105,7 @@ function section(run, group, shown) {
     judged.length && (isTask || run.measure === 'reward') && `mean reward ${figure(mean)}`,
     judged.length && !isTask && run.has_accuracy && `${right} of ${group.samples.length} correct`,
     unscored && `${unscored} unscored`,
+    group.replaced && 'replaced by dynamic sampling, and not trained on',
   ];
   const prompt = el('pre', { class: 'prompt', hidden: true }, group.prompt);
   const toggle = el('button', { class: 'link', onclick: () => (prompt.hidden = !prompt.hidden) }, isTask ? 'task' : 'prompt');
@@ -126,7 +131,7 @@ function section(run, group, shown) {
 function cards(run, group, samples) {
   const equal = new Map();
   for (const one of samples) {
-    const key = one.episode ? one : JSON.stringify([one.text, one.reward, one.judged, one.reasons, one.metrics]);
+    const key = one.episode ? one : JSON.stringify([one.text, one.reward, one.advantage, one.judged, one.reasons, one.metrics]);
     equal.set(key, [...(equal.get(key) ?? []), one]);
   }
   return [...equal.values()].map(([one, ...others]) => {
@@ -160,6 +165,7 @@ function card(one, run) {
       {},
       el('b', {}, one.judged ? figure(one.reward) : 'unscored'),
       parts.length > (episode ? 0 : 1) ? ` (${each})` : '',
+      one.advantage != null && el('span', { class: 'advantage' }, ` · advantage ${one.advantage > 0 ? '+' : ''}${figure(one.advantage)}`),
       el('span', { class: 'soft' }, ` · ${one.tokens} tokens${episode ? ` in ${answers} turn${answers === 1 ? '' : 's'}` : ''}${one.truncated ? ', truncated' : ''}`),
       one.unfinished_reasoning ? el('span', { class: 'soft' }, ', ends inside its reasoning') : '',
     ),

@@ -45,8 +45,12 @@ function rounds(run) {
   }
   const steps = Array.from({ length: run.done + (run.state === 'running') }, (_, at) => ['train', at + 1]);
   const train = steps.filter(([, step]) => run.steps[step - 1]?.rewards.length !== 0); // the others only learnt from right answers
-  return run.evals.map((record) => ['eval', record.step]).concat(train);
+  const suites = run.evals.flatMap((record) => record.suites.map(({ name }) => [suitePurpose(name), record.step]));
+  return suites.concat(run.evals.map((record) => ['eval', record.step]), train);
 }
+
+/** In paths and addresses, this selects one suite of an evaluation, as `eval` selects the held-out examples. */
+const suitePurpose = (name) => `suite:${name}`;
 
 /** An element; properties that are no functions or booleans are attributes. */
 function el(tag, properties = {}, ...children) {

@@ -13,6 +13,8 @@
  * @property {boolean} [isOfEvals]
  * @property {boolean} [isExact] It has no noise, so it isn't smoothed.
  * @property {boolean} [isMinor]
+ * @property {boolean} [isResult] It is a reward or an accuracy, for which 0 throughout is the most important finding.
+ * @property {string} [purpose] The completions that a click opens, if they are those of a suite.
  */
 
 /** A metric that is 0 by construction may differ from it by rounding. */
@@ -26,7 +28,7 @@ const hasSampled = (/** @type {any} */ step) => step.rewards.length > 0;
 /**
  * @param {string} title
  * @param {string} field
- * @param {{ unit?: string, help?: string, when?: (step: any) => boolean, isExact?: boolean }} [options] A unit that
+ * @param {{ unit?: string, help?: string, when?: (step: any) => boolean, isExact?: boolean, isResult?: boolean }} [options] A unit that
  *   starts with % turns a fraction into a percentage. Steps for which `when` is false have no value.
  * @returns {Metric}
  */
@@ -40,10 +42,15 @@ function stepMetric(title, field, { when = () => true, ...options } = {}) {
   return { title, field, read, ...options };
 }
 
-const REWARD_METRIC = stepMetric('Reward', 'reward_mean', { when: hasSampled });
+const REWARD_METRIC = stepMetric('Reward', 'reward_mean', { when: hasSampled, isResult: true });
 
 /** @type {Metric[]} */
 const STEP_METRICS = [
+  stepMetric('Training accuracy', 'accuracy', { unit: '%', isResult: true }),
+  stepMetric('Reward of the trained batch', 'batch_reward_mean', {
+    isResult: true,
+    help: 'The mean reward without the groups that dynamic sampling replaced.',
+  }),
   stepMetric('Completion length', 'completion_tokens_mean', { unit: 'tokens', when: hasSampled }),
   stepMetric('Entropy', 'learner.entropy', {
     unit: 'nats/token',
@@ -54,6 +61,14 @@ const STEP_METRICS = [
     unit: '%',
     when: hasSampled,
     help: 'All completions of the prompt got the same reward, so their advantages are zero.',
+  }),
+  stepMetric('Groups all correct', 'groups_all_correct', { unit: '%' }),
+  stepMetric('Groups all wrong', 'groups_all_wrong', { unit: '%' }),
+  stepMetric('Groups of identical completions', 'groups_identical', { unit: '%' }),
+  stepMetric('Accuracy without truncated', 'accuracy_untruncated', {
+    unit: '%',
+    isResult: true,
+    help: 'The training accuracy of the completions that ended before the token limit.',
   }),
   stepMetric('Truncated', 'truncated_share', {
     unit: '% of completions',
@@ -129,15 +144,22 @@ const ACCURACY_METRIC = {
   title: 'Held-out accuracy',
   unit: '%',
   field: 'evals.accuracy',
+  isResult: true,
   isOfEvals: true,
   read: (record) => inPercent(record.accuracy),
   interval: [(record) => inPercent(record.accuracy_low), (record) => inPercent(record.accuracy_high)],
 };
 
+/** Pipelined steps are sampled together, so each has only a part of that time. */
+const samplingSeconds = (/** @type {any} */ step) => step.seconds_sample_own || step.seconds_sample;
+
+/** These fields are fractions, and are drawn as percentages like the main metrics. */
+const FRACTION_FIELDS = /(pass_at_k\[\d+\]\.value|\.accuracy|[._]share|_fraction)$/;
+
 /** @param {{ seconds_sample: number, workers: { slot_seconds: number }[] }} step */
 function meanSlotsInUse(step) {
   if (!(step.seconds_sample > 0)) return null;
-  return step.workers.reduce((sum, worker) => sum + worker.slot_seconds, 0) / step.seconds_sample;
+  return step.workers.reduce((sum, worker) => sum + worker.slot_seconds, 0) / samplingSeconds(step);
 }
 
 /**
@@ -151,9 +173,43 @@ function recordedMetrics(runs, records) {
   const isOfEvals = records === 'evals';
   return [...fields.values()].map(({ name, keys, hasInterval }) => {
     const field = isOfEvals ? `evals.${name}` : name;
-    const sibling = (/** @type {string} */ key) => (/** @type {any} */ record) => readField(record, keys.with(-1, key));
-    const read = (/** @type {any} */ record) => readField(record, keys);
-    return { title: field, field, keys, read, isOfEvals, isMinor: true, interval: hasInterval ? [sibling('low'), sibling('high')] : undefined };
+    const unit = FRACTION_FIELDS.test(field) ? '%' : undefined;
+    const reader = (/** @type {string[]} */ path) => (/** @type {any} */ record) => (unit ? inPercent(readField(record, path)) : readField(record, path));
+    /** @type {[Reader, Reader]} */
+    const bounds = [reader(keys.with(-1, 'low')), reader(keys.with(-1, 'high'))];
+    const purpose = isOfEvals && keys[0] === 'suites' ? suitePurpose(keys[1]) : undefined;
+    return { title: field, field, keys, unit, read: reader(keys), isOfEvals, purpose, isMinor: true, interval: hasInterval ? bounds : undefined };
+  });
+}
+
+/**
+ * @param {Metric} metric
+ * @param {string} title
+ * @returns {Metric}
+ */
+const asResult = (metric, title) => ({ ...metric, title, isMinor: false, isResult: true });
+
+/** @param {(Metric & { keys: string[] })[]} ofSteps */
+function rewardsByDataset(ofSteps) {
+  const means = ofSteps.filter(({ keys }) => keys[0] === 'sources' && keys[2] === 'mean');
+  return means.map((metric) => asResult(metric, `Reward on ${metric.keys[1]}`));
+}
+
+/**
+ * Returns each suite's pass@1, its pass@k for the largest k, and its reward if that is graded.
+ * @param {any[]} runs
+ * @param {(Metric & { keys: string[] })[]} ofEvals
+ */
+function suiteMetrics(runs, ofEvals) {
+  const records = runs.flatMap((run) => run.evals).flatMap((record) => record.suites);
+  return ofEvals.flatMap((metric) => {
+    const [list, name, field, k] = metric.keys;
+    if (list !== 'suites') return [];
+
+    const own = records.filter((suite) => suite.name === name);
+    if (field === 'reward' && own.some((suite) => suite.graded)) return [asResult(metric, `${name} reward`)];
+    const isLargest = own.some((suite) => String(suite.pass_at_k.at(-1)?.k) === k);
+    return field === 'pass_at_k' && (k === '1' || isLargest) ? [asResult(metric, `${name} pass@${k}`)] : [];
   });
 }
 
@@ -164,7 +220,7 @@ function recordedMetrics(runs, records) {
  */
 function rewardParts(runs, ofSteps) {
   const means = ofSteps.filter(({ keys }) => keys[0] === 'rewards' && keys[2] === 'mean');
-  const titled = (/** @type {string} */ kind) => (/** @type {typeof means[0]} */ metric) => ({ ...metric, title: `${kind}: ${metric.keys[1]}`, isMinor: false });
+  const titled = (/** @type {string} */ kind) => (/** @type {typeof means[0]} */ metric) => asResult(metric, `${kind}: ${metric.keys[1]}`);
   // An environment's reward is the whole reward, and the other values are its metrics.
   if (runs.every(hasEnvironment)) return means.filter(({ keys }) => keys[1] !== 'environment').map(titled('Metric'));
   return means.length > 1 ? means.map(titled('Reward')) : [];
@@ -186,7 +242,7 @@ function heldOutMetrics(runs, ofEvals) {
     if (list === 'sources' && last === 'accuracy') return `accuracy on ${item}`;
     return undefined;
   };
-  const titled = (/** @type {Metric} */ metric, /** @type {string} */ title) => ({ ...metric, title: `Held-out ${title}`, isMinor: false });
+  const titled = (/** @type {Metric} */ metric, /** @type {string} */ title) => asResult(metric, `Held-out ${title}`);
 
   const reward = ofEvals.filter(({ field }) => field === 'evals.reward.mean').map((metric) => titled(metric, 'reward'));
   const others = ofEvals.filter(({ keys }) => titleOf(keys)).map((metric) => titled(metric, titleOf(metric.keys)));
@@ -201,7 +257,8 @@ function heldOutMetrics(runs, ofEvals) {
 function allMetrics(runs) {
   const ofSteps = recordedMetrics(runs, 'steps');
   const ofEvals = recordedMetrics(runs, 'evals');
-  const main = [REWARD_METRIC, ...heldOutMetrics(runs, ofEvals), ...rewardParts(runs, ofSteps), ...STEP_METRICS];
+  const evaluated = [...heldOutMetrics(runs, ofEvals), ...suiteMetrics(runs, ofEvals)];
+  const main = [REWARD_METRIC, ...evaluated, ...rewardParts(runs, ofSteps), ...rewardsByDataset(ofSteps), ...STEP_METRICS];
 
   const shown = new Set([...main.map((metric) => metric.field), 'evals.accuracy_low', 'evals.accuracy_high']);
   const minor = [...ofSteps, ...ofEvals].filter((metric) => !shown.has(metric.field));
@@ -222,7 +279,7 @@ const recordsOf = (metric, run) => (metric.isOfEvals ? run.evals : run.steps);
 const searchWords = (text) => text.toLowerCase().split(/[^\p{L}\p{N}]+/u).filter(Boolean);
 
 /**
- * Returns the metrics to draw. Without a search, those that are 0 throughout are left out.
+ * Returns the metrics to draw. Without a search, those that are 0 throughout are left out, except for rewards and accuracies.
  * @param {any[]} runs
  * @param {string} search All of its words must start a word of the metric's names. `|` separates alternatives.
  */
@@ -234,7 +291,9 @@ function findMetrics(runs, search) {
   const hasValue = (metric, test) => runs.some((run) => recordsOf(metric, run).some((record) => test(metric.read(record))));
 
   const alternatives = search.split('|').map(searchWords).filter((words) => words.length);
-  if (!alternatives.length) return allMetrics(runs).filter((metric) => hasValue(metric, (value) => Math.abs(value ?? 0) > ROUNDING_ERROR));
+  if (!alternatives.length) {
+    return allMetrics(runs).filter((metric) => hasValue(metric, (value) => value !== null && (metric.isResult || Math.abs(value) > ROUNDING_ERROR)));
+  }
 
   return allMetrics(runs).filter((metric) => {
     const names = [metric.title, metric.field, metric.isOfEvals ? 'evals' : 'train', TRACKER_NAMES.get(metric.field ?? '')];

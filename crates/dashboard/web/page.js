@@ -1,6 +1,6 @@
 // The page: which runs, which view, and that it stays up to date.
 
-const VIEWS = { curves: 'Curves', compare: 'Compare', timeline: 'Timeline', completions: 'Completions', problems: 'Examples', config: 'Config', logs: 'Logs', ask: 'Chat' };
+const VIEWS = { curves: 'Curves', compare: 'Compare', timeline: 'Timeline', completions: 'Completions', prompts: 'Training prompts', problems: 'Examples', config: 'Config', logs: 'Logs', ask: 'Chat' };
 const MOST = 4; // runs over each other
 const EVERY = 2000; // ms between looks at a run
 const byId = (id) => document.getElementById(id);
@@ -81,6 +81,11 @@ function phaseProgress(now) {
   return `${counts} (${now.phase_tokens} tokens${left})`;
 }
 
+function suiteResult({ name, graded, reward, pass_at_k: [first] }) {
+  if (graded && reward) return `${name} reward ${figure(reward.mean)}`;
+  return `${name} ${first ? percent(first.value) : 'unscored'}`;
+}
+
 /** A run in a line, and what goes on now. */
 function line(run, at) {
   const now = run.state === 'running' && run.now;
@@ -97,6 +102,7 @@ function line(run, at) {
     isUnscored && 'the latest evaluation is unscored',
     last && !reward && !isUnscored && `accuracy ${percent(last.accuracy)} (${percent(last.accuracy_low)} to ${percent(last.accuracy_high)})`,
     run.sources && `per dataset: ${run.sources}`,
+    ...(last?.suites ?? []).map(suiteResult),
     run.metrics,
     run.labels && `correct per label: ${run.labels}`,
     run.best && `best after step ${run.best}`,
@@ -123,7 +129,7 @@ function workers(run) {
   }
   return table(
     ['Worker', 'Slots in use', 'Tokens', 'Completions'],
-    (step?.workers ?? []).map((one) => [one.worker_id, figure(one.slot_seconds / step.seconds_sample), figure(one.tokens), one.completions]),
+    (step?.workers ?? []).map((one) => [one.worker_id, figure(one.slot_seconds / samplingSeconds(step)), figure(one.tokens), one.completions]),
   );
 }
 
@@ -149,7 +155,7 @@ async function showCompletions(root, run) {
   const all = rounds(run);
   const newest = all.findLast(([purpose, step]) => purpose === 'train' && step <= run.done) ?? all.at(-1);
   if (!newest) return root.replaceChildren(el('p', { class: 'soft' }, 'This run has no completions to show.'));
-  const [purpose, step] = place().round?.split(' ') ?? newest;
+  const [purpose, step] = place().round?.split(/ (?=\S*$)/) ?? newest;
   const same = all.filter(([one]) => one === purpose).map(([, one]) => one);
   const open = (purpose, step) => go({ round: `${purpose} ${step}` });
   const beside = (by, name) => {
@@ -160,6 +166,7 @@ async function showCompletions(root, run) {
     type: 'number', min: same[0], max: same.at(-1), value: step, 'aria-label': 'step', onchange: () => open(purpose, number.value),
   });
   const kinds = { train: ['Batch of step'], eval: ['Evaluation after step'] };
+  for (const { name } of run.evals.flatMap((record) => record.suites)) kinds[suitePurpose(name)] = [`${name} after step`];
   const first = (purpose) => all.findLast(([one]) => one === purpose);
   const there = Object.fromEntries(Object.entries(kinds).filter(([kind]) => first(kind)));
   const list = el('div');
@@ -210,6 +217,7 @@ async function show(fresh) {
   else if (view === 'ask') await asking(root, runs[0]);
   else if (view === 'completions') await showCompletions(root, runs[0]);
   else if (view === 'timeline') await showTimeline(root, runs[0]);
+  else if (view === 'prompts') await showTrainingPrompts(root, runs[0]);
   else if (view === 'problems') await problems(root, runs[0]);
   else config(root, runs);
 }

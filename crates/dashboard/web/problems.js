@@ -95,7 +95,7 @@ function row(run, steps, problem, ends, { haveAnswers, scale }) {
 const MAX_STRIP_CELLS = 40;
 
 /** Draws a cell for each evaluation, or for several consecutive ones. The higher their score, the greener it is. */
-function strip(steps, scores, { range: [worst, best], format }) {
+function strip(steps, scores, { range: [worst, best], format, preposition = 'after' }) {
   const count = Math.min(scores.length, MAX_STRIP_CELLS);
   const cell = (_, at) => {
     const [from, to] = [at, at + 1].map((edge) => Math.floor((edge * scores.length) / count));
@@ -104,7 +104,7 @@ function strip(steps, scores, { range: [worst, best], format }) {
     const share = (score - worst) / (best - worst) || 0;
     const back = score == null ? 'none' : `color-mix(in srgb, var(--right) ${100 * share}%, var(--line))`;
     const when = to - from > 1 ? `steps ${steps[from]} to ${steps[to - 1]}` : `step ${steps[from]}`;
-    return el('i', { style: `background: ${back}`, title: `after ${when}: ${format(score)}` });
+    return el('i', { style: `background: ${back}`, title: `${preposition} ${when}: ${format(score)}` });
   };
   return el('span', { class: count > MAX_STRIP_CELLS / 2 ? 'strip dense' : 'strip' }, Array.from({ length: count }, cell));
 }

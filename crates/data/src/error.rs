@@ -52,6 +52,11 @@ pub enum DataError {
         id: String,
         source: Box<dyn std::error::Error + Send + Sync>,
     },
+    #[error("suite {name}: {source}")]
+    Suite {
+        name: String,
+        source: Box<crate::suites::SuiteError>,
+    },
     #[error("{explanation}")]
     ModelMismatch {
         explanation: String,

@@ -9,7 +9,8 @@
 //!    [`Dataset::prompts_of_step`] depends only on the seed and the step.
 //!
 //! `diagnostics` reports mistakes. [`ReaderOptions`] switch parsing rules, and [`legacy`] has the
-//! options of earlier releases. [`synthetic`] has a larger model write a dataset.
+//! options of earlier releases. [`synthetic`] has a larger model write a dataset. [`suites`] reads
+//! benchmarks and test sets.
 
 mod conversion;
 mod dataset;
@@ -20,6 +21,7 @@ pub mod legacy;
 mod options;
 mod prompts;
 mod sources;
+pub mod suites;
 pub mod synthetic;
 
 pub use conversion::{

@@ -220,7 +220,11 @@ impl ReplyScoring {
         let answered = examples.into_iter().zip(&replies);
         let outcomes: Vec<Outcome> = answered
             .map(|((example, _), reply)| {
-                outcome(example, reply, self.verifier, self.reward.as_ref())
+                if suite.is_benchmark {
+                    outcome(example, reply, Verifier::General, None)
+                } else {
+                    outcome(example, reply, self.verifier, self.reward.as_ref())
+                }
             })
             .collect();
         let correct = Vec::from_iter(outcomes.iter().map(|one| f64::from(one.is_correct)));

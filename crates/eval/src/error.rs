@@ -6,21 +6,12 @@ use tina_coordinator::{CoordinatorError, error::DeviceError};
 use tina_data::DataError;
 use tina_run::{folder::FolderError, journal::JournalError, open::RunError};
 
-pub use crate::evaluation::{
-    adapters::AdapterError,
-    options::OptionError,
-    suites::{RowError, SuiteError},
-};
+pub use crate::evaluation::{adapters::AdapterError, options::OptionError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum EvalError {
     #[error(transparent)]
     Option(#[from] OptionError),
-    #[error("suite {name}: {source}")]
-    Suite {
-        name: String,
-        source: Box<SuiteError>,
-    },
     #[error("adapter {name}: {source}")]
     Adapter {
         name: String,

@@ -19,7 +19,7 @@ pub use self::{
     error::EvalError,
     evaluation::{
         AccuracyChange, AdapterReport, EvaluationOptions, EvaluationPlan, EvaluationReport,
-        EvaluationResult, HELD_OUT, PromptStyle, RunArgument, SuiteExamples, SuiteReport, evaluate,
+        EvaluationResult, RunArgument, SuiteExamples, SuiteReport, evaluate,
     },
     trial::{Advice, Trial, TrialCompletion, TrialExample, TrialOptions, try_out},
 };

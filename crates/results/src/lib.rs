@@ -8,7 +8,7 @@
 //! - [`statistics`] computes pass@1, pass@k and intervals. [`answers`] aggregates answers across
 //!   examples, and [`repeats`] merges the rows that repeat a question.
 //! - [`summary`] finds the best step and decides on early stopping. [`task_metrics`] formats the
-//!   metrics of the run's task.
+//!   metrics of the run's task, and [`suites`] the results of `eval.suites`.
 //! - [`words`] formats durations, counts, prices and intervals.
 //! - [`advice`] diagnoses problems, and [`forecast`] compares layouts of devices.
 
@@ -24,6 +24,7 @@ mod questions;
 pub mod repeats;
 mod restored;
 pub mod statistics;
+pub mod suites;
 pub mod summary;
 pub mod task_metrics;
 pub mod unscored;

@@ -3,7 +3,7 @@
 use tina_config::RunConfig;
 use tina_reward::{Reward, RewardKind, UnscoredPolicy};
 
-use crate::{Completion, RewardValue};
+use crate::{Completion, RewardValue, suites::benchmark_score};
 
 /// The metric with which a `python` reward says whether an answer is correct, as it does in verl.
 pub const ACCURACY_METRIC: &str = "acc";
@@ -57,7 +57,7 @@ impl Outcome {
             reward: value.or(counts_as_zero.then_some(0.0)),
             is_unscored: deciding.value.is_none(),
             is_correct: false,
-            states_correctness: verifies || has_accuracy,
+            states_correctness: verifies || has_accuracy || benchmark_score(rewards).is_some(),
         }
     }
 }

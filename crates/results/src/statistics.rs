@@ -13,7 +13,7 @@ const RESAMPLES: usize = 10_000;
 /// The seed of every bootstrap, so that the same results always give the same report.
 const SEED: u64 = 0x7469_6e61;
 /// The 0.975 quantile of the standard normal distribution, for a 95 % confidence interval.
-pub(crate) const Z: f64 = 1.959_963_984_540_054;
+pub const Z: f64 = 1.959_963_984_540_054;
 
 /// The completion counts of one example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

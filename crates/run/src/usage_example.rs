@@ -51,10 +51,12 @@ fn recorded_message(
     text: &TextModel,
 ) -> Option<String> {
     let evals = journal.evals().unwrap_or_default();
-    let held_out = evals.last().map(|eval| RoundId::eval(eval.step));
-    let rounds = held_out.into_iter().chain([RoundId::train(1)]);
+    let held_out = evals.last().map(|eval| journal.held_out_prompts(eval));
+    let rounds = held_out
+        .into_iter()
+        .chain([journal.prompts(RoundId::train(1))]);
     let mut prompts = rounds.filter_map(|round| {
-        let prompts = journal.prompts(round).ok()?.into_iter();
+        let prompts = round.ok()?.into_iter();
         prompts.min_by_key(|prompt| prompt.text.len())
     });
     let prompt = prompts.next()?.text;

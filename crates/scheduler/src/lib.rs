@@ -84,8 +84,8 @@ pub struct Scheduler {
     earlier_policies: VecDeque<Policy>,
     done: History,
     model_digest: Option<String>,
-    /// Whether the scheduler is waiting for the early-stopping decision on the last evaluation.
-    awaits_early_stopping: bool,
+    /// Whether the scheduler is waiting for the last evaluation's statistics, which may end the run.
+    awaits_eval_results: bool,
     /// Whether sampling for any step or evaluation has started since this process was launched.
     begun: bool,
     /// When the last step or evaluation ended, including steps that the learner replays.
@@ -157,7 +157,8 @@ impl Scheduler {
             Event::Scored(scored) => self.scored(scored),
             Event::Recorded(samples) => self.recorded(&samples),
             Event::Evaluated { is_last } => {
-                self.awaits_early_stopping = false;
+                self.awaits_eval_results = false;
+                self.step_since = self.now;
                 if is_last {
                     self.end_here();
                 }
@@ -286,7 +287,7 @@ impl Scheduler {
             if self.has_stopped() {
                 return self.finish();
             }
-            if self.awaits_early_stopping {
+            if self.awaits_eval_results {
                 return;
             }
             if self.adopt_fixed_policy() {

@@ -275,7 +275,7 @@ impl Scheduler {
 
     pub(super) fn close_evaluation(&mut self, round: &Round, version: Version) {
         self.done.evals.insert(round.id.step());
-        self.awaits_early_stopping = self.plan.may_end_after_eval;
+        self.awaits_eval_results = self.plan.waits_for_eval_results;
         self.step_since = self.now;
         self.out.push(Command::RecordEval(Box::new(EvalDone {
             version,

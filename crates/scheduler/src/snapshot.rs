@@ -19,6 +19,9 @@ impl Scheduler {
         if self.stop_after.is_some() {
             return v1::Phase::Stopping;
         }
+        if self.awaits_eval_results {
+            return v1::Phase::Evaluating;
+        }
         match (&self.policy, self.rounds.open.values().next(), &self.batch) {
             (None, ..) => v1::Phase::Starting,
             (_, Some(round), _) if round.id.purpose() == Purpose::Eval => v1::Phase::Evaluating,

@@ -40,7 +40,7 @@ pub(super) fn plan() -> SchedulerPlan {
         eval_after_sft: None,
         eval_on_resume: false,
         eval_every: 0,
-        may_end_after_eval: false,
+        waits_for_eval_results: false,
         is_paced: false,
         scores_whole_rounds: false,
         max_staleness: 0,
@@ -525,7 +525,7 @@ fn nothing_begins_after_an_evaluation_that_may_be_the_last() {
             eval_examples: 1,
             eval_before: true,
             eval_after: true,
-            may_end_after_eval: true,
+            waits_for_eval_results: true,
             ..plan()
         });
         fixture.worker_joins(0, 8, "cpu-x");
@@ -542,7 +542,11 @@ fn nothing_begins_after_an_evaluation_that_may_be_the_last() {
         let begins = |c: &Command| matches!(c, Command::Sample(..));
         assert!(!commands.iter().any(begins), "{commands:?}");
         assert!(!fixture.wait(1).iter().any(begins));
+        assert_eq!(fixture.scheduler.phase(), v1::Phase::Evaluating);
         let commands = fixture.send(Event::Evaluated { is_last });
+        // The time of the statistics belongs to the evaluation, and not to the next step.
+        assert_eq!(fixture.scheduler.phase_times().evaluate, 1.0);
+        assert_eq!(fixture.scheduler.step_since, fixture.now);
         assert_eq!(commands.iter().any(begins), !is_last, "{commands:?}");
         let ends = |c: &Command| {
             matches!(

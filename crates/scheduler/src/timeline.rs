@@ -51,6 +51,7 @@ impl Scheduler {
         let has_workers = self.workers.usable().next().is_some();
         let round = self.evaluation().or(self.rounds.open.values().next());
         let phase = match round {
+            _ if self.awaits_eval_results => &mut times.evaluate,
             _ if self.timeline.is_ranking => &mut times.score,
             _ if self.is_training() => &mut times.train,
             _ if self.batch.is_some() || self.policy.is_none() => &mut times.wait,
@@ -72,7 +73,7 @@ impl Scheduler {
         let is_scoring = is_ranking || self.rounds.open.values().any(Round::is_scoring);
         let is_training = self.is_training() && !is_ranking;
         let is_syncing = self.is_syncing();
-        let is_evaluating = self.evaluation().is_some();
+        let is_evaluating = self.evaluation().is_some() || self.awaits_eval_results;
         let (timeline, now) = (&mut self.timeline, self.now);
         for (lane, kind, is_active) in [
             (&mut timeline.scoring, SpanKind::Score, is_scoring),

@@ -34,9 +34,8 @@ pub struct SchedulerPlan {
     pub eval_every: u64,
     /// Whether a resumed run starts with an evaluation, because its earlier ones are superseded.
     pub eval_on_resume: bool,
-    /// Whether early stopping is enabled. If so, no step starts after an evaluation until
-    /// [`Event::Evaluated`] arrives.
-    pub may_end_after_eval: bool,
+    /// Whether no step starts after an evaluation until [`Event::Evaluated`] arrives.
+    pub waits_for_eval_results: bool,
     /// Whether a caller, such as a Python script, requests each step with [`Event::TrainUntil`].
     pub is_paced: bool,
     /// Whether all completions of a step or evaluation are scored together, because a reward

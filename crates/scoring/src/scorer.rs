@@ -6,8 +6,10 @@
 //! 3. [`Scorer::finish_round`] computes the remaining group-level rewards.
 //!
 //! `configured` is a single reward, `program` runs its processes, and `input` is what they receive.
-//! `total` adds the rewards up, and `retry` computes a missing score again.
+//! `total` adds the rewards up, and `retry` computes a missing score again. `benchmark` replaces the
+//! rewards for the prompts of a benchmark.
 
+mod benchmark;
 mod completions;
 mod configured;
 mod groups;

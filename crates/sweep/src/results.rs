@@ -10,6 +10,7 @@ use tina_base::{
 use tina_results::{
     measure::{Measure, format_rewards},
     outcome::Outcome,
+    suites::held_out_groups,
     unscored::is_unscored_eval,
 };
 use tina_run::{
@@ -143,7 +144,9 @@ pub(crate) fn example_scores(
 ) -> Result<Vec<f64>, SweepError> {
     let journal =
         open_journal(member)?.ok_or_else(|| SweepError::Deleted(member.name().to_owned()))?;
-    let completions = journal.batch(RoundId::eval(step))?;
+    let eval = journal.evals()?.into_iter().find(|eval| eval.step == step);
+    let groups = held_out_groups(&eval.unwrap_or_default());
+    let completions = journal.completions_of(RoundId::eval(step), groups)?;
     let mut scores = Vec::new();
     for group in completions.chunk_by(|one, next| one.id().group == next.id().group) {
         let outcomes = group

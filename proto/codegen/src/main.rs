@@ -20,7 +20,7 @@ const FILES: [&str; 7] = [
 ];
 
 /// The status messages, which are also serialized as JSON.
-const REPORTED: [&str; 20] = [
+const REPORTED: [&str; 22] = [
     "RunStatus",
     "RunEnd",
     "WorkerStatus",
@@ -37,6 +37,8 @@ const REPORTED: [&str; 20] = [
     "LabelRecord",
     "TaskMetric",
     "SourceAccuracy",
+    "SourceReward",
+    "SuiteRecord",
     "PassAtK",
     "MeanReward",
     "PolicyVersion",
@@ -65,6 +67,9 @@ fn generate(folder: &Path) -> Result<(), Box<dyn Error>> {
         .field_attribute("PolicyVersion.digest", hex)
         .field_attribute("EvalRecord.reward_range", "#[serde(skip)]")
         .field_attribute("EvalRecord.own_reward", "#[serde(skip)]")
+        .field_attribute("SuiteRecord.first_group", "#[serde(skip)]")
+        .field_attribute("SuiteRecord.groups", "#[serde(skip)]")
+        .field_attribute("SuiteRecord.digest", "#[serde(skip)]")
         .field_attribute("RewardRecord.graded", "#[serde(skip)]")
         .field_attribute("WorkerStatus.state_code", "#[serde(skip)]")
         .field_attribute("StepRecord.no_signal", "#[serde(skip)]")

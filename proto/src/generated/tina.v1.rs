@@ -38,6 +38,10 @@ pub struct RunSpec {
     pub policy_beginning: ::prost::alloc::vec::Vec<u32>,
     #[prost(uint32, repeated, tag = "7")]
     pub teacher_beginning: ::prost::alloc::vec::Vec<u32>,
+    /// The digest of each of eval.suites. If they change, an evaluation's groups stand for other prompts, so a
+    /// worker must drop its samples.
+    #[prost(string, repeated, tag = "60")]
+    pub suite_digests: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SamplingParams {
@@ -3025,6 +3029,10 @@ pub struct StepRecord {
     /// Unset where completions have no answer in common, or there are none.
     #[prost(message, optional, tag = "40")]
     pub common_answer: ::core::option::Option<CommonAnswer>,
+    /// The reward on each dataset that the step has scored completions of. Empty unless the examples come
+    /// from several (data.sources).
+    #[prost(message, repeated, tag = "60")]
+    pub sources: ::prost::alloc::vec::Vec<SourceReward>,
     /// The next three fields cover the time since the previous step, including any evaluation. Older
     /// journals don't have them.
     #[prost(message, optional, tag = "41")]
@@ -3170,7 +3178,7 @@ pub struct EvalRecord {
     /// lowest held-out reward.
     #[prost(uint32, tag = "10")]
     pub not_judged: u32,
-    /// Tokens of all completions.
+    /// Tokens of all completions, including those of `suites`.
     #[prost(uint64, tag = "11")]
     pub tokens: u64,
     /// For k = 1, 2, 4, ... up to samples.
@@ -3205,6 +3213,63 @@ pub struct EvalRecord {
     #[prost(message, optional, tag = "46")]
     #[serde(skip)]
     pub own_reward: ::core::option::Option<MeanReward>,
+    /// The results on each of eval.suites. The fields above describe the held-out examples alone, except
+    /// for `seconds` and `tokens`.
+    #[prost(message, repeated, tag = "60")]
+    pub suites: ::prost::alloc::vec::Vec<SuiteRecord>,
+}
+/// The results on one of eval.suites. Fields without a comment are like those of EvalRecord.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SuiteRecord {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub problems: u32,
+    #[prost(uint32, tag = "3")]
+    pub samples: u32,
+    /// For k = 1, 2, 4, ... up to samples. Empty if nothing was scored, or if a graded reward doesn't say
+    /// what is correct.
+    #[prost(message, repeated, tag = "4")]
+    pub pass_at_k: ::prost::alloc::vec::Vec<PassAtK>,
+    /// The mean of eval.reward. Unset if nothing was scored, or if a benchmark's own verifier scored it.
+    #[prost(message, optional, tag = "5")]
+    pub reward: ::core::option::Option<MeanReward>,
+    /// Whether that reward has had a value other than 0 and 1 in this evaluation.
+    #[prost(bool, tag = "6")]
+    pub graded: bool,
+    #[prost(double, tag = "7")]
+    pub completion_tokens_mean: f64,
+    #[prost(double, tag = "8")]
+    pub truncated_share: f64,
+    #[prost(uint32, tag = "9")]
+    pub not_judged: u32,
+    #[prost(message, repeated, tag = "10")]
+    pub metrics: ::prost::alloc::vec::Vec<TaskMetric>,
+    /// The suite's rows are the groups first_group to first_group + groups - 1 of the evaluation.
+    #[prost(uint32, tag = "11")]
+    #[serde(skip)]
+    pub first_group: u32,
+    #[prost(uint32, tag = "12")]
+    #[serde(skip)]
+    pub groups: u32,
+    /// The SHA-256 of its prompts and reference answers, in hex.
+    #[prost(string, tag = "13")]
+    #[serde(skip)]
+    pub digest: ::prost::alloc::string::String,
+}
+/// The scored completions of a step whose prompts come from one dataset.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SourceReward {
+    /// The dataset's name, as in SourceAccuracy.
+    #[prost(string, tag = "1")]
+    pub source: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub completions: u32,
+    /// Their mean reward.
+    #[prost(double, tag = "3")]
+    pub mean: f64,
 }
 /// The values that a reward has had. The numbers are unset if no completion was scored.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]

@@ -433,6 +433,21 @@ fn another_run_starts_from_its_own_model() {
 }
 
 #[test]
+fn other_suites_discard_the_completions_that_wait_for_the_coordinator() {
+    let mut state = ready();
+    state.engine_event(completed(1, 0));
+    state.connected();
+    let mut spec = spec("run");
+    spec.suite_digests.push("new".to_owned());
+    let offer = WorkerWelcome {
+        spec: Some(spec),
+        ..Default::default()
+    };
+    assert_eq!(done(state.command(Command::Welcome(offer))), ["model run"]);
+    assert!(sent_messages(&mut state).is_empty());
+}
+
+#[test]
 fn heartbeats_do_not_pile_up() {
     let mut state = ready();
     for _ in 0..3 {

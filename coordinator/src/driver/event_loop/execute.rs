@@ -14,9 +14,9 @@ use tina_run::{
     adapters::AdapterChange,
     journal::{JournalWrite, UpdateRecord},
 };
-use tina_scheduler::{Assignment, Command, EvalDone, Event, StepDone, StreamId};
+use tina_scheduler::{Assignment, Command, Event, StepDone, StreamId};
 
-use super::{EventLoop, RunEnd, RunEvent, TaskResult};
+use super::{EventLoop, RunEnd, RunEvent, TaskResult, evaluation::must_follow_evaluation};
 use crate::driver::{
     batch::{self, StepBatch},
     provenance::prompt_hash,
@@ -25,6 +25,10 @@ use crate::driver::{
 impl EventLoop {
     /// Executes a scheduler command. Any events that it causes are added to `pending`.
     pub(super) fn execute(&mut self, command: Command) {
+        if must_follow_evaluation(&command) {
+            self.record_evaluation();
+        }
+
         match command {
             Command::LoadAdapter {
                 stream,
@@ -70,7 +74,7 @@ impl EventLoop {
             Command::RecordStart(version, digest) => self.record_start(version, digest),
             Command::Record(scored) => self.write(JournalWrite::Completion(scored)),
             Command::RecordStep(done) => self.record_step(*done),
-            Command::RecordEval(done) => self.record_eval(*done),
+            Command::RecordEval(done) => self.start_statistics(*done),
             Command::Rollback(version) => self.roll_back(version),
             Command::Announce(text) => self.reporter.announce(text),
             Command::Warn(text) => self.reporter.warn(text),
@@ -187,21 +191,6 @@ impl EventLoop {
         self.shorten_to_limit();
     }
 
-    fn record_eval(&mut self, mut done: EvalDone) {
-        // The evaluated adapter may become the best one.
-        self.policies.write_now(done.version.step);
-        done.groups = self.apply_group_rewards(done.groups);
-        let prompts = self.prompts.for_groups(&done.groups);
-        self.reporter.record_eval(&done, &prompts, &self.scheduler);
-        self.tell_caller(self.evaluation_event(&done, &prompts));
-        if let Some(step) = self.reporter.best_step() {
-            self.policies.change(AdapterChange::SetBest(step));
-        }
-        self.save_run();
-        let is_last = self.has_stopped_improving();
-        self.pending.push_back(Event::Evaluated { is_last });
-    }
-
     /// Checks for early stopping (`eval.patience`) and notifies the user if it applies. The
     /// evaluations are in the journal, so a resumed run stops at the same step.
     pub(super) fn has_stopped_improving(&mut self) -> bool {
@@ -227,7 +216,7 @@ impl EventLoop {
         }
     }
 
-    fn save_run(&self) {
+    pub(super) fn save_run(&self) {
         if let Some(uploader) = &self.uploader {
             uploader.save();
         }
@@ -286,7 +275,7 @@ impl EventLoop {
 
     /// Computes the group-level rewards and writes them to the journal. The per-completion rewards
     /// are already journaled, so a resumed run gets the same result.
-    fn apply_group_rewards(&self, groups: Vec<Group>) -> Vec<Group> {
+    pub(super) fn apply_group_rewards(&self, groups: Vec<Group>) -> Vec<Group> {
         let (groups, finished) = self.scorer.finish_round(groups);
         if !finished.is_empty() {
             self.write(JournalWrite::Rewards(finished));

@@ -25,7 +25,7 @@ use crate::{
     CoordinatorError, RunEvent,
     driver::{
         Evaluation, PreparedRun, RunMode, Training, caller::Caller, episodes::Episodes, plan,
-        policies::Policies, prompts::Prompts, provenance, reporter::Reporter, roles::Roles,
+        policies::Policies, prompts::Prompts, provenance, reporter::Reporter, roles::Roles, suites,
     },
     services::Shared,
     store::{StoreUploader, UploadTask},
@@ -154,6 +154,7 @@ impl EventLoop {
             Episodes::in_environment(&prepared, folder, channels.results.clone()).await?;
         let plan = plan::plan(&prepared, folder, &resumed);
         let done = resumed.tail.last().map_or(0, |record| record.step);
+        let suite_warnings = suites::warnings(&prepared.data, &resumed);
         let config = prepared.config;
         let text = prepared.text;
         let starting = ModeParts::start(prepared.mode, &config, &text, folder, &resumed, &channels);
@@ -183,6 +184,7 @@ impl EventLoop {
             in_training: (0, Vec::new()),
             tokenizer: Arc::new(text.tokenizer),
             unscored: Vec::new(),
+            evaluation: None,
             uploader: training.uploader,
             tracker_tasks: training.tracker_tasks,
             reporter: Reporter::new(
@@ -205,6 +207,7 @@ impl EventLoop {
         event_loop.warn_all(training.program_warnings);
         event_loop.write(JournalWrite::ProgramDigests(parts.programs.to_json()));
         event_loop.warn_all(training.input_warnings);
+        event_loop.warn_all(suite_warnings);
         event_loop.listen_to_caller();
         event_loop.start_caller_episodes();
         Ok(event_loop)

@@ -5,6 +5,7 @@
 //! 3. [`Dataset::prompts_of_step`] selects each step's prompts from only the seed and the step.
 
 mod split;
+mod suites;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -33,6 +34,7 @@ use crate::{
     prompts::{packed::PackedPrompts, prompt_filter::PreparedPrompts},
     sources::spec::Sources,
     stream_examples,
+    suites::LoadedSuite,
 };
 
 /// A rendered and tokenized example.
@@ -51,8 +53,10 @@ pub struct Prompt {
     pub row: Option<Arc<str>>,
     /// The text to rewrite, without the instruction. It is empty for other tasks.
     pub input: String,
-    /// The name of the example's dataset. It is only set for the held-out prompts of a mixture.
+    /// The name of the example's dataset. It is only set for the prompts of a mixture.
     pub source: Option<Arc<str>>,
+    /// Whether a benchmark's own verifier scores the completions, in place of the run's rewards.
+    pub is_benchmark: bool,
     pub traces: Traces,
 }
 
@@ -71,8 +75,12 @@ pub struct Dataset {
     mixture_history: MixtureHistory,
     balances_labels: bool,
     held_out: Vec<u32>,
-    /// The [`Prompt::source`] of the held-out prompts that have one.
-    held_out_sources: HashMap<u32, Arc<str>>,
+    /// The [`Prompt::source`] of the prompts that have one.
+    sources: HashMap<u32, Arc<str>>,
+    /// The held-out prompts for which [`Prompt::is_benchmark`] is true.
+    benchmarks: HashSet<u32>,
+    /// These are no part of the digest, because they may change when a run is resumed.
+    suites: Vec<LoadedSuite>,
     /// The prompts of the first steps, if SFT has a dataset of its own.
     sft: SftPrompts,
     /// The prompts of each step, if they were chosen with [`Dataset::set_batches`].
@@ -186,8 +194,13 @@ impl Dataset {
         let mut packed = PackedPrompts::default();
         let held_out: Vec<u32> = prompts.iter().map(|prompt| packed.push(prompt)).collect();
         let source = |(number, prompt): (&u32, &Prompt)| Some((*number, prompt.source.clone()?));
+        let benchmarks = held_out
+            .iter()
+            .zip(prompts)
+            .filter(|(_, prompt)| prompt.is_benchmark);
         Self {
-            held_out_sources: held_out.iter().zip(prompts).filter_map(source).collect(),
+            benchmarks: benchmarks.map(|(number, _)| *number).collect(),
+            sources: held_out.iter().zip(prompts).filter_map(source).collect(),
             ..Self::over(Arc::new(packed), held_out)
         }
     }
@@ -269,7 +282,7 @@ impl Dataset {
                 }
                 None => (0, position),
             };
-            prompts.push(self.prompts.get(pools[pool].prompt_at(nth)));
+            prompts.push(self.prompt(pools[pool].prompt_at(nth)));
         }
         prompts
     }
@@ -301,17 +314,21 @@ impl Dataset {
             None => 0,
         };
         let drawn = self.train.get(pool)?.choose(&mut rng)?;
-        Some(self.prompts.get(*drawn))
+        Some(self.prompt(*drawn))
     }
 
     /// Returns the first `count` held-out prompts, in a fixed order.
     pub fn held_out(&self, count: usize) -> Vec<Arc<Prompt>> {
-        let prompt = |number: &u32| {
-            let mut prompt = self.prompts.get(*number);
-            Arc::make_mut(&mut prompt).source = self.held_out_sources.get(number).cloned();
-            prompt
-        };
-        self.held_out.iter().take(count).map(prompt).collect()
+        let numbers = self.held_out.iter().take(count);
+        numbers.map(|number| self.prompt(*number)).collect()
+    }
+
+    fn prompt(&self, number: u32) -> Arc<Prompt> {
+        let mut shared = self.prompts.get(number);
+        let prompt = Arc::make_mut(&mut shared);
+        prompt.source = self.sources.get(&number).cloned();
+        prompt.is_benchmark = self.benchmarks.contains(&number);
+        shared
     }
 
     /// Returns the examples and system messages of these prompts. This reads the sources again,
@@ -389,7 +406,7 @@ impl Dataset {
     /// by label if labels are balanced.
     pub fn train(&self) -> impl Iterator<Item = Arc<Prompt>> {
         let all = self.train.iter().flatten();
-        all.map(|number| self.prompts.get(*number))
+        all.map(|number| self.prompt(*number))
     }
 
     /// Iterates over the reference answers of the training prompts, and then of the held-out

@@ -299,6 +299,7 @@ mod tests {
     fn prompt(reference: &str, row: Option<&str>) -> Prompt {
         Prompt {
             source: None,
+            is_benchmark: false,
             traces: Default::default(),
             id: "7".to_owned(),
             text: "?".to_owned(),

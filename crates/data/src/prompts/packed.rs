@@ -131,6 +131,7 @@ impl PackedPrompts {
         let row = Some(self.rows.get(at as usize)).filter(|row| !row.is_empty());
         Arc::new(Prompt {
             source: None,
+            is_benchmark: false,
             id: self.ids.get(at as usize).to_owned(),
             text: self.texts.get_shared(at as usize),
             tokens: self.tokens(at),
@@ -187,6 +188,7 @@ mod tests {
         let prompt = |text: String| Prompt {
             traces: Traces::default(),
             source: None,
+            is_benchmark: false,
             id: String::new(),
             tokens: text.chars().map(u32::from).collect(),
             text,

@@ -174,6 +174,7 @@ impl<'a> PromptRenderer<'a> {
         };
         Ok(Prompt {
             source: None,
+            is_benchmark: false,
             traces,
             id: example.id.clone(),
             text,

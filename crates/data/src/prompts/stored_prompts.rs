@@ -39,6 +39,7 @@ impl From<&Prompt> for StoredPrompt {
 impl From<StoredPrompt> for Prompt {
     fn from(stored: StoredPrompt) -> Self {
         Self {
+            is_benchmark: false,
             id: stored.id,
             text: stored.text,
             tokens: stored.tokens,

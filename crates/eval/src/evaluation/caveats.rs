@@ -1,6 +1,7 @@
 //! Finds what the figures of `tina eval` don't show about their examples.
 
-use tina_data::{Prompt, PromptFrame, PromptRenderer};
+use tina_config::PromptStyle;
+use tina_data::{Prompt, PromptFrame, PromptRenderer, suites::Suite};
 use tina_results::{advice::caveats, summary::is_selected};
 use tina_run::{
     journal::JournalReader,
@@ -11,11 +12,7 @@ use tina_run::{
     provenance::{Provenance, prompt_settings},
 };
 
-use super::{
-    EvaluationOptions, PromptStyle,
-    subject::Subject,
-    suites::{self, Suite},
-};
+use super::{EvaluationOptions, subject::Subject};
 use crate::EvalError;
 
 /// Returns the caveats of the adapters and the suites. `prompts` are those of all suites.
@@ -55,7 +52,7 @@ pub(super) fn of_evaluation(
     let run = subject.run.as_ref();
     for suite in suites {
         match (&suite.source, run.and_then(Run::journal)) {
-            (Some(source), _) => found.extend(cut_short(options, suite, source)),
+            (Some(_), _) => found.extend(cut_short(options, suite)),
             (None, Some(journal)) => found.extend(selection(subject, journal)?),
             (None, None) => {}
         }
@@ -69,15 +66,16 @@ pub(super) fn of_evaluation(
 
 /// Returns a warning for each adapter from elsewhere that was trained with another chat template.
 pub(super) fn of_templates(
-    options: &EvaluationOptions,
     subject: &Subject,
     suites: &[Suite],
 ) -> Result<Vec<String>, tina_run::open::RunError> {
     let text = &subject.text;
-    let has_benchmark = suites.iter().any(|suite| suite.source.is_some());
+    let has_benchmark = suites
+        .iter()
+        .any(|suite| suite.source.is_some() && suite.style == PromptStyle::Paper);
     let mut config = subject.config.clone();
     let mut remedy = "";
-    if options.prompt == PromptStyle::Paper && has_benchmark && text.chat.is_some() {
+    if has_benchmark && text.chat.is_some() {
         config.data.chat_template = None;
         remedy = " Benchmarks use that key only with `--prompt config`.";
     }
@@ -94,10 +92,10 @@ pub(super) fn of_templates(
     Ok(warnings)
 }
 
-fn cut_short(options: &EvaluationOptions, suite: &Suite, source: &str) -> Option<String> {
+fn cut_short(options: &EvaluationOptions, suite: &Suite) -> Option<String> {
     let limit = options.limit?;
     let one_more = limit.saturating_add(1);
-    let rows = suites::read(suite, source, &options.config, options.prompt, one_more);
+    let rows = suite.examples(&options.config, one_more);
     // The rows up to the limit have been read before, so an error comes from a row after them.
     let is_whole = rows.is_ok_and(|rows| rows.len() <= limit);
     (!is_whole).then(|| {
@@ -139,9 +137,9 @@ fn prompts_as_in_training(
             let texts = own.map(|prompt| prompt.text.clone());
             (overlap::HELD_OUT.to_owned(), texts.collect())
         }
-        Some(source) => {
+        Some(_) => {
             let limit = options.limit.unwrap_or(usize::MAX);
-            let examples = suites::read(suite, source, config, PromptStyle::Config, limit)?;
+            let examples = suite.as_in_training().examples(config, limit)?;
             let system = config.data.system_prompt.as_deref();
             // A row that the run's chat template can't render can't have been trained on.
             let rendered = examples

@@ -4,7 +4,10 @@ use std::{path::Path, sync::Arc};
 
 use tina_config::RunConfig;
 use tina_coordinator::evaluation::{EvaluationRun, FixedPolicies, FixedPolicy, WorkerSettings};
-use tina_data::{Dataset, ProgressCallback};
+use tina_data::{
+    Dataset, ProgressCallback,
+    suites::{Suite, SuiteFinder},
+};
 use tina_model::{LoraConfig, TextModel};
 use tina_results::{measure::Measure, summary::comparable};
 use tina_reward::{Accuracy, Reward, RewardKind};
@@ -12,14 +15,8 @@ use tina_run::open::Run;
 use tina_scoring::ProgramDigests;
 
 use super::{
-    EvaluationOptions, SuiteExamples, adapters, caveats,
-    options::OptionError,
-    prompts::SuitePrompts,
-    report::EvaluationSpec,
-    stored,
-    subject::Subject,
-    suites::{self, Suite, SuiteError},
-    table,
+    EvaluationOptions, SuiteExamples, adapters, caveats, options::OptionError,
+    prompts::SuitePrompts, report::EvaluationSpec, stored, subject::Subject, table,
 };
 use crate::EvalError;
 
@@ -38,16 +35,18 @@ pub(super) fn load(
     let suites = find_suites(&options)?;
     let subject = Subject::open(&options, note)?;
     options.config = subject.config.clone();
-    let options = &options;
     let stored_run = subject.run.as_ref();
     let mut text = subject.text.clone();
     let lora = LoraConfig::from(&options.config.lora);
     let adapters = adapters::load(&subject.adapters, &lora, &text.config)?;
     let (names, policies): (Vec<String>, Vec<FixedPolicy>) = adapters.into_iter().unzip();
 
-    let rendered = SuitePrompts::render(options, stored_run, &suites, &mut text, note)?;
+    let mut rendered = SuitePrompts::render(&options, stored_run, &suites, &mut text, note)?;
+    options.own_rewards = rendered.choose_scorers(&options)?;
+    let options = &options;
     let prompts = &rendered.prompts;
-    let mut caveats = caveats::of_templates(options, &subject, &suites)?;
+    let mut caveats = caveats::of_templates(&subject, &suites)?;
+    caveats.extend(rendered.caveats);
     for warning in &caveats {
         note(format!("warning: {warning}"));
     }
@@ -57,7 +56,9 @@ pub(super) fn load(
     let sizes = rendered.sizes;
     note(describe(options, &data, &sizes, &names));
     let max_tokens = fit_into_context(options.max_tokens, &text, &data, note)?;
-    let fingerprint = stored::fingerprint(options, max_tokens, names.iter().zip(&policies), &sizes);
+    let adapters = names.iter().zip(&policies);
+    let fingerprint =
+        stored::fingerprint(options, max_tokens, adapters, &sizes, &rendered.benchmarks);
     let settings = format!("{fingerprint}{}", data.digest());
     let folder = stored::folder(options, &sizes, &settings, subject.model_digest.as_deref());
     let mut config = config(options, max_tokens, &folder, &data);
@@ -95,15 +96,13 @@ pub(super) fn load(
 }
 
 fn find_suites(options: &EvaluationOptions) -> Result<Vec<Suite>, EvalError> {
-    let mut found: Vec<Suite> = Vec::new();
-    for wanted in &options.suites {
-        let suite = suites::find(wanted, options.suite_dir.as_deref(), options.download)?;
-        if found.iter().any(|other| other.name == suite.name) {
-            return Err(SuiteError::ListedTwice.in_suite(&suite.name));
-        }
-        found.push(suite);
-    }
-    Ok(found)
+    let finder = SuiteFinder {
+        folder: options.suite_dir.as_deref(),
+        download: options.download,
+        benchmark_style: options.benchmark_prompt,
+        file_style: options.prompt,
+    };
+    Ok(finder.find_all(&options.suites)?)
 }
 
 /// Tells the user how much is going to be sampled, and for which adapters.
@@ -189,6 +188,7 @@ fn config(
     config.sampling.min_p = 0.0;
     let eval = &mut config.eval;
     eval.problems = Some(data.held_out(usize::MAX).len());
+    eval.suites.clear();
     eval.samples = options.samples;
     eval.temperature = options.temperature;
     eval.top_p = Some(options.top_p);

@@ -1,6 +1,6 @@
 //! Standalone evaluation (`tina eval`): scores adapters on benchmark suites without training.
 //!
-//! 1. `options` are validated. `load` finds the suites (`suites`), opens the run and its model
+//! 1. `options` are validated. `load` finds the suites, opens the run and its model
 //!    (`subject`), finds the adapters (`adapters`), and tokenizes the prompts (`prompts`).
 //! 2. The coordinator runs one evaluation round per adapter, over the examples of all suites.
 //!    Repeating the command finds the same folder (`stored`), and resumes after a crash.
@@ -16,7 +16,6 @@ mod prompts;
 mod report;
 mod stored;
 mod subject;
-pub(crate) mod suites;
 mod table;
 
 use std::path::{Path, PathBuf};
@@ -39,7 +38,6 @@ pub use self::{
     options::{EvaluationOptions, RunArgument},
     prompts::SuiteExamples,
     report::{AccuracyChange, AdapterReport, EvaluationReport, SuiteReport},
-    suites::{HELD_OUT, PromptStyle},
 };
 use crate::EvalError;
 

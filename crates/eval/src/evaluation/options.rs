@@ -2,9 +2,7 @@
 
 use std::path::PathBuf;
 
-use tina_config::RunConfig;
-
-use super::PromptStyle;
+use tina_config::{PromptStyle, RunConfig};
 
 /// A run's folder that the user gave, with the overrides.
 #[derive(Clone, Debug)]
@@ -20,10 +18,11 @@ pub struct EvaluationOptions {
     pub run: Option<RunArgument>,
     /// The run's config. Its model, workers and seed are used.
     pub config: RunConfig,
-    /// The benchmarks to evaluate on. Each entry is the name of a suite, [`crate::HELD_OUT`], or a
+    /// The benchmarks to evaluate on. Each entry is the name of a suite, `held-out`, or a
     /// file path.
     pub suites: Vec<String>,
     /// Whether to score completions with the run's own rewards instead of the accuracy verifier.
+    /// Benchmarks always have the latter.
     pub own_rewards: bool,
     /// A directory with suites as `NAME.jsonl` or `NAME.parquet`.
     pub suite_dir: Option<PathBuf>,
@@ -40,6 +39,8 @@ pub struct EvaluationOptions {
     /// The completion limit in tokens. It is reduced if it doesn't fit in the model's context.
     pub max_tokens: u32,
     pub prompt: PromptStyle,
+    /// This replaces `prompt` for the built-in benchmarks.
+    pub benchmark_prompt: PromptStyle,
     /// The maximum number of examples per suite.
     pub limit: Option<usize>,
     /// The output directory. If `None`, the output goes to a subdirectory of the run that is named

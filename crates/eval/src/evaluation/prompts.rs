@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use tina_config::RunConfig;
-use tina_data::{Dataset, Example, ProgressCallback, Prompt, PromptRenderer};
+use tina_data::{
+    Dataset, Example, ProgressCallback, Prompt, PromptRenderer,
+    suites::{Suite, SuiteError},
+};
 use tina_model::TextModel;
 use tina_reward::ReferenceAnswer;
 use tina_run::open::Run;
 
-use super::{
-    EvaluationOptions, PromptStyle,
-    suites::{self, Suite, SuiteError},
-};
+use super::EvaluationOptions;
 use crate::EvalError;
 
 /// The suffix added to a suite's name when the suite is sampled without the run's constrained
@@ -27,6 +27,8 @@ pub struct SuiteExamples {
     /// The reference answers of the training set. The list is empty unless the suite is the run's
     /// held-out set.
     pub references: Vec<ReferenceAnswer>,
+    /// Whether the answer verifier scores the suite, whatever the run's rewards are.
+    pub is_benchmark: bool,
 }
 
 /// The prompts of all suites, in order.
@@ -38,6 +40,9 @@ pub(super) struct SuitePrompts {
     pub(super) sizes: Vec<(String, usize)>,
     /// This is empty unless `keeps_examples` is set.
     pub(super) examples: Vec<SuiteExamples>,
+    /// The names of the suites that are exempt from the evaluation's rewards.
+    pub(super) benchmarks: Vec<String>,
+    pub(super) caveats: Vec<String>,
 }
 
 impl SuitePrompts {
@@ -49,25 +54,22 @@ impl SuitePrompts {
         note: &ProgressCallback<'_>,
     ) -> Result<Self, EvalError> {
         let run = &options.config;
-        // The paper evaluates with the base model's chat template, whichever one training used.
-        let mut for_benchmarks = run.clone();
-        if options.prompt == PromptStyle::Paper && text.chat.is_some() {
-            for_benchmarks.data.chat_template = None;
-        }
-        let mut base_text = text.clone();
-        let benchmark_renderer = PromptRenderer::new(&for_benchmarks, &mut base_text)?;
+        let base_model = text.clone();
         let run_renderer = PromptRenderer::new(run, text)?;
 
         let mut all = Self::default();
         for suite in suites {
             let name = &suite.name;
-            let (rendered, kept) = match &suite.source {
-                Some(source) => read_benchmark(options, suite, source, &benchmark_renderer)?,
-                None => read_held_out(options, stored_run, suite, &run_renderer, note)?,
+            let rendered = if suite.source.is_some() {
+                all.read_file(options, suite, &base_model)?
+            } else {
+                let (prompts, kept) =
+                    read_held_out(options, stored_run, suite, &run_renderer, note)?;
+                all.examples.extend(kept);
+                prompts
             };
-            all.examples.extend(kept);
             if rendered.is_empty() {
-                return Err(SuiteError::NoExamples.in_suite(name));
+                return Err(SuiteError::NoExamples.in_suite(name).into());
             }
 
             // A run that uses constrained decoding is evaluated both with and without the constraint.
@@ -92,6 +94,61 @@ impl SuitePrompts {
         Ok(all)
     }
 
+    fn read_file(
+        &mut self,
+        options: &EvaluationOptions,
+        suite: &Suite,
+        base_model: &TextModel,
+    ) -> Result<Vec<Prompt>, EvalError> {
+        let limit = options.limit.unwrap_or(usize::MAX);
+        let rendered = suite.render(&options.config, base_model, limit)?;
+        let is_benchmark = rendered.prompts.iter().all(|prompt| prompt.is_benchmark);
+        if is_benchmark {
+            self.benchmarks.push(suite.name.clone());
+        }
+        self.caveats.extend(rendered.caveats);
+
+        if options.keeps_examples {
+            let examples = rendered.examples.into_iter();
+            self.examples.push(SuiteExamples {
+                name: suite.name.clone(),
+                examples: examples
+                    .map(|one| (one, rendered.system_prompt.clone()))
+                    .collect(),
+                references: Vec::new(),
+                is_benchmark,
+            });
+        }
+        Ok(rendered.prompts)
+    }
+
+    /// Returns whether any suite needs the run's rewards. If none does, the answer verifier becomes the
+    /// evaluation's only reward, so that no program or judge has to start.
+    pub(super) fn choose_scorers(
+        &mut self,
+        options: &EvaluationOptions,
+    ) -> Result<bool, EvalError> {
+        if !options.own_rewards || self.benchmarks.len() == self.sizes.len() {
+            self.benchmarks.clear();
+            for prompt in &mut self.prompts {
+                prompt.is_benchmark = false;
+            }
+            return Ok(false);
+        }
+
+        if let Some(first) = self.benchmarks.first() {
+            if options.config.has_environment() {
+                return Err(SuiteError::WithEnvironment.in_suite(first).into());
+            }
+            self.caveats.push(format!(
+            "The run's reward doesn't apply to benchmarks ({}). They have the {}'s prompt and the answer verifier.",
+            self.benchmarks.join(", "),
+            options.benchmark_prompt.as_str()
+        ));
+        }
+        Ok(true)
+    }
+
     fn add(&mut self, name: String, prompts: &[Prompt], grammar: impl Fn(&Prompt) -> String) {
         self.prompts.extend(prompts.iter().map(|prompt| Prompt {
             id: format!("{name}/{}", prompt.id),
@@ -109,34 +166,7 @@ fn grammar_in_run(prompt: &Prompt, run: &RunConfig) -> String {
     }
 }
 
-/// Returns the prompts of a suite in a file, and also its examples if `keeps_examples` is set.
-fn read_benchmark(
-    options: &EvaluationOptions,
-    suite: &Suite,
-    source: &str,
-    renderer: &PromptRenderer<'_>,
-) -> Result<(Vec<Prompt>, Option<SuiteExamples>), EvalError> {
-    let system = match options.prompt {
-        PromptStyle::Config => options.config.data.system_prompt.clone(),
-        PromptStyle::Paper => None,
-    };
-    let limit = options.limit.unwrap_or(usize::MAX);
-    let examples = suites::read(suite, source, &options.config, options.prompt, limit)?;
-    let prompts = examples
-        .iter()
-        .map(|one| renderer.render_as(one, system.as_deref()));
-    let prompts = prompts.collect::<Result<_, _>>()?;
-
-    let examples = examples.into_iter().map(|one| (one, system.clone()));
-    let kept = options.keeps_examples.then(|| SuiteExamples {
-        name: suite.name.clone(),
-        examples: examples.collect(),
-        references: Vec::new(),
-    });
-    Ok((prompts, kept))
-}
-
-/// Works like [`read_benchmark`], for the run's held-out set.
+/// Returns the prompts of the run's held-out set, and also its examples if `keeps_examples` is set.
 fn read_held_out(
     options: &EvaluationOptions,
     stored_run: Option<&Run>,
@@ -163,6 +193,7 @@ fn read_held_out(
             name: suite.name.clone(),
             examples: data.examples_of(&prompts, config, renderer)?,
             references: references.collect(),
+            is_benchmark: false,
         });
     }
     let prompts = prompts.into_iter().map(Arc::unwrap_or_clone).collect();

@@ -7,7 +7,7 @@ use tina_base::{
     atomic_file::replace_file,
     digest::{Digest, hex},
 };
-use tina_config::RunConfig;
+use tina_config::{PromptStyle, RunConfig};
 use tina_coordinator::metrics::{
     by_source, find_repeats, labels_of, mean, task_metrics, unscored_share,
 };
@@ -21,16 +21,16 @@ use tina_results::{
     statistics::{self, Estimate, Tally, Verdict},
     unscored::short_reason,
 };
-use tina_reward::{Verifier, task::Output};
+use tina_reward::{
+    Verifier,
+    task::{Output, TaskName},
+};
 use tina_run::{
     folder::FolderError,
     journal::{EvalCompletion, JournalError, JournalReader},
 };
 
-use super::{
-    PromptStyle,
-    majority::{self, Ballot, MajorityAtK, Vote},
-};
+use super::majority::{self, Ballot, MajorityAtK, Vote};
 
 /// The file names of the report in the evaluation directory.
 const REPORT_JSON: &str = "report.json";
@@ -368,6 +368,18 @@ impl SuiteResults {
         self.examples.iter().flat_map(|problem| &problem.answers)
     }
 
+    fn is_benchmark(&self) -> bool {
+        self.examples.iter().all(|row| row.prompt.is_benchmark)
+    }
+
+    fn task(&self, config: &RunConfig) -> Option<TaskName> {
+        if self.is_benchmark() {
+            None
+        } else {
+            config.data.task
+        }
+    }
+
     fn tokens(&self) -> u64 {
         self.answers().map(|answer| u64::from(answer.tokens)).sum()
     }
@@ -392,11 +404,12 @@ impl SuiteResults {
 
     fn majority(&self, config: &RunConfig, repeats: &Repeats) -> Vec<MajorityAtK> {
         // Greedy completions are all alike, and free text has no answers to compare.
-        let has_free_text = config.data.task.is_some_and(|task| task.has_own_metrics());
+        let has_free_text = self.task(config).is_some_and(|task| task.has_own_metrics());
         if config.eval.temperature == 0.0 || has_free_text {
             return Vec::new();
         }
-        let Some(verifier) = config.eval_verifier() else {
+        let own_verifier = self.is_benchmark().then_some(Verifier::General);
+        let Some(verifier) = own_verifier.or(config.eval_verifier()) else {
             return Vec::new();
         };
         let votes: Vec<_> = repeats
@@ -421,7 +434,7 @@ impl SuiteResults {
     }
 
     fn report(&self, config: &RunConfig, measure: Measure, seconds_per_token: f64) -> SuiteReport {
-        let (task, tokens) = (config.data.task, self.tokens());
+        let (task, tokens) = (self.task(config), self.tokens());
         let (repeats, tallies) = tally(config, std::slice::from_ref(self));
         let prompts = || {
             repeats

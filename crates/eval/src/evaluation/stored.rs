@@ -25,6 +25,7 @@ pub(super) fn fingerprint<'a>(
     max_tokens: u32,
     adapters: impl Iterator<Item = (&'a String, &'a FixedPolicy)>,
     suites: &[(String, usize)],
+    benchmarks: &[String],
 ) -> String {
     let run = &options.config;
     let adapters = adapters.map(|(name, own)| format!("{name} {}", hex(&own.version.digest)));
@@ -49,13 +50,15 @@ pub(super) fn fingerprint<'a>(
         Value::Table(keys.map(|(key, value)| (key.to_owned(), value)).collect())
     });
     let rewards = ("rewards", Value::Array(rewards.collect()));
-    // The key is left out by default, so that stored evaluations keep their fingerprints.
+    // These keys are left out by default, so that stored evaluations keep their fingerprints.
     let reasoning = ("require_reasoning", Value::from(true));
+    let verified = ("benchmarks", Value::from(benchmarks.to_vec()));
 
     let table: Table = all
         .into_iter()
         .chain(options.own_rewards.then_some(rewards))
         .chain(run.data.require_reasoning.then_some(reasoning))
+        .chain((!benchmarks.is_empty()).then_some(verified))
         .map(|(key, value)| (key.to_owned(), value))
         .collect();
     table.to_string()

@@ -270,6 +270,7 @@ mod tests {
         Arc::new(Prompt {
             traces: tina_data::Traces::default(),
             source: None,
+            is_benchmark: false,
             id: text.to_owned(),
             text: text.to_owned(),
             tokens: Vec::new(),

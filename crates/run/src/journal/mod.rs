@@ -21,6 +21,7 @@ mod checksums;
 mod error;
 mod fingerprint;
 mod fork;
+mod groups;
 mod migrations;
 mod reader;
 mod resume;
@@ -53,6 +54,7 @@ pub use self::{
     error::JournalError,
     fingerprint::{from_config as fingerprint, is_in_fingerprint, is_same_on_hub},
     fork::RunHeader,
+    groups::GroupResult,
     reader::{BestCompletion, EvalCompletion, JournalReader},
     updates::{TrainedGroup, UpdateRecord},
 };

@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashMap,
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -21,8 +21,8 @@ use tina_proto::v1;
 use tina_results::{Completion, RewardValue, measure, outcome::Outcome, summary::former_best_step};
 
 use super::{
-    Counters, JournalError, PromptRow, SCHEMA_VERSION, checksums, fingerprint, migrations,
-    rewards_json, spans,
+    Counters, JournalError, PromptRow, SCHEMA_VERSION, checksums, fingerprint, groups::group_ids,
+    migrations, rewards_json, spans,
 };
 use crate::fork::ForkPoint;
 
@@ -395,11 +395,20 @@ impl JournalReader {
 
     /// The completions of the evaluation after `step` steps, in order.
     pub fn eval_completions(&self, step: u64) -> Result<Vec<EvalCompletion>> {
+        self.eval_completions_of(step, 0..u32::MAX)
+    }
+
+    /// Works like [`Self::eval_completions`], for the groups with these numbers.
+    pub fn eval_completions_of(
+        &self,
+        step: u64,
+        numbers: Range<u32>,
+    ) -> Result<Vec<EvalCompletion>> {
         let select =
             "SELECT group_id, sample_index, correct, length(tokens) / 4, finish_reason, judged, text, rewards
                       FROM completions
                       WHERE group_id BETWEEN ?1 AND ?2 ORDER BY group_id, sample_index";
-        self.rows(select, RoundId::eval(step).groups(), |row| {
+        self.rows(select, group_ids(RoundId::eval(step), numbers), |row| {
             Ok(EvalCompletion {
                 sample: SampleId {
                     group: GroupId::from_wire(row.get::<_, i64>(0)? as u64),

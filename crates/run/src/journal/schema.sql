@@ -39,6 +39,9 @@ CREATE TABLE IF NOT EXISTS completions (
     PRIMARY KEY (group_id, sample_index)
 ) STRICT;
 
+-- A row has its results after its tokens and its text, which a query would otherwise have to read.
+CREATE INDEX IF NOT EXISTS completion_results ON completions (group_id, judged, correct, reward);
+
 -- What the model read in the episode of an environment, between the tokens that it sampled: a tina.v1.Episode.
 CREATE TABLE IF NOT EXISTS episodes (
     group_id INTEGER NOT NULL,

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use tina_base::RoundId;
 use tina_data::{Dataset, ProgressCallback, Prompt, PromptRenderer, prompts_from_json};
 
 use crate::{
@@ -63,7 +62,7 @@ impl Run {
             return Ok(Vec::new());
         };
         match journal.evals()?.pop() {
-            Some(eval) => journal.prompts(RoundId::eval(eval.step)),
+            Some(eval) => journal.held_out_prompts(&eval),
             None => Ok(Vec::new()),
         }
     }

@@ -49,7 +49,7 @@ fn plan(rng: &mut ChaCha8Rng) -> SchedulerPlan {
         eval_after_sft: None,
         eval_on_resume: false,
         eval_every: rng.random_range(0..3),
-        may_end_after_eval: false,
+        waits_for_eval_results: false,
         is_paced: false,
         scores_whole_rounds: false,
         max_staleness: [0, 0, 1, 2, 4][rng.random_range(0..5)],

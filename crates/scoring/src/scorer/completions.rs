@@ -209,6 +209,12 @@ impl Scorer {
             truncated: completion.is_truncated(),
             outcomes: OutcomeCache::default(),
         };
+        if prompt.is_some_and(|prompt| prompt.is_benchmark) {
+            completion.rewards = self.score_benchmark(&view);
+            completion.text = text;
+            return None;
+        }
+
         let to_score = CompletionToScore {
             view,
             program_text: &program_text,

@@ -1,6 +1,6 @@
 //! Adds up the rewards of a completion.
 
-use tina_results::{Completion, RewardValue};
+use tina_results::{Completion, RewardValue, suites::benchmark_score};
 use tina_reward::{Reward, UnscoredPolicy};
 
 use super::Scorer;
@@ -20,6 +20,14 @@ impl Scorer {
     /// without a value is handled as its `not_judged` says, except that one with weight 0 never
     /// makes the completion unscored.
     pub fn total(&self, rewards: &[RewardValue]) -> RewardTotal {
+        if let Some(score) = benchmark_score(rewards) {
+            return RewardTotal {
+                reward: score.value.unwrap_or(0.0),
+                judged: score.value.is_some(),
+                correct: score.value >= Some(1.0),
+            };
+        }
+
         let mut sum = 0.0;
         let (mut has_value, mut has_omitted, mut is_skipped) = (false, false, false);
         for (rule, reward) in self.rules.iter().zip(rewards) {

@@ -37,7 +37,7 @@ impl Dataset {
         };
         report.prompt_tokens.sort_unstable();
 
-        let mut held_out_sources = HashMap::new();
+        let sources = name_sources(&pools, specs);
         let held_out = if let Some(source) = prepared.held_out {
             let (prompts, own) = held_out_of(config, source.prompts, source.report)?;
             report.held_out_source = Some(own);
@@ -47,14 +47,12 @@ impl Dataset {
             if pools.iter().map(Vec::len).sum::<usize>() <= wanted {
                 return Err(nothing_left(config, &report));
             }
-            let drawn = hold_out(
+            hold_out(
                 &mut pools,
                 wanted,
                 config.held_out_seed(),
                 &mut report.sources,
-            );
-            held_out_sources = name_sources(&drawn, specs);
-            drawn.iter().map(|(_, prompt)| *prompt).collect()
+            )
         };
 
         let near_keys = &prepared.near_keys;
@@ -85,7 +83,7 @@ impl Dataset {
             train: pools,
             mixture,
             held_out,
-            held_out_sources,
+            sources,
             sft,
             report,
             seed: config.run.seed,
@@ -197,13 +195,13 @@ fn mixture(sources: &[SourceSpec], reports: &mut [SourceReport]) -> Option<Mixtu
 }
 
 /// Removes `wanted` uniformly sampled prompts from the lists of training prompts, and returns them
-/// as the held-out set, each after the index of its list.
+/// as the held-out set.
 fn hold_out(
     pools: &mut [Vec<u32>],
     wanted: usize,
     seed: u64,
     reports: &mut [SourceReport],
-) -> Vec<(usize, u32)> {
+) -> Vec<u32> {
     let all: Vec<(usize, u32)> = pools
         .iter()
         .enumerate()
@@ -214,23 +212,23 @@ fn hold_out(
     for &at in &order[..wanted] {
         let (pool, prompt) = all[at];
         reports[pool].held_out += 1;
-        held_out.push((pool, prompt));
+        held_out.push(prompt);
     }
-    let drawn: HashSet<&u32> = held_out.iter().map(|(_, prompt)| prompt).collect();
+    let drawn: HashSet<&u32> = held_out.iter().collect();
     for pool in pools {
         pool.retain(|prompt| !drawn.contains(prompt));
     }
     held_out
 }
 
-/// Maps each prompt that [`hold_out`] has drawn to the name of its source, if there are several.
-fn name_sources(drawn: &[(usize, u32)], specs: &[SourceSpec]) -> HashMap<u32, Arc<str>> {
+/// Maps each prompt to the name of its source, if there are several.
+fn name_sources(pools: &[Vec<u32>], specs: &[SourceSpec]) -> HashMap<u32, Arc<str>> {
     if specs.len() < 2 {
         return HashMap::new();
     }
-    let names = distinct_names(specs);
-    let named = drawn
-        .iter()
-        .map(|(at, prompt)| (*prompt, names[*at].clone()));
-    named.collect()
+    let mut sources = HashMap::new();
+    for (pool, name) in pools.iter().zip(distinct_names(specs)) {
+        sources.extend(pool.iter().map(|prompt| (*prompt, name.clone())));
+    }
+    sources
 }
