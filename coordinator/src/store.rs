@@ -14,8 +14,8 @@ use tina_run::{
     atomic::{link_or_copy, remove_folder},
     folder::{
         ADAPTERS, CHAT_TEMPLATE_FILE, CHECKPOINTS, CONFIG_FILE, CORRECTIONS_FILE,
-        DATASET_SUMMARY_FILE, FolderError, JOURNAL_FILE, LOCK, LockHolder, PASS_RATES, RunFolder,
-        STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
+        DATASET_SUMMARY_FILE, EXAMPLES_FILE, FolderError, JOURNAL_FILE, LOCK, LockHolder,
+        PASS_RATES, RunFolder, STAGING, TENSORBOARD, TOKENIZER_FILE, lock,
     },
     improvement::{current_improvement, is_improvement},
     journal::{self, Journal, JournalReader},
@@ -377,9 +377,10 @@ fn link_run_files(folder: &Path, stage: &Path) -> io::Result<()> {
     for file in [CONFIG_FILE, TOKENIZER_FILE, DATASET_SUMMARY_FILE] {
         link(&folder.join(file), &stage.join(file))?;
     }
-    let template = folder.join(CHAT_TEMPLATE_FILE);
-    if template.exists() {
-        link(&template, &stage.join(CHAT_TEMPLATE_FILE))?;
+    for file in [CHAT_TEMPLATE_FILE, EXAMPLES_FILE] {
+        if folder.join(file).exists() {
+            link(&folder.join(file), &stage.join(file))?;
+        }
     }
     Ok(())
 }

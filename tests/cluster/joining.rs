@@ -119,7 +119,7 @@ fn a_worker_needs_only_the_join_file_and_gets_the_model_from_the_coordinator() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
 fn a_worker_uses_whichever_address_of_the_join_file_answers() {
     let bench = Bench::new();
-    let mut up = open_run(&bench, &[]);
+    let mut up = open_run(&bench, &["--set", "cluster.listen=0.0.0.0:0"]);
     let text = fs::read_to_string(bench.path("worker.join")).unwrap();
     let mut file: toml::Table = text.parse().unwrap();
     // The certificate doesn't name this address, as it wouldn't name one behind NAT.
@@ -354,4 +354,14 @@ fn with_mutual_tls_the_join_file_has_a_certificate_and_the_dashboard_needs_none(
         let status = http_status(&bench, port, &format!("/{path}"), &token);
         assert_eq!(status, expected, "{path}");
     }
+}
+
+#[test]
+fn a_chosen_loopback_address_is_kept_for_tunnels() {
+    let bench = Bench::new();
+    let _up = open_coordinator(&bench, "open", &[]);
+    let config = fs::read_to_string(bench.path("runs/open/config.toml")).unwrap();
+    assert!(!config.contains("0.0.0.0"), "{config}");
+    let file = fs::read_to_string(bench.path("worker.join")).unwrap();
+    assert!(file.contains("127.0.0.1:"), "{file}");
 }

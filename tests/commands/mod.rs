@@ -8,5 +8,6 @@ mod improve;
 mod init;
 mod monitoring;
 mod reward;
+mod rollouts;
 mod sequences;
 mod sweep;

@@ -102,6 +102,7 @@ fn answers_about_a_run_stay() {
     let live = [&live[..], &[&steps]].concat();
     commands.add("up --json", &[&live[..], &["--resume"]].concat(), "");
     commands.add("run report --json", &["runs/live"], "");
+    commands.add("run rollouts", &["runs/live", "--last-step", "1"], "");
     commands.add("export --json", &["runs/live", "--to", "exported"], "");
     let suite = "--suite held-out --adapter base,latest --samples 2";
     let suite: Vec<&str> = suite.split(' ').collect();

@@ -10,4 +10,5 @@ mod open_steps;
 mod remote_store;
 mod resume;
 mod settings;
+mod stored_examples;
 mod trackers;

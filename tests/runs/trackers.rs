@@ -165,3 +165,19 @@ fn a_missing_client_is_named_by_check_and_by_the_run() {
     run.finish().summary();
     assert!(warnings(&bench).contains(advice), "{}", warnings(&bench));
 }
+
+#[test]
+fn a_deleted_wandb_run_is_replaced_by_one_with_all_steps() {
+    let bench = Bench::new();
+    up(&bench, &["--set=run.steps=1"]).finish().summary();
+    let mut files = fs::read_dir(bench.path("server")).unwrap();
+    let first = files.next().unwrap().unwrap().path();
+    fs::rename(&first, first.with_extension("deleted")).unwrap();
+
+    for steps in ["--set=run.steps=2", "--set=run.steps=3"] {
+        up(&bench, &["--resume", steps]).finish().summary();
+    }
+    let runs = wandb_runs(&bench);
+    assert_eq!(runs.len(), 1, "{}", warnings(&bench));
+    assert_eq!(logged_steps(&runs[0], "train/reward"), [1, 2, 3]);
+}

@@ -29,9 +29,10 @@ const CREDENTIALS: &str = ".credentials";
 const HOSTS_FILE: &str = "hosts.txt";
 
 /// Returns the config overrides with which other machines can connect securely. `earlier_file` is
-/// the join file of a run that is being resumed.
+/// the join file of a run that is being resumed, and `sets` are the values of `--set`.
 pub(crate) fn overrides(
     config: &RunConfig,
+    sets: &[String],
     earlier_file: Option<&Path>,
 ) -> Result<Vec<String>, Failure> {
     let cluster = &config.cluster;
@@ -49,7 +50,16 @@ pub(crate) fn overrides(
         }
     }
     if was_local {
-        listen.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        if is_address_chosen(&cluster.listen, sets) {
+            eprintln!(
+                "note: cluster.listen is {}, so other machines need a tunnel; --set \
+                 cluster.listen=0.0.0.0:{} lets them connect directly",
+                cluster.listen,
+                listen.port()
+            );
+        } else {
+            listen.set_ip(Ipv4Addr::UNSPECIFIED.into());
+        }
         overrides.push(format!("cluster.listen='{listen}'"));
     }
 
@@ -69,6 +79,12 @@ pub(crate) fn overrides(
         overrides.push("cluster.local_status=true".to_owned());
     }
     Ok(overrides)
+}
+
+/// The default address in a file is no choice, because stored and example configs spell it out.
+fn is_address_chosen(listen: &str, sets: &[String]) -> bool {
+    let mut keys = sets.iter().filter_map(|set| set.split('=').next());
+    listen != DEFAULT_ADDRESS || keys.any(|key| key.trim() == "cluster.listen")
 }
 
 /// Writes a worker's join file, and returns how to use it.
@@ -174,7 +190,7 @@ fn certificate_folder(
     // The folder is named after the configured hosts only. The machine's addresses may change, and
     // new certificates would invalidate all join files.
     let mut hosts = Vec::from_iter(advertise.map(|text| Advertised::parse(text).host));
-    if !listen.ip().is_unspecified() {
+    if !listen.ip().is_unspecified() && !is_loopback_ip(listen.ip()) {
         hosts.push(listen.ip().to_string());
     }
     hosts.dedup();

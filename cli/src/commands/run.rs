@@ -1,6 +1,7 @@
 //! `tina run`: the commands that work with the folder of a run.
 
 mod report;
+mod rollouts;
 mod trace;
 
 use crate::Failure;
@@ -9,12 +10,14 @@ use crate::Failure;
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RunCommand {
     Report(report::Args),
+    Rollouts(rollouts::Args),
     Trace(trace::Args),
 }
 
 pub(crate) fn run(command: &RunCommand) -> Result<(), Failure> {
     match command {
         RunCommand::Report(args) => report::run(args),
+        RunCommand::Rollouts(args) => rollouts::run(args),
         RunCommand::Trace(args) => trace::run(args),
     }
 }

@@ -106,7 +106,7 @@ impl ChatSession {
         if args.raw || run.as_ref().is_some_and(|run| !run.data.chat) {
             text.chat = None;
         } else if text.chat.is_none() {
-            return Err("the model has no chat template; use --raw".into());
+            return Err("there is no chat template, because the run has data.chat = false or the model has none; use --raw".into());
         }
         // Use the same prompt format and stop conditions as in training.
         let mut format = match &run {

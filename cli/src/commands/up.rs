@@ -47,7 +47,8 @@ pub(crate) struct RunArgs {
     #[arg(long, conflicts_with_all = ["resume", "resume_or_start"])]
     overwrite: bool,
     /// Let workers on other machines join, and write the file that they need (`tina rollout-worker
-    /// --join FILE`), and one for an operator. Listens beyond loopback, and creates a token and certificates if the config has none
+    /// --join FILE`), and one for an operator. Listens beyond loopback unless cluster.listen is changed, and
+    /// creates a token and certificates if the config has none
     #[arg(long, value_name = "FILE")]
     join_file: Option<PathBuf>,
     /// Evaluate and end after this step. The learning rate follows the whole run's schedule, so --resume gives
@@ -78,7 +79,11 @@ impl RunArgs {
             JoinFile::check_destination(path)?;
             let config = locate_config(&self.config, &sets)?;
             let earlier_file = (self.resume || self.resume_or_start).then_some(path.as_path());
-            sets.extend(remote_workers::overrides(&config, earlier_file)?);
+            sets.extend(remote_workers::overrides(
+                &config,
+                &self.sets,
+                earlier_file,
+            )?);
             // The file is written once the port is known. Missing credentials are reported now.
             JoinFile::new(&locate_config(&self.config, &sets)?, Role::Worker, 0)?;
         }

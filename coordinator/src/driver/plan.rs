@@ -50,6 +50,10 @@ pub enum PlanError {
          one of its tokens; end the chat template's generation prompt with <think>, or set this key to false"
     )]
     ReasoningForbidden,
+    #[error(
+        "constrained decoding doesn't work with this model's tokenizer; remove the constraint from the config"
+    )]
+    CannotConstrain(#[source] tina_model::ModelError),
     #[error("environment.max_tokens: is more than the model's context of {context} tokens")]
     EpisodeTooLong { context: usize },
     #[error(
@@ -112,6 +116,11 @@ pub(super) fn longest_sequence(prepared: &PreparedRun) -> Result<u32, PlanError>
     }
     if constraint_forbids_reasoning(prepared) {
         return Err(PlanError::ReasoningForbidden);
+    }
+    if !config.grammar().is_empty() || config.data.form_field.is_some() {
+        text.tokenizer
+            .token_bytes()
+            .map_err(PlanError::CannotConstrain)?;
     }
 
     let of_suites = suites::longest_sequence(prepared)?;

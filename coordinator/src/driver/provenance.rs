@@ -12,7 +12,10 @@ use tina_data::PromptFrame;
 use tina_model::{LoraConfig, ModelSource, TextModel};
 use tina_run::{
     adapters::{AdapterDir, AdapterMetadata, RetentionPolicy},
-    folder::{CHAT_TEMPLATE_FILE, DATASET_SUMMARY_FILE, FolderError, RunFolder, TOKENIZER_FILE},
+    folder::{
+        CHAT_TEMPLATE_FILE, DATASET_SUMMARY_FILE, EXAMPLES_FILE, FolderError, RunFolder,
+        TOKENIZER_FILE,
+    },
     fork,
     journal::{Journal, JournalError, JournalReader, ResumeState, RunHeader},
     open::Origin,
@@ -24,7 +27,7 @@ use tokio::sync::mpsc;
 use super::{PreparedRun, Training, event_loop::TaskResult};
 use crate::{CoordinatorError, error::model_error};
 
-/// Gives a training run the pass rates that it was filtered by, and a fork its parent's history.
+/// Gives a training run its examples and their pass rates, and a fork its parent's history.
 pub(super) async fn inherit(
     prepared: &PreparedRun,
     training: &Training,
@@ -33,6 +36,10 @@ pub(super) async fn inherit(
     let history = &training.history;
     for copy in &history.pass_rates {
         copy.write(folder.path())?;
+    }
+    // A new run has its examples before it has a journal, so no crash can leave it without them.
+    if prepared.discard_previous {
+        store_examples(prepared, folder).await?;
     }
     let Some(fork) = &history.fork else {
         return Ok(());
@@ -66,6 +73,10 @@ pub(super) async fn write(
     if training.caller.is_none() {
         record.check_resumed_inputs(folder.path())?;
     }
+    // The examples of a resumed run are only replaced once it has accepted them.
+    if !prepared.discard_previous {
+        store_examples(prepared, folder).await?;
+    }
     journal.write(record.journal_write()?);
     for write in training.history.journal_writes() {
         journal.write(write);
@@ -86,6 +97,22 @@ pub(super) async fn write(
     )?;
     folder.replace(DATASET_SUMMARY_FILE, &prepared.data.summary())?;
     Ok(())
+}
+
+async fn store_examples(
+    prepared: &PreparedRun,
+    folder: &RunFolder,
+) -> Result<(), CoordinatorError> {
+    let Some(examples) = prepared.data.snapshot() else {
+        return Ok(());
+    };
+    let path = folder.path().join(EXAMPLES_FILE);
+    let save = move || {
+        examples
+            .save(&path)
+            .map_err(|error| FolderError::file(&path, &error))
+    };
+    Ok(threads::run_blocking(save).await??)
 }
 
 /// Returns the warnings about the config, and about inputs that differ from those of earlier training.

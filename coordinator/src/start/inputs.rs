@@ -2,15 +2,15 @@
 //! dataset. A resumed run gets them from the commits on the Hub that it started with, or from
 //! others with the same files.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use tina_base::digest::Digest;
 use tina_config::RunConfig;
-use tina_data::{Dataset, PromptRenderer};
+use tina_data::{Dataset, EarlierExamples, PromptRenderer};
 use tina_model::{Dtype, ModelSource, TextModel};
 use tina_results::summary::{comparable, is_from_earlier_release};
 use tina_run::{
-    folder::ADAPTERS,
+    folder::{ADAPTERS, EXAMPLES_FILE},
     fork::ForkSource,
     journal::{JournalReader, is_same_on_hub},
     open::{HubCommits, Origin, RunRecord, local_model_digest},
@@ -55,6 +55,7 @@ pub(crate) struct EarlierStart {
     pub(crate) programs: ProgramDigests,
     pub(crate) model_digest: Option<String>,
     dataset_digest: Option<String>,
+    examples_file: Option<PathBuf>,
     origin: Option<Origin>,
     pub(crate) settings: SettingsHistory,
     pub(crate) fingerprint: String,
@@ -104,6 +105,7 @@ impl EarlierStart {
             programs: ProgramDigests::from_json(&journal.program_digests()?),
             model_digest: journal.model_digest()?,
             dataset_digest: Some(journal.dataset_digest()?),
+            examples_file: Some(run_dir.join(EXAMPLES_FILE)),
             origin: Origin::read(journal)?,
             settings: SettingsHistory::read(journal, run_dir)?,
             fingerprint: journal.config()?,
@@ -195,8 +197,11 @@ impl Inputs {
         teacher::check(&config, &text)?;
         let base_model = text.clone();
         let renderer = PromptRenderer::new(&config, &mut text)?;
-        let begun_with = earlier.dataset_digest.as_deref();
-        let data = Dataset::read_again(&config, &renderer, &note, begun_with)
+        let begun_with = EarlierExamples {
+            file: earlier.examples_file.as_deref(),
+            digest: earlier.dataset_digest.as_deref(),
+        };
+        let data = Dataset::for_run(&config, &renderer, &note, begun_with)
             .map_err(|error| error.with_model_mismatch(&config, &base_model))?;
         let data = data.with_suites(&config, &base_model)?;
         let own_template = base_model.chat.as_ref();

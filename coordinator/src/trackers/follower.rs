@@ -9,8 +9,9 @@ use tokio::{
 };
 
 use super::{
-    HOW_TO_CATCH_UP, Outcome, TrackedRun, TrackerError,
+    Outcome, TrackedRun, TrackerError,
     event_files::EventFile,
+    how_to_catch_up,
     records::{Logged, Record},
     title,
     wandb::WandbRun,
@@ -47,8 +48,10 @@ impl Follower {
             let reason = error.to_string().replace('\n', " ");
             let reason = reason.trim_end_matches('.').to_owned();
             if self.outcome.borrow().is_some() {
-                self.run
-                    .warn(format!("{name} lacks steps: {reason}. {HOW_TO_CATCH_UP}"));
+                self.run.warn(format!(
+                    "{name} lacks steps: {reason}. {}",
+                    how_to_catch_up(self.tracker)
+                ));
                 return;
             }
             if reported.as_ref() != Some(&reason) {

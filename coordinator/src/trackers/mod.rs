@@ -44,8 +44,6 @@ use crate::{CoordinatorError, RunEvent, RunSummary, StopRequests};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A longer wait is announced. A run that was interrupted waits only this long.
 const QUIET_WAIT: Duration = Duration::from_secs(2);
-const HOW_TO_CATCH_UP: &str =
-    "`tina up --resume` logs what is missing, even if the run has finished";
 
 #[derive(Debug, thiserror::Error)]
 enum TrackerError {
@@ -90,6 +88,17 @@ impl TrackedRun {
 
 fn take_all(warnings: &Mutex<Vec<String>>) -> Vec<String> {
     std::mem::take(&mut warnings.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+fn how_to_catch_up(tracker: Tracker) -> String {
+    let resume = "`tina up --resume` logs what is missing, even if the run has finished";
+    match tracker {
+        Tracker::TensorBoard => resume.to_owned(),
+        // The client retries a refused ID for longer than a run waits, so the cause may be unknown.
+        Tracker::Wandb => {
+            format!("{resume}. If the W&B run was deleted, also set WANDB_RUN_ID to a new ID")
+        }
+    }
 }
 
 fn title(tracker: Tracker) -> &'static str {
@@ -218,7 +227,8 @@ impl TrackerTasks {
             task.abort();
             let _ = task.await;
             self.run.warn(format!(
-                "{name} didn't finish in time, and may lack steps; {HOW_TO_CATCH_UP}"
+                "{name} didn't finish in time, and may lack steps; {}",
+                how_to_catch_up(*tracker)
             ));
         }
 

@@ -96,7 +96,8 @@ pub(super) fn check_installed() -> Result<(), WandbError> {
     }
 }
 
-/// The process that logs to one W&B run. Dropping it kills the process and W&B's helpers.
+/// The process that logs to one W&B run. Dropping it kills the process and its group. W&B's service
+/// runs outside that group, and exits when it notices that its parent is gone.
 pub(super) struct WandbRun {
     child: Child,
     group: Option<Pid>,

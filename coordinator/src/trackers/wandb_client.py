@@ -27,6 +27,24 @@ LAST_LOGGED = {"step": "tina/last_step", "eval": "tina/last_eval"}
 ORPHAN_SECONDS = 30
 
 
+def successive_ids(first: str) -> list[str]:
+    """The IDs are the same at each start, so a resumed run finds the W&B run that replaced a deleted one."""
+    return [first, *(f"{first}-{number}" for number in range(2, 6))]
+
+
+def init_unless_deleted(ids: list[str], **options: Any) -> Any:
+    """Opens the first of these runs that hasn't been deleted. W&B never accepts such a run's ID again."""
+    import wandb
+
+    for run_id in ids[:-1]:
+        try:
+            return wandb.init(id=run_id, **options)
+        except Exception as error:
+            if "deleted" not in str(error):
+                raise
+    return wandb.init(id=ids[-1], **options)
+
+
 class WandbRun:
     def __init__(self, request: dict[str, Any]) -> None:
         import wandb
@@ -36,8 +54,8 @@ class WandbRun:
         # An offline client can't find out what was logged before, so each start writes the whole run again.
         self._is_offline = settings.mode in ("offline", "dryrun")
         self._is_disabled = settings.mode == "disabled"
-        self._run = wandb.init(
-            id=settings.run_id or request["id"],
+        self._run = init_unless_deleted(
+            [settings.run_id] if settings.run_id else successive_ids(request["id"]),
             name=settings.run_name or request["name"],
             project=settings.project or DEFAULT_PROJECT,
             dir=os.environ.get("WANDB_DIR") or request["folder"],

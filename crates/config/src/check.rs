@@ -20,6 +20,7 @@ pub(super) fn check(config: &RunConfig, reader: &mut ConfigReader) {
     check_grammar(config, reader);
     rewards::check(config, reader);
     check_ports(config, reader);
+    check_addresses(config, reader);
 }
 
 fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
@@ -208,7 +209,7 @@ fn check_grammar(config: &RunConfig, reader: &mut ConfigReader) {
     }
 }
 
-/// Checks the TLS keys, and requires a token and TLS for any address other than loopback.
+/// Checks what must hold even before `--join-file` has added its credentials.
 pub(super) fn check_ports(config: &RunConfig, reader: &mut ConfigReader) {
     let cluster = &config.cluster;
     if cluster.tls_cert.is_some() && cluster.tls_key.is_none() {
@@ -225,9 +226,22 @@ pub(super) fn check_ports(config: &RunConfig, reader: &mut ConfigReader) {
         let message = "needs cluster.tls_client_ca too";
         reader.error_at("cluster.tls_client_dir", message);
     }
-    check_address(config, "cluster.listen", &cluster.listen, reader);
+    check_syntax("cluster.listen", &cluster.listen, reader);
+}
+
+fn check_syntax(key: &str, listen: &str, reader: &mut ConfigReader) {
+    if listen.parse::<SocketAddr>().is_err() {
+        let message = "must be an IP address and a port, e.g. 127.0.0.1:7461 or [::1]:0";
+        reader.error_at(key, message);
+    }
+}
+
+/// Requires a token and TLS for any address other than loopback.
+fn check_addresses(config: &RunConfig, reader: &mut ConfigReader) {
+    check_address(config, "cluster.listen", &config.cluster.listen, reader);
     if config.learner.ranks > 1 {
         let listen = &config.learner.ranks_listen;
+        check_syntax("learner.ranks_listen", listen, reader);
         check_address(config, "learner.ranks_listen", listen, reader);
     }
 }
@@ -235,8 +249,7 @@ pub(super) fn check_ports(config: &RunConfig, reader: &mut ConfigReader) {
 fn check_address(config: &RunConfig, key: &str, listen: &str, reader: &mut ConfigReader) {
     let cluster = &config.cluster;
     let Ok(listen) = listen.parse::<SocketAddr>() else {
-        let message = "must be an IP address and a port, e.g. 127.0.0.1:7461 or [::1]:0";
-        return reader.error_at(key, message);
+        return;
     };
     if is_loopback_ip(listen.ip()) {
         return;

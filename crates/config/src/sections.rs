@@ -188,6 +188,8 @@ section! {
         question_field: Option<String> = None;
         /// Name of the dataset field (column) that holds the reference answer.
         answer_field: Option<String> = None;
+        /// Name of the dataset field (column) that holds the reasoning trace.
+        reasoning_field: Option<String> = None;
         /// Names of the dataset fields that hold context, such as a passage, to place before the
         /// question.
         context_fields: Option<Vec<String>> = None;
@@ -215,11 +217,11 @@ section! {
         /// `arithmetic:TASK` (built in; tasks: add1, add2, addmix, sub2, mul21, add3); a file (JSON, CSV, Parquet
         /// or another format of `docs/data.md`), a folder, or a pattern such as `part-*.jsonl`, relative to the
         /// config file; or a file of a dataset on the Hugging Face hub, `hf:ORG/NAME[@REV]:PATH`. `{00..09}` in a
-        /// name stands for a range of files.
+        /// name stands for a range of files, and `{00..}` for as many as there are.
         source: Option<String> = None;
         /// A mixture of datasets instead of data.source. Each is a `[[data.sources]]` table with
         /// `source` and an optional sampling `weight` (without weights, an epoch contains every
-        /// example once). `question_field`, `answer_field`, `context_fields`, `prompt_template`,
+        /// example once). `question_field`, `answer_field`, `reasoning_field`, `context_fields`, `prompt_template`,
         /// `answer_template`, `system_prompt`, `filter`, `answer` and `limit` override the keys of
         /// `[data]` for that source.
         sources: Vec<SourceSection> = Vec::new();
@@ -234,6 +236,10 @@ section! {
         /// Several fields that form the target together, instead of answer_field: the fields of a
         /// `record`, one flag for each label of `labels`, or the references of `text` and `rewrite`.
         answer_fields: Vec<String> = Vec::new();
+        /// Field with the reasoning trace (chain of thought), as a text or a list of steps. SFT trains
+        /// on it in the model's think tags, before the answer. A source with an answer_field of its
+        /// own doesn't inherit it.
+        reasoning_field: Option<String> = None;
         /// The kind of target, which decides how it is read, written and measured; see
         /// `docs/tasks.md`. With a task, near-duplicates of held-out examples aren't trained on.
         /// Unset: the target is used as it is written, and only the rewards measure it.
@@ -684,6 +690,9 @@ section! {
         question_field: Option<String> = None;
         /// Field of sft.source with the target. Unset: as in `[data]`.
         answer_field: Option<String> = None;
+        /// Field of sft.source with the reasoning trace. Unset: as in `[data]`, unless
+        /// sft.answer_field is set.
+        reasoning_field: Option<String> = None;
         /// Evaluate between SFT and RL, so that the gain of each can be told apart. Like the
         /// last evaluation, this one is skipped if eval.after is false.
         #[change = Resume]

@@ -1,7 +1,8 @@
 //! Reads datasets as earlier releases did. No other module knows which releases there were.
 //!
-//! A resumed run must keep its prompts, but it stores only their hash. So the [`ReaderOptions`] of
-//! each release are tried until the hash matches. Each is defined by what it lacks of the next one.
+//! A resumed run must keep its prompts, but these releases stored only their hash. So the
+//! [`ReaderOptions`] of each are tried until the hash matches. Each is defined by what it lacks of the
+//! next one. The list is complete, because later runs store their examples.
 
 mod csv;
 
@@ -20,11 +21,18 @@ use crate::conversion::{
     fields::first_rows_as,
 };
 
+pub const RELEASE_96BBB406: ReaderOptions = ReaderOptions {
+    name: "96bbb406",
+    thought_markers: false,
+    lists_in_templates: false,
+    ..ReaderOptions::DEFAULT
+};
+
 pub const RELEASE_1C886022: ReaderOptions = ReaderOptions {
     name: "1c886022",
     find_calls: calls_after_last_think_tag,
     reasoning: false,
-    ..ReaderOptions::DEFAULT
+    ..RELEASE_96BBB406
 };
 
 pub const RELEASE_1425F176: ReaderOptions = ReaderOptions {
@@ -73,7 +81,8 @@ pub const RELEASE_B4F79BC: ReaderOptions = ReaderOptions {
 };
 
 /// The newest comes first.
-const RELEASES: [&ReaderOptions; 6] = [
+const RELEASES: [&ReaderOptions; 7] = [
+    &RELEASE_96BBB406,
     &RELEASE_1C886022,
     &RELEASE_1425F176,
     &RELEASE_1BCA4A3C,
@@ -81,6 +90,13 @@ const RELEASES: [&ReaderOptions; 6] = [
     &RELEASE_344026D,
     &RELEASE_B4F79BC,
 ];
+
+pub(crate) fn options_named(name: &str) -> &'static ReaderOptions {
+    let mut releases = RELEASES.into_iter();
+    releases
+        .find(|options| options.name == name)
+        .unwrap_or_default()
+}
 
 fn calls_after_last_think_tag(text: &str, tools: &[Value]) -> Option<ToolCalls> {
     let rest = text.rsplit("</think>").next()?;
@@ -137,7 +153,7 @@ pub(super) fn sample_with_named_fields(
     let is_own = |release: &&ReaderOptions| release.name == format.options.name;
     let first_earlier = RELEASES.iter().position(is_own).map_or(0, |at| at + 1);
     // Releases before bea0253 find the same columns as it does.
-    for options in RELEASES.into_iter().take(4).skip(first_earlier) {
+    for options in RELEASES.into_iter().take(5).skip(first_earlier) {
         if let Ok((true, earlier)) = read(options) {
             return Ok(earlier);
         }

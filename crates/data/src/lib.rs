@@ -41,7 +41,10 @@ pub use conversion::{
 pub use dataset::{
     batch_sizes::EarlierSteps,
     reward_scope::{RewardScope, RowReward},
-    set::{Dataset, Prompt},
+    set::{
+        Dataset, Prompt,
+        stored::{EarlierExamples, ExampleSnapshot},
+    },
     sft::{
         HELD_OUT_LOSS_EXAMPLES, ReplyFormat, SftExample, SftSchedule, SftSequence,
         reference_message, sft_schedule,

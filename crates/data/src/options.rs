@@ -16,10 +16,9 @@ use crate::{
 };
 
 /// How files are parsed and rows are converted. New runs have [`ReaderOptions::DEFAULT`], which
-/// enables everything. A change that alters the prompts of an existing dataset gets a switch here,
-/// so that a stored run can be read without it.
+/// enables everything. The switches are for runs of the releases that didn't store their examples.
 pub struct ReaderOptions {
-    /// Identifies these options in the key of the prompt cache.
+    /// Identifies these options in the key of the prompt cache, and in a run's stored examples.
     pub(super) name: &'static str,
     pub(super) read_table: fn(Text, &str, &FileReading) -> Result<Rows, DataError>,
     pub(super) find_choices: fn(&Row) -> Option<Choices>,
@@ -57,6 +56,10 @@ pub struct ReaderOptions {
     pub(super) xml_encodings_and_breaks: bool,
     /// Reasoning is read from its own fields and content parts, and earlier replies keep theirs.
     pub(super) reasoning: bool,
+    /// For a reasoning model, a thought between `<|begin_of_thought|>` and its end marker is a trace.
+    pub(super) thought_markers: bool,
+    /// A template's placeholder may name a list or an object.
+    pub(super) lists_in_templates: bool,
 }
 
 impl ReaderOptions {
@@ -81,6 +84,8 @@ impl ReaderOptions {
         merged_cells: true,
         xml_encodings_and_breaks: true,
         reasoning: true,
+        thought_markers: true,
+        lists_in_templates: true,
     };
 }
 

@@ -494,8 +494,8 @@ fn what_is_far_too_long_is_skipped_and_named() {
     let notes = std::sync::Mutex::new(Vec::new());
     let note = |text| notes.lock().expect("notes").push(text);
     let prepared = prepare(&config, &note);
-    assert_eq!(prepared.sources[0].report.too_long, 2);
-    assert_eq!(prepared.sources[0].prompts, [0, 1]);
+    assert_eq!(prepared.index.sources[0].report.too_long, 2);
+    assert_eq!(prepared.index.sources[0].prompts, [0, 1]);
     let notes = notes.into_inner().expect("notes");
     assert!(
         notes.len() == 1 && notes[0].contains("example 2 of"),

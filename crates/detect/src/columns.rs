@@ -40,6 +40,10 @@ pub(crate) struct Columns {
     pub(crate) answer: String,
     /// The columns that form the target together. If there are any, they replace `answer`.
     pub(crate) answer_fields: Vec<String>,
+    /// The column with the reasoning that SFT trains on before the answer.
+    pub(crate) reasoning: Option<String>,
+    /// Whether the answer after that reasoning is put into `\boxed{}`.
+    pub(crate) boxes_answers: bool,
     /// Whether no column has references, so that the config names none.
     pub(crate) lacks_references: bool,
     /// Whether each of `answer_fields` is a reference of its own. `answer` is then the first of them.
@@ -76,18 +80,33 @@ impl Columns {
             found = found.for_reward(TargetKind::CheckerData, "--reward names a reward function");
         }
         if found.has_kind(&TargetKind::Tests) {
-            let present = CODE_CONTEXTS
-                .iter()
-                .filter(|name| table.column(name).is_some());
-            let mut contexts = found.contexts.take().unwrap_or_default();
-            contexts.retain(|name| !CODE_CONTEXTS.contains(&name.as_str()));
-            contexts.extend(present.map(|name| (*name).to_owned()));
-            found.contexts = Some(contexts);
+            found.contexts.get_or_insert_default();
+            found.add_code_contexts(table);
         }
         found.add_filters(request, table);
         let notes = notes::on_unused_data(request, table, &found);
         found.notes.extend(notes);
         Ok(found)
+    }
+
+    pub(crate) fn add_code_contexts(&mut self, table: &Table) {
+        let mut contexts = self
+            .contexts
+            .take()
+            .unwrap_or_else(|| self.default_contexts(table));
+        contexts.retain(|name| !CODE_CONTEXTS.contains(&name.as_str()));
+        let present = CODE_CONTEXTS
+            .iter()
+            .filter(|name| table.column(name).is_some());
+        contexts.extend(present.map(|name| (*name).to_owned()));
+        self.contexts = Some(contexts);
+    }
+
+    /// Returns the columns that are known to form the question.
+    pub(crate) fn prompt_fields(&self) -> impl Iterator<Item = &String> {
+        let question = self.question_fields.is_empty().then_some(&self.question);
+        let contexts = self.contexts.iter().flatten();
+        contexts.chain(&self.question_fields).chain(question)
     }
 
     fn find(request: &Request, source: &Source, table: &Table) -> Result<Self, DetectError> {

@@ -9,7 +9,7 @@ use std::path::Path;
 use tina_config::scheme;
 use tina_data::{Example, ProgressCallback};
 use tina_model_files::TextModel;
-use tina_reply::{ThinkBlock, ThinkTags};
+use tina_reply::ThinkTags;
 use tina_reward::task::{TaskName, json_schema};
 
 use self::inspection::Inspection;
@@ -19,9 +19,11 @@ use crate::{
     examples::{self, longest},
     instruction::OwnInstruction,
     kind::Target,
-    prompts::{InstructionPlace, PromptFormat},
+    leaks,
+    prompts::{Instruction, InstructionPlace, PromptFormat},
     rewards::Rewards,
     schedule::Schedule,
+    traces::starts_with_thought,
 };
 
 /// The number of held-out examples, which gives a confidence interval for accuracy that is at most
@@ -123,14 +125,15 @@ impl Method {
             && !kind.has_own_task()
             && *kind != TargetKind::Calls;
         let may_use_sft = !columns.needs_rl && !is_prompted_to_reason;
-        let needs_no_reward = may_use_sft
-            && (kind.suits_sft() || data.has_earlier_replies || data.task == TaskName::Label);
+        let needs_no_reward = columns.reasoning.is_some()
+            || may_use_sft
+                && (kind.suits_sft() || data.has_earlier_replies || data.task == TaskName::Label);
         let has_thoughts = *kind == TargetKind::Reasoning
             || data
                 .survey
                 .targets
                 .iter()
-                .any(|text| ThinkBlock::at_start(text).is_some())
+                .any(|text| starts_with_thought(text))
             || data
                 .survey
                 .read
@@ -150,10 +153,11 @@ impl Method {
 }
 
 impl Limits {
-    /// `room` is the number of tokens that a prompt may have, and also a completion.
+    /// `room` is the number of tokens that a prompt may have, and usually also a completion.
     fn choose(
         data: &Inspection,
         method: Method,
+        template: &str,
         room: usize,
         model: &TextModel,
     ) -> Result<Self, DetectError> {
@@ -183,8 +187,20 @@ impl Limits {
         let longest_prompt = examples::longest_prompt(&data.survey.read.examples, model)?;
         let prompt_tokens = (longest_prompt + TEMPLATE_TOKENS).min(room);
         let has_oversized_targets = method.uses_sft && data.survey.has_oversized_answers;
+        let mut max_prompt_tokens =
+            (prompt_tokens > DEFAULT_MAX_PROMPT_TOKENS).then_some(prompt_tokens);
+
+        // Traces are far longer than their prompts, so they get the context that those don't need.
+        let mut room = room;
+        let has_traces = !with_reasoning.is_empty() || *kind == TargetKind::Reasoning;
+        if has_traces && max_tokens.is_some_and(|tokens| tokens > room) {
+            let frame = examples::template_tokens(template, model)?.unwrap_or(TEMPLATE_TOKENS);
+            let needed = (longest_prompt + frame + SENTENCE_TOKENS).min(room);
+            max_prompt_tokens = Some(needed);
+            room += room - needed;
+        }
         Ok(Self {
-            max_prompt_tokens: (prompt_tokens > DEFAULT_MAX_PROMPT_TOKENS).then_some(prompt_tokens),
+            max_prompt_tokens,
             max_tokens: max_tokens.map(|tokens| tokens.min(room)),
             max_target_tokens: max_tokens
                 .is_some_and(|tokens| tokens > room || has_oversized_targets)
@@ -206,6 +222,13 @@ impl Draft {
         let data = Inspection::new(&found, model, room, note)?;
         data.check_guesses(&found)?;
         data.settle(&mut found);
+        let instruction = Instruction::new(&data.instruction(&found, model), &found);
+        let leaks = leaks::warnings(&found.table, &found.columns, &instruction.fields);
+        found
+            .columns
+            .notes
+            .extend(instruction.notes.iter().cloned().chain(leaks));
+
         let (read, request) = (&data.survey.read, &found.request);
         let method = Method::choose(&data, &found.columns, model);
         let stats = data.stats(model)?;
@@ -217,6 +240,7 @@ impl Draft {
         } else {
             InstructionPlace::End
         };
+        let template = data.prompt_format.template(&instruction, place);
         let is_json = [TaskName::Record, TaskName::Entities].contains(&data.task);
         let schema = is_json.then(|| json_schema(&data.targets())).flatten();
         let tools = request
@@ -237,10 +261,8 @@ impl Draft {
             tools: tools.transpose()?,
             has_one_tool_list: has_one_tool_list(&read.examples),
             prompt_format: data.prompt_format,
-            template: data
-                .prompt_format
-                .template(&data.instruction(&found, model), place),
-            limits: Limits::choose(&data, method, room, model)?,
+            limits: Limits::choose(&data, method, &template, room, model)?,
+            template,
             schema: schema.map(|schema| schema.to_string()),
             all_turns: data.has_earlier_replies,
             skips_thinking: method.skips_thinking,

@@ -3,7 +3,7 @@
 use std::fs;
 
 use tina_data::{Example, Filter, PromptTemplate, RowFormat, ToolList, ToolReader};
-use tina_model_files::{ChatRole, TextModel};
+use tina_model_files::{ChatMessage, ChatRole, TextModel};
 use tina_reward::task::TaskName;
 
 use crate::{DetectError, Request, columns::Columns};
@@ -34,6 +34,7 @@ pub(crate) fn format(
         context_fields: columns.contexts.clone(),
         question_fields: columns.question_fields.clone(),
         answer_fields: columns.answer_fields.clone(),
+        reasoning_field: columns.reasoning.clone(),
         filter: filter.collect::<Result<_, _>>()?,
         ..RowFormat::new(&columns.question, &columns.answer, template)
     })
@@ -90,6 +91,19 @@ pub(crate) fn longest_prompt(
         .iter()
         .filter_map(|one| Some(one.tool_chat.as_ref()?.tools.text()));
     Ok(longest(conversations.iter().map(String::as_str), model)? + longest(tools, model)?)
+}
+
+/// Counts the tokens that a prompt template and the chat template add to a question. Returns `None` if
+/// the chat template refuses such a conversation.
+pub(crate) fn template_tokens(
+    template: &str,
+    model: &TextModel,
+) -> Result<Option<usize>, DetectError> {
+    let text = match &model.chat {
+        Some(chat) => chat.render(&[ChatMessage::user(template)], true).ok(),
+        None => Some(template.to_owned()),
+    };
+    text.map(|text| count_tokens(&text, model)).transpose()
 }
 
 /// Returns the token count of the longest text.

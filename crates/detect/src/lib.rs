@@ -5,7 +5,8 @@
 //! 2. `columns` chooses the question and the reference. `layouts` declares the known layouts, and
 //!    `guess` scores the columns of any other table. `checkers` recognizes data that is meant for a
 //!    reward function, `ground_truth` does so for each source of an RL dataset, and `filters` finds
-//!    the rows to leave out. All of them look at a `table` of the first rows.
+//!    the rows to leave out. `traces` finds reasoning, and `leaks` the inputs that give the answer
+//!    away. All of them look at a `table` of the first rows.
 //! 3. `kind` tells the [`TargetKind`], from which the method, the reward and the [`instruction`]
 //!    follow. `survey` and `examples` read all rows for that.
 //! 4. [`Draft`] chooses the settings, with `schedule` and `recipe` for supervised fine-tuning (SFT),
@@ -24,6 +25,7 @@ mod guess;
 pub mod instruction;
 mod kind;
 mod layouts;
+mod leaks;
 mod locate;
 mod notes;
 mod prompts;
@@ -33,6 +35,7 @@ mod schedule;
 mod splits;
 mod survey;
 mod table;
+mod traces;
 
 use tina_reward::task::TaskName;
 

@@ -14,6 +14,7 @@ use crate::{
     examples,
     splits::training_split,
     table::{Table, first_rows},
+    traces,
 };
 
 /// The most levels of lists that are turned into rows.
@@ -71,8 +72,8 @@ pub fn locate(request: &Request) -> Result<Located, DetectError> {
 impl Located {
     fn new(request: Request) -> Result<Self, DetectError> {
         let source: Source = request.source.parse()?;
-        let table = Table::read(&source)?;
-        let mut columns = Columns::detect(&request, &source, &table);
+        let mut table = Table::read(&source)?;
+        let mut columns = traces::detect_columns(&request, &source, &mut table);
         // A warning about the file often says why a column is missing.
         if let Err(DetectError::Unsure(unsure)) = &mut columns {
             for warning in &table.warnings {

@@ -6,6 +6,7 @@ use crate::{
     Request, TargetKind,
     columns::Columns,
     guess::profile::{Column, ValueType},
+    rewards::has_trl_functions,
     table::Table,
 };
 
@@ -57,12 +58,8 @@ pub(crate) fn on_unused_data(request: &Request, table: &Table, columns: &Columns
              whole; to train on the replies alone, put them in a column of their own".to_owned(),
         );
     }
-    let has_steps = |column: &Column| mostly(&column.cells, |text| text.contains("\n####"));
-    if request.task.is_none() && target.is_some_and(has_steps) {
-        notes.push(
-            "only the result after #### is used; to train on the steps before it: --task reasoning"
-                .to_owned(),
-        );
+    if request.task.is_none() && has_marked_results(table, columns) {
+        notes.push(on_marked_results(request, answer));
     }
     for tools in ["responses_create_params.tools", "extra_info.tools_kwargs"] {
         if table.column(tools).is_some() {
@@ -73,4 +70,33 @@ pub(crate) fn on_unused_data(request: &Request, table: &Table, columns: &Columns
         }
     }
     notes
+}
+
+/// Whether the references are worked answers that end with `#### RESULT`, as in GSM8K.
+pub(crate) fn has_marked_results(table: &Table, columns: &Columns) -> bool {
+    let is_marked = |text: &String| {
+        text.rsplit_once('\n')
+            .is_some_and(|(_, last)| last.starts_with("####"))
+    };
+    let is_passed_whole =
+        columns.answer.starts_with("reward_model.") && columns.has_kind(&TargetKind::CheckerData);
+    let target = table.column(&columns.answer);
+    !is_passed_whole && target.is_some_and(|column| mostly(&column.cells, is_marked))
+}
+
+fn on_marked_results(request: &Request, answer: &str) -> String {
+    match &request.reward {
+        None => {
+            "only the result after #### is used; to train on the steps before it: --task reasoning"
+                .to_owned()
+        }
+        Some(file) if has_trl_functions(&std::fs::read_to_string(file).unwrap_or_default()) => {
+            format!(
+                "the reward functions get the whole column {answer:?}, as in TRL, so they must extract the result after ####"
+            )
+        }
+        Some(_) => format!(
+            "ground_truth is only the result after #### (ground_truth_after); extra_info has the whole column {answer:?}"
+        ),
+    }
 }

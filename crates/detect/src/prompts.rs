@@ -1,10 +1,11 @@
 //! Builds `data.prompt_template`, for chat models and for base models.
 
+use regex::regex;
 use serde_json::Value;
-use tina_data::{PromptTemplate, looks::mostly, rows::field};
+use tina_data::{Choices, PromptTemplate, looks::mostly, rows::field};
 use tina_reply::turn::{REPLY_TOKENS, mentions_reply};
 
-use crate::{columns::Columns, table::Table};
+use crate::{Located, TargetKind, columns::Columns, table::Table};
 
 /// The text with which a base model begins another question after its answer.
 pub(crate) const NEXT_QUESTION: &str = "\nQuestion:";
@@ -24,18 +25,87 @@ pub(crate) enum PromptFormat {
 impl PromptFormat {
     /// Returns the template. An instruction at the start benefits from prefix caching, but if the
     /// question is long, the model follows an instruction at the end better.
-    pub(crate) fn template(self, instruction: &str, place: InstructionPlace) -> String {
-        let instruction = PromptTemplate::escaped(instruction);
+    pub(crate) fn template(self, instruction: &Instruction, place: InstructionPlace) -> String {
+        let Instruction {
+            template: instruction,
+            has_question,
+            ..
+        } = instruction;
         let (before, after) = match self {
             Self::BaseModel => ("Question: ", "\nAnswer:"),
             _ => ("", ""),
         };
         match place {
+            _ if *has_question => format!("{before}{instruction}{after}"),
             _ if instruction.is_empty() => format!("{before}{{question}}{after}"),
             InstructionPlace::Start => format!("{instruction}\n\n{before}{{question}}{after}"),
             InstructionPlace::End => format!("{before}{{question}}\n{instruction}{after}"),
         }
     }
+}
+
+/// An instruction as a part of a template.
+#[derive(Default)]
+pub(crate) struct Instruction {
+    template: String,
+    /// The columns that its placeholders name.
+    pub(crate) fields: Vec<String>,
+    /// Whether those make up the whole question.
+    has_question: bool,
+    pub(crate) notes: Vec<String>,
+}
+
+impl Instruction {
+    /// In the user's own instruction, `{name}` is a placeholder if it names an input column. All other
+    /// braces are text, as in `\boxed{answer}` or JSON.
+    pub(crate) fn new(text: &str, found: &Located) -> Self {
+        let mut instruction = Self::default();
+        let mut copied = 0;
+        let given = found.request.instruction.as_ref().map_or("", |_| text);
+        for braces in regex!(r"(?:\\[a-zA-Z]+)?\{\w[\w. -]*\}").find_iter(given) {
+            let Some(name) = braces.as_str().strip_prefix('{') else {
+                continue;
+            };
+            let name = name.trim_end_matches('}');
+            if is_input(name, found) {
+                instruction.template += &PromptTemplate::escaped(&text[copied..braces.start()]);
+                instruction.template += braces.as_str();
+                instruction.fields.push(name.to_owned());
+                copied = braces.end();
+            } else {
+                instruction.notes.push(format!(
+                    "{{{name}}} in the instruction names no input column, so the model sees it as it is \
+                     written (data.prompt_template)"
+                ));
+            }
+        }
+        instruction.template += &PromptTemplate::escaped(&text[copied..]);
+
+        // Only `{question}` brings a row's choices and its Alpaca-style input along.
+        let fields = &instruction.fields;
+        let has_more = found.table.has("input") && !fields.iter().any(|name| name == "input")
+            || Choices::named_by(&found.table.rows, &found.columns.answer).is_some();
+        instruction.has_question = fields.iter().any(|name| name == "question")
+            || !has_more
+                && found
+                    .columns
+                    .prompt_fields()
+                    .all(|name| fields.contains(name));
+        instruction
+    }
+}
+
+fn is_input(name: &str, found: &Located) -> bool {
+    let columns = &found.columns;
+    let mut targets = columns
+        .answer_fields
+        .iter()
+        .chain([&columns.answer])
+        .chain(&columns.reasoning);
+    // A checker's data, such as the goal of a puzzle, may be a part of the question too.
+    let is_target =
+        targets.any(|target| target == name) && !columns.has_kind(&TargetKind::CheckerData);
+    name == "question" || name != "answer" && !is_target && found.table.has(name)
 }
 
 #[derive(Clone, Copy, Debug)]

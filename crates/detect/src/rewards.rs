@@ -9,7 +9,7 @@ use regex::Regex;
 use tina_reply::turn::mentions_reply;
 use toml::Value;
 
-use crate::{Located, TargetKind, layouts::REASONING_GYM};
+use crate::{Located, TargetKind, layouts::REASONING_GYM, notes::has_marked_results};
 
 const PLACEHOLDER: &str = include_str!("rewards/placeholder.py");
 const REASONING_GYM_REWARD: &str = include_str!("rewards/reasoning_gym_reward.py");
@@ -57,7 +57,7 @@ impl Rewards {
         };
         let Some(sources) = &columns.mixed_sources else {
             return Self {
-                toml: functions(&path).join("\n"),
+                toml: functions(found, &path).join("\n"),
                 file: Some(function_file(found, path)),
             };
         };
@@ -68,7 +68,7 @@ impl Rewards {
                 vec![built_in(&TargetKind::Formula).to_owned()],
             ),
             (&sources.with_tests, vec![code(&columns.answer)]),
-            (&sources.others, functions(&path)),
+            (&sources.others, functions(found, &path)),
         ] {
             if names.is_empty() {
                 continue;
@@ -120,6 +120,10 @@ fn trl_functions(code: &str) -> Vec<&str> {
     names
 }
 
+pub(crate) fn has_trl_functions(code: &str) -> bool {
+    !code.contains("compute_score") && !trl_functions(code).is_empty()
+}
+
 fn trl_function(path: &Path, name: &str) -> String {
     format!(
         "[[reward]]\n# A reward function as in TRL. The rewards of all such tables are added; remove those that \
@@ -130,21 +134,24 @@ fn trl_function(path: &Path, name: &str) -> String {
 }
 
 /// Returns a table for the file's `compute_score`, or else one for each of its TRL functions.
-fn functions(path: &Path) -> Vec<String> {
+fn functions(found: &Located, path: &Path) -> Vec<String> {
     let code = std::fs::read_to_string(path).unwrap_or_default();
-    let names = trl_functions(&code);
-    if names.is_empty() || code.contains("compute_score") {
-        return vec![compute_score(path, &code)];
+    if !has_trl_functions(&code) {
+        return vec![compute_score(found, path, &code)];
     }
+    let names = trl_functions(&code);
     names.iter().map(|name| trl_function(path, name)).collect()
 }
 
-fn compute_score(path: &Path, code: &str) -> String {
+fn compute_score(found: &Located, path: &Path, code: &str) -> String {
     let mut toml = format!(
         "[[reward]]\n# The function compute_score(data_source, solution_str, ground_truth, extra_info) of this file, as in verl.\n\
          kind = \"python\"\nname = \"score\"\npath = {}\n",
         Value::from(path.display().to_string())
     );
+    if has_marked_results(&found.table, &found.columns) {
+        toml += "# ground_truth is only the result after this marker. Remove the key for the whole answer.\nground_truth_after = \"####\"\n";
+    }
     if mentions_reply(code) {
         toml += "# The file looks for the start of the model's turn, so solution_str includes the prompt.\nwith_prompt = true\n";
     }

@@ -204,8 +204,8 @@ impl<'a> ParsedReply<'a> {
 
 /// Returns the name of the block that is open at the start of a completion.
 fn open_block(prompt: &str, mode: ReasoningMode) -> Option<String> {
-    match Tag::at_end(prompt) {
-        Some(tag) if !tag.closes => Some(tag.name),
+    match Tag::left_open(prompt) {
+        Some(tag) => Some(tag.name),
         _ if ReplyStart::after(prompt, mode) == ReplyStart::Required => Some(THINK.to_owned()),
         _ => None,
     }
@@ -250,6 +250,21 @@ mod tests {
                 Some("Write `</think>`"),
             ),
             ("?<think>\n", "4", None, None),
+            ("?<|assistant|>\n<think>\nOkay, so", " 4", None, None),
+            (
+                "?\nAssistant: <think>So",
+                " 3</think>4",
+                Some("4"),
+                Some("4"),
+            ),
+            (
+                "Begin with\n<think>\nnow.<|assistant|>",
+                "4",
+                Some("4"),
+                None,
+            ),
+            ("Assistant: <think>Hm<|end|><|bot|>", "4", Some("4"), None),
+            ("Reason after <think> and answer.", "4", Some("4"), None),
             ("?<reasoning>", "3</reasoning>4", Some("4"), Some("4")),
             ("?<think>\n\n</think>\n\n", "4", Some("4"), Some("4")),
         ] {

@@ -27,15 +27,17 @@ pub enum ReplyStart {
 }
 
 impl ReplyStart {
-    /// Decoding this many tokens at the end of a prompt is enough for [`Self::after`].
-    pub const PROMPT_TOKENS: usize = 32;
+    /// Decoding this many tokens at the end of a prompt is enough for [`Self::after`], unless it
+    /// prefills more reasoning than that.
+    pub const PROMPT_TOKENS: usize = 256;
 
     /// `prompt` must include its special tokens.
     pub fn after(prompt: &str, mode: ReasoningMode) -> Self {
         let prompt = prompt.trim_end();
         let before_answer = prompt.trim_end_matches(ANSWER_TAG).trim_end();
+        let opened = Tag::left_open(prompt).map(|tag| &prompt[tag.span]);
         for tags in ThinkTags::ALL {
-            if prompt.ends_with(tags.open) {
+            if opened == Some(tags.open) {
                 return Self::Opened(tags);
             }
             if before_answer.ends_with(tags.close) {
@@ -53,8 +55,12 @@ impl ReplyStart {
 const ANSWER_TAG: &str = "<answer>";
 
 /// Returns the tags at the end of a prompt, with which the chat template has begun the reply.
+/// This includes any words of a thought that it has begun.
 pub fn prefilled_tags(prompt: &str) -> &str {
     let mut before = prompt.trim_end().trim_end_matches(ANSWER_TAG);
+    if let Some(tag) = Tag::left_open(prompt) {
+        before = &prompt[..tag.span.start];
+    }
     let tags: Vec<Tag> = Tag::find_all(before).collect();
     for tag in tags.iter().rev() {
         if tag.span.end < before.trim_end().len() {

@@ -5,6 +5,8 @@ use std::ops::Range;
 use regex::{Match, Regex, regex};
 use serde_json::Value;
 
+use crate::turn::prefill;
+
 /// The tags between which a family of reasoning models was trained to think.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThinkTags {
@@ -88,11 +90,26 @@ impl Tag {
         reasoning_tag().find_iter(text).map(Self::new)
     }
 
-    /// Returns the tag with which a text ends, apart from whitespace.
-    pub(crate) fn at_end(text: &str) -> Option<Self> {
-        let text = text.trim_end();
-        let last = Self::new(reasoning_tag().find_iter(text).last()?);
-        (last.span.end == text.len()).then_some(last)
+    /// Returns the tag with which a prompt has opened the model's reasoning. The first words of the
+    /// reasoning may follow it.
+    pub(crate) fn left_open(prompt: &str) -> Option<Self> {
+        let last = Self::new(reasoning_tag().find_iter(prompt).last()?);
+        if last.closes {
+            return None;
+        }
+        let words = &prompt[last.span.end..];
+        if words.trim().is_empty() {
+            return Some(last);
+        }
+
+        // Instructions name the tag too, so it must begin a line of the model's own, unfinished turn.
+        let turn_start = prompt.len() - prefill(prompt)?.len();
+        let before = prompt
+            .get(turn_start..last.span.start)?
+            .trim_end_matches(' ');
+        let begins_line = before.is_empty() || before.ends_with('\n');
+        let has_turn_ended = words.contains("<|") || words.contains("</s>");
+        (begins_line && !has_turn_ended && !last.is_mention(prompt)).then_some(last)
     }
 
     fn new(found: Match<'_>) -> Self {

@@ -12,6 +12,8 @@ pub struct ThinkBlock<'a> {
 }
 
 impl<'a> ThinkBlock<'a> {
+    pub const THOUGHT_MARKER: &'static str = "<|begin_of_thought|>";
+
     /// Returns the block at the start of a message. Its opening tag may be missing, as in traces
     /// that were sampled with a template that prefills it.
     pub fn at_start(message: &'a str) -> Option<Self> {
@@ -36,6 +38,18 @@ impl<'a> ThinkBlock<'a> {
         Some(Self {
             reasoning: &message[..first.span.start],
             rest: Some(&message[first.span.end..]),
+        })
+    }
+
+    /// Splits a message at the markers of OpenThoughts and Sky-T1, which no chat template knows. Both
+    /// parts are trimmed.
+    pub fn in_thought_markers(message: &'a str) -> Option<Self> {
+        let inside = message.trim_start().strip_prefix(Self::THOUGHT_MARKER)?;
+        let (reasoning, rest) = inside.split_once("<|end_of_thought|>")?;
+        let rest = rest.trim().trim_start_matches("<|begin_of_solution|>");
+        Some(Self {
+            reasoning: reasoning.trim(),
+            rest: Some(rest.trim_end_matches("<|end_of_solution|>").trim()),
         })
     }
 

@@ -15,3 +15,18 @@ const PLAIN_REPLY: &str = "Assistant:";
 pub fn mentions_reply(text: &str) -> bool {
     text.contains(PLAIN_REPLY) || REPLY_TOKENS.iter().any(|token| text.contains(token))
 }
+
+/// Returns the text with which a prompt has begun the model's reply, if the start of that turn is
+/// marked in a known way.
+pub(crate) fn prefill(prompt: &str) -> Option<&str> {
+    let others = [
+        PLAIN_REPLY,
+        "\nAnswer:",
+        "[/INST]",
+        "<seed:bos>assistant",
+        "<|CHATBOT_TOKEN|>",
+    ];
+    let markers = REPLY_TOKENS.into_iter().chain(others);
+    let ends = markers.filter_map(|marker| Some(prompt.rfind(marker)? + marker.len()));
+    Some(prompt[ends.max()?..].trim_start_matches(':'))
+}

@@ -19,6 +19,9 @@ section! {
         kwargs: Arguments = Arguments::default();
         /// Whether `solution_str` begins with the prompt, as it did in early versions of verl.
         with_prompt: bool = false;
+        /// `ground_truth` is only the part of the reference answer after this marker, such as `####`
+        /// in GSM8K. A number there loses its thousands separators. Unset: the whole answer.
+        ground_truth_after: Option<String> = None;
         /// What a function that takes a batch, as TRL's do, gets in one call. `step`: all completions
         /// of a step or evaluation, ordered by group; `completion`: a list of one. Unset: `step`.
         per: Option<RequestScope> = None;

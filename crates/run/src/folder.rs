@@ -48,6 +48,9 @@ pub const CHAT_TEMPLATE_FILE: &str = "training_template.jinja";
 /// The file with the dataset summary: the number of examples and which rows were skipped.
 pub const DATASET_SUMMARY_FILE: &str = "problems.txt";
 
+/// The run's copy of its prepared examples.
+pub const EXAMPLES_FILE: &str = "prepared-examples.jsonl.gz";
+
 /// The file with user feedback on the model's responses. It is user data, so `--overwrite` keeps
 /// it.
 pub const CORRECTIONS_FILE: &str = "corrections.jsonl";
@@ -76,6 +79,7 @@ const RUN_FILES: &[&str] = &[
     TOKENIZER_FILE,
     CHAT_TEMPLATE_FILE,
     DATASET_SUMMARY_FILE,
+    EXAMPLES_FILE,
     ADDRESS_FILE,
     "learner.addr",
     ADAPTERS,

@@ -12,6 +12,7 @@
 //! - [`fork`] starts a run from a step of another. [`settings_history`] knows the config of each step.
 //! - [`provenance`] records what an adapter was trained on, and [`RunIdentity`] tells a run from the
 //!   one that replaces it.
+//! - [`rollouts`] exports the completions that the steps sampled.
 //! - [`usage_example`] picks a prompt of the run that shows how to use its model.
 //! - [`attempt`] records whether the run is in progress, and its [`EndReason`]. [`messages`] stores
 //!   its warnings and the error of a failed run, and [`logs`] the output of its child processes.
@@ -31,6 +32,7 @@ pub mod logs;
 pub mod messages;
 pub mod open;
 pub mod provenance;
+pub mod rollouts;
 pub mod settings_history;
 pub mod status;
 pub mod usage_example;

@@ -27,14 +27,21 @@ pub(crate) fn renderer<'a>(
     format: &'a ChatFormat,
 ) -> Result<Renderer<'a>, ApiError> {
     let Some(template) = &format.text.chat else {
-        let problem = "the model has no chat template; use /v1/completions";
+        let problem = "there is no chat template, because the run has data.chat = false or the \
+                       model has none; use /v1/completions";
         return Err(ApiError::field("messages", problem));
     };
     if fields.get("continue_final_message")?.unwrap_or(false) {
         let problem = "is not supported; use /v1/completions with the text so far";
         return Err(ApiError::field("continue_final_message", problem));
     }
-    let arguments = fields.get("chat_template_kwargs")?.unwrap_or_default();
+    let mut arguments: Map<String, Value> = fields.get("chat_template_kwargs")?.unwrap_or_default();
+    if fields
+        .value("reasoning_effort")
+        .is_some_and(|effort| effort == "none")
+    {
+        arguments.entry("enable_thinking").or_insert(false.into());
+    }
     let renderer = Renderer::new(template, &format.text.tokenizer, tools, arguments);
     let begins = fields.get("add_generation_prompt")?.unwrap_or(true);
     Ok(renderer.with_generation_prompt(begins))

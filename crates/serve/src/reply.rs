@@ -109,7 +109,7 @@ impl Reply {
             if self.plan.chat {
                 let calls = choice.calls(self);
                 let silent = choice.text.is_empty() && !calls.is_empty();
-                let content = (!silent).then_some(&choice.text);
+                let content = (!silent).then(|| self.plan.opened_reasoning.clone() + &choice.text);
                 one["message"] = json!({"role": "assistant", "content": content});
                 if let Some(thoughts) = choice.thoughts() {
                     one["message"]["reasoning_content"] = thoughts.into();
@@ -155,7 +155,13 @@ impl Reply {
         };
         let deltas = choice.take_deltas(self).into_iter();
         let chunks = deltas.map(|delta| match delta {
-            Delta::Begin => chunk(json!({"role": "assistant", "content": ""}), Value::Null),
+            Delta::Begin => {
+                let content = &self.plan.opened_reasoning;
+                chunk(
+                    json!({"role": "assistant", "content": content}),
+                    Value::Null,
+                )
+            }
             Delta::Reasoning(thoughts) => {
                 chunk(json!({"reasoning_content": thoughts}), Value::Null)
             }

@@ -6,7 +6,7 @@ use tina_config::{MAX_STOP_BYTES, MAX_STOPS};
 use tina_grammar::Grammar;
 use tina_model::Distribution;
 use tina_proto::v1::SamplingParams;
-use tina_reply::ReasoningMode;
+use tina_reply::{ReasoningMode, ReplyStart, prefilled_tags};
 
 use crate::{ApiError, ChatFormat, ServedModel, UserPromptTemplate, grammar, messages};
 
@@ -26,6 +26,10 @@ pub(crate) struct GenerationRequest {
     pub(crate) reasoning: ReasoningMode,
     /// Whether this is a chat completion rather than a text completion.
     pub(crate) chat: bool,
+    /// The start of a think block that the chat template has opened. A chat completion's `content`
+    /// repeats it, because clients recognize reasoning by its opening tag. It is empty in an
+    /// environment, whose program must send the reply back as it was sampled.
+    pub(crate) opened_reasoning: String,
     pub(crate) prompts: Vec<Vec<u32>>,
     /// The original messages, kept only if the server collects feedback.
     pub(crate) messages: Option<Vec<Value>>,
@@ -127,6 +131,12 @@ pub(crate) fn chat(
         let tokens = format.text.tokenizer.encode(text);
         tokens.map_err(|error| ApiError::field("messages", error))
     })?;
+    let prompt_end = tina_grammar::prompt_end(plan.prompt_of(0), &format.text.tokenizer)?;
+    let start = ReplyStart::after(&prompt_end, plan.reasoning);
+    // The reasoning before a structured output has a field of its own.
+    if matches!(start, ReplyStart::Opened(_)) && !plan.has_grammar() {
+        plan.opened_reasoning = prefilled_tags(&prompt_end).to_owned();
+    }
     if served.feedback.is_some() {
         plan.messages = Fields(body).get("messages")?;
     }

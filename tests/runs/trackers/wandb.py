@@ -25,6 +25,8 @@ class Run:
         self.url = f"stand-in/{options['id']}"
         self._path = SERVER / f"{options['id']}.jsonl"
         self.summary: dict[str, Any] = {}
+        if self._path.with_suffix(".deleted").exists():
+            raise ConnectionError("Timed out while retrying: HTTP 409: this run was deleted")
         if self._path.exists():
             if options["resume"] != "allow":
                 raise ValueError("the run exists")

@@ -1,6 +1,10 @@
 //! Runs the binary with scripted reasoning models.
 
-use std::fs;
+use std::{
+    fs,
+    io::{self, Write as _},
+    net::TcpStream,
+};
 
 use serde_json::{Value, json};
 
@@ -9,7 +13,7 @@ use super::{
     scripted::{END, Scripted, TagTokens, Template},
     write_run,
 };
-use crate::fixtures::{Bench, tina};
+use crate::fixtures::{Bench, PATIENCE, Server, tina};
 
 const CORRECT: [&str; 5] = [
     "<think>",
@@ -193,4 +197,97 @@ fn slow_every_recipe_takes_a_step() {
             "{name}"
         );
     }
+}
+
+fn chat(server: &Server, mut request: Value) -> String {
+    request["model"] = "base".into();
+    request["messages"] = json!([{"role": "user", "content": "?"}]);
+    let body = request.to_string();
+    let address = &server.address;
+    let head = format!(
+        "POST /v1/chat/completions HTTP/1.0\r\nHost: {address}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    );
+
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.write_all((head + &body).as_bytes()).unwrap();
+    let answer = io::read_to_string(stream).unwrap();
+    answer.split_once("\r\n\r\n").unwrap().1.to_owned()
+}
+
+#[test]
+fn a_chat_completion_has_the_opening_tag_that_the_template_wrote() {
+    let bench = Bench::new();
+    Scripted::new(Template::Opened, TagTokens::Added).write(&bench, &CORRECT[1..]);
+    let server = Server::start(&bench, &["serve", "model"]);
+    let expected = format!("<think>\n{}", CORRECT[1..4].concat());
+
+    let whole: Value = chat(&server, json!({})).parse().unwrap();
+    assert_eq!(whole["choices"][0]["message"]["content"], expected);
+    let mut streamed = String::new();
+    for event in chat(&server, json!({"stream": true})).split("data: ") {
+        let chunk: Value = event.parse().unwrap_or_default();
+        streamed += chunk["choices"][0]["delta"]["content"]
+            .as_str()
+            .unwrap_or_default();
+    }
+    assert_eq!(streamed, expected);
+}
+
+#[test]
+fn a_chat_completion_without_reasoning_effort_has_thinking_off() {
+    let bench = Bench::new();
+    Scripted::new(Template::Switchable, TagTokens::Added).write(&bench, &CORRECT);
+    let server = Server::start(&bench, &["serve", "model"]);
+    let length = |request| {
+        chat(&server, request).parse::<Value>().unwrap()["usage"]["prompt_tokens"].clone()
+    };
+
+    let without = length(json!({"chat_template_kwargs": {"enable_thinking": false}}));
+    assert_eq!(length(json!({"reasoning_effort": "none"})), without);
+    assert_ne!(length(json!({"reasoning_effort": "low"})), without);
+}
+
+#[test]
+fn a_chat_with_a_run_without_a_template_names_the_key() {
+    let bench = Bench::new();
+    bench
+        .up("raw", &["--set=run.steps=1", "--set=data.chat=false"])
+        .finish()
+        .summary();
+    let error = chat(&Server::start(&bench, &["serve", "runs/raw"]), json!({}));
+    assert!(error.contains("data.chat = false"), "{error}");
+}
+
+#[test]
+fn a_custom_reward_gets_the_result_that_init_promises() {
+    let bench = Bench::new();
+    let row = |at| json!({"question": format!("What is {at} + 1000?"), "answer": format!("I add.\n#### 1,00{at}")});
+    write_run(&bench, &Vec::from_iter((0..8).map(row)), "");
+    let program =
+        "def compute_score(solution_str, ground_truth):\n    return int(ground_truth) // 1000\n";
+    fs::write(bench.path("own.py"), program).unwrap();
+
+    let init = bench.run(&[
+        "init",
+        "rows.jsonl",
+        "--model=model",
+        "--reward=own.py",
+        "--out=run.toml",
+        "--overwrite",
+    ]);
+    assert!(
+        init.stdout.contains("only the result after ####"),
+        "{}",
+        init.stderr
+    );
+    let short = [
+        "--set=run.steps=1",
+        "--set=sampling.max_tokens=4",
+        "--set=cluster.listen=127.0.0.1:0",
+        "--set=cluster.page_port=0",
+    ];
+    bench.up("own", &short).finish().summary();
+    assert_eq!(bench.steps("own")[0].reward_mean, 1.0);
 }

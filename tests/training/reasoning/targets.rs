@@ -2,7 +2,11 @@
 
 use serde_json::{Value, json};
 use tina_coordinator::load_config;
-use tina_data::{Dataset, PromptRenderer, ReaderOptions, legacy::RELEASE_1C886022, sft_schedule};
+use tina_data::{
+    Dataset, PromptRenderer, ReaderOptions,
+    legacy::{RELEASE_1C886022, RELEASE_96BBB406},
+    sft_schedule,
+};
 use tina_reply::ThinkTags;
 
 use super::{
@@ -12,6 +16,9 @@ use super::{
 use crate::fixtures::Bench;
 
 const TRACE: &str = "<think>\nHm.\n</think>\n\n4";
+
+const MARKED: &str =
+    "<|begin_of_thought|>\nHm.\n<|end_of_thought|>\n<|begin_of_solution|>\n4\n<|end_of_solution|>";
 
 struct Trained {
     /// The last reply, and then the earlier ones that have sequences of their own.
@@ -79,6 +86,23 @@ fn a_target_has_one_think_block_however_the_dataset_stores_it() {
             solution,
         ),
         (json!({"problem": "2 + 2?", "answer": TRACE}), ""),
+        (
+            json!({"problem": "2 + 2?", "answer": "4", "cot": "Hm."}),
+            "data.reasoning_field = 'cot'",
+        ),
+        (
+            json!({"problem": "2 + 2?", "answer": "4", "cot": ["<think>Hm.</think>"]}),
+            "data.reasoning_field = 'cot'",
+        ),
+        (
+            json!({"problem": "2 + 2?", "answer": "four", "reply": "4", "cot": "Hm."}),
+            "data.reasoning_field = 'cot'\nsft.solution_field = 'reply'",
+        ),
+        (
+            json!({"problem": "2 + 2?", "answer": "4", "cot": "Hm."}),
+            "sft.source = 'rows.jsonl'\nsft.reasoning_field = 'cot'",
+        ),
+        (conversation(&[json!({"content": MARKED})]), ""),
         (
             conversation(&[json!({"content": TRACE})]),
             "data.task = 'reasoning'",
@@ -185,5 +209,17 @@ fn a_closing_tag_alone_is_text_for_a_model_that_does_not_think() {
     assert_eq!(
         trained(plain, &json!({"problem": "How?", "answer": answer}), "").targets,
         [answer]
+    );
+}
+
+#[test]
+fn thought_markers_stay_text_for_other_models_and_in_earlier_runs() {
+    let row = conversation(&[json!({"content": MARKED})]);
+    let plain = Scripted::new(Template::Plain, TagTokens::Characters);
+    assert_eq!(trained(plain, &row, "").targets, [MARKED]);
+    let earlier = resumed(model(Template::Switchable), &row, "", &RELEASE_96BBB406);
+    assert_eq!(
+        earlier.targets,
+        [format!("<think>\n\n</think>\n\n{MARKED}")]
     );
 }

@@ -19,7 +19,7 @@ use super::{
     target,
     tokenized::TokenizedRow,
     tools::{ToolChat, ToolReader, ToolRow},
-    traces::{joined, reasoning_of},
+    traces::{joined, read_trace, reasoning_of},
     transcript::split_prompt,
 };
 use crate::{
@@ -113,6 +113,7 @@ pub fn read_example(
         has_earlier_reasoning: format.options.reasoning
             && example.history().iter().any(has_reasoning),
         id: name(row, prefix, line),
+        reasoning: read_trace(row, format)?.or(example.reasoning),
         row: keeps_row.then(|| json(row).into()),
         ..example
     })
@@ -124,7 +125,9 @@ pub fn read_raw_target(row: &Row, format: &RowFormat) -> Option<RawTarget> {
     let input = read_conversation(&row, format).ok()?.question;
     let value = target::value(&row, format).unwrap_or_default();
     let texts = reference_answers(&row, format, None).unwrap_or_default();
-    Some(target::raw(&row, format, value, texts, &input))
+    let mut raw = target::raw(&row, format, value, texts, &input);
+    raw.reasoning = read_trace(&row, format).ok()?.or(raw.reasoning);
+    Some(raw)
 }
 
 /// Replaces a dialogue that holds both the question and the answer by its messages.
@@ -235,7 +238,7 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
         let filled = template.fill(|name| match name {
             "question" => Some(question.clone()),
             "answer" => answer.cloned(),
-            _ => text(&*field(row, name)?),
+            _ => placeholder_text(&*field(row, name)?, format),
         });
         filled.map_err(|name| missing(row, &name, key))
     };
@@ -256,6 +259,14 @@ fn without_tools(row: &Row, format: &RowFormat) -> Result<Example, String> {
         prompt,
         ..Example::default()
     })
+}
+
+/// Writes a field for a template. The items of a list are joined by commas, and a structure is JSON.
+fn placeholder_text(value: &Value, format: &RowFormat) -> Option<String> {
+    if format.options.lists_in_templates && (value.is_array() || value.is_object()) {
+        return Some(question(value).unwrap_or_else(|| value.to_string()));
+    }
+    text(value)
 }
 
 /// Reads a function-calling example. The prompt template applies only to the last user message.

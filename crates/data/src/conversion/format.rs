@@ -24,6 +24,10 @@ pub struct RowFormat {
     pub answer_field: String,
     /// The fields that form the target together. If there are any, they replace `answer_field`.
     pub answer_fields: Vec<String>,
+    /// The field with the reasoning that leads to the answer.
+    pub reasoning_field: Option<String>,
+    /// Whether the rows are only evaluated, so that they needn't have `reasoning_field`.
+    pub is_held_out: bool,
     /// The task that writes the target. Without one, the target is used as the row has it.
     pub task: Option<TaskName>,
     /// Whether the task may merge rows that have the same input.
@@ -83,6 +87,8 @@ impl Default for RowFormat {
             question_fields: Vec::new(),
             answer_field: "answer".to_owned(),
             answer_fields: Vec::new(),
+            reasoning_field: None,
+            is_held_out: false,
             task: None,
             merges_rows: false,
             context_fields: None,
@@ -124,6 +130,9 @@ impl RowFormat {
     /// class names.
     pub fn completed(&self, sample: &[Row], fields: &Fields) -> Self {
         let mut format = self.clone();
+        if format.is_held_out {
+            format.reasoning_field.take_if(|name| !fields.has(name));
+        }
         if format.is_task || format.is_tokenized {
             return format;
         }
@@ -224,6 +233,7 @@ impl RowFormat {
             .chain(self.answer_fields.iter().map(String::as_str))
             .chain(self.parts.fields().map(String::as_str))
             .chain(self.filter.iter().map(Filter::field))
+            .chain(self.reasoning_field.as_deref())
             .chain(self.form_field.as_deref())
             .chain(self.signature_from.as_deref())
             // In templates, `question` and `answer` are placeholders rather than field names.

@@ -64,6 +64,7 @@ impl Parts {
             let mut template = format.template.fields();
             format.question_sources().iter().any(|field| field == name)
                 || format.answer_field == name
+                || format.reasoning_field.as_deref() == Some(name)
                 || format.answer_fields.iter().any(|field| field == name)
                 || template.any(|field| field == name)
         };

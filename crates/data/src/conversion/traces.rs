@@ -6,11 +6,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tina_model_files::{ChatMessage, ChatRole};
 use tina_reply::ThinkBlock;
+use tina_reward::ReferenceAnswer;
+
+use crate::{
+    Prompt, RowFormat,
+    rows::{Row, field, shown},
+};
 
 /// The keys under which APIs and datasets store the reasoning of a message.
 const REASONING_KEYS: [&str; 3] = ["reasoning_content", "reasoning", "thinking"];
 
-/// The reasoning of an example that is in neither its prompt nor its reference answer.
+/// The reasoning of an example that is in neither its prompt nor its reference answer. Runs store
+/// it as JSON with these field names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traces {
     /// The reasoning that leads to the first reference answer.
@@ -57,6 +64,51 @@ pub(crate) fn joined<'a>(reasoning: Option<&str>, answer: &'a str) -> Cow<'a, st
         Some(reasoning) => format!("{}\n{reasoning}\n{}\n\n{answer}", tags.open, tags.close).into(),
         None => answer.into(),
     }
+}
+
+/// Reads a row's `data.reasoning_field`. A row may lack a trace, as in datasets for hybrid models.
+pub(crate) fn read_trace(row: &Row, format: &RowFormat) -> Result<Option<String>, String> {
+    let Some(name) = &format.reasoning_field else {
+        return Ok(None);
+    };
+    let value = field(row, name).unwrap_or_default();
+    let text = match &*value {
+        Value::Null => return Ok(None),
+        Value::String(_) => part_text(&value),
+        Value::Array(steps) if steps.iter().all(Value::is_string) => part_text(&value),
+        other => {
+            return Err(format!(
+                "field {name:?} (data.reasoning_field) must be a text or a list of texts; it is {}",
+                shown(other)
+            ));
+        }
+    };
+
+    // Some datasets keep the tags in the field.
+    let block = ThinkBlock::at_start(&text).or_else(|| ThinkBlock::in_thought_markers(&text));
+    let trace = block.map_or(&*text, |block| block.reasoning).trim();
+    Ok((!trace.is_empty()).then(|| trace.to_owned()))
+}
+
+/// Moves a thought between a dataset's own markers from the reference answer to the traces, so that
+/// SFT writes it in the model's think tags. Returns whether there was one.
+pub(crate) fn extract_marked_thought(prompt: &mut Prompt) -> bool {
+    let references = prompt.reference.each();
+    let Some(first) = ThinkBlock::in_thought_markers(references[0].text()) else {
+        return false;
+    };
+    prompt
+        .traces
+        .reasoning
+        .get_or_insert_with(|| first.reasoning.to_owned());
+
+    let mut answers = Vec::new();
+    for text in references.iter().map(ReferenceAnswer::text) {
+        let rest = ThinkBlock::in_thought_markers(text).and_then(|block| block.rest);
+        answers.push(rest.unwrap_or(text).to_owned());
+    }
+    prompt.reference = ReferenceAnswer::any_of(&answers, prompt.reference.comma());
+    true
 }
 
 /// Reads the reasoning that a dataset's message has in a field or in parts of its content.

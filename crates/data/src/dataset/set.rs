@@ -3,8 +3,13 @@
 //! 1. The examples of every source are read, filtered and tokenized once, as [`PreparedPrompts`].
 //! 2. A held-out set is split off for evaluation. It never overlaps with the training set.
 //! 3. [`Dataset::prompts_of_step`] selects each step's prompts from only the seed and the step.
+//!
+//! A run keeps the result of the first step (`stored`) for as long as its inputs stay the same
+//! (`preparation`).
 
+mod preparation;
 mod split;
+pub(crate) mod stored;
 mod suites;
 
 use std::{
@@ -31,7 +36,10 @@ use crate::{
     DataError, DataReport, Example, ProgressCallback, PromptRenderer, ReaderOptions, SourceReport,
     Traces,
     diagnostics::references::StoredReference,
-    prompts::{packed::PackedPrompts, prompt_filter::PreparedPrompts},
+    prompts::{
+        packed::PackedPrompts,
+        prompt_filter::{PreparedPrompts, PromptIndex},
+    },
     sources::spec::Sources,
     stream_examples,
     suites::LoadedSuite,
@@ -64,6 +72,10 @@ pub struct Prompt {
 #[derive(Clone, Debug, Default)]
 pub struct Dataset {
     prompts: Arc<PackedPrompts>,
+    /// The source of each prompt, from which a resumed run repeats the split.
+    unsplit: Arc<PromptIndex>,
+    /// What a run stores of this dataset. Only [`Dataset::for_run`] sets it.
+    snapshot: Option<Arc<stored::ExampleSnapshot>>,
     /// The indices of the training prompts, grouped into pools that are sampled separately. There
     /// is a single pool by default, one per source if sources have weights, and one per label with
     /// `data.balance_labels`.
@@ -440,15 +452,15 @@ impl Dataset {
         &self.report
     }
 
+    /// Iterates over the indices of the prompts that are trained on or held out.
+    fn used(&self) -> impl Iterator<Item = &u32> {
+        let train = self.train.iter().flatten();
+        train.chain(&self.held_out).chain(&self.sft.prompts)
+    }
+
     /// Returns the length of the longest prompt in tokens.
     pub fn longest_prompt(&self) -> usize {
-        let all = self
-            .train
-            .iter()
-            .flatten()
-            .chain(&self.held_out)
-            .chain(&self.sft.prompts);
-        let lengths = all.map(|number| self.prompts.length(*number));
+        let lengths = self.used().map(|number| self.prompts.length(*number));
         lengths.max().unwrap_or(0)
     }
 

@@ -1,6 +1,6 @@
 //! Builds the target tokens for supervised fine-tuning (SFT), which the `[sft]` section configures.
 
-mod block_layout;
+pub(crate) mod block_layout;
 mod reply_format;
 mod turns;
 
@@ -185,7 +185,12 @@ impl<'a> TargetWriter<'a> {
     /// Returns the message with which the model should respond to a prompt in a step.
     fn reply(&self, prompt: &Prompt, step: u64) -> Result<ChatMessage, String> {
         if let Some(field) = &self.config.sft.solution_field {
-            return Ok(reference_message(&solution(prompt, field)?, self.model));
+            let mut reply = reference_message(&solution(prompt, field)?, self.model);
+            // Any other reasoning belongs to the message that the solution replaces.
+            if has_reasoning_field(self.config) {
+                reply.reasoning.clone_from(&prompt.traces.reasoning);
+            }
+            return Ok(reply);
         }
 
         let references = prompt.reference.each();
@@ -229,6 +234,13 @@ impl<'a> TargetWriter<'a> {
                 .reply(prompt, 0)
                 .is_ok_and(|reply| reasoning_of(&reply).is_some())
     }
+}
+
+fn has_reasoning_field(config: &RunConfig) -> bool {
+    let mut sources = config.data.sources.iter();
+    config.data.reasoning_field.is_some()
+        || config.sft.reasoning_field.is_some()
+        || sources.any(|source| source.reasoning_field.is_some())
 }
 
 /// Returns the target of a row that is already tokenized.

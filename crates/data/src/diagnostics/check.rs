@@ -61,6 +61,15 @@ pub fn check(config: &RunConfig, reader: &mut ConfigReader) {
             "replaces data.answer_field; remove one of them".to_owned(),
         );
     }
+    let has_no_reply = data.tokenized || data.task == Some(TaskName::Document);
+    if data.reasoning_field.is_some() && has_no_reply {
+        let message = "tokenized rows and documents are trained on as they are; remove this key";
+        report_error("data.reasoning_field", message.to_owned());
+    }
+    if config.sft.reasoning_field.is_some() && config.sft.source.is_none() {
+        let message = "needs sft.source; for the dataset of [data], set data.reasoning_field";
+        report_error("sft.reasoning_field", message.to_owned());
+    }
     if data.task == Some(TaskName::Document) && data.chat {
         report_error(
             "data.task",

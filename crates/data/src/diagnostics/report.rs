@@ -23,8 +23,9 @@ pub struct DataReport {
 }
 
 /// Counts how many rows of one dataset source were used or skipped. Each row is counted in only one
-/// category.
+/// category. Runs store it as JSON with these field names.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SourceReport {
     /// The source as it is written in the config.
     pub source: String,

@@ -20,7 +20,7 @@ use crate::{DataError, PromptRenderer, sources::spec::Sources};
 
 /// The cache format version, which is part of the cache key. Bump it when the conversion from rows
 /// to prompts or the file format changes.
-const VERSION: &str = "tina prompts 14\n";
+const VERSION: &str = "tina prompts 15\n";
 /// Maximum number of cache files. The oldest are deleted first.
 const MAX_CACHE_FILES: usize = 4;
 /// The minimum size of a dataset's files, in bytes, for its tokenized prompts to be cached.
@@ -156,8 +156,8 @@ fn checksum(mut file: &fs::File) -> io::Result<[u8; CHECKSUM_BYTES]> {
     Ok(hash.finish())
 }
 
-fn hash_all(hash: &mut Sha256, mut input: impl Read) -> io::Result<()> {
-    let mut buffer = vec![0; 1 << 20];
+pub(crate) fn hash_all(hash: &mut Sha256, mut input: impl Read) -> io::Result<()> {
+    let mut buffer = vec![0; 1 << 16];
     while let length @ 1.. = input.read(&mut buffer)? {
         hash.update(&buffer[..length]);
     }

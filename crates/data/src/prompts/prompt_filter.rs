@@ -10,11 +10,13 @@ use std::{
 use rayon::prelude::*;
 use serde::{Deserialize, Serialize};
 use tina_config::{BadRows, RunConfig};
+use tina_reply::ThinkBlock;
 use tina_reward::task::TaskName;
 
 use super::{cache, packed::PackedPrompts};
 use crate::{
     DataError, Example, ProgressCallback, Prompt, PromptRenderer, ReadProgress, SourceReport,
+    conversion::traces::extract_marked_thought,
     dataset::near_duplicates,
     sources::{
         spec::{SourceSpec, Sources},
@@ -33,6 +35,12 @@ const MIN_CACHED_PROMPTS: usize = 50_000;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PreparedPrompts {
     pub(crate) packed: PackedPrompts,
+    pub(crate) index: PromptIndex,
+}
+
+/// What the split needs to know about the prompts. Runs store it as JSON with these field names.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PromptIndex {
     /// The sources to train on.
     pub(crate) sources: Vec<SourcePrompts>,
     /// The separate held-out source, if there is one.
@@ -41,7 +49,7 @@ pub(crate) struct PreparedPrompts {
     pub(crate) sft: Option<SourcePrompts>,
     /// The token length of every prompt that was rendered from the training sources.
     pub(crate) lengths: Vec<u32>,
-    /// For each prompt of `packed`, the hash that it shares with its near-duplicates.
+    /// For each prompt, the hash that it shares with its near-duplicates.
     pub(crate) near_keys: Vec<u64>,
 }
 
@@ -75,14 +83,16 @@ impl PreparedPrompts {
             sft = Some(prompt_filter.read(spec, 0)?);
         }
         let prepared = Self {
-            sources: train,
-            held_out,
-            sft,
             packed: prompt_filter.packed,
-            lengths: prompt_filter.lengths,
-            near_keys: prompt_filter.near_keys,
+            index: PromptIndex {
+                sources: train,
+                held_out,
+                sft,
+                lengths: prompt_filter.lengths,
+                near_keys: prompt_filter.near_keys,
+            },
         };
-        if prepared.lengths.len() >= MIN_CACHED_PROMPTS
+        if prepared.index.lengths.len() >= MIN_CACHED_PROMPTS
             && let Some(file) = file
         {
             file.write(&prepared);
@@ -275,6 +285,11 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         };
         let rendered: Result<Vec<Option<Prompt>>, DataError> =
             distinct.par_iter().map(render).collect();
+        // Any other model learns the markers as text, as the datasets' own models did.
+        let converts_markers = spec.format.options.thought_markers
+            && spec.format.needs_answer
+            && renderer.has_think_tags();
+
         let mut prompts = Vec::with_capacity(distinct.len());
         for (prompt, (example, near_key)) in rendered?.into_iter().zip(distinct) {
             let Some(mut prompt) = prompt else {
@@ -299,6 +314,9 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
                 if let Some(prefix) = &spec.prefix {
                     prompt.id = format!("{prefix}/{}", prompt.id);
                 }
+                if converts_markers && extract_marked_thought(&mut prompt) {
+                    warn_if_prompted_for_markers(&prompt, report);
+                }
                 prompts.push(self.packed.push(&prompt));
                 self.near_keys.push(near_key);
             }
@@ -316,6 +334,15 @@ impl<'a, 'm> PromptFilter<'a, 'm> {
         let elsewhere = same.filter(|(source, _)| *source != number);
         let here = self.prompts.get(&keys.prompt).copied();
         here.or(elsewhere.map(|(_, answer)| *answer))
+    }
+}
+
+fn warn_if_prompted_for_markers(prompt: &Prompt, report: &mut SourceReport) {
+    const WARNING: &str = "the prompts ask for <|begin_of_thought|>, but the thoughts are trained on \
+                           in the model's own think tags, so it learns to disregard that instruction";
+    let is_new = !report.warnings.iter().any(|warning| warning == WARNING);
+    if is_new && prompt.text.contains(ThinkBlock::THOUGHT_MARKER) {
+        report.warnings.push(WARNING.to_owned());
     }
 }
 

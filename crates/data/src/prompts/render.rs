@@ -1,13 +1,14 @@
 //! Converts an example to prompt tokens by applying the chat template and then the tokenizer.
 
 use std::{
+    collections::BTreeMap,
     error::Error,
     fs::File,
     io::Read as _,
     sync::{Arc, Mutex, PoisonError},
 };
 
-use serde_json::Map;
+use serde_json::{Map, Value, json};
 use tina_chat::{
     Renderer, ToolCallGrammar, ToolCallGrammarError, ToolDescription::Signatures,
     template_with_tools, without_run_prompt,
@@ -24,6 +25,7 @@ use crate::{
         tools::{ToolChat, ToolList},
         traces::{EarlierReply, Traces, reasoning_of},
     },
+    dataset::sft::block_layout::own_tags,
     utf8,
 };
 
@@ -41,6 +43,8 @@ const BYTES_PER_TOKEN: usize = 32;
 #[derive(Debug)]
 pub struct PromptRenderer<'a> {
     model: &'a TextModel,
+    /// The text of the config's or the model's chat template, without Tina's adaptations.
+    given_template: Option<String>,
     /// Caches the tokens of each word, because prompts share most of their words.
     words: WordEncoder<'a>,
     /// The renderer for the most recent tool list. Most examples have the same tools.
@@ -117,11 +121,17 @@ impl<'a> PromptRenderer<'a> {
     /// Creates a renderer and installs the configured chat template in `model`. The template's
     /// end-of-turn token then also ends completions.
     pub fn new(config: &RunConfig, model: &'a mut TextModel) -> Result<Self, DataError> {
+        let given_template = match &config.data.chat_template {
+            _ if !config.data.chat => None,
+            Some(path) => Some(read_chat_template(path, model)?.text().to_owned()),
+            None => model.chat.as_ref().map(|chat| chat.text().to_owned()),
+        };
         model.set_chat(chat_template(config, model)?);
         let model: &'a TextModel = model;
         Ok(Self {
             words: WordEncoder::new(&model.tokenizer),
             model,
+            given_template,
             last_tools: Mutex::default(),
             tool_schemas: config.sampling.tool_schemas,
             all_turns: config.sft.all_turns,
@@ -261,6 +271,20 @@ impl<'a> PromptRenderer<'a> {
             text.len() <= tokens
                 || !self.exceeds_tokens(text, tokens)
                     && self.words.encode(text).is_ok_and(|ids| ids.len() <= tokens)
+        })
+    }
+
+    pub(crate) fn has_think_tags(&self) -> bool {
+        own_tags(self.model).is_some()
+    }
+
+    /// Describes the model's files. Unlike [`Self::identity`], this is the same in every release.
+    pub(crate) fn given_files(&self) -> Value {
+        let special_tokens: BTreeMap<_, _> = self.model.special_tokens.iter().cloned().collect();
+        json!({
+            "chat_template": self.given_template,
+            "tokenizer": self.model.tokenizer.digest(),
+            "special_tokens": special_tokens,
         })
     }
 

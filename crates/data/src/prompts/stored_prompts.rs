@@ -1,4 +1,4 @@
-//! The JSON form in which a run stores its held-out prompts. Every later release must read it.
+//! The JSON form in which a run stores its prompts. Every later release must read it.
 
 use std::sync::Arc;
 
@@ -7,8 +7,8 @@ use tina_reward::{CommaStyle, ReferenceAnswer};
 
 use crate::{Prompt, Traces};
 
-#[derive(Serialize, Deserialize)]
-struct StoredPrompt {
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct StoredPrompt {
     id: String,
     text: String,
     tokens: Vec<u32>,
@@ -18,6 +18,18 @@ struct StoredPrompt {
     row: Option<String>,
     input: String,
     source: Option<String>,
+    /// The held-out prompts in the journal have none, because they are never trained on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    traces: Option<Traces>,
+}
+
+impl StoredPrompt {
+    pub(crate) fn with_traces(prompt: &Prompt) -> Self {
+        Self {
+            traces: (prompt.traces != Traces::default()).then(|| prompt.traces.clone()),
+            ..prompt.into()
+        }
+    }
 }
 
 impl From<&Prompt> for StoredPrompt {
@@ -32,6 +44,7 @@ impl From<&Prompt> for StoredPrompt {
             row: prompt.row.as_deref().map(str::to_owned),
             input: prompt.input.clone(),
             source: prompt.source.as_deref().map(str::to_owned),
+            traces: None,
         }
     }
 }
@@ -48,8 +61,7 @@ impl From<StoredPrompt> for Prompt {
             row: stored.row.map(Into::into),
             input: stored.input,
             source: stored.source.map(Into::into),
-            // Stored prompts are only evaluated, and never trained on.
-            traces: Traces::default(),
+            traces: stored.traces.unwrap_or_default(),
         }
     }
 }

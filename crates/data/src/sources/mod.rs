@@ -8,6 +8,7 @@
 pub(crate) mod arithmetic;
 pub mod folder;
 pub(crate) mod progress;
+mod shards;
 pub(crate) mod source;
 pub(crate) mod spec;
 pub(crate) mod stream;

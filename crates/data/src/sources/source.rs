@@ -18,7 +18,7 @@ use flate2::read::MultiGzDecoder;
 use tina_config::scheme;
 use tina_http_client::hub::DatasetFile;
 
-use super::arithmetic;
+use super::{arithmetic, shards::OpenRange};
 use crate::{
     DataError, LabelledFile, PairedFiles, ReaderOptions, folder,
     formats::{
@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Maximum number of files in a range such as `{00..09}`.
-const MAX_FILES: usize = 10_000;
+pub(super) const MAX_FILES: usize = 10_000;
 
 /// A source of examples.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -183,6 +183,9 @@ impl Source {
         let Self::Files { text, named } = self else {
             return Ok(Vec::new());
         };
+        if let (Some(range), [first]) = (OpenRange::find(text), &named[..]) {
+            return range.files(first);
+        }
         let found = named.iter().map(|file| match file {
             SourceFile::Local(path) => {
                 folder::files(path).map_err(|message| DataError::source(text, message))
@@ -441,8 +444,11 @@ impl DatasetFormat {
 }
 
 /// Expands `part-{08..10}.jsonl` to `part-08.jsonl`, `part-09.jsonl` and `part-10.jsonl`. A name
-/// without a range is returned unchanged.
+/// without a range is returned unchanged, and a range without an end gives its first name.
 fn expand(text: &str) -> Result<Vec<String>, String> {
+    if let Some(range) = OpenRange::find(text) {
+        return Ok(vec![range.name(0)]);
+    }
     let range = text.find('{').and_then(|open| {
         let close = open + text[open..].find('}')?;
         let (first, last) = text[open + 1..close].split_once("..")?;

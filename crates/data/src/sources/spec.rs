@@ -53,6 +53,7 @@ impl Sources {
             Some(source) => {
                 let mut spec = SourceSpec::new(config, options, &default_source_section(source))?;
                 spec.format.filter.clear();
+                spec.format.is_held_out = true;
                 spec.limit = 0;
                 Some(spec)
             }
@@ -83,6 +84,7 @@ impl SourceSpec {
         let own = SourceSection {
             question_field: sft.question_field.clone(),
             answer_field: sft.answer_field.clone(),
+            reasoning_field: sft.reasoning_field.clone(),
             // The template of `[data]` would refer to other fields than the one that is named here.
             answer_template: sft.answer_field.as_ref().map(|_| "{answer}".to_owned()),
             filter: Some(Vec::new()),
@@ -129,6 +131,7 @@ impl SourceSpec {
                     Some(_) => Vec::new(),
                     None => data.answer_fields.clone(),
                 },
+                reasoning_field: reasoning_field(config, own),
                 task: data.task,
                 merges_rows: data.deduplicate,
                 context_fields: context_fields.cloned(),
@@ -161,6 +164,14 @@ impl SourceSpec {
             limit: *or(&own.limit, &data.limit),
         })
     }
+}
+
+/// A trace belongs to one answer, so a source with its own answer field doesn't inherit it.
+fn reasoning_field(config: &RunConfig, own: &SourceSection) -> Option<String> {
+    if own.reasoning_field.is_some() || own.answer_field.is_some() {
+        return own.reasoning_field.clone();
+    }
+    config.data.reasoning_field.clone()
 }
 
 /// Returns a short name for each source. Files of the same name get their folder's name in front,
@@ -200,6 +211,7 @@ pub fn read_for_evaluation(config: &RunConfig, source: &str) -> Result<Vec<Examp
         &default_source_section(source),
     )?;
     spec.format.filter.clear();
+    spec.format.is_held_out = true;
     Ok(read_examples(&spec.source, &spec.format, BadRows::Fail)?.examples)
 }
 
@@ -238,6 +250,7 @@ fn default_source_section(source: &str) -> SourceSection {
         weight: None,
         question_field: None,
         answer_field: None,
+        reasoning_field: None,
         context_fields: None,
         prompt_template: None,
         answer_template: None,

@@ -6,7 +6,7 @@ use rayon::prelude::*;
 use tina_config::{Answers, BadRows};
 use tina_reward::{CommaStyle, ReferenceAnswer, ReferenceAnswerKind};
 
-use super::{arithmetic, source::FileReading};
+use super::{arithmetic, shards::unread_shards_warning, source::FileReading};
 use crate::{
     BadRow, DataError, Example, Fields, Parts, RowFormat, Source, SourceFile, SourceReport,
     conversion::{
@@ -136,6 +136,7 @@ fn stream_rows(
     }
     let labels = std::mem::take(&mut reader.labels);
     let mut report = reader.finish(bad_rows, &fields)?;
+    report.warnings.extend(unread_shards_warning(&files));
     report.is_windows = how.is_windows.load(Ordering::Relaxed);
     report.decimal_comma = format.comma == CommaStyle::Decimal;
     report.asked_with = format.parts.prompt_fields();
@@ -186,7 +187,10 @@ fn check_named_fields(
         .signature_from
         .iter()
         .map(|name| (name, "signature_from"));
+    let traces = format.reasoning_field.iter();
+    let traces = traces.map(|name| (name, "reasoning_field"));
     let mut named = questions
+        .chain(traces)
         .chain(tests)
         .chain(contexts)
         .chain(optional)

@@ -75,6 +75,15 @@ impl Inspection {
                 TargetKind::from_short_answers(&references, subject.is_none())
             })
         });
+        // An instruction to give only the result would contradict the traces.
+        let is_result =
+            target.kind.is_number() || target.kind == TargetKind::Formula || columns.boxes_answers;
+        if task.is_none() && columns.reasoning.is_some() && is_result {
+            target = Target::new(
+                TargetKind::Reasoning,
+                "the rows have reasoning that leads to a result",
+            );
+        }
         if request.task.is_some() {
             "--task says so".clone_into(&mut target.reason);
         }

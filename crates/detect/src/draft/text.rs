@@ -64,6 +64,7 @@ impl Draft {
             [] => format!("answer_field = {}\n", text(&columns.answer)),
             fields => format!("answer_fields = {}\n", Value::from(fields.to_vec())),
         };
+        keys += &self.reasoning();
         if columns.needs_signatures {
             keys += &format!(
                 "# The prompt gets the signature of the function that these tests call.\nsignature_from = {}\n",
@@ -97,6 +98,20 @@ impl Draft {
         keys
     }
 
+    fn reasoning(&self) -> String {
+        let Some(field) = &self.columns.reasoning else {
+            return String::new();
+        };
+        let mut keys = format!(
+            "# SFT trains on this column in think tags, before the answer (docs/reasoning.md).\nreasoning_field = {}\n",
+            text(field)
+        );
+        if self.columns.boxes_answers && self.task == TaskName::Reasoning {
+            keys += "# The answer is boxed, as in the reasoning.\nanswer_template = '\\boxed{{{answer}}}'\n";
+        }
+        keys
+    }
+
     fn data(&self) -> String {
         let mut data = self.columns();
         if let Some(contexts) = &self.columns.contexts {
@@ -123,7 +138,7 @@ impl Draft {
             data += &format!("max_prompt_tokens = {most}\n");
         }
         if self.skips_thinking {
-            data += "# These short answers need no reasoning, so thinking mode is off.\n\
+            data += "# The targets have no reasoning, so thinking mode is off.\n\
                      chat_template_kwargs = { enable_thinking = false }\n";
         }
         if let Some(row) = &self.bad_row {

@@ -6,6 +6,7 @@ use super::{
     profile::{Column, ValueType},
     targets::is_subject,
 };
+use crate::traces::is_trace;
 
 /// The most words of a term that a label can be about, such as an aspect of a review.
 const MAX_TERM_WORDS: f64 = 4.0;
@@ -55,6 +56,9 @@ fn is_further_text(column: &Column, input: &Column, target: &Column) -> bool {
             && is_pair
             && (!name.is_generated() || column.words >= 1.5);
     if !is_text || column.filled < 0.5 || name.is_explanation() || column.is_extract_of(input) {
+        return false;
+    }
+    if is_trace(column) && !is_pair && !name.has("thought") {
         return false;
     }
     let is_translated =

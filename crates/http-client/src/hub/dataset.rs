@@ -30,6 +30,28 @@ impl DatasetFile {
         Ok(self.repository()?.commit)
     }
 
+    /// Counts how many of `paths` exist in this file's commit, up to the first that doesn't.
+    pub fn count_existing(&self, paths: impl Iterator<Item = String>) -> Result<usize> {
+        let repository = self.repository()?;
+        let mut count = 0;
+        for path in paths {
+            if !repository.has_file(&repository.client, &path)? {
+                break;
+            }
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    /// Whether this file's commit is known to have `path` too. A failed request isn't retried.
+    pub fn has_sibling(&self, path: &str) -> bool {
+        self.repository().is_ok_and(|repository| {
+            let client = repository.client.without_retries();
+            !repository.is_hub_unavailable.get()
+                && repository.has_file(&client, path).unwrap_or(false)
+        })
+    }
+
     fn repository(&self) -> Result<Repository> {
         let environment = Environment::from_process();
         let (revision, path) = (self.revision.as_deref(), Some(&*self.path));

@@ -233,6 +233,29 @@ impl Repository {
         Ok(Some(path))
     }
 
+    /// Whether the commit has the file `name`, which isn't downloaded.
+    fn has_file(&self, client: &Client, name: &str) -> Result<bool> {
+        if self.is_cached(name) {
+            return Ok(true);
+        }
+        if self.cache.is_absent(&self.commit, name) {
+            return Ok(false);
+        }
+        if self.offline {
+            return Err(self.missing_file(name));
+        }
+        match find(client, &self.commit, name) {
+            Ok(_) => Ok(true),
+            Err(RequestError::NoFile { is_definite, .. }) => {
+                if is_definite {
+                    self.cache.mark_absent(&self.commit, name);
+                }
+                Ok(false)
+            }
+            Err(error) => Err(self.explain(&error)),
+        }
+    }
+
     fn download(&self, client: &Client, found: &FileMetadata, name: &str) -> Result<()> {
         self.cache.fill(found, |file| {
             let done = client.download(found, name, file);
@@ -279,6 +302,11 @@ impl Repository {
                 "authentication is required (401): there is no such repository, or it is private \
                  or gated. Check the name, log in again with `hf auth login`, or set HF_TOKEN to a \
                  token with read access"
+            }
+            RequestError::Status { status: 403, .. } if self.client.token.is_none() => {
+                "access is denied (403), and no valid token was found: if the repository is gated, \
+                 accept its terms, and run `hf auth login` or set HF_TOKEN. Otherwise a proxy or \
+                 mirror may be blocking it"
             }
             RequestError::Status { status: 403, .. } => {
                 "the token has no read access (403): accept the terms on the repository's page, \

@@ -2,15 +2,18 @@
 
 use std::sync::Arc;
 
-use tina_data::{Dataset, ProgressCallback, Prompt, PromptRenderer, prompts_from_json};
+use tina_data::{
+    Dataset, EarlierExamples, ProgressCallback, Prompt, PromptRenderer, prompts_from_json,
+};
 
 use crate::{
+    folder::EXAMPLES_FILE,
     journal::{JournalError, JournalReader, PromptRow},
     open::{Run, RunError, origin::damaged},
 };
 
 impl Run {
-    /// Reads the dataset as it is now, with the parsing rules of the release that started the run.
+    /// Returns the run's stored examples, or the dataset as it is now if the user has changed it.
     pub fn dataset(
         &self,
         renderer: &PromptRenderer<'_>,
@@ -18,12 +21,12 @@ impl Run {
     ) -> Result<Dataset, RunError> {
         let digest = self.journal().map(JournalReader::dataset_digest);
         let digest = digest.transpose()?;
-        Ok(Dataset::read_again(
-            &self.config,
-            renderer,
-            note,
-            digest.as_deref(),
-        )?)
+        let file = self.folder.join(EXAMPLES_FILE);
+        let earlier = EarlierExamples {
+            file: Some(&file),
+            digest: digest.as_deref(),
+        };
+        Ok(Dataset::for_run(&self.config, renderer, note, earlier)?)
     }
 
     /// Returns the examples that the run held out. If the user's settings select others, they come

@@ -105,12 +105,20 @@ def parsed(value: Any) -> Any:
         return value
 
 
-def verl_arguments(request: Json, *, with_prompt: bool) -> Json:
+def result_after(marker: str | None, reference: Any) -> Any:
+    """Extracts the result of a worked answer, which verl does when it preprocesses a dataset."""
+    if not marker or not isinstance(reference, str) or marker not in reference:
+        return reference
+    result = reference.rpartition(marker)[2].strip()
+    return result.replace(",", "") if re.fullmatch(r"-?\d{1,3}(,\d{3})+(\.\d+)?", result) else result
+
+
+def verl_arguments(request: Json, keys: Json) -> Json:
     row = request["row"] or {}
     arguments = {
         "data_source": row.get("data_source"),
-        "solution_str": (request["prompt"] if with_prompt else "") + request["completion"],
-        "ground_truth": request["gold"],
+        "solution_str": (request["prompt"] if keys["with_prompt"] else "") + request["completion"],
+        "ground_truth": result_after(keys["ground_truth_after"], request["gold"]),
         "extra_info": row,
     }
     reward_model = parsed(row.get("reward_model"))
@@ -218,7 +226,7 @@ class RewardFunction:
         return self.loop.run_until_complete(result) if inspect.isawaitable(result) else result
 
     def score_one(self, request: Json) -> Json:
-        arguments = verl_arguments(request, with_prompt=self.keys["with_prompt"])
+        arguments = verl_arguments(request, self.keys)
         arguments[self.solution_parameter()] = arguments.pop("solution_str")
         return response_to(self.call(arguments))
 
@@ -227,7 +235,7 @@ class RewardFunction:
         if self.is_trl:
             arguments = self.trl_arguments(requests, extras)
         else:
-            rows = [verl_arguments(request, with_prompt=self.keys["with_prompt"]) for request in requests]
+            rows = [verl_arguments(request, self.keys) for request in requests]
             arguments = {f"{name}s": [row[name] for row in rows] for name in VERL_ARGUMENTS}
 
         results = self.call(arguments)

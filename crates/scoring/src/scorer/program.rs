@@ -107,6 +107,7 @@ fn python_spec(
         "function": python.function,
         "kwargs": python.kwargs.0,
         "with_prompt": python.with_prompt,
+        "ground_truth_after": python.ground_truth_after,
         "per": python.per.map(RequestScope::as_str),
         "conversational": python.conversational,
         "question_field": config.data.question_field,

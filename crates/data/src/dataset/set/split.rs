@@ -25,7 +25,9 @@ impl Dataset {
         specs: &[SourceSpec],
         prepared: PreparedPrompts,
     ) -> Result<Self, DataError> {
-        let sources = prepared.sources.into_iter();
+        let PreparedPrompts { packed, index } = prepared;
+        let unsplit = Arc::new(index.clone());
+        let sources = index.sources.into_iter();
         let (mut pools, sources): (Vec<Vec<u32>>, Vec<SourceReport>) = sources
             .map(|usable| (usable.prompts, usable.report))
             .unzip();
@@ -33,12 +35,12 @@ impl Dataset {
             sources,
             held_out_source: None,
             sft_source: None,
-            prompt_tokens: prepared.lengths,
+            prompt_tokens: index.lengths,
         };
         report.prompt_tokens.sort_unstable();
 
         let sources = name_sources(&pools, specs);
-        let held_out = if let Some(source) = prepared.held_out {
+        let held_out = if let Some(source) = index.held_out {
             let (prompts, own) = held_out_of(config, source.prompts, source.report)?;
             report.held_out_source = Some(own);
             prompts
@@ -55,7 +57,7 @@ impl Dataset {
             )
         };
 
-        let near_keys = &prepared.near_keys;
+        let near_keys = &index.near_keys;
         near_duplicates::remove(
             config,
             near_keys,
@@ -64,22 +66,17 @@ impl Dataset {
             &mut report.sources,
         );
         let mut sft = SftPrompts::default();
-        if let Some(mut source) = prepared.sft {
+        if let Some(mut source) = index.sft {
             sft = SftPrompts::new(config, &mut source, near_keys, &held_out)?;
             report.sft_source = Some(source.report);
         }
-        let mixture = regroup(
-            config,
-            specs,
-            &prepared.packed,
-            &mut pools,
-            &mut report.sources,
-        );
+        let mixture = regroup(config, specs, &packed, &mut pools, &mut report.sources);
         if pools.iter().any(Vec::is_empty) {
             return Err(nothing_left(config, &report));
         }
         Ok(Self {
-            prompts: Arc::new(prepared.packed),
+            prompts: Arc::new(packed),
+            unsplit,
             train: pools,
             mixture,
             held_out,

@@ -9,7 +9,7 @@ use super::ANSWER;
 const REASONING: &str = "@reasoning@";
 
 /// Returns the think tags of a model's chat template or vocabulary.
-pub(super) fn own_tags(model: &TextModel) -> Option<ThinkTags> {
+pub(crate) fn own_tags(model: &TextModel) -> Option<ThinkTags> {
     let in_template = model
         .chat
         .as_ref()

@@ -1,0 +1,56 @@
+//! `tina run rollouts`: prints a run's training completions as JSON Lines.
+
+use std::{
+    io::{self, ErrorKind, Write as _},
+    path::PathBuf,
+};
+
+use tina_run::rollouts::RolloutReader;
+
+use crate::{Failure, arguments};
+
+/// Print a run's training completions as JSON Lines, with rewards, advantages and log-probs
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Folder of the run, e.g. runs/quickstart, or its name under runs/
+    run: PathBuf,
+    /// First step to print
+    #[arg(long, value_name = "STEP", default_value_t = 1)]
+    first_step: u64,
+    /// Last step to print [default: the last completed one]
+    #[arg(long, value_name = "STEP")]
+    last_step: Option<u64>,
+}
+
+pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+    let reader = RolloutReader::open(&arguments::run_folder(&args.run))?;
+    let done = reader.steps_done();
+    if done == 0 {
+        return Err("the run hasn't completed a step yet".into());
+    }
+    let steps = args.first_step.max(1)..=args.last_step.unwrap_or(done);
+    if steps.is_empty() || *steps.end() > done {
+        return Err(format!(
+            "--first-step and --last-step must be in order, and within the run's steps 1 to {done}"
+        )
+        .into());
+    }
+
+    let mut is_empty = true;
+    for step in steps {
+        for rollout in reader.step(step)?.iter() {
+            is_empty = false;
+            let line = serde_json::to_string(&rollout)? + "\n";
+            match io::stdout().write_all(line.as_bytes()) {
+                Ok(()) => {}
+                // A reader such as `head` has seen enough.
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
+                Err(error) => return Err(format!("the rollouts can't be written: {error}").into()),
+            }
+        }
+    }
+    if is_empty {
+        eprintln!("note: these steps sampled nothing, as is usual for SFT on a dataset's answers");
+    }
+    Ok(())
+}

@@ -1,0 +1,192 @@
+//! Reads a run's training completions for export, one step at a time.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use serde::Serialize;
+use tina_base::{GroupId, RoundId, SampleId};
+use tina_proto::v1;
+use tina_results::{Completion, RewardValue};
+
+use crate::{
+    folder::JOURNAL_FILE,
+    journal::{JournalReader, PromptRow},
+    open::RunError,
+    settings_history::SettingsHistory,
+};
+
+/// A line of `tina run rollouts`. The names are a public interface, which `docs/reports.md` describes.
+#[derive(Serialize)]
+pub struct Rollout<'a> {
+    step: u64,
+    group: u32,
+    sample: u32,
+    example_id: &'a str,
+    prompt: &'a str,
+    reference: &'a str,
+    completion: &'a str,
+    truncated: bool,
+    reward: Option<f64>,
+    rewards: BTreeMap<&'a str, Option<f64>>,
+    metrics: BTreeMap<String, f64>,
+    advantage: Option<f64>,
+    in_batch: bool,
+    prompt_ids: &'a [u32],
+    completion_ids: &'a [u32],
+    logprobs: &'a [f32],
+    policy_versions: Vec<PolicySpan>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conversations: Option<Vec<Vec<Turn<'a>>>>,
+}
+
+#[derive(Serialize)]
+struct PolicySpan {
+    first_token: u32,
+    step: u64,
+}
+
+#[derive(Serialize)]
+struct Turn<'a> {
+    context_ids: &'a [u32],
+    sampled_tokens: u32,
+}
+
+pub struct RolloutReader {
+    folder: PathBuf,
+    run_id: String,
+    settings: SettingsHistory,
+    steps_done: u64,
+}
+
+impl RolloutReader {
+    pub fn open(folder: &Path) -> Result<Self, RunError> {
+        let journal = open_journal(folder)?;
+        Ok(Self {
+            folder: folder.to_owned(),
+            run_id: journal.run_id()?,
+            settings: SettingsHistory::read(&journal, folder)?,
+            steps_done: journal.steps_done()?,
+        })
+    }
+
+    pub fn steps_done(&self) -> u64 {
+        self.steps_done
+    }
+
+    /// The journal is opened for each step, because a snapshot that waits for a slow consumer would
+    /// hold up a run that is training.
+    pub fn step(&self, step: u64) -> Result<StepRollouts, RunError> {
+        let failed = |problem| RunError::Other(format!("{}: {problem}", self.folder.display()));
+        let journal = open_journal(&self.folder)?;
+        if journal.run_id()? != self.run_id || journal.steps_done()? < step {
+            return Err(failed(
+                "the run has just been replaced or rolled back; repeat the command",
+            ));
+        }
+        let Some(config) = self.settings.config_of(step) else {
+            return Err(failed(
+                "it has no config; give the folder of a run of `tina up`",
+            ));
+        };
+
+        let mut advantages = HashMap::new();
+        for group in journal.trained_groups(step, config)? {
+            let mut values = group.advantages.into_iter().flatten();
+            for completion in group.completions {
+                advantages.insert(completion.id(), values.next());
+            }
+        }
+
+        let round = RoundId::train(step);
+        let rows = journal.prompts(round)?.into_iter();
+        let prompts: HashMap<_, _> = rows.map(|row| (row.group, row)).collect();
+        let completions = journal.batch(round)?;
+        if completions
+            .iter()
+            .any(|one| !prompts.contains_key(&one.id().group))
+        {
+            return Err(journal
+                .damaged(format!("a prompt of step {step} is missing"))
+                .into());
+        }
+        Ok(StepRollouts {
+            prompts,
+            completions,
+            advantages,
+        })
+    }
+}
+
+fn open_journal(folder: &Path) -> Result<JournalReader, RunError> {
+    JournalReader::open(&folder.join(JOURNAL_FILE))?.ok_or_else(|| {
+        RunError::Other(format!(
+            "{}: not the folder of a run (it has no {JOURNAL_FILE}); give a folder like runs/NAME",
+            folder.display()
+        ))
+    })
+}
+
+pub struct StepRollouts {
+    prompts: HashMap<GroupId, PromptRow>,
+    completions: Vec<Arc<Completion>>,
+    /// This has an entry for each completion of the batch, even if no advantage was recorded.
+    advantages: HashMap<SampleId, Option<f64>>,
+}
+
+impl StepRollouts {
+    pub fn iter(&self) -> impl Iterator<Item = Rollout<'_>> {
+        self.completions
+            .iter()
+            .map(|completion| self.rollout(completion))
+    }
+
+    fn rollout<'a>(&'a self, completion: &'a Completion) -> Rollout<'a> {
+        let id = completion.id();
+        let wire = completion.wire();
+        let prompt = &self.prompts[&id.group];
+        let rewards = completion.rewards.iter();
+        Rollout {
+            step: id.group.round().step(),
+            group: id.group.number(),
+            sample: id.index,
+            example_id: &prompt.example_id,
+            prompt: &prompt.text,
+            reference: &prompt.reference,
+            completion: &completion.text,
+            truncated: completion.is_truncated(),
+            reward: completion.judged.then_some(completion.reward),
+            rewards: rewards.clone().map(|one| (&*one.name, one.value)).collect(),
+            metrics: rewards.flat_map(RewardValue::named_metrics).collect(),
+            advantage: self.advantages.get(&id).copied().flatten(),
+            in_batch: self.advantages.contains_key(&id),
+            prompt_ids: &prompt.tokens,
+            completion_ids: &wire.tokens,
+            logprobs: &wire.logprobs,
+            policy_versions: wire.versions.iter().filter_map(policy_span).collect(),
+            conversations: wire
+                .episode
+                .as_ref()
+                .map(|episode| episode.conversations.iter().map(turns).collect()),
+        }
+    }
+}
+
+fn policy_span(span: &v1::VersionSpan) -> Option<PolicySpan> {
+    Some(PolicySpan {
+        first_token: span.start,
+        step: span.version.as_ref()?.step,
+    })
+}
+
+fn turns(conversation: &v1::Conversation) -> Vec<Turn<'_>> {
+    let turns = conversation.turns.iter();
+    turns
+        .map(|turn| Turn {
+            context_ids: &turn.context_tokens,
+            sampled_tokens: turn.sampled_tokens,
+        })
+        .collect()
+}

@@ -1,0 +1,93 @@
+//! Tests `tina run rollouts`.
+
+use serde_json::Value;
+
+use crate::fixtures::Bench;
+
+fn rollouts(bench: &Bench, arguments: &[&str]) -> Vec<Value> {
+    let ended = bench.run(&[&["run", "rollouts"], arguments].concat());
+    assert_eq!(ended.status, Some(0), "{}", ended.stderr);
+    ended
+        .stdout
+        .lines()
+        .map(|line| line.parse().unwrap())
+        .collect()
+}
+
+fn number(value: &Value) -> f64 {
+    value.as_f64().unwrap()
+}
+
+#[test]
+fn advantages_follow_from_the_exported_rewards() {
+    let bench = Bench::new();
+    let common = [
+        "--set=run.steps=3",
+        "--set=algorithm.completions_per_prompt=2",
+        "--set=algorithm.advantage=unscaled",
+    ];
+    for (name, setting) in [
+        ("resampled", "--set=algorithm.max_resamples=2"),
+        ("pipelined", "--set=algorithm.max_staleness=2"),
+        // This reward is only known once its whole group is.
+        (
+            "grouped",
+            "--set=reward=[{kind='regex', pattern='[a-d]'}, {kind='length'}]",
+        ),
+    ] {
+        bench
+            .up(name, &[&common[..], &[setting]].concat())
+            .finish()
+            .summary();
+        let all = rollouts(&bench, &[name]);
+        let (trained, replaced): (Vec<_>, Vec<_>) =
+            all.iter().partition(|one| one["in_batch"] == true);
+        assert_eq!(trained.len(), 3 * 8 * 2);
+        assert_eq!(replaced.is_empty(), name != "resampled");
+        assert!(replaced.iter().all(|one| one["advantage"].is_null()));
+        assert!(trained.iter().any(|one| one["advantage"] != 0.0));
+
+        for group in trained.chunks(2) {
+            let mean = group.iter().map(|one| number(&one["reward"])).sum::<f64>() / 2.0;
+            for one in group {
+                let reward: f64 = one["rewards"]
+                    .as_object()
+                    .unwrap()
+                    .values()
+                    .map(number)
+                    .sum();
+                assert!(
+                    (reward - mean - number(&one["advantage"])).abs() < 1e-6,
+                    "{one}"
+                );
+                let logprobs = one["logprobs"].as_array().unwrap();
+                assert_eq!(
+                    logprobs.len(),
+                    one["completion_ids"].as_array().unwrap().len()
+                );
+                let question = format!("say {}", one["reference"].as_str().unwrap());
+                assert!(one["prompt"].as_str().unwrap().contains(&question), "{one}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_fork_has_its_inherited_steps_and_a_missing_step_is_refused() {
+    let bench = Bench::new();
+    bench.up("r", &["--set=run.steps=2"]).finish().summary();
+    let smaller = [
+        "--from=runs/r@1",
+        "--set=run.steps=2",
+        "--set=algorithm.prompts_per_step=1",
+    ];
+    bench.up("fork", &smaller).finish().summary();
+
+    assert_eq!(
+        rollouts(&bench, &["fork", "--last-step=1"]),
+        rollouts(&bench, &["r"])[..64]
+    );
+    assert_eq!(rollouts(&bench, &["fork", "--first-step=2"]).len(), 8);
+    let refused = bench.run(&["run", "rollouts", "r", "--last-step=3"]);
+    assert!(refused.status == Some(1) && refused.stderr.contains("steps 1 to 2"));
+}

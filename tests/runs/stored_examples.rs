@@ -1,0 +1,150 @@
+//! Tests that a run stays on its stored examples until the user changes what they were made from.
+
+use std::{fs, os::unix::fs::MetadataExt as _, process::Command};
+
+use serde_json::Value;
+use tina_coordinator::load_config;
+use tina_data::{Dataset, EarlierExamples, PromptRenderer};
+use tina_model::{ModelSource, open_text};
+use tina_run::folder::EXAMPLES_FILE;
+
+use crate::fixtures::{Bench, Ended};
+
+const RECORDED: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../tests/runs/stored_examples.jsonl"
+);
+
+fn up(bench: &Bench, name: &str, line: &str) -> Ended {
+    let line =
+        format!("--set=algorithm.completions_per_prompt=2 --set=learner.schedule_steps=3 {line}");
+    bench
+        .up(name, &line.split(' ').collect::<Vec<_>>())
+        .finish()
+}
+
+fn file_of(run: &str) -> String {
+    format!("runs/{run}/{EXAMPLES_FILE}")
+}
+
+fn gzip(bench: &Bench, flags: &str, file: &str) -> Vec<u8> {
+    let output = Command::new("gzip")
+        .arg(flags)
+        .arg(bench.path(file))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    output.stdout
+}
+
+fn read_lines(bench: &Bench, run: &str) -> Vec<Value> {
+    let text = String::from_utf8(gzip(bench, "-dc", &file_of(run))).unwrap();
+    text.lines().map(|line| line.parse().unwrap()).collect()
+}
+
+fn write_compressed(bench: &Bench, file: &str, text: &str) {
+    fs::write(bench.path("plain"), text).unwrap();
+    fs::write(bench.path(file), gzip(bench, "-c", "plain")).unwrap();
+}
+
+fn edit_dataset(bench: &Bench, from: &str, to: &str) {
+    let path = bench.path("problems.jsonl");
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace(from, to)).unwrap();
+}
+
+#[test]
+fn a_release_that_reads_rows_differently_resumes_and_forks_on_the_stored_examples() {
+    let bench = Bench::new();
+    up(&bench, "whole", "--set=run.steps=3").summary();
+    up(&bench, "r", "--set=run.steps=1").summary();
+
+    // This makes `r` look as if its release had read "tell" as "say".
+    edit_dataset(&bench, "say", "tell");
+    up(&bench, "today", "--set=run.steps=1").summary();
+    let mut lines = read_lines(&bench, "r");
+    lines[0]["preparation"] = read_lines(&bench, "today")[0]["preparation"].clone();
+    let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
+    write_compressed(&bench, &file_of("r"), &text);
+
+    up(&bench, "fork", "--from=runs/r@1 --set=run.steps=3").summary();
+    assert!(bench.final_adapter("fork") == bench.final_adapter("whole"));
+    let inode = |run| bench.path(&file_of(run)).metadata().unwrap().ino();
+    assert_eq!(inode("fork"), inode("r"));
+
+    // Another machine has only the store, and the dataset in another place.
+    fs::create_dir(bench.path("store")).unwrap();
+    let resume = format!("--resume --set=run.store={}", bench.path("store").display());
+    up(&bench, "r", &format!("{resume} --set=run.steps=2")).summary();
+    fs::remove_dir_all(bench.path("runs/r")).unwrap();
+    bench.copy("problems.jsonl", "moved.jsonl");
+    up(
+        &bench,
+        "r",
+        &format!("{resume} --set=run.steps=3 --set=data.source=moved.jsonl"),
+    )
+    .summary();
+    assert!(bench.final_adapter("r") == bench.final_adapter("whole"));
+}
+
+#[test]
+fn an_edit_is_refused_or_forked_and_a_damaged_copy_is_replaced() {
+    let bench = Bench::new();
+    up(&bench, "r", "--set=run.steps=1").summary();
+    let stored = read_lines(&bench, "r");
+
+    edit_dataset(&bench, "say 7", "pay 7");
+    let refused = up(&bench, "r", "--resume");
+    assert_eq!(refused.status, Some(1));
+    assert!(
+        refused.stderr.contains("different dataset"),
+        "{}",
+        refused.stderr
+    );
+    up(&bench, "fork", "--from=runs/r@1 --set=run.steps=2").summary();
+    assert!(read_lines(&bench, "fork")[8].to_string().contains("pay 7"));
+    assert_eq!(read_lines(&bench, "r"), stored);
+
+    edit_dataset(&bench, "pay 7", "say 7");
+    let path = bench.path(&file_of("r"));
+    let bytes = fs::read(&path).unwrap();
+    fs::write(&path, &bytes[..bytes.len() - 40]).unwrap();
+    up(&bench, "r", "--resume --set=run.steps=2").summary();
+    assert_eq!(read_lines(&bench, "r"), stored);
+}
+
+/// `stored_examples.jsonl` pins version 1 of the format, so never regenerate it. It is of a run with
+/// `data.limit = 2`, and its ids were edited to tell it from the dataset.
+#[test]
+fn the_first_format_is_used_unless_a_setting_asks_for_other_examples() {
+    let bench = Bench::new();
+    write_compressed(&bench, "stored.gz", &fs::read_to_string(RECORDED).unwrap());
+    let file = bench.path("stored.gz");
+
+    for (setting, is_kept) in [
+        ("learner.lr=1e-3", true),
+        ("data.limit=1", true),
+        ("data.epochs=2", true),
+        ("reward.0.pattern=x", true),
+        ("data.limit=3", false),
+        ("data.system_prompt=Hello", false),
+        ("data.answer_template='{answer}.'", false),
+        ("data.chat=false", false),
+        ("sft.all_turns=true", false),
+        ("reward=[{kind='external', command=['true']}]", false),
+    ] {
+        let sets = ["run.name=r", "data.limit=2", setting].map(str::to_owned);
+        let config = load_config(&bench.path("run.toml"), &sets).unwrap();
+        let mut model = open_text(&ModelSource::Folder(bench.path("model"))).unwrap();
+        let renderer = PromptRenderer::new(&config, &mut model).unwrap();
+        let earlier = EarlierExamples {
+            file: Some(&file),
+            digest: None,
+        };
+        let data = Dataset::for_run(&config, &renderer, &|note| panic!("{note}"), earlier).unwrap();
+        assert!(
+            data.train()
+                .all(|prompt| prompt.id.starts_with("stored") == is_kept),
+            "{setting}"
+        );
+    }
+}
