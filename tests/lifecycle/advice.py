@@ -32,5 +32,8 @@ def failure_of(shell: Shell, command: list[str]) -> str | None:
         with shell.start([*command, "--listen", "127.0.0.1:0"]) as server:
             shell.comment("once it listens: kill")
             return None if server.wait_for(r"http://127\.0\.0\.1:\d+") else server.output
+    if "--to" in command:
+        # An export doesn't overwrite an earlier one.
+        shell.sh("rm -rf model.* ./*-merged")
     with shell.start(command) as process:
         return None if process.finish() == 0 else process.output

@@ -15,7 +15,7 @@ from stored import Completion, Snapshot
 
 # These lists restate docs/runs.md. Taking them from the schema would repeat its mistakes.
 FIXED_ON_RESUME = "run.seed lora.* data.* sampling.* teacher.* algorithm.* learner.lr learner.max_* reward.*"
-FREE_ON_RESUME = "algorithm.max_staleness reward.*.timeout_s"
+FREE_ON_RESUME = "algorithm.max_staleness data.epochs reward.*.timeout_s"
 MEASURE = "eval.temperature eval.max_tokens eval.samples sampling.regex sampling.choices sampling.stop"
 
 
@@ -91,7 +91,9 @@ def budgets_hold(attempt: Attempt) -> Iterator[str]:
     settings = attempt.after.settings
     budget = min(settings.get("cost.budget_usd", math.inf), settings.get("run.max_hours", math.inf) * 3600)
     late = [record["step"] for record in attempt.records if record["cost_usd"] > budget]
-    if len(late) > 1:
+    # A batch that needs no new samples goes to the learner at the moment when the previous step ends.
+    has_next_batch = settings["algorithm.max_staleness"] > 0 or min(late, default=0) < settings["sft.steps"]
+    if len(late) > (2 if has_next_batch else 1):
         yield f"several steps ended beyond the limit: {late}"
 
 

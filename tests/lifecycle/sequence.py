@@ -12,7 +12,7 @@ import advice
 from configs import SCALES, draw_change, draw_config, draw_rewards, needs_reward
 from events import STARTED, Event, carry_out, draw_event
 from invariants import INVARIANTS, Attempt, differences
-from schema import Key, Settings, flattened, merged, to_toml
+from schema import Key, Settings, flattened, matches, merged, to_toml
 from shell import Hang, Shell
 from stored import Snapshot, parse_value, read_run, read_settings
 
@@ -46,6 +46,7 @@ class Sequence:
         self.scale = SCALES[0]
         self.output = ""
         self.files = 0
+        self.history: list[Settings] = []
         # The first example of each kind of violation.
         self.violations: dict[str, str] = {}
         self.counts: Counter[str] = Counter()
@@ -65,7 +66,7 @@ class Sequence:
                 self.rng = Random(f"{self.seed}/{action}")
                 if self.rng.random() < edit_rate:
                     self.edit_reward()
-                if action == ACTIONS or self.rng.random() < 0.3:
+                if (action == ACTIONS or self.rng.random() < 0.3) and self.can_replay():
                     self.shell.sh(f"rm -rf runs/{self.run.name}/checkpoints/*")
                 if self.rng.random() < fork_rate and self.run.stored.step > 0:
                     self.fork(f"fork{action}")
@@ -82,6 +83,15 @@ class Sequence:
         if kind not in self.violations:
             self.shell.comment(f"VIOLATION of {invariant}: {' '.join(violation.split())}")
             self.violations[kind] = self.output
+
+    def can_replay(self) -> bool:
+        """A replay from the start needs the first seed, and the teacher and examples of each distilled step."""
+        for settings in self.history:
+            has_teacher = "teacher.weight" in settings
+            needed = "run.seed teacher.* data.* sft.*" if has_teacher else "run.seed"
+            if any(matches(key, needed) for key in differences(settings, self.run.stored.settings)):
+                return False
+        return True
 
     def edit_reward(self) -> None:
         self.scale = self.rng.choice(SCALES)
@@ -139,7 +149,9 @@ class Sequence:
                 return
             if self.follow_advice(1, event):
                 return
-        if not self.up(self.command_with(needed) + options, event):
+        if self.up(self.command_with(needed) + options, event):
+            return
+        if self.can_replay() or "has no checkpoint" not in self.output:
             self.report("valid_commands_are_accepted", f"{options[0]} without changes")
 
     def without_obstacles(self) -> Settings:
@@ -207,6 +219,7 @@ class Sequence:
         earlier = self.run
         self.run = Run(name, self.choices_of(command) | {"run.name": name}, read_run(self.shell, name))
         self.shell.comment(f"{self.run.stored.reason} after step {self.run.stored.step}")
+        self.history.append(self.run.stored.settings)
         self.check_attempt(earlier, command, event, exit_status)
         return True
 
@@ -251,11 +264,11 @@ class Sequence:
             for violation in invariant(attempt):
                 self.report(invariant.__name__, violation)
         if sources:
-            self.compare_with_new_run()
+            self.compare_with_new_run(attempt.inherited_steps)
         self.counts.update({"resumes": int(is_resume), "forks": len(sources), "steps": len(attempt.records)})
         self.counts[f"ends as {after.reason}"] += 1
 
-    def compare_with_new_run(self) -> None:
+    def compare_with_new_run(self, inherited_steps: int) -> None:
         name = f"like-{self.run.name}"
         with self.shell.start(["up", self.write_config(self.run.choices | {"run.name": name})]) as process:
             self.shell.comment("once it has started: kill")
@@ -265,4 +278,7 @@ class Sequence:
         new = flattened(read_settings(self.shell.folder / "runs" / name / "config.toml"))
         fork = self.run.stored.settings
         for key in differences(fork, new):
+            # A fork that trains no SFT step records the rate that its inherited steps had.
+            if key == "sft.lr" and inherited_steps >= fork["sft.steps"]:
+                continue
             self.report("a_fork_is_like_a_new_run", f"{key}: {fork.get(key)} instead of {new.get(key)}")
