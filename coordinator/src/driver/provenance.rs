@@ -181,7 +181,7 @@ pub(super) async fn open_adapters(
     let failed = move |error: String| drop(results.send(TaskResult::Failed(error.into())));
     let path = folder.adapters();
     let newest = resumed.tail.last().map_or(0, |record| record.step);
-    let best = best_kept_step(&resumed.evals, &path, newest);
+    let best = best_kept_step(&resumed.evals, &path, &[newest]);
     let opened = AdapterDir::open(path.clone(), metadata, keep, best, failed);
     Ok(opened.map_err(|source| FolderError::file(&path, &source))?)
 }

@@ -58,6 +58,8 @@ pub(super) struct Reporter {
     /// The most recent steps, oldest first.
     tail: Vec<v1::StepRecord>,
     evals: Vec<v1::EvalRecord>,
+    /// The best step as of the last evaluation. A slow disk may not have its adapter yet.
+    selected_step: Option<u64>,
     /// The most recent warnings, oldest first.
     warnings: Vec<String>,
     /// When this process started to work on the run.
@@ -107,6 +109,7 @@ impl Reporter {
             trackers,
             tail: resumed.tail,
             evals: resumed.evals,
+            selected_step: None,
             started,
             counters: resumed.counters,
             busy: Duration::ZERO,
@@ -215,6 +218,7 @@ impl Reporter {
             |earlier: &v1::EvalRecord| earlier.step == record.step && earlier.superseded;
         let replaced_step = self.evals.iter().any(is_replaced).then_some(record.step);
         let record = add_evaluation(&mut self.evals, record, &self.tail, &self.config);
+        self.selected_step = self.best_step();
         log_evaluation(&record);
         let write = JournalWrite::Eval(Box::new(record.clone()), counters);
         self.shared.journal.write(write);
@@ -234,7 +238,8 @@ impl Reporter {
     pub(super) fn best_step(&self) -> Option<u64> {
         let adapters = Path::new(&self.shared.spec.run_dir).join(ADAPTERS);
         let newest = self.tail.last().map_or(0, |record| record.step);
-        best_kept_step(&self.evals, &adapters, newest)
+        let pending = [newest, self.selected_step.unwrap_or(newest)];
+        best_kept_step(&self.evals, &adapters, &pending)
     }
 
     /// Whether early stopping applies because the evaluations stopped improving (`eval.patience`).

@@ -97,7 +97,11 @@ impl EarlierStart {
         let mut evals = journal.evals()?;
         evals.retain(|eval| eval.step <= steps_done);
         let mut best_steps = journal.former_best_steps()?;
-        best_steps.extend(best_kept_step(&evals, &run_dir.join(ADAPTERS), steps_done));
+        best_steps.extend(best_kept_step(
+            &evals,
+            &run_dir.join(ADAPTERS),
+            &[steps_done],
+        ));
 
         Ok(Self {
             weight_type: Some(journal.weight_type()?),

@@ -20,12 +20,12 @@ use crate::{
 };
 
 /// Returns the best among the steps whose adapters are in the folder `adapters`, and
-/// `newest_step`, whose adapter may still be on its way there. A fork lacks the adapters that its
+/// `pending`, whose adapters may still be on their way there. A fork lacks the adapters that its
 /// parent had deleted.
-pub fn best_kept_step(evals: &[v1::EvalRecord], adapters: &Path, newest_step: u64) -> Option<u64> {
+pub fn best_kept_step(evals: &[v1::EvalRecord], adapters: &Path, pending: &[u64]) -> Option<u64> {
     let evals = comparable(evals);
     let kept = evals.iter().filter(|record| {
-        record.step == newest_step || adapters.join(adapters::name(record.step)).is_dir()
+        pending.contains(&record.step) || adapters.join(adapters::name(record.step)).is_dir()
     });
     best_by(Measure::from_evals(evals), kept)
 }
@@ -84,4 +84,23 @@ pub fn status_from_folder(
         reason.apply_to(&mut report);
     }
     Ok(Some(report))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_adapter_that_is_still_being_written_stays_the_best() {
+        let adapters = tempfile::tempdir().unwrap();
+        let evals = [(1, 0.9), (2, 0.6), (3, 0.3)].map(|(step, accuracy)| v1::EvalRecord {
+            step,
+            accuracy,
+            ..Default::default()
+        });
+        assert_eq!(best_kept_step(&evals, adapters.path(), &[3, 2]), Some(2));
+
+        std::fs::create_dir(adapters.path().join(adapters::name(1))).unwrap();
+        assert_eq!(best_kept_step(&evals, adapters.path(), &[3, 2]), Some(1));
+    }
 }

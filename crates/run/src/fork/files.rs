@@ -108,7 +108,7 @@ pub(super) fn inherit_adapters(
     let Some(&latest) = steps_in(&own_adapters, step_of).last() else {
         return Ok(());
     };
-    let best = best_kept_step(evals, &own_adapters, latest).unwrap_or(latest);
+    let best = best_kept_step(evals, &own_adapters, &[latest]).unwrap_or(latest);
     for (link, step) in [("latest", latest), ("best", best)] {
         links::point(&own_adapters, link, &adapters::name(step))
             .map_err(|error| FolderError::file(&own_adapters, &error))?;
