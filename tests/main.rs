@@ -15,6 +15,7 @@ mod faults;
 mod fixtures;
 mod gpu;
 mod layers;
+mod lifecycle;
 mod rewards;
 mod runs;
 mod security;
