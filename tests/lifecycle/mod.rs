@@ -1,4 +1,5 @@
 //! Runs a few sequences of the random lifecycle test, which `tests/README.md` describes.
+#![cfg(target_os = "linux")]
 
 use std::{path::Path, process::Command};
 

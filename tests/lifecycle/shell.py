@@ -26,7 +26,6 @@ class Process(contextlib.AbstractContextManager["Process"]):
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            start_new_session=True,
         )
 
     def __exit__(self, *error: object) -> None:
@@ -52,17 +51,30 @@ class Process(contextlib.AbstractContextManager["Process"]):
         self.wait_for(None)
         return self.child.wait(self.timeout)
 
+    def children(self) -> set[int]:
+        pids: set[int] = set()
+        if self.child.poll() is None:
+            for thread in Path(f"/proc/{self.child.pid}/task").iterdir():
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                    pids.update(map(int, (thread / "children").read_text().split()))
+        return pids
+
     def kill_role(self, role: str) -> None:
-        for pid in map(int, re.findall(rf"^{role}.* joined .*pid (\d+)", self.output, re.MULTILINE)):
-            with contextlib.suppress(ProcessLookupError):
-                # The ID of a process that has exited may belong to a stranger by now.
-                if os.getsid(pid) == self.child.pid:
-                    os.kill(pid, signal.SIGKILL)
+        joined = re.findall(rf"^{role}.* joined .*pid (\d+)", self.output, re.MULTILINE)
+        kill_all(self.children().intersection(map(int, joined)))
 
     def kill(self) -> None:
+        """Kills the command with its children, as the loss of its machine would."""
+        children = self.children()
         self.child.kill()
-        self.kill_role("")
+        kill_all(children)
         self.child.wait()
+
+
+def kill_all(pids: set[int]) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
 
 
 class Shell:
