@@ -39,6 +39,11 @@ pub enum CoordinatorError {
     /// The user requested a stop while the model and the dataset were loading.
     #[error("stopped before the run began")]
     NotStarted,
+    #[error(
+        "{key} was reached while data.pass_rate was measured. The completions so far are kept; raise \
+         the limit and repeat the command"
+    )]
+    LimitDuringPassRates { key: &'static str },
     #[error(transparent)]
     Folder(#[from] FolderError),
     /// The config is incompatible with the run being resumed.

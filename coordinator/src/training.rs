@@ -6,7 +6,7 @@
 //! 3. A fork is checked against its parent.
 //! 4. [`drive`] runs the training loop.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use tina_config::{Choices, FrozenPolicy, Importance, RunConfig};
@@ -22,7 +22,7 @@ use tina_run::{
 use tina_scoring::TestCheck;
 use tokio::{
     sync::{mpsc, watch},
-    time::Instant,
+    time::{Instant, timeout},
 };
 
 use crate::{
@@ -96,7 +96,7 @@ pub fn run(
 
         TestCheck::before_training(&inputs.config, &inputs.data, note).await?;
         let filtering = filter_examples(&options, &earlier, &mut inputs, &events, &mut shutdown);
-        let measured = filtering.await?;
+        let measured = within_limit(&options.config, started, filtering).await?;
         describe_data(&inputs.config, &inputs.data, note)?;
         let inherited = inherited_overlap(&inputs);
         inherited.clone().map(&note);
@@ -142,6 +142,23 @@ pub fn run(
             .extend(inherited.into_iter().chain(fork_caveat));
         Ok(summary)
     })
+}
+
+/// Ends a measurement at the run's limit of time or cost, because it may take hours. Its journal survives
+/// that as it would a crash.
+async fn within_limit(
+    config: &RunConfig,
+    started: Instant,
+    measuring: impl Future<Output = Result<PassRates, CoordinatorError>>,
+) -> Result<PassRates, CoordinatorError> {
+    let Some((seconds, key)) = config.time_limit(0.0) else {
+        return measuring.await;
+    };
+    let limit = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
+    match timeout(limit.saturating_sub(started.elapsed()), measuring).await {
+        Ok(measured) => measured,
+        Err(_) => Err(CoordinatorError::LimitDuringPassRates { key }),
+    }
 }
 
 /// Applies `data.pass_rate`, if it is set. A resumed run keeps its rates, and so does a fork unless it

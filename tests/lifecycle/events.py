@@ -31,6 +31,7 @@ EVENTS = {
     "no-workers terminate": 0.3,
 }
 STARTED = "coordinator at "
+MEASURING = "data.pass_rate: sampling"
 
 
 @dataclass
@@ -42,6 +43,11 @@ class Event:
     options: list[str] = field(default_factory=list)
     variables: dict[str, str] = field(default_factory=dict)
     is_pause_ignored: bool = False
+
+    def explains(self, output: str) -> bool:
+        """Whether this event has ended a command before its run began."""
+        signs = {"outage": "the service is down", "limit": "was reached", "terminate": "before the run began"}
+        return any(order in self.orders and sign in output for order, sign in signs.items())
 
 
 def draw_event(rng: Random, config: Settings, step: int, spent_seconds: float) -> Event:
@@ -63,6 +69,14 @@ def draw_event(rng: Random, config: Settings, step: int, spent_seconds: float) -
         event.settings |= rng.choice([{"cost.budget_usd": seconds}, {"run.max_hours": seconds / 3600}])
         event.settings["run.steps"] = step + 20
     return event
+
+
+def without_obstacles(choices: Settings) -> Settings:
+    """Returns the changes that raise an event's limits, and bring back the workers."""
+    changes: Settings = {key: 10**6 for key in ("cost.budget_usd", "run.max_hours") if key in choices}
+    if choices.get("rollout.workers") == []:
+        changes["rollout.workers"] = [{"device": "cpu"}]
+    return changes
 
 
 def carry_out(event: Event, shell: Shell, process: Process, folder: str) -> None:

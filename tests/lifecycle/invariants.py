@@ -162,6 +162,9 @@ def choices_are_recorded(attempt: Attempt) -> Iterator[str]:
 
 def is_adjusted(key: str, choices: Settings) -> bool:
     """Whether the reference says that another choice overrides this one."""
+    # Epochs are recorded as a number of steps.
+    if key == "data.epochs":
+        return True
     overriding = {"run.steps": "data.epochs", "reward.0.kind": "data.task", "reward.1.kind": "data.task"}
     return choices.get(overriding.get(key, ""), UNSET) != UNSET or (key, choices.get(key)) == ("learner.ranks", 0)
 

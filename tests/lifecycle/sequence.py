@@ -10,7 +10,7 @@ from random import Random
 
 import advice
 from configs import SCALES, draw_change, draw_config, draw_rewards, needs_reward
-from events import STARTED, Event, carry_out, draw_event
+from events import MEASURING, STARTED, Event, carry_out, draw_event, without_obstacles
 from invariants import INVARIANTS, Attempt, differences
 from schema import Key, Settings, flattened, matches, merged, to_toml
 from shell import Hang, Shell
@@ -136,7 +136,7 @@ class Sequence:
         """If Tina refuses the changes, the user follows its advice, or else does without them."""
         choices = self.run.choices
         event = draw_event(self.rng, choices, step, self.run.stored.status["elapsed_seconds"])
-        needed = self.without_obstacles() | {"run.steps": step + self.rng.randint(3, 7)} | event.settings
+        needed = without_obstacles(choices) | {"run.steps": step + self.rng.randint(3, 7)} | event.settings
         sft_steps = self.run.stored.settings["sft.steps"]
         needed["run.steps"] = max(needed["run.steps"], sft_steps)
         if needs_reward(choices | needed):
@@ -153,14 +153,6 @@ class Sequence:
             return
         if self.can_replay() or "has no checkpoint" not in self.output:
             self.report("valid_commands_are_accepted", f"{options[0]} without changes")
-
-    def without_obstacles(self) -> Settings:
-        """Raises the limits, and brings back the workers."""
-        choices = self.run.choices
-        changes: Settings = {key: 10**6 for key in ("cost.budget_usd", "run.max_hours") if key in choices}
-        if choices.get("rollout.workers") == []:
-            changes["rollout.workers"] = [{"device": "cpu"}]
-        return changes
 
     def command_with(self, changes: Settings) -> list[str]:
         """Draws one of the ways to say the same."""
@@ -197,6 +189,9 @@ class Sequence:
         choices = self.run.choices
         if not command[1].endswith("/config.toml"):
             choices = choices | read_settings(self.shell.folder / command[1])
+        elif any(override.startswith("run.steps=") for override in command):
+            # A new length replaces the inherited one, in either unit.
+            choices = {key: value for key, value in choices.items() if key != "data.epochs"}
         for override in values_of("--set", command):
             key, _, value = override.partition("=")
             choices = merged(choices, {key: parse_value(value)})
@@ -205,12 +200,21 @@ class Sequence:
     def up(self, command: list[str], event: Event) -> bool:
         """Runs `tina up`, and checks the result. Returns false if Tina has refused the command."""
         with self.shell.start(command, event.variables) as process:
+            process.wait_for(f"{STARTED}|{MEASURING}")
+            if STARTED not in process.output and event.orders == ["no-workers", "terminate"]:
+                process.child.terminate()
             process.wait_for(STARTED)
             started = re.search(rf"runs/([^/\s]+); {STARTED}", process.output)
             if started:
                 carry_out(event, self.shell, process, f"runs/{started[1]}")
             exit_status = process.finish()
         self.output = process.output
+        if not started and MEASURING in self.output and event.explains(self.output):
+            # There is no run yet, so the user removes the cause and repeats the command.
+            if "with --resume" in self.output:
+                self.report("advice_works", "there is no run to resume")
+            remedy = without_obstacles(self.choices_of(command))
+            return self.up(command + overrides(remedy), Event())
         if not started:
             self.check_refusal(exit_status)
             return False
@@ -270,13 +274,15 @@ class Sequence:
 
     def compare_with_new_run(self, inherited_steps: int) -> None:
         name = f"like-{self.run.name}"
-        with self.shell.start(["up", self.write_config(self.run.choices | {"run.name": name})]) as process:
+        # The new run may have to measure pass rates that the fork has inherited.
+        remedy = without_obstacles(self.run.choices) if "data.pass_rate" in self.run.choices else {}
+        with self.shell.start(["up", self.write_config(self.run.choices | remedy | {"run.name": name})]) as process:
             self.shell.comment("once it has started: kill")
             if not process.wait_for(STARTED):
                 self.report("a_fork_is_like_a_new_run", f"the new run is refused: {process.output}")
                 return
         new = flattened(read_settings(self.shell.folder / "runs" / name / "config.toml"))
-        fork = self.run.stored.settings
+        fork = self.run.stored.settings | remedy
         for key in differences(fork, new):
             # A fork that trains no SFT step records the rate that its inherited steps had.
             if key == "sft.lr" and inherited_steps >= fork["sft.steps"]:

@@ -25,6 +25,22 @@ fn a_worker_with_a_join_file_measures_the_pass_rates_and_stays_for_the_run() {
 }
 
 #[test]
+fn a_time_limit_ends_a_measurement_that_waits_for_workers() {
+    let bench = Bench::new();
+    let limited = "--set rollout.workers=[] --set run.max_hours=0.0002";
+    let options: Vec<&str> = limited.split(' ').chain(FILTERED).collect();
+    let ended = bench.up("r", &options).finish();
+    assert_eq!(ended.status, Some(1));
+    assert!(
+        ended.stderr.contains("run.max_hours was reached"),
+        "{}",
+        ended.stderr
+    );
+
+    assert_eq!(bench.up("r", &FILTERED).finish().summary()["steps"], 1);
+}
+
+#[test]
 fn a_run_keeps_its_pass_rates_when_a_key_changes_that_may_change_on_resume() {
     let bench = Bench::new();
     let up = |more: &[&str]| {

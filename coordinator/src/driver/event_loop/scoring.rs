@@ -325,8 +325,15 @@ impl EventLoop {
             Purpose::Eval => "The evaluation has not been recorded".to_owned(),
         };
 
+        // `tina eval` and a measurement of pass rates have no run that `--resume` could continue.
+        let next = if self.scheduler.has_fixed_policies() {
+            "repeat the command"
+        } else {
+            "continue with --resume"
+        };
+
         self.fail(format!(
-            "{} {problem}: {}. {loss}. {remedy}, and then continue with --resume{}",
+            "{} {problem}: {}. {loss}. {remedy}, and then {next}{}",
             self.reward_name(failure),
             failure.reason,
             self.end_of_log(failure)
