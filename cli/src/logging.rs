@@ -28,6 +28,8 @@ pub(crate) fn to_stderr(default: Level) {
         .log_internal_errors(false)
         .with_writer(io::stderr)
         .with_ansi(io::stderr().is_terminal())
+        // The names of modules matter only to someone who filters by them.
+        .with_target(std::env::var_os(VARIABLE).is_some())
         .with_filter(filter(default));
     tracing_subscriber::registry().with(layer).init();
 }

@@ -118,15 +118,18 @@ fn without_the_token_only_health_answers() {
         };
         let [mut nobody, mut wrong, mut right] = [None, Some("open"), Some("open-sesame")].map(ask);
         for denied in [&mut nobody, &mut wrong] {
-            let error = denied.get_status(StatusRequest {}).await.unwrap_err();
+            let error = denied
+                .get_status(StatusRequest::default())
+                .await
+                .unwrap_err();
             assert_eq!(error.code(), tonic::Code::Unauthenticated);
         }
-        right.get_status(StatusRequest {}).await.unwrap();
+        right.get_status(StatusRequest::default()).await.unwrap();
         // The reader role can query the status but can't change anything.
         options.token = Some(role_token("open-sesame", Role::Reader));
         let auth = options.interceptor().unwrap();
         let mut reader = client::status_client(channel.clone(), auth.clone());
-        reader.get_status(StatusRequest {}).await.unwrap();
+        reader.get_status(StatusRequest::default()).await.unwrap();
         let mut control = client::control_client(channel.clone(), auth.clone());
         let mut adapters = client::adapters_client(channel.clone(), auth);
         let chunks = tokio_stream::iter::<[v1::AdapterChunk; 0]>([]);
@@ -197,7 +200,7 @@ fn with_a_certificate_only_tls_answers_and_reflection_tells_the_services() {
         if let Ok(channel) = plain {
             let auth = options.interceptor().unwrap();
             client::status_client(channel, auth)
-                .get_status(StatusRequest {})
+                .get_status(StatusRequest::default())
                 .await
                 .unwrap_err();
         }

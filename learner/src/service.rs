@@ -117,7 +117,7 @@ pub async fn run(
         task: None,
         saving: None,
         is_checkpoint_due: false,
-        last_save_time: Duration::ZERO,
+        unreported_save_time: Duration::ZERO,
         progress: Progress::default(),
         activity: Activity::Starting,
         batch: None,
@@ -159,7 +159,7 @@ struct Learner {
     /// Whether the current version needs a checkpoint that hasn't begun. That holds up the next
     /// batch only if the previous checkpoint is still being written.
     is_checkpoint_due: bool,
-    last_save_time: Duration,
+    unreported_save_time: Duration,
     progress: Progress,
     activity: Activity,
     /// The batch that is currently being received from the coordinator.
@@ -382,7 +382,7 @@ impl Learner {
         let replay = self.replay.take();
         let device = self.options.device;
         self.task = self.run.take().map(|mut run| {
-            run.seconds_checkpoint = self.last_save_time.as_secs_f64();
+            run.seconds_checkpoint = std::mem::take(&mut self.unreported_save_time).as_secs_f64();
             run.trainer.options.updates = updates.clone();
             run_blocking(move || {
                 let result = updates.run(device, || match replay {
@@ -567,7 +567,7 @@ impl Role for Learner {
                 }
                 Some(saved) = OptionFuture::from(self.saving.as_mut()) => {
                     self.saving = None;
-                    self.last_save_time = saved.map_err(LearnerError::from)??;
+                    self.unreported_save_time += saved.map_err(LearnerError::from)??;
                 }
                 Some(published) = OptionFuture::from(publishing.as_mut()) => {
                     publishing = None;

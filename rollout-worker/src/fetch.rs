@@ -62,7 +62,11 @@ impl AdapterFetch {
         let started = Instant::now();
         let bytes = self.download().await?;
         let seconds = started.elapsed().as_secs_f64();
-        info!(version = %self.version.short(), bytes = bytes.len(), seconds, "adapter fetched");
+        info!(
+            "adapter fetched: {}, {} bytes in {seconds:.2} s",
+            self.version.short(),
+            bytes.len()
+        );
         prepare_in_background(self.version, move |version| {
             self.operations.count(|| self.loader.load(version, &bytes))
         })

@@ -440,7 +440,11 @@ impl WorkerState {
 
         loaded.pause_seconds = pause.as_secs_f64();
         let pause_ms = loaded.pause_seconds * 1e3;
-        info!(version = %version.short(), seconds = loaded.seconds, pause_ms, "adapter loaded");
+        info!(
+            "adapter loaded: {} in {:.2} s, with a pause of {pause_ms:.1} ms",
+            version.short(),
+            loaded.seconds
+        );
         self.held = Some(loaded.clone());
         self.send(Message::AdapterLoaded(loaded));
     }

@@ -116,7 +116,7 @@ impl Calls {
         Some(Self {
             status: outcome(
                 client::status_client(channel.clone(), auth.clone())
-                    .get_status(StatusRequest {})
+                    .get_status(StatusRequest::default())
                     .await,
             ),
             // Resuming a run that isn't paused has no effect.
@@ -153,7 +153,13 @@ impl Calls {
 async fn status(options: &ClientOptions) -> Option<RunStatus> {
     let channel = connect(options).await.ok()?;
     let mut client = client::status_client(channel, options.interceptor().ok()?);
-    Some(client.get_status(StatusRequest {}).await.ok()?.into_inner())
+    Some(
+        client
+            .get_status(StatusRequest::default())
+            .await
+            .ok()?
+            .into_inner(),
+    )
 }
 
 /// Returns the `tina certs` command that writes certificates to `out`.

@@ -1,6 +1,8 @@
 //! Training methods and backends.
 
+mod advice;
 mod distillation;
+mod metrics;
 mod pass_rates;
 mod reasoning;
 mod sft_then_rl;

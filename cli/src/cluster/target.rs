@@ -105,7 +105,7 @@ impl Target {
             Err(error) => return Err(error.into()),
         };
         let mut client = status_client(channel.clone(), options.interceptor()?);
-        match client.get_status(call(StatusRequest {})).await {
+        match client.get_status(call(StatusRequest::default())).await {
             Ok(status) => Ok((channel, status.into_inner())),
             Err(status) => Err(explain(&status, options)),
         }

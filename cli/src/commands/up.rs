@@ -179,7 +179,9 @@ pub(super) async fn train(args: &RunArgs, processes: Processes) -> Result<(), Fa
         Ok(summary) => summary::finish(&summary, &config, args),
         Err(error) => {
             match error {
-                CoordinatorError::Failed { steps: 1.., .. } => {
+                CoordinatorError::Failed { steps: 1.., .. }
+                    if !fork::needs_other_settings(&config) =>
+                {
                     eprintln!(
                         "After fixing the error below, resume with: {}",
                         invocation::resume_command()

@@ -8,3 +8,4 @@ pub(crate) mod help;
 pub(crate) mod progress;
 pub(crate) mod records;
 pub(crate) mod run_display;
+pub(crate) mod step_line;

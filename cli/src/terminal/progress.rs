@@ -9,13 +9,9 @@ use std::{
 
 use tina_eval::EvaluationPlan;
 use tina_proto::v1;
-use tina_results::{
-    advice::notes::{REASON_INTRO, has_completions},
-    measure::Measure,
-    words,
-};
+use tina_results::{advice::notes::has_completions, measure::Measure, words};
 
-use crate::terminal::records;
+use crate::terminal::{records, step_line};
 
 /// The width of the progress bar, in characters.
 const WIDTH: u64 = 24;
@@ -26,6 +22,8 @@ const SILENCE: Duration = Duration::from_secs(60);
 /// The expected sampling time per step, in seconds, from which the user is warned about slow steps
 /// before the first one.
 const LONG_STEP: f64 = 60.0;
+/// With fewer seconds left, it is too late to speed a run up.
+const LONG_RUN: f64 = 600.0;
 
 /// Turns status updates into lines of output, with a progress bar below them on a terminal. The bar
 /// is cleared on drop.
@@ -36,8 +34,7 @@ pub(crate) struct Progress {
     last_step: u64,
     evals: BTreeSet<u64>,
     message: String,
-    /// The notes (advice and warnings) in the previous status update. Digits and quoted reasons are
-    /// removed, so that a note isn't printed again if only they change.
+    /// The causes of all notes so far.
     notes: BTreeSet<String>,
     /// Whether the time per training step has already been estimated, which is done only once.
     step_time_printed: bool,
@@ -130,7 +127,10 @@ impl Progress {
                 } else {
                     0.0
                 };
-                lines.push((2 * record.step, records::step(record, status.steps, left)));
+                lines.push((
+                    2 * record.step,
+                    step_line::format(record, status.steps, left),
+                ));
             }
         }
         for eval in &status.evals {
@@ -143,9 +143,12 @@ impl Progress {
         let mut lines: Vec<String> = lines.into_iter().map(|(_, line)| line).collect();
         lines.extend(self.new_notes(status));
         lines.extend(self.step_time(status));
-        if !self.bottleneck_printed && !status.bottleneck.is_empty() {
+        if !self.bottleneck_printed
+            && !status.bottleneck.is_empty()
+            && status.remaining_seconds >= LONG_RUN
+        {
             self.bottleneck_printed = true;
-            lines.push(format!("bottleneck: {}", status.bottleneck));
+            lines.push(records::bottleneck(status));
         }
         // Without a progress bar, print a line when the run is starting or paused, because nothing
         // else would be printed for a long time.
@@ -166,17 +169,21 @@ impl Progress {
         lines
     }
 
-    /// Returns the notes (advice and warnings) that are new since the previous status update. A
-    /// note isn't repeated if only its numbers changed.
+    /// Returns the notes whose cause hasn't been named yet. A noisy figure may cross its threshold
+    /// many times, so a cause isn't forgotten when its note goes away.
     fn new_notes(&mut self, status: &v1::RunStatus) -> Vec<String> {
-        let words = |note: &String| {
-            let own_words = note.split(REASON_INTRO).next().unwrap_or_default();
-            own_words.replace(|c: char| c.is_ascii_digit(), "")
-        };
-        let known = std::mem::replace(&mut self.notes, status.notes.iter().map(words).collect());
-        let is_new = |note: &&String| !known.contains(&words(note));
-        let new = status.notes.iter().filter(is_new);
-        new.map(|note| format!("note: {note}")).collect()
+        let mut lines = Vec::new();
+        for (index, note) in status.notes.iter().enumerate() {
+            // The coordinators of earlier releases send no causes.
+            let cause = status.note_causes.get(index).cloned();
+            if self
+                .notes
+                .insert(cause.unwrap_or_else(|| note.replace(char::is_numeric, "")))
+            {
+                lines.push(format!("note: {note}"));
+            }
+        }
+        lines
     }
 
     /// Returns a warning if sampling the completions of one training step will be slow, estimated
@@ -251,20 +258,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_is_printed_once_until_it_changes() {
+    fn a_cause_is_named_once() {
         let mut progress = Progress::new(true);
-        let mut printed = |notes: &[&str]| {
-            let notes = notes.iter().map(ToString::to_string).collect();
+        let mut printed = |cause: &str, note: &str| {
             progress.new_notes(&v1::RunStatus {
-                notes,
+                notes: vec![note.to_owned()],
+                note_causes: vec![cause.to_owned()],
                 ..Default::default()
             })
         };
-        assert_eq!(printed(&["90 % say \"A\""]), ["note: 90 % say \"A\""]);
-        assert_eq!(printed(&["5 wait", "99 % say \"A\""]), ["note: 5 wait"]);
-        assert_eq!(printed(&["99 % say \"B\""]).len(), 1);
-        assert_eq!(printed(&[]).len(), 0);
-        assert_eq!(printed(&["99 % say \"B\""]).len(), 1);
+        assert_eq!(printed("mode_collapse", "90 % say A"), ["note: 90 % say A"]);
+        assert_eq!(printed("too_hard", "all wrong"), ["note: all wrong"]);
+        assert_eq!(printed("mode_collapse", "99 % say B"), [""; 0]);
     }
 
     #[test]
@@ -273,6 +278,7 @@ mod tests {
         let mut printed = |bottleneck: &str| {
             let status = v1::RunStatus {
                 bottleneck: bottleneck.to_owned(),
+                remaining_seconds: LONG_RUN,
                 ..Default::default()
             };
             progress.new_lines(&status, Instant::now())

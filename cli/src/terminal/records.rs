@@ -2,17 +2,16 @@
 
 use tina_proto::v1;
 use tina_results::{
-    advice::notes::has_completions,
-    measure::{Measure, format_rewards, reward_decimals},
+    measure::Measure,
     suites, task_metrics,
-    unscored::{is_unscored_eval, is_unscored_step, scored_mean},
-    words::{clock, cost, count, result},
+    unscored::is_unscored_eval,
+    words::{clock, count, result},
 };
 
-/// The maximum width, in characters, of the lines printed for steps and evaluations.
+/// The maximum width, in characters, of the lines printed for evaluations.
 const MAX_COLUMNS: usize = 100;
 /// The spaces that separate the fields of a line, and that indent a continuation line.
-const GAP: &str = "  ";
+pub(super) const GAP: &str = "  ";
 
 /// Returns `separator` followed by the remaining time, such as `2:10 left`, or an empty string if
 /// the time is unknown.
@@ -74,72 +73,9 @@ fn wrap(fields: &[String]) -> String {
     lines.join("\n")
 }
 
-/// Formats the output line for a finished training step. If the run has several rewards, they are
-/// listed on an indented line below it.
-pub(crate) fn step(record: &v1::StepRecord, steps: u64, remaining_seconds: f64) -> String {
-    let width = steps.to_string().len();
-    let metrics = record.learner.unwrap_or_default();
-    let mut fields = vec![format!("step {:>width$}/{steps}", record.step)];
-    if has_completions(record) {
-        let [mean, deviation] = format_rewards([record.reward_mean, record.reward_std]);
-        fields.push(if is_unscored_step(record) {
-            "unscored".to_owned()
-        } else {
-            format!("reward {mean} ± {deviation}")
-        });
-        if metrics.teacher_kl == 0.0 {
-            fields.push(format!(
-                "no signal {:.0} %",
-                100.0 * record.groups_without_signal
-            ));
-        } else {
-            fields.push(format!("teacher KL {:.3}", metrics.teacher_kl));
-        }
-        fields.push(format!("length {:.1}", record.completion_tokens_mean));
-        fields.push(format!("{:.0} tok/s", record.tokens_per_second));
-    } else {
-        fields.push("SFT".to_owned());
-        fields.push(format!("loss {:.3}", metrics.loss));
-        fields.extend(
-            metrics
-                .held_out_loss
-                .map(|loss| format!("held-out loss {loss:.3}")),
-        );
-    }
-    fields.push(format!("{:.1} s", record.seconds_total));
-    fields.push(cost("", record.cost_usd));
-    fields.push(time_left("", remaining_seconds));
-    let line = wrap(&fields);
-    let mut rewards = reward_fields(record);
-    if rewards.is_empty() {
-        return line;
-    }
-    rewards.insert(0, format!("{GAP}rewards:"));
-    format!("{line}\n{}", wrap(&rewards))
-}
-
-/// Returns one text field for each reward function, or an empty list if the fields would only
-/// repeat the step's mean reward.
-fn reward_fields(record: &v1::StepRecord) -> Vec<String> {
-    if let [only] = record.rewards.as_slice()
-        && (only.mean - record.reward_mean).abs() < 1e-6
-        && only.not_judged == 0
-    {
-        return Vec::new();
-    }
-    let mut fields = Vec::new();
-    for reward in &record.rewards {
-        let mut field = reward.name.clone();
-        if let Some(mean) = scored_mean(reward) {
-            let decimals = reward_decimals([mean]) - 1;
-            field += &format!(" {mean:.decimals$}");
-        }
-        if reward.not_judged > 0 {
-            field += &format!(" [{} unscored]", reward.not_judged);
-        }
-        fields.push(field);
-    }
-    fields
+/// Formats the bottleneck, with each of its remedies on a line of its own.
+pub(crate) fn bottleneck(status: &v1::RunStatus) -> String {
+    format!("bottleneck: {}", status.bottleneck.replace('\n', "\n  "))
 }
 
 /// Formats the duration of each phase of a step, which doesn't fit on the step's own line.
@@ -156,9 +92,6 @@ pub(crate) fn log_prob_difference(metrics: &v1::StepMetrics) -> String {
     match metrics.tokens_trained {
         0 => "log-prob mismatch between learner and workers: - (no group had a learning signal)"
             .to_owned(),
-        tokens if metrics.logprob_diff_max == 0.0 => {
-            format!("log-prob mismatch between learner and workers: none, over {tokens} tokens")
-        }
         tokens if metrics.logprob_diff_max == 0.0 => {
             format!("log-prob mismatch between learner and workers: none, over {tokens} tokens")
         }
@@ -254,68 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_prints_a_summary_line_and_a_reward_line() {
-        let reward = |name: &str, mean, not_judged| v1::RewardRecord {
-            name: name.into(),
-            mean,
-            not_judged,
-            ..Default::default()
-        };
-        let mut record = v1::StepRecord {
-            step: 3,
-            seconds_total: 7.62,
-            reward_mean: 0.125,
-            reward_std: 0.331,
-            rewards: vec![reward("numeric", 0.125, 2), reward("format", 1.0, 0)],
-            groups_without_signal: 0.375,
-            completion_tokens_mean: 22.9,
-            tokens_per_second: 411.6,
-            seconds_sample: 3.56,
-            seconds_score: 0.004,
-            seconds_learn: 4.0,
-            seconds_sync: 0.051,
-            cost_usd: 0.0012,
-            ..Default::default()
-        };
-        assert_eq!(
-            step(&record, 30, 130.0),
-            "step  3/30  reward 0.125 ± 0.331  no signal 38 %  length 22.9  412 tok/s  7.6 s  $0.0012  2:10 left\n  \
-             rewards:  numeric 0.12 [2 unscored]  format 1.00"
-        );
-        assert_eq!(
-            step_timing(&record),
-            "  sample 3.6 s, score 0.00 s, train 4.0 s, sync 0.05 s"
-        );
-        record.rewards = vec![reward("numeric", 0.125, 0)];
-        assert_eq!(step(&record, 30, 130.0).lines().count(), 1);
-        let examples = v1::StepRecord {
-            step: 1,
-            seconds_total: 2.5,
-            learner: Some(v1::StepMetrics {
-                loss: 0.5123,
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-        assert_eq!(step(&examples, 9, 0.0), "step 1/9  SFT  loss 0.512  2.5 s");
-    }
-
-    #[test]
     fn what_was_not_scored_has_no_figure() {
-        let record = v1::StepRecord {
-            unscored_share: 1.0,
-            rewards: vec![v1::RewardRecord {
-                name: "python".into(),
-                not_judged: 8,
-                scored: Some(0),
-                ..Default::default()
-            }],
-            ..Default::default()
-        };
-        let line = step(&record, 9, 0.0);
-        assert!(line.starts_with("step 0/9  unscored  no signal"), "{line}");
-        assert!(line.ends_with("python [8 unscored]"), "{line}");
-
         let record = v1::EvalRecord {
             problems: 4,
             not_judged: 4,
@@ -335,39 +207,6 @@ mod tests {
         for field in fields {
             assert!(text.contains(field), "{field} is missing from:\n{text}");
         }
-    }
-
-    #[test]
-    fn a_step_with_large_values_fits_100_columns() {
-        let reward = |length| v1::RewardRecord {
-            name: "r".repeat(length),
-            mean: -1000.0,
-            not_judged: 65_536,
-            ..Default::default()
-        };
-        let mut record = v1::StepRecord {
-            step: 1_000_000,
-            reward_mean: -1000.0,
-            reward_std: 1000.0,
-            rewards: [10, 20, 30, 40, 250].map(reward).to_vec(),
-            groups_without_signal: 1.0,
-            completion_tokens_mean: 131_072.0,
-            tokens_per_second: 1e6,
-            seconds_total: 86_400.0,
-            cost_usd: 12_345.0,
-            ..Default::default()
-        };
-        let fields = [
-            "-1000.000 ± 1000.000",
-            "length 131072.0",
-            "1000000 tok/s",
-            "86400.0 s",
-            "$12345.00",
-            "10000:00:00 left",
-        ];
-        assert_fits(&step(&record, 1_000_000, 36e6), &fields);
-        record.learner.get_or_insert_default().teacher_kl = 100.0;
-        assert_fits(&step(&record, 1_000_000, 36e6), &["teacher KL 100.000"]);
     }
 
     #[test]

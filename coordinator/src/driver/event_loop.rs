@@ -132,6 +132,8 @@ pub(super) struct EventLoop {
     failures: FailureTracker,
     controls: Controls,
     tokenizer: Arc<Tokenizer>,
+    /// The tokens that the model's context has left after the longest prompt.
+    max_tokens_limit: u32,
     unscored: Vec<Completion>,
     evaluation: Option<Arc<evaluation::PendingEvaluation>>,
     /// The step that the learner is training and its groups, including their group-level rewards.

@@ -9,11 +9,11 @@ use tina_proto::v1::{self, NoSignal, Phase};
 use tina_results::{
     advice::{
         caveats,
-        notes::{has_completions, no_signal_reason},
+        notes::{LOOK_BACK, has_completions, no_signal_reason},
     },
-    measure::format_rewards,
+    measure::{Measure, format_rewards},
     suites,
-    summary::{TAIL, accuracy_of, comparable, has_stopped_improving, reward_of},
+    summary::{accuracy_of, comparable, has_stopped_improving, reward_of, since_last_change},
     unscored::{is_unscored_eval, is_unscored_step},
 };
 use tina_run::{
@@ -21,7 +21,7 @@ use tina_run::{
     folder::{ADAPTERS, RunFolder},
     journal::{Counters, JournalWrite, ResumeState},
     messages,
-    status::{best_kept_step, complete_report},
+    status::{add_notes, best_kept_step, complete_report},
 };
 use tina_scheduler::{Scheduler, StepDone};
 use tina_scoring::Scorer;
@@ -35,7 +35,10 @@ use super::{
     budget::{self, Budget},
 };
 use crate::{
-    metrics::{add_evaluation, step_record},
+    metrics::{
+        add_evaluation,
+        step::{StepContext, step_record},
+    },
     services::Shared,
     trackers::Trackers,
 };
@@ -183,14 +186,22 @@ impl Reporter {
         self.counters.tokens_trained += done.record.learner.map_or(0, |done| done.tokens_trained);
         let counters = self.counters(scheduler);
         let before = replace(&mut self.at_last_step, counters);
-        let mut record = step_record(done, prompts, &self.config, &before, &counters);
+        let trained = since_last_change(&self.tail).last().map(Measure::from_step);
+        let context = StepContext {
+            config: &self.config,
+            before,
+            now: counters,
+            measure: Measure::from_evals(comparable(&self.evals))
+                .merge(trained.unwrap_or_default()),
+        };
+        let mut record = step_record(done, prompts, &context);
         let mut timeline = record.timeline.take();
         if let Some(timeline) = &mut timeline {
             // The scheduler's clock doesn't include the time before the run was resumed.
             timeline.start_seconds += self.counters.elapsed_seconds;
         }
         log_step(&record);
-        if self.tail.len() == TAIL {
+        if self.tail.len() == LOOK_BACK {
             self.tail.remove(0);
         }
         self.tail.push(record.clone());
@@ -364,13 +375,23 @@ impl Reporter {
             partial.phase = Phase::Stopping.into();
         }
 
-        let report = Arc::new(complete_report(
+        let mut report = complete_report(
             partial,
             &self.config,
             &counters,
-            self.tail.clone(),
+            &self.tail,
             self.evals.clone(),
-        ));
+        );
+        // A diagnosis reads hundreds of steps, so it is repeated only for new records.
+        let previous = self.status.borrow().clone();
+        if previous.tail.last() == report.tail.last() && previous.evals == report.evals {
+            report.notes.clone_from(&previous.notes);
+            report.note_causes.clone_from(&previous.note_causes);
+        } else {
+            add_notes(&mut report, &self.tail, &self.config);
+        }
+
+        let report = Arc::new(report);
         let _ = self.status.send_replace(report.clone());
         self.send(RunEvent::Status(report));
     }

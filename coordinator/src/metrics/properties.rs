@@ -12,7 +12,10 @@ use tina_results::{
     summary::{best_step, has_stopped_improving},
 };
 
-use super::{tests::scored, *};
+use super::{
+    step::{reward_records, tests::scored},
+    *,
+};
 
 const HISTORIES: u64 = 40;
 const EVALUATIONS: usize = 6;
@@ -160,7 +163,7 @@ fn choices(history: &[Rewards], trained: &Rewards) -> Vec<Choices> {
     let config = config();
     let steps = [v1::StepRecord {
         step: 1,
-        rewards: reward_records(groups(trained).iter().flatten()),
+        rewards: reward_records(&groups(trained)),
         ..Default::default()
     }];
     let first = outcomes(&history[0], &config);

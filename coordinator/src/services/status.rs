@@ -3,9 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use tina_proto::v1::{
-    self, ControlReply, ControlRequest, RunStatus, StatusRequest, WatchStatusRequest,
+    self, ControlReply, ControlRequest, RunStatus, StatusRequest, WatchStatusRequest, WorkerState,
     control_server, status_server,
 };
+use tina_results::{summary::comparable, unmeasured::MainMetrics, unscored::is_unscored_eval};
 use tina_run::EndReason;
 use tokio::{
     sync::{mpsc, watch},
@@ -44,24 +45,84 @@ impl Service {
     }
 }
 
+/// Returns the status in the form that the client has asked for.
+fn reply(status: &RunStatus, request: StatusRequest) -> RunStatus {
+    if !request.summary {
+        return status.clone();
+    }
+    RunStatus {
+        phase: status.phase,
+        step: status.step,
+        steps: status.steps,
+        phase_done: status.phase_done,
+        phase_total: status.phase_total,
+        elapsed_seconds: status.elapsed_seconds,
+        remaining_seconds: status.remaining_seconds,
+        cost_usd: status.cost_usd,
+        run_id: status.run_id.clone(),
+        message: status.message.clone(),
+        error: status.error.clone(),
+        end: status.end.clone(),
+        notes: status.notes.clone(),
+        warnings: Vec::from_iter(status.warnings.last().cloned()),
+        summary: Some(summary(status)),
+        ..RunStatus::default()
+    }
+}
+
+fn summary(status: &RunStatus) -> v1::StatusSummary {
+    let step = status.tail.last().map(MainMetrics::new).unwrap_or_default();
+    let mut summary = v1::StatusSummary {
+        reward_mean: step.reward_mean,
+        groups_without_signal: step.groups_without_signal,
+        completion_tokens_mean: step.completion_tokens_mean,
+        truncated_share: step.truncated_share,
+        tokens_per_second: step.tokens_per_second,
+        loss: step.loss,
+        entropy: step.entropy,
+        kl: step.kl,
+        ..Default::default()
+    };
+
+    for worker in &status.workers {
+        match worker.current_state() {
+            WorkerState::Loading | WorkerState::Syncing | WorkerState::Ready => {
+                summary.healthy_workers += 1
+            }
+            WorkerState::Unresponsive | WorkerState::Failing => summary.unhealthy_workers += 1,
+            _ => {}
+        }
+    }
+
+    if let Some(eval) = comparable(&status.evals).last() {
+        summary.eval_step = Some(eval.step);
+        if !is_unscored_eval(eval) {
+            summary.eval_reward = eval.reward.map(|reward| reward.mean);
+            summary.eval_accuracy = eval.reward.is_none().then_some(eval.accuracy);
+        }
+    }
+    summary
+}
+
 /// Sends a report at every change of phase or step and at every `interval`, until the run is saved
 /// or the client has gone.
 async fn send_reports(
     mut status: watch::Receiver<Arc<RunStatus>>,
     mut end: watch::Receiver<Option<EndReason>>,
     interval: Duration,
+    request: StatusRequest,
     reports: &mpsc::Sender<Result<RunStatus, Status>>,
 ) {
     let mut last = loop {
         let report = status.borrow_and_update().clone();
-        if reports.send(Ok(RunStatus::clone(&report))).await.is_err() {
+        if reports.send(Ok(reply(&report, request))).await.is_err() {
             return;
         }
         let at = (report.phase, report.step);
         let changed = status.wait_for(|now| (now.phase, now.step) != at);
         // The channel closes with the event loop.
         if matches!(timeout(interval, changed).await, Ok(Err(_))) {
-            break RunStatus::clone(&report);
+            break reply(&report, request);
         }
     };
 
@@ -79,8 +140,11 @@ async fn send_reports(
 impl status_server::Status for Service {
     type WatchStatusStream = ReceiverStream<Result<RunStatus, Status>>;
 
-    async fn get_status(&self, _: Request<StatusRequest>) -> Result<Response<RunStatus>, Status> {
-        let status = RunStatus::clone(&self.0.status.borrow());
+    async fn get_status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<RunStatus>, Status> {
+        let status = reply(&self.0.status.borrow(), request.into_inner());
         Ok(Response::new(status))
     }
 
@@ -88,7 +152,12 @@ impl status_server::Status for Service {
         &self,
         request: Request<WatchStatusRequest>,
     ) -> Result<Response<Self::WatchStatusStream>, Status> {
-        let interval = match request.into_inner().interval_ms {
+        let WatchStatusRequest {
+            interval_ms,
+            summary,
+        } = request.into_inner();
+        let request = StatusRequest { summary };
+        let interval = match interval_ms {
             0 => Duration::from_secs(1),
             ms => Duration::from_millis(u64::from(ms.clamp(50, 60_000))),
         };
@@ -98,7 +167,7 @@ impl status_server::Status for Service {
             tokio::select! {
                 biased;
                 () = reports.closed() => {}
-                () = send_reports(status, end, interval, &reports) => {}
+                () = send_reports(status, end, interval, request, &reports) => {}
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))

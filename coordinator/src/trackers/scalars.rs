@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use tina_proto::v1;
-use tina_results::unscored::{blank_eval, blank_step, is_unscored_step};
+use tina_results::unscored::{blank_eval, blank_step};
 
 pub(super) type Scalars = BTreeMap<String, f64>;
 
@@ -35,10 +35,12 @@ pub(super) fn step_scalars(record: &v1::StepRecord) -> Scalars {
     let mut shown = record.clone();
     blank_step(&mut shown);
     let mut scalars = scalars_of("train", &shown);
-    if is_unscored_step(record) {
-        // A tracker would take NaN for a divergence.
-        scalars.remove("train/reward");
-        scalars.remove("train/reward_std");
+    // A tracker would take 0 for a collapse, and NaN for a divergence.
+    for field in &shown.unmeasured {
+        let path = field.replace('.', "/");
+        let renamed = RENAMED.iter().find(|(field, _)| *field == path);
+        let name = renamed.map_or(&*path, |(_, name)| name);
+        scalars.remove(&format!("train/{name}"));
     }
     if let Some(loss) = scalars.remove("train/learner/held_out_loss") {
         scalars.insert("eval/loss".to_owned(), loss);
@@ -183,10 +185,13 @@ mod tests {
 
     #[test]
     fn every_renamed_field_exists() {
-        let scalars = step_scalars(&v1::StepRecord {
-            learner: Some(v1::StepMetrics::default()),
-            ..Default::default()
-        });
+        let scalars = scalars_of(
+            "train",
+            &v1::StepRecord {
+                learner: Some(v1::StepMetrics::default()),
+                ..Default::default()
+            },
+        );
         for (_, name) in RENAMED {
             assert!(scalars.contains_key(&format!("train/{name}")), "{name}");
         }

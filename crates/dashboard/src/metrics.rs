@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use tina_proto::v1::{Phase, RunStatus, WorkerState, WorkerStatus};
-use tina_results::unscored::{blank_step, is_unscored_eval};
+use tina_results::{unmeasured::MainMetrics, unscored::is_unscored_eval};
 
 pub(crate) fn text(status: &RunStatus) -> String {
     let mut out = Exposition::default();
@@ -82,16 +82,14 @@ fn remaining_seconds(status: &RunStatus) -> f64 {
 }
 
 fn add_last_step(out: &mut Exposition, status: &RunStatus) {
-    let mut step = status.tail.last().cloned().unwrap_or_default();
-    blank_step(&mut step);
-    let learner = step.learner.unwrap_or_default();
+    let step = status.tail.last().map(MainMetrics::new).unwrap_or_default();
     let eval = status.evals.last().filter(|eval| !is_unscored_eval(eval));
     let accuracy = eval.map_or(f64::NAN, |eval| eval.accuracy);
     let reward = eval.and_then(|eval| eval.reward);
     out.metric(
         "reward_mean",
         "Mean reward of the last step.",
-        step.reward_mean,
+        step.reward_mean.unwrap_or(f64::NAN),
     );
     out.metric(
         "accuracy_ratio",
@@ -106,28 +104,35 @@ fn add_last_step(out: &mut Exposition, status: &RunStatus) {
     out.metric(
         "groups_without_signal_ratio",
         "Fraction of the last step's groups whose rewards were all equal.",
-        step.groups_without_signal,
+        step.groups_without_signal.unwrap_or(f64::NAN),
     );
     out.metric(
         "completion_tokens_mean",
         "Mean completion length of the last step.",
-        step.completion_tokens_mean,
+        step.completion_tokens_mean.unwrap_or(f64::NAN),
     );
     out.metric(
         "truncated_ratio",
         "Fraction of the last step's completions that hit the token limit.",
-        step.truncated_share,
+        step.truncated_share.unwrap_or(f64::NAN),
     );
-    out.metric("entropy_nats", "Mean entropy per token.", learner.entropy);
+    out.metric(
+        "entropy_nats",
+        "Mean entropy per token.",
+        step.entropy.unwrap_or(f64::NAN),
+    );
     out.metric(
         "kl_nats",
         "KL divergence from the reference model, per token.",
-        learner.kl,
+        step.kl.unwrap_or(f64::NAN),
     );
     out.metric(
         "step_seconds",
         "Duration of the last step.",
-        step.seconds_total,
+        status
+            .tail
+            .last()
+            .map_or(f64::NAN, |step| step.seconds_total),
     );
 }
 

@@ -172,7 +172,6 @@ async fn notes_on_episodes_name_the_keys_of_their_environment() {
     for step in 1..=4 {
         run.record(step, |record| {
             record.groups_without_signal = 0.9;
-            record.truncated_share = 0.5;
             record.rewards[0].not_judged = 2;
         });
     }
@@ -273,7 +272,6 @@ async fn run_warnings_and_the_bottleneck_are_reported_as_sentences() {
                 train: 1.0,
                 ..Default::default()
             });
-            record.policy_change = Some(0.001);
         });
     }
     let folder = run.end().await;
@@ -287,11 +285,9 @@ async fn run_warnings_and_the_bottleneck_are_reported_as_sentences() {
         .collect();
     let words = [
         "Step 25 of 100 is saved",
-        "1 of the last 5 steps left the policy unchanged",
-        "87 % of groups had no learning signal in the last 5 steps",
-        "The policy hardly changes: by 0.0010 nats per token and step in the last 5 steps. The learner.lr",
-        "50 % of completions were truncated",
+        "1 of the last 20 steps left the policy unchanged",
         "100 % of completions could not be scored",
+        "87 % of groups had no learning signal in the last 6 steps",
     ];
     assert_eq!(notes.len(), words.len(), "{notes:#?}");
     for (note, words) in notes.iter().zip(words) {

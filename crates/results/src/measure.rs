@@ -10,7 +10,7 @@
 //!   evaluations. Leaving it out would favour a policy whose bad completions make the reward fail.
 
 use serde::{Serialize, Serializer};
-use tina_proto::v1::{EvalRecord, MeanReward, RewardRange};
+use tina_proto::v1::{EvalRecord, MeanReward, RewardRange, StepRecord};
 
 use crate::{
     advice::notes::percent,
@@ -41,6 +41,11 @@ impl Measure {
     pub fn from_evals<'a>(evals: impl IntoIterator<Item = &'a EvalRecord>) -> Self {
         let ranges = evals.into_iter().map(range_of);
         ranges.map(Self).fold(Self::default(), Self::merge)
+    }
+
+    /// Returns the measure of the training steps up to this one, since the settings last changed.
+    pub fn from_step(step: &StepRecord) -> Self {
+        Self(step.reward_range.unwrap_or_default())
     }
 
     pub fn from_outcomes<'a>(outcomes: impl IntoIterator<Item = &'a Outcome>) -> Self {

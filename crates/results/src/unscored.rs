@@ -2,7 +2,7 @@
 
 use tina_proto::v1::{EvalRecord, NoSignal, RewardRecord, StepRecord};
 
-use crate::advice::notes::has_completions;
+use crate::{advice::notes::has_completions, unmeasured};
 
 /// A reason may be a whole traceback or the reply of an LLM judge.
 const MAX_REASON_CHARACTERS: usize = 200;
@@ -34,8 +34,9 @@ pub fn is_unscored_eval(eval: &EvalRecord) -> bool {
     eval.not_judged >= completions.max(1) && eval.accuracy == 0.0 && eval.reward.is_none()
 }
 
-/// Replaces the means that no score went into by NaN, which JSON writes as null.
+/// Replaces the means that no score or token went into by NaN, which JSON writes as null.
 pub fn blank_step(step: &mut StepRecord) {
+    unmeasured::blank(step);
     if is_unscored_step(step) {
         step.reward_mean = f64::NAN;
         step.reward_std = f64::NAN;

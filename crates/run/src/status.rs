@@ -5,7 +5,10 @@ use std::path::Path;
 use tina_config::RunConfig;
 use tina_proto::v1;
 use tina_results::{
-    advice::{bottleneck::bottleneck, notes::notes},
+    advice::{
+        bottleneck::bottleneck,
+        notes::{Audience, LOOK_BACK, diagnose},
+    },
     measure::Measure,
     summary::{TAIL, best_by, comparable},
 };
@@ -36,16 +39,15 @@ pub fn complete_report(
     report: v1::RunStatus,
     config: &RunConfig,
     counters: &Counters,
-    tail: Vec<v1::StepRecord>,
+    steps: &[v1::StepRecord],
     evals: Vec<v1::EvalRecord>,
 ) -> v1::RunStatus {
     v1::RunStatus {
         // A run that was extended may be resumed with its original number of steps.
         steps: config.run.steps.max(report.step),
-        notes: notes(&tail, &evals, Some(config)),
-        bottleneck: bottleneck(&tail, config).unwrap_or_default(),
+        bottleneck: bottleneck(steps, config).unwrap_or_default(),
         phases: Some(counters.phases),
-        tail,
+        tail: steps[steps.len().saturating_sub(TAIL)..].to_vec(),
         evals,
         elapsed_seconds: counters.elapsed_seconds,
         learner_wait_seconds: counters.learner_wait_seconds,
@@ -55,6 +57,14 @@ pub fn complete_report(
         tokens_sampled: counters.tokens_sampled,
         tokens_trained: counters.tokens_trained,
         ..report
+    }
+}
+
+/// Adds the diagnostic notes on a status's evaluations, and on the run's last [`LOOK_BACK`] steps.
+pub fn add_notes(report: &mut v1::RunStatus, steps: &[v1::StepRecord], config: &RunConfig) {
+    for note in diagnose(Audience::Operator, steps, &report.evals, Some(config)) {
+        report.note_causes.push(note.cause.name().to_owned());
+        report.notes.push(note.text);
     }
 }
 
@@ -68,7 +78,7 @@ pub fn status_from_folder(
         return Ok(None);
     };
     let step = journal.steps_done()?;
-    let tail = journal.steps(step.saturating_sub(TAIL as u64))?;
+    let tail = journal.steps(step.saturating_sub(LOOK_BACK as u64))?;
     let (counters, evals) = (journal.counters()?, journal.evals()?);
     let report = v1::RunStatus {
         run_id: journal.run_id()?,
@@ -79,7 +89,16 @@ pub fn status_from_folder(
         improvement: current_improvement(&run_dir.join(ADAPTERS)).unwrap_or_default(),
         ..v1::RunStatus::default()
     };
-    let mut report = complete_report(report, config, &counters, tail, evals);
+    let mut report = complete_report(report, config, &counters, &tail, evals);
+
+    // The notes' commands must find the run from here, also if it has been moved.
+    let mut located = config.clone();
+    if let (Some(parent), Some(name)) = (run_dir.parent(), run_dir.file_name()) {
+        located.run.dir = tina_base::shell::short_path(parent).display().to_string();
+        located.run.name = name.display().to_string();
+    }
+    add_notes(&mut report, &tail, &located);
+
     if let Some(reason) = end_reason(run_dir, &journal, Some(config))? {
         reason.apply_to(&mut report);
     }

@@ -450,7 +450,7 @@ impl Scheduler {
             learner: Some(metrics),
             policy_change: begun.and_then(|policy| policy.change(&result.probe_logprobs)),
             tokens_sampled: batch.round.tokens,
-            groups_resampled: batch.round.resampled,
+            groups_resampled: batch.round.replaced.len() as u32,
             groups_outdated: batch.round.outdated(),
             phases: Some(times.phases),
             activity: times.activity,
@@ -468,6 +468,7 @@ impl Scheduler {
             logprob_mismatch: result.apart,
             advantages: result.advantages,
             groups: batch.round.batch(),
+            replaced: batch.round.replaced.into_values().collect(),
         })));
         self.adopt(version, Some(result.probe_logprobs));
         if let Some(policy) = &mut self.policy {

@@ -230,6 +230,8 @@ impl Scheduler {
     /// Advances the clock, and accumulates the idle time of the learner and the workers. Idle time
     /// is updated at most once per millisecond, because it requires counting the workers.
     fn pass_time(&mut self, now: Duration) {
+        self.rounds
+            .share_sampling_time(now.saturating_sub(self.now));
         self.now = self.now.max(now);
         let passed = self.now - self.waits_until;
         if passed < Duration::from_millis(1) {

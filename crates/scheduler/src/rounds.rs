@@ -25,6 +25,7 @@ pub(crate) mod sampling_progress;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use tina_base::{GroupId, Purpose, RoundId, Version};
@@ -97,6 +98,16 @@ pub(super) struct Rounds {
 impl Rounds {
     pub(super) fn for_group(&mut self, group: GroupId) -> Option<&mut Round> {
         self.open.get_mut(&group.round())
+    }
+
+    /// Divides time among the open rounds. A forward pass decodes a token of each sample in flight, so
+    /// a round's share of those samples is also its share of the tokens.
+    pub(super) fn share_sampling_time(&mut self, passed: Duration) {
+        let all: usize = self.open.values().map(Round::at_workers).sum();
+        for round in self.open.values_mut() {
+            let share = round.at_workers() as f64 / all.max(1) as f64;
+            round.own_seconds += share * passed.as_secs_f64();
+        }
     }
 
     pub(super) fn has_pending(&self) -> bool {
@@ -248,6 +259,8 @@ impl Scheduler {
                 _ => 0.0,
             },
             seconds_sample: (round.last_arrival - round.opened).as_secs_f64(),
+            seconds_sample_own: round.own_seconds,
+            tokens_per_second: round.tokens_per_second().unwrap_or(0.0),
             seconds_score: (scored - round.last_arrival).as_secs_f64(),
             ..v1::StepRecord::default()
         };

@@ -213,6 +213,8 @@ pub struct StepDone {
     pub advantages: Vec<f64>,
     /// The batch, with groups and completions in order.
     pub groups: Vec<Group>,
+    /// The groups that dynamic sampling replaced, which weren't trained on.
+    pub replaced: Vec<Group>,
 }
 
 #[derive(Clone, Debug)]

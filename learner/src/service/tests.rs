@@ -326,10 +326,11 @@ async fn a_learner_publishes_trains_and_ends_when_told() {
     assert!(metrics.seconds_publish > 0.0);
     peer.send_batch(&stage.batch(&version)).await;
     // The first checkpoint may be written during the second step, but not during the third.
-    let version = peer.result().await.version.unwrap();
-    peer.send_batch(&stage.batch(&version)).await;
-    let metrics = peer.result().await.metrics.unwrap();
-    assert!(metrics.seconds_checkpoint > 0.0);
+    let second = peer.result().await;
+    peer.send_batch(&stage.batch(&second.version.unwrap()))
+        .await;
+    let third = peer.result().await.metrics.unwrap();
+    assert!(second.metrics.unwrap().seconds_checkpoint + third.seconds_checkpoint > 0.0);
 
     peer.send(Command::Stop(LearnerStop {
         reason: "done".to_owned(),

@@ -71,6 +71,10 @@ fn generate(folder: &Path) -> Result<(), Box<dyn Error>> {
         .field_attribute("SuiteRecord.groups", "#[serde(skip)]")
         .field_attribute("SuiteRecord.digest", "#[serde(skip)]")
         .field_attribute("RewardRecord.graded", "#[serde(skip)]")
+        .field_attribute("RewardRecord.spread", "#[serde(skip)]")
+        .field_attribute("RunStatus.summary", "#[serde(skip)]")
+        .field_attribute("StepRecord.reward_range", "#[serde(skip)]")
+        .field_attribute("StepRecord.max_tokens_limit", "#[serde(skip)]")
         .field_attribute("WorkerStatus.state_code", "#[serde(skip)]")
         .field_attribute("StepRecord.no_signal", "#[serde(skip)]")
         .field_attribute("StepRecord.timeline", "#[serde(skip)]");

@@ -878,7 +878,7 @@ pub struct LogprobsApart {
 }
 /// entropy, ratio_*, clip_fraction, logprob_diff_* and kl are averages over the trained tokens
 /// (`tokens_trained`). Groups with zero advantage are skipped if kl_beta is 0. If tokens_trained is
-/// 0, these values are meaningless.
+/// 0, they are unmeasured (StepRecord.unmeasured).
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct StepMetrics {
@@ -921,7 +921,8 @@ pub struct StepMetrics {
     pub seconds_optimizer: f64,
     #[prost(double, tag = "17")]
     pub seconds_publish: f64,
-    /// How long the checkpoint of the step before took. The total doesn't include it, because workers sample meanwhile.
+    /// How long the checkpoint took that was saved since the step before began; 0 if none was.
+    /// The total doesn't include it, because workers sample meanwhile.
     #[prost(double, tag = "18")]
     pub seconds_checkpoint: f64,
     #[prost(double, tag = "19")]
@@ -2708,12 +2709,21 @@ pub mod ranks_server {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StatusRequest {}
+pub struct StatusRequest {
+    /// Asks for a status that fits one screen. It has `summary`, and otherwise only run_id, phase, step,
+    /// steps, phase_done, phase_total, elapsed_seconds, remaining_seconds, cost_usd, message, error, end,
+    /// notes and the newest warning.
+    #[prost(bool, tag = "1")]
+    pub summary: bool,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchStatusRequest {
     /// Milliseconds between reports without a change; 0: 1000.
     #[prost(uint32, tag = "1")]
     pub interval_ms: u32,
+    /// As in StatusRequest.
+    #[prost(bool, tag = "2")]
+    pub summary: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2803,6 +2813,46 @@ pub struct RunStatus {
     /// Unset while the run is in progress.
     #[prost(message, optional, tag = "48")]
     pub end: ::core::option::Option<RunEnd>,
+    /// The cause that each of `notes` names, such as "too_hard". It stays the same while a note's figures change.
+    #[prost(string, repeated, tag = "49")]
+    pub note_causes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Set only if the request asks for it.
+    #[prost(message, optional, tag = "50")]
+    #[serde(skip)]
+    pub summary: ::core::option::Option<StatusSummary>,
+}
+/// The main figures of a run. What wasn't measured is unset.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct StatusSummary {
+    /// The workers that are loading, syncing or ready, and those that are unresponsive or failing.
+    #[prost(uint32, tag = "1")]
+    pub healthy_workers: u32,
+    #[prost(uint32, tag = "2")]
+    pub unhealthy_workers: u32,
+    /// The next fields are those of the newest StepRecord.
+    #[prost(double, optional, tag = "3")]
+    pub reward_mean: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "4")]
+    pub groups_without_signal: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "5")]
+    pub completion_tokens_mean: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "6")]
+    pub truncated_share: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "7")]
+    pub tokens_per_second: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "8")]
+    pub loss: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "9")]
+    pub entropy: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "10")]
+    pub kl: ::core::option::Option<f64>,
+    /// The step of the newest evaluation, and its result: the mean reward if that is graded, and otherwise the accuracy.
+    #[prost(uint64, optional, tag = "11")]
+    pub eval_step: ::core::option::Option<u64>,
+    #[prost(double, optional, tag = "12")]
+    pub eval_accuracy: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "13")]
+    pub eval_reward: ::core::option::Option<f64>,
 }
 /// Why a run ended.
 #[derive(serde::Serialize)]
@@ -2959,7 +3009,27 @@ pub struct RewardRecord {
     #[prost(bool, tag = "6")]
     #[serde(skip)]
     pub graded: bool,
+    /// Unset if it scored no completion. Older journals don't have it.
+    #[prost(message, optional, tag = "7")]
+    #[serde(skip)]
+    pub spread: ::core::option::Option<RewardSpread>,
 }
+/// How a reward varied in a step. It tells a change of the mean from noise.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct RewardSpread {
+    #[prost(double, tag = "1")]
+    pub lowest: f64,
+    #[prost(double, tag = "2")]
+    pub highest: f64,
+    /// The number of groups that have a score.
+    #[prost(uint32, tag = "3")]
+    pub groups: u32,
+    /// The variance of a group's mean. It is at least what independent completions would give.
+    #[prost(double, tag = "4")]
+    pub group_variance: f64,
+}
+/// The statistics of rewards and lengths cover all sampled groups, including those that dynamic sampling
+/// replaced. groups_without_signal, no_signal, workers and common_answer describe the trained batch.
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StepRecord {
@@ -2973,7 +3043,7 @@ pub struct StepRecord {
     pub reward_std: f64,
     #[prost(message, repeated, tag = "4")]
     pub rewards: ::prost::alloc::vec::Vec<RewardRecord>,
-    /// The fraction of groups whose rewards were all equal, which gives zero advantage.
+    /// The fraction of the trained batch's groups whose rewards were all equal, which gives zero advantage.
     #[prost(double, tag = "5")]
     pub groups_without_signal: f64,
     #[prost(double, tag = "6")]
@@ -3063,6 +3133,39 @@ pub struct StepRecord {
     pub reward_min: f64,
     #[prost(double, tag = "49")]
     pub reward_max: f64,
+    /// Older journals don't have the fields from here on.
+    /// The fields that hold a 0 only because they weren't measured, such as "learner.kl".
+    #[prost(string, repeated, tag = "50")]
+    pub unmeasured: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The fraction of scored completions that were correct, and the same among those that weren't
+    /// truncated. These and the next two fields are unset if eval.reward doesn't say what is correct.
+    #[prost(double, optional, tag = "51")]
+    pub accuracy: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "52")]
+    pub accuracy_untruncated: ::core::option::Option<f64>,
+    /// The fractions of scored groups in which every scored completion was correct, and in which none was.
+    #[prost(double, optional, tag = "53")]
+    pub groups_all_correct: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "54")]
+    pub groups_all_wrong: ::core::option::Option<f64>,
+    /// The fraction of groups whose completions all had the same tokens.
+    #[prost(double, optional, tag = "55")]
+    pub groups_identical: ::core::option::Option<f64>,
+    /// The mean reward of the groups that dynamic sampling kept. It is unset without dynamic sampling.
+    #[prost(double, optional, tag = "56")]
+    pub batch_reward_mean: ::core::option::Option<f64>,
+    /// The time that the workers spent on this step. Steps and evaluations that are sampled together
+    /// divide each moment by their numbers of samples in flight.
+    #[prost(double, tag = "57")]
+    pub seconds_sample_own: f64,
+    /// The values that eval.reward has had since the settings last changed.
+    #[prost(message, optional, tag = "58")]
+    #[serde(skip)]
+    pub reward_range: ::core::option::Option<RewardRange>,
+    /// The highest sampling.max_tokens that fits the model's context after the longest prompt.
+    #[prost(uint32, tag = "59")]
+    #[serde(skip)]
+    pub max_tokens_limit: u32,
 }
 /// What one worker did since the previous step.
 #[derive(serde::Serialize)]
@@ -3144,7 +3247,7 @@ pub struct WorkerShare {
     pub completions: u32,
     #[prost(uint64, tag = "3")]
     pub tokens: u64,
-    /// The sum of its completions' decode_seconds. Divided by seconds_sample, it is the mean number of
+    /// The sum of its completions' decode_seconds. Divided by seconds_sample_own, it is the mean number of
     /// slots in use.
     #[prost(double, tag = "4")]
     pub slot_seconds: f64,

@@ -1,5 +1,7 @@
 //! Lists the runs in a folder.
 
+use std::collections::BTreeSet;
+
 use tina_dashboard::{RunListEntry, Runs};
 use tina_results::{measure::format_rewards, words};
 use tina_run::EndReason;
@@ -29,12 +31,12 @@ pub(super) fn print(runs: &Runs, format: Format) -> Result<(), Failure> {
     };
     let titles = ["RUN", "STATE", "STEP", result, "REASON", "SETTINGS"];
     let mut rows = vec![titles.map(str::to_owned)];
-    rows.extend(runs.iter().map(row));
+    rows.extend(runs.iter().map(|run| row(run, &runs)));
     println!("{}", words::columns(&rows).join("\n"));
     Ok(())
 }
 
-fn row(run: &RunListEntry) -> [String; 6] {
+fn row(run: &RunListEntry, all: &[RunListEntry]) -> [String; 6] {
     let planned = run.planned.map(|steps| format!("/{steps}"));
     let reason = match &run.end {
         Some(end) if *end != EndReason::Finished.to_wire() => {
@@ -54,12 +56,37 @@ fn row(run: &RunListEntry) -> [String; 6] {
             (None, None) => "-".to_owned(),
         },
         reason,
-        run.error.clone().unwrap_or_else(|| settings(run)),
+        run.error.clone().unwrap_or_else(|| settings(run, all)),
     ]
 }
 
-fn settings(run: &RunListEntry) -> String {
-    let listed = run.settings.iter().take(MAX_LISTED_SETTINGS);
+/// Chooses the keys that tell a run from the most similar ones, such as a fork from its parent.
+fn distinguishing_keys<'a>(run: &'a RunListEntry, all: &[RunListEntry]) -> BTreeSet<&'a String> {
+    let mut differences: Vec<Vec<&String>> = Vec::new();
+    for other in all {
+        let differs = |key: &&String| other.settings.get(*key) != run.settings.get(*key);
+        differences.push(run.settings.keys().filter(differs).collect());
+    }
+    differences.sort_by_key(Vec::len);
+
+    // One key for each other run comes first, and the remaining room goes to the nearest runs.
+    let mut chosen = BTreeSet::new();
+    for keys in &differences {
+        if chosen.len() < MAX_LISTED_SETTINGS && !keys.iter().any(|key| chosen.contains(key)) {
+            chosen.extend(keys.first().copied());
+        }
+    }
+    for key in differences.into_iter().flatten() {
+        if chosen.len() < MAX_LISTED_SETTINGS {
+            chosen.insert(key);
+        }
+    }
+    chosen
+}
+
+fn settings(run: &RunListEntry, all: &[RunListEntry]) -> String {
+    let keys = distinguishing_keys(run, all);
+    let listed = run.settings.iter().filter(|(key, _)| keys.contains(key));
     let mut parts: Vec<String> = listed
         .map(|(key, value)| format!("{key}={}", shorten(value, MAX_VALUE_CHARACTERS)))
         .collect();

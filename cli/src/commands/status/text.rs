@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::Path};
 use serde_json::Value;
 use tina_proto::v1::{self, WorkerState};
 use tina_results::{
-    advice::notes::percent,
+    advice::notes::{has_completions, percent},
     answers::labels_text,
     measure::{self, Measure, format_rewards},
     summary::best_step,
@@ -13,7 +13,7 @@ use tina_results::{
     words,
 };
 
-use crate::terminal::records;
+use crate::terminal::{records, step_line};
 
 /// These limits keep the status on one screen, however long the run and however large its cluster.
 const MAX_WORKERS: usize = 8;
@@ -56,8 +56,8 @@ pub(crate) fn to_text(status: &v1::RunStatus) -> String {
         ));
     }
     add_warnings_and_notes(&mut lines, status);
-    if !status.bottleneck.is_empty() {
-        lines.push(format!("bottleneck: {}", status.bottleneck));
+    if !status.bottleneck.is_empty() && status.phase() != v1::Phase::Done {
+        lines.push(records::bottleneck(status));
     }
     add_workers(&mut lines, status);
     add_learner(&mut lines, status);
@@ -271,9 +271,11 @@ fn add_steps(lines: &mut Vec<String>, status: &v1::RunStatus) {
         ));
     }
     if let Some(last) = status.tail.last() {
-        lines.push(records::step(last, status.steps, 0.0));
+        lines.push(step_line::format(last, status.steps, 0.0));
         lines.push(records::step_timing(last));
-        lines.extend(last.learner.as_ref().map(records::log_prob_difference));
+        if has_completions(last) {
+            lines.extend(last.learner.as_ref().map(records::log_prob_difference));
+        }
     }
     add_evaluations(lines, measure::current(&status.evals));
     let labels = status.evals.last().map(|eval| &*eval.labels);
@@ -305,19 +307,6 @@ fn add_evaluations(lines: &mut Vec<String>, evals: &[v1::EvalRecord]) {
     }
 }
 
-/// The names of the metrics that compare the learner's log-probs with the rollout workers'
-/// log-probs.
-const COMPARED: [&str; 8] = [
-    "entropy",
-    "ratio_mean",
-    "ratio_max",
-    "clip_fraction",
-    "effective_sample_share",
-    "corrected_fraction",
-    "logprob_diff_max",
-    "logprob_diff_mean",
-];
-
 /// Converts the status to JSON, with the field names of `proto/tina/v1/status.proto`. Digests are
 /// hexadecimal.
 pub(crate) fn to_json(status: &v1::RunStatus) -> serde_json::Result<Value> {
@@ -326,18 +315,6 @@ pub(crate) fn to_json(status: &v1::RunStatus) -> serde_json::Result<Value> {
     shown.evals.iter_mut().for_each(blank_eval);
     let mut json = serde_json::to_value(shown)?;
     json["phase"] = records::phase(status).into();
-    for (at, step) in status.tail.iter().enumerate() {
-        // A step that trained on no tokens has no log-prob mismatch metrics, and reporting them as
-        // 0 would be misleading.
-        if step
-            .learner
-            .is_some_and(|metrics| metrics.tokens_trained == 0)
-        {
-            for metric in COMPARED {
-                json["tail"][at]["learner"][metric] = Value::Null;
-            }
-        }
-    }
     Ok(json)
 }
 

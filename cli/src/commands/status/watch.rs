@@ -110,7 +110,10 @@ async fn stream(coordinator: &Coordinator, printer: &mut Printer) -> Result<RunS
     let mut client = status_client(coordinator.channel.clone(), coordinator.interceptor.clone());
     // The stream has no deadline, because it lasts as long as the run. Keep-alive pings detect a
     // dead coordinator.
-    let request = Request::new(v1::WatchStatusRequest { interval_ms: 1000 });
+    let request = Request::new(v1::WatchStatusRequest {
+        interval_ms: 1000,
+        summary: false,
+    });
     let mut reports = timeout(STREAM_OPEN_DEADLINE, client.watch_status(request))
         .await
         .map_err(|_| "it isn't responding")?

@@ -7,7 +7,11 @@ use std::{
 
 use tina_base::shell;
 use tina_config::RunConfig;
-use tina_run::{folder::JOURNAL_FILE, fork::ForkSource, journal::JournalReader};
+use tina_proto::v1::NoSignal;
+use tina_results::summary::has_stopped_improving;
+use tina_run::{
+    EndReason, attempt::end_reason, folder::JOURNAL_FILE, fork::ForkSource, journal::JournalReader,
+};
 
 use crate::{Failure, invocation};
 
@@ -99,8 +103,40 @@ pub(super) fn command_for_changes(config: &RunConfig) -> Option<String> {
         step,
     };
     let source = shell::argument(&source.to_string());
-    Some(format!(
-        "{} --from {source}",
-        invocation::command_without("--from")
-    ))
+    let mut command = format!("{} --from {source}", invocation::command_without("--from"));
+
+    // Inherited steps count towards the limits, so the fork of a finished run would train nothing.
+    if (1..=step).contains(&config.run.steps) {
+        command += &format!(" --set run.steps={}", 2 * step);
+        if config.is_sft_only() {
+            command += &format!(" --set sft.steps={}", 2 * step);
+        }
+    }
+    if let Some(epochs) = config.data.epochs
+        && ending(config, &journal) == Some(EndReason::Finished)
+    {
+        command += &format!(" --set data.epochs={}", 2.0 * epochs);
+    }
+    if has_stopped_improving(&journal.evals().ok()?, config) {
+        command += " --set eval.patience=0";
+    }
+    Some(command)
+}
+
+/// Whether the run has failed for lack of a signal, whose remedies `--resume` refuses. Unscored
+/// completions are the exception, because a reward program can be repaired.
+pub(super) fn needs_other_settings(config: &RunConfig) -> bool {
+    let Ok(Some(journal)) = JournalReader::open(&config.run_dir().join(JOURNAL_FILE)) else {
+        return false;
+    };
+    let done = journal.steps_done().unwrap_or(0);
+    let last = journal.steps(done.saturating_sub(1)).unwrap_or_default();
+    matches!(ending(config, &journal), Some(EndReason::NoSignal(_)))
+        && last
+            .iter()
+            .all(|step| step.no_signal() != NoSignal::NotJudged)
+}
+
+fn ending(config: &RunConfig, journal: &JournalReader) -> Option<EndReason> {
+    end_reason(&config.run_dir(), journal, Some(config)).ok()?
 }

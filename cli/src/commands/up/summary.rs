@@ -128,6 +128,7 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
             summary.tokens,
             words::cost(", ", summary.cost_usd)
         );
+        print_inherited_steps(summary);
         if let Some(step) = stop_after.filter(|step| *step < summary.planned_steps) {
             let planned = summary.planned_steps;
             println!("--stop-after {step}: --resume without it trains all {planned} steps.");
@@ -150,18 +151,34 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
     } else {
         "your question"
     };
-    let (adapter, run) = (
-        shell::short_path(adapter),
-        shell::short_path(&summary.run_dir),
-    );
-    let (tina, adapter, run) = (invocation::program(), adapter.display(), run.display());
+    let tina = invocation::program();
+    let adapter = shell::short_path(adapter).display().to_string();
+    let run = shell::argument(&shell::short_path(&summary.run_dir).to_string_lossy());
+    // Every model can be exported to a folder, but not every tokenizer fits a GGUF file.
+    let merged = shell::argument(&format!("{}-merged", config.run.name));
     println!(
         "The adapter, in PEFT's format: {adapter}\n\
          View the run in a browser:\n  {tina} show {run}\n\
          Chat with the trained model:\n  {tina} sample --run {run} \"{question}\"\n\
          Serve it, for a browser and via the OpenAI API:\n  {tina} serve {run}\n\
-         Export it for llama.cpp and Ollama (or to a folder, for transformers):\n  {tina} export {run} --to model.gguf"
+         Export it for transformers and vLLM (or to a .gguf file, for llama.cpp and Ollama):\n  {tina} export {run} --to {merged}"
     );
+}
+
+fn print_inherited_steps(summary: &RunSummary) {
+    let Ok(Some(journal)) = JournalReader::open(&summary.run_dir.join(JOURNAL_FILE)) else {
+        return;
+    };
+    match journal.inherited_steps().unwrap_or(0) {
+        0 => {}
+        steps if steps < summary.steps => {
+            println!("That includes {} of the parent run.", words::steps(steps))
+        }
+        _ => println!(
+            "The fork has trained nothing, because its parent's steps count towards run.steps and the \
+             other limits. Raise them, and add --resume."
+        ),
+    }
 }
 
 /// A run whose journal can't be read any more still gets its summary.

@@ -163,7 +163,7 @@ impl EventLoop {
             _ => self.apply_group_rewards(done.groups),
         };
 
-        let prompts = self.prompts.for_groups(&done.groups);
+        let mut prompts = self.prompts.for_groups(&done.groups);
         let step = done.record.step;
         let update = UpdateRecord {
             probe_tokens: self.shared.spec.probe_tokens.clone(),
@@ -171,7 +171,12 @@ impl EventLoop {
             ..self.current_batch(step, &done.groups).record()
         };
         self.write(JournalWrite::Update(step, update));
+
+        // The journal keeps the rewards for which these groups were replaced, so that a resume replaces them too.
+        (done.replaced, _) = self.scorer.finish_round(take(&mut done.replaced));
+        done.record.max_tokens_limit = self.max_tokens_limit;
         let event = self.step_event(&done, &prompts);
+        prompts.extend(self.prompts.for_groups(&done.replaced));
         self.reporter.record_step(done, &prompts, &self.scheduler);
         self.tell_caller(event);
         self.save_run();

@@ -157,6 +157,10 @@ impl EventLoop {
         let suite_warnings = suites::warnings(&prepared.data, &resumed);
         let config = prepared.config;
         let text = prepared.text;
+        let room = text
+            .config
+            .max_positions
+            .saturating_sub(prepared.data.longest_prompt());
         let starting = ModeParts::start(prepared.mode, &config, &text, folder, &resumed, &channels);
         let parts = starting.await?;
 
@@ -183,6 +187,7 @@ impl EventLoop {
             controls: Controls::default(),
             in_training: (0, Vec::new()),
             tokenizer: Arc::new(text.tokenizer),
+            max_tokens_limit: u32::try_from(room).unwrap_or(u32::MAX),
             unscored: Vec::new(),
             evaluation: None,
             uploader: training.uploader,

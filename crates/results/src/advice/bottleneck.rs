@@ -47,7 +47,7 @@ pub fn bottleneck(steps: &[StepRecord], config: &RunConfig) -> Option<String> {
     let share = percent(longest / total);
     let mut advice = format!("{phase} takes {share} of the time of a step. {remedy}");
     if let Some(layouts) = layout_advice(&recent, config) {
-        advice += &format!(" {layouts}");
+        advice += &format!("\n{layouts}");
     }
     Some(advice)
 }
@@ -84,7 +84,7 @@ fn layout_advice(recent: &[&StepRecord], config: &RunConfig) -> Option<String> {
             format!("The fastest and cheapest layout is {}.", describe(fastest))
         }
         (true, true) => format!(
-            "The fastest layout is {}. The cheapest is {}.",
+            "The fastest layout is {}.\nThe cheapest is {}.",
             describe(fastest),
             describe(cheapest)
         ),
@@ -99,7 +99,7 @@ fn layout_advice(recent: &[&StepRecord], config: &RunConfig) -> Option<String> {
     };
     let adds_staleness = |one: &Candidate| one.layout.staleness > config.algorithm.max_staleness;
     if (is_faster && adds_staleness(fastest)) || (is_cheaper && adds_staleness(cheapest)) {
-        advice += &format!(" {OFF_POLICY_CAVEAT}");
+        advice += &format!("\n{OFF_POLICY_CAVEAT}");
     }
     Some(advice)
 }
@@ -176,7 +176,7 @@ fn scoring_remedy(config: &RunConfig) -> String {
                 coordinator would shorten it."
             .to_owned();
     }
-    remedies.join(" ")
+    remedies.join("\n")
 }
 
 #[cfg(test)]
@@ -281,7 +281,7 @@ mod tests {
         let expected = "The fastest and cheapest layout is the same devices, staleness 4 (--set \
                         algorithm.max_staleness=4): about 60 % of the present time.";
         assert!(
-            text.ends_with(&format!("{expected} {OFF_POLICY_CAVEAT}")),
+            text.ends_with(&format!("{expected}\n{OFF_POLICY_CAVEAT}")),
             "{text}"
         );
         assert!(!advice(&measured_step(10, 0.005), &[]).contains("layout"));

@@ -1,12 +1,21 @@
 //! Tells the user what a run's figures mean, and what to change.
 //!
-//! - [`notes`] diagnoses training problems. `regression` notices worse held-out results, and `rescue`
-//!   suggests a fork after a collapse.
+//! - [`notes`] diagnoses training problems from a run's `history`. The rules are in `signal` (groups with
+//!   zero advantage), `rewards` (a reward that fell, never paid or failed), `mode_collapse`, `updates` and
+//!   `regression` (worse held-out results). `trend` tells a change from noise, and `rescue` suggests forks.
 //! - [`bottleneck`] names the phase that limits the run's speed.
 //! - [`caveats`] states what undermines an evaluation.
 
 pub mod bottleneck;
 pub mod caveats;
+mod history;
+mod mode_collapse;
 pub mod notes;
 mod regression;
 mod rescue;
+mod rewards;
+mod signal;
+#[cfg(test)]
+mod tests;
+mod trend;
+mod updates;

@@ -1,16 +1,19 @@
-//! Notices that a run's reward has collapsed, and suggests the fork that rescues it: from before the
-//! collapse, and with a lower learning rate.
+//! Suggests the fork that rescues a run: from before it went wrong, and with one changed setting.
 
 use std::fmt::Display;
 
+use tina_base::shell;
 use tina_config::{CONFIG_FILE, RunConfig};
 use tina_proto::v1::{EvalRecord, StepRecord};
 
 use crate::{
-    advice::notes::has_completions,
-    measure::{Measure, RELATIVE_ROUNDING_ERROR},
+    advice::{
+        notes::{has_completions, reward_mean},
+        trend::Curve,
+    },
+    measure::Measure,
+    outcome::{ACCURACY_METRIC, is_penalty},
     summary::best_step,
-    unscored::has_reward,
 };
 
 /// The policy change per step, in nats, that a suggested learning rate aims at.
@@ -18,22 +21,6 @@ const SAFE_POLICY_CHANGE: f64 = 0.2;
 /// The range of the suggested learning rate, relative to the current one.
 const MIN_FACTOR: f64 = 0.01;
 const MAX_FACTOR: f64 = 1.0 / 3.0;
-/// The number of latest steps whose mean reward stands for the collapsed policy.
-const LATEST_STEPS: usize = 3;
-/// The number of steps up to the highest reward whose mean stands for the policy before the collapse.
-const HEALTHY_STEPS: usize = 5;
-/// A fall by this many standard errors is a collapse. The test is repeated after every step of a run, so
-/// the usual 2 would raise false alarms.
-const COLLAPSE_STANDARD_ERRORS: f64 = 3.5;
-
-/// A fall of the mean reward, after the step that had the highest one.
-pub(crate) struct RewardFall {
-    pub(crate) peak_step: u64,
-    /// The mean reward of the recent steps up to and including the peak.
-    pub(crate) before: f64,
-    pub(crate) now: f64,
-    standard_errors: f64,
-}
 
 /// Who reads a note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,11 +46,18 @@ impl Rescue<'_> {
         let newest = self.steps.last().map_or(0, |record| record.step);
         if newest <= self.config.sft.steps {
             let step = best_step(self.evals).filter(|best| *best < newest);
+            return self.with_lower_rate_from(step.unwrap_or(0));
+        }
+        self.with_lower_rate_from(self.last_healthy_step())
+    }
+
+    pub(crate) fn with_lower_rate_from(&self, step: u64) -> String {
+        if step < self.config.sft.steps {
             let rate = MAX_FACTOR * self.config.sft_lr();
-            return self.fork(step.unwrap_or(0), format!("sft.lr={rate:.0e}"));
+            return self.fork(step, format!("sft.lr={rate:.0e}"));
         }
         let rate = self.rate_factor() * self.config.learner.lr.unwrap_or(0.0);
-        self.fork(self.last_healthy_step(), format!("learner.lr={rate:.0e}"))
+        self.fork(step, format!("learner.lr={rate:.0e}"))
     }
 
     /// Returns the command that forks the run after `step`, with one changed setting.
@@ -74,67 +68,54 @@ impl Rescue<'_> {
         }
 
         let run = self.config.run_dir();
-        let config = shell_word(&run.join(CONFIG_FILE).to_string_lossy());
-        let source = shell_word(&format!("{}@{step}", run.display()));
+        let config = shell::argument(&run.join(CONFIG_FILE).to_string_lossy());
+        let source = shell::argument(&format!("{}@{step}", run.display()));
         format!("tina up {config} --from {source} --set {setting}")
     }
 
-    /// Prefers the best evaluation during RL, then the policy with the highest recent reward, and
-    /// otherwise goes back to the start of RL.
+    /// Returns the earliest step worth going back to: the start of RL, or of the present settings.
+    pub(crate) fn start(&self) -> u64 {
+        let first = self.steps.first().map_or(0, |record| record.step);
+        self.config.sft.steps.max(first.saturating_sub(1))
+    }
+
+    /// Prefers the best evaluation during RL, then the policy before the reward fell, and otherwise
+    /// goes back to the start.
     fn last_healthy_step(&self) -> u64 {
-        let start = self.config.sft.steps;
+        let start = self.start();
         let newest = self.steps.last().map_or(0, |record| record.step);
         let measure = Measure::from_evals(self.evals);
         let score = |step| {
-            let eval = self.evals.iter().find(|eval| eval.step == step);
+            let eval = self.evals.iter().rfind(|eval| eval.step <= step);
             eval.map_or(f64::NEG_INFINITY, |eval| measure.estimate(eval).mean)
         };
         let best = best_step(self.evals)
             .filter(|best| (start + 1..newest).contains(best))
             .filter(|best| measure.is_below(score(start), score(*best)));
-        // A step's completions are sampled by the policy of the step before.
-        let before_fall = || Some(self.fall()?.peak_step.saturating_sub(1));
+        let before_fall = || Some(self.task_curve().likely_fall()?.policy);
         best.or_else(before_fall).unwrap_or(start)
     }
 
-    /// Returns the fall of the reward if noise can't explain it.
-    pub(crate) fn collapse(&self) -> Option<RewardFall> {
-        let fall = self.fall()?;
-        (fall.standard_errors > COLLAPSE_STANDARD_ERRORS).then_some(fall)
+    /// Returns the name of the reward or metric that measures the task itself.
+    pub(super) fn task_reward(&self) -> Option<String> {
+        let name = match self.config.reward.get(self.config.eval_reward()) {
+            Some(reward) if is_penalty(reward) => return None,
+            Some(reward) => &reward.name,
+            // An environment's score is its first reward.
+            None => &self.steps.last()?.rewards.first()?.name,
+        };
+        let accuracy = format!("{name}/{ACCURACY_METRIC}");
+        let has_accuracy = reward_mean(self.steps.last()?, &accuracy).is_some();
+        Some(if has_accuracy { accuracy } else { name.clone() })
     }
 
-    /// Finds a fall by more than a quarter of the way to the lowest reward, and by more than half a
-    /// standard deviation of the completions' rewards.
-    fn fall(&self) -> Option<RewardFall> {
-        let scored: Vec<&StepRecord> = self.steps.iter().filter(|step| has_reward(step)).collect();
-        let (earlier, latest) = scored.split_at(scored.len().checked_sub(LATEST_STEPS)?);
-        let peak = (0..earlier.len()).max_by(|one, other| {
-            earlier[*one]
-                .reward_mean
-                .total_cmp(&earlier[*other].reward_mean)
-        })?;
-        let healthy = &earlier[(peak + 1).saturating_sub(HEALTHY_STEPS)..=peak];
-
-        let [before, now] = [healthy, latest].map(|steps| mean(steps, |step| step.reward_mean));
-        let variances = [healthy, latest].map(|steps| mean(steps, |step| step.reward_std.powi(2)));
-        let deviation = variances[0].max(variances[1]).sqrt();
-        let lowest = scored.iter().map(|step| step.reward_min);
-        let height = (before - lowest.fold(f64::INFINITY, f64::min)).abs();
-        // The means of a constant reward differ by rounding, which is all of its deviation too.
-        let rounding_error = RELATIVE_ROUNDING_ERROR * before.abs();
-        if before - now <= (deviation / 2.0).max(height / 4.0).max(rounding_error) {
-            return None;
-        }
-
-        // The completions of a prompt are correlated, so each prompt counts as one observation.
-        let prompts = f64::from(self.config.algorithm.prompts_per_step);
-        let weight = 1.0 / healthy.len() as f64 + 1.0 / latest.len() as f64;
-        Some(RewardFall {
-            peak_step: earlier[peak].step,
-            before,
-            now,
-            standard_errors: (before - now) / (deviation * (weight / prompts).sqrt()),
-        })
+    /// The steps of earlier releases have a curve only for the sum of the rewards.
+    pub(super) fn task_curve(&self) -> Curve {
+        let own = self
+            .task_reward()
+            .map(|name| Curve::from_reward(self.steps, &name));
+        own.filter(|curve| curve.groups() > 0.0)
+            .unwrap_or_else(|| Curve::from_total(self.steps, self.config))
     }
 
     /// The policy change is about proportional to the learning rate.
@@ -145,19 +126,6 @@ impl Rescue<'_> {
             .fold(0.0, f64::max);
         (SAFE_POLICY_CHANGE / largest).clamp(MIN_FACTOR, MAX_FACTOR)
     }
-}
-
-fn mean(steps: &[&StepRecord], of: impl Fn(&StepRecord) -> f64) -> f64 {
-    steps.iter().map(|step| of(step)).sum::<f64>() / steps.len() as f64
-}
-
-/// Quotes `text` for a POSIX shell, unless it needs no quotes.
-fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "-_./@".contains(c);
-    if text.chars().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', "'\\''"))
 }
 
 #[cfg(test)]
@@ -210,7 +178,7 @@ mod tests {
 
     fn is_reported(steps: &[StepRecord], config: &RunConfig) -> bool {
         let notes = notes(steps, &[], Some(config));
-        notes.iter().any(|note| note.contains("has collapsed"))
+        notes.iter().any(|note| note.contains("reward fell from"))
     }
 
     #[test]

@@ -4,7 +4,8 @@ use tina_base::{RoundId, Version};
 use tina_proto::v1;
 use tina_results::{
     RestoredState,
-    summary::{TAIL, comparable, since_last_change},
+    advice::notes::LOOK_BACK,
+    summary::{comparable, since_last_change},
 };
 
 use super::{JournalError, JournalReader, ResumeState, checksums};
@@ -70,7 +71,7 @@ impl JournalReader {
                 model_digest: self.meta("model_digest")?,
             },
             counters: self.counters()?,
-            tail: self.steps(done.saturating_sub(TAIL as u64))?,
+            tail: self.steps(done.saturating_sub(LOOK_BACK as u64))?,
             evals,
             inherited_steps: self.inherited_steps()?,
             without_signal: self.latest_without_signal()?,

@@ -91,6 +91,16 @@ fn the_forecast_is_close_to_the_simulation() {
     }
 }
 
+#[test]
+fn the_throughput_of_pipelined_steps_is_that_of_the_whole_run() {
+    let steps = cluster::run(&PAPER.with_layout(OneGpu, RECOMMENDED_STALENESS), 20);
+    let tokens: u64 = steps.iter().map(|step| step.record.tokens_sampled).sum();
+    let whole_run = tokens as f64 / steps[19].seconds_since_start;
+    let rates = steps.iter().map(|step| step.record.tokens_per_second);
+    let ratio = rates.sum::<f64>() / 20.0 / whole_run;
+    assert!((1.0..1.4).contains(&ratio), "{ratio}");
+}
+
 /// Returns what `tina status` says after the first steps of a case.
 fn status_advice(case: &Case) -> String {
     let steps = cluster::run(case, 15).into_iter();

@@ -110,7 +110,12 @@ pub(crate) struct Round {
     /// When the last completion of this step or evaluation was written to the run's database.
     pub(crate) completed: Option<Duration>,
     pub(crate) tokens: u64,
-    pub(crate) resampled: u32,
+    /// The round's part of the time in which workers had samples.
+    pub(crate) own_seconds: f64,
+    /// Whether some completions were sampled before a restart, and so weren't timed.
+    has_restored: bool,
+    /// The groups that dynamic sampling has replaced.
+    pub(crate) replaced: BTreeMap<GroupId, Group>,
     /// The batch positions of the groups that had completions discarded as too stale.
     outdated: BTreeSet<u32>,
     shape: RoundShape,
@@ -152,7 +157,9 @@ impl Round {
             expected_finish: None,
             completed: None,
             tokens: 0,
-            resampled: 0,
+            own_seconds: 0.0,
+            has_restored: false,
+            replaced: BTreeMap::new(),
             outdated: BTreeSet::new(),
             resamples: BTreeMap::new(),
             samples: (0..count).map(|_| SampleRecord::default()).collect(),
@@ -389,6 +396,7 @@ impl Round {
         };
         if self.allowed_versions.admits(scored, history) {
             self.histogram.add(scored.tokens().len() as u32);
+            self.has_restored = true;
             self.finish(id, scored.clone(), now);
         } else {
             self.outdated.insert(place);
@@ -405,7 +413,8 @@ impl Round {
             && self.has_zero_advantage(place)
         {
             *self.resamples.entry(place).or_default() += 1;
-            self.resampled += 1;
+            let group = self.completions(place).flatten().cloned().collect();
+            self.replaced.insert(id.group, group);
             for id in self.shape.samples(self.group(place)) {
                 let at = self.at(place, id.index);
                 self.samples[at] = SampleRecord::default();
@@ -482,6 +491,20 @@ impl Round {
     pub(crate) fn needs_workers(&self) -> bool {
         let is_sampling = self.in_flight > 0 && !self.has_episodes;
         is_sampling || self.has_pending() || !self.calls.is_empty()
+    }
+
+    /// The number of samples or model calls that workers are sampling.
+    pub(crate) fn at_workers(&self) -> usize {
+        if self.has_episodes {
+            return self.calls.len().saturating_sub(self.pending.len());
+        }
+        self.in_flight
+    }
+
+    /// Returns the throughput of all workers while they sampled this round.
+    pub(crate) fn tokens_per_second(&self) -> Option<f64> {
+        let is_timed = !self.has_restored && self.own_seconds > 0.0;
+        is_timed.then(|| self.tokens as f64 / self.own_seconds)
     }
 
     /// Whether completions are being scored or written to the journal.

@@ -1,0 +1,463 @@
+//! Computes the metrics of a training step from its completions.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tina_config::RunConfig;
+use tina_data::Prompt;
+use tina_proto::v1::{self, NoSignal};
+use tina_results::{
+    Comparison, Completion, Group, RewardValue,
+    advice::notes::SOLVED,
+    answers::common_answer,
+    measure::{Measure, is_graded_value},
+    outcome::Outcome,
+    unmeasured,
+    unscored::short_reason,
+};
+use tina_run::journal::Counters;
+use tina_scheduler::StepDone;
+
+use super::{mean, sources::reward_by_source, truncated_share};
+
+/// What a step's metrics depend on besides the step.
+pub(crate) struct StepContext<'a> {
+    pub(crate) config: &'a RunConfig,
+    /// The run's counters at the end of the previous step, and of this one.
+    pub(crate) before: Counters,
+    pub(crate) now: Counters,
+    /// What earlier steps and evaluations have shown of the scale of `eval.reward`.
+    pub(crate) measure: Measure,
+}
+
+/// Fills in the metrics of a step. `prompts` has the prompt of each group of the batch, and then
+/// those of the replaced groups.
+pub(crate) fn step_record(
+    done: StepDone,
+    prompts: &[Arc<Prompt>],
+    context: &StepContext<'_>,
+) -> v1::StepRecord {
+    let StepContext {
+        config,
+        before,
+        now,
+        ..
+    } = context;
+    let since = |of: fn(&Counters) -> f64| (of(now) - of(before)).max(0.0);
+    let mut record = v1::StepRecord {
+        cost_usd: now.cost_usd(config),
+        seconds_coordinator: since(|counters| counters.coordinator_seconds),
+        seconds_learner_wait: since(|counters| counters.learner_wait_seconds),
+        seconds_rollout_wait: since(|counters| counters.rollout_wait_seconds),
+        ..done.record
+    };
+    add_batch(&mut record, &done.groups, prompts, config);
+
+    // Dynamic sampling selects groups by their rewards, so only all groups together describe the policy.
+    let sampled = [done.groups, done.replaced].concat();
+    add_rewards(&mut record, &sampled);
+    record.sources = reward_by_source(prompts, &sampled);
+    add_completions(&mut record, &sampled);
+    add_correctness(&mut record, &sampled, context);
+
+    record.unmeasured = unmeasured::find(&record, Some(config));
+    record
+}
+
+fn add_batch(
+    record: &mut v1::StepRecord,
+    batch: &[Group],
+    prompts: &[Arc<Prompt>],
+    config: &RunConfig,
+) {
+    let comparison = Comparison::new(config);
+    let is_alike = |group: &Group| !comparison.has_nonzero_advantage(group);
+    record.groups_without_signal = share(batch.iter().map(is_alike)).unwrap_or(0.0);
+    record.set_no_signal(no_signal(
+        batch,
+        &comparison,
+        config.algorithm.mask_truncated,
+    ));
+    record.workers = worker_shares(batch.iter().flatten());
+
+    let with_prompts = prompts
+        .iter()
+        .zip(batch)
+        .map(|(prompt, group)| (&*prompt.text, &prompt.reference, &**group));
+    record.common_answer = common_answer(with_prompts);
+
+    if config.algorithm.max_resamples > 0 && scored_completions(batch).next().is_some() {
+        record.batch_reward_mean = Some(mean(scored_completions(batch).map(|one| one.reward)));
+    }
+}
+
+fn add_rewards(record: &mut v1::StepRecord, groups: &[Group]) {
+    let rewards: Vec<f64> = scored_completions(groups).map(|one| one.reward).collect();
+    record.reward_mean = mean(rewards.iter().copied());
+    record.reward_std = variance(&rewards).sqrt();
+    record.reward_min = rewards.iter().copied().reduce(f64::min).unwrap_or(0.0);
+    record.reward_max = rewards.iter().copied().reduce(f64::max).unwrap_or(0.0);
+    record.unscored_share = share(groups.iter().flatten().map(|one| !one.judged)).unwrap_or(0.0);
+    record.rewards = reward_records(groups);
+}
+
+fn add_completions(record: &mut v1::StepRecord, groups: &[Group]) {
+    let all = || groups.iter().flatten();
+    let lengths = || all().map(|one| one.tokens().len() as u32);
+    record.completion_tokens_mean = mean(lengths().map(f64::from));
+    record.completion_tokens_max = lengths().max().unwrap_or(0);
+    record.truncated_share = truncated_share(all());
+
+    let is_identical = |group: &Group| group.iter().all(|one| one.tokens() == group[0].tokens());
+    record.groups_identical = share(groups.iter().map(is_identical));
+
+    // After a resume, some completions were sampled before the restart, and the measured sampling
+    // time omits them. Their recorded decode time is a lower bound.
+    let decoded = all()
+        .filter(|one| one.wire().episode.is_none())
+        .map(|one| one.wire().decode_seconds);
+    record.seconds_sample = decoded.fold(record.seconds_sample, f64::max);
+}
+
+/// Every reward of at least 1 is flagged as correct, which means nothing on a scale such as 5 to 14.
+fn add_correctness(record: &mut v1::StepRecord, groups: &[Group], context: &StepContext<'_>) {
+    let outcomes: Vec<Outcome> = scored_completions(groups)
+        .map(|one| Outcome::from_completion(one, Some(context.config)))
+        .collect();
+    let measure = context.measure.merge(Measure::from_outcomes(&outcomes));
+    record.reward_range = Some(measure.range());
+
+    if !measure.has_accuracy() {
+        let top = measure.floor() + SOLVED * measure.span();
+        if record.no_signal() == NoSignal::Solved
+            && !measure.is_below(top, measure.score(&outcomes))
+        {
+            record.set_no_signal(NoSignal::Alike);
+        }
+        return;
+    }
+
+    record.accuracy = share(scored_completions(groups).map(|one| one.correct));
+    let untruncated = scored_completions(groups).filter(|one| !one.is_truncated());
+    record.accuracy_untruncated = share(untruncated.map(|one| one.correct));
+
+    let pass_rates: Vec<f64> = groups
+        .chunks(1)
+        .filter_map(|group| share(scored_completions(group).map(|one| one.correct)))
+        .collect();
+    record.groups_all_correct = share(pass_rates.iter().map(|rate| *rate == 1.0));
+    record.groups_all_wrong = share(pass_rates.iter().map(|rate| *rate == 0.0));
+}
+
+fn scored_completions(groups: &[Group]) -> impl Iterator<Item = &Arc<Completion>> {
+    groups.iter().flatten().filter(|one| one.judged)
+}
+
+/// Returns the fraction of flags that are set, unless there are none.
+fn share(flags: impl Iterator<Item = bool>) -> Option<f64> {
+    let mut flags = flags.peekable();
+    flags.peek()?;
+    Some(mean(flags.map(f64::from)))
+}
+
+fn variance(values: &[f64]) -> f64 {
+    let center = mean(values.iter().copied());
+    mean(values.iter().map(|value| (value - center).powi(2)))
+}
+
+/// Sums up each worker's completions, tokens and time, sorted by worker name.
+fn worker_shares<'a>(all: impl Iterator<Item = &'a Arc<Completion>>) -> Vec<v1::WorkerShare> {
+    let mut shares = BTreeMap::<&str, v1::WorkerShare>::new();
+    for scored in all {
+        let share = shares.entry(&scored.worker).or_default();
+        share.completions += 1;
+        share.tokens += scored.tokens().len() as u64;
+        share.slot_seconds += scored.wire().decode_seconds;
+    }
+    let named = |(name, share): (&str, _)| v1::WorkerShare {
+        worker_id: name.to_owned(),
+        ..share
+    };
+    shares.into_iter().map(named).collect()
+}
+
+/// Classifies why a step had no learning signal, or returns `Unspecified` if it had one. With
+/// `mask_truncated`, truncated completions are excluded from the loss.
+fn no_signal(groups: &[Group], comparison: &Comparison, mask_truncated: bool) -> NoSignal {
+    let all = || groups.iter().flatten();
+    let judged = |group: &[Arc<Completion>]| group.iter().filter(|scored| scored.judged).count();
+    let with_spread = || {
+        groups
+            .iter()
+            .filter(|group| comparison.has_nonzero_advantage(group))
+    };
+    let teaches =
+        |scored: &Arc<Completion>| scored.judged && !(mask_truncated && scored.is_truncated());
+    if groups.is_empty() || with_spread().flatten().any(teaches) {
+        NoSignal::Unspecified // A step without groups is an SFT step.
+    } else if with_spread().next().is_some() {
+        NoSignal::CutOff
+    } else if all().all(|scored| scored.correct) {
+        NoSignal::Solved
+    } else if !all().any(|scored| scored.judged) {
+        NoSignal::NotJudged
+    } else if all().all(|scored| scored.is_truncated()) {
+        NoSignal::CutOff
+    } else if groups.iter().all(|group| judged(group) < 2) {
+        NoSignal::NotJudged
+    } else {
+        NoSignal::Alike
+    }
+}
+
+/// What one reward function, or one of its metrics, returned in a step.
+#[derive(Default)]
+struct RewardTally<'a> {
+    name: String,
+    scores_by_group: BTreeMap<usize, Vec<f64>>,
+    unscored: u32,
+    reasons: BTreeMap<&'a str, usize>,
+}
+
+impl RewardTally<'_> {
+    /// Completions may have different metrics, so a name is added when it first occurs.
+    fn entry<'t>(tallies: &'t mut Vec<Self>, name: &str) -> &'t mut Self {
+        let known = tallies.iter().position(|tally| tally.name == name);
+        let index = known.unwrap_or(tallies.len());
+        if known.is_none() {
+            tallies.push(Self {
+                name: name.to_owned(),
+                ..Self::default()
+            });
+        }
+        &mut tallies[index]
+    }
+
+    fn add_score(&mut self, group: usize, score: f64) {
+        self.scores_by_group.entry(group).or_default().push(score);
+    }
+
+    fn into_record(self) -> v1::RewardRecord {
+        let groups = || self.scores_by_group.values();
+        let scores: Vec<f64> = groups().flatten().copied().collect();
+        let means: Vec<f64> = groups().map(|group| mean(group.iter().copied())).collect();
+        let spread = (!scores.is_empty()).then(|| v1::RewardSpread {
+            lowest: scores.iter().copied().fold(f64::INFINITY, f64::min),
+            highest: scores.iter().copied().fold(f64::NEG_INFINITY, f64::max),
+            groups: means.len() as u32,
+            group_variance: variance(&means)
+                .max(variance(&scores) * means.len() as f64 / scores.len() as f64),
+        });
+
+        let usual = self.reasons.iter().max_by_key(|(_, count)| **count);
+        v1::RewardRecord {
+            name: self.name,
+            mean: mean(scores.iter().copied()),
+            not_judged: self.unscored,
+            scored: Some(scores.len() as u32),
+            unscored_reason: usual.map_or_else(String::new, |(reason, _)| short_reason(reason)),
+            graded: scores.iter().copied().any(is_graded_value),
+            spread,
+        }
+    }
+}
+
+pub(super) fn reward_records(groups: &[Group]) -> Vec<v1::RewardRecord> {
+    let mut tallies = Vec::new();
+    for (index, group) in groups.iter().enumerate() {
+        let values = group.iter().flat_map(|one| &one.rewards);
+        // An LLM judge doesn't rank a replaced group, whose score therefore stays pending.
+        let is_pending = |reward: &RewardValue| reward.value.is_none() && reward.share.is_some();
+        for reward in values.filter(|reward| !reward.is_inapplicable && !is_pending(reward)) {
+            let tally = RewardTally::entry(&mut tallies, &reward.name);
+            if let Some(score) = reward.value {
+                tally.add_score(index, score);
+            } else {
+                tally.unscored += 1;
+                if let Some(reason) = &reward.reason {
+                    *tally.reasons.entry(reason.as_str()).or_default() += 1;
+                }
+            }
+
+            for (name, value) in reward.named_metrics() {
+                RewardTally::entry(&mut tallies, &name).add_score(index, value);
+            }
+        }
+    }
+    tallies.into_iter().map(RewardTally::into_record).collect()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::path::Path;
+
+    use tina_base::Version;
+
+    use super::*;
+
+    pub(in crate::metrics) fn scored(
+        reward: f64,
+        judged: bool,
+        tokens: usize,
+        reason: v1::FinishReason,
+    ) -> Arc<Completion> {
+        let span = v1::VersionSpan {
+            start: 0,
+            version: Some(v1::PolicyVersion::new(0, [0; 32])),
+        };
+        let completion = v1::Completion {
+            tokens: vec![1; tokens],
+            logprobs: vec![0.0; tokens],
+            finish_reason: reason.into(),
+            versions: vec![span],
+            decode_seconds: tokens as f64 / 8.0,
+            ..Default::default()
+        };
+        let mut completion = Completion::new(completion).unwrap();
+        completion.rewards = vec![RewardValue {
+            name: "r".into(),
+            value: judged.then_some(reward),
+            ..RewardValue::default()
+        }];
+        (completion.reward, completion.judged) = (reward, judged);
+        completion.correct = reward >= 1.0;
+        Arc::new(completion)
+    }
+
+    #[test]
+    fn a_metric_s_mean_is_over_the_episodes_that_have_it() {
+        let stop = v1::FinishReason::Stop;
+        let with = |metrics: &[(&str, f64)]| {
+            let mut one = Arc::unwrap_or_clone(scored(1.0, true, 2, stop));
+            one.rewards
+                .extend(metrics.iter().map(|(name, value)| RewardValue {
+                    name: (*name).into(),
+                    value: Some(*value),
+                    ..RewardValue::default()
+                }));
+            Arc::new(one)
+        };
+        let all = [
+            with(&[("guesses", 2.0)]),
+            with(&[("hints", 5.0), ("guesses", 4.0)]),
+        ];
+        let records = reward_records(&[all.to_vec()]);
+        let means = records.iter().map(|record| (&*record.name, record.mean));
+        let expected = [("r", 1.0), ("guesses", 3.0), ("hints", 5.0)];
+        assert_eq!(means.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn a_step_says_why_there_was_nothing_to_learn() {
+        let (stop, cut) = (v1::FinishReason::Stop, v1::FinishReason::Length);
+        let group = |rewards: [(f64, bool, v1::FinishReason); 3]| -> Vec<Arc<Completion>> {
+            let all = rewards.into_iter();
+            all.map(|(reward, judged, reason)| scored(reward, judged, 2, reason))
+                .collect()
+        };
+        let flat = |reward| group([(reward, true, stop); 3]);
+        let masked = group([(1.0, true, cut), (0.0, true, cut), (0.0, false, stop)]);
+        let half = group([(1.0, true, cut), (0.0, true, stop), (0.0, true, cut)]);
+        for (groups, mask, expected) in [
+            (vec![flat(0.0), half], true, NoSignal::Unspecified),
+            (
+                vec![flat(0.0), masked.clone()],
+                false,
+                NoSignal::Unspecified,
+            ),
+            (vec![flat(0.0), masked], true, NoSignal::CutOff),
+            (vec![group([(0.0, true, cut); 3])], false, NoSignal::CutOff),
+            (
+                vec![group([(0.0, false, cut); 3])],
+                false,
+                NoSignal::NotJudged,
+            ),
+            (
+                vec![group([(0.0, false, stop); 3])],
+                false,
+                NoSignal::NotJudged,
+            ),
+            (vec![flat(0.0), flat(1.0)], false, NoSignal::Alike),
+            (vec![flat(1.0), flat(1.0)], false, NoSignal::Solved),
+        ] {
+            assert_eq!(
+                no_signal(&groups, &Comparison::Sum, mask),
+                expected,
+                "{groups:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn unscored_completions_are_counted_separately() {
+        let (stop, cut) = (v1::FinishReason::Stop, v1::FinishReason::Length);
+        let done = StepDone {
+            version: Version {
+                step: 3,
+                digest: [0; 32],
+            },
+            record: v1::StepRecord {
+                seconds_sample: 2.0,
+                tokens_sampled: 20,
+                ..Default::default()
+            },
+            logprob_mismatch: Vec::new(),
+            replaced: Vec::new(),
+            advantages: Vec::new(),
+            groups: vec![
+                vec![scored(1.0, true, 4, stop), scored(0.0, true, 6, stop)],
+                vec![scored(1.0, true, 5, cut), scored(9.0, false, 5, stop)],
+            ],
+        };
+        let before = Counters {
+            coordinator_seconds: 7.0,
+            learner_wait_seconds: 9.0,
+            ..Counters::default()
+        };
+        let now = Counters {
+            coordinator_seconds: 8.0,
+            learner_wait_seconds: 12.0,
+            ..Counters::default()
+        };
+        let text = "[run]\nname = \"t\"\n[model]\nsource = \"m\"\n[data]\nsource = \"p.jsonl\"\n[[reward]]\n\
+                    kind = \"numeric\"\n";
+        let config = tina_run::open::parse_config(text, "t.toml", Path::new("."), &[]).unwrap();
+        let context = StepContext {
+            config: &config,
+            before,
+            now,
+            measure: Measure::default(),
+        };
+        // A resumed run found all completions in its journal, so it measured no sampling time.
+        let resumed = StepDone {
+            version: done.version,
+            record: v1::StepRecord::default(),
+            logprob_mismatch: Vec::new(),
+            replaced: Vec::new(),
+            advantages: Vec::new(),
+            groups: done.groups.clone(),
+        };
+        assert_eq!(step_record(resumed, &[], &context).seconds_sample, 0.75);
+        let record = step_record(done, &[], &context);
+        assert_eq!(
+            (
+                record.seconds_coordinator,
+                record.seconds_learner_wait,
+                record.seconds_rollout_wait
+            ),
+            (1.0, 3.0, 0.0)
+        );
+        assert!((record.reward_mean - 2.0 / 3.0).abs() < 1e-12);
+        assert!((record.reward_std - (2.0f64 / 9.0).sqrt()).abs() < 1e-12);
+        assert_eq!(record.groups_without_signal, 0.5);
+        assert_eq!(record.rewards[0].not_judged, 1);
+        assert!((record.rewards[0].mean - 2.0 / 3.0).abs() < 1e-12);
+        assert_eq!(
+            (record.truncated_share, record.completion_tokens_mean),
+            (0.25, 5.0)
+        );
+        assert_eq!(
+            (record.groups_all_correct, record.groups_all_wrong),
+            (Some(0.5), Some(0.0))
+        );
+    }
+}

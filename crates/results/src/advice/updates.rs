@@ -1,0 +1,107 @@
+//! Notices updates that are skipped, that are too small to matter, or whose log-probs are off.
+
+use tina_config::Importance;
+use tina_proto::v1::NoSignal;
+
+use crate::advice::{
+    history::{History, MIN_STEPS, last},
+    notes::{Cause, Note},
+    trend::Curve,
+};
+
+/// A skipped step is reported for this many steps.
+const SKIPPED_STEPS_WINDOW: usize = 20;
+/// The policy change per step, in nats, below which updates are small. The default learning rate
+/// changes SmolLM2-135M by about 0.1, and the Tina paper's rate by 0.002.
+const SMALL_CHANGE: f64 = 0.003;
+/// Small updates add up in a long run, so they are reported only if all of them stay below this.
+const SMALL_TOTAL_CHANGE: f64 = 0.1;
+/// A suggested learning rate aims at this change per step.
+const TARGET_CHANGE: f64 = 0.02;
+/// A shorter run is probably a test of the setup.
+const MIN_SMALL_UPDATES: usize = 8;
+/// Rounding makes log-probs differ by fewer nats than this.
+const MIN_MISMATCH: f64 = 0.05;
+
+pub(super) fn skipped_steps(history: &History<'_>) -> Option<Note> {
+    let steps = last(history.steps, SKIPPED_STEPS_WINDOW);
+    let updates = steps.iter().filter_map(|step| step.learner);
+    let skipped = updates.filter(|learner| learner.skipped).count();
+    (skipped > 0).then(|| {
+        Cause::SkippedSteps.note(format!(
+            "{skipped} of the last {} steps left the policy unchanged, because their gradient was not \
+             finite. Try a smaller learning rate.",
+            steps.len()
+        ))
+    })
+}
+
+pub(super) fn low_learning_rate(history: &History<'_>) -> Option<Note> {
+    let rescue = history.rescue?;
+    let config = rescue.config;
+    let lr = config.learner.lr?;
+
+    let mut changes = Vec::new();
+    for step in history
+        .steps
+        .iter()
+        .filter(|step| step.step > config.sft.steps)
+    {
+        let learner = step.learner.unwrap_or_default();
+        // A KL penalty alone hardly changes the policy at any learning rate.
+        let has_signal = config.has_teacher() || step.no_signal() == NoSignal::Unspecified;
+        if has_signal && !learner.skipped && learner.lr >= lr / 2.0 {
+            changes.extend(step.policy_change);
+        }
+    }
+    if changes.len() < MIN_SMALL_UPDATES {
+        return None;
+    }
+
+    let change = changes.iter().sum::<f64>() / changes.len() as f64;
+    let is_small = change < SMALL_CHANGE && change * (config.run.steps as f64) < SMALL_TOTAL_CHANGE;
+    let middle = history.steps[history.steps.len() / 2].step;
+    if !is_small || Curve::from_total(history.steps, config).has_risen_after(middle) {
+        return None;
+    }
+    let higher = lr * (TARGET_CHANGE / change).min(100.0);
+    Some(Cause::LowLearningRate.note(format!(
+        "The reward hasn't risen, and the policy hardly changes: by {change:.1e} nats per token and step. \
+         Start again with a higher learning rate than {lr:e}: {}",
+        rescue.fork(rescue.start(), format!("learner.lr={higher:.0e}"))
+    )))
+}
+
+pub(super) fn logprob_mismatch(history: &History<'_>) -> Option<Note> {
+    let config = history.config?;
+    let mismatch = history.mean(|step| {
+        let is_rl = step.step > config.sft.steps;
+        let update = step
+            .learner
+            .filter(|learner| is_rl && learner.tokens_trained > 0);
+        update.map(|learner| learner.logprob_diff_mean)
+    })?;
+    if history.recent.len() < MIN_STEPS || mismatch < MIN_MISMATCH {
+        return None;
+    }
+
+    let is_stale = history.mean(|step| step.learner.unwrap_or_default().staleness_mean)? > 0.0;
+    // Stale samples are expected to differ, and importance sampling corrects for that.
+    if is_stale && config.algorithm.importance() != Importance::None {
+        return None;
+    }
+    let cause = if is_stale {
+        "training is off-policy. Lower algorithm.max_staleness, or correct for it with importance \
+         sampling (algorithm.importance, which a fork can change)."
+    } else if config.lora.dropout > 0.0 {
+        "no sample is stale, but only the learner applies lora.dropout. Lower it. If the difference \
+         stays, run `tina doctor` on each machine."
+    } else {
+        "no sample is stale, so they compute differently. Give them the same kind of device, and \
+         run `tina doctor` on each machine."
+    };
+    Some(Cause::LogprobMismatch.note(format!(
+        "The log-probs of workers and learner differ by {mismatch:.2} nats per token {}: {cause}",
+        history.lately()
+    )))
+}
