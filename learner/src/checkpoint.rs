@@ -164,6 +164,13 @@ impl CheckpointStore {
         self.remove(&later)
     }
 
+    /// Deletes the checkpoint of `step`, if there is one.
+    pub fn remove_step(&self, step: u64) -> Result<(), CheckpointError> {
+        let mut found = self.steps()?;
+        found.retain(|own| *own == step);
+        self.remove(&found)
+    }
+
     /// Deletes the checkpoints up to `step` that `retention` doesn't keep.
     pub fn thin(&self, step: u64, retention: Retention) -> Result<(), CheckpointError> {
         let mut steps = self.steps()?;

@@ -138,8 +138,9 @@ impl LearnerRun {
     fn begin(model: LearnerModel, checkpoints: CheckpointStore) -> Result<Self, LearnerError> {
         let train = &model.settings.train;
         let decoder = &model.decoder;
+        let seed = seed::adapter(train.initial_seed.unwrap_or(train.seed));
         let adapter = match &train.init_from {
-            None => Adapter::init(&train.lora, decoder.config(), seed::adapter(train.seed))?,
+            None => Adapter::init(&train.lora, decoder.config(), seed)?,
             Some(folder) => AdapterFolder::open(folder)
                 .and_then(|given| given.load_for(&train.lora, decoder.config(), decoder.device()))
                 .map_err(|source| LearnerError::InitialAdapter {

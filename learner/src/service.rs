@@ -268,7 +268,8 @@ impl Learner {
     /// model isn't loaded, this loads it.
     async fn resume(&mut self, welcome: LearnerWelcome) -> Result<(), LearnerError> {
         let spec = welcome.spec.clone().unwrap_or_default();
-        let settings = Settings::from_spec(&spec)?;
+        let mut settings = Settings::from_spec(&spec)?;
+        settings.train.initial_seed = welcome.initial_seed;
 
         // The model of an earlier run is dropped before the next one is loaded, to free its memory.
         let reusable = self
@@ -447,7 +448,7 @@ fn checkpoints_to_resume(
     if welcome.discard_unrecorded_step
         && let Some(recorded) = &welcome.resume
     {
-        checkpoints.remove_after(recorded.step)?;
+        checkpoints.remove_step(recorded.step + 1)?;
     }
     Ok(checkpoints)
 }

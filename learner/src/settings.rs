@@ -22,6 +22,8 @@ const SFT_CHECKPOINT_INTERVAL: u64 = 10;
 #[derive(Clone, Debug, PartialEq)]
 pub struct TrainSettings {
     pub seed: u64,
+    /// The seed that the initial adapter had, which a fork may since have changed. `None` means `seed`.
+    pub initial_seed: Option<u64>,
     pub lora: LoraConfig,
     /// The folder of the initial adapter. If it is `None`, the adapter is initialised from the
     /// seed.
@@ -147,6 +149,7 @@ impl TrainSettings {
 
         Self {
             seed: config.run.seed,
+            initial_seed: None,
             lora: LoraConfig::from(&config.lora),
             init_from: config.lora.init_from.map(PathBuf::from),
             loss: Loss::from(&algorithm),

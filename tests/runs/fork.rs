@@ -91,6 +91,7 @@ fn a_rebuilt_step_is_the_same_as_one_with_a_checkpoint_whatever_the_fork_changes
     let changes = [
         "--set learner.lr=1e-3 --set algorithm.loss=dapo --set learner.ranks=2",
         "--set algorithm.kl_beta=0.5",
+        "--set run.seed=6",
         "--set reward.0.pattern='[x-z]' --set reward.0.weight=3 --set sampling.temperature=0.5",
         "--set sampling.max_tokens=3 --set eval.max_tokens=3",
         "--set algorithm.prompts_per_step=5 --set algorithm.completions_per_prompt=2",

@@ -107,12 +107,15 @@ fn an_unrecorded_step_is_trained_again_if_the_schedule_changes() {
 }
 
 #[test]
-fn a_limit_leaves_the_open_steps_for_a_resume() {
+fn a_limit_leaves_later_open_steps_untrained_until_it_is_raised() {
     let bench = bench();
     let summary = train(&bench, "r", "--set run.max_hours=1e-9");
     assert_eq!(summary["end"]["reason"], "time_limit");
     // The learner may already have the second batch when the first step is recorded.
-    assert!(summary["steps"].as_u64().unwrap() <= 2, "{summary}");
+    assert!(
+        (1..=2).contains(&summary["steps"].as_u64().unwrap()),
+        "{summary}"
+    );
     assert_eq!(
         train(&bench, "r", "--resume --set run.max_hours=1")["steps"],
         6
@@ -141,4 +144,20 @@ fn slow_a_step_that_never_ends_is_cut_off_after_the_limit() {
     );
     assert_eq!(summary["end"]["reason"], "time_limit");
     assert_eq!(summary["steps"], 0);
+}
+
+#[test]
+fn a_limit_ends_a_measurement_of_pass_rates() {
+    let options =
+        "--set data.pass_rate=[0.1,0.9] --set rollout.workers=[] --set run.max_hours=1e-4";
+    let bench = bench();
+    let ended = up(&bench, "r", options).finish();
+    assert_eq!(ended.status, Some(1));
+    assert!(
+        ended
+            .stderr
+            .contains("run.max_hours was reached while data.pass_rate"),
+        "{}",
+        ended.stderr
+    );
 }

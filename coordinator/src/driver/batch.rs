@@ -179,10 +179,8 @@ fn sft_completion(group: GroupId, prompt: &[u32], example: &SftExample) -> v1::T
     let is_episode = !example.masked.is_empty() || !example.separate.is_empty();
     let completion = v1::Completion {
         group_id: group.to_wire(),
-
         tokens,
         finish_reason: v1::FinishReason::Stop.into(),
-
         episode: is_episode.then(|| sft_episode(prompt, example)),
         ..v1::Completion::default()
     };

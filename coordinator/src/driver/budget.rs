@@ -10,6 +10,11 @@ use tina_proto::v1;
 /// isn't given up to save a few cents.
 pub(crate) const GRACE_SECONDS: f64 = 30.0;
 
+/// Completions tend to grow during RL, and an evaluation that is cut off is paid for in vain.
+const EVAL_MARGIN: f64 = 1.5;
+/// An evaluation that a resumed run only completed looks too short, so the longest of a few counts.
+const RECENT_EVALS: usize = 3;
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Budget {
     /// The config key that imposes the limit.
@@ -27,7 +32,8 @@ impl Budget {
     pub(super) fn last_step(&self, done: u64, begun: u64) -> Option<u64> {
         // The last evaluation is reserved, and so is one step, because the next ones may be slower.
         let mut needed = self.eval_seconds + self.step_seconds;
-        for last in done..=begun {
+        // The first steps of a pipeline include filling it, so they don't predict many further ones.
+        for last in done..=begun.min(2 * done) {
             needed += self.step_seconds;
             if last.is_multiple_of(self.eval_every) {
                 needed += self.eval_seconds;
@@ -48,7 +54,7 @@ impl Budget {
     }
 }
 
-/// Estimates the next evaluation's duration from the last one, or else from the newest step.
+/// Returns the time to reserve for an evaluation, from the recent ones or else from the newest step.
 pub(super) fn eval_seconds(
     config: &RunConfig,
     steps: &[v1::StepRecord],
@@ -57,17 +63,17 @@ pub(super) fn eval_seconds(
     if !config.eval.after && config.eval.every == 0 {
         return 0.0;
     }
-    if let Some(last) = evals.last() {
-        return last.seconds;
+    let recent = evals.iter().rev().take(RECENT_EVALS);
+    if let Some(longest) = recent.map(|eval| eval.seconds).reduce(f64::max) {
+        return EVAL_MARGIN * longest;
     }
 
     let algorithm = &config.algorithm;
     let batch = f64::from(algorithm.prompts_per_step) * f64::from(algorithm.completions_per_prompt);
-    // The open steps of a pipeline share their sampling time.
-    let sampled_together = batch * (algorithm.max_staleness + 1) as f64;
+
     let evaluated = config.eval_examples() as f64 * f64::from(config.eval.samples);
     steps.last().map_or(0.0, |step| {
-        step.seconds_sample * evaluated / sampled_together
+        EVAL_MARGIN * step.seconds_total * evaluated / batch
     })
 }
 

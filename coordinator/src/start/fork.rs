@@ -248,7 +248,8 @@ impl<'a> Parent<'a> {
         };
 
         let nearest = checkpoints.iter().rfind(|step| **step <= last).copied();
-        if nearest.is_none() && self.config_of(0).run.seed != inputs.config.run.seed {
+        // A fork from step 0 keeps none of its parent's settings, so the initial seed would be lost.
+        if last == 0 && nearest.is_none() && self.config_of(0).run.seed != inputs.config.run.seed {
             return Err(cannot_rebuild(MissingInput::Seed));
         }
         let nearest = nearest.unwrap_or(0);

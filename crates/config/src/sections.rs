@@ -61,8 +61,8 @@ section! {
         #[unit = "s"]
         #[range = positive_to(604_800.0)]
         max_reward_outage_s: f64 = 300.0;
-        /// Wall-time limit of the run, summed over all restarts. Before the limit is reached, the
-        /// run finishes its step, evaluates and saves; `--resume` with a higher limit continues it.
+        /// Wall-time limit of the run, summed over all restarts. The run ends in time for a last
+        /// evaluation, and at the latest 30 s after the limit; `--resume` with a higher limit continues it.
         #[unit = "hours"]
         #[range = POSITIVE]
         max_hours: Option<f64> = None;
@@ -1137,7 +1137,7 @@ section! {
         #[unit = "USD per hour"]
         #[range = 0.0..]
         usd_per_hour: f64 = 0.0;
-        /// Maximum total cost of the run. The run stops before it exceeds the budget, in the same
+        /// Maximum total cost of the run. The run ends at this budget in the same
         /// way as with `run.max_hours`.
         #[unit = "USD"]
         #[range = POSITIVE]

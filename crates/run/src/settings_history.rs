@@ -112,10 +112,22 @@ impl SettingsHistory {
 
     /// Makes `next` apply to all steps after its `after_step`.
     pub fn continue_with(&mut self, mut next: Stage) {
+        // The learner may have an unrecorded step with the settings that are replaced here. A new stage
+        // tells it to discard that step, even if it returns to the settings from before.
+        let is_replacement = self
+            .stages
+            .iter()
+            .any(|stage| stage.after_step == next.after_step);
         self.stages
             .retain(|stage| stage.after_step < next.after_step);
         match self.stages.last() {
-            Some(last) if last.config == next.config && last.digests == next.digests => return,
+            Some(last)
+                if !is_replacement
+                    && last.config == next.config
+                    && last.digests == next.digests =>
+            {
+                return;
+            }
             Some(_) => {}
             None => next.after_step = 0,
         }

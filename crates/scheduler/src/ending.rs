@@ -32,7 +32,31 @@ impl Scheduler {
         let earliest = self.batch.as_ref().map_or(self.done.steps(), Batch::step);
         let planned = self.plan.steps;
         self.plan.steps = step.max(earliest).min(planned);
+        self.cancel_later_steps();
         self.plan.steps < planned
+    }
+
+    /// Frees the workers and the rewards for the last evaluation. Episodes go on, because their
+    /// processes would wait forever for the model calls of a closed step.
+    fn cancel_later_steps(&mut self) {
+        if self.plan.episodes {
+            return;
+        }
+        let first = RoundId::train(self.plan.steps.saturating_add(1));
+        self.rounds.open.split_off(&first);
+
+        let mut cancelled = Vec::new();
+        for worker in self.workers.open.values() {
+            let later = worker
+                .in_flight
+                .iter()
+                .filter(|id| id.group.round() >= first);
+            cancelled.extend(later.map(|id| (worker.stream, *id)));
+        }
+        for (stream, id) in cancelled {
+            self.workers.cancel_sample(stream, id, self.now);
+            self.out.push(Command::cancel(stream, id));
+        }
     }
 
     /// Like [`Scheduler::end_after`], for the newest finished step.

@@ -97,7 +97,9 @@ pub enum SweepError {
     Reported { message: String, log: PathBuf },
     #[error("it ended with {status} (its output is in {log})")]
     Exited { status: ExitStatus, log: PathBuf },
-    #[error("it ended without an evaluation")]
+    #[error(
+        "it ended without an evaluation; if run.max_hours or cost.budget_usd cut it off, raise that limit"
+    )]
     NotEvaluated,
     #[error("{0} has been deleted")]
     Deleted(String),

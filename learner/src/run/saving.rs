@@ -54,8 +54,7 @@ impl LearnerRun {
             return true;
         }
 
-        // Users fork from evaluated steps. An early checkpoint lets a fork change the seed, which a
-        // replay from the start would need.
+        // Users fork from evaluated steps. An early checkpoint shows at once whether they can be written.
         let is_wanted = self.saved.is_none() || step.is_multiple_of(train.eval_every);
         let is_overdue = now - self.saved_at >= save_interval(self.checkpoint_bytes());
         step == train.last_step || (is_on_interval && (is_wanted || is_overdue))

@@ -71,7 +71,7 @@ impl Peer {
             spec: Some(spec.clone()),
             resume,
             heartbeat_ms: 100,
-            discard_unrecorded_step: false,
+            ..LearnerWelcome::default()
         };
         self.send(Command::Welcome(welcome)).await;
     }

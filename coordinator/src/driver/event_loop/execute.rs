@@ -4,7 +4,6 @@ use std::mem::take;
 
 use futures::future::try_join_all;
 use tina_base::{RoundId, SampleId, Version};
-
 use tina_proto::v1::{
     self, NoSignal, learner_command::Command as ToLearner, worker_command::Command as ToWorker,
 };
@@ -114,6 +113,7 @@ impl EventLoop {
             spec: Some(self.shared.spec.clone()),
             resume: resume.map(Into::into),
             heartbeat_ms: self.shared.heartbeat_ms,
+            initial_seed: self.settings.config_of(0).map(|config| config.run.seed),
             discard_unrecorded_step: !self.scheduler.can_record_next_step(),
         };
         self.send_to_learner(stream, ToLearner::Welcome(welcome));

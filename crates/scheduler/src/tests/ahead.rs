@@ -499,6 +499,11 @@ fn an_early_end_leaves_the_later_open_steps_untrained() {
     fixture.step_is_learned(1);
     assert_eq!(fixture.batch_sent(), Some(2));
     assert!(!fixture.scheduler.end_here(), "the learner has step 2");
+    let cancelled = fixture.commands.iter().filter_map(|command| match command {
+        Command::Cancel(_, group, _) => Some(group.round().step()),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(cancelled), [4, 4, 5, 5]);
 
     fixture.step_is_learned(2);
     assert_eq!(fixture.batch_sent(), None);

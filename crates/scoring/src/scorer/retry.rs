@@ -10,7 +10,7 @@ use futures::future::try_join_all;
 use tina_base::threads;
 use tina_data::Prompt;
 use tina_model_files::Tokenizer;
-use tina_results::Completion;
+use tina_results::{Completion, RewardValue};
 
 use super::{Scorer, configured::ExternalScorer, input::ScoringInput};
 use crate::{
@@ -147,6 +147,8 @@ impl Scorer {
                 }
             }
 
+            let before: Vec<RewardValue> =
+                missing.iter().map(|(value, _)| (**value).clone()).collect();
             if let Some(judge) = rule.judge() {
                 for (_, input) in &missing {
                     judge.forget(input.task(), &input.answer).await;
@@ -155,7 +157,22 @@ impl Scorer {
             let requests = missing.iter_mut();
             try_join_all(requests.map(|(value, input)| rule.score_externally(value, input)))
                 .await?;
-            rule.score_step(missing).await?;
+            let step = missing
+                .iter_mut()
+                .map(|(value, input)| (&mut **value, *input));
+            rule.score_step(step.collect()).await?;
+
+            // A reward may keep state or be rate-limited, so a retry must gain scores to replace any.
+            let had = before.iter().filter(|value| value.value.is_some()).count();
+            let has = missing
+                .iter()
+                .filter(|(value, _)| value.value.is_some())
+                .count();
+            if had > 0 && has <= had {
+                for ((value, _), earlier) in missing.into_iter().zip(before) {
+                    *value = earlier;
+                }
+            }
         }
 
         let mut completions: Vec<Completion> = pending.into_iter().map(|(one, _)| one).collect();
