@@ -26,6 +26,8 @@ use crate::{environment::EnvironmentError, services::ServiceError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum CoordinatorError {
+    #[error(transparent)]
+    Advantage(#[from] tina_scoring::advantage::AdvantageError),
     /// The run failed. Completed steps are kept.
     #[error("{reason}")]
     Failed {

@@ -50,6 +50,29 @@ pub struct ScoredSample {
 }
 
 impl ScoredSample {
+    /// Sets the advantages that the user's function has computed, if there are any.
+    fn with_advantages(mut self, mut advantages: &[f64]) -> Result<Self, InvalidSample> {
+        if advantages.is_empty() {
+            return Ok(self);
+        }
+        if let [advantage] = advantages {
+            for sequence in &mut self.sequences {
+                sequence.advantage = (*advantage).into();
+            }
+            return Ok(self);
+        }
+
+        if advantages.len() != self.token_count() {
+            return Err(InvalidSample::AdvantageCount(advantages.len()));
+        }
+        for sequence in &mut self.sequences {
+            let (own, rest) = advantages.split_at(sequence.target_count());
+            sequence.advantage = Vec::from_iter(own.iter().map(|value| *value as f32)).into();
+            advantages = rest;
+        }
+        Ok(self)
+    }
+
     /// How many tokens the policy sampled.
     pub fn token_count(&self) -> usize {
         let sequences = self.sequences.iter();
@@ -177,7 +200,9 @@ impl BatchAssembler {
                 .ok_or(BatchError::NoCompletion { group: id })?;
             let index = completion.sample_index;
             let reward = scored.judged.then_some(scored.reward);
-            let sample = self.check_sample(&mut prompt, &params.form, completion, reward);
+            let sample = self
+                .check_sample(&mut prompt, &params.form, completion, reward)
+                .and_then(|sample| sample.with_advantages(&scored.advantages));
             samples.push(sample.map_err(|source| BatchError::Sample {
                 group: id,
                 index,

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use tina_trainer::{TrainError, Trainer, TrainingSequence};
+use tina_trainer::{PerToken, TrainError, Trainer, TrainingSequence};
 
 use crate::batch::Batch;
 
@@ -48,12 +48,19 @@ fn mask_forced_tokens(
     let allowed = sequence.allowed(grammars)?;
     let places = 0..sequence.tokens.len();
     let sampled = places.clone().filter(|at| sequence.is_trained(*at));
-    let logprobs = sampled.zip(sequence.logprobs.iter());
-    let chosen = logprobs.filter(|(at, _)| !allowed[*at].is_single_token());
-    sequence.logprobs = chosen.map(|(_, logprob)| *logprob).collect();
+    let is_chosen: Vec<bool> = sampled.map(|at| !allowed[at].is_single_token()).collect();
+    sequence.logprobs = select(&sequence.logprobs, &is_chosen).into();
+    if let PerToken::Each(advantages) = &sequence.advantage {
+        sequence.advantage = select(advantages, &is_chosen).into();
+    }
     let is_target = places.map(|at| sequence.is_trained(at) && !allowed[at].is_single_token());
     sequence.is_target = Some(is_target.collect());
     Ok(())
+}
+
+fn select(values: &[f32], mask: &[bool]) -> Vec<f32> {
+    let selected = values.iter().zip(mask).filter(|(_, is_kept)| **is_kept);
+    selected.map(|(value, _)| *value).collect()
 }
 
 #[cfg(test)]

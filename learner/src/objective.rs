@@ -162,6 +162,26 @@ fn shorten_prompt(sequence: TrainingSequence, prefix: &Arc<[u32]>) -> TrainingSe
     }
 }
 
+/// Returns the advantage of each token of a sample, as `algorithm.advantage_path` has computed it.
+fn given_advantages(sample: &ScoredSample) -> impl Iterator<Item = f64> {
+    sample
+        .sequences
+        .iter()
+        .flat_map(|sequence| (0..sequence.target_count()).map(|token| sequence.advantage.at(token)))
+}
+
+/// Returns each completion's mean of the advantages from `algorithm.advantage_path`, by group.
+pub(crate) fn mean_given_advantages(batch: &Batch) -> Vec<Vec<f64>> {
+    let mean = |sample: &ScoredSample| {
+        given_advantages(sample).sum::<f64>() / sample.token_count().max(1) as f64
+    };
+    batch
+        .groups
+        .iter()
+        .map(|group| group.samples.iter().map(mean).collect())
+        .collect()
+}
+
 /// The completions of a batch with their advantages and weights, group by group. All conversations
 /// of an episode have the same advantage.
 ///
@@ -184,18 +204,30 @@ pub(crate) fn weighted_sequences(
 
     // A KL term or a teacher gives tokens a gradient even if their advantage is 0.
     let has_token_signal = settings.loss.kl.in_loss() || settings.teacher.is_some();
+    let is_given = settings.algorithm.advantage_path.is_some();
     let mut sequences = Vec::new();
 
     for (index, (group, advantages)) in batch.groups.iter().zip(advantages).enumerate() {
         for (sample, &advantage) in group.samples.iter().zip(advantages) {
             let tokens = sample.token_count();
-            let has_gradient = advantage != 0.0 || has_token_signal;
+            let has_advantage = if is_given {
+                given_advantages(sample).any(|value| value != 0.0)
+            } else {
+                advantage != 0.0
+            };
+            let has_gradient = has_advantage || has_token_signal;
             let weight = if is_in_loss(sample, settings) && has_gradient {
                 normaliser.token_weight(settings.aggregation, index, tokens)
             } else {
                 0.0
             };
-            sequences.extend(weigh(sample, advantage, weight));
+            for mut sequence in sample.sequences.iter().cloned() {
+                sequence.weight = weight.into();
+                if !is_given {
+                    sequence.advantage = advantage.into();
+                }
+                sequences.push(sequence);
+            }
         }
     }
     sequences

@@ -24,8 +24,8 @@ use crate::{
     grammars::without_forced_tokens,
     host,
     objective::{
-        Rewards, count_weighted, logprob_mismatches, sft_sequences, untrained_sequences,
-        weighted_sequences,
+        Rewards, count_weighted, logprob_mismatches, mean_given_advantages, sft_sequences,
+        untrained_sequences, weighted_sequences,
     },
     reference,
     run::LearnerRun,
@@ -160,7 +160,11 @@ impl LearnerRun {
         add_cost(&mut metrics, &rewards.cost);
 
         // Turn the rewards into group-relative advantages, and give each token its loss weight.
-        let advantages = advantages(&rewards.by_group, train.advantage);
+        let advantages = if train.algorithm.advantage_path.is_some() {
+            mean_given_advantages(&trained)
+        } else {
+            advantages(&rewards.by_group, train.advantage)
+        };
         debug!(?advantages, "advantages of the batch, by group");
         let mut sequences = weighted_sequences(&trained, train, &advantages);
 

@@ -203,7 +203,6 @@ impl Teacher {
                 continue;
             }
 
-            let group_advantage = sequence.advantage.same().unwrap_or_default();
             let weight = self.settings.section.weight;
             let mut advantages = Vec::with_capacity(teacher.len());
             for (teacher_logprob, policy_logprob) in teacher.iter().zip(policy.iter()) {
@@ -211,6 +210,7 @@ impl Teacher {
                 let clamped = f64::from(log_ratio.clamp(-MAX_DIFFERENCE, MAX_DIFFERENCE));
                 sum -= clamped;
                 tokens += 1;
+                let group_advantage = sequence.advantage.at(advantages.len());
                 advantages.push((group_advantage + weight * clamped) as f32);
             }
             sequence.advantage = advantages.into();

@@ -1,5 +1,6 @@
 //! Training methods and backends.
 
+mod advantage_function;
 mod advice;
 mod distillation;
 mod metrics;

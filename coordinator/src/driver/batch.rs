@@ -95,6 +95,7 @@ impl StepBatch<'_> {
                         ..v1::Completion::default()
                     }),
                     reward: reward.unwrap_or(0.0),
+                    advantages: scored.advantages.clone(),
                     judged: reward.is_some() && (scored.correct || !is_sft),
                 });
             }
@@ -188,6 +189,7 @@ fn sft_completion(group: GroupId, prompt: &[u32], example: &SftExample) -> v1::T
         completion: Some(completion),
         reward: 1.0,
         judged: example.is_correct,
+        advantages: Vec::new(),
     }
 }
 

@@ -7,11 +7,13 @@
 //!
 //! If a Python script drives the run, `pacing` handles its commands. `ending` handles those of an
 //! operator, and knows why the run ends. `replay` sends recorded steps to the learner again.
+//! `advantages` calls the user's advantage function.
 //! `setup` starts the components of a training run or an evaluation. `evaluation` records its results.
 //!
 //! The loop never blocks on anything else. Scoring, journal writes and file I/O run on other
 //! threads, which send a [`TaskResult`] when they are done.
 
+mod advantages;
 mod ending;
 mod evaluation;
 mod execute;
@@ -35,6 +37,7 @@ use tina_run::{
 use tina_scheduler::{Event, Scheduler, StreamId};
 use tina_scoring::{
     Controls, Scorer,
+    advantage::AdvantageFunction,
     failures::{Failure, FailureTracker},
 };
 use tokio::{
@@ -92,6 +95,8 @@ pub(super) enum TaskResult {
     /// Groups of completions that LLM judges have ranked, with the stream and the current policy
     /// version of the learner that will train on them.
     Ranked(StreamId, Version, Vec<Group>),
+    /// Like `Ranked`, for groups with the advantages of the user's function.
+    Advantages(StreamId, Version, Vec<Group>),
     /// The pending evaluation can be recorded.
     StatisticsComputed,
     /// A command from the program that drives the run.
@@ -129,6 +134,7 @@ pub(super) struct EventLoop {
     /// The program that requests each step, if there is one.
     caller: Option<Caller>,
     scorer: Scorer,
+    advantage_function: Option<AdvantageFunction>,
     failures: FailureTracker,
     controls: Controls,
     tokenizer: Arc<Tokenizer>,
@@ -305,6 +311,9 @@ impl EventLoop {
                 self.train(stream, version, groups);
             }
             TaskResult::StatisticsComputed => self.record_evaluation(),
+            TaskResult::Advantages(stream, version, groups) => {
+                self.finish_advantages(stream, version, groups)
+            }
             TaskResult::Command(command) => self.obey_caller(command),
             TaskResult::Failed(error) => self.fail(error.to_string()),
         }

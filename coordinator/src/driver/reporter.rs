@@ -95,9 +95,9 @@ impl Reporter {
         started: Instant,
         scorer: Scorer,
     ) -> Self {
-        // Distillation provides a signal even if all rewards are equal.
         let has_signal = |reason: &NoSignal| {
-            config.has_teacher() && matches!(reason, NoSignal::Alike | NoSignal::Solved)
+            config.learns_from_equal_rewards()
+                && matches!(reason, NoSignal::Alike | NoSignal::Solved)
         };
         let streak = resumed.without_signal.rsplit(has_signal).next();
         let without_signal = streak.unwrap_or_default().len() as u64;

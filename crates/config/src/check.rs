@@ -55,6 +55,7 @@ fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
                        of a small update; remove it, or use another dtype";
         reader.error_at("learner.max_policy_change", message);
     }
+    check_advantage_function(config, reader);
     check_sft(config, reader);
     check_teacher(config, reader);
     let is_paid = |reward: &Reward| match &reward.kind {
@@ -71,6 +72,18 @@ fn check_work(config: &RunConfig, reader: &mut ConfigReader) {
     if config.cluster.worker_timeout_s < 2.0 * beat {
         let message = "must be at least two heartbeats (cluster.heartbeat_ms)";
         reader.error_at("cluster.worker_timeout_s", message);
+    }
+}
+
+fn check_advantage_function(config: &RunConfig, reader: &mut ConfigReader) {
+    let algorithm = &config.algorithm;
+    if algorithm.advantage_path.is_some()
+        && algorithm.kl_beta > 0.0
+        && algorithm.kl_in == crate::KlIn::Reward
+    {
+        let message =
+            "gets the rewards before a KL penalty is subtracted; set algorithm.kl_in = \"loss\"";
+        reader.error_at("algorithm.advantage_path", message);
     }
 }
 

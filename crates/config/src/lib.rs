@@ -403,6 +403,12 @@ impl RunConfig {
         self.lora.init_from.is_some() || self.sft.steps > 0
     }
 
+    /// Whether a teacher or the user's advantage function can give a gradient to a group whose rewards
+    /// are all equal.
+    pub fn learns_from_equal_rewards(&self) -> bool {
+        self.has_teacher() || self.algorithm.advantage_path.is_some()
+    }
+
     /// Whether on-policy distillation is enabled.
     pub fn has_teacher(&self) -> bool {
         let teacher = &self.teacher;

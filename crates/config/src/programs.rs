@@ -39,7 +39,7 @@ fn searched_folders(current: &Path, config: &Path) -> String {
 }
 
 /// Returns the command line of each external reward or environment program, with the config key
-/// that sets it. That of a `python` reward is only its file.
+/// that sets it. That of a Python function is only its file.
 pub(super) fn commands(config: &mut RunConfig) -> impl Iterator<Item = (String, &mut [String])> {
     let rewards = config.reward.iter_mut().enumerate();
     let rewards = rewards.filter_map(|(at, reward)| match &mut reward.kind {
@@ -53,7 +53,11 @@ pub(super) fn commands(config: &mut RunConfig) -> impl Iterator<Item = (String, 
         _ => None,
     });
     let own = &mut config.environment.command[..];
-    rewards.chain([("environment.command".to_owned(), own)])
+    let advantage = config.algorithm.advantage_path.as_mut_slice();
+    rewards.chain([
+        ("environment.command".to_owned(), own),
+        ("algorithm.advantage_path".to_owned(), advantage),
+    ])
 }
 
 /// Rewrites a command's relative paths as absolute paths under `folder`, if the file exists there
@@ -118,7 +122,7 @@ impl RunConfig {
         let beside = config_file.parent().unwrap_or(Path::new(""));
         for (key, command) in commands(&mut self.clone()) {
             let file = match &*command {
-                [file] if key.ends_with(".path") => {
+                [file] if key.ends_with("path") => {
                     Some(&**file).filter(|file| !Path::new(file).is_file())
                 }
                 _ => missing(command),

@@ -572,6 +572,9 @@ section! {
         /// normalised over the step; `whitened_leave_one_out`: `leave_one_out`, normalised over the step. Unset:
         /// the loss's default.
         advantage: Option<Advantage> = None;
+        /// A Python file whose function `compute_advantages(groups, step)` returns the advantages of an RL
+        /// step, per completion or per token (docs/algorithms.md). It replaces `advantage`.
+        advantage_path: Option<String> = None;
         /// How several rewards are combined. `sum_then_normalize`: advantages come from the
         /// weighted sum of the rewards, so a reward with high variance dominates.
         /// `normalize_then_sum` (GDPO): each reward is first normalised within the group, and the

@@ -272,6 +272,15 @@ impl ModelCard<'_> {
             ("rewards", rewards.collect::<Vec<_>>().join(", ")),
             ("environment", self.environment()),
             ("teacher", self.teacher()),
+            (
+                "advantage function",
+                self.config
+                    .algorithm
+                    .advantage_path
+                    .as_deref()
+                    .map(without_directory)
+                    .unwrap_or_default(),
+            ),
         ];
         if let Some(journal) = self.journal {
             rows.extend(self.result_rows(journal, caveats)?);

@@ -53,6 +53,9 @@ pub struct Completion {
     pub judged: bool,
     /// Whether the completion counts as correct in evaluations.
     pub correct: bool,
+    /// The result of `algorithm.advantage_path`: one value, or one for each token. It is only set in a
+    /// batch for the learner, and stored with that batch.
+    pub advantages: Vec<f64>,
 }
 
 impl Completion {
@@ -104,6 +107,7 @@ impl Completion {
             reward: 0.0,
             judged: false,
             correct: false,
+            advantages: Vec::new(),
         })
     }
 

@@ -3,6 +3,7 @@
 //!
 //! - `scorer` has the [`Scorer`], which computes all rewards of a completion, a group or a step.
 //! - [`failures`] decides whether a missing score is final or due to an outage.
+//! - [`advantage`] calls the user's function that turns a step's rewards into advantages.
 //! - [`readiness`] checks that the rewards can run, before a model is loaded.
 //!
 //! A reward that isn't built in comes from one of these:
@@ -11,6 +12,7 @@
 //! - `code` runs generated code on its tests in a [`sandbox`], and `test_check` finds broken tests.
 //! - `caller` is the interface to a Python script that drives the run and computes its rewards.
 
+pub mod advantage;
 mod caller;
 mod code;
 mod error;

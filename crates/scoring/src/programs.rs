@@ -149,7 +149,7 @@ impl ProgramPool {
     }
 }
 
-fn end_of_log(log: Option<&Path>) -> String {
+pub(crate) fn end_of_log(log: Option<&Path>) -> String {
     match log.map(|log| (log.display(), last_lines(log))) {
         Some((log, end)) if !end.is_empty() => format!("\nThe end of {log}:\n{end}"),
         _ => String::new(),

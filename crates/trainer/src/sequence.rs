@@ -80,7 +80,7 @@ impl PerToken {
         }
     }
 
-    pub(crate) fn at(&self, token: usize) -> f64 {
+    pub fn at(&self, token: usize) -> f64 {
         match self {
             Self::Same(value) => *value,
             Self::Each(values) => f64::from(values[token]),

@@ -68,6 +68,8 @@ pub enum InvalidSample {
         "{0} tokens belong to no conversation: the episode has more sampled tokens than its turns account for"
     )]
     SurplusTokens(usize),
+    #[error("its {0} advantages are neither one nor one for each token")]
+    AdvantageCount(usize),
     #[error(transparent)]
     Sequence(#[from] SequenceError),
 }

@@ -17,6 +17,7 @@ fn version() -> PolicyVersion {
 
 fn completion(group: u64, index: u32, tokens: &[u32]) -> TrainingCompletion {
     TrainingCompletion {
+        advantages: Vec::new(),
         completion: Some(Completion {
             group_id: group,
             sample_index: index,

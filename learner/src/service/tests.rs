@@ -134,6 +134,7 @@ fn wire(batch: &Batch) -> Vec<TrainingGroup> {
             .samples
             .iter()
             .map(|sample| TrainingCompletion {
+                advantages: Vec::new(),
                 completion: Some(Completion {
                     group_id: group.id,
                     sample_index: sample.index,

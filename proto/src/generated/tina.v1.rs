@@ -861,6 +861,7 @@ pub struct StepResult {
     #[prost(message, repeated, tag = "5")]
     pub apart: ::prost::alloc::vec::Vec<LogprobsApart>,
     /// The advantage of each completion, in the order of the batch. An SFT step has none.
+    /// Advantages that were given per token are averaged.
     #[prost(double, repeated, tag = "6")]
     pub advantages: ::prost::alloc::vec::Vec<f64>,
 }
@@ -990,6 +991,9 @@ pub struct LearnerWelcome {
     /// changed. A learner that has already trained that step must discard it.
     #[prost(bool, tag = "4")]
     pub discard_unrecorded_step: bool,
+    /// The `run.seed` of the initial adapter, for a replay from the start. A fork may have another one.
+    #[prost(uint64, optional, tag = "5")]
+    pub initial_seed: ::core::option::Option<u64>,
 }
 /// Groups follow, then EndStep. `version` is what the learner must hold; the step makes step + 1.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1037,6 +1041,9 @@ pub struct TrainingCompletion {
     /// and from the loss.
     #[prost(bool, tag = "3")]
     pub judged: bool,
+    /// The result of algorithm.advantage_path: one advantage for the completion, or one for each token.
+    #[prost(double, repeated, tag = "4")]
+    pub advantages: ::prost::alloc::vec::Vec<f64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndStep {

@@ -114,7 +114,8 @@ impl EventLoop {
             resume: resume.map(Into::into),
             heartbeat_ms: self.shared.heartbeat_ms,
             initial_seed: self.settings.config_of(0).map(|config| config.run.seed),
-            discard_unrecorded_step: !self.scheduler.can_record_next_step(),
+            discard_unrecorded_step: !self.scheduler.can_record_next_step()
+                || self.lacks_next_advantages(),
         };
         self.send_to_learner(stream, ToLearner::Welcome(welcome));
     }
@@ -248,8 +249,10 @@ impl EventLoop {
             return;
         }
         let finished = self.apply_group_rewards(groups);
-        self.send_batch(stream, version, &finished);
-        self.in_training = (version.step + 1, finished);
+        match self.advantage_function_of(version.step + 1) {
+            Some(function) => self.start_advantages(function, stream, version, finished),
+            None => self.send_batch(stream, version, finished),
+        }
     }
 
     /// Lets the LLM judges rank the groups. The result arrives as [`TaskResult::Ranked`].
@@ -289,15 +292,16 @@ impl EventLoop {
     }
 
     /// Streams the batch of the step after `version` to the learner.
-    fn send_batch(&mut self, stream: StreamId, version: Version, groups: &[Group]) {
+    pub(super) fn send_batch(&mut self, stream: StreamId, version: Version, groups: Vec<Group>) {
         let step = version.step + 1;
-        let batch = self.current_batch(step, groups);
+        let batch = self.current_batch(step, &groups);
         let mut record = batch.record();
         record.groups.extend(batch.held_out_groups());
         self.add_prompts_to_provenance(step);
 
-        let (begin, messages) = batch::messages(record, groups, version);
+        let (begin, messages) = batch::messages(record, &groups, version);
         self.send_step(stream, step, begin, messages);
+        self.in_training = (step, groups);
     }
 
     /// Describes the batch of a step with the run's current config and dataset.

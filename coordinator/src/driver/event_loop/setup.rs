@@ -14,7 +14,9 @@ use tina_run::{
     settings_history::SettingsHistory,
 };
 use tina_scheduler::Scheduler;
-use tina_scoring::{Controls, ProgramDigests, Scorer, failures::FailureTracker};
+use tina_scoring::{
+    Controls, ProgramDigests, Scorer, advantage::AdvantageFunction, failures::FailureTracker,
+};
 use tokio::{
     sync::{mpsc::UnboundedSender, watch},
     time::Instant,
@@ -54,6 +56,7 @@ struct TrainingParts {
     settings: SettingsHistory,
     sft_schedule: SftSchedule,
     caller: Option<Caller>,
+    advantage_function: Option<AdvantageFunction>,
     initial_model_digest: Option<String>,
     uploader: Option<StoreUploader>,
     trackers: Trackers,
@@ -89,6 +92,7 @@ impl ModeParts {
         resumed: &ResumeState,
         channels: &Channels,
     ) -> Result<Self, CoordinatorError> {
+        let advantage_function = AdvantageFunction::load(config, folder.log("advantage")).await?;
         let journal = &channels.shared.journal;
         let origin = &training.record.origin;
         let results = channels.results.clone();
@@ -104,6 +108,7 @@ impl ModeParts {
             policies: Policies::for_training(channels.shared.adapters.clone(), adapters, config),
             programs: training.history.programs,
             training: TrainingParts {
+                advantage_function,
                 settings: training.history.settings,
                 sft_schedule: training.sft_schedule,
                 caller: training.caller,
@@ -183,6 +188,7 @@ impl EventLoop {
             episodes,
             caller: training.caller,
             scorer: scorer.clone(),
+            advantage_function: training.advantage_function,
             failures: FailureTracker::default(),
             controls: Controls::default(),
             in_training: (0, Vec::new()),

@@ -149,8 +149,7 @@ pub fn no_signal_reason(
     };
     let reason = match history.recent.last()?.no_signal() {
         NoSignal::Unspecified => return None,
-        // Distillation provides a signal even if all rewards are equal.
-        NoSignal::Alike | NoSignal::Solved if config.has_teacher() => return None,
+        NoSignal::Alike | NoSignal::Solved if config.learns_from_equal_rewards() => return None,
         NoSignal::Alike | NoSignal::Solved if signal::is_solved(history) => {
             let text =
                 "Solved: nearly all completions were correct, so there was nothing left to learn.";

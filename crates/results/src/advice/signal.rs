@@ -156,7 +156,10 @@ pub(super) fn low_temperature(history: &History<'_>) -> Option<Note> {
     let rescue = history.rescue?;
     let temperature = rescue.config.sampling.temperature;
     let identical = history.mean(|step| step.groups_identical)?;
-    if temperature >= LOW_TEMPERATURE || is_solved(history) || rescue.config.has_teacher() {
+    if temperature >= LOW_TEMPERATURE
+        || is_solved(history)
+        || rescue.config.learns_from_equal_rewards()
+    {
         return None;
     }
 

@@ -49,7 +49,8 @@ pub(super) fn low_learning_rate(history: &History<'_>) -> Option<Note> {
     {
         let learner = step.learner.unwrap_or_default();
         // A KL penalty alone hardly changes the policy at any learning rate.
-        let has_signal = config.has_teacher() || step.no_signal() == NoSignal::Unspecified;
+        let has_signal =
+            config.learns_from_equal_rewards() || step.no_signal() == NoSignal::Unspecified;
         if has_signal && !learner.skipped && learner.lr >= lr / 2.0 {
             changes.extend(step.policy_change);
         }
