@@ -412,7 +412,7 @@ pub(crate) fn describe_data(
         let scorer = if suite.is_benchmark() {
             "the answer verifier"
         } else {
-            "the run's reward"
+            "the run's reward (for a math benchmark, set eval.suite_prompt = \"paper\")"
         };
         let examples = tina_results::words::count(suite.prompts.len() as u64, "example");
         note(format!(

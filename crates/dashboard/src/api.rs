@@ -47,7 +47,7 @@ use crate::{
 const LOG_TAIL_BYTES: u64 = 200_000;
 
 /// Where a path has `eval` for the held-out examples, this and a name stand for one of `eval.suites`.
-const SUITE_PREFIX: &str = "suite:";
+pub(crate) const SUITE_PREFIX: &str = "suite:";
 
 /// The path of the model's API, which the dashboard uses for chat and feedback.
 #[derive(Clone, Copy, Debug, Serialize)]

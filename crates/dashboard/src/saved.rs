@@ -5,7 +5,7 @@ use std::path::Path;
 use itertools::Itertools as _;
 use tina_run::{folder::JOURNAL_FILE, journal::JournalReader};
 
-use crate::{DashboardError, Runs, document};
+use crate::{DashboardError, Runs, api::SUITE_PREFIX, document};
 
 /// The size in bytes of the embedded API responses at which no more completions are added to the
 /// HTML file.
@@ -45,6 +45,12 @@ pub fn save(folder: &Path) -> Result<String, DashboardError> {
     }
     for (purpose, step) in &rounds {
         saved.embed_for_run("batch", &[purpose, step])?;
+    }
+    if let Some(last) = evals.last() {
+        for suite in &last.suites {
+            let purpose = format!("{SUITE_PREFIX}{}", suite.name);
+            saved.embed_for_run("batch", &[&purpose, &last.step.to_string()])?;
+        }
     }
     // Per-token data takes the most space, so it is embedded only for the last and the first step.
     let steps = rounds.iter().filter(|(purpose, _)| *purpose == "train");

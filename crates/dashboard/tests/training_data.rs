@@ -340,6 +340,10 @@ fn a_thousand_steps_of_the_papers_size_load_within_three_seconds() {
     ] {
         let mut browser = Browser::start();
         browser.look(1280, 900, false);
+        // The browser's own start isn't measured.
+        browser.open(&format!("{url}/healthz"));
+        browser.wait("document.body?.innerText.includes('ok')");
+
         let server_before = server_seconds(THREADS);
         let begun = Instant::now();
         browser.open(&format!("{url}/#view={view}"));

@@ -198,7 +198,7 @@ class Chart {
       legend: { show: false },
       scales: {
         x: { time: false, range: () => [this.options.range.min, this.options.range.max] },
-        y: { distr: isLogarithmic ? 3 : 1 },
+        y: isLogarithmic ? { distr: 3 } : { distr: 1, range: linearRange },
       },
       cursor: { y: false, sync: { key: 'steps', scales: ['x', null], filters: { pub: isPointerMove } }, drag: { setScale: false } },
       axes: [
@@ -305,3 +305,13 @@ class Chart {
  * @param {string} type
  */
 const isPointerMove = (type) => type === 'mousemove';
+
+/**
+ * For a curve that stays at 0, uPlot's own axis would reach 100, which suggests a unit that a reward doesn't have.
+ * @param {any} _
+ * @param {number | null} min
+ * @param {number | null} max
+ */
+function linearRange(_, min, max) {
+  return min || max ? /** @type {any} */ (uPlot).rangeNum(min, max, 0.1, true) : [0, 1];
+}

@@ -41,7 +41,7 @@ async function refresh(name) {
 function rounds(run) {
   if (saved) {
     const kept = Object.keys(saved).map((path) => path.split('/')).filter(([what]) => what === 'batch');
-    return kept.map(([, , purpose, step]) => [purpose, +step]).sort((a, b) => a[1] - b[1]);
+    return kept.map((parts) => [parts.slice(2, -1).join('/'), +parts.at(-1)]).sort((a, b) => a[1] - b[1]);
   }
   const steps = Array.from({ length: run.done + (run.state === 'running') }, (_, at) => ['train', at + 1]);
   const train = steps.filter(([, step]) => run.steps[step - 1]?.rewards.length !== 0); // the others only learnt from right answers

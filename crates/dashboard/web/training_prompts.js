@@ -95,7 +95,7 @@ class TrainingPromptsView {
       else this.load(0);
     };
     const attributes = { 'data-trend': own.trend, 'aria-pressed': String(own === shown), disabled: own.count === 0, onclick };
-    const share = el('span', { class: 'soft' }, percent(own.count / answer.total));
+    const share = el('span', { class: 'soft' }, `(${percent(own.count / answer.total)})`);
     return el('button', attributes, el('div', {}, TRENDS[own.trend].title), el('b', {}, figure(own.count)), ' ', share);
   }
 

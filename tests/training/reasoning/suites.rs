@@ -346,3 +346,29 @@ fn unusable_suites_are_refused_before_training() {
         );
     }
 }
+
+#[test]
+fn a_final_answer_is_preferred_to_a_worked_solution_in_published_layouts() {
+    let bench = bench();
+    let solution = "First we get $\\boxed{2}$.";
+    let conversation = json!([{"role": "user", "content": "3 * 4?"}]);
+    let rows = [
+        json!({"question": "2 * 6?", "solution": [solution], "final_answer": ["$12$"]}),
+        json!({"problem": "6 * 2?", "solution": solution, "ground_truth": "012"}),
+        json!({"problem": conversation, "solution": solution, "reward_model": {"ground_truth": 12.0}}),
+    ];
+    write_rows(&bench, "AIME25.jsonl", rows);
+
+    let sets = [
+        "data.task=text",
+        "reward=[{kind='metric'}]",
+        "sampling.stop=['Q:']",
+    ];
+    let report = evaluate(&bench, "run.toml --suite AIME25.jsonl", &sets);
+    assert_eq!(accuracies(&report), json!({"AIME25": 1.0}));
+    assert!(
+        report["caveats"]
+            .to_string()
+            .contains("the run's sampling.stop")
+    );
+}

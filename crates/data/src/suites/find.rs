@@ -35,7 +35,7 @@ fn builtin(wanted: &str) -> Option<&'static str> {
     SUITES
         .iter()
         .map(|(name, ..)| *name)
-        .find(|name| *name == stem)
+        .find(|name| name.eq_ignore_ascii_case(&stem))
 }
 
 fn stem(wanted: &str) -> String {

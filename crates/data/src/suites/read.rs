@@ -16,7 +16,18 @@ use crate::{
 
 /// The usual fields for the question, the reference answer and the id, in the order of preference.
 const QUESTIONS: [&str; 3] = ["problem", "question", "Question"];
-const ANSWERS: [&str; 4] = ["answer", "expected_answer", "solution", "Correct Answer"];
+const ANSWERS: [&str; 9] = [
+    "answer",
+    "expected_answer",
+    "final_answer",
+    "correct_answer",
+    "gold_answer",
+    "ground_truth",
+    "reward_model.ground_truth",
+    "Correct Answer",
+    WORKED_SOLUTION,
+];
+const WORKED_SOLUTION: &str = "solution";
 const IDS: [&str; 3] = ["id", "unique_id", "Record ID"];
 /// The fields with the distractors of a multiple-choice row whose answer is in `Correct Answer`
 /// (GPQA).
@@ -307,7 +318,7 @@ fn field_names<'a>(
     // there, next to the final answer.
     let is_like_training = !suite.is_benchmark() && question == data.question_field;
     let mut preferred = &*data.answer_field;
-    if !is_like_training && ANSWERS.contains(&preferred) {
+    if !is_like_training && preferred == WORKED_SOLUTION {
         preferred = ANSWERS[0];
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tina_config::{PromptStyle, RunConfig};
 use tina_model_files::TextModel;
+use tina_reply::ReplyStart;
 
 use super::{Suite, SuiteError, SuiteFinder, read::read};
 use crate::{DataError, Dataset, Example, Prompt, PromptRenderer};
@@ -30,7 +31,7 @@ impl Suite {
         base_model: &TextModel,
         limit: usize,
     ) -> Result<RenderedSuite, DataError> {
-        let rows = read(self, config, limit)?;
+        let mut rows = read(self, config, limit)?;
 
         let mut config = config.clone();
         if self.is_benchmark() {
@@ -46,7 +47,7 @@ impl Suite {
         let mut model = base_model.clone();
         let renderer = PromptRenderer::new(&config, &mut model)?;
 
-        let system_prompt = config.data.system_prompt;
+        let system_prompt = config.data.system_prompt.clone();
         let mut prompts = Vec::new();
         for example in &rows.examples {
             prompts.push(Prompt {
@@ -56,6 +57,11 @@ impl Suite {
                 ..renderer.render_as(example, system_prompt.as_deref())?
             });
         }
+
+        if let Some(first) = prompts.first().filter(|first| first.is_benchmark) {
+            rows.caveats
+                .extend(inherited_keys_caveat(&self.name, first, &config));
+        }
         Ok(RenderedSuite {
             examples: rows.examples,
             system_prompt,
@@ -63,6 +69,25 @@ impl Suite {
             caveats: rows.caveats,
         })
     }
+}
+
+/// Names the run's keys that can make a benchmark's correct answer wrong. They still apply, because the
+/// model itself may need them.
+fn inherited_keys_caveat(name: &str, prompt: &Prompt, config: &RunConfig) -> Option<String> {
+    let mut keys = Vec::new();
+    if !config.sampling.stop.is_empty() {
+        keys.push("sampling.stop");
+    }
+    if ReplyStart::after(&prompt.text, config.reasoning_mode()) == ReplyStart::Required {
+        keys.push("data.require_reasoning");
+    }
+    if keys.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "{name} is evaluated with the run's {}, which may lower its score. `tina eval --set` overrides that.",
+        keys.join(" and ")
+    ))
 }
 
 /// One of `eval.suites`.

@@ -61,7 +61,7 @@ impl SuitePrompts {
         for suite in suites {
             let name = &suite.name;
             let rendered = if suite.source.is_some() {
-                all.read_file(options, suite, &base_model)?
+                all.read_file(options, suite, &base_model, note)?
             } else {
                 let (prompts, kept) =
                     read_held_out(options, stored_run, suite, &run_renderer, note)?;
@@ -99,12 +99,18 @@ impl SuitePrompts {
         options: &EvaluationOptions,
         suite: &Suite,
         base_model: &TextModel,
+        note: &ProgressCallback<'_>,
     ) -> Result<Vec<Prompt>, EvalError> {
         let limit = options.limit.unwrap_or(usize::MAX);
         let rendered = suite.render(&options.config, base_model, limit)?;
         let is_benchmark = rendered.prompts.iter().all(|prompt| prompt.is_benchmark);
         if is_benchmark {
             self.benchmarks.push(suite.name.clone());
+        } else if options.own_rewards {
+            note(format!(
+                "{} is prompted and scored like the training set; if it is a math benchmark, use --prompt paper",
+                suite.name
+            ));
         }
         self.caveats.extend(rendered.caveats);
 
