@@ -40,7 +40,7 @@ use crate::{
     services::Services,
     start::{
         derive::fill_unset,
-        fork::{Fork, Parent},
+        fork::{Fork, Parent, refuse_unless_forkable},
         given_adapters,
         history::{RunHistory, earlier_steps},
         inputs::{EarlierStart, Inputs, check_weights},
@@ -92,6 +92,8 @@ pub fn run(
         let mut inputs = load_inputs(&options, &earlier, &events, &mut shutdown).await?;
         if let Some(source) = &options.fork {
             Parent::open(source, &earlier)?.check_settings(&inputs)?;
+        } else if options.resume {
+            refuse_unless_forkable(&earlier, &inputs)?;
         }
 
         TestCheck::before_training(&inputs.config, &inputs.data, note).await?;

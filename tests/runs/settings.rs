@@ -117,6 +117,45 @@ fn a_resumed_run_is_refused_a_key_that_was_unset() {
         assert_refused(&refused, &format!("{key}: was unset"));
         assert_refused(&refused, "--from runs/r@1");
     }
+
+    let refused = up(&bench, "run.toml --resume --set sft.steps=1");
+    assert_refused(
+        &refused,
+        "A fork would be refused too: step 1 was an RL step",
+    );
+    assert!(!refused.stderr.contains("--from"), "{}", refused.stderr);
+}
+
+#[test]
+fn an_override_is_checked_against_the_inherited_choices() {
+    let bench = Bench::new();
+    write_config(&bench, "");
+    let first = "--set run.steps=1 --set reward=[{kind='cosine'}] --set learner.warmup_steps=1";
+    up(&bench, &format!("run.toml {first}")).summary();
+
+    let fork = up(&bench, "run.toml --from r@1 --set reward.0.weight=2");
+    fork.summary();
+    assert!(
+        fork.stdout
+            .contains("if you want them: learner.warmup_steps = 1"),
+        "{}",
+        fork.stdout
+    );
+    assert_eq!(stored(&bench, "r-from-1").reward[0].weight, 2.0);
+
+    // That file has the defaults of a cosine reward, which the other kind doesn't take.
+    let other_kind = ["runs/r/config.toml", "--set=reward.0.kind=accuracy"];
+    up(
+        &bench,
+        &format!("{} --from r@1 --overwrite", other_kind.join(" ")),
+    )
+    .summary();
+    let checked = bench.run(&[&["check"], &other_kind[..]].concat());
+    assert!(
+        checked.stdout.contains("reward = \"accuracy\""),
+        "{}",
+        checked.stderr
+    );
 }
 
 #[test]

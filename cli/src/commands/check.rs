@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use tina_config::RunConfig;
-use tina_coordinator::{explain_config, load_config, missing_tracker_warning};
+use tina_coordinator::{StartFrom, explain_config, missing_tracker_warning, resolve_settings};
 use tina_data::suites::SuiteFinder;
 use tina_eval::resources::{
     AssumedLengths, DiskUse, GpuForecast, GpuKind, GpuRun, LayoutComparison, assumed_distribution,
@@ -71,7 +71,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
         (Some(path), Some(kind)) => print_forecast(path, kind.map_or_else(this_gpu, Ok)?, args)?,
         (Some(path), None) => {
             print!("{}", explain_config(path, &args.sets)?);
-            let config = load_config(path, &args.sets)?;
+            let config = resolve_settings(path, &args.sets, StartFrom::Scratch, |_| ())?.config;
             if config.learner.lr.is_none() || config.sampling.max_tokens.is_none() {
                 println!(
                     "\n# The learning rates and sampling.max_tokens, if unset, are derived from the model and the \
@@ -187,7 +187,7 @@ fn this_gpu() -> Result<GpuKind, Failure> {
 }
 
 fn print_forecast(path: &Path, kind: GpuKind, args: &Args) -> Result<(), Failure> {
-    let mut config = load_config(path, &args.sets)?;
+    let mut config = resolve_settings(path, &args.sets, StartFrom::Scratch, |_| ())?.config;
     open_and_warn(&config)?;
     let given = config.clone();
     // The forecast is for Tina's own kernels. A role that doesn't use them is put on the first GPU.

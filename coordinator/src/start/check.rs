@@ -43,8 +43,7 @@ pub fn resolve_settings(
     from: StartFrom<'_>,
     notify: impl Fn(&str),
 ) -> Result<Settings, CoordinatorError> {
-    // A run with a damaged journal can still be overwritten, with its config as it is written.
-    let owner = owning_run(path).and_then(|run_dir| last_start(&run_dir).ok()?);
+    let owner = owner(path);
     let earlier = match from {
         StartFrom::Scratch => None,
         StartFrom::Run(run_dir) => last_start(run_dir)?,
@@ -73,6 +72,11 @@ pub fn resolve_settings(
         }
     }
     Ok(settings)
+}
+
+/// A run with a damaged journal can still be overwritten, with its config as it is written.
+fn owner(config_path: &Path) -> Option<Settings> {
+    last_start(&owning_run(config_path)?).ok()?
 }
 
 fn last_start(run_dir: &Path) -> Result<Option<Settings>, CoordinatorError> {
@@ -154,7 +158,8 @@ fn is_lost(key: &str, earlier: &Settings, settings: &Settings, sets: &[String]) 
 fn list_keys(config: &RunConfig, is_selected: impl Fn(&str) -> bool) -> String {
     let text = |key: SetKey| {
         let name = with_documented_section(&key.key);
-        (key.changed && is_selected(&name)).then(|| format!("{name} = {}", key.value))
+        let is_default = key.default.as_ref() == Some(&key.value);
+        (!is_default && is_selected(&name)).then(|| format!("{name} = {}", key.value))
     };
     Vec::from_iter(config.keys().into_iter().filter_map(text)).join(", ")
 }
@@ -187,7 +192,7 @@ fn changed_steps_note(config: &RunConfig, planned: u64, done: u64) -> Option<Str
 
 /// Renders the config as TOML, annotated with where each key was set. See [`RunConfig::explain`].
 pub fn explain_config(path: &Path, sets: &[String]) -> Result<String, ConfigError> {
-    RunConfig::explain(path, sets, check_config)
+    RunConfig::explain(path, owner(path).as_ref(), sets, check_config)
 }
 
 #[cfg(test)]

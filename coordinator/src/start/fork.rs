@@ -7,10 +7,10 @@ use tina_base::RoundId;
 use tina_config::{Artifact, ExampleSource, Mutability, RunConfig, SettingChange};
 use tina_data::PromptFrame;
 use tina_run::{
-    folder::ADAPTERS,
+    folder::{ADAPTERS, JOURNAL_FILE},
     fork::{ForkPoint, ForkSource},
     improvement::current_improvement,
-    journal::JournalReader,
+    journal::{JournalError, JournalReader, fingerprint},
     open::ChangedInput,
     provenance::PromptHash,
 };
@@ -367,6 +367,48 @@ impl Fork {
         }
         notes
     }
+}
+
+/// Fails if a resumed run has changes that a fork would refuse too, so that no fork is suggested.
+pub(crate) fn refuse_unless_forkable(
+    earlier: &EarlierStart,
+    inputs: &Inputs,
+) -> Result<(), CoordinatorError> {
+    let folder = inputs.config.run_dir();
+    let Some(journal) = JournalReader::open(&folder.join(JOURNAL_FILE))? else {
+        return Ok(());
+    };
+    let resumable = journal.check_resumable(&fingerprint(&inputs.config), None);
+    let Err(JournalError::Changed {
+        message,
+        can_fork: true,
+    }) = resumable
+    else {
+        return Ok(());
+    };
+
+    let source = ForkSource {
+        folder,
+        step: earlier.steps_done,
+    };
+    let planned = Parent::open(&source, earlier).and_then(|parent| {
+        parent.check_settings(inputs)?;
+        parent.plan(inputs)
+    });
+    let Err(CoordinatorError::Fork(error)) = planned else {
+        return Ok(());
+    };
+    // The suggested command gets more steps.
+    if matches!(error.source, ForkRefusal::TooFewSteps { .. }) {
+        return Ok(());
+    }
+
+    let message = format!("{message}\nA fork would be refused too: {}", error.source);
+    Err(JournalError::Changed {
+        message,
+        can_fork: false,
+    }
+    .into())
 }
 
 fn refusal(parent: &ForkSource, source: ForkRefusal) -> CoordinatorError {

@@ -68,7 +68,9 @@ impl Choices {
 
         let mut origins = BTreeMap::new();
         for path in paths_in(chosen) {
-            let origin = if has(in_files, &path) {
+            // The schedule is usually derived, so the user mustn't be told to repeat it as an override.
+            let is_schedule = ["learner.schedule_steps", "learner.warmup_steps"].contains(&&*path);
+            let origin = if has(in_files, &path) || is_schedule {
                 SettingOrigin::File
             } else {
                 SettingOrigin::Override

@@ -206,16 +206,24 @@ impl RunConfig {
         Ok(Settings::resolve(path, None, sets, Start::New, check)?.config)
     }
 
-    /// Reads a config only to find its run and its cluster. The rest is neither derived nor checked,
-    /// because it may depend on what a resumed run or a fork inherits.
+    /// Reads only the sections that name a run and its cluster. The others get their defaults, because
+    /// they may be valid only with what a resumed run or a fork inherits.
     pub fn locate(path: &Path, sets: &[String]) -> Result<Self, ConfigError> {
         let mut files = ConfigFiles::open(path)?;
         files.allow_missing_inputs = true;
         let root = files.merged();
         let mut root = root.map_err(|finding| invalid_config(vec![finding], &files, sets))?;
 
+        // An override that fails here is reported when the whole config is resolved.
+        resolve::apply_overrides(&mut root, sets, &mut Self::reader());
+        let is_needed =
+            |name: &str| ["run", "model", "cluster"].contains(&name) || !SECTIONS.contains(&name);
+        if let Tree::Table(sections) = &mut root.tree {
+            sections.retain(|section| is_needed(&section.key));
+        }
+
         let mut reader = Self::reader();
-        let mut config = Self::read_all(&mut root, sets, &mut reader);
+        let mut config = Self::read_all(&mut root, &[], &mut reader);
         if let Some(config) = &mut config {
             config.resolve_paths(&files, &mut reader);
             check::check_ports(config, &mut reader);
@@ -239,13 +247,21 @@ impl RunConfig {
     }
 
     /// Loads a config and returns it as TOML, with a comment after each explicitly set key that
-    /// names its file and line, or `--set`.
-    pub fn explain(path: &Path, sets: &[String], check: Check) -> Result<String, ConfigError> {
+    /// names its file and line, or `--set`. `owner` is as in [`Settings::resolve`].
+    pub fn explain(
+        path: &Path,
+        owner: Option<&Settings>,
+        sets: &[String],
+        check: Check,
+    ) -> Result<String, ConfigError> {
         let mut files = ConfigFiles::open(path)?;
-        let (settings, reader) = resolve::resolve(&mut files, None, sets, Start::New, check)?;
+        let (settings, reader) = resolve::resolve(&mut files, owner, sets, Start::New, check)?;
         Ok(settings.config.write_toml(
             |section| section,
             |key| match reader.place_of(key)? {
+                Location::File { file, .. } if files.is_inherited(file) => {
+                    Some(files::INHERITED.to_owned())
+                }
                 Location::File { file, offset } => {
                     let (name, line, _) = files.position(file, offset);
                     Some(format!("{name}:{line}"))

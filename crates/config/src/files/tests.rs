@@ -211,7 +211,7 @@ fn an_explained_config_names_the_origin_of_values_and_parses_again() {
     ]);
     let path = folder.path().join("top.toml");
     let text =
-        RunConfig::explain(&path, &["learner.lr=1e-5".to_owned()], |_, _| {}).expect("valid");
+        RunConfig::explain(&path, None, &["learner.lr=1e-5".to_owned()], |_, _| {}).expect("valid");
     let short = text.replace(&format!("{}/", folder.path().display()), "");
     for line in [
         "name = \"top\"  # top.toml:3",

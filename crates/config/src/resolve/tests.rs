@@ -42,18 +42,12 @@ fn fork_of(parent: &Settings) -> Start<'_> {
 #[test]
 fn a_fork_has_the_settings_of_a_new_run_with_the_same_choices() {
     let choices = [
-        "",
-        "sft.steps=4",
-        "learner.lr=0.01",
-        "data.epochs=2",
-        "data.task=text",
-        "data.task={unset=true}",
-        "data.held_out=7",
-        "data.require_reasoning=true",
-        "sampling.max_tokens=200 sampling.top_p=0.5",
+        "sft.steps=4 data.epochs=2 data.held_out=7",
+        "learner.lr=0.01 data.task=text",
+        "data.task={unset=true} data.require_reasoning=true",
+        "sampling.max_tokens=200 sampling.top_p=0.5 reward.0.name=mine",
         "eval.max_tokens=128 reward.1.max_len=128",
         "algorithm.importance=none algorithm.prompts_per_step=4",
-        "reward.0.kind=accuracy reward.0.name=mine",
     ];
     for of_parent in choices {
         let first = from_file(REWARDS, of_parent, Start::New);
@@ -62,7 +56,7 @@ fn a_fork_has_the_settings_of_a_new_run_with_the_same_choices() {
         let parent = from_folder(&second, "", Start::Resume(&second));
         assert_eq!(parent.config, first.config, "{of_parent}");
 
-        for of_fork in choices.into_iter().chain(["algorithm.max_staleness=2"]) {
+        for of_fork in choices.into_iter().chain(["", "algorithm.max_staleness=2"]) {
             let both = format!("{of_parent} {of_fork}");
             let expected = from_file(REWARDS, &both, Start::New).config;
             assert_eq!(
