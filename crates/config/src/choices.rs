@@ -7,6 +7,13 @@ use tina_config_schema::toml::{Table, Value};
 
 use crate::{RunConfig, with_documented_section};
 
+/// Earlier releases stored these even if nobody set them, so users mustn't be told to repeat them.
+const FORMERLY_FILLED_IN: [&str; 3] = [
+    "learner.schedule_steps",
+    "learner.warmup_steps",
+    "learner.checkpoint_every",
+];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SettingOrigin {
@@ -28,6 +35,8 @@ pub struct Choices {
     pub given: String,
     /// This has the dotted path of every chosen value, and of the tables and lists around it.
     pub(crate) origins: BTreeMap<String, SettingOrigin>,
+    #[serde(skip)]
+    pub(crate) is_inferred: bool,
 }
 
 impl Choices {
@@ -68,9 +77,7 @@ impl Choices {
 
         let mut origins = BTreeMap::new();
         for path in paths_in(chosen) {
-            // The schedule is usually derived, so the user mustn't be told to repeat it as an override.
-            let is_schedule = ["learner.schedule_steps", "learner.warmup_steps"].contains(&&*path);
-            let origin = if has(in_files, &path) || is_schedule {
+            let origin = if has(in_files, &path) || FORMERLY_FILLED_IN.contains(&&*path) {
                 SettingOrigin::File
             } else {
                 SettingOrigin::Override
@@ -78,7 +85,11 @@ impl Choices {
             origins.insert(path, origin);
         }
         let given = config.to_toml();
-        Self { given, origins }
+        Self {
+            given,
+            origins,
+            is_inferred: true,
+        }
     }
 }
 

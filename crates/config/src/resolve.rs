@@ -119,6 +119,7 @@ pub(crate) fn resolve(
     }
     let choices = Choices {
         given: config.to_toml(),
+        is_inferred: false,
         origins: origins(&root, &in_files, &choices_by_file, start),
     };
 
@@ -245,9 +246,16 @@ fn split_edits<'a>(
             }
         }
     }
-    Some(Layer::chosen(owner, |path| {
+
+    let mut layer = Layer::chosen(owner, |_| true);
+    // Earlier releases took every value of that file as it is written.
+    if owner.choices.is_inferred {
+        layer.values = recorded.clone();
+    }
+    retain_keys(&mut layer.values, |path| {
         is_section(path) || !is_edited(path)
-    }))
+    });
+    Some(layer)
 }
 
 /// `choices_by_file` has the layers by their index in a [`Location`].
@@ -269,6 +277,7 @@ fn origins(
             Some(None) => continue,
             Some(Some(earlier)) => match (earlier.origin(&path), start) {
                 (SettingOrigin::Override, Start::Fork { .. }) => SettingOrigin::Parent,
+                (SettingOrigin::Derived, _) => continue,
                 (origin, _) => origin,
             },
         };

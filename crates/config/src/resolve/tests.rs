@@ -163,4 +163,12 @@ fn a_fork_of_an_earlier_release_inherits_what_it_did_in_that_release() {
     assert_eq!(chosen.eval_max_tokens(), 70);
     assert_eq!(chosen.algorithm.importance().as_str(), "none");
     assert!(chosen.to_toml().contains("max_len = 80"));
+
+    let parent = Settings {
+        choices: Choices::infer(&derived, &[], &[]),
+        config: derived,
+    };
+    let fork = from_folder(&parent, "sampling.max_tokens=300", fork_of(&parent));
+    assert_eq!(fork.config.eval_max_tokens(), 200);
+    assert!(!fork.choices.contains("eval.max_tokens"));
 }
