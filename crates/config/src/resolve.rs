@@ -192,8 +192,11 @@ fn layers<'a>(
             let replaces_reward =
                 written.contains_key("reward") && !earlier.choices.contains("reward.0.kind");
             layers.push(Layer::chosen(earlier, is_inherited));
-            layers.push(Layer::used(earlier, |path| {
-                path != "reward" || !replaces_reward
+            layers.push(Layer::used(earlier, |path| match path {
+                "reward" => !replaces_reward,
+                // A stale name would be reported in place of the change of the rewards.
+                "eval.reward" => false,
+                _ => true,
             }));
         }
         Start::Fork { parent, .. } => {
