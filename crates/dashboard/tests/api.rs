@@ -168,18 +168,25 @@ async fn an_episode_comes_as_its_conversations() {
 
 #[tokio::test]
 async fn notes_on_episodes_name_the_keys_of_their_environment() {
-    let run = FakeRun::begin_environment((1, 4));
-    for step in 1..=4 {
-        run.record(step, |record| {
-            record.groups_without_signal = 0.9;
-            record.rewards[0].not_judged = 2;
-        });
+    let mut notes = String::new();
+    // A run gets one cause for its lack of a signal, so each needs a run.
+    for truncated_share in [0.0, 1.0] {
+        let run = FakeRun::begin_environment((1, 4));
+        for step in 1..=4 {
+            run.record(step, |record| {
+                record.groups_without_signal = 1.0;
+                record.groups_all_wrong = Some(1.0);
+                record.accuracy = Some(0.0);
+                record.truncated_share = truncated_share;
+                record.rewards[0].not_judged = 2;
+            });
+        }
+        run.flush().await;
+        let (runs, name) = runs(run.folder.path());
+        notes += &get_json(&runs, &format!("run/{name}/0"))["notes"].to_string();
     }
-    run.flush().await;
-    let (runs, name) = runs(run.folder.path());
-    let notes = get_json(&runs, &format!("run/{name}/0"))["notes"].to_string();
     for words in [
-        "all episodes of a task got the same reward",
+        "all their episodes got the same reward",
         "environment.max_calls",
         "logs/environment.log",
     ] {

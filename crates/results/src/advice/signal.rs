@@ -139,7 +139,13 @@ pub(super) fn equal_rewards(history: &History<'_>) -> Note {
     } else if correct >= DOMINANCE * wrong {
         (Cause::TooEasy, format!("Use harder examples, or {skip}."))
     } else if wrong >= DOMINANCE * correct {
-        (Cause::TooHard, TOO_HARD_ADVICE.to_owned())
+        // `tina reward` can't score an episode.
+        let advice = if history.has_environment() {
+            "Read some episodes in the dashboard, and use easier tasks or a larger model."
+        } else {
+            TOO_HARD_ADVICE
+        };
+        (Cause::TooHard, advice.to_owned())
     } else {
         (
             Cause::EasyAndHard,
