@@ -174,6 +174,8 @@ fn cached_pass_rates_with_unscored_completions_say_how_to_measure_again() {
     assert_eq!(journal.execute(outage, []).unwrap(), 20);
     drop(journal);
 
+    // The keys of suites have no effect on pass rates, so the cache is still used.
+    let sets = [&sets[..], &["--set", "eval.suite_prompt=paper"]].concat();
     let ended = bench.up("second", &sets).finish();
     let said = ended.stdout + &ended.stderr;
     let folder = format!("pass-rates/{}", cached.file_name().display());

@@ -22,7 +22,7 @@ use tina_base::{
     atomic_file::move_into_place,
     digest::{hex, sha256},
 };
-use tina_config::RunConfig;
+use tina_config::{RunConfig, retain_keys};
 use tina_data::Dataset;
 use tina_model::{LoraConfig, LoraModule, TextModel};
 use tina_reward::Reward;
@@ -417,10 +417,10 @@ fn config(
 
     let mut table: Table = config.to_toml().parse().unwrap_or_default();
     table.retain(|section, _| ["model", "sampling", "reward", "eval"].contains(&section));
-    // Devices aren't part of the name, and earlier releases' runs must still find their results.
-    if let Some(model) = table.get_mut("model").and_then(|one| one.as_table_mut()) {
-        model.remove("backend");
-    }
+    // Devices and suites aren't part of the name, and earlier releases' runs must still find their results.
+    retain_keys(&mut table, |key| {
+        key != "model.backend" && !key.starts_with("eval.suite")
+    });
     if let Some(adapter) = adapter {
         table.insert("adapter".to_owned(), adapter.fingerprint().into());
     }
