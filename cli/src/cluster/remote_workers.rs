@@ -52,7 +52,8 @@ pub(crate) fn overrides(
     if was_local {
         if is_address_chosen(&cluster.listen, sets) {
             eprintln!(
-                "note: cluster.listen is {}, so other machines need a tunnel; --set \
+                "note: cluster.listen is {}, so other machines need a tunnel, and any address in \
+                 cluster.advertise must be forwarded there; --set \
                  cluster.listen=0.0.0.0:{} lets them connect directly",
                 cluster.listen,
                 listen.port()
