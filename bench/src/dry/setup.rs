@@ -19,12 +19,13 @@ use super::{Args, model::EmptyModel};
 use crate::{Result, gpu};
 
 /// These keys keep a dry run on this machine, and keep evaluations out of its steps.
-const OVERRIDES: [&str; 9] = [
+const OVERRIDES: [&str; 10] = [
     "run.name=dry-run",
     "run.trackers=[]",
     "cluster.listen=127.0.0.1:0",
     "cluster.page_port=0",
     "eval.problems=0",
+    "eval.suites=[]",
     // Invented tokens neither reason, nor avoid stop strings, nor follow a grammar.
     "data.require_reasoning=false",
     "sampling.stop=[]",

@@ -55,8 +55,10 @@ impl Budget {
 }
 
 /// Returns the time to reserve for an evaluation, from the recent ones or else from the newest step.
+/// `suite_prompts` is the number of prompts in `eval.suites`.
 pub(super) fn eval_seconds(
     config: &RunConfig,
+    suite_prompts: usize,
     steps: &[v1::StepRecord],
     evals: &[v1::EvalRecord],
 ) -> f64 {
@@ -64,17 +66,26 @@ pub(super) fn eval_seconds(
         return 0.0;
     }
     let recent = evals.iter().rev().take(RECENT_EVALS);
-    if let Some(longest) = recent.map(|eval| eval.seconds).reduce(f64::max) {
+    let seconds = recent.map(|eval| seconds_with_suites(eval, suite_prompts));
+    if let Some(longest) = seconds.reduce(f64::max) {
         return EVAL_MARGIN * longest;
     }
 
     let algorithm = &config.algorithm;
     let batch = f64::from(algorithm.prompts_per_step) * f64::from(algorithm.completions_per_prompt);
 
-    let evaluated = config.eval_examples() as f64 * f64::from(config.eval.samples);
+    let evaluated =
+        (config.eval_examples() + suite_prompts) as f64 * f64::from(config.eval.samples);
     steps.last().map_or(0.0, |step| {
         EVAL_MARGIN * step.seconds_total * evaluated / batch
     })
+}
+
+/// Estimates how long an evaluation would take with the present suites, which a resume may have changed.
+pub(super) fn seconds_with_suites(eval: &v1::EvalRecord, suite_prompts: usize) -> f64 {
+    let held_out = f64::from(eval.problems.max(1));
+    let earlier: u32 = eval.suites.iter().map(|suite| suite.groups).sum();
+    eval.seconds * (held_out + suite_prompts as f64) / (held_out + f64::from(earlier))
 }
 
 #[cfg(test)]
@@ -119,6 +130,22 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn an_evaluation_takes_longer_once_suites_are_added() {
+        let suite = v1::SuiteRecord {
+            groups: 20,
+            ..Default::default()
+        };
+        let eval = v1::EvalRecord {
+            seconds: 60.0,
+            problems: 100,
+            suites: vec![suite],
+            ..Default::default()
+        };
+        let seconds = [0, 20, 500].map(|prompts| seconds_with_suites(&eval, prompts));
+        assert_eq!(seconds, [50.0, 60.0, 300.0]);
     }
 
     #[test]

@@ -61,6 +61,8 @@ pub(super) struct Reporter {
     /// The most recent steps, oldest first.
     tail: Vec<v1::StepRecord>,
     evals: Vec<v1::EvalRecord>,
+    /// The number of prompts in `eval.suites`.
+    suite_prompts: usize,
     /// The best step as of the last evaluation. A slow disk may not have its adapter yet.
     selected_step: Option<u64>,
     /// The most recent warnings, oldest first.
@@ -94,6 +96,7 @@ impl Reporter {
         resumed: ResumeState,
         started: Instant,
         scorer: Scorer,
+        suite_prompts: usize,
     ) -> Self {
         let has_signal = |reason: &NoSignal| {
             config.learns_from_equal_rewards()
@@ -112,6 +115,7 @@ impl Reporter {
             trackers,
             tail: resumed.tail,
             evals: resumed.evals,
+            suite_prompts,
             selected_step: None,
             started,
             counters: resumed.counters,
@@ -293,7 +297,12 @@ impl Reporter {
             key,
             seconds_left: limit - counters.elapsed_seconds,
             step_seconds: self.step_seconds(),
-            eval_seconds: budget::eval_seconds(&self.config, &self.tail, &self.evals),
+            eval_seconds: budget::eval_seconds(
+                &self.config,
+                self.suite_prompts,
+                &self.tail,
+                &self.evals,
+            ),
             eval_every: self.config.eval.every,
         })
     }
@@ -307,15 +316,22 @@ impl Reporter {
         typical_step_seconds(&seconds, self.config.algorithm.max_staleness)
     }
 
-    /// Estimates the seconds needed for `steps` steps and one evaluation from the recent steps.
-    /// Returns 0 if there is no data yet.
-    fn estimate(&self, steps: u64) -> f64 {
-        let eval = self.evals.last().map_or(0.0, |record| record.seconds);
-        if self.tail.is_empty() || steps == 0 {
-            0.0
-        } else {
-            self.step_seconds() * steps as f64 + eval
+    /// Estimates the seconds of the steps and evaluations after step `done`. Returns 0 if there is no
+    /// data yet.
+    fn estimate(&self, done: u64) -> f64 {
+        let last = self.config.run.steps;
+        if self.tail.is_empty() || done >= last {
+            return 0.0;
         }
+
+        let periodic_until = |step: u64| step.checked_div(self.config.eval.every).unwrap_or(0);
+        let evals =
+            periodic_until(last - 1) - periodic_until(done) + u64::from(self.config.eval.after);
+        let latest = self.evals.last();
+        let per_eval = latest.map_or(0.0, |eval| {
+            budget::seconds_with_suites(eval, self.suite_prompts)
+        });
+        self.step_seconds() * (last - done) as f64 + per_eval * evals as f64
     }
 
     /// Publishes the run's status if the phase or step changed, or if the report interval has
@@ -356,7 +372,7 @@ impl Reporter {
             // The run ends after this step, without an evaluation.
             Phase::Stopping => self.step_seconds() - (elapsed - self.at_last_step.elapsed_seconds),
             Phase::Done | Phase::Failed => 0.0,
-            _ => self.estimate(self.config.run.steps.saturating_sub(step)),
+            _ => self.estimate(step),
         };
         let limit = counters.time_limit(&self.config);
         let left = limit.map_or(f64::INFINITY, |(limit, _)| limit - elapsed);

@@ -166,7 +166,7 @@ fn check_evaluation(config: &RunConfig, reader: &mut ConfigReader) {
     }
     if problems == 0 && !eval.suites.is_empty() {
         let message = "are evaluated along with the held-out examples, so data.held_out and \
-                       eval.problems must be 1 or more";
+                       eval.problems must be 1 or more; to evaluate nothing, also set eval.suites = []";
         reader.error_at("eval.suites", message);
     }
     if problems > config.data.held_out {

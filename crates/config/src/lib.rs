@@ -609,7 +609,12 @@ impl RunConfig {
 
         for suite in &mut self.eval.suites {
             // A bare name is that of a benchmark, or of a file in `eval.suite_dir`.
-            if suite.contains(['.', '/']) && scheme(suite).is_none() {
+            let is_in_folder = self
+                .eval
+                .suite_dir
+                .as_deref()
+                .is_some_and(|folder| paths::has_suite(folder, suite));
+            if suite.contains(['.', '/']) && !is_in_folder && scheme(suite).is_none() {
                 let path = paths::locate("eval.suites", suite, files, reader);
                 *suite = path.display().to_string();
             }

@@ -56,6 +56,14 @@ pub(super) fn locate(
     in_config_folder
 }
 
+/// Whether `folder` has the file of a suite with this name, which may contain dots.
+pub(super) fn has_suite(folder: &str, name: &str) -> bool {
+    let files = ["jsonl", "parquet"].map(|ending| format!("{name}.{ending}"));
+    files
+        .iter()
+        .any(|file| Path::new(folder).join(file).is_file())
+}
+
 /// Whether `folder` contains `path`, which may be a glob pattern or have a range such as `{00..09}`.
 fn exists(folder: &Path, path: &str) -> bool {
     let path = first_of_range(path).unwrap_or_else(|| path.to_owned());

@@ -203,16 +203,16 @@ fn a_program_scores_a_file_like_its_training_set_and_never_sees_a_benchmark() {
 #[test]
 fn each_suite_of_a_pipelined_run_is_reported_everywhere_on_all_its_rows() {
     let bench = bench();
-    write_problems(&bench, "large.jsonl", &[12; 120]);
+    write_problems(&bench, "large_v1.5.jsonl", &[12; 120]);
     let sets = [
-        "eval.suites=['aime24', 'large.jsonl']",
+        "eval.suites=['aime24', 'large_v1.5']",
         "eval.samples=2",
         "eval.temperature=0.5",
         "algorithm.max_staleness=1",
         "run.trackers=['tensorboard']",
     ];
     let output = run(&bench, "up run.toml", &sets);
-    assert_eq!(curves(&bench, "a"), ["aime24 0.75, large 0.00"; 3]);
+    assert_eq!(curves(&bench, "a"), ["aime24 0.75, large_v1.5 0.00"; 3]);
 
     let log = fs::read_to_string(bench.path("runs/a/logs/coordinator.log")).unwrap();
     for text in [output, log, run(&bench, "status runs/a", &[])] {

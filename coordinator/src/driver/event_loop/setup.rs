@@ -159,6 +159,7 @@ impl EventLoop {
             Episodes::in_environment(&prepared, folder, channels.results.clone()).await?;
         let plan = plan::plan(&prepared, folder, &resumed);
         let done = resumed.tail.last().map_or(0, |record| record.step);
+        let suite_prompts = prepared.data.suites_len();
         let suite_warnings = suites::warnings(&prepared.data, &resumed);
         let config = prepared.config;
         let text = prepared.text;
@@ -207,6 +208,7 @@ impl EventLoop {
                 resumed,
                 started,
                 scorer,
+                suite_prompts,
             ),
             config,
             shared: channels.shared,
