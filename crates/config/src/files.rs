@@ -115,9 +115,9 @@ impl ConfigFiles {
     }
 
     /// Adds values of an earlier run, after [`Self::merged`] has read all files, and returns their index.
-    pub(super) fn add_inherited(&mut self, text: &str) -> usize {
+    pub(super) fn add_inherited(&mut self, text: &str, folder: &Path) -> usize {
         self.inherited
-            .push(ConfigFile::from_text(text, INHERITED, Path::new("")));
+            .push(ConfigFile::from_text(text, INHERITED, folder));
         self.files.len() + self.inherited.len() - 1
     }
 

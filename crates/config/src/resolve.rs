@@ -7,7 +7,10 @@
 //! 4. For a resumed run, what it has derived. For a fork, only its parent's constant defaults.
 //! 5. The default, or the derivation.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use tina_config_schema::{
     ConfigReader,
@@ -88,6 +91,8 @@ pub(crate) fn resolve(
     } else {
         tree::places(&root)
     };
+    // Programs may have been copied next to the config in a run's folder.
+    let folder = owner.map_or_else(PathBuf::new, |_| files.folder(None).to_owned());
     let mut choices_by_file = BTreeMap::new();
     for Layer {
         mut values,
@@ -101,7 +106,7 @@ pub(crate) fn resolve(
             retain_keys(&mut values, |path| !LENGTH_KEYS.contains(&path));
         }
 
-        let file = files.add_inherited(&values.to_string());
+        let file = files.add_inherited(&values.to_string(), &folder);
         let inherited = files
             .parse(file)
             .map_err(|error| invalid_config(vec![error], files, sets))?;
@@ -124,6 +129,9 @@ pub(crate) fn resolve(
     };
 
     config.fill_dependent_keys();
+    if let Some(owner) = owner {
+        keep_only_reward(&mut config, owner);
+    }
     if let Start::Fork { parent, step } = start {
         keep_past_sft_rate(&mut config, parent, step);
     }
@@ -239,7 +247,14 @@ fn split_edits<'a>(
         let prefix = format!("{path}.");
         !owner.choices.contains(path) && sets.iter().any(|set| set.starts_with(&prefix))
     };
-    let is_users = |path: &str| is_edited(path) || is_needed(path);
+    // A derived reward that is only adjusted keeps the task that it was derived with.
+    let changes_kind = |key: &&str| is_edited(key) || sets.iter().any(|set| set.starts_with(*key));
+    let keeps_task = (is_edited("reward") || is_needed("reward"))
+        && !owner.choices.contains("data.task")
+        && !["reward.0.kind", "reward.1"].iter().any(changes_kind);
+    let is_users = |path: &str| {
+        is_edited(path) || is_needed(path) || keeps_task && matches!(path, "data" | "data.task")
+    };
 
     if let Tree::Table(sections) = &mut root.tree {
         sections.retain(|section| is_users(&section.key));
@@ -287,6 +302,17 @@ fn origins(
         origins.insert(path, origin);
     }
     origins
+}
+
+/// The config in the folder of an SFT run shows its derived task and reward. If RL steps are added
+/// without another reward, they train on that one instead of being refused.
+fn keep_only_reward(config: &mut RunConfig, owner: &Settings) {
+    let lacks_reward =
+        config.reward.is_empty() && !config.has_environment() && !config.is_sft_only();
+    if lacks_reward && !owner.choices.contains("data.task") {
+        config.data.task = owner.config.data.task;
+        config.fill_dependent_keys();
+    }
 }
 
 /// If all SFT steps are inherited, an `sft.lr` that followed the fork's `learner.lr` would misstate them.

@@ -108,6 +108,38 @@ fn edits_of_the_config_in_a_runs_folder_are_choices() {
 }
 
 #[test]
+fn the_derived_reward_in_a_runs_folder_keeps_its_task_until_another_is_chosen() {
+    let parent = from_file("", "sft.steps=2 run.steps=2", Start::New);
+    let task = |sets| {
+        from_folder(&parent, sets, fork_of(&parent))
+            .config
+            .data
+            .task
+    };
+    assert!(parent.config.data.task.is_some());
+    assert_eq!(task("run.steps=5"), parent.config.data.task);
+    assert_eq!(task("reward.0.weight=2"), parent.config.data.task);
+    assert_eq!(task("reward.1.kind=accuracy"), None);
+}
+
+#[test]
+fn a_program_is_found_next_to_the_config_in_a_runs_folder() {
+    let run = from_file(
+        "reward = [{kind = 'python', path = 'copied/r.py'}]",
+        "",
+        Start::New,
+    );
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("config.toml");
+    fs::write(&path, run.config.to_toml()).unwrap();
+    fs::create_dir(folder.path().join("copied")).unwrap();
+    fs::write(folder.path().join("copied/r.py"), "").unwrap();
+
+    let resumed = Settings::resolve(&path, Some(&run), &[], Start::Resume(&run), |_, _| ());
+    assert_eq!(resumed.unwrap().config.program_files().len(), 1);
+}
+
+#[test]
 fn a_new_length_replaces_the_inherited_one_in_either_unit() {
     for (was, is, steps) in [
         ("data.epochs=1", "run.steps=30", 30),
