@@ -77,14 +77,7 @@ fn answers_about_a_run_stay() {
         bench: &bench,
         interface: Interface::default(),
     };
-    // At this rate every step has a signal, and so has all metrics, however late the pause comes.
-    let live = [
-        "run.toml",
-        "--set=learner.lr=1e-4",
-        "--set",
-        "run.name=live",
-        "--set",
-    ];
+    let live = ["run.toml", "--set", "run.name=live", "--set"];
     let up = [&["up"], &live[..], &["run.steps=100000"]].concat();
     let mut server = Server::start(&bench, &up);
     let page = |field: &str| {

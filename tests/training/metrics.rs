@@ -214,7 +214,8 @@ fn compare_everywhere(settings: &str) -> Vec<Metrics> {
                 );
             }
         }
-        let entropy = &dashboard["steps"][index]["learner"]["entropy"];
+        assert!(dashboard["steps"][index]["learner"]["entropy"].is_number());
+        let entropy = &status["tail"][index]["learner"]["entropy"];
         assert_eq!(entropy.is_null(), metrics["learner.entropy"].is_none());
         all.push(metrics);
     }

@@ -1,7 +1,7 @@
 //! Prints a run's progress: one line per step and evaluation, and a progress bar on a terminal.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{self, IsTerminal as _, Write as _},
     sync::{Arc, OnceLock},
     time::{Duration, Instant},
@@ -24,6 +24,8 @@ const SILENCE: Duration = Duration::from_secs(60);
 const LONG_STEP: f64 = 60.0;
 /// With fewer seconds left, it is too late to speed a run up.
 const LONG_RUN: f64 = 600.0;
+/// A cause that returns after this many steps is a new incident.
+const NOTE_MEMORY_STEPS: u64 = 100;
 
 /// Turns status updates into lines of output, with a progress bar below them on a terminal. The bar
 /// is cleared on drop.
@@ -34,8 +36,8 @@ pub(crate) struct Progress {
     last_step: u64,
     evals: BTreeSet<u64>,
     message: String,
-    /// The causes of all notes so far.
-    notes: BTreeSet<String>,
+    /// The causes of all notes so far, each with the last step at which it held.
+    notes: BTreeMap<String, u64>,
     /// Whether the time per training step has already been estimated, which is done only once.
     step_time_printed: bool,
     /// Whether the bottleneck has been named, which is done only once. `tina status` has the
@@ -55,7 +57,7 @@ impl Progress {
             last_step: 0,
             evals: BTreeSet::new(),
             message: String::new(),
-            notes: BTreeSet::new(),
+            notes: BTreeMap::new(),
             step_time_printed: false,
             bottleneck_printed: false,
             last_line: Instant::now(),
@@ -170,16 +172,15 @@ impl Progress {
     }
 
     /// Returns the notes whose cause hasn't been named yet. A noisy figure may cross its threshold
-    /// many times, so a cause isn't forgotten when its note goes away.
+    /// many times, so a cause is remembered long after its note has gone.
     fn new_notes(&mut self, status: &v1::RunStatus) -> Vec<String> {
         let mut lines = Vec::new();
         for (index, note) in status.notes.iter().enumerate() {
             // The coordinators of earlier releases send no causes.
             let cause = status.note_causes.get(index).cloned();
-            if self
-                .notes
-                .insert(cause.unwrap_or_else(|| note.replace(char::is_numeric, "")))
-            {
+            let cause = cause.unwrap_or_else(|| note.replace(char::is_numeric, ""));
+            let last_held = self.notes.insert(cause, status.step);
+            if last_held.is_none_or(|step| status.step > step + NOTE_MEMORY_STEPS) {
                 lines.push(format!("note: {note}"));
             }
         }
@@ -260,16 +261,21 @@ mod tests {
     #[test]
     fn a_cause_is_named_once() {
         let mut progress = Progress::new(true);
-        let mut printed = |cause: &str, note: &str| {
+        let mut printed = |step, cause: &str, note: &str| {
             progress.new_notes(&v1::RunStatus {
                 notes: vec![note.to_owned()],
                 note_causes: vec![cause.to_owned()],
+                step,
                 ..Default::default()
             })
         };
-        assert_eq!(printed("mode_collapse", "90 % say A"), ["note: 90 % say A"]);
-        assert_eq!(printed("too_hard", "all wrong"), ["note: all wrong"]);
-        assert_eq!(printed("mode_collapse", "99 % say B"), [""; 0]);
+        assert_eq!(
+            printed(3, "mode_collapse", "90 % say A"),
+            ["note: 90 % say A"]
+        );
+        assert_eq!(printed(4, "too_hard", "all wrong"), ["note: all wrong"]);
+        assert_eq!(printed(90, "mode_collapse", "99 % say B"), [""; 0]);
+        assert_eq!(printed(600, "too_hard", "again"), ["note: again"]);
     }
 
     #[test]

@@ -97,17 +97,16 @@ fn sampler_comparisons(learner: &mut StepMetrics) -> [(&'static str, &mut f64); 
 }
 
 /// Returns a step's unmeasured fields, also if its release didn't record them.
-fn recorded(step: &StepRecord) -> Vec<String> {
+pub(crate) fn recorded(step: &StepRecord) -> Vec<String> {
     if step.unmeasured.is_empty() && step.reward_range.is_none() {
         return find(step, None);
     }
     step.unmeasured.clone()
 }
 
-/// Completes the list, and replaces averages over no tokens by NaN, which JSON writes as null. The
-/// other fields keep their 0, because scripts may rely on a number in an ordinary step.
-pub(crate) fn blank(step: &mut StepRecord) {
-    step.unmeasured = recorded(step);
+/// Replaces averages over no tokens by NaN, because `tina status --json` has always had null for them.
+/// Other JSON keeps the 0, because scripts may rely on a number.
+pub fn blank_empty_averages(step: &mut StepRecord) {
     let entropy = MainMetrics::new(step).entropy;
     if let Some(learner) = &mut step.learner
         && learner.tokens_trained == 0

@@ -34,9 +34,10 @@ pub fn is_unscored_eval(eval: &EvalRecord) -> bool {
     eval.not_judged >= completions.max(1) && eval.accuracy == 0.0 && eval.reward.is_none()
 }
 
-/// Replaces the means that no score or token went into by NaN, which JSON writes as null.
+/// Replaces the means that no score went into by NaN, which JSON writes as null. A record of an earlier
+/// release also gets its list of unmeasured fields.
 pub fn blank_step(step: &mut StepRecord) {
-    unmeasured::blank(step);
+    step.unmeasured = unmeasured::recorded(step);
     if is_unscored_step(step) {
         step.reward_mean = f64::NAN;
         step.reward_std = f64::NAN;

@@ -9,6 +9,7 @@ use tina_results::{
     answers::labels_text,
     measure::{self, Measure, format_rewards},
     summary::best_step,
+    unmeasured::blank_empty_averages,
     unscored::{blank_eval, blank_step, has_reward},
     words,
 };
@@ -312,6 +313,7 @@ fn add_evaluations(lines: &mut Vec<String>, evals: &[v1::EvalRecord]) {
 pub(crate) fn to_json(status: &v1::RunStatus) -> serde_json::Result<Value> {
     let mut shown = status.clone();
     shown.tail.iter_mut().for_each(blank_step);
+    shown.tail.iter_mut().for_each(blank_empty_averages);
     shown.evals.iter_mut().for_each(blank_eval);
     let mut json = serde_json::to_value(shown)?;
     json["phase"] = records::phase(status).into();

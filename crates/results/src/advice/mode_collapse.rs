@@ -16,6 +16,8 @@ use crate::{
 const MIN_COLLAPSE_PROMPTS: f64 = 4.0;
 /// The maximum number of characters of a common answer that a note quotes.
 const SHOWN: usize = 60;
+/// SFT refuses a target beyond the token limit. This is enough for a label in a box.
+const LABEL_TARGET_TOKENS: u32 = 32;
 
 pub(super) fn note(history: &History<'_>) -> Option<Note> {
     let (answers, share) = few_answers(history.recent)?;
@@ -47,12 +49,31 @@ fn is_initial(history: &History<'_>) -> bool {
 fn remedy(history: &History<'_>) -> String {
     let has_labels = history.evals.iter().any(|eval| !eval.labels.is_empty());
     match history.rescue {
-        Some(rescue) if has_labels && rescue.config.sft.steps == 0 && !history.has_environment() => {
-            let setting = format!("sft.steps={}", rescue.config.suggested_sft_steps());
-            format!("Start again with SFT on the reference answers first: {}", rescue.fork(0, setting))
+        Some(rescue)
+            if has_labels
+                && rescue.config.sft.steps == 0
+                && rescue.config.eval_verifier().is_some() =>
+        {
+            let mut setting = format!("sft.steps={}", rescue.config.suggested_sft_steps());
+            let limit = history.steps.last().map_or(0, |step| step.max_tokens_limit);
+            let needed = limit.min(LABEL_TARGET_TOKENS);
+            if rescue.config.max_tokens() < needed {
+                setting += &format!(" --set sampling.max_tokens={needed}");
+            }
+            format!(
+                "Start again with SFT on the reference answers first: {}",
+                rescue.fork(0, setting)
+            )
         }
-        _ if is_initial(history) => "The model did that before RL, so check the prompts with `tina data`, or use more SFT or a larger model.".to_owned(),
-        Some(rescue) => format!("Go back to before the collapse, with a smaller learning rate: {}", rescue.with_lower_rate()),
+        _ if is_initial(history) => {
+            "The model did that before RL, so check the prompts with `tina data`, \
+            or use more SFT or a larger model."
+                .to_owned()
+        }
+        Some(rescue) => format!(
+            "Go back to before the collapse, with a smaller learning rate: {}",
+            rescue.with_lower_rate()
+        ),
         None => "Start again with a smaller learner.lr.".to_owned(),
     }
 }

@@ -6,7 +6,7 @@ use tina_reward::{Reward, RewardKind};
 use crate::{
     advice::{
         history::{History, MIN_STEPS},
-        notes::{Cause, Note, has_completions, percent},
+        notes::{Cause, Note, has_completions, percent, reward_mean},
         rescue::{Audience, Rescue},
         signal,
         trend::{Curve, Fall},
@@ -52,11 +52,10 @@ pub(super) fn fall(history: &History<'_>) -> Option<Note> {
             && !total.has_risen_after(fall.step)
             && (is_loss(&fall) || is_binary(history.steps, &reward.name))
         {
-            return Some(fall_note(
-                &format!("The reward {:?}", reward.name),
-                &fall,
-                &lower_rate(&fall),
-            ));
+            let subject = format!("The reward {:?}", reward.name);
+            let note = fall_note(&subject, &fall, &lower_rate(&fall));
+            // With a cause of its own, this doesn't silence a later fall of the task's reward.
+            return Some(Cause::OtherRewardFell.note(note.text));
         }
     }
 
@@ -156,6 +155,14 @@ pub(super) fn dead(history: &History<'_>) -> Option<Note> {
         history.mean(|step| step.groups_without_signal) == Some(1.0) && history.has_enough_groups();
     let needed = if is_stalled { 1.0 } else { MIN_DEAD_GROUPS };
     names.retain(|name| curve(name).groups() >= needed);
+    // The steps of earlier releases have a mean, but aren't part of the curve.
+    names.retain(|name| {
+        let mut means = history
+            .steps
+            .iter()
+            .filter_map(|step| reward_mean(step, name));
+        means.all(|mean| mean == 0.0)
+    });
     let subject = match &names[..] {
         [] => return None,
         [name] => format!("The reward {name:?} has"),
@@ -167,10 +174,10 @@ pub(super) fn dead(history: &History<'_>) -> Option<Note> {
         .iter()
         .find(|step| has_completions(step))?
         .step;
-    let advice = if rescue
-        .task_reward()
-        .is_some_and(|task| names.contains(&task))
-    {
+    // A program may be a penalty, even if it was taken for `eval.reward`.
+    let is_verifier =
+        |reward: &Reward| names.contains(&reward.name) && reward.kind.rule().measures_accuracy();
+    let advice = if rescue.config.reward.iter().any(is_verifier) {
         signal::TOO_HARD_ADVICE
     } else {
         "That is fine for a penalty. Otherwise, check that a good completion gets it (`tina reward`), \
