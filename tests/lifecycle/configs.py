@@ -78,13 +78,17 @@ def draw_config(rng: Random) -> Settings:
         config["sft.steps"] = sft_steps
     if needs_reward(config) or rng.random() < 0.4:
         config["reward"] = draw_rewards(rng, config)
+    elif "teacher.system_prompt" in config:
+        # Distillation alone has no reward by which to replace a group.
+        config.pop("algorithm.max_resamples", None)
     return config
 
 
 def needs_reward(config: Settings) -> bool:
     if "reward" in config or config.get("teacher.system_prompt", UNSET) != UNSET:
         return False
-    return config.get("sft.steps") != config["run.steps"]
+    sft_steps = config.get("sft.steps", UNSET)
+    return sft_steps == UNSET or sft_steps < config["run.steps"]
 
 
 def draw_change(rng: Random, keys: list[Key], config: Settings) -> Settings:

@@ -276,10 +276,11 @@ class Sequence:
         name = f"like-{self.run.name}"
         # The new run may have to measure pass rates that the fork has inherited.
         remedy = without_obstacles(self.run.choices) if "data.pass_rate" in self.run.choices else {}
+        choices = self.run.choices | remedy | {"run.name": name}
         # A fork from a stored config keeps the derived task, if its RL steps would otherwise lack a reward.
-        if needs_reward(self.run.choices) and "data.task" not in self.run.choices:
-            remedy = remedy | {"data.task": "text"}
-        with self.shell.start(["up", self.write_config(self.run.choices | remedy | {"run.name": name})]) as process:
+        if needs_reward(choices):
+            choices.setdefault("data.task", "text")
+        with self.shell.start(["up", self.write_config(choices)]) as process:
             self.shell.comment("once it has started: kill")
             if not process.wait_for(STARTED):
                 self.report("a_fork_is_like_a_new_run", f"the new run is refused: {process.output}")
