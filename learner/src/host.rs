@@ -16,9 +16,13 @@ pub(crate) fn device_info(device: DeviceName, numerics: String) -> DeviceInfo {
     )
 }
 
-/// Returns the peak resident memory of this process in bytes, or 0 if it is unavailable.
+/// Returns the peak resident memory of this process in bytes.
 pub(crate) fn peak_rss_bytes() -> u64 {
-    fs::read_to_string("/proc/self/status").map_or(0, |status| high_water_mark(&status))
+    // Unlike `getrusage`, this file doesn't count the memory of the process that started this one.
+    match fs::read_to_string("/proc/self/status") {
+        Ok(status) => high_water_mark(&status),
+        Err(_) => tina_base::host::max_rss_bytes(),
+    }
 }
 
 fn high_water_mark(status: &str) -> u64 {

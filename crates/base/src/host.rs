@@ -1,14 +1,29 @@
-//! The name of this machine, and the addresses that refer to it.
+//! The name of this machine, the addresses that refer to it, and the memory that this process uses.
 
-use std::{fs, net::IpAddr};
+use std::{ffi::CStr, mem::MaybeUninit, net::IpAddr};
 
+#[allow(unsafe_code, reason = "the standard library has no host name")]
 pub fn name() -> String {
-    fs::read_to_string("/proc/sys/kernel/hostname")
-        .ok()
-        .or_else(|| std::env::var("HOSTNAME").ok())
-        .map(|name| name.trim().to_owned())
-        .filter(|name| !name.is_empty())
-        .unwrap_or_else(|| "localhost".to_owned())
+    let mut buffer = [0_u8; 256];
+    // SAFETY: the call writes at most `buffer.len()` bytes.
+    let status = unsafe { libc::gethostname(buffer.as_mut_ptr().cast(), buffer.len()) };
+    match CStr::from_bytes_until_nul(&buffer) {
+        Ok(name) if status == 0 && !name.is_empty() => name.to_string_lossy().into_owned(),
+        _ => "localhost".to_owned(),
+    }
+}
+
+/// Returns the peak resident memory of this process. Linux includes what it had before `exec`.
+#[allow(unsafe_code, reason = "the standard library has no resource usage")]
+pub fn max_rss_bytes() -> u64 {
+    let mut usage = MaybeUninit::<libc::rusage>::zeroed();
+    // SAFETY: the call writes only to `usage`, whose integers are valid even if it fails.
+    let usage = unsafe {
+        libc::getrusage(libc::RUSAGE_SELF, usage.as_mut_ptr());
+        usage.assume_init()
+    };
+    let unit = if cfg!(target_os = "macos") { 1 } else { 1024 };
+    usage.ru_maxrss as u64 * unit
 }
 
 /// Returns whether `HOST` or `HOST:PORT` is `localhost` or a loopback address.
@@ -34,4 +49,22 @@ pub fn address() -> String {
 /// Returns whether the address is loopback, including IPv4-mapped IPv6 addresses.
 pub fn is_loopback_ip(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_is_the_one_that_uname_prints() {
+        let output = std::process::Command::new("uname").arg("-n").output();
+        let printed = String::from_utf8(output.unwrap().stdout).unwrap();
+        assert_eq!(name(), printed.trim());
+    }
+
+    #[test]
+    fn peak_memory_is_in_bytes() {
+        let used = std::hint::black_box(vec![1_u8; 32 << 20]).len() as u64;
+        assert!((used..1024 * used).contains(&max_rss_bytes()));
+    }
 }
