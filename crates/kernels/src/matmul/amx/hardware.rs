@@ -16,6 +16,18 @@ use super::{
 /// The number of bytes in one row of a tile.
 const ROW_BYTES: usize = size_of::<Tile>() / SIDE;
 
+/// Like `asm!`, for an instruction that changes tile registers. Rust requires that they are declared,
+/// and a declaration can't depend on a constant, so it names all eight.
+macro_rules! tile_asm {
+    ($($arguments:tt)*) => {
+        asm!(
+            $($arguments)*,
+            out("tmm0") _, out("tmm1") _, out("tmm2") _, out("tmm3") _,
+            out("tmm4") _, out("tmm5") _, out("tmm6") _, out("tmm7") _,
+        )
+    };
+}
+
 unsafe extern "C" {
     /// The function syscall(2), which the standard library links.
     fn syscall(number: c_long, ...) -> c_long;
@@ -86,7 +98,7 @@ impl Amx {
     pub(super) unsafe fn configure(_: AmxPermission) -> Self {
         // SAFETY: the permission shows that AMX can be used, and the configuration is valid.
         unsafe {
-            asm!(
+            tile_asm!(
                 "ldtilecfg [{config}]",
                 config = in(reg) &raw const FULL_TILES,
                 options(readonly, nostack, preserves_flags)
@@ -100,7 +112,7 @@ impl Drop for Amx {
     /// Releases the registers, so that Linux needn't save their 8 KiB when it switches threads.
     fn drop(&mut self) {
         // SAFETY: AMX can be used, and nothing else on this thread relies on the registers.
-        unsafe { asm!("tilerelease", options(nomem, nostack, preserves_flags)) };
+        unsafe { tile_asm!("tilerelease", options(nomem, nostack, preserves_flags)) };
     }
 }
 
@@ -109,7 +121,7 @@ impl TileRegisters for Amx {
     fn zero<const REGISTER: usize>(&mut self) {
         // SAFETY: the registers are configured while `self` lives.
         unsafe {
-            asm!(
+            tile_asm!(
                 "tilezero tmm{register}",
                 register = const REGISTER,
                 options(nomem, nostack, preserves_flags)
@@ -121,7 +133,7 @@ impl TileRegisters for Amx {
     fn load<const REGISTER: usize>(&mut self, tile: &Tile) {
         // SAFETY: the registers are configured to the size of `tile`, so nothing else is read.
         unsafe {
-            asm!(
+            tile_asm!(
                 "tileloadd tmm{register}, [{tile} + {stride} * 1]",
                 register = const REGISTER,
                 tile = in(reg) tile.as_ptr(),
@@ -149,7 +161,7 @@ impl TileRegisters for Amx {
     fn multiply_add<const SUMS: usize, const X: usize, const W: usize>(&mut self) {
         // SAFETY: the registers are configured while `self` lives, and their shapes match.
         unsafe {
-            asm!(
+            tile_asm!(
                 "tdpbf16ps tmm{sums}, tmm{x}, tmm{w}",
                 sums = const SUMS,
                 x = const X,
