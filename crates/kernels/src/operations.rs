@@ -51,10 +51,28 @@ pub fn record() {
     });
 }
 
+/// Runs a parallel loop, and records it as one operation. The loops inside its tasks don't count,
+/// because chance decides which of those run on this thread.
+pub(crate) fn record_as_one(parallel_loop: impl FnOnce()) {
+    let counter = RestoreOnDrop(CURRENT.take());
+    parallel_loop();
+    drop(counter);
+    record();
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::thread_pool::for_each;
+
+    #[test]
+    fn a_loop_with_nested_loops_is_one_operation() {
+        for tasks in [1, 64] {
+            let counter = OperationCounter::default();
+            counter.count(|| for_each(tasks, |_| for_each(8, drop)));
+            assert_eq!(counter.total(), 1);
+        }
+    }
 
     #[test]
     fn only_the_operations_of_the_counted_computation_count() {

@@ -38,8 +38,7 @@ const POLLS_PER_CLOCK_READ: u32 = 64;
 /// # Panics
 /// When a task panics, with the same payload. Tasks that have begun end first, and others may not run.
 pub fn for_each(tasks: usize, f: impl Fn(usize) + Sync) {
-    thread_pool().run(tasks, &f);
-    crate::operations::record();
+    crate::operations::record_as_one(|| thread_pool().run(tasks, &f));
 }
 
 /// Calls `f(i, chunk i)` for the chunks of `size` elements of `values`, like [`for_each`]. The last
