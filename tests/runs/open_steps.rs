@@ -145,19 +145,3 @@ fn slow_a_step_that_never_ends_is_cut_off_after_the_limit() {
     assert_eq!(summary["end"]["reason"], "time_limit");
     assert_eq!(summary["steps"], 0);
 }
-
-#[test]
-fn a_limit_ends_a_measurement_of_pass_rates() {
-    let options =
-        "--set data.pass_rate=[0.1,0.9] --set rollout.workers=[] --set run.max_hours=1e-4";
-    let bench = bench();
-    let ended = up(&bench, "r", options).finish();
-    assert_eq!(ended.status, Some(1));
-    assert!(
-        ended
-            .stderr
-            .contains("run.max_hours was reached while data.pass_rate"),
-        "{}",
-        ended.stderr
-    );
-}

@@ -97,8 +97,8 @@ fn a_mistake_in_the_function_is_named_and_spends_no_step() {
     let bench = Bench::new();
     let options = format!("{OWN} --resume-or-start");
     for (advantage, words) in [
-        ("reward +", "SyntaxError"),
         ("reward / 0", "ZeroDivisionError"),
+        ("reward +", "SyntaxError"),
         ("float('nan')", "result[0][0] has nan"),
         ("[0.0] * 99", "result[0][0] has 99 entries"),
     ] {

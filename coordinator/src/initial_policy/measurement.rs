@@ -402,6 +402,7 @@ fn config(
     let mut config = run.clone();
     (config.run.seed, config.run.steps) = (0, ROUND);
     (config.run.max_hours, config.cost.budget_usd) = (None, None);
+    config.algorithm.advantage_path = None;
     if adapter.is_none() {
         (config.lora.rank, config.lora.target_modules) = (1, LoraModule::ALL.to_vec());
     }

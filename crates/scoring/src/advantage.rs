@@ -25,9 +25,7 @@ const RUNNER: &str = include_str!("advantage.py");
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "algorithm.advantage_path: {path} {source}. Fix it, and then continue with --resume{end_of_log}"
-)]
+#[error("algorithm.advantage_path: {path} {source}{end_of_log}")]
 pub struct AdvantageError {
     path: String,
     source: CallFailure,
@@ -55,12 +53,16 @@ pub struct AdvantageFunction {
     /// The file is read once, so that an edit doesn't change a running run.
     source: Arc<str>,
     comparison: Comparison,
-    log: PathBuf,
+    /// Without a log, the function writes to standard error.
+    log: Option<PathBuf>,
 }
 
 impl AdvantageFunction {
     /// Imports the config's file, if it has one, so that a mistake in it shows before the first step.
-    pub async fn load(config: &RunConfig, log: PathBuf) -> Result<Option<Self>, AdvantageError> {
+    pub async fn load(
+        config: &RunConfig,
+        log: Option<PathBuf>,
+    ) -> Result<Option<Self>, AdvantageError> {
         let Some(path) = &config.algorithm.advantage_path else {
             return Ok(None);
         };
@@ -91,7 +93,7 @@ impl AdvantageFunction {
         let advantages = called.map_err(|source| AdvantageError {
             path: self.path.clone(),
             source,
-            end_of_log: end_of_log(Some(&self.log)),
+            end_of_log: end_of_log(self.log.as_deref()),
         })?;
 
         for (completion, advantages) in groups.iter_mut().flatten().zip(advantages) {
@@ -110,12 +112,16 @@ impl AdvantageFunction {
         let function = self.clone();
         let request = run_blocking(move || function.request(step, &groups, &prompts)).await?;
 
+        let stderr = match &self.log {
+            Some(log) => File::options().create(true).append(true).open(log)?.into(),
+            None => Stdio::inherit(),
+        };
         let mut child = Command::new("python3")
             .args(["-u", "-c", RUNNER])
             .env("PYTHONHASHSEED", "0")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(File::options().create(true).append(true).open(&self.log)?)
+            .stderr(stderr)
             // Ctrl-C must not reach the process, because the run finishes its step.
             .process_group(0)
             .kill_on_drop(true)

@@ -6,7 +6,11 @@ use tina_config::{MissingProgramOrKey, RunConfig};
 use tina_reply::turn::mentions_reply;
 use tina_reward::RewardKind;
 
-use crate::{SandboxCheckError, code::check_sandboxes};
+use crate::{
+    SandboxCheckError,
+    advantage::{AdvantageError, AdvantageFunction},
+    code::check_sandboxes,
+};
 
 /// What the rewards lack. Each message names the config key and the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -15,11 +19,14 @@ pub enum NotReady {
     ProgramOrKey(#[from] MissingProgramOrKey),
     #[error(transparent)]
     Sandbox(#[from] SandboxCheckError),
+    #[error(transparent)]
+    Advantage(#[from] AdvantageError),
 }
 
 /// Checks the programs, API keys and sandboxes of the config in `file`, and returns notes for the user.
 pub async fn check_rewards(config: &RunConfig, file: &Path) -> Result<Vec<String>, NotReady> {
     config.check_programs_and_keys(file)?;
+    AdvantageFunction::load(config, None).await?;
 
     let mut notes = check_sandboxes(config).await?;
     notes.extend(python_reward_notes(config));

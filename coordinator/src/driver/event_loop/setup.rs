@@ -92,7 +92,8 @@ impl ModeParts {
         resumed: &ResumeState,
         channels: &Channels,
     ) -> Result<Self, CoordinatorError> {
-        let advantage_function = AdvantageFunction::load(config, folder.log("advantage")).await?;
+        let advantage_function =
+            AdvantageFunction::load(config, Some(folder.log("advantage"))).await?;
         let journal = &channels.shared.journal;
         let origin = &training.record.origin;
         let results = channels.results.clone();

@@ -149,7 +149,9 @@ fn compare(path: &str, was: &Value, is: Option<&Value>, out: &mut Vec<SettingCha
             if key.ends_with("source") && path != "teacher.source" && is_same_on_hub(was, is) => {}
         // A program's path depends on the working folder. Its content is compared by its digest.
         (Value::String(was), Some(Value::String(is)))
-            if (path.contains("command.") || key.ends_with("path"))
+            if (path.contains("command.")
+                || key == "path"
+                || path == "algorithm.advantage_path")
                 && is_same_file_name(was, is) => {}
         (was, is) if Some(was) != is => out.push(SettingChange {
             key: with_documented_section(path),
