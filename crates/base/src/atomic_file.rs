@@ -6,7 +6,11 @@ use std::{
     io::{self, ErrorKind, Write as _},
     os::unix::fs::OpenOptionsExt as _,
     path::Path,
+    time::Duration,
 };
+
+/// A temporary file that was changed more recently may still have a writer.
+const ABANDONED_AFTER: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Copy, Default)]
 pub struct ReplaceOptions<'a> {
@@ -65,6 +69,26 @@ pub fn move_into_place(finished: &Path, path: &Path) -> io::Result<()> {
     }
 }
 
+/// Removes the temporary files that killed processes have left in a folder. Errors are ignored,
+/// because such files only take space.
+pub fn remove_abandoned(folder: &Path) {
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        if entry.file_name().to_str().is_some_and(is_temporary)
+            && let Ok(modified) = entry.metadata().and_then(|about| about.modified())
+            && modified.elapsed().is_ok_and(|age| age > ABANDONED_AFTER)
+        {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+fn is_temporary(name: &str) -> bool {
+    let random = name
+        .strip_prefix('.')
+        .and_then(|rest| rest.strip_suffix(".new"));
+    random.is_some_and(|digits| digits.len() == 16 && u64::from_str_radix(digits, 16).is_ok())
+}
+
 /// Waits until a file's content, or a folder's list of entries, is on disk.
 pub fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
@@ -97,6 +121,25 @@ mod tests {
         assert_eq!(failed.unwrap_err().kind(), ErrorKind::StorageFull);
         assert_eq!(fs::read(&path).unwrap(), b"old");
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn only_old_temporary_files_are_abandoned() {
+        let folder = tempfile::tempdir().unwrap();
+        let count = || fs::read_dir(folder.path()).unwrap().count();
+        let unrelated = File::create(folder.path().join(".notes.new")).unwrap();
+        unrelated.set_modified(std::time::UNIX_EPOCH).unwrap();
+
+        let path = folder.path().join("a");
+        let replaced = replace_file_with(&path, ReplaceOptions::default(), |file| {
+            remove_abandoned(folder.path());
+            assert_eq!(count(), 2);
+            file.set_modified(std::time::UNIX_EPOCH)?;
+            remove_abandoned(folder.path());
+            Ok(())
+        });
+        assert_eq!(replaced.unwrap_err().kind(), ErrorKind::NotFound);
+        assert_eq!(count(), 1);
     }
 
     #[test]

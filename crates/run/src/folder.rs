@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use tina_base::atomic_file::replace_file;
+use tina_base::atomic_file::{remove_abandoned, replace_file};
 use tina_config::RunConfig;
 
 use crate::{
@@ -249,6 +249,7 @@ impl RunFolder {
             name: config.run.name.clone(),
         };
         folder.finish_setting_aside()?;
+        remove_abandoned(&folder.path);
         if resume && !folder.journal().exists() {
             return Err(FolderError::no_run(&path_as_set));
         }
