@@ -102,6 +102,10 @@ fn rl_steps_that_are_added_with_the_stored_config_get_a_schedule_of_their_length
 #[test]
 fn a_resumed_run_is_refused_a_key_that_was_unset() {
     let bench = Bench::new();
+    // A constraint needs a tokenizer whose tokens can be mapped to bytes.
+    let path = bench.path("model/tokenizer.json");
+    let tokenizer = fs::read_to_string(&path).unwrap();
+    fs::write(path, tokenizer.replace("Fuse", "ByteFallback")).unwrap();
     write_config(&bench, REGEX);
     up(&bench, "run.toml --set run.steps=2 --stop-after 1").summary();
 
