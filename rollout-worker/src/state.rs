@@ -67,7 +67,7 @@ enum ModelState {
     None,
     Loading {
         run: Arc<ParsedRunSpec>,
-        offer: WorkerWelcome,
+        offer: Box<WorkerWelcome>,
     },
     Ready(Box<LoadedModel>),
 }
@@ -209,7 +209,7 @@ impl WorkerState {
         self.samples = Samples::default();
         self.model = ModelState::Loading {
             run: run.clone(),
-            offer: offer.clone(),
+            offer: Box::new(offer.clone()),
         };
         if !under_way {
             actions.push(Action::LoadModel { run, offer });
@@ -223,7 +223,7 @@ impl WorkerState {
         {
             return vec![Action::LoadModel {
                 run: run.clone(),
-                offer: offer.clone(),
+                offer: WorkerWelcome::clone(offer),
             }];
         }
 

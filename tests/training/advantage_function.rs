@@ -36,7 +36,7 @@ def compute_advantages(groups, step):
 #[test]
 fn a_function_with_the_formula_of_a_built_in_advantage_gives_the_same_adapter() {
     let bench = Bench::new();
-    let options = "--set sft.steps=1 --set teacher.source=model";
+    let options = "--set sft.steps=1 --set sampling.max_tokens=16 --set teacher.source=model";
     for options in ["", options] {
         up(
             &bench,

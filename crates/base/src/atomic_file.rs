@@ -71,6 +71,10 @@ pub fn move_into_place(finished: &Path, path: &Path) -> io::Result<()> {
 
 /// Removes the temporary files that killed processes have left in a folder. Errors are ignored,
 /// because such files only take space.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "files have the wall clock's time"
+)]
 pub fn remove_abandoned(folder: &Path) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         if entry.file_name().to_str().is_some_and(is_temporary)

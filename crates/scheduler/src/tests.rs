@@ -543,7 +543,7 @@ fn nothing_begins_after_an_evaluation_that_may_be_the_last() {
         assert!(!commands.iter().any(begins), "{commands:?}");
         assert!(!fixture.wait(1).iter().any(begins));
         assert_eq!(fixture.scheduler.phase(), v1::Phase::Evaluating);
-        let commands = fixture.send(Event::Evaluated { is_last });
+        let commands = fixture.send(Event::Evaluated { is_last }).to_vec();
         // The time of the statistics belongs to the evaluation, and not to the next step.
         assert_eq!(fixture.scheduler.phase_times().evaluate, 1.0);
         assert_eq!(fixture.scheduler.step_since, fixture.now);
