@@ -145,10 +145,14 @@ def scores_are_the_current_rewards(attempt: Attempt) -> Iterator[str]:
 
 def choices_are_recorded(attempt: Attempt) -> Iterator[str]:
     settings = attempt.after.settings
+    warnings = attempt.after.status["warnings"]
     for key, value in flattened(attempt.choices).items():
         recorded = settings.get(key)
         is_same_path = isinstance(recorded, str) and recorded.endswith("/" + str(value).removeprefix("./"))
         if value in (UNSET, recorded) or is_same_path or is_adjusted(key, attempt.choices):
+            continue
+        # A choice may be dropped, but not silently.
+        if recorded is None and any(f"{key} has no effect" in text for text in [attempt.output, *warnings]):
             continue
         yield f"{key}: {value} became {recorded}"
 

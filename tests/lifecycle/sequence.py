@@ -85,11 +85,11 @@ class Sequence:
             self.violations[kind] = self.output
 
     def can_replay(self) -> bool:
-        """A replay from the start needs the first seed, and the teacher and examples of each distilled step."""
+        """A replay from the start needs the teacher and examples of each distilled step."""
         for settings in self.history:
             has_teacher = "teacher.weight" in settings
-            needed = "run.seed teacher.* data.* sft.*" if has_teacher else "run.seed"
-            if any(matches(key, needed) for key in differences(settings, self.run.stored.settings)):
+            changed = differences(settings, self.run.stored.settings)
+            if has_teacher and any(matches(key, "run.seed teacher.* data.* sft.*") for key in changed):
                 return False
         return True
 
@@ -150,6 +150,9 @@ class Sequence:
             if self.follow_advice(1, event):
                 return
         if self.up(self.command_with(needed) + options, event):
+            return
+        # A fork from step 0 needs the seed of the initial adapter.
+        if step == 0 and len({settings["run.seed"] for settings in self.history}) > 1 and "run.seed" in self.output:
             return
         if self.can_replay() or "has no checkpoint" not in self.output:
             self.report("valid_commands_are_accepted", f"{options[0]} without changes")

@@ -121,6 +121,12 @@ pub(super) fn warnings(config: &RunConfig, training: &Training) -> Vec<String> {
     let mut warnings = Vec::from_iter(record.initial_tokenizer_warning().map(str::to_owned));
     warnings.extend(record.template_warnings(config));
     warnings.extend(config.kl_penalty_warning().map(str::to_owned));
+    if !config.has_teacher() && config.teacher.weight != 1.0 {
+        warnings.push(
+            "teacher.weight has no effect without a teacher; set teacher.source, or remove it"
+                .to_owned(),
+        );
+    }
     // A script's run has its own note about changed rows.
     if training.caller.is_none() {
         warnings.extend(record.changed_rows_warning().map(str::to_owned));
