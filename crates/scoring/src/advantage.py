@@ -9,6 +9,7 @@ import json
 import os
 import sys
 from collections.abc import Callable
+from importlib.abc import SourceLoader
 from types import ModuleType
 from typing import Any
 
@@ -16,13 +17,27 @@ from typing import Any
 MAX_ADVANTAGE = 1e30
 
 
+class SnapshotLoader(SourceLoader):
+    """Imports a file as it was when the run started."""
+
+    def __init__(self, path: str, source: str) -> None:
+        self.path = path
+        self.source = source
+
+    def get_filename(self, fullname: str) -> str:
+        return self.path
+
+    def get_data(self, path: str) -> bytes:
+        return self.source.encode()
+
+
 def load_function(path: str, source: str) -> Callable[..., Any]:
-    """Runs the file as it was when the run started. It can import its neighbours."""
+    # The file can import its neighbours.
     sys.path.insert(0, os.path.dirname(os.path.abspath(path)))
     module = ModuleType("tina_advantage")
     module.__file__ = path
     sys.modules[module.__name__] = module
-    exec(compile(source.lstrip("\ufeff"), path, "exec"), vars(module))
+    SnapshotLoader(path, source).exec_module(module)
 
     function: Callable[..., Any] | None = getattr(module, "compute_advantages", None)
     if function is None:
