@@ -112,6 +112,7 @@ pub(super) mod tests {
         let record = v1::StepRecord {
             step,
             reward_mean: 0.5,
+            rewards: vec![v1::RewardRecord::default()],
             version: Some(version(step).into()),
             ..Default::default()
         };
