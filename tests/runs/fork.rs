@@ -419,6 +419,10 @@ fn an_impossible_fork_is_refused_before_anything_is_written() {
         ("--from a@3 --set sft.steps=1", "step 2 was an SFT step"),
         ("--from a@3 --set run.steps=2", "set it above 3"),
         (
+            "--from a@3 --set data.chat=false --set teacher.system_prompt=Hint",
+            "needs a chat template",
+        ),
+        (
             "--from a@3 --set run.max_hours=1e-9",
             "count towards run.max_hours",
         ),

@@ -183,12 +183,12 @@ pub(super) async fn train(args: &RunArgs, processes: Processes) -> Result<(), Fa
                     if !fork::needs_other_settings(&config) =>
                 {
                     eprintln!(
-                        "After fixing the error below, resume with: {}",
-                        invocation::resume_command()
+                        "After fixing the error below, resume {}",
+                        how_to_resume(&config, " ")
                     );
                 }
                 CoordinatorError::Interrupted(_) => {
-                    eprintln!("Resume with: {}", invocation::resume_command())
+                    eprintln!("Resume {}", how_to_resume(&config, " "))
                 }
                 _ => {}
             }
@@ -205,6 +205,23 @@ pub(super) async fn train(args: &RunArgs, processes: Processes) -> Result<(), Fa
             Err(error.into())
         }
     }
+}
+
+/// Continues a sentence that ends with "resume". The same command would be refused if the run has
+/// also reached its limit.
+fn how_to_resume(config: &RunConfig, before_command: &str) -> String {
+    match reached_limit(config) {
+        Some(key) => format!("with --resume and a higher {key}, which the run has reached"),
+        None => format!("with:{before_command}{}", invocation::resume_command()),
+    }
+}
+
+/// Returns the key of the limit of time or cost that the stored run has reached.
+fn reached_limit(config: &RunConfig) -> Option<&'static str> {
+    let journal = JournalReader::open(&config.run_dir().join(JOURNAL_FILE)).ok()??;
+    let counters = journal.counters().ok()?;
+    let (seconds, key) = counters.time_limit(config)?;
+    (counters.elapsed_seconds >= seconds).then_some(key)
 }
 
 fn describe_run(config: &RunConfig) -> String {

@@ -83,6 +83,7 @@ pub(crate) fn drive(
     Box::pin(async move {
         plan::check_caller(&prepared)?;
         let longest = plan::longest_sequence(&prepared)?;
+        let prefixes = PromptPrefixes::new(&prepared.config, &prepared.text)?;
         let keep_workers = prepared.keeps_workers();
         let services = bind(&prepared).await?;
         let (results, mut received) = mpsc::unbounded_channel();
@@ -92,7 +93,7 @@ pub(crate) fn drive(
         let failed = |error: &CoordinatorError| record.record_failed_start(&folder, error);
         let (status, reports) = watch::channel(Arc::new(v1::RunStatus::default()));
         let (inbound, mut arrivals) = mpsc::channel(1024);
-        let spec = run_spec(&prepared, &folder, &resumed.run_id, longest).inspect_err(failed)?;
+        let spec = run_spec(&prepared, &folder, &resumed.run_id, longest, prefixes);
         let shared = shared_state(&prepared, spec, inbound, reports, &record, journal.clone());
         let serving = serve(&prepared, &folder, services, &shared, &events);
         let (server, processes) = serving.await.inspect_err(failed)?;
@@ -235,9 +236,9 @@ fn run_spec(
     folder: &RunFolder,
     run_id: &str,
     max_sequence_tokens: u32,
-) -> Result<v1::RunSpec, CoordinatorError> {
-    let prefixes = PromptPrefixes::new(&prepared.config, &prepared.text)?;
-    Ok(v1::RunSpec {
+    prefixes: PromptPrefixes,
+) -> v1::RunSpec {
+    v1::RunSpec {
         run_id: run_id.to_owned(),
         config: prepared.config.to_toml(),
         probe_tokens: plan::probe(prepared),
@@ -251,7 +252,7 @@ fn run_spec(
             .iter()
             .map(|suite| suite.digest.clone())
             .collect(),
-    })
+    }
 }
 
 /// Opens the run's journal, which reports each commit or error to `results`.

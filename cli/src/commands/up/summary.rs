@@ -37,9 +37,9 @@ pub(super) fn finish(
         print_summary(summary, config, args.stop_after);
     } else if summary.stopped_early {
         eprintln!(
-            "Stopped early: {}. Resume with: {}",
+            "Stopped early: {}. Resume {}",
             summary.end,
-            invocation::resume_command()
+            super::how_to_resume(config, " ")
         );
     }
     // Scripts get the JSON summary even without --json, because their standard output isn't a
@@ -115,10 +115,10 @@ fn print_summary(summary: &RunSummary, config: &RunConfig, stop_after: Option<u6
     }
     if summary.stopped_early {
         println!(
-            "Stopped after step {} of {}; everything is saved. Resume with:\n  {}",
+            "Stopped after step {} of {}; everything is saved. Resume {}",
             summary.steps,
             summary.planned_steps,
-            invocation::resume_command()
+            super::how_to_resume(config, "\n  ")
         );
     } else {
         println!(
