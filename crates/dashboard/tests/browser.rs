@@ -165,6 +165,8 @@ async fn an_episode_is_read_as_a_conversation_and_its_answers_are_coloured() {
     browser.look(1280, 900, false);
     browser.open(&format!("{url}/#view=completions"));
     browser.wait("document.querySelectorAll('.sample').length === 2");
+    // A group has no `innerText` until the browser has found it to be on the screen.
+    browser.wait("document.querySelector('.sample').innerText !== ''");
     let text = browser.eval("document.querySelector('.sample').innerText");
     for words in [
         "guesses 2",
