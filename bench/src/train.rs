@@ -63,6 +63,7 @@ pub(crate) fn measure(model: &BenchModel, training: &Training) -> Result<Value> 
             version: run.version.clone(),
             groups: groups(model, training, sequences)?,
             held_out: Vec::new(),
+            imitated: Vec::new(),
         };
         let began = Instant::now();
         let result = run.step(&batch, &Progress::default())?;
@@ -133,6 +134,7 @@ fn group(id: u64, prompt: Vec<u32>, mut completions: Vec<(Vec<u32>, Vec<f32>)>) 
     Group {
         id,
         samples: completions.into_iter().enumerate().map(sample).collect(),
+        entropy_coef: 0.0,
     }
 }
 

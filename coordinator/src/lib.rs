@@ -18,6 +18,7 @@ mod driver;
 pub mod environment;
 pub mod error;
 pub mod evaluation;
+mod exploration;
 mod initial_policy;
 pub mod metrics;
 mod replay;

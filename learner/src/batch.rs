@@ -21,6 +21,8 @@ pub struct Batch {
     pub groups: Vec<Group>,
     /// The examples on which the loss is measured after the step. They aren't trained on.
     pub held_out: Vec<Group>,
+    /// The earlier successes for `algorithm.self_imitation`, with one sample in each group.
+    pub imitated: Vec<Group>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -30,6 +32,8 @@ pub struct Group {
     /// The group's samples, sorted by index. Completions share a prompt, and multi-turn episodes
     /// share a conversation prefix.
     pub samples: Vec<ScoredSample>,
+    /// The part of `algorithm.entropy_bonus` that this group gets.
+    pub entropy_coef: f64,
 }
 
 /// One completion or episode, with its reward.
@@ -86,6 +90,11 @@ impl Batch {
         self.groups.iter().flat_map(|group| &group.samples)
     }
 
+    pub fn entropy_coef_mean(&self) -> f64 {
+        let sum: f64 = self.groups.iter().map(|group| group.entropy_coef).sum();
+        sum / self.groups.len() as f64
+    }
+
     /// The average staleness of a token, in policy versions.
     pub fn staleness_mean(&self) -> f64 {
         let tokens: usize = self.samples().map(ScoredSample::token_count).sum();
@@ -120,6 +129,7 @@ pub struct BatchAssembler {
     expected: u32,
     groups: Vec<Group>,
     held_out: Vec<Group>,
+    imitated: Vec<Group>,
     error: Option<BatchError>,
 }
 
@@ -141,6 +151,7 @@ impl BatchAssembler {
             expected: begin.groups,
             groups: Vec::new(),
             held_out: Vec::new(),
+            imitated: Vec::new(),
             error,
         }
     }
@@ -150,8 +161,10 @@ impl BatchAssembler {
             return;
         }
         let is_held_out = group.held_out;
+        let is_imitated = group.imitated;
         match self.check(group) {
             Ok(group) if is_held_out => self.held_out.push(group),
+            Ok(group) if is_imitated => self.imitated.push(group),
             Ok(group) => self.groups.push(group),
             Err(error) => self.error = Some(error),
         }
@@ -178,6 +191,7 @@ impl BatchAssembler {
             version: self.current,
             groups: self.groups,
             held_out: self.held_out,
+            imitated: self.imitated,
         })
     }
 
@@ -210,7 +224,11 @@ impl BatchAssembler {
             })?);
         }
         samples.sort_by_key(|sample| sample.index);
-        Ok(Group { id, samples })
+        Ok(Group {
+            id,
+            samples,
+            entropy_coef: group.entropy_coef,
+        })
     }
 
     /// Validates an episode, or a completion of `prompt` that was constrained by `grammar`.

@@ -13,7 +13,11 @@ pub(crate) fn without_forced_tokens<'a>(
     batch: &'a Batch,
     trainer: &Trainer,
 ) -> Result<Cow<'a, Batch>, TrainError> {
-    let mut sequences = batch.samples().flat_map(|sample| &sample.sequences);
+    let imitated = batch.imitated.iter().flat_map(|group| &group.samples);
+    let mut sequences = batch
+        .samples()
+        .chain(imitated)
+        .flat_map(|sample| &sample.sequences);
     if sequences.all(|sequence| sequence.grammars.is_empty()) {
         return Ok(Cow::Borrowed(batch));
     }
@@ -21,6 +25,7 @@ pub(crate) fn without_forced_tokens<'a>(
     for sample in trained
         .groups
         .iter_mut()
+        .chain(&mut trained.imitated)
         .flat_map(|group| &mut group.samples)
     {
         for sequence in &mut sample.sequences {

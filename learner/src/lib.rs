@@ -20,6 +20,7 @@
 
 pub mod batch;
 pub mod checkpoint;
+mod entropy_bonus;
 mod error;
 mod grammars;
 mod host;
@@ -31,6 +32,7 @@ mod replay;
 mod run;
 pub mod schedule;
 mod seed;
+mod self_imitation;
 mod service;
 pub mod settings;
 mod step;

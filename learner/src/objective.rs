@@ -13,6 +13,7 @@ use tina_trainer::{
 
 use crate::{
     batch::{Batch, Group, ScoredSample},
+    entropy_bonus::EntropyBonus,
     settings::TrainSettings,
 };
 
@@ -162,10 +163,8 @@ fn shorten_prompt(sequence: TrainingSequence, prefix: &Arc<[u32]>) -> TrainingSe
     }
 }
 
-/// Returns the advantage of each token of a sample, as `algorithm.advantage_path` has computed it.
-fn given_advantages(sample: &ScoredSample) -> impl Iterator<Item = f64> {
-    sample
-        .sequences
+fn token_advantages(sequences: &[TrainingSequence]) -> impl Iterator<Item = f64> {
+    sequences
         .iter()
         .flat_map(|sequence| (0..sequence.target_count()).map(|token| sequence.advantage.at(token)))
 }
@@ -173,7 +172,7 @@ fn given_advantages(sample: &ScoredSample) -> impl Iterator<Item = f64> {
 /// Returns each completion's mean of the advantages from `algorithm.advantage_path`, by group.
 pub(crate) fn mean_given_advantages(batch: &Batch) -> Vec<Vec<f64>> {
     let mean = |sample: &ScoredSample| {
-        given_advantages(sample).sum::<f64>() / sample.token_count().max(1) as f64
+        token_advantages(&sample.sequences).sum::<f64>() / sample.token_count().max(1) as f64
     };
     batch
         .groups
@@ -183,7 +182,7 @@ pub(crate) fn mean_given_advantages(batch: &Batch) -> Vec<Vec<f64>> {
 }
 
 /// The completions of a batch with their advantages and weights, group by group. All conversations
-/// of an episode have the same advantage.
+/// of an episode have the same advantage, apart from the entropy bonus.
 ///
 /// Unscored completions are excluded from the loss, and so are truncated ones if `mask_truncated`
 /// is set. Completions with advantage 0 count in the normalisation. Without a KL term or a teacher
@@ -208,24 +207,32 @@ pub(crate) fn weighted_sequences(
     let mut sequences = Vec::new();
 
     for (index, (group, advantages)) in batch.groups.iter().zip(advantages).enumerate() {
+        let in_loss = group
+            .samples
+            .iter()
+            .filter(|sample| is_in_loss(sample, settings));
+        let bonus = EntropyBonus::new(
+            group.entropy_coef,
+            in_loss.flat_map(|sample| &sample.sequences),
+        );
+
         for (sample, &advantage) in group.samples.iter().zip(advantages) {
-            let tokens = sample.token_count();
-            let has_advantage = if is_given {
-                given_advantages(sample).any(|value| value != 0.0)
-            } else {
-                advantage != 0.0
-            };
-            let has_gradient = has_advantage || has_token_signal;
-            let weight = if is_in_loss(sample, settings) && has_gradient {
-                normaliser.token_weight(settings.aggregation, index, tokens)
-            } else {
-                0.0
-            };
-            for mut sequence in sample.sequences.iter().cloned() {
-                sequence.weight = weight.into();
+            let mut own = sample.sequences.clone();
+            for sequence in &mut own {
                 if !is_given {
                     sequence.advantage = advantage.into();
                 }
+                bonus.add_to(sequence);
+            }
+
+            let has_gradient = has_token_signal || token_advantages(&own).any(|value| value != 0.0);
+            let weight = if is_in_loss(sample, settings) && has_gradient {
+                normaliser.token_weight(settings.aggregation, index, sample.token_count())
+            } else {
+                0.0
+            };
+            for mut sequence in own {
+                sequence.weight = weight.into();
                 sequences.push(sequence);
             }
         }

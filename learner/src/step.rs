@@ -29,7 +29,9 @@ use crate::{
     },
     reference,
     run::LearnerRun,
-    seed, temperature,
+    seed,
+    self_imitation::imitated_sequences,
+    temperature,
 };
 
 /// The number of consecutive steps with a non-finite gradient after which the learner stops with an
@@ -115,7 +117,7 @@ impl LearnerRun {
     fn sft_step(&mut self, batch: &Batch, before: &Snapshot) -> Result<StepOutcome, LearnerError> {
         let sequences = sft_sequences(batch);
         let mut metrics = StepMetrics::default();
-        self.optimize(sequences, &Loss::CROSS_ENTROPY, before, &mut metrics)?;
+        self.optimize(sequences, &[], &Loss::CROSS_ENTROPY, before, &mut metrics)?;
         Ok(StepOutcome {
             metrics,
             logprob_mismatch: Vec::new(),
@@ -132,6 +134,7 @@ impl LearnerRun {
             version: batch.version.clone(),
             groups: batch.held_out.clone(),
             held_out: Vec::new(),
+            imitated: Vec::new(),
         });
         self.trainer.options.dropout = None;
         self.trainer.options.progress.begin(sequences.len());
@@ -183,8 +186,12 @@ impl LearnerRun {
             add_cost(&mut metrics, &cost);
         }
 
+        let imitated = imitated_sequences(&trained, train);
+        metrics.completions_imitated = batch.imitated.len() as u32;
+        metrics.entropy_coef = batch.entropy_coef_mean();
+
         let untrained = self.forward_untrained(&trained, &sequences)?;
-        let start_logprobs = self.optimize(sequences, &loss, before, &mut metrics)?;
+        let start_logprobs = self.optimize(sequences, &imitated, &loss, before, &mut metrics)?;
         if let Some(untrained) = untrained {
             add_cost(&mut metrics, &untrained);
             let iterations = self.model.settings.train.algorithm.iterations;
@@ -223,13 +230,14 @@ impl LearnerRun {
         ))
     }
 
-    /// Runs `algorithm.iterations` optimizer updates on `sequences`, and records them in `metrics`.
+    /// Runs `algorithm.iterations` optimizer updates on `sequences` and `imitated`, and records them.
     /// If a gradient isn't finite, the step is skipped and the trainer is restored to `before`.
     ///
     /// Returns the log-probs of each sequence under the policy at the start of the step.
     fn optimize(
         &mut self,
         mut sequences: Vec<TrainingSequence>,
+        imitated: &[TrainingSequence],
         loss: &Loss,
         before: &Snapshot,
         metrics: &mut StepMetrics,
@@ -241,13 +249,13 @@ impl LearnerRun {
         self.trainer.options.gradient_filter = train.gradient_filter(self.version.step);
         let completions = count_weighted(&sequences);
         let progress = &self.trainer.options.progress;
-        progress.begin(completions * iterations as usize);
+        progress.begin((completions + imitated.len()) * iterations as usize);
 
         let mut start_logprobs = Vec::new();
         let mut updates = Vec::new();
         for iteration in 0..iterations {
             self.trainer.options.dropout = self.dropout(iteration);
-            let update = self.update(&sequences, loss, optimizer, metrics)?;
+            let update = self.update(&sequences, imitated, loss, optimizer, metrics)?;
             if iteration == 0 {
                 start_logprobs = update.output.logprobs.clone();
                 remember_log_probs(&mut sequences, &update.output);
@@ -271,11 +279,12 @@ impl LearnerRun {
     fn update(
         &mut self,
         sequences: &[TrainingSequence],
+        imitated: &[TrainingSequence],
         loss: &Loss,
         optimizer: Optimizer,
         metrics: &mut StepMetrics,
     ) -> Result<Update, LearnerError> {
-        let output = match self.trainer.forward_backward(sequences, loss) {
+        let output = match self.accumulate_gradient(sequences, imitated, loss) {
             Ok(output) => output,
             Err(TrainError::InfiniteLoss(output)) => {
                 add_cost(metrics, &output);
@@ -298,6 +307,35 @@ impl LearnerRun {
             Err(error) => return Err(error.into()),
         };
         Ok(Update { output, grad_norm })
+    }
+
+    /// Adds up the gradients of `loss` and of self-imitation. The latter adds only its cost to the output,
+    /// so that the entropy and the ratios describe the current policy's samples.
+    fn accumulate_gradient(
+        &mut self,
+        sequences: &[TrainingSequence],
+        imitated: &[TrainingSequence],
+        loss: &Loss,
+    ) -> Result<ForwardOutput, TrainError> {
+        let mut output = self.trainer.forward_backward(sequences, loss)?;
+        if imitated.is_empty() {
+            return Ok(output);
+        }
+
+        let imitation = match self
+            .trainer
+            .forward_backward(imitated, &Loss::CROSS_ENTROPY)
+        {
+            // The caller reads the log-probs of `sequences` from this error.
+            Err(TrainError::InfiniteLoss(_)) => {
+                return Err(TrainError::InfiniteLoss(Box::new(output)));
+            }
+            result => result?,
+        };
+        output.rows += imitation.rows;
+        output.seconds_forward += imitation.seconds_forward;
+        output.seconds_backward += imitation.seconds_backward;
+        Ok(output)
     }
 
     /// Scales down the update since `before` if it exceeds `learner.max_policy_change`, and returns

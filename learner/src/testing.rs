@@ -170,6 +170,7 @@ pub(crate) fn batch(decoder: &Decoder, adapter: &Adapter, version: &PolicyVersio
         let samples = samples.collect();
         Group {
             id: u64::from(100 + g),
+            entropy_coef: 0.0,
             samples,
         }
     });
@@ -177,5 +178,6 @@ pub(crate) fn batch(decoder: &Decoder, adapter: &Adapter, version: &PolicyVersio
         version: version.clone(),
         groups: groups.collect(),
         held_out: Vec::new(),
+        imitated: Vec::new(),
     }
 }

@@ -27,6 +27,8 @@ FEATURES: dict[str, tuple[float, list[Any]]] = {
     "algorithm.max_staleness": (0.7, [0, 1, 2, 4, 4]),
     "algorithm.max_resamples": (0.4, [1, 3]),
     "algorithm.kl_beta": (0.2, [0.1]),
+    "algorithm.self_imitation": (0.4, [0.5]),
+    "algorithm.entropy_bonus": (0.3, [1.5]),
     "algorithm.iterations": (0.3, [2, 6]),
     "algorithm.prompts_per_step": (0.3, [1, 3]),
     "lora.dropout": (0.3, [0.1]),

@@ -3,6 +3,7 @@
 mod advantage_function;
 mod advice;
 mod distillation;
+mod exploration;
 mod metrics;
 mod pass_rates;
 mod reasoning;

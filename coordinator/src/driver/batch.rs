@@ -58,6 +58,7 @@ impl StepBatch<'_> {
                 prompt_tokens: prompt.clone(),
                 completions: vec![sft_completion(group, prompt, example)],
                 held_out: true,
+                ..v1::TrainingGroup::default()
             });
         }
         groups
@@ -115,7 +116,7 @@ impl StepBatch<'_> {
             params: Some(with_grammar(&self.params, prompt)),
             prompt_tokens: prompt.map_or_else(Vec::new, |prompt| prompt.tokens.clone()),
             completions,
-            held_out: false,
+            ..v1::TrainingGroup::default()
         }
     }
 }
@@ -128,6 +129,7 @@ pub(super) fn messages(
     version: Version,
 ) -> (v1::BeginStep, Vec<v1::TrainingGroup>) {
     let mut groups = record.groups;
+    groups.extend(record.imitated);
     for (position, group) in groups.iter_mut().enumerate() {
         let completions = group
             .completions
@@ -150,7 +152,10 @@ pub(super) fn messages(
         .collect();
     let begin = v1::BeginStep {
         version: Some(version.into()),
-        groups: groups.iter().filter(|group| !group.held_out).count() as u32,
+        groups: groups
+            .iter()
+            .filter(|group| !group.held_out && !group.imitated)
+            .count() as u32,
         known: known.into_iter().map(|&version| version.into()).collect(),
         replay_config: String::new(),
         replay_probe_tokens: record.probe_tokens,

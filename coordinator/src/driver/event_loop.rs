@@ -63,6 +63,7 @@ use super::{
 use crate::{
     CoordinatorError, Interruption, StopRequests,
     environment::ModelCall,
+    exploration::{Exploration, ScoringInputs},
     services::{Inbound, Shared},
     store::StoreUploader,
     supervise::ProcessExit,
@@ -135,6 +136,8 @@ pub(super) struct EventLoop {
     caller: Option<Caller>,
     scorer: Scorer,
     advantage_function: Option<AdvantageFunction>,
+    exploration: Exploration,
+    scoring_inputs: ScoringInputs,
     failures: FailureTracker,
     controls: Controls,
     tokenizer: Arc<Tokenizer>,

@@ -267,6 +267,7 @@ fn check_metrics(m: &v1::StepMetrics) -> Result<(), MessageError> {
     check_amounts(&[
         ("gradient norm", m.grad_norm),
         ("learning rate", m.lr),
+        ("entropy coefficient", m.entropy_coef),
         ("held-out loss", m.held_out_loss.unwrap_or(0.0)),
         ("mean ratio", m.ratio_mean),
         ("largest ratio", m.ratio_max),

@@ -9,6 +9,13 @@ const MAX_TOKENS: u32 = 512;
 /// The default micro-batch size in tokens on a CPU. On a GPU, the default is at least this large.
 pub const MICRO_BATCH_TOKENS: u32 = 1024;
 
+/// The keys of `[algorithm]` that keep a policy exploring, with their recommended values as TOML.
+pub const EXPLORATION_SETTINGS: [(&str, &str); 3] = [
+    ("advantage", "\"maxrl\""),
+    ("self_imitation", "0.5"),
+    ("entropy_bonus", "1.5"),
+];
+
 /// The defaults that were derived from a model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Derived {
@@ -57,6 +64,9 @@ impl RunConfig {
         let is_rate_of_sft = has_sft && self.sft.shared_schedule;
         let lr = if self.is_trained_before_rl() && !is_rate_of_sft {
             derived.trained_adapter_lr
+        } else if self.explores() && !is_rate_of_sft {
+            // The policy must stay diverse until it has sampled its rare solutions.
+            derived.lr / 2.0
         } else {
             derived.lr
         };

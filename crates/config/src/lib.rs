@@ -56,7 +56,7 @@ use std::path::{Path, PathBuf};
 
 pub use changes::{FILE_KEYS, SettingChange, change_rule};
 pub use choices::{Choices, SettingOrigin, retain_keys, value_at};
-pub use derived::{Derived, MICRO_BATCH_TOKENS};
+pub use derived::{Derived, EXPLORATION_SETTINGS, MICRO_BATCH_TOKENS};
 pub use device_overrides::overrides_with_device;
 pub use differences::differing_settings;
 use files::ConfigFiles;
@@ -423,6 +423,11 @@ impl RunConfig {
     /// are all equal.
     pub fn learns_from_equal_rewards(&self) -> bool {
         self.has_teacher() || self.algorithm.advantage_path.is_some()
+    }
+
+    /// Whether self-imitation or the entropy bonus is on.
+    pub fn explores(&self) -> bool {
+        self.algorithm.self_imitation > 0.0 || self.algorithm.entropy_bonus > 0.0
     }
 
     /// Whether on-policy distillation is enabled.

@@ -482,6 +482,9 @@ choices! {
         /// The reward minus the mean of the other completions in the group, normalised over the
         /// batch.
         WhitenedLeaveOneOut = "whitened_leave_one_out",
+        /// The reward minus the group's mean, divided by that mean's distance from the group's lowest
+        /// reward.
+        MaxRl = "maxrl",
     }
 }
 
@@ -569,12 +572,22 @@ section! {
         /// How rewards become advantages. `group`: (reward - mean) / (std + 1e-4) over the completions of a
         /// prompt; `unscaled`: reward - mean; `batch`: (reward - mean) / standard deviation of all rewards of the
         /// step; `leave_one_out`: reward - mean of the prompt's other completions; `whitened`: reward - mean,
-        /// normalised over the step; `whitened_leave_one_out`: `leave_one_out`, normalised over the step. Unset:
-        /// the loss's default.
+        /// normalised over the step; `whitened_leave_one_out`: `leave_one_out`, normalised over the step; `maxrl`:
+        /// (reward - mean) / (mean - lowest reward), which favours rarely solved prompts. Unset: the loss's default.
         advantage: Option<Advantage> = None;
         /// A Python file whose function `compute_advantages(groups, step)` returns the advantages of an RL
         /// step, per completion or per token (docs/algorithms.md). It replaces `advantage`.
         advantage_path: Option<String> = None;
+        /// Weight of self-imitation: each RL step also does SFT on up to prompts_per_step of the run's
+        /// earlier successes, preferring rare ones, so that the policy doesn't lose them
+        /// (docs/algorithms.md). Try 0.5, with entropy_bonus and advantage = "maxrl". 0: off.
+        #[range = 0.0..=100.0]
+        self_imitation: f64 = 0.0;
+        /// Largest coefficient of an adaptive entropy bonus. A group gets it only as far as it fails, and as
+        /// its entropy is below ln(completions_per_prompt) nats per completion (docs/algorithms.md). Try
+        /// 1.5, with self_imitation and advantage = "maxrl". 0: off.
+        #[range = 0.0..=100.0]
+        entropy_bonus: f64 = 0.0;
         /// How several rewards are combined. `sum_then_normalize`: advantages come from the
         /// weighted sum of the rewards, so a reward with high variance dominates.
         /// `normalize_then_sum` (GDPO): each reward is first normalised within the group, and the
@@ -782,7 +795,7 @@ section! {
         #[change = Never]
         optimizer: OptimizerName = OptimizerName::AdamW;
         /// Peak learning rate (the paper: 1e-6). Unset: derived from the model, and a third of that
-        /// after SFT steps or with lora.init_from.
+        /// after SFT steps or with lora.init_from. Otherwise algorithm.self_imitation or entropy_bonus halves it.
         #[range = positive_to(1.0)]
         lr: Option<f64> = None;
         /// Shape of the learning rate's decay after the warm-up.

@@ -58,6 +58,10 @@ pub fn find(step: &StepRecord, config: Option<&RunConfig>) -> Vec<String> {
         }
     }
 
+    if !config.is_some_and(RunConfig::explores) || is_sft {
+        fields.extend(["learner.completions_imitated", "learner.entropy_coef"]);
+    }
+
     // A measurement of these is never 0.
     for (field, value) in [
         ("completion_tokens_max", step.completion_tokens_max.into()),

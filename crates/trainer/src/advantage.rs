@@ -18,6 +18,9 @@
 //! - [`Advantage::WhitenedLeaveOneOut`]: the leave-one-out advantages, divided by their standard
 //!   deviation over the batch: TRL's RLOO with `normalize_advantages`. It differs from `Whitened`
 //!   if rewards are nearly equal, or if groups have different numbers of scored completions.
+//! - [`Advantage::MaxRl`]: `A = (r - mean) / (mean - min)`. For rewards of 0 and 1, this is MaxRL's
+//!   `(r - mean) / mean` (arXiv 2602.02710), the gradient of the logarithm of the pass rate. Measuring
+//!   from the group's minimum keeps `A` between -1 and `n - 1` for any reward, even a negative one.
 
 use tina_config::Advantage;
 
@@ -43,7 +46,7 @@ pub fn advantages(rewards: &[Vec<Option<f64>>], scale: Advantage) -> Vec<Vec<f64
 /// normalises over the whole batch.
 fn batch_divisor(rewards: &[Vec<Option<f64>>], scale: Advantage) -> f64 {
     match scale {
-        Advantage::Group | Advantage::Unscaled | Advantage::LeaveOneOut => 1.0,
+        Advantage::Group | Advantage::Unscaled | Advantage::LeaveOneOut | Advantage::MaxRl => 1.0,
         Advantage::Batch => {
             let all: Vec<f64> = rewards
                 .iter()
@@ -72,6 +75,11 @@ fn batch_divisor(rewards: &[Vec<Option<f64>>], scale: Advantage) -> f64 {
 fn group_divisor(scored: &[f64], scale: Advantage) -> f64 {
     match scale {
         Advantage::Group => std(scored) + STD_EPSILON,
+        Advantage::MaxRl => {
+            let lowest = scored.iter().copied().fold(f64::INFINITY, f64::min);
+            // Rewards that differ only by rounding must not get full advantages.
+            (mean(scored) - lowest).max(STD_EPSILON)
+        }
         Advantage::LeaveOneOut | Advantage::WhitenedLeaveOneOut => {
             (scored.len() - 1) as f64 / scored.len() as f64
         }
@@ -144,6 +152,19 @@ mod tests {
                 -0.25 / 0.5001,
             ],
         );
+    }
+
+    #[test]
+    fn maxrl_divides_by_the_pass_rate_on_any_scale() {
+        for (low, high) in [(0.0, 1.0), (-1.0, 1.0), (5.0, 14.0), (-3.0, -2.5)] {
+            let rewards = [Some(high), Some(low), None, Some(low), Some(low)];
+            close(
+                &group_advantages(&rewards, Advantage::MaxRl),
+                &[3.0, -1.0, 0.0, -1.0, -1.0],
+            );
+        }
+        let rounded = group_advantages(&[Some(0.1 + 0.2), Some(0.3)], Advantage::MaxRl);
+        close(&rounded, &[0.0, 0.0]);
     }
 
     #[test]

@@ -40,6 +40,8 @@ fn group(id: u64) -> TrainingGroup {
     TrainingGroup {
         group_id: id,
         held_out: false,
+        imitated: false,
+        entropy_coef: 0.0,
         prompt_tokens: vec![1, 2, 3],
         completions: vec![completion(id, 1, &[4, 5]), completion(id, 0, &[6])],
         params: Some(SamplingParams {

@@ -117,8 +117,13 @@ fn the_learner_finds_the_sampled_log_probs_and_counts_tokens_with_a_choice() {
     }
     let batch = Batch {
         version: run.version.clone(),
-        groups: vec![Group { id: 1, samples }],
+        groups: vec![Group {
+            id: 1,
+            samples,
+            entropy_coef: 0.0,
+        }],
         held_out: Vec::new(),
+        imitated: Vec::new(),
     };
     let result = run.step(&batch, &Progress::default()).unwrap();
     let metrics = result.metrics.unwrap();

@@ -129,6 +129,8 @@ fn wire(batch: &Batch) -> Vec<TrainingGroup> {
     let group = |group: &crate::batch::Group| TrainingGroup {
         group_id: group.id,
         held_out: false,
+        imitated: false,
+        entropy_coef: 0.0,
         prompt_tokens: group.samples[0].sequences[0].prompt.to_vec(),
         completions: group
             .samples

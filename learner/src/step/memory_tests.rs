@@ -80,6 +80,7 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
         };
         Group {
             id: u64::from(g),
+            entropy_coef: 0.0,
             samples: (0..15).map(sample).collect(),
         }
     };
@@ -91,6 +92,7 @@ fn measure(smol: bool, dtype: Dtype, kept: usize, kl_beta: f64) -> (usize, usize
         version: run.version.clone(),
         groups,
         held_out: Vec::new(),
+        imitated: Vec::new(),
     };
     for _ in 0..2 {
         batch.version = run.version.clone();

@@ -190,6 +190,7 @@ fn a_step_makes_the_rewarded_completion_likelier_and_the_other_less() {
     };
     let group = Group {
         id: 1,
+        entropy_coef: 0.0,
         samples: vec![
             sample(0, &good, &before.0, 1.0),
             sample(1, &bad, &before.1, 0.0),
@@ -199,6 +200,7 @@ fn a_step_makes_the_rewarded_completion_likelier_and_the_other_less() {
         version: trainer.version.clone(),
         groups: vec![group],
         held_out: Vec::new(),
+        imitated: Vec::new(),
     };
     let result = trainer.step(&batch, &Progress::default()).unwrap();
     let after = (all(&trainer, &good), all(&trainer, &bad));
@@ -293,6 +295,7 @@ fn held_out_examples_are_measured_after_the_step_and_not_trained_on() {
         version: plain.version.clone(),
         groups: held_out,
         held_out: Vec::new(),
+        imitated: Vec::new(),
     };
     let expected = plain
         .step(&next, &Progress::default())

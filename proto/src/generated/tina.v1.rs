@@ -953,6 +953,13 @@ pub struct StepMetrics {
     /// SFT step, and for SFT steps that an evaluation follows.
     #[prost(double, optional, tag = "27")]
     pub held_out_loss: ::core::option::Option<f64>,
+    /// The successes of earlier steps that algorithm.self_imitation trained on. Of the other metrics,
+    /// only the gradient norm, tokens_forwarded and the times include them.
+    #[prost(uint32, tag = "28")]
+    pub completions_imitated: u32,
+    /// The mean of TrainingGroup.entropy_coef over the batch.
+    #[prost(double, tag = "29")]
+    pub entropy_coef: f64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LearnerCommand {
@@ -1000,7 +1007,7 @@ pub struct LearnerWelcome {
 pub struct BeginStep {
     #[prost(message, optional, tag = "1")]
     pub version: ::core::option::Option<PolicyVersion>,
-    /// The number of groups to train on. Held-out groups don't count.
+    /// The number of groups to train on. Held-out and imitated groups don't count.
     #[prost(uint32, tag = "2")]
     pub groups: u32,
     /// All versions that sampled tokens of this batch. A completion may name no other.
@@ -1028,6 +1035,12 @@ pub struct TrainingGroup {
     /// The group isn't trained on. It only counts towards StepMetrics.held_out_loss.
     #[prost(bool, tag = "5")]
     pub held_out: bool,
+    /// The group is one success of an earlier step, for algorithm.self_imitation. It has no advantage.
+    #[prost(bool, tag = "6")]
+    pub imitated: bool,
+    /// The part of algorithm.entropy_bonus that this group gets.
+    #[prost(double, tag = "7")]
+    pub entropy_coef: f64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TrainingCompletion {

@@ -166,11 +166,17 @@ impl EventLoop {
 
         let mut prompts = self.prompts.for_groups(&done.groups);
         let step = done.record.step;
-        let update = UpdateRecord {
+        let mut update = UpdateRecord {
             probe_tokens: self.shared.spec.probe_tokens.clone(),
             advantages: take(&mut done.advantages),
+            program_digests: self.scoring_inputs.programs.to_json(),
+            rows_digest: self.scoring_inputs.rows_digest.clone(),
             ..self.current_batch(step, &done.groups).record()
         };
+        self.exploration
+            .apply(&self.config, step, &mut update, &done.groups);
+        self.exploration
+            .add_step(&self.config, step, &update, &done.groups);
         self.write(JournalWrite::Update(step, update));
 
         // The journal keeps the rewards for which these groups were replaced, so that a resume replaces them too.
@@ -297,6 +303,8 @@ impl EventLoop {
         let batch = self.current_batch(step, &groups);
         let mut record = batch.record();
         record.groups.extend(batch.held_out_groups());
+        self.exploration
+            .apply(&self.config, step, &mut record, &groups);
         self.add_prompts_to_provenance(step);
 
         let (begin, messages) = batch::messages(record, &groups, version);

@@ -29,6 +29,7 @@ use crate::{
         Evaluation, PreparedRun, RunMode, Training, caller::Caller, episodes::Episodes, plan,
         policies::Policies, prompts::Prompts, provenance, reporter::Reporter, roles::Roles, suites,
     },
+    exploration::{self, Exploration, ScoringInputs},
     services::Shared,
     store::{StoreUploader, UploadTask},
     trackers::{TrackerTasks, Trackers},
@@ -57,6 +58,8 @@ struct TrainingParts {
     sft_schedule: SftSchedule,
     caller: Option<Caller>,
     advantage_function: Option<AdvantageFunction>,
+    exploration: Exploration,
+    scoring_inputs: ScoringInputs,
     initial_model_digest: Option<String>,
     uploader: Option<StoreUploader>,
     trackers: Trackers,
@@ -95,6 +98,13 @@ impl ModeParts {
         let advantage_function =
             AdvantageFunction::load(config, Some(folder.log("advantage"))).await?;
         let journal = &channels.shared.journal;
+        let history = &training.history;
+        let scoring_inputs = ScoringInputs {
+            programs: history.programs.clone(),
+            rows_digest: training.record.origin.rows_digest.clone(),
+        };
+        let exploration = exploration::restore(journal, &history.settings, &scoring_inputs).await?;
+
         let origin = &training.record.origin;
         let results = channels.results.clone();
         let adapters =
@@ -110,6 +120,8 @@ impl ModeParts {
             programs: training.history.programs,
             training: TrainingParts {
                 advantage_function,
+                exploration,
+                scoring_inputs,
                 settings: training.history.settings,
                 sft_schedule: training.sft_schedule,
                 caller: training.caller,
@@ -191,6 +203,8 @@ impl EventLoop {
             caller: training.caller,
             scorer: scorer.clone(),
             advantage_function: training.advantage_function,
+            exploration: training.exploration,
+            scoring_inputs: training.scoring_inputs,
             failures: FailureTracker::default(),
             controls: Controls::default(),
             in_training: (0, Vec::new()),

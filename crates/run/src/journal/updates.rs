@@ -32,6 +32,15 @@ pub struct UpdateRecord {
     /// The learner's advantage of each completion, in the order of the batch. SFT has none.
     #[prost(double, repeated, tag = "4")]
     pub advantages: Vec<f64>,
+    /// The earlier successes that `algorithm.self_imitation` added, each in the form of an SFT target.
+    #[prost(message, repeated, tag = "5")]
+    pub imitated: Vec<v1::TrainingGroup>,
+    /// The digests of the program files that scored the step, as JSON.
+    #[prost(string, tag = "6")]
+    pub program_digests: String,
+    /// The digest of the dataset's fields that rewards read.
+    #[prost(string, tag = "7")]
+    pub rows_digest: String,
 }
 
 impl UpdateRecord {

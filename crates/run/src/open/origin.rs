@@ -28,7 +28,7 @@ pub struct Origin {
     /// The digests of the teacher's model and adapter, as far as this machine has their files.
     pub teacher_digests: [Option<String>; 2],
     /// The digest of the rows' other fields that rewards read, such as tests.
-    rows_digest: String,
+    pub rows_digest: String,
     /// What the adapter of `lora.init_from` was trained on. That adapter may be deleted later.
     pub initial_adapter: Option<Provenance>,
 }

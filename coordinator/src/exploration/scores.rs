@@ -1,0 +1,97 @@
+//! Exploration goes by a completion's score, which is its `eval.reward`. The sum of all rewards would
+//! make a success of a wrong answer that is merely shorter or better formatted than the rest of its group.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tina_config::RunConfig;
+use tina_results::{
+    Completion, Group,
+    outcome::{Outcome, deciding_reward},
+};
+
+/// Scores that differ by less than this fraction differ only by rounding.
+const ROUNDING_ERROR: f64 = 1e-9;
+
+/// Summarises some scores of one reward, at least one.
+#[derive(Clone, Debug)]
+pub(super) struct Scores {
+    pub(super) reward: Arc<str>,
+    pub(super) lowest: f64,
+    pub(super) highest: f64,
+    sum: f64,
+    count: usize,
+}
+
+impl Scores {
+    /// Returns `None` if no completion has a score.
+    pub(super) fn of_group(config: &RunConfig, group: &Group) -> Option<Self> {
+        let values = Vec::from_iter(group.iter().filter_map(|one| score(config, one)));
+        let reward = group
+            .iter()
+            .find_map(|one| deciding_reward(&one.rewards, Some(config)));
+        Some(Self {
+            // An environment may leave out the metric that `eval.reward` names, which counts as 0.
+            reward: match reward {
+                Some(reward) => reward.name.clone(),
+                None => config.eval.reward.as_deref()?.into(),
+            },
+            lowest: values.iter().copied().reduce(f64::min)?,
+            highest: values.iter().copied().reduce(f64::max)?,
+            sum: values.iter().sum(),
+            count: values.len(),
+        })
+    }
+
+    pub(super) fn mean(&self) -> f64 {
+        self.sum / self.count as f64
+    }
+
+    pub(super) fn span(&self) -> f64 {
+        excess(self.highest, self.lowest)
+    }
+}
+
+/// Mixed datasets may each have their own reward, with its own scale.
+pub(super) type ScoresByReward = BTreeMap<Arc<str>, Scores>;
+
+pub(super) fn by_reward(parts: impl Iterator<Item = Scores>) -> ScoresByReward {
+    let mut merged = ScoresByReward::new();
+    for part in parts {
+        if let Some(whole) = merged.get_mut(&part.reward) {
+            whole.lowest = whole.lowest.min(part.lowest);
+            whole.highest = whole.highest.max(part.highest);
+            whole.sum += part.sum;
+            whole.count += part.count;
+        } else {
+            merged.insert(part.reward.clone(), part);
+        }
+    }
+    merged
+}
+
+pub(super) fn of_batch(config: &RunConfig, batch: &[Group]) -> ScoresByReward {
+    by_reward(
+        batch
+            .iter()
+            .filter_map(|group| Scores::of_group(config, group)),
+    )
+}
+
+pub(super) fn score(config: &RunConfig, completion: &Completion) -> Option<f64> {
+    if !completion.judged {
+        return None;
+    }
+    let value = Outcome::from_completion(completion, Some(config)).reward?;
+    // The journal's JSON may change the last bit of an f64, which a resumed run must not notice.
+    Some((value as f32).clamp(f32::MIN, f32::MAX).into())
+}
+
+/// Returns by how much `score` exceeds `other`, or 0 if it doesn't.
+pub(super) fn excess(score: f64, other: f64) -> f64 {
+    let difference = score - other;
+    if difference > ROUNDING_ERROR * score.abs() {
+        difference
+    } else {
+        0.0
+    }
+}

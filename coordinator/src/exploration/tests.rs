@@ -1,0 +1,139 @@
+use std::{path::Path, sync::Arc};
+
+use tina_proto::v1;
+use tina_results::RewardValue;
+
+use super::*;
+
+fn config() -> RunConfig {
+    let text = "run.name = 't'\nmodel.source = 'hf:a/b'\ndata.source = 'arithmetic:add1'\nreward = [{kind = 'numeric', name = 'r'}]\n\
+                algorithm = {self_imitation = 0.5, entropy_bonus = 2}";
+    RunConfig::parse(text, "test", Path::new("/"), &[], |_, _| ()).unwrap()
+}
+
+/// Each completion is one token, which is its index, with a surprisal of `nats`.
+fn group(reward: &str, scores: [f64; 4], nats: f32) -> Group {
+    let mut group = Vec::new();
+    for (index, score) in (0..).zip(scores) {
+        let version = Some(v1::PolicyVersion::new(0, [0; 32]));
+        let mut completion = Completion::new(v1::Completion {
+            tokens: vec![index],
+            logprobs: vec![-nats],
+            finish_reason: v1::FinishReason::Stop.into(),
+            versions: vec![v1::VersionSpan { start: 0, version }],
+            ..Default::default()
+        })
+        .unwrap();
+        completion.rewards = vec![RewardValue {
+            name: reward.into(),
+            value: Some(score),
+            ..Default::default()
+        }];
+        if reward != "r" {
+            completion.rewards.push(RewardValue {
+                name: "r".into(),
+                is_inapplicable: true,
+                ..Default::default()
+            });
+        }
+        // Another reward favours the later completions, whether they are correct or not.
+        completion.reward = score + f64::from(index);
+        (completion.judged, completion.correct) = (true, score >= 1.0);
+        group.push(Arc::new(completion));
+    }
+    group
+}
+
+fn record(
+    exploration: &Exploration,
+    config: &RunConfig,
+    step: u64,
+    batch: &[Group],
+) -> UpdateRecord {
+    let mut record = UpdateRecord {
+        groups: vec![v1::TrainingGroup::default(); batch.len()],
+        ..Default::default()
+    };
+    exploration.apply(config, step, &mut record, batch);
+    record
+}
+
+fn coefficients(batch: &[Group]) -> Vec<f64> {
+    let groups = record(&Exploration::default(), &config(), 1, batch).groups;
+    Vec::from_iter(
+        groups
+            .iter()
+            .map(|group| (group.entropy_coef * 1e4).round() / 1e4),
+    )
+}
+
+/// Trains one step on each of the `earlier` groups, and checks how often each token is then imitated.
+#[track_caller]
+fn assert_draws(earlier: &[[f64; 4]], present: f64, expected: [f64; 4]) {
+    let (config, mut exploration) = (config(), Exploration::default());
+    for (step, scores) in (1..).zip(earlier) {
+        let batch = [group("r", *scores, 0.0)];
+        let record = record(&exploration, &config, step, &batch);
+        exploration.add_step(&config, step, &record, &batch);
+    }
+
+    let mut shares = [0.0; 4];
+    let batch = [group("r", [present; 4], 0.0)];
+    for step in 1000..3000 {
+        for drawn in record(&exploration, &config, step, &batch).imitated {
+            shares[drawn.completions[0].completion.as_ref().unwrap().tokens[0] as usize] +=
+                1.0 / 2000.0;
+        }
+    }
+    for (share, expected) in shares.iter().zip(expected) {
+        assert!((share - expected).abs() <= 0.15 * expected, "{shares:?}");
+    }
+}
+
+const SCALES: [(f64, f64); 3] = [(0.0, 1.0), (5.0, 14.0), (-3.0, -0.1)];
+const RARE: [f64; 4] = [1.0, 0.0, 0.0, 0.0];
+
+#[test]
+fn the_bonus_goes_to_groups_that_fail_and_repeat_themselves() {
+    for (low, high) in SCALES {
+        let batch = [
+            group("r", [low; 4], 0.0),
+            group("r", [low; 4], 2f32.ln()),
+            group("r", [low; 4], 250.0),
+            group("r", [low, high, high, high], 0.0),
+            group("r", [high; 4], 0.0),
+            group("of another dataset", [0.0, 0.0, 100.0, 100.0], 0.0),
+        ];
+        assert_eq!(coefficients(&batch), [2.0, 1.0, 0.0, 0.5, 0.0, 1.0]);
+    }
+    assert_eq!(coefficients(&[group("r", [0.0; 4], 0.0)]), [2.0]);
+    assert_eq!(coefficients(&[group("r", [1.0; 4], 0.0)]), [0.0]);
+}
+
+#[test]
+fn successes_are_drawn_by_their_failures_per_success_on_any_scale() {
+    for (low, high) in SCALES {
+        let earlier = [
+            [high, low, low, low],
+            [high, high, low, low],
+            [low; 4],
+            [high; 4],
+        ];
+        assert_draws(&earlier, low, [0.75, 0.25, 0.0, 0.0]);
+    }
+}
+
+#[test]
+fn a_success_that_the_policy_has_outgrown_is_not_drawn() {
+    assert_draws(&[RARE, [0.0, 0.4, 0.0, 0.0]], 0.5, [1.0, 0.0, 0.0, 0.0]);
+}
+
+#[test]
+fn a_lone_success_fades_and_expires() {
+    let mut earlier = vec![RARE];
+    earlier.resize(12, [0.0; 4]);
+    assert_draws(&earlier, 0.0, [0.25, 0.0, 0.0, 0.0]);
+
+    earlier.resize(window_steps(&config()) as usize + 1, [0.0; 4]);
+    assert_draws(&earlier, 0.0, [0.0; 4]);
+}
