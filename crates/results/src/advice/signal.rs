@@ -5,6 +5,7 @@ use tina_proto::v1::NoSignal;
 
 use crate::{
     advice::{
+        entropy_collapse,
         history::History,
         mode_collapse::few_answers,
         notes::{Cause, Note, SOLVED, percent, reward_mean},
@@ -90,8 +91,17 @@ fn reached_top(history: &History<'_>) -> Option<String> {
         .then_some(highest)
 }
 
-/// Says what the groups without a signal have in common.
+/// Explains the groups without a signal. The examples are only blamed if the policy still explores.
 pub(super) fn equal_rewards(history: &History<'_>) -> Note {
+    let note = by_correctness(history);
+    if note.cause == Cause::TooEasy {
+        return note;
+    }
+    entropy_collapse::note(history).unwrap_or(note)
+}
+
+/// Says what the groups without a signal have in common.
+fn by_correctness(history: &History<'_>) -> Note {
     let share = history
         .mean(|step| step.groups_without_signal)
         .unwrap_or(0.0);

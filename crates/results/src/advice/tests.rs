@@ -323,3 +323,42 @@ fn a_late_collapse_and_a_slow_decline_are_found_despite_the_noise() {
         assert!(first_alarm(&decline).is_some(), "{seed}");
     }
 }
+
+/// Returns 100 steps, of which the last 60 have the given entropy and share of all-wrong groups.
+fn stalling_run(entropy: f64, all_wrong: f64) -> Vec<StepRecord> {
+    let record = |number| {
+        let (entropy, all_wrong) = if number > 40 {
+            (entropy, all_wrong)
+        } else {
+            (0.3, 0.4)
+        };
+        StepRecord {
+            step: number,
+            accuracy: Some(0.1),
+            groups_all_wrong: Some(all_wrong),
+            groups_without_signal: all_wrong,
+            learner: Some(StepMetrics {
+                entropy,
+                ..Default::default()
+            }),
+            ..step("4", 0.1, 1.0)
+        }
+    };
+    (1..=100).map(record).collect()
+}
+
+#[test]
+fn a_stall_is_blamed_on_the_policy_only_if_its_entropy_has_fallen() {
+    let note = |entropy, all_wrong, sets| {
+        notes(&stalling_run(entropy, all_wrong), &[], Some(&config(sets))).concat()
+    };
+    let collapse = note(0.03, 0.9, &[]);
+    assert!(collapse.contains("from 0.30 to 0.03"), "{collapse}");
+
+    let (_, settings) = collapse.split_once("@25 --set ").expect(&collapse);
+    let settings = Vec::from_iter(settings.split(" --set "));
+    assert!(config(&settings).explores());
+    assert!(note(0.03, 0.9, &settings).contains("easier examples"));
+    assert!(note(0.3, 0.9, &[]).contains("easier examples"));
+    assert_eq!(note(0.03, 0.4, &[]), "");
+}
