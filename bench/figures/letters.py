@@ -25,7 +25,7 @@ def train(experiment: Experiment, seed: int) -> dict[str, dict[str, Any]]:
     second = data | {"run.seed": seed + STAGE_2_SEED_OFFSET, "lora.init_from": experiment.adapter(f"sft-{seed}")}
     return {
         "sft": experiment.train("count_letters/sft.toml", f"sft-{seed}", first),
-        "grpo": experiment.train("count_letters/grpo.toml", f"grpo-{seed}", second),
+        "grpo": experiment.train("count_letters/grpo.toml", f"grpo-{seed}", second | {"learner.lr": 1e-4}),
         "more": experiment.train("count_letters/more_sft.toml", f"more-{seed}", second),
     }
 
