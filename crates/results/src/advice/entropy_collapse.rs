@@ -47,6 +47,9 @@ pub(super) fn note(history: &History<'_>) -> Option<Note> {
         EXPLORATION_SETTINGS
             .map(|(key, value)| format!("algorithm.{key}={}", value.trim_matches('"'))),
     );
+    if config.algorithm.max_resamples > 0 {
+        settings.push("algorithm.max_resamples=0".to_owned());
+    }
     if config.sampling.temperature < 1.0 {
         settings.push("sampling.temperature=1.0".to_owned());
     }

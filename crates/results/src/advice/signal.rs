@@ -135,9 +135,12 @@ fn by_correctness(history: &History<'_>) -> Note {
         ));
     }
 
-    let can_resample = history
-        .config
-        .is_some_and(|config| config.algorithm.max_resamples == 0 && !config.scores_whole_steps());
+    // Dynamic sampling would replace the groups that get the largest entropy bonus.
+    let can_resample = history.config.is_some_and(|config| {
+        config.algorithm.max_resamples == 0
+            && config.algorithm.entropy_bonus == 0.0
+            && !config.scores_whole_steps()
+    });
     let skip = if can_resample {
         "replace such groups by dynamic sampling (algorithm.max_resamples)"
     } else {
