@@ -27,6 +27,7 @@ import gsm8k_360m
 import gsm8k_race
 import gym_tasks
 import layouts
+import learning
 import letters
 import long_sums
 import long_sums_controls
@@ -105,6 +106,8 @@ TABLES = {
     "mbpp": Table("docs/results.md", mbpp.measure, (mbpp.DATASET,)),
     "code_reward": Table("docs/ablations.md", code_reward.measure, code_reward.DATASETS),
     "letters": Table("docs/paper.md", letters.measure),
+    "learning_untuned": Table("docs/results.md", learning.measure_untuned),
+    "learning": Table("docs/results.md", learning.measure, (word_problems.DATASET,)),
     "ranks": Table("docs/paper.md", ablations.measure_ranks, ("asdiv.jsonl",)),
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
@@ -115,6 +118,7 @@ TABLES_THAT_NEED_PYTHON = {
     "code_reward",
     "gsm8k_race",
     "gym_tasks",
+    "learning_untuned",
     "linear_classifier",
     "paper_shape",
     "tasks",

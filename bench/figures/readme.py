@@ -104,6 +104,20 @@ def long_sums_row(docs: Path) -> list[str]:
     ]
 
 
+def countdown_row(docs: Path) -> list[str]:
+    table = read_table(docs / "results.md", "learning")
+    row = table.row("`countdown`")
+    return [
+        "[Countdown](docs/results.md#the-learning-benchmark), with [exploration](docs/algorithms.md#exploration)",
+        "135M",
+        percent(row["Before"]),
+        percent(row["Exploration"]),
+        str(len(numbers(row["Exploration"])[1:])),
+        duration(numbers(row["Minutes"])[-1]),
+        table.machine,
+    ]
+
+
 def base_accuracy(docs: Path, task: str) -> str:
     """Returns the base model's accuracy with room to finish, which a run's own token limit would understate."""
     return percent(read_table(docs / "results.md", "token_limit").row(task)["Accuracy (%)"])
@@ -221,6 +235,7 @@ def grpo_block(docs: Path) -> str:
     head = ["Task", "Model", "Before GRPO", "After", "Seeds", "Time", "Hardware"]
     rows = [
         long_sums_row(docs),
+        countdown_row(docs),
         quickstart_row(docs),
         word_problems_row(docs),
         gsm8k_360m_row(docs),

@@ -1,0 +1,141 @@
+"""Defines the tasks of the learning benchmark. Each gets a folder with train.jsonl and test.jsonl."""
+
+import json
+import re
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import permutations, product
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import gym_tasks
+from experiments import EXAMPLES, Experiment
+
+ASDIV = "asdiv.jsonl"
+ASDIV_PROMPT = (
+    "Q: Tom has 5 apples and eats 2. How many are left?\nA: 5 - 2 = 3\n"
+    "Q: 4 bags hold 3 pens each. How many pens?\nA: 4 * 3 = 12\nQ: {question}\nA:"
+)
+TEST_EXAMPLES = 200
+Row = dict[str, Any]
+Settings = dict[str, object]
+
+
+@dataclass
+class Task:
+    name: str
+    config: str
+    steps: int
+    # This writes the datasets if they are missing, and returns the keys that differ from the example's config.
+    prepare: Callable[[Experiment, Path], Settings]
+    seeds: tuple[int, ...] = (1,)
+    default_lr: float = 1.5e-4
+    sft_settings: Settings = field(default_factory=dict)
+
+
+def read_rows(path: Path) -> list[Row]:
+    return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
+
+
+def write_splits(folder: Path, rows: list[Row]) -> None:
+    if folder.exists():
+        return
+    folder.mkdir()
+    for name, part in (("test", rows[:TEST_EXAMPLES]), ("train", rows[TEST_EXAMPLES:])):
+        (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in part), "utf-8")
+
+
+def make_data(example: str, folder: Path) -> None:
+    if not folder.exists():
+        subprocess.run([sys.executable, EXAMPLES / example / "make_data.py", folder], check=True)
+
+
+def prepare_countdown(_: Experiment, folder: Path) -> Settings:
+    make_data("countdown", folder)
+    return {}
+
+
+def prepare_letters(experiment: Experiment, folder: Path) -> Settings:
+    """All runs start from the same SFT adapter."""
+    whole = folder.with_name("letters-whole")
+    make_data("count_letters", whole)
+    write_splits(folder, read_rows(whole / "test.jsonl")[:TEST_EXAMPLES] + read_rows(whole / "train.jsonl"))
+
+    settings: Settings = {"model.dtype": "auto"}
+    data: Settings = {"data.source": folder / "train.jsonl", "data.held_out_source": whole / "validation.jsonl"}
+    experiment.train("count_letters/sft.toml", "letters-start", settings | data | {"eval.after": "false"})
+    return settings | {
+        "lora.init_from": experiment.adapter("letters-start"),
+        "sft.steps": 0,
+        "algorithm.completions_per_prompt": 8,
+        "learner.beta2": 0.999,
+    }
+
+
+def equation(row: Row) -> str:
+    """Searches for an equation of two of the problem's numbers, as SFT's target. Without one, that is the answer."""
+    numbers = [int(digits) for digits in re.findall(r"\d+", row["problem"])]
+    for a, b in permutations(numbers, 2):
+        values = {"+": a + b, "-": a - b, "*": a * b, "/": a // b if b and a % b == 0 else None}
+        for sign, value in values.items():
+            if str(value) == row["answer"]:
+                return f"{a} {sign} {b} = {value}"
+    return str(row["answer"])
+
+
+def prepare_asdiv(experiment: Experiment, folder: Path) -> Settings:
+    write_splits(folder, [row | {"solution": equation(row)} for row in read_rows(experiment.data / ASDIV)])
+    return {"data.prompt_template": json.dumps(ASDIV_PROMPT), "reward": '[{kind = "numeric"}]'}
+
+
+def prepare_addition(_: Experiment, folder: Path) -> Settings:
+    pairs = product(range(10, 100), range(1, 10))
+    rows = [
+        {"question": f"What is {a} + {b}?", "answer": str(a + b), "solution": f"{a} + {b} = {a + b}"} for a, b in pairs
+    ]
+    Random(0).shuffle(rows)
+    write_splits(folder, rows)
+    return {
+        "data.system_prompt": '"Answer briefly."',
+        "reward": '[{kind = "numeric"}]',
+        "data.question_field": "question",
+    }
+
+
+def prepare_gym(experiment: Experiment, folder: Path) -> Settings:
+    gym_tasks.write_data(experiment, folder.name)
+    batch: Settings = {"algorithm.prompts_per_step": 4, "algorithm.completions_per_prompt": 16}
+    return gym_tasks.settings_of(experiment, folder.name) | batch
+
+
+def correct_constants(row: Row) -> list[str]:
+    """Lists the answers that are correct for a row. In Countdown, these are patterns such as `a + b - c`."""
+    if "solutions" not in row:
+        return [row["answer"]]
+    letters = dict(zip(re.findall(r"\d+", row["question"])[:3], "abc", strict=True))
+    return [" ".join(letters.get(word, word) for word in text.split()) for text in row["solutions"]]
+
+
+def constant_accuracy(folder: Path) -> float:
+    """Returns the test accuracy of always giving the answer that is most often correct in training."""
+    counts = Counter(answer for row in read_rows(folder / "train.jsonl") for answer in correct_constants(row))
+    [(best, _)] = counts.most_common(1)
+    test = read_rows(folder / "test.jsonl")
+    return sum(best in correct_constants(row) for row in test) / len(test)
+
+
+WORKED: Settings = {"sft.solution_field": "solution"}
+TASKS = [
+    Task("countdown", "countdown/train.toml", 240, prepare_countdown, seeds=(1, 2, 3)),
+    Task("letters", "count_letters/sft.toml", 20, prepare_letters, default_lr=5e-5),
+    Task("asdiv", "countdown/train.toml", 40, prepare_asdiv, sft_settings=WORKED | {"sampling.max_tokens": 48}),
+    Task("addition", gym_tasks.CONFIG, 8, prepare_addition, sft_settings=WORKED),
+]
+# No setting may be chosen on these tasks.
+UNTUNED_TASKS = [
+    Task(name, gym_tasks.CONFIG, 30, prepare_gym) for name in ("number_sequence", "chain_sum", "calendar_arithmetic")
+]
