@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import mbpp
-from experiments import EXAMPLES, Experiment, table
+from experiments import EXAMPLES, Experiment, read_jsonl, table
 
 DATASETS = (mbpp.DATASET, "sanitized-mbpp.json", "HumanEval.jsonl")
 HARNESS = """
@@ -29,10 +29,6 @@ NAMESPACES = ["--unshare-user", "--unshare-pid", "--unshare-net", "--unshare-ipc
 class Case:
     row: dict[str, Any]
     completion: str
-
-
-def read_jsonl(path: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
 
 
 def tina_scores(experiment: Experiment, cases: list[Case]) -> list[dict[str, Any]]:

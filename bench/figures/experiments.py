@@ -5,7 +5,8 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,18 @@ def set_options(settings: dict[str, object]) -> list[str]:
 
 def percent(share: float) -> str:
     return f"{100 * share:.1f}"
+
+
+def read_jsonl(path: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
+
+
+def majority_accuracy(folder: Path, correct_answers: Callable[[dict[str, Any]], list[str]]) -> float:
+    """Returns the accuracy on test.jsonl of always giving the answer that is most often correct in train.jsonl."""
+    counts = Counter(answer for row in read_jsonl(folder / "train.jsonl") for answer in correct_answers(row))
+    [(best, _)] = counts.most_common(1)
+    test = read_jsonl(folder / "test.jsonl")
+    return sum(best in correct_answers(row) for row in test) / len(test)
 
 
 def difference_text(setting: dict[str, Any]) -> str:

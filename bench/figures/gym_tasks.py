@@ -6,10 +6,9 @@ first five on which the base model's validation accuracy is in `ACCURACY_RANGE` 
 
 import json
 import subprocess
-from collections import Counter
 from typing import Any
 
-from experiments import EXAMPLES, Experiment, percent, set_options, table
+from experiments import EXAMPLES, Experiment, majority_accuracy, percent, set_options, table
 
 TASK_COUNT = 5
 ACCURACY_RANGE = (0.05, 0.6)
@@ -93,23 +92,14 @@ def choose_tasks(experiment: Experiment) -> list[str]:
     return chosen
 
 
-def majority_accuracy(experiment: Experiment, task: str) -> float:
-    """Returns the test accuracy of always giving the most frequent answer of the training set."""
-    answers = {}
-    for split in ("train", "test"):
-        lines = (experiment.folder / task / f"{split}.jsonl").read_text("utf-8").splitlines()
-        answers[split] = [json.loads(line)["answer"] for line in lines]
-    [(most_frequent, _)] = Counter(answers["train"]).most_common(1)
-    return answers["test"].count(most_frequent) / len(answers["test"])
-
-
 def table_row(experiment: Experiment, task: str) -> list[str]:
     run = experiment.train(CONFIG, task, settings_of(experiment, task))
     options = set_options(settings_for_test_set(experiment, task))
     report: dict[str, Any] = experiment.evaluate(task, ["base", "latest"], options)
     before, after = (adapter["suites"][0]["pass_at_1"]["value"] for adapter in report["adapters"])
     gain = "{:+.1f} ({:+.1f} to {:+.1f})".format(*(100 * report["changes"][0][key] for key in ("value", "low", "high")))
-    accuracies = [percent(majority_accuracy(experiment, task)), percent(before), percent(after)]
+    majority = majority_accuracy(experiment.folder / task, lambda row: [row["answer"]])
+    accuracies = [percent(majority), percent(before), percent(after)]
     return [f"`{task}`", str(run["done"]), f"{run['seconds'] / 60:.1f}", *accuracies, gain]
 
 

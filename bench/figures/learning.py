@@ -5,8 +5,8 @@ from itertools import accumulate
 from statistics import fmean
 from typing import Any
 
-from experiments import Experiment, percent, table
-from learning_tasks import TASKS, UNTUNED_TASKS, Settings, Task, constant_accuracy, read_rows
+from experiments import Experiment, majority_accuracy, percent, read_jsonl, table
+from learning_tasks import TASKS, UNTUNED_TASKS, Settings, Task, correct_constants
 
 PLAIN: Settings = {"algorithm.advantage": "group", "algorithm.self_imitation": 0, "algorithm.entropy_bonus": 0}
 EXPLORATION: Settings = {
@@ -65,7 +65,7 @@ def task_settings(experiment: Experiment, task: Task) -> Settings:
         "run.steps": task.steps,
         "data.source": folder / "train.jsonl",
         "data.held_out_source": folder / "test.jsonl",
-        "data.held_out": len(read_rows(folder / "test.jsonl")),
+        "data.held_out": len(read_jsonl(folder / "test.jsonl")),
     }
 
 
@@ -120,7 +120,7 @@ def compare(experiment: Experiment, task: Task) -> tuple[list[str], list[float]]
 
     cells = [
         f"`{task.name}`, {task.steps} steps",
-        percent(constant_accuracy(experiment.folder / task.name)),
+        percent(majority_accuracy(experiment.folder / task.name, correct_constants)),
         percent(accuracy_before(experiment, task)),
         percent(train(experiment, task, "sft", task.seeds[0]).accuracy),
         *map(cell, (*plain.values(), exploring)),

@@ -4,7 +4,6 @@ import json
 import re
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import permutations, product
@@ -13,9 +12,10 @@ from random import Random
 from typing import Any
 
 import gym_tasks
-from experiments import EXAMPLES, Experiment
+import word_problems
+from experiments import EXAMPLES, Experiment, read_jsonl
+from prepare_data import write_jsonl
 
-ASDIV = "asdiv.jsonl"
 ASDIV_PROMPT = (
     "Q: Tom has 5 apples and eats 2. How many are left?\nA: 5 - 2 = 3\n"
     "Q: 4 bags hold 3 pens each. How many pens?\nA: 4 * 3 = 12\nQ: {question}\nA:"
@@ -37,16 +37,12 @@ class Task:
     sft_settings: Settings = field(default_factory=dict)
 
 
-def read_rows(path: Path) -> list[Row]:
-    return [json.loads(line) for line in path.read_text("utf-8").splitlines()]
-
-
 def write_splits(folder: Path, rows: list[Row]) -> None:
     if folder.exists():
         return
     folder.mkdir()
-    for name, part in (("test", rows[:TEST_EXAMPLES]), ("train", rows[TEST_EXAMPLES:])):
-        (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in part), "utf-8")
+    write_jsonl(folder / "test.jsonl", rows[:TEST_EXAMPLES])
+    write_jsonl(folder / "train.jsonl", rows[TEST_EXAMPLES:])
 
 
 def make_data(example: str, folder: Path) -> None:
@@ -63,7 +59,7 @@ def prepare_letters(experiment: Experiment, folder: Path) -> Settings:
     """All runs start from the same SFT adapter."""
     whole = folder.with_name("letters-whole")
     make_data("count_letters", whole)
-    write_splits(folder, read_rows(whole / "test.jsonl")[:TEST_EXAMPLES] + read_rows(whole / "train.jsonl"))
+    write_splits(folder, read_jsonl(whole / "test.jsonl")[:TEST_EXAMPLES] + read_jsonl(whole / "train.jsonl"))
 
     settings: Settings = {"model.dtype": "auto"}
     data: Settings = {"data.source": folder / "train.jsonl", "data.held_out_source": whole / "validation.jsonl"}
@@ -77,7 +73,7 @@ def prepare_letters(experiment: Experiment, folder: Path) -> Settings:
 
 
 def equation(row: Row) -> str:
-    """Searches for an equation of two of the problem's numbers, as SFT's target. Without one, that is the answer."""
+    """Returns SFT's target: an equation of two of the problem's numbers, or the bare answer if none fits."""
     numbers = [int(digits) for digits in re.findall(r"\d+", row["problem"])]
     for a, b in permutations(numbers, 2):
         values = {"+": a + b, "-": a - b, "*": a * b, "/": a // b if b and a % b == 0 else None}
@@ -88,7 +84,8 @@ def equation(row: Row) -> str:
 
 
 def prepare_asdiv(experiment: Experiment, folder: Path) -> Settings:
-    write_splits(folder, [row | {"solution": equation(row)} for row in read_rows(experiment.data / ASDIV)])
+    rows = read_jsonl(experiment.data / word_problems.DATASET)
+    write_splits(folder, [row | {"solution": equation(row)} for row in rows])
     return {"data.prompt_template": json.dumps(ASDIV_PROMPT), "reward": '[{kind = "numeric"}]'}
 
 
@@ -118,14 +115,6 @@ def correct_constants(row: Row) -> list[str]:
         return [row["answer"]]
     letters = dict(zip(re.findall(r"\d+", row["question"])[:3], "abc", strict=True))
     return [" ".join(letters.get(word, word) for word in text.split()) for text in row["solutions"]]
-
-
-def constant_accuracy(folder: Path) -> float:
-    """Returns the test accuracy of always giving the answer that is most often correct in training."""
-    counts = Counter(answer for row in read_rows(folder / "train.jsonl") for answer in correct_constants(row))
-    [(best, _)] = counts.most_common(1)
-    test = read_rows(folder / "test.jsonl")
-    return sum(best in correct_constants(row) for row in test) / len(test)
 
 
 WORKED: Settings = {"sft.solution_field": "solution"}
