@@ -1,7 +1,7 @@
 //! Rebuilds the state of exploration from the journal, so that a resumed or forked run trains as an
 //! uninterrupted one would.
 
-use tina_config::{Artifact, SettingChange};
+use tina_config::{Artifact, RunConfig, SettingChange};
 use tina_run::{
     journal::{Journal, JournalError, JournalReader, UpdateRecord},
     settings_history::{SettingsHistory, Stage},
@@ -40,6 +40,10 @@ pub(crate) async fn restore(
     settings: &SettingsHistory,
     inputs: &ScoringInputs,
 ) -> Result<Exploration, JournalError> {
+    if !settings.latest().is_some_and(RunConfig::explores) {
+        return Ok(Exploration::default());
+    }
+
     let (settings, inputs) = (settings.clone(), inputs.clone());
     journal
         .read(move |reader| read(reader, &settings, &inputs))
@@ -56,9 +60,6 @@ fn read(
         return Ok(exploration);
     };
     let config = &current.config;
-    if !config.explores() {
-        return Ok(exploration);
-    }
 
     let done = journal.steps_done()?;
     let expired = done.saturating_sub(window_steps(config));

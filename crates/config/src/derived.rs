@@ -9,13 +9,6 @@ const MAX_TOKENS: u32 = 512;
 /// The default micro-batch size in tokens on a CPU. On a GPU, the default is at least this large.
 pub const MICRO_BATCH_TOKENS: u32 = 1024;
 
-/// The keys of `[algorithm]` that keep a policy exploring, with their recommended values as TOML.
-pub const EXPLORATION_SETTINGS: [(&str, &str); 3] = [
-    ("advantage", "\"maxrl\""),
-    ("self_imitation", "0.5"),
-    ("entropy_bonus", "1.5"),
-];
-
 /// The defaults that were derived from a model.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Derived {

@@ -1,6 +1,5 @@
 //! Notices that a run has lost its learning signal because the policy stopped exploring.
 
-use tina_config::EXPLORATION_SETTINGS;
 use tina_proto::v1::StepRecord;
 
 use crate::advice::{
@@ -19,7 +18,7 @@ const MAX_SIGNAL_LEFT: f64 = 0.6;
 pub(super) fn note(history: &History<'_>) -> Option<Note> {
     let rescue = history.rescue?;
     let config = rescue.config;
-    // The remedy replaces the advantage, and its keys may be set already.
+    // The advice is useless if the run already explores, or if the user's function overrides `maxrl`.
     let is_tried = config.algorithm.self_imitation > 0.0 && config.algorithm.entropy_bonus > 0.0;
     if is_tried || config.algorithm.advantage_path.is_some() {
         return None;
@@ -43,15 +42,16 @@ pub(super) fn note(history: &History<'_>) -> Option<Note> {
     let has_fallen =
         |window: &&[StepRecord]| entropy(window).is_some_and(|nats| nats < HEALTHY * first);
     let before_fall = steps.windows(size).find(has_fallen)?[0].step - 1;
-    let mut settings = Vec::from(
-        EXPLORATION_SETTINGS
-            .map(|(key, value)| format!("algorithm.{key}={}", value.trim_matches('"'))),
-    );
+    let mut settings = vec![
+        "algorithm.advantage=maxrl",
+        "algorithm.self_imitation=0.5",
+        "algorithm.entropy_bonus=1.5",
+    ];
     if config.algorithm.max_resamples > 0 {
-        settings.push("algorithm.max_resamples=0".to_owned());
+        settings.push("algorithm.max_resamples=0");
     }
     if config.sampling.temperature < 1.0 {
-        settings.push("sampling.temperature=1.0".to_owned());
+        settings.push("sampling.temperature=1.0");
     }
     Some(Cause::EntropyCollapse.note(format!(
         "The policy has stopped exploring: its entropy fell from {first:.2} to {last:.2} nats per token, and {} of \
