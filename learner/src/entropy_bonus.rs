@@ -1,7 +1,7 @@
 //! Adds `algorithm.entropy_bonus` to the advantages of a group's tokens.
 //!
 //! The gradient of a position's entropy is a policy gradient whose reward is the token's surprisal, its
-//! negative log-prob, so the bonus needs no kernel and works on every backend. The baseline is the mean
+//! negative log-prob, so the bonus needs no code in any of the backends. The baseline is the mean
 //! surprisal among the completions with the same prefix. A position's bonuses therefore sum to 0, and
 //! a completion earns nothing for what it writes after it has parted from all the others.
 
@@ -73,7 +73,7 @@ impl EntropyBonus {
 
 impl Prefix {
     fn centred(&self, surprisal: f64) -> f64 {
-        // The same token may have other log-probs from another worker or policy version.
+        // If all chose the same token, its log-probs differ only by worker or policy version, which is noise.
         if self.children.len() < 2 || self.surprisals.is_empty() {
             return 0.0;
         }

@@ -12,7 +12,7 @@ use tina_results::{
 /// Scores that differ by less than this fraction differ only by rounding.
 const ROUNDING_ERROR: f64 = 1e-9;
 
-/// Summarises some scores of one reward, at least one.
+/// Summarises one or more scores of the same reward.
 #[derive(Clone, Debug)]
 pub(super) struct Scores {
     pub(super) reward: Arc<str>,

@@ -583,7 +583,7 @@ section! {
         /// (docs/algorithms.md). Try 0.5, with entropy_bonus and advantage = "maxrl". 0: off.
         #[range = 0.0..=100.0]
         self_imitation: f64 = 0.0;
-        /// Largest coefficient of an adaptive entropy bonus. A group gets it only as far as it fails, and as
+        /// Largest coefficient of an adaptive entropy bonus. A group gets more of it the more it fails, and the further
         /// its entropy is below ln(completions_per_prompt) nats per completion (docs/algorithms.md). Try
         /// 1.5, with self_imitation and advantage = "maxrl". 0: off.
         #[range = 0.0..=100.0]
