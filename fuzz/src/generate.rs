@@ -39,6 +39,7 @@ const NUMBERS: &[(&str, f64)] = &[
     ("group_id", ((1 << 25) + 1) as f64),
     // A batch needs a group to train on.
     ("group.held_out", 0.0),
+    ("group.imitated", 0.0),
     ("known.step", 0.0),
     ("logprobs", -0.5),
     ("max_sequence_tokens", MAX_TOKENS as f64),
