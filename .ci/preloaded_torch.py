@@ -88,13 +88,16 @@ def has_input_before_end(source: socket.socket, process: int) -> bool:
 def supervise_in_fork(connection: socket.socket) -> None:
     if os.fork() != 0:
         return
-    # A fork must never return, because it would remove the folder of the socket.
+    # A fork must never return, because it would remove the folder of the socket. Even printing can raise an
+    # exception, if a test has killed the process that reads standard error.
+    status = 1
     try:
         supervise(connection)
+        status = 0
     except BaseException:  # noqa: BLE001
         traceback.print_exc()
-        os._exit(1)
-    os._exit(0)
+    finally:
+        os._exit(status)
 
 
 def serve(command: list[str]) -> int:
