@@ -97,6 +97,32 @@ fn episodes_are_played_ahead_of_the_learner() {
 }
 
 #[test]
+fn a_fork_imitates_the_same_episodes_as_its_parent() {
+    let Some(bench) = bench() else { return };
+    let options = [
+        "--set=run.steps=3",
+        "--set=eval.problems=0",
+        "--set=algorithm.advantage=maxrl",
+        "--set=algorithm.self_imitation=0.5",
+        "--set=algorithm.entropy_bonus=1.5",
+    ];
+    bench.up("parent", &options).finish().summary();
+    assert!(
+        bench.steps("parent")[2]
+            .learner
+            .unwrap()
+            .completions_imitated
+            > 0
+    );
+
+    bench
+        .up("fork", &[&options[..], &["--from=parent@2"]].concat())
+        .finish()
+        .summary();
+    assert!(bench.final_adapter("fork") == bench.final_adapter("parent"));
+}
+
+#[test]
 fn environment_processes_are_killed_when_an_episode_fails() {
     let Some(bench) = bench() else { return };
     // Episodes with even ids return no reward. The others write to stderr until they are killed.

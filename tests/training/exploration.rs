@@ -5,7 +5,7 @@ use std::fs;
 
 use tina_proto::v1::StepMetrics;
 
-use crate::fixtures::Bench;
+use crate::fixtures::{Bench, FOR_GPUS};
 
 const SETTINGS: &str = "run.steps=6 algorithm.prompts_per_step=3 eval.problems=0 sampling.max_tokens=4 \
     sampling.regex=[a-e]1 learner.lr=1e-3 reward=[{kind='python',path='r.py'}] \
@@ -14,14 +14,18 @@ const GRADED: &str = "3 ** (ord('a') - ord(solution_str[0])) - 7 / 3";
 
 fn bench(score: &str) -> Bench {
     let bench = Bench::new();
+    prepare(&bench, score);
+    bench
+}
+
+fn prepare(bench: &Bench, score: &str) {
     bench.write_dice_weights();
     // Constrained decoding needs a tokenizer that maps its tokens to bytes.
     let path = bench.path("model/tokenizer.json");
     let tokenizer = fs::read_to_string(&path).unwrap();
     fs::write(path, tokenizer.replace("Fuse", "ByteFallback")).unwrap();
 
-    write_reward(&bench, score);
-    bench
+    write_reward(bench, score);
 }
 
 fn write_reward(bench: &Bench, score: &str) {
@@ -118,4 +122,47 @@ fn the_bonus_spreads_a_collapsed_policy_without_any_reward() {
         "lora.init_from=runs/a/adapters/latest learner.lr=3e-3 learner.full_entropy=true";
     let entropies = Vec::from_iter(train(&bench, "b", settings).iter().map(|step| step.entropy));
     assert!(entropies[5] > 1.2 * entropies[0], "{entropies:?}");
+}
+
+/// A run and its fork sample on the CPU from the same adapter, so their learners get the same batch.
+fn assert_gradient_is_that_of_the_cpu(bench: &Bench, device: &str, tolerance: f64) {
+    let expected = train(bench, "native", "--stop-after=3")[2];
+    assert!(has_explored(&[expected]), "{expected:?}");
+
+    let fork = format!(
+        "--from=native@2 --stop-after=3 learner.device={device} rollout.workers=[{{device='cpu'}}]"
+    );
+    let found = train(bench, "other", &fork)[2];
+    assert_eq!(
+        (found.completions_imitated, found.entropy_coef),
+        (expected.completions_imitated, expected.entropy_coef)
+    );
+    // Another backend rounds differently, whereas a fork on the CPU would give the same bits.
+    assert_ne!(found.grad_norm, expected.grad_norm, "{device} wasn't used");
+    assert!(
+        (found.grad_norm / expected.grad_norm - 1.0).abs() < tolerance,
+        "{found:?} {expected:?}"
+    );
+}
+
+/// `.ci/torch` selects modules of this name.
+mod torch {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs PyTorch"]
+    fn pytorch_computes_the_gradient_of_the_cpu() {
+        assert_gradient_is_that_of_the_cpu(&bench(GRADED), "torch:cpu", 1e-3);
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: the GPU emulator")]
+fn a_gpu_computes_the_gradient_of_the_cpu() {
+    let bench = Bench::new();
+    bench.write_model(FOR_GPUS);
+    prepare(&bench, GRADED);
+
+    assert_gradient_is_that_of_the_cpu(&bench, "cuda:0", 0.03);
+    bench.assert_no_gpu_faults();
 }
