@@ -435,6 +435,14 @@ pub(crate) fn describe_data(
         ));
     }
 
+    if let Some(name) = config.doubtful_eval_reward()
+        && config.explores()
+    {
+        note(format!(
+            "exploration measures success by the reward {name:?} alone; eval.reward selects another"
+        ));
+    }
+
     match ReferenceReport::new(config, data, false).error_message() {
         // SFT trains without rewards, so only its evaluations are affected.
         Some(message) if config.is_sft_only() => {

@@ -371,3 +371,61 @@ fn a_regex_reward_needs_no_reference_answers() {
     let message = refused(&config("kind = \"accuracy\""));
     assert!(message.contains("field \"answer\""), "{message}");
 }
+
+#[test]
+fn rl_explores_with_short_completions_and_one_reward() {
+    let bench = Bench::new();
+    let function = "def NAME(completions, **kwargs): return [0.0] * len(completions)\n";
+    fs::write(bench.path("one.py"), function).unwrap();
+    fs::write(
+        bench.path("two.py"),
+        function.replace("NAME", "tags") + function,
+    )
+    .unwrap();
+
+    for (question, answer, reward, explores) in [
+        ("What is 2{n} times 10?", "2{n}0", None, true),
+        (
+            "What is 2{n} times 10?",
+            "2{n}0",
+            Some("--reward=one.py"),
+            true,
+        ),
+        (
+            "What is 2{n} times 10?",
+            "2{n}0",
+            Some("--reward=two.py"),
+            false,
+        ),
+        (
+            "What is 2{n} times 10? Think step by step.",
+            "2{n}0",
+            Some("--reward=one.py"),
+            false,
+        ),
+        // This config gets a length penalty, and the next one uses SFT.
+        ("What is x + {n} over y?", r"\\frac{x+{n}}{y}", None, false),
+        (
+            "What is item {n} called?",
+            "the blue item number {n}",
+            None,
+            false,
+        ),
+    ] {
+        let row = format!(r#"{{"question": "{question}", "answer": "{answer}"}}"#);
+        write(&bench, "rows.jsonl", &row);
+        let mut init = vec!["init", "rows.jsonl", "--model=model", "--overwrite"];
+        init.extend(reward);
+        printed(&run(&bench, &init));
+
+        let resolved = printed(&run(&bench, &["check", "rows.toml"]));
+        for key in [
+            "\nadvantage = \"maxrl\"",
+            "\nself_imitation = 0.5",
+            "\nentropy_bonus = 1.5",
+            "\ntemperature = 1.0 ",
+        ] {
+            assert_eq!(resolved.contains(key), explores, "{row} {reward:?}: {key}");
+        }
+    }
+}

@@ -87,6 +87,8 @@ pub struct Draft {
     all_turns: bool,
     /// Whether the config disables the model's thinking mode.
     skips_thinking: bool,
+    /// Whether the model reasons before it answers.
+    reasons: bool,
     rewards: Rewards,
     /// Whether the user has named the reward, which then stays the only one.
     has_given_reward: bool,
@@ -266,6 +268,7 @@ impl Draft {
             schema: schema.map(|schema| schema.to_string()),
             all_turns: data.has_earlier_replies,
             skips_thinking: method.skips_thinking,
+            reasons: method.reasons,
             rewards: Rewards::choose(&found, &data.target.kind, out),
             has_given_reward: request.reward.is_some(),
             columns: found.columns,

@@ -35,6 +35,13 @@ pub(crate) struct Rewards {
 }
 
 impl Rewards {
+    pub(crate) fn count(&self) -> usize {
+        self.toml
+            .lines()
+            .filter(|line| *line == "[[reward]]")
+            .count()
+    }
+
     /// `config` is the path of the future config.
     pub(crate) fn choose(found: &Located, kind: &TargetKind, config: &Path) -> Self {
         if !kind.is_for_checker() {

@@ -1,5 +1,6 @@
 //! Renders a draft as a commented config.
 
+use tina_config::{RECOMMENDED_ENTROPY_BONUS, RECOMMENDED_SELF_IMITATION};
 use tina_kernels::matmul::has_fast_int8;
 use tina_reward::task::TaskName;
 use toml::Value;
@@ -29,7 +30,7 @@ impl Draft {
              [run]\nname = {}\n# Ctrl-C stops the run early and saves it; the same command with --resume continues it.\n\
              steps = {}\n\n\
              [model]\n# Larger models can learn harder tasks, but are slower.\nsource = {}\n{}\n\
-             [data]\n{}\n{}{}\
+             [data]\n{}\n{}{}{}\
              {}{}",
             text(&self.name),
             (self.sft.as_ref()).map_or(self.rl_steps, |schedule| schedule.steps as u64),
@@ -37,6 +38,7 @@ impl Draft {
             Self::dtype(),
             self.data(),
             self.sampling(),
+            self.rl_algorithm(),
             self.sft_sections(),
             self.rewards.toml,
             self.length_reward(),
@@ -216,11 +218,11 @@ impl Draft {
         }
     }
 
-    /// Renders sampling and batch settings, if the defaults don't suit the answers.
+    /// Renders sampling settings, if the defaults don't suit the answers.
     fn sampling(&self) -> String {
         let mut sampling = String::new();
-        if self.target.kind == TargetKind::Choice && self.sft.is_none() {
-            // With few possible answers, the policy collapses to always giving the same answer,
+        if self.explores() || (self.target.kind == TargetKind::Choice && self.sft.is_none()) {
+            // With short or few possible answers, the policy collapses to always giving the same answer,
             // unless a high temperature keeps it exploring.
             sampling += "# High enough for the model to keep exploring unlikely answers.\ntemperature = 1.0\n";
         }
@@ -244,17 +246,50 @@ impl Draft {
         if !sampling.is_empty() {
             sampling = format!("[sampling]\n{sampling}\n");
         }
-        let completions = match self.target.kind {
-            _ if self.trained_on < SHORT_ANSWER_PROMPTS || self.sft.is_some() => return sampling,
-            TargetKind::Choice => 16,
-            TargetKind::Number | TargetKind::MostlyNumber if self.limits.max_tokens.is_some() => 8,
-            _ => return sampling,
-        };
         sampling
-            + &format!(
-                "[algorithm]\n# Short answers are quick to sample, and a larger batch gives a better gradient.\n\
-                 prompts_per_step = {SHORT_ANSWER_PROMPTS}\ncompletions_per_prompt = {completions}\n\n"
-            )
+    }
+
+    /// Exploration was measured on small models' short completions. With a second reward, such as for the length or
+    /// the format, it could take the wrong one for success, and MaxRL would magnify it in unsolved groups.
+    fn explores(&self) -> bool {
+        let has_one_reward = self.rewards.count() == 1 && self.length_reward().is_empty();
+        self.sft.is_none() && self.is_small_model && !self.reasons && has_one_reward
+    }
+
+    /// Renders exploration and the batch size of an RL run.
+    fn rl_algorithm(&self) -> String {
+        let mut keys = String::new();
+        if self.explores() {
+            keys += &format!(
+                "# Exploration keeps GRPO from settling on its first solutions, but steps take longer (docs/algorithms.md).\n\
+                 # Remove these three keys for plain GRPO, or to compare losses as they were published.\n\
+                 advantage = \"maxrl\"\n\
+                 self_imitation = {RECOMMENDED_SELF_IMITATION}\n\
+                 entropy_bonus = {RECOMMENDED_ENTROPY_BONUS}\n"
+            );
+        }
+        if let Some(completions) = self.short_answer_group_size() {
+            keys += &format!(
+                "# Short answers are quick to sample, and a larger batch gives a better gradient.\n\
+                 prompts_per_step = {SHORT_ANSWER_PROMPTS}\ncompletions_per_prompt = {completions}\n"
+            );
+        }
+
+        if keys.is_empty() {
+            return keys;
+        }
+        format!("[algorithm]\n{keys}\n")
+    }
+
+    fn short_answer_group_size(&self) -> Option<usize> {
+        match self.target.kind {
+            _ if self.trained_on < SHORT_ANSWER_PROMPTS || self.sft.is_some() => None,
+            TargetKind::Choice => Some(16),
+            TargetKind::Number | TargetKind::MostlyNumber if self.limits.max_tokens.is_some() => {
+                Some(8)
+            }
+            _ => None,
+        }
     }
 
     /// Renders the config section for the length penalty. Tasks that need a short calculation get

@@ -1,5 +1,6 @@
 //! Notices that a run has lost its learning signal because the policy stopped exploring.
 
+use tina_config::{RECOMMENDED_ENTROPY_BONUS, RECOMMENDED_SELF_IMITATION};
 use tina_proto::v1::StepRecord;
 
 use crate::advice::{
@@ -42,11 +43,9 @@ pub(super) fn note(history: &History<'_>) -> Option<Note> {
     let has_fallen =
         |window: &&[StepRecord]| entropy(window).is_some_and(|nats| nats < HEALTHY * first);
     let before_fall = steps.windows(size).find(has_fallen)?[0].step - 1;
-    let mut settings = vec![
-        "algorithm.advantage=maxrl",
-        "algorithm.self_imitation=0.5",
-        "algorithm.entropy_bonus=1.5",
-    ];
+    let self_imitation = format!("algorithm.self_imitation={RECOMMENDED_SELF_IMITATION}");
+    let entropy_bonus = format!("algorithm.entropy_bonus={RECOMMENDED_ENTROPY_BONUS}");
+    let mut settings = vec!["algorithm.advantage=maxrl", &self_imitation, &entropy_bonus];
     if config.algorithm.max_resamples > 0 {
         settings.push("algorithm.max_resamples=0");
     }
