@@ -61,7 +61,7 @@ SCRIPTS = {
     ".ci/kernels --check": "*.cu *.cuh *.ptx .ci/kernels",
     ".ci/deny": "*Cargo.toml Cargo.lock deny.toml .ci/deny",
     CHECK_REFERENCES: "cli/* proto/* docs/commands.md docs/metrics.md .ci/metrics.ini .ci/references",
-    ".ci/python": "python/* bench/figures/* .ci/python .ci/run .ci/*changed.py .github/workflows/ci.yml",
+    ".ci/python": "python/* bench/figures/* .ci/* .github/workflows/ci.yml",
     ".ci/torch": "crates/torch/* crates/model/src/torch/* python/tests/with_torch/* tests/*/torch.rs .ci/*torch*",
 }
 LINUX_SCRIPTS = {".ci/scripts", ".ci/kernels --check", ".ci/torch"}

@@ -48,6 +48,9 @@ jobs:
         run: |
           sudo apt-get update && sudo apt-get install -y bubblewrap
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest@0.9.143
       # Without cargo-deny, `.ci/run` would skip the checks of licences and advisories.
       - run: .ci/deny --install
         if: matrix.part == 'lints'

@@ -55,6 +55,9 @@ jobs:
       - run: git config --system --add safe.directory '*'
       - name: Install Debian's packages
         run: apt-get update && apt-get install -y --no-install-recommends bubblewrap iproute2 python3-dev python3-venv
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest@0.9.143
       - uses: actions/setup-node@v6
         with:
           node-version: 24
@@ -62,9 +65,6 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - name: Build for the parts that expect a finished build
-        if: contains(fromJSON('["slurm", "kubernetes", "image"]'), matrix.part)
-        run: cargo build && cargo test --workspace --no-run
       - run: .ci/nightly "$PART"
         env:
           PART: ${{ matrix.part }}

@@ -3,7 +3,7 @@
 //! its adapter. A command may only refuse if something that it needs has really changed.
 //!
 //! `world` has the model and the operations, and `reference` computes the correct answers without
-//! Tina's commands. `TINA_SEQUENCES` sets the number of sequences, and `TINA_FIRST_SEQUENCE` the first seed.
+//! Tina's commands. `TINA_SEQUENCES` sets the number of sequences, and `TINA_FIRST_SEED` the first seed.
 
 mod reference;
 mod world;
@@ -61,7 +61,7 @@ fn play(seed: u64) -> Result<(), Vec<(Operation, &'static str)>> {
 #[test]
 fn every_command_refuses_clearly_or_answers_as_the_adapter_that_it_names() {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let first: u64 = setting("TINA_FIRST_SEQUENCE", 0);
+    let first: u64 = setting("TINA_FIRST_SEED", 0);
     let end = first + setting("TINA_SEQUENCES", 10);
     let next = AtomicU64::new(first);
     let work = || {

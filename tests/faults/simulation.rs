@@ -16,8 +16,8 @@ fn number(name: &str) -> Option<u64> {
 }
 
 /// Runs `check` once per seed. `TINA_SIMULATION_CLUSTERS` sets the number of seeds (default 3), and
-/// `TINA_SIMULATION_SEED` selects a single seed. With a single seed, `TINA_LOG=info` shows the logs
-/// of the simulated processes.
+/// `TINA_FIRST_SEED` the first. `TINA_SIMULATION_SEED` selects a single seed, for which `TINA_LOG=info`
+/// shows the logs of the simulated processes.
 fn for_each_seed(check: impl Fn(u64)) {
     if let Some(seed) = number("TINA_SIMULATION_SEED") {
         // The first test to get here installs the subscriber for all tests.
@@ -28,7 +28,8 @@ fn for_each_seed(check: impl Fn(u64)) {
         let _ = tracing_subscriber::registry().with(layer).try_init();
         return check(seed);
     }
-    for seed in 0..number("TINA_SIMULATION_CLUSTERS").unwrap_or(3) {
+    let first = number("TINA_FIRST_SEED").unwrap_or(0);
+    for seed in first..first + number("TINA_SIMULATION_CLUSTERS").unwrap_or(3) {
         check(seed);
     }
 }

@@ -483,7 +483,8 @@ fn check(seed: u64) {
     }
 }
 
-/// `TINA_SIMULATION_SEEDS` sets the number of random simulations, which is 100 by default.
+/// `TINA_SIMULATION_SEEDS` sets the number of random simulations, which is 100 by default, and
+/// `TINA_FIRST_SEED` the first seed.
 #[test]
 fn any_order_of_faults_ends_as_a_run_without_faults_would() {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
@@ -499,7 +500,8 @@ fn any_order_of_faults_ends_as_a_run_without_faults_would() {
     const WITHHELD_DUPLICATE: u64 = 1483;
     // With this seed, it sends a sample that a finished evaluation never had.
     const INVENTED_SAMPLE: u64 = 3355;
-    let seeds = 0..number("TINA_SIMULATION_SEEDS").unwrap_or(100);
+    let first = number("TINA_FIRST_SEED").unwrap_or(0);
+    let seeds = first..first + number("TINA_SIMULATION_SEEDS").unwrap_or(100);
     let regressions = [
         LOST_EVALUATION,
         PARTLY_STORED_BATCH,
