@@ -31,11 +31,12 @@ NUMBER = re.compile(r"(?:(?<![\w)])-)?\d+(?:,\d{3})*(?:\.\d+)?")
 
 @dataclass
 class Policy:
-    """An adapter of the run, with the config keys that change its prompt."""
+    """An adapter of a run, with the config keys that change its prompt."""
 
     name: str
     adapter: str
     prompt_keys: dict[str, str]
+    run: str = RUN
 
 
 @dataclass
@@ -72,7 +73,7 @@ def evaluate(experiment: Experiment, policy: Policy, suite: Path, limit: int | N
         options += ["--limit", str(limit)]
     # A JSON string is also a TOML string, so the prompts keep their line breaks and backslashes.
     options += set_options({key: json.dumps(text, ensure_ascii=False) for key, text in policy.prompt_keys.items()})
-    experiment.evaluate(RUN, [policy.adapter], options)
+    experiment.evaluate(policy.run, [policy.adapter], options)
 
     # The policies have different prompts, so `tina eval` can't pair their answers itself.
     select = """SELECT c.correct, c.text, p.gold, length(c.tokens) / 4

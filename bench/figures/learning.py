@@ -23,6 +23,8 @@ SHARED: Settings = {
     # A run that has stalled still gets all its completions.
     "run.max_steps_without_signal": 0,
     "eval.before": "false",
+    # The time limit of an example would end a run early on a slow machine.
+    "run.max_hours": 24,
 }
 # The comparison at equal minutes evaluates one of about this many adapters of a run.
 KEPT_ADAPTERS = 20
@@ -112,7 +114,7 @@ def compare(experiment: Experiment, task: Task) -> tuple[list[str], list[float]]
     best_first = max(run.accuracy for [run] in plain.values())
     for method, runs in plain.items():
         if runs[0].accuracy > best_first - CLEAR_LOSS:
-            runs.extend(train(experiment, task, method, seed) for seed in task.seeds[1:])
+            runs.extend(train(experiment, task, method, seed) for seed in task.seeds[1 : task.max_plain_seeds])
     better = max(plain.values(), key=mean_accuracy)
 
     exploring = [train(experiment, task, "exploration", seed) for seed in task.seeds]

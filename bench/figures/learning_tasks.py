@@ -6,13 +6,14 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import permutations, product
+from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import gym_tasks
 import word_problems
+from equation_search import find_equation
 from experiments import EXAMPLES, Experiment, read_jsonl
 from prepare_data import write_jsonl
 
@@ -33,6 +34,8 @@ class Task:
     # This writes the datasets if they are missing, and returns the keys that differ from the example's config.
     prepare: Callable[[Experiment, Path], Settings]
     seeds: tuple[int, ...] = (1,)
+    # Plain GRPO runs at two learning rates, so a slow task gives it only this many of the seeds.
+    max_plain_seeds: int = 3
     default_lr: float = 1.5e-4
     sft_settings: Settings = field(default_factory=dict)
 
@@ -67,25 +70,13 @@ def prepare_letters(experiment: Experiment, folder: Path) -> Settings:
     return settings | {
         "lora.init_from": experiment.adapter("letters-start"),
         "sft.steps": 0,
-        "algorithm.completions_per_prompt": 8,
         "learner.beta2": 0.999,
     }
 
 
-def equation(row: Row) -> str:
-    """Returns SFT's target: an equation of two of the problem's numbers, or the bare answer if none fits."""
-    numbers = [int(digits) for digits in re.findall(r"\d+", row["problem"])]
-    for a, b in permutations(numbers, 2):
-        values = {"+": a + b, "-": a - b, "*": a * b, "/": a // b if b and a % b == 0 else None}
-        for sign, value in values.items():
-            if str(value) == row["answer"]:
-                return f"{a} {sign} {b} = {value}"
-    return str(row["answer"])
-
-
 def prepare_asdiv(experiment: Experiment, folder: Path) -> Settings:
     rows = read_jsonl(experiment.data / word_problems.DATASET)
-    write_splits(folder, [row | {"solution": equation(row)} for row in rows])
+    write_splits(folder, [row | {"solution": find_equation(row["problem"], row["answer"])} for row in rows])
     return {"data.prompt_template": json.dumps(ASDIV_PROMPT), "reward": '[{kind = "numeric"}]'}
 
 
@@ -120,8 +111,16 @@ def correct_constants(row: Row) -> list[str]:
 WORKED: Settings = {"sft.solution_field": "solution"}
 TASKS = [
     Task("countdown", "countdown/train.toml", 240, prepare_countdown, seeds=(1, 2, 3)),
-    Task("letters", "count_letters/sft.toml", 20, prepare_letters, default_lr=5e-5),
-    Task("asdiv", "countdown/train.toml", 40, prepare_asdiv, sft_settings=WORKED | {"sampling.max_tokens": 48}),
+    Task("letters", "count_letters/sft.toml", 60, prepare_letters, seeds=(1, 2, 3), max_plain_seeds=1, default_lr=5e-5),
+    Task(
+        "asdiv",
+        "countdown/train.toml",
+        40,
+        prepare_asdiv,
+        seeds=(1, 2, 3),
+        max_plain_seeds=2,
+        sft_settings=WORKED | {"sampling.max_tokens": 48},
+    ),
     Task("addition", gym_tasks.CONFIG, 8, prepare_addition, sft_settings=WORKED),
 ]
 # No setting may be chosen on these tasks.

@@ -24,6 +24,7 @@ import dry_runs
 import gradient_filter
 import gsm8k
 import gsm8k_360m
+import gsm8k_exploration
 import gsm8k_race
 import gym_tasks
 import layouts
@@ -112,6 +113,7 @@ TABLES = {
     "ablations": Table("docs/paper.md", ablations.measure, ("asdiv.jsonl",)),
     "gsm8k": Table("docs/paper.md", gsm8k.measure, ("gsm8k_train.jsonl", "gsm8k_test.jsonl")),
     "gsm8k_360m": Table("docs/paper.md", gsm8k_360m.measure, (gsm8k_360m.CHECKOUT,)),
+    "gsm8k_exploration": Table("docs/paper.md", gsm8k_exploration.measure, (gsm8k_360m.CHECKOUT,)),
     "svamp": Table("docs/paper.md", gsm8k_360m.measure_svamp, (gsm8k_360m.CHECKOUT, gsm8k_360m.SVAMP)),
 }
 TABLES_THAT_NEED_PYTHON = {

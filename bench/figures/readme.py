@@ -104,11 +104,11 @@ def long_sums_row(docs: Path) -> list[str]:
     ]
 
 
-def countdown_row(docs: Path) -> list[str]:
+def exploration_row(docs: Path, task: str, title: str) -> list[str]:
     table = read_table(docs / "results.md", "learning")
-    row = table.row("`countdown`")
+    row = table.row(f"`{task}`")
     return [
-        "[Countdown](docs/results.md#the-learning-benchmark), with [exploration](docs/algorithms.md#exploration)",
+        f"[{title}](docs/results.md#the-learning-benchmark), with [exploration](docs/algorithms.md#exploration)",
         "135M",
         percent(row["Before"]),
         percent(row["Exploration"]),
@@ -235,12 +235,13 @@ def grpo_block(docs: Path) -> str:
     head = ["Task", "Model", "Before GRPO", "After", "Seeds", "Time", "Hardware"]
     rows = [
         long_sums_row(docs),
-        countdown_row(docs),
+        exploration_row(docs, "countdown", "Countdown"),
         quickstart_row(docs),
         word_problems_row(docs),
         gsm8k_360m_row(docs),
         gsm8k_row(docs),
         letters_row(docs),
+        exploration_row(docs, "letters", "Counting letters after SFT"),
     ]
     further_sft = read_table(docs / "paper.md", "letters").row("mean")["Further SFT instead"]
     control = f"On counting letters, further SFT instead of GRPO reaches {percent(further_sft)}."

@@ -38,6 +38,12 @@ def test_validation_and_test_problems_are_not_trained_on_and_have_no_solutions(t
     assert splits["test"] == [{"problem": "Test?", "answer": "1200"}]
 
 
+def test_sft_and_rl_get_separate_parts_of_the_training_set(tmp_path):
+    splits = make_data(tmp_path, [(f"{n} and 1?", f"<<{n}+1={n + 1}>>{n + 1}\n#### {n + 1}") for n in range(2, 702)])
+    assert (len(splits["train_sft"]), len(splits["train_rl"])) == (640, 60)
+    assert splits["train_sft"] + splits["train_rl"] == splits["train"]
+
+
 def test_equations_of_any_style_get_one_form(tmp_path):
     cases = [
         ("5, 10 and 14", "They have <<14+5+10=29>>29.\n#### 29", "5+14=19\n19+10=29"),

@@ -1,4 +1,4 @@
-"""Writes the training, validation and test sets of GSM8K (Cobbe et al., 2021; MIT licence), for train.toml.
+"""Writes the training, validation and test sets of GSM8K (Cobbe et al., 2021; MIT licence).
 
 The last 500 training problems are the validation set. The others get solutions that consist of equations only,
 and are left out if their solution is too long or isn't plain arithmetic.
@@ -12,6 +12,8 @@ from pathlib import Path
 from equations import UnusableSolutionError, to_equations
 
 VALIDATION_PROBLEMS = 500
+# These are one epoch of the SFT steps of exploration.toml, whose RL steps get the other training problems.
+SFT_PROBLEMS = 640
 # Long solutions take the most time to train on. A character is about one token, so these fit the config's limit.
 MAX_EQUATIONS = 6
 MAX_CHARACTERS = 80
@@ -48,15 +50,18 @@ def without_solutions(rows: list[Row]) -> list[Row]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("checkout", type=Path, help="a checkout of https://github.com/openai/grade-school-math")
-    parser.add_argument("--out", type=Path, default=Path(__file__).parent, help="the folder for the three files")
+    parser.add_argument("--out", type=Path, default=Path(__file__).parent, help="the folder for the files")
     arguments = parser.parse_args()
     folder = arguments.checkout / "grade_school_math/data"
     if not (folder / "train.jsonl").is_file():
         parser.error(f"{folder / 'train.jsonl'} is missing; name the folder of the checkout")
 
     rows = read_split(folder / "train.jsonl")
+    train = with_short_solutions(rows[:-VALIDATION_PROBLEMS])
     splits: dict[str, Sequence[object]] = {
-        "train": with_short_solutions(rows[:-VALIDATION_PROBLEMS]),
+        "train": train,
+        "train_sft": train[:SFT_PROBLEMS],
+        "train_rl": train[SFT_PROBLEMS:],
         "validation": without_solutions(rows[-VALIDATION_PROBLEMS:]),
         "test": without_solutions(read_split(folder / "test.jsonl")),
     }
