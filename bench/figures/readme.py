@@ -241,7 +241,7 @@ def grpo_block(docs: Path) -> str:
         gsm8k_360m_row(docs),
         gsm8k_row(docs),
         letters_row(docs),
-        exploration_row(docs, "letters", "Counting letters after SFT"),
+        exploration_row(docs, "letters", "Counting letters from one SFT adapter"),
     ]
     further_sft = read_table(docs / "paper.md", "letters").row("mean")["Further SFT instead"]
     control = f"On counting letters, further SFT instead of GRPO reaches {percent(further_sft)}."
